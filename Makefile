@@ -100,6 +100,11 @@ digits: ## Fetch the digits for the native quickstart
 	@deploy/setup.sh digits
 	@deploy/digits/fetch.sh .cache
 
+.PHONY: book
+book: ## The manual as a searchable site, in target/book
+	@deploy/setup.sh book
+	PATH=$$PATH:.cache/book/bin mdbook build
+
 ## ---- test ----
 
 .PHONY: test
@@ -195,7 +200,7 @@ test-oldest-torch: setup-build ## The Python tests on the oldest supported torch
 	tests/oldest-torch.sh
 
 .PHONY: test-all
-test-all: test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test slurm-test clients-test kill-matrix torch-suite ## The long runs too
+test-all: book test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test slurm-test clients-test kill-matrix torch-suite ## The long runs too
 
 .PHONY: bench
 bench: setup-build digits ## Figures, as ratios against peers in the same run

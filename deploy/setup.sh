@@ -7,6 +7,7 @@
 #   deploy/setup.sh test     tools that tests use (cargo-nextest, git, ...)    (seconds)
 #   deploy/setup.sh checks   what lints and tests the Python package, in .venv, and promtool (seconds)
 #   deploy/setup.sh fuzz     cargo-fuzz, and a C++ compiler for libFuzzer      (a minute)
+#   deploy/setup.sh book     mdBook, in .cache                                 (seconds with conda)
 #   deploy/setup.sh deb      what makes a Debian package                       (seconds)
 #   deploy/setup.sh digits   pip, which fetches the digits                     (seconds)
 #   deploy/setup.sh bench    fio, iperf3, tc, Open MPI, podman                 (a minute)
@@ -67,6 +68,8 @@ unpack() {
     )
 }
 
+find_conda() { command -v micromamba || command -v mamba || command -v conda; }
+
 python_for_venv() {
     for candidate in python3 python3.11; do
         if command -v "$candidate" >/dev/null 2>&1 && "$candidate" -c 'import venv, ensurepip' 2>/dev/null; then
@@ -100,6 +103,16 @@ for part in "$@"; do
             need g++ g++
             install_missing
             cargo fuzz --version >/dev/null 2>&1 || { say "building cargo-fuzz"; cargo install --quiet --debug --locked cargo-fuzz; }
+            ;;
+        book)
+            if ! command -v mdbook >/dev/null 2>&1 && [ ! -x .cache/book/bin/mdbook ]; then
+                say "fetching mdBook into .cache/book"
+                if conda=$(find_conda); then
+                    "$conda" create -y -q -p "$PWD/.cache/book" --override-channels -c conda-forge mdbook >/dev/null
+                else
+                    cargo install --quiet --debug --locked --root .cache/book mdbook
+                fi
+            fi
             ;;
         deb)
             need dh debhelper
@@ -140,7 +153,7 @@ for part in "$@"; do
             if [ ! -x .cache/servers/bin/weed ] || [ ! -x .cache/servers/bin/etcd ] || [ ! -x .cache/servers/bin/rclone ]; then
                 rm -rf .cache/servers
                 mkdir -p .cache
-                conda=$(command -v micromamba || command -v mamba || command -v conda || true)
+                conda=$(find_conda || true)
                 if [ -z "$conda" ]; then
                     why="they come from conda-forge, and there is no micromamba, mamba or conda"
                 else
@@ -166,7 +179,7 @@ for part in "$@"; do
             need /usr/lib/python3/dist-packages/grpc python3-grpcio
             install_missing
             if [ ! -e .cache/kubernetes/complete ]; then
-                conda=$(command -v micromamba || command -v mamba || command -v conda) ||
+                conda=$(find_conda) ||
                     die "cannot fetch Kubernetes from conda-forge: install micromamba, mamba or conda"
                 say "fetching Kubernetes and containerd into .cache/kubernetes"
                 rm -rf .cache/kubernetes
