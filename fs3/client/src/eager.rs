@@ -55,7 +55,11 @@ mod tests {
             let ((start, started), (end, ended)) = (oneshot::channel(), oneshot::channel());
             let task = async move {
                 if wakes_itself {
-                    std::future::poll_fn(|context| context.waker().wake_by_ref().into()).await;
+                    std::future::poll_fn(|context| {
+                        context.waker().wake_by_ref();
+                        std::task::Poll::Ready(())
+                    })
+                    .await;
                 }
                 end.send(started.await).unwrap();
             };
