@@ -174,7 +174,8 @@ impl TestMount {
         let held = Arc::new(Mutex::new(HeldReplies::default()));
         let fs = SlowFs { held: held.clone(), runtime: runtime.handle().clone() };
         let config = MountConfig {
-            source: "slow".into(),
+            // End-to-end tests recognise this prefix, and drop the copy in their mount namespace.
+            source: "fs3-slow".into(),
             read_only: false,
             no_exec: false,
             relatime: false,
