@@ -672,7 +672,8 @@ impl Fs3 {
         check_name(name)?;
         check_name(new_name)?;
         let what = format!("renaming {:?} to {:?}", shown(name), shown(new_name));
-        let source = match self.shared.meta.cache.entry(parent, name) {
+        let entry = self.shared.meta.cache.entry(parent, name);
+        let source = match entry {
             Slot::Entry(id, kind) if kind != InodeKind::Directory => Some(id),
             _ => None,
         };
@@ -681,6 +682,8 @@ impl Fs3 {
         let names = [name, new_name];
         let dirs: &[_] = match parent == new_parent {
             true => &[(parent, &names[..])],
+            // Such a move is never deferred, so a delegation would only cost other nodes their leases.
+            false if matches!(entry, Slot::Entry(_, InodeKind::Directory)) => &[],
             false => &[(parent, &names[..1]), (new_parent, &names[1..])],
         };
         for dir in dirs {

@@ -7,6 +7,7 @@ use crate::cache::changes::Scope;
 use crate::chunkio::Update;
 use crate::inode::OpenInode;
 use crate::shared::Shared;
+use crate::state::State;
 use crate::{Credentials, FsError, lease};
 use firefly_net::Buf;
 use firefly_proto::meta::{StagedData, StagingSlot, StagingSlotsReply, StagingSlotsRequest};
@@ -93,14 +94,17 @@ async fn refill(shared: Arc<Shared>, count: u32) {
     pool.is_refilling = false;
 }
 
+/// The file's data, if they are one extent of one chunk.
+fn stageable_data(state: &State) -> Option<&[u8]> {
+    let (_, data) = state.chunks.get(&0).filter(|_| state.goes_to_chains)?.dirty.iter().next()?;
+    (data.len() as u64 == state.length()).then_some(data)
+}
+
 impl OpenInode {
-    /// `None` unless the file is one extent of one chunk, and a slot and memory are available at once.
+    /// `None` unless the file can be staged, and a slot and memory are available at once.
     fn prepare_upload(&self) -> Option<(StagingSlot, Buf)> {
         let (shared, state) = (&self.shared, self.state());
-        let (_, data) = state.chunks.get(&0).filter(|_| state.goes_to_chains)?.dirty.iter().next()?;
-        if data.len() as u64 != state.length() {
-            return None;
-        }
+        let data = stageable_data(&state)?;
         let mut payload = shared.io.net().pool().try_alloc(data.len())?;
         let slot = shared.staging.take(shared)?;
         payload.copy_from_slice(data);
@@ -110,6 +114,8 @@ impl OpenInode {
     /// Makes the buffered data durable in a slot. `None`: they must follow the create.
     pub(crate) async fn stage(&self) -> Option<StagedData> {
         let (shared, chunk_bytes) = (&self.shared, self.state().layout.chunk_bytes());
+        // Otherwise the journal would wait for a permit in vain.
+        stageable_data(&self.state())?;
         let _permit = timeout(UPLOAD_TIMEOUT, shared.staging.uploads.acquire()).await.ok()?.ok()?;
         let (slot, payload) = self.prepare_upload()?;
         let mut tickets = shared.io.tickets.holder();
