@@ -142,13 +142,13 @@ impl<'a> Op<'a> {
     }
 
     /// The tickets with which the caller's key accesses the file on storage servers.
-    pub(crate) fn tickets(&mut self, inode: &InodeRecord, shown: &wire::Inode) -> Vec<wire::DataTicket> {
+    pub(crate) fn tickets(&mut self, inode: &InodeRecord) -> Vec<wire::DataTicket> {
         let Some(key) = self.cred.key.as_ref().filter(|_| inode.kind == Kind::File) else {
             return Vec::new();
         };
         let (read, write) = self.data_rights(inode);
         let mut all: Vec<u64> =
-            shown.shares.iter().map(|share| share.data_id).chain([shown.data_id]).collect();
+            inode.shares.iter().map(|share| share.data.0.0).chain([inode.data.0]).collect();
         all.sort_unstable();
         all.dedup();
         let ticket = |data_id| {

@@ -46,6 +46,8 @@ pub mod layout;
 mod lease_holders;
 mod ledger;
 pub mod limits;
+mod listing_cache;
+mod listings;
 pub mod locks;
 mod manager;
 mod meta;

@@ -16,6 +16,7 @@ use crate::inline::InlineLimit;
 use crate::inline_budget::InlineBudget;
 use crate::layout::ClusterLayout;
 use crate::lease_holders::LeaseHolders;
+use crate::listing_cache::ListingCache;
 use crate::locks::Locks;
 use crate::op::{ANSWERS, Fresh, Op, ROOT};
 use crate::ops::tree::{self, Survey};
@@ -66,6 +67,7 @@ pub struct Meta {
     pub(crate) seen: LastSeen,
     pub(crate) readers: Arc<Readers>,
     pub(crate) recaller: Arc<Recaller>,
+    pub(crate) listings: ListingCache,
     pub(crate) lease_holders: LeaseHolders,
     pub(crate) holds: Holds,
     /// Cuts files on storage; there is none in tests without storage.
@@ -149,6 +151,7 @@ impl Meta {
             seen,
             readers,
             recaller,
+            listings: ListingCache::default(),
             lease_holders,
             holds: Holds::default(),
             chunk_store: OnceLock::new(),

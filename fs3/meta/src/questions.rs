@@ -3,13 +3,15 @@
 use crate::caller::Caller;
 use crate::door::Question;
 use crate::error::MetaError;
+use crate::listings::Listing;
 use crate::meta::{Meta, running};
 use crate::op::Op;
-use crate::ops::{inline, inventory, names, open, orphan, quota, readdir, sharing, statfs, trash, xattr};
-use crate::recalls::Liveness;
+use crate::ops::{inline, inventory, names, open, orphan, quota, sharing, statfs, trash, xattr};
+use crate::recalls::{Lease, Liveness};
 use crate::{access, gate};
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId};
+use fs3_core::leases::Mark;
 use prost::Message;
 
 /// Clients that have files open for writing, each with the attributes that its writes cannot change.
@@ -113,21 +115,16 @@ impl Meta {
             None => Vec::new(),
         };
         let mut writers = Writers::new();
-        let mut tell =
-            |op: &mut Op<'_>, inode: &mut wire::Inode, may_be_open: bool| -> Result<(), MetaError> {
-                let id = InodeId(inode.inode_id);
-                let others = if may_be_open { self.other_writers(op, id, inode.kind())? } else { Vec::new() };
-                let may_read = caller.knows_shares || inode.shares.is_empty();
-                if others.is_empty() && holders.is_empty() && caller.answers && may_read {
-                    match caller.renews {
-                        true => self.recaller.grant_renewed(caller.client, inode, since),
-                        false => inode.lease_ms = self.recaller.grant(caller.client, id, since),
-                    }
-                }
-                inode.shared = !others.is_empty() && inode.kind() == wire::InodeKind::File;
-                writers.extend(others.into_iter().map(|client| (client, unwritten(inode))));
-                Ok(())
-            };
+        let mut tell = |op: &mut Op<'_>, inode: &mut wire::Inode| -> Result<(), MetaError> {
+            let id = InodeId(inode.inode_id);
+            let others = if has_others { self.other_writers(op, id, inode.kind())? } else { Vec::new() };
+            if others.is_empty() && holders.is_empty() {
+                self.grant(caller, id, !inode.shares.is_empty(), since).add_to(inode);
+            }
+            inode.shared = !others.is_empty() && inode.kind() == wire::InodeKind::File;
+            writers.extend(others.into_iter().map(|client| (client, unwritten(inode))));
+            Ok(())
+        };
         let reply = match question {
             Question::Lookup { parent, name } => {
                 let inode = match names::lookup(op, *parent, name) {
@@ -136,7 +133,7 @@ impl Meta {
                     found => found?,
                 };
                 let mut inode = op.show(&inode);
-                tell(op, &mut inode, has_others)?;
+                tell(op, &mut inode)?;
                 if has_others && inode.lease_ms == 0 && inode.kind() == wire::InodeKind::File {
                     self.readers.found(InodeId(inode.inode_id), now);
                 }
@@ -154,7 +151,7 @@ impl Meta {
                     return Err(MetaError::Shared(record.id, need));
                 }
                 let mut inode = op.show(&record);
-                tell(op, &mut inode, has_others)?;
+                tell(op, &mut inode)?;
                 if *with_small && (*settled || op.data_rights(&record).0) {
                     inode.small = inline::show(op, &record)?;
                 }
@@ -163,28 +160,14 @@ impl Meta {
             Question::OpenBriefly(request) => {
                 let mut reply = open::open_briefly(op, request, caller.answers)?;
                 if let Some(inode) = &mut reply.inode {
-                    tell(op, inode, has_others)?;
+                    tell(op, inode)?;
                 }
                 reply.encode_to_vec()
             }
             Question::ReadDir(request) => {
-                let mut reply = readdir::read(op, request, caller.renews)?;
-                if holders.is_empty() && !prefetch.is_empty() {
-                    readdir::prefetch(op, prefetch, &mut reply)?;
-                }
-                let mut grant = |page: &mut wire::ReadDirReply| {
-                    let may_be_open = has_others && readdir::may_have_sessions(op, page)?;
-                    for inode in page.entries.iter_mut().filter_map(|entry| entry.inode.as_mut()) {
-                        tell(op, inode, may_be_open)?;
-                    }
-                    // Its delegations were checked above.
-                    page.directory.as_mut().map_or(Ok(()), |dir| tell(op, dir, false))
-                };
-                grant(&mut reply)?;
-                reply.prefetched.iter_mut().try_for_each(grant)?;
-                // A file that somebody writes comes without a lease: whoever wants to know its length asks for it.
-                writers.clear();
-                reply.encode_to_vec()
+                let listing =
+                    Listing { meta: self, caller, since, has_others, is_delegated: !holders.is_empty() };
+                listing.reply(op, request, prefetch)?
             }
             Question::ReadInline(ids) => inline::read_many(op, ids)?.encode_to_vec(),
             Question::StatFs { inode } => statfs::statfs(op, *inode)?.encode_to_vec(),
@@ -208,6 +191,17 @@ impl Meta {
         };
         writers.extend(holders);
         Ok((Ok(reply), writers))
+    }
+
+    /// Grants the kind of lease that the caller supports, on an inode that no other client writes.
+    pub(crate) fn grant(&self, caller: &Caller, id: InodeId, shares_data: bool, since: Mark) -> Lease {
+        if !caller.answers || (shares_data && !caller.knows_shares) {
+            Lease::default()
+        } else if caller.renews {
+            self.recaller.grant_renewed(caller.client, [id], since).unwrap_or_default()
+        } else {
+            Lease { millis: self.recaller.grant(caller.client, id, since), generation: 0 }
+        }
     }
 
     /// Other clients that hold a delegation for `dir`.

@@ -8,8 +8,7 @@
 use crate::error::MetaError;
 use crate::ledger::{Account, Ledger, Resource, Scope, Totals};
 use crate::ops::quota::Wanted;
-use crate::schema::{InodeRecord, Limited, QuotaRecord, Tally, Usage, Work, keys};
-use firefly_proto::meta as wire;
+use crate::schema::{Limited, QuotaRecord, Tally, Usage, Work, keys};
 use firefly_store::Kv;
 use firefly_types::{ClientId, InodeId, lock};
 use std::collections::{BTreeMap, HashMap};
@@ -215,13 +214,6 @@ impl Quotas {
         for (number, usage) in &usage.quotas {
             self.add(*number, Usage { inodes: -usage.inodes, bytes: -usage.bytes });
         }
-    }
-
-    /// The attributes to send to a client.
-    pub(crate) fn show(&self, inode: &InodeRecord) -> wire::Inode {
-        let mut shown = inode.to_wire();
-        shown.is_limited |= self.find(Limited::User(inode.uid)).is_some();
-        shown
     }
 
     fn add(&self, number: u64, more: Usage) {

@@ -69,6 +69,20 @@ pub(crate) struct Recaller {
     pub(crate) brief_opens: BriefOpens,
 }
 
+/// A granted lease. The default is none.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Lease {
+    pub(crate) millis: u32,
+    /// 0: polls do not renew it.
+    pub(crate) generation: u64,
+}
+
+impl Lease {
+    pub(crate) fn add_to(self, inode: &mut wire::Inode) {
+        (inode.lease_ms, inode.lease_generation) = (self.millis, self.generation);
+    }
+}
+
 /// The liveness of a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Liveness {
@@ -165,12 +179,20 @@ impl Recaller {
         if granted { LEASE.as_millis() as u32 } else { 0 }
     }
 
-    /// As [`Recaller::grant`], for a lease that the client's polls renew.
-    pub(crate) fn grant_renewed(&self, client: ClientId, inode: &mut wire::Inode, since: Mark) {
-        let (id, now) = (InodeId(inode.inode_id), self.clock.monotonic());
-        if let Some(generation) = self.lock().leases.grant_renewed(client, id, since, now) {
-            (inode.lease_ms, inode.lease_generation) = (LEASE.as_millis() as u32, generation);
+    /// Grants leases that the client's polls renew. Returns one that holds for all inodes, or `None` if any was
+    /// refused.
+    pub(crate) fn grant_renewed(
+        &self,
+        client: ClientId,
+        inodes: impl IntoIterator<Item = InodeId>,
+        since: Mark,
+    ) -> Option<Lease> {
+        let (mut state, now) = (self.lock(), self.clock.monotonic());
+        let mut generation = u64::MAX;
+        for id in inodes {
+            generation = generation.min(state.leases.grant_renewed(client, id, since, now)?);
         }
+        Some(Lease { millis: LEASE.as_millis() as u32, generation })
     }
 
     /// Records that the client is about to read entries of the directory.

@@ -111,6 +111,51 @@ fn an_unchanged_tree_costs_few_requests_once_and_none_later() {
     });
 }
 
+/// The server reuses a listing that it has just sent to another client.
+#[test]
+fn a_listing_is_current_and_recalled_when_another_client_has_just_read_it() {
+    for change in ["none", "create", "truncate", "write", "write before"] {
+        run(1, None, async |Setup { cluster, a, b }| {
+            let third = cluster.client(3).await;
+            let dir = a.mkdir(ADMIN, ROOT, b"dir", 0o700).await.unwrap().inode_id;
+            let id = put(a, dir, "file", b"123").await;
+            let lengths = async |fs: &Fs3| {
+                let mut lengths = Vec::new();
+                for entry in fs.list_inode(ADMIN, dir).await.unwrap() {
+                    lengths.push(fs.getattr(entry.inode_id).await.unwrap().length);
+                }
+                lengths
+            };
+            let open = async || b.open(ADMIN, id, WRITE).await.unwrap().1;
+            let mut writer = if change == "write before" { Some(open().await) } else { None };
+            sleep(QUIET).await;
+            assert_eq!(lengths(b).await, [3]);
+            let refused = third.list_inode(&Credentials::user(1000, 1000), dir).await.unwrap_err();
+            assert_eq!(refused.kind(), ErrorKind::AccessDenied);
+            let to = |length| SetAttr { length: Some(length), ..SetAttr::default() };
+            // The reader itself makes the first two changes, so they do not deny it a new lease.
+            let expected = match change {
+                "create" => {
+                    put(&third, dir, "new", b"1").await;
+                    vec![3, 1]
+                }
+                "truncate" => vec![third.setattr(ADMIN, id, &to(2)).await.unwrap().length],
+                "none" => vec![3],
+                _ => {
+                    if writer.is_none() {
+                        writer = Some(open().await);
+                    }
+                    writer.as_ref().unwrap().write_at(3, b"4", Durability::Buffered).await.unwrap();
+                    vec![4]
+                }
+            };
+            assert_eq!(lengths(&third).await, expected, "{change}");
+            a.setattr(ADMIN, id, &to(1)).await.unwrap();
+            assert_eq!(lengths(&third).await[0], 1, "{change}");
+        });
+    }
+}
+
 #[test]
 fn the_cache_grants_no_more_than_the_server() {
     run(1, None, async |Setup { a, b, .. }| {

@@ -119,9 +119,15 @@ impl Op<'_> {
 
     /// The attributes to send to a client.
     pub(crate) fn show(&mut self, inode: &InodeRecord) -> wire::Inode {
-        let mut shown = self.quotas.show(inode);
-        shown.tickets = self.tickets(inode, &shown);
+        let mut shown = inode.to_wire();
+        self.add_request_fields(inode, &mut shown);
         shown
+    }
+
+    /// Adds the attributes that can differ between requests while the inode stays the same.
+    pub(crate) fn add_request_fields(&mut self, inode: &InodeRecord, fields: &mut wire::Inode) {
+        fields.is_limited |= self.quotas.find(Limited::User(inode.uid)).is_some();
+        fields.tickets = self.tickets(inode);
     }
 }
 

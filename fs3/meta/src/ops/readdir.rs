@@ -5,13 +5,30 @@ use crate::error::MetaError;
 use crate::limits::{MAX_NAME, MAX_PREFETCH_BYTES, MAX_READDIR_BYTES, MAX_READDIR_ENTRIES, check_number};
 use crate::op::Op;
 use crate::perm::Right;
-use crate::schema::{DentryRecord, keys};
-use firefly_proto::meta::{Entry, ReadDirReply, ReadDirRequest};
+use crate::schema::{DentryRecord, InodeRecord, keys};
+use firefly_proto::meta::{Entry, ReadDirRequest};
 use firefly_types::InodeId;
 use prost::Message;
 
-/// Entries of a directory that the client has not asked for yet.
-const MAX_PREFETCHED_ENTRIES: u32 = 64;
+/// The most that the framing and a lease add to an encoded entry.
+const ENTRY_OVERHEAD: usize = 40;
+/// The most that one storage ticket adds.
+const TICKET_BYTES: usize = 40;
+
+/// One page of a listing, without the fields that differ between clients.
+pub(crate) struct Page {
+    pub(crate) directory: InodeRecord,
+    /// Each encoded [`Entry`], and its inode if attributes were requested.
+    pub(crate) entries: Vec<(Vec<u8>, Option<InodeRecord>)>,
+    pub(crate) end: bool,
+}
+
+impl Page {
+    /// The inodes of the entries.
+    pub(crate) fn inodes(&self) -> impl Iterator<Item = InodeId> + Clone {
+        self.entries.iter().filter_map(|(_, inode)| Some(inode.as_ref()?.id))
+    }
+}
 
 /// Looks at a request.
 pub(crate) fn check(request: &ReadDirRequest) -> Result<(), MetaError> {
@@ -21,19 +38,21 @@ pub(crate) fn check(request: &ReadDirRequest) -> Result<(), MetaError> {
     check_number("a directory count", request.prefetch.len())
 }
 
-/// One page: at most `limit` entries (0 means as many as fit) and at most
-/// [`MAX_READDIR_BYTES`] encoded. A client that `caches` it gets a larger page, and the directory's inode.
-pub(crate) fn read(
-    op: &mut Op<'_>,
-    request: &ReadDirRequest,
-    caches: bool,
-) -> Result<ReadDirReply, MetaError> {
+/// Checks that the caller may list the directory.
+pub(crate) fn authorize(op: &mut Op<'_>, request: &ReadDirRequest) -> Result<(), MetaError> {
     let dir = op.directory(InodeId(request.inode_id))?;
     op.cred.need(&dir, Right::Read)?;
     if request.with_attributes {
         // Attributes of names are what lookup gives, and lookup asks for this.
         op.cred.need(&dir, Right::Execute)?;
     }
+    Ok(())
+}
+
+/// One page: at most `limit` entries (0 means as many as fit) and at most
+/// [`MAX_READDIR_BYTES`] encoded. A client that `caches` it gets a larger page.
+pub(crate) fn read(op: &mut Op<'_>, request: &ReadDirRequest, caches: bool) -> Result<Page, MetaError> {
+    let dir = op.inode(InodeId(request.inode_id))?;
     let limit = match request.limit as usize {
         0 => MAX_READDIR_ENTRIES,
         n => n.min(MAX_READDIR_ENTRIES),
@@ -42,70 +61,43 @@ pub(crate) fn read(
     let from =
         if request.cursor.is_empty() { start } else { keys::after(&keys::dentry(dir.id, &request.cursor)) };
     let found = op.tx.range(&from, &to, limit + 1)?;
-    let more = found.len() > limit;
-    let whole = caches.then(|| op.inode(dir.id)).transpose()?;
-    let directory = whole.map(|dir| op.show(&dir));
-    let mut reply = ReadDirReply {
-        entries: Vec::new(),
-        end: !more,
-        parent: dir.parent.0,
-        directory,
-        prefetched: Vec::new(),
-    };
+    let mut page = Page { directory: dir, entries: Vec::new(), end: found.len() <= limit };
     let max_bytes = if caches { MAX_PREFETCH_BYTES } else { MAX_READDIR_BYTES };
     let mut bytes = 0;
     for (key, value) in found.iter().take(limit) {
         let name = keys::dentry_name(key)?;
         let entry = DentryRecord::decode(value)?;
         let inode = request.with_attributes.then(|| op.inode(entry.inode)).transpose()?;
-        let inode = inode.map(|inode| op.show(&inode));
         let entry = Entry {
             name: name.to_vec(),
             inode_id: entry.inode.0,
             kind: entry.kind.to_wire() as i32,
             cursor: name.to_vec(),
-            inode,
+            inode: inode.as_ref().map(InodeRecord::to_wire),
         };
-        // The entry, its tag and its length.
-        bytes += entry.encoded_len() + 8;
-        if bytes > max_bytes && !reply.entries.is_empty() {
-            reply.end = false;
+        let encoded = entry.encode_to_vec();
+        let tickets = entry.inode.map_or(0, |inode| 1 + inode.shares.len());
+        bytes += encoded.len() + ENTRY_OVERHEAD + tickets * TICKET_BYTES;
+        if bytes > max_bytes && !page.entries.is_empty() {
+            page.end = false;
             break;
         }
-        reply.entries.push(entry);
+        page.entries.push((encoded, inode));
     }
-    Ok(reply)
+    Ok(page)
 }
 
-/// Adds the first pages of the directories that the client is likely to read next, until the reply is full.
-pub(crate) fn prefetch(op: &mut Op<'_>, dirs: &[u64], reply: &mut ReadDirReply) -> Result<(), MetaError> {
-    let mut bytes = reply.encoded_len();
-    for &inode_id in dirs {
-        let (id, client) = (InodeId(inode_id), op.client);
-        // Another client's delegation may hide changes, and a guess does not justify a recall.
-        if !op.reaches(id)? || op.sessions(id)?.iter().any(|(_, session)| session.client != client) {
-            continue;
-        }
-        let request = ReadDirRequest {
-            inode_id,
-            limit: MAX_PREFETCHED_ENTRIES,
-            with_attributes: true,
-            ..Default::default()
-        };
-        // The client gets the error if it does read the directory.
-        let Ok(page) = read(op, &request, true) else { continue };
-        bytes += page.encoded_len();
-        if bytes > MAX_PREFETCH_BYTES {
-            break;
-        }
-        reply.prefetched.push(page);
+/// Whether any entry of the page is open for writing or delegated.
+pub(crate) fn has_writers(op: &mut Op<'_>, page: &Page) -> Result<bool, MetaError> {
+    let Some((first, last)) = page.inodes().min().zip(page.inodes().max()) else { return Ok(false) };
+    // Entries mostly have adjacent numbers, so one search covers all.
+    if op.tx.range(&keys::sessions(first).0, &keys::sessions(last).1, 1)?.is_empty() {
+        return Ok(false);
     }
-    Ok(())
-}
-
-/// Whether any entry of the page may have a session. Entries mostly have adjacent numbers, so one search covers all.
-pub(crate) fn may_have_sessions(op: &mut Op<'_>, page: &ReadDirReply) -> Result<bool, MetaError> {
-    let ids = page.entries.iter().map(|entry| InodeId(entry.inode_id));
-    let Some((first, last)) = ids.clone().min().zip(ids.max()) else { return Ok(false) };
-    Ok(!op.tx.range(&keys::sessions(first).0, &keys::sessions(last).1, 1)?.is_empty())
+    for id in page.inodes() {
+        if op.sessions(id)?.iter().any(|(_, session)| session.write) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

@@ -1,0 +1,55 @@
+//! Recently read pages of directory listings. When a job starts, all of its nodes list the same directories.
+//!
+//! Nothing invalidates a page. It is only served with a lease on each of its inodes, and the lease table refuses
+//! that if any of them has changed since the page's [`Mark`].
+
+use crate::ops::readdir::Page;
+use firefly_proto::meta::ReadDirRequest;
+use firefly_types::{Nanos, lock};
+use fs3_core::leases::{LEASE, Mark};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+
+const MAX_BYTES: usize = 32 << 20;
+
+/// The directory, cursor and limit of a request.
+type Key = (u64, Vec<u8>, u32);
+
+fn key(request: &ReadDirRequest) -> Key {
+    (request.inode_id, request.cursor.clone(), request.limit)
+}
+
+#[derive(Default)]
+struct State {
+    pages: HashMap<Key, (Arc<Page>, Mark)>,
+    bytes: usize,
+    cleared_at: Nanos,
+}
+
+#[derive(Default)]
+pub(crate) struct ListingCache(Mutex<State>);
+
+impl ListingCache {
+    pub(crate) fn get(&self, request: &ReadDirRequest, now: Nanos) -> Option<(Arc<Page>, Mark)> {
+        let mut state = lock(&self.0);
+        // The lease table may have forgotten older changes, and then refuses all older pages.
+        if now.since(state.cleared_at) < LEASE {
+            return state.pages.get(&key(request)).cloned();
+        }
+        let _expired = std::mem::replace(&mut *state, State { cleared_at: now, ..State::default() });
+        // Other requests need not wait while the pages are freed.
+        drop(state);
+        None
+    }
+
+    /// Keeps a page that was read after `since`, unless the cache is full.
+    pub(crate) fn insert(&self, request: &ReadDirRequest, page: Page, since: Mark) {
+        // A decoded inode's lists take about as much memory as its encoding.
+        let entries: usize = page.entries.iter().map(|entry| size_of_val(entry) + 2 * entry.0.len()).sum();
+        let mut state = lock(&self.0);
+        state.bytes += size_of::<Page>() + request.cursor.len() + entries;
+        if state.bytes <= MAX_BYTES {
+            state.pages.insert(key(request), (Arc::new(page), since));
+        }
+    }
+}
