@@ -4,6 +4,7 @@
 use crate::fs::Core;
 use crate::kernel::{FileAttr, INodeNo, Notifier};
 use crate::known::{Changing, Name};
+use crate::page_cache::Purpose;
 use fs3_client::{Cache, Inode, RequestStamp};
 use futures::future::BoxFuture;
 use std::ffi::OsStr;
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 const ENTRY_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Longest wait for a thread that has been sent a reply and has not run since.
-const REPLY_DELIVERY_TIMEOUT: Duration = Duration::from_millis(250);
+pub(crate) const REPLY_DELIVERY_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The kernel's caches for one mount.
 pub(crate) struct KernelCache(pub(crate) Weak<Core>);
@@ -60,15 +61,23 @@ impl Core {
         &self,
         inode: &Inode,
         name: Option<Name<'_>>,
+        purpose: Purpose,
         sent: RequestStamp,
         reply: impl FnOnce(&FileAttr, &Duration, &Duration),
     ) {
-        if self.known.hides_change(inode) {
-            self.drop_pages(inode.inode_id).await;
+        let needs_refresh = self.known.pages.should_refresh(inode, purpose);
+        if needs_refresh {
+            self.refresh_pages(inode).await;
         }
         let leases = self.fs.leases();
         let remaining = leases.remaining(inode, sent);
-        let attr_ttl = self.attr_ttl(inode, remaining);
+        let attr_ttl = if needs_refresh {
+            // The kernel discards this reply, and asks again next time.
+            self.known.told(inode);
+            Duration::ZERO
+        } else {
+            self.attr_ttl(inode, remaining)
+        };
         let entry_ttl = self.options.entry_ttl.min(remaining);
         if let Some(name) = name {
             self.known.named(inode.inode_id, name, entry_ttl);
@@ -89,7 +98,7 @@ impl Core {
         let new = |attr: &FileAttr, attr_ttl: &Duration, entry_ttl: &Duration| {
             reply(attr, if is_known { &Duration::ZERO } else { attr_ttl }, entry_ttl);
         };
-        self.reply_with_ttls(inode, Some(name), sent, new).await;
+        self.reply_with_ttls(inode, Some(name), Purpose::Change, sent, new).await;
     }
 
     /// The attribute TTL for an inode with this much lease time remaining.
@@ -97,8 +106,11 @@ impl Core {
         // Order matters: a concurrent change either invalidates these attributes or is seen below.
         self.known.told(inode);
         let is_changing = self.known.is_changing(inode.inode_id);
-        let remaining = if is_changing { Duration::ZERO } else { self.options.attr_ttl.min(remaining) };
-        crate::attr::attr_ttl(inode, remaining)
+        self.known.pages.replied(inode, is_changing);
+        if is_changing || self.known.pages.is_outdated(inode) {
+            return Duration::ZERO;
+        }
+        crate::attr::attr_ttl(inode, self.options.attr_ttl.min(remaining))
     }
 
     /// Disables attribute caching while a program changes the inode, because other programs may see
@@ -140,6 +152,23 @@ impl Core {
     /// it.
     fn invalidate_all_entries(&self) -> bool {
         self.notifier().is_some_and(|notifier| notifier.inc_epoch().is_ok())
+    }
+
+    /// Brings the kernel's pages and file size up to this version ([`crate::page_cache`]).
+    pub(crate) async fn refresh_pages(&self, inode: &Inode) {
+        let (pages, id, size) = (&self.known.pages, inode.inode_id, inode.length);
+        let Some(refresh_lock) = pages.refresh_lock(id) else { return };
+        let _refreshing = refresh_lock.lock().await;
+        if !pages.is_outdated(inode) {
+            return;
+        }
+        // Order matters: a larger size would expose the zeros at the end of the old last page.
+        self.drop_pages(id).await;
+        if pages.may_raise_size(inode) {
+            self.notify_patiently("size", move |notifier| notifier.raise_size(INodeNo(id), size)).await;
+            pages.extended(id, size);
+        }
+        pages.refreshed(inode);
     }
 
     /// Invalidates the file's page cache. This waits for reads in flight.

@@ -262,7 +262,7 @@ impl Filesystem for MountFs {
     // Lookups are not counted: inode numbers are the cluster's own and are never reused, and where the kernel forgets only some
     // of them, which is rare, a file is read once more.
     fn forget(&self, _request: &Request, ino: INodeNo, _nlookup: u64) {
-        self.0.known.has_no_pages(ino.0);
+        self.0.known.pages.forget(ino.0);
     }
 
     fn getattr(&self, request: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
@@ -441,6 +441,7 @@ impl Filesystem for MountFs {
         reply: ReplyWrite,
     ) {
         let Some(file) = self.0.files.get(fh.0) else { return reply.error(Errno::EBADF) };
+        self.0.known.pages.extended(ino.0, offset.saturating_add(data.len() as u64));
         // Pages of shared mappings come with whatever handle the kernel found.
         let from_mapping = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let flags = if from_mapping { 0 } else { flags.0 };

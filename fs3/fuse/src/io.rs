@@ -8,7 +8,8 @@ use crate::kernel::{
     CopyRange, Errno, FileAttr, FileHandle, FopenFlags, Generation, LockOwner, ReplyCreate, ReplyData,
     ReplyEmpty, ReplyLseek, ReplyOpen, ReplyWrite,
 };
-use crate::known::{Name, hash};
+use crate::known::{Name, Seen, hash};
+use crate::page_cache::UNKNOWN_SIZE;
 use crate::stale_retry::Intent;
 use fs3_client::{Credentials, Durability, File, FsError, Inode, SetAttr};
 use std::time::Duration;
@@ -86,9 +87,9 @@ impl Core {
     }
 
     /// Flags of an opened file, and what the kernel must forget first.
-    fn opened(&self, inode: &Inode, file: &File, flags: i32) -> FopenFlags {
-        let at_open = self.known.opening(inode);
-        if at_open.drop_attributes {
+    async fn opened(&self, inode: &Inode, file: &File, flags: i32) -> FopenFlags {
+        let has_attributes = self.known.has_attributes(inode);
+        if !has_attributes {
             self.drop_attributes(inode.inode_id);
         }
         // Of a file that is being written the kernel must keep neither pages nor the length: it overlooks changes that
@@ -96,11 +97,21 @@ impl Core {
         // this holds only where no mapping is lost or where several nodes write.
         let is_written = inode.shared || file.is_written_here();
         let may_be_mapped = flags & libc::O_ACCMODE != libc::O_WRONLY;
-        if flags & (libc::O_DIRECT | libc::O_APPEND) != 0
-            || (is_written && (inode.shared || self.maps_direct() || !may_be_mapped))
-        {
+        let is_direct = flags & (libc::O_DIRECT | libc::O_APPEND) != 0
+            || (is_written && (inode.shared || self.maps_direct() || !may_be_mapped));
+        let pages = &self.known.pages;
+        if !is_direct && flags & libc::O_TRUNC == 0 {
+            if self.known.may_lack_size(inode) {
+                pages.adopt(inode.inode_id, Seen::default(), UNKNOWN_SIZE);
+            }
+            if pages.is_outdated(inode) {
+                self.refresh_pages(inode).await;
+            }
+        }
+        let keep_pages = may_be_mapped && pages.open(inode, has_attributes);
+        if is_direct {
             FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES
-        } else if at_open.keep_pages {
+        } else if keep_pages {
             FopenFlags::FOPEN_KEEP_CACHE
         } else {
             FopenFlags::empty()
@@ -119,6 +130,7 @@ impl Core {
                 if flags & libc::O_TRUNC != 0 {
                     self.changed_here();
                     self.known.changed(id);
+                    self.known.pages.replied(&inode, self.known.is_changing(id));
                 }
                 self.stale_retries.finished(caller.thread());
                 if self.options.relatime
@@ -131,14 +143,7 @@ impl Core {
                     self.drop_pages(id).await;
                     FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES
                 } else {
-                    let answer = self.opened(&inode, &file, flags);
-                    // Otherwise the first read's `getattr` would drop the pages. The kernel would then discard that
-                    // reply, and read up to a size that may be outdated.
-                    if self.known.hides_change(&inode) {
-                        self.drop_pages(id).await;
-                        self.known.pages_dropped(&inode);
-                    }
-                    answer
+                    self.opened(&inode, &file, flags).await
                 };
                 reply.opened(FileHandle(self.files.add(Opened::new(file, flags))), answer);
             }
@@ -161,7 +166,7 @@ impl Core {
             Ok((inode, file)) => {
                 self.stale_retries.finished(caller.thread());
                 self.changed_here();
-                let answer = self.opened(&inode, &file, flags);
+                let answer = self.opened(&inode, &file, flags).await;
                 let handle = FileHandle(self.files.add(Opened::new(file, flags)));
                 // The kernel takes one time for both.
                 let created = |attr: &FileAttr, attr_ttl: &Duration, entry_ttl: &Duration| {
@@ -245,6 +250,7 @@ impl Core {
             Ok(Some(copied)) => {
                 self.changed_here();
                 self.known.changed(id);
+                self.known.pages.extended(id, range.offset.saturating_add(copied));
                 match u32::try_from(copied) {
                     Ok(copied) if !range.is_wide => reply.written(copied),
                     _ => reply.copied(copied),
@@ -297,6 +303,9 @@ impl Core {
         drop(changing);
         self.changed_here();
         self.known.changed(id);
+        if result.is_ok() && !keep_size {
+            self.known.pages.extended(id, offset.saturating_add(length));
+        }
         if caller.is_alias() {
             self.drop_pages(id).await;
         }

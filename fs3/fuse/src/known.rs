@@ -4,6 +4,7 @@
 //! that it just got with the one that the kernel was told last: the same means that the kernel's
 //! pages and length are good; another means that both must go.
 
+use crate::page_cache::PageCache;
 use firefly_types::lock;
 use fs3_client::{Inode, InodeKind, Time};
 use std::collections::{HashMap, HashSet};
@@ -19,15 +20,15 @@ type Shown = (u64, Option<Time>);
 /// Inodes remembered. Forgetting one costs a needless invalidation, nothing else.
 const MOST: usize = 1 << 17;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Seen {
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Seen {
     data: u64,
     generation: u32,
-    version: u64,
+    pub(crate) version: u64,
 }
 
 impl Seen {
-    fn of(inode: &Inode) -> Self {
+    pub(crate) fn of(inode: &Inode) -> Self {
         Self { data: inode.data_id, generation: inode.generation, version: inode.version }
     }
 }
@@ -64,20 +65,25 @@ struct Entry {
     lists: Option<[bool; 2]>,
     /// The kernel has been made to ask for them since it was told them.
     asks: bool,
-    /// Another node was about to change the inode then.
-    recalled: bool,
+    /// Another node has extended the file since the kernel first got its attributes.
+    has_grown: bool,
     /// Names that the kernel was told to believe, each by its hash, and until when.
     names: Vec<(u64, Instant)>,
     /// Of a directory: what the kernel was told.
     directory: Option<Box<Inode>>,
 }
 
+impl Entry {
+    /// The kernel tracks the size of local writes itself.
+    fn is_extended_remotely(&self, inode: &Inode) -> bool {
+        self.has_grown || (!self.asks && self.attributes.is_some_and(|(_, (size, _))| size < inode.length))
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Known {
     entries: Mutex<HashMap<u64, Entry>>,
-    /// State of each file when it was last opened: that of the kernel's pages. Kept for as long as the kernel has the inode, so
-    /// that a data set of any number of files stays in memory where it fits.
-    pages: Mutex<HashMap<u64, Seen>>,
+    pub(crate) pages: PageCache,
     /// Inodes that are being changed, and how many times over.
     changing: Mutex<HashMap<u64, u32>>,
 }
@@ -89,6 +95,7 @@ pub(crate) struct KnownState {
     inode: u64,
     #[prost(message, optional, tag = "2")]
     attributes: Option<Told>,
+    /// Always set. It makes a process of 0.2.0 drop the pages when it sees another version.
     #[prost(bool, tag = "3")]
     recalled: bool,
     #[prost(message, repeated, tag = "4")]
@@ -142,15 +149,6 @@ impl Drop for Changing<'_> {
     }
 }
 
-/// What to do at an open.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct AtOpen {
-    /// The kernel's pages are those of this version.
-    pub(crate) keep_pages: bool,
-    /// The kernel's attributes are of another version.
-    pub(crate) drop_attributes: bool,
-}
-
 impl Known {
     fn with<T>(&self, id: u64, f: impl FnOnce(&mut Entry) -> T) -> T {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
@@ -163,8 +161,9 @@ impl Known {
     /// The kernel gets `inode` in an answer.
     pub(crate) fn told(&self, inode: &Inode) {
         self.with(inode.inode_id, |entry| {
+            entry.has_grown = entry.is_extended_remotely(inode);
             entry.attributes = Some((Seen::of(inode), (inode.length, inode.mtime)));
-            (entry.recalled, entry.asks) = (false, false);
+            entry.asks = false;
             entry.lists = Some([inode.has_access_list, inode.has_default_list]);
             entry.directory = (inode.kind() == InodeKind::Directory).then(|| Box::new(inode.clone()));
         });
@@ -212,25 +211,6 @@ impl Known {
         self.has_name(id, |(other, until)| *other != hash && time.start < *until && *until <= time.end)
     }
 
-    /// Whether `inode` does not show the kernel that its pages are old: another node has changed the data and left
-    /// length and time as they were.
-    pub(crate) fn hides_change(&self, inode: &Inode) -> bool {
-        let (seen, shown) = (Seen::of(inode), (inode.length, inode.mtime));
-        inode.kind() == InodeKind::File
-            && self.with(inode.inode_id, |entry| {
-                let same =
-                    entry.attributes.is_some_and(|(before, was_shown)| before != seen && was_shown == shown);
-                same && (entry.recalled || inode.lease_ms == 0)
-            })
-    }
-
-    /// Records that the kernel has no pages from before this version.
-    pub(crate) fn pages_dropped(&self, inode: &Inode) {
-        self.with(inode.inode_id, |entry| {
-            entry.attributes.iter_mut().for_each(|(seen, _)| *seen = Seen::of(inode))
-        });
-    }
-
     /// A directory that is gone, as programs that still have it open see it.
     pub(crate) fn removed_directory(&self, id: u64) -> Option<Inode> {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
@@ -267,29 +247,18 @@ impl Known {
 
     /// Another node is about to change the inode.
     pub(crate) fn recalled(&self, id: u64) {
-        self.with(id, |entry| {
-            entry.lists = None;
-            entry.recalled = true;
-        });
-        self.has_no_pages(id);
+        self.with(id, |entry| entry.lists = None);
+        self.pages.drop_at_next_open(id);
     }
 
-    /// The kernel has dropped the inode, or is to drop its pages at the next open.
-    pub(crate) fn has_no_pages(&self, id: u64) {
-        let mut pages = lock(&self.pages);
-        pages.remove(&id);
-        if pages.capacity() > MOST.max(4 * pages.len()) {
-            pages.shrink_to_fit();
-        }
+    /// Whether the kernel has a smaller size, or may have discarded the reply with this one.
+    pub(crate) fn may_lack_size(&self, inode: &Inode) -> bool {
+        self.with(inode.inode_id, |entry| entry.is_extended_remotely(inode))
     }
 
-    /// A file is being opened and was found as `inode`.
-    pub(crate) fn opening(&self, inode: &Inode) -> AtOpen {
-        let seen = Seen::of(inode);
-        let keep_pages = lock(&self.pages).insert(inode.inode_id, seen) == Some(seen);
-        let drop_attributes =
-            self.with(inode.inode_id, |entry| entry.attributes.is_none_or(|(told, _)| told != seen));
-        AtOpen { keep_pages, drop_attributes }
+    /// Whether the last attributes sent to the kernel were of this version.
+    pub(crate) fn has_attributes(&self, inode: &Inode) -> bool {
+        self.with(inode.inode_id, |entry| entry.attributes.is_some_and(|(sent, _)| sent == Seen::of(inode)))
     }
 
     /// Of what the kernel can use without a lookup or an open: files that are `open`, directories, names that it believed when the
@@ -312,8 +281,10 @@ impl Known {
             let names: Vec<Believed> = entry.names.iter().filter_map(believed).collect();
             (open.contains(inode) || entry.directory.is_some() || !names.is_empty()).then(|| KnownState {
                 inode: *inode,
-                attributes: entry.attributes.map(told),
-                recalled: entry.recalled,
+                attributes: entry
+                    .attributes
+                    .map(|(sent, shown)| told((self.pages.version(*inode).unwrap_or(sent), shown))),
+                recalled: true,
                 names,
                 directory: entry.directory.clone(),
             })
@@ -327,11 +298,12 @@ impl Known {
         let seen = |Told { data, generation, version, length, mtime }| {
             (Seen { data, generation, version }, (length, mtime))
         };
-        for KnownState { inode, attributes, recalled, names, directory } in known {
+        for KnownState { inode, attributes, names, directory, .. } in known {
             let (attributes, names) = (attributes.map(seen), names.iter().take(NAMES).map(until).collect());
-            self.with(inode, |entry| {
-                *entry = Entry { attributes, recalled, names, directory, ..Entry::default() }
-            });
+            if let (Some((pages, (size, _))), None) = (attributes, &directory) {
+                self.pages.adopt(inode, pages, size);
+            }
+            self.with(inode, |entry| *entry = Entry { attributes, names, directory, ..Entry::default() });
         }
     }
 
@@ -340,7 +312,7 @@ impl Known {
         self.with(id, |entry| {
             *entry = Entry { names: std::mem::take(&mut entry.names), ..Entry::default() };
         });
-        self.has_no_pages(id);
+        self.pages.drop_at_next_open(id);
     }
 }
 
@@ -349,32 +321,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_are_kept_only_for_the_same_version() {
+    fn attributes_are_kept_only_for_the_same_version() {
         let known = Known::default();
         let at = |version| Inode { inode_id: 5, data_id: 1, version, ..Inode::default() };
-        assert_eq!(known.opening(&at(1)), AtOpen { keep_pages: false, drop_attributes: true });
+        assert!(!known.has_attributes(&at(1)));
         known.told(&at(1));
-        assert_eq!(known.opening(&at(1)), AtOpen { keep_pages: true, drop_attributes: false });
-        assert_eq!(known.opening(&at(2)), AtOpen { keep_pages: false, drop_attributes: true });
-        known.told(&at(2));
-        assert_eq!(known.opening(&at(2)), AtOpen { keep_pages: true, drop_attributes: false });
+        assert!(known.has_attributes(&at(1)) && !known.has_attributes(&at(2)));
         known.changed(5);
-        assert_eq!(known.opening(&at(2)), AtOpen { keep_pages: false, drop_attributes: true });
-    }
-
-    #[test]
-    fn pages_are_kept_however_many_files_are_listed_and_read_until_the_kernel_forgets() {
-        let known = Known::default();
-        let file = |inode_id| Inode { inode_id, data_id: 1, ..Inode::default() };
-        let files = 2 * MOST as u64;
-        for id in 0..files {
-            known.told(&file(id));
-            known.opening(&file(id));
-        }
-        assert!((0..files).all(|id| known.opening(&file(id)).keep_pages));
-        (0..files).for_each(|id| known.has_no_pages(id));
-        assert!(lock(&known.pages).capacity() <= MOST);
-        assert!(!known.opening(&file(5)).keep_pages);
+        assert!(!known.has_attributes(&at(1)));
     }
 
     /// If the standard library changes these, the state of a handover needs a new version.
@@ -415,7 +369,7 @@ mod tests {
         known.told(&Inode { inode_id: 8, kind: InodeKind::Directory.into(), ..Inode::default() });
         let paused = Instant::now();
         next.inherit(known.state(&[5].into(), paused), paused);
-        assert_eq!([5, 6, 7].map(|id| next.hides_change(&file(id, 2))), [true, true, false]);
+        assert_eq!([5, 6, 7].map(|id| next.pages.is_outdated(&file(id, 2))), [true, true, false]);
         assert!(next.is_believed(6) && next.removed_directory(8).is_some());
         tokio::time::advance(2 * second).await;
         assert!(!next.is_believed(6));

@@ -30,6 +30,7 @@ mod locks;
 mod metrics;
 mod mount;
 mod names;
+mod page_cache;
 mod rename_race;
 mod resizes;
 mod ring;

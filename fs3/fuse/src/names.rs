@@ -9,7 +9,8 @@ use crate::kernel::{
     Errno, FileAttr, FileType, Generation, INodeNo, Notifier, ReplyAttr, ReplyData, ReplyDirectory,
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyXattr,
 };
-use crate::known::{Changing, Name, hash};
+use crate::known::{Changing, Name, Seen, hash};
+use crate::page_cache::{Purpose, UNKNOWN_SIZE};
 use crate::rename_race::LookupResult;
 use crate::stale_retry::Intent;
 use firefly_metrics::{Calls, Histogram};
@@ -113,6 +114,7 @@ impl Core {
         &self,
         caller: Caller,
         intent: Option<Intent>,
+        purpose: Purpose,
         result: Result<Inode, FsError>,
         asked: RequestStamp,
         reply: ReplyAttr,
@@ -128,7 +130,12 @@ impl Core {
                 if caller.is_alias() {
                     return reply.attr(&Duration::ZERO, &attr(&inode));
                 }
-                self.reply_with_ttls(&inode, None, asked, |attr, ttl, _| reply.attr(ttl, attr)).await;
+                if purpose == Purpose::Size && inode.kind() == InodeKind::File {
+                    // A late `forget` or a handover may have lost the record of this open file.
+                    self.known.pages.adopt(inode.inode_id, Seen::default(), UNKNOWN_SIZE);
+                }
+                self.reply_with_ttls(&inode, None, purpose, asked, |attr, ttl, _| reply.attr(ttl, attr))
+                    .await;
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 reply.error(self.stale_retries.not_found(thread, intent.unwrap_or(Intent::Stat)));
@@ -166,7 +173,7 @@ impl Core {
             self.rename_races.record_lookup(lookup_result, *entry_ttl);
             reply.entry_with_ttls(attr_ttl, entry_ttl, attr, generation(&inode));
         };
-        self.reply_with_ttls(&inode, Some(name), asked, entry).await;
+        self.reply_with_ttls(&inode, Some(name), Purpose::Attributes, asked, entry).await;
     }
 
     /// Has a file stay for a few seconds, whoever removes its name: a thread that looks for the second time can use what it
@@ -198,7 +205,8 @@ impl Core {
             (result, _) => result,
         };
         let intent = handle.is_none().then_some(Intent::Stat);
-        self.attributes(caller, intent, result, asked, reply).await;
+        let purpose = if handle.is_some() { Purpose::Size } else { Purpose::Attributes };
+        self.attributes(caller, intent, purpose, result, asked, reply).await;
     }
 
     // The meta server knows what its rules say of who has the file open for writing, and that a
@@ -217,7 +225,7 @@ impl Core {
             self.drop_pages(id).await;
         }
         let intent = (!change.opened).then_some(Intent::Use);
-        self.attributes(caller, intent, changed, asked, reply).await;
+        self.attributes(caller, intent, Purpose::Change, changed, asked, reply).await;
     }
 
     pub(crate) async fn readlink(&self, id: u64, reply: ReplyData) {
@@ -365,16 +373,10 @@ impl Core {
                 (Some(Entry { inode: Some(inode), .. }), Some(fetched)) => {
                     // What a file that is open here has become since it was listed counts.
                     let inode = self.fs.as_seen(inode.clone());
-                    // The kernel cannot see by itself that its pages are old: it asks for the file alone.
-                    let ttl = if self.known.hides_change(&inode) {
-                        Duration::ZERO
-                    } else {
-                        let left = leases.remaining(&inode, fetched.asked);
-                        let name = Name { parent: dir.id, name: name.as_bytes() };
-                        self.known.named(inode.inode_id, name, left.min(self.options.entry_ttl));
-                        self.attr_ttl(&inode, left)
-                    };
-                    (attr(&inode), ttl)
+                    let left = leases.remaining(&inode, fetched.asked);
+                    let name = Name { parent: dir.id, name: name.as_bytes() };
+                    self.known.named(inode.inode_id, name, left.min(self.options.entry_ttl));
+                    (attr(&inode), self.attr_ttl(&inode, left))
                 }
                 // Of "." and ".." the kernel takes name and number only.
                 _ => {

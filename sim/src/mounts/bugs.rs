@@ -89,6 +89,10 @@ pub enum Bug {
     HiddenObserver,
     /// A prefetch lists a directory without the changes under another node's delegation. It has a directed test.
     DelegatedPrefetch,
+    /// A refresh does not drop the kernel's pages. It has a directed test.
+    StalePages,
+    /// A refresh does not raise the kernel's file size. It has a directed test.
+    StaleSize,
 }
 
 /// The bugs that runs with [`super::Options::recovery`] must find, each by this rule.

@@ -20,6 +20,8 @@ mod library;
 #[cfg(test)]
 mod limits;
 mod network;
+#[cfg(test)]
+mod page_cache;
 mod program;
 mod protocol;
 mod recovery;

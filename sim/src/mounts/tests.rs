@@ -41,7 +41,7 @@ fn a_truncating_node_sees_the_new_length_no_later_than_others() {
             let here = start_node(&cluster, 1, 1).await.system;
             let there = start_node(&cluster, 2, 0).await.system;
             create(&here, vec![1; 100]).await;
-            assert_eq!(length(&here).await, 100);
+            assert_eq!([length(&here).await, length(&here).await], [100; 2]);
             for late in [method::SET_ATTR, method::OPEN] {
                 cluster.network.delay_answers(late, Duration::from_secs(1));
             }
@@ -65,9 +65,9 @@ fn a_new_metadata_server_learns_the_existing_leases() {
             cluster.network.calm();
             let here = start_node(&cluster, 1, 0).await.system;
             let there = start_node(&cluster, 2, 1).await.system;
-            // The node that wrote the file caches its attributes.
+            // The node that wrote the file caches its attributes. The first `stat` only refreshes its pages.
             create(&there, vec![1; 100]).await;
-            assert_eq!(length(&there).await, 100);
+            assert_eq!([length(&there).await, length(&there).await], [100; 2]);
             cluster.kill_meta();
             cluster.start_meta().await;
             call(&here, Call::Truncate { path: "a".into(), length: 10 }).await;

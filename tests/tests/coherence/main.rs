@@ -5,6 +5,7 @@ mod attributes;
 mod content;
 mod lengths;
 mod names;
+mod page_cache;
 mod programs;
 mod writers;
 

@@ -266,6 +266,21 @@ impl Channel {
         self.send(0, code, message, data)
     }
 
+    /// Sends a notification that announces one byte of data, but lets the kernel's copy of that byte fail.
+    pub(super) fn notify_without_data(&self, code: i32, message: Message) -> io::Result<()> {
+        let message = message.finish(0, code, 1);
+        let bytes = message.bytes();
+        if let Route::Simulated(kernel) = &self.route {
+            return kernel(bytes);
+        }
+        let parts = [(bytes.as_ptr(), bytes.len()), (std::ptr::null(), 1)]
+            .map(|(base, iov_len)| libc::iovec { iov_base: base.cast_mut().cast(), iov_len });
+        // SAFETY: the kernel only reads the parts, and reports the null pointer as EFAULT.
+        let written = unsafe { libc::writev(self.device.as_raw_fd(), parts.as_ptr(), 2) };
+        let error = io::Error::last_os_error();
+        if written >= 0 || error.raw_os_error() == Some(libc::EFAULT) { Ok(()) } else { Err(error) }
+    }
+
     fn send(&self, unique: u64, error: i32, message: Message, data: &[u8]) -> io::Result<()> {
         let message = message.finish(unique, error, data.len());
         match &self.route {

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 const INVAL_INODE: i32 = 2;
 const INVAL_ENTRY: i32 = 3;
+const STORE: i32 = 4;
 const INC_EPOCH: i32 = 8;
 
 /// Invalidates the kernel's caches. Each call returns when that is done; ENOENT means that nothing
@@ -64,6 +65,15 @@ impl Notifier {
     pub(crate) fn inval_inode(&self, ino: INodeNo, offset: i64, len: i64) -> io::Result<()> {
         let message = Message::new().u64(ino.0).u64(offset as u64).u64(len as u64);
         self.channel.notify(INVAL_INODE, message, &[])
+    }
+
+    /// Raises the file's size to at least `size`. It waits for a read of the last page.
+    ///
+    /// Only `FUSE_NOTIFY_STORE` can do that, and the kernel ignores an empty one. A real byte could overwrite a
+    /// newer one in a mapped page. But `fuse_notify_store` sets the size before it copies, so the copy may fail.
+    pub(crate) fn raise_size(&self, ino: INodeNo, size: u64) -> io::Result<()> {
+        let Some(last) = size.checked_sub(1) else { return Ok(()) };
+        self.channel.notify_without_data(STORE, Message::new().u64(ino.0).u64(last).u32(1).u32(0))
     }
 
     /// Invalidates an entry and everything below it. Mounts below it are unmounted.

@@ -175,7 +175,7 @@ pub(super) fn take(bug: Option<Bug>, state: &Mutex<State>, message: &[u8]) -> io
             let (inode, offset) = (fields.u64(), fields.u64() as i64);
             state.invalidate_attributes(inode);
             match state.inodes.get_mut(&inode) {
-                Some(cached) if offset >= 0 => cached.drop_pages(),
+                Some(cached) if offset >= 0 && bug != Some(Bug::StalePages) => cached.drop_pages(),
                 None if bug != Some(Bug::EarlyRecall) => return Err(missing()),
                 _ => {}
             }
@@ -189,6 +189,16 @@ pub(super) fn take(bug: Option<Bug>, state: &Mutex<State>, message: &[u8]) -> io
             fields.u32();
             let name = String::from_utf8_lossy(fields.bytes(length)).into_owned();
             state.drop_name((directory, &name)).ok_or_else(missing)?;
+        }
+        notice::STORE if bug == Some(Bug::StaleSize) => {}
+        notice::STORE => {
+            let (inode, offset, length) = (fields.u64(), fields.u64(), fields.u32());
+            let size = offset + u64::from(length);
+            let attributes = &mut state.inodes.get_mut(&inode).ok_or_else(missing)?.attributes;
+            if length > 0 && size > attributes.size {
+                attributes.size = size;
+                state.invalidate_attributes(inode);
+            }
         }
         notice::INC_EPOCH => state.epoch += 1,
         other => panic!("notification {other} is not known"),

@@ -1,0 +1,234 @@
+//! The version of each file in the kernel's page cache.
+//!
+//! The kernel drops a file's pages when a reply shows a new size or time. That is not enough: it discards a
+//! reply that overlaps another one for the same file, and the read then continues with the old pages and size.
+//! So the mount *refreshes* the file before it replies. It drops the pages and raises the size by notifications.
+//!
+//! A refresh makes the kernel discard the reply that follows. No notification can lower the size or set
+//! permissions, so a reply with such a change is sent without a refresh and without a TTL.
+
+use crate::coherence::REPLY_DELIVERY_TIMEOUT;
+use crate::known::Seen;
+use firefly_types::lock;
+use fs3_client::Inode;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use tokio::time::Instant;
+
+/// A smaller table is not worth shrinking.
+const MIN_CAPACITY: usize = 1 << 17;
+
+/// Stands for a size that the mount does not know.
+pub(crate) const UNKNOWN_SIZE: u64 = u64::MAX;
+
+/// What the kernel needs from a reply with attributes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Purpose {
+    /// The size, for a read, write or seek on an open file.
+    Size,
+    /// Possibly also the permissions and the link count.
+    Attributes,
+    /// The result of a change. The kernel may block writeback meanwhile, so a refresh could deadlock.
+    Change,
+}
+
+fn access(inode: &Inode) -> [u32; 4] {
+    [inode.mode, inode.uid, inode.gid, inode.nlink]
+}
+
+struct CachedFile {
+    /// No page is older than this.
+    pages: Seen,
+    /// False: the pages may hold uncommitted writes, so the next open drops them.
+    is_reusable: bool,
+    /// The newest version in any reply.
+    newest: u64,
+    /// An upper bound of the kernel's file size.
+    max_size: u64,
+    access: [u32; 4],
+    /// If the newest version is a truncation: when it was first reported.
+    truncated_at: Option<Instant>,
+    refresh_lock: Option<Arc<tokio::sync::Mutex<()>>>,
+}
+
+impl CachedFile {
+    fn new(pages: Seen, max_size: u64) -> Self {
+        Self {
+            pages,
+            is_reusable: false,
+            newest: pages.version,
+            max_size,
+            access: [0; 4],
+            truncated_at: None,
+            refresh_lock: None,
+        }
+    }
+
+    /// The kernel may have discarded the first replies after a truncation, so the next ones must reach it too.
+    fn may_be_longer(&self, inode: &Inode) -> bool {
+        let is_recent = |at: Instant| at.elapsed() < REPLY_DELIVERY_TIMEOUT;
+        self.max_size > inode.length
+            || (inode.version <= self.newest && self.truncated_at.is_some_and(is_recent))
+    }
+
+    fn is_outdated(&self, inode: &Inode) -> bool {
+        inode.version >= self.pages.version && Seen::of(inode) != self.pages
+    }
+}
+
+/// The files that were opened for reading. Each stays until the kernel evicts its inode, so that a data set
+/// of any number of files stays cached where it fits.
+#[derive(Default)]
+pub(crate) struct PageCache(Mutex<HashMap<u64, CachedFile>>);
+
+impl PageCache {
+    fn with<T>(&self, id: u64, change: impl FnOnce(&mut CachedFile) -> T) -> Option<T> {
+        lock(&self.0).get_mut(&id).map(change)
+    }
+
+    /// The version of the file's pages. `None`: it has none.
+    pub(crate) fn version(&self, id: u64) -> Option<Seen> {
+        self.with(id, |file| file.pages)
+    }
+
+    /// Records an open, and returns whether the kernel may keep its pages.
+    pub(crate) fn open(&self, inode: &Inode, kernel_has_attributes: bool) -> bool {
+        let (seen, mut files) = (Seen::of(inode), lock(&self.0));
+        let file = files.entry(inode.inode_id).or_insert_with(|| match kernel_has_attributes {
+            true => CachedFile { access: access(inode), ..CachedFile::new(seen, inode.length) },
+            false => CachedFile::new(seen, UNKNOWN_SIZE),
+        });
+        std::mem::replace(&mut file.is_reusable, true) && file.pages == seen
+    }
+
+    /// Adds a file unless it is recorded already. With the default version, it needs a refresh.
+    pub(crate) fn adopt(&self, id: u64, pages: Seen, size: u64) {
+        lock(&self.0).entry(id).or_insert_with(|| CachedFile::new(pages, size));
+    }
+
+    pub(crate) fn is_outdated(&self, inode: &Inode) -> bool {
+        self.with(inode.inode_id, |file| file.is_outdated(inode)).unwrap_or(false)
+    }
+
+    /// Whether a refresh is needed, and can replace a reply with these attributes.
+    pub(crate) fn should_refresh(&self, inode: &Inode, purpose: Purpose) -> bool {
+        let decide = |file: &mut CachedFile| {
+            let is_dispensable = match purpose {
+                Purpose::Size => true,
+                Purpose::Attributes => file.access == access(inode),
+                Purpose::Change => false,
+            };
+            is_dispensable && !file.may_be_longer(inode) && file.is_outdated(inode)
+        };
+        self.with(inode.inode_id, decide).unwrap_or(false)
+    }
+
+    /// Serialises the refreshes of a file, so that concurrent readers share one.
+    pub(crate) fn refresh_lock(&self, id: u64) -> Option<Arc<tokio::sync::Mutex<()>>> {
+        self.with(id, |file| file.refresh_lock.get_or_insert_default().clone())
+    }
+
+    /// False: a newer reply has reported a smaller size.
+    pub(crate) fn may_raise_size(&self, inode: &Inode) -> bool {
+        self.with(inode.inode_id, |file| inode.version >= file.newest || inode.length <= file.max_size)
+            .unwrap_or(false)
+    }
+
+    pub(crate) fn refreshed(&self, inode: &Inode) {
+        self.with(inode.inode_id, |file| {
+            file.pages = Seen::of(inode);
+            if inode.version > file.newest {
+                (file.newest, file.truncated_at) = (inode.version, None);
+            }
+        });
+    }
+
+    /// Records a reply without a refresh. With `is_changing`, a local change may still raise the size.
+    pub(crate) fn replied(&self, inode: &Inode, is_changing: bool) {
+        self.with(inode.inode_id, |file| {
+            if inode.version > file.newest {
+                file.truncated_at =
+                    (inode.length < file.max_size && file.max_size != UNKNOWN_SIZE).then(Instant::now);
+            }
+            if inode.version >= file.newest {
+                file.max_size = if is_changing { file.max_size.max(inode.length) } else { inode.length };
+                (file.newest, file.access) = (inode.version, access(inode));
+            }
+        });
+    }
+
+    /// Records that the kernel's size has grown to at least `end` without a reply.
+    pub(crate) fn extended(&self, id: u64, end: u64) {
+        self.with(id, |file| file.max_size = file.max_size.max(end));
+    }
+
+    pub(crate) fn drop_at_next_open(&self, id: u64) {
+        self.with(id, |file| file.is_reusable = false);
+    }
+
+    /// Records that the kernel has evicted the inode.
+    pub(crate) fn forget(&self, id: u64) {
+        let mut files = lock(&self.0);
+        files.remove(&id);
+        if files.capacity() > MIN_CAPACITY.max(4 * files.len()) {
+            files.shrink_to_fit();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file(version: u64, length: u64) -> Inode {
+        Inode { inode_id: 5, data_id: 1, version, length, mode: 0o644, ..Inode::default() }
+    }
+
+    fn opened() -> PageCache {
+        let cache = PageCache::default();
+        assert!(!cache.open(&file(1, 10), true));
+        cache
+    }
+
+    #[test]
+    fn pages_are_kept_only_for_the_same_version() {
+        let cache = opened();
+        assert!(cache.open(&file(1, 10), true) && !cache.open(&file(2, 10), true));
+        cache.refreshed(&file(2, 10));
+        assert!(cache.open(&file(2, 10), true));
+        cache.drop_at_next_open(5);
+        assert!(!cache.open(&file(2, 10), true));
+    }
+
+    #[test]
+    fn pages_of_any_number_of_files_are_kept_until_the_kernel_evicts_them() {
+        let (cache, files) = (PageCache::default(), 2 * MIN_CAPACITY as u64);
+        let open = |inode_id| cache.open(&Inode { inode_id, ..file(1, 0) }, true);
+        assert!(!(0..files).any(open) && (0..files).all(open));
+        (0..files).for_each(|id| cache.forget(id));
+        assert!(lock(&cache.0).capacity() <= MIN_CAPACITY && !open(5));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_smaller_size_or_a_new_mode_is_delivered_before_the_refresh() {
+        for (inode, serves_reads) in [(file(2, 9), false), (Inode { mode: 0o600, ..file(2, 10) }, true)] {
+            let cache = opened();
+            assert_eq!(cache.should_refresh(&inode, Purpose::Size), serves_reads);
+            assert!(!cache.should_refresh(&inode, Purpose::Attributes));
+            cache.replied(&inode, false);
+            assert_eq!(cache.should_refresh(&inode, Purpose::Size), serves_reads);
+            tokio::time::advance(REPLY_DELIVERY_TIMEOUT).await;
+            assert!(cache.should_refresh(&inode, Purpose::Attributes));
+            assert!(!cache.should_refresh(&inode, Purpose::Change));
+        }
+    }
+
+    #[test]
+    fn a_late_refresh_does_not_undo_a_truncation() {
+        let cache = opened();
+        cache.replied(&file(3, 0), false);
+        assert!(!cache.may_raise_size(&file(2, 20)));
+        cache.refreshed(&file(2, 20));
+        assert!(cache.is_outdated(&file(3, 0)));
+    }
+}
