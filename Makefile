@@ -202,10 +202,15 @@ test-oldest-torch: setup-build ## The Python tests on the oldest supported torch
 .PHONY: test-all
 test-all: book test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test slurm-test clients-test kill-matrix torch-suite ## The long runs too
 
-.PHONY: bench
-bench: setup-build digits ## Figures, as ratios against peers in the same run
-	@deploy/setup.sh bench containers torch checks
+.PHONY: bench-client
+bench-client: setup-build ## Everyday work on the mount, and many library clients
+	@deploy/setup.sh bench torch
 	cargo build --release --workspace --lib --bins --bench '*'
+	tests/bench/client.sh $(FF) $(PYTHON)
+
+.PHONY: bench
+bench: bench-client digits ## Figures, as ratios against peers in the same run
+	@deploy/setup.sh containers checks
 	$(MAKE) python
 	tests/bench/run.sh $(FF) $(PYTHON)
 	cargo bench --workspace --bench scale

@@ -21,7 +21,6 @@ finish() {
     umount "$work/device" >/dev/null 2>&1 || true
     rm -f "$image"
     "$ff" fs umount "$work/second" >/dev/null 2>&1 || true
-    "$ff" fs umount "$work/relaxed" >/dev/null 2>&1 || true
     "$ff" fs umount "$work/mnt" >/dev/null 2>&1 || true
     "$ff" down >/dev/null 2>&1 || true
     rm -rf "$work"
@@ -52,7 +51,6 @@ fi
 "$python" "$here/llama.py" --json "$out/llama.json"
 
 cargo bench --workspace --bench cluster -- --dir "$work/fs3" --json "$out/fs3-cluster.json" | tee "$out/fs3-cluster.txt"
-cargo bench --workspace --bench many_clients | tee "$out/many-clients.txt"
 # What overwrites cost the device is counted on one that nobody else writes to.
 truncate -s 4G "$image"
 mkfs.ext4 -q "$image"
@@ -71,10 +69,6 @@ cargo bench --workspace --bench crowd -- --dir "$work" | tee "$out/crowd.txt"
 if "$ff" fs mount "$work/mnt" >/dev/null; then
     mkdir "$work/local"
     "$python" "$here/fs.py" --mount "$work/mnt" --local "$work/local" --json "$out/fs.json"
-    "$ff" fs mount --relaxed-close "$work/relaxed" >/dev/null
-    "$python" "$here/everyday.py" --ff "$ff" --local "$work/local" "fs3=$work/mnt" "relaxed=$work/relaxed" \
-        --json "$out/everyday.json"
-    "$ff" fs umount "$work/relaxed" >/dev/null
     "$python" "$here/containers.py" --ff "$ff" --mount "$work/mnt" --local "$work/local" --json "$out/containers.json"
     "$python" "$here/records.py" --mount "$work/mnt" --json "$out/records.json"
     "$ff" fs mount "$work/second" >/dev/null

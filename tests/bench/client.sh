@@ -1,0 +1,44 @@
+#!/usr/bin/env bash
+# The benchmarks of the fs3 client: everyday work on a mount, and many library clients.
+#
+#   tests/bench/client.sh FF PYTHON [OUT_DIRECTORY]
+#
+# PEERS="NAME=MOUNT ..." adds other file systems. SCANNED is the number of files in the memory test.
+set -euo pipefail
+
+ff=$(realpath "$1")
+python=$(realpath -s "$2")
+out=$(realpath -m "${3:-.cache/bench}")
+mkdir -p "$out"
+work=$(mktemp -d "$out/client.XXXXXX")
+export FIREFLY_STATE=$work/state
+mounts=()
+
+mount_as() { # NAME OPTION...
+    "$ff" fs mount "${@:2}" "$work/$1" >/dev/null && mounts+=("$1=$work/$1")
+}
+
+finish() {
+    for mount in "${mounts[@]}"; do
+        "$ff" fs umount "${mount#*=}" >/dev/null || true
+    done
+    "$ff" down >/dev/null 2>&1 || true
+    rm -rf "$work"
+}
+trap finish EXIT
+
+cargo bench --workspace --bench many_clients -- ${SCANNED:+--scanned "$SCANNED"} | tee "$out/many-clients.txt"
+
+"$ff" up --port-base 0 >/dev/null
+if ! mount_as fs3; then
+    echo "cannot mount fs3, so everyday work was not measured: run this as root, with /dev/fuse" >&2
+    exit
+fi
+mount_as relaxed --relaxed-close
+if grep -qs Y /sys/module/fuse/parameters/enable_uring; then
+    mount_as io_uring --io-uring
+fi
+mkdir "$work/local"
+read -ra peers <<<"${PEERS:-}"
+"$python" "$(dirname "$0")/everyday.py" --ff "$ff" --local "$work/local" "${mounts[@]}" "${peers[@]}" \
+    --json "$out/everyday.json"
