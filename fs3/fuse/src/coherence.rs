@@ -164,7 +164,8 @@ impl Core {
         }
         // Order matters: a larger size would expose the zeros at the end of the old last page.
         self.drop_pages(id).await;
-        if pages.may_raise_size(inode) {
+        // The notification could reach the kernel after the reply to a local truncation.
+        if !self.resizes.is_in_flight(id) && pages.may_raise_size(inode) {
             self.notify_patiently("size", move |notifier| notifier.raise_size(INodeNo(id), size)).await;
             pages.extended(id, size);
         }

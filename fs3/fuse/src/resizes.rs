@@ -27,6 +27,10 @@ impl Resizes {
         Resize { resizes: self, inode, end }
     }
 
+    pub(crate) fn is_in_flight(&self, inode: u64) -> bool {
+        lock(&self.0).contains_key(&inode)
+    }
+
     /// Waits for the request in flight on this file. Returns whether there was one.
     pub(crate) async fn wait(&self, inode: u64) -> bool {
         let Some(mut end) = lock(&self.0).get(&inode).cloned() else { return false };
