@@ -10,7 +10,7 @@
 
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, socket_with};
 use std::io;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::OwnedFd;
 
 /// First port of the range.
@@ -21,7 +21,7 @@ const COUNT: u16 = 12_000;
 /// A port that no other job of this machine gets.
 pub(crate) struct Claim {
     port: u16,
-    listener: Option<TcpListener>,
+    socket: Option<OwnedFd>,
     _name: OwnedFd,
     /// The port before it.
     before: Option<Box<Claim>>,
@@ -34,7 +34,7 @@ impl Claim {
 
     /// Leaves the port to the rank; the claim on its number stays.
     pub(crate) fn release_socket(&mut self) {
-        self.listener = None;
+        self.socket = None;
         if let Some(before) = &mut self.before {
             before.release_socket();
         }
@@ -63,13 +63,26 @@ fn try_claim(port: u16) -> Option<Claim> {
     let name = socket_with(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::CLOEXEC, None).ok()?;
     let address = SocketAddrUnix::new_abstract_name(format!("firefly-port-{port}").as_bytes()).ok()?;
     bind(&name, &address).ok()?;
-    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).ok()?;
-    Some(Claim { port, listener: Some(listener), _name: name, before: None })
+    // It must not listen: early clients retry after a refusal, but not after a connection that is reset.
+    let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None).ok()?;
+    bind(&socket, &SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, port)).ok()?;
+    Some(Claim { port, socket: Some(socket), _name: name, before: None })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::net::{TcpListener, TcpStream};
+
+    #[test]
+    fn a_reserved_port_refuses_connections_and_other_listeners() {
+        let mut reserved = claim(1 << 41, 1, false).unwrap();
+        let address = (Ipv4Addr::LOCALHOST, reserved.port());
+        assert_eq!(TcpStream::connect(address).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        assert_eq!(TcpListener::bind(address).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        reserved.release_socket();
+        TcpListener::bind(address).unwrap();
+    }
 
     #[test]
     fn a_port_is_claimed_once_until_its_holder_is_gone() {
