@@ -106,8 +106,8 @@ impl Core {
         // Order matters: a concurrent change either invalidates these attributes or is seen below.
         self.known.told(inode);
         let is_changing = self.known.is_changing(inode.inode_id);
-        self.known.pages.replied(inode, is_changing);
-        if is_changing || self.known.pages.is_outdated(inode) {
+        let is_outdated = self.known.pages.replied(inode, is_changing);
+        if is_changing || is_outdated {
             return Duration::ZERO;
         }
         crate::attr::attr_ttl(inode, self.options.attr_ttl.min(remaining))

@@ -8,8 +8,7 @@ use crate::kernel::{
     CopyRange, Errno, FileAttr, FileHandle, FopenFlags, Generation, LockOwner, ReplyCreate, ReplyData,
     ReplyEmpty, ReplyLseek, ReplyOpen, ReplyWrite,
 };
-use crate::known::{Name, Seen, hash};
-use crate::page_cache::UNKNOWN_SIZE;
+use crate::known::{Name, hash};
 use crate::stale_retry::Intent;
 use fs3_client::{Credentials, Durability, File, FsError, Inode, SetAttr};
 use std::time::Duration;
@@ -102,7 +101,7 @@ impl Core {
         let pages = &self.known.pages;
         if !is_direct && flags & libc::O_TRUNC == 0 {
             if self.known.may_lack_size(inode) {
-                pages.adopt(inode.inode_id, Seen::default(), UNKNOWN_SIZE);
+                pages.adopt_unknown(inode.inode_id);
             }
             if pages.is_outdated(inode) {
                 self.refresh_pages(inode).await;

@@ -9,8 +9,8 @@ use crate::kernel::{
     Errno, FileAttr, FileType, Generation, INodeNo, Notifier, ReplyAttr, ReplyData, ReplyDirectory,
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyXattr,
 };
-use crate::known::{Changing, Name, Seen, hash};
-use crate::page_cache::{Purpose, UNKNOWN_SIZE};
+use crate::known::{Changing, Name, hash};
+use crate::page_cache::Purpose;
 use crate::rename_race::LookupResult;
 use crate::stale_retry::Intent;
 use firefly_metrics::{Calls, Histogram};
@@ -132,7 +132,7 @@ impl Core {
                 }
                 if purpose == Purpose::Size && inode.kind() == InodeKind::File {
                     // A late `forget` or a handover may have lost the record of this open file.
-                    self.known.pages.adopt(inode.inode_id, Seen::default(), UNKNOWN_SIZE);
+                    self.known.pages.adopt_unknown(inode.inode_id);
                 }
                 self.reply_with_ttls(&inode, None, purpose, asked, |attr, ttl, _| reply.attr(ttl, attr))
                     .await;
@@ -369,6 +369,10 @@ impl Core {
         // No recall ends before the answer has left.
         let leases = self.fs.leases();
         for Listing { id, next, name, entry } in listed.from(dir.id, offset) {
+            // The attributes are recorded as delivered below.
+            if !reply.fits(name) {
+                break;
+            }
             let (attr, ttl) = match (entry, &listed.fetched) {
                 (Some(Entry { inode: Some(inode), .. }), Some(fetched)) => {
                     // What a file that is open here has become since it was listed counts.
@@ -385,9 +389,7 @@ impl Core {
                 }
             };
             let life = entry.and_then(|entry| entry.inode.as_ref()).map_or(Generation(0), generation);
-            if reply.add(INodeNo(id), next, name, &ttl.min(self.options.entry_ttl), &attr, life) {
-                break;
-            }
+            reply.add(INodeNo(id), next, name, &ttl.min(self.options.entry_ttl), &attr, life);
         }
         reply.ok();
     }

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 const MIN_CAPACITY: usize = 1 << 17;
 
 /// Stands for a size that the mount does not know.
-pub(crate) const UNKNOWN_SIZE: u64 = u64::MAX;
+const UNKNOWN_SIZE: u64 = u64::MAX;
 
 /// What the kernel needs from a reply with attributes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,6 +31,14 @@ pub(crate) enum Purpose {
     /// The result of a change. The kernel may block writeback meanwhile, so a refresh could deadlock.
     Change,
 }
+
+/// Whether the kernel may have yet to apply a reply that was sent at this time.
+fn is_in_flight(sent_at: Option<Instant>) -> bool {
+    sent_at.is_some_and(|at| at.elapsed() < REPLY_DELIVERY_TIMEOUT)
+}
+
+/// Matches no inode.
+const UNKNOWN_ACCESS: [u32; 4] = [u32::MAX; 4];
 
 fn access(inode: &Inode) -> [u32; 4] {
     [inode.mode, inode.uid, inode.gid, inode.nlink]
@@ -46,6 +54,8 @@ struct CachedFile {
     /// An upper bound of the kernel's file size.
     max_size: u64,
     access: [u32; 4],
+    /// When `access` was first reported.
+    access_changed_at: Option<Instant>,
     /// If the newest version is a truncation: when it was first reported.
     truncated_at: Option<Instant>,
     refresh_lock: Option<Arc<tokio::sync::Mutex<()>>>,
@@ -58,7 +68,8 @@ impl CachedFile {
             is_reusable: false,
             newest: pages.version,
             max_size,
-            access: [0; 4],
+            access: UNKNOWN_ACCESS,
+            access_changed_at: None,
             truncated_at: None,
             refresh_lock: None,
         }
@@ -66,9 +77,7 @@ impl CachedFile {
 
     /// The kernel may have discarded the first replies after a truncation, so the next ones must reach it too.
     fn may_be_longer(&self, inode: &Inode) -> bool {
-        let is_recent = |at: Instant| at.elapsed() < REPLY_DELIVERY_TIMEOUT;
-        self.max_size > inode.length
-            || (inode.version <= self.newest && self.truncated_at.is_some_and(is_recent))
+        self.max_size > inode.length || (inode.version <= self.newest && is_in_flight(self.truncated_at))
     }
 
     fn is_outdated(&self, inode: &Inode) -> bool {
@@ -101,9 +110,14 @@ impl PageCache {
         std::mem::replace(&mut file.is_reusable, true) && file.pages == seen
     }
 
-    /// Adds a file unless it is recorded already. With the default version, it needs a refresh.
+    /// Adds a file unless it is recorded already.
     pub(crate) fn adopt(&self, id: u64, pages: Seen, size: u64) {
         lock(&self.0).entry(id).or_insert_with(|| CachedFile::new(pages, size));
+    }
+
+    /// As [`Self::adopt`], for a file that needs a refresh.
+    pub(crate) fn adopt_unknown(&self, id: u64) {
+        self.adopt(id, Seen::default(), UNKNOWN_SIZE);
     }
 
     pub(crate) fn is_outdated(&self, inode: &Inode) -> bool {
@@ -115,10 +129,10 @@ impl PageCache {
         let decide = |file: &mut CachedFile| {
             let is_dispensable = match purpose {
                 Purpose::Size => true,
-                Purpose::Attributes => file.access == access(inode),
+                Purpose::Attributes => file.access == access(inode) && !is_in_flight(file.access_changed_at),
                 Purpose::Change => false,
             };
-            is_dispensable && !file.may_be_longer(inode) && file.is_outdated(inode)
+            file.is_outdated(inode) && is_dispensable && !file.may_be_longer(inode)
         };
         self.with(inode.inode_id, decide).unwrap_or(false)
     }
@@ -137,6 +151,10 @@ impl PageCache {
     pub(crate) fn refreshed(&self, inode: &Inode) {
         self.with(inode.inode_id, |file| {
             file.pages = Seen::of(inode);
+            // The refresh may have made the kernel discard the reply with the new permissions.
+            if is_in_flight(file.access_changed_at) {
+                file.access = UNKNOWN_ACCESS;
+            }
             if inode.version > file.newest {
                 (file.newest, file.truncated_at) = (inode.version, None);
             }
@@ -144,7 +162,8 @@ impl PageCache {
     }
 
     /// Records a reply without a refresh. With `is_changing`, a local change may still raise the size.
-    pub(crate) fn replied(&self, inode: &Inode, is_changing: bool) {
+    /// Returns whether the kernel's pages are outdated.
+    pub(crate) fn replied(&self, inode: &Inode, is_changing: bool) -> bool {
         self.with(inode.inode_id, |file| {
             if inode.version > file.newest {
                 file.truncated_at =
@@ -152,9 +171,14 @@ impl PageCache {
             }
             if inode.version >= file.newest {
                 file.max_size = if is_changing { file.max_size.max(inode.length) } else { inode.length };
-                (file.newest, file.access) = (inode.version, access(inode));
+                file.newest = inode.version;
+                if file.access != access(inode) {
+                    (file.access, file.access_changed_at) = (access(inode), Some(Instant::now()));
+                }
             }
-        });
+            file.is_outdated(inode)
+        })
+        .unwrap_or(false)
     }
 
     /// Records that the kernel's size has grown to at least `end` without a reply.
@@ -217,10 +241,20 @@ mod tests {
             assert!(!cache.should_refresh(&inode, Purpose::Attributes));
             cache.replied(&inode, false);
             assert_eq!(cache.should_refresh(&inode, Purpose::Size), serves_reads);
+            assert!(!cache.should_refresh(&inode, Purpose::Attributes));
             tokio::time::advance(REPLY_DELIVERY_TIMEOUT).await;
             assert!(cache.should_refresh(&inode, Purpose::Attributes));
             assert!(!cache.should_refresh(&inode, Purpose::Change));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_mode_is_delivered_again_if_a_refresh_overlapped_its_reply() {
+        let (cache, private) = (opened(), |version| Inode { mode: 0o600, ..file(version, 10) });
+        cache.replied(&private(2), false);
+        cache.refreshed(&private(2));
+        tokio::time::advance(REPLY_DELIVERY_TIMEOUT).await;
+        assert!(!cache.should_refresh(&private(3), Purpose::Attributes));
     }
 
     #[test]

@@ -3,8 +3,17 @@
 use crate::with_nodes;
 use std::fs::{self, File, OpenOptions};
 use std::io::{Seek, SeekFrom};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::process::Command;
+use std::sync::Barrier;
+use std::time::Duration;
+
+/// The kernel's permission check, without a lookup of the file's name.
+fn is_executable(file: &File) -> bool {
+    // SAFETY: the descriptor is open, and the path is a C string.
+    unsafe { libc::faccessat(file.as_raw_fd(), c"".as_ptr(), libc::X_OK, libc::AT_EMPTY_PATH) == 0 }
+}
 
 #[test]
 fn a_read_sees_the_last_write_while_other_threads_stat_and_read_the_file() {
@@ -58,5 +67,51 @@ fn the_first_call_after_a_change_sees_the_new_size_and_mode() {
             fs::set_permissions(&there, fs::Permissions::from_mode(mode)).unwrap();
             assert_eq!(Command::new(&here).status().is_ok(), mode == 0o755, "mode {mode:o}");
         }
+    });
+}
+
+#[test]
+fn a_new_mode_applies_to_a_file_that_did_not_fit_into_a_listing() {
+    with_nodes(|nodes| {
+        let [here, there] = nodes.directory();
+        let names: Vec<_> = (0..20).map(|number| format!("{number:0255}")).collect();
+        names.iter().for_each(|name| fs::write(there.join(name), "text").unwrap());
+        let files: Vec<_> = names.iter().map(|name| File::open(here.join(name)).unwrap()).collect();
+        for name in &names {
+            fs::set_permissions(there.join(name), fs::Permissions::from_mode(0o755)).unwrap();
+        }
+        let (directory, mut buffer) = (File::open(&here).unwrap(), [0_u8; 4096]);
+        // SAFETY: the buffer has this length. That of `read_dir` would hold all names.
+        let length = unsafe {
+            libc::syscall(libc::SYS_getdents64, directory.as_raw_fd(), buffer.as_mut_ptr(), buffer.len())
+        };
+        assert!(length > 0);
+        // The mount repeats a new mode for 250 ms, which would hide a reply that it never sent.
+        std::thread::sleep(Duration::from_millis(300));
+        assert_eq!(files.iter().position(|file| !is_executable(file)), None);
+    });
+}
+
+#[test]
+fn a_new_mode_applies_to_all_concurrent_permission_checks() {
+    const THREADS: usize = 4;
+    with_nodes(|nodes| {
+        let [here, there] = nodes.directory().map(|directory| directory.join("file"));
+        fs::write(&there, "text").unwrap();
+        let (file, start) = (File::open(here).unwrap(), Barrier::new(THREADS));
+        let mut wrong = 0;
+        for mode in [0o755, 0o644].repeat(100) {
+            fs::set_permissions(&there, fs::Permissions::from_mode(mode)).unwrap();
+            let is_wrong = || {
+                start.wait();
+                usize::from(is_executable(&file) != (mode == 0o755))
+            };
+            std::thread::scope(|scope| {
+                for thread in [(); THREADS].map(|()| scope.spawn(is_wrong)) {
+                    wrong += thread.join().unwrap();
+                }
+            });
+        }
+        assert_eq!(wrong, 0);
     });
 }

@@ -136,6 +136,18 @@ impl Entries {
         Self { bytes: Vec::with_capacity((capacity as usize).min(64 << 10)), capacity: capacity as usize }
     }
 
+    /// The length with one more entry, if that fits.
+    fn end_with(&self, attribute_bytes: usize, name: &[u8]) -> Option<usize> {
+        let end = self.bytes.len() + (attribute_bytes + 24 + name.len()).next_multiple_of(8);
+        (end <= self.capacity).then_some(end)
+    }
+
+    pub(crate) fn fits_with_attributes(&self, name: &[u8]) -> bool {
+        /// The size of `fuse_entry_out`.
+        const ATTRIBUTE_BYTES: usize = 128;
+        self.end_with(ATTRIBUTE_BYTES, name).is_some()
+    }
+
     /// Adds a `fuse_dirent`, preceded by the attributes in `before` if given. Returns true if it
     /// does not fit.
     pub(crate) fn add(
@@ -147,11 +159,7 @@ impl Entries {
         name: &[u8],
     ) -> bool {
         let before = before.map_or(&[][..], Message::body);
-        let length = (before.len() + 24 + name.len()).next_multiple_of(8);
-        if self.bytes.len() + length > self.capacity {
-            return true;
-        }
-        let end = self.bytes.len() + length;
+        let Some(end) = self.end_with(before.len(), name) else { return true };
         self.bytes.extend_from_slice(before);
         self.bytes.extend_from_slice(&ino.0.to_ne_bytes());
         self.bytes.extend_from_slice(&offset.to_ne_bytes());

@@ -311,7 +311,11 @@ impl ReplyDirectoryPlus {
         Self(ReplyDirectory::to(request, size))
     }
 
-    /// As [`ReplyDirectory::add`].
+    pub(crate) fn fits(&self, name: &OsStr) -> bool {
+        self.0.entries.fits_with_attributes(name.as_bytes())
+    }
+
+    /// As [`ReplyDirectory::add`], for an entry that [fits](Self::fits).
     pub(crate) fn add(
         &mut self,
         ino: INodeNo,
@@ -320,9 +324,10 @@ impl ReplyDirectoryPlus {
         ttl: &Duration,
         attr: &FileAttr,
         generation: Generation,
-    ) -> bool {
+    ) {
         let entry = Message::new().entry(attr.ino, generation.0, ttl, ttl, attr);
-        self.0.entries.add(Some(&entry), ino, offset, attr.kind, name.as_bytes())
+        let is_full = self.0.entries.add(Some(&entry), ino, offset, attr.kind, name.as_bytes());
+        debug_assert!(!is_full);
     }
 
     pub(crate) fn ok(self) {
