@@ -19,6 +19,12 @@ fn key(request: &ReadDirRequest) -> Key {
     (request.inode_id, request.cursor.clone(), request.limit)
 }
 
+fn memory((_, cursor, _): &Key, page: &Page) -> usize {
+    // A decoded inode's lists take about as much memory as its encoding.
+    let entries: usize = page.entries.iter().map(|entry| size_of_val(entry) + 2 * entry.0.len()).sum();
+    size_of::<Page>() + cursor.len() + entries
+}
+
 #[derive(Default)]
 struct State {
     pages: HashMap<Key, (Arc<Page>, Mark)>,
@@ -44,12 +50,12 @@ impl ListingCache {
 
     /// Keeps a page that was read after `since`, unless the cache is full.
     pub(crate) fn insert(&self, request: &ReadDirRequest, page: Page, since: Mark) {
-        // A decoded inode's lists take about as much memory as its encoding.
-        let entries: usize = page.entries.iter().map(|entry| size_of_val(entry) + 2 * entry.0.len()).sum();
-        let mut state = lock(&self.0);
-        state.bytes += size_of::<Page>() + request.cursor.len() + entries;
-        if state.bytes <= MAX_BYTES {
-            state.pages.insert(key(request), (Arc::new(page), since));
+        let (key, mut state) = (key(request), lock(&self.0));
+        let replaced = state.pages.get(&key).map_or(0, |(old, _)| memory(&key, old));
+        let bytes = state.bytes - replaced + memory(&key, &page);
+        if bytes <= MAX_BYTES {
+            state.bytes = bytes;
+            state.pages.insert(key, (Arc::new(page), since));
         }
     }
 }

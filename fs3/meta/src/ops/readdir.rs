@@ -25,7 +25,7 @@ pub(crate) struct Page {
 
 impl Page {
     /// The inodes of the entries.
-    pub(crate) fn inodes(&self) -> impl Iterator<Item = InodeId> + Clone {
+    pub(crate) fn inodes(&self) -> impl Iterator<Item = InodeId> {
         self.entries.iter().filter_map(|(_, inode)| Some(inode.as_ref()?.id))
     }
 }
