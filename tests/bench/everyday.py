@@ -192,6 +192,8 @@ def torch_requests(ff: Path, mount: Path, work: Path) -> list[float]:
 
 def measure(places: dict[str, Path], rounds: int, only: str) -> dict[str, dict[str, list[Sample]]]:
     archive = places["local"] / "tree.tar"
+    # Without byte code in the tree, an import would measure the compiler.
+    run(sys.executable, "-E", "-c", f"import {', '.join(PACKAGES)}")
     with tarfile.open(archive, "w") as tar:
         for package in PACKAGES:
             tar.add(SITE / package, package)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# All benches on this machine: starts a cluster of its own, measures, takes it down.
+# All benches but those of client.sh: starts a cluster of its own, measures, takes it down.
 #
 #   tests/bench/run.sh FF PYTHON [OUT_FOLDER]      tables on stdout, JSON files in OUT_FOLDER
 #
