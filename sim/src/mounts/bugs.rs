@@ -5,9 +5,11 @@ use crate::durability::Rule;
 use firefly_proto::meta::*;
 use firefly_proto::methods::{locks, meta as method};
 use firefly_types::key::VerifiedKey;
+use firefly_types::lock;
 use fs3_meta::{Meta, MetaError};
 use prost::Message;
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 
 /// An injected bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,6 +45,8 @@ pub enum Bug {
     LostMove,
     /// A cached listing misses an entry.
     LostName,
+    /// The server reuses a listing after its directory has changed.
+    StaleListing,
     /// Polls renew leases, but do not bring the recalls.
     EndlessRenewal,
     /// A listing comes with a lease that the server has not recorded.
@@ -124,6 +128,7 @@ pub const BUGS: &[Bug] = &[
     Bug::FullHole,
     Bug::LostMove,
     Bug::LostName,
+    Bug::StaleListing,
     Bug::EndlessRenewal,
     Bug::UnrecordedLease,
     Bug::SilentOwnChange,
@@ -155,10 +160,14 @@ fn modified<M: Message + Default>(head: &[u8], change: impl FnOnce(&mut M)) -> V
     message.encode_to_vec()
 }
 
+/// For [`Bug::StaleListing`]: the last complete listing of each directory.
+pub(super) type Listings = Arc<Mutex<BTreeMap<u64, Vec<Entry>>>>;
+
 /// The metadata server as one node reaches it.
 pub(super) struct Connection {
     pub(super) meta: Arc<Meta>,
     pub(super) key: Option<Arc<VerifiedKey>>,
+    pub(super) listings: Listings,
 }
 
 impl Connection {
@@ -208,6 +217,19 @@ pub(super) async fn answer(
             let lose =
                 |reply: &mut ReadDirReply| reply.entries.retain(|entry| !is_prefetch || entry.name != b"b");
             Ok(modified(&meta.handle(method, head).await?, lose))
+        }
+        (Some(Bug::StaleListing), method::READ_DIR) => {
+            let request = ReadDirRequest::decode(head).expect("a valid message");
+            // Listings for a key contain its tickets.
+            let is_shared = request.with_attributes && request.cursor.is_empty() && meta.key.is_none();
+            Ok(modified(&meta.handle(method, head).await?, |reply: &mut ReadDirReply| {
+                if is_shared
+                    && reply.end
+                    && let Some(last) = lock(&meta.listings).insert(request.inode_id, reply.entries.clone())
+                {
+                    reply.entries = last;
+                }
+            }))
         }
         (Some(Bug::EndlessRenewal), method::WATCH) => {
             let request = WatchRequest::decode(head).expect("a valid message");

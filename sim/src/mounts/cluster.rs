@@ -96,6 +96,7 @@ fn late(node: u32, since: Duration, done: Duration) -> Option<Absence> {
 struct Server {
     meta: Arc<Meta>,
     tasks: JoinSet<()>,
+    listings: bugs::Listings,
 }
 
 pub(super) struct Cluster {
@@ -278,7 +279,7 @@ impl Cluster {
                     .expect("the in-memory store does not fail");
             }
         });
-        *lock(&self.server) = Some(Server { meta, tasks });
+        *lock(&self.server) = Some(Server { meta, tasks, listings: Arc::default() });
     }
 
     /// The running metadata server.
@@ -342,7 +343,7 @@ impl Cluster {
         head: &[u8],
     ) -> Option<oneshot::Receiver<RawReply>> {
         let mut server = lock(&self.server);
-        let Server { meta, tasks } = server.as_mut()?;
+        let Server { meta, tasks, listings } = server.as_mut()?;
         // Reap finished tasks.
         while tasks.try_join_next().is_some() {}
         if method == method::BATCH {
@@ -352,7 +353,8 @@ impl Cluster {
             self.counts.add("metadata requests");
         }
         let (sender, answer) = oneshot::channel();
-        let meta = bugs::Connection { meta: meta.clone(), key: self.key_of(node) };
+        let meta =
+            bugs::Connection { meta: meta.clone(), key: self.key_of(node), listings: listings.clone() };
         let (head, options, cluster) = (head.to_vec(), self.options, self.clone());
         tasks.spawn(async move {
             let began = elapsed().as_secs_f64();
