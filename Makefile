@@ -10,6 +10,7 @@ unexport PYTHONDONTWRITEBYTECODE
 FF := target/release/ff
 DIST := target/dist
 PYTHON := .venv/bin/python
+END_TO_END := --package={firefly-tests,firefly-cli,firefly-reduce-ffi,firefly-checkpoint,fs3-ring}
 # Arguments for quickstart, sim, ...: make quickstart ARGS=--keep
 ARGS ?=
 SEEDS ?= 2000
@@ -133,9 +134,10 @@ sim-sched: setup-build ## How well the scheduler schedules, simulated: make sim-
 
 .PHONY: faults
 faults: setup-build ## Real processes under faults, with a history checker: make faults SECONDS=600 SEED=7
-	cargo build -p firefly-cli
+	@# The same packages as in tests/run.sh, so that no dependency is compiled twice.
+	cargo build $(END_TO_END) --bins
 	FIREFLY_FAULTS_SECONDS=$(SECONDS) FIREFLY_FAULTS_SEED=$(SEED) FIREFLY_FAULTS_ROUNDS=$(ROUNDS) \
-		cargo test -p firefly-tests --test all -- --include-ignored --nocapture nemesis:: mounts:: durability:: outages:: \
+		cargo test $(END_TO_END) --test all -- --include-ignored --nocapture nemesis:: mounts:: durability:: outages:: \
 		--test-threads=1
 
 .PHONY: fuzz

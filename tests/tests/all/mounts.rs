@@ -9,12 +9,13 @@ use firefly_sim::posix::{Call, History, Hold, Operation, Reply, Verdict, check, 
 use firefly_tests::programs::{Program, Shared, unshare_descriptors};
 use firefly_tests::rig::{Rig, SERVERS, lossy};
 use firefly_tests::{eventually, ff};
+use fs3_core::leases::LEASE;
 use fs3_mount::MountProcess;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// Networks of the mounts.
@@ -156,8 +157,8 @@ impl Mounts {
     }
 
     /// Runs programs in a new directory and injects a fault meanwhile. `Err` has two overlapping holds of one
-    /// lock.
-    fn history(&mut self, seed: u64, fault: Fault) -> Result<History, [Hold; 2]> {
+    /// lock. With `is_cached`, the fault begins while all mounts hold leases on the files.
+    fn history(&mut self, seed: u64, fault: Fault, is_cached: bool) -> Result<History, [Hold; 2]> {
         self.histories += 1;
         let name = format!("history-{}", self.histories);
         let shared = Shared::default();
@@ -168,6 +169,15 @@ impl Mounts {
             Program::new(&shared, directory, *node, number, seed)
         };
         let mut all = program(&directories[0], 0).prepare();
+        if is_cached {
+            all.add(program(&directories[0], 100).run(CALLS, Duration::ZERO));
+            // The server grants no lease on an inode that another node has changed recently.
+            std::thread::sleep(3 * LEASE);
+            for directory in &directories {
+                all.add(program(directory, 500_000 + directory.1).read_all());
+            }
+        }
+        let ready = &AtomicUsize::new(0);
         let death = std::thread::scope(|scope| {
             let mut programs = Vec::new();
             for directory in directories.iter().cycle().take(PROGRAMS) {
@@ -175,11 +185,16 @@ impl Mounts {
                 let pause = Duration::from_millis(if fault == Fault::Nothing { 2 } else { 40 });
                 programs.push(scope.spawn(move || {
                     unshare_descriptors();
-                    program(directory, number).run(CALLS, pause)
+                    let program = program(directory, number);
+                    ready.fetch_add(1, Ordering::Relaxed);
+                    program.run(CALLS, pause)
                 }));
             }
-            let begun = self.rng.random_range(1..PROGRAMS * CALLS / 3) as u64;
-            eventually("the programs begin", || shared.calls.load(Ordering::Relaxed) >= begun);
+            eventually("the programs open their directory", || ready.load(Ordering::Relaxed) == PROGRAMS);
+            if !is_cached {
+                let begun = self.rng.random_range(1..PROGRAMS * CALLS / 3) as u64;
+                eventually("the programs begin", || shared.calls.load(Ordering::Relaxed) >= begun);
+            }
             let death = self.inject(fault, &shared);
             programs.into_iter().for_each(|program| all.add(program.join().expect("a program ends")));
             death
@@ -233,13 +248,15 @@ fn histories_of_three_mounts_under_faults_are_linearizable() {
     let (mut count, mut unknown, mut undecided) = (0, 0, 0);
     let mut injected = BTreeMap::new();
     for round in 0.. {
-        // Each kind once, then at random until the time is over.
-        let fault =
-            FAULTS.get(round).copied().unwrap_or_else(|| FAULTS[mounts.rng.random_range(0..FAULTS.len())]);
-        if round >= FAULTS.len() && started.elapsed().as_secs() >= seconds.unwrap_or(0) {
+        // Each kind without and with cached files, then at random until the time is over.
+        let fault = FAULTS
+            .get(round / 2)
+            .copied()
+            .unwrap_or_else(|| FAULTS[mounts.rng.random_range(0..FAULTS.len())]);
+        if round >= 2 * FAULTS.len() && started.elapsed().as_secs() >= seconds.unwrap_or(0) {
             break;
         }
-        let history = mounts.history(seed + round as u64, fault).unwrap_or_else(|[one, other]| {
+        let history = mounts.history(seed + round as u64, fault, round % 2 == 1).unwrap_or_else(|[one, other]| {
             panic!(
                 "history {round}, {fault:?}: two programs held the same lock: {one:?} and {other:?}\n{again}"
             )
