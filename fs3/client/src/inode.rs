@@ -482,6 +482,13 @@ impl OpenInode {
         }
         let wanted = GetAttrRequest { inode_id: self.id, with_small: true, ..GetAttrRequest::default() };
         let attr = self.shared.fetch_attr_with(wanted).await?;
+        if attr.is_small && attr.small.is_none() {
+            let denied = format!(
+                "cannot read inode {}: this client's access key has no read permission; check the file's mode and owner",
+                self.id
+            );
+            return Err(FsError::invalid(ErrorKind::AccessDenied, denied));
+        }
         if attr.small.as_ref().is_some_and(|small| payload_crc(&small.data) != small.crc32c) {
             let damaged = format!("the inline data of inode {} were corrupted in transit", self.id);
             return Err(FsError::invalid(ErrorKind::Corrupt, damaged));

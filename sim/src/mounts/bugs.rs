@@ -1,6 +1,7 @@
 //! Injected bugs, which prove that the checker detects faults. Each alters the messages between production
 //! components, so that one of them appears faulty.
 
+use super::cluster::FULL_GRANT;
 use crate::durability::Rule;
 use firefly_proto::meta::*;
 use firefly_proto::methods::{locks, meta as method};
@@ -97,6 +98,12 @@ pub enum Bug {
     StalePages,
     /// A refresh does not raise the kernel's file size. It has a directed test.
     StaleSize,
+    /// The metadata server ignores the directory of a key. It has a directed test.
+    UnconfinedKey,
+    /// The metadata server ignores that a key is read-only. It has a directed test.
+    WritableKey,
+    /// The metadata server treats every key as root's. It has a directed test.
+    PrivilegedKey,
 }
 
 /// The bugs that runs with [`super::Options::recovery`] must find, each by this rule.
@@ -158,6 +165,17 @@ fn modified<M: Message + Default>(head: &[u8], change: impl FnOnce(&mut M)) -> V
     let mut message = M::decode(head).expect("a valid message");
     change(&mut message);
     message.encode_to_vec()
+}
+
+/// The key as the metadata server sees it.
+pub(super) fn enforced_key(bug: Option<Bug>, mut key: Arc<VerifiedKey>) -> Arc<VerifiedKey> {
+    match bug {
+        Some(Bug::UnconfinedKey) => Arc::make_mut(&mut key).grant.root = FULL_GRANT.root,
+        Some(Bug::WritableKey) => Arc::make_mut(&mut key).grant.read_only = false,
+        Some(Bug::PrivilegedKey) => Arc::make_mut(&mut key).grant.users = FULL_GRANT.users,
+        _ => {}
+    }
+    key
 }
 
 /// For [`Bug::StaleListing`]: the last complete listing of each directory.

@@ -65,11 +65,15 @@ const MANAGER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Payload memory for all runs in this process. They never use all of it.
 static POOL: LazyLock<BufPool> = LazyLock::new(|| BufPool::new(1 << 30));
 
-static KEY: LazyLock<Arc<VerifiedKey>> = LazyLock::new(|| {
-    let users = KeyUsers::One { uid: 0, gid: 0, groups: Vec::new() };
-    let grant = KeyGrant { id: 1, root: ROOT, expires_unix_s: 0, read_only: false, node: None, users };
-    Arc::new(VerifiedKey::new(&client_options(0).identity.secret, grant))
-});
+/// The grant of a key for root and the whole file system.
+pub(super) const FULL_GRANT: KeyGrant = KeyGrant {
+    id: 1,
+    root: ROOT,
+    expires_unix_s: 0,
+    read_only: false,
+    node: None,
+    users: KeyUsers::One { uid: 0, gid: 0, groups: Vec::new() },
+};
 
 /// The recalls that were sent to nodes.
 #[derive(Default)]
@@ -106,6 +110,8 @@ pub(super) struct Cluster {
     kv: Arc<dyn Kv>,
     server: Mutex<Option<Server>>,
     clients: AtomicU64,
+    /// The access keys of nodes. The other nodes have the cluster secret.
+    keys: Mutex<BTreeMap<u32, Arc<VerifiedKey>>>,
     /// The start time of each node's last successful poll.
     last_poll: Mutex<BTreeMap<u32, Duration>>,
     away: Mutex<Vec<Absence>>,
@@ -128,11 +134,16 @@ impl Cluster {
             kv,
             server: Mutex::default(),
             clients: AtomicU64::new(0),
+            keys: Mutex::default(),
             last_poll: Mutex::default(),
             away: Mutex::default(),
             recalls: Mutex::default(),
             options,
         });
+        // Programs may do the same as on other nodes, but all requests need backlinks and tickets.
+        if options.seed % 3 == 1 && !options.recovery {
+            cluster.set_key(2, FULL_GRANT);
+        }
         cluster.start_meta().await;
         cluster
     }
@@ -147,10 +158,14 @@ impl Cluster {
         Fs3::connect_through(line, options).await.expect("the manager is always reachable")
     }
 
-    /// In a third of the runs, node 2 has an access key. It is root's, so programs may do the same as elsewhere, but
-    /// all of its requests need backlinks and tickets.
+    /// Gives a node an access key. Call it before the node connects.
+    pub(super) fn set_key(&self, node: u32, grant: KeyGrant) {
+        let key = VerifiedKey::new(&client_options(0).identity.secret, grant);
+        lock(&self.keys).insert(node, Arc::new(key));
+    }
+
     fn key_of(&self, node: u32) -> Option<Arc<VerifiedKey>> {
-        (node == 2 && self.options.seed % 3 == 1 && !self.options.recovery).then(|| KEY.clone())
+        lock(&self.keys).get(&node).cloned()
     }
 
     /// Connects a client of the storage servers only, as the metadata server has one.
@@ -353,8 +368,8 @@ impl Cluster {
             self.counts.add("metadata requests");
         }
         let (sender, answer) = oneshot::channel();
-        let meta =
-            bugs::Connection { meta: meta.clone(), key: self.key_of(node), listings: listings.clone() };
+        let key = self.key_of(node).map(|key| bugs::enforced_key(self.options.bug, key));
+        let meta = bugs::Connection { meta: meta.clone(), key, listings: listings.clone() };
         let (head, options, cluster) = (head.to_vec(), self.options, self.clone());
         tasks.spawn(async move {
             let began = elapsed().as_secs_f64();

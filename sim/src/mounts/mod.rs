@@ -16,6 +16,8 @@ mod caching;
 mod cluster;
 pub(crate) mod counts;
 mod kernel;
+#[cfg(test)]
+mod keys;
 mod library;
 #[cfg(test)]
 mod limits;
