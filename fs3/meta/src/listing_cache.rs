@@ -25,9 +25,15 @@ fn memory((_, cursor, _): &Key, page: &Page) -> usize {
     size_of::<Page>() + cursor.len() + entries
 }
 
+struct CachedPage {
+    page: Arc<Page>,
+    since: Mark,
+    bytes: usize,
+}
+
 #[derive(Default)]
 struct State {
-    pages: HashMap<Key, (Arc<Page>, Mark)>,
+    pages: HashMap<Key, CachedPage>,
     bytes: usize,
     cleared_at: Nanos,
 }
@@ -40,7 +46,7 @@ impl ListingCache {
         let mut state = lock(&self.0);
         // The lease table may have forgotten older changes, and then refuses all older pages.
         if now.since(state.cleared_at) < LEASE {
-            return state.pages.get(&key(request)).cloned();
+            return state.pages.get(&key(request)).map(|cached| (cached.page.clone(), cached.since));
         }
         let _expired = std::mem::replace(&mut *state, State { cleared_at: now, ..State::default() });
         // Other requests need not wait while the pages are freed.
@@ -50,12 +56,13 @@ impl ListingCache {
 
     /// Keeps a page that was read after `since`, unless the cache is full.
     pub(crate) fn insert(&self, request: &ReadDirRequest, page: Page, since: Mark) {
-        let (key, mut state) = (key(request), lock(&self.0));
-        let replaced = state.pages.get(&key).map_or(0, |(old, _)| memory(&key, old));
-        let bytes = state.bytes - replaced + memory(&key, &page);
+        let key = key(request);
+        let cached = CachedPage { bytes: memory(&key, &page), page: Arc::new(page), since };
+        let mut state = lock(&self.0);
+        let bytes = state.bytes - state.pages.get(&key).map_or(0, |old| old.bytes) + cached.bytes;
         if bytes <= MAX_BYTES {
             state.bytes = bytes;
-            state.pages.insert(key, (Arc::new(page), since));
+            state.pages.insert(key, cached);
         }
     }
 }
