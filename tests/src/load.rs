@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 /// Files written to.
 pub const FILES: usize = 3;
-/// Cells of a file: it spans two chunks.
+/// Cells of a file.
 pub const CELLS: usize = 192;
 /// Bytes of a cell: half a block, so that overwrites keep a part of what they lie on.
 const CELL: usize = 8192;
@@ -26,6 +26,11 @@ const TOGETHER: usize = 24;
 /// Patience of a client that only reads: one that is cut off with a server must not spend the cut on
 /// chunks that are out of its reach, when what it is there for are the others.
 const READER: Duration = Duration::from_millis(300);
+
+/// The directory of the files.
+const DIRECTORY: &str = "faults";
+/// Each file has a chunk on each of the six chains. Otherwise a fault could miss the workload.
+const LAYOUT: &[u8] = b"chunk=256KiB stripe=6";
 
 /// The file that fills the disks.
 const BALLAST: &str = "/ballast";
@@ -99,7 +104,7 @@ impl Plan {
     }
 
     fn path(file: usize) -> String {
-        format!("/faults-{file}")
+        format!("/{DIRECTORY}/{file}")
     }
 
     async fn connect(&self) -> Arc<Fs3> {
@@ -114,6 +119,9 @@ impl Plan {
     /// Makes the files: full of holes, which read as tag 0.
     pub async fn prepare(&self) {
         let fs = self.connect().await;
+        let directory =
+            fs.mkdir(&ROOT, fs3_client::ROOT, DIRECTORY.as_bytes(), 0o755).await.expect("mkdir succeeds");
+        fs.setxattr(&ROOT, directory.inode_id, b"fs3.layout", LAYOUT, 0).await.expect("the layout is valid");
         for file in 0..FILES {
             let made = fs.create_path(&ROOT, &Self::path(file), 0o644).await.expect("a file");
             made.extend((CELLS * CELL) as u64).await.expect("its length");

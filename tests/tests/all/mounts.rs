@@ -157,7 +157,7 @@ impl Mounts {
     }
 
     /// Runs programs in a new directory and injects a fault meanwhile. `Err` has two overlapping holds of one
-    /// lock. With `is_cached`, the fault begins while all mounts hold leases on the files.
+    /// lock. With `is_cached`, all mounts first cache the files, and the fault begins with the programs.
     fn history(&mut self, seed: u64, fault: Fault, is_cached: bool) -> Result<History, [Hold; 2]> {
         self.histories += 1;
         let name = format!("history-{}", self.histories);

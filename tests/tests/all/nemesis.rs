@@ -37,6 +37,8 @@ enum Fault {
     CutServer,
     /// Two do not reach each other, while everybody else reaches both.
     PartServers,
+    /// The same partition, for faulty servers that do not wait for their successor and so never notice it.
+    UnnoticedPartition,
     /// All servers at once.
     PowerCut,
     KillManager,
@@ -108,6 +110,7 @@ impl Nemesis {
     /// Breaks something, lets the load go on with it, and mends it.
     fn inflict(&mut self, fault: Fault, plan: &Plan) {
         let server = SERVERS[self.rng.random_range(0..SERVERS.len())];
+        let other = SERVERS.into_iter().find(|other| *other != server).expect("there are three");
         let duration = self.a_while();
         match fault {
             Fault::KillServer => {
@@ -126,7 +129,6 @@ impl Nemesis {
                 self.rig.lab.join(server);
             }
             Fault::PartServers => {
-                let other = SERVERS.into_iter().find(|other| *other != server).expect("there are three");
                 self.rig.lab.part([server, other]);
                 let failed_before = plan.unwritten.load(Ordering::Relaxed);
                 eventually("a replica leaves a chain of the partitioned servers", || {
@@ -135,6 +137,11 @@ impl Nemesis {
                 // Enough for every writer to come to a chunk that both have.
                 advances("writes continue while two servers are partitioned", &plan.written, 300);
                 assert_eq!(plan.unwritten.load(Ordering::Relaxed), failed_before, "a write failed");
+                self.rig.lab.reunite([server, other]);
+            }
+            Fault::UnnoticedPartition => {
+                self.rig.lab.part([server, other]);
+                self.wait(duration);
                 self.rig.lab.reunite([server, other]);
             }
             Fault::PowerCut => {
@@ -300,6 +307,9 @@ fn run(
         .collect();
     let clients = (outside.len() + inside.len()) as u64;
     eventually("every client is ready", || plan.ready.load(Ordering::Relaxed) == clients);
+    eventually("the workload writes to every target", || {
+        nemesis.targets().iter().all(|target| target["used_bytes"].as_u64().unwrap() > 64 << 10)
+    });
     let mut inflicted = BTreeMap::new();
     for fault in faults {
         // Every fault has something to break: acknowledged writes, and reads that saw them.
@@ -407,7 +417,7 @@ fn full_copies_that_writes_need_stay_and_say_so() {
 fn slow_a_broken_promise_is_found() {
     let cases = [
         // A kill alone shows it only if it falls between an answer and its copy; where copies cannot follow, every answer does.
-        ("FIREFLY_PLANTED_BUG=commit-before-successor", vec![Fault::PartServers, Fault::KillServer]),
+        ("FIREFLY_PLANTED_BUG=commit-before-successor", vec![Fault::UnnoticedPartition, Fault::KillServer]),
         // Long past the lease: the others must have gone on before the one that is cut off is asked.
         ("FIREFLY_PLANTED_BUG=ignore-lease", vec![Fault::CutServer; 2]),
         ("FIREFLY_PLANTED_BUG=no-checksums", vec![Fault::DamageBlocks]),
