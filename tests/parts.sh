@@ -76,6 +76,8 @@ exit_on_failure() {
         [ "${exit_code[$name]:-0}" != 0 ] || continue
         printf '==== %s FAILED (exit code %s)\n' "$name" "${exit_code[$name]}" >&2
         tail -n 40 "$(log_of "$name")" | cut -c 1-400 >&2
+        # A failed test prints its servers' logs after the assertion.
+        grep --text --max-count=5 --after-context=3 'panicked at' "$(log_of "$name")" | cut -c 1-400 >&2 || true
         failed=yes
     done
     [ -z "$failed" ] || exit 1

@@ -9,6 +9,8 @@ use std::path::Path;
 /// Above the range in which `ff` looks for free ports, and below the kernel's default ephemeral range.
 const PORTS: Range<u16> = 29_600..32_768;
 const BLOCK_PORTS: u16 = 32;
+/// A web UI listens 100 ports above its scheduler. With this distance between blocks, that port lies in a gap.
+const BLOCK_STRIDE: u16 = 100 - BLOCK_PORTS;
 
 /// Consecutive loopback ports that belong to one cluster.
 ///
@@ -21,7 +23,7 @@ pub struct PortBlock {
 impl PortBlock {
     /// Claims an unused block.
     pub fn claim() -> Self {
-        let mut blocks = PORTS.step_by(BLOCK_PORTS.into());
+        let mut blocks = PORTS.step_by(BLOCK_STRIDE.into());
         let block = blocks.find_map(|first| {
             let claim = TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?;
             // The servers of a killed test outlive its claim.

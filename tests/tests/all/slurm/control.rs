@@ -25,7 +25,6 @@ fn a_job_requeues_itself_when_a_shortened_time_limit_brings_its_warning() {
     let states = || run(&["sacct", "-nP", "--clusters", "all", "-o", "JobID,State,Restarts"]).ok();
     eventually("the first has run again", || states() == "1_0|COMPLETED|1\n1_1|RUNNING|0\n3|PENDING|0\n");
     assert_eq!(read(work_dir.join("runs.0")), "1 0\n1 1\n");
-    assert!(read(work_dir.join("slurm-1_0.out")).contains("DUE TO JOB REQUEUE"));
 
     run(&["scontrol", "requeuehold", "1_1"]).ok();
     eventually("it is held", || run(&["squeue", "-h", "-j", "1_1", "-o", "%r"]).ok() == "JobHeldUser\n");
@@ -33,6 +32,8 @@ fn a_job_requeues_itself_when_a_shortened_time_limit_brings_its_warning() {
     cluster.up();
     run(&["scontrol", "release", "1_1"]).ok();
     assert_eq!(cluster.ff(&["job", "wait", "j1[1]", "j3"]).code, 0);
+    // Only this job is sure to get the notice: the first may exit before its agent stops it.
+    assert!(read(work_dir.join("slurm-1_1.out")).contains("DUE TO JOB REQUEUE"));
 
     // A finished job runs again too, unless it has opted out.
     cluster.ff(&["job", "requeue", "j3"]).ok();
