@@ -4,6 +4,7 @@ import atexit
 import os
 import random
 import resource
+import select
 import signal
 import time
 import warnings
@@ -464,12 +465,15 @@ def test_a_program_that_is_killed_at_any_moment_leaves_a_complete_checkpoint(tmp
     def body(rank):
         moments = random.Random(1)
         last, seen = 0, set()
-        for _ in range(12):
+        for attempt in range(12):
             read, write = os.pipe()
             child = os.fork()
             if child == 0:
                 save_for_ever(last + 1, write)
             os.close(write)
+            if attempt % 2:
+                # Wait for a confirmed step: on a busy machine, the sleep alone ends before the first save.
+                select.select([read], [], [])
             time.sleep(moments.uniform(0, 0.15))
             os.kill(child, signal.SIGKILL)
             os.waitpid(child, 0)
@@ -483,7 +487,7 @@ def test_a_program_that_is_killed_at_any_moment_leaves_a_complete_checkpoint(tmp
             seen.add(last)
         return len(seen)
 
-    assert run(1, body, init=False)[0] > 1
+    assert run(1, body, init=False)[0] >= 6
 
 
 def test_an_older_attempt_cannot_save_any_more(tmp_path):
