@@ -1,6 +1,7 @@
 """The completion of operations: slow callbacks, and groups that shut down or pause meanwhile."""
 
 import ctypes
+import multiprocessing
 import os
 import subprocess
 import threading
@@ -16,6 +17,8 @@ from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 
 @pytest.mark.parametrize("future", ["get_future", "get_future_result"])
 def test_a_callback_may_wait_for_another_operation(future):
+    registered = multiprocessing.Event()
+
     def body(rank):
         second = torch.ones(1 << 20)  # too large to be done while it is submitted
 
@@ -24,8 +27,10 @@ def test_a_callback_may_wait_for_another_operation(future):
             return second
 
         if rank == 1:
-            time.sleep(0.2)  # the other one's callback is there before the operation ends
-        return getattr(dist.all_reduce(torch.ones(3), async_op=True), future)().then(again).wait()[0].item()
+            registered.wait()  # A callback on a completed operation would run in the caller's thread.
+        result = getattr(dist.all_reduce(torch.ones(3), async_op=True), future)().then(again)
+        registered.set()
+        return result.wait()[0].item()
 
     assert run(2, body) == [2.0] * 2
 
@@ -33,40 +38,50 @@ def test_a_callback_may_wait_for_another_operation(future):
 @needs_torch(13)
 def test_operations_progress_while_the_gil_is_held():
     """A long native call holds the GIL. Freeing a tensor that has a Python object needs the GIL too."""
+    ends = multiprocessing.Pipe()
 
     def body(rank):
         gathered, summed, sparse = torch.zeros(2), torch.ones(3), torch.ones(3).to_sparse()
         dist.all_reduce(sparse)  # what is done once is behind both
+        peer = ends[rank].fileno()
         if rank == 1:
-            time.sleep(0.2)
-        began = time.monotonic()
+            os.read(peer, 1)
         dist.all_gather_single(gathered, torch.ones(1), async_op=True)
         dist.all_reduce(summed, async_op=True)
         dist.all_reduce(sparse, async_op=True)
         dist.all_reduce(torch.ones(1 << 20), async_op=True)
         last = dist.all_reduce(torch.ones(1 << 20), async_op=True)
         if rank == 0:
-            ctypes.PyDLL(None).sleep(2)
+            # Calls through PyDLL keep the GIL: here, until rank 1 has completed its operations.
+            libc = ctypes.PyDLL(None)
+            assert libc.write(peer, b".", 1) == 1
+            assert libc.read(peer, ctypes.create_string_buffer(1), 1) == 1
         last.wait()
-        return time.monotonic() - began
+        if rank == 1:
+            os.write(peer, b".")
+        return summed.tolist()
 
-    assert run(2, body)[1] < 1.5
+    assert run(2, body) == [[2.0] * 3] * 2
 
 
 def test_a_callback_may_take_long():
+    registered = multiprocessing.Event()
+
     def body(rank):
+        completed = threading.Event()
         if rank == 1:
-            time.sleep(0.3)  # the other one's callback is there before the operation ends
+            registered.wait()
         future = dist.all_reduce(torch.ones(3), async_op=True).get_future()
         if rank == 0:
-            future = future.then(lambda _: time.sleep(2))
-        data, started = torch.ones(3), time.monotonic()
+            future = future.then(lambda _: completed.wait(10))
+            registered.set()
+        data = torch.ones(3)
         dist.all_reduce(data)
-        took = time.monotonic() - started
-        future.wait()
-        return [data[0].item(), took < 1.5]
+        completed.set()
+        assert future.wait(), "the callback blocked the next operation"
+        return data[0].item()
 
-    assert run(2, body) == [[2.0, True]] * 2
+    assert run(2, body) == [2.0] * 2
 
 
 def test_power_sgd_trains():

@@ -3,6 +3,7 @@ a failure, an init that ends, hooks and debug modes of torch, settings made for 
 
 import gc
 import json
+import multiprocessing
 import os
 import signal
 import socket
@@ -212,11 +213,13 @@ def test_a_group_that_ends_gives_everything_back(how):
 @pytest.mark.parametrize("absent", [0, 1, 2])
 def test_init_names_who_did_not_come(absent):
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    connected = multiprocessing.Barrier(2)
 
     def body(rank):
         if rank == absent:
             return None
         client = store_client(store.port)
+        connected.wait()  # A rank that connects slowly would be reported as missing too.
         return error_of(
             lambda: dist.init_process_group(
                 "ffreduce", store=client, rank=rank, world_size=3, timeout=timedelta(seconds=2)

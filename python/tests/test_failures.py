@@ -3,6 +3,7 @@
 The bounds are generous; what they must tell apart is "at once" from "after the group's timeout".
 """
 
+import multiprocessing
 import os
 import signal
 import time
@@ -122,21 +123,31 @@ def test_a_killed_peer_raises_from_ddp_backward(victim):
 
 
 def test_a_missing_rank_is_named_after_the_timeout():
+    from datetime import timedelta
+
+    finished = multiprocessing.Barrier(3)
+
     def body(rank):
+        began = time.monotonic()  # No rank's timeout starts before all have entered the barrier.
         dist.barrier()
+        # The timeout also limits the rendezvous, so it must not include the start of the ranks.
+        group = dist.new_group(timeout=timedelta(seconds=2))
         if rank == 2:
-            time.sleep(5)
+            finished.wait()
             return None
 
         def reduce():
             time.sleep(0.2 * rank)  # rank 1 is told by rank 0, before its own time is up
-            work = dist.all_reduce(torch.ones(10), async_op=True)
+            work = dist.all_reduce(torch.ones(10), group=group, async_op=True)
             assert work.get_future_result().wait() == int(WorkResult.TIMEOUT)
             work.wait()
 
-        return error_of(reduce)
+        kind, message, _ = error_of(reduce)
+        seconds = time.monotonic() - began
+        finished.wait()
+        return kind, message, seconds
 
-    results = run(3, body, timeout=2.0)
+    results = run(3, body, timeout=LONG)
     for kind, message, seconds in results[:2]:
         assert kind == "DistBackendError" and names(message, 2), message
         assert 1.5 < seconds < SOON, message
@@ -164,6 +175,15 @@ def test_a_size_mismatch_is_an_error():
 
 
 def test_abort_wakes_the_waiter_and_tells_the_peer():
+    aborted, noticed = multiprocessing.Event(), multiprocessing.Event()
+
+    def reduce_after_the_abort():
+        # Rank 0 may have sent its data first. Then this operation can complete before the notice arrives.
+        tensor = torch.ones(10)
+        dist.all_reduce(tensor)
+        assert tensor.tolist() == [2.0] * 10
+        dist.all_reduce(tensor)
+
     def body(rank):
         import threading
 
@@ -171,9 +191,14 @@ def test_abort_wakes_the_waiter_and_tells_the_peer():
         backend = dist.group.WORLD._get_backend(torch.device("cpu"))
         if rank == 0:
             threading.Timer(0.5, backend.abort).start()
-            return error_of(lambda: dist.all_reduce(torch.ones(10)))
-        time.sleep(1.5)
-        return error_of(lambda: dist.all_reduce(torch.ones(10)))
+            error = error_of(lambda: dist.all_reduce(torch.ones(10)))
+            aborted.set()
+            noticed.wait()  # The peer must fail because of the abort, not because this process exits.
+        else:
+            aborted.wait()
+            error = error_of(reduce_after_the_abort)
+            noticed.set()
+        return error
 
     for kind, message, seconds in run(2, body, timeout=LONG):
         assert kind == "DistBackendError" and seconds < SOON, message
@@ -196,15 +221,18 @@ def test_shutdown_ends_the_group_cleanly():
 def test_wait_with_a_limit_gives_up_and_the_operation_goes_on():
     from datetime import timedelta
 
+    timed_out = multiprocessing.Event()
+
     def body(rank):
         dist.barrier()
         tensor = torch.ones(10)
         if rank == 1:
-            time.sleep(1)
+            timed_out.wait()
         work = dist.all_reduce(tensor, async_op=True)
         if rank == 0:
             kind, message, _ = error_of(lambda: work.wait(timedelta(milliseconds=100)))
             assert kind == "DistBackendError" and "100 ms" in message
+            timed_out.set()
         work.wait()
         assert tensor.tolist() == [2.0] * 10
 
