@@ -4,7 +4,7 @@
 #   beside NAME COMMAND...   starts a part in the background and keeps its output
 #   join NAME                waits for a background part and prints its output
 #   require NAME...          ends the run if one of these parts failed, since the next ones depend on it
-#   finish                   prints the duration of each part, and fails if any part failed
+#   finish                   prints the duration and the CPU time of each part, and fails if any part failed
 #
 # A part that fails does not stop the others, so one run reports every failure.
 
@@ -25,6 +25,16 @@ end_parts() {
 title() { printf '\n\033[1m==== %s\033[0m\n' "$1"; }
 
 log_of() { printf '%s/%s' "$kept" "${1//[^a-zA-Z0-9]/-}"; }
+
+# Runs a part's command, and records the CPU time of all processes that it has waited for.
+measured() { # NAME COMMAND...
+    trap "times >$(printf %q "$(log_of "$1").cpu")" EXIT
+    "${@:2}"
+}
+
+cpu_seconds() { # NAME
+    tr 'ms,' '  .' <"$(log_of "$1").cpu" | awk '{ sum += 60 * $1 + $2 + 60 * $3 + $4 } END { printf "%.0f", sum }'
+}
 
 register() { # NAME PID
     pid_of[$1]=$2 began[$1]=$SECONDS
@@ -52,13 +62,13 @@ await() { # NAME
 
 part() {
     title "$1"
-    (set -o pipefail && "${@:2}" </dev/null 2>&1 | tee "$(log_of "$1")") &
+    (set -o pipefail && (measured "$@") </dev/null 2>&1 | tee "$(log_of "$1")") &
     register "$1" "$!"
     await "$1"
 }
 
 beside() {
-    "${@:2}" </dev/null >"$(log_of "$1")" 2>&1 &
+    (measured "$@") </dev/null >"$(log_of "$1")" 2>&1 &
     register "$1" "$!"
 }
 
@@ -93,11 +103,15 @@ require() {
 
 # Parts run in parallel, so their durations add up to more than the total.
 finish() {
-    local name
+    local name cpu total_cpu=0
     for name in "${order[@]}"; do await "$name"; done
-    echo
-    for name in "${order[@]}"; do printf '%-34s %4d s\n' "$name" "${took[$name]}"; done
-    printf '%-34s %4d s\n\n' total "$SECONDS"
+    printf '\n%-34s %9s %9s\n' part elapsed 'CPU time'
+    for name in "${order[@]}"; do
+        cpu=$(cpu_seconds "$name") || cpu=0
+        total_cpu=$((total_cpu + cpu))
+        printf '%-34s %7d s %7d s\n' "$name" "${took[$name]}" "$cpu"
+    done
+    printf '%-34s %7d s %7d s\n\n' total "$SECONDS" "$total_cpu"
     exit_on_failure
     echo '==== all parts passed'
 }
