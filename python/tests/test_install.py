@@ -132,5 +132,5 @@ def test_the_former_distribution_beside_the_new_one_causes_a_warning(tmp_path):
         command = [sys.executable, "-S", "-E", "-c", "import firefly"]
         return subprocess.run(command, check=True, capture_output=True, text=True, cwd=tmp_path).stderr
 
-    assert warnings_with("firefly_cluster-0.3.0") == ""
+    assert warnings_with("firefly_cluster-0.4.0") == ""
     assert "pip uninstall firefly firefly-cluster" in warnings_with("firefly-0.1.0+torch2.16")
