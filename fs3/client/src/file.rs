@@ -2,11 +2,11 @@
 
 use crate::budget::MOST_AT_ONCE;
 use crate::cache::changes::Scope;
+use crate::data::read_pattern::ReadPattern;
+use crate::data::writeback::Source;
 use crate::hold::{Hold, SharedHold};
 use crate::inode::{Access, OpenInode};
-use crate::missing::to_wire;
-use crate::read_pattern::ReadPattern;
-use crate::writeback::Source;
+use crate::sparse::missing::to_wire;
 use crate::{Credentials, FsError};
 use firefly_net::Buf;
 use firefly_proto::meta::{CloseReply, CloseRequest, Inode};

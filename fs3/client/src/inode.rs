@@ -7,12 +7,12 @@
 //! The length that is published never covers bytes that are not on storage: others would read zeros in their place.
 
 use crate::cache::changes::Scope;
-use crate::deferred::PendingCreate;
-use crate::fallocate::PendingZeros;
+use crate::data::state::{DirtyAttrs, State};
+use crate::delegation::deferred::PendingCreate;
 use crate::lease::{Lease, ReplyKind, RequestStamp};
-use crate::missing::to_wire;
 use crate::shared::Shared;
-use crate::state::{DirtyAttrs, State};
+use crate::sparse::fallocate::PendingZeros;
+use crate::sparse::missing::to_wire;
 use crate::{Credentials, FsError};
 use firefly_proto::meta::{Chunks, GetAttrRequest, HoldRequest, Inode, InodeReply, SyncRequest};
 use firefly_proto::methods::meta as method;

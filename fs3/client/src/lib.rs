@@ -20,53 +20,32 @@
 //! `delegation`, `deferred_close` and `atime` (metadata) → `extents`, `blocks`, `torn_reads`, `state`, `inode` (buffers of one
 //! file) → `file`, `read`, `lookup`, `deferred`, `fs`, `path`, `handover`.
 
-mod atime;
-mod background_flush;
 mod blocks;
 mod budget;
 mod cache;
-mod clone;
-mod deferred;
-mod deferred_attrs;
-mod deferred_close;
+mod capacity;
+mod data;
 mod delegation;
 mod eager;
 mod extents;
-mod fallocate;
 mod file;
 mod fs;
-pub mod fsck;
 mod handover;
 mod hold;
-mod holes;
 mod inode;
-mod journal;
-mod key;
 mod lease;
 mod locks;
-mod lookup;
+mod maintenance;
 mod metaio;
-mod missing;
-mod orphans;
+mod ops;
 pub mod path;
-mod punch;
-mod quota;
 mod read;
-mod read_pattern;
-mod reclaim;
-mod reservations;
 mod shared;
-mod space;
-mod space_grant;
-mod staging;
-mod state;
-mod torn_reads;
-mod trash;
-mod writeback;
+mod sparse;
 
 use fs3_chunks::{chunkio, coding, lanes, options, parallel, retry, stats};
 
-pub use clone::Cloned;
+pub use capacity::space::StatFs;
 #[doc(hidden)]
 pub use eager::spawn_eagerly;
 pub use file::{Durability, File};
@@ -77,9 +56,10 @@ pub use fs3_chunks::{attempt, routing, transport};
 pub use handover::{ClientState, FileState, Quiesced, Successor};
 pub use lease::{Cache, LeaseView, RequestStamp};
 pub use locks::{FileLock, LockError, LockFamily, LockMode, LockOwner, LockRange, LockSession};
+pub use maintenance::fsck;
+pub use maintenance::orphans::Orphan;
+pub use maintenance::trash::Trash;
 pub use metaio::Credentials;
-pub use missing::hole_map;
-pub use orphans::Orphan;
+pub use ops::clone::Cloned;
 pub use read::{Data, FileRange};
-pub use space::StatFs;
-pub use trash::Trash;
+pub use sparse::missing::hole_map;

@@ -1,13 +1,13 @@
 //! Calls to the meta server, retried; changes travel on exactly-once lanes.
 
 use crate::FsError;
-use crate::atime::PendingAtimes;
 use crate::cache::MetaCache;
 use crate::cache::changes::Scope;
 use crate::chunkio::decode;
-use crate::deferred_close::DeferredCloses;
+use crate::data::atime::PendingAtimes;
+use crate::data::deferred_close::DeferredCloses;
 use crate::delegation::Delegations;
-use crate::journal::Journal;
+use crate::delegation::journal::Journal;
 use crate::lanes::{Lane, Lanes};
 use crate::options::ClientOptions;
 use crate::retry::Retry;

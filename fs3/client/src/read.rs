@@ -2,13 +2,13 @@
 
 use crate::blocks::{Blocks, Cell, Part, block_bytes};
 use crate::chunkio::{ChunkIo, Wanted};
+use crate::data::read_pattern::{Prediction, SEQUENTIAL_SLACK};
+use crate::data::state::Patches;
+use crate::data::torn_reads::{MAX_READ_RETRIES, ReadGuard};
 use crate::file::File;
 use crate::inode::{Access, OpenInode};
-use crate::missing::{Miss, ReadFailure};
-use crate::read_pattern::{Prediction, SEQUENTIAL_SLACK};
-use crate::state::Patches;
+use crate::sparse::missing::{Miss, ReadFailure};
 use crate::stats::add;
-use crate::torn_reads::{MAX_READ_RETRIES, ReadGuard};
 use crate::{Fs3, FsError};
 use firefly_net::Buf;
 use firefly_types::{ChainId, ChunkId, ErrorKind, lock};

@@ -1,21 +1,21 @@
 //! What all parts of one client share.
 
 use crate::FsError;
-use crate::background_flush::MAX_BACKGROUND_FLUSHES;
 use crate::budget::Budget;
+use crate::capacity::reservations::Reservations;
+use crate::capacity::space::SpaceCache;
+use crate::capacity::space_grant::SpaceGrant;
 use crate::chunkio::ChunkIo;
+use crate::data::background_flush::MAX_BACKGROUND_FLUSHES;
 use crate::delegation::IDLE_TIMEOUT;
+use crate::delegation::staging::Slots;
 use crate::hold::Readers;
 use crate::inode::OpenInode;
 use crate::lease::Leases;
 use crate::locks::Locks;
 use crate::metaio::MetaIo;
 use crate::options::ClientOptions;
-use crate::reservations::Reservations;
 use crate::routing::RoutingCache;
-use crate::space::SpaceCache;
-use crate::space_grant::SpaceGrant;
-use crate::staging::Slots;
 use crate::stats::Stats;
 use crate::transport::Transport;
 use firefly_control::Session;

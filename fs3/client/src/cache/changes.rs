@@ -9,7 +9,8 @@
 use super::listing::Listing;
 use super::table::Node;
 use super::{MetaCache, Slot, State};
-use crate::{Credentials, lease, state};
+use crate::data::state;
+use crate::{Credentials, lease};
 use firefly_proto::meta::{Inode, InodeKind, Time};
 use firefly_types::{Nanos, lock};
 use fs3_core::leases::LEASE;
@@ -218,7 +219,7 @@ impl MetaCache {
         });
     }
 
-    /// The directory and the delegation of a file that may be [private](crate::deferred_attrs).
+    /// The directory and the delegation of a file that may be [private](crate::delegation::deferred_attrs).
     pub(crate) fn private_to(&self, id: u64) -> Option<(u64, u64)> {
         lock(&self.0).node(id, lease::now())?.private_to
     }

@@ -5,11 +5,11 @@
 //! reservation serves all files with the same directory quota and owner. The server recalls
 //! reservations before it refuses a request.
 
-use crate::deferred::PendingCreate;
+use crate::data::state::State;
+use crate::delegation::deferred::PendingCreate;
 use crate::inode::OpenInode;
 use crate::parallel::all;
 use crate::shared::Shared;
-use crate::state::State;
 use crate::{Credentials, FsError};
 use firefly_proto::meta::{QuotaRecall, Reservation, ReserveReply, ReserveRequest, RoomReply, RoomRequest};
 use firefly_proto::methods::meta as method;

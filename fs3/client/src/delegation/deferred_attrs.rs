@@ -6,11 +6,11 @@
 
 use crate::Credentials;
 use crate::cache::changes::Edit;
-use crate::deferred::{PERMISSION_BITS, step};
+use crate::data::state;
+use crate::delegation::deferred::{PERMISSION_BITS, step};
 use crate::fs::{SetAttr, SetTime, setattr_request};
 use crate::inode::OpenInode;
 use crate::shared::Shared;
-use crate::state;
 use firefly_proto::meta::{BatchStep, Inode, Time};
 use firefly_proto::methods::meta as method;
 use std::sync::Arc;

@@ -8,15 +8,15 @@
 
 use crate::cache::Slot;
 use crate::cache::changes::{Edit, Pinned};
+use crate::capacity::reservations::{Resource, Scope};
+use crate::data::state::DirtyAttrs;
 use crate::delegation::{Directories, Held, Intent};
 use crate::file::File;
 use crate::fs::{NewNode, OpenMode, is_plain_name, setattr_request, shown};
 use crate::hold::Hold;
 use crate::inode::OpenInode;
 use crate::lease::{self, Lease};
-use crate::reservations::{Resource, Scope};
 use crate::shared::Shared;
-use crate::state::DirtyAttrs;
 use crate::{Credentials, FsError};
 use firefly_proto::meta::{
     BatchStep, Inode, InodeKind, Layout, NewFileRequest, RenameRequest, Time, UnlinkRequest,

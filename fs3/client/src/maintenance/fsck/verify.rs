@@ -8,7 +8,7 @@ use super::report::{DamagedFile, FileName, Phase, Progress, ReplicaMismatch, Rep
 use super::rules::{Coverage, FileMap, Stored, by_chunk, differs};
 use super::verdict::{FileTrial, Round, Verdict, confirm_mismatch};
 use crate::FsError;
-use crate::orphans::reconstruct;
+use crate::maintenance::orphans::reconstruct;
 use crate::parallel::all;
 use firefly_proto::meta::ListedFile;
 use firefly_types::{ChainId, DataId, Generation};

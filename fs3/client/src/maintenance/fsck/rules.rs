@@ -2,7 +2,7 @@
 
 use super::report::{ChunkReplica, FileFindings, MissingChunk};
 use crate::coding::codings_of;
-use crate::state::{layout_of, shares_of};
+use crate::data::state::{layout_of, shares_of};
 use crate::{FsError, hole_map};
 use firefly_proto::meta::ListedFile;
 use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, TargetId};

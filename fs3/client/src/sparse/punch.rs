@@ -2,10 +2,10 @@
 
 use crate::cache::changes::Scope;
 use crate::chunkio::Update;
+use crate::data::state::now;
 use crate::inode::OpenInode;
-use crate::missing::to_wire;
 use crate::parallel::all;
-use crate::state::now;
+use crate::sparse::missing::to_wire;
 use crate::{Credentials, FsError};
 use firefly_proto::meta::{InodeReply, SyncRequest};
 use firefly_proto::methods::meta as method;

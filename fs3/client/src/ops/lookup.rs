@@ -2,11 +2,11 @@
 //! needed next.
 
 use crate::cache::Lookup;
+use crate::data::torn_reads::MAX_READ_RETRIES;
 use crate::fs::{Page, check_name, inode, is_plain_name, shown};
 use crate::inode::OpenInode;
 use crate::lease::{ReplyKind, RequestStamp};
 use crate::shared::Shared;
-use crate::torn_reads::MAX_READ_RETRIES;
 use crate::{Credentials, Fs3, FsError};
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;

@@ -1,8 +1,9 @@
 //! Batched access time updates, for mounts with `relatime`.
 
 use crate::cache::changes::Scope;
+use crate::data::state;
 use crate::metaio::MetaIo;
-use crate::{Credentials, FsError, state};
+use crate::{Credentials, FsError};
 use firefly_proto::meta::{AccessedReply, AccessedRequest, Inode, Time};
 use firefly_proto::methods::meta as method;
 use firefly_types::lock;

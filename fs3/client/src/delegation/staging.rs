@@ -5,9 +5,9 @@
 
 use crate::cache::changes::Scope;
 use crate::chunkio::Update;
+use crate::data::state::State;
 use crate::inode::OpenInode;
 use crate::shared::Shared;
-use crate::state::State;
 use crate::{Credentials, FsError, lease};
 use firefly_net::Buf;
 use firefly_proto::meta::{StagedData, StagingSlot, StagingSlotsReply, StagingSlotsRequest};

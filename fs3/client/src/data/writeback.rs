@@ -2,12 +2,12 @@
 
 use crate::FsError;
 use crate::chunkio::Update;
+use crate::data::state::State;
 use crate::extents::Extents;
 use crate::inode::OpenInode;
 use crate::lease;
-use crate::missing::Miss;
 use crate::parallel::all;
-use crate::state::State;
+use crate::sparse::missing::Miss;
 use firefly_net::Buf;
 use firefly_proto::storage::UpdateKind;
 use firefly_types::ErrorKind;

@@ -5,9 +5,9 @@
 //! punched. Zeros that a program wrote count as data.
 
 use crate::chunkio::decode;
+use crate::data::state::layout_of;
 use crate::inode::OpenInode;
 use crate::parallel::all;
-use crate::state::layout_of;
 use crate::{File, Fs3, FsError, Inode, hole_map};
 use firefly_proto::meta::Share;
 use firefly_proto::methods::storage as method;

@@ -5,7 +5,7 @@
 
 use crate::FsError;
 use crate::cache::changes::Pinned;
-use crate::deferred::step;
+use crate::delegation::deferred::step;
 use crate::shared::Shared;
 use firefly_proto::meta::{BatchRequest, BatchStep, Inode, NewFileRequest, StagedData};
 use firefly_proto::methods::meta as method;

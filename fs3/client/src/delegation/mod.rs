@@ -1,10 +1,15 @@
 //! Directory delegations: the right to acknowledge changes in a directory before they are committed.
 //!
 //! A client acquires a delegation after many changes in one directory (`HoldNames`), and the directories that it
-//! creates there inherit it. [`crate::deferred`] has the operations.
+//! creates there inherit it. [`crate::delegation::deferred`] has the operations.
 //!
 //! The metadata server has the holder commit before another client reads the directory, and recalls the
 //! delegation before another client changes it. So the delay is not observable.
+
+pub(crate) mod deferred;
+pub(crate) mod deferred_attrs;
+pub(crate) mod journal;
+pub(crate) mod staging;
 
 use crate::cache::changes::Scope;
 use crate::inode::OpenInode;

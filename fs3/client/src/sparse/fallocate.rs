@@ -5,9 +5,9 @@
 //! checkpoint writer, would write everything twice. So while free space is plentiful, the zeros are
 //! deferred until the file is synced or closed, or the program turns out to fill it too slowly.
 
+use crate::data::writeback::Source;
 use crate::inode::{Access, OpenInode};
 use crate::parallel::all;
-use crate::writeback::Source;
 use crate::{File, Fs3, FsError};
 use firefly_types::{ErrorKind, lock};
 use futures::future::BoxFuture;

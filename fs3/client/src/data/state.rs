@@ -3,11 +3,11 @@
 
 use crate::blocks::Blocks;
 use crate::coding::codings_of;
-use crate::deferred::PendingCreate;
+use crate::data::torn_reads::ActiveReads;
+use crate::delegation::deferred::PendingCreate;
 use crate::extents::Extents;
 use crate::lease::{self, Lease, RequestStamp};
-use crate::missing::{Filled, hole_map};
-use crate::torn_reads::ActiveReads;
+use crate::sparse::missing::{Filled, hole_map};
 use crate::{FsError, SetAttr};
 use firefly_proto::meta::{Chunks, Inode, Small, Time};
 use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, Nanos};

@@ -1,8 +1,8 @@
 //! Detection of lost data: chunks that are absent or short outside the file's holes ([`fs3_core::sparse`]).
 
 use crate::chunkio::Wanted;
+use crate::data::state::State;
 use crate::inode::OpenInode;
-use crate::state::State;
 use crate::stats::add;
 use crate::{FsError, Inode};
 use firefly_proto::meta as wire;

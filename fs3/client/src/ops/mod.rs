@@ -1,0 +1,6 @@
+//! Public operations that combine several mechanisms.
+
+pub(crate) mod clone;
+mod key;
+mod lookup;
+mod quota;

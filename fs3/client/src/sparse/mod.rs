@@ -1,0 +1,6 @@
+//! Sparse files.
+
+pub(crate) mod fallocate;
+mod holes;
+pub(crate) mod missing;
+mod punch;
