@@ -4,6 +4,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 # The name of the crate root in an import graph.
@@ -32,6 +33,12 @@ class Module:
     code: str
 
 
+def crates(root: Path) -> list[str]:
+    """The directories of the workspace's members."""
+    members = (root / "Cargo.toml").read_text(encoding="utf-8").partition("members")[2].partition("]")[0]
+    return re.findall(r'"(.+?)"', members)
+
+
 def blank(text: str) -> str:
     """Keeps all offsets and line numbers."""
     return "\n".join(" " * len(line) for line in text.split("\n"))
@@ -50,13 +57,27 @@ def item_end(code: str, start: int) -> int:
     return len(code)
 
 
+def without_literals(source: str) -> str:
+    """The source with comments and literals blanked."""
+    return COMMENT_OR_LITERAL.sub(lambda found: blank(found[0]), source)
+
+
+def blank_tests(text: str, code: str) -> str:
+    """Blanks `text` wherever `code`, its version without literals, has an item that only tests compile."""
+    for match in TEST_ATTRIBUTE.finditer(code):
+        start, end = match.start(), item_end(code, match.end())
+        text = text[:start] + blank(text[start:end]) + text[end:]
+    return text
+
+
+def without_tests(source: str) -> str:
+    return blank_tests(source, without_literals(source)) if TEST_ATTRIBUTE.search(source) else source
+
+
+@cache
 def product_code(source: str) -> str:
-    """The source with comments, the content of literals and test code blanked."""
-    code = COMMENT_OR_LITERAL.sub(lambda found: blank(found[0]), source)
-    while match := TEST_ATTRIBUTE.search(code):
-        end = item_end(code, match.end())
-        code = code[: match.start()] + blank(code[match.start() : end]) + code[end:]
-    return code
+    code = without_literals(source)
+    return blank_tests(code, code)
 
 
 def modules(crate: Path) -> list[Module]:
@@ -75,6 +96,11 @@ def modules(crate: Path) -> list[Module]:
 
     root = crate / "src" / "lib.rs"
     return list(walk((), root, product_code(root.read_text(encoding="utf-8"))))
+
+
+def product_files(crate: Path) -> set[Path]:
+    """The files of the crate's library and of its main program."""
+    return {module.file for module in modules(crate)} | set(crate.glob("src/main.rs"))
 
 
 def expand(code: str, start: int = 0) -> Iterator[tuple[list[str], str]]:

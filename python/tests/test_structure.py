@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import rust_source
+from rust_source import crates
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -56,11 +57,6 @@ def section(manifest: Path, name: str) -> str:
     """Python 3.10 has no TOML parser."""
     pattern = rf"^\[(?:target\..*\.)?{re.escape(name)}\]\n((?:(?!\[).*\n)*)"
     return "".join(re.findall(pattern, read(manifest), re.MULTILINE))
-
-
-def crates(root: Path) -> list[str]:
-    members = section(root / "Cargo.toml", "workspace").partition("members")[2].partition("]")[0]
-    return re.findall(r'"(.+?)"', members)
 
 
 def packages(crate: Path) -> set[str]:

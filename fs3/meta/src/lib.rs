@@ -17,8 +17,8 @@
 //!   that takes its last reference, and only then.
 //! * A published length only grows, unless the file is cut; a length that was measured before a
 //!   cut is never published after it.
-//! * The server holds no state that a restart loses, but for who has just opened files to read them:
-//!   after one, all files count as opened just then.
+//! * A restart loses the locks, leases and quota reservations, which clients report again, and the
+//!   list of recent readers: after a restart, all files count as just opened.
 //!
 //! Creating names in one directory does not conflict: the directory's times are written blindly
 //! beside its inode, its link count is a record of its own, and the totals are counted per lane.
