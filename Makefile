@@ -9,6 +9,8 @@ unexport PYTHONDONTWRITEBYTECODE
 
 FF := target/release/ff
 DIST := target/dist
+# The libraries that `make python` installs.
+LIB_DIR := target/release
 PYTHON := .venv/bin/python
 END_TO_END := --package={firefly-tests,firefly-cli,firefly-reduce-ffi,firefly-checkpoint,fs3-ring}
 # Arguments for quickstart, sim, ...: make quickstart ARGS=--keep
@@ -93,7 +95,7 @@ dist: setup-build ## The same fully optimised, for packages; takes longer
 python: ## Build and install the firefly Python package into .venv (release library)
 	@# The distribution's former name. Its files would mix with the new ones.
 	@$(PYTHON) -m pip uninstall --quiet --quiet --yes firefly
-	FIREFLY_LIB_DIR=$(CURDIR)/target/release $(PYTHON) -m pip install --quiet --disable-pip-version-check \
+	FIREFLY_LIB_DIR=$(CURDIR)/$(LIB_DIR) $(PYTHON) -m pip install --quiet --disable-pip-version-check \
 		--no-build-isolation --no-deps ./python
 
 .PHONY: digits
@@ -208,15 +210,17 @@ test-all: book test-slow test-oldest-torch sim faults rdma kubernetes-test syste
 .PHONY: bench-client
 bench-client: setup-build ## Everyday work on the mount, and many library clients
 	@deploy/setup.sh bench torch
-	cargo build --release --workspace --lib --bins --bench '*'
-	tests/bench/client.sh $(FF) $(PYTHON)
+	cargo build --profile dist --workspace --lib --bins --bench many_clients
+	tests/bench/client.sh $(DIST)/ff $(PYTHON)
 
 .PHONY: bench
 bench: bench-client digits ## Figures, as ratios against peers in the same run
 	@deploy/setup.sh containers checks
-	$(MAKE) python
-	tests/bench/run.sh $(FF) $(PYTHON)
-	cargo bench --workspace --bench scale
+	@# Nothing may be compiled while a cluster is measured.
+	cargo build --profile dist --workspace --bench '*'
+	$(MAKE) python LIB_DIR=$(DIST)
+	tests/bench/run.sh $(DIST)/ff $(PYTHON)
+	cargo bench --profile dist --workspace --bench scale
 
 .PHONY: clean
 clean: ## Remove build output (keeps .venv)

@@ -31,9 +31,9 @@ echo "load average before: $(cut -d' ' -f1-3 /proc/loadavg)"
 "$python" "$here/reduce.py" --json "$out/reduce.json"
 "$python" "$here/transformer.py" --json "$out/transformer.json"
 "$python" "$here/mpi.py" --ff "$ff" --json "$out/mpi.json"
-cargo bench --workspace --bench kernels | tee "$out/kernels.txt"
-cargo bench --workspace --bench coding | tee "$out/coding.txt"
-cargo bench --workspace --bench fat_tree | tee "$out/fat-tree.txt"
+cargo bench --profile dist --workspace --bench kernels | tee "$out/kernels.txt"
+cargo bench --profile dist --workspace --bench coding | tee "$out/coding.txt"
+cargo bench --profile dist --workspace --bench fat_tree | tee "$out/fat-tree.txt"
 if [ "$(id -u)" = 0 ]; then
     "$python" "$here/links.py" --ff "$ff" --algorithms --json "$out/links.json"
 else
@@ -50,13 +50,13 @@ fi
 "$python" "$here/trainers.py" --json "$out/trainers.json"
 "$python" "$here/llama.py" --json "$out/llama.json"
 
-cargo bench --workspace --bench cluster -- --dir "$work/fs3" --json "$out/fs3-cluster.json" | tee "$out/fs3-cluster.txt"
+cargo bench --profile dist --workspace --bench cluster -- --dir "$work/fs3" --json "$out/fs3-cluster.json" | tee "$out/fs3-cluster.txt"
 # What overwrites cost the device is counted on one that nobody else writes to.
 truncate -s 4G "$image"
 mkfs.ext4 -q "$image"
 mkdir "$work/device"
 if mount -o loop "$image" "$work/device"; then
-    cargo bench --workspace --bench engine -- writes --mib 512 --dir "$work/device/bench" | tee "$out/fs3-writes.txt"
+    cargo bench --profile dist --workspace --bench engine -- writes --mib 512 --dir "$work/device/bench" | tee "$out/fs3-writes.txt"
 else
     echo "no loop device on this machine (needs root): write amplification was not measured" >&2
 fi
@@ -65,7 +65,7 @@ fi
 "$python" "$here/submit.py" --ff "$ff" --json "$out/submit.json"
 "$python" "$here/page_log.py" --ff "$ff" --json "$out/page-log.json"
 "$python" "$here/queries.py" --ff "$ff" --json "$out/queries.json"
-cargo bench --workspace --bench crowd -- --dir "$work" | tee "$out/crowd.txt"
+cargo bench --profile dist --workspace --bench crowd -- --dir "$work" | tee "$out/crowd.txt"
 if "$ff" fs mount "$work/mnt" >/dev/null; then
     mkdir "$work/local"
     "$python" "$here/fs.py" --mount "$work/mnt" --local "$work/local" --json "$out/fs.json"
