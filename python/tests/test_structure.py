@@ -26,7 +26,7 @@ MAX_CYCLE_MODULES = {
     "fs3/client": 14,
     "fs3/csi": 4,
     "fs3/fuse": 12,
-    "fs3/meta": 23,
+    "fs3/meta": 15,
     "fs3/mgmtd": 15,
     "fs3/storage": 15,
     "net": 3,

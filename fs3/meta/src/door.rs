@@ -2,14 +2,13 @@
 //! that can be refused without looking at the namespace is refused here.
 
 use crate::caller::Caller;
+use crate::delegation::{self, batch};
 use crate::error::MetaError;
 use crate::limits::{MAX_REQUEST, MAX_SET_XATTR_REQUEST, check_number};
 use crate::ops::acl::AclKind;
 use crate::ops::dir_attr::DirAttr;
 use crate::ops::open::Written;
-use crate::ops::{
-    attr, batch, clone, create, delegation, names, orphan, quota, readdir, rename, trash, xattr,
-};
+use crate::ops::{attr, clone, create, names, orphan, quota, readdir, rename, trash, xattr};
 use firefly_proto::meta as wire;
 use firefly_proto::methods::meta as method;
 use firefly_types::InodeId;

@@ -4,10 +4,10 @@
 //! in it is exactly what may be removed, also after a crash. An entry leaves it only when every
 //! chain has confirmed; removing twice is harmless.
 
+use crate::data::retention::Verdict;
 use crate::error::MetaError;
 use crate::meta::Meta;
 use crate::op::PAGE;
-use crate::retention::Verdict;
 use crate::schema::{FileLayout, GarbageRecord, keys};
 use firefly_control::{Activity, Report, Status, Worker};
 use firefly_net::Identity;

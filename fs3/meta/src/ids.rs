@@ -93,7 +93,7 @@ pub(crate) fn is_sealed(tx: &mut Txn, data: DataId) -> Result<bool, MetaError> {
 /// The lost changes may have used any number of ids, and so may an earlier restore from the same backup. The store knows
 /// nothing of either, so the new ids come from the clock.
 pub async fn skip(kv: &dyn Kv) -> Result<(), MetaError> {
-    crate::staging::drop_all(kv).await?;
+    crate::delegation::staging::drop_all(kv).await?;
     let now = clock_id(WallClock::default().tick());
     let Ids { inodes, data, sessions, .. } = Ids::new(1);
     transact(kv, |tx| {

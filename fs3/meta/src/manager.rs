@@ -1,7 +1,7 @@
 //! The meta server towards the cluster manager: says that it lives and where, and learns how new
 //! files are laid out.
 
-use crate::coding::forget_refilled;
+use crate::data::coding::forget_refilled;
 use crate::layout::ClusterLayout;
 use crate::meta::Meta;
 use firefly_control::{Link, Report, follow_routing, own_address};

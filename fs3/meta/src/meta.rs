@@ -1,34 +1,36 @@
 //! The namespace: takes a request's bytes, runs its operation as one transaction, returns the
 //! reply's bytes. Knows nothing of sockets. A restart loses the lock and lease tables, which clients reclaim.
 
+mod queries;
+
 use crate::access;
+use crate::cache::listing_cache::ListingCache;
 use crate::caller::Caller;
-use crate::census::CensusSlot;
+use crate::capacity::quotas::{Proposal, Quotas, Taken};
+use crate::capacity::space::DiskSpace;
 use crate::clients::LastSeen;
 use crate::clock::{Clock, stamp};
+use crate::data::inline::InlineLimit;
+use crate::data::inline_budget::InlineBudget;
+use crate::data::retention::Retention;
+use crate::delegation::{self, batch, staging};
 use crate::door::{self, Change};
 use crate::error::MetaError;
 use crate::garbage::ChunkRemover;
 use crate::gate;
-use crate::holds::{Holder, Holds};
 use crate::ids::Ids;
-use crate::inline::InlineLimit;
-use crate::inline_budget::InlineBudget;
 use crate::layout::ClusterLayout;
-use crate::lease_holders::LeaseHolders;
-use crate::listing_cache::ListingCache;
+use crate::lease::holders::LeaseHolders;
+use crate::lease::holds::{Holder, Holds};
+use crate::lease::recalls::{Claim, Recaller};
 use crate::locks::Locks;
+use crate::maintenance::census::CensusSlot;
 use crate::op::{ANSWERS, Fresh, Op, ROOT};
 use crate::ops::tree::{self, Survey};
-use crate::ops::{attr, batch, clone, create, delegation, link, open, orphan, quota, rename, trash, xattr};
+use crate::ops::{attr, clone, create, link, open, orphan, quota, rename, trash, xattr};
 use crate::perm::Cred;
-use crate::quotas::{Proposal, Quotas, Taken};
 use crate::readers::{Leaving, Readers};
-use crate::recalls::{Claim, Recaller};
-use crate::retention::Retention;
 use crate::schema::{InodeRecord, Kind, LaneReply, QuotaRecord, Tally, Usage, keys};
-use crate::space::DiskSpace;
-use crate::staging;
 use firefly_proto::meta as wire;
 use firefly_proto::methods::meta as method;
 use firefly_proto::mgmtd::RoutingTable;

@@ -2,13 +2,13 @@
 //! operations share. Every change of the namespace goes through here, so the link counts, the
 //! garbage queue and the totals are kept in one place.
 
+use crate::capacity::quotas::Quotas;
 use crate::error::MetaError;
 use crate::ids::restore_boundary;
+use crate::lease::recalls::{Claim, Liveness};
 use crate::ops::{acl, coding, reclaim, restored, sharing};
 use crate::perm::Cred;
-use crate::quotas::Quotas;
 use crate::readers::{BRIEF_READERS, Leaving, brief_session};
-use crate::recalls::{Claim, Liveness};
 use crate::schema::{
     DentryRecord, DirTimes, FileLayout, InodeRecord, Kind, Limited, Lists, SessionRecord, Stamp, Tally, keys,
 };

@@ -1,13 +1,14 @@
 //! The meta server: the namespace on its store, its place in the cluster, its workers.
 
 use crate::clock::WallClock;
+use crate::data::{coding, retention};
 use crate::error::MetaError;
 use crate::garbage::{self, ChunkRemover, ClusterChunks};
 use crate::limits::MAX_SMALL;
+use crate::maintenance::{quota_scan, trash, trees};
 use crate::manager::{self, Myself};
 use crate::meta::{Meta, RootOwner};
 use crate::service::MetaService;
-use crate::{coding, quota_scan, retention, trash, trees};
 use firefly_control::{AddressError, Link, Report};
 use firefly_net::{Identity, Server};
 use firefly_store::{Kv, Store, StoreError, StoreOptions};
@@ -298,12 +299,12 @@ async fn start(
         settings.garbage_delay_s.saturating_add(settings.garbage_interval_s).saturating_add(3),
     ));
     let budget = settings.inline_data_budget.map_or(4 << 30, |size| size.0);
-    tasks.spawn(crate::inline_budget::run(meta.clone(), budget, stop.clone()));
-    tasks.spawn(crate::space::run(meta.clone(), manager.clone(), stop.clone()));
+    tasks.spawn(crate::data::inline_budget::run(meta.clone(), budget, stop.clone()));
+    tasks.spawn(crate::capacity::space::run(meta.clone(), manager.clone(), stop.clone()));
     tasks.spawn(manager::routing(manager, meta.clone(), routing, ended.clone(), stop.clone()));
     let seconds = Duration::from_secs;
     tasks.spawn(trees::run(meta.clone(), report.clone(), stop.clone()));
-    tasks.spawn(crate::inheritance::run(meta.clone(), report.clone(), stop.clone()));
+    tasks.spawn(crate::maintenance::inheritance::run(meta.clone(), report.clone(), stop.clone()));
     let idle = seconds(settings.erasure_coding_delay_s);
     tasks.spawn(coding::run(meta.clone(), chunks.clone(), idle, report.clone(), stop.clone()));
     tasks.spawn(coding::refill(meta.clone(), chunks.clone(), report.clone(), stop.clone()));

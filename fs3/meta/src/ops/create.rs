@@ -228,7 +228,7 @@ fn take_over(op: &mut Op<'_>, inode: &mut InodeRecord, born: &Born) -> Result<()
         inline::put(op, inode, small)?;
         inode.length = small.data.len() as u64;
     }
-    born.staged.map_or(Ok(()), |staged| crate::staging::take(op, inode, staged))
+    born.staged.map_or(Ok(()), |staged| crate::delegation::staging::take(op, inode, staged))
 }
 
 fn existing(op: &mut Op<'_>, new: &New, id: InodeId, session: u64) -> Result<CreateReply, MetaError> {

@@ -2,7 +2,7 @@
 //!
 //! Each directory stores its settings, so that creating and removing files need not look at its ancestors. A moved tree may be
 //! too large for one transaction. The move therefore updates only its top and leaves a marker there, which a worker pushes down
-//! level by level ([`crate::inheritance`]). While markers exist, [`effective`] consults those of the ancestors, so the settings
+//! level by level ([`crate::maintenance::inheritance`]). While markers exist, [`effective`] consults those of the ancestors, so the settings
 //! hold for the whole tree from the commit of the move.
 
 use super::coding;

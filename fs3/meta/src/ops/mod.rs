@@ -3,11 +3,9 @@
 
 pub(crate) mod acl;
 pub(crate) mod attr;
-pub(crate) mod batch;
 pub(crate) mod clone;
 pub(crate) mod coding;
 pub(crate) mod create;
-pub(crate) mod delegation;
 pub(crate) mod dir_attr;
 pub(crate) mod holes;
 pub(crate) mod inherit;

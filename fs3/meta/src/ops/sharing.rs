@@ -2,9 +2,9 @@
 
 use super::coding::{codings, discard};
 use super::{reclaim, restored};
+use crate::data::retention::Cutoffs;
 use crate::error::MetaError;
 use crate::op::{Op, PAGE};
-use crate::retention::Cutoffs;
 use crate::schema::{DroppedRecord, InodeRecord, keys};
 use firefly_types::InodeId;
 use fs3_core::coding::is_coded;

@@ -8,8 +8,8 @@
 //! attached to it, whether they were deleted with it or one by one before it (`rm -r`). To restore such a
 //! directory, its entries are first relinked while it is still invisible.
 
-use super::delegation::MAX_REMOVED_ATTRIBUTES;
 use super::{inherit, names};
+use crate::delegation::MAX_REMOVED_ATTRIBUTES;
 use crate::error::MetaError;
 use crate::limits::{MAX_READDIR_BYTES, check_number};
 use crate::op::{Op, PAGE};

@@ -1,9 +1,9 @@
 //! Recursive removal of a directory. One transaction removes its entry and inode, so that nothing in it can
 //! be reached or created. Later transactions delete its contents.
 
-use super::delegation::MAX_REMOVED_ATTRIBUTES;
 use super::link::removable;
 use super::trash;
+use crate::delegation::MAX_REMOVED_ATTRIBUTES;
 use crate::error::MetaError;
 use crate::op::{Op, PAGE};
 use crate::schema::{DentryRecord, Kind, keys};

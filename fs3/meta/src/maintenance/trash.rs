@@ -7,7 +7,7 @@ use crate::meta::Meta;
 use crate::ops::trash::{Gathered, Purged, Restore, check_restore, gather, purge_oldest};
 use crate::perm::Cred;
 use crate::schema::keys;
-use crate::status_worker::StatusWorker;
+use crate::worker::StatusWorker;
 use firefly_control::{Activity, Link, Manager, Report, Space, Status};
 use firefly_proto::mgmtd::GetRoutingRequest;
 use firefly_types::lock;

@@ -7,14 +7,14 @@
 //! Reservations are not stored. After a restart, clients report theirs to the new server.
 
 use crate::caller::Caller;
+use crate::capacity::ledger::{Account, Resource, Scope, Totals};
 use crate::error::MetaError;
-use crate::ledger::{Account, Resource, Scope, Totals};
+use crate::lease::recalls::Liveness;
 use crate::meta::{Meta, running};
 use crate::op::{Op, PAGE};
 use crate::ops::quota;
 use crate::perm::Cred;
 use crate::readers::BRIEF_READERS;
-use crate::recalls::Liveness;
 use crate::schema::{InodeRecord, keys};
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId};

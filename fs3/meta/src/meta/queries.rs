@@ -1,13 +1,13 @@
 //! Read-only requests: their replies, the leases in them, and the flushes of other clients that must come first.
 
+use crate::cache::listings::Listing;
 use crate::caller::Caller;
 use crate::door::Question;
 use crate::error::MetaError;
-use crate::listings::Listing;
+use crate::lease::recalls::{Lease, Liveness};
 use crate::meta::{Meta, running};
 use crate::op::Op;
 use crate::ops::{inline, inventory, names, open, orphan, quota, sharing, statfs, trash, xattr};
-use crate::recalls::{Lease, Liveness};
 use crate::{access, gate};
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId};

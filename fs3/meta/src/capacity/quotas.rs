@@ -3,10 +3,10 @@
 //!
 //! A change takes the quota that it needs before it commits, and returns what it frees afterwards. Usage
 //! therefore never exceeds a limit, however many changes run concurrently. Buffered writes and deferred
-//! creates are never refused: clients reserve quota for them beforehand ([`crate::reservations`]).
+//! creates are never refused: clients reserve quota for them beforehand ([`crate::capacity::reservations`]).
 
+use crate::capacity::ledger::{Account, Ledger, Resource, Scope, Totals};
 use crate::error::MetaError;
-use crate::ledger::{Account, Ledger, Resource, Scope, Totals};
 use crate::ops::quota::Wanted;
 use crate::schema::{Limited, QuotaRecord, Tally, Usage, Work, keys};
 use firefly_store::Kv;

@@ -2,9 +2,9 @@
 //! affected state must drop it. [`fs3_core::leases`] decides whom to recall. This module delivers the recalls
 //! and waits for the acknowledgements.
 
+use crate::access::keyed::BriefOpens;
 use crate::clock::Clock;
 use crate::error::MetaError;
-use crate::keyed::BriefOpens;
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId, Nanos, lock};
 use fs3_core::leases::{ClaimId, Invalidation, LEASE, LIVENESS_TIMEOUT, Leases, Mark};

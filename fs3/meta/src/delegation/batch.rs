@@ -2,13 +2,14 @@
 //!
 //! Each step is an ordinary request with its own credentials, so it passes the usual checks.
 
-use super::{attr, create, delegation, link, rename};
 use crate::access;
+use crate::delegation;
 use crate::door::{self, Asked, Change};
 use crate::error::MetaError;
 use crate::layout::ClusterLayout;
 use crate::limits::check_number;
 use crate::op::{Fresh, Op};
+use crate::ops::{attr, create, link, rename};
 use crate::perm::Cred;
 use crate::schema::{Kind, Stamp};
 use firefly_proto::meta::{BatchReply, BatchStep};

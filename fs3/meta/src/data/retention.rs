@@ -3,9 +3,9 @@
 //!
 //! Retention has two limits: an age, and free disk space. A broken backup must not stop a cluster by filling its disks.
 
+use crate::maintenance::trash::missing_bytes;
 use crate::meta::Meta;
-use crate::status_worker::StatusWorker;
-use crate::trash::missing_bytes;
+use crate::worker::StatusWorker;
 use firefly_control::{Activity, Link, Manager, Report, Space, Status};
 use firefly_proto::mgmtd::GetRoutingRequest;
 use firefly_types::lock;

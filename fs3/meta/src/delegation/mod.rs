@@ -1,12 +1,15 @@
 //! Directory delegations: a client acknowledges changes in a directory locally and commits them later, in a
-//! [batch](super::batch) or, in release 0.2.0, by kind. The client's session on the directory makes other clients
+//! [batch] or, in release 0.2.0, by kind. The client's session on the directory makes other clients
 //! wait until it has committed.
 
-use super::trash;
+pub(crate) mod batch;
+pub(crate) mod staging;
+
 use crate::error::MetaError;
 use crate::layout::ClusterLayout;
 use crate::limits::check_number;
 use crate::op::Op;
+use crate::ops::{names, trash};
 use crate::perm::Right;
 use crate::schema::{Kind, SessionRecord, Stamp, keys};
 use firefly_proto::meta::{HoldNamesReply, RemoveNamesReply, RemoveNamesRequest};
@@ -19,7 +22,7 @@ pub(crate) const MAX_REMOVED_ATTRIBUTES: usize = 16_384;
 /// Validates a request.
 pub(crate) fn check(request: &RemoveNamesRequest) -> Result<(), MetaError> {
     check_number("an entry count", request.names.len())?;
-    request.names.iter().try_for_each(|name| super::names::check_own(name))
+    request.names.iter().try_for_each(|name| names::check_own(name))
 }
 
 /// Grants the client a delegation for the directory.

@@ -1,11 +1,11 @@
 //! Requests about orphaned data, from `ff fs gc` and `ff fs fsck --salvage`. A client only proposes data. The server checks
-//! each against the [census](crate::census), in the transaction that deletes or adopts them.
+//! each against the [census](crate::maintenance::census), in the transaction that deletes or adopts them.
 
 use crate::caller::Caller;
-use crate::census::{Census, CensusGuard};
 use crate::error::MetaError;
 use crate::garbage::Garbage;
 use crate::gate;
+use crate::maintenance::census::{Census, CensusGuard};
 use crate::meta::Meta;
 use crate::op::Op;
 use crate::ops::orphan::{Discard, need_root};

@@ -1,11 +1,11 @@
 //! The size limit for inline data, and the move of inline data to chunks.
 
 use crate::error::MetaError;
+use crate::lease::recalls::Claim;
 use crate::limits::MAX_SMALL;
 use crate::meta::{Meta, running};
 use crate::ops::inline;
 use crate::perm::Cred;
-use crate::recalls::Claim;
 use crate::schema::{InodeRecord, SmallRecord, keys};
 use firefly_store::transact;
 use firefly_types::InodeId;

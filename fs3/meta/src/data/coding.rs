@@ -14,7 +14,7 @@ use crate::ops::coding::{Job, Next, apply_scheme, begin, discard, finish, is_idl
 use crate::perm::Cred;
 use crate::schema::records::decode_coded;
 use crate::schema::{InodeRecord, Kind, keys};
-use crate::status_worker::StatusWorker;
+use crate::worker::StatusWorker;
 use firefly_control::{Activity, Report, Status};
 use firefly_types::{ByteSize, ChainId, ClientId, DataId, InodeId, TargetId, lock};
 use fs3_core::coding::{CODED, Coded};

@@ -1,14 +1,14 @@
 //! Storage operations on shared data: copy-on-write of the chunks that a file is about to modify, and
 //! deletion of individual chunks that no file refers to any more.
 
+use crate::data::retention::Verdict;
 use crate::error::MetaError;
 use crate::garbage::ChunkRemover;
+use crate::lease::recalls::Claim;
 use crate::meta::{Meta, running};
 use crate::op::PAGE;
 use crate::ops::{coding, holes, sharing};
 use crate::perm::Cred;
-use crate::recalls::Claim;
-use crate::retention::Verdict;
 use crate::schema::{DroppedRecord, InodeRecord, keys};
 use firefly_store::transact;
 use firefly_types::{ErrorKind, InodeId, WireError};

@@ -4,11 +4,11 @@
 //! therefore divides the free space among the clients once a second. A client that has used its grant sends each write to
 //! storage before it returns.
 
+use crate::capacity::reservations::kept_for_readers;
 use crate::error::MetaError;
 use crate::limits::MAX_SMALL;
 use crate::meta::Meta;
 use crate::readers::BRIEF_READERS;
-use crate::reservations::kept_for_readers;
 use crate::schema::{Tally, keys};
 use firefly_control::{Link, fetch_space};
 use firefly_proto::meta::SpaceGrant;

@@ -4,6 +4,9 @@
 //! directory, in the request's own transaction. The directories above it are visible, but seem to contain only the
 //! way down, so that paths are the same for all clients.
 
+mod backlinks;
+pub(crate) mod keyed;
+
 use crate::door::{Caching, Change, Question};
 use crate::error::MetaError;
 use crate::ids::BATCH;

@@ -4,7 +4,7 @@
 //! neither may end the client's current hold. So a client numbers its holds.
 
 use crate::error::MetaError;
-use crate::recalls::{Claim, Liveness, Recaller};
+use crate::lease::recalls::{Claim, Liveness, Recaller};
 use firefly_types::{ClientId, InodeId, lock};
 use std::collections::HashMap;
 use std::sync::Mutex;

@@ -6,7 +6,7 @@ use crate::op::PAGE;
 use crate::ops::inherit::{Cursor, push_down};
 use crate::perm::Cred;
 use crate::schema::keys;
-use crate::status_worker::StatusWorker;
+use crate::worker::StatusWorker;
 use firefly_control::{Activity, Report, Status};
 use firefly_types::lock;
 use std::sync::{Arc, Mutex};
