@@ -128,7 +128,8 @@ impl Session {
 
     /// Closes the session. Otherwise it expires with its lease.
     pub async fn close(&self) {
-        let request = CloseSessionRequest { client_id: self.client_id, session_epoch: self.epoch() };
+        let request =
+            CloseSessionRequest { client_id: self.client_id, session_epoch: self.epoch(), revoke: false };
         let mut closed = self.manager.close_session(request).await;
         if closed.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable) {
             // That manager has failed. The retry goes to the new leader.

@@ -86,7 +86,7 @@ async fn is_of(cluster: ClusterId, manager: &str, secret: &ClusterSecret) -> Res
         let session = manager.open_session(request).await.ok()?;
         let (client_id, session_epoch) = (session.client_id, session.session_epoch);
         // It expires by itself otherwise.
-        let _ = manager.close_session(CloseSessionRequest { client_id, session_epoch }).await;
+        let _ = manager.close_session(CloseSessionRequest { client_id, session_epoch, revoke: false }).await;
         Some(session.cluster_id)
     };
     match tokio::time::timeout(Duration::from_secs(3), ask).await.ok().flatten() {

@@ -9,6 +9,7 @@ use crate::stats::{ClientStats, Stats};
 use crate::transport;
 use firefly_control::Session;
 use firefly_net::Identity;
+use firefly_proto::mgmtd::CloseSessionRequest;
 use firefly_proto::storage::UpdateKind;
 use firefly_types::{ChunkId, DataId, ErrorKind, Generation};
 use fs3_core::coding::Coded;
@@ -61,6 +62,17 @@ impl ChunkClient {
         let options =
             ClientOptions { attempt: (term, Self::LEADER_JOB), ..ClientOptions::new(manager, identity) };
         Self::connect_through(transport::connect(&options)?, options).await
+    }
+
+    /// Ends another client's session. Returns once storage servers refuse the requests that it has sent so far.
+    pub async fn revoke_session(&self, client_id: u64) -> Result<(), FsError> {
+        let request = CloseSessionRequest { client_id, session_epoch: 0, revoke: true };
+        match self.session.manager().close_session(request).await {
+            // A manager before 0.4.0, during an upgrade.
+            Err(error) if error.kind == ErrorKind::InvalidArgument => Ok(()),
+            result => result
+                .map_err(|error| FsError::Remote { what: format!("revoking client {client_id}"), error }),
+        }
     }
 
     /// As [`ChunkClient::connect`], over any transport.

@@ -212,6 +212,11 @@ pub enum Event {
         /// Which session of it.
         epoch: SessionEpoch,
     },
+    /// The metadata server is about to let others write the files of an unresponsive client.
+    RevokeSession {
+        /// Which client.
+        client: ClientId,
+    },
     /// A client ends its session.
     CloseSession {
         /// Which client.

@@ -586,10 +586,15 @@ impl Manager for Service {
         &self,
         request: Request<pb::CloseSessionRequest>,
     ) -> Result<Response<pb::CloseSessionReply>, Status> {
-        self.key_of(&request, request.get_ref().client_id)?;
-        let request = request.into_inner();
-        let event = wire::session(request.client_id, request.session_epoch);
-        self.step(event.map(|(client, epoch)| Event::CloseSession { client, epoch })).await?;
+        let has_key = self.key_of(&request, request.get_ref().client_id)?.is_some();
+        let pb::CloseSessionRequest { client_id, session_epoch, revoke } = request.into_inner();
+        let event = match revoke {
+            true if has_key => return Err(Status::permission_denied("an access key cannot revoke sessions")),
+            true => Ok(Event::RevokeSession { client: ClientId(client_id) }),
+            false => wire::session(client_id, session_epoch)
+                .map(|(client, epoch)| Event::CloseSession { client, epoch }),
+        };
+        self.step(event).await?;
         Ok(Response::new(pb::CloseSessionReply {}))
     }
 }

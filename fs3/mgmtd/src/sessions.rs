@@ -94,7 +94,7 @@ impl Sessions {
     }
 
     /// Takes a session away from its client.
-    fn end(&mut self, client: ClientId) -> Option<Session> {
+    pub(crate) fn end(&mut self, client: ClientId) -> Option<Session> {
         let session = self.live.remove(&client)?.session;
         self.ended.later.insert(client, session.epoch);
         Some(session)

@@ -18,7 +18,8 @@ use crate::slowness::Slowness;
 use crate::stalls::note_stalls;
 use firefly_control::host_of;
 use firefly_types::{
-    ChainId, ClientId, ErrorKind, Incarnation, Nanos, NodeId, RoutingVersion, TargetId, WireError,
+    ChainId, ClientId, ErrorKind, Incarnation, Nanos, NodeId, RoutingVersion, SessionEpoch, TargetId,
+    WireError,
 };
 use fs3_core::chain::{Chain, PublicState, Report, next_chain};
 use fs3_core::format;
@@ -433,6 +434,15 @@ impl ManagerState {
                 .sessions
                 .renew(client, epoch, now)
                 .map(|()| Reply::Session { client, epoch, fence: None }),
+            Event::RevokeSession { client } => {
+                if self.sessions.end(client).is_some() {
+                    work.note(format!(
+                        "session of {client} revoked: it does not respond, and has files open for writing"
+                    ));
+                    work.takes_session(client);
+                }
+                Ok(Reply::Session { client, epoch: SessionEpoch(0), fence: Some(self.fence) })
+            }
             Event::CloseSession { client, epoch } => {
                 if self.sessions.close(client, epoch) {
                     work.writes.insert(Write::Session(client));

@@ -429,6 +429,25 @@ fn a_newer_attempt_of_a_job_ends_the_sessions_of_older_ones() {
 }
 
 #[test]
+fn a_revocation_is_answered_when_all_servers_refuse_the_session() {
+    let mut bench = Bench::running();
+    let (client, epoch) = bench.open(None, None).unwrap();
+    // The second request is a retry, which must wait as well.
+    let fences = [(); 2].map(|()| match bench.step(Event::RevokeSession { client }).reply {
+        Ok(Reply::Session { fence: Some(fence), .. }) => fence,
+        other => panic!("{other:?}"),
+    });
+    assert!(bench.state.tables().ended.contains(client, epoch));
+    for node in [3, 4, 5] {
+        assert!(fences.iter().all(|fence| !bench.state.is_in_force(*fence, bench.now)));
+        bench.beat(node, 1);
+    }
+    assert!(fences.iter().all(|fence| bench.state.is_in_force(*fence, bench.now)));
+    let (_, next) = bench.open(Some(client), None).unwrap();
+    assert!(!bench.state.tables().ended.contains(client, next));
+}
+
+#[test]
 fn the_next_attempt_begins_when_all_servers_refuse_the_one_before() {
     let mut bench = Bench::running();
     let nodes = [(3, 1), (4, 1), (5, 1)];

@@ -303,7 +303,11 @@ async fn strangers_and_nonsense_are_refused() {
     let long = OpenSessionRequest { description: "x".repeat(5000), ..Default::default() };
     assert_eq!(from_status(&member.open_session(long).await.unwrap_err()).kind, ErrorKind::InvalidArgument);
     let opened = member.open_session(OpenSessionRequest::default()).await.unwrap().into_inner();
-    let close = CloseSessionRequest { client_id: opened.client_id, session_epoch: opened.session_epoch };
+    let close = CloseSessionRequest {
+        client_id: opened.client_id,
+        session_epoch: opened.session_epoch,
+        revoke: false,
+    };
     member.close_session(close).await.unwrap();
 
     // One manager per folder at a time.
