@@ -127,6 +127,7 @@ metrics! {
         SWITCHES Counter "firefly_client_replica_switches_total" [] "Reads served by another replica after one failed"
         MISMATCHES Counter "firefly_client_checksum_mismatches_total" [] "Reads that failed their checksum and were retried"
         MISSING_CHUNKS Counter "firefly_client_missing_chunks_total" [] "Reads and writes that failed with EIO because a chunk had lost data"
+        LOST_CHANGES Counter "firefly_client_lost_changes_total" [] "Changes that were acknowledged to a program and could not be committed"
         DIRTY Gauge "firefly_client_dirty_bytes" [] "Dirty data buffered in memory"
     }
 }

@@ -24,6 +24,8 @@ pub struct ClientStats {
     pub checksum_mismatches: u64,
     /// Reads and writes that failed because a chunk had lost data.
     pub missing_chunks: u64,
+    /// Changes that were acknowledged to a program and could not be committed.
+    pub lost_changes: u64,
     /// Longest time that one call took including its retries, of calls that were retried.
     pub longest_pause: Duration,
     /// Written bytes that wait in memory now.
@@ -45,6 +47,7 @@ pub struct Stats {
     pub(crate) replica_switches: AtomicU64,
     pub(crate) checksum_mismatches: AtomicU64,
     pub missing_chunks: AtomicU64,
+    pub lost_changes: AtomicU64,
     pub(crate) longest_pause_nanos: AtomicU64,
     pub readahead_hits: AtomicU64,
     pub(crate) routing_updates: AtomicU64,
@@ -72,6 +75,7 @@ impl Stats {
             replica_switches: get(&self.replica_switches),
             checksum_mismatches: get(&self.checksum_mismatches),
             missing_chunks: get(&self.missing_chunks),
+            lost_changes: get(&self.lost_changes),
             longest_pause: Duration::from_nanos(get(&self.longest_pause_nanos)),
             dirty_bytes,
             readahead_hits: get(&self.readahead_hits),

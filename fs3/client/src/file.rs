@@ -332,7 +332,7 @@ impl File {
         let meta = &self.inode.shared.meta;
         // As on ext4, a sync also makes the file's last rename durable.
         if meta.cache.has_deferred(self.inode.id) {
-            meta.journal.flush().await?;
+            meta.journal.flush_to(&self.inode.shared, meta.journal.end()).await?;
         }
         self.inode.write_zeros().await
     }
@@ -362,6 +362,7 @@ impl File {
         self.find_end().await?;
         let _alone = self.inode.gate.write().await;
         self.check_write(offset, 0)?;
+        self.inode.order_write(&mut self.inode.state())?;
         self.inode.prepare_hole(offset, offset.saturating_add(len)).await?;
         // Nobody else opens the file for writing while the gate is held.
         let is_only_writer = self.inode.may_buffer();
@@ -383,6 +384,7 @@ impl File {
         self.find_end().await?;
         let _alone = self.inode.gate.write().await;
         self.check_write(end, 0)?;
+        self.inode.order_write(&mut self.inode.state())?;
         if end > self.length() {
             self.inode.reserve(end).await?;
             self.inode.prepare(end, end).await?;
@@ -421,6 +423,9 @@ async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<
             inode.shared.meta.deferred_closes.add(&inode.shared, inode.id, session);
             break;
         }
+        if writes && !inode.may_commit(&news).await? {
+            continue;
+        }
         let reply: Result<CloseReply, FsError> = inode
             .shared
             .meta
@@ -434,6 +439,7 @@ async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<
                     session,
                     length: news.length.filter(|_| writes),
                     mtime: news.mtime.filter(|_| writes),
+                    ctime: news.ctime,
                     truncate_version: Some(news.truncate_version),
                     tail: news.tail && writes,
                     made_holes: inode.made_holes.load(Ordering::Relaxed),

@@ -205,13 +205,13 @@ impl Fs3 {
         self.shared.stop_watching().await;
         self.shared.stop.cancel();
         self.shared.session.close().await;
-        flushed.and(self.shared.meta.journal.take_loss())
+        flushed.and(self.shared.meta.fence.sync())
     }
 
     /// Sends and publishes everything that any file of this client holds back.
     pub async fn sync(&self) -> Result<(), FsError> {
         self.shared.flush_everything().await?;
-        self.shared.meta.journal.take_loss()
+        self.shared.meta.fence.sync()
     }
 
     /// Memory for `len` bytes to be written with [`File::write_buf`], once the client has room for them:
@@ -276,7 +276,7 @@ impl Fs3 {
 
     /// The deferred changes and closed files that a crash of this client would lose, although their calls have returned.
     pub fn uncommitted_changes(&self) -> usize {
-        self.shared.meta.journal.acknowledged() + self.shared.background_flush_count()
+        self.shared.meta.journal.pending() as usize + self.shared.background_flush_count()
     }
 
     /// Limits the memory for cached attributes, directory listings and inline data, and empties that cache. The default
@@ -613,11 +613,11 @@ impl Fs3 {
     }
 
     /// Makes all namespace changes durable, and the data of files that were closed without waiting. Fails once for
-    /// those that were lost since the last call.
+    /// those that were lost since the last call. That ends the refusal of changes which follows a loss.
     pub async fn sync_directories(&self) -> Result<(), FsError> {
         self.shared.meta.flush_deferred().await?;
         self.shared.finish_background_flushes(None).await?;
-        self.shared.meta.journal.take_loss()
+        self.shared.meta.fence.sync()
     }
 
     /// Removes a directory with everything in it, in one step as far as its name goes; the room comes back later. Returns how

@@ -93,7 +93,7 @@ impl Fs3 {
         let gate = shared.meta.gate.clone().try_write_owned().ok()?;
         let is_flushed =
             shared.all_open().iter().all(|open| !open.has_dirty() && open.pending_zeros.bytes() == 0);
-        if !shared.meta.delegations.is_empty() || !shared.meta.journal.is_empty() || !is_flushed {
+        if !shared.meta.delegations.is_empty() || shared.meta.journal.pending() > 0 || !is_flushed {
             return None;
         }
         let state = ClientState {

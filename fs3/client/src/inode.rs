@@ -261,10 +261,15 @@ impl OpenInode {
     /// Others have changed the file while this client did not answer: what was written here and not published is void.
     /// `attr`: what the file is now, if it still is.
     pub(crate) fn give_up(&self, attr: Option<&Inode>) {
+        self.discard_writes(attr, self.lost_writes_error());
+    }
+
+    /// Drops all uncommitted writes. Each handle reports `error`.
+    pub(crate) fn discard_writes(&self, attr: Option<&Inode>, error: FsError) {
         self.drop_waiting();
         let known = self.state().attr.clone();
         self.reset(attr.unwrap_or(&known));
-        self.record(self.lost_writes_error());
+        self.record(error);
     }
 
     /// The file was cut or has other data: nothing counts that was known of the old ones, or written to them.
@@ -334,7 +339,7 @@ impl OpenInode {
         }
         loop {
             self.have_small().await?;
-            let (news, pending_create, number) = {
+            let (mut news, pending_create, number) = {
                 // First, so that no write relies on the create having no inline data.
                 self.state().commits.0 += 1;
                 let news = self.unpublished();
@@ -346,15 +351,18 @@ impl OpenInode {
             }
             let asked = self.shared.leases.stamp();
             if let Some(pending_create) = pending_create {
-                let is_staged = match self.send_create(&pending_create, &news, may_stage).await {
+                let is_staged = match self.send_create(&pending_create, &mut news, may_stage).await {
                     Ok((attr, is_staged)) => {
                         self.published(Some(&attr), &news, asked)?;
                         self.shared.meta.cache.insert_created(attr);
                         is_staged
                     }
-                    Err(error) => self.create_failed(&pending_create, &news, error).await.map(|()| false)?,
+                    Err(error) => self.create_failed(&pending_create, error).await.map(|()| false)?,
                 };
                 self.born(&pending_create, is_staged.then_some(news.serial));
+                continue;
+            }
+            if !self.may_commit(&news).await? {
                 continue;
             }
             let is_only_time = news.length.is_none() && DirtyAttrs { mtime: None, ..news.clone() }.is_empty();
@@ -373,6 +381,7 @@ impl OpenInode {
                         inode_id: self.id,
                         length: news.length,
                         mtime: news.mtime,
+                        ctime: news.ctime,
                         truncate_version: Some(news.truncate_version),
                         tail: news.tail,
                         release: release.is_some(),
@@ -392,15 +401,16 @@ impl OpenInode {
         }
     }
 
+    /// Waits for the changes that precede these writes. False: the writes were discarded meanwhile.
+    pub(crate) async fn may_commit(&self, dirty: &DirtyAttrs) -> Result<bool, FsError> {
+        self.pass_barrier().await?;
+        Ok(self.state().truncate_epoch == dirty.truncate_epoch)
+    }
+
     /// Handles a failure of the deferred create. `Ok`: the file exists, because an earlier request got through.
     ///
     /// A refusal is final. Creating the file later, when the name is free again, would let two exclusive creates succeed.
-    async fn create_failed(
-        &self,
-        pending_create: &PendingCreate,
-        news: &DirtyAttrs,
-        error: FsError,
-    ) -> Result<(), FsError> {
+    async fn create_failed(&self, pending_create: &PendingCreate, error: FsError) -> Result<(), FsError> {
         use ErrorKind::*;
         if !matches!(
             error.kind(),
@@ -412,7 +422,6 @@ impl OpenInode {
                 | QuotaExceeded
                 | NoSpace
         ) {
-            self.refused(news, &error);
             return Err(error);
         }
         match self.shared.fetch_attr(self.id, false).await {
@@ -431,10 +440,7 @@ impl OpenInode {
             format!("the deferred create of {name:?} failed, and its data are lost: {error}"),
         );
         self.born(pending_create, None);
-        self.drop_waiting();
-        let known = self.state().attr.clone();
-        self.reset(&known);
-        self.record(lost.clone());
+        self.discard_writes(None, lost.clone());
         Err(lost)
     }
 
@@ -552,6 +558,7 @@ impl OpenInode {
             small: state.dirty_inline(),
             length: state.committable_length(),
             mtime: state.dirty_mtime,
+            ctime: state.ctime(),
             truncate_version: state.attr.truncate_version,
             tail: state.has_stale_tail,
             filled: state.unrecorded(),
@@ -656,7 +663,9 @@ impl Drop for OpenInode {
     fn drop(&mut self) {
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
         if let Some(pending_create) = state.pending_create.take() {
-            // Whoever closed it has heard why.
+            // Later steps of the journal would wait for it forever.
+            let abandoned = (pending_create.position, tokio::sync::oneshot::channel().0);
+            self.shared.meta.journal.close_create(&self.shared, abandoned, |_| {});
             self.shared.meta.delegations.remove_pending_create(self.id);
             self.shared.reservations.end_create(&pending_create);
         }

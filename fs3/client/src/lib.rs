@@ -46,6 +46,7 @@ mod sparse;
 use fs3_chunks::{chunkio, coding, lanes, options, parallel, retry, stats};
 
 pub use capacity::space::StatFs;
+pub use delegation::fence::CallingThread;
 #[doc(hidden)]
 pub use eager::spawn_eagerly;
 pub use file::{Durability, File};

@@ -2,11 +2,12 @@
 
 use crate::FsError;
 use crate::cache::MetaCache;
-use crate::cache::changes::Scope;
+use crate::cache::changes::{InFlight, Scope};
 use crate::chunkio::decode;
 use crate::data::atime::PendingAtimes;
 use crate::data::deferred_close::DeferredCloses;
 use crate::delegation::Delegations;
+use crate::delegation::fence::{Fence, Fenced};
 use crate::delegation::journal::Journal;
 use crate::lanes::{Lane, Lanes};
 use crate::options::ClientOptions;
@@ -88,6 +89,7 @@ pub(crate) struct MetaIo {
     pub(crate) atimes: PendingAtimes,
     pub(crate) cache: MetaCache,
     pub(crate) journal: Journal,
+    pub(crate) fence: Fence,
 }
 
 /// Inodes per acknowledgement, which must fit in a request.
@@ -102,6 +104,7 @@ fn follows_names(method: u16) -> bool {
             | SET_ATTR
             | CREATE
             | CLONE
+            | FILL
             | LINK
             | UNLINK
             | RENAME
@@ -119,6 +122,19 @@ fn follows_names(method: u16) -> bool {
             | SET_QUOTA
             | LIST_QUOTAS
     )
+}
+
+/// The directories and names that a change affects.
+fn affected(scope: Scope<'_>) -> Vec<Fenced> {
+    match scope {
+        Scope::Inodes(ids) => ids.iter().copied().map(Fenced::Directory).collect(),
+        Scope::NewName((dir, _), _) => vec![Fenced::Directory(dir)],
+        Scope::Names(names) => names
+            .iter()
+            .flat_map(|(dir, name)| [Fenced::Directory(*dir), Fenced::Name(*dir, name.to_vec())])
+            .collect(),
+        Scope::Nothing | Scope::Unknown => Vec::new(),
+    }
 }
 
 fn decode_change<R: Message + Default>(what: &str, head: &Bytes) -> Result<(R, Option<Vec<u64>>), FsError> {
@@ -150,6 +166,7 @@ impl MetaIo {
             atimes: PendingAtimes::default(),
             cache: MetaCache::default(),
             journal: Journal::default(),
+            fence: Fence::default(),
         }
     }
 
@@ -178,10 +195,11 @@ impl MetaIo {
 
     /// Commits all operations that were acknowledged before the call.
     pub(crate) async fn flush_deferred(&self) -> Result<(), FsError> {
-        if let Some(commits) = self.delegations.commit_creates(None) {
+        let end = self.journal.end();
+        if let Some(commits) = self.delegations.commit_creates(end) {
             commits.await;
         }
-        self.journal.flush().await
+        self.journal.wait_for(end).await
     }
 
     /// Acknowledges recalls, and names files that are open without the server's knowledge.
@@ -249,9 +267,12 @@ impl MetaIo {
         let in_flight = self.cache.begin_change(scope);
         if follows_names(method) {
             self.flush_deferred().await?;
-        } else if matches!(scope, Scope::Inodes(&[id]) if self.cache.has_deferred(id)) {
-            // A deferred change of the file's times must not overwrite those of a later write.
-            self.journal.flush().await?;
+            if in_flight.is_some()
+                && let Err(error) = self.fence.check(|| affected(scope))
+            {
+                in_flight.into_iter().for_each(InFlight::refused);
+                return Err(error);
+            }
         }
         for open in in_flight.iter().flat_map(|in_flight| in_flight.open.chunks(MAX_ACKNOWLEDGED)) {
             self.acknowledge(&[], open).await?;

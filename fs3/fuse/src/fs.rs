@@ -195,6 +195,11 @@ pub(crate) fn open_mode(flags: i32) -> OpenMode {
     }
 }
 
+/// Every request that changes something names its caller, so that the loss of a deferred change stops the right programs.
+fn caller_thread(request: &Request) -> fs3_client::CallingThread {
+    fs3_client::CallingThread(request.pid())
+}
+
 /// The file system as the kernel's requests call it.
 pub(crate) struct MountFs(pub(crate) Arc<Core>);
 
@@ -297,7 +302,9 @@ impl Filesystem for MountFs {
             opened: fh.and_then(|fh| self.0.files.get(fh.0)).is_some_and(|file| file.writable()),
         };
         let (core, caller) = (self.core(), Caller::of(request));
-        self.0.run_here(async move { core.setattr(caller, ino.0, change, reply).await });
+        self.0.run_here(
+            caller_thread(request).run(async move { core.setattr(caller, ino.0, change, reply).await }),
+        );
     }
 
     fn readlink(&self, _request: &Request, ino: INodeNo, reply: ReplyData) {
@@ -319,7 +326,9 @@ impl Filesystem for MountFs {
         let node = fs3_client::NewNode { kind, mode: mode & 0o7777, symlink: Vec::new(), rdev };
         let (core, caller, name) =
             (self.core(), Caller::of(request).with_umask(umask), name.as_bytes().to_vec());
-        self.0.run_here(async move { core.make(caller, parent.0, &name, node, reply).await });
+        self.0.run_here(
+            caller_thread(request).run(async move { core.make(caller, parent.0, &name, node, reply).await }),
+        );
     }
 
     fn mkdir(
@@ -335,17 +344,25 @@ impl Filesystem for MountFs {
         let node = fs3_client::NewNode { kind, mode: mode & 0o7777, ..Default::default() };
         let (core, caller, name) =
             (self.core(), Caller::of(request).with_umask(umask), name.as_bytes().to_vec());
-        self.0.run_here(async move { core.make(caller, parent.0, &name, node, reply).await });
+        self.0.run_here(
+            caller_thread(request).run(async move { core.make(caller, parent.0, &name, node, reply).await }),
+        );
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let (core, caller, name) = (self.core(), Caller::of(request), name.as_bytes().to_vec());
-        self.0.run_here(async move { core.unlink(caller, parent.0, &name, false, reply).await });
+        self.0.run_here(
+            caller_thread(request)
+                .run(async move { core.unlink(caller, parent.0, &name, false, reply).await }),
+        );
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let (core, caller, name) = (self.core(), Caller::of(request), name.as_bytes().to_vec());
-        self.0.run_here(async move { core.unlink(caller, parent.0, &name, true, reply).await });
+        self.0.run_here(
+            caller_thread(request)
+                .run(async move { core.unlink(caller, parent.0, &name, true, reply).await }),
+        );
     }
 
     fn symlink(
@@ -360,7 +377,9 @@ impl Filesystem for MountFs {
         let kind = fs3_client::InodeKind::Symlink;
         let node = fs3_client::NewNode { kind, mode: 0o777, symlink, rdev: 0 };
         let (core, caller, name) = (self.core(), Caller::of(request), link_name.as_bytes().to_vec());
-        self.0.run_here(async move { core.make(caller, parent.0, &name, node, reply).await });
+        self.0.run_here(
+            caller_thread(request).run(async move { core.make(caller, parent.0, &name, node, reply).await }),
+        );
     }
 
     fn rename(
@@ -375,19 +394,24 @@ impl Filesystem for MountFs {
     ) {
         let (core, caller) = (self.core(), Caller::of(request));
         let (from, to) = (name.as_bytes().to_vec(), newname.as_bytes().to_vec());
-        self.0.run_here(async move {
+        self.0.run_here(caller_thread(request).run(async move {
             core.rename(caller, (parent.0, &from), (newparent.0, &to), flags.bits(), reply).await;
-        });
+        }));
     }
 
     fn link(&self, request: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
         let (core, caller, name) = (self.core(), Caller::of(request), newname.as_bytes().to_vec());
-        self.0.run_here(async move { core.link(caller, ino.0, newparent.0, &name, reply).await });
+        self.0.run_here(
+            caller_thread(request)
+                .run(async move { core.link(caller, ino.0, newparent.0, &name, reply).await }),
+        );
     }
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let (core, caller) = (self.core(), Caller::of(request));
-        self.0.run_here(async move { core.open(caller, ino.0, flags.0, reply).await });
+        self.0.run_here(
+            caller_thread(request).run(async move { core.open(caller, ino.0, flags.0, reply).await }),
+        );
     }
 
     fn create(
@@ -402,8 +426,10 @@ impl Filesystem for MountFs {
     ) {
         let (core, caller, name) =
             (self.core(), Caller::of(request).with_umask(umask), name.as_bytes().to_vec());
-        self.0
-            .run_here(async move { core.create(caller, parent.0, &name, mode & 0o7777, flags, reply).await });
+        self.0.run_here(
+            caller_thread(request)
+                .run(async move { core.create(caller, parent.0, &name, mode & 0o7777, flags, reply).await }),
+        );
     }
 
     fn read(
@@ -458,7 +484,8 @@ impl Filesystem for MountFs {
             && self.0.locks.unconfirmed_session(ino.0, fh.0).is_none();
         if buffered {
             let _writing = self.0.changing(ino.0);
-            match if append { file.try_append(data) } else { file.try_write_at(offset, data) } {
+            let write = || if append { file.try_append(data) } else { file.try_write_at(offset, data) };
+            match caller_thread(request).call(write) {
                 Some(Ok(())) => return reply.written(data.len() as u32),
                 Some(Err(error)) => return reply.error(crate::attr::errno(&error)),
                 None => {}
@@ -466,12 +493,12 @@ impl Filesystem for MountFs {
         }
         let (core, data) = (self.core(), data.to_vec());
         let place = if append { Place::End } else { Place::At(offset) };
-        self.0.run(async move {
+        self.0.run(caller_thread(request).run(async move {
             if !core.locks_are_valid(ino.0, fh.0).await {
                 return reply.error(Errno::EIO);
             }
             core.write(caller, ino.0, &file, place, &data, durability, kill, reply).await;
-        });
+        }));
     }
 
     fn flush(&self, _request: &Request, _ino: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
@@ -541,14 +568,17 @@ impl Filesystem for MountFs {
 
     fn fsyncdir(
         &self,
-        _request: &Request,
+        request: &Request,
         _ino: INodeNo,
         _fh: FileHandle,
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
         let core = self.core();
-        self.0.run(async move { crate::io::answer_open(core.fs.sync_directories().await, reply) });
+        self.0.run(
+            caller_thread(request)
+                .run(async move { crate::io::answer_open(core.fs.sync_directories().await, reply) }),
+        );
     }
 
     fn statfs(&self, _request: &Request, ino: INodeNo, reply: ReplyStatfs) {
@@ -567,7 +597,10 @@ impl Filesystem for MountFs {
     ) {
         let (core, caller) = (self.core(), Caller::of(request));
         let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
-        self.0.run(async move { core.setxattr(caller, ino.0, &name, &value, flags as u32, reply).await });
+        self.0.run(
+            caller_thread(request)
+                .run(async move { core.setxattr(caller, ino.0, &name, &value, flags as u32, reply).await }),
+        );
     }
 
     fn getxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -586,7 +619,9 @@ impl Filesystem for MountFs {
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let (core, caller, name) = (self.core(), Caller::of(request), name.as_bytes().to_vec());
-        self.0.run(async move { core.removexattr(caller, ino.0, &name, reply).await });
+        self.0.run(
+            caller_thread(request).run(async move { core.removexattr(caller, ino.0, &name, reply).await }),
+        );
     }
 
     fn getlk(&self, _request: &Request, ino: INodeNo, _fh: FileHandle, lock: Lock, reply: ReplyGetLk) {
@@ -619,7 +654,10 @@ impl Filesystem for MountFs {
     ) {
         let Some(file) = self.0.files.get(fh.0) else { return reply.error(Errno::EBADF) };
         let (core, caller) = (self.core(), Caller::of(request));
-        self.0.run(async move { core.fallocate(caller, ino.0, &file, offset, length, mode, reply).await });
+        self.0.run(
+            caller_thread(request)
+                .run(async move { core.fallocate(caller, ino.0, &file, offset, length, mode, reply).await }),
+        );
     }
 
     fn ioctl(
@@ -653,7 +691,7 @@ impl Filesystem for MountFs {
         self.0.run(async move { crate::io::lseek(&file, offset, whence, reply).await });
     }
 
-    fn copy_file_range(&self, _request: &Request, range: CopyRange, reply: ReplyWrite) {
+    fn copy_file_range(&self, request: &Request, range: CopyRange, reply: ReplyWrite) {
         let (Some(from), Some(to)) = (self.0.files.get(range.from.0), self.0.files.get(range.to.0)) else {
             return reply.error(Errno::EBADF);
         };
@@ -661,11 +699,11 @@ impl Filesystem for MountFs {
             return reply.error(Errno::EOPNOTSUPP);
         }
         let core = self.core();
-        self.0.run(async move {
+        self.0.run(caller_thread(request).run(async move {
             if !core.locks_are_valid(range.ino.0, range.to.0).await {
                 return reply.error(Errno::EIO);
             }
             core.copy_range(&from, &to, range, reply).await;
-        });
+        }));
     }
 }

@@ -26,6 +26,7 @@ fn samples(core: &Core, path: &str) -> Vec<Sample> {
         names::SWITCHES.counts(&[], stats.replica_switches),
         names::MISMATCHES.counts(&[], stats.checksum_mismatches),
         names::MISSING_CHUNKS.counts(&[], stats.missing_chunks),
+        names::LOST_CHANGES.counts(&[], stats.lost_changes),
         names::DIRTY.counts(&[], stats.dirty_bytes),
     ];
     for (operation, spread, [failed, ..]) in

@@ -12,7 +12,7 @@ use crate::schema::{FileLayout, GarbageRecord, keys};
 use firefly_control::{Activity, Report, Status, Worker};
 use firefly_net::Identity;
 use firefly_store::transact;
-use firefly_types::{Backoff, ChainId, DataId, ErrorKind, Generation, WireError, lock};
+use firefly_types::{Backoff, ChainId, ClientId, DataId, ErrorKind, Generation, WireError, lock};
 use fs3_chunks::ChunkClient;
 use fs3_core::coding::Coded;
 use fs3_core::layout::Layout;
@@ -68,6 +68,11 @@ pub trait ChunkRemover: Send + Sync + 'static {
 
     /// Returns once storage servers refuse the requests of earlier leaders. Every other request also waits for that.
     fn fence(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Returns once storage servers refuse the requests that the client has sent so far.
+    fn fence_client(&self, _client: ClientId) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -206,6 +211,12 @@ impl ChunkRemover for ClusterChunks {
 
     fn fence(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { self.client().await.map(drop) })
+    }
+
+    fn fence_client(&self, client: ClientId) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(
+            async move { self.client().await?.revoke_session(client.0).await.map_err(|e| e.to_string()) },
+        )
     }
 
     fn remove<'a>(

@@ -560,6 +560,7 @@ pub(crate) fn running<'a>(
         told_small: None,
         spare_data: DataId(0),
         now,
+        ctime: now,
         tick,
         leaving,
         claim,

@@ -42,6 +42,8 @@ pub(crate) struct Op<'a> {
     pub(crate) client: ClientId,
     pub(crate) epoch: u64,
     pub(crate) now: Stamp,
+    /// The change time of the inodes that it modifies. For a deferred change, programs have already seen it.
+    pub(crate) ctime: Stamp,
     /// Other clients may have something in their memory.
     pub(crate) has_others: bool,
     /// There is room for data of more files beside their inodes.
@@ -381,7 +383,7 @@ impl Op<'_> {
     pub(crate) fn drop_link(&mut self, inode: &mut InodeRecord) -> Result<(), MetaError> {
         debug_assert!(inode.kind != Kind::Directory);
         inode.nlink = inode.nlink.saturating_sub(1);
-        inode.ctime = self.now;
+        inode.ctime = self.ctime;
         if inode.nlink == 0 && !self.is_in_use(inode)? {
             return self.remove_inode(inode);
         }

@@ -277,6 +277,8 @@ pub struct MountStats {
     pub retries: u64,
     /// Longest time that one retried call took, milliseconds.
     pub longest_pause_ms: u64,
+    /// Changes that were acknowledged to a program and could not be committed.
+    pub lost_changes: u64,
     /// Requests come by io_uring, and not by /dev/fuse.
     pub io_uring: bool,
     /// What programs asked for.

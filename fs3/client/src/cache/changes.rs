@@ -86,6 +86,8 @@ impl Drop for InFlight {
 pub(crate) struct Pinned {
     cache: MetaCache,
     ids: Vec<u64>,
+    /// The last so many of them are the directories that it changes.
+    directories: usize,
     /// A file whose cached attributes lack the version that the commit gives it.
     edited_file: Option<u64>,
 }
@@ -93,6 +95,10 @@ pub(crate) struct Pinned {
 impl Pinned {
     pub(crate) fn ids(&self) -> &[u64] {
         &self.ids
+    }
+
+    pub(crate) fn directories(&self) -> &[u64] {
+        &self.ids[self.ids.len() - self.directories..]
     }
 }
 
@@ -361,11 +367,12 @@ impl Edit<'_> {
     /// Ends the change. Keep the result until the change is committed.
     pub(crate) fn finish(self) -> Pinned {
         let Self { cache, mut state, dir, other_dir, edited_file, mut pinned, .. } = self;
+        let directories = 1 + usize::from(other_dir.is_some());
         for dir in other_dir.into_iter().chain([dir]) {
             pinned.push(dir.inode_id);
             state.table.update(dir.inode_id, |node| node.attr = Some(dir));
         }
         pinned.iter().for_each(|id| state.pins.entry(*id).or_default().deferred += 1);
-        Pinned { cache: cache.clone(), ids: pinned, edited_file }
+        Pinned { cache: cache.clone(), ids: pinned, directories, edited_file }
     }
 }

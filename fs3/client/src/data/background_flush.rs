@@ -5,6 +5,7 @@
 
 use crate::inode::OpenInode;
 use crate::shared::Shared;
+use crate::stats::add;
 use crate::{File, FsError};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,7 +35,7 @@ impl File {
             return self.flush().await;
         };
         inode.background_flushes.fetch_add(1, Ordering::AcqRel);
-        // The first poll puts a pending create into the journal, before the program's next operation.
+        // The first poll completes a pending create, so that the program's next operations need not wait for it.
         crate::spawn_eagerly(&shared.runtime, Box::pin(flush(inode.clone(), permit)));
         Ok(())
     }
@@ -52,10 +53,9 @@ async fn flush(inode: Arc<OpenInode>, _permit: OwnedSemaphorePermit) {
         }
     };
     if let Some(error) = inode.unseen_error(seen).map(|(_, error)| error).or(flushed.err()) {
-        shared
-            .meta
-            .journal
-            .record_loss(&format!("the data of the closed file with inode {}", inode.id), &error);
+        add(&shared.stats.lost_changes, 1);
+        let loss = format!("cannot commit the data of the closed file with inode {}: {error}", inode.id);
+        shared.meta.fence.raise(loss, Vec::new());
     }
     inode.background_flushes.fetch_sub(1, Ordering::AcqRel);
 }

@@ -1,6 +1,7 @@
 //! Client state of an open file: cached attributes, dirty attributes, the write buffer and
 //! read-ahead.
 
+use crate::FsError;
 use crate::blocks::Blocks;
 use crate::coding::codings_of;
 use crate::data::torn_reads::ActiveReads;
@@ -8,7 +9,6 @@ use crate::delegation::deferred::PendingCreate;
 use crate::extents::Extents;
 use crate::lease::{self, Lease, RequestStamp};
 use crate::sparse::missing::{Filled, hole_map};
-use crate::{FsError, SetAttr};
 use firefly_proto::meta::{Chunks, Inode, Small, Time};
 use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, Nanos};
 use fs3_chunks::tickets::TicketHolder;
@@ -38,10 +38,8 @@ pub(crate) struct State {
     pub(crate) tickets: TicketHolder,
     /// Set until the deferred create is committed.
     pub(crate) pending_create: Option<Arc<PendingCreate>>,
-    /// Attributes that the pending create sets in addition.
-    pub(crate) pending_attributes: Option<SetAttr>,
-    /// The position of the pending create in the journal, if it is its first attempt.
-    pub(crate) journal_position: Option<u64>,
+    /// The journal's steps before this position must commit before the file's writes, which may depend on them.
+    pub(crate) barrier: u64,
     /// The committed inline data, and their inode version.
     inline_data: Option<(u64, Arc<[u8]>)>,
     /// Writes go to the chains, even if none of them is committed yet.
@@ -60,6 +58,8 @@ pub(crate) struct State {
     pub(crate) has_stale_tail: bool,
     /// A modification time that is not committed yet.
     pub(crate) dirty_mtime: Option<Time>,
+    /// The change time of the last write. It is committed along with `dirty_mtime`.
+    write_time: Option<Time>,
     /// Incremented when the dirty attributes change, to detect a change during a commit.
     pub(crate) dirty_serial: u64,
     /// The number of commits started, and the number of the last successful one.
@@ -88,6 +88,8 @@ pub(crate) struct DirtyAttrs {
     pub(crate) small: Option<Arc<[u8]>>,
     pub(crate) length: Option<u64>,
     pub(crate) mtime: Option<Time>,
+    /// What `stat` shows. The commit must not change it.
+    pub(crate) ctime: Option<Time>,
     pub(crate) truncate_version: u64,
     pub(crate) tail: bool,
     pub(crate) filled: ByteRanges,
@@ -161,8 +163,7 @@ impl State {
             lease: Lease::default(),
             tickets,
             pending_create: None,
-            pending_attributes: None,
-            journal_position: None,
+            barrier: 0,
             inline_data: None,
             goes_to_chains: false,
             stored_end: None,
@@ -171,6 +172,7 @@ impl State {
             failed_from: None,
             has_stale_tail: false,
             dirty_mtime: None,
+            write_time: None,
             dirty_serial: 0,
             commits: (0, 0),
             truncate_epoch: 0,
@@ -355,16 +357,21 @@ impl State {
 
     /// The server's attributes with this client's dirty attributes applied.
     pub(crate) fn view(&self) -> Inode {
-        let mut view = self.attr.clone();
-        view.length = self.length();
-        if let Some(mtime) = &self.dirty_mtime {
-            view.mtime = Some(*mtime);
-            let newer = view.ctime.is_none_or(|c| (c.seconds, c.nanos) < (mtime.seconds, mtime.nanos));
-            if newer {
-                view.ctime = Some(*mtime);
-            }
-        }
-        view
+        let mtime = self.dirty_mtime.or(self.attr.mtime);
+        Inode { length: self.length(), mtime, ctime: self.ctime(), ..self.attr.clone() }
+    }
+
+    pub(crate) fn ctime(&self) -> Option<Time> {
+        let times = self.attr.ctime.into_iter().chain(self.dirty_mtime.and(self.write_time));
+        times.max_by_key(|time| (time.seconds, time.nanos))
+    }
+
+    /// The time of a change. It is after the last one, even if this node's clock is behind.
+    pub(crate) fn next_ctime(&self) -> Time {
+        let Time { seconds, nanos } = self.ctime().unwrap_or_default();
+        let next =
+            Time { seconds: seconds + i64::from(nanos == 999_999_999), nanos: (nanos + 1) % 1_000_000_000 };
+        std::cmp::max_by_key(next, now(), |time| (time.seconds, time.nanos))
     }
 
     /// Records a write from `start` to `end`.
@@ -449,7 +456,8 @@ impl State {
     /// Records a write by the program.
     pub(crate) fn mark_modified(&mut self) {
         self.failed_from = None;
-        self.dirty_mtime = Some(now());
+        self.write_time = Some(self.next_ctime());
+        self.dirty_mtime = self.write_time;
         self.dirty_serial += 1;
     }
 

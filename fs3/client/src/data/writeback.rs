@@ -49,11 +49,28 @@ impl Deref for Source<'_> {
 }
 
 impl OpenInode {
+    /// Orders a write behind the deferred changes so far. It fails behind a lost one.
+    pub(crate) fn order_write(&self, state: &mut State) -> Result<(), FsError> {
+        let journal = &self.shared.meta.journal;
+        self.shared.meta.fence.check(|| [])?;
+        // Otherwise files that are written in parallel could never carry their data in their creates.
+        state.barrier = if state.pending_create.is_some() { journal.end_of_names() } else { journal.end() };
+        Ok(())
+    }
+
+    /// Waits until the changes that precede the file's writes are committed. If one is lost, the writes are discarded
+    /// and the truncation epoch changes.
+    pub(crate) async fn pass_barrier(&self) -> Result<(), FsError> {
+        let barrier = self.state().barrier;
+        self.shared.meta.journal.flush_to(&self.shared, barrier).await
+    }
+
     /// Adds data to the write buffer. The caller holds the gate and has taken the memory budget.
     pub(crate) fn buffer(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<(), FsError> {
         let mut ready = Vec::new();
         {
             let mut state = self.state();
+            self.order_write(&mut state).inspect_err(|_| self.shared.budget.give(data.len()))?;
             state.grow(offset, offset + data.len() as u64);
             let (layout, goes_to_chains) = (state.layout.clone(), state.is_on_chains());
             let pieces = match layout.pieces(offset, data.len() as u64) {
@@ -168,6 +185,7 @@ impl OpenInode {
         truncate_epoch: u64,
     ) -> Result<(), FsError> {
         let leases = &self.shared.leases;
+        self.pass_barrier().await?;
         loop {
             leases.wait_active().await?;
             {
@@ -181,8 +199,10 @@ impl OpenInode {
                 }
             }
             tokio::select! {
-                result = self.shared.io.update(update, payload.clone()) => return result.map(drop),
+                // After a pause, a retry must not get ahead of the expiry.
+                biased;
                 () = leases.expired() => {}
+                result = self.shared.io.update(update, payload.clone()) => return result.map(drop),
             }
         }
     }
@@ -386,6 +406,7 @@ impl OpenInode {
         };
         let (update, truncate_epoch) = {
             let mut state = self.state();
+            self.order_write(&mut state)?;
             state.forget_blocks(piece);
             state.reads.note_write(piece.file_offset, piece.file_offset + u64::from(piece.len));
             let update = Update {

@@ -1,7 +1,7 @@
 //! Operations that the client acknowledges locally, under a directory delegation.
 //!
 //! Each one checks everything that the server will check, applies itself to the cache, and joins the journal. A
-//! new file joins it only when it is closed or synced, so that one commit has its contents too. If anything is in
+//! new file is sent only when it is closed or synced, so that one commit has its contents too. If anything is in
 //! doubt, the operation returns `None` and goes to the server.
 //!
 //! As with buffered writes, a client crash loses uncommitted changes unless the directory was synced.
@@ -10,16 +10,18 @@ use crate::cache::Slot;
 use crate::cache::changes::{Edit, Pinned};
 use crate::capacity::reservations::{Resource, Scope};
 use crate::data::state::DirtyAttrs;
+use crate::delegation::fence::Fenced;
+use crate::delegation::journal::describe_creation;
 use crate::delegation::{Directories, Held, Intent};
 use crate::file::File;
-use crate::fs::{NewNode, OpenMode, is_plain_name, setattr_request, shown};
+use crate::fs::{NewNode, OpenMode, is_plain_name, shown};
 use crate::hold::Hold;
 use crate::inode::OpenInode;
 use crate::lease::{self, Lease};
 use crate::shared::Shared;
 use crate::{Credentials, FsError};
 use firefly_proto::meta::{
-    BatchStep, Inode, InodeKind, Layout, NewFileRequest, RenameRequest, Time, UnlinkRequest,
+    BatchStep, Inode, InodeKind, Layout, NewFileRequest, NumbersTicket, RenameRequest, Time, UnlinkRequest,
 };
 use firefly_proto::methods::meta as method;
 use firefly_types::ErrorKind;
@@ -44,15 +46,13 @@ const MAX_DRAIN_TIME: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub(crate) struct PendingCreate {
     pub(crate) who: Credentials,
-    parent: u64,
     pub(crate) name: Vec<u8>,
-    mode: u32,
-    session: u64,
-    ticket: Option<firefly_proto::meta::NumbersTicket>,
-    made: Time,
+    /// In the journal.
+    pub(crate) position: u64,
     /// The reservation that the file's inode was taken from, if a quota limits it.
     pub(crate) reserved: Option<Scope>,
-    pinned: Arc<Pinned>,
+    /// Lookups find the file through its pins until it has the server's attributes.
+    _pinned: Arc<Pinned>,
 }
 
 pub(crate) fn step(method: u16, request: &impl Message, session: u64, time: Time) -> BatchStep {
@@ -144,6 +144,30 @@ impl Shared {
         self.meta.delegations.note_use();
     }
 
+    fn new_file_request(
+        &self,
+        edit: &Edit<'_>,
+        who: &Credentials,
+        (name, mode): (&[u8], u32),
+        held: Held,
+        (inode_id, session, ticket): (u64, u64, Option<NumbersTicket>),
+    ) -> NewFileRequest {
+        NewFileRequest {
+            caller: Some(self.meta.step_caller(who)),
+            parent: edit.dir.inode_id,
+            name: name.to_vec(),
+            mode: mode & !who.umask,
+            asked_mode: mode,
+            inode_id,
+            session,
+            ticket,
+            chunk_bytes: held.chunk_bytes,
+            made: Some(edit.time),
+            reserved: true,
+            ..NewFileRequest::default()
+        }
+    }
+
     /// Creates and opens a file.
     pub(crate) fn create_locally(
         self: &Arc<Self>,
@@ -171,20 +195,15 @@ impl Shared {
         let mut state = inode.state();
         edit.set_entry(name, Slot::Entry(id, InodeKind::File));
         edit.add_file(id, held.session);
-        delegations.add_pending_create(parent, &inode);
-        let (who, name, made) = (who.clone(), name.to_vec(), edit.time);
+        let request = self.new_file_request(&edit, who, (name, mode), held, (id, session, ticket));
         let pinned = Arc::new(edit.finish());
-        state.pending_create = Some(Arc::new(PendingCreate {
-            who,
-            parent,
-            name,
-            mode,
-            session,
-            ticket,
-            made,
-            reserved,
-            pinned,
-        }));
+        // In this order, so that a flush which waits for the step finds the file.
+        let position = self.meta.journal.end();
+        delegations.add_pending_create(position, &inode);
+        self.meta.journal.push_create(request, held.session, pinned.clone());
+        let (who, name) = (who.clone(), name.to_vec());
+        state.pending_create =
+            Some(Arc::new(PendingCreate { who, name, position, reserved, _pinned: pinned }));
         state.lease = Lease::unlimited();
         drop(state);
         delegations.note_use();
@@ -226,23 +245,12 @@ impl Shared {
         edit.set_entry(name, Slot::Entry(id, node.kind));
         edit.add_inode(&attr);
         let request = NewFileRequest {
-            caller: Some(self.meta.step_caller(who)),
-            parent,
-            name: name.to_vec(),
-            mode: node.mode & !who.umask,
-            asked_mode: node.mode,
-            inode_id: id,
-            session,
-            ticket,
-            chunk_bytes: held.chunk_bytes,
-            made: Some(edit.time),
-            reserved: true,
             kind: node.kind.into(),
             symlink_target: node.symlink.clone(),
-            ..NewFileRequest::default()
+            ..self.new_file_request(&edit, who, (name, node.mode), held, (id, session, ticket))
         };
         let request = step(method::NEW_FILE, &request, held.session, edit.time);
-        self.append(edit, request, format!("the creation of {:?} in directory {parent}", shown(name)));
+        self.append(edit, request, describe_creation(parent, name));
         Some(Inode { lease_ms: LEASE.as_millis() as u32, ..attr })
     }
 
@@ -255,6 +263,7 @@ impl Shared {
         name: &[u8],
     ) -> Option<(u64, InodeKind)> {
         let Slot::Entry(id, kind) = edit.entry(name) else { return None };
+        self.meta.fence.check(|| [Fenced::Name(edit.dir.inode_id, name.to_vec())]).ok()?;
         let is_committed = !self.meta.delegations.is_pending_create(id);
         (lease::now() >= held.removes_from && is_committed && edit.may_remove(who, id)).then_some((id, kind))
     }
@@ -331,60 +340,47 @@ impl Shared {
 
 impl OpenInode {
     /// Commits the create, with the file's contents if they are inline or `may_stage` lets them be staged. Also returns
-    /// whether the file has got staged contents.
+    /// whether the file has got staged contents. `AlreadyExists` may mean that an earlier call has committed it.
     pub(crate) async fn send_create(
         &self,
         pending: &PendingCreate,
-        news: &DirtyAttrs,
+        news: &mut DirtyAttrs,
         may_stage: bool,
     ) -> Result<(Inode, bool), FsError> {
-        let (shared, meta) = (&self.shared, &self.shared.meta);
-        shared.leases.wait_active().await?;
-        let hurry = (!self.is_flushing_in_background()).then(|| meta.journal.hurry());
+        let (shared, journal) = (&self.shared, &self.shared.meta.journal);
+        let hurry = (!self.is_flushing_in_background()).then(|| journal.hurry());
         let (sender, created) = oneshot::channel();
-        let (mut queued, is_first, has_data) = {
-            let mut state = self.state();
-            let request = Box::new(NewFileRequest {
-                caller: Some(meta.step_caller(&pending.who)),
-                parent: pending.parent,
-                name: pending.name.clone(),
-                mode: pending.mode & !pending.who.umask,
-                asked_mode: pending.mode,
-                inode_id: self.id,
-                session: pending.session,
-                ticket: pending.ticket,
-                chunk_bytes: state.layout().chunk_bytes(),
-                made: Some(pending.made),
-                mtime: news.mtime,
-                small: news.small(),
-                reserved: true,
-                attributes: state
-                    .pending_attributes
-                    .as_ref()
-                    .map(|change| setattr_request(Default::default(), self.id, change)),
-                ..NewFileRequest::default()
+        let (closed, has_data) = {
+            let state = self.state();
+            // Data must not overtake a change that the program made before it wrote them.
+            let is_in_order = state.barrier <= pending.position;
+            news.small.take_if(|_| !is_in_order);
+            let closed = journal.close_create(shared, (pending.position, sender), |request| {
+                (request.mtime, request.ctime, request.small) =
+                    (state.dirty_mtime, state.ctime(), news.small());
             });
-            let queued = meta.journal.push_create(shared, request, pending.pinned.clone(), sender);
-            // After an earlier attempt, the file may exist already.
-            let is_first = state.commits.0 == 1;
-            state.journal_position = is_first.then_some(queued.position);
-            (queued, is_first, news.small.is_none() && state.has_unsent())
+            (closed, is_in_order && news.small.is_none() && state.has_unsent())
         };
-        meta.delegations.set_queued(self.id, true);
-        if may_stage && is_first && has_data {
+        let Some(mut closed) = closed else {
+            journal.wait_for(pending.position + 1).await?;
+            return Err(FsError::invalid(ErrorKind::AlreadyExists, "the metadata server did not accept it"));
+        };
+        if may_stage && has_data {
             if hurry.is_none() {
                 // The program's `close` returns before the data are copied and sent.
                 tokio::task::yield_now().await;
             }
-            queued.staged = self.stage().await;
+            closed.staged = self.stage().await;
         }
-        let staged = queued.staged;
-        queued.send();
+        let staged = closed.staged;
+        closed.send();
         let stopped = || {
             FsError::invalid(ErrorKind::Cancelled, "cannot commit a deferred create: the client has stopped")
         };
-        let created = created.await.unwrap_or_else(|_| Err(stopped()));
-        let attr = created.inspect_err(|_| meta.delegations.set_queued(self.id, false))?;
+        let attr = created.await.unwrap_or_else(|_| Err(stopped()))?;
+        if news.small.take_if(|_| !attr.is_small).is_some() {
+            self.state().goes_to_chains = true;
+        }
         let is_staged = staged.is_some_and(|staged| staged.data_id == attr.data_id);
         Ok((attr, is_staged))
     }

@@ -6,7 +6,6 @@
 
 use crate::Credentials;
 use crate::cache::changes::Edit;
-use crate::data::state;
 use crate::delegation::deferred::{PERMISSION_BITS, step};
 use crate::fs::{SetAttr, SetTime, setattr_request};
 use crate::inode::OpenInode;
@@ -69,9 +68,8 @@ impl Shared {
     }
 
     fn setattr_directory(self: &Arc<Self>, who: &Credentials, id: u64, change: &SetAttr) -> Option<Inode> {
-        let delegations = &self.meta.delegations;
-        let mut dirs = delegations.lock();
-        let held = dirs.held(self, id).filter(|_| !delegations.has_unqueued_creates(id))?;
+        let mut dirs = self.meta.delegations.lock();
+        let held = dirs.held(self, id)?;
         let mut edit = self.meta.cache.edit(who, id, 0).filter(Edit::has_current_times)?;
         let change = apply(self, who, &mut edit.dir, change, edit.time)?;
         let request = setattr_request(self.meta.step_caller(who), id, &change);
@@ -112,9 +110,12 @@ impl OpenInode {
     fn amend_create(&self, who: &Credentials, change: &SetAttr) -> Option<Inode> {
         let mut state = self.state();
         // The server applies the change with the creator's rights.
-        let creator = &state.pending_create.as_ref()?.who;
+        let pending = state.pending_create.as_ref()?;
+        let (creator, position) = (&pending.who, pending.position);
         let is_creator = (creator.uid, creator.gid, &creator.groups) == (who.uid, who.gid, &who.groups);
-        if !is_creator || !self.shared.leases.is_active() {
+        // The change must not overtake one that the program has made since the create.
+        let is_in_order = self.shared.meta.journal.end_of_names() <= position;
+        if !is_creator || !is_in_order || !self.shared.leases.is_active() {
             return None;
         }
         let mut attr = state.attr.clone();
@@ -126,23 +127,16 @@ impl OpenInode {
             true => &SetAttr { length: None, mtime: change.mtime.or(Some(SetTime::Now)), ..change.clone() },
             false => change,
         };
-        let change = apply(&self.shared, who, &mut attr, change, state::now())?;
+        let change = apply(&self.shared, who, &mut attr, change, state.next_ctime())?;
         let mtime = change.mtime.and(attr.mtime);
-        let before = state.pending_attributes.clone().unwrap_or_default();
-        let attributes = SetAttr {
-            mode: change.mode.or(before.mode),
-            uid: change.uid.or(before.uid),
-            gid: change.gid.or(before.gid),
-            atime: change.atime.or(before.atime),
-            ..SetAttr::default()
-        };
-        if state.commits.0 > 0 {
-            self.shared.meta.journal.amend_create(state.journal_position?, |request| {
-                request.attributes = Some(setattr_request(Default::default(), self.id, &attributes));
-                request.mtime = mtime.or(request.mtime);
-            })?;
-        }
-        (state.attr, state.pending_attributes) = (attr, Some(attributes));
+        self.shared.meta.journal.amend_create(position, |request| {
+            let set = request.attributes.get_or_insert_default();
+            (set.mode, set.uid, set.gid) =
+                (change.mode.or(set.mode), change.uid.or(set.uid), change.gid.or(set.gid));
+            set.atime = change.atime.and(attr.atime).or(set.atime);
+            (request.mtime, request.ctime) = (mtime.or(request.mtime), attr.ctime);
+        })?;
+        state.attr = attr;
         state.dirty_mtime = mtime.or(state.dirty_mtime);
         Some(state.view())
     }

@@ -1,19 +1,25 @@
 //! The journal: namespace operations that were acknowledged under a delegation, in order.
 //!
 //! One task commits them in batches, one transaction each. So after a crash of this client, the server has a
-//! prefix of its operations.
+//! prefix of its operations. If the server refuses one, all later ones are dropped, and the [fence](super::fence) is raised.
+//!
+//! A new file has its position from the moment it is created. It waits there for its contents until it is closed, or
+//! until a later step is due.
 
-use crate::FsError;
 use crate::cache::changes::Pinned;
 use crate::delegation::deferred::step;
+use crate::delegation::fence::Fenced;
+use crate::fs::shown;
 use crate::shared::Shared;
+use crate::stats::add;
+use crate::{FsError, lease};
 use firefly_proto::meta::{BatchRequest, BatchStep, Inode, NewFileRequest, StagedData};
 use firefly_proto::methods::meta as method;
-use firefly_types::{ErrorKind, lock};
+use firefly_types::{ErrorKind, Nanos, lock};
 use prost::Message;
 use std::collections::{HashSet, VecDeque};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
@@ -27,36 +33,45 @@ const MAX_BATCH_BYTES: usize = 256 << 10;
 /// How long operations accumulate, unless a caller is waiting for them.
 const BATCH_DELAY: Duration = Duration::from_millis(4);
 
+/// Age at which a new file that is still open is committed without its contents, if later steps wait for it.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(4);
+
 /// Delay before a batch is repeated after its retries have ended.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Receives the result of a file's create.
-pub(crate) type Created = oneshot::Sender<Result<Inode, FsError>>;
+type Created = oneshot::Sender<Result<Inode, FsError>>;
 
 /// One operation.
 struct Step {
     pinned: Arc<Pinned>,
+    /// The session of the program that has made the change.
+    caller: Fenced,
     kind: StepKind,
 }
 
 enum StepKind {
-    /// A file's create. It can be amended until it is sent.
-    File {
-        request: Box<NewFileRequest>,
-        /// It and all later steps wait for the file's data.
-        is_staging: bool,
-        /// The file reports a failure. `None`: it has received one already.
-        created: Option<Created>,
-    },
+    /// A file's create, under a delegation. It can be amended until it is sent.
+    File { request: Box<NewFileRequest>, delegation: u64, phase: Phase, created: Option<Created> },
     /// Any other request, with a description for the report of a failure.
     Other(BatchStep, String),
+}
+
+/// What a create and all later steps wait for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The close of the file that was created at this time.
+    Open(Nanos),
+    /// The upload of its data.
+    Staging,
+    Ready,
 }
 
 impl Step {
     fn request(&self) -> BatchStep {
         match &self.kind {
-            StepKind::File { request, .. } => {
-                step(method::NEW_FILE, &**request, 0, request.made.unwrap_or_default())
+            StepKind::File { request, delegation, .. } => {
+                step(method::NEW_FILE, &**request, *delegation, request.made.unwrap_or_default())
             }
             StepKind::Other(request, _) => request.clone(),
         }
@@ -69,39 +84,67 @@ impl Step {
         }
     }
 
-    fn is_ready(&self) -> bool {
-        !matches!(self.kind, StepKind::File { is_staging: true, .. })
+    fn phase(&self) -> Phase {
+        if let StepKind::File { phase, .. } = self.kind { phase } else { Phase::Ready }
+    }
+
+    fn describe(&self) -> String {
+        match &self.kind {
+            StepKind::File { request, .. } => describe_creation(request.parent, &request.name),
+            StepKind::Other(_, what) => what.clone(),
+        }
+    }
+
+    /// What the loss of this step fences.
+    fn fenced(&self) -> impl Iterator<Item = Fenced> {
+        let step = Some(self.request()).filter(|step| step.method == u32::from(method::NEW_FILE));
+        let create = step.and_then(|step| NewFileRequest::decode(&step.request[..]).ok());
+        let name = create.map(|create| Fenced::Name(create.parent, create.name));
+        self.pinned
+            .directories()
+            .iter()
+            .copied()
+            .map(Fenced::Directory)
+            .chain(name)
+            .chain([self.caller.clone()])
+    }
+
+    /// Passes the result to the file, if it waits for one.
+    fn notify(&mut self, result: impl FnOnce() -> Result<Inode, FsError>) {
+        if let StepKind::File { created, .. } = &mut self.kind {
+            let result = result();
+            // Nobody listens if the caller was cancelled.
+            if let Some(created) = created.take() {
+                let _ = created.send(result);
+            }
+        }
     }
 }
 
-/// A create in the journal. It is sent once this is dropped.
-pub(crate) struct QueuedCreate<'a> {
+pub(crate) fn describe_creation(parent: u64, name: &[u8]) -> String {
+    format!("the creation of {:?} in directory {parent}", shown(name))
+}
+
+/// A create that has got its attributes and inline data. It is sent once this is dropped.
+pub(crate) struct ClosedCreate<'a> {
     shared: &'a Arc<Shared>,
-    /// For [`Journal::amend_create`].
-    pub(crate) position: u64,
+    position: u64,
     pub(crate) staged: Option<StagedData>,
 }
 
-impl QueuedCreate<'_> {
-    fn mark_ready(&self) -> bool {
-        let mut queue = lock(&self.shared.meta.journal.queue);
-        if let Some(StepKind::File { request, is_staging, .. }) = queue.unsent(self.position) {
-            (request.staged, *is_staging) = (self.staged, false);
-        }
-        queue.start_sending()
-    }
-
+impl ClosedCreate<'_> {
     /// As a drop, but the request may leave from this thread. The caller must hold no mutex.
     pub(crate) fn send(self) {
-        if self.mark_ready() {
-            crate::spawn_eagerly(&self.shared.runtime, Box::pin(send_batches(self.shared.clone())));
+        let Self { shared, position, staged } = *std::mem::ManuallyDrop::new(self);
+        if shared.meta.journal.mark_ready(position, staged) {
+            crate::spawn_eagerly(&shared.runtime, Box::pin(send_batches(shared.clone())));
         }
     }
 }
 
-impl Drop for QueuedCreate<'_> {
+impl Drop for ClosedCreate<'_> {
     fn drop(&mut self) {
-        if self.mark_ready() {
+        if self.shared.meta.journal.mark_ready(self.position, self.staged) {
             self.shared.runtime.spawn(send_batches(self.shared.clone()));
         }
     }
@@ -110,36 +153,46 @@ impl Drop for QueuedCreate<'_> {
 #[derive(Default)]
 pub(crate) struct Journal {
     queue: Mutex<Queue>,
+    /// The number of steps that were added. It changes only under the lock.
+    added: AtomicU64,
+    /// Its value after the last step that is no file's create.
+    added_names: AtomicU64,
     /// Callers that wait for a commit.
     waiters: AtomicUsize,
     wakeup: Notify,
+    /// A create has become ready.
+    ready: Notify,
     progress: Notify,
 }
 
 #[derive(Default)]
 struct Queue {
     steps: VecDeque<Step>,
-    /// The numbers of steps that were added, and that were committed or lost.
-    added: u64,
+    /// The numbers of steps that have left the queue, and that were committed or lost.
+    taken: u64,
     finished: u64,
-    /// Pending steps that no file reports on.
-    acknowledged: usize,
+    /// The steps before this position are to be sent.
+    due: u64,
     is_sending: bool,
     /// How often the retries of a batch have ended, and the last error.
     outages: (u64, Option<FsError>),
-    /// The first loss that no sync has reported.
-    loss: Option<FsError>,
 }
 
 impl Queue {
     fn unsent(&mut self, position: u64) -> Option<&mut StepKind> {
-        let index = position.checked_sub(self.added - self.steps.len() as u64)?;
+        let index = position.checked_sub(self.taken)?;
         self.steps.get_mut(index as usize).map(|step| &mut step.kind)
     }
 
-    /// Whether the caller must start the task that sends batches.
-    fn start_sending(&mut self) -> bool {
-        self.steps.front().is_some_and(Step::is_ready) && !std::mem::replace(&mut self.is_sending, true)
+    fn take(&mut self, count: usize) -> Vec<Step> {
+        self.taken += count as u64;
+        self.steps.drain(..count).collect()
+    }
+
+    /// Makes the steps before `end` due. Returns whether the caller must start the task that sends batches.
+    fn start_sending(&mut self, end: u64) -> bool {
+        self.due = self.due.max(end);
+        self.taken < self.due && !std::mem::replace(&mut self.is_sending, true)
     }
 }
 
@@ -153,45 +206,47 @@ impl Drop for Hurry<'_> {
 }
 
 impl Journal {
+    /// The number of operations that are not committed.
+    pub(crate) fn pending(&self) -> u64 {
+        let queue = lock(&self.queue);
+        self.end() - queue.finished
+    }
+
     pub(crate) fn is_full(&self) -> bool {
-        let queue = lock(&self.queue);
-        queue.added - queue.finished >= MAX_PENDING_STEPS
+        self.pending() >= MAX_PENDING_STEPS
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        let queue = lock(&self.queue);
-        queue.added == queue.finished
+    /// The position of the next step.
+    pub(crate) fn end(&self) -> u64 {
+        self.added.load(Ordering::Acquire)
     }
 
-    /// The pending operations other than creates of files.
-    pub(crate) fn acknowledged(&self) -> usize {
-        lock(&self.queue).acknowledged
+    /// As [`Journal::end`], without the creates of files at the end.
+    pub(crate) fn end_of_names(&self) -> u64 {
+        self.added_names.load(Ordering::Acquire)
+    }
+
+    /// Returns the step's position. The caller holds the lock of the delegations.
+    fn add(&self, pinned: Arc<Pinned>, kind: StepKind) -> (MutexGuard<'_, Queue>, u64) {
+        let step = Step { pinned, caller: Fenced::caller(), kind };
+        let mut queue = lock(&self.queue);
+        queue.steps.push_back(step);
+        (queue, self.added.fetch_add(1, Ordering::AcqRel))
     }
 
     /// Adds an operation other than a file's create.
     pub(crate) fn push(&self, shared: &Arc<Shared>, request: BatchStep, pinned: Pinned, what: String) {
-        let mut queue = lock(&self.queue);
-        queue.steps.push_back(Step { pinned: Arc::new(pinned), kind: StepKind::Other(request, what) });
-        (queue.added, queue.acknowledged) = (queue.added + 1, queue.acknowledged + 1);
-        if queue.start_sending() {
+        let (mut queue, position) = self.add(Arc::new(pinned), StepKind::Other(request, what));
+        self.added_names.store(position + 1, Ordering::Release);
+        if queue.start_sending(position + 1) {
             shared.runtime.spawn(send_batches(shared.clone()));
         }
     }
 
-    pub(crate) fn push_create<'a>(
-        &self,
-        shared: &'a Arc<Shared>,
-        request: Box<NewFileRequest>,
-        pinned: Arc<Pinned>,
-        created: Created,
-    ) -> QueuedCreate<'a> {
-        let mut queue = lock(&self.queue);
-        queue.steps.push_back(Step {
-            pinned,
-            kind: StepKind::File { request, is_staging: true, created: Some(created) },
-        });
-        queue.added += 1;
-        QueuedCreate { shared, position: queue.added - 1, staged: None }
+    /// Adds the create of a file that is open.
+    pub(crate) fn push_create(&self, request: NewFileRequest, delegation: u64, pinned: Arc<Pinned>) {
+        let (request, phase) = (Box::new(request), Phase::Open(lease::now()));
+        drop(self.add(pinned, StepKind::File { request, delegation, phase, created: None }));
     }
 
     /// Changes a create. `None`: it has been sent.
@@ -202,23 +257,51 @@ impl Journal {
         Some(())
     }
 
+    /// Completes a create, whose result goes to `sender`. `None`: it was completed before, or is lost.
+    pub(crate) fn close_create<'a>(
+        &self,
+        shared: &'a Arc<Shared>,
+        (position, sender): (u64, Created),
+        complete: impl FnOnce(&mut NewFileRequest),
+    ) -> Option<ClosedCreate<'a>> {
+        let mut queue = lock(&self.queue);
+        let StepKind::File { request, phase: phase @ Phase::Open(_), created, .. } =
+            queue.unsent(position)?
+        else {
+            return None;
+        };
+        complete(request);
+        (*phase, *created) = (Phase::Staging, Some(sender));
+        Some(ClosedCreate { shared, position, staged: None })
+    }
+
+    /// Returns whether the caller must start the task that sends batches.
+    fn mark_ready(&self, position: u64, staged: Option<StagedData>) -> bool {
+        let mut queue = lock(&self.queue);
+        if let Some(StepKind::File { request, phase, .. }) = queue.unsent(position) {
+            (request.staged, *phase) = (staged, Phase::Ready);
+        }
+        self.ready.notify_waiters();
+        queue.start_sending(position + 1)
+    }
+
     pub(crate) fn hurry(&self) -> Hurry<'_> {
         self.waiters.fetch_add(1, Ordering::AcqRel);
         self.wakeup.notify_waiters();
         Hurry(self)
     }
 
-    /// Waits until the operations that were added before the call are committed or lost.
-    pub(crate) async fn flush(&self) -> Result<(), FsError> {
-        let (added, outages) = match &*lock(&self.queue) {
-            queue if queue.added == queue.finished => return Ok(()),
-            queue => (queue.added, queue.outages.0),
+    /// Waits until the steps before `end` are committed or lost. The files among them must be closing.
+    pub(crate) async fn wait_for(&self, end: u64) -> Result<(), FsError> {
+        let outages = match &*lock(&self.queue) {
+            queue if queue.finished >= end => return Ok(()),
+            queue => queue.outages.0,
         };
         let _hurry = self.hurry();
         loop {
             let progress = self.progress.notified();
             match &*lock(&self.queue) {
-                queue if queue.finished >= added => return Ok(()),
+                queue if queue.finished >= end => return Ok(()),
                 Queue { outages: (count, Some(error)), .. } if *count > outages => return Err(error.clone()),
                 _ => {}
             }
@@ -226,16 +309,12 @@ impl Journal {
         }
     }
 
-    /// Records that something was lost after its program had been told that it succeeded.
-    pub(crate) fn record_loss(&self, what: &str, error: &FsError) {
-        tracing::error!(%error, "cannot commit {what}; the change is lost and must be repeated");
-        let message = format!("cannot commit {what}, and the change is lost: {error}");
-        lock(&self.queue).loss.get_or_insert(FsError::invalid(ErrorKind::Internal, message));
-    }
-
-    /// Reports the first loss since the last call.
-    pub(crate) fn take_loss(&self) -> Result<(), FsError> {
-        lock(&self.queue).loss.take().map_or(Ok(()), Err)
+    /// As [`Journal::wait_for`], and files that stay open are committed without their contents.
+    pub(crate) async fn flush_to(&self, shared: &Arc<Shared>, end: u64) -> Result<(), FsError> {
+        if lock(&self.queue).start_sending(end) {
+            shared.runtime.spawn(send_batches(shared.clone()));
+        }
+        self.wait_for(end).await
     }
 
     fn next_batch(&self) -> Vec<Step> {
@@ -243,54 +322,31 @@ impl Journal {
         let fits = |step: &&Step| {
             let before = bytes;
             bytes += step.bytes();
-            before < MAX_BATCH_BYTES && step.is_ready()
+            before < MAX_BATCH_BYTES && step.phase() == Phase::Ready
         };
         let count = queue.steps.iter().take(MAX_BATCH_STEPS).take_while(fits).count();
-        queue.steps.drain(..count).collect()
+        queue.take(count)
     }
 
     /// Fails everybody who waits. The operations stay queued.
     fn report_outage(&self, batch: &mut [Step], error: &FsError) {
         let mut queue = lock(&self.queue);
         queue.outages = (queue.outages.0 + 1, Some(error.clone()));
-        for step in batch.iter_mut().chain(&mut queue.steps) {
-            if let StepKind::File { created, .. } = &mut step.kind
-                && let Some(created) = created.take()
-            {
-                let _ = created.send(Err(error.clone()));
-            }
-        }
+        batch.iter_mut().chain(&mut queue.steps).for_each(|step| step.notify(|| Err(error.clone())));
         drop(queue);
         self.progress.notify_waiters();
     }
 
-    fn finish(&self, batch: Vec<Step>, result: Result<Vec<Inode>, FsError>) {
-        let count = batch.len() as u64;
-        let acknowledged = batch.iter().filter(|step| matches!(step.kind, StepKind::Other(..))).count();
-        let mut files = result.map(Vec::into_iter);
-        for Step { kind, pinned, .. } in batch {
-            drop(pinned);
-            match (kind, &mut files) {
-                (StepKind::File { created, .. }, files) => {
-                    let missing =
-                        || FsError::protocol(&"committing a deferred create", "the reply has no inode");
-                    let file = files.as_mut().map_err(|error| error.clone());
-                    let file = file.and_then(|files| files.next().ok_or_else(missing));
-                    // Nobody listens if the caller was cancelled.
-                    created.into_iter().zip([file]).for_each(|(created, file)| drop(created.send(file)));
-                }
-                (StepKind::Other(_, what), Err(error)) => self.record_loss(&what, error),
-                (StepKind::Other(..), Ok(_)) => {}
-            }
-        }
-        let mut queue = lock(&self.queue);
-        (queue.finished, queue.acknowledged) = (queue.finished + count, queue.acknowledged - acknowledged);
-        drop(queue);
+    /// Ends steps that are committed or lost. `result` yields that of each file's create.
+    fn finish(&self, steps: Vec<Step>, mut result: impl FnMut() -> Result<Inode, FsError>) {
+        let count = steps.len() as u64;
+        steps.into_iter().for_each(|mut step| step.notify(&mut result));
+        lock(&self.queue).finished += count;
         self.progress.notify_waiters();
     }
 }
 
-/// Commits batches until the journal is empty or waits for data.
+/// Commits batches until no step is due.
 async fn send_batches(shared: Arc<Shared>) {
     let journal = &shared.meta.journal;
     loop {
@@ -299,24 +355,100 @@ async fn send_batches(shared: Arc<Shared>) {
         {
             let _ = tokio::time::timeout(BATCH_DELAY, wakeup).await;
         }
-        let mut batch = journal.next_batch();
-        match commit(&shared, &mut batch).await {
-            // A batch is atomic, so one refused step must not take the others with it.
-            Err(_) if batch.len() > 1 => {
-                for step in batch {
-                    let mut one = vec![step];
-                    let result = commit(&shared, &mut one).await;
-                    journal.finish(one, result);
-                }
-            }
-            result => journal.finish(batch, result),
-        }
+        wait_for_first_step(&shared).await;
+        send_batch(&shared, journal.next_batch()).await;
         let mut queue = lock(&journal.queue);
-        queue.is_sending = queue.steps.front().is_some_and(Step::is_ready);
+        queue.is_sending = queue.taken < queue.due;
         if !queue.is_sending {
             return;
         }
     }
+}
+
+/// Waits until the first step is ready. If it is a file that stays open, all that are due are committed as they are.
+async fn wait_for_first_step(shared: &Shared) {
+    let (journal, mut is_committing) = (&shared.meta.journal, false);
+    loop {
+        let ready = journal.ready.notified();
+        let first = lock(&journal.queue).steps.front().map(Step::phase);
+        match first {
+            Some(Phase::Open(since)) if !is_committing => {
+                is_committing = tokio::time::timeout(since.after(CLOSE_TIMEOUT).since(lease::now()), ready)
+                    .await
+                    .is_err();
+                if is_committing {
+                    let due = lock(&journal.queue).due;
+                    shared.meta.delegations.commit_creates(due).map(|commits| shared.runtime.spawn(commits));
+                }
+            }
+            Some(Phase::Open(_) | Phase::Staging) => ready.await,
+            Some(Phase::Ready) | None => return,
+        }
+    }
+}
+
+/// Commits the steps up to the first that the server refuses.
+async fn send_batch(shared: &Arc<Shared>, mut steps: Vec<Step>) {
+    let mut count = steps.len();
+    while !steps.is_empty() {
+        match (commit(shared, &mut steps[..count]).await, &mut steps[0].kind) {
+            (Ok(files), _) => {
+                let missing = || FsError::protocol(&"committing a deferred create", "the reply has no inode");
+                let (rest, mut files) = (steps.split_off(count), files.into_iter());
+                shared
+                    .meta
+                    .journal
+                    .finish(std::mem::replace(&mut steps, rest), || files.next().ok_or_else(missing));
+            }
+            // A batch is atomic, so a refused step must not take the earlier ones with it.
+            (Err(_), _) if count > 1 => count = 1,
+            // The file keeps its position, and its data follow on the chains.
+            (Err(error), StepKind::File { request, .. })
+                if error.kind() == ErrorKind::Unsupported && request.small.is_some() =>
+            {
+                request.small = None;
+            }
+            (Err(error), _) => return lose(shared, steps, &error),
+        }
+    }
+}
+
+/// Drops a refused step and everything that programs have done after it.
+fn lose(shared: &Arc<Shared>, mut steps: Vec<Step>, error: &FsError) {
+    let meta = &shared.meta;
+    // No step is added while this is locked.
+    let mut dirs = meta.delegations.lock();
+    let first = {
+        let mut queue = lock(&meta.journal.queue);
+        let count = queue.steps.len();
+        steps.extend(queue.take(count));
+        queue.finished
+    };
+    add(&shared.stats.lost_changes, steps.len() as u64);
+    let loss = format!(
+        "cannot commit {}: {error}; it is lost with {} later changes",
+        steps[0].describe(),
+        steps.len() - 1
+    );
+    // Another node has proceeded without this one. Any program here may rely on a lock that it does not have.
+    let node = (error.kind() == ErrorKind::PermissionDenied).then_some(Fenced::Node);
+    meta.fence.raise(loss.clone(), steps.iter().flat_map(Step::fenced).chain(node).collect());
+    dirs.end_all(shared);
+    meta.cache.clear();
+    let changed: HashSet<u64> = steps.iter().flat_map(|step| step.pinned.ids()).copied().collect();
+    for file in shared.all_open() {
+        if changed.contains(&file.id) {
+            // The next reply replaces attributes that only this client has.
+            file.state().attr.version = 0;
+        }
+        if file.state().barrier > first {
+            file.discard_writes(
+                None,
+                FsError::invalid(ErrorKind::Internal, format!("{loss}, and so are later writes")),
+            );
+        }
+    }
+    meta.journal.finish(steps, || Err(error.clone()));
 }
 
 /// Sends a batch until the server answers. It keeps its lane, because a rename must not run twice.

@@ -8,10 +8,12 @@
 
 pub(crate) mod deferred;
 pub(crate) mod deferred_attrs;
+pub(crate) mod fence;
 pub(crate) mod journal;
 pub(crate) mod staging;
 
 use crate::cache::changes::Scope;
+use crate::delegation::fence::Fenced;
 use crate::inode::OpenInode;
 use crate::parallel::all;
 use crate::shared::Shared;
@@ -59,10 +61,9 @@ pub(crate) struct Delegations {
 
 /// An open file with a pending create.
 struct PendingFile {
-    parent: u64,
+    /// In the journal.
+    position: u64,
     file: Weak<OpenInode>,
-    /// Its create is in the journal.
-    is_queued: bool,
 }
 
 /// Inode and session numbers for deferred creates.
@@ -124,7 +125,9 @@ impl Directories {
     pub(crate) fn held(&mut self, shared: &Shared, id: u64) -> Option<Held> {
         let Some(Dir::Held(held)) = self.states.get_mut(&id) else { return None };
         held.last_used = lease::now();
-        Some(*held).filter(|held| held.is_valid(shared))
+        Some(*held).filter(|held| {
+            held.is_valid(shared) && shared.meta.fence.check(|| [Fenced::Directory(id)]).is_ok()
+        })
     }
 
     /// Whether another node may know files that were created under the directory's delegation.
@@ -165,6 +168,16 @@ impl Directories {
             held.is_ending = true;
         }
     }
+
+    /// Returns all delegations after a loss, because the server may have revoked any of them.
+    pub(crate) fn end_all(&mut self, shared: &Arc<Shared>) {
+        let until = lease::now().after(BURST_WINDOW);
+        for (id, dir) in self.states.iter_mut().collect::<BTreeMap<_, _>>() {
+            if let Dir::Held(held) = std::mem::replace(dir, Dir::Backoff { until }) {
+                release(shared, *id, held.session);
+            }
+        }
+    }
 }
 
 impl Delegations {
@@ -183,16 +196,8 @@ impl Delegations {
     }
 
     /// Registers the file, so that its create is committed before another client can look it up.
-    pub(crate) fn add_pending_create(&self, parent: u64, file: &Arc<OpenInode>) {
-        let pending = PendingFile { parent, file: Arc::downgrade(file), is_queued: false };
-        lock(&self.pending_files).insert(file.id, pending);
-    }
-
-    /// Records whether the file's create is in the journal.
-    pub(crate) fn set_queued(&self, id: u64, is_queued: bool) {
-        if let Some(pending) = lock(&self.pending_files).get_mut(&id) {
-            pending.is_queued = is_queued;
-        }
+    pub(crate) fn add_pending_create(&self, position: u64, file: &Arc<OpenInode>) {
+        lock(&self.pending_files).insert(file.id, PendingFile { position, file: Arc::downgrade(file) });
     }
 
     /// Unregisters a create that was committed or abandoned.
@@ -204,17 +209,12 @@ impl Delegations {
         lock(&self.pending_files).contains_key(&id)
     }
 
-    /// Whether a new step of the journal would overtake a create in this directory.
-    pub(crate) fn has_unqueued_creates(&self, parent: u64) -> bool {
-        lock(&self.pending_files).values().any(|pending| pending.parent == parent && !pending.is_queued)
-    }
-
-    /// Commits the pending creates of one directory, or of all. A failure is reported when the file is closed.
+    /// Commits the pending creates before this position of the journal. A failure is reported when the file is closed.
     // The future is boxed because it is recursive: a commit sends requests, and requests wait for it.
-    pub(crate) fn commit_creates(&self, parent: Option<u64>) -> Option<BoxFuture<'static, ()>> {
+    pub(crate) fn commit_creates(&self, end: u64) -> Option<BoxFuture<'static, ()>> {
         let files: Vec<Weak<OpenInode>> = lock(&self.pending_files)
             .values()
-            .filter(|pending| parent.is_none_or(|parent| pending.parent == parent))
+            .filter(|pending| pending.position < end)
             .map(|pending| pending.file.clone())
             .collect();
         let files: Vec<Arc<OpenInode>> = files.iter().filter_map(Weak::upgrade).collect();
@@ -302,11 +302,8 @@ impl Delegations {
         if !matches!(self.lock().states.get(&id), Some(Dir::Held(_))) || !shared.meta.cache.has_deferred(id) {
             return;
         }
-        if let Some(commits) = self.commit_creates(Some(id)) {
-            commits.await;
-        }
         // The other node must not proceed while they can still commit.
-        while shared.meta.journal.flush().await.is_err() {}
+        while shared.meta.flush_deferred().await.is_err() {}
     }
 
     /// Commits and returns the delegation, because another node is about to change the directory.
@@ -374,6 +371,11 @@ async fn preallocate_ids(shared: Arc<Shared>) {
 
 async fn acquire(shared: Arc<Shared>, id: u64, prefetch: Vec<u64>) {
     let (delegations, expiries) = (&shared.meta.delegations, shared.leases.expiries());
+    // The server takes a new delegation as the sign that all changes from before an expiry have arrived.
+    let is_expired = |dir: &Dir| matches!(dir, Dir::Held(held) if held.expiries != expiries);
+    if expiries > 0 && delegations.lock().states.values().any(is_expired) {
+        while shared.meta.flush_deferred().await.is_err() {}
+    }
     let request =
         |caller| HoldNamesRequest { caller: Some(caller), inode_id: id, prefetch: prefetch.clone() };
     let what = "acquiring a directory delegation";

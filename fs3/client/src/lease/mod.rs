@@ -182,7 +182,8 @@ impl Leases {
         if self.is_disabled() {
             std::future::pending::<()>().await;
         }
-        while self.is_active() {
+        let expiries = self.expiries();
+        while self.is_active_since(expiries) {
             tokio::time::sleep(self.active_until().since(now()).max(Duration::from_millis(1))).await;
         }
     }

@@ -88,6 +88,12 @@ impl OpenInode {
 impl Fs3 {
     /// The inode that `name` in `parent` leads to.
     pub async fn lookup(&self, who: &Credentials, parent: u64, name: &[u8]) -> Result<Inode, FsError> {
+        let found = self.find_entry(who, parent, name).await;
+        // Afterwards, because the lookup may be what detects a loss.
+        self.shared.meta.fence.report(parent).and(found)
+    }
+
+    async fn find_entry(&self, who: &Credentials, parent: u64, name: &[u8]) -> Result<Inode, FsError> {
         check_name(name)?;
         if is_plain_name(name)
             && let Some(found) = self.lookup_cached(who, parent, name).await?
@@ -210,6 +216,7 @@ impl Fs3 {
                     self.shared.fetch_page(who, request).await?
                 }
             };
+        meta.fence.report(id)?;
         for entry in &mut entries {
             entry.inode = entry.inode.take().map(|attr| self.view(attr));
         }

@@ -78,6 +78,8 @@ impl OpenInode {
     /// Adds a hole to the file's map. This comes first, so that a crash never leaves a removed chunk outside the holes.
     async fn record_hole(&self, hole: Range<u64>) -> Result<(), FsError> {
         self.flush().await?;
+        self.pass_barrier().await?;
+        self.order_write(&mut self.state())?;
         let _one = self.publishing.lock().await;
         let truncate_version = Some(self.state().attr.truncate_version);
         let punched = to_wire(&std::iter::once(hole).collect());
@@ -109,8 +111,9 @@ impl OpenInode {
         if leases.is_active_since(expiries) {
             let removal = Update { kind: UpdateKind::Remove, ..punch };
             tokio::select! {
-                result = self.shared.io.update(removal, None) => return result.map(drop),
+                biased;
                 () = leases.expired() => {}
+                result = self.shared.io.update(removal, None) => return result.map(drop),
             }
         }
         self.update(punch, None, truncate_epoch).await

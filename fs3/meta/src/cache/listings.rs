@@ -88,7 +88,8 @@ impl Listing<'_> {
             });
         }
         let page = readdir::read(op, request, caller.renews)?;
-        let has_writers = has_others && readdir::has_writers(op, &page)?;
+        // An unresponsive client does not count among the others, but keeps its delegations.
+        let has_writers = readdir::has_writers(op, &page, has_others)?;
         let reply = self.encode(op, &page, |op, inode, fields| {
             // A file that another client writes gets no lease, so a reader asks for its length.
             let is_written =

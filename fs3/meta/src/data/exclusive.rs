@@ -72,6 +72,14 @@ impl Meta {
     /// Performs the recalls that `claim` is waiting for.
     pub(crate) async fn settle(&self, claim: &mut Claim) -> Result<(), MetaError> {
         self.holds.end_expired(&self.recaller);
+        // A paused process sends what it had queued when it continues, whatever has become of its leases.
+        for client in claim.take_revocations() {
+            let Some(chunk_store) = self.chunk_store.get() else { break };
+            let late = |error| {
+                MetaError::Unavailable(format!("cannot fence the unresponsive {client} yet: {error}"))
+            };
+            chunk_store.fence_client(client).await.map_err(late)?;
+        }
         claim.settle().await
     }
 

@@ -1,6 +1,7 @@
 //! Batches: operations that a client has acknowledged under directory delegations, committed in one transaction.
 //!
-//! Each step is an ordinary request with its own credentials, so it passes the usual checks.
+//! Each step is an ordinary request with its own credentials, so it passes the usual checks. It also needs the
+//! delegation under which it was acknowledged.
 
 use crate::access;
 use crate::delegation;
@@ -92,12 +93,17 @@ pub(crate) fn run<'a>(
 ) -> Result<BatchReply, MetaError> {
     let mut files = Vec::new();
     for (step, ids) in batch.0.iter().zip(ids) {
-        (op.cred, op.tick) = (&step.cred, ids.tick);
+        (op.cred, op.tick, op.ctime) = (&step.cred, ids.tick, step.time);
         access::check_change(op, &step.change)?;
         match &step.change {
             Change::Create(new @ create::New { born: Some(born), .. }) => {
+                delegation::need(op, new.parent, step.session)?;
                 let fresh = Fresh { inode: born.inode, data: ids.data, session: born.session };
                 let created = create::create(op, new, fresh, layout)?.inode;
+                // Clients of 0.3.0 name no delegation, and send new files out of order.
+                if step.session != 0 {
+                    op.touch_directory_at(new.parent, step.time);
+                }
                 let lease_ms = op.claim.grant_to_creator(born.inode);
                 if let Some(mut file) = created.filter(|_| new.kind == Kind::File) {
                     file.lease_ms = lease_ms;
@@ -106,6 +112,10 @@ pub(crate) fn run<'a>(
             }
             Change::Unlink { parent, name, directory } => {
                 delegation::need(op, *parent, step.session)?;
+                delegation::need_unseen(op, (*parent, name), step.time)?;
+                if let Some(entry) = op.entry(*parent, name)?.filter(|_| *directory) {
+                    delegation::need(op, entry.inode, 0)?;
+                }
                 if *directory { link::rmdir(op, *parent, name) } else { link::unlink(op, *parent, name) }?;
                 op.touch_directory_at(*parent, step.time);
             }
@@ -114,6 +124,8 @@ pub(crate) fn run<'a>(
                 if wanted.new_parent != wanted.parent {
                     delegation::need(op, wanted.new_parent, step.new_session)?;
                 }
+                delegation::need_unseen(op, (wanted.parent, &wanted.name), step.time)?;
+                delegation::need_unseen(op, (wanted.new_parent, &wanted.new_name), step.time)?;
                 rename::rename(op, wanted)?;
                 op.touch_directory_at(wanted.parent, step.time);
                 op.touch_directory_at(wanted.new_parent, step.time);

@@ -1,12 +1,14 @@
 //! Directory delegations: a client acknowledges changes in a directory locally and commits them later, in a
 //! [batch] or, in release 0.2.0, by kind. The client's session on the directory makes other clients
-//! wait until it has committed.
+//! wait until it has committed. If it is unresponsive, they delete that session before they read or change the
+//! directory, and its deferred changes are refused.
 
 pub(crate) mod batch;
 pub(crate) mod staging;
 
 use crate::error::MetaError;
 use crate::layout::ClusterLayout;
+use crate::lease::recalls::Standing;
 use crate::limits::check_number;
 use crate::op::Op;
 use crate::ops::{names, trash};
@@ -38,6 +40,7 @@ pub(crate) fn open(
     // Other clients must stop caching the directory's times.
     op.claim.touch(id);
     op.open_session(&dir, session, true);
+    op.claim.set_standing(Standing::Current);
     let wait_ms = if op.has_others { LEASE.as_millis() as u32 } else { 0 };
     let chunk_bytes = cluster.chunk_bytes_in(&dir.layout);
     Ok(HoldNamesReply {
@@ -75,17 +78,44 @@ pub(crate) fn mark_unvisited(reply: &mut HoldNamesReply, is_unvisited: &impl Fn(
     reply.prefetched.iter_mut().for_each(|reply| mark_unvisited(reply, is_unvisited));
 }
 
-/// Fails unless the client still has this delegation. Otherwise another client has changed the directory.
+/// Fails unless the client still has this delegation of the directory, or any if `session` is 0.
 pub(crate) fn need(op: &mut Op<'_>, dir: InodeId, session: u64) -> Result<(), MetaError> {
-    let session = op.tx.get(&keys::session(dir, session))?;
-    let session = session.map(|bytes| SessionRecord::decode(&bytes)).transpose()?;
-    if session.is_none_or(|session| session.client != op.client) {
-        return Err(MetaError::Permission {
-            uid: op.cred.uid,
-            wanted: "commit deferred changes: the client's directory delegation has expired",
-        });
+    let holder = match session {
+        0 => op.sessions(dir)?.pop().map(|(_, session)| session),
+        _ => {
+            op.tx.get(&keys::session(dir, session))?.map(|bytes| SessionRecord::decode(&bytes)).transpose()?
+        }
+    };
+    if holder.is_some_and(|holder| holder.client == op.client) && op.claim.standing() != Standing::Fenced {
+        return Ok(());
     }
-    Ok(())
+    // The removal of a directory ends its delegation too.
+    op.directory(dir)?;
+    Err(refuse(op))
+}
+
+/// Fails if another client may have used the entry's inode while this one was unresponsive. It needs no lookup to use a
+/// file that it has open, so the delegation does not show that.
+pub(crate) fn need_unseen(
+    op: &mut Op<'_>,
+    (dir, name): (InodeId, &[u8]),
+    time: Stamp,
+) -> Result<(), MetaError> {
+    if op.claim.standing() == Standing::Current {
+        return Ok(());
+    }
+    let Some(entry) = op.entry(dir, name)? else { return Ok(()) };
+    let is_open = op.sessions(entry.inode)?.iter().any(|(_, session)| session.client != op.client);
+    if is_open || op.inode(entry.inode)?.ctime > time { Err(refuse(op)) } else { Ok(()) }
+}
+
+/// Refuses a deferred change. Later ones depend on its order, and clients of 0.3.0 would still send them.
+fn refuse(op: &Op<'_>) -> MetaError {
+    if op.claim.standing() == Standing::Late {
+        op.claim.set_standing(Standing::Fenced);
+    }
+    let wanted = "commit a deferred change: another node used the directory while this one was unresponsive";
+    MetaError::Permission { uid: op.cred.uid, wanted }
 }
 
 /// Removes entries in order, until the transaction is full. Returns the number of entries processed.

@@ -52,6 +52,8 @@ struct State {
     /// For each unresponsive client, the files on which its buffered writes were fenced. Cleared when it
     /// returns.
     fenced: HashMap<ClientId, HashSet<InodeId>>,
+    /// The clients that are not [`Standing::Current`] although they may be alive.
+    standings: HashMap<ClientId, Standing>,
 }
 
 /// The live clients, their leases and their pending recalls.
@@ -92,6 +94,18 @@ pub(crate) enum Liveness {
     Legacy,
     /// It is unresponsive. Its uncommitted writes are lost.
     Dead,
+}
+
+/// What has happened to a client since its last new delegation. Before it asks for another, it has sent all changes
+/// that it deferred before it became unresponsive.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Standing {
+    /// Other clients have always waited for it.
+    Current,
+    /// Other clients may have proceeded without it.
+    Late,
+    /// One of its deferred changes was refused for that reason.
+    Fenced,
 }
 
 /// A recall to send to one client.
@@ -210,6 +224,9 @@ impl Recaller {
         let (mut state, now) = (self.lock(), self.clock.monotonic());
         if !state.leases.is_active(client, now) {
             state.fenced.remove(&client);
+            if now >= self.all_polled_by {
+                state.standings.entry(client).or_insert(Standing::Late);
+            }
         }
         state.leases.poll(client, now);
         if poll.instance == self.instance {
@@ -278,6 +295,7 @@ impl Recaller {
             mailbox.acknowledged.notify_waiters();
         }
         state.awaited.remove(&client);
+        state.standings.remove(&client);
         drop(state);
         self.changed.notify_waiters();
     }
@@ -296,8 +314,11 @@ impl Recaller {
         (id, mailbox.acknowledged.clone())
     }
 
-    fn is_acknowledged(&self, client: ClientId, id: u64) -> bool {
-        !self.lock().mailboxes.get(&client).is_some_and(|mailbox| mailbox.unacknowledged.contains_key(&id))
+    /// Whether the recall is still pending. `None`: its mailbox was removed, so nobody knows whether it was handled.
+    fn is_pending(&self, client: ClientId, id: u64, acknowledged: &Arc<Notify>) -> Option<bool> {
+        let state = self.lock();
+        let mailbox = state.mailboxes.get(&client).filter(|m| Arc::ptr_eq(&m.acknowledged, acknowledged))?;
+        Some(mailbox.unacknowledged.contains_key(&id))
     }
 
     /// Sends recalls and waits until they are acknowledged or no longer needed. Returns the inodes whose
@@ -320,8 +341,10 @@ impl Recaller {
                 let changed = acknowledged.notified();
                 tokio::pin!(changed);
                 changed.as_mut().enable();
-                if self.is_acknowledged(pending.client, id) {
-                    break;
+                match self.is_pending(pending.client, id, &acknowledged) {
+                    Some(true) => {}
+                    Some(false) => break,
+                    None => break unacknowledged.push(pending.inode),
                 }
                 let gone = self.liveness(pending.client) != Liveness::Alive;
                 // No lease has been granted or renewed since the recall, so a reader's has expired by now.
@@ -361,24 +384,22 @@ impl Recaller {
             .any(|(since, recall)| of_file(recall) && since.elapsed() >= STALL_TIMEOUT)
     }
 
-    /// Makes other clients flush their writes to these files. Stalled clients are skipped, so that a `stat`
-    /// does not hang because another node's storage is not responding. Returns false if the caller must
-    /// retry.
+    /// Makes other clients flush their writes to these files, and their deferred changes in these directories. Clients
+    /// that are stalled on a file are skipped, so that a `stat` does not hang because another node's storage is not
+    /// responding. A delegation is never skipped. Returns false if the caller must retry.
     pub(crate) async fn flush_writers(&self, writers: &[(ClientId, wire::Inode)]) -> bool {
-        let pending = |(client, inode): &(ClientId, wire::Inode)| PendingRecall {
-            client: *client,
-            inode: InodeId(inode.inode_id),
-            writes: true,
+        let is_directory = |inode: &wire::Inode| inode.kind() == wire::InodeKind::Directory;
+        let pending = |(client, inode): &(ClientId, wire::Inode)| {
+            let pending = PendingRecall { client: *client, inode: InodeId(inode.inode_id), writes: true };
+            (is_directory(inode) || !self.is_stalled(&pending)).then_some(pending)
         };
-        let to_recall: Vec<PendingRecall> = writers.iter().map(pending).collect();
-        let (stalled, to_recall): (Vec<PendingRecall>, Vec<PendingRecall>) =
-            to_recall.into_iter().partition(|pending| self.is_stalled(pending));
-        if !stalled.is_empty() {
-            tracing::debug!(?stalled, "not waiting for these stalled clients to flush");
-        }
-        self.recall_and_wait(&to_recall, &wire::Recall { look: true, ..Default::default() }, &HashMap::new())
-            .await
-            .is_some()
+        let to_recall: Vec<PendingRecall> = writers.iter().filter_map(pending).collect();
+        let look = wire::Recall { look: true, ..Default::default() };
+        self.recall_and_wait(&to_recall, &look, &HashMap::new()).await.is_some_and(|unacknowledged| {
+            !writers
+                .iter()
+                .any(|(_, inode)| is_directory(inode) && unacknowledged.contains(&InodeId(inode.inode_id)))
+        })
     }
 
     /// The clients that respond to recalls.
@@ -427,6 +448,7 @@ impl Recaller {
             unacknowledged: HashSet::new(),
             stopped: Vec::new(),
             fenced: Vec::new(),
+            revoked: BTreeMap::new(),
             names: HashMap::new(),
             unnamed: HashMap::new(),
             data: Vec::new(),
@@ -449,6 +471,8 @@ pub(crate) struct Claim {
     stopped: Vec<(ClientId, InodeId)>,
     /// Dead writers, whose buffered writes are fenced once the change commits.
     fenced: Vec<(ClientId, InodeId)>,
+    /// Dead writers whose requests in flight storage must refuse before the change commits, and whether it does.
+    revoked: BTreeMap<ClientId, bool>,
     names: HashMap<InodeId, Vec<wire::Name>>,
     /// How many of an inode's names each client has invalidated.
     unnamed: HashMap<InodeId, HashMap<ClientId, usize>>,
@@ -465,6 +489,20 @@ impl Claim {
 
     pub(crate) fn client(&self) -> ClientId {
         self.by
+    }
+
+    /// The standing of the client that makes the change.
+    pub(crate) fn standing(&self) -> Standing {
+        let stored = self.recaller.lock().standings.get(&self.by).copied();
+        let is_dead = || self.recaller.liveness(self.by) == Liveness::Dead;
+        stored.unwrap_or_else(|| if is_dead() { Standing::Late } else { Standing::Current })
+    }
+
+    pub(crate) fn set_standing(&self, standing: Standing) {
+        match standing {
+            Standing::Current => self.recaller.lock().standings.remove(&self.by),
+            _ => self.recaller.lock().standings.insert(self.by, standing),
+        };
     }
 
     /// Declares that the change will modify `inode`.
@@ -545,11 +583,24 @@ impl Claim {
     /// Declares that the change fences a dead client's writes to the file. Returns false if they are already
     /// fenced and the client has not returned since.
     pub(crate) fn fence(&mut self, client: ClientId, inode: InodeId) -> bool {
-        let known = self.recaller.lock().fenced.get(&client).is_some_and(|files| files.contains(&inode));
+        let known = self.recaller.lock().fenced.get(&client).map(|files| files.contains(&inode));
+        if known.is_none() {
+            self.revoked.entry(client).or_default();
+        }
+        let known = known == Some(true);
         if !known {
             self.fenced.push((client, inode));
         }
         !known
+    }
+
+    /// The clients whose storage sessions must be revoked before the change runs again.
+    pub(crate) fn take_revocations(&mut self) -> Vec<ClientId> {
+        let pending = self
+            .revoked
+            .iter_mut()
+            .filter_map(|(client, done)| (!std::mem::replace(done, true)).then_some(*client));
+        pending.collect()
     }
 
     /// Records that a transaction that fenced writers has committed.
@@ -586,7 +637,9 @@ impl Claim {
 
     /// Fails if recalls are needed before the change can commit. [`Claim::settle`] performs them.
     pub(crate) fn check(&self) -> Result<(), MetaError> {
-        if self.to_recall.is_empty() && self.busy.is_none() { Ok(()) } else { Err(MetaError::Recalling) }
+        let is_settled =
+            self.to_recall.is_empty() && self.busy.is_none() && self.revoked.values().all(|done| *done);
+        if is_settled { Ok(()) } else { Err(MetaError::Recalling) }
     }
 
     /// Performs the recalls that the change is waiting for.
@@ -603,7 +656,8 @@ impl Claim {
         }
         let unacknowledged =
             self.recaller.recall_and_wait(&to_recall, &wire::Recall::default(), &self.names).await;
-        self.unacknowledged.extend(unacknowledged.ok_or_else(|| late("flushing its writes to"))?);
+        let unacknowledged = unacknowledged.ok_or_else(|| late("flushing its writes to"))?;
+        self.unacknowledged.extend(&unacknowledged);
         for pending in &to_recall {
             // A writer that was only stopped may have got a new lease since the recall.
             if self.inodes.contains(&pending.inode) {
@@ -613,9 +667,11 @@ impl Claim {
             let names = self.names.get(&pending.inode).map_or(0, Vec::len);
             self.unnamed.entry(pending.inode).or_default().insert(pending.client, names);
         }
-        self.stopped.extend(
-            to_recall.iter().filter(|pending| pending.writes).map(|pending| (pending.client, pending.inode)),
-        );
+        // A writer that did not answer may be back before the change runs again, with all that it had buffered.
+        let has_stopped =
+            |pending: &&PendingRecall| pending.writes && !unacknowledged.contains(&pending.inode);
+        self.stopped
+            .extend(to_recall.iter().filter(has_stopped).map(|pending| (pending.client, pending.inode)));
         Ok(())
     }
 

@@ -8,6 +8,7 @@ use crate::lease::recalls::{Lease, Liveness};
 use crate::meta::{Meta, running};
 use crate::op::Op;
 use crate::ops::{inline, inventory, names, open, orphan, quota, sharing, statfs, trash, xattr};
+use crate::perm::Cred;
 use crate::{access, gate};
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId};
@@ -52,6 +53,15 @@ impl Meta {
                 }
                 answer => answer?,
             };
+            let is_abandoned = |(client, inode): &&(ClientId, wire::Inode)| {
+                inode.kind() == wire::InodeKind::Directory
+                    && self.recaller.liveness(*client) == Liveness::Dead
+            };
+            if let Some((_, dir)) = writers.iter().find(is_abandoned) {
+                // The reply lacks the holder's deferred changes, so they must never commit, also after a failover.
+                self.internal_txn(&Cred::root(), |op| op.settle_names(InodeId(dir.inode_id))).await?;
+                continue;
+            }
             // Where more has changed meanwhile, the name may lead to another file, and what was written before that change
             // must show with it.
             writers.retain(|writer| !looked.contains(writer));
@@ -110,14 +120,17 @@ impl Meta {
         if let Some(reply) = access::check_question(op, question)? {
             return Ok((Ok(reply), Writers::new()));
         }
-        let holders = match dir.filter(|_| has_others) {
+        let holders = match dir {
             Some(dir) => self.other_holders(op, dir)?,
             None => Vec::new(),
         };
         let mut writers = Writers::new();
         let mut tell = |op: &mut Op<'_>, inode: &mut wire::Inode| -> Result<(), MetaError> {
             let id = InodeId(inode.inode_id);
-            let others = if has_others { self.other_writers(op, id, inode.kind())? } else { Vec::new() };
+            // An unresponsive client does not count among the others, but keeps its delegations.
+            let may_have_writers = has_others || inode.kind() == wire::InodeKind::Directory;
+            let others =
+                if may_have_writers { self.other_writers(op, id, inode.kind())? } else { Vec::new() };
             if others.is_empty() && holders.is_empty() {
                 self.grant(caller, id, !inode.shares.is_empty(), since).add_to(inode);
             }
@@ -128,8 +141,8 @@ impl Meta {
         let reply = match question {
             Question::Lookup { parent, name } => {
                 let inode = match names::lookup(op, *parent, name) {
-                    // The holder of a delegation may have created it.
-                    Err(missing @ MetaError::NoEntry { .. }) => return Ok((Err(missing), holders)),
+                    // The holder of a delegation may have created it, or changed the directory's mode.
+                    Err(refusal) if refusal.is_answer() => return Ok((Err(refusal), holders)),
                     found => found?,
                 };
                 let mut inode = op.show(&inode);
@@ -167,7 +180,10 @@ impl Meta {
             Question::ReadDir(request) => {
                 let listing =
                     Listing { meta: self, caller, since, has_others, is_delegated: !holders.is_empty() };
-                listing.reply(op, request, prefetch)?
+                match listing.reply(op, request, prefetch) {
+                    Err(refusal) if refusal.is_answer() => return Ok((Err(refusal), holders)),
+                    reply => reply?,
+                }
             }
             Question::ReadInline(ids) => inline::read_many(op, ids)?.encode_to_vec(),
             Question::StatFs { inode } => statfs::statfs(op, *inode)?.encode_to_vec(),
@@ -207,11 +223,12 @@ impl Meta {
     /// Other clients that hold a delegation for `dir`.
     fn other_holders(&self, op: &mut Op<'_>, dir: InodeId) -> Result<Writers, MetaError> {
         let clients = self.other_writers(op, dir, wire::InodeKind::Directory)?;
-        let inode = wire::Inode { inode_id: dir.0, ..wire::Inode::default() };
+        let inode =
+            wire::Inode { inode_id: dir.0, kind: wire::InodeKind::Directory.into(), ..Default::default() };
         Ok(clients.into_iter().map(|client| (client, inode.clone())).collect())
     }
 
-    /// Other clients that have the file open for writing and still live.
+    /// Other clients that have the file open for writing and still live, or that hold the directory's delegation.
     pub(crate) fn other_writers(
         &self,
         op: &mut Op<'_>,
@@ -226,7 +243,9 @@ impl Meta {
             .into_iter()
             .filter(|(_, session)| session.write && session.client != op.client)
             .map(|(_, session)| session.client)
-            .filter(|client| self.recaller.liveness(*client) != Liveness::Dead)
+            .filter(|client| {
+                kind == wire::InodeKind::Directory || self.recaller.liveness(*client) != Liveness::Dead
+            })
             .collect();
         others.sort_unstable();
         others.dedup();

@@ -94,7 +94,7 @@ pub(crate) fn set(op: &mut Op<'_>, id: InodeId, change: &Change) -> Result<Inode
         acl::follow_mode(op, &mut inode);
     }
     set_times(op, &mut inode, change)?;
-    inode.ctime = op.now;
+    inode.ctime = op.ctime;
     op.save(&mut inode);
     Ok(inode)
 }

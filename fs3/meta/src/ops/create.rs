@@ -38,6 +38,7 @@ pub(crate) struct Born {
     chunk_bytes: u32,
     made: Stamp,
     mtime: Stamp,
+    ctime: Stamp,
     pub(crate) small: Option<SmallRecord>,
     staged: Option<wire::StagedData>,
     /// The client has reserved quota for it.
@@ -93,18 +94,16 @@ impl New {
 
     /// Looks at a request.
     pub(crate) fn from_client(request: NewFileRequest) -> Result<Self, MetaError> {
-        let stamp = |time: Option<wire::Time>| {
-            let time =
-                time.ok_or_else(|| MetaError::Invalid("a deferred create needs a timestamp".into()))?;
-            Stamp::from_wire(time)
-        };
-        let made = stamp(request.made)?;
+        let missing = || MetaError::Invalid("a deferred create needs a timestamp".into());
+        let made = Stamp::from_wire(request.made.ok_or_else(missing)?)?;
+        let mtime = request.mtime.map_or(Ok(made), Stamp::from_wire)?;
         let born = Born {
             inode: InodeId(request.inode_id),
             session: request.session,
             chunk_bytes: request.chunk_bytes,
             made,
-            mtime: if request.mtime.is_some() { stamp(request.mtime)? } else { made },
+            mtime,
+            ctime: request.ctime.map_or(Ok(mtime.max(made)), Stamp::from_wire)?,
             small: request.small.map(inline::check).transpose()?,
             staged: request.staged,
             is_reserved: request.reserved,
@@ -223,7 +222,7 @@ fn take_over(op: &mut Op<'_>, inode: &mut InodeRecord, born: &Born) -> Result<()
         inode.layout.chunk_bytes = born.chunk_bytes;
     }
     (inode.atime, inode.btime) = (born.made, born.made);
-    (inode.mtime, inode.ctime) = (born.mtime, born.mtime);
+    (inode.mtime, inode.ctime, op.ctime) = (born.mtime, born.ctime, born.ctime);
     if let Some(small) = &born.small {
         inline::put(op, inode, small)?;
         inode.length = small.data.len() as u64;

@@ -88,6 +88,7 @@ pub(crate) fn prepare(
 pub(crate) struct Written {
     length: Option<u64>,
     mtime: Option<Stamp>,
+    ctime: Option<Stamp>,
     truncates: Option<u64>,
     /// Bytes beyond the length may be on storage.
     tail: bool,
@@ -101,7 +102,8 @@ impl Written {
     pub(crate) fn from_close(request: CloseRequest) -> Result<Self, MetaError> {
         let CloseRequest { length, mtime, truncate_version, tail, made_holes, small, filled, .. } = request;
         let holes = HoleReport::from_wire(made_holes, filled, None)?;
-        Self { length, truncates: truncate_version, tail, holes, ..Self::default() }.with(mtime, small)
+        let ctime = request.ctime.map(Stamp::from_wire).transpose()?;
+        Self { length, ctime, truncates: truncate_version, tail, holes, ..Self::default() }.with(mtime, small)
     }
 
     /// Looks at a request.
@@ -109,7 +111,8 @@ impl Written {
         let SyncRequest { length, mtime, truncate_version, tail, made_holes, small, filled, punched, .. } =
             request;
         let holes = HoleReport::from_wire(made_holes, filled, punched)?;
-        Self { length, truncates: truncate_version, tail, holes, ..Self::default() }.with(mtime, small)
+        let ctime = request.ctime.map(Stamp::from_wire).transpose()?;
+        Self { length, ctime, truncates: truncate_version, tail, holes, ..Self::default() }.with(mtime, small)
     }
 
     fn with(mut self, mtime: Option<wire::Time>, small: Option<wire::Small>) -> Result<Self, MetaError> {
@@ -238,7 +241,8 @@ fn publish(op: &mut Op<'_>, inode: &mut InodeRecord, written: &Written, known: u
         inode.mtime = mtime;
     }
     written.holes.apply(op, inode, old_length, is_current)?;
-    inode.ctime = op.now;
+    // A time before the stored one means that another client has changed the file meanwhile.
+    inode.ctime = written.ctime.filter(|ctime| *ctime >= inode.ctime).unwrap_or(op.now);
     if !op.cred.is_root() {
         inode.mode = without_set_id(inode.kind, inode.mode);
     }

@@ -5,7 +5,7 @@ use crate::error::MetaError;
 use crate::limits::{MAX_NAME, MAX_PREFETCH_BYTES, MAX_READDIR_BYTES, MAX_READDIR_ENTRIES, check_number};
 use crate::op::Op;
 use crate::perm::Right;
-use crate::schema::{DentryRecord, InodeRecord, keys};
+use crate::schema::{DentryRecord, InodeRecord, Kind, keys};
 use firefly_proto::meta::{Entry, ReadDirRequest};
 use firefly_types::InodeId;
 use prost::Message;
@@ -87,14 +87,15 @@ pub(crate) fn read(op: &mut Op<'_>, request: &ReadDirRequest, caches: bool) -> R
     Ok(page)
 }
 
-/// Whether any entry of the page is open for writing or delegated.
-pub(crate) fn has_writers(op: &mut Op<'_>, page: &Page) -> Result<bool, MetaError> {
+/// Whether any entry of the page is delegated or, with `of_files`, open for writing.
+pub(crate) fn has_writers(op: &mut Op<'_>, page: &Page, of_files: bool) -> Result<bool, MetaError> {
     let Some((first, last)) = page.inodes().min().zip(page.inodes().max()) else { return Ok(false) };
     // Entries mostly have adjacent numbers, so one search covers all.
     if op.tx.range(&keys::sessions(first).0, &keys::sessions(last).1, 1)?.is_empty() {
         return Ok(false);
     }
-    for id in page.inodes() {
+    let inodes = page.entries.iter().filter_map(|(_, inode)| inode.as_ref());
+    for id in inodes.filter(|inode| of_files || inode.kind == Kind::Directory).map(|inode| inode.id) {
         if op.sessions(id)?.iter().any(|(_, session)| session.write) {
             return Ok(true);
         }

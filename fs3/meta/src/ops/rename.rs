@@ -173,7 +173,7 @@ fn exchange(
 
 /// `inode` lies in `to` now, no longer in `from`.
 fn settle(op: &mut Op<'_>, mut inode: InodeRecord, from: InodeId, to: InodeId) -> Result<(), MetaError> {
-    inode.ctime = op.now;
+    inode.ctime = op.ctime;
     if inode.kind == Kind::Directory && from != to {
         inode.parent = to;
         op.add_dir_link(from, -1)?;
