@@ -6,7 +6,7 @@ use crate::durability::Rule;
 use firefly_proto::meta::*;
 use firefly_proto::methods::{locks, meta as method};
 use firefly_types::key::VerifiedKey;
-use firefly_types::lock;
+use firefly_types::{ErrorKind, lock};
 use fs3_meta::{Meta, MetaError};
 use prost::Message;
 use std::collections::BTreeMap;
@@ -88,6 +88,8 @@ pub enum Bug {
     LeakyRemoval,
     /// A new metadata leader does not fence the storage requests of the old one. It has a directed test.
     UnfencedLeader,
+    /// Storage accepts the late write of a client that others have stopped waiting for. It has a directed test.
+    UnfencedWriter,
     /// A client is not told that its staging slot has expired. It has a directed test.
     ExpiredSlot,
     /// A client does not learn that another node reads its delegated directory. It has a directed test.
@@ -104,7 +106,32 @@ pub enum Bug {
     WritableKey,
     /// The metadata server treats every key as root's. It has a directed test.
     PrivilegedKey,
+    /// Deferred changes are committed after another node has used their directory without them.
+    LateCommit,
+    /// The deferred removal of a file is committed after another node has used the open file without it.
+    LateRemoval,
+    /// The last step of a refused batch is committed.
+    SkippedStep,
+    /// A node's changes succeed again before a loss was reported to its programs.
+    NoFence,
+    /// A client is not told that its batch was refused.
+    SilentLoss,
+    /// A deferred change gets the time of its commit.
+    CommitTime,
+    /// A write gets the time of its commit.
+    FlushTime,
 }
+
+/// The bugs that runs with [`super::Options::pauses`] must find.
+pub const PAUSE_BUGS: &[Bug] = &[
+    Bug::LateCommit,
+    Bug::LateRemoval,
+    Bug::SkippedStep,
+    Bug::NoFence,
+    Bug::SilentLoss,
+    Bug::CommitTime,
+    Bug::FlushTime,
+];
 
 /// The bugs that runs with [`super::Options::recovery`] must find, each by this rule.
 pub const RECOVERY_BUGS: &[(Bug, Rule)] = &[
@@ -140,6 +167,7 @@ pub const BUGS: &[Bug] = &[
     Bug::UnrecordedLease,
     Bug::SilentOwnChange,
     Bug::ReorderedBatch,
+    Bug::LateCommit,
     Bug::InPlace,
     Bug::LostCopy,
     Bug::SoleHolder,
@@ -155,6 +183,7 @@ impl Bug {
     /// The bug of this name, as `{:?}` prints it.
     pub fn named(name: &str) -> Option<Bug> {
         BUGS.iter()
+            .chain(PAUSE_BUGS)
             .chain(RECOVERY_BUGS.iter().map(|(bug, _)| bug))
             .copied()
             .find(|bug| format!("{bug:?}") == name)
@@ -188,9 +217,44 @@ pub(super) struct Connection {
     pub(super) listings: Listings,
 }
 
+/// No client uses channels from this one on.
+const SPARE_CHANNELS: u32 = 256;
+
 impl Connection {
     async fn handle(&self, method: u16, head: &[u8]) -> Result<Vec<u8>, MetaError> {
         self.meta.handle_for(self.key.as_ref(), method, head).await
+    }
+
+    /// Gets a new delegation for the caller behind its back. `nth` tells the requests for one batch apart.
+    async fn delegate(&self, caller: &Option<Caller>, nth: u32, inode_id: u64) -> Option<u64> {
+        let caller = caller
+            .clone()
+            .map(|caller| Caller { channel: caller.channel + SPARE_CHANNELS * (1 + nth), ..caller });
+        let request = HoldNamesRequest { caller, inode_id, prefetch: Vec::new() };
+        let reply = self.handle(method::HOLD_NAMES, &request.encode_to_vec()).await.ok()?;
+        Some(HoldNamesReply::decode(&reply[..]).expect("a valid message").session)
+    }
+
+    /// Commits a batch under new delegations, on another channel.
+    async fn force(&self, mut batch: BatchRequest) -> Result<Vec<u8>, MetaError> {
+        for (nth, step) in (1..).zip(&mut batch.steps) {
+            let head = &step.request[..];
+            let directories = match step.method as u16 {
+                method::NEW_FILE => NewFileRequest::decode(head).map(|request| [request.parent; 2]),
+                method::UNLINK => UnlinkRequest::decode(head).map(|request| [request.parent; 2]),
+                method::RENAME => {
+                    RenameRequest::decode(head).map(|request| [request.parent, request.new_parent])
+                }
+                _ if step.directory != 0 => Ok([step.directory; 2]),
+                _ => SetAttrRequest::decode(head).map(|request| [request.inode_id; 2]),
+            };
+            let [first, second] = directories.expect("a valid message");
+            step.session = self.delegate(&batch.caller, 2 * nth, first).await.unwrap_or(step.session);
+            step.new_session =
+                self.delegate(&batch.caller, 2 * nth + 1, second).await.unwrap_or(step.new_session);
+        }
+        batch.caller.iter_mut().for_each(|caller| caller.channel += SPARE_CHANNELS);
+        self.handle(method::BATCH, &batch.encode_to_vec()).await
     }
 }
 
@@ -297,6 +361,36 @@ pub(super) async fn answer(
                     ..Default::default()
                 }));
             }))
+        }
+        (Some(bug @ (Bug::LateCommit | Bug::SkippedStep | Bug::SilentLoss)), method::BATCH) => {
+            let mut batch = BatchRequest::decode(head).expect("a valid message");
+            match (meta.handle(method, head).await, bug) {
+                (Err(refusal), _) if refusal.kind() != ErrorKind::PermissionDenied => Err(refusal),
+                (Err(_), Bug::LateCommit) => meta.force(batch).await,
+                (Err(_), Bug::SilentLoss) => Ok(Vec::new()),
+                (Err(refusal), _) if batch.steps.len() > 1 => {
+                    batch.steps.drain(..batch.steps.len() - 1);
+                    meta.force(batch).await.and(Err(refusal))
+                }
+                (reply, _) => reply,
+            }
+        }
+        (Some(Bug::LateRemoval), method::BATCH) => {
+            // The server then takes the batch for one that was deferred after the client's return.
+            let caller = BatchRequest::decode(head).expect("a valid message").caller;
+            meta.delegate(&caller, 1, fs3_meta::ROOT.0).await;
+            meta.handle(method, head).await
+        }
+        (Some(Bug::CommitTime), method::BATCH) => {
+            let restamp = |batch: &mut BatchRequest| {
+                let changes =
+                    batch.steps.iter_mut().filter(|step| step.method == u32::from(method::SET_ATTR));
+                changes.filter_map(|step| step.time.as_mut()).for_each(|time| time.seconds += 1);
+            };
+            meta.handle(method, &modified(head, restamp)).await
+        }
+        (Some(Bug::FlushTime), method::SYNC) => {
+            meta.handle(method, &modified(head, |sync: &mut SyncRequest| sync.ctime = None)).await
         }
         (Some(Bug::ReorderedBatch), method::BATCH) => {
             meta.handle(method, &modified(head, |batch: &mut BatchRequest| batch.steps.reverse())).await

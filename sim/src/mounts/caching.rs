@@ -5,7 +5,7 @@ use super::cluster::Cluster;
 use super::program::{Flags, System};
 use super::{Options, run_in_simulated_time, start_node};
 use crate::posix::{Call, Errno, OpenFlags, Reply};
-use firefly_proto::methods::meta as method;
+use firefly_proto::methods::{meta as method, storage};
 use firefly_types::ErrorKind;
 use fs3_client::{Credentials, Durability, Fs3, FsError, OpenMode, ROOT, SetAttr, SetTime, Time};
 use std::sync::Arc;
@@ -378,6 +378,31 @@ fn a_late_rename_does_not_replace_another_nodes_file_and_is_reported() {
             assert_eq!(get(fs, ADMIN, "/tmp").await.unwrap(), b"first");
         }
     });
+}
+
+#[test]
+fn a_write_in_flight_during_a_pause_does_not_overwrite_another_nodes_data() {
+    let contents = |bug| {
+        run(1, bug, async |Setup { cluster, a, b }| {
+            let id = put(a, ROOT, "file", &[0; 20_000]).await;
+            let (_, file) = a.open(ADMIN, id, WRITE).await.unwrap();
+            // As if it waited in the paused process or in its socket.
+            cluster.network.delay_requests(storage::UPDATE, Duration::from_secs(10));
+            let rewrite = async {
+                sleep(Duration::from_millis(100)).await;
+                cluster.network.stop(1);
+                cluster.network.delay_requests(storage::UPDATE, Duration::ZERO);
+                put(b, ROOT, "file", &[2; 20_000]).await;
+                sleep(QUIET).await;
+                cluster.network.resume(1);
+            };
+            file.write_at(0, &[1; 100], Durability::Buffered).await.unwrap();
+            tokio::join!(file.fsync(), rewrite).0.unwrap_err();
+            get(&*cluster.client(3).await, ADMIN, "/file").await.unwrap()
+        })
+    };
+    assert!(contents(None) == [2; 20_000]);
+    assert_eq!(contents(Some(Bug::UnfencedWriter))[0], 1, "the injected bug was not detected");
 }
 
 #[test]

@@ -432,11 +432,12 @@ impl Transport for SimTransport {
     fn call<'a>(&'a self, peer: &'a str, call: Call) -> BoxFuture<'a, Result<Response, CallError>> {
         let Call { method, head, send, recv, timeout } = call;
         let (cluster, node, is_meta) = (self.cluster.clone(), self.node, peer == META);
+        let (asked, is_poll) = (elapsed(), method == method::WATCH);
         let serve: Serve<RawReply> = Box::new(move || match is_meta {
             true => cluster.send_to_meta(node, method, &head),
+            false if cluster.storage.is_revoked(method, &head, asked) => None,
             false => Some(cluster.send_to_storage(node, method, &head, send.as_deref().unwrap_or_default())),
         });
-        let (asked, is_poll) = (elapsed(), method == method::WATCH);
         let route = Route { node: self.node, peer: peer.to_owned(), method };
         let answer = self.cluster.network.clone().carry(route, timeout, serve);
         Box::pin(async move {

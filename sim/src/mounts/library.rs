@@ -26,7 +26,7 @@ pub(super) struct Library {
 type Result<T> = std::result::Result<T, FsError>;
 
 /// Maps an error as the mount does.
-fn errno(error: &FsError) -> Errno {
+pub(super) fn errno(error: &FsError) -> Errno {
     match (error, error.kind()) {
         (FsError::GaveUp { .. } | FsError::NoServer { .. }, _)
         | (_, ErrorKind::Unavailable | ErrorKind::Disconnected | ErrorKind::Conflict) => Errno(5),

@@ -24,6 +24,7 @@ mod limits;
 mod network;
 #[cfg(test)]
 mod page_cache;
+mod pauses;
 mod program;
 mod protocol;
 mod recovery;
@@ -35,7 +36,7 @@ mod trace;
 mod uncommitted;
 
 use crate::posix::{Verdict, check, overlapping_holds};
-pub use bugs::{BUGS, Bug, RECOVERY_BUGS};
+pub use bugs::{BUGS, Bug, PAUSE_BUGS, RECOVERY_BUGS};
 use cluster::Cluster;
 use firefly_types::Nanos;
 use fs3_client::Fs3;
@@ -108,6 +109,8 @@ pub struct Options {
     pub clones: bool,
     /// Runs the durability workload with lost chunks, restores and the operator's commands instead.
     pub recovery: bool,
+    /// Runs the [pause workload](crate::pauses) instead.
+    pub pauses: bool,
     /// Prints metadata requests and faults.
     pub verbose: bool,
 }
@@ -116,6 +119,8 @@ pub struct Options {
 pub fn run(options: Options) -> Outcome {
     if options.recovery {
         run_in_simulated_time(recovery::run(options))
+    } else if options.pauses {
+        run_in_simulated_time(pauses::run(options))
     } else {
         run_in_simulated_time(simulate(options))
     }
@@ -170,7 +175,12 @@ async fn simulate(options: Options) -> Outcome {
         }
     }
     let faults = inject_faults(&cluster, &nodes, &record, rng.random(), until);
-    tokio::join!(join_all(programs), faults);
+    let pause = async {
+        if mix == Mix::Names {
+            pause_with_deferred_changes(&cluster, &nodes[0], until).await;
+        }
+    };
+    tokio::join!(join_all(programs), faults, pause);
     cluster.network.calm();
     sleep(SETTLE_TIME).await;
     for node in nodes.iter().filter(|node| !node.killed.is_cancelled()) {
@@ -178,13 +188,12 @@ async fn simulate(options: Options) -> Outcome {
     }
     let away = cluster.absences();
     away.iter().for_each(|away| record.death(away.node, away.begin, away.end));
-    let late = cluster.late();
-    if let Some(cut) = uncommitted.first_loss(&away, &late) {
-        cluster.counts.add("histories that end at a lost deferred change");
-        record.truncate(cut);
+    let hidden: Vec<Absence> = away.into_iter().chain(cluster.late()).collect();
+    let mut history = record.take(kernel::PAGE, &hidden);
+    for loss in uncommitted.losses(|number| nodes[number as usize - 1].killed.is_cancelled()) {
+        cluster.counts.add("lost deferred changes");
+        uncommitted::make_optional(&mut history, &loss);
     }
-    let hidden: Vec<Absence> = away.into_iter().chain(late).collect();
-    let history = record.take(kernel::PAGE, &hidden);
     if options.verbose {
         let mut operations = history.operations.clone();
         operations.sort_by_key(|operation| operation.end);
@@ -208,6 +217,23 @@ async fn simulate(options: Options) -> Outcome {
         unanswered,
         reached: cluster.counts.all(),
         fingerprint: hasher.finish(),
+    }
+}
+
+/// In every second run, pauses the node beyond the liveness timeout at a moment when it has uncommitted changes. Random
+/// faults rarely meet one.
+async fn pause_with_deferred_changes(cluster: &Cluster, node: &Node, until: Duration) {
+    let mut rng = ChaCha8Rng::seed_from_u64(!cluster.options.seed);
+    let mut moments = if rng.random() { rng.random_range(1..8) } else { return };
+    while time::elapsed() < until {
+        sleep(Duration::from_millis(5)).await;
+        moments -= u32::from(node.fs.uncommitted_changes() > 0);
+        if moments == 0 {
+            cluster.record_event("nodes paused with deferred changes", Some(node.number));
+            cluster.network.stop(node.number);
+            sleep(Duration::from_millis(rng.random_range(5000..9000))).await;
+            return cluster.network.resume(node.number);
+        }
     }
 }
 

@@ -152,15 +152,6 @@ impl Record {
         History { operations, piece }
     }
 
-    /// Ends the history at `cut`: later calls are removed, and running ones get an unknown result.
-    pub(super) fn truncate(&self, cut: u64) {
-        let operations = &mut lock(&self.0).operations;
-        operations.retain(|operation| operation.begin < cut);
-        for operation in operations.iter_mut().filter(|one| one.end >= cut && one.call != Call::Death) {
-            operation.reply = Reply::Unknown;
-        }
-    }
-
     /// A unique number.
     fn next(&self) -> u64 {
         let mut recorded = lock(&self.0);

@@ -4,9 +4,10 @@
 use super::bugs::Bug;
 use super::counts::Counts;
 use super::network::Network;
+use super::time::elapsed;
 use firefly_proto::methods::storage as method;
 use firefly_proto::storage::*;
-use firefly_types::{ChainId, DataId, ErrorKind, Generation, WireError, lock};
+use firefly_types::{ChainId, ClientId, DataId, ErrorKind, Generation, WireError, lock};
 use fs3_core::coding::{CODED, Coded};
 use fs3_core::shares::{Data, Share, Shares, Span};
 use fs3_core::sparse::HoleMap;
@@ -55,6 +56,8 @@ struct State {
     /// The terms of the clients that are metadata leaders, and the highest of them.
     leaders: BTreeMap<u64, u32>,
     term: u32,
+    /// When each client's session was last revoked.
+    revoked: BTreeMap<u64, Duration>,
 }
 
 /// All storage servers as one.
@@ -252,6 +255,13 @@ fn sum(coded: &Coded, stripe: u32, position: usize, from: &[usize], bytes: &[Vec
 }
 
 impl Storage {
+    /// Whether the request is an update of a session that was revoked after it was sent.
+    pub(super) fn is_revoked(&self, method: u16, head: &[u8], sent: Duration) -> bool {
+        let update = (method == method::UPDATE).then(|| decode::<UpdateRequest>(head).ok()).flatten();
+        let client = update.and_then(|update| update.context).map(|context| context.client_id);
+        client.is_some_and(|client| lock(&self.state).revoked.get(&client).is_some_and(|at| sent < *at))
+    }
+
     pub(super) fn new(network: Arc<Network>, counts: Counts, bug: Option<Bug>) -> Arc<Self> {
         Arc::new(Self { network, state: Arc::default(), counts, bug })
     }
@@ -325,6 +335,16 @@ impl Storage {
 
 /// Stands in for the metadata server's own storage client, whose requests arrive in order.
 impl ChunkRemover for Storage {
+    fn fence_client(&self, client: ClientId) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            tokio::time::sleep(self.network.delay()).await;
+            if self.bug != Some(Bug::UnfencedWriter) {
+                lock(&self.state).revoked.insert(client.0, elapsed());
+            }
+            Ok(())
+        })
+    }
+
     fn remove<'a>(
         &'a self,
         data: DataId,

@@ -255,7 +255,22 @@ impl History {
 impl Call {
     /// Whether the call uses a descriptor instead of a path.
     pub fn is_on_descriptor(&self) -> bool {
-        !matches!(self, Call::Death) && self.paths().is_empty()
+        self.descriptor().is_some()
+    }
+
+    /// The open descriptor that it uses.
+    pub(crate) fn descriptor(&self) -> Option<Fd> {
+        match self {
+            Call::Close { fd }
+            | Call::Read { fd, .. }
+            | Call::Write { fd, .. }
+            | Call::Append { fd, .. }
+            | Call::Punch { fd, .. }
+            | Call::SetLength { fd, .. }
+            | Call::Sync { fd }
+            | Call::StatOpen { fd } => Some(*fd),
+            _ => None,
+        }
     }
 
     /// The paths that it names.

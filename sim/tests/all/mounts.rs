@@ -2,7 +2,7 @@
 
 use crate::deterministic::on_own_thread;
 use crate::world::{first, variable};
-use firefly_sim::mounts::{BUGS, Bug, Options, Outcome, run};
+use firefly_sim::mounts::{BUGS, Bug, Options, Outcome, PAUSE_BUGS, run};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -17,6 +17,7 @@ const REACHED: &[&str] = &[
     "creates with staged data",
     "storage requests with a ticket",
     "deferred unlinks",
+    "lost deferred changes",
     "short partitions",
     "long partitions",
     "nodes killed",
@@ -73,7 +74,7 @@ pub(crate) fn search(
 fn promises_to_programs_hold_in_every_run() {
     let from = variable("FIREFLY_SIM_FROM").unwrap_or(0);
     let seeds = from..from + variable("FIREFLY_SIM_SEEDS").unwrap_or(200);
-    all_hold(&run_seeds(seeds, None, false), REACHED);
+    all_hold(&run_seeds(seeds, None, false), "", REACHED);
 }
 
 /// The same with clones, and with erasure coding of cold files.
@@ -83,11 +84,40 @@ fn promises_hold_in_runs_with_clones() {
     let seeds = from..from + variable("FIREFLY_SIM_SEEDS").unwrap_or(100);
     all_hold(
         &run_seeds(seeds, None, true),
+        "FIREFLY_SIM_CLONES=1 ",
         &["chunks copied on write", "degraded stripes", "unreferenced shared chunks"],
     );
 }
 
-fn all_hold(outcomes: &[(u64, Outcome)], wanted: &[&str]) {
+#[test]
+fn promises_for_deferred_changes_hold_across_pauses() {
+    let from = variable("FIREFLY_SIM_FROM").unwrap_or(0);
+    let seeds = from..from + variable("FIREFLY_SIM_SEEDS").unwrap_or(100);
+    all_hold(
+        &search(seeds, Options { pauses: true, ..Options::default() }, |_| false),
+        "FIREFLY_SIM_PAUSES=1 ",
+        &[
+            "rounds with a loss",
+            "rounds without a loss",
+            "metadata servers killed",
+            "deferred attribute changes of files",
+        ],
+    );
+}
+
+#[test]
+fn every_injected_bug_of_the_pause_workload_is_found() {
+    for bug in PAUSE_BUGS {
+        let options = Options { bug: Some(*bug), pauses: true, ..Options::default() };
+        let outcomes = search(0..300, options, |outcome| outcome.violation.is_some());
+        let found = outcomes.iter().find_map(|(seed, outcome)| Some((seed, outcome.violation.as_ref()?)));
+        let (seed, violation) = found.unwrap_or_else(|| panic!("{bug:?} was not found in 300 runs"));
+        println!("{bug:?}, seed {seed}: {}", violation.lines().next().unwrap_or_default());
+    }
+}
+
+/// `settings` selects the workload in the command that replays a seed.
+fn all_hold(outcomes: &[(u64, Outcome)], settings: &str, wanted: &[&str]) {
     let mut reached: BTreeMap<&str, u64> = BTreeMap::new();
     let (mut calls, mut unanswered, mut undecided, mut broken) = (0, 0, 0, Vec::new());
     for (seed, outcome) in outcomes {
@@ -99,8 +129,7 @@ fn all_hold(outcomes: &[(u64, Outcome)], wanted: &[&str]) {
         }
         if let Some(violation) = &outcome.violation {
             let again = "cargo test -p firefly-sim mounts::replay -- --nocapture";
-            let clones = if wanted == REACHED { "" } else { "FIREFLY_SIM_CLONES=1 " };
-            broken.push(format!("{violation}\n  replay with: {clones}FIREFLY_SIM_SEED={seed} {again}"));
+            broken.push(format!("{violation}\n  replay with: {settings}FIREFLY_SIM_SEED={seed} {again}"));
         }
     }
     println!(
@@ -150,7 +179,8 @@ fn replay() {
     let Some(seed) = variable("FIREFLY_SIM_SEED") else { return };
     tracing_subscriber::fmt().with_max_level(tracing_subscriber::filter::LevelFilter::DEBUG).init();
     let clones = variable("FIREFLY_SIM_CLONES").is_some() || bug().is_some_and(Bug::needs_clones);
-    let outcome = simulate(Options { seed, bug: bug(), clones, verbose: true, recovery: false });
+    let pauses = variable("FIREFLY_SIM_PAUSES").is_some();
+    let outcome = simulate(Options { seed, bug: bug(), clones, pauses, verbose: true, recovery: false });
     println!("{} calls, {:#?}", outcome.calls, outcome.reached);
     if let Some(violation) = outcome.violation {
         panic!("seed {seed}: {violation}");

@@ -1,6 +1,7 @@
 //! The life cycle of a mount: mounting, unmounting, replacing and killing it.
 
 mod caching;
+mod fence;
 mod handover;
 
 use firefly_local::Shape;

@@ -5,6 +5,8 @@
 //!
 //! `make faults SECONDS=600` runs it for longer; a failure prints the command that repeats its seed.
 
+mod pauses;
+
 use firefly_sim::posix::{Call, History, Hold, Operation, Reply, Verdict, check, overlapping_holds};
 use firefly_tests::programs::{Program, Shared, unshare_descriptors};
 use firefly_tests::rig::{Rig, SERVERS, lossy};

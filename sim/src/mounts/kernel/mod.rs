@@ -229,7 +229,8 @@ impl Kernel {
     fn new_thread(&self) -> u32 {
         let mut state = self.state();
         state.threads += 1;
-        state.threads
+        // Above `PID_MAX_LIMIT`, so that the mount finds no real process.
+        (1 << 22) + state.threads
     }
 }
 

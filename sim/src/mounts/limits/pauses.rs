@@ -1,4 +1,4 @@
-//! A client that was paused or cut off keeps its deferred changes, unless another node changed the same file or name.
+//! A client that was paused or cut off keeps its deferred changes, unless another node has used their directory.
 
 use super::*;
 
@@ -12,14 +12,14 @@ impl Setup {
 }
 
 #[test]
-fn a_new_file_survives_while_its_name_is_free() {
+fn a_new_file_survives_while_no_other_node_uses_its_directory() {
     for (seed, seconds) in (0..12).zip([8, 8, 20].into_iter().cycle()) {
         run(seed, None, async |setup| {
             let log = setup.create_deferred("log").await;
             write(&log, b"before").await.unwrap();
             let other_name = async {
                 if seed % 2 == 0 {
-                    setup.put(&setup.b, "other", b"text").await.unwrap();
+                    setup.b.mkdir(ADMIN, ROOT, b"other", 0o755).await.unwrap();
                 }
             };
             setup.pause(seconds, other_name).await;
@@ -38,6 +38,11 @@ fn every_write_fails_once_another_node_has_taken_the_name() {
             write(&log, b"first").await.unwrap();
             setup.pause(8, async { setup.put(&setup.b, "log", b"second").await.unwrap() }).await;
             assert!(write(&log, b"!").await.is_err());
+            assert_eq!(
+                kind(setup.get(&setup.a, "log").await),
+                Some(ErrorKind::Internal),
+                "the loss is reported"
+            );
             assert_eq!(setup.get(&setup.a, "log").await.unwrap(), b"second");
             // The lost file must not appear when the name is free again.
             setup.b.unlink(ADMIN, setup.dir, b"log", false).await.unwrap();

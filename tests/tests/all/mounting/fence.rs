@@ -1,0 +1,47 @@
+//! The loss of a deferred change on a real mount: who gets errors, and for how long.
+
+use super::*;
+use std::io::ErrorKind::AlreadyExists;
+
+#[test]
+fn a_program_whose_lock_file_is_lost_changes_nothing_while_others_continue() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cluster = cluster();
+    let (other, holder) = (cluster.mount(), cluster.mount());
+    let mut data = File::create(holder.join("data")).unwrap();
+    // The mount commits an open file within a second, so the pause can come too late.
+    let (lock, _file) = (0..20)
+        .find_map(|attempt| {
+            let dir = PathBuf::from(attempt.to_string());
+            (0..40).for_each(|nth| fs::create_dir_all(holder.join(&dir).join(nth.to_string())).unwrap());
+            let lock = dir.join("lock");
+            let file = File::create_new(holder.join(&lock)).unwrap();
+            cluster.signal_mount(libc::SIGSTOP);
+            let taken = File::create_new(other.join(&lock)).map(drop).map_err(|error| error.kind());
+            cluster.signal_mount(libc::SIGCONT);
+            assert!(matches!(taken, Ok(()) | Err(AlreadyExists)), "{taken:?}");
+            taken.ok().map(|()| (lock, file))
+        })
+        .expect("the create was never deferred");
+    let lost_changes = || fs3_mount::stats(&holder).unwrap().lost_changes;
+    eventually("the mount counts the loss", || lost_changes() > 0);
+    eventually("another session can change files again", || {
+        let mut touch = Command::new("setsid");
+        touch
+            .args(["--wait", "touch"])
+            .arg(holder.join("unrelated"))
+            .stderr(Stdio::null())
+            .status()
+            .unwrap()
+            .success()
+    });
+
+    let errno = |result: std::io::Result<()>| result.unwrap_err().raw_os_error();
+    assert_eq!(errno(fs::create_dir(holder.join("done"))), Some(libc::EIO));
+    assert_eq!(errno(data.write_all(b"under the lock")), Some(libc::EIO));
+    assert_eq!(errno(File::open(&holder).unwrap().sync_all()), Some(libc::EIO));
+    assert_eq!(errno(fs::remove_file(holder.join(&lock))), Some(libc::EIO), "it is the other node's lock");
+    fs::create_dir(holder.join("after the sync")).unwrap();
+    assert!(other.join(&lock).exists() && !other.join("done").exists());
+    assert_eq!(fs::read(other.join("data")).unwrap(), b"");
+}
