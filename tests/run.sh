@@ -10,6 +10,9 @@ cd "$(dirname "$0")/.."
 # The wrapper lints each crate as it is compiled, which saves a second pass over all dependencies.
 export RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc-and-clippy.sh
 
+# rustc's allocator takes a quarter of the page faults with huge pages.
+compile() { MALLOC_CONF=thp:always,metadata_thp:always cargo build "$@"; }
+
 # Property tests use the same cases in every run. For others: PROPTEST_RNG_SEED=7 PROPTEST_CASES=5000
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
@@ -37,13 +40,13 @@ run_tests() { # LIST PROFILE
 build_end_to_end() {
     # With these packages together, the dependencies get the features of the whole workspace, so none is built twice.
     local tests=(--package={firefly-tests,firefly-cli,firefly-reduce-ffi,firefly-checkpoint,fs3-ring} --test={all,coherence})
-    cargo build "${tests[@]}" --lib --bins
+    compile "${tests[@]}" --lib --bins
     list_tests end-to-end "${tests[@]}"
     cargo metadata --no-deps --format-version 1 >"$kept/metadata.json"
 }
 
 build_rest() {
-    cargo build --workspace --all-targets
+    compile --workspace --all-targets
     list_tests all --workspace --tests
 }
 
@@ -61,8 +64,9 @@ part "lint and build ff" build_end_to_end
 require "lint and build ff"
 beside "lint and build the rest" at_idle_priority build_rest
 join "downloads, once"
+require "downloads, once"
 part "Python package" python_package
-require "downloads, once" "Python package"
+require "Python package"
 beside "Python tests" .venv/bin/python -m pytest -q --durations=8 -m "not slow" python/tests
 part "end-to-end tests" run_tests end-to-end end-to-end
 part "Python lint" tests/lint-python.sh

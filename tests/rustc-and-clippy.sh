@@ -1,41 +1,29 @@
 #!/bin/bash
-# What cargo calls in place of the compiler for our own crates (RUSTC_WORKSPACE_WRAPPER) in `make test`: compiles, then
-# lints. `cargo clippy` beside `cargo build` would take in every dependency a second time. Clippy's driver alone could
-# do both, but compiles without the compiler's own optimisations: four times as long for what is large.
+# The compiler wrapper (RUSTC_WORKSPACE_WRAPPER) for our own crates in `make test`. It compiles and lints, because a
+# separate `cargo clippy` would process every dependency a second time.
+#
+#   library                    rustc. Clippy checks it with its unit tests, or here if it has none.
+#   program, optimised tests   rustc, then clippy
+#   other tests                clippy's driver, which compiles and lints in one pass
+#   benchmark, example         clippy only, because `make test` does not run them
 set -euo pipefail
 
-# Where tests compute for long. Elsewhere only what they test is optimised, and not their own code or that of the library that is
-# compiled with them: it takes the compiler a sixth of the time.
-slow=(fs3/storage/src reduce scheduler/core scheduler/sim sim/tests store/src)
+# Tests that compute for long. The others are built without optimisation, which is several times faster.
+optimised_tests=(fs3/storage/src reduce scheduler/core scheduler/sim sim/tests store/src)
 
-out=
-name=
-is_test=
-is_bench=
-kind=
-optimise=(-Copt-level=0)
-lint=()
+out='' name='' kind='' source='' is_test='' previous=''
 for argument in "${@:2}"; do
-    [ "$kind" != next ] || kind=$argument
-    [ "$out" != next ] || out=$argument
-    [ "$name" != next ] || name=$argument
+    case $previous in
+        --out-dir) out=$argument ;;
+        --crate-name) name=$argument ;;
+        --crate-type) kind=$argument ;;
+    esac
     case $argument in
-        --out-dir) out=next ;;
-        --out-dir=*) out=${argument#*=} ;;
-        --crate-name) name=next ;;
         extra-filename=*) name+=${argument#*=} ;;
         --test) is_test=yes ;;
-        --crate-type) kind=next ;;
-        */benches/*.rs) is_bench=yes ;;
-        *.rs)
-            for folder in "${slow[@]}"; do
-                [[ $argument != "$folder"/* ]] || optimise=()
-            done
-            ;;
-        --emit=*) argument=--emit=metadata ;;
-        --json=*) argument=${argument/artifacts,/} ;; # Cargo must hear of the compiler's files only.
+        *.rs) source=$argument ;;
     esac
-    lint+=("$argument")
+    previous=$argument
 done
 # Cargo also asks for versions and targets.
 [ -n "$out" ] || exec "$@"
@@ -43,25 +31,44 @@ done
 # One codegen unit takes a seventh less CPU time. Incremental builds need many.
 [[ $* == *incremental=* ]] || set -- "$@" -Ccodegen-units=1
 
-# Each library is compiled once more with its tests: clippy looks at it then, and at everything else at once.
-if [ -z "$is_test$is_bench" ] && [ "$kind" != bin ]; then
-    exec "$@" -Dwarnings
-fi
+lint() { # OUTPUT-DIRECTORY RUSTC ARGUMENTS...
+    local argument arguments=()
+    for argument in "${@:2}"; do
+        case $argument in
+            "$out") argument=$1 ;;
+            --emit=*) argument=--emit=dep-info,metadata ;;
+            # Cargo must not be notified of clippy's files.
+            --json=*) argument=${argument/artifacts,/} ;;
+        esac
+        arguments+=("$argument")
+    done
+    clippy-driver "${arguments[@]}" -Dwarnings
+}
 
-if [ -n "$is_bench" ]; then
-    # Nobody runs these: cargo gets the list of their files, and an empty program.
-    "${@/#--emit=*/--emit=dep-info}" -Awarnings
+is_optimised() {
+    local directory
+    for directory in "${optimised_tests[@]}"; do
+        [[ $source != "$directory"/* ]] || return 0
+    done
+    return 1
+}
+
+has_unit_tests() {
+    ! sed -n '/^\[lib\]/,/^$/p' "$CARGO_MANIFEST_DIR/Cargo.toml" | grep -qx 'test = false'
+}
+
+if [[ $source == */benches/* || $source == */examples/* ]]; then
+    lint "$out" "$@"
+    # Cargo expects a program.
     : >"$out/$name"
+elif [ -n "$is_test" ] && ! is_optimised; then
+    # The driver disables rustc's MIR optimisations, so it would be much slower than rustc for optimised code.
+    exec clippy-driver "$@" -Copt-level=0 -Dwarnings
+elif [ -z "$is_test" ] && [ "$kind" != bin ] && has_unit_tests; then
+    exec "$@" -Dwarnings
 else
-    [ -n "$is_test" ] || optimise=()
-    "$@" -Awarnings "${optimise[@]}"
+    "$@" -Dwarnings
+    scratch=$(mktemp -d)
+    trap 'rm -rf "$scratch"' EXIT
+    lint "$scratch" "$@"
 fi
-files=$(mktemp -d)
-trap 'rm -rf "$files"' EXIT
-for i in "${!lint[@]}"; do
-    case ${lint[$i]} in
-        --out-dir) lint[i + 1]=$files ;;
-        --out-dir=*) lint[i]=--out-dir=$files ;;
-    esac
-done
-clippy-driver "$1" "${lint[@]}" -D warnings
