@@ -14,7 +14,7 @@ from rust_source import crates
 ROOT = Path(__file__).resolve().parents[2]
 
 # Limits only go down: lower one when the code improves, and never raise one.
-MAX_FILES_WITH_IMPL_META = 25
+MAX_FILES_WITH_IMPL_META = 6
 
 # The number of top-level modules in a crate's largest import cycle. Other crates have no cycle.
 MAX_CYCLE_MODULES = {
@@ -26,7 +26,7 @@ MAX_CYCLE_MODULES = {
     "fs3/client": 14,
     "fs3/csi": 4,
     "fs3/fuse": 12,
-    "fs3/meta": 15,
+    "fs3/meta": 5,
     "fs3/mgmtd": 15,
     "fs3/storage": 15,
     "net": 3,

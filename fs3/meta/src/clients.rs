@@ -5,18 +5,19 @@
 //! heard of just then: it is given up later than it could be, never earlier. And it is not given up while the
 //! manager hears it: a mount of the first release has nothing to say to the meta server as long as it only reads.
 
+use crate::capacity::quotas::Quotas;
 use crate::error::MetaError;
-use crate::gate;
-use crate::meta::{Meta, running};
-use crate::op::PAGE;
+use crate::gate::{self, client_record};
 use crate::perm::Cred;
 use crate::readers::{BRIEF, BRIEF_READERS};
+use crate::scan::{PAGE, Scan};
 use crate::schema::{ClientRecord, InodeRecord, Kind, LaneRecord, SessionRecord, Tally, keys};
-use firefly_store::{Txn, transact};
-use firefly_types::{ClientId, InodeId, Nanos, SessionEpoch};
+use crate::txn::{Effects, Transactor};
+use firefly_store::transact;
+use firefly_types::{ClientId, Nanos, SessionEpoch};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Sessions closed in one transaction at most: each may take a file's thousands of attributes with
@@ -31,18 +32,20 @@ struct Heard {
     left: bool,
 }
 
-/// When each client was last heard of.
-pub(crate) struct LastSeen {
+/// The time of each client's last request, and the expiry of its sessions.
+pub(crate) struct Clients {
+    txns: Arc<Transactor>,
+    quotas: Arc<Quotas>,
     opened: Nanos,
     by_client: Mutex<HashMap<ClientId, Heard>>,
     /// It has every client that has something left to be given up.
     is_whole: AtomicBool,
 }
 
-impl LastSeen {
+impl Clients {
     /// A server that starts at `now`.
-    pub(crate) fn new(now: Nanos) -> Self {
-        Self { opened: now, by_client: Mutex::default(), is_whole: AtomicBool::new(false) }
+    pub(crate) fn new(txns: Arc<Transactor>, quotas: Arc<Quotas>, now: Nanos) -> Self {
+        Self { txns, quotas, opened: now, by_client: Mutex::default(), is_whole: AtomicBool::new(false) }
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<ClientId, Heard>> {
@@ -66,23 +69,21 @@ impl LastSeen {
             all.remove(&client);
         }
     }
-}
 
-impl Meta {
     /// Gives up every client that has left, or that was not heard of for `timeout` and whose session has ended
     /// by what the manager says; and finishes what an earlier call had begun. Returns how many clients were given up.
-    pub async fn expire_clients(
+    pub(crate) async fn expire_clients(
         &self,
         timeout: Duration,
         has_ended: impl Fn(ClientId, SessionEpoch) -> bool,
     ) -> Result<usize, MetaError> {
-        if !self.seen.is_whole.load(Ordering::Acquire) {
+        if !self.is_whole.load(Ordering::Acquire) {
             self.find_clients().await?;
         }
-        let (now, mut expired) = (self.clock.monotonic(), 0);
-        let all = self.seen.lock().clone();
+        let (now, mut expired) = (self.txns.clock().monotonic(), 0);
+        let all = self.lock().clone();
         for (client, heard) in all {
-            let record = read_client(&mut self.kv.begin(), client)?;
+            let record = client_record(&mut self.txns.kv().begin(), client)?;
             let alive = record.epoch > record.expired_through;
             let is_silent = now.since(heard.at) >= timeout;
             if alive && (heard.left || is_silent && has_ended(client, SessionEpoch(record.epoch))) {
@@ -90,12 +91,12 @@ impl Meta {
                     tracing::info!(%client, "expiring an unresponsive client");
                 }
                 self.expire(client, record.epoch).await?;
-                self.seen.forget(client, heard);
+                self.forget(client, heard);
                 expired += 1;
             } else if record.drained_through < record.expired_through {
                 self.drain(client, record.expired_through).await?;
             } else if !alive && (heard.left || is_silent) {
-                self.seen.forget(client, heard);
+                self.forget(client, heard);
             }
         }
         Ok(expired)
@@ -104,28 +105,25 @@ impl Meta {
     /// Finds those that servers before this one have left. Done once: every command that ever changed something has a record,
     /// which stays so that its requests are refused.
     async fn find_clients(&self) -> Result<(), MetaError> {
-        let (mut from, to) = keys::clients();
-        loop {
-            let page = self.kv.begin().snapshot_range(&from, &to, PAGE)?;
-            let Some((last, _)) = page.last() else { break };
-            from = keys::after(last);
+        let mut scan = Scan::new(keys::clients());
+        while let Some(page) = scan.next_page(self.txns.kv())? {
             for (key, value) in &page {
                 let record = ClientRecord::decode(value)?;
                 if record.drained_through < record.epoch.max(record.expired_through) {
-                    let at_start = Heard { at: self.seen.opened, left: false };
-                    self.seen.lock().entry(keys::client_id(key)?).or_insert(at_start);
+                    let at_start = Heard { at: self.opened, left: false };
+                    self.lock().entry(keys::client_id(key)?).or_insert(at_start);
                 }
             }
             tokio::task::yield_now().await;
         }
-        self.seen.is_whole.store(true, Ordering::Release);
+        self.is_whole.store(true, Ordering::Release);
         Ok(())
     }
 
     /// Gives `client` up: requests under `epoch` and older ones are refused from now on.
     async fn expire(&self, client: ClientId, epoch: u64) -> Result<(), MetaError> {
-        transact(self.kv.as_ref(), |tx| {
-            let mut record = read_client(tx, client)?;
+        transact(self.txns.kv(), |tx| {
+            let mut record = client_record(tx, client)?;
             record.expired_through = record.expired_through.max(epoch);
             tx.put(&keys::client(client), &record.encode());
             Ok::<_, MetaError>(())
@@ -138,8 +136,8 @@ impl Meta {
     async fn drain(&self, client: ClientId, epoch: u64) -> Result<(), MetaError> {
         while self.close_some(client, epoch).await? {}
         while self.drop_lanes(client, epoch).await? {}
-        transact(self.kv.as_ref(), |tx| {
-            let mut record = read_client(tx, client)?;
+        transact(self.txns.kv(), |tx| {
+            let mut record = client_record(tx, client)?;
             record.drained_through = record.drained_through.max(epoch);
             tx.put(&keys::client(client), &record.encode());
             Ok::<_, MetaError>(())
@@ -154,27 +152,19 @@ impl Meta {
         let mut after = from.clone();
         loop {
             // Sessions of a newer epoch stay, so the scan steps over them.
-            let page = self.kv.begin().range(&after, &to, STEP)?;
+            let page = self.txns.kv().begin().range(&after, &to, STEP)?;
             let Some((last, _)) = page.last() else { return Ok(false) };
             after = keys::after(last);
-            let mut leaving = self.readers.leaving(self.clock.monotonic());
             // Nobody has to be asked: who has the files open still, has sessions of its own.
-            let mut claim = self.recaller.claim(client);
+            let mut frame = self.txns.frame(&cred, client, epoch);
             let _running = self.quotas.begin();
-            let mut discounts = self.quotas.discounts.lock().await;
-            let (closed, garbage, taken, usage) = transact(self.kv.as_ref(), |tx| {
-                let mut op = running(
-                    tx,
-                    (&cred, &self.quotas),
-                    (client, epoch),
-                    self.clock.tick(),
-                    &mut leaving,
-                    &mut claim,
-                );
+            let mut discounts = self.quotas.lock_discounts().await;
+            let (closed, taken, effects) = transact(self.txns.kv(), |tx| {
+                let mut op = frame.op(tx, self.txns.clock().tick());
                 let mut closed = Vec::new();
                 for (key, value) in &page {
                     let session = keys::client_session_id(key)?;
-                    let inode = session_inode(value)?;
+                    let inode = keys::client_session_inode(value)?;
                     let Some(bytes) = op.tx.get(&keys::session(inode, session))? else { continue };
                     let record = SessionRecord::decode(&bytes)?;
                     if record.epoch > epoch {
@@ -189,19 +179,19 @@ impl Meta {
                     op.close_session(&inode, client, session)?;
                     closed.push(inode.id);
                 }
-                let (usage, garbage) = (op.usage, op.made_garbage);
-                gate::add_usage(tx, &keys::usage_base(), &usage)?;
-                Ok::<_, MetaError>((closed, garbage, self.quotas.take(&usage, false)?, usage))
+                let effects = Effects::from(op);
+                Ok::<_, MetaError>((
+                    closed,
+                    self.txns.charge(tx, &keys::usage_base(), &effects, false)?,
+                    effects,
+                ))
             })
             .await?;
             let ended =
                 closed.iter().filter(|_| client == BRIEF_READERS).filter_map(|id| discounts.remove(id));
             taken.commit_discounted(ended);
             drop(discounts);
-            self.note_freed(&usage);
-            if garbage {
-                self.garbage.notify_one();
-            }
+            self.txns.announce(&effects);
             if !closed.is_empty() {
                 tracing::debug!(%client, closed = closed.len(), "closed the sessions of an expired client");
             }
@@ -209,9 +199,9 @@ impl Meta {
     }
 
     /// Ends the sessions that kept files without a name for readers who have none of their own.
-    pub async fn end_brief_sessions(&self) -> Result<(), MetaError> {
+    pub(crate) async fn end_brief_sessions(&self) -> Result<(), MetaError> {
         // Their epoch is the tick at which they began.
-        let begun = self.clock.tick().saturating_sub(BRIEF.as_nanos() as u64);
+        let begun = self.txns.clock().tick().saturating_sub(BRIEF.as_nanos() as u64);
         while self.close_some(BRIEF_READERS, begun).await? {}
         Ok(())
     }
@@ -219,7 +209,7 @@ impl Meta {
     /// Removes some exactly-once records and folds the lanes' counts into the base; true if there
     /// may be more.
     async fn drop_lanes(&self, client: ClientId, epoch: u64) -> Result<bool, MetaError> {
-        transact(self.kv.as_ref(), |tx| {
+        transact(self.txns.kv(), |tx| {
             let (from, to) = keys::lanes(client);
             let mut removed = 0;
             for (key, value) in tx.range(&from, &to, PAGE)? {
@@ -241,17 +231,4 @@ impl Meta {
         })
         .await
     }
-}
-
-/// The inode in a record of a client's session.
-pub(crate) fn session_inode(value: &[u8]) -> Result<InodeId, MetaError> {
-    let inode = value.try_into().map(u64::from_be_bytes).map(InodeId);
-    inode.map_err(|_| MetaError::Corrupt { what: "client session", why: format!("{} bytes", value.len()) })
-}
-
-fn read_client(tx: &mut Txn, client: ClientId) -> Result<ClientRecord, MetaError> {
-    Ok(match tx.get(&keys::client(client))? {
-        Some(bytes) => ClientRecord::decode(&bytes)?,
-        None => ClientRecord::default(),
-    })
 }

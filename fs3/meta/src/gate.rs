@@ -5,10 +5,11 @@ use crate::caller::Caller;
 use crate::error::MetaError;
 use crate::schema::{ClientRecord, LaneRecord, LaneReply, Tally, keys};
 use firefly_store::Txn;
+use firefly_types::ClientId;
 
 /// What is known of a client; nothing yet is the zero record.
-pub(crate) fn client_record(tx: &mut Txn, caller: &Caller) -> Result<ClientRecord, MetaError> {
-    Ok(match tx.get(&keys::client(caller.client))? {
+pub(crate) fn client_record(tx: &mut Txn, client: ClientId) -> Result<ClientRecord, MetaError> {
+    Ok(match tx.get(&keys::client(client))? {
         Some(bytes) => ClientRecord::decode(&bytes)?,
         None => ClientRecord::default(),
     })
@@ -17,7 +18,7 @@ pub(crate) fn client_record(tx: &mut Txn, caller: &Caller) -> Result<ClientRecor
 /// Refuses an older session epoch of the client and an older attempt of the job. Of a change,
 /// newer ones are noted, so that from its commit on the older are refused.
 pub(crate) fn pass(tx: &mut Txn, caller: &Caller, is_change: bool) -> Result<(), MetaError> {
-    let mut client = client_record(tx, caller)?;
+    let mut client = client_record(tx, caller.client)?;
     let known = client.lowest_epoch();
     if caller.epoch < known {
         return Err(MetaError::StaleEpoch { client: caller.client, got: caller.epoch, known });
@@ -44,20 +45,12 @@ pub(crate) fn pass(tx: &mut Txn, caller: &Caller, is_change: bool) -> Result<(),
     Ok(())
 }
 
-/// What the lane says about a change.
-pub(crate) enum Lane {
-    /// It is new: execute it.
-    New,
-    /// It was executed: this was the outcome.
-    Done(LaneReply),
-}
-
-/// Looks the request up on its lane.
-pub(crate) fn lane(tx: &mut Txn, caller: &Caller, method: u16) -> Result<Lane, MetaError> {
-    let Some(bytes) = tx.get(&keys::lane(caller.client, caller.channel))? else { return Ok(Lane::New) };
+/// Looks the request up on its lane. Returns the recorded outcome, or `None` if the request is new.
+pub(crate) fn lane(tx: &mut Txn, caller: &Caller, method: u16) -> Result<Option<LaneReply>, MetaError> {
+    let Some(bytes) = tx.get(&keys::lane(caller.client, caller.channel))? else { return Ok(None) };
     let last = LaneRecord::decode(&bytes)?;
     if caller.sequence > last.sequence {
-        return Ok(Lane::New);
+        return Ok(None);
     }
     if caller.sequence < last.sequence {
         return Err(MetaError::StaleSequence {
@@ -74,7 +67,7 @@ pub(crate) fn lane(tx: &mut Txn, caller: &Caller, method: u16) -> Result<Lane, M
             caller.sequence, caller.channel, last.method
         )));
     }
-    Ok(Lane::Done(last.reply))
+    Ok(Some(last.reply))
 }
 
 /// Notes the outcome; commits with the request's effects.

@@ -4,8 +4,6 @@
 
 use crate::clock::{Clock, WallClock};
 use crate::error::MetaError;
-use crate::op::Fresh;
-use crate::ops::clone::Numbers;
 use crate::schema::keys;
 use firefly_store::{Kv, Txn, transact};
 use firefly_types::{DataId, InodeId, lock};
@@ -22,6 +20,18 @@ const SEALED: &str = "sealed";
 
 /// The counter with the first data id after the last restore.
 const RESTORED: &str = "restored";
+
+/// Numbers that an operation may use for what it makes; unused ones are lost, which is harmless.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Fresh {
+    pub(crate) inode: InodeId,
+    pub(crate) data: DataId,
+    pub(crate) session: u64,
+}
+
+/// The ids for one clone: its inode, the data id for writes to the clone, and the data id for writes to the
+/// original.
+pub(crate) type Numbers = (InodeId, [DataId; 2]);
 
 /// One sort of number.
 struct Pool {
@@ -88,12 +98,11 @@ pub(crate) fn is_sealed(tx: &mut Txn, data: DataId) -> Result<bool, MetaError> {
     Ok(read_counter(tx, SEALED)?.is_some_and(|end| data.0 < end))
 }
 
-/// Prepares a store that has lost its newest changes, as after a restore. No server may run on it.
+/// Moves the counters of a restored store beyond all ids that were ever used.
 ///
 /// The lost changes may have used any number of ids, and so may an earlier restore from the same backup. The store knows
 /// nothing of either, so the new ids come from the clock.
-pub async fn skip(kv: &dyn Kv) -> Result<(), MetaError> {
-    crate::delegation::staging::drop_all(kv).await?;
+pub(crate) async fn skip(kv: &dyn Kv) -> Result<(), MetaError> {
     let now = clock_id(WallClock::default().tick());
     let Ids { inodes, data, sessions, .. } = Ids::new(1);
     transact(kv, |tx| {

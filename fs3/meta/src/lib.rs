@@ -17,18 +17,28 @@
 //!   that takes its last reference, and only then.
 //! * A published length only grows, unless the file is cut; a length that was measured before a
 //!   cut is never published after it.
-//! * A restart loses the locks, leases and quota reservations, which clients report again, and the
-//!   list of recent readers: after a restart, all files count as just opened.
+//! * A restart or failover loses leases, holds, quota reservations, space grants, file locks and the list of recent readers.
+//!   Clients report their leases and reservations and reclaim their locks. All files count as just opened for reading.
 //!
 //! Creating names in one directory does not conflict: the directory's times are written blindly
 //! beside its inode, its link count is a record of its own, and the totals are counted per lane.
+//!
+//! The modules form layers, and none imports from a higher one:
+//!
+//! 1. State in memory: `lease`, `capacity`, `readers`, `ids`, `cluster`.
+//! 2. The steps of one transaction: `door`, `op`, `ops`, `access`, `delegation`.
+//! 3. The transaction context: `txn`.
+//! 4. Work that spans transactions or requests: `cache`, `clients`, `data`, `locks`, `maintenance`.
+//! 5. Composition and dispatch: `meta`, and around it `garbage`, `manager`, `service` and `serve`.
 
 mod access;
 mod cache;
 mod caller;
 mod capacity;
+mod chunk_store;
 mod clients;
 pub mod clock;
+mod cluster;
 mod data;
 mod delegation;
 mod door;
@@ -47,6 +57,7 @@ mod op;
 mod ops;
 mod perm;
 mod readers;
+mod scan;
 pub mod schema;
 mod serve;
 mod service;
@@ -55,7 +66,7 @@ mod worker;
 
 pub use data::coding::Pass as CodingPass;
 pub use error::MetaError;
-pub use ids::skip as skip_numbers;
+pub use maintenance::skip_numbers;
 pub use meta::{Meta, RootOwner};
 pub use op::ROOT;
 pub use readers::BRIEF;

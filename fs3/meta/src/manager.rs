@@ -1,7 +1,6 @@
 //! The meta server towards the cluster manager: says that it lives and where, and learns how new
 //! files are laid out.
 
-use crate::data::coding::forget_refilled;
 use crate::layout::ClusterLayout;
 use crate::meta::Meta;
 use firefly_control::{Link, Report, follow_routing, own_address};
@@ -47,7 +46,7 @@ pub(crate) async fn heartbeats(
             format_version: format::NEWEST,
             // A meta server holds nothing that must be fenced: no proof of its end is needed.
             process: None,
-            refilled: meta.refilled(),
+            refilled: meta.coder().refilled(),
             ..HeartbeatRequest::default()
         };
         (request, ())
@@ -67,12 +66,12 @@ pub(crate) async fn routing(
         let later = table.ended_sessions.iter().map(|e| (e.client_id, e.session_epoch));
         *lock(&ended) = EndedSessions::new(table.oldest_session, later);
         let layout = ClusterLayout::of(&table);
-        forget_refilled(&meta, &layout.refilling);
+        meta.coder().forget_refilled(&layout.refilling);
         meta.set_layout(layout);
         meta.set_format(table.format_version.max(format::FIRST));
-        let keys = RoutingTable { version: table.version, key_ids: table.key_ids, ..RoutingTable::default() };
-        meta.valid_keys.send_replace(keys);
-        applied.store(table.version, Ordering::Relaxed);
+        let version = table.version;
+        meta.cluster().set_keys(table);
+        applied.store(version, Ordering::Relaxed);
         std::future::ready(())
     };
     follow_routing(Arc::new(manager), RoutingTable::default(), apply, stop).await;

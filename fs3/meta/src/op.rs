@@ -3,12 +3,14 @@
 //! garbage queue and the totals are kept in one place.
 
 use crate::capacity::quotas::Quotas;
+use crate::clock::stamp;
 use crate::error::MetaError;
 use crate::ids::restore_boundary;
 use crate::lease::recalls::{Claim, Liveness};
 use crate::ops::{acl, coding, reclaim, restored, sharing};
 use crate::perm::Cred;
 use crate::readers::{BRIEF_READERS, Leaving, brief_session};
+use crate::scan::PAGE;
 use crate::schema::{
     DentryRecord, DirTimes, FileLayout, InodeRecord, Kind, Limited, Lists, SessionRecord, Stamp, Tally, keys,
 };
@@ -20,17 +22,6 @@ use std::collections::BTreeSet;
 
 /// The root directory.
 pub const ROOT: InodeId = InodeId(1);
-
-/// Entries taken from a range at once where all are wanted.
-pub(crate) const PAGE: usize = 256;
-
-/// Numbers that an operation may use for what it makes; unused ones are lost, which is harmless.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Fresh {
-    pub(crate) inode: InodeId,
-    pub(crate) data: DataId,
-    pub(crate) session: u64,
-}
 
 /// Added to the numbers of sessions whose clients answer recalls. Of others nobody can know whether they still write.
 pub(crate) const ANSWERS: u64 = 1 << 62;
@@ -78,7 +69,43 @@ pub(crate) struct Op<'a> {
     pub(crate) reachable_dirs: BTreeSet<InodeId>,
 }
 
-impl Op<'_> {
+impl<'a> Op<'a> {
+    /// An operation of the client that has the `claim`.
+    pub(crate) fn new(
+        tx: &'a mut Txn,
+        cred: &'a Cred,
+        epoch: u64,
+        tick: u64,
+        leaving: &'a mut Leaving,
+        claim: &'a mut Claim,
+        quotas: &'a Quotas,
+    ) -> Self {
+        Self {
+            tx,
+            cred,
+            client: claim.client(),
+            epoch,
+            has_others: true,
+            takes_small: false,
+            knows_shares: true,
+            stores_holes: false,
+            version_floor: None,
+            told_small: None,
+            spare_data: DataId(0),
+            now: stamp(tick),
+            ctime: stamp(tick),
+            tick,
+            leaving,
+            claim,
+            quotas,
+            usage: Tally::default(),
+            made_garbage: false,
+            has_condemned: false,
+            removed_attributes: 0,
+            reachable_dirs: BTreeSet::new(),
+        }
+    }
+
     /// The inode as stored: of a directory, without what changes with its content. The cheap read,
     /// for permission checks; it conflicts with less.
     pub(crate) fn stored(&mut self, id: InodeId) -> Result<InodeRecord, MetaError> {
@@ -296,6 +323,29 @@ impl Op<'_> {
             self.save(inode);
         }
         Ok(())
+    }
+
+    /// Other clients that have the file open for writing and still live, or that hold the directory's delegation.
+    pub(crate) fn other_writers(
+        &mut self,
+        id: InodeId,
+        kind: wire::InodeKind,
+    ) -> Result<Vec<ClientId>, MetaError> {
+        if !matches!(kind, wire::InodeKind::File | wire::InodeKind::Directory) {
+            return Ok(Vec::new());
+        }
+        let mut others: Vec<ClientId> = self
+            .sessions(id)?
+            .into_iter()
+            .filter(|(_, session)| session.write && session.client != self.client)
+            .map(|(_, session)| session.client)
+            .filter(|client| {
+                kind == wire::InodeKind::Directory || self.claim.liveness(*client) != Liveness::Dead
+            })
+            .collect();
+        others.sort_unstable();
+        others.dedup();
+        Ok(others)
     }
 
     /// Names in `dir` are about to be looked at by a change. Whoever else has answered for removals in it carries them out

@@ -1,12 +1,12 @@
 //! The meta server: the namespace on its store, its place in the cluster, its workers.
 
 use crate::clock::WallClock;
-use crate::data::{coding, retention};
+use crate::data::retention;
 use crate::error::MetaError;
 use crate::garbage::{self, ChunkRemover, ClusterChunks};
 use crate::limits::MAX_SMALL;
-use crate::maintenance::{quota_scan, trash, trees};
 use crate::manager::{self, Myself};
+use crate::meta::workers::Workers;
 use crate::meta::{Meta, RootOwner};
 use crate::service::MetaService;
 use firefly_control::{AddressError, Link, Report};
@@ -291,23 +291,21 @@ async fn start(
         report.clone(),
         stop.clone(),
     ));
-    tasks.spawn(quota_scan::run(meta.clone(), report.clone(), stop.clone()));
-    tasks.spawn(trash::run(meta.clone(), manager.clone(), report.clone(), stop.clone()));
-    tasks.spawn(retention::run(meta.clone(), manager.clone(), report.clone(), stop.clone()));
     // Storage servers need a heartbeat or two to hand freed blocks to other targets.
     meta.set_free_delay(Duration::from_secs(
         settings.garbage_delay_s.saturating_add(settings.garbage_interval_s).saturating_add(3),
     ));
-    let budget = settings.inline_data_budget.map_or(4 << 30, |size| size.0);
-    tasks.spawn(crate::data::inline_budget::run(meta.clone(), budget, stop.clone()));
-    tasks.spawn(crate::capacity::space::run(meta.clone(), manager.clone(), stop.clone()));
-    tasks.spawn(manager::routing(manager, meta.clone(), routing, ended.clone(), stop.clone()));
     let seconds = Duration::from_secs;
-    tasks.spawn(trees::run(meta.clone(), report.clone(), stop.clone()));
-    tasks.spawn(crate::maintenance::inheritance::run(meta.clone(), report.clone(), stop.clone()));
-    let idle = seconds(settings.erasure_coding_delay_s);
-    tasks.spawn(coding::run(meta.clone(), chunks.clone(), idle, report.clone(), stop.clone()));
-    tasks.spawn(coding::refill(meta.clone(), chunks.clone(), report.clone(), stop.clone()));
+    let workers = Workers {
+        meta: meta.clone(),
+        chunks: chunks.clone(),
+        manager: manager.clone(),
+        report: report.clone(),
+        inline_budget: settings.inline_data_budget.map_or(4 << 30, |size| size.0),
+        coding_delay: seconds(settings.erasure_coding_delay_s),
+    };
+    workers.spawn(&mut tasks, &stop);
+    tasks.spawn(manager::routing(manager, meta.clone(), routing, ended.clone(), stop.clone()));
     tasks.spawn(garbage::run(
         meta.clone(),
         chunks,

@@ -2,7 +2,6 @@
 
 use crate::access::need_member;
 use crate::meta::Meta;
-use firefly_control::check_key;
 use firefly_metrics::Calls;
 use firefly_net::{Reply, Request, Service};
 use firefly_proto::methods::meta::GET_BACKUP;
@@ -47,12 +46,12 @@ impl Service for MetaService {
     fn handle<'a>(&'a self, request: Request) -> BoxFuture<'a, Result<Reply, WireError>> {
         Box::pin(async move {
             // Some answers come from memory only, and another meta server may know better.
-            self.meta.kv.assured().await?;
+            self.meta.kv().assured().await?;
             let grant = request.key.as_ref().map(|key| &key.grant);
-            grant.map_or(Ok(()), |grant| check_key(&self.meta.valid_keys.borrow(), grant))?;
+            grant.map_or(Ok(()), |grant| self.meta.cluster().check_key(grant))?;
             if request.method == GET_BACKUP {
                 need_member(grant).map_err(|error| error.to_wire())?;
-                let mut status = self.meta.kv.backup();
+                let mut status = self.meta.kv().backup();
                 if let (Some(status), Some(notice)) = (&mut status, self.meta.retention_notice()) {
                     let reasons: Vec<String> = status.why.take().into_iter().chain([notice]).collect();
                     status.why = Some(reasons.join("; "));

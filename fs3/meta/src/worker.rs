@@ -1,15 +1,35 @@
-//! A worker that reports its last recorded status.
+//! The status of a background worker, for `ff fs workers`.
 
-use firefly_control::{Status, Worker};
+use firefly_control::{Activity, Report, Status, Worker};
 use firefly_types::lock;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
-pub(crate) struct StatusWorker {
-    pub(crate) name: &'static str,
-    pub(crate) throttle: String,
+/// A worker's last status. The worker is listed until this is dropped.
+pub(crate) struct WorkerStatus(Arc<Mutex<Status>>);
+
+impl WorkerStatus {
+    pub(crate) fn register(report: &Report, name: &'static str, throttle: String, status: Status) -> Self {
+        let status = Arc::new(Mutex::new(status));
+        report.add_worker(Description { name, throttle }, &status);
+        Self(status)
+    }
+
+    pub(crate) fn set(&self, status: Status) {
+        *lock(&self.0) = status;
+    }
 }
 
-impl Worker<Mutex<Status>> for StatusWorker {
+/// The status of a worker that has completed `done` units of an unknown total.
+pub(crate) fn working(done: u64, detail: &str) -> Status {
+    Status { activity: Activity::Working, done, total: 0, detail: detail.into() }
+}
+
+struct Description {
+    name: &'static str,
+    throttle: String,
+}
+
+impl Worker<Mutex<Status>> for Description {
     fn name(&self) -> &'static str {
         self.name
     }

@@ -4,13 +4,12 @@
 //! entry. From then on, every new and removed entry of the file updates them. Directories have a parent instead.
 
 use crate::access::is_confined;
-use crate::caller::Caller;
 use crate::door::Question;
 use crate::error::MetaError;
-use crate::meta::Meta;
 use crate::op::Op;
 use crate::schema::{InodeRecord, Kind, keys};
 use firefly_proto::meta as wire;
+use firefly_store::Kv;
 use firefly_types::InodeId;
 use prost::Message;
 
@@ -77,58 +76,49 @@ impl Op<'_> {
     }
 }
 
-impl Meta {
-    /// Records the entries that `reply` shows to a confined key. Returns false if one has changed since.
-    pub(crate) async fn record_backlinks(
-        &self,
-        caller: &Caller,
-        question: &Question,
-        reply: &[u8],
-    ) -> Result<bool, MetaError> {
-        let corrupt =
-            |error: prost::DecodeError| MetaError::Corrupt { what: "reply", why: error.to_string() };
-        let entries = match question {
-            Question::Lookup { parent, name } => {
-                let inode = wire::InodeReply::decode(reply).map_err(corrupt)?.inode.unwrap_or_default();
-                vec![(*parent, name.clone(), inode.inode_id, inode.kind)]
-            }
-            Question::ReadDir(request) => {
-                let first = wire::ReadDirReply::decode(reply).map_err(corrupt)?;
-                let others = first
-                    .prefetched
-                    .into_iter()
-                    .filter_map(|page| Some((page.directory?.inode_id, page.entries)));
-                let of_page = |(dir, entries): (u64, Vec<wire::Entry>)| {
-                    entries
-                        .into_iter()
-                        .map(move |entry| (InodeId(dir), entry.name, entry.inode_id, entry.kind))
-                };
-                others.chain([(request.inode_id, first.entries)]).flat_map(of_page).collect()
-            }
-            _ => return Ok(true),
-        };
-        let (tx, mut missing) = (self.kv.begin(), Vec::new());
-        for (parent, name, id, kind) in entries {
-            if kind != i32::from(wire::InodeKind::Directory)
-                && tx.snapshot_get(&keys::backlink(InodeId(id), parent, &name))?.is_none()
-            {
-                missing.push((parent, name, InodeId(id)));
-            }
+/// A directory entry: its parent, name and inode.
+type Entry = (InodeId, Vec<u8>, InodeId);
+
+/// The entries that `reply` shows and that have no backlink yet.
+pub(crate) fn missing(kv: &dyn Kv, question: &Question, reply: &[u8]) -> Result<Vec<Entry>, MetaError> {
+    let corrupt = |error: prost::DecodeError| MetaError::Corrupt { what: "reply", why: error.to_string() };
+    let entries = match question {
+        Question::Lookup { parent, name } => {
+            let inode = wire::InodeReply::decode(reply).map_err(corrupt)?.inode.unwrap_or_default();
+            vec![(*parent, name.clone(), inode.inode_id, inode.kind)]
         }
-        drop(tx);
-        if missing.is_empty() {
-            return Ok(true);
+        Question::ReadDir(request) => {
+            let first = wire::ReadDirReply::decode(reply).map_err(corrupt)?;
+            let others = first
+                .prefetched
+                .into_iter()
+                .filter_map(|page| Some((page.directory?.inode_id, page.entries)));
+            let of_page = |(dir, entries): (u64, Vec<wire::Entry>)| {
+                entries.into_iter().map(move |entry| (InodeId(dir), entry.name, entry.inode_id, entry.kind))
+            };
+            others.chain([(request.inode_id, first.entries)]).flat_map(of_page).collect()
         }
-        let record = |op: &mut Op<'_>| {
-            let mut is_current = true;
-            for (parent, name, id) in &missing {
-                match op.entry(*parent, name)? {
-                    Some(entry) if entry.inode == *id => op.put_backlink(*id, *parent, name),
-                    _ => is_current = false,
-                }
-            }
-            Ok(is_current)
-        };
-        self.internal_txn(&caller.cred, record).await
+        _ => return Ok(Vec::new()),
+    };
+    let (tx, mut missing) = (kv.begin(), Vec::new());
+    for (parent, name, id, kind) in entries {
+        if kind != i32::from(wire::InodeKind::Directory)
+            && tx.snapshot_get(&keys::backlink(InodeId(id), parent, &name))?.is_none()
+        {
+            missing.push((parent, name, InodeId(id)));
+        }
     }
+    Ok(missing)
+}
+
+/// Records backlinks for these entries. Returns false if one has changed since it was read.
+pub(crate) fn record(op: &mut Op<'_>, entries: &[Entry]) -> Result<bool, MetaError> {
+    let mut is_current = true;
+    for (parent, name, id) in entries {
+        match op.entry(*parent, name)? {
+            Some(entry) if entry.inode == *id => op.put_backlink(*id, *parent, name),
+            _ => is_current = false,
+        }
+    }
+    Ok(is_current)
 }

@@ -3,25 +3,32 @@
 //! Requests name inodes by number, and numbers can be guessed. So every named inode is traced up to the key's
 //! directory, in the request's own transaction. The directories above it are visible, but seem to contain only the
 //! way down, so that paths are the same for all clients.
+//!
+//! * Grant: the manager issues keys. This server adds tickets, with which a key reaches a file's data on storage servers.
+//! * Expiry and recall: tickets end with their key, when it expires or is revoked.
+//! * Failover: no effect. Tickets are computed from the key, and backlinks are stored.
 
-mod backlinks;
-pub(crate) mod keyed;
+pub(crate) mod backlinks;
 
-use crate::door::{Caching, Change, Question};
+use crate::caller::Caller;
+use crate::door::{Caching, Change, Question, decode};
 use crate::error::MetaError;
 use crate::ids::BATCH;
 use crate::limits::MAX_DEPTH;
-use crate::op::{Op, PAGE, ROOT};
+use crate::op::{Op, ROOT};
 use crate::ops::acl::AclKind;
 use crate::ops::create::Born;
 use crate::ops::{names, xattr};
 use crate::perm::Right;
+use crate::scan::Scan;
 use crate::schema::{DentryRecord, InodeRecord, Kind, keys};
 use firefly_proto::meta as wire;
+use firefly_proto::methods::locks as lock_method;
 use firefly_types::InodeId;
-use firefly_types::key::{KeyGrant, KeyUsers, Permit};
+use firefly_types::key::{KeyGrant, KeyUsers, Permit, VerifiedKey};
 use prost::Message;
 use std::slice::from_ref;
+use std::sync::Arc;
 
 /// Whether the key's requests must be traced. A key for the whole tree and all users reaches everything anyway.
 pub(crate) fn is_confined(grant: &KeyGrant) -> bool {
@@ -237,9 +244,8 @@ fn list_only(
 ) -> Result<wire::ReadDirReply, MetaError> {
     let dir = op.directory(InodeId(request.inode_id))?;
     let mut reply = wire::ReadDirReply { end: true, parent: dir.parent.0, ..Default::default() };
-    let (mut from, to) = keys::dentries(dir.id);
-    loop {
-        let page = op.tx.snapshot_range(&from, &to, PAGE)?;
+    let mut scan = Scan::new(keys::dentries(dir.id));
+    while let Some(page) = scan.next_page_in(op.tx)? {
         for (key, value) in &page {
             let name = keys::dentry_name(key)?.to_vec();
             if DentryRecord::decode(value)?.inode == child && name > request.cursor {
@@ -255,11 +261,8 @@ fn list_only(
                 return Ok(reply);
             }
         }
-        match page.last() {
-            Some((last, _)) => from = keys::after(last),
-            None => return Ok(reply),
-        }
     }
+    Ok(reply)
 }
 
 /// Checks a change. The steps of a batch are checked as they run, because each may depend on those before it.
@@ -339,4 +342,36 @@ pub(crate) fn check_caching(op: &mut Op<'_>, caching: &mut Caching) -> Result<()
             op.need_data_write(*inode)
         }
     }
+}
+
+/// Records files that the caller has open without a session, so that they stay within its reach.
+pub(crate) fn note_brief_opens(op: &mut Op<'_>, ids: &[u64]) -> Result<(), MetaError> {
+    for id in ids.iter().copied().map(InodeId) {
+        // A directory above the key's, or an unused number, must not become reachable.
+        if op.stored(id).is_ok_and(|inode| inode.kind == Kind::File) && op.reaches(id)? {
+            op.claim.note_opened(id);
+        }
+    }
+    Ok(())
+}
+
+/// The caller of a request to the lock service, and the files that its key must reach.
+pub(crate) fn lock_targets(
+    key: &Arc<VerifiedKey>,
+    number: u16,
+    head: &[u8],
+) -> Result<(Caller, Vec<InodeId>), MetaError> {
+    let (caller, locks) = match number {
+        lock_method::LOCK => decode(head)
+            .map(|r: wire::LockRequest| (r.caller, Vec::from_iter(r.lock.filter(|_| !r.cancel))))?,
+        lock_method::FIND => {
+            decode(head).map(|r: wire::LockFindRequest| (r.caller, Vec::from_iter(r.lock)))?
+        }
+        lock_method::CLAIM => decode(head).map(|r: wire::LockClaimRequest| (r.caller, r.locks))?,
+        // Every request has its caller in field 1.
+        _ => decode(head).map(|r: wire::NumbersRequest| (r.caller, Vec::new()))?,
+    };
+    // Without a mode, a request unlocks.
+    let locks = locks.iter().filter(|lock| lock.mode() != wire::LockMode::Unspecified);
+    Ok((Caller::from_wire(caller, Some(key))?, locks.map(|lock| InodeId(lock.inode_id)).collect()))
 }

@@ -42,7 +42,7 @@ struct State {
 pub(crate) struct ListingCache(Mutex<State>);
 
 impl ListingCache {
-    pub(crate) fn get(&self, request: &ReadDirRequest, now: Nanos) -> Option<(Arc<Page>, Mark)> {
+    pub(super) fn get(&self, request: &ReadDirRequest, now: Nanos) -> Option<(Arc<Page>, Mark)> {
         let mut state = lock(&self.0);
         // The lease table may have forgotten older changes, and then refuses all older pages.
         if now.since(state.cleared_at) < LEASE {
@@ -55,7 +55,7 @@ impl ListingCache {
     }
 
     /// Keeps a page that was read after `since`, unless the cache is full.
-    pub(crate) fn insert(&self, request: &ReadDirRequest, page: Page, since: Mark) {
+    pub(super) fn insert(&self, request: &ReadDirRequest, page: Page, since: Mark) {
         let key = key(request);
         let cached = CachedPage { bytes: memory(&key, &page), page: Arc::new(page), since };
         let mut state = lock(&self.0);

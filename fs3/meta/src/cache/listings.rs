@@ -3,15 +3,16 @@
 //! Protocol Buffers merges concatenated messages. So an entry is encoded once, and each client's own fields are
 //! appended to it.
 
+use super::listing_cache::ListingCache;
 use crate::caller::Caller;
 use crate::error::MetaError;
+use crate::lease::recalls::Recaller;
 use crate::limits::MAX_PREFETCH_BYTES;
-use crate::meta::Meta;
 use crate::op::Op;
 use crate::ops::readdir::{self, Page};
 use crate::schema::{InodeRecord, Kind};
 use firefly_proto::meta::{Entry, Inode, ReadDirReply, ReadDirRequest};
-use firefly_types::InodeId;
+use firefly_types::{InodeId, Nanos};
 use fs3_core::leases::Mark;
 use prost::Message;
 
@@ -29,7 +30,9 @@ struct EncodedParts {
 
 /// One listing request in progress.
 pub(crate) struct Listing<'a> {
-    pub(crate) meta: &'a Meta,
+    pub(crate) cache: &'a ListingCache,
+    pub(crate) recaller: &'a Recaller,
+    pub(crate) now: Nanos,
     pub(crate) caller: &'a Caller,
     /// Taken before the snapshot.
     pub(crate) since: Mark,
@@ -70,17 +73,14 @@ impl Listing<'_> {
     }
 
     fn page(&self, op: &mut Op<'_>, request: &ReadDirRequest) -> Result<Vec<u8>, MetaError> {
-        let Self { meta, caller, since, has_others, is_delegated } = *self;
+        let Self { cache, recaller, now, caller, since, has_others, is_delegated } = *self;
         readdir::authorize(op, request)?;
         let takes_leases = caller.renews && caller.answers && caller.knows_shares;
         let uses_cache = has_others && takes_leases && request.with_attributes && !is_delegated;
         if uses_cache
-            && let Some((page, read_since)) = meta.listings.get(request, meta.clock.monotonic())
-            && let Some(lease) = meta.recaller.grant_renewed(
-                caller.client,
-                page.inodes().chain([page.directory.id]),
-                read_since,
-            )
+            && let Some((page, read_since)) = cache.get(request, now)
+            && let Some(lease) =
+                recaller.grant_renewed(caller.client, page.inodes().chain([page.directory.id]), read_since)
         {
             return self.encode(op, &page, |_, _, fields| {
                 lease.add_to(fields);
@@ -92,16 +92,15 @@ impl Listing<'_> {
         let has_writers = readdir::has_writers(op, &page, has_others)?;
         let reply = self.encode(op, &page, |op, inode, fields| {
             // A file that another client writes gets no lease, so a reader asks for its length.
-            let is_written =
-                has_writers && !meta.other_writers(op, inode.id, inode.kind.to_wire())?.is_empty();
+            let is_written = has_writers && !op.other_writers(inode.id, inode.kind.to_wire())?.is_empty();
             fields.shared = is_written && inode.kind == Kind::File;
             if !is_written && !is_delegated {
-                meta.grant(caller, inode.id, !inode.shares.is_empty(), since).add_to(fields);
+                recaller.grant(caller, inode.id, !inode.shares.is_empty(), since).add_to(fields);
             }
             Ok(())
         })?;
         if uses_cache && !has_writers {
-            meta.listings.insert(request, page, since);
+            cache.insert(request, page, since);
         }
         Ok(reply)
     }

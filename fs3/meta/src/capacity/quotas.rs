@@ -5,11 +5,12 @@
 //! therefore never exceeds a limit, however many changes run concurrently. Buffered writes and deferred
 //! creates are never refused: clients reserve quota for them beforehand ([`crate::capacity::reservations`]).
 
-use crate::capacity::ledger::{Account, Ledger, Resource, Scope, Totals};
+use super::ledger::{Account, Ledger, Resource, Scope, Totals};
+use super::unlinked::Unlinked;
 use crate::error::MetaError;
-use crate::ops::quota::Wanted;
-use crate::schema::{Limited, QuotaRecord, Tally, Usage, Work, keys};
-use firefly_store::Kv;
+use crate::scan::Scan;
+use crate::schema::{InodeRecord, Limited, QuotaRecord, Tally, Usage, Work, keys};
+use firefly_store::{Kv, Txn};
 use firefly_types::{ClientId, InodeId, lock};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -30,13 +31,16 @@ struct Quota {
 
 /// When the last recall of a quota's reservations began; `None` if some were granted since. Locked while they are granted or
 /// recalled.
-pub(crate) type LastRecall = Arc<tokio::sync::Mutex<Option<u64>>>;
+pub(super) type LastRecall = Arc<tokio::sync::Mutex<Option<u64>>>;
 
 #[derive(Default)]
 struct Known {
     quotas: BTreeMap<u64, Quota>,
     users: HashMap<u32, u64>,
 }
+
+/// Unlinked files that still count in the store but not in memory, with their usage.
+pub(crate) type Discounts = HashMap<InodeId, Tally>;
 
 /// All quotas.
 #[derive(Default)]
@@ -47,15 +51,20 @@ pub(crate) struct Quotas {
     /// Every running operation holds a reference.
     running: Mutex<Arc<()>>,
     /// Signalled when a quota needs a scan.
-    pub(crate) work: Notify,
+    work: Notify,
     /// Locked before `known` and `used`, so that usage and reservations are compared with a limit in one step.
     ledger: Mutex<Ledger>,
-    /// Unlinked files that still count in the store but not here, with their usage.
-    pub(crate) discounts: tokio::sync::Mutex<HashMap<InodeId, Tally>>,
+    discounts: tokio::sync::Mutex<Discounts>,
 }
 
 fn counts(quota: &QuotaRecord) -> bool {
     quota.work != Work::Done
+}
+
+/// Whether the scan of a user quota has passed this inode. It reaches those with higher numbers later.
+fn is_scanned(tx: &mut Txn, number: u64, id: InodeId) -> Result<bool, MetaError> {
+    let Some(bytes) = tx.get(&keys::quota(number))? else { return Ok(false) };
+    Ok(!matches!(QuotaRecord::decode(&bytes)?.work, Work::Count(through) if id.0 > through))
 }
 
 impl Quota {
@@ -81,32 +90,22 @@ impl Quota {
 impl Quotas {
     /// Loads the quotas and their usage from the store.
     pub(crate) fn load(kv: &dyn Kv) -> Result<Self, MetaError> {
-        let tx = kv.begin();
-        let all = |(mut from, to): keys::KeyRange| {
-            let mut all = Vec::new();
-            loop {
-                let page = tx.snapshot_range(&from, &to, 4096)?;
-                let Some((last, _)) = page.last() else { return Ok::<_, MetaError>(all) };
-                from = keys::after(last);
-                all.extend(page);
-            }
-        };
-        let quotas = Self::default();
-        let records = all(keys::quotas())?;
-        if records.is_empty() {
-            return Ok(quotas);
-        }
-        let mut used = Tally::default();
-        for (_, value) in all(keys::usages())? {
-            used.add(&Tally::decode(&value)?);
-        }
-        for (key, value) in records {
-            let (number, record) = (keys::quota_number(&key)?, QuotaRecord::decode(&value)?);
-            quotas.put(number, record);
-            if let Some(used) = used.quotas.get(&number) {
-                quotas.add(number, *used);
+        let (tx, quotas) = (kv.begin(), Self::default());
+        let mut scan = Scan::new(keys::quotas());
+        while let Some(page) = scan.next_page_in(&tx)? {
+            for (key, value) in page {
+                quotas.put(keys::quota_number(&key)?, QuotaRecord::decode(&value)?);
             }
         }
+        let (mut scan, mut used) = (Scan::new(keys::usages()), Tally::default());
+        while !quotas.is_empty()
+            && let Some(page) = scan.next_page_in(&tx)?
+        {
+            for (_, value) in page {
+                used.add(&Tally::decode(&value)?);
+            }
+        }
+        used.quotas.into_iter().for_each(|(number, used)| quotas.add(number, used));
         Ok(quotas)
     }
 
@@ -178,17 +177,17 @@ impl Quotas {
         directory.into_iter().chain(known.users.get(&uid).copied()).collect()
     }
 
-    pub(crate) fn recall_state(&self, number: u64) -> Option<(Account, LastRecall)> {
+    pub(super) fn recall_state(&self, number: u64) -> Option<(Account, LastRecall)> {
         self.read().quotas.get(&number).map(|quota| (quota.account(number), quota.last_recall.clone()))
     }
 
     /// Records a client's view of its reservation, and returns the merged totals.
-    pub(crate) fn report(&self, client: ClientId, scope: Scope, totals: Totals) -> Totals {
+    pub(super) fn report(&self, client: ClientId, scope: Scope, totals: Totals) -> Totals {
         lock(&self.ledger).merge(client, scope, totals)
     }
 
     /// Raises the total granted to `client` to at least `wanted`. `None`: no quota limits the scope.
-    pub(crate) fn grant(
+    pub(super) fn grant(
         &self,
         client: ClientId,
         scope: Scope,
@@ -205,15 +204,58 @@ impl Quotas {
         ledger.grant(client, scope, wanted, available).map(Some).ok_or(MetaError::Quota(of))
     }
 
-    pub(crate) fn drop_reservations(&self, is_gone: impl Fn(ClientId) -> bool) {
+    pub(super) fn drop_reservations(&self, is_gone: impl Fn(ClientId) -> bool) {
         lock(&self.ledger).remove(is_gone);
     }
 
-    /// Stops counting `usage` in memory, until [`Taken::commit_discounted`].
-    pub(crate) fn discount(&self, usage: &Tally) {
-        for (number, usage) in &usage.quotas {
-            self.add(*number, Usage { inodes: -usage.inodes, bytes: -usage.bytes });
+    /// Adds `usage` to `tally` for each quota that counts `inode`.
+    pub(crate) fn charge(
+        &self,
+        tx: &mut Txn,
+        tally: &mut Tally,
+        inode: &InodeRecord,
+        usage: Usage,
+    ) -> Result<(), MetaError> {
+        if inode.quota != 0 {
+            tally.charge(inode.quota, usage);
         }
+        if let Some((number, is_scanning)) = self.find(Limited::User(inode.uid))
+            && (!is_scanning || is_scanned(tx, number, inode.id)?)
+        {
+            tally.charge(number, usage);
+        }
+        Ok(())
+    }
+
+    /// Stops counting [unlinked files](super::unlinked), until [`Taken::commit_discounted`].
+    ///
+    /// This changes memory only. The stored usage includes them until they are removed, as servers of 0.2.0 expect.
+    pub(crate) async fn discount_unlinked(&self, kv: &dyn Kv) -> Result<(), MetaError> {
+        if self.is_empty() {
+            return Ok(());
+        }
+        let (mut discounts, mut unlinked) = (self.lock_discounts().await, Unlinked::new());
+        loop {
+            let mut tx = kv.begin();
+            let Some(files) = unlinked.next_page(&tx, |id| !discounts.contains_key(&id))? else {
+                return Ok(());
+            };
+            for file in files {
+                let mut tally = Tally::default();
+                self.charge(&mut tx, &mut tally, &file, Usage { inodes: 1, bytes: file.counted_bytes() })?;
+                for (number, usage) in &tally.quotas {
+                    self.add(*number, Usage { inodes: -usage.inodes, bytes: -usage.bytes });
+                }
+                discounts.insert(file.id, tally);
+            }
+            drop(tx);
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Hold the result across a transaction that may remove discounted files.
+    pub(crate) async fn lock_discounts(&self) -> MutexGuard<'_, Discounts> {
+        self.discounts.lock().await
     }
 
     fn add(&self, number: u64, more: Usage) {
@@ -250,17 +292,22 @@ impl Quotas {
 
     /// Starts setting a quota. No other quota can be set until the proposal ends. A change that sees the new
     /// quota in the store also finds it here.
-    pub(crate) async fn propose<'a>(&'a self, wanted: &Wanted, number: u64) -> Proposal<'a> {
+    pub(crate) async fn propose(&self, of: Limited, remove: bool, number: u64) -> Proposal<'_> {
         let guard = self.setting.lock().await;
-        let is_new = self.find(wanted.of).is_none() && !wanted.remove;
+        let is_new = self.find(of).is_none() && !remove;
         if is_new {
-            let work = match wanted.of {
+            let work = match of {
                 Limited::User(_) => Work::Count(0),
                 Limited::Directory(_) => Work::Join(0),
             };
-            self.insert(number, QuotaRecord { of: wanted.of, bytes: 0, inodes: 0, work }, true);
+            self.insert(number, QuotaRecord { of, bytes: 0, inodes: 0, work }, true);
         }
         Proposal { quotas: self, number, is_new, _guard: guard }
+    }
+
+    /// Waits until a quota has been set, which may need a scan.
+    pub(crate) async fn wait_for_work(&self) {
+        self.work.notified().await;
     }
 
     /// Registers an operation. Hold the result until the operation has committed.

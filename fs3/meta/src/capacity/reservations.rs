@@ -3,22 +3,17 @@
 //! The fast path is conservative. It counts usage plus all reservations, and a write that a client has published counts as
 //! both until the client's next report. So a request that does not fit is not refused yet. The server first stops granting,
 //! makes the clients flush and return their reservations, and discounts unlinked files. Only then is the usage exact.
-//!
-//! Reservations are not stored. After a restart, clients report theirs to the new server.
 
-use crate::caller::Caller;
-use crate::capacity::ledger::{Account, Resource, Scope, Totals};
+use super::ledger::{Account, Resource, Scope, Totals};
+use super::quotas::Quotas;
+use crate::clock::Clock;
 use crate::error::MetaError;
-use crate::lease::recalls::Liveness;
-use crate::meta::{Meta, running};
-use crate::op::{Op, PAGE};
-use crate::ops::quota;
-use crate::perm::Cred;
-use crate::readers::BRIEF_READERS;
-use crate::schema::{InodeRecord, keys};
+use crate::lease::recalls::{Liveness, Recaller};
 use firefly_proto::meta as wire;
-use firefly_types::{ClientId, InodeId};
+use firefly_store::Kv;
+use firefly_types::ClientId;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 
 /// Exclusive access to the reservations of some quotas: nobody else is granted any while this is held.
@@ -28,7 +23,23 @@ pub(crate) struct QuotaLocks {
     quotas: Vec<(Account, OwnedMutexGuard<Option<u64>>)>,
 }
 
-impl Meta {
+pub(crate) struct Reservations {
+    kv: Arc<dyn Kv>,
+    clock: Arc<dyn Clock>,
+    quotas: Arc<Quotas>,
+    recaller: Arc<Recaller>,
+}
+
+impl Reservations {
+    pub(crate) fn new(
+        kv: Arc<dyn Kv>,
+        clock: Arc<dyn Clock>,
+        quotas: Arc<Quotas>,
+        recaller: Arc<Recaller>,
+    ) -> Self {
+        Self { kv, clock, quotas, recaller }
+    }
+
     /// Records what a client has returned, and grants what it asks for.
     pub(crate) async fn reserve(
         &self,
@@ -99,87 +110,20 @@ impl Meta {
                  try again";
             return Err(MetaError::Unavailable(why.into()));
         }
-        self.drop_reservations_of_silent_clients();
-        self.discount_unlinked().await?;
+        self.expire();
+        self.quotas.discount_unlinked(self.kv.as_ref()).await?;
         locks.quotas.iter_mut().for_each(|(_, last)| **last = Some(began));
         Ok(())
     }
 
     /// An unresponsive client has stopped using its reservations. If it returns, its buffered data is still
     /// accepted.
-    pub(crate) fn drop_reservations_of_silent_clients(&self) {
+    pub(crate) fn expire(&self) {
         self.quotas.drop_reservations(|client| self.recaller.liveness(client) == Liveness::Dead);
     }
 
-    /// Makes the usage exact before a client of 0.2.0 is told that its file may not reach `length`.
-    ///
-    /// A length that is being published counts as usage already, while the stored inode still has the old one. The client's
-    /// own publication must finish first, or its bytes would count twice.
-    pub(crate) async fn prepare_max_length(
-        &self,
-        caller: &Caller,
-        id: InodeId,
-        length: u64,
-    ) -> Result<(), MetaError> {
-        let (max_length, inode) =
-            self.snapshot(|op| Ok((quota::max_length(op, id, length)?, op.stored(id)?)))?;
-        if max_length < length && caller.answers {
-            self.recaller.flush_writers(&[(caller.client, inode.to_wire())]).await;
-            self.reclaim(self.quotas.numbers(inode.quota, inode.uid)).await?;
-        }
-        Ok(())
+    /// Ends the reservations of a client that has shut down.
+    pub(crate) fn release(&self, client: ClientId) {
+        self.quotas.drop_reservations(|holder| holder == client);
     }
-
-    /// Stops counting unlinked files that are kept only because a client opened them a moment ago ([`crate::readers`]).
-    ///
-    /// This changes memory only. The stored usage includes them until they are removed, as servers of 0.2.0 expect.
-    pub(crate) async fn discount_unlinked(&self) -> Result<(), MetaError> {
-        if self.quotas.is_empty() {
-            return Ok(());
-        }
-        let mut discounts = self.quotas.discounts.lock().await;
-        let mut from = Some(keys::client_sessions(BRIEF_READERS).0);
-        while let Some(start) = from {
-            from = self.snapshot(|op| {
-                let (files, next) = kept_for_readers(op, &start, |id| !discounts.contains_key(&id))?;
-                for file in files {
-                    op.charge(&file, 1, file.counted_bytes())?;
-                    let usage = std::mem::take(&mut op.usage);
-                    self.quotas.discount(&usage);
-                    discounts.insert(file.id, usage);
-                }
-                Ok(next)
-            })?;
-            tokio::task::yield_now().await;
-        }
-        Ok(())
-    }
-
-    /// Runs a read-only step on one snapshot of the store.
-    pub(crate) fn snapshot<T>(
-        &self,
-        step: impl FnOnce(&mut Op<'_>) -> Result<T, MetaError>,
-    ) -> Result<T, MetaError> {
-        let (mut tx, cred) = (self.kv.begin(), Cred::root());
-        let mut leaving = self.readers.leaving(self.clock.monotonic());
-        let mut claim = self.recaller.claim(ClientId(0));
-        step(&mut running(&mut tx, (&cred, &self.quotas), (ClientId(0), 0), 0, &mut leaving, &mut claim))
-    }
-}
-
-/// One page of the unlinked files that only a session for brief readers keeps, and the key where the next page starts.
-pub(crate) fn kept_for_readers(
-    op: &mut Op<'_>,
-    from: &[u8],
-    is_wanted: impl Fn(InodeId) -> bool,
-) -> Result<(Vec<InodeRecord>, Option<Vec<u8>>), MetaError> {
-    let page = op.tx.snapshot_range(from, &keys::client_sessions(BRIEF_READERS).1, PAGE)?;
-    let mut files = Vec::new();
-    for (_, value) in &page {
-        let id = crate::clients::session_inode(value)?;
-        if is_wanted(id) && op.sessions(id)?.len() == 1 {
-            files.extend(Some(op.stored(id)?).filter(|file| file.nlink == 0));
-        }
-    }
-    Ok((files, page.last().filter(|_| page.len() == PAGE).map(|(key, _)| keys::after(key))))
 }

@@ -4,19 +4,18 @@
 //! therefore divides the free space among the clients once a second. A client that has used its grant sends each write to
 //! storage before it returns.
 
-use crate::capacity::reservations::kept_for_readers;
+use super::unlinked::Unlinked;
+use crate::clock::Clock;
 use crate::error::MetaError;
 use crate::limits::MAX_SMALL;
-use crate::meta::Meta;
-use crate::readers::BRIEF_READERS;
-use crate::schema::{Tally, keys};
-use firefly_control::{Link, fetch_space};
+use crate::schema::Tally;
+use firefly_control::{Link, Space, fetch_space};
 use firefly_proto::meta::SpaceGrant;
+use firefly_store::Kv;
 use firefly_types::{ClientId, Nanos, lock};
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 /// Time between two usage reports from the manager.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,6 +23,14 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// All clients share one such part of the free space, and those that write share another. A grant is based on figures that
 /// are up to three reports old, and the grants of three reports must fit together.
 const GRANT_DIVISOR: u64 = 8;
+
+/// Disks count as nearly full while less than this fraction of their space is free.
+const MIN_FREE_DIVISOR: u64 = 10;
+
+/// How many bytes must be freed before the disks no longer count as nearly full.
+pub(crate) fn missing_bytes(disks: Space) -> u64 {
+    ((disks.used + disks.free) / MIN_FREE_DIVISOR).saturating_sub(disks.free)
+}
 
 #[derive(Default)]
 pub(crate) struct DiskSpace(Mutex<State>);
@@ -59,52 +66,44 @@ impl DiskSpace {
         }
         Some(SpaceGrant { report: report.number, bytes })
     }
-}
 
-impl Meta {
-    /// Takes a usage report: the bytes that can be written before the first chain is nearly full.
-    pub fn set_free_space(&self, free_bytes: u64) {
-        let report = Report { number: self.clock.tick(), free_bytes, clients: self.recaller.clients().len() };
-        let mut state = lock(&self.space.0);
-        state.report = Some(report);
+    /// Records a usage report, whose free space is divided among `clients`.
+    pub(crate) fn set_report(&self, number: u64, free_bytes: u64, clients: usize) {
+        let mut state = lock(&self.0);
+        state.report = Some(Report { number, free_bytes, clients });
         state.earlier_writers = std::mem::take(&mut state.writers).len();
     }
 
-    /// Sets how long it takes until the space of deleted data is free.
-    pub fn set_free_delay(&self, delay: Duration) {
-        lock(&self.space.0).free_delay = delay;
+    pub(crate) fn set_free_delay(&self, delay: Duration) {
+        lock(&self.0).free_delay = delay;
     }
 
     /// Notes a committed change. Small deletions are ignored: lock files would keep writers waiting on a full disk.
-    pub(crate) fn note_freed(&self, usage: &Tally) {
+    pub(crate) fn note_freed(&self, usage: &Tally, clock: &dyn Clock) {
         if usage.all.bytes < -(MAX_SMALL as i64) {
-            let mut state = lock(&self.space.0);
-            state.pending_free_until = self.clock.monotonic().after(state.free_delay);
+            let mut state = lock(&self.0);
+            state.pending_free_until = clock.monotonic().after(state.free_delay);
         }
     }
 
     /// Whether a writer that finds the disks full should wait for the space of deleted data.
-    pub(crate) fn has_pending_free(&self) -> Result<bool, MetaError> {
+    pub(crate) fn has_pending_free(&self, kv: &dyn Kv, clock: &dyn Clock) -> Result<bool, MetaError> {
         // In this order: a file that is removed in between is found by the second check.
-        let (kept, _) =
-            self.snapshot(|op| kept_for_readers(op, &keys::client_sessions(BRIEF_READERS).0, |_| true))?;
+        let kept = Unlinked::new().next_page(&kv.begin(), |_| true)?.unwrap_or_default();
         Ok(kept.iter().any(|file| file.length > MAX_SMALL as u64)
-            || self.clock.monotonic() < lock(&self.space.0).pending_free_until)
+            || clock.monotonic() < lock(&self.0).pending_free_until)
     }
 }
 
-/// Fetches usage reports until `stop`. Without new ones the grants run out, and clients write through.
-pub(crate) async fn run(meta: Arc<Meta>, manager: Link, stop: CancellationToken) {
-    let reports = async {
-        loop {
-            match fetch_space(&manager).await {
-                Ok(space) => space.grantable_bytes.into_iter().for_each(|bytes| meta.set_free_space(bytes)),
-                Err(error) => tracing::debug!(%error, "cannot get disk usage from the manager"),
-            }
-            tokio::time::sleep(REPORT_INTERVAL).await;
+/// Passes the free bytes of each usage report to `report`. Without new reports the grants run out, and clients write through.
+pub(crate) async fn run(manager: &Link, report: impl Fn(u64)) {
+    loop {
+        match fetch_space(manager).await {
+            Ok(space) => space.grantable_bytes.into_iter().for_each(&report),
+            Err(error) => tracing::debug!(%error, "cannot get disk usage from the manager"),
         }
-    };
-    stop.run_until_cancelled(reports).await;
+        tokio::time::sleep(REPORT_INTERVAL).await;
+    }
 }
 
 #[cfg(test)]
@@ -115,7 +114,7 @@ mod tests {
     fn idle_clients_do_not_slow_a_writer_down() {
         let space = DiskSpace::default();
         assert_eq!(space.grant(ClientId(1), true), None);
-        lock(&space.0).report = Some(Report { number: 1, free_bytes: 8_000_000, clients: 1000 });
+        space.set_report(1, 8_000_000, 1000);
         let bytes = |client, is_writing| space.grant(ClientId(client), is_writing).unwrap().bytes;
         assert_eq!([bytes(1, false), bytes(2, true), bytes(3, true)], [1000, 1_001_000, 501_000]);
     }

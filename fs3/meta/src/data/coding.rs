@@ -5,25 +5,28 @@
 //! during the encoding, however long that takes. At the end, the ranges that still refer to the source data
 //! are switched to the encoded data.
 
+use super::FileData;
+use super::retention::Retention;
+use crate::chunk_store::ChunkRemover;
 use crate::clock::stamp;
+use crate::cluster::Cluster;
 use crate::error::MetaError;
-use crate::garbage::ChunkRemover;
-use crate::meta::Meta;
-use crate::op::PAGE;
+use crate::ids::Ids;
 use crate::ops::coding::{Job, Next, apply_scheme, begin, discard, finish, is_idle};
 use crate::perm::Cred;
+use crate::scan::{PAGE, Scan};
 use crate::schema::records::decode_coded;
 use crate::schema::{InodeRecord, Kind, keys};
-use crate::worker::StatusWorker;
+use crate::txn::{SERVER, Transactor};
+use crate::worker::WorkerStatus;
 use firefly_control::{Activity, Report, Status};
-use firefly_types::{ByteSize, ChainId, ClientId, DataId, InodeId, TargetId, lock};
+use firefly_types::{ByteSize, ChainId, DataId, InodeId, TargetId, lock};
 use fs3_core::coding::{CODED, Coded};
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, FuturesUnordered, StreamExt};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tokio_util::sync::CancellationToken;
 
 /// Interval between passes.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -57,15 +60,34 @@ pub struct Pass {
     pub why: String,
 }
 
-impl Meta {
+pub(crate) struct Coder {
+    txns: Arc<Transactor>,
+    cluster: Arc<Cluster>,
+    ids: Arc<Ids>,
+    data: Arc<FileData>,
+    /// Targets that have been rebuilt, until the manager knows.
+    refilled: Mutex<BTreeSet<TargetId>>,
+}
+
+impl Coder {
+    pub(crate) fn new(
+        txns: Arc<Transactor>,
+        cluster: Arc<Cluster>,
+        ids: Arc<Ids>,
+        data: Arc<FileData>,
+    ) -> Self {
+        Self { txns, cluster, ids, data, refilled: Mutex::default() }
+    }
+
     /// Encodes the files that have not been written for `idle`.
-    pub async fn code_files(&self, chunks: &dyn ChunkRemover, idle: Duration) -> Result<Pass, MetaError> {
+    pub(crate) async fn code_files(
+        &self,
+        chunks: &dyn ChunkRemover,
+        idle: Duration,
+    ) -> Result<Pass, MetaError> {
         let mut pass = Pass::default();
-        let (mut from, to) = keys::all_uncoded();
-        loop {
-            let page = self.kv.begin().snapshot_range(&from, &to, PAGE)?;
-            let Some((last, _)) = page.last() else { return Ok(pass) };
-            from = keys::after(last);
+        let mut scan = Scan::new(keys::all_uncoded());
+        while let Some(page) = scan.next_page(self.txns.kv())? {
             let mut jobs = Vec::with_capacity(page.len());
             for (key, _) in &page {
                 let id = keys::uncoded_inode(key)?;
@@ -86,6 +108,7 @@ impl Meta {
             };
             run_jobs(jobs, MAX_FILES, take).await;
         }
+        Ok(pass)
     }
 
     async fn encode_file(
@@ -95,9 +118,9 @@ impl Meta {
         idle: Duration,
         pass: &mut Pass,
     ) -> Result<(), MetaError> {
-        let stored = self.kv.begin().get(&keys::inode(id))?;
+        let stored = self.txns.kv().begin().get(&keys::inode(id))?;
         let inode = stored.map(|stored| InodeRecord::decode(id, &stored)).transpose()?;
-        let is_recent = |inode: &InodeRecord| !is_idle(inode, stamp(self.clock.tick()), idle);
+        let is_recent = |inode: &InodeRecord| !is_idle(inode, stamp(self.txns.clock().tick()), idle);
         if inode.is_some_and(|inode| inode.kind == Kind::File && is_recent(&inode)) {
             pass.waiting += 1;
             return Ok(());
@@ -112,7 +135,8 @@ impl Meta {
                 Next::Directory => {
                     let mut after = Vec::new();
                     let root = Cred::root();
-                    while let Some(next) = self.internal_txn(&root, |op| apply_scheme(op, id, &after)).await?
+                    while let Some(next) =
+                        self.txns.internal(&root, |op| apply_scheme(op, id, &after)).await?
                     {
                         after = next;
                     }
@@ -128,14 +152,14 @@ impl Meta {
 
     /// Determines the next step for a file, after resolving conflicting leases, tails and shares.
     async fn next_step(&self, id: InodeId, idle: Duration) -> Result<Next, MetaError> {
-        let (root, cluster) = (Cred::root(), self.layout());
+        let (root, cluster) = (Cred::root(), self.cluster.layout());
         let _allocating = self.ids.pin();
-        let new = [self.ids.for_data(self.kv.as_ref()).await?, self.ids.for_data(self.kv.as_ref()).await?];
-        let mut claim = self.recaller.claim(ClientId(0));
+        let new = [self.ids.for_data(self.txns.kv()).await?, self.ids.for_data(self.txns.kv()).await?];
+        let mut claim = self.txns.claim(SERVER);
         loop {
-            match self.internal_txn(&root, |op| begin(op, id, idle, &cluster, new)).await {
-                Err(MetaError::Tail(id)) => drop(self.take_exclusive(id, &mut claim).await?),
-                Err(MetaError::Shared(id, need)) => self.unshare(id, need, &mut claim).await?,
+            match self.txns.internal(&root, |op| begin(op, id, idle, &cluster, new)).await {
+                Err(MetaError::Tail(id)) => drop(self.data.take_exclusive(id, &mut claim).await?),
+                Err(MetaError::Shared(id, need)) => self.data.unshare(id, need, &mut claim).await?,
                 next => return next,
             }
         }
@@ -146,7 +170,7 @@ impl Meta {
         let root = Cred::root();
         let (file, coded) = (&job.file, &job.coded);
         let switched = match chunks.encode(&file.shares, &file.holes, &file.layout, job.data, coded).await {
-            Ok(()) => self.internal_txn(&root, |op| finish(op, job)).await,
+            Ok(()) => self.txns.internal(&root, |op| finish(op, job)).await,
             Err(error) => Err(MetaError::Unavailable(error)),
         };
         if switched.is_err() {
@@ -158,47 +182,37 @@ impl Meta {
         Ok(if is_used { coded.length() - begin } else { 0 })
     }
 
-    /// One page of placement records, starting at `from`, which advances to the next page. Empty at the end.
-    fn placements_page(&self, from: &mut Vec<u8>) -> Result<Vec<(DataId, Coded)>, MetaError> {
-        let page = self.kv.begin().snapshot_range(from, &keys::all_coded().1, PAGE)?;
-        if let Some((last, _)) = page.last() {
-            *from = keys::after(last);
-        }
-        page.iter().map(|(key, value)| Ok((keys::coded_data(key)?, decode_coded(value)?))).collect()
+    /// The next page of placement records. `None` at the end.
+    fn placements(&self, scan: &mut Scan) -> Result<Option<Vec<(DataId, Coded)>>, MetaError> {
+        let decode = |(key, value): &(Vec<u8>, Vec<u8>)| Ok((keys::coded_data(key)?, decode_coded(value)?));
+        scan.next_page(self.txns.kv())?.map(|page| page.iter().map(decode).collect()).transpose()
     }
 
     async fn discard(&self, data: DataId, coded: &Coded) -> Result<(), MetaError> {
-        self.internal_txn(&Cred::root(), |op| discard(op, data, coded)).await
+        self.txns.internal(&Cred::root(), |op| discard(op, data, coded)).await
     }
 
     /// Discards encoded data that no file refers to, because the server stopped during the encoding. Call
     /// this before encoding anything.
-    pub async fn drop_unfinished(&self) -> Result<(), MetaError> {
-        let (mut next, _) = keys::all_coded();
-        loop {
-            let page = self.placements_page(&mut next)?;
-            if page.is_empty() {
-                return Ok(());
-            }
+    pub(crate) async fn drop_unfinished(&self) -> Result<(), MetaError> {
+        let mut scan = Scan::new(keys::all_coded());
+        while let Some(page) = self.placements(&mut scan)? {
             for (data, coded) in page {
                 // Only a shortcut: the transaction checks again.
                 let (from, to) = keys::holders((data, CODED));
-                let has_file = !self.kv.begin().snapshot_range(&from, &to, 1)?.is_empty();
+                let has_file = !self.txns.kv().begin().snapshot_range(&from, &to, 1)?.is_empty();
                 if !has_file {
                     self.discard(data, &coded).await?;
                 }
             }
         }
+        Ok(())
     }
 
     /// Rebuilds the missing chunks of encoded data on a chain. Returns the number of chunks written.
-    pub async fn refill(&self, chunks: &dyn ChunkRemover, chain: ChainId) -> Result<u64, MetaError> {
-        let (mut written, (mut next, _)) = (0, keys::all_coded());
-        loop {
-            let page = self.placements_page(&mut next)?;
-            if page.is_empty() {
-                return Ok(written);
-            }
+    pub(crate) async fn refill(&self, chunks: &dyn ChunkRemover, chain: ChainId) -> Result<u64, MetaError> {
+        let (mut written, mut scan) = (0, Scan::new(keys::all_coded()));
+        while let Some(page) = self.placements(&mut scan)? {
             let (mut jobs, mut result) = (Vec::new(), Ok(written));
             for (data, coded) in page.into_iter().filter(|(_, coded)| coded.chains().contains(&chain)) {
                 jobs.push(self.refill_data(chunks, data, coded, chain).boxed());
@@ -212,6 +226,7 @@ impl Meta {
             run_jobs(jobs, MAX_FILES, take).await;
             written = result?;
         }
+        Ok(written)
     }
 
     async fn refill_data(
@@ -223,7 +238,7 @@ impl Meta {
     ) -> Result<u64, MetaError> {
         let written = chunks.refill(data, &coded, chain).await.map_err(MetaError::Unavailable)?;
         // The last holder may have been deleted meanwhile, with its chunks removed before these were written.
-        let exists = self.kv.begin().get(&keys::coded(data))?.is_some();
+        let exists = self.txns.kv().begin().get(&keys::coded(data))?.is_some();
         if !exists {
             self.discard(data, &coded).await?;
         }
@@ -234,6 +249,106 @@ impl Meta {
     pub(crate) fn refilled(&self) -> Vec<u32> {
         lock(&self.refilled).iter().map(|target| target.0).collect()
     }
+
+    /// Keeps only the rebuilt targets that the manager still lists as incomplete.
+    pub(crate) fn forget_refilled(&self, incomplete: &[(ChainId, TargetId)]) {
+        lock(&self.refilled).retain(|target| incomplete.iter().any(|(_, listed)| listed == target));
+    }
+
+    /// Encodes files as they become cold.
+    pub(crate) async fn run(
+        &self,
+        chunks: &dyn ChunkRemover,
+        idle: Duration,
+        retention: &Retention,
+        report: &Report,
+    ) {
+        let throttle = format!("{MAX_FILES} files at a time");
+        let worker = WorkerStatus::register(report, "coding", throttle, status(&Pass::default()));
+        let mut is_recovered = false;
+        loop {
+            let began = Instant::now();
+            let work = async {
+                if !self.cluster.has_format(fs3_core::format::SECOND) {
+                    return Ok(Pass::default());
+                }
+                if retention.is_coding_paused() {
+                    let (from, to) = keys::all_uncoded();
+                    let failed = self.txns.kv().begin().snapshot_range(&from, &to, PAGE)?.len() as u64;
+                    return Ok(Pass {
+                        failed,
+                        why: "the metadata backup is lagging".into(),
+                        ..Pass::default()
+                    });
+                }
+                if !is_recovered {
+                    self.drop_unfinished().await?;
+                    is_recovered = true;
+                }
+                self.code_files(chunks, idle).await
+            };
+            let mut pause = INTERVAL;
+            match work.await {
+                Ok(pass) => {
+                    if pass.coded > 0 {
+                        tracing::info!(files = pass.coded, bytes = %ByteSize(pass.bytes), "erasure-coded");
+                    } else {
+                        // Scanning many waiting files is slow, so limit the duty cycle.
+                        pause = pause.max(10 * began.elapsed());
+                    }
+                    if pass.failed > 0 {
+                        pause = pause.max(RETRY_INTERVAL);
+                    }
+                    worker.set(status(&pass));
+                }
+                Err(error) => tracing::warn!(%error, "the erasure-coding pass failed; retrying later"),
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Rebuilds the erasure-coded targets that the manager lists as incomplete.
+    pub(crate) async fn run_rebuilds(&self, chunks: &dyn ChunkRemover, report: &Report) {
+        let idle = || Status::idle("no erasure-coded target needs a rebuild");
+        let worker =
+            WorkerStatus::register(report, "parity", format!("{MAX_CHAINS} targets at a time"), idle());
+        let (mut running, mut attempts, mut failure) = (FuturesUnordered::new(), Attempts::default(), None);
+        loop {
+            let mut pending = self.cluster.layout().refilling.clone();
+            pending.retain(|(_, target)| !lock(&self.refilled).contains(target));
+            for (chain, target) in attempts.start(&pending, Instant::now()) {
+                running.push(async move { (chain, target, self.refill(chunks, chain).await) }.boxed());
+            }
+            failure.take_if(|(target, _)| pending.iter().all(|(_, other)| other != target));
+            let total = pending.len() as u64;
+            worker.set(match &failure {
+                _ if total == 0 => idle(),
+                Some((_, detail)) => {
+                    Status { activity: Activity::Blocked, done: 0, total, detail: String::clone(detail) }
+                }
+                None => {
+                    let detail = format!("rebuilding the lost or damaged chunks of {total} chains");
+                    Status { activity: Activity::Working, done: 0, total, detail }
+                }
+            });
+            tokio::select! {
+                () = tokio::time::sleep(INTERVAL) => {}
+                Some((chain, target, result)) = running.next() => {
+                    attempts.finish(target, Instant::now());
+                    match result {
+                        Ok(written) => {
+                            tracing::info!(%chain, %target, written, "rebuilt the chunks of the target");
+                            lock(&self.refilled).insert(target);
+                        }
+                        Err(error) => {
+                            tracing::warn!(%chain, %error, "cannot rebuild lost chunks; retrying later");
+                            failure = Some((target, format!("cannot rebuild the chunks of {chain}: {error}")));
+                        }
+                    }
+                }
+            }
+        }
+    }
 }
 
 fn status(pass: &Pass) -> Status {
@@ -243,115 +358,6 @@ fn status(pass: &Pass) -> Status {
         (n, _) => (Activity::Blocked, format!("{n} files cannot be erasure-coded yet: {}", pass.why)),
     };
     Status { activity, done: 0, total: pass.failed + pass.waiting, detail }
-}
-
-/// Encodes files until `stop`.
-pub(crate) async fn run(
-    meta: Arc<Meta>,
-    chunks: Arc<dyn ChunkRemover>,
-    idle: Duration,
-    report: Arc<Report>,
-    stop: CancellationToken,
-) {
-    let last = Arc::new(Mutex::new(status(&Pass::default())));
-    report
-        .add_worker(StatusWorker { name: "coding", throttle: format!("{MAX_FILES} files at a time") }, &last);
-    let mut is_recovered = false;
-    loop {
-        let began = Instant::now();
-        let work = async {
-            if !meta.has_format(fs3_core::format::SECOND) {
-                return Ok(Pass::default());
-            }
-            if meta.is_coding_paused() {
-                let (from, to) = keys::all_uncoded();
-                let failed = meta.kv.begin().snapshot_range(&from, &to, PAGE)?.len() as u64;
-                return Ok(Pass { failed, why: "the metadata backup is lagging".into(), ..Pass::default() });
-            }
-            if !is_recovered {
-                meta.drop_unfinished().await?;
-                is_recovered = true;
-            }
-            meta.code_files(chunks.as_ref(), idle).await
-        };
-        let done = tokio::select! {
-            done = work => done,
-            () = stop.cancelled() => return,
-        };
-        let mut pause = INTERVAL;
-        match done {
-            Ok(pass) => {
-                if pass.coded > 0 {
-                    tracing::info!(files = pass.coded, bytes = %ByteSize(pass.bytes), "erasure-coded");
-                } else {
-                    // Scanning many waiting files is slow, so limit the duty cycle.
-                    pause = pause.max(10 * began.elapsed());
-                }
-                if pass.failed > 0 {
-                    pause = pause.max(RETRY_INTERVAL);
-                }
-                *lock(&last) = status(&pass);
-            }
-            Err(error) => tracing::warn!(%error, "the erasure-coding pass failed; retrying later"),
-        }
-        tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            () = stop.cancelled() => return,
-        }
-    }
-}
-
-/// Rebuilds erasure-coded targets until `stop`.
-pub(crate) async fn refill(
-    meta: Arc<Meta>,
-    chunks: Arc<dyn ChunkRemover>,
-    report: Arc<Report>,
-    stop: CancellationToken,
-) {
-    let idle = || Status::idle("no erasure-coded target needs a rebuild");
-    let last = Arc::new(Mutex::new(idle()));
-    report.add_worker(
-        StatusWorker { name: "parity", throttle: format!("{MAX_CHAINS} targets at a time") },
-        &last,
-    );
-    let (mut running, mut attempts, mut failure) = (FuturesUnordered::new(), Attempts::default(), None);
-    loop {
-        let mut pending = meta.layout().refilling.clone();
-        pending.retain(|(_, target)| !lock(&meta.refilled).contains(target));
-        for (chain, target) in attempts.start(&pending, Instant::now()) {
-            let (meta, chunks) = (&meta, chunks.as_ref());
-            running.push(async move { (chain, target, meta.refill(chunks, chain).await) }.boxed());
-        }
-        failure.take_if(|(target, _)| pending.iter().all(|(_, other)| other != target));
-        let total = pending.len() as u64;
-        *lock(&last) = match &failure {
-            _ if total == 0 => idle(),
-            Some((_, detail)) => {
-                Status { activity: Activity::Blocked, done: 0, total, detail: String::clone(detail) }
-            }
-            None => {
-                let detail = format!("rebuilding the lost or damaged chunks of {total} chains");
-                Status { activity: Activity::Working, done: 0, total, detail }
-            }
-        };
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(INTERVAL) => {}
-            Some((chain, target, result)) = running.next() => {
-                attempts.finish(target, Instant::now());
-                match result {
-                    Ok(written) => {
-                        tracing::info!(%chain, %target, written, "rebuilt the chunks of the target");
-                        lock(&meta.refilled).insert(target);
-                    }
-                    Err(error) => {
-                        tracing::warn!(%chain, %error, "cannot rebuild lost chunks; retrying later");
-                        failure = Some((target, format!("cannot rebuild the chunks of {chain}: {error}")));
-                    }
-                }
-            }
-        }
-    }
 }
 
 /// The rebuilds that are running (`None`), and when the others may be tried again.
@@ -375,11 +381,6 @@ impl Attempts {
     fn finish(&mut self, target: TargetId, now: Instant) {
         self.0.insert(target, Some(now + RETRY_INTERVAL));
     }
-}
-
-/// Keeps only the rebuilt targets that the manager still lists as incomplete.
-pub(crate) fn forget_refilled(meta: &Meta, incomplete: &[(ChainId, TargetId)]) {
-    lock(&meta.refilled).retain(|target| incomplete.iter().any(|(_, listed)| listed == target));
 }
 
 #[cfg(test)]

@@ -3,16 +3,15 @@
 //!
 //! Retention has two limits: an age, and free disk space. A broken backup must not stop a cluster by filling its disks.
 
-use crate::maintenance::trash::missing_bytes;
-use crate::meta::Meta;
-use crate::worker::StatusWorker;
+use crate::capacity::space::missing_bytes;
+use crate::clock::Clock;
+use crate::worker::WorkerStatus;
 use firefly_control::{Activity, Link, Manager, Report, Space, Status};
 use firefly_proto::mgmtd::GetRoutingRequest;
-use firefly_types::lock;
+use firefly_store::Kv;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
-use tokio_util::sync::CancellationToken;
 
 /// The default age limit.
 pub(crate) const DEFAULT_LIMIT: Duration = Duration::from_secs(24 * 3600);
@@ -32,28 +31,17 @@ fn nanos(duration: Duration) -> u64 {
 
 /// The limits and counts of retention.
 pub(crate) struct Retention {
+    kv: Arc<dyn Kv>,
+    clock: Arc<dyn Clock>,
     limit_nanos: AtomicU64,
     disks_are_full: AtomicBool,
     /// The tick at which this server started.
     started: u64,
     /// Entries that the last pass kept for the backup: whole data, and chunks of shared data.
-    pub(crate) retained_data: AtomicU64,
-    pub(crate) retained_chunks: AtomicU64,
+    retained_data: AtomicU64,
+    retained_chunks: AtomicU64,
     /// Entries that were deleted although the backup may refer to them.
-    pub(crate) released: AtomicU64,
-}
-
-impl Retention {
-    pub(crate) fn new(started: u64) -> Self {
-        Self {
-            limit_nanos: AtomicU64::new(nanos(DEFAULT_LIMIT)),
-            disks_are_full: AtomicBool::new(false),
-            started,
-            retained_data: AtomicU64::new(0),
-            retained_chunks: AtomicU64::new(0),
-            released: AtomicU64::new(0),
-        }
-    }
+    released: AtomicU64,
 }
 
 /// What happens to data that lost their reference at some tick.
@@ -107,17 +95,27 @@ impl Cutoffs {
     }
 }
 
-impl Meta {
-    /// Deleted data are kept for a lagging backup for this long at most. The backup's moment comes from
-    /// [`Kv::backup`](firefly_store::Kv::backup).
-    pub fn set_backup_retention(&self, limit: Duration) {
-        self.retention.limit_nanos.store(nanos(limit), Relaxed);
+impl Retention {
+    pub(crate) fn new(kv: Arc<dyn Kv>, clock: Arc<dyn Clock>, started: u64) -> Self {
+        Self {
+            kv,
+            clock,
+            limit_nanos: AtomicU64::new(nanos(DEFAULT_LIMIT)),
+            disks_are_full: AtomicBool::new(false),
+            started,
+            retained_data: AtomicU64::new(0),
+            retained_chunks: AtomicU64::new(0),
+            released: AtomicU64::new(0),
+        }
     }
 
-    /// Reports how full the disks are. Retention ends at the same threshold as the trash, which otherwise would be emptied
-    /// without freeing any space.
-    pub fn set_disk_space(&self, disks: Space) {
-        self.retention.disks_are_full.store(missing_bytes(disks) > 0, Relaxed);
+    pub(crate) fn set_limit(&self, limit: Duration) {
+        self.limit_nanos.store(nanos(limit), Relaxed);
+    }
+
+    /// Retention ends at the same threshold as the trash, which otherwise would be emptied without freeing any space.
+    pub(crate) fn set_disk_space(&self, disks: Space) {
+        self.disks_are_full.store(missing_bytes(disks) > 0, Relaxed);
     }
 
     /// The backup's moment as a tick; `None` if no backup is configured. An unknown moment counts as 0: an unreachable
@@ -128,12 +126,12 @@ impl Meta {
     }
 
     fn backup_lags(&self, by: Duration) -> bool {
-        let known = |tick| if tick == 0 { self.retention.started } else { tick };
+        let known = |tick| if tick == 0 { self.started } else { tick };
         self.backup_tick().is_some_and(|tick| self.clock.tick().saturating_sub(known(tick)) > nanos(by))
     }
 
     pub(crate) fn cutoffs(&self, min_age: Duration) -> Cutoffs {
-        let Retention { limit_nanos, disks_are_full, .. } = &self.retention;
+        let Retention { limit_nanos, disks_are_full, .. } = self;
         Cutoffs {
             now: self.clock.tick(),
             min_age: nanos(min_age),
@@ -142,17 +140,29 @@ impl Meta {
         }
     }
 
+    pub(crate) fn set_retained_data(&self, entries: u64) {
+        self.retained_data.store(entries, Relaxed);
+    }
+
+    pub(crate) fn set_retained_chunks(&self, entries: u64) {
+        self.retained_chunks.store(entries, Relaxed);
+    }
+
+    pub(crate) fn note_deletion(&self, verdict: Verdict) {
+        self.released.fetch_add((verdict == Verdict::Release).into(), Relaxed);
+    }
+
     /// Whether erasure coding waits for the backup.
     pub(crate) fn is_coding_paused(&self) -> bool {
         self.backup_lags(MAX_LAG_FOR_CODING)
     }
 
     /// What a lagging backup means for deleted data; `None` if it has no effect.
-    pub fn retention_notice(&self) -> Option<String> {
+    pub(crate) fn notice(&self) -> Option<String> {
         if !self.backup_lags(HEALTHY_AGE) {
             return None;
         }
-        let Retention { retained_data, retained_chunks, disks_are_full, limit_nanos, .. } = &self.retention;
+        let Retention { retained_data, retained_chunks, disks_are_full, limit_nanos, .. } = self;
         if disks_are_full.load(Relaxed) {
             return Some("disks are nearly full, so deleted data is not retained for a restore".into());
         }
@@ -165,34 +175,27 @@ impl Meta {
             )
         })
     }
-}
 
-/// Watches the disks while the backup lags, and reports on retention, until `stop`.
-pub(crate) async fn run(meta: Arc<Meta>, manager: Link, report: Arc<Report>, stop: CancellationToken) {
-    let idle = || Status::idle("no deleted data is waiting for the backup");
-    let last = Arc::new(Mutex::new(idle()));
-    let throttle = format!("checks every {} s", INTERVAL.as_secs());
-    report.add_worker(StatusWorker { name: "retention", throttle }, &last);
-    let released = report.counter("deletions ahead of the backup");
-    let watch = async {
+    /// Watches the disks while the backup lags, and reports on retention.
+    pub(crate) async fn run(&self, manager: &Link, report: &Report) {
+        let idle = || Status::idle("no deleted data is waiting for the backup");
+        let throttle = format!("checks every {} s", INTERVAL.as_secs());
+        let status = WorkerStatus::register(report, "retention", throttle, idle());
+        let released = report.counter("deletions ahead of the backup");
         loop {
-            if !meta.backup_lags(HEALTHY_AGE) {
-                meta.retention.disks_are_full.store(false, Relaxed);
+            if !self.backup_lags(HEALTHY_AGE) {
+                self.disks_are_full.store(false, Relaxed);
             } else {
                 match manager.get_routing(GetRoutingRequest::default()).await {
-                    Ok(table) => meta.set_disk_space(Space::of(&table)),
+                    Ok(table) => self.set_disk_space(Space::of(&table)),
                     Err(error) => tracing::debug!(%error, "cannot get the free disk space from the manager"),
                 }
             }
-            released.reach(meta.retention.released.load(Relaxed));
+            released.reach(self.released.load(Relaxed));
             let blocked = |detail| Status { activity: Activity::Blocked, done: 0, total: 0, detail };
-            *lock(&last) = meta.retention_notice().map_or_else(idle, blocked);
+            status.set(self.notice().map_or_else(idle, blocked));
             tokio::time::sleep(INTERVAL).await;
         }
-    };
-    tokio::select! {
-        () = watch => {}
-        () = stop.cancelled() => {}
     }
 }
 

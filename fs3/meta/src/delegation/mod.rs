@@ -1,7 +1,12 @@
-//! Directory delegations: a client acknowledges changes in a directory locally and commits them later, in a
-//! [batch] or, in release 0.2.0, by kind. The client's session on the directory makes other clients
-//! wait until it has committed. If it is unresponsive, they delete that session before they read or change the
-//! directory, and its deferred changes are refused.
+//! Directory delegations and [staging slots](staging). Both are records in the store, so this module has no state of its own.
+//!
+//! * Grant: under a delegation, a client acknowledges changes in a directory locally and commits them later, in a [batch] or,
+//!   in release 0.2.0, by kind. A staging slot lets it write a new file's data before the create.
+//! * Expiry: a delegation is a session on the directory, and ends like any session. If its holder is unresponsive, other
+//!   clients delete it before they read or change the directory, and the deferred changes are refused. A slot ends after
+//!   [`STAGING_TIMEOUT`](fs3_core::leases::STAGING_TIMEOUT).
+//! * Recall: another client's read makes the holder commit, and a change also recalls the delegation. Nothing recalls a slot.
+//! * Failover: both are kept. Only each client's [`Standing`] is lost.
 
 pub(crate) mod batch;
 pub(crate) mod staging;

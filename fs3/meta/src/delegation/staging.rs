@@ -4,11 +4,11 @@
 //! queue. So a crashed client leaks no chunk, and no file gets data that are being deleted.
 
 use crate::error::MetaError;
+use crate::ids::Ids;
 use crate::layout::ClusterLayout;
-use crate::meta::Meta;
-use crate::op::{Op, PAGE};
+use crate::op::Op;
 use crate::ops::reclaim;
-use crate::perm::Cred;
+use crate::scan::PAGE;
 use crate::schema::{FileLayout, GarbageRecord, InodeRecord, keys};
 use firefly_proto::meta::{DataTicket, StagedData, StagingSlot, StagingSlotsReply};
 use firefly_store::{Kv, transact};
@@ -63,38 +63,32 @@ pub(crate) async fn drop_all(kv: &dyn Kv) -> Result<(), MetaError> {
     }
 }
 
-impl Meta {
-    /// No file that is created from now on has a lower data id.
-    pub(crate) fn data_horizon(&self) -> Result<u64, MetaError> {
-        // First, so that an allocation in flight is either above it or in the snapshot.
-        let horizon = self.ids.data_horizon();
-        let (from, to) = keys::staging_slots();
-        match self.kv.begin().snapshot_range(&from, &to, 1)?.first() {
-            Some((key, _)) => Ok(horizon.min(keys::staging_data(key)?.0)),
-            None => Ok(horizon),
-        }
+/// No file that is created from now on has a lower data id.
+pub(crate) fn data_horizon(kv: &dyn Kv, ids: &Ids) -> Result<u64, MetaError> {
+    // First, so that an allocation in flight is either above it or in the snapshot.
+    let horizon = ids.data_horizon();
+    let (from, to) = keys::staging_slots();
+    match kv.begin().snapshot_range(&from, &to, 1)?.first() {
+        Some((key, _)) => Ok(horizon.min(keys::staging_data(key)?.0)),
+        None => Ok(horizon),
     }
+}
 
-    /// Moves expired staging slots to the garbage queue.
-    pub async fn expire_staging_slots(&self) -> Result<(), MetaError> {
-        let (from, to) = keys::staging_slots();
-        let expire = |op: &mut Op<'_>| {
-            let mut expired = 0;
-            for (key, value) in op.tx.snapshot_range(&from, &to, PAGE)? {
-                let slot = GarbageRecord::decode(&value)?;
-                // After a clock jump in either direction, an early expiry only makes a client write again.
-                if op.now.seconds.abs_diff(slot.since.seconds) < STAGING_TIMEOUT.as_secs() {
-                    break;
-                }
-                // This read conflicts with a create that takes the slot.
-                op.tx.get(&key)?;
-                op.tx.delete(&key);
-                reclaim::condemn(op, (keys::staging_data(&key)?, Generation::default()), slot.layout)?;
-                expired += 1;
-            }
-            Ok(expired)
-        };
-        while self.internal_txn(&Cred::root(), expire).await? == PAGE {}
-        Ok(())
+/// Moves up to one page of expired slots to the garbage queue. Returns whether there may be more.
+pub(crate) fn expire_page(op: &mut Op<'_>) -> Result<bool, MetaError> {
+    let (from, to) = keys::staging_slots();
+    let mut expired = 0;
+    for (key, value) in op.tx.snapshot_range(&from, &to, PAGE)? {
+        let slot = GarbageRecord::decode(&value)?;
+        // After a clock jump in either direction, an early expiry only makes a client write again.
+        if op.now.seconds.abs_diff(slot.since.seconds) < STAGING_TIMEOUT.as_secs() {
+            break;
+        }
+        // This read conflicts with a create that takes the slot.
+        op.tx.get(&key)?;
+        op.tx.delete(&key);
+        reclaim::condemn(op, (keys::staging_data(&key)?, Generation::default()), slot.layout)?;
+        expired += 1;
     }
+    Ok(expired == PAGE)
 }

@@ -2,7 +2,8 @@
 //! affected state must drop it. [`fs3_core::leases`] decides whom to recall. This module delivers the recalls
 //! and waits for the acknowledgements.
 
-use crate::access::keyed::BriefOpens;
+use super::brief_opens::BriefOpens;
+use crate::caller::Caller;
 use crate::clock::Clock;
 use crate::error::MetaError;
 use firefly_proto::meta as wire;
@@ -68,7 +69,7 @@ pub(crate) struct Recaller {
     state: Mutex<State>,
     /// Signalled when a client has reported its leases or a claim ends.
     changed: Notify,
-    pub(crate) brief_opens: BriefOpens,
+    brief_opens: BriefOpens,
 }
 
 /// A granted lease. The default is none.
@@ -165,10 +166,12 @@ impl Recaller {
         now < self.all_polled_by || self.lock().leases.has_others(client, now)
     }
 
-    /// Records a request from a client of release 0.1.0.
-    pub(crate) fn note_legacy(&self, client: ClientId) {
-        let now = self.clock.monotonic();
-        self.lock().legacy.insert(client, now);
+    /// Records a request, if it comes from a client of release 0.1.0.
+    pub(crate) fn note_legacy(&self, caller: &Caller) {
+        if !caller.answers {
+            let now = self.clock.monotonic();
+            self.lock().legacy.insert(caller.client, now);
+        }
     }
 
     /// The liveness of the client.
@@ -187,10 +190,16 @@ impl Recaller {
         }
     }
 
-    /// Grants `client` a lease on `inode` if possible. Returns its duration in milliseconds, or 0.
-    pub(crate) fn grant(&self, client: ClientId, inode: InodeId, since: Mark) -> u32 {
-        let granted = self.lock().leases.grant(client, inode, since, self.clock.monotonic());
-        if granted { LEASE.as_millis() as u32 } else { 0 }
+    /// Grants the kind of lease that the caller supports, on an inode that no other client writes.
+    pub(crate) fn grant(&self, caller: &Caller, id: InodeId, shares_data: bool, since: Mark) -> Lease {
+        if !caller.answers || (shares_data && !caller.knows_shares) {
+            Lease::default()
+        } else if caller.renews {
+            self.grant_renewed(caller.client, [id], since).unwrap_or_default()
+        } else {
+            let granted = self.lock().leases.grant(caller.client, id, since, self.clock.monotonic());
+            Lease { millis: if granted { LEASE.as_millis() as u32 } else { 0 }, generation: 0 }
+        }
     }
 
     /// Grants leases that the client's polls renew. Returns one that holds for all inodes, or `None` if any was
@@ -542,6 +551,15 @@ impl Claim {
     /// Whether another client had cached a name of `inode`.
     pub(crate) fn was_known(&self, inode: InodeId) -> bool {
         self.unnamed.contains_key(&inode)
+    }
+
+    pub(crate) fn liveness(&self, client: ClientId) -> Liveness {
+        self.recaller.liveness(client)
+    }
+
+    /// Records that the client, which has an access key, has the file open without a session.
+    pub(crate) fn note_opened(&self, inode: InodeId) {
+        self.recaller.brief_opens.add(self.by, inode, self.recaller.clock.monotonic());
     }
 
     /// Whether a client with an access key has recently had the file open without a session.

@@ -1,20 +1,21 @@
 //! The lock service: RPC access to the in-memory table of [`fs3_core::locks`]. A blocked request is a long
 //! poll that the client repeats, so no state depends on a connection.
 //!
-//! The locks of a client that is unresponsive for [`SESSION_TIMEOUT`] are released. The client stops using them
-//! earlier, because it measures from the time at which it sent its last answered request.
-//!
-//! After a restart, clients have [`GRACE_PERIOD`] to reclaim their locks. Two facts are stored for this: the time
-//! since which locks have been granted (a client that did not reclaim from the previous server has none), and
-//! the clients whose locks were revoked since then. While no client uses locks, nothing is stored and a
-//! restart causes no delay.
+//! * Grant: a POSIX or `flock` lock, within the client's lock session.
+//! * Expiry: the session ends when its client is unresponsive for [`SESSION_TIMEOUT`]. The client stops using its locks
+//!   earlier, because it measures from the time at which it sent its last answered request.
+//! * Recall: none.
+//! * Failover: the table is lost, and clients have [`GRACE_PERIOD`] to reclaim their locks. Two facts are stored for this: the
+//!   time since which locks have been granted (a client that did not reclaim from the previous server has none), and the
+//!   clients whose locks were revoked since then. While no client uses locks, nothing is stored and a failover causes no delay.
 
 use crate::caller::Caller;
 use crate::clock::Clock;
+use crate::door::decode;
 use crate::error::MetaError;
 use crate::gate;
 use crate::limits::MAX_REQUEST;
-use crate::meta::Meta;
+use crate::scan::PAGE;
 use crate::schema::keys;
 use firefly_proto::meta as wire;
 use firefly_proto::methods::locks as method;
@@ -74,10 +75,6 @@ fn number(value: Option<Vec<u8>>) -> Result<Option<u64>, MetaError> {
     let number = bytes.as_slice().try_into().map(u64::from_be_bytes);
     let corrupt = |_| MetaError::Corrupt { what: "lock record", why: format!("{} bytes", bytes.len()) };
     number.map(Some).map_err(corrupt)
-}
-
-fn decode<M: Message + Default>(head: &[u8]) -> Result<M, MetaError> {
-    M::decode(head).map_err(|error| MetaError::Invalid(format!("cannot decode the request: {error}")))
 }
 
 impl State {
@@ -323,7 +320,7 @@ impl Locks {
     }
 
     /// Releases the locks of an unresponsive client.
-    async fn expire_client(&self, client: ClientId) -> Result<(), MetaError> {
+    pub(crate) async fn expire_client(&self, client: ClientId) -> Result<(), MetaError> {
         let (tenure, locks) = {
             let state = self.state();
             let Some(tenure) = state.desk.session(client) else { return Ok(()) };
@@ -355,7 +352,7 @@ impl Locks {
             loop {
                 // The first page holds the marker that locks may exist. Without it, the other records are
                 // ignored.
-                let page = self.kv.begin().range(&from, &to, crate::op::PAGE)?;
+                let page = self.kv.begin().range(&from, &to, PAGE)?;
                 if page.is_empty() {
                     break;
                 }
@@ -390,7 +387,7 @@ impl Locks {
         .await
     }
 
-    async fn expire_clients(&self, stop: CancellationToken) {
+    pub(crate) async fn expire_clients(&self, stop: CancellationToken) {
         let mut last_check = self.clock.monotonic();
         loop {
             tokio::select! {
@@ -414,18 +411,6 @@ impl Locks {
                 }
             }
         }
-    }
-}
-
-impl Meta {
-    /// Releases the locks of unresponsive clients, until `stop`.
-    pub async fn expire_lock_sessions(&self, stop: CancellationToken) {
-        self.locks.expire_clients(stop).await;
-    }
-
-    /// Releases the file locks of an unresponsive client.
-    pub async fn expire_locks(&self, client: ClientId) -> Result<(), MetaError> {
-        self.locks.expire_client(client).await
     }
 }
 

@@ -11,12 +11,13 @@
 //!
 //! Clones and erasure coding only pass on references that exist. So a census stays valid, and one scan serves many requests.
 
+use crate::delegation::staging::data_horizon;
 use crate::error::MetaError;
-use crate::ids::{read_counter, seal, write_counter};
-use crate::meta::Meta;
+use crate::ids::{Ids, read_counter, seal, write_counter};
 use crate::op::Op;
 use crate::ops::reclaim;
 use crate::schema::{InodeRecord, Kind, keys};
+use crate::txn::Transactor;
 use firefly_store::{Txn, transact};
 use firefly_types::{DataId, Nanos, lock};
 use fs3_core::coding::is_coded;
@@ -69,7 +70,7 @@ impl DataSet {
 }
 
 /// A census, complete or in progress.
-pub(crate) struct Census {
+pub(super) struct Census {
     /// The snapshot and the next key to read, until the scan is complete. The lock only makes the census `Sync`.
     scan: Option<(std::sync::Mutex<Txn>, Vec<u8>)>,
     referenced: DataSet,
@@ -82,34 +83,35 @@ pub(crate) struct Census {
 }
 
 /// The server's one census. Its lock also serialises adoption and condemnation.
-pub(crate) type CensusSlot = Mutex<Option<Census>>;
+#[derive(Default)]
+pub(super) struct CensusSlot(Mutex<Option<Census>>);
 
 /// A complete census, locked.
-pub(crate) type CensusGuard<'a> = MappedMutexGuard<'a, Census>;
+pub(super) type CensusGuard<'a> = MappedMutexGuard<'a, Census>;
 
 impl Census {
     /// Data ids from this one on are not covered.
-    pub(crate) fn horizon(&self) -> u64 {
+    pub(super) fn horizon(&self) -> u64 {
         self.horizon
     }
 
     /// Referenced data ids from `first` on, in ascending order.
-    pub(crate) fn ids(&self, first: u64) -> impl Iterator<Item = u64> {
+    pub(super) fn ids(&self, first: u64) -> impl Iterator<Item = u64> {
         self.referenced.ids(first)
     }
 
     /// Whether a file may refer to the data.
-    pub(crate) fn may_be_referenced(&self, data: Data) -> bool {
+    pub(super) fn may_be_referenced(&self, data: Data) -> bool {
         data.0.0 >= self.horizon || self.referenced.contains(data)
     }
 
     /// Whether a file refers to any generation of the data.
-    pub(crate) fn has_any_generation(&self, id: DataId) -> bool {
+    pub(super) fn has_any_generation(&self, id: DataId) -> bool {
         self.referenced.block(id.0 / 64) >> (id.0 % 64) & 1 == 1
     }
 
     /// Whether nothing refers to the data when `op` commits, and they are not being deleted.
-    pub(crate) fn is_orphan(&self, op: &mut Op<'_>, data: Data) -> Result<bool, MetaError> {
+    pub(super) fn is_orphan(&self, op: &mut Op<'_>, data: Data) -> Result<bool, MetaError> {
         if read_counter(op.tx, ADOPTIONS)?.unwrap_or(0) != self.adoptions {
             return Err(MetaError::Unavailable(
                 "orphaned data were adopted during the check: try again".into(),
@@ -124,22 +126,22 @@ impl Census {
     }
 
     /// Whether this census has had the data deleted.
-    pub(crate) fn has_condemned(&self, data: Data) -> bool {
+    pub(super) fn has_condemned(&self, data: Data) -> bool {
         self.condemned.contains(data)
     }
 
     /// Records that the data are being deleted.
-    pub(crate) fn note_condemned(&mut self, data: Data) {
+    pub(super) fn note_condemned(&mut self, data: Data) {
         self.condemned.insert(data);
     }
 
     /// Counts an adoption in its transaction. [`Census::note_adopted`] follows the commit.
-    pub(crate) fn count_adoption(&self, op: &mut Op<'_>) {
+    pub(super) fn count_adoption(&self, op: &mut Op<'_>) {
         write_counter(op.tx, ADOPTIONS, self.adoptions + 1);
     }
 
     /// Records a committed adoption.
-    pub(crate) fn note_adopted(&mut self, data: Data) {
+    pub(super) fn note_adopted(&mut self, data: Data) {
         self.referenced.insert(data);
         self.adoptions += 1;
     }
@@ -163,26 +165,28 @@ impl Census {
     }
 }
 
-impl Meta {
+impl CensusSlot {
     /// The complete census; `None` while the scan needs more time. A complete census from an earlier request is replaced if
     /// `is_outdated` says so.
-    pub(crate) async fn census(
+    pub(super) async fn get(
         &self,
+        txns: &Transactor,
+        ids: &Ids,
         is_outdated: impl FnOnce(&Census) -> bool,
     ) -> Result<Option<CensusGuard<'_>>, MetaError> {
-        let began = self.clock.monotonic();
-        let mut slot = self.census.lock().await;
-        let adoptions = read_counter(&mut self.kv.begin(), ADOPTIONS)?.unwrap_or(0);
+        let began = txns.clock().monotonic();
+        let mut slot = self.0.lock().await;
+        let adoptions = read_counter(&mut txns.kv().begin(), ADOPTIONS)?.unwrap_or(0);
         slot.take_if(|census| {
             census.adoptions != adoptions || (census.scan.is_none() && is_outdated(census))
         });
         let census = match &mut *slot {
             Some(census) => census,
-            empty => empty.insert(self.begin_census().await?),
+            empty => empty.insert(Self::begin(txns, ids).await?),
         };
         census.used_at = began;
         while census.scan_page()? {
-            if self.clock.monotonic().since(began) >= SCAN_SLICE {
+            if txns.clock().monotonic().since(began) >= SCAN_SLICE {
                 return Ok(None);
             }
             tokio::task::yield_now().await;
@@ -190,24 +194,24 @@ impl Meta {
         Ok(MutexGuard::try_map(slot, Option::as_mut).ok())
     }
 
-    async fn begin_census(&self) -> Result<Census, MetaError> {
-        let horizon = self.data_horizon()?;
-        transact(self.kv.as_ref(), |tx| seal(tx, horizon)).await?;
-        let mut snapshot = self.kv.begin();
+    async fn begin(txns: &Transactor, ids: &Ids) -> Result<Census, MetaError> {
+        let horizon = data_horizon(txns.kv(), ids)?;
+        transact(txns.kv(), |tx| seal(tx, horizon)).await?;
+        let mut snapshot = txns.kv().begin();
         Ok(Census {
             adoptions: read_counter(&mut snapshot, ADOPTIONS)?.unwrap_or(0),
             scan: Some((snapshot.into(), keys::inodes().0)),
             referenced: DataSet::default(),
             condemned: DataSet::default(),
             horizon,
-            used_at: self.clock.monotonic(),
+            used_at: txns.clock().monotonic(),
         })
     }
 
     /// Drops a census that no request has used for a while.
-    pub(crate) fn drop_idle_census(&self) {
-        if let Ok(mut slot) = self.census.try_lock() {
-            slot.take_if(|census| self.clock.monotonic().since(census.used_at) >= IDLE_TIMEOUT);
+    pub(super) fn drop_idle(&self, now: Nanos) {
+        if let Ok(mut slot) = self.0.try_lock() {
+            slot.take_if(|census| now.since(census.used_at) >= IDLE_TIMEOUT);
         }
     }
 }

@@ -1,19 +1,23 @@
 //! Read-only requests: their replies, the leases in them, and the flushes of other clients that must come first.
 
+use super::Meta;
+use crate::access::{self, backlinks, is_confined};
 use crate::cache::listings::Listing;
 use crate::caller::Caller;
+use crate::delegation::staging;
 use crate::door::Question;
 use crate::error::MetaError;
-use crate::lease::recalls::{Lease, Liveness};
-use crate::meta::{Meta, running};
+use crate::gate;
+use crate::lease::recalls::Liveness;
 use crate::op::Op;
 use crate::ops::{inline, inventory, names, open, orphan, quota, sharing, statfs, trash, xattr};
 use crate::perm::Cred;
-use crate::{access, gate};
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId};
-use fs3_core::leases::Mark;
 use prost::Message;
+
+/// A listing that changes more often is returned without all its backlinks. The next lookup of an entry adds its own.
+const MAX_BACKLINK_ATTEMPTS: usize = 3;
 
 /// Clients that have files open for writing, each with the attributes that its writes cannot change.
 type Writers = Vec<(ClientId, wire::Inode)>;
@@ -25,17 +29,19 @@ fn unwritten(inode: &wire::Inode) -> wire::Inode {
 
 impl Meta {
     /// Answers a request, after other clients have flushed their changes to its inode.
-    pub(crate) async fn question(&self, caller: &Caller, question: &Question) -> Result<Vec<u8>, MetaError> {
-        self.hear(caller);
+    pub(super) async fn question(&self, caller: &Caller, question: &Question) -> Result<Vec<u8>, MetaError> {
+        self.recaller.note_legacy(caller);
         match question {
             // Before the inode is read, so that a concurrent unlink keeps it.
             Question::OpenBriefly(request) => {
                 self.readers.enter(InodeId(request.inode_id), self.clock.monotonic()).await;
             }
             Question::GetAttr { inode, settled: true, read_only, .. } => {
-                self.settle_data(caller, *inode, *read_only).await?;
+                self.data.settle_data(caller, *inode, *read_only).await?;
             }
-            Question::StatFs { .. } | Question::ListQuotas => self.discount_unlinked().await?,
+            Question::StatFs { .. } | Question::ListQuotas => {
+                self.quotas.discount_unlinked(self.kv()).await?
+            }
             Question::Room { inode, length } => self.prepare_max_length(caller, *inode, *length).await?,
             _ => {}
         }
@@ -44,11 +50,11 @@ impl Meta {
         loop {
             let (reply, mut writers) = match self.answer(caller, question, has_others) {
                 Err(MetaError::Small(id)) => {
-                    self.to_chains(id, &mut self.recaller.claim(caller.client)).await?;
+                    self.data.to_chains(id, &mut self.txns.claim(caller.client)).await?;
                     continue;
                 }
                 Err(MetaError::Shared(id, need)) => {
-                    self.unshare(id, need, &mut self.recaller.claim(caller.client)).await?;
+                    self.data.unshare(id, need, &mut self.txns.claim(caller.client)).await?;
                     continue;
                 }
                 answer => answer?,
@@ -59,7 +65,7 @@ impl Meta {
             };
             if let Some((_, dir)) = writers.iter().find(is_abandoned) {
                 // The reply lacks the holder's deferred changes, so they must never commit, also after a failover.
-                self.internal_txn(&Cred::root(), |op| op.settle_names(InodeId(dir.inode_id))).await?;
+                self.txns.internal(&Cred::root(), |op| op.settle_names(InodeId(dir.inode_id))).await?;
                 continue;
             }
             // Where more has changed meanwhile, the name may lead to another file, and what was written before that change
@@ -69,9 +75,9 @@ impl Meta {
                 // A writer may have fallen silent while it was waited for.
                 match question {
                     Question::GetAttr { inode, settled: true, read_only: false, .. }
-                        if self.has_dead_writer(*inode, caller.client)? =>
+                        if self.data.has_dead_writer(*inode, caller.client)? =>
                     {
-                        self.settle_data(caller, *inode, false).await?;
+                        self.data.settle_data(caller, *inode, false).await?;
                         continue;
                     }
                     _ => return reply,
@@ -111,17 +117,15 @@ impl Meta {
         let mut tx = self.kv.begin().read_only();
         gate::pass(&mut tx, caller, false)?;
         let now = self.clock.monotonic();
-        self.seen.note(caller.client, now);
-        let (mut leaving, mut claim) = (self.readers.leaving(now), self.recaller.claim(caller.client));
-        let asker = (caller.client, caller.epoch);
-        let mut op = running(&mut tx, (&caller.cred, &self.quotas), asker, 0, &mut leaving, &mut claim);
-        let op = &mut op;
+        self.clients.note(caller.client, now);
+        let mut frame = self.txns.frame(&caller.cred, caller.client, caller.epoch);
+        let op = &mut frame.op(&mut tx, 0);
         op.knows_shares = caller.knows_shares;
         if let Some(reply) = access::check_question(op, question)? {
             return Ok((Ok(reply), Writers::new()));
         }
         let holders = match dir {
-            Some(dir) => self.other_holders(op, dir)?,
+            Some(dir) => other_holders(op, dir)?,
             None => Vec::new(),
         };
         let mut writers = Writers::new();
@@ -129,10 +133,9 @@ impl Meta {
             let id = InodeId(inode.inode_id);
             // An unresponsive client does not count among the others, but keeps its delegations.
             let may_have_writers = has_others || inode.kind() == wire::InodeKind::Directory;
-            let others =
-                if may_have_writers { self.other_writers(op, id, inode.kind())? } else { Vec::new() };
+            let others = if may_have_writers { op.other_writers(id, inode.kind())? } else { Vec::new() };
             if others.is_empty() && holders.is_empty() {
-                self.grant(caller, id, !inode.shares.is_empty(), since).add_to(inode);
+                self.recaller.grant(caller, id, !inode.shares.is_empty(), since).add_to(inode);
             }
             inode.shared = !others.is_empty() && inode.kind() == wire::InodeKind::File;
             writers.extend(others.into_iter().map(|client| (client, unwritten(inode))));
@@ -178,8 +181,8 @@ impl Meta {
                 reply.encode_to_vec()
             }
             Question::ReadDir(request) => {
-                let listing =
-                    Listing { meta: self, caller, since, has_others, is_delegated: !holders.is_empty() };
+                let (cache, recaller, is_delegated) = (&self.listings, &*self.recaller, !holders.is_empty());
+                let listing = Listing { cache, recaller, now, caller, since, has_others, is_delegated };
                 match listing.reply(op, request, prefetch) {
                     Err(refusal) if refusal.is_answer() => return Ok((Err(refusal), holders)),
                     reply => reply?,
@@ -192,7 +195,7 @@ impl Meta {
                 wire::RoomReply { length: quota::max_length(op, *inode, *length)? }.encode_to_vec()
             }
             Question::ListPending { after } => {
-                orphan::list_pending(op, after, self.data_horizon()?)?.encode_to_vec()
+                orphan::list_pending(op, after, staging::data_horizon(self.kv(), &self.ids)?)?.encode_to_vec()
             }
             Question::ListTrash(request) => trash::list(op, request)?.encode_to_vec(),
             Question::ListFiles(request) => inventory::files(op, request)?.encode_to_vec(),
@@ -209,46 +212,58 @@ impl Meta {
         Ok((Ok(reply), writers))
     }
 
-    /// Grants the kind of lease that the caller supports, on an inode that no other client writes.
-    pub(crate) fn grant(&self, caller: &Caller, id: InodeId, shares_data: bool, since: Mark) -> Lease {
-        if !caller.answers || (shares_data && !caller.knows_shares) {
-            Lease::default()
-        } else if caller.renews {
-            self.recaller.grant_renewed(caller.client, [id], since).unwrap_or_default()
-        } else {
-            Lease { millis: self.recaller.grant(caller.client, id, since), generation: 0 }
-        }
-    }
-
-    /// Other clients that hold a delegation for `dir`.
-    fn other_holders(&self, op: &mut Op<'_>, dir: InodeId) -> Result<Writers, MetaError> {
-        let clients = self.other_writers(op, dir, wire::InodeKind::Directory)?;
-        let inode =
-            wire::Inode { inode_id: dir.0, kind: wire::InodeKind::Directory.into(), ..Default::default() };
-        Ok(clients.into_iter().map(|client| (client, inode.clone())).collect())
-    }
-
-    /// Other clients that have the file open for writing and still live, or that hold the directory's delegation.
-    pub(crate) fn other_writers(
+    /// Answers a request from a client with an access key.
+    pub(super) async fn keyed_question(
         &self,
-        op: &mut Op<'_>,
-        id: InodeId,
-        kind: wire::InodeKind,
-    ) -> Result<Vec<ClientId>, MetaError> {
-        if !matches!(kind, wire::InodeKind::File | wire::InodeKind::Directory) {
-            return Ok(Vec::new());
+        caller: &Caller,
+        question: &Question,
+    ) -> Result<Vec<u8>, MetaError> {
+        // These disturb other clients before their transaction begins.
+        if matches!(
+            question,
+            Question::GetAttr { settled: true, .. } | Question::OpenBriefly(_) | Question::Room { .. }
+        ) {
+            self.txns.inspect(caller, |op| access::check_question(op, question))?;
         }
-        let mut others: Vec<ClientId> = op
-            .sessions(id)?
-            .into_iter()
-            .filter(|(_, session)| session.write && session.client != op.client)
-            .map(|(_, session)| session.client)
-            .filter(|client| {
-                kind == wire::InodeKind::Directory || self.recaller.liveness(*client) != Liveness::Dead
-            })
-            .collect();
-        others.sort_unstable();
-        others.dedup();
-        Ok(others)
+        if let Question::OpenBriefly(request) = question {
+            self.note_brief_opens(caller, &[request.inode_id])?;
+        }
+        let mut attempts = 1;
+        loop {
+            let reply = self.question(caller, question).await?;
+            if !caller.cred.grant().is_some_and(is_confined) {
+                return Ok(reply);
+            }
+            let missing = backlinks::missing(self.kv(), question, &reply)?;
+            if missing.is_empty()
+                || self.txns.internal(&caller.cred, |op| backlinks::record(op, &missing)).await?
+                || attempts == MAX_BACKLINK_ATTEMPTS
+            {
+                return Ok(reply);
+            }
+            attempts += 1;
+        }
     }
+
+    /// Makes the usage exact before a client of 0.2.0 is told that its file may not reach `length`.
+    ///
+    /// A length that is being published counts as usage already, while the stored inode still has the old one. The client's
+    /// own publication must finish first, or its bytes would count twice.
+    async fn prepare_max_length(&self, caller: &Caller, id: InodeId, length: u64) -> Result<(), MetaError> {
+        let (max_length, inode) =
+            self.txns.inspect(caller, |op| Ok((quota::max_length(op, id, length)?, op.stored(id)?)))?;
+        if max_length < length && caller.answers {
+            self.recaller.flush_writers(&[(caller.client, inode.to_wire())]).await;
+            self.reservations.reclaim(self.quotas.numbers(inode.quota, inode.uid)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Other clients that hold a delegation for `dir`.
+fn other_holders(op: &mut Op<'_>, dir: InodeId) -> Result<Writers, MetaError> {
+    let clients = op.other_writers(dir, wire::InodeKind::Directory)?;
+    let inode =
+        wire::Inode { inode_id: dir.0, kind: wire::InodeKind::Directory.into(), ..Default::default() };
+    Ok(clients.into_iter().map(|client| (client, inode.clone())).collect())
 }

@@ -3,6 +3,7 @@
 use super::attr::{may_write, note_truncation};
 use super::{coding, inherit, inline, names, sharing};
 use crate::error::MetaError;
+use crate::ids::Numbers;
 use crate::limits::check_number;
 use crate::op::{ANSWERS, Op};
 use crate::perm::{Right, for_new, without_set_id};
@@ -15,10 +16,6 @@ use fs3_core::shares::{Need, Shares};
 /// A transaction ends after this many bytes of attributes and inline data, and the client requests the rest.
 /// A single inode may add another MiB.
 const MAX_BATCH_BYTES: usize = 1 << 20;
-
-/// The ids for one clone: its inode, the data id for writes to the clone, and the data id for writes to the
-/// original.
-pub(crate) type Numbers = (InodeId, [DataId; 2]);
 
 /// A validated clone request.
 #[derive(Clone, Debug)]

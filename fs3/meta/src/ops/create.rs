@@ -3,8 +3,9 @@
 use super::open::prepare;
 use super::{acl, attr, inline, names};
 use crate::error::MetaError;
+use crate::ids::Fresh;
 use crate::layout::ClusterLayout;
-use crate::op::{ANSWERS, Fresh, Op};
+use crate::op::{ANSWERS, Op};
 use crate::perm::{Right, for_new};
 use crate::schema::{InodeRecord, Kind, SmallRecord, Stamp, keys};
 use firefly_proto::meta::{self as wire, CreateReply, CreateRequest, NewFileRequest};

@@ -8,7 +8,8 @@
 use super::coding;
 use crate::error::MetaError;
 use crate::limits::MAX_DEPTH;
-use crate::op::{Op, PAGE, ROOT};
+use crate::op::{Op, ROOT};
+use crate::scan::PAGE;
 use crate::schema::{DentryRecord, InodeRecord, Kind, Settings, keys};
 use firefly_types::InodeId;
 

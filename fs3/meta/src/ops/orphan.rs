@@ -1,8 +1,8 @@
 //! Orphaned data: chunks without a file, as left by a loss of metadata or a restore from a backup.
 
 use super::attr::note_truncation;
+use crate::chunk_store::{Garbage, chunk_layout};
 use crate::error::MetaError;
-use crate::garbage::{Garbage, chunk_layout};
 use crate::layout::MAX_STRIPE;
 use crate::limits::{MAX_LENGTH, check_number};
 use crate::op::Op;

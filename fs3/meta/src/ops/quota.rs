@@ -5,7 +5,8 @@
 //! directory fails with EXDEV, so that `mv` copies it. User quotas go by the inode's owner.
 
 use crate::error::MetaError;
-use crate::op::{Op, PAGE};
+use crate::op::Op;
+use crate::scan::PAGE;
 use crate::schema::{DentryRecord, InodeRecord, KeptRecord, Kind, Limited, QuotaRecord, Usage, Work, keys};
 use firefly_proto::meta as wire;
 use firefly_types::InodeId;
@@ -43,29 +44,7 @@ impl Wanted {
 impl Op<'_> {
     /// Adds usage to the quotas of an inode.
     pub(crate) fn charge(&mut self, inode: &InodeRecord, inodes: i64, bytes: i64) -> Result<(), MetaError> {
-        let usage = Usage { inodes, bytes };
-        if inode.quota != 0 {
-            self.usage.charge(inode.quota, usage);
-        }
-        if let Some((number, counts)) = self.quotas.find(Limited::User(inode.uid)) {
-            // A scan in progress reaches inodes with higher numbers later.
-            let is_counted = match counts {
-                true => self.counted(number)?.is_some_and(|through| inode.id.0 <= through),
-                false => true,
-            };
-            if is_counted {
-                self.usage.charge(number, usage);
-            }
-        }
-        Ok(())
-    }
-
-    fn counted(&mut self, number: u64) -> Result<Option<u64>, MetaError> {
-        let Some(bytes) = self.tx.get(&keys::quota(number))? else { return Ok(None) };
-        Ok(match QuotaRecord::decode(&bytes)?.work {
-            Work::Count(through) => Some(through),
-            _ => Some(u64::MAX),
-        })
+        self.quotas.charge(self.tx, &mut self.usage, inode, Usage { inodes, bytes })
     }
 
     /// `number` if that quota still exists, otherwise 0.

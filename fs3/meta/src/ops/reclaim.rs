@@ -2,7 +2,7 @@
 //!
 //! Data have two kinds of reference. Shared data have holder records, which are checked here. Unshared data have exactly one
 //! owner and no index, so that creating a file writes no extra record. The caller is either that owner, which drops its
-//! reference in the same transaction, or has proof from a [census](crate::maintenance::census) that there is no owner.
+//! reference in the same transaction, or has proof from a [census](crate::maintenance) that there is no owner.
 
 use crate::error::MetaError;
 use crate::op::Op;

@@ -2,9 +2,9 @@
 
 use super::coding::{codings, discard};
 use super::{reclaim, restored};
-use crate::data::retention::Cutoffs;
 use crate::error::MetaError;
-use crate::op::{Op, PAGE};
+use crate::op::Op;
+use crate::scan::PAGE;
 use crate::schema::{DroppedRecord, InodeRecord, keys};
 use firefly_types::InodeId;
 use fs3_core::coding::is_coded;
@@ -65,7 +65,7 @@ pub(crate) fn take_back(
     inode: &mut InodeRecord,
     data: Data,
     may_swap: bool,
-    cutoffs: &Cutoffs,
+    is_in_backup: impl Fn(u64) -> bool,
 ) -> Result<bool, MetaError> {
     let held: Vec<Span> =
         inode.shares.iter().filter(|share| share.data == data).map(|share| share.span).collect();
@@ -81,8 +81,7 @@ pub(crate) fn take_back(
     for (key, value) in &dropped {
         // The garbage worker may be deleting such chunks, also after the file has written them again.
         let is_unneeded = |span: &Span| !uncovered(*span, held.iter().copied()).is_empty();
-        if cutoffs.is_in_backup(keys::dropped_at(key)?)
-            || DroppedRecord::decode(value)?.spans.iter().any(is_unneeded)
+        if is_in_backup(keys::dropped_at(key)?) || DroppedRecord::decode(value)?.spans.iter().any(is_unneeded)
         {
             return Ok(false);
         }

@@ -5,7 +5,8 @@ use super::link::removable;
 use super::trash;
 use crate::delegation::MAX_REMOVED_ATTRIBUTES;
 use crate::error::MetaError;
-use crate::op::{Op, PAGE};
+use crate::op::Op;
+use crate::scan::PAGE;
 use crate::schema::{DentryRecord, Kind, keys};
 use firefly_types::InodeId;
 

@@ -250,6 +250,12 @@ pub fn client_session_id(key: &[u8]) -> Result<u64, MetaError> {
     number(key, 10, "client session key")
 }
 
+/// Decodes the value of [`client_session`].
+pub(crate) fn client_session_inode(value: &[u8]) -> Result<InodeId, MetaError> {
+    let inode = value.try_into().map(u64::from_be_bytes).map(InodeId);
+    inode.map_err(|_| MetaError::Corrupt { what: "client session", why: format!("{} bytes", value.len()) })
+}
+
 /// What is known of a client.
 pub fn client(id: ClientId) -> Vec<u8> {
     key(tag::CLIENT, &[&id.0.to_be_bytes()])
