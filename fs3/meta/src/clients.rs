@@ -11,7 +11,7 @@ use crate::gate::{self, client_record};
 use crate::perm::Cred;
 use crate::readers::{BRIEF, BRIEF_READERS};
 use crate::scan::{PAGE, Scan};
-use crate::schema::{ClientRecord, InodeRecord, Kind, LaneRecord, SessionRecord, Tally, keys};
+use crate::schema::{ClientRecord, InodeRecord, Kind, LaneRecord, Tally, keys};
 use crate::txn::{Effects, Transactor};
 use firefly_store::transact;
 use firefly_types::{ClientId, Nanos, SessionEpoch};
@@ -165,8 +165,7 @@ impl Clients {
                 for (key, value) in &page {
                     let session = keys::client_session_id(key)?;
                     let inode = keys::client_session_inode(value)?;
-                    let Some(bytes) = op.tx.get(&keys::session(inode, session))? else { continue };
-                    let record = SessionRecord::decode(&bytes)?;
+                    let Some(record) = op.session(inode, session)? else { continue };
                     if record.epoch > epoch {
                         continue;
                     }

@@ -4,7 +4,7 @@
 use crate::caller::Caller;
 use crate::delegation::{self, batch};
 use crate::error::MetaError;
-use crate::limits::{MAX_REQUEST, MAX_SET_XATTR_REQUEST, check_number};
+use crate::limits::{MAX_REQUEST, MAX_SET_XATTR_REQUEST, check_limit, check_number};
 use crate::ops::acl::AclKind;
 use crate::ops::dir_attr::DirAttr;
 use crate::ops::open::Written;
@@ -236,11 +236,9 @@ pub(crate) fn decode<M: Message + Default>(head: &[u8]) -> Result<M, MetaError> 
 
 /// Looks at a request.
 pub(crate) fn look(number: u16, head: &[u8], key: Option<&Arc<VerifiedKey>>) -> Result<Asked, MetaError> {
-    if head.len() > limit(number) {
-        let (got, most) = (head.len() as u64, limit(number) as u64);
-        return Err(MetaError::TooLarge { what: "a request size", got, most });
-    }
+    check_limit("a request size", head.len(), limit(number))?;
     let question = |caller, question| Ok(Asked::Question(Caller::from_wire(caller, key)?, question));
+    let caching = |caller, caching| Ok(Asked::Caching(Caller::from_wire(caller, key)?, caching));
     let change = |caller, change| {
         let caller = Caller::from_wire(caller, key)?;
         caller.need_sequence()?;
@@ -450,33 +448,27 @@ pub(crate) fn look(number: u16, head: &[u8], key: Option<&Arc<VerifiedKey>>) -> 
         }
         method::WATCH => {
             let mut r: wire::WatchRequest = decode(head)?;
-            Ok(Asked::Caching(Caller::from_wire(r.caller.take(), key)?, Caching::Watch(r)))
+            caching(r.caller.take(), Caching::Watch(r))
         }
         method::RECALLED => {
             let r: wire::RecalledRequest = decode(head)?;
-            Ok(Asked::Caching(
-                Caller::from_wire(r.caller, key)?,
-                Caching::Recalled { ids: r.ids, open: r.open },
-            ))
+            caching(r.caller, Caching::Recalled { ids: r.ids, open: r.open })
         }
         method::NUMBERS => {
             let r: wire::NumbersRequest = decode(head)?;
-            Ok(Asked::Caching(Caller::from_wire(r.caller, key)?, Caching::Numbers))
+            caching(r.caller, Caching::Numbers)
         }
         method::RESERVE => {
             let mut r: wire::ReserveRequest = decode(head)?;
-            Ok(Asked::Caching(Caller::from_wire(r.caller.take(), key)?, Caching::Reserve(r)))
+            caching(r.caller.take(), Caching::Reserve(r))
         }
         method::PENDING_FREE => {
             let r: wire::PendingFreeRequest = decode(head)?;
-            Ok(Asked::Caching(Caller::from_wire(r.caller, key)?, Caching::PendingFree))
+            caching(r.caller, Caching::PendingFree)
         }
         method::HOLD => {
             let r: wire::HoldRequest = decode(head)?;
-            Ok(Asked::Caching(
-                Caller::from_wire(r.caller, key)?,
-                Caching::Hold { inode: InodeId(r.inode_id), serial: r.serial },
-            ))
+            caching(r.caller, Caching::Hold { inode: InodeId(r.inode_id), serial: r.serial })
         }
         _ => Err(MetaError::Unsupported(format!("the metadata service has no method {number:#06x}"))),
     }

@@ -259,6 +259,14 @@ impl MetaError {
     }
 }
 
+/// Turns [`MetaError::NoInode`] into `None`.
+pub(crate) fn if_exists<T>(result: Result<T, MetaError>) -> Result<Option<T>, MetaError> {
+    match result {
+        Err(MetaError::NoInode(_)) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
 fn shown(of: Limited) -> String {
     match of {
         Limited::Directory(inode) => format!("directory {inode}"),

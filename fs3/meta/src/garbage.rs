@@ -3,41 +3,26 @@
 use crate::error::MetaError;
 use crate::maintenance::collector::{MAX_GROUP_FILES, MAX_INLINE_PER_PASS};
 use crate::meta::Meta;
-use firefly_control::{Activity, Report, Status, Worker};
-use firefly_types::{Backoff, lock};
-use std::sync::{Arc, Mutex};
+use crate::worker::WorkerStatus;
+use firefly_control::{Activity, Report, Status};
+use firefly_types::Backoff;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 pub use crate::chunk_store::{ChunkRemover, ClusterChunks, Garbage, Removed};
 pub use crate::maintenance::collector::Pass;
 
-/// The worker, as people see it: by its last pass.
-struct Collector;
-
-impl Worker<Mutex<Pass>> for Collector {
-    fn name(&self) -> &'static str {
-        "garbage"
-    }
-
-    fn throttle(&self, _: &Mutex<Pass>) -> String {
-        format!("{MAX_GROUP_FILES} files at a time, 50% duty cycle")
-    }
-
-    fn status(&self, last: &Mutex<Pass>) -> Status {
-        let Pass { young, failed, .. } = *lock(last);
-        let (activity, detail) = match (failed, young) {
-            (0, 0) => return Status::idle("no deleted file has data left"),
-            (0, _) => {
-                (Activity::Working, format!("{young} deleted files are waiting for the deletion delay"))
-            }
-            _ => (
-                Activity::Blocked,
-                format!("the data of {failed} deleted files stays until their storage servers respond"),
-            ),
-        };
-        Status { activity, done: 0, total: failed + young, detail }
-    }
+fn status(Pass { young, failed, .. }: Pass) -> Status {
+    let (activity, detail) = match (failed, young) {
+        (0, 0) => return Status::idle("no deleted file has data left"),
+        (0, _) => (Activity::Working, format!("{young} deleted files are waiting for the deletion delay")),
+        _ => (
+            Activity::Blocked,
+            format!("the data of {failed} deleted files stays until their storage servers respond"),
+        ),
+    };
+    Status { activity, done: 0, total: failed + young, detail }
 }
 
 /// Goes through the queue whenever something is put into it, and now and then, until `stop`.
@@ -49,8 +34,8 @@ pub async fn run(
     report: Arc<Report>,
     stop: CancellationToken,
 ) {
-    let last = Arc::new(Mutex::new(Pass::default()));
-    report.add_worker(Collector, &last);
+    let throttle = format!("{MAX_GROUP_FILES} files at a time, 50% duty cycle");
+    let worker = WorkerStatus::register(&report, "garbage", throttle, status(Pass::default()));
     let [files, removed] = ["removed files without data", "chunks removed"].map(|name| report.counter(name));
     let (mut failures, mut failing_since) = (0, Instant::now());
     loop {
@@ -71,7 +56,7 @@ pub async fn run(
             Ok(pass) => {
                 files.add(pass.removed);
                 removed.add(pass.chunks);
-                *lock(&last) = pass;
+                worker.set(status(pass));
                 pass.failed > 0
             }
             Err(error) => {

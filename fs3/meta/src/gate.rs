@@ -3,6 +3,7 @@
 
 use crate::caller::Caller;
 use crate::error::MetaError;
+use crate::schema::codec::fixed;
 use crate::schema::{ClientRecord, LaneRecord, LaneReply, Tally, keys};
 use firefly_store::Txn;
 use firefly_types::ClientId;
@@ -29,13 +30,7 @@ pub(crate) fn pass(tx: &mut Txn, caller: &Caller, is_change: bool) -> Result<(),
     }
     let Some((job, got)) = caller.attempt else { return Ok(()) };
     let key = keys::job(job);
-    let known =
-        match tx.get(&key)? {
-            Some(bytes) => bytes.as_slice().try_into().map(u32::from_be_bytes).map_err(|_| {
-                MetaError::Corrupt { what: "job attempt", why: format!("{} bytes", bytes.len()) }
-            })?,
-            None => 0,
-        };
+    let known = tx.get(&key)?.map_or(Ok(0), |bytes| fixed("job attempt", &bytes).map(u32::from_be_bytes))?;
     if got < known {
         return Err(MetaError::StaleAttempt { job, got, known });
     }

@@ -4,6 +4,7 @@
 
 use crate::clock::{Clock, WallClock};
 use crate::error::MetaError;
+use crate::schema::codec::fixed;
 use crate::schema::keys;
 use firefly_store::{Kv, Txn, transact};
 use firefly_types::{DataId, InodeId, lock};
@@ -75,9 +76,7 @@ impl Pool {
 /// A stored counter; `None` if it was never written. Of a pool, it is the first number that is in no batch yet.
 pub(crate) fn read_counter(tx: &mut Txn, name: &str) -> Result<Option<u64>, MetaError> {
     let Some(bytes) = tx.get(&keys::counter(name))? else { return Ok(None) };
-    let number = bytes.as_slice().try_into().map(u64::from_be_bytes);
-    let odd = |_| MetaError::Corrupt { what: "counter", why: format!("{} bytes", bytes.len()) };
-    number.map(Some).map_err(odd)
+    Ok(Some(u64::from_be_bytes(fixed("counter", &bytes)?)))
 }
 
 /// Stores a counter.

@@ -44,8 +44,13 @@ pub const MAX_SET_XATTR_REQUEST: usize = MAX_XATTR_VALUE + (16 << 10);
 
 /// Whether a request is about so many names or files at most as one may be.
 pub(crate) fn check_number(what: &'static str, got: usize) -> Result<(), MetaError> {
-    if got > MAX_AT_ONCE {
-        return Err(MetaError::TooLarge { what, got: got as u64, most: MAX_AT_ONCE as u64 });
+    check_limit(what, got, MAX_AT_ONCE)
+}
+
+/// Refuses a size or count above `limit`.
+pub(crate) fn check_limit(what: &'static str, got: usize, limit: usize) -> Result<(), MetaError> {
+    if got > limit {
+        return Err(MetaError::TooLarge { what, got: got as u64, most: limit as u64 });
     }
     Ok(())
 }

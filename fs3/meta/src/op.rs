@@ -11,6 +11,7 @@ use crate::ops::{acl, coding, reclaim, restored, sharing};
 use crate::perm::Cred;
 use crate::readers::{BRIEF_READERS, Leaving, brief_session};
 use crate::scan::PAGE;
+use crate::schema::codec::fixed;
 use crate::schema::{
     DentryRecord, DirTimes, FileLayout, InodeRecord, Kind, Limited, Lists, SessionRecord, Stamp, Tally, keys,
 };
@@ -201,10 +202,7 @@ impl<'a> Op<'a> {
 
     fn dir_links(&mut self, dir: InodeId) -> Result<u32, MetaError> {
         let Some(bytes) = self.tx.get(&keys::dir_links(dir))? else { return Ok(0) };
-        bytes.as_slice().try_into().map(u32::from_be_bytes).map_err(|_| MetaError::Corrupt {
-            what: "directory link count",
-            why: format!("{} bytes", bytes.len()),
-        })
+        fixed("directory link count", &bytes).map(u32::from_be_bytes)
     }
 
     /// Directories in `dir` became one more or one fewer.
@@ -260,14 +258,17 @@ impl<'a> Op<'a> {
         Ok(self.tx.range(&from, &to, 1)?.is_empty())
     }
 
+    pub(crate) fn session(&mut self, id: InodeId, session: u64) -> Result<Option<SessionRecord>, MetaError> {
+        self.tx.get(&keys::session(id, session))?.map(|bytes| SessionRecord::decode(&bytes)).transpose()
+    }
+
     /// The open sessions on a file.
     pub(crate) fn sessions(&mut self, id: InodeId) -> Result<Vec<(Vec<u8>, SessionRecord)>, MetaError> {
-        let (from, to) = keys::sessions(id);
-        self.all(from, to)?.into_iter().map(|(k, v)| Ok((k, SessionRecord::decode(&v)?))).collect()
+        self.all(keys::sessions(id))?.into_iter().map(|(k, v)| Ok((k, SessionRecord::decode(&v)?))).collect()
     }
 
     /// Everything in a range, page by page.
-    pub(crate) fn all(&mut self, mut from: Vec<u8>, to: Vec<u8>) -> Result<Pairs, MetaError> {
+    pub(crate) fn all(&mut self, (mut from, to): keys::KeyRange) -> Result<Pairs, MetaError> {
         let mut all = Vec::new();
         loop {
             let page = self.tx.range(&from, &to, PAGE)?;
@@ -457,8 +458,7 @@ impl<'a> Op<'a> {
         } else {
             self.end_backlinks(inode.id)?;
         }
-        let (from, to) = keys::xattrs(inode.id);
-        for (key, _) in self.all(from, to)? {
+        for (key, _) in self.all(keys::xattrs(inode.id))? {
             self.tx.delete(&key);
             self.removed_attributes += 1;
         }

@@ -77,6 +77,10 @@ impl Cred {
         self.uid == 0
     }
 
+    pub(crate) fn need_root(&self, wanted: &'static str) -> Result<(), MetaError> {
+        if self.is_root() { Ok(()) } else { Err(MetaError::Permission { uid: self.uid, wanted }) }
+    }
+
     pub(crate) fn in_group(&self, gid: u32) -> bool {
         self.gid == gid || self.groups.contains(&gid)
     }

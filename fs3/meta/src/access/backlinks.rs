@@ -67,8 +67,7 @@ impl Op<'_> {
             let last = self.tx.get(&keys::last_directory(inode.id))?;
             return last.iter().map(|bytes| keys::last_directory_value(bytes)).collect();
         }
-        let (from, to) = keys::backlinks(inode.id);
-        let links = self.all(from, to)?;
+        let links = self.all(keys::backlinks(inode.id))?;
         let mut parents =
             links.iter().map(|(key, _)| keys::backlink_parent(key)).collect::<Result<Vec<_>, _>>()?;
         parents.dedup();

@@ -12,7 +12,7 @@ pub(crate) mod backlinks;
 
 use crate::caller::Caller;
 use crate::door::{Caching, Change, Question, decode};
-use crate::error::MetaError;
+use crate::error::{MetaError, if_exists};
 use crate::ids::BATCH;
 use crate::limits::MAX_DEPTH;
 use crate::op::{Op, ROOT};
@@ -66,10 +66,7 @@ impl<'a> Op<'a> {
     fn reaches_into(&mut self, grant: &KeyGrant, id: InodeId) -> Result<bool, MetaError> {
         let (mut path, mut at) = (Vec::new(), id);
         while !self.reachable_dirs.contains(&at) {
-            let dir = match self.directory(at) {
-                Err(MetaError::NoInode(_)) => return Ok(false),
-                dir => dir?,
-            };
+            let Some(dir) = if_exists(self.directory(at))? else { return Ok(false) };
             // Any other key could name a user who may search it.
             if matches!(grant.users, KeyUsers::One { .. }) && !self.cred.has(&dir, Right::Execute) {
                 return Ok(false);
@@ -92,10 +89,7 @@ impl<'a> Op<'a> {
         let Some(grant) = self.grant().filter(|grant| is_confined(grant) && grant.root != id) else {
             return Ok(true);
         };
-        let inode = match self.stored(id) {
-            Err(MetaError::NoInode(_)) => return Ok(true),
-            inode => inode?,
-        };
+        let Some(inode) = if_exists(self.stored(id))? else { return Ok(true) };
         let parents = match inode.kind {
             Kind::Directory if id == ROOT => Vec::new(),
             Kind::Directory => vec![inode.parent],

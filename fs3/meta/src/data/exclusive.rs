@@ -3,7 +3,7 @@
 
 use super::FileData;
 use crate::caller::Caller;
-use crate::error::MetaError;
+use crate::error::{MetaError, if_exists};
 use crate::lease::holds::{Holder, Standing};
 use crate::lease::recalls::{Claim, Liveness};
 use crate::op::{ANSWERS, Op};
@@ -99,12 +99,10 @@ impl FileData {
         claim: &mut Claim,
     ) -> Result<Option<(InodeRecord, bool)>, MetaError> {
         let step = |op: &mut Op<'_>| {
-            let mut inode = match op.inode(id) {
-                Ok(inode) if inode.kind == Kind::File => inode,
-                Ok(_) => return Err(MetaError::Invalid(format!("{id} is not a file"))),
-                Err(MetaError::NoInode(_)) => return Ok(None),
-                Err(error) => return Err(error),
-            };
+            let Some(mut inode) = if_exists(op.inode(id))? else { return Ok(None) };
+            if inode.kind != Kind::File {
+                return Err(MetaError::Invalid(format!("{id} is not a file")));
+            }
             op.claim.take_data(id);
             op.stop_writers(&mut inode, false)?;
             let tail = op.has_tail(&inode)?;

@@ -18,7 +18,7 @@ use crate::limits::check_number;
 use crate::op::Op;
 use crate::ops::{names, trash};
 use crate::perm::Right;
-use crate::schema::{Kind, SessionRecord, Stamp, keys};
+use crate::schema::{Kind, Stamp};
 use firefly_proto::meta::{HoldNamesReply, RemoveNamesReply, RemoveNamesRequest};
 use firefly_types::InodeId;
 use fs3_core::leases::LEASE;
@@ -87,9 +87,7 @@ pub(crate) fn mark_unvisited(reply: &mut HoldNamesReply, is_unvisited: &impl Fn(
 pub(crate) fn need(op: &mut Op<'_>, dir: InodeId, session: u64) -> Result<(), MetaError> {
     let holder = match session {
         0 => op.sessions(dir)?.pop().map(|(_, session)| session),
-        _ => {
-            op.tx.get(&keys::session(dir, session))?.map(|bytes| SessionRecord::decode(&bytes)).transpose()?
-        }
+        _ => op.session(dir, session)?,
     };
     if holder.is_some_and(|holder| holder.client == op.client) && op.claim.standing() != Standing::Fenced {
         return Ok(());

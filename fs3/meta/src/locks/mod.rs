@@ -14,8 +14,9 @@ use crate::clock::Clock;
 use crate::door::decode;
 use crate::error::MetaError;
 use crate::gate;
-use crate::limits::MAX_REQUEST;
+use crate::limits::{MAX_REQUEST, check_limit};
 use crate::scan::PAGE;
+use crate::schema::codec::fixed;
 use crate::schema::keys;
 use firefly_proto::meta as wire;
 use firefly_proto::methods::locks as method;
@@ -71,10 +72,7 @@ pub(crate) struct Locks {
 }
 
 fn number(value: Option<Vec<u8>>) -> Result<Option<u64>, MetaError> {
-    let Some(bytes) = value else { return Ok(None) };
-    let number = bytes.as_slice().try_into().map(u64::from_be_bytes);
-    let corrupt = |_| MetaError::Corrupt { what: "lock record", why: format!("{} bytes", bytes.len()) };
-    number.map(Some).map_err(corrupt)
+    value.map(|bytes| fixed("lock record", &bytes).map(u64::from_be_bytes)).transpose()
 }
 
 impl State {
@@ -129,10 +127,7 @@ impl Locks {
         head: &[u8],
         authorize: impl FnOnce() -> Result<(), MetaError>,
     ) -> Result<Vec<u8>, MetaError> {
-        if head.len() > MAX_REQUEST {
-            let (got, most) = (head.len() as u64, MAX_REQUEST as u64);
-            return Err(MetaError::TooLarge { what: "a request size", got, most });
-        }
+        check_limit("a request size", head.len(), MAX_REQUEST)?;
         authorize()?;
         Ok(match number {
             method::JOIN => {

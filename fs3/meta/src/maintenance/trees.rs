@@ -2,6 +2,7 @@
 //! bounded steps. Progress is stored, so a new leader resumes the work.
 
 use crate::error::MetaError;
+use crate::limits::check_limit;
 use crate::op::Op;
 use crate::ops::acl::with_acl;
 use crate::ops::tree::{Survey, delete_page};
@@ -61,10 +62,7 @@ pub(crate) async fn survey(
                 dirs.extend((entry.kind == Kind::Directory).then_some(entry.inode));
             }
             survey.names += page.len() as u64;
-            if survey.preconditions.len() > MAX_PRECONDITIONS {
-                let (got, most) = (survey.preconditions.len() as u64, MAX_PRECONDITIONS as u64);
-                return Err(MetaError::TooLarge { what: "a directory tree", got, most });
-            }
+            check_limit("a directory tree", survey.preconditions.len(), MAX_PRECONDITIONS)?;
             drop(tx);
             tokio::task::yield_now().await;
         }

@@ -1,7 +1,7 @@
 //! Changing an inode's attributes, by the rules of chmod, chown, utimensat and truncate.
 
 use super::{acl, inline, sharing};
-use crate::error::MetaError;
+use crate::error::{MetaError, if_exists};
 use crate::ids;
 use crate::limits::MAX_LENGTH;
 use crate::op::Op;
@@ -210,10 +210,7 @@ fn set_owner(op: &mut Op<'_>, inode: &mut InodeRecord, change: &Change) -> Resul
 pub(crate) fn accessed(op: &mut Op<'_>, ids: &[u64]) -> Result<(), MetaError> {
     let time = |stamp: Stamp| (stamp.seconds, stamp.nanos);
     for id in ids.iter().copied().map(InodeId) {
-        let mut inode = match op.stored(id) {
-            Err(MetaError::NoInode(_)) => continue,
-            inode => inode?,
-        };
+        let Some(mut inode) = if_exists(op.stored(id))? else { continue };
         // Many nodes read a data set at once.
         if access::is_due(time(inode.atime), time(inode.mtime), time(inode.ctime), time(op.now))
             && op.reaches(id)?

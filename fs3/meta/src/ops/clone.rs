@@ -2,7 +2,7 @@
 
 use super::attr::{may_write, note_truncation};
 use super::{coding, inherit, inline, names, sharing};
-use crate::error::MetaError;
+use crate::error::{MetaError, if_exists};
 use crate::ids::Numbers;
 use crate::limits::check_number;
 use crate::op::{ANSWERS, Op};
@@ -60,13 +60,9 @@ pub(crate) fn clone(op: &mut Op<'_>, wanted: &Copies, numbers: &[Numbers]) -> Re
         if op.entry(dir.id, name)?.is_some() {
             return Err(MetaError::exists(dir.id, name));
         }
-        let mut from = match op.inode(*original) {
-            Ok(inode) if inode.nlink > 0 => inode,
-            Ok(_) | Err(MetaError::NoInode(_)) => {
-                inode_ids.push(0);
-                continue;
-            }
-            Err(error) => return Err(error),
+        let Some(mut from) = if_exists(op.inode(*original))?.filter(|inode| inode.nlink > 0) else {
+            inode_ids.push(0);
+            continue;
         };
         let mut copy = new_like(op, &from, &dir, numbers.0)?;
         bytes += copy_attributes(op, &from, &copy)?;
@@ -112,8 +108,8 @@ fn new_like(
     if from.kind != Kind::Symlink {
         op.cred.need(from, Right::Read)?;
     }
-    if matches!(from.kind, Kind::CharDevice | Kind::BlockDevice) && !op.cred.is_root() {
-        return Err(MetaError::Permission { uid: op.cred.uid, wanted: "create a device node" });
+    if matches!(from.kind, Kind::CharDevice | Kind::BlockDevice) {
+        op.cred.need_root("create a device node")?;
     }
     let keeps_owner = op.cred.is_root() || (op.cred.uid == from.uid && op.cred.in_group(from.gid));
     let (uid, gid, mode) = if keeps_owner {
@@ -144,9 +140,8 @@ fn new_like(
 
 /// Returns the number of bytes copied.
 fn copy_attributes(op: &mut Op<'_>, from: &InodeRecord, to: &InodeRecord) -> Result<usize, MetaError> {
-    let (first, end) = keys::xattrs(from.id);
     let mut bytes = 0;
-    for (key, value) in op.all(first, end)? {
+    for (key, value) in op.all(keys::xattrs(from.id))? {
         let name = keys::xattr_name(&key)?;
         // Only root may set these.
         if name.starts_with(b"trusted.") && !op.cred.is_root() {

@@ -4,7 +4,7 @@
 use super::clone::freeze;
 use super::sharing::{has_other_holder, refer};
 use super::{reclaim, restored};
-use crate::error::MetaError;
+use crate::error::{MetaError, if_exists};
 use crate::layout::ClusterLayout;
 use crate::op::Op;
 use crate::scan::PAGE;
@@ -111,14 +111,13 @@ pub(crate) fn begin(
     if op.tx.get(&key)?.is_none() {
         return Ok(Next::Done);
     }
-    let mut inode = match op.inode(id) {
-        Ok(inode) if inode.kind == Kind::Directory => return Ok(Next::Directory),
-        Err(MetaError::NoInode(_)) => {
-            op.tx.delete(&key);
-            return Ok(Next::Done);
-        }
-        found => found?,
+    let Some(mut inode) = if_exists(op.inode(id))? else {
+        op.tx.delete(&key);
+        return Ok(Next::Done);
     };
+    if inode.kind == Kind::Directory {
+        return Ok(Next::Directory);
+    }
     if op.sessions(id)?.iter().any(|(_, session)| session.write) || !is_idle(&inode, op.now, idle) {
         return Ok(Next::Later);
     }
@@ -162,12 +161,9 @@ pub(crate) fn finish(op: &mut Op<'_>, job: &Job) -> Result<bool, MetaError> {
         discard(op, job.data, &job.coded)?;
         return Ok(false);
     }
-    let mut inode = match op.inode(job.file.id) {
-        Err(MetaError::NoInode(_)) => {
-            discard(op, job.data, &job.coded)?;
-            return Ok(false);
-        }
-        found => found?,
+    let Some(mut inode) = if_exists(op.inode(job.file.id))? else {
+        discard(op, job.data, &job.coded)?;
+        return Ok(false);
     };
     // The file may have taken its data back and changed them in place, or it may have been cloned.
     let is_replaceable = inode.truncates == job.file.truncates && {
@@ -197,13 +193,9 @@ pub(crate) fn discard(op: &mut Op<'_>, data: DataId, coded: &Coded) -> Result<()
 /// Applies a directory's coding scheme to one page of its files. Returns the cursor for the next page, or
 /// `None` at the end.
 pub(crate) fn apply_scheme(op: &mut Op<'_>, id: InodeId, after: &[u8]) -> Result<Option<Vec<u8>>, MetaError> {
-    let dir = match op.directory(id) {
-        Ok(dir) => dir,
-        Err(MetaError::NoInode(_)) => {
-            op.tx.delete(&keys::uncoded(id));
-            return Ok(None);
-        }
-        Err(error) => return Err(error),
+    let Some(dir) = if_exists(op.directory(id))? else {
+        op.tx.delete(&keys::uncoded(id));
+        return Ok(None);
     };
     op.settle_names(id)?;
     let (first, end) = keys::dentries(id);

@@ -155,8 +155,8 @@ pub(crate) fn create(
         return existing(op, new, entry.inode, fresh.session);
     }
     op.cred.need(&dir, Right::Write)?;
-    if matches!(new.kind, Kind::CharDevice | Kind::BlockDevice) && !op.cred.is_root() {
-        return Err(MetaError::Permission { uid: op.cred.uid, wanted: "create a device node" });
+    if matches!(new.kind, Kind::CharDevice | Kind::BlockDevice) {
+        op.cred.need_root("create a device node")?;
     }
     let (gid, mode) = for_new(op.cred, &dir, new.kind, new.mode);
     let mut inode = op.new_inode(fresh.inode, new.kind, op.cred.uid, gid, mode);

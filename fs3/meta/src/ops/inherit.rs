@@ -6,7 +6,7 @@
 //! hold for the whole tree from the commit of the move.
 
 use super::coding;
-use crate::error::MetaError;
+use crate::error::{MetaError, if_exists};
 use crate::limits::MAX_DEPTH;
 use crate::op::{Op, ROOT};
 use crate::scan::PAGE;
@@ -15,14 +15,6 @@ use firefly_types::InodeId;
 
 fn marker(op: &mut Op<'_>, dir: InodeId) -> Result<Settings, MetaError> {
     op.tx.get(&keys::inherited(dir))?.map_or(Ok(Settings::default()), |bytes| Settings::decode(&bytes))
-}
-
-/// `None`: the directory was removed, or is in the trash.
-pub(crate) fn existing(op: &mut Op<'_>, dir: InodeId) -> Result<Option<InodeRecord>, MetaError> {
-    match op.directory(dir) {
-        Err(MetaError::NoInode(_)) => Ok(None),
-        found => found.map(Some),
-    }
 }
 
 /// The settings that the worker has yet to bring down to `dir`.
@@ -39,7 +31,7 @@ fn pending(op: &mut Op<'_>, dir: &InodeRecord) -> Result<Settings, MetaError> {
             break;
         }
         pending = pending.or(marker(op, parent)?.except(nearer));
-        let Some(above) = existing(op, parent)? else { break };
+        let Some(above) = if_exists(op.directory(parent))? else { break };
         (nearer, at, parent) = (nearer.or(Settings::of(&above)), above.id, above.parent);
     }
     Ok(pending)
@@ -74,7 +66,7 @@ pub(crate) fn settings_in(
     dir: &InodeRecord,
     to: &InodeRecord,
 ) -> Result<Settings, MetaError> {
-    let old = existing(op, dir.parent)?.map(|parent| effective(op, &parent)).transpose()?;
+    let old = if_exists(op.directory(dir.parent))?.map(|parent| effective(op, &parent)).transpose()?;
     Ok(effective(op, dir)?.moved(old.unwrap_or_default(), effective(op, to)?))
 }
 
@@ -140,7 +132,7 @@ pub(crate) struct Cursor {
 pub(crate) fn push_down(op: &mut Op<'_>, dir: InodeId, cursor: &Cursor) -> Result<Option<Cursor>, MetaError> {
     let marker = marker(op, dir)?;
     // The previous release ignores markers. After a rollback it may have turned a setting off again.
-    let turned_off = existing(op, dir)?.map(|dir| marker.except(Settings::of(&dir)));
+    let turned_off = if_exists(op.directory(dir))?.map(|dir| marker.except(Settings::of(&dir)));
     let settings = marker.except(turned_off.unwrap_or_default());
     let (first, end) = keys::dentries(dir);
     // Another move may have added a setting, which the earlier pages lack.

@@ -5,8 +5,8 @@
 //! interrupted move count as a tail.
 
 use super::sharing;
-use crate::error::MetaError;
-use crate::limits::{MAX_PREFETCH_BYTES, MAX_SMALL};
+use crate::error::{MetaError, if_exists};
+use crate::limits::{MAX_PREFETCH_BYTES, MAX_SMALL, check_limit};
 use crate::op::{ANSWERS, Op};
 use crate::perm::Right;
 use crate::readers::BRIEF_READERS;
@@ -21,10 +21,7 @@ pub(crate) fn check(small: Small) -> Result<SmallRecord, MetaError> {
     if data.is_empty() {
         return Err(MetaError::Invalid("inline data must not be empty".into()));
     }
-    if data.len() > MAX_SMALL {
-        let (got, most) = (data.len() as u64, MAX_SMALL as u64);
-        return Err(MetaError::TooLarge { what: "an inline data size", got, most });
-    }
+    check_limit("an inline data size", data.len(), MAX_SMALL)?;
     if payload_crc(&data) != crc32c {
         return Err(MetaError::Unavailable("the inline data was corrupted in transit: send it again".into()));
     }
@@ -77,10 +74,7 @@ pub(crate) fn get(op: &mut Op<'_>, inode: &InodeRecord) -> Result<Option<SmallRe
 pub(crate) fn read_many(op: &mut Op<'_>, ids: &[u64]) -> Result<ReadInlineReply, MetaError> {
     let (mut files, mut bytes) = (Vec::new(), 0);
     for id in ids {
-        let inode = match op.stored(InodeId(*id)) {
-            Err(MetaError::NoInode(_)) => continue,
-            inode => inode?,
-        };
+        let Some(inode) = if_exists(op.stored(InodeId(*id)))? else { continue };
         if op.cred.has(&inode, Right::Read)
             && op.reaches(inode.id)?
             && let Some(small) = get(op, &inode)?

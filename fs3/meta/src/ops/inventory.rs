@@ -21,17 +21,15 @@ const MAX_REPLY_BYTES: usize = 256 << 10;
 /// A page of files ends after so many bytes of inline data were read.
 const MAX_INLINE_BYTES: u64 = 4 << 20;
 
-fn need_root(op: &Op<'_>) -> Result<(), MetaError> {
-    let wanted = "check the file system";
-    if op.cred.is_root() { Ok(()) } else { Err(MetaError::Permission { uid: op.cred.uid, wanted }) }
-}
+/// The operation, for a permission error.
+const CHECK: &str = "check the file system";
 
 /// One page of regular files.
 pub(crate) fn files(
     op: &mut Op<'_>,
     request: &wire::ListFilesRequest,
 ) -> Result<wire::ListFilesReply, MetaError> {
-    need_root(op)?;
+    op.cred.need_root(CHECK)?;
     let limit = if request.limit == 0 { MAX_RECORDS } else { MAX_RECORDS.min(request.limit as usize) };
     let from = keys::after(&keys::inode(InodeId(request.after)));
     let page = op.tx.snapshot_range(&from, &keys::inodes().1, limit)?;
@@ -91,7 +89,7 @@ fn complete(op: &mut Op<'_>, inode: &mut InodeRecord, check_inline: bool) -> Res
 /// The files from `first` to `last` that are open for writing.
 fn written(op: &mut Op<'_>, first: InodeId, last: InodeId) -> Result<BTreeSet<InodeId>, MetaError> {
     let mut written = BTreeSet::new();
-    for (key, value) in op.all(keys::sessions(first).0, keys::sessions(last).1)? {
+    for (key, value) in op.all((keys::sessions(first).0, keys::sessions(last).1))? {
         if SessionRecord::decode(&value)?.write {
             written.insert(keys::inode_number(&key)?);
         }
@@ -101,13 +99,13 @@ fn written(op: &mut Op<'_>, first: InodeId, last: InodeId) -> Result<BTreeSet<In
 
 /// The files from `first` to `last` that may have bytes past their length.
 fn tails(op: &mut Op<'_>, first: InodeId, last: InodeId) -> Result<BTreeSet<InodeId>, MetaError> {
-    let found = op.all(keys::tail(first), keys::after(&keys::tail(last)))?;
+    let found = op.all((keys::tail(first), keys::after(&keys::tail(last))))?;
     found.iter().map(|(key, _)| keys::tail_inode(key)).collect()
 }
 
 /// One page of names. The trash follows the directory entries because its keys sort after theirs.
 pub(crate) fn names(op: &mut Op<'_>, cursor: &[u8]) -> Result<wire::ListNamesReply, MetaError> {
-    need_root(op)?;
+    op.cred.need_root(CHECK)?;
     let trash = keys::whole_trash();
     let is_in_trash = cursor >= trash.0.as_slice();
     let (first, end) = if is_in_trash { trash.clone() } else { keys::all_dentries() };
@@ -143,7 +141,7 @@ pub(crate) fn referenced(
     op: &mut Op<'_>,
     candidates: &[wire::DataGeneration],
 ) -> Result<wire::FindReferencedReply, MetaError> {
-    need_root(op)?;
+    op.cred.need_root(CHECK)?;
     let mut reply = wire::FindReferencedReply::default();
     for candidate in candidates {
         let data = (DataId(candidate.data_id), Generation(candidate.generation));

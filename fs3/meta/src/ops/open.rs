@@ -12,7 +12,7 @@ use crate::error::MetaError;
 use crate::limits::MAX_LENGTH;
 use crate::op::{ANSWERS, Op};
 use crate::perm::{Right, without_set_id};
-use crate::schema::{InodeRecord, Kind, SessionRecord, SmallRecord, Stamp, keys};
+use crate::schema::{InodeRecord, Kind, SmallRecord, Stamp};
 use firefly_proto::meta::{self as wire, CloseRequest, OpenReply, OpenRequest, Opened, SyncRequest};
 use firefly_types::InodeId;
 
@@ -167,11 +167,7 @@ pub(crate) fn close(
     written: &Written,
 ) -> Result<InodeRecord, MetaError> {
     let mut inode = op.inode(id)?;
-    let held = match op.tx.get(&keys::session(id, session))? {
-        Some(bytes) => Some(SessionRecord::decode(&bytes)?),
-        None => None,
-    };
-    match held {
+    match op.session(id, session)? {
         Some(held) if held.client != op.client => {
             return Err(MetaError::Permission { uid: op.cred.uid, wanted: "close another client's session" });
         }
@@ -200,8 +196,7 @@ pub(crate) fn close(
 pub(crate) fn end(op: &mut Op<'_>, opened: &[Opened]) -> Result<(), MetaError> {
     for Opened { inode_id, session } in opened {
         let id = InodeId(*inode_id);
-        let Some(bytes) = op.tx.get(&keys::session(id, *session))? else { continue };
-        let held = SessionRecord::decode(&bytes)?;
+        let Some(held) = op.session(id, *session)? else { continue };
         if held.client != op.client {
             return Err(MetaError::Permission { uid: op.cred.uid, wanted: "close another client's session" });
         }

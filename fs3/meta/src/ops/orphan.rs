@@ -84,8 +84,7 @@ impl Adoption {
 }
 
 pub(crate) fn need_root(cred: &Cred) -> Result<(), MetaError> {
-    let wanted = "list, salvage or delete orphaned data";
-    if cred.is_root() { Ok(()) } else { Err(MetaError::Permission { uid: cred.uid, wanted }) }
+    cred.need_root("list, salvage or delete orphaned data")
 }
 
 /// One page of the data that are being deleted or erasure-coded, after the key `after`. Data ids from `newest` on may get

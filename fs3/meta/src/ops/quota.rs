@@ -4,7 +4,7 @@
 //! directory. A move into another quota would have to update every inode. A file is updated, but moving a
 //! directory fails with EXDEV, so that `mv` copies it. User quotas go by the inode's owner.
 
-use crate::error::MetaError;
+use crate::error::{MetaError, if_exists};
 use crate::op::Op;
 use crate::scan::PAGE;
 use crate::schema::{DentryRecord, InodeRecord, KeptRecord, Kind, Limited, QuotaRecord, Usage, Work, keys};
@@ -113,13 +113,10 @@ impl Op<'_> {
 /// Sets, changes or removes a quota. `number` is used for a new one. Returns the quota's number and its new
 /// record.
 pub(crate) fn set(op: &mut Op<'_>, wanted: &Wanted, number: u64) -> Result<(u64, QuotaRecord), MetaError> {
-    if !op.cred.is_root() {
-        return Err(MetaError::Permission { uid: op.cred.uid, wanted: "set quotas" });
-    }
+    op.cred.need_root("set quotas")?;
     let Wanted { of, bytes, inodes, remove } = *wanted;
-    let (from, to) = keys::quotas();
     let mut found = None;
-    for (key, value) in op.all(from, to)? {
+    for (key, value) in op.all(keys::quotas())? {
         let record = QuotaRecord::decode(&value)?;
         if record.of == of {
             found = Some((keys::quota_number(&key)?, record));
@@ -208,10 +205,7 @@ pub(crate) fn max_length(op: &mut Op<'_>, id: InodeId, wanted: u64) -> Result<u6
 
 /// Moves an inode from quota `from` to quota `to`. Returns whether it changed.
 pub(crate) fn move_inode(op: &mut Op<'_>, id: InodeId, (from, to): (u64, u64)) -> Result<bool, MetaError> {
-    let mut inode = match op.stored(id) {
-        Err(MetaError::NoInode(_)) => return Ok(false),
-        inode => inode?,
-    };
+    let Some(mut inode) = if_exists(op.stored(id))? else { return Ok(false) };
     let moves = op.existing_quota(inode.quota) == from;
     if moves {
         op.mark(&mut inode, to)?;

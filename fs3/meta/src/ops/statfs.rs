@@ -1,6 +1,6 @@
 //! Totals of the file system: the sum of what each lane has added.
 
-use crate::error::MetaError;
+use crate::error::{MetaError, if_exists};
 use crate::op::Op;
 use crate::ops::quota;
 use crate::schema::{Tally, keys};
@@ -9,14 +9,10 @@ use firefly_types::InodeId;
 
 /// The totals, and the quota for which this inode counts, if one is named.
 pub(crate) fn statfs(op: &mut Op<'_>, id: InodeId) -> Result<StatFsReply, MetaError> {
-    let quota = match op.stored(id) {
-        Ok(inode) => op.quotas.get(inode.quota).map(|(record, used)| quota::to_wire(&record, used)),
-        Err(MetaError::NoInode(_)) => None,
-        Err(error) => return Err(error),
-    };
-    let (from, to) = keys::usages();
+    let quota = if_exists(op.stored(id))?.and_then(|inode| op.quotas.get(inode.quota));
+    let quota = quota.map(|(record, used)| quota::to_wire(&record, used));
     let mut total = Tally::default();
-    for (_, value) in op.all(from, to)? {
+    for (_, value) in op.all(keys::usages())? {
         total.add(&Tally::decode(&value)?);
     }
     let positive = |n: i64| u64::try_from(n).unwrap_or(0);

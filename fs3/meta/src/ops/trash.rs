@@ -10,7 +10,7 @@
 
 use super::{inherit, names};
 use crate::delegation::MAX_REMOVED_ATTRIBUTES;
-use crate::error::MetaError;
+use crate::error::{MetaError, if_exists};
 use crate::limits::{MAX_READDIR_BYTES, check_number};
 use crate::op::Op;
 use crate::perm::Right;
@@ -147,8 +147,7 @@ pub(crate) fn keep_tree(
         let inode = op.hide_directory(inode)?;
         record.directory = Some(KeptDirectory { since: op.tick, is_whole: false, inode });
     } else {
-        let held = op.tx.get(&keys::session(inode.id, HOLD))?;
-        let held = held.map(|bytes| SessionRecord::decode(&bytes)).transpose()?;
+        let held = op.session(inode.id, HOLD)?;
         let epoch = held.map_or(0, |held| held.epoch) + 1;
         let hold = SessionRecord { client: TRASH, epoch, write: false, uid: 0, truncates: inode.truncates };
         op.tx.put(&keys::session(inode.id, HOLD), &hold.encode());
@@ -184,14 +183,7 @@ fn current_inode(op: &mut Op<'_>, record: &KeptRecord) -> Result<InodeRecord, Me
 
 /// Whether the caller may list, restore and purge a trash entry.
 fn may_access(op: &mut Op<'_>, dir: InodeId, inode: &InodeRecord) -> Result<bool, MetaError> {
-    if op.cred.owns(inode) {
-        return Ok(true);
-    }
-    match op.stored(dir) {
-        Ok(dir) => Ok(op.cred.owns(&dir)),
-        Err(MetaError::NoInode(_)) => Ok(false),
-        Err(error) => Err(error),
-    }
+    Ok(op.cred.owns(inode) || if_exists(op.stored(dir))?.is_some_and(|dir| op.cred.owns(&dir)))
 }
 
 fn need_access(op: &mut Op<'_>, removed: &TrashKey, record: &KeptRecord) -> Result<(), MetaError> {
@@ -313,7 +305,7 @@ fn relink(
     }
     let mut inode = op.inode(record.inode)?;
     // Entries that are relinked into a directory that is still in the trash keep their settings.
-    if let Some(to) = inherit::existing(op, parent)? {
+    if let Some(to) = if_exists(op.directory(parent))? {
         inherit::enter(op, &mut inode, &to)?;
     }
     if inode.kind == Kind::Directory {
@@ -409,9 +401,7 @@ pub(crate) struct Purged {
 /// Purges one page of the trash entries that expire by `until`, earliest first. Stops early once `bytes` are
 /// freed.
 pub(crate) fn purge_oldest(op: &mut Op<'_>, until: u64, bytes: u64) -> Result<Purged, MetaError> {
-    if !op.cred.is_root() {
-        return Err(MetaError::Permission { uid: op.cred.uid, wanted: "empty the trash of all users" });
-    }
+    op.cred.need_root("empty the trash of all users")?;
     let (from, to) = keys::all_kept_until();
     let mut purged = Purged::default();
     for (key, _) in op.tx.range(&from, &to, PAGE)? {

@@ -6,7 +6,7 @@ use super::dir_attr::DirAttr;
 use super::inherit;
 use crate::error::MetaError;
 use crate::layout::ClusterLayout;
-use crate::limits::{MAX_XATTR_LIST, MAX_XATTR_NAME, MAX_XATTR_TOTAL, MAX_XATTR_VALUE};
+use crate::limits::{MAX_XATTR_LIST, MAX_XATTR_NAME, MAX_XATTR_TOTAL, MAX_XATTR_VALUE, check_limit};
 use crate::op::Op;
 use crate::perm::{Right, S_ISVTX};
 use crate::schema::{InodeRecord, Kind, keys};
@@ -64,13 +64,7 @@ pub(crate) fn check_name(name: &[u8]) -> Result<(), MetaError> {
 /// Looks at what is to be set.
 pub(crate) fn check_set(name: &[u8], value: &[u8], flags: u32) -> Result<(), MetaError> {
     check_name(name)?;
-    if value.len() > MAX_XATTR_VALUE {
-        return Err(MetaError::TooLarge {
-            what: "an attribute value size",
-            got: value.len() as u64,
-            most: MAX_XATTR_VALUE as u64,
-        });
-    }
+    check_limit("an attribute value size", value.len(), MAX_XATTR_VALUE)?;
     if flags & !(CREATE | REPLACE) != 0 || flags == CREATE | REPLACE {
         return Err(MetaError::Invalid(format!(
             "invalid attribute flags {flags:#x}: use 1 (create) or 2 (replace)"
@@ -177,8 +171,7 @@ pub(crate) fn set(
 /// Refuses what would be over the limits of one inode together with the other attributes.
 fn need_room(op: &mut Op<'_>, id: InodeId, name: &[u8], value: &[u8]) -> Result<(), MetaError> {
     let (mut listing, mut total) = (name.len() + 1, name.len() + value.len());
-    let (from, to) = keys::xattrs(id);
-    for (key, value) in op.all(from, to)? {
+    for (key, value) in op.all(keys::xattrs(id))? {
         let other = keys::xattr_name(&key)?;
         if other != name {
             listing += other.len() + 1;
@@ -229,8 +222,7 @@ pub(crate) fn list(op: &mut Op<'_>, id: InodeId) -> Result<Vec<Vec<u8>>, MetaErr
 }
 
 fn names(op: &mut Op<'_>, id: InodeId) -> Result<Vec<Vec<u8>>, MetaError> {
-    let (from, to) = keys::xattrs(id);
-    op.all(from, to)?.iter().map(|(key, _)| keys::xattr_name(key).map(<[u8]>::to_vec)).collect()
+    op.all(keys::xattrs(id))?.iter().map(|(key, _)| keys::xattr_name(key).map(<[u8]>::to_vec)).collect()
 }
 
 /// Removes an attribute.

@@ -3,6 +3,11 @@
 
 use crate::error::MetaError;
 
+/// The bytes of a value that is a single big-endian number, without a version byte.
+pub(crate) fn fixed<const N: usize>(what: &'static str, value: &[u8]) -> Result<[u8; N], MetaError> {
+    value.try_into().map_err(|_| MetaError::Corrupt { what, why: format!("{} bytes", value.len()) })
+}
+
 /// Appends fields.
 pub struct Writer(Vec<u8>);
 

@@ -1,6 +1,7 @@
 //! Keys. Numbers are big-endian so that they sort; the first byte `m` keeps the namespace apart
 //! from whatever else shares the store, the second says what the key is for.
 
+use super::codec::fixed;
 use crate::error::MetaError;
 use firefly_types::{ClientId, DataId, Generation, InodeId};
 use fs3_core::shares::Data;
@@ -252,8 +253,7 @@ pub fn client_session_id(key: &[u8]) -> Result<u64, MetaError> {
 
 /// Decodes the value of [`client_session`].
 pub(crate) fn client_session_inode(value: &[u8]) -> Result<InodeId, MetaError> {
-    let inode = value.try_into().map(u64::from_be_bytes).map(InodeId);
-    inode.map_err(|_| MetaError::Corrupt { what: "client session", why: format!("{} bytes", value.len()) })
+    Ok(InodeId(u64::from_be_bytes(fixed("client session", value)?)))
 }
 
 /// What is known of a client.
