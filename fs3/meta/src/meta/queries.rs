@@ -12,6 +12,7 @@ use crate::lease::recalls::Liveness;
 use crate::op::Op;
 use crate::ops::{inline, inventory, names, open, orphan, quota, sharing, statfs, trash, xattr};
 use crate::perm::Cred;
+use crate::schema::Kind;
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId};
 use prost::Message;
@@ -263,6 +264,10 @@ impl Meta {
 /// Other clients that hold a delegation for `dir`.
 fn other_holders(op: &mut Op<'_>, dir: InodeId) -> Result<Writers, MetaError> {
     let clients = op.other_writers(dir, wire::InodeKind::Directory)?;
+    // A request may name a file as its directory. The sessions of its writers are no delegations, and must not be revoked.
+    if !clients.is_empty() && op.stored(dir)?.kind != Kind::Directory {
+        return Ok(Writers::new());
+    }
     let inode =
         wire::Inode { inode_id: dir.0, kind: wire::InodeKind::Directory.into(), ..Default::default() };
     Ok(clients.into_iter().map(|client| (client, inode.clone())).collect())
