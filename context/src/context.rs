@@ -195,9 +195,6 @@ impl Context {
             }
         });
         firefly_control::set_acting_user(&caller());
-        if cluster.net.tls {
-            firefly_control::encrypt_always();
-        }
         Ok(Context { state: state.to_owned(), json, cluster, secret, has_token: false })
     }
 

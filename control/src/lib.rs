@@ -55,7 +55,7 @@ pub use search::Unreachable;
 pub use session::Session;
 pub use space::{Space, cluster_space, fetch_space};
 pub use timed::Timed;
-pub use wire::{Dial, Sender, Wire, accept_connections, encrypt_always, incoming};
+pub use wire::{Dial, Sender, Wire, accept_connections, incoming};
 
 /// The variable that holds the token with which a job acts for its owner.
 pub const JOB_TOKEN: &str = "FIREFLY_JOB_TOKEN";

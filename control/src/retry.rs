@@ -116,6 +116,7 @@ mod tests {
     use super::*;
     use crate::Link;
     use crate::directory::directory;
+    use crate::wire::accept_connections;
     use firefly_proto::store::backups_client::BackupsClient;
     use firefly_proto::store::backups_server::{Backups, BackupsServer};
     use firefly_proto::store::{GetBackupReply, GetBackupRequest, Server};
@@ -125,7 +126,7 @@ mod tests {
     use std::time::Duration;
     use tokio::task::JoinHandle;
     use tonic::Status;
-    use tonic::transport::server::{Server as Grpc, TcpIncoming};
+    use tonic::transport::Server as Grpc;
 
     /// How a test server handles a request.
     #[derive(Clone, Copy)]
@@ -161,7 +162,7 @@ mod tests {
         let server = Grpc::builder()
             .add_service(directory(Arc::new(own), &secret()))
             .add_service(BackupsServer::new(TestServer(behaviour, requests.clone())));
-        let server = server.serve_with_incoming(TcpIncoming::from(listener));
+        let server = server.serve_with_incoming(accept_connections(listener, &secret()));
         (address.port(), requests, tokio::spawn(async move { server.await.unwrap() }))
     }
 

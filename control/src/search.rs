@@ -46,7 +46,7 @@ impl Caller {
     }
 }
 
-/// A connection to the leader, and the servers that it knows. A server of release 0.1.0 lists none.
+/// A connection to the leader, and the servers that it knows.
 pub(crate) type Leader = (Wire, Vec<Server>);
 
 /// Tries each of `addresses` at least once, until one is the leader or `timeout` has passed.
@@ -109,23 +109,23 @@ async fn probe(at: SocketAddr, caller: &Caller) -> Result<Leader, Unreachable> {
     let channel = Endpoint::from_static("http://firefly").connect_with_connector(once).await;
     let channel = channel.map_err(|error| error.to_string())?;
     let mut directory = DirectoryClient::with_interceptor(channel, caller.token.clone());
-    let servers = match directory.list_servers(ListServersRequest {}).await {
-        Ok(reply) => reply.into_inner().servers,
-        Err(status) if status.code() == Code::Unimplemented => Vec::new(),
-        Err(status) => {
-            let is_refusal = status.code() == Code::Unauthenticated;
-            return Err(Unreachable { why: status.message().to_owned(), is_refusal });
-        }
-    };
-    Ok((caller.dial.to(at).await?, servers))
+    let reply = directory.list_servers(ListServersRequest {}).await.map_err(|status| Unreachable {
+        why: match status.code() {
+            Code::Unimplemented => "this is not the address of a manager or a scheduler".to_owned(),
+            _ => status.message().to_owned(),
+        },
+        is_refusal: status.code() == Code::Unauthenticated,
+    })?;
+    Ok((caller.dial.to(at).await?, reply.into_inner().servers))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::directory::directory;
+    use crate::wire::accept_connections;
     use std::sync::Arc;
-    use tonic::transport::server::{Server as Grpc, TcpIncoming};
+    use tonic::transport::Server as Grpc;
 
     fn secret(of: u8) -> ClusterSecret {
         ClusterSecret::from_bytes([of; 32])
@@ -137,7 +137,7 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         let own = Server { id: 7, address: address.clone() };
         let server = Grpc::builder().add_service(directory(Arc::new(own), secret));
-        tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
+        tokio::spawn(server.serve_with_incoming(accept_connections(listener, secret)));
         address
     }
 
@@ -187,7 +187,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(200)).await;
             let listener = tokio::net::TcpListener::bind(&address).await.unwrap();
             let server = Grpc::builder().add_service(directory(Arc::new(Server::default()), &secret(1)));
-            server.serve_with_incoming(TcpIncoming::from(listener)).await
+            server.serve_with_incoming(accept_connections(listener, &secret(1))).await
         };
         let addresses = [&address];
         tokio::select! {

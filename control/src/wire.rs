@@ -2,8 +2,7 @@
 //!
 //! Servers accept TLS and plain TCP on one port, so that plain gRPC clients keep working. Members connect
 //! with TLS, and authenticate the server by a key that both derive from the cluster secret ([`firefly_tls`]).
-//! They fall back to plain TCP only for a server of release 0.1.0, which has no TLS, and never after
-//! [`encrypt_always`].
+//! They never fall back to plain TCP: anyone who can drop a connection could then read their token.
 
 use crate::auth::server_key;
 use crate::search::Unreachable;
@@ -14,7 +13,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
@@ -25,13 +23,6 @@ use tonic::transport::server::Connected;
 
 /// Limit on accepted connections that have not sent anything yet. Further ones wait in the kernel.
 const MAX_PENDING_HANDSHAKES: usize = 1024;
-
-static REQUIRE_TLS: AtomicBool = AtomicBool::new(false);
-
-/// Makes this process refuse servers without TLS.
-pub fn encrypt_always() {
-    REQUIRE_TLS.store(true, Relaxed);
-}
 
 /// A connection.
 #[derive(Debug)]
@@ -75,27 +66,18 @@ impl Sender {
 
 /// A connector for the servers of one cluster.
 #[derive(Clone)]
-pub struct Dial {
-    tls: TlsConnector,
-    /// Whether servers without TLS are accepted.
-    plain: bool,
-}
+pub struct Dial(TlsConnector);
 
 impl Dial {
     /// A connector for the cluster with this secret, or for the cluster of this process's user token.
     pub fn new(secret: &ClusterSecret) -> Self {
-        let tls = Arc::new(firefly_tls::guest(server_key(secret))).into();
-        Self { tls, plain: !REQUIRE_TLS.load(Relaxed) }
+        Self(Arc::new(firefly_tls::guest(server_key(secret))).into())
     }
 
     /// Connects.
     pub(crate) async fn to(&self, at: SocketAddr) -> Result<Wire, Unreachable> {
-        match self.tls.connect(firefly_tls::name(), connect(at).await?).await {
+        match self.0.connect(firefly_tls::name(), connect(at).await?).await {
             Ok(stream) => Ok(Wire(Either::Right(Box::new(stream.into())))),
-            Err(error) if lacks_tls(&error) && self.plain => Ok(Wire(Either::Left(connect(at).await?))),
-            Err(error) if lacks_tls(&error) => {
-                Err(format!("the server at {at} does not use TLS, but `tls` is set here").into())
-            }
             Err(error) if is_other_cluster(&error) => Err(Unreachable {
                 why: format!(
                     "the server at {at} belongs to another cluster: check the address and the secret or \
@@ -103,7 +85,12 @@ impl Dial {
                 ),
                 is_refusal: true,
             }),
-            Err(error) => Err(error.into()),
+            // A server without TLS replies with an HTTP/2 error or closes the connection, like one that is stopping.
+            Err(error) => Err(format!(
+                "the TLS handshake with {at} failed: {error}; if the server runs release 0.1.0, which has no \
+                 TLS, stop it with that release's `ff` or upgrade it to 0.3.0 first"
+            )
+            .into()),
         }
     }
 
@@ -117,16 +104,6 @@ impl Dial {
             }
         }
         Err(last)
-    }
-}
-
-/// Whether the server misread the TLS handshake. Servers of release 0.1.0 reply with an HTTP/2 error or
-/// close the connection.
-fn lacks_tls(error: &io::Error) -> bool {
-    match error.get_ref().and_then(|error| error.downcast_ref()) {
-        Some(rustls::Error::InvalidMessage(_)) => true,
-        Some(_) => false,
-        None => matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset),
     }
 }
 
@@ -244,13 +221,14 @@ impl AsyncWrite for Wire {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Link;
     use crate::directory::directory;
+    use crate::{AddToken, Link};
     use firefly_proto::store::directory_client::DirectoryClient;
     use firefly_proto::store::{ListServersRequest, Server};
     use firefly_types::lock;
     use std::sync::Mutex;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tonic::transport::Endpoint;
     use tonic::transport::server::{Server as Grpc, TcpIncoming};
 
     /// The address that the server reports.
@@ -298,27 +276,58 @@ mod tests {
 
     #[tokio::test]
     async fn tls_hides_replies_from_an_eavesdropper() {
-        for (has_tls, is_readable) in [(true, false), (false, true)] {
-            let (at, recorded) = recording_proxy(server(has_tls).await).await;
-            let link = Link::open(&at.to_string(), &secret(1)).unwrap();
-            let mut directory = DirectoryClient::new(link.authenticated());
-            let servers = directory.list_servers(ListServersRequest {}).await.unwrap().into_inner().servers;
-            assert_eq!(servers[0].address, REPORTED_ADDRESS);
+        for uses_tls in [true, false] {
+            let (at, recorded) = recording_proxy(server(true).await).await;
+            let reply = if uses_tls {
+                let link = Link::open(&at.to_string(), &secret(1)).unwrap();
+                DirectoryClient::new(link.authenticated()).list_servers(ListServersRequest {}).await
+            } else {
+                // A client of release 0.1.0, or a user's own program.
+                let channel = Endpoint::from_shared(format!("http://{at}")).unwrap().connect_lazy();
+                let mut directory = DirectoryClient::with_interceptor(channel, AddToken::new(&secret(1)));
+                directory.list_servers(ListServersRequest {}).await
+            };
+            assert_eq!(reply.unwrap().into_inner().servers[0].address, REPORTED_ADDRESS);
             let recorded = lock(&recorded);
-            assert_eq!(
-                recorded.windows(REPORTED_ADDRESS.len()).any(|piece| piece == REPORTED_ADDRESS.as_bytes()),
-                is_readable
-            );
+            let is_readable =
+                recorded.windows(REPORTED_ADDRESS.len()).any(|piece| piece == REPORTED_ADDRESS.as_bytes());
+            assert_eq!(is_readable, !uses_tls);
         }
     }
 
     #[tokio::test]
-    async fn a_server_without_tls_is_refused_if_tls_is_required() {
-        let (old, new) = (server(false).await, server(true).await);
-        let dial = |plain| Dial { plain, ..Dial::new(&secret(1)) };
-        let refused = dial(false).to(old).await.unwrap_err();
-        assert!(refused.why.contains("does not use TLS"), "{refused}");
-        assert!(dial(true).to(old).await.is_ok() && dial(false).to(new).await.is_ok());
+    async fn a_failed_handshake_never_leads_to_plaintext() {
+        /// The first byte of a TLS handshake record.
+        const HANDSHAKE: u8 = 0x16;
+        const HTTP2_SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
+        for (reply, resets) in [(&b""[..], false), (b"", true), (HTTP2_SETTINGS, false)] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let link = Link::open(&listener.local_addr().unwrap().to_string(), &secret(1)).unwrap();
+            let drop_handshakes = async {
+                loop {
+                    let (mut stream, _) = listener.accept().await.unwrap();
+                    assert_eq!(stream.read_u8().await.unwrap(), HANDSHAKE, "the client sent plaintext");
+                    stream.write_all(reply).await.unwrap();
+                    // Closing with unread data sends a reset.
+                    if !resets {
+                        stream.shutdown().await.unwrap();
+                        let _ = stream.read_to_end(&mut Vec::new()).await;
+                    }
+                }
+            };
+            let mut directory = DirectoryClient::new(link.authenticated());
+            let error = tokio::select! {
+                reply = directory.list_servers(ListServersRequest {}) => reply.unwrap_err(),
+                () = drop_handshakes => unreachable!(),
+            };
+            assert!(error.message().contains("the TLS handshake with"), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_server_without_tls_is_refused_with_the_next_step() {
+        let refused = Dial::new(&secret(1)).to(server(false).await).await.unwrap_err();
+        assert!(refused.why.contains("release 0.1.0") && refused.why.contains("upgrade it"), "{refused}");
     }
 
     #[tokio::test]

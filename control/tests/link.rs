@@ -1,6 +1,6 @@
 //! Leader discovery, with real servers on loopback.
 
-use firefly_control::{Directory, Link, directory};
+use firefly_control::{Directory, Link, accept_connections, directory};
 use firefly_proto::store::directory_client::DirectoryClient;
 use firefly_proto::store::{ListServersRequest, Server};
 use firefly_types::ClusterSecret;
@@ -9,7 +9,6 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use tokio::runtime::Runtime;
 use tonic::Status;
-use tonic::transport::server::TcpIncoming;
 
 /// A server that drops all its connections when it stops, like a killed process.
 struct Process(Option<Runtime>);
@@ -36,7 +35,7 @@ fn serve(listener: TcpListener, servers: Vec<Server>, secret: &ClusterSecret) ->
     let runtime = Runtime::new().unwrap();
     listener.set_nonblocking(true).unwrap();
     let (directory, _within) = (directory(Arc::new(Members(servers)), secret), runtime.enter());
-    let incoming = TcpIncoming::from(tokio::net::TcpListener::from_std(listener).unwrap());
+    let incoming = accept_connections(tokio::net::TcpListener::from_std(listener).unwrap(), secret);
     runtime.spawn(tonic::transport::Server::builder().add_service(directory).serve_with_incoming(incoming));
     Process(Some(runtime))
 }

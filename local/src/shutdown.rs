@@ -2,14 +2,10 @@
 
 use crate::cluster::{LocalCluster, STOP_GRACE};
 use anyhow::Result;
-use firefly_context::{Authenticated, sentence};
-use firefly_proto::scheduler::scheduler_client::SchedulerClient;
-use firefly_proto::scheduler::{
-    CloseReply, CloseRequest, Job, JobSpec, JobState, ListJobsRequest, ListNodesRequest, Maintenance,
-    StopJobRequest,
-};
-use scheduler_client::{is_final, label};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use firefly_context::sentence;
+use firefly_proto::scheduler::{CloseReply, CloseRequest, Job, JobSpec, JobState, ListJobsRequest};
+use scheduler_client::label;
+use std::time::{Duration, Instant};
 
 /// The effect of a cluster's shutdown on its jobs.
 #[derive(Default)]
@@ -32,14 +28,7 @@ pub async fn close_jobs(cluster: &LocalCluster, reason: &str) -> Result<Closed> 
     // The cluster must stop even if the disk is full.
     let _ = std::fs::write(closed_marker(cluster), "");
     let request = CloseRequest { reason: reason.to_owned() };
-    let reply = match scheduler.close(request).await {
-        Ok(reply) => reply.into_inner(),
-        // The scheduler still runs an older release, which has no `Close` call.
-        Err(status) if status.code() == tonic::Code::Unimplemented => {
-            close_legacy(&mut scheduler, reason).await?
-        }
-        Err(status) => return Err(sentence(&status)),
-    };
+    let reply = scheduler.close(request).await.map_err(|s| sentence(&s))?.into_inner();
     let started = Instant::now();
     loop {
         let request = ListJobsRequest { brief: true, ..Default::default() };
@@ -88,34 +77,4 @@ fn stop_timeout(spec: &JobSpec) -> Duration {
 fn holds_nodes(job: &Job) -> bool {
     use JobState::{Running, Starting, Stopping, Suspending};
     matches!(job.state(), Starting | Running | Stopping | Suspending)
-}
-
-/// Emulates `Close` for an older scheduler, by putting its nodes under maintenance during the shutdown.
-async fn close_legacy(scheduler: &mut SchedulerClient<Authenticated>, reason: &str) -> Result<CloseReply> {
-    let nodes = scheduler.list_nodes(ListNodesRequest {}).await.map_err(|s| sentence(&s))?.into_inner().nodes;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-    let window = Maintenance {
-        id: 0,
-        node_ids: nodes.iter().map(|node| node.node_id).collect(),
-        from_unix_ms: now,
-        until_unix_ms: now.saturating_add(120_000),
-        reason: reason.to_owned(),
-    };
-    scheduler.maintain(window).await.map_err(|s| sentence(&s))?;
-    let request = ListJobsRequest { brief: true, ..Default::default() };
-    let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
-    let mut reply = CloseReply::default();
-    for job in jobs.into_iter().filter(|job| !is_final(job)) {
-        if !holds_nodes(&job) {
-            reply.waiting += 1;
-        } else if job.state() == JobState::Suspending {
-            reply.saved.push(job);
-        } else {
-            let request = StopJobRequest { job: job.job_id.to_string(), reason: reason.to_owned() };
-            scheduler.stop_job(request).await.map_err(|s| sentence(&s))?;
-            reply.ended.push(job);
-        }
-    }
-    Ok(reply)
 }

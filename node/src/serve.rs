@@ -128,9 +128,6 @@ async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Res
     if let Some(folder) = config.data_dirs().next().and_then(Path::parent) {
         firefly_control::set_address_cache(folder.to_owned());
     }
-    if config.net.tls {
-        firefly_control::encrypt_always();
-    }
     let site = etcd::open(config.etcd.as_ref(), &config.cluster_id, config.upstream_addresses())?;
     let backups = config.all_backups();
     Fabric::install(config.net).map_err(anyhow::Error::msg)?;

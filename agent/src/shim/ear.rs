@@ -40,22 +40,15 @@ pub(crate) struct Ear {
 }
 
 impl Ear {
-    /// Gives the fifo to the rank's user and listens. `None`: an agent of an earlier release made
-    /// the folder, and there is none.
-    pub(crate) fn open(dir: &Path, rank: u32, user: Option<&Credentials>) -> io::Result<Option<Self>> {
+    /// Gives the fifo to the rank's user and listens.
+    pub(crate) fn open(dir: &Path, rank: u32, user: Option<&Credentials>) -> io::Result<Self> {
         let path = files::of_user(dir).join("control").join("say");
         if let Some(who) = user {
-            match std::os::unix::fs::chown(&path, Some(who.uid), Some(who.gid)) {
-                Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-                other => other?,
-            }
+            std::os::unix::fs::chown(&path, Some(who.uid), Some(who.gid))?;
         }
         // For both ends: without a writer it would be at its end all the time.
-        match OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(&path) {
-            Ok(fifo) => Ok(Some(Self::new(fifo, dir, rank))),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(e),
-        }
+        let fifo = OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(&path)?;
+        Ok(Self::new(fifo, dir, rank))
     }
 
     fn new(fifo: File, dir: &Path, rank: u32) -> Self {
@@ -161,7 +154,7 @@ mod tests {
     fn ear(dir: &Path, rank: u32) -> Ear {
         std::fs::create_dir_all(dir.join("control")).unwrap();
         crate::rank::mkfifo(&dir.join("control/say")).unwrap();
-        Ear::open(dir, rank, None).unwrap().unwrap()
+        Ear::open(dir, rank, None).unwrap()
     }
 
     fn say(ear: &mut Ear, text: &str) -> Vec<String> {

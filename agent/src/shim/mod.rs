@@ -403,7 +403,7 @@ impl Shim {
                 self.status.process = Some(sys::identify(child.pid));
                 self.started = Some(Instant::now());
                 self.schedule_warning(self.prepare.warning.map(|warning| warning.after_ms));
-                (self.ear, self.meter) = (child.ear, child.meter);
+                (self.ear, self.meter) = (Some(child.ear), child.meter);
                 match child.output {
                     Output::Pipes(stdout, stderr) => {
                         let is_single_srun =
@@ -667,7 +667,7 @@ fn name(signal: i32) -> &'static str {
 pub(crate) struct Child {
     pid: i32,
     env: BTreeMap<String, String>,
-    ear: Option<Ear>,
+    ear: Ear,
     meter: Option<IoMeter>,
     input: Option<OwnedFd>,
     output: Output,

@@ -63,7 +63,6 @@ impl RoleBackup {
 
 async fn query_grpc(link: Result<Link>) -> Option<GetBackupReply> {
     let mut server = BackupsClient::new(link.ok()?.authenticated());
-    // Servers of earlier releases lack this method.
     Some(server.get_backup(GetBackupRequest {}).await.ok()?.into_inner())
 }
 

@@ -25,11 +25,9 @@ pub(crate) fn is_rollback_possible(table: &RoutingTable) -> bool {
 
 /// The names of the servers that run the previous release.
 fn old_servers(table: &RoutingTable) -> Vec<String> {
-    // A manager of release 0.1.0 reports no format versions.
-    let manager = (table.format_version == 0).then(|| "the manager".to_owned());
     let is_old = |version| version > 0 && version < format::NEWEST;
     let nodes = table.nodes.iter().filter(|node| node.alive && is_old(node.format_version));
-    manager.into_iter().chain(nodes.map(|node| format!("n{}", node.node_id))).collect()
+    nodes.map(|node| format!("n{}", node.node_id)).collect()
 }
 
 /// Runs `ff upgrade`.

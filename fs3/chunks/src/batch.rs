@@ -3,7 +3,6 @@
 //!
 //! They are those that a loader asks for at once, and what one request of a program takes from several chunks. A server checks and
 //! answers each read as if it had come alone, and asks its disk for all at once. Large reads go alone, since a batch costs a copy.
-//! Servers of the first release know no such call, and are asked one by one.
 
 use crate::FsError;
 use crate::attempt::Next;

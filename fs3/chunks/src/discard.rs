@@ -81,10 +81,6 @@ impl ChunkIo {
                         u16::try_from(reply.error_kind).map_or(ErrorKind::Internal, ErrorKind::from_code);
                     FsError::Remote { what: what.clone(), error: WireError::new(kind, reply.error) }
                 }
-                // Servers of 0.1.0 have no batched deletion.
-                Err(error) if error.kind() == ErrorKind::Unsupported => {
-                    return self.remove_one_by_one(chain, files, &left, chunks).await;
-                }
                 Err(error) => error,
             };
             let last = match error.kind().is_retryable() {
@@ -130,29 +126,5 @@ impl ChunkIo {
         };
         let answer = self.net().call(&head.address, call).await;
         decode(what, &answer.map_err(|error| FsError::call(what, error))?.head)
-    }
-
-    async fn remove_one_by_one(
-        &self,
-        chain: ChainId,
-        files: &[(DataId, Generation, Layout)],
-        indices: &[usize],
-        mut chunks: u64,
-    ) -> RemovedFiles {
-        let mut calls: Vec<BoxFuture<'_, (usize, Result<u64, FsError>)>> = Vec::new();
-        for &index in indices {
-            let (data, generation, _) = &files[index];
-            calls.push(Box::pin(async move {
-                (index, self.remove_range((data.get(), generation.get()), chain, 0, true).await)
-            }));
-        }
-        let mut left = Vec::new();
-        for (index, removed) in all(calls).await {
-            match removed {
-                Ok(removed) => chunks += removed,
-                Err(error) => left.push((index, error)),
-            }
-        }
-        RemovedFiles { chunks, left }
     }
 }

@@ -448,7 +448,7 @@ impl FromStr for Predecessor {
         if job.is_empty() {
             return Err("missing job name or ID: use a form such as j3 or j3:end".into());
         }
-        // The number is for schedulers of the release before, which know no names here.
+        // The scheduler reads only `job`. Slurm's syntax for dependencies is printed from the number.
         let job_id = job.parse::<JobId>().unwrap_or_default().0;
         Ok(Self(Dependency { job_id, job: job.to_owned(), ..condition }))
     }

@@ -15,8 +15,7 @@ pub fn is_final(job: &Job) -> bool {
 
 /// The job's ID as shown to users and accepted by commands.
 pub fn label(job: &Job) -> String {
-    // Schedulers of release 0.1.0 send no label.
-    if job.label.is_empty() { JobId(job.job_id).to_string() } else { job.label.clone() }
+    job.label.clone()
 }
 
 /// The name of the job's state.

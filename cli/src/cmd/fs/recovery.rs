@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 /// Unknown targets that `ff status` lists by name; `--json` has all.
 const MAX_LISTED: usize = 10;
 
-/// The problems that need an operator's attention. Managers of earlier releases report none.
+/// The problems that need an operator's attention. Managers of release 0.2.0 report none.
 pub(crate) async fn report(context: &Context) -> Result<RecoveryReport> {
     match context.operator().await?.get_recovery(GetRecoveryRequest {}).await {
         Ok(reply) => Ok(reply.into_inner()),

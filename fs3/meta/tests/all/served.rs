@@ -2,7 +2,7 @@
 //! real store, a restart.
 
 use crate::common::{Client as Who, ROOT, Target};
-use firefly_control::CheckToken;
+use firefly_control::{CheckToken, accept_connections, directory};
 use firefly_net::{Call, CallError, Client, Identity};
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
@@ -18,7 +18,6 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
-use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
@@ -130,10 +129,12 @@ async fn start_manager(stop: CancellationToken) -> (FakeManager, String) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let service = ManagerServer::with_interceptor(manager.clone(), CheckToken::new(&identity("").secret));
+    let secret = identity("").secret;
     tokio::spawn(async move {
         tonic::transport::Server::builder()
             .add_service(service)
-            .serve_with_incoming_shutdown(TcpListenerStream::new(listener), stop.cancelled_owned())
+            .add_service(directory(Arc::new(firefly_proto::store::Server::default()), &secret))
+            .serve_with_incoming_shutdown(accept_connections(listener, &secret), stop.cancelled_owned())
             .await
     });
     (manager, address)

@@ -2,7 +2,7 @@
 
 #![allow(unreachable_pub, reason = "shared by test binaries")]
 
-use firefly_control::CheckToken;
+use firefly_control::{CheckToken, accept_connections, directory};
 use firefly_net::{Call, CallError, Client, Identity};
 use firefly_proto::methods::storage as method;
 use firefly_proto::mgmtd::manager_server::{Manager, ManagerServer};
@@ -77,8 +77,9 @@ impl FakeManager {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
         let service = ManagerServer::with_interceptor(manager.clone(), CheckToken::new(secret));
-        let incoming = tonic::transport::server::TcpIncoming::from(listener);
-        tokio::spawn(tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming));
+        let servers = directory(Arc::new(firefly_proto::store::Server::default()), secret);
+        let server = tonic::transport::Server::builder().add_service(service).add_service(servers);
+        tokio::spawn(server.serve_with_incoming(accept_connections(listener, secret)));
         (manager, address)
     }
 

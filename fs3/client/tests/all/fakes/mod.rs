@@ -2,7 +2,7 @@
 //! A cluster in memory: a manager over gRPC, a meta server and storage targets as net services,
 //! with faults that tests inject.
 
-use firefly_control::CheckToken;
+use firefly_control::{CheckToken, accept_connections, directory};
 use firefly_net::{Buf, BufPool, Identity, Payload, Reply, Request, Server, Service};
 use firefly_proto::meta::*;
 use firefly_proto::methods;
@@ -595,10 +595,12 @@ impl Cluster {
         let listener = tokio::net::TcpListener::bind(any_port()).await.unwrap();
         let manager = listener.local_addr().unwrap().to_string();
         let stopped = stop.clone();
+        let servers = directory(Arc::new(firefly_proto::store::Server::default()), &identity.secret);
+        let incoming = accept_connections(listener, &identity.secret);
         tokio::spawn(async move {
-            let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
             tonic::transport::Server::builder()
                 .add_service(service)
+                .add_service(servers)
                 .serve_with_incoming_shutdown(incoming, stopped.cancelled_owned())
                 .await
                 .unwrap();
