@@ -32,8 +32,8 @@
 use crate::cgroup::RankCgroup;
 use crate::container::Imports;
 use crate::gpu::{Device, positions};
-use crate::tasks::TaskLayout;
 use firefly_proto::scheduler::Container;
+use scheduler_job::TaskLayout;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};

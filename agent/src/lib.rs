@@ -36,9 +36,7 @@ mod gpu;
 mod key;
 mod logs;
 mod memory_checkpoints;
-mod mounts;
 mod rank;
-mod script;
 mod secrets;
 mod shim;
 mod shutdown;
@@ -49,8 +47,6 @@ mod status;
 mod steps;
 mod stream;
 mod sys;
-mod tasks;
-mod terminal;
 mod tmp;
 mod trace;
 mod tunnel;
@@ -58,16 +54,18 @@ mod user;
 
 pub use agent::{Running, serve};
 pub use config::{AgentConfig, CheckSettings, JobLimits, Place};
-pub use container::{Mount, own_program, store};
 pub use error::AgentError;
-pub use gpu::{GPU_BIND, GPUS_PER_TASK, VISIBLE_DEVICES, validate_gpus};
-pub use mounts::{MOUNT_SOURCE, mount_points};
-pub use script::BatchCommand;
-pub use secrets::SECRET_NAMES;
-pub use shim::{OutputNames, PORT_PREFIX, shim_main};
-pub use steps::{
-    BatchJob, INPUT_FILE, OPEN_MODE, STEP_VARIABLES, STEPS, Step, StepGpus, StepInfo, Want, output_name,
-    session_client, steps_main,
+pub use gpu::validate_gpus;
+pub use shim::shim_main;
+pub use steps::steps_main;
+
+// Release 0.3.0 exported these names from this crate.
+pub use scheduler_job::program::own_program;
+pub use scheduler_job::steps::{BatchJob, Step, StepGpus, StepInfo, Want, output_name, session_client};
+pub use scheduler_job::variables::{
+    GPU_BIND, GPUS_PER_TASK, INPUT_FILE, MOUNT_SOURCE, OPEN_MODE, PORT_PREFIX, SECRET_NAMES, STEP_VARIABLES,
+    STEPS, UNSET_VARIABLES, VISIBLE_DEVICES,
 };
-pub use tasks::{TaskLayout, UNSET_VARIABLES};
-pub use terminal::{Raw, terminal_size};
+pub use scheduler_job::{
+    BatchCommand, Mount, OutputNames, Raw, TaskLayout, mount_points, store, terminal_size,
+};

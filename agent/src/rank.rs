@@ -475,7 +475,7 @@ impl Ranks {
         if !order.job_token.is_empty() {
             secrets.0.insert(JOB_TOKEN.into(), order.job_token);
             spec.env.insert(JOB_SCHEDULER.into(), schedulers.join(","));
-            spec.env.insert(crate::MOUNT_SOURCE.into(), self.mount_source.clone());
+            spec.env.insert(scheduler_job::variables::MOUNT_SOURCE.into(), self.mount_source.clone());
         }
         let tmp = self.tmp.make(&key.attempt(), ByteSize(spec.tmp_per_node_bytes))?;
         let prepare = Prepare {

@@ -5,9 +5,6 @@ use firefly_proto::scheduler::JobSpec;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-/// Lists the variables that are secret, separated by commas. Jobs get it too, so that the jobs that they submit keep
-/// those variables secret.
-pub const SECRET_NAMES: &str = "FIREFLY_SECRET_ENV";
 /// The prefix of a secret variable's name in the shim's environment. Without it, a user's `LD_PRELOAD` would apply to
 /// the shim.
 const PREFIX: &str = "FIREFLY_SECRET_VARIABLE_";

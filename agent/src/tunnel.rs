@@ -1,10 +1,10 @@
 //! The agent's half of a tunnel between a job's owner and a rank's shim.
 
 use crate::config::AgentConfig;
-use crate::shim::with_socket_path;
 use firefly_control::Link;
 use firefly_control::tunnel::{MAX_QUEUED_MESSAGES, pump};
 use firefly_proto::scheduler::TunnelData;
+use scheduler_job::steps::session_client::with_socket_path;
 use std::io;
 use std::path::{Path, PathBuf};
 use tokio::net::UnixStream;

@@ -1,10 +1,11 @@
 //! A container's bind mounts. Root mounts them, but every path that a user controls is resolved as that user.
 
+use super::Context;
 use super::syscalls::{as_user, restrict};
-use super::{Context, Mount};
 use crate::sys::Credentials;
 use rustix::fs::{CWD, FileType, Mode, OFlags, fstat, mkdirat, openat};
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
+use scheduler_job::Mount;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};

@@ -5,15 +5,17 @@
 
 use super::binds::{self, Bind};
 use super::layer::{self, Account};
-use super::store::{Manifest, Store, normalise};
-use super::{Context, Mount, Namespace, cdi, layers_dir, runtime, syscalls};
+use super::{Context, Namespace, cdi, layers_dir, runtime, syscalls};
 use crate::files::{self, Prepare, Process};
 use crate::key::Key;
 use crate::sys::{self, Credentials};
-use crate::{mount_points, user};
+use crate::user;
 use firefly_proto::scheduler::Container;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, openat};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use scheduler_job::program::program;
+use scheduler_job::store::{Manifest, Store, normalise};
+use scheduler_job::{Mount, mount_points};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -77,7 +79,7 @@ impl Pending {
         }
         let request =
             Request { rank_dir: rank_dir.into(), container: container.clone(), directory: directory.into() };
-        let mut command = super::program(false);
+        let mut command = program(false);
         command
             .args(["shim", "--container"])
             .env_clear()

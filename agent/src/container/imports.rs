@@ -36,7 +36,7 @@ impl Imports {
                 "this node leaves that to administrators (`limits.images_per_user`)",
             ));
         }
-        let mut command = super::program(false);
+        let mut command = scheduler_job::program::program(false);
         command.arg("--state").arg(&self.cluster_dir).args(["image", "serve"]);
         command.args([format!("--user={}", prepare.user), format!("--quota={}", self.quota_bytes)]);
         command

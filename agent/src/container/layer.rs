@@ -1,9 +1,10 @@
 //! A container's root file system: the image, the writable layer, and the files that Firefly adds.
 
-use super::{COMMANDS, Context, LIBRARIES, LOADER, PROGRAM, syscalls};
+use super::{Context, syscalls};
 use crate::sys::Credentials;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags, mount, move_mount, open_tree};
+use scheduler_job::program::{COMMANDS, LIBRARIES, LOADER, PROGRAM};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::AsFd;

@@ -15,29 +15,19 @@ mod cdi;
 mod helper;
 mod imports;
 mod layer;
-mod mount;
 mod runtime;
-pub mod store;
 mod syscalls;
 
 pub(crate) use helper::{Pending, helper_main};
 pub(crate) use imports::Imports;
-pub use mount::Mount;
 
 use crate::tmp::names;
 use firefly_proto::scheduler::Container;
+use scheduler_job::program::COMMANDS;
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-/// Inside a container: `ff` with the host's loader and libraries, which an image may lack.
-const LIBRARIES: &str = "/.firefly/lib";
-const LOADER: &str = "/.firefly/lib/ld.so";
-const PROGRAM: &str = "/.firefly/lib/ff";
-/// Inside a container: the scripts that run `ff` and the Slurm commands.
-const COMMANDS: &str = "/.firefly/bin";
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// A container that commands can be started in.
@@ -73,31 +63,6 @@ impl Namespace {
 /// Whether this node can run containers.
 pub(crate) fn is_supported() -> bool {
     rustix::process::geteuid().is_root() && runtime::find().is_some()
-}
-
-fn is_inside() -> bool {
-    std::env::current_exe().is_ok_and(|path| path == Path::new(LOADER))
-}
-
-/// A command that runs this program, even if its file has been replaced or this process is in a container.
-pub fn own_program() -> Command {
-    program(is_inside())
-}
-
-/// A command that runs this program in a container or on the host.
-pub(crate) fn program(in_container: bool) -> Command {
-    let mut command = Command::new(if in_container { LOADER } else { "/proc/self/exe" });
-    if in_container {
-        command.args(["--library-path", LIBRARIES, PROGRAM]);
-    } else {
-        command.arg0("ff");
-    }
-    command
-}
-
-/// A path by which other processes of the job can run `ff`, or the Slurm command `name`, while this process lives.
-pub(crate) fn command_path(name: &str) -> String {
-    if is_inside() { format!("{COMMANDS}/{name}") } else { format!("/proc/{}/exe", std::process::id()) }
 }
 
 fn layers_dir(state_dir: &Path) -> PathBuf {

@@ -3,8 +3,9 @@
 //! The container is created, but never started. Its mount namespace stays open, and the shim starts commands in it
 //! exactly as it does on the host. So they keep their cgroup, parent, signals and secrets.
 
-use super::{Context, LIBRARIES, LOADER, PROGRAM, cdi, layer, syscalls};
+use super::{Context, cdi, layer, syscalls};
 use rustix::mount::{UnmountFlags, unmount};
+use scheduler_job::program::{LIBRARIES, LOADER, PROGRAM};
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -20,12 +20,6 @@ pub(crate) use tracker::GpuTracker;
 pub(crate) use validate::EXPECTED_VARIABLE;
 pub use validate::validate_gpus;
 
-/// The variable that selects the GPUs of a CUDA program. Unset means all, and empty means none.
-pub const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
-/// Set in Slurm jobs whose tasks each see only this number of GPUs.
-pub const GPUS_PER_TASK: &str = "SLURM_GPUS_PER_TASK";
-/// If this is `none`, the tasks on a node share their GPUs despite [`GPUS_PER_TASK`].
-pub const GPU_BIND: &str = "SLURM_GPU_BIND";
 /// Older readings are not reported.
 const MAX_READING_AGE: Duration = Duration::from_secs(150);
 

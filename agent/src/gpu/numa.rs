@@ -4,8 +4,6 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// The variable that lists the NUMA node of each of the job's GPUs, for job steps.
-pub(crate) const NODES_VARIABLE: &str = "FIREFLY_GPU_NUMA_NODES";
 /// The number of NUMA nodes that a memory policy can name here.
 const MAX_NODES: usize = 1024;
 

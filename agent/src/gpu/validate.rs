@@ -1,10 +1,10 @@
 //! The GPU test of `ff node validate`.
 
-use super::VISIBLE_DEVICES;
 use super::cuda::Cuda;
 use super::driver::{Driver, QUERY_TIMEOUT, Survey};
 use super::inventory::health;
 use crate::checks::State;
+use scheduler_job::variables::VISIBLE_DEVICES;
 use std::sync::mpsc;
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
 //! The code that a rank runs: its snapshot, or a warning that it has changed.
 
 use crate::files::Prepare;
-use crate::{mount_points, sys, user};
+use crate::{sys, user};
+use scheduler_job::mount_points;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 

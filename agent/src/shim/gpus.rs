@@ -1,8 +1,8 @@
 //! The GPUs that a rank sees, and the NUMA node that it runs on.
 
 use crate::files::Prepare;
-use crate::gpu::numa::{self, NODES_VARIABLE};
-use crate::gpu::{GPU_BIND, GPUS_PER_TASK, VISIBLE_DEVICES};
+use crate::gpu::numa;
+use scheduler_job::variables::{GPU_BIND, GPU_NUMA_NODES, GPUS_PER_TASK, VISIBLE_DEVICES};
 use std::collections::BTreeMap;
 
 /// Sets the variables that name the rank's GPUs, whatever the submitter's were.
@@ -10,9 +10,9 @@ pub(super) fn set_variables(prepare: &Prepare, env: &mut BTreeMap<String, String
     if let Some(ids) = prepare.gpu_ids() {
         env.insert(VISIBLE_DEVICES.into(), task_share(prepare, &ids).unwrap_or(&ids).join(","));
     }
-    env.remove(NODES_VARIABLE);
+    env.remove(GPU_NUMA_NODES);
     if let Some(nodes) = numa_nodes(prepare).filter(|_| prepare.batch) {
-        env.insert(NODES_VARIABLE.into(), nodes.iter().map(u32::to_string).collect::<Vec<_>>().join(","));
+        env.insert(GPU_NUMA_NODES.into(), nodes.iter().map(u32::to_string).collect::<Vec<_>>().join(","));
     }
 }
 

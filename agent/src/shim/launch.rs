@@ -4,15 +4,17 @@ use super::ear::Ear;
 use super::meter::IoMeter;
 use super::{Child, Output, gpus};
 use crate::cgroup::{self, RankCgroup};
-use crate::container::{self, Namespace};
+use crate::container::Namespace;
 use crate::files::{self, Prepare, Start};
 use crate::gpu::numa::Binding;
 use crate::secrets::Secrets;
-use crate::steps::{HOSTS, SETTINGS, Settings};
-use crate::tasks::{RENDEZVOUS_VARIABLES, UNSET_VARIABLES, select_torch_variables};
-use crate::{BatchCommand, memory_checkpoints, sys, user};
+use crate::{memory_checkpoints, sys, user};
 use firefly_types::STATE;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use scheduler_job::BatchCommand;
+use scheduler_job::steps::Settings;
+use scheduler_job::tasks::{RENDEZVOUS_VARIABLES, select_torch_variables};
+use scheduler_job::variables::{HOSTS, SECRET_NAMES, SETTINGS, STEPS, UNSET_VARIABLES};
 use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::fs;
@@ -110,7 +112,7 @@ pub(crate) fn environment(prepare: &Prepare, start: &Start, dir: &Path) -> BTree
         // The port before that of the rendezvous: see `port`.
         let (host, port) = (&start.master_address, start.master_port.saturating_sub(1));
         let hub = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-        env.insert(crate::steps::STEPS.to_owned(), hub);
+        env.insert(STEPS.to_owned(), hub);
     }
     // What an attempt goes on from. Without a checkpoint they are not set, whoever sets them.
     let saved = (prepare.saved_step > 0).then(|| prepare.saved_step.to_string());
@@ -166,7 +168,7 @@ pub(crate) fn spawn(
     let mut env = environment(prepare, start, &theirs);
     env.extend(secrets.0.clone());
     if !prepare.secret_names.is_empty() {
-        env.insert(crate::SECRET_NAMES.to_owned(), prepare.secret_names.join(","));
+        env.insert(SECRET_NAMES.to_owned(), prepare.secret_names.join(","));
     }
     // Where the submitter's folder is not, commands find the machine's cluster by themselves.
     if env.get(STATE).is_some_and(|folder| !Path::new(folder).join("cluster.toml").exists()) {
@@ -190,11 +192,12 @@ pub(crate) fn spawn(
     };
     let mut command = if prepare.batch {
         // This very program: the script in rank 0, and what waits for its `srun` in the others.
-        let mut command = container::program(namespace.is_some());
+        let mut command = scheduler_job::program::program(namespace.is_some());
         command.arg("steps");
         if prepare.rank == 0 {
             let script = BatchCommand::from_command(&prepare.command);
-            let installed = script.map(|script| script.install(&theirs, credentials.as_ref())).transpose();
+            let owner = credentials.as_ref().map(|who| (who.uid, who.gid));
+            let installed = script.map(|script| script.install(&theirs, owner)).transpose();
             let installed =
                 installed.map_err(|e| fail(126, format!("cannot write the batch script: {e}")))?;
             command.args(installed.as_ref().unwrap_or(&prepare.command));

@@ -29,13 +29,10 @@ use meter::IoMeter;
 pub(crate) use meter::io_counters;
 use output::{Pipe, now_lines};
 use output_file::OutputFile;
-pub use output_file::OutputNames;
-pub(crate) use output_file::file_name;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, Signal, WaitOptions, wait};
+use scheduler_job::variables::PORT_PREFIX;
 use sessions::Sessions;
-pub(crate) use sessions::{Entry, with_socket_path};
-pub(crate) use slurm::cancellation_notice;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
@@ -45,9 +42,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use termination::Termination;
-
-/// The start of the variables that hold a job's named ports.
-pub const PORT_PREFIX: &str = "FIREFLY_PORT_";
 
 /// How often leases and deadlines are looked at.
 const TICK: Duration = Duration::from_millis(250);

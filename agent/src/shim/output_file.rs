@@ -5,6 +5,7 @@
 
 use crate::files::Prepare;
 use crate::sys::{self, Credentials};
+use scheduler_job::{OutputNames, OutputSource};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -100,64 +101,12 @@ impl OutputFile {
     }
 }
 
-/// The values of the placeholders in the name of a batch script's output file.
-#[derive(Debug)]
-pub struct OutputNames<'a> {
-    pub job: u64,
-    /// The array's id, and the job's index.
-    pub array: Option<(u64, u32)>,
-    pub name: &'a str,
-    pub user: &'a str,
-}
-
-impl OutputNames<'_> {
-    /// The file that the job's first rank writes on `host`.
-    pub fn expand(&self, pattern: &str, host: &str) -> PathBuf {
-        let (array, array_index) = self.array.unzip();
-        let (name, user) = (self.name.to_owned(), self.user.to_owned());
-        file_name(
-            pattern,
-            &Prepare { job: self.job, array, array_index, name, user, batch: true, ..Prepare::default() },
-            host,
-        )
-    }
-}
-
-/// Expands Slurm's filename placeholders: `%j` job, `%A` array, `%a` array index, `%x` job name,
-/// `%u` user, `%t` rank, `%n` node index, `%N` host, `%%`. A number after `%` pads with zeros.
-pub(crate) fn file_name(pattern: &str, prepare: &Prepare, host: &str) -> PathBuf {
-    let mut name = String::with_capacity(pattern.len());
-    let mut rest = pattern;
-    while let Some(at) = rest.find('%') {
-        name.push_str(&rest[..at]);
-        let placeholder = &rest[at + 1..];
-        let digits = placeholder.find(|c: char| !c.is_ascii_digit()).unwrap_or(placeholder.len());
-        let width = placeholder[..digits].parse::<usize>().unwrap_or(0).min(10);
-        let number = |n: u64| format!("{n:0width$}");
-        let value = match placeholder[digits..].chars().next() {
-            Some('%') => "%".to_owned(),
-            Some('j' | 'J') => number(prepare.job),
-            Some('A') => number(prepare.array.unwrap_or(prepare.job)),
-            Some('a') => number(prepare.array_index.unwrap_or(0).into()),
-            Some('s') if prepare.batch => "batch".to_owned(),
-            Some('s') => number(0),
-            Some('t') => number(prepare.layout().task_of(prepare.rank).unwrap_or(prepare.rank).into()),
-            Some('n') => number(prepare.node_rank.into()),
-            // The name must stay a single path component.
-            Some('x') => prepare.name.replace('/', "_"),
-            Some('u') => prepare.user.clone(),
-            Some('N') => host.split('.').next().unwrap_or(host).to_owned(),
-            _ => {
-                name.push('%');
-                rest = placeholder;
-                continue;
-            }
-        };
-        name.push_str(&value);
-        rest = &placeholder[digits + 1..];
-    }
-    name.push_str(rest);
-    PathBuf::from(name)
+/// The name of the output file of this rank.
+pub(super) fn file_name(pattern: &str, prepare: &Prepare, host: &str) -> PathBuf {
+    let array = Some((prepare.array.unwrap_or(prepare.job), prepare.array_index.unwrap_or(0)));
+    let names = OutputNames { job: prepare.job, array, name: &prepare.name, user: &prepare.user };
+    let task = prepare.layout().task_of(prepare.rank).unwrap_or(prepare.rank);
+    names.expand_for(pattern, &OutputSource { is_script: prepare.batch, task, node: prepare.node_rank, host })
 }
 
 #[cfg(test)]

@@ -5,48 +5,27 @@
 //! connection (`crate::steps::session`). Only root and the job's user can connect.
 
 use super::launch;
-use crate::container::{self, Namespace, Pending};
+use crate::container::{Namespace, Pending};
 use crate::files::{self, Prepare, Process};
-use crate::{VISIBLE_DEVICES, steps, sys};
-use firefly_proto::scheduler::Container;
-use serde::{Deserialize, Serialize};
+use crate::{steps, sys};
+use scheduler_job::program::program;
+use scheduler_job::steps::session_client::{Entry, SOCKET, with_socket_path};
+use scheduler_job::variables::VISIBLE_DEVICES;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-const SOCKET: &str = "session";
 /// Clients that have no session yet. Further ones wait in the socket's backlog.
 const MAX_WAITING: usize = 16;
 const MAX_ENTRY_BYTES: u64 = 4 << 20;
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Each costs a mount and a loop device, outside the job's limits.
 const MAX_CONTAINERS: usize = 32;
-
-/// A client's request for a session.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Entry {
-    /// A container other than the rank's own. With one, `env` is the whole environment, and otherwise an addition.
-    pub(crate) container: Option<Container>,
-    pub(crate) env: BTreeMap<String, String>,
-    /// The client wants to change its user's images instead.
-    pub(crate) changes_images: bool,
-}
-
-/// Calls `action` with a path of the socket in `control`. The real path may exceed the limit of 108 bytes.
-pub(crate) fn with_socket_path<T>(
-    control: &Path,
-    action: impl FnOnce(&Path) -> io::Result<T>,
-) -> io::Result<T> {
-    let dir = File::options().read(true).custom_flags(libc::O_PATH).open(control)?;
-    action(format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd()).as_ref())
-}
 
 struct Client {
     stream: UnixStream,
@@ -209,7 +188,7 @@ fn spawn(
     namespace: Option<&Namespace>,
 ) -> Result<Process, String> {
     let failed = |error: io::Error| format!("cannot start a process in the job: {error}");
-    let mut command = container::program(namespace.is_some());
+    let mut command = program(namespace.is_some());
     command.args(["steps", steps::SESSION]).env_clear().envs(env);
     command
         .stdin(OwnedFd::from(stream.try_clone().map_err(failed)?))

@@ -2,7 +2,9 @@
 
 use crate::files::{Prepare, Start};
 use crate::gpu::positions;
-use crate::tasks::per_node_list;
+use scheduler_job::steps::cancellation_notice;
+use scheduler_job::tasks::per_node_list;
+use scheduler_job::variables::OPEN_MODE;
 
 /// The line that Slurm writes to a job's error file when it ends the job. `cause` is as in `StopRank.cause`.
 pub(super) fn stop_notice(prepare: &Prepare, host: &str, cause: &str) -> Option<String> {
@@ -15,12 +17,6 @@ pub(super) fn stop_notice(prepare: &Prepare, host: &str, cause: &str) -> Option<
         _ => return None,
     };
     prepare.slurm.then(|| cancellation_notice(&format!("JOB {}", prepare.job), host, due_to))
-}
-
-/// Slurm's message that it is ending a job or a step now.
-pub(crate) fn cancellation_notice(subject: &str, host: &str, due_to: &str) -> String {
-    let time = jiff::ZonedDateTime::now().strftime("%Y-%m-%dT%H:%M:%S").to_string();
-    format!("slurmstepd: error: *** {subject} ON {host} CANCELLED AT {time}{due_to} ***")
 }
 
 /// The line for a job's error file after the kernel has killed one of its processes.
@@ -88,7 +84,7 @@ pub(crate) fn variables(prepare: &Prepare, start: &Start) -> Vec<(&'static str, 
         ]);
     }
     if prepare.append {
-        all.push((crate::OPEN_MODE, "a".into()));
+        all.push((OPEN_MODE, "a".into()));
     }
     if prepare.memory_bytes > 0 {
         all.push(("SLURM_MEM_PER_NODE", (prepare.memory_bytes >> 20).to_string()));

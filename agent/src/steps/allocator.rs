@@ -3,36 +3,10 @@
 //! Cores are numbered across the job's nodes. A task is placed on its first core, which determines the rank that runs
 //! it. One rank can run several tasks.
 
-use super::gpus::{self, Placement, StepGpus};
-use crate::tasks::TaskLayout;
-use serde::{Deserialize, Serialize};
+use super::gpus::{self, Placement};
+use scheduler_job::TaskLayout;
+use scheduler_job::steps::Want;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-
-/// A step's resource request. The default requests all of the job's ranks.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Want {
-    /// The step's name in listings.
-    #[serde(default)]
-    pub name: String,
-    /// The total number of tasks.
-    pub tasks: Option<u32>,
-    /// The number of nodes.
-    pub nodes: Option<u32>,
-    /// The number of tasks on each node.
-    pub tasks_per_node: Option<u32>,
-    /// The allowed nodes, by index in the job. Empty allows all.
-    pub only: Vec<u32>,
-    /// The excluded nodes.
-    pub without: Vec<u32>,
-    /// Whether the step may share ranks with other steps.
-    pub overlap: bool,
-    /// The requested GPUs. By default, the step sees all of the job's GPUs and reserves none.
-    #[serde(default)]
-    pub gpus: Option<StepGpus>,
-    /// The cores of each task. By default, a task's share of the job's cores, or one if that does not fit.
-    #[serde(default)]
-    pub cores_per_task: Option<u32>,
-}
 
 /// The cores held by running steps, and the queue of waiting steps.
 #[derive(Debug)]
@@ -237,6 +211,7 @@ pub(crate) fn processes(count: u32) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use scheduler_job::steps::StepGpus;
 
     fn allocator(nodes: u32, ranks_per_node: u32) -> Allocator {
         let mut allocator = Allocator::new(TaskLayout::new(nodes, ranks_per_node, 0), 0, 4);

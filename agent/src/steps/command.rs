@@ -1,11 +1,11 @@
 //! One command of a step or a session: its input, output, signals and exit status.
 
 use super::memory;
-use super::wire::{self, Ended, Frame, Message, Run};
 use crate::gpu::numa::Binding;
 use crate::shim::error_in;
 use crate::sys;
 use rustix::process::{Pid, Signal, test_kill_process_group};
+use scheduler_job::steps::wire::{self, Ended, Frame, Message, Run};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;

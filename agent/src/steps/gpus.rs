@@ -1,23 +1,11 @@
 //! Allocation of a job's GPUs to its steps. This module does no I/O. A set of GPUs is a bit mask of
 //! positions among the job's GPUs on one node.
 
-use crate::gpu::positions;
-use serde::{Deserialize, Serialize};
+use crate::gpu::{numa, positions};
+use scheduler_job::steps::StepGpus;
+use scheduler_job::steps::wire::Run;
+use scheduler_job::variables::{GPU_NUMA_NODES, VISIBLE_DEVICES};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The GPUs that a step requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum StepGpus {
-    /// Each task gets this number for itself.
-    PerTask(u32),
-    /// This number for each task, shared by the tasks on a node.
-    PerTaskShared(u32),
-    /// The tasks on each node share this number.
-    PerNode(u32),
-    /// This number in total, divided evenly among the step's nodes.
-    Total(u32),
-}
 
 /// A step's ranks, and the GPUs of each.
 pub(super) type Placement = (Vec<u32>, Vec<u64>);
@@ -66,4 +54,66 @@ pub(super) fn place(
         }),
     };
     found.map(|(placement, _)| placement)
+}
+
+/// The job's GPUs on a rank's node, given the rank's environment.
+pub(super) fn job_gpus(own: &BTreeMap<String, String>) -> Vec<&str> {
+    own.get(VISIBLE_DEVICES).into_iter().flat_map(|list| list.split_terminator(',')).collect()
+}
+
+/// Restricts a task's environment to the GPUs that its step has been granted.
+pub(super) fn select_gpus(
+    run: &Run,
+    own: &BTreeMap<String, String>,
+    env: &mut BTreeMap<String, String>,
+) -> Result<(), String> {
+    let Some(mask) = run.step.gpus.get(run.task as usize) else { return Ok(()) };
+    let all = job_gpus(own);
+    let selected: Option<Vec<&str>> = positions(*mask).map(|position| all.get(position).copied()).collect();
+    let selected = selected.ok_or_else(|| {
+        format!("cannot assign the step's GPUs: the job has only {} on this node", all.len())
+    })?;
+    env.insert(VISIBLE_DEVICES.into(), selected.join(","));
+    let node = |task: usize| run.step.ranks.get(task).map(|rank| rank / run.step.ranks_per_node.max(1));
+    let local = run.step.gpus.iter().enumerate().filter(|(task, _)| node(*task) == node(run.task as usize));
+    let on_node = local.fold(0, |union, (_, mask)| union | mask);
+    env.insert("SLURM_GPUS_ON_NODE".into(), on_node.count_ones().to_string());
+    Ok(())
+}
+
+/// The NUMA node of a task's GPU, given the task's environment and that of its rank.
+pub(super) fn numa_node(env: &BTreeMap<String, String>, own: &BTreeMap<String, String>) -> Option<u32> {
+    let known: BTreeMap<&str, &str> =
+        job_gpus(own).into_iter().zip(own.get(GPU_NUMA_NODES)?.split(',')).collect();
+    let nodes: Vec<u32> =
+        job_gpus(env).iter().map(|gpu| known.get(gpu)?.parse().ok()).collect::<Option<_>>()?;
+    // If all of the job's GPUs share a node, the shim has already decided on the binding.
+    known.values().any(|node| Some(node) != known.values().next()).then_some(())?;
+    let number = |name: &str| env.get(name)?.parse().ok();
+    numa::node_of(&nodes, number("SLURM_LOCALID")?, number("SLURM_NTASKS_PER_NODE")?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use scheduler_job::steps::environment::of_task;
+    use scheduler_job::steps::wire::Granted;
+
+    #[test]
+    fn a_task_gets_its_granted_gpus_and_their_numa_node() {
+        let own = [(VISIBLE_DEVICES, "a,b,c,d"), (GPU_NUMA_NODES, "0,0,1,1")];
+        let own = own.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        let task = |gpus: Vec<u64>| {
+            let step = Granted { ranks: vec![0, 1], ranks_per_node: 2, gpus, ..Granted::default() };
+            let run = Run { step, task: 1, ..Run::default() };
+            let mut env = of_task(&run, &own);
+            select_gpus(&run, &own, &mut env)?;
+            Ok::<_, String>((env[VISIBLE_DEVICES].clone(), numa_node(&env, &own)))
+        };
+        assert_eq!(task(vec![]), Ok(("a,b,c,d".into(), None)));
+        assert_eq!(task(vec![0b11, 0b1100]), Ok(("c,d".into(), Some(1))));
+        assert_eq!(task(vec![0b110, 0b110]), Ok(("b,c".into(), Some(1))));
+        assert_eq!(task(vec![0, 0]), Ok((String::new(), None)));
+        assert!(task(vec![1, 0b10000]).unwrap_err().contains("only 4"));
+    }
 }

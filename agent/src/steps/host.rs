@@ -1,8 +1,10 @@
 //! The step host: a rank of a batch job that runs the commands that `srun` sends.
 
 use super::command::{Failure, bind_to_numa_node, run_command};
-use super::wire::{self, Frame, Message, Run};
-use super::{CONTAINER, JobContext, NUMA_BINDING, environment, session_client};
+use super::{NUMA_BINDING, gpus};
+use scheduler_job::steps::session_client::{self, CONTAINER};
+use scheduler_job::steps::wire::{self, Frame, Message, Run};
+use scheduler_job::steps::{JobContext, environment};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -21,7 +23,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// Runs commands until the script has ended, and returns the exit code.
 pub(super) async fn wait_for_steps(context: JobContext) -> io::Result<i32> {
     // On failure, the commands that run here only lack the Slurm commands.
-    let _ = context.commands();
+    let _ = super::link_commands(&context);
     let end = Arc::new(watch::channel(false).0);
     let mut sigterm = signal(SignalKind::terminate())?;
     let mut serving = std::pin::pin!(serve(Arc::new(context), end.clone()));
@@ -106,11 +108,11 @@ fn task_command(run: &Run, context: &JobContext) -> Result<Command, Failure> {
         let _ = std::fs::remove_file(file);
     }
     let mut env = environment::of_task(run, &context.own);
-    environment::select_gpus(run, &context.own, &mut env).map_err(|e| (126, e))?;
+    gpus::select_gpus(run, &context.own, &mut env).map_err(|e| (126, e))?;
     environment::record_defaults(run, &mut env);
     let mut command = Command::from(session_client::command(&run.command));
     let min_cpus = env.get("SLURM_CPUS_PER_TASK").and_then(|cpus| cpus.parse().ok()).unwrap_or(1);
-    match environment::numa_node(&env, &context.own) {
+    match gpus::numa_node(&env, &context.own) {
         // The command only stands in for the task, which a session starts.
         Some(node) if run.command.first().is_some_and(|word| word == CONTAINER) => {
             env.insert(NUMA_BINDING.into(), format!("{node}:{min_cpus}"));

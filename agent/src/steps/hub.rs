@@ -1,11 +1,13 @@
 //! The step hub: rank 0 of a batch job. It runs the script and connects each `srun` to hosts.
 
 use super::allocator::Allocator;
-use super::gpus::Placement;
-use super::wire::{self, Frame, Granted, Message, StepInfo};
-use super::{INPUT_FILE, JobContext, client, environment, host};
+use super::gpus::{Placement, job_gpus};
+use super::host;
 use crate::shim::port;
 use firefly_types::lock;
+use scheduler_job::steps::wire::{self, Frame, Granted, Message, StepInfo};
+use scheduler_job::steps::{JobContext, NAME_VARIABLES, Want, environment};
+use scheduler_job::variables::INPUT_FILE;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
@@ -73,7 +75,7 @@ impl State {
 pub(super) async fn run(context: JobContext, script: Vec<OsString>) -> io::Result<i32> {
     let context = Arc::new(context);
     let listener = listen(&context.hub).await?;
-    let gpus = u32::try_from(environment::job_gpus(&context.own).len()).unwrap_or(0);
+    let gpus = u32::try_from(job_gpus(&context.own).len()).unwrap_or(0);
     let state = State {
         allocator: Allocator::new(context.settings.layout, context.settings.cores_per_node, gpus),
         ranks: context.settings.layout.tasks as usize,
@@ -103,7 +105,8 @@ pub(super) async fn run(context: JobContext, script: Vec<OsString>) -> io::Resul
     let mut sigterm = signal(SignalKind::terminate())?;
     let (program, arguments) =
         script.split_first().ok_or_else(|| io::Error::other("no batch script was given"))?;
-    let path = context.commands().unwrap_or_else(|| context.own.get("PATH").cloned().unwrap_or_default());
+    let path = super::link_commands(&context)
+        .unwrap_or_else(|| context.own.get("PATH").cloned().unwrap_or_default());
     let mut command = tokio::process::Command::new(program);
     if let Some(file) = context.own.get(INPUT_FILE) {
         let unreadable =
@@ -264,7 +267,7 @@ impl Hub {
     }
 
     /// Allocates ranks to a step, and waits until the step ends.
-    async fn handle_request(&self, step: u64, want: super::Want, mut stream: TcpStream) -> io::Result<()> {
+    async fn handle_request(&self, step: u64, want: Want, mut stream: TcpStream) -> io::Result<()> {
         let (sender, mut granted) = oneshot::channel();
         let name = want.name.clone();
         let refused = {
@@ -319,7 +322,7 @@ impl Hub {
         let (sender, mut signals) = mpsc::channel(8);
         lock(&self.state).running.insert(step, (info, sender));
         let granted = Granted {
-            job_env: client::NAME_VARIABLES.into_iter().filter_map(launcher_env).collect(),
+            job_env: NAME_VARIABLES.into_iter().filter_map(launcher_env).collect(),
             step,
             ranks,
             gpus,

@@ -2,9 +2,10 @@
 //! user, environment, limits and container, and with the connection as its standard input.
 
 use super::command::{bind_to_numa_node, run_command};
-use super::wire::{self, Frame, Message, Run};
-use super::{MIN_GRACE, NUMA_BINDING, SETTINGS, Settings, environment, ssh};
-use crate::PORT_PREFIX;
+use super::{NUMA_BINDING, ssh};
+use scheduler_job::steps::wire::{self, Frame, Message, Run};
+use scheduler_job::steps::{MIN_GRACE, Settings, environment};
+use scheduler_job::variables::{PORT_PREFIX, SETTINGS};
 use std::io;
 use std::os::fd::AsFd;
 use tokio::net::{TcpStream, UnixStream};

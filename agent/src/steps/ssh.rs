@@ -1,7 +1,7 @@
 //! An OpenSSH server for one connection, which runs as the job's user and listens on no port.
 
 use super::{LOGIN, session};
-use crate::container::command_path;
+use scheduler_job::program::command_path;
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::fd::OwnedFd;

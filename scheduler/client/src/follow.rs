@@ -2,11 +2,11 @@
 
 use crate::status::is_final;
 use anyhow::Result;
-use firefly_agent::TaskLayout;
 use firefly_console::out::Out;
 use firefly_context::{Context, sentence};
 use firefly_proto::scheduler::{GetJobRequest, LogChunk, LogsRequest};
 use firefly_types::{Backoff, ErrorKind};
+use scheduler_job::TaskLayout;
 use std::collections::HashMap;
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};

@@ -29,7 +29,7 @@ pub fn has_input_to_forward(pty: bool) -> bool {
 
 /// The size of the current terminal.
 pub fn terminal() -> Terminal {
-    let (rows, columns) = firefly_agent::terminal_size();
+    let (rows, columns) = scheduler_job::terminal_size();
     Terminal { rows, columns }
 }
 

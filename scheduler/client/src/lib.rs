@@ -18,13 +18,13 @@ mod submit;
 pub mod web_ui;
 
 pub use change::{next_change, wait_until};
-pub use firefly_agent::Raw;
 pub use follow::{Printer, follow};
 pub use given::Given;
 pub use input::{has_input_to_forward, terminal};
 pub use nodes::Nodes;
 pub use relay::{ALLOCATION, RemoteJob, enter};
 pub use scheduler_files::{NEW_SNAPSHOT, image_name};
+pub use scheduler_job::Raw;
 pub use spec::{Array, Predecessor, Span, SpecArgs, clock, is_own, plain, priority, priority_name};
 pub use status::{is_final, label, now_ms, ran, state_name, state_word, to_json, why};
 pub use submit::{FollowOptions, check, exit_code, follow_to_end, submit, submit_and_follow, with_input};

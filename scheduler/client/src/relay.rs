@@ -1,12 +1,12 @@
 //! Access to a running job from outside, relayed by the scheduler.
 
 use anyhow::{Context as _, Result};
-use firefly_agent::BatchJob;
 use firefly_context::{Authenticated, Context, sentence};
 use firefly_control::tunnel::{MAX_QUEUED_MESSAGES, pump};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{EnterJobData, GetJobRequest, RelayData};
 use firefly_types::ClusterSecret;
+use scheduler_job::steps::BatchJob;
 use tokio::io::DuplexStream;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;

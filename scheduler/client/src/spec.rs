@@ -3,11 +3,11 @@
 use crate::Nodes;
 use crate::given::Given;
 use anyhow::{Context as _, Result};
-use firefly_agent::Mount;
 use firefly_context::{Usage, caller};
 use firefly_proto::scheduler::{Container, Dependency, JobSpec};
 use firefly_types::{ByteSize, JobId};
 use scheduler_core::Numbers;
+use scheduler_job::{Mount, variables};
 use std::collections::{BTreeSet, HashMap};
 use std::str::FromStr;
 use std::time::Duration;
@@ -35,10 +35,10 @@ const PASSED: [&str; 15] = [
 const PASSED_PREFIXES: [&str; 5] = ["FIREFLY_", "TORCH_", "NCCL_", "OMP_", "CUDA_"];
 /// Of those, what belongs to this command and not to the job: the launcher sets some itself.
 const KEPT_BACK: [&str; 23] = [
-    firefly_agent::MOUNT_SOURCE,
+    variables::MOUNT_SOURCE,
     "FIREFLY_SUBMIT_DIR",
     // It names GPUs of the submitting machine.
-    firefly_agent::VISIBLE_DEVICES,
+    variables::VISIBLE_DEVICES,
     firefly_context::STATE_VARIABLE,
     firefly_context::TOKEN_VARIABLE,
     firefly_context::SCHEDULER_VARIABLE,
@@ -56,7 +56,7 @@ const KEPT_BACK: [&str; 23] = [
     "FIREFLY_RESUME_FROM",
     "FIREFLY_ARRAY_INDEX",
     crate::ALLOCATION,
-    firefly_agent::UNSET_VARIABLES,
+    variables::UNSET_VARIABLES,
     firefly_control::JOB_TOKEN,
     firefly_control::JOB_SCHEDULER,
 ];
@@ -656,7 +656,7 @@ impl SpecArgs {
         // These variables carry options of the script.
         script.env.retain(|name, _| {
             name.starts_with("SLURM_")
-                || [firefly_agent::UNSET_VARIABLES, firefly_agent::INPUT_FILE].contains(&name.as_str())
+                || [variables::UNSET_VARIABLES, variables::INPUT_FILE].contains(&name.as_str())
         });
         script.env.extend(env);
         self.over(script)
@@ -714,7 +714,7 @@ impl SpecArgs {
         }
         self.apply_container(&mut spec)?;
         if self.ranks_per_node.is_some() {
-            spec.env.remove(firefly_agent::UNSET_VARIABLES);
+            spec.env.remove(variables::UNSET_VARIABLES);
         }
         spec.env.extend(self.named_variables()?);
         spec.secret_env.extend(given.secret_env);
@@ -776,9 +776,9 @@ pub fn plain(command: Vec<String>, workdir: Option<std::path::PathBuf>) -> Resul
 /// Whether a variable belongs to this command, or to the job that it runs in, and not to a new job.
 pub fn is_own(name: &str) -> bool {
     KEPT_BACK.contains(&name)
-        || firefly_agent::STEP_VARIABLES.contains(&name)
+        || variables::STEP_VARIABLES.contains(&name)
         || scheduler_core::RESERVED.contains(&name)
-        || name.starts_with(firefly_agent::PORT_PREFIX)
+        || name.starts_with(variables::PORT_PREFIX)
         || name.starts_with("SLURM_")
         || name == "SLURMD_NODENAME"
 }

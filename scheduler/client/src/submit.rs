@@ -4,13 +4,14 @@ use crate::follow::{Printer, follow};
 use crate::input;
 use crate::status::{state_word, to_json, why};
 use anyhow::Result;
-use firefly_agent::{SECRET_NAMES, TaskLayout};
 use firefly_context::{Context, STATE_VARIABLE, Usage, sentence};
 use firefly_proto::scheduler::{
     GetJobRequest, Job, JobSpec, JobState, LogsRequest, SubmitReply, SubmitRequest,
 };
 use firefly_types::{Backoff, ErrorKind, JobId};
 use scheduler_files::{NEW_SNAPSHOT, Snapshot};
+use scheduler_job::TaskLayout;
+use scheduler_job::variables::SECRET_NAMES;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tonic::Code;
@@ -74,7 +75,7 @@ pub async fn follow_to_end(
     let FollowOptions { json, quiet, prefix, tasks, omits, pty } = options;
     let mut printer = Printer::new(json, prefix);
     (printer.quiet, printer.tasks, printer.omits) = (quiet, tasks, omits);
-    let raw = pty.then(firefly_agent::Raw::enter);
+    let raw = pty.then(scheduler_job::Raw::enter);
     let forwarding = async {
         if has_input {
             input::forward(context, id, pty).await;

@@ -4,8 +4,8 @@
 use crate::ImportOptions;
 use crate::tools::{finish, output, spawn, tool};
 use anyhow::{Context as _, Result, bail, ensure};
-use firefly_agent::store::{Digest, Manifest};
 use firefly_types::ByteSize;
+use scheduler_job::store::{Digest, Manifest};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;

@@ -1,15 +1,15 @@
-//! The image store, accessed without a mount. `firefly_agent::store` describes its layout.
+//! The image store, accessed without a mount. `scheduler_job::store` describes its layout.
 
 use crate::{as_root, optional, user_of};
 use anyhow::{Context as _, Result, anyhow};
-use firefly_agent::mount_points;
-use firefly_agent::store::{
-    Digest, IMAGES, Manifest, NAMES, Store, damaged, name_of, name_path, normalise, personal, unknown,
-};
 use firefly_context::Context;
 use firefly_proto::scheduler::Container;
 use fs3_client::{FileLock, LockError, LockFamily, LockMode, LockOwner, LockRange};
 use fs3_vfs::Vfs;
+use scheduler_job::mount_points;
+use scheduler_job::store::{
+    Digest, IMAGES, Manifest, NAMES, Store, damaged, name_of, name_path, normalise, personal, unknown,
+};
 
 /// An image in the store.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
@@ -37,7 +37,7 @@ fn parse_digest(text: &[u8]) -> Option<Digest> {
 /// The store on a mount of this machine. A job's token gives no access to files, but the job has its node's mount.
 fn mounted_store(context: &Context) -> Option<Store> {
     let source = match context.cluster.cluster_id.as_str() {
-        "" => std::env::var(firefly_agent::MOUNT_SOURCE).ok()?,
+        "" => std::env::var(scheduler_job::variables::MOUNT_SOURCE).ok()?,
         _ => context.cluster.mount_source(),
     };
     Store::find(mount_points(&source))

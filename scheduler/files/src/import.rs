@@ -4,10 +4,10 @@ use crate::convert::Source;
 use crate::scratch::{Scratch, interruptible};
 use crate::{Image, Images, create_layout, optional};
 use anyhow::{Context as _, Result};
-use firefly_agent::store::{Digest, IMAGES, Manifest, NAMES, name_path};
 use firefly_types::ByteSize;
 use fs3_vfs::Replace;
 use fs3_vfs::copy::{self, Progress, Request};
+use scheduler_job::store::{Digest, IMAGES, Manifest, NAMES, name_path};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

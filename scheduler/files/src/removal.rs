@@ -2,9 +2,9 @@
 
 use crate::{Image, Images, image_name, list_jobs, optional};
 use anyhow::{Result, anyhow, bail, ensure};
-use firefly_agent::store::{Digest, name_path, personal, unknown};
 use firefly_context::Context;
 use firefly_proto::scheduler::{Container, ListJobsRequest};
+use scheduler_job::store::{Digest, name_path, personal, unknown};
 
 /// The shortest prefix that selects an image by its digest.
 const MIN_PREFIX_DIGITS: usize = 12;
@@ -90,7 +90,7 @@ impl Images {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use firefly_agent::store::Manifest;
+    use scheduler_job::store::Manifest;
 
     #[test]
     fn users_remove_only_their_own_names_and_images() {

@@ -8,7 +8,6 @@
 use crate::worktree::{Worktree, commit};
 use crate::{SNAPSHOTS, create_layout, has_cluster_secret, list_jobs, optional};
 use anyhow::{Context as _, Result, bail};
-use firefly_agent::mount_points;
 use firefly_context::Context;
 use firefly_proto::scheduler::{GetJobRequest, JobSpec, ListJobsRequest};
 use firefly_proto::status::from_status;
@@ -16,6 +15,7 @@ use firefly_types::{ByteSize, ErrorKind, JobId};
 use fs3_vfs::copy::{self, Request};
 use fs3_vfs::{FileKind, Metadata, Vfs};
 use futures::{StreamExt, TryStreamExt, stream};
+use scheduler_job::mount_points;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;

@@ -1,11 +1,11 @@
 //! The short job through which a user without the cluster secret changes their images.
 
 use anyhow::{Result, ensure};
-use firefly_agent::session_client;
 use firefly_context::Context;
 use firefly_proto::scheduler::{JobSpec, JobState, StopJobRequest};
 use firefly_types::JobId;
 use scheduler_client::{enter, is_final, plain, submit, wait_until};
+use scheduler_job::steps::session_client;
 use tokio::io::DuplexStream;
 
 /// The job ends by itself if this command is killed.

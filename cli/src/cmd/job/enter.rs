@@ -1,10 +1,10 @@
 //! `ff job exec`, `forward` and `ssh`: access to a running job.
 
 use anyhow::{Context as _, Result, ensure};
-use firefly_agent::session_client;
 use firefly_context::{Context, Global};
 use firefly_proto::scheduler::JobSpec;
 use scheduler_client::{enter, label};
+use scheduler_job::steps::session_client;
 use std::io::{IsTerminal, Read, Write};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::DirBuilderExt;

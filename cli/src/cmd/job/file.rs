@@ -296,7 +296,7 @@ impl JobFile {
             None => self.container,
         };
         for mount in &self.mounts {
-            let mount = mount.parse::<firefly_agent::Mount>()?.to_string();
+            let mount = mount.parse::<scheduler_job::Mount>()?.to_string();
             container.as_mut().ok_or("`mounts` requires `image`")?.mounts.push(mount);
         }
         let mut spec = JobSpec {

@@ -20,7 +20,7 @@ pub(super) struct AttachedJob<'a> {
 impl<'a> AttachedJob<'a> {
     pub(super) async fn submit(context: &'a Context, spec: JobSpec) -> Result<Self> {
         let id = scheduler_client::submit(context, spec).await?;
-        let mut command = firefly_agent::own_program();
+        let mut command = scheduler_job::program::own_program();
         // Its own process group keeps it from the terminal's signals.
         command.args(["scancel", "--at-end-of-input", &id.to_string()]).process_group(0);
         match command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {

@@ -1,10 +1,10 @@
 //! The options of pyxis, Slurm's container plugin.
 
 use anyhow::Result;
-use firefly_agent::Mount;
 use firefly_context::Usage;
 use firefly_proto::scheduler::Container;
 use scheduler_client::image_name;
+use scheduler_job::Mount;
 
 /// Options common to `sbatch`, `srun` and `salloc`.
 #[derive(clap::Args, Clone, Debug, Default)]

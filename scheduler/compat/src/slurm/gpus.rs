@@ -1,9 +1,10 @@
 //! The GPU options of `sbatch` and `srun`, for jobs and for job steps.
 
 use anyhow::Result;
-use firefly_agent::{GPU_BIND, GPUS_PER_TASK, StepGpus};
 use firefly_context::Usage;
 use firefly_proto::scheduler::JobSpec;
+use scheduler_job::steps::StepGpus;
+use scheduler_job::variables::{GPU_BIND, GPUS_PER_TASK};
 
 #[derive(clap::Args, Clone, Debug, Default)]
 pub(super) struct GpuOptions {

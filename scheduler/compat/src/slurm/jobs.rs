@@ -3,13 +3,13 @@
 use super::all_nodes;
 use super::hosts::{self, Hosts, Names};
 use anyhow::Result;
-use firefly_agent::TaskLayout;
 use firefly_context::{Authenticated, caller, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{Job, JobSpec, JobState, ListJobsRequest};
 use firefly_types::JobId;
 use scheduler_client::{is_final, nodes, ran};
 use scheduler_core::Numbers;
+use scheduler_job::TaskLayout;
 use std::collections::{BTreeSet, HashMap};
 use std::process::ExitCode;
 use std::str::FromStr;

@@ -1,9 +1,9 @@
 //! Batch scripts: their `#SBATCH` lines, and how they are run.
 
 use anyhow::{Context as _, Result};
-use firefly_agent::BatchCommand;
 use firefly_context::Usage;
 use firefly_types::text::{decode, is_invisible};
+use scheduler_job::BatchCommand;
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;

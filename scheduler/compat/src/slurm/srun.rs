@@ -7,12 +7,14 @@ use super::options::{JobOptions, mebibytes, time_limit_seconds};
 use super::submit::{build_spec, test_only};
 use anyhow::{Context as _, Result};
 use clap::Parser;
-use firefly_agent::{BatchJob, OPEN_MODE, STEPS, Step, TaskLayout, Want, session_client};
 use firefly_context::{Context, Global, Usage};
 use firefly_proto::scheduler::Job;
 use scheduler_client::{
     ALLOCATION, FollowOptions, Raw, RemoteJob, follow_to_end, has_input_to_forward, is_own, with_input,
 };
+use scheduler_job::TaskLayout;
+use scheduler_job::steps::{BatchJob, Step, Want, session_client};
+use scheduler_job::variables::{OPEN_MODE, STEPS};
 use std::collections::HashMap;
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
@@ -307,7 +309,7 @@ fn replace_task(args: &Srun, task: u32, job_tasks: u32) -> Result<ExitCode> {
     let node = variable("SLURM_NODEID").and_then(|n| n.parse().ok()).unwrap_or(0);
     let file = |pattern: &Option<String>| {
         let Some(pattern) = pattern else { return Ok(None) };
-        let path = firefly_agent::output_name(pattern, task, node, "");
+        let path = scheduler_job::steps::output_name(pattern, task, node, "");
         step.open(&path).map(Some).with_context(|| format!("cannot write to {}", path.display()))
     };
     if let Some(output) = file(&step.output)? {

@@ -14,6 +14,7 @@ use firefly_context::{Context, Global, Usage, sentence};
 use firefly_proto::scheduler::{Dependency, JobSpec, JobState, ListJobsRequest};
 use firefly_types::JobId;
 use scheduler_client::{Array, exit_code, is_final, plain, submit, wait_until};
+use scheduler_job::variables;
 use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -191,8 +192,8 @@ impl BatchScript {
         let mut spec = build_spec(context, options, self.script.command.clone(), name).await?;
         spec.batch = true;
         let unset = unset_in_script(&self.script.text, options.has_task_count());
-        spec.env.insert(firefly_agent::UNSET_VARIABLES.into(), unset.join(","));
-        spec.env.extend(self.args.input.clone().map(|file| (firefly_agent::INPUT_FILE.into(), file)));
+        spec.env.insert(variables::UNSET_VARIABLES.into(), unset.join(","));
+        spec.env.extend(self.args.input.clone().map(|file| (variables::INPUT_FILE.into(), file)));
         if let Some(path) = self.args.script.first() {
             spec.labels.insert("script".into(), std::path::absolute(path)?.display().to_string());
         }

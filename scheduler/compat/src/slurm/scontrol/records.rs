@@ -6,8 +6,8 @@ use crate::slurm::jobs::{JobRow, partition, size};
 use crate::slurm::sinfo::{cores_used, gres, state_flags};
 use crate::slurm::steps::StepRow;
 use crate::slurm::times::{date_or_unknown, full_span};
-use firefly_agent::OutputNames;
 use firefly_proto::scheduler::Node;
+use scheduler_job::OutputNames;
 
 fn or_null(text: Option<String>) -> String {
     text.filter(|text| !text.is_empty()).unwrap_or_else(|| "(null)".to_owned())

@@ -6,10 +6,10 @@ use crate::slurm::hosts::{self, Hosts, Names};
 use crate::slurm::jobs::{Filter, JobRow, group_pending, partition, report_unknown_job};
 use crate::slurm::{all_nodes, json, steps, times};
 use anyhow::{Context as _, Result, bail};
-use firefly_agent::BatchCommand;
 use firefly_context::{Global, Usage, sentence};
 use firefly_proto::scheduler::{GetJobRequest, Node};
 use firefly_types::text::visible;
+use scheduler_job::BatchCommand;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 

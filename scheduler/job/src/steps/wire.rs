@@ -3,7 +3,7 @@
 //! has a type byte, a length (u32, little endian) and a payload. The types are `j` for JSON
 //! ([`Message`]), `0` for input, `1` for output and `2` for errors.
 
-use super::Want;
+use super::request::Want;
 use firefly_types::ClusterSecret;
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Message {
+pub enum Message {
     /// Host to hub: this rank can accept a command.
     Offer(u32),
     /// `srun` to hub: a request for ranks.
@@ -75,61 +75,61 @@ pub struct StepInfo {
 
 /// A step's allocation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Granted {
-    pub(crate) step: u64,
-    pub(crate) ranks: Vec<u32>,
+pub struct Granted {
+    pub step: u64,
+    pub ranks: Vec<u32>,
     /// Each task's GPUs, as a bit mask of the job's GPUs on its node. Empty if the step did not
     /// request GPUs.
     #[serde(default)]
-    pub(crate) gpus: Vec<u64>,
+    pub gpus: Vec<u64>,
     /// The job's ranks per node.
     #[serde(rename = "each")]
-    pub(crate) ranks_per_node: u32,
+    pub ranks_per_node: u32,
     /// The address of the step's first task, and a port reserved for the step.
-    pub(crate) address: String,
-    pub(crate) port: u16,
+    pub address: String,
+    pub port: u16,
     /// The launcher's values of the overridable variables, used to detect which ones the script
     /// changed.
     #[serde(rename = "given")]
-    pub(crate) launcher_env: BTreeMap<String, String>,
+    pub launcher_env: BTreeMap<String, String>,
     /// The job's variables that name output files, for an `srun` that lacks them.
     #[serde(default)]
-    pub(crate) job_env: BTreeMap<String, String>,
+    pub job_env: BTreeMap<String, String>,
 }
 
 /// The command for one task of a step.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Run {
-    pub(crate) command: Vec<String>,
-    pub(crate) directory: String,
+pub struct Run {
+    pub command: Vec<String>,
+    pub directory: String,
     /// The script's environment, without per-rank variables.
-    pub(crate) env: BTreeMap<String, String>,
-    pub(crate) step: Granted,
+    pub env: BTreeMap<String, String>,
+    pub step: Granted,
     /// The task's index in the step.
-    pub(crate) task: u32,
-    pub(crate) input: bool,
+    pub task: u32,
+    pub input: bool,
     #[serde(default)]
-    pub(crate) reports_memory: bool,
+    pub reports_memory: bool,
     /// The rows and columns of the task's terminal.
     #[serde(default)]
-    pub(crate) terminal: Option<(u32, u32)>,
+    pub terminal: Option<(u32, u32)>,
     /// The job's variables are added to `env`, because `srun` runs outside the job.
     #[serde(default)]
-    pub(crate) inherits_job_env: bool,
+    pub inherits_job_env: bool,
 }
 
 /// A command's exit status.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Ended {
+pub struct Ended {
     /// The exit code, or 128 plus the signal number, as in a shell.
-    pub(crate) code: i32,
-    pub(crate) signal: Option<i32>,
+    pub code: i32,
+    pub signal: Option<i32>,
     /// The contents of its error file, or the reason why it could not start.
-    pub(crate) detail: String,
+    pub detail: String,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Frame {
+pub enum Frame {
     Message(Box<Message>),
     Input(Vec<u8>),
     Output(Vec<u8>),
@@ -142,11 +142,11 @@ impl From<Message> for Frame {
     }
 }
 
-pub(crate) async fn write(to: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
+pub async fn write(to: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
     to.write_all(&encode(frame)?).await
 }
 
-pub(crate) fn encode(frame: &Frame) -> io::Result<Vec<u8>> {
+pub fn encode(frame: &Frame) -> io::Result<Vec<u8>> {
     let json;
     let (kind, bytes) = match frame {
         Frame::Message(message) => {
@@ -168,7 +168,7 @@ pub(crate) fn encode(frame: &Frame) -> io::Result<Vec<u8>> {
 }
 
 /// Reads the next frame. Returns `None` when the connection closes.
-pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Frame>> {
+pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Frame>> {
     let mut head = [0; 5];
     match from.read_exact(&mut head).await {
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
@@ -190,7 +190,7 @@ pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Opti
 }
 
 /// Connects to the hub, with mutual authentication.
-pub(crate) async fn connect(hub: &str, secret: &ClusterSecret) -> io::Result<TcpStream> {
+pub async fn connect(hub: &str, secret: &ClusterSecret) -> io::Result<TcpStream> {
     let handshake = async {
         let mut stream = TcpStream::connect(hub).await?;
         set_up(&stream)?;
@@ -216,7 +216,7 @@ pub(crate) async fn connect(hub: &str, secret: &ClusterSecret) -> io::Result<Tcp
 }
 
 /// The hub's side of the handshake.
-pub(crate) async fn accept(stream: &mut TcpStream, secret: &ClusterSecret) -> io::Result<()> {
+pub async fn accept(stream: &mut TcpStream, secret: &ClusterSecret) -> io::Result<()> {
     let handshake = async {
         set_up(stream)?;
         let mine = nonce();

@@ -2,9 +2,9 @@
 //! forwards input, output and signals as if the command ran locally.
 
 use super::wire::{self, Ended, Frame, Granted, Message, Run};
-use super::{JobContext, STEP_ID, Want, environment};
-use crate::files::Prepare;
-use crate::shim::{cancellation_notice, file_name};
+use super::{JobContext, Want, environment};
+use crate::output_names::{OutputNames, OutputSource};
+use crate::variables::STEP_ID;
 use firefly_types::ByteSize;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
@@ -274,6 +274,12 @@ async fn follow(
     Ok(highest)
 }
 
+/// Slurm's message that it is ending a job or a step now.
+pub fn cancellation_notice(subject: &str, host: &str, due_to: &str) -> String {
+    let time = jiff::ZonedDateTime::now().strftime("%Y-%m-%dT%H:%M:%S").to_string();
+    format!("slurmstepd: error: *** {subject} ON {host} CANCELLED AT {time}{due_to} ***")
+}
+
 /// Describes the memory use on a task's node, if it exceeds the step's limit.
 fn excess(step: &Step, granted: &Granted, memory: &[u64], task: usize) -> Option<String> {
     let (per_node, per_task) = step.memory_limit?;
@@ -426,23 +432,17 @@ pub fn output_name(pattern: &str, task: u32, node: u32, host: &str) -> PathBuf {
     expand(pattern, task, node, host, |name| std::env::var(name).unwrap_or_default())
 }
 
-/// The variables that [`expand`] reads.
-pub(super) const NAME_VARIABLES: [&str; 5] =
+/// The variables that [`output_name`] reads.
+pub const NAME_VARIABLES: [&str; 5] =
     ["FIREFLY_JOB_ID", "FIREFLY_JOB_NAME", "SLURM_JOB_USER", "SLURM_ARRAY_JOB_ID", "SLURM_ARRAY_TASK_ID"];
 
 fn expand(pattern: &str, task: u32, node: u32, host: &str, own: impl Fn(&str) -> String) -> PathBuf {
     let number = |name: &str| own(name).parse::<u64>().ok();
-    let names = Prepare {
-        job: number("FIREFLY_JOB_ID").unwrap_or(0),
-        array: number("SLURM_ARRAY_JOB_ID"),
-        array_index: number("SLURM_ARRAY_TASK_ID").and_then(|n| u32::try_from(n).ok()),
-        rank: task,
-        node_rank: node,
-        name: own("FIREFLY_JOB_NAME"),
-        user: own("SLURM_JOB_USER"),
-        ..Prepare::default()
-    };
-    file_name(pattern, &names, host)
+    let job = number("FIREFLY_JOB_ID").unwrap_or(0);
+    let index = own("SLURM_ARRAY_TASK_ID").parse().unwrap_or(0);
+    let array = Some((number("SLURM_ARRAY_JOB_ID").unwrap_or(job), index));
+    let names = OutputNames { job, array, name: &own("FIREFLY_JOB_NAME"), user: &own("SLURM_JOB_USER") };
+    names.expand_for(pattern, &OutputSource { is_script: false, task, node, host })
 }
 
 /// The output writer. It writes complete lines, so that tasks do not interleave within a line.

@@ -3,18 +3,16 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Lists the variables that a batch script does not get, because Slurm would not set them or the script sets them.
-pub const UNSET_VARIABLES: &str = "FIREFLY_UNSET";
 /// Selects torchrun's variables in a Slurm job: `all`, `none`, or by default those that mislead no library.
 const TORCH_VARIABLES: &str = "FIREFLY_TORCH_ENV";
 /// Libraries such as Lightning take this variable as proof that torchrun started the process.
 const RUN_ID: &str = "TORCHELASTIC_RUN_ID";
 /// The variables that describe a process's place in its group.
-pub(crate) const RENDEZVOUS_VARIABLES: [&str; 7] =
+pub const RENDEZVOUS_VARIABLES: [&str; 7] =
     ["MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"];
 
 /// Removes the variables of torchrun that a Slurm job does not want. `is_exported` tells which ones the user has set.
-pub(crate) fn select_torch_variables(env: &mut BTreeMap<String, String>, is_exported: impl Fn(&str) -> bool) {
+pub fn select_torch_variables(env: &mut BTreeMap<String, String>, is_exported: impl Fn(&str) -> bool) {
     // submitit sets the variables itself, and fails if any of them exists.
     let default = if env.contains_key("SUBMITIT_EXECUTOR") { "none" } else { "" };
     let choice = env.get(TORCH_VARIABLES).map_or(default, String::as_str).to_owned();
@@ -62,7 +60,7 @@ impl TaskLayout {
 }
 
 /// Formats a count for each node as Slurm does: `2(x3),1`.
-pub(crate) fn per_node_list(counts: impl IntoIterator<Item = u32>) -> String {
+pub fn per_node_list(counts: impl IntoIterator<Item = u32>) -> String {
     let counts: Vec<u32> = counts.into_iter().collect();
     let group = |same: &[u32]| match same {
         [count] => count.to_string(),

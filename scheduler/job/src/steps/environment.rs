@@ -3,14 +3,13 @@
 //! numbers and counts of torchrun and Slurm refer to the step.
 
 use super::wire::{Granted, Run};
-use super::{DEFAULTS, STEP_ID, STEPS};
-use crate::gpu::{VISIBLE_DEVICES, numa, positions};
 use crate::tasks::{RENDEZVOUS_VARIABLES, per_node_list, select_torch_variables};
+use crate::variables::{DEFAULTS, GPU_NUMA_NODES, STEP_ID, STEPS, VISIBLE_DEVICES};
 use std::collections::BTreeMap;
 
 /// Variables that each rank keeps from its own environment.
 const PER_RANK: [&str; 12] = [
-    numa::NODES_VARIABLE,
+    GPU_NUMA_NODES,
     "FIREFLY_NODE_ID",
     "FIREFLY_STATUS",
     "FIREFLY_CONTROL",
@@ -24,7 +23,7 @@ const PER_RANK: [&str; 12] = [
     STEPS,
 ];
 /// Variables that the launcher sets and that a script may override for all tasks.
-pub(super) fn overridable() -> impl Iterator<Item = &'static str> {
+pub fn overridable() -> impl Iterator<Item = &'static str> {
     RENDEZVOUS_VARIABLES.into_iter().chain([VISIBLE_DEVICES, firefly_types::STATE])
 }
 
@@ -32,7 +31,7 @@ pub(super) fn overridable() -> impl Iterator<Item = &'static str> {
 const COMMANDS: &str = "@COMMANDS@";
 
 /// The directory of Slurm commands, given the rank's `FIREFLY_STATUS`.
-pub(super) fn commands(status: &str) -> String {
+pub fn commands(status: &str) -> String {
     format!("{status}/bin")
 }
 
@@ -62,7 +61,7 @@ pub(super) fn sent(
 }
 
 /// The environment of a task, given the environment of the rank that runs it.
-pub(super) fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+pub fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let Granted { step, ranks, ranks_per_node, address, port, .. } = &run.step;
     let mut env = run.env.clone();
     for name in PER_RANK {
@@ -135,47 +134,10 @@ pub(super) fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<Str
 }
 
 /// Records which values a task has got by default, so that an `srun` in it does not pass them on as the user's.
-pub(super) fn record_defaults(run: &Run, env: &mut BTreeMap<String, String>) {
+pub fn record_defaults(run: &Run, env: &mut BTreeMap<String, String>) {
     let names = overridable().filter(|name| !run.env.contains_key(*name));
     let defaults: BTreeMap<&str, &String> = names.filter_map(|name| Some((name, env.get(name)?))).collect();
     env.insert(DEFAULTS.into(), serde_json::to_string(&defaults).unwrap_or_default());
-}
-
-/// The job's GPUs on a rank's node, given the rank's environment.
-pub(super) fn job_gpus(own: &BTreeMap<String, String>) -> Vec<&str> {
-    own.get(VISIBLE_DEVICES).into_iter().flat_map(|list| list.split_terminator(',')).collect()
-}
-
-/// Restricts a task's environment to the GPUs that its step has been granted.
-pub(super) fn select_gpus(
-    run: &Run,
-    own: &BTreeMap<String, String>,
-    env: &mut BTreeMap<String, String>,
-) -> Result<(), String> {
-    let Some(mask) = run.step.gpus.get(run.task as usize) else { return Ok(()) };
-    let all = job_gpus(own);
-    let selected: Option<Vec<&str>> = positions(*mask).map(|position| all.get(position).copied()).collect();
-    let selected = selected.ok_or_else(|| {
-        format!("cannot assign the step's GPUs: the job has only {} on this node", all.len())
-    })?;
-    env.insert(VISIBLE_DEVICES.into(), selected.join(","));
-    let node = |task: usize| run.step.ranks.get(task).map(|rank| rank / run.step.ranks_per_node.max(1));
-    let local = run.step.gpus.iter().enumerate().filter(|(task, _)| node(*task) == node(run.task as usize));
-    let on_node = local.fold(0, |union, (_, mask)| union | mask);
-    env.insert("SLURM_GPUS_ON_NODE".into(), on_node.count_ones().to_string());
-    Ok(())
-}
-
-/// The NUMA node of a task's GPU, given the task's environment and that of its rank.
-pub(super) fn numa_node(env: &BTreeMap<String, String>, own: &BTreeMap<String, String>) -> Option<u32> {
-    let known: BTreeMap<&str, &str> =
-        job_gpus(own).into_iter().zip(own.get(numa::NODES_VARIABLE)?.split(',')).collect();
-    let nodes: Vec<u32> =
-        job_gpus(env).iter().map(|gpu| known.get(gpu)?.parse().ok()).collect::<Option<_>>()?;
-    // If all of the job's GPUs share a node, the shim has already decided on the binding.
-    known.values().any(|node| Some(node) != known.values().next()).then_some(())?;
-    let number = |name: &str| env.get(name)?.parse().ok();
-    numa::node_of(&nodes, number("SLURM_LOCALID")?, number("SLURM_NTASKS_PER_NODE")?)
 }
 
 #[cfg(test)]
@@ -253,22 +215,5 @@ mod tests {
             ["RANK", "MASTER_ADDR", "MASTER_PORT"].map(|name| nested.contains_key(name)),
             [false, false, true]
         );
-    }
-
-    #[test]
-    fn a_task_gets_its_granted_gpus_and_their_numa_node() {
-        let own = map(&[(VISIBLE_DEVICES, "a,b,c,d"), (numa::NODES_VARIABLE, "0,0,1,1")]);
-        let task = |gpus: Vec<u64>| {
-            let step = Granted { ranks: vec![0, 1], ranks_per_node: 2, gpus, ..Granted::default() };
-            let run = Run { step, task: 1, ..Run::default() };
-            let mut env = of_task(&run, &own);
-            select_gpus(&run, &own, &mut env)?;
-            Ok::<_, String>((env[VISIBLE_DEVICES].clone(), numa_node(&env, &own)))
-        };
-        assert_eq!(task(vec![]), Ok(("a,b,c,d".into(), None)));
-        assert_eq!(task(vec![0b11, 0b1100]), Ok(("c,d".into(), Some(1))));
-        assert_eq!(task(vec![0b110, 0b110]), Ok(("b,c".into(), Some(1))));
-        assert_eq!(task(vec![0, 0]), Ok((String::new(), None)));
-        assert!(task(vec![1, 0b10000]).unwrap_err().contains("only 4"));
     }
 }

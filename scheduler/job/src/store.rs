@@ -184,7 +184,8 @@ impl Store {
         Ok((digest, manifest))
     }
 
-    pub(super) fn open_image(&self, digest: &Digest) -> Result<File, String> {
+    /// Opens an image's file system.
+    pub fn open_image(&self, digest: &Digest) -> Result<File, String> {
         self.open(&digest.path("squashfs"), &digest.to_string())
     }
 }

@@ -10,9 +10,9 @@ const IMPLIED_FLAGS: [&str; 7] =
 /// `SOURCE[:TARGET[:FLAGS]]`, with `+` between the flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mount {
-    pub(super) source: PathBuf,
-    pub(super) target: PathBuf,
-    pub(super) read_only: bool,
+    pub source: PathBuf,
+    pub target: PathBuf,
+    pub read_only: bool,
 }
 
 impl FromStr for Mount {

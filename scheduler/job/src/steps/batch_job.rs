@@ -1,7 +1,8 @@
 //! A running batch job, as `srun`, `squeue` and `scancel` see it.
 
 use super::wire::{self, Frame, Message, StepInfo};
-use super::{HOSTS, JobContext, Settings, Step, client};
+use super::{JobContext, Settings, Step, client};
+use crate::variables::HOSTS;
 use firefly_types::ClusterSecret;
 use std::io;
 

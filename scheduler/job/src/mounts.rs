@@ -3,9 +3,6 @@
 use firefly_mountinfo::MountEntry;
 use std::path::PathBuf;
 
-/// The variable that tells a job the source of the cluster's file system in the mount table.
-pub const MOUNT_SOURCE: &str = "FIREFLY_MOUNT_SOURCE";
-
 /// The mount points of `source`.
 pub fn mount_points(source: &str) -> Vec<PathBuf> {
     trusted(firefly_mountinfo::read().unwrap_or_default(), source, rustix::process::geteuid().as_raw())

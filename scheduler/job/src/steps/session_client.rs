@@ -1,17 +1,43 @@
 //! The client of a session, on a connection to a rank's shim.
 
-use super::CONTAINER;
 use super::client::{BROKEN_PIPE, Input, Signals};
 use super::wire::{self, Ended, Frame, Message, Run};
-use crate::shim::{Entry, with_socket_path};
-use crate::{Raw, own_program, sys, terminal_size};
+use crate::program::own_program;
+use crate::terminal::{Raw, terminal_size};
 use firefly_proto::scheduler::Container;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::fs::File;
 use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::Command;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
+
+/// The name of a shim's socket in its rank's `control` directory.
+pub const SOCKET: &str = "session";
+/// The first word of a step's command that runs in a container. No program is named like this.
+pub const CONTAINER: &str = "@container";
+
+/// A client's request for a session.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Entry {
+    /// A container other than the rank's own. With one, `env` is the whole environment, and otherwise an addition.
+    pub container: Option<Container>,
+    pub env: BTreeMap<String, String>,
+    /// The client wants to change its user's images instead.
+    pub changes_images: bool,
+}
+
+/// Calls `action` with a path of the socket in `control`. The real path may exceed the limit of 108 bytes.
+pub fn with_socket_path<T>(control: &Path, action: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+    let dir = File::options().read(true).custom_flags(libc::O_PATH).open(control)?;
+    action(format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd()).as_ref())
+}
 
 /// A connection to a shim.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -152,7 +178,7 @@ pub fn command(words: &[String]) -> Command {
 }
 
 /// Stands in for a task that runs in a container. Only the shim can start a process there.
-pub(super) async fn run_in_container(arguments: &[OsString]) -> io::Result<i32> {
+pub async fn run_in_container(arguments: &[OsString]) -> io::Result<Ended> {
     let mut words = arguments.iter().map(|word| word.to_string_lossy().into_owned());
     let container = serde_json::from_str(&words.next().unwrap_or_default())?;
     let env = std::env::vars_os()
@@ -164,9 +190,5 @@ pub(super) async fn run_in_container(arguments: &[OsString]) -> io::Result<i32> 
             io::Error::other(format!("cannot start the container: the rank's shim is unreachable: {e}"))
         })?;
     stream.set_nonblocking(true)?;
-    let ended =
-        run(tokio::net::UnixStream::from_std(stream)?, &entry, words.collect(), io::stdin().is_terminal())
-            .await?;
-    ended.signal.into_iter().for_each(sys::end_by);
-    Ok(ended.code)
+    run(tokio::net::UnixStream::from_std(stream)?, &entry, words.collect(), io::stdin().is_terminal()).await
 }

@@ -3,7 +3,6 @@
 //! The command has the form `INTERPRETER… -c TEXT [NAME] ARGUMENTS…`, which agents of release 0.2.0 run as it is.
 //! Newer agents run the text from a file, so that it is not visible in the process list and knows its own path.
 
-use crate::sys::Credentials;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -66,15 +65,16 @@ impl BatchCommand {
             .filter(|_| is_shell && uses_name && !self.text.contains("BASH_SOURCE"))
     }
 
-    /// Writes the script to a file in `dir` that only `owner` can read, and returns the command that runs it.
-    pub(crate) fn install(&self, dir: &Path, owner: Option<&Credentials>) -> io::Result<Vec<String>> {
+    /// Writes the script to a file in `dir` that only `owner`, a UID and a GID, can read. Returns the command that
+    /// runs it.
+    pub fn install(&self, dir: &Path, owner: Option<(u32, u32)>) -> io::Result<Vec<String>> {
         let path = dir.join("slurm_script");
         let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o700).open(&path)?;
         file.write_all(self.text.as_bytes())?;
         // The job's umask may have removed the owner's rights.
         file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
-        if let Some(owner) = owner {
-            std::os::unix::fs::fchown(&file, Some(owner.uid), Some(owner.gid))?;
+        if let Some((uid, gid)) = owner {
+            std::os::unix::fs::fchown(&file, Some(uid), Some(gid))?;
         }
         // Naming the interpreter also works on a file system mounted with `noexec`.
         let path = path.display().to_string();

@@ -1,0 +1,22 @@
+//! The contract between the programs that submit jobs and the node agent that runs them.
+//!
+//! It covers a job's variables, task layout, batch script and output files, the image store, and the client side of
+//! job steps and sessions. Both sides may run different releases, so everything that is sent or stored stays compatible.
+
+mod bind_mount;
+mod mounts;
+mod output_names;
+pub mod program;
+mod script;
+pub mod steps;
+pub mod store;
+pub mod tasks;
+mod terminal;
+pub mod variables;
+
+pub use bind_mount::Mount;
+pub use mounts::mount_points;
+pub use output_names::{OutputNames, OutputSource};
+pub use script::BatchCommand;
+pub use tasks::TaskLayout;
+pub use terminal::{Raw, terminal_size};

@@ -1,0 +1,37 @@
+//! The `ff` program as a job's processes run it, on the host or in a container.
+
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+/// Inside a container: `ff` with the host's loader and libraries, which an image may lack.
+pub const LIBRARIES: &str = "/.firefly/lib";
+pub const LOADER: &str = "/.firefly/lib/ld.so";
+pub const PROGRAM: &str = "/.firefly/lib/ff";
+/// Inside a container: the scripts that run `ff` and the Slurm commands.
+pub const COMMANDS: &str = "/.firefly/bin";
+
+fn is_inside() -> bool {
+    std::env::current_exe().is_ok_and(|path| path == Path::new(LOADER))
+}
+
+/// A command that runs this program, even if its file has been replaced or this process is in a container.
+pub fn own_program() -> Command {
+    program(is_inside())
+}
+
+/// A command that runs this program in a container or on the host.
+pub fn program(in_container: bool) -> Command {
+    let mut command = Command::new(if in_container { LOADER } else { "/proc/self/exe" });
+    if in_container {
+        command.args(["--library-path", LIBRARIES, PROGRAM]);
+    } else {
+        command.arg0("ff");
+    }
+    command
+}
+
+/// A path by which other processes of the job can run `ff`, or the Slurm command `name`, while this process lives.
+pub fn command_path(name: &str) -> String {
+    if is_inside() { format!("{COMMANDS}/{name}") } else { format!("/proc/{}/exe", std::process::id()) }
+}

@@ -1,0 +1,35 @@
+//! The names of the environment variables that both a job's submitter and its agent use.
+
+/// The variable that tells a job the source of the cluster's file system in the mount table.
+pub const MOUNT_SOURCE: &str = "FIREFLY_MOUNT_SOURCE";
+/// Lists the variables that are secret, separated by commas. Jobs get it too, so that the jobs that they submit keep
+/// those variables secret.
+pub const SECRET_NAMES: &str = "FIREFLY_SECRET_ENV";
+/// Lists the variables that a batch script does not get, because Slurm would not set them or the script sets them.
+pub const UNSET_VARIABLES: &str = "FIREFLY_UNSET";
+/// The start of the variables that hold a job's named ports.
+pub const PORT_PREFIX: &str = "FIREFLY_PORT_";
+/// The variable that selects the GPUs of a CUDA program. Unset means all, and empty means none.
+pub const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
+/// Set in Slurm jobs whose tasks each see only this number of GPUs.
+pub const GPUS_PER_TASK: &str = "SLURM_GPUS_PER_TASK";
+/// If this is `none`, the tasks on a node share their GPUs despite [`GPUS_PER_TASK`].
+pub const GPU_BIND: &str = "SLURM_GPU_BIND";
+/// The variable that lists the NUMA node of each of the job's GPUs, for job steps.
+pub const GPU_NUMA_NODES: &str = "FIREFLY_GPU_NUMA_NODES";
+/// The variable that holds the hub's `address:port`, for `srun` and hosts.
+pub const STEPS: &str = "FIREFLY_STEPS";
+/// The variable that holds [`Settings`](crate::steps::Settings), as JSON.
+pub const SETTINGS: &str = "FIREFLY_STEP_SETTINGS";
+/// The variable that holds the job's host names. Workflow managers unset Slurm's.
+pub const HOSTS: &str = "FIREFLY_HOSTS";
+/// The variable that holds the values of a task's overridable variables at its start, as JSON.
+pub(crate) const DEFAULTS: &str = "FIREFLY_STEP_DEFAULTS";
+/// The variable that names the file for a batch script's standard input.
+pub const INPUT_FILE: &str = "FIREFLY_INPUT_FILE";
+/// The variables that belong to one batch job, and not to the jobs that it submits.
+pub const STEP_VARIABLES: [&str; 5] = [STEPS, SETTINGS, HOSTS, DEFAULTS, INPUT_FILE];
+/// If this variable is `a`, steps append to their output files.
+pub const OPEN_MODE: &str = "SLURM_OPEN_MODE";
+/// Set in tasks started by `srun`.
+pub(crate) const STEP_ID: &str = "SLURM_STEP_ID";
