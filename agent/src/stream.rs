@@ -36,7 +36,7 @@ pub(crate) struct Host {
 
 impl Host {
     pub(crate) fn find_out() -> Self {
-        let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned();
+        let name = firefly_types::procfs::host_name().unwrap_or_default();
         let cores = std::thread::available_parallelism().map_or(1, |n| u32::try_from(n.get()).unwrap_or(1));
         let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
         let kib: u64 = meminfo

@@ -2,11 +2,12 @@
 
 use crate::files::Process;
 use firefly_types::clock;
+pub(crate) use firefly_types::clock::unix_ms;
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
@@ -19,11 +20,6 @@ pub(crate) fn boottime() -> Duration {
 /// Tells this start of the machine from others.
 pub(crate) fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
-}
-
-/// Milliseconds since 1970.
-pub(crate) fn unix_ms() -> u64 {
-    clock::unix_ns() / 1_000_000
 }
 
 /// Half as many processes and threads as the kernel allows on this machine.
@@ -134,14 +130,8 @@ pub(crate) fn next_signal(fd: &OwnedFd) -> Option<i32> {
 }
 
 /// Makes reads of `fd` return at once.
-pub(crate) fn set_nonblocking(fd: &impl AsRawFd) -> io::Result<()> {
-    // SAFETY: the descriptor is open for the duration of the call; fcntl with F_SETFL touches no
-    // memory of ours.
-    let result = unsafe {
-        let fd = fd.as_raw_fd();
-        libc::fcntl(fd, libc::F_SETFL, libc::fcntl(fd, libc::F_GETFL) | libc::O_NONBLOCK)
-    };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+pub(crate) fn set_nonblocking(fd: &impl AsFd) -> io::Result<()> {
+    Ok(rustix::io::ioctl_fionbio(fd, true)?)
 }
 
 /// Whom a rank runs as.

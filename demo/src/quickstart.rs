@@ -349,6 +349,10 @@ fn progress_bar(length: u64) -> indicatif::ProgressBar {
     bar
 }
 
+fn text(path: &Path) -> Result<String> {
+    path.to_str().map(str::to_owned).context("the path of the state directory is not valid UTF-8")
+}
+
 async fn submit(
     args: &QuickstartArgs,
     plan: &Plan,
@@ -356,9 +360,6 @@ async fn submit(
     data: &Path,
     checkpoints: &Path,
 ) -> Result<u64> {
-    let text = |p: &Path| {
-        p.to_str().map(str::to_owned).context("the path of the state directory is not valid UTF-8")
-    };
     let mut command = match &plan.python {
         Some(python) => vec![text(python)?, "-m".into(), "firefly.examples.digits_ddp".into()],
         None => vec![text(&plan.ff)?, "native-train".into()],

@@ -27,6 +27,24 @@ pub mod storage {
 /// Scheduler and agents.
 pub mod scheduler {
     tonic::include_proto!("firefly.scheduler.v1");
+
+    impl JobState {
+        /// The state's name in messages, tables and JSON.
+        pub fn name(self) -> &'static str {
+            match self {
+                Self::Unspecified => "unknown",
+                Self::Pending => "pending",
+                Self::Starting => "starting",
+                Self::Running => "running",
+                Self::Stopping => "stopping",
+                Self::Succeeded => "succeeded",
+                Self::Failed => "failed",
+                Self::Stopped => "stopped",
+                Self::Held => "held",
+                Self::Suspending => "suspending",
+            }
+        }
+    }
 }
 
 /// Groups of stores.

@@ -16,3 +16,8 @@ pub fn unix_ns() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_nanos()).unwrap_or(u64::MAX)
 }
+
+/// Milliseconds since 1970.
+pub fn unix_ms() -> u64 {
+    unix_ns() / 1_000_000
+}

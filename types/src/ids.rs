@@ -64,10 +64,6 @@ id! {
     ChainVersion(u64), "cv"
 }
 id! {
-    /// Version of one chunk's content on its chain; the head adds one for each update.
-    ChunkVersion(u64), "v"
-}
-id! {
     /// Version of the whole routing table.
     RoutingVersion(u64), "rv"
 }

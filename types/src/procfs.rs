@@ -2,6 +2,11 @@
 
 use std::io::{self, Read};
 
+/// The name of this machine, unless it has none.
+pub fn host_name() -> Option<String> {
+    Some(read("/proc/sys/kernel/hostname").ok()?.trim().to_owned()).filter(|name| !name.is_empty())
+}
+
 /// Reads a file that contains a process's name. The kernel cuts that at 15 bytes, also inside a character, so
 /// `read_to_string` would fail for some processes.
 pub fn read(path: &str) -> io::Result<String> {

@@ -342,10 +342,10 @@ impl Shim {
         if output.is_empty() && error.is_empty() {
             return Ok(());
         }
-        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let host = firefly_types::procfs::host_name().unwrap_or_default();
         let who = user::credentials(&self.prepare)?;
         let open = |pattern: &str| {
-            let name = output_file::file_name(pattern, &self.prepare, host.trim());
+            let name = output_file::file_name(pattern, &self.prepare, &host);
             OutputFile::open(name, *epoch == 1 && !append, who.clone())
         };
         let both = if output.is_empty() { None } else { Some(open(output)?) };

@@ -32,13 +32,8 @@ pub struct CsiArgs {
 pub async fn run(args: CsiArgs, global: &Global) -> Result<()> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let mount = args.mount.as_deref().map(std::path::absolute).transpose()?;
-    let node = match args.node {
-        Some(name) => name,
-        None => std::fs::read_to_string("/proc/sys/kernel/hostname")
-            .context("cannot read the host name: pass --node NAME")?
-            .trim_end()
-            .to_owned(),
-    };
+    let node = args.node.or_else(firefly_types::procfs::host_name);
+    let node = node.context("cannot read the host name: pass --node NAME")?;
     let listener = listen(&args.socket)?;
     let driver = fs3_csi::Driver { mount, node, dir: args.volumes_dir, global: global.clone() };
     let result = tokio::select! {

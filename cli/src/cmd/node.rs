@@ -10,10 +10,11 @@ use firefly_proto::scheduler::{
     CancelMaintenanceRequest, CordonNodeRequest, ListMaintenanceRequest, ListNodesRequest, Maintenance, Node,
     RemoveNodeRequest,
 };
+use firefly_types::clock::unix_ms;
 use firefly_types::{ByteSize, JobId, NodeId};
 use scheduler_client::Span;
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 /// How often a node that is being drained is looked at.
 const LOOK: Duration = Duration::from_millis(200);
@@ -202,7 +203,7 @@ async fn maintenance(
             reply.map_err(|s| sentence(&s))?.into_inner().windows
         }
         MaintenanceCommand::Add { nodes, begins_in, lasts, reason } => {
-            let from = now() + begins_in.0;
+            let from = Duration::from_millis(unix_ms()) + begins_in.0;
             let request = Maintenance {
                 id: 0,
                 node_ids: nodes.iter().map(|n| n.0).collect(),
@@ -235,7 +236,7 @@ async fn maintenance(
         println!("no maintenance is planned");
         return Ok(());
     }
-    let now = millis(now());
+    let now = unix_ms();
     let mut shown = table(&["window", "nodes", "starts", "duration", "reason"]);
     for w in &windows {
         let begins = match w.from_unix_ms.checked_sub(now).filter(|ms| *ms > 0) {
@@ -249,10 +250,6 @@ async fn maintenance(
     }
     println!("{shown}");
     Ok(())
-}
-
-fn now() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 fn millis(time: Duration) -> u64 {

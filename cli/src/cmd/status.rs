@@ -176,9 +176,7 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
             let Restarts { count, reason, unix_seconds } = cluster.restarts(name);
             if count > 0 {
                 let times = if count == 1 { "once".into() } else { format!("{count} times") };
-                let ago = std::time::SystemTime::now()
-                    .duration_since(std::time::UNIX_EPOCH)
-                    .map_or(0, |now| now.as_secs().saturating_sub(unix_seconds));
+                let ago = firefly_control::unix_seconds().saturating_sub(unix_seconds);
                 println!("{name} was restarted {times}, most recently {ago} s ago: {reason}");
             }
         }

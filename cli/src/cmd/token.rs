@@ -10,7 +10,6 @@ use firefly_proto::scheduler::{
 use scheduler_client::Span;
 use std::ffi::CString;
 use std::str::FromStr;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// User tokens. A token gives access to `ff job`, `ff run`, `ff node`, `ff fs` and the web UI from any machine that
 /// reaches the scheduler.
@@ -191,14 +190,13 @@ struct State {
 }
 
 fn state(token: &Token) -> State {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    let (json, label) =
-        match (token.revoked_unix_ms > 0, u128::from(token.expires_unix_ms) <= now, token.is_login) {
-            (true, ..) => ("revoked", "revoked"),
-            (_, true, _) => ("expired", "expired"),
-            (.., true) => ("log-in to the page", "web session"),
-            _ => ("good", "active"),
-        };
+    let now = firefly_types::clock::unix_ms();
+    let (json, label) = match (token.revoked_unix_ms > 0, token.expires_unix_ms <= now, token.is_login) {
+        (true, ..) => ("revoked", "revoked"),
+        (_, true, _) => ("expired", "expired"),
+        (.., true) => ("log-in to the page", "web session"),
+        _ => ("good", "active"),
+    };
     State { json, label }
 }
 

@@ -1,7 +1,7 @@
 //! The demo's elastic run, which changes its number of ranks and stays bitwise reproducible.
 
-use super::{Show, get_job};
-use anyhow::{Context as _, Result, bail};
+use super::{Show, get_job, text};
+use anyhow::{Result, bail};
 use firefly_context::{Authenticated, Context, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{JobSpec, JobState, LogsRequest};
@@ -46,9 +46,6 @@ async fn submit(
     epochs: u32,
     checkpoints: Option<&Path>,
 ) -> Result<JobId> {
-    let text = |path: &Path| {
-        path.to_str().map(str::to_owned).context("the path of the state directory is not valid UTF-8")
-    };
     let mut command = vec![text(python)?];
     command
         .extend(["-m", "firefly.examples.digits", "--plan", "reproducible microbatch=16"].map(str::to_owned));

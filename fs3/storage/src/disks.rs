@@ -7,6 +7,7 @@ use crate::server::Server;
 use crate::{manager, scrub};
 use firefly_control::Link;
 use firefly_types::NodeId;
+use firefly_types::clock::unix_ns;
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io;
@@ -14,7 +15,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::MissedTickBehavior;
@@ -220,12 +221,8 @@ fn check(server: &Server, node: &Node, is_probe_due: bool) -> Option<&'static st
 
 fn probe(dir: &Path) -> io::Result<()> {
     let file = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join(PROBE_FILE))?;
-    file.write_all_at(&clock_nanos().to_le_bytes(), 0)?;
+    file.write_all_at(&unix_ns().to_le_bytes(), 0)?;
     file.sync_data()
-}
-
-pub(crate) fn clock_nanos() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |d| d.as_nanos() as u64)
 }
 
 /// A number higher than at any earlier start: time, made to grow by the last one on file.
@@ -236,7 +233,7 @@ fn next_incarnation(data_dir: &Path) -> std::io::Result<u64> {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => 0,
         Err(e) => return Err(e),
     };
-    let next = clock_nanos().max(last + 1);
+    let next = unix_ns().max(last + 1);
     let text = next.to_string();
     let temporary = data_dir.join("incarnation.new");
     let written = std::fs::File::create(&temporary).and_then(|file| {

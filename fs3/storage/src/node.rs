@@ -4,7 +4,7 @@
 use crate::admission::Admission;
 use crate::checked::Checked;
 use crate::clock::now;
-use crate::disks::{DiskConfig, Opened, clock_nanos};
+use crate::disks::{DiskConfig, Opened};
 use crate::engine::{Disk, Engine, EngineError, EngineOptions, FileDisk, Header, Way, file_system_of};
 use crate::host::{Host, Surroundings};
 use crate::labels::{self, DataDir};
@@ -101,7 +101,7 @@ impl Node {
                 format!("cannot use the data directory {}: {error}", disk.data_dir.display())
             });
             tracing::error!(node = %disk.node_id, "{reason}");
-            Opened { label: None, incarnation: clock_nanos() }
+            Opened { label: None, incarnation: firefly_types::clock::unix_ns() }
         });
         Arc::new(Self {
             shared,

@@ -4,7 +4,7 @@ use anyhow::Result;
 use firefly_context::{Context, sentence};
 use firefly_proto::scheduler::{InputChunk, Terminal};
 use firefly_types::JobId;
-use std::io::{IsTerminal, Read};
+use std::io::IsTerminal;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
@@ -45,18 +45,7 @@ struct Unacknowledged {
 /// Forwards standard input. Returns when all of it is acknowledged, or the job has finished.
 pub(crate) async fn forward(context: &Context, job: JobId, pty: bool) {
     let (pieces, source) = mpsc::channel(4);
-    // A blocking read cannot be cancelled, so it runs on a detached thread.
-    std::thread::spawn(move || {
-        let mut buffer = [0; 32 << 10];
-        loop {
-            match std::io::stdin().read(&mut buffer) {
-                Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
-                Ok(0) | Err(_) => return,
-                Ok(n) if pieces.blocking_send(buffer[..n].to_vec()).is_err() => return,
-                Ok(_) => {}
-            }
-        }
-    });
+    scheduler_job::read_input(pieces);
     let mut pending = Unacknowledged { source, bytes: Vec::new(), at: 0, ended: false };
     // Reconnect after a scheduler outage, as the output stream does.
     while connect(context, job, pty, &mut pending).await.is_err() {

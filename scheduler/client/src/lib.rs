@@ -18,6 +18,7 @@ mod submit;
 pub mod web_ui;
 
 pub use change::{next_change, wait_until};
+pub use firefly_types::clock::unix_ms as now_ms;
 pub use follow::{Printer, follow};
 pub use given::Given;
 pub use input::{has_input_to_forward, terminal};
@@ -26,5 +27,5 @@ pub use relay::{ALLOCATION, RemoteJob, enter};
 pub use scheduler_files::{NEW_SNAPSHOT, image_name};
 pub use scheduler_job::Raw;
 pub use spec::{Array, Predecessor, Span, SpecArgs, clock, is_own, plain, priority, priority_name};
-pub use status::{is_final, label, now_ms, ran, state_name, state_word, to_json, why};
+pub use status::{is_final, label, ran, state_name, state_word, to_json, why};
 pub use submit::{FollowOptions, check, exit_code, follow_to_end, submit, submit_and_follow, with_input};

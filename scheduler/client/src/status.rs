@@ -6,6 +6,7 @@ use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{ArrayPart, Attempt, GetJobRequest, Job, JobState, WhyReply};
 use firefly_types::JobId;
+use firefly_types::clock::unix_ms;
 use std::time::Duration;
 
 /// Whether the job has finished for good.
@@ -24,18 +25,7 @@ pub fn state_word(job: &Job) -> &'static str {
 }
 
 pub fn state_name(state: JobState) -> &'static str {
-    match state {
-        JobState::Unspecified => "unknown",
-        JobState::Pending => "pending",
-        JobState::Starting => "starting",
-        JobState::Running => "running",
-        JobState::Stopping => "stopping",
-        JobState::Succeeded => "succeeded",
-        JobState::Failed => "failed",
-        JobState::Stopped => "stopped",
-        JobState::Held => "held",
-        JobState::Suspending => "suspending",
-    }
+    state.name()
 }
 
 /// The job as JSON. Its environment is left out, because it may contain secrets; `ff job describe` shows it.
@@ -127,7 +117,7 @@ fn array_json(job: &Job) -> serde_json::Value {
 
 /// The job's run time over all attempts since it was last requeued. For an array, the time since its first job started.
 pub fn ran(job: &Job) -> Duration {
-    let now = now_ms();
+    let now = unix_ms();
     let until = |end: u64| if end == 0 { now } else { end };
     if !job.parts.is_empty() {
         let begun = job.attempts.first().map_or(0, |a| a.running_unix_ms);
@@ -139,10 +129,6 @@ pub fn ran(job: &Job) -> Duration {
     }
     let attempts = job.attempts.iter().filter(|a| a.running_unix_ms > 0 && a.epoch > job.requeued_epoch);
     Duration::from_millis(attempts.map(|a| until(a.ended_unix_ms).saturating_sub(a.running_unix_ms)).sum())
-}
-
-pub fn now_ms() -> u64 {
-    firefly_types::clock::unix_ns() / 1_000_000
 }
 
 /// Why a job is pending, or why it finished.

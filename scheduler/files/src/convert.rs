@@ -163,7 +163,7 @@ impl Source {
         scratch: &Path,
     ) -> Result<(PathBuf, Manifest)> {
         let file = self.build(options, scratch).await?;
-        let (bytes, imported_unix_ms) = (file.metadata()?.len(), firefly_types::clock::unix_ns() / 1_000_000);
+        let (bytes, imported_unix_ms) = (file.metadata()?.len(), firefly_types::clock::unix_ms());
         Ok((file, Manifest { bytes, imported_unix_ms, ..self.manifest.clone() }))
     }
 

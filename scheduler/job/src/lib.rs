@@ -19,4 +19,4 @@ pub use mounts::mount_points;
 pub use output_names::{OutputNames, OutputSource};
 pub use script::BatchCommand;
 pub use tasks::TaskLayout;
-pub use terminal::{Raw, terminal_size};
+pub use terminal::{Raw, read_input, terminal_size};

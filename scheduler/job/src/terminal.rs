@@ -1,4 +1,23 @@
-//! The terminal of this process.
+//! The terminal and standard input of this process.
+
+use std::io::{self, Read};
+use tokio::sync::mpsc;
+
+/// Sends standard input to `pieces`, until either ends.
+pub fn read_input(pieces: mpsc::Sender<Vec<u8>>) {
+    // A blocking read cannot be cancelled, so it runs on a detached thread.
+    std::thread::spawn(move || {
+        let mut buffer = [0; 32 << 10];
+        loop {
+            match io::stdin().read(&mut buffer) {
+                Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+                Ok(0) | Err(_) => return,
+                Ok(n) if pieces.blocking_send(buffer[..n].to_vec()).is_err() => return,
+                Ok(_) => {}
+            }
+        }
+    });
+}
 
 /// The rows and columns of the terminal on standard output, or 24 by 80.
 pub fn terminal_size() -> (u32, u32) {

@@ -144,7 +144,7 @@ fn gone() -> tonic::Status {
 
 /// Now, on both clocks.
 pub(crate) fn now() -> Now {
-    Now { mono: clock::boottime(), unix_ms: clock::unix_ns() / 1_000_000 }
+    Now { mono: clock::boottime(), unix_ms: clock::unix_ms() }
 }
 
 /// What the actor drives.

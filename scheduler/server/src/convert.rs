@@ -183,22 +183,7 @@ pub(crate) fn state_to(state: JobState) -> wire::JobState {
 
 /// A state for people.
 pub(crate) fn state_word(state: JobState) -> &'static str {
-    word(state_to(state))
-}
-
-pub(crate) fn word(state: wire::JobState) -> &'static str {
-    match state {
-        wire::JobState::Unspecified => "unknown",
-        wire::JobState::Pending => "pending",
-        wire::JobState::Starting => "starting",
-        wire::JobState::Running => "running",
-        wire::JobState::Stopping => "stopping",
-        wire::JobState::Succeeded => "succeeded",
-        wire::JobState::Failed => "failed",
-        wire::JobState::Stopped => "stopped",
-        wire::JobState::Held => "held",
-        wire::JobState::Suspending => "suspending",
-    }
+    state_to(state).name()
 }
 
 fn attempt_to(job: JobId, attempt: &Attempt, all_ranks: bool, uses: &LiveUsage) -> wire::Attempt {

@@ -20,7 +20,6 @@ use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::sync::watch;
 
 /// Segments of a job's log: removing one of four keeps at least three quarters of the limit.
@@ -138,11 +137,10 @@ impl JobLogs {
 
     /// A line of the system.
     pub(crate) fn note(&self, job: JobId, epoch: AttemptEpoch, text: &str) {
-        let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let chunk = wire::LogChunk {
             epoch: epoch.0,
             rank: 0,
-            unix_ms: u64::try_from(unix_ms).unwrap_or(u64::MAX),
+            unix_ms: firefly_types::clock::unix_ms(),
             line: text.as_bytes().to_vec(),
             is_stderr: false,
             is_system: true,

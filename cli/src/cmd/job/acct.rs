@@ -9,7 +9,6 @@ use firefly_proto::scheduler::{Account, AccountsRequest};
 use firefly_types::JobId;
 use scheduler_client::Span;
 use std::str::FromStr;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 const DAY_S: u64 = 86_400;
 
@@ -76,7 +75,7 @@ pub(super) async fn print(
     args: AcctArgs,
     json: bool,
 ) -> Result<()> {
-    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let now_s = firefly_control::unix_seconds();
     let (from_day, until_day) = (args.since.day(now_s), args.until.day(now_s));
     let (from, until) = (Date(from_day.into()), Date(until_day.into()));
     if from_day > until_day {

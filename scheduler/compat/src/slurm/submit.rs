@@ -226,8 +226,8 @@ pub(super) async fn build_spec(
     if let Ok(directory) = std::env::current_dir() {
         spec.env.insert("SLURM_SUBMIT_DIR".into(), directory.display().to_string());
     }
-    if let Ok(host) = std::fs::read_to_string("/proc/sys/kernel/hostname") {
-        spec.env.insert("SLURM_SUBMIT_HOST".into(), host.trim().to_owned());
+    if let Some(host) = firefly_types::procfs::host_name() {
+        spec.env.insert("SLURM_SUBMIT_HOST".into(), host);
     }
     let mut scheduler = context.scheduler().await?;
     options.apply(&mut spec, &all_nodes(&mut scheduler).await?)?;

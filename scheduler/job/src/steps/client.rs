@@ -4,12 +4,13 @@
 use super::wire::{self, Ended, Frame, Granted, Message, Run};
 use super::{JobContext, Want, environment};
 use crate::output_names::{OutputNames, OutputSource};
+use crate::terminal::read_input;
 use crate::variables::STEP_ID;
 use firefly_types::ByteSize;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -391,18 +392,7 @@ impl Input {
     pub(super) fn new(open: bool, processes: usize) -> Self {
         let (pieces, source) = mpsc::channel(1);
         if open {
-            // A blocking read cannot be cancelled, so it runs on a detached thread.
-            std::thread::spawn(move || {
-                let mut buffer = [0; 32 << 10];
-                loop {
-                    match io::stdin().read(&mut buffer) {
-                        Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                        Ok(0) | Err(_) => return,
-                        Ok(n) if pieces.blocking_send(buffer[..n].to_vec()).is_err() => return,
-                        Ok(_) => {}
-                    }
-                }
-            });
+            read_input(pieces);
         }
         Self { source, sent: 0, read: vec![0; processes], open }
     }

@@ -108,7 +108,7 @@ impl Current {
     /// `at` is the listen address.
     pub(super) fn open(from: Certificate, at: SocketAddr) -> io::Result<Arc<Self>> {
         let mut names = vec!["localhost".to_owned()];
-        names.extend(super::host_name());
+        names.extend(firefly_types::procfs::host_name());
         if !at.ip().is_unspecified() {
             names.push(at.ip().to_string());
         }

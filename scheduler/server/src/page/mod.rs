@@ -146,7 +146,7 @@ impl Page {
     /// The URL of the web UI.
     pub(crate) fn address(&self) -> String {
         let at = self.0.at;
-        match host_name() {
+        match firefly_types::procfs::host_name() {
             // Loopback traffic needs no encryption.
             _ if at.ip().is_loopback() => format!("http://{at}"),
             // It listens on all interfaces, so the host name is the best guess.
@@ -170,9 +170,4 @@ impl Page {
     fn site(&self) -> Option<Arc<Site>> {
         lock(&self.0.site).clone()
     }
-}
-
-fn host_name() -> Option<String> {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim().to_owned();
-    (!name.is_empty()).then_some(name)
 }

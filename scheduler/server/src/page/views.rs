@@ -5,7 +5,6 @@ use super::nodes::node_line;
 use super::session::{ApiError, WebSession};
 use crate::actor::View;
 use crate::auth::Caller;
-use crate::convert::word;
 use crate::usage::IoStats;
 use crate::waiting::Reasons;
 use firefly_proto::scheduler as wire;
@@ -55,8 +54,8 @@ pub(super) fn row(job: &wire::Job, now: u64) -> Value {
         "id": JobId(job.job_id).to_string(),
         "name": spec.name,
         "user": spec.user,
-        "state": word(job.state()),
-        "parts": job.parts.iter().map(|p| json!([word(p.state()), p.jobs])).collect::<Vec<_>>(),
+        "state": job.state().name(),
+        "parts": job.parts.iter().map(|p| json!([p.state().name(), p.jobs])).collect::<Vec<_>>(),
         "nodes": nodes,
         "gpus": u64::from(nodes) * u64::from(spec.gpus_per_node),
         "group": spec.group,
