@@ -148,7 +148,7 @@ fuzz: setup-build ## Fuzz the decoders and parsers: make fuzz FUZZ_SECONDS=600 F
 	tests/fuzz/run.sh $(FUZZ_SECONDS) $(FUZZ_TARGETS)
 
 .PHONY: upgrade
-upgrade: setup-build ## Rolling upgrade and rollback under load: make upgrade RELEASE=0.1.0
+upgrade: setup-build ## Rolling upgrade and rollback under load: make upgrade RELEASE=0.3.0
 	@deploy/setup.sh bench
 	tests/upgrade/run.sh
 

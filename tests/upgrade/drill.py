@@ -107,16 +107,7 @@ def submit(monitor: Monitor, programs: dict[str, str], state: Path) -> None:
     """Submits short jobs, alternating between the two releases' binaries."""
 
     def job(name: str, number: int) -> None:
-        words = ("run", "-n", "1", "--", "echo", f"job {number}")
-        try:
-            output = run(programs[name], state, *words)
-        except AssertionError as error:
-            # Release 0.1.0 does not retry while the scheduler restarts.
-            if name != "before" or "Connection refused" not in str(error):
-                raise
-            time.sleep(1)
-            output = run(programs[name], state, *words)
-        assert f"job {number}" in output
+        assert f"job {number}" in run(programs[name], state, "run", "-n", "1", "--", "echo", f"job {number}")
 
     def list_root(name: str) -> None:
         run(programs[name], state, "fs", "ls", "/")
@@ -177,6 +168,11 @@ def main() -> None:
             time.sleep(5)
             print(f"  {time.monotonic() - began:.0f} s", flush=True)
 
+        def can_roll_back() -> bool:
+            return bool(json.loads(run(now, state, "--json", "upgrade", "status"))["may_go_back"])
+
+        # Releases with the same format have nothing to finalise.
+        has_older_format = can_roll_back()
         monitor.phase = "before"
         time.sleep(5)
         run_phase("upgrade", "up", "--restart")
@@ -184,7 +180,7 @@ def main() -> None:
         users.append(threading.Thread(target=use_files, args=(monitor, "new mount", mounts["now"] / "others")))
         users[-1].start()
         time.sleep(5)
-        assert json.loads(run(now, state, "--json", "upgrade", "status"))["may_go_back"]
+        assert can_roll_back() == has_older_format, "the upgrade was finalised without `ff upgrade finish`"
         run_phase("rollback", "up", "--restart", "--with", before)
         run_phase("second upgrade", "up", "--restart")
         run_phase("finalise", "upgrade", "finish")
