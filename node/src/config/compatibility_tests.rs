@@ -1,4 +1,4 @@
-//! Compatibility of the configuration keys with release 0.2.0.
+//! Compatibility of the configuration keys with the releases.
 
 use super::NodeConfig;
 use firefly_context::ClusterDescription;
@@ -9,9 +9,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
-fn released(file: &str) -> Value {
-    let mut files: Table = include_str!("keys-0.2.0.toml").parse().unwrap();
-    files.remove(file).unwrap()
+const KEYS_0_2_0: &str = include_str!("keys-0.2.0.toml");
+const KEYS_0_3_0: &str = include_str!("keys-0.3.0.toml");
+
+fn released(keys: &str, table: &str) -> Value {
+    keys.parse::<Table>().unwrap().remove(table).unwrap()
 }
 
 /// Loads `config` from a file, and returns what Firefly would write for the result.
@@ -52,13 +54,18 @@ fn assert_keys_have_effect<T: Serialize + DeserializeOwned>(config: &Value) {
 
 #[test]
 fn every_released_key_has_its_effect_and_is_written_under_its_released_name() {
-    assert_keys_have_effect::<NodeConfig>(&released("node"));
-    assert_keys_have_effect::<ClusterDescription>(&released("cluster"));
+    for keys in [KEYS_0_2_0, KEYS_0_3_0] {
+        assert_keys_have_effect::<NodeConfig>(&released(keys, "node"));
+        assert_keys_have_effect::<ClusterDescription>(&released(keys, "cluster"));
+    }
 }
 
 #[test]
 fn a_current_name_equals_the_former_name_and_both_together_are_refused() {
-    let config = released("node");
+    for (former, current) in released(KEYS_0_3_0, "renamed").as_table().unwrap() {
+        assert!(RENAMED_KEYS.contains(&(former, current.as_str().unwrap())), "{current} is gone");
+    }
+    let config = released(KEYS_0_2_0, "node");
     let expected = reload::<NodeConfig>(&config).unwrap();
     for (former, current) in RENAMED_KEYS {
         let (path, value) =
