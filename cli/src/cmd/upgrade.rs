@@ -48,7 +48,9 @@ pub async fn run(command: UpgradeCommand, global: &Global) -> Result<()> {
                     println!("still on the previous release: {}", old.join(", "));
                 }
             } else {
-                println!("finished: a rollback to the previous release is no longer possible");
+                println!(
+                    "finished: the cluster has the newest format, and releases that lack it cannot start"
+                );
             }
         }
         UpgradeCommand::Finish => {

@@ -10,5 +10,8 @@ pub const FIRST: u32 = 1;
 /// trash and a replicated control plane.
 pub const SECOND: u32 = 3;
 
-/// The newest format. It adds the records that detect lost data.
-pub const NEWEST: u32 = 4;
+/// The format of 0.3.0. It adds the records that detect lost data, batched changes and access keys.
+pub const THIRD: u32 = 4;
+
+/// The format that servers report, and that `ff upgrade finish` enables. A feature tests for the format that added it.
+pub const NEWEST: u32 = THIRD;

@@ -33,7 +33,7 @@ impl ManagerState {
         let Some(node) = self.nodes.get(&id) else { return Ok(()) };
         let Some(report) = &beat.disk else {
             // An older release does not maintain the label, so the records would become stale.
-            if beat.format < format::NEWEST && node.disk.is_some() {
+            if beat.format < format::THIRD && node.disk.is_some() {
                 self.set_disk(id, None, work);
                 self.forget_progress(id, work);
             }

@@ -85,7 +85,7 @@ impl ManagerState {
         let name = key.name.clone();
         let refuse =
             |kind, cause: &str| Err(WireError::new(kind, format!("cannot create key {name}: {cause}")));
-        if self.format < format::NEWEST {
+        if self.format < format::THIRD {
             return refuse(ErrorKind::Unsupported, "the upgrade is not finalised; run `ff upgrade finish`");
         }
         let expired = self.keys.values().filter(|key| key.grant.is_expired(unix_s));

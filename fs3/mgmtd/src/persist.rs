@@ -642,7 +642,7 @@ fn check_fit(
     wanted: &ClusterRecord,
     settings: &MgmtdSettings,
 ) -> Result<(), MgmtdError> {
-    if ![format::FIRST, format::SECOND, format::NEWEST].contains(&found.format) {
+    if ![format::FIRST, format::SECOND, format::THIRD, format::NEWEST].contains(&found.format) {
         return Err(MgmtdError::Mismatch(format!(
             "the manager's state has format {}, and this release reads {} to {}: start the newer release that wrote it",
             found.format,

@@ -103,7 +103,7 @@ impl ManagerState {
 
     /// See [`crate::MgmtdSettings::write_during_resync`]. Older servers and managers do not know it.
     pub fn writes_during_resync(&self) -> bool {
-        self.settings.write_during_resync && self.format >= fs3_core::format::NEWEST
+        self.settings.write_during_resync && self.format >= fs3_core::format::THIRD
     }
 
     /// Whether the chain acknowledges writes.

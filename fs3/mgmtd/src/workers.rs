@@ -171,7 +171,7 @@ impl Rebuild {
         };
         let head = state.chain(*id).and_then(|chain| chain.in_state(PublicState::Serving).next());
         state.now.since(*since) >= crate::config::ms(state.timing.early_rebuild_ms)
-            && state.format >= format::NEWEST
+            && state.format >= format::THIRD
             && !state.is_writable(*id)
             && head
                 .and_then(|head| state.current_status(head))
@@ -224,7 +224,7 @@ impl ManagerWorker for Rebuild {
         for (target, _) in Self::lost(state).into_iter().filter(|(_, is_due)| *is_due) {
             let out = state.out_since.get(&target).map_or(Duration::ZERO, |since| state.now.since(*since));
             let is_early =
-                out < crate::config::ms(state.timing.rebuild_after_ms) && state.format >= format::NEWEST;
+                out < crate::config::ms(state.timing.rebuild_after_ms) && state.format >= format::THIRD;
             if let Ok(node) = planner.destination(target, true)
                 && (state.has_intake(planner, node) || Self::blocks_writers(state, target))
             {
