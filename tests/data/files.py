@@ -1,5 +1,5 @@
 """The files of the stored clusters. `files.py make DIR` writes them into an empty mount, and `files.py check DIR`
-reports differences."""
+reports differences. Both leave out `features`, which only the newer clusters have (see make.sh)."""
 
 import os
 import stat
@@ -115,6 +115,8 @@ def expected() -> dict[bytes, tuple]:
 def present() -> dict[bytes, tuple]:
     found = {}
     for directory, directories, files in os.walk(b"."):
+        if directory == b"." and b"features" in directories:
+            directories.remove(b"features")
         for path in (os.path.join(directory, name) for name in directories + files):
             status = os.lstat(path)
             kind, is_file, data = stat.S_IFMT(status.st_mode), stat.S_ISREG(status.st_mode), None

@@ -1,7 +1,8 @@
 //! Compatibility with the state that earlier releases have stored.
 
 use firefly_store::{Kv, Store, StoreOptions};
-use firefly_tests::{Cluster, eventually, ran};
+use firefly_tests::{Cluster, eventually, ff, ran};
+use fs3_core::format;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,46 @@ fn check_files(mount: &Path) {
     let mut check = Command::new("python3");
     check.arg(data().join("files.py")).arg("check").arg(mount);
     ran(check).ok();
+}
+
+/// The cluster format of the release that wrote an archive.
+fn format_of(archive: &Path) -> u32 {
+    match archive.file_name().unwrap().to_str().unwrap() {
+        "e8f8e46.tar.xz" => format::FIRST,
+        "6c8025c.tar.xz" => format::SECOND,
+        "9a669be.tar.xz" => format::THIRD,
+        other => panic!("add the format of {other}"),
+    }
+}
+
+/// Checks what make.sh has stored in `/features`.
+fn check_features(cluster: &Cluster, mount: &Path) {
+    let read = |name: &str| std::fs::read(mount.join("features").join(name)).unwrap();
+    let large = std::fs::read(mount.join("large")).unwrap();
+    let (mut punched, mut clone) = (large.clone(), large.clone());
+    punched[1_000_000..2_500_000].fill(0);
+    clone[..7].copy_from_slice(b"changed");
+    for (name, content) in [("staged", &large[..100_000]), ("punched", &punched), ("clone", &clone)] {
+        assert!(read(name) == content, "{name} differs");
+    }
+    cluster.ff(&["fs", "trash", "restore", "/features/tree/deleted"]).ok();
+    assert_eq!(read("tree/deleted"), b"deleted\n");
+    let quotas: Value = serde_json::from_str(&cluster.ff(&["--json", "fs", "quota", "ls"]).ok()).unwrap();
+    let quota = &quotas[0];
+    assert!(quota["path"] == "/features" && quota["files"] == 100, "{quota}");
+    assert_eq!(quota["used_bytes"], 100_000 + 2 * large.len() + "inline\ndeleted\n".len());
+
+    let (state, reader) = (cluster.local.state(), cluster.dir().join("reader"));
+    std::fs::create_dir(&reader).unwrap();
+    std::fs::copy(state.join("cluster.toml"), reader.join("cluster.toml")).unwrap();
+    std::fs::copy(state.join("reader.key"), reader.join("secret")).unwrap();
+    let cat_with_key = |path: &str| {
+        let mut command = Command::new(ff());
+        command.arg("--state").arg(&reader).args(["fs", "cat", path]);
+        ran(command)
+    };
+    assert_eq!(cat_with_key("/features/tree/inline").ok(), "inline\n");
+    assert_ne!(cat_with_key("/features/staged").code, 0, "the key reaches beyond its directory");
 }
 
 /// Names and states of the jobs, in the order of the names.
@@ -64,7 +105,7 @@ fn can_roll_back(cluster: &Cluster) -> bool {
 fn clusters_of_earlier_releases_open_with_every_file_and_job() {
     let archives = std::fs::read_dir(data()).unwrap().map(|entry| entry.unwrap().path());
     let archives: Vec<_> = archives.filter(|path| path.extension().is_some_and(|e| e == "xz")).collect();
-    assert!(!archives.is_empty());
+    assert!(archives.len() >= 3);
     for archive in archives {
         println!("{}", archive.display());
         let mut cluster = Cluster::unpacked(&archive);
@@ -73,6 +114,9 @@ fn clusters_of_earlier_releases_open_with_every_file_and_job() {
         eventually("every chain serves", || cluster.is_whole());
         let mount = cluster.mount();
         check_files(&mount);
+        if format_of(&archive) >= format::THIRD {
+            check_features(&cluster, &mount);
+        }
         let pair = |(name, state): (&str, &str)| (name.to_owned(), state.to_owned());
         let stored = [("failed", "failed"), ("finished", "succeeded"), ("waiting", "held")].map(pair);
         assert_eq!(jobs(&cluster), stored);
@@ -92,8 +136,12 @@ fn clusters_of_earlier_releases_open_with_every_file_and_job() {
             "fields that the previous release needs are missing: {lost:?}"
         );
         cluster.up();
-        assert!(can_roll_back(&cluster));
+        let needs_finalising = format_of(&archive) < format::NEWEST;
+        assert_eq!(can_roll_back(&cluster), needs_finalising);
         check_files(&cluster.mount());
+        if !needs_finalising {
+            continue;
+        }
 
         // Finalising the upgrade ends that guarantee. An existing mount keeps working.
         eventually("every server has reported its release", || cluster.ff(&["upgrade", "finish"]).code == 0);
