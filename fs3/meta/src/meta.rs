@@ -199,7 +199,7 @@ impl Meta {
             self.cluster.need_format(format::SECOND).await?;
         }
         if matches!(number, method::BATCH | method::STAGING_SLOTS) {
-            self.cluster.need_format(format::NEWEST).await?;
+            self.cluster.need_format(format::THIRD).await?;
         }
         if Locks::serves(number) {
             let authorize = || {

@@ -103,7 +103,7 @@ impl FileData {
                     known.id
                 )));
             }
-            op.stores_holes = self.cluster.has_format(format::NEWEST);
+            op.stores_holes = self.cluster.has_format(format::THIRD);
             if !step.copies {
                 let ((first, last), bytes) = (step.share.span, u64::from(inode.layout.chunk_bytes));
                 let hole = u64::from(first) * bytes..(u64::from(last) + 1) * bytes;

@@ -65,7 +65,7 @@ impl Orphans {
             return Ok(true);
         }
         // After a rollback, truncation would ignore the seal and could reach this generation.
-        if !self.cluster.has_format(format::NEWEST) && census.has_any_generation(data.0) {
+        if !self.cluster.has_format(format::THIRD) && census.has_any_generation(data.0) {
             return Ok(false);
         }
         census.is_orphan(op, data)

@@ -257,7 +257,7 @@ impl Meta {
         if let Some(adoption) = &inputs.adoption {
             adoption.admit(op)?;
         }
-        op.stores_holes = self.cluster.has_format(format::NEWEST);
+        op.stores_holes = self.cluster.has_format(format::THIRD);
         let answer = run(op, change, inputs)?;
         op.claim.check()?;
         let leased = match answer.leased.filter(|_| caller.answers) {

@@ -72,7 +72,7 @@ impl Meta {
         // The poll was held, and only the current leader may renew leases.
         self.kv.assured().await?;
         Ok(wire::WatchReply {
-            has_batches: self.cluster.has_format(format::NEWEST),
+            has_batches: self.cluster.has_format(format::THIRD),
             small_bytes: self.inline_budget.file_limit(self.kv(), &self.cluster),
             has_quotas: !self.quotas.is_empty(),
             space: self.space.grant(client, poll.is_writing),
