@@ -1,7 +1,8 @@
-//! Paths over inodes, for programs without a mount: the command line's `ls`, `stat`, `put`, `get`,
-//! `rm`.
+//! Operations by path. Programs use them through `fs3-vfs`, which adds the operation and the path to errors.
+//!
+//! The methods that take a `&str` are the interface of release 0.1.0. They forward to those that take bytes.
 
-use crate::{Credentials, Durability, Entry, Fs3, FsError, Inode, InodeKind, OpenMode, ROOT};
+use crate::{Credentials, Durability, Entry, File, Fs3, FsError, Inode, InodeKind, OpenMode, ROOT};
 use firefly_types::ErrorKind;
 
 /// Symbolic links followed in one path before it counts as a loop, as Linux does.
@@ -12,10 +13,6 @@ const PAGE: u32 = 1000;
 
 /// Bytes read or written at once by the copying helpers.
 pub const COPY_BYTES: usize = 4 << 20;
-
-fn parts(path: &str) -> impl DoubleEndedIterator<Item = &str> {
-    path.split('/').filter(|part| !part.is_empty() && *part != ".")
-}
 
 /// Joins a directory's path and a name.
 pub fn join(dir: &str, name: &str) -> String {
@@ -30,14 +27,12 @@ pub(crate) fn about(path: &str, error: FsError) -> FsError {
     }
 }
 
-impl Fs3 {
-    /// The inode at `path`, from the root; symbolic links are followed, the last one only if
-    /// `follow`.
-    pub async fn stat_path(&self, who: &Credentials, path: &str, follow: bool) -> Result<Inode, FsError> {
-        self.resolve(who, path.as_bytes(), follow).await.map_err(|error| about(path, error))
-    }
+fn plain(kind: ErrorKind) -> FsError {
+    FsError::invalid(kind, kind.to_string())
+}
 
-    /// As [`Fs3::stat_path`], for a path in any encoding. Errors do not name the path.
+impl Fs3 {
+    /// The inode at `path`. Symbolic links are followed, the last one only if `follow`.
     pub async fn resolve(&self, who: &Credentials, path: &[u8], follow: bool) -> Result<Inode, FsError> {
         let reversed = |path: &[u8]| -> Vec<Vec<u8>> {
             let names = path.rsplit(|byte| *byte == b'/');
@@ -78,21 +73,21 @@ impl Fs3 {
         trail.pop().ok_or_else(|| FsError::invalid(ErrorKind::Internal, "the path has no root"))
     }
 
-    /// Splits `path` into the inode of its directory and its last name.
-    pub async fn parent_of<'a>(&self, who: &Credentials, path: &'a str) -> Result<(Inode, &'a str), FsError> {
-        let trimmed = path.trim_end_matches('/');
-        let (dir, name) = trimmed.rsplit_once('/').unwrap_or(("", trimmed));
-        if name.is_empty() || name == "." || name == ".." {
-            return Err(FsError::invalid(
-                ErrorKind::InvalidArgument,
-                format!("{path:?} does not name a directory entry"),
-            ));
+    /// As [`Fs3::resolve`], for a directory.
+    pub async fn resolve_directory(&self, who: &Credentials, path: &[u8]) -> Result<Inode, FsError> {
+        let found = self.resolve(who, path, true).await?;
+        (found.kind() == InodeKind::Directory).then_some(found).ok_or_else(|| plain(ErrorKind::NotDirectory))
+    }
+
+    /// The directory that contains `path`, and the last name.
+    pub async fn locate<'a>(&self, who: &Credentials, path: &'a [u8]) -> Result<(Inode, &'a [u8]), FsError> {
+        let is_slash = |byte: &u8| *byte == b'/';
+        let path = &path[..path.len() - path.iter().rev().take_while(|byte| is_slash(byte)).count()];
+        let (directory, name) = path.split_at(path.iter().rposition(is_slash).map_or(0, |slash| slash + 1));
+        if matches!(name, b"" | b"." | b"..") {
+            return Err(FsError::invalid(ErrorKind::InvalidArgument, "it does not name a directory entry"));
         }
-        let parent = self.stat_path(who, dir, true).await?;
-        if parent.kind() != InodeKind::Directory {
-            return Err(FsError::invalid(ErrorKind::NotDirectory, format!("{dir}: not a directory")));
-        }
-        Ok((parent, name))
+        Ok((self.resolve_directory(who, directory).await?, name))
     }
 
     /// The path of a directory, which is found by its number among the names of the one above it.
@@ -121,15 +116,6 @@ impl Fs3 {
         Ok(if path.is_empty() { "/".into() } else { path })
     }
 
-    /// All entries of the directory at `path`, with attributes, by name.
-    pub async fn list(&self, who: &Credentials, path: &str) -> Result<Vec<Entry>, FsError> {
-        let dir = self.stat_path(who, path, true).await?;
-        if dir.kind() != InodeKind::Directory {
-            return Err(FsError::invalid(ErrorKind::NotDirectory, format!("{path}: not a directory")));
-        }
-        self.list_inode(who, dir.inode_id).await.map_err(|error| about(path, error))
-    }
-
     /// All entries of a directory, with attributes.
     pub async fn list_inode(&self, who: &Credentials, id: u64) -> Result<Vec<Entry>, FsError> {
         let mut entries: Vec<Entry> = Vec::new();
@@ -143,107 +129,71 @@ impl Fs3 {
         }
     }
 
-    /// Makes the directory at `path` and those above it; existing ones are fine.
-    pub async fn mkdir_all(&self, who: &Credentials, path: &str, mode: u32) -> Result<Inode, FsError> {
-        let mut at = self.getattr(ROOT).await?;
-        let mut reached = String::new();
-        for part in parts(path) {
-            reached = join(&reached, part);
-            at = match self.stat_path(who, &reached, true).await {
-                Ok(inode) => inode,
-                Err(error) if error.kind() == ErrorKind::NotFound => {
-                    match self.mkdir(who, at.inode_id, part.as_bytes(), mode).await {
-                        Ok(inode) => inode,
-                        Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                            self.stat_path(who, &reached, true).await?
+    /// Creates a directory and its parents, unless they exist.
+    pub async fn create_dirs(&self, who: &Credentials, path: &[u8], mode: u32) -> Result<Inode, FsError> {
+        let mut found = self.resolve(who, path, true).await;
+        if found.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            for end in (1..=path.len()).filter(|end| path.get(*end).is_none_or(|byte| *byte == b'/')) {
+                found = match self.resolve(who, &path[..end], true).await {
+                    Err(error) if error.kind() == ErrorKind::NotFound => {
+                        let (parent, name) = self.locate(who, &path[..end]).await?;
+                        match self.mkdir(who, parent.inode_id, name, mode).await {
+                            // Another process was faster, or the name is a dangling link.
+                            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                                self.resolve(who, &path[..end], false).await
+                            }
+                            created => Ok(created?),
                         }
-                        Err(error) => return Err(about(&reached, error)),
                     }
-                }
-                Err(error) => return Err(error),
-            };
-            if at.kind() != InodeKind::Directory {
-                return Err(FsError::invalid(ErrorKind::NotDirectory, format!("{reached}: not a directory")));
+                    existing => Ok(existing?),
+                };
             }
         }
-        Ok(at)
+        Some(found?)
+            .filter(|found| found.kind() == InodeKind::Directory)
+            .ok_or(plain(ErrorKind::AlreadyExists))
     }
 
-    /// Opens (making it if needed) the file at `path` for writing, emptied.
-    pub async fn create_path(
-        &self,
-        who: &Credentials,
-        path: &str,
-        mode: u32,
-    ) -> Result<crate::File, FsError> {
-        let (parent, name) = self.parent_of(who, path).await?;
-        let open = OpenMode { write: true, truncate: true, ..OpenMode::default() };
-        let (_, file) = self
-            .create(who, parent.inode_id, name.as_bytes(), mode, false, open)
-            .await
-            .map_err(|error| about(path, error))?;
-        Ok(file)
-    }
-
-    /// Opens the file at `path` for reading.
-    pub async fn open_path(&self, who: &Credentials, path: &str) -> Result<crate::File, FsError> {
-        let inode = self.stat_path(who, path, true).await?;
-        match inode.kind() {
-            InodeKind::File => {}
-            InodeKind::Directory => {
-                return Err(FsError::invalid(ErrorKind::IsDirectory, format!("{path}: is a directory")));
-            }
-            _ => {
-                return Err(FsError::invalid(
-                    ErrorKind::InvalidArgument,
-                    format!("{path}: not a regular file"),
-                ));
-            }
-        }
-        let (_, file) =
-            self.open(who, inode.inode_id, OpenMode::default()).await.map_err(|error| about(path, error))?;
-        Ok(file)
-    }
-
-    /// Writes a whole file.
-    pub async fn write_file(&self, who: &Credentials, path: &str, data: &[u8]) -> Result<(), FsError> {
-        let file = self.create_path(who, path, 0o644).await?;
-        file.write_at(0, data, Durability::Buffered).await?;
-        file.close().await
-    }
-
-    /// Reads a whole file into memory.
-    pub async fn read_file(&self, who: &Credentials, path: &str) -> Result<Vec<u8>, FsError> {
-        let file = self.open_path(who, path).await?;
-        let mut out = Vec::new();
+    /// Opens the regular file at `path`.
+    pub async fn open_at(&self, who: &Credentials, path: &[u8], mode: OpenMode) -> Result<File, FsError> {
         loop {
-            let data = file.read_at(out.len() as u64, COPY_BYTES, false).await?;
-            if data.is_empty() {
-                file.close().await?;
-                return Ok(out);
+            let inode = self.resolve(who, path, true).await?;
+            match inode.kind() {
+                InodeKind::File => {}
+                InodeKind::Directory => return Err(plain(ErrorKind::IsDirectory)),
+                _ => return Err(FsError::invalid(ErrorKind::InvalidArgument, "not a regular file")),
             }
-            out.extend_from_slice(&data);
+            match self.open(who, inode.inode_id, mode).await {
+                // A rename has replaced the file since the lookup.
+                Err(_) if self.resolve(who, path, true).await?.inode_id != inode.inode_id => {}
+                opened => return Ok(opened?.1),
+            }
         }
     }
 
-    /// Removes what `path` names; a directory with everything in it if `recursive`. Returns how
-    /// many names it removed.
-    pub async fn remove_path(&self, who: &Credentials, path: &str, recursive: bool) -> Result<u64, FsError> {
-        let (parent, name) = self.parent_of(who, path).await?;
-        let inode =
-            self.lookup(who, parent.inode_id, name.as_bytes()).await.map_err(|error| about(path, error))?;
-        if inode.kind() != InodeKind::Directory {
-            self.unlink(who, parent.inode_id, name.as_bytes(), false).await?;
-            return Ok(1);
+    /// Reads the whole file at `path`.
+    pub async fn read_all(&self, who: &Credentials, path: &[u8]) -> Result<Vec<u8>, FsError> {
+        let (file, mut contents) = (self.open_at(who, path, OpenMode::default()).await?, Vec::new());
+        loop {
+            let data = file.read_at(contents.len() as u64, COPY_BYTES, false).await?;
+            contents.extend_from_slice(&data);
+            if data.len() < COPY_BYTES {
+                return file.close().await.map(|()| contents);
+            }
         }
-        if !recursive {
-            return Err(FsError::invalid(
-                ErrorKind::IsDirectory,
-                format!("{path}: is a directory; use -r to remove it recursively"),
-            ));
+    }
+
+    /// Removes a file or a link, and with `recursive` also a directory tree. Returns the number of entries.
+    pub async fn remove_at(&self, who: &Credentials, path: &[u8], recursive: bool) -> Result<u64, FsError> {
+        let (parent, name) = self.locate(who, path).await?;
+        let inode = self.lookup(who, parent.inode_id, name).await?;
+        match (inode.kind() == InodeKind::Directory, recursive) {
+            (true, true) => self.remove_directory(who, parent.inode_id, name, inode.inode_id).await,
+            (true, false) => {
+                Err(FsError::invalid(ErrorKind::IsDirectory, "it is a directory; remove it recursively"))
+            }
+            (false, _) => self.unlink(who, parent.inode_id, name, false).await.map(|()| 1),
         }
-        let removed = self.remove_directory(who, parent.inode_id, name.as_bytes(), inode.inode_id).await;
-        removed.map_err(|error| about(path, error))
     }
 
     /// As [`Fs3::remove_tree`] for the directory `id`, but name by name if the server cannot do it in one step.
@@ -279,5 +229,63 @@ impl Fs3 {
             }
         }
         Ok(removed)
+    }
+}
+
+impl Fs3 {
+    /// As [`Fs3::resolve`].
+    pub async fn stat_path(&self, who: &Credentials, path: &str, follow: bool) -> Result<Inode, FsError> {
+        self.resolve(who, path.as_bytes(), follow).await.map_err(|error| about(path, error))
+    }
+
+    /// As [`Fs3::locate`].
+    pub async fn parent_of<'a>(&self, who: &Credentials, path: &'a str) -> Result<(Inode, &'a str), FsError> {
+        let (parent, name) = self.locate(who, path.as_bytes()).await.map_err(|error| about(path, error))?;
+        Ok((parent, str::from_utf8(name).expect("a part of `path` between slashes")))
+    }
+
+    /// As [`Fs3::list_inode`].
+    pub async fn list(&self, who: &Credentials, path: &str) -> Result<Vec<Entry>, FsError> {
+        let id =
+            self.resolve_directory(who, path.as_bytes()).await.map_err(|error| about(path, error))?.inode_id;
+        self.list_inode(who, id).await.map_err(|error| about(path, error))
+    }
+
+    /// As [`Fs3::create_dirs`], but a file at `path` gives [`ErrorKind::NotDirectory`].
+    pub async fn mkdir_all(&self, who: &Credentials, path: &str, mode: u32) -> Result<Inode, FsError> {
+        self.create_dirs(who, path.as_bytes(), mode).await.map_err(|error| match error.kind() {
+            ErrorKind::AlreadyExists => about(path, plain(ErrorKind::NotDirectory)),
+            _ => about(path, error),
+        })
+    }
+
+    /// As [`Fs3::create`]: creates or truncates a file, and opens it for writing.
+    pub async fn create_path(&self, who: &Credentials, path: &str, mode: u32) -> Result<File, FsError> {
+        let (parent, name) = self.parent_of(who, path).await?;
+        let open = OpenMode { write: true, truncate: true, ..OpenMode::default() };
+        let created = self.create(who, parent.inode_id, name.as_bytes(), mode, false, open).await;
+        Ok(created.map_err(|error| about(path, error))?.1)
+    }
+
+    /// As [`Fs3::open_at`], for reading.
+    pub async fn open_path(&self, who: &Credentials, path: &str) -> Result<File, FsError> {
+        self.open_at(who, path.as_bytes(), OpenMode::default()).await.map_err(|error| about(path, error))
+    }
+
+    /// Writes a whole file in place.
+    pub async fn write_file(&self, who: &Credentials, path: &str, data: &[u8]) -> Result<(), FsError> {
+        let file = self.create_path(who, path, 0o644).await?;
+        file.write_at(0, data, Durability::Buffered).await?;
+        file.close().await
+    }
+
+    /// As [`Fs3::read_all`].
+    pub async fn read_file(&self, who: &Credentials, path: &str) -> Result<Vec<u8>, FsError> {
+        self.read_all(who, path.as_bytes()).await.map_err(|error| about(path, error))
+    }
+
+    /// As [`Fs3::remove_at`].
+    pub async fn remove_path(&self, who: &Credentials, path: &str, recursive: bool) -> Result<u64, FsError> {
+        self.remove_at(who, path.as_bytes(), recursive).await.map_err(|error| about(path, error))
     }
 }

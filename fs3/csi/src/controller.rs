@@ -15,10 +15,10 @@ use firefly_console::out::with_causes;
 use firefly_context::Global;
 use firefly_proto::status::to_status;
 use firefly_types::{ErrorKind, WireError};
-use fs3_client::{Credentials, Fs3, FsError, Inode};
-use fs3_mount::connect;
+use fs3_client::{Credentials, FsError, Inode};
+use fs3_vfs::Vfs;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use std::io::ErrorKind::{NotADirectory, NotFound};
 use tokio::sync::{Mutex, OnceCell};
 use tonic::{Request, Response, Status};
 
@@ -38,7 +38,7 @@ pub(super) struct Volumes {
     dir: String,
     global: Global,
     /// Connected on first use, because drivers that only mount volumes have no cluster secret.
-    fs: OnceCell<Arc<Fs3>>,
+    fs: OnceCell<Vfs>,
     /// Serialises creation, so that two calls for one name cannot both find an unmarked directory.
     create_lock: Mutex<()>,
 }
@@ -48,10 +48,12 @@ impl Volumes {
         Self { dir, global, fs: OnceCell::new(), create_lock: Mutex::new(()) }
     }
 
-    async fn fs(&self) -> Result<&Fs3, Status> {
-        let connected =
-            self.fs.get_or_try_init(async || connect(&self.global, "csi").await.map(|(_, fs)| fs));
-        connected.await.map(Arc::as_ref).map_err(|error| Status::unavailable(with_causes(&error)))
+    async fn fs(&self) -> Result<&Vfs, Status> {
+        let connect = async || {
+            let (_, fs) = Vfs::connect_command(&self.global, "ff fs csi").await?;
+            anyhow::Ok(Vfs::new(fs.client().clone(), Credentials::ROOT))
+        };
+        self.fs.get_or_try_init(connect).await.map_err(|error| Status::unavailable(with_causes(&error)))
     }
 
     /// The volume's directory, if it exists.
@@ -59,15 +61,15 @@ impl Volumes {
         if relative_path(id).is_none() {
             return Ok(None);
         }
-        match self.fs().await?.stat_path(ROOT, id, false).await {
+        match self.fs().await?.inode(id, false).await {
             Ok(inode) => Ok(Some(inode)),
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotDirectory) => Ok(None),
-            Err(error) => Err(status(&error)),
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(None),
+            Err(error) => Err(path_status(error)),
         }
     }
 
     async fn mark(&self, dir: &Inode) -> Result<Option<Mark>, Status> {
-        match self.fs().await?.getxattr(ROOT, dir.inode_id, MARK).await {
+        match self.fs().await?.client().getxattr(ROOT, dir.inode_id, MARK).await {
             Ok(value) => Ok(serde_json::from_slice(&value).ok()),
             Err(error) if error.kind() == ErrorKind::NoAttribute => Ok(None),
             Err(error) => Err(status(&error)),
@@ -90,7 +92,8 @@ impl Volumes {
 
         let _guard = self.create_lock.lock().await;
         let fs = self.fs().await?;
-        let dir = fs.mkdir_all(ROOT, &id, 0o755).await.map_err(|error| status(&error))?;
+        fs.create_dir_all(&id, 0o755).await.map_err(path_status)?;
+        let (dir, fs) = (fs.inode(&id, true).await.map_err(path_status)?, fs.client());
         let conflict = |why: &str| Err(Status::already_exists(format!("{id}: {why}")));
         match self.mark(&dir).await? {
             Some(mark) if mark.name != new.name => {
@@ -125,8 +128,8 @@ impl Volumes {
                  `ff fs rm -r {id}`"
             )));
         }
-        match self.fs().await?.remove_path(ROOT, id, true).await {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(status(&error)),
+        match self.fs().await?.remove_all(id).await {
+            Err(error) if error.kind() != NotFound => Err(path_status(error)),
             _ => {
                 tracing::info!(id, "volume deleted");
                 Ok(())
@@ -177,4 +180,8 @@ impl Controller for Volumes {
     async fn controller_get_capabilities(&self, _: Request<Empty>) -> Result<Response<Abilities>, Status> {
         capabilities(&[CONTROLLER_CAPABILITY])
     }
+}
+
+fn path_status(error: fs3_vfs::Error) -> Status {
+    to_status(&error.into())
 }

@@ -19,4 +19,4 @@ pub use mount::{
     How, MountProcess, MountStats, Operation, Unmounted, is_mounted, mount_process, mounts, place, stats,
     unmount, unmount_all,
 };
-pub use serve::{connect, serve_mount, start_mount, state_and_program};
+pub use serve::{serve_mount, start_mount, state_and_program};

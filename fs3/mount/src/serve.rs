@@ -13,21 +13,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Connects an fs3 client to the cluster. `purpose` becomes part of the client's name.
-pub async fn connect(global: &Global, purpose: &str) -> Result<(Context, Arc<Fs3>)> {
-    let context = global.open()?.for_files().await?;
-    context.open_network()?;
-    // Fail early, because the client would keep retrying for longer than a user waits.
-    context.manager_link().await?;
-    let fs = client(&context, purpose).await?;
-    Ok((context, fs))
-}
-
-async fn client(context: &Context, purpose: &str) -> Result<Arc<Fs3>> {
-    let identity = context.identity(&format!("ff fs {purpose}"))?;
-    Ok(Fs3::connect(ClientOptions::new(context.cluster.manager.clone(), identity)).await?)
-}
-
 /// The state directory and the path of `ff`. Fails unless this process may mount.
 pub fn state_and_program(global: &Global) -> Result<(PathBuf, PathBuf)> {
     let context = global.open()?;
@@ -93,7 +78,8 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
     let context = global.open()?.for_files().await?;
     context.open_network()?;
     await_manager(&context).await?;
-    let fs = client(&context, &format!("mount {}", dir.display())).await?;
+    let identity = context.identity(&format!("ff fs mount {}", dir.display()))?;
+    let fs = Fs3::connect(ClientOptions::new(context.cluster.manager.clone(), identity)).await?;
     if let Some(size) = how.metadata_cache {
         fs.set_metadata_cache_bytes(usize::try_from(size.0).unwrap_or(usize::MAX));
     }

@@ -2,7 +2,7 @@
 
 use crate::{Error, Result, Vfs};
 use anyhow::Context as _;
-use firefly_context::Global;
+use firefly_context::{Context, Global};
 use firefly_control::Manager;
 use firefly_net::{BufPool, Call, CallError, Client, Fabric, NetOptions, Response, Traffic};
 use fs3_client::transport::{self, Transport};
@@ -43,28 +43,35 @@ impl Vfs {
     /// new runtime, and must neither use nor drop the parent's objects.
     pub async fn connect(state: Option<&Path>, name: &str) -> Result<Self> {
         let global = Global { state: state.map(Path::to_owned), json: false }.or_from_environment();
-        let client = tokio::time::timeout(CONNECT_TIMEOUT, connect_client(&global, name)).await;
-        let client = client.context("the cluster is not responding; check it with `ff status`").flatten();
-        let client = client
-            .map_err(|error| Error::new(Errno::NOTCONN, format_args!("cannot connect to fs3: {error:#}")))?;
-        let umask = process_umask().unwrap_or(DEFAULT_UMASK);
-        Ok(Self::new(client, Credentials { umask, ..process_credentials()? }))
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, Self::connect_command(&global, name)).await;
+        let connected =
+            connected.context("the cluster is not responding; check it with `ff status`").flatten();
+        let failed = |error| Error::new(Errno::NOTCONN, format_args!("cannot connect to fs3: {error:#}"));
+        connected.map_err(failed)?.1.for_process(true)
     }
-}
 
-async fn connect_client(global: &Global, name: &str) -> anyhow::Result<Arc<Fs3>> {
-    let context = global.open()?.for_files().await?;
-    let process = std::process::id();
-    let owner = FABRIC_OWNER.compare_exchange(0, process, Ordering::AcqRel, Ordering::Acquire);
-    let fabric = context.open_network()?;
-    // Fails early if the cluster is stopped.
-    context.manager_link().await?;
-    let options = ClientOptions::new(context.cluster.manager.clone(), context.identity(name)?);
-    let mut network = transport::connect(&options)?;
-    if owner.is_err_and(|owner| owner != process) {
-        network = Arc::new(TcpTransport::new(&options, &fabric, network.manager())?);
+    /// As [`Vfs::connect`], for a command of `ff`. No umask applies.
+    pub async fn connect_command(global: &Global, name: &str) -> anyhow::Result<(Context, Self)> {
+        let context = global.open()?.for_files().await?;
+        let process = std::process::id();
+        let owner = FABRIC_OWNER.compare_exchange(0, process, Ordering::AcqRel, Ordering::Acquire);
+        let fabric = context.open_network()?;
+        // Fails early if the cluster is stopped.
+        context.manager_link().await?;
+        let options = ClientOptions::new(context.cluster.manager.clone(), context.identity(name)?);
+        let mut network = transport::connect(&options)?;
+        if owner.is_err_and(|owner| owner != process) {
+            network = Arc::new(TcpTransport::new(&options, &fabric, network.manager())?);
+        }
+        Ok((context, Self::new(Fs3::connect_through(network, options).await?, process_credentials()?)))
     }
-    Ok(Fs3::connect_through(network, options).await?)
+
+    /// The same connection with the current user and groups of this process. Reading its umask takes longer, and
+    /// only operations that create something need it.
+    pub fn for_process(&self, with_umask: bool) -> Result<Self> {
+        let umask = if with_umask { process_umask().unwrap_or(DEFAULT_UMASK) } else { 0 };
+        Ok(Self::new(self.client.clone(), Credentials { umask, ..process_credentials()? }))
+    }
 }
 
 /// The transport of a forked child, which cannot use the RDMA devices that its parent opened.

@@ -1,6 +1,6 @@
 //! The error type.
 
-use firefly_types::ErrorKind;
+use firefly_types::{ErrorKind, WireError};
 use fs3_client::FsError;
 use rustix::io::Errno;
 use std::fmt::Display;
@@ -13,6 +13,8 @@ use std::path::Path;
 pub struct Error {
     errno: Errno,
     message: String,
+    /// The category of the client's error, which is finer than `errno`.
+    client_kind: ErrorKind,
 }
 
 /// The result of an operation.
@@ -20,7 +22,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
     pub(crate) fn new(errno: Errno, message: impl Display) -> Self {
-        Self { errno, message: message.to_string() }
+        Self { errno, message: message.to_string(), client_kind: ErrorKind::Internal }
     }
 
     /// The Linux error number. `ENOTCONN` means that the cluster is unreachable or has refused the credential.
@@ -48,7 +50,8 @@ impl From<io::Error> for Error {
 
 impl From<FsError> for Error {
     fn from(error: FsError) -> Self {
-        match error.kind() {
+        let client_kind = error.kind();
+        let error = match client_kind {
             // The server's message has inode numbers instead of paths.
             ErrorKind::NotFound => Self::new(Errno::NOENT, "no such file or directory"),
             // Callers would take EAGAIN and EINTR as a request to retry at once.
@@ -57,13 +60,20 @@ impl From<FsError> for Error {
             }
             ErrorKind::Conflict | ErrorKind::Cancelled => Self::new(Errno::IO, error),
             kind => Self::new(Errno::from_raw_os_error(kind.errno()), error),
-        }
+        };
+        Self { client_kind, ..error }
     }
 }
 
 impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
         Self::new(error.kind(), error)
+    }
+}
+
+impl From<Error> for WireError {
+    fn from(error: Error) -> Self {
+        Self::new(error.client_kind, error.message)
     }
 }
 
@@ -75,8 +85,8 @@ pub(crate) trait Context<T> {
 impl<T, E: Into<Error>> Context<T> for Result<T, E> {
     fn context(self, operation: &str, path: &Path) -> Result<T> {
         self.map_err(|error| {
-            let Error { errno, message } = error.into();
-            Error::new(errno, format_args!("cannot {operation} {}: {message}", path.display()))
+            let error = error.into();
+            Error { message: format!("cannot {operation} {}: {error}", path.display()), ..error }
         })
     }
 }

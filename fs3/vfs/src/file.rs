@@ -1,9 +1,10 @@
 //! Open files, and files that appear under their name only when they are complete.
 
 use crate::error::{Context as _, optional};
+use crate::vfs::bytes;
 use crate::{Error, FileKind, Metadata, Replace, Result, Vfs};
 use fs3_client::path::COPY_BYTES;
-use fs3_client::{Data, Durability, InodeKind, OpenMode};
+use fs3_client::{Data, Durability, OpenMode};
 use rustix::io::Errno;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
@@ -51,23 +52,7 @@ impl Vfs {
     }
 
     pub(crate) async fn open_existing(&self, path: &Path, mode: OpenMode) -> Result<File> {
-        let open = async {
-            loop {
-                let inode = self.resolve(path, true).await?;
-                match inode.kind() {
-                    InodeKind::File => {}
-                    InodeKind::Directory => return Err(Errno::ISDIR.into()),
-                    _ => return Err(Error::new(Errno::INVAL, "it is not a regular file")),
-                }
-                match self.client.open(&self.who, inode.inode_id, mode).await {
-                    Ok((_, inner)) => return Ok(inner),
-                    // A rename has replaced the file since the lookup.
-                    Err(_) if self.resolve(path, true).await?.inode_id != inode.inode_id => {}
-                    Err(error) => return Err(error.into()),
-                }
-            }
-        };
-        Ok(self.file(open.await.context("open", path)?, path))
+        Ok(self.file(self.client.open_at(&self.who, bytes(path), mode).await.context("open", path)?, path))
     }
 
     pub(crate) async fn create_in_place(
@@ -111,14 +96,7 @@ impl Vfs {
 
     /// Reads a whole file.
     pub async fn read(&self, path: impl AsRef<Path>) -> Result<Vec<u8>> {
-        let (file, mut contents) = (self.open(path).await?, Vec::new());
-        loop {
-            let data = file.read_at(contents.len() as u64, COPY_BYTES).await?;
-            contents.extend_from_slice(&data);
-            if data.len() < COPY_BYTES {
-                return file.close().await.map(|()| contents);
-            }
-        }
+        self.client.read_all(&self.who, bytes(path.as_ref())).await.context("open", path.as_ref())
     }
 
     /// Creates or replaces a file atomically.

@@ -1,11 +1,10 @@
 //! Path resolution and operations on the namespace.
 
 use crate::error::{Context as _, optional};
-use crate::{DirEntry, Error, FileKind, Metadata, Result};
+use crate::{DirEntry, Error, Metadata, Result};
 use fs3_client::{Credentials, Fs3, Inode, InodeKind, SetAttr, symlink_target};
 use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};
-use std::io::ErrorKind;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,6 +34,10 @@ impl Replace {
     }
 }
 
+pub(crate) fn bytes(path: &Path) -> &[u8] {
+    path.as_os_str().as_bytes()
+}
+
 impl Vfs {
     /// Uses an existing client on behalf of `who`.
     pub fn new(client: Arc<Fs3>, who: Credentials) -> Self {
@@ -46,46 +49,47 @@ impl Vfs {
         &self.client
     }
 
+    /// The user on whose behalf operations run, as the access key maps it. Pass it to [`Vfs::client`].
+    pub fn credentials(&self) -> &Credentials {
+        &self.who
+    }
+
     /// Flushes all files and ends the session, so that other nodes need not wait for its leases to expire.
     pub async fn shutdown(&self) -> Result<()> {
         Ok(self.client.shutdown().await?)
     }
 
-    /// Every path of this crate is resolved here.
     pub(crate) async fn resolve(&self, path: &Path, follow: bool) -> Result<Inode> {
-        Ok(self.client.resolve(&self.who, path.as_os_str().as_bytes(), follow).await?)
+        Ok(self.client.resolve(&self.who, bytes(path), follow).await?)
     }
 
-    /// The inode number of the parent directory, and the last name.
-    pub(crate) async fn locate<'a>(&self, path: &'a Path) -> Result<(u64, &'a [u8])> {
-        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
-            return Err(Error::new(Errno::INVAL, "the path does not name a directory entry"));
-        };
-        Ok((self.directory(parent).await?, name.as_bytes()))
+    /// The inode number of the parent directory, and the last name, for [`Vfs::client`].
+    pub async fn locate<'a>(&self, path: &'a Path) -> Result<(u64, &'a [u8])> {
+        let (parent, name) = self.client.locate(&self.who, bytes(path)).await?;
+        Ok((parent.inode_id, name))
     }
 
-    async fn directory(&self, path: &Path) -> Result<u64> {
-        let inode = self.resolve(path, true).await?;
-        if inode.kind() == InodeKind::Directory { Ok(inode.inode_id) } else { Err(Errno::NOTDIR.into()) }
+    /// The inode at a path, for [`Vfs::client`]. A final symbolic link is followed if `follow`.
+    pub async fn inode(&self, path: impl AsRef<Path>, follow: bool) -> Result<Inode> {
+        self.resolve(path.as_ref(), follow).await.context("stat", path.as_ref())
     }
 
     /// The attributes of a path. Follows symbolic links.
     pub async fn metadata(&self, path: impl AsRef<Path>) -> Result<Metadata> {
-        let path = path.as_ref();
-        Ok((&self.resolve(path, true).await.context("stat", path)?).into())
+        Ok((&self.inode(path, true).await?).into())
     }
 
     /// As [`Vfs::metadata`], but a final symbolic link is not followed.
     pub async fn symlink_metadata(&self, path: impl AsRef<Path>) -> Result<Metadata> {
-        let path = path.as_ref();
-        Ok((&self.resolve(path, false).await.context("stat", path)?).into())
+        Ok((&self.inode(path, false).await?).into())
     }
 
     /// The entries of a directory, without `.` and `..`.
     pub async fn read_dir(&self, path: impl AsRef<Path>) -> Result<Vec<DirEntry>> {
         let path = path.as_ref();
         let list = async {
-            let (directory, mut entries) = (self.directory(path).await?, Vec::new());
+            let directory = self.client.resolve_directory(&self.who, bytes(path)).await?.inode_id;
+            let mut entries = Vec::new();
             for entry in self.client.list_inode(&self.who, directory).await? {
                 let inode = match entry.inode {
                     Some(inode) => Some(inode),
@@ -114,7 +118,7 @@ impl Vfs {
 
     /// Creates a symbolic link at `path`.
     pub async fn symlink(&self, target: impl AsRef<Path>, path: impl AsRef<Path>) -> Result<()> {
-        let (target, path) = (target.as_ref().as_os_str().as_bytes(), path.as_ref());
+        let (target, path) = (bytes(target.as_ref()), path.as_ref());
         let (parent, name) = self.locate(path).await.context("create", path)?;
         self.client.symlink(&self.who, parent, name, target).await.map(drop).context("create", path)
     }
@@ -128,53 +132,34 @@ impl Vfs {
 
     /// Creates a directory and its parents, unless they exist.
     pub async fn create_dir_all(&self, path: impl AsRef<Path>, mode: u32) -> Result<()> {
-        let (path, mut missing) = (path.as_ref(), Vec::new());
-        for ancestor in path.ancestors() {
-            if optional(self.metadata(ancestor).await)?.is_some() {
-                break;
-            }
-            missing.push(ancestor);
-        }
-        for directory in missing.into_iter().rev().filter(|path| path.file_name().is_some()) {
-            match self.create_dir(directory, mode).await {
-                // Another process was faster.
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-                created => created?,
-            }
-        }
-        match self.metadata(path).await?.kind {
-            FileKind::Directory => Ok(()),
-            _ => Err(Errno::EXIST).context("create the directory", path),
-        }
+        let created = self.client.create_dirs(&self.who, bytes(path.as_ref()), mode).await;
+        created.map(drop).context("create the directory", path.as_ref())
+    }
+
+    /// Removes a file or a symbolic link, and with `recursive` also a directory with its contents. Returns the
+    /// number of removed entries.
+    pub async fn remove(&self, path: impl AsRef<Path>, recursive: bool) -> Result<u64> {
+        self.client
+            .remove_at(&self.who, bytes(path.as_ref()), recursive)
+            .await
+            .context("remove", path.as_ref())
     }
 
     /// Removes a file or a symbolic link.
     pub async fn remove_file(&self, path: impl AsRef<Path>) -> Result<()> {
-        self.unlink(path.as_ref(), false).await
-    }
-
-    /// Removes an empty directory.
-    pub async fn remove_dir(&self, path: impl AsRef<Path>) -> Result<()> {
-        self.unlink(path.as_ref(), true).await
-    }
-
-    async fn unlink(&self, path: &Path, is_directory: bool) -> Result<()> {
-        let (parent, name) = self.locate(path).await.context("remove", path)?;
-        self.client.unlink(&self.who, parent, name, is_directory).await.context("remove", path)
+        self.remove(path, false).await.map(drop)
     }
 
     /// Removes a file, a symbolic link, or a directory with its contents.
     pub async fn remove_all(&self, path: impl AsRef<Path>) -> Result<()> {
+        self.remove(path, true).await.map(drop)
+    }
+
+    /// Removes an empty directory.
+    pub async fn remove_dir(&self, path: impl AsRef<Path>) -> Result<()> {
         let path = path.as_ref();
         let (parent, name) = self.locate(path).await.context("remove", path)?;
-        let inode = self.client.lookup(&self.who, parent, name).await.context("remove", path)?;
-        let removed = match inode.kind() {
-            InodeKind::Directory => {
-                self.client.remove_directory(&self.who, parent, name, inode.inode_id).await.map(drop)
-            }
-            _ => self.client.unlink(&self.who, parent, name, false).await,
-        };
-        removed.context("remove", path)
+        self.client.unlink(&self.who, parent, name, true).await.context("remove", path)
     }
 
     /// Renames a file or a directory atomically.

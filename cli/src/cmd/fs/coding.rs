@@ -2,7 +2,7 @@
 
 use super::tree::{describe_changes, set_xattr};
 use super::workers::order;
-use super::{connect, myself, say};
+use super::{connect, say};
 use anyhow::Result;
 use firefly_context::Global;
 use firefly_proto::mgmtd::LayGroups;
@@ -54,19 +54,18 @@ pub(super) async fn run(command: CodingCommand, global: &Global) -> Result<()> {
         let request = LayGroups { data_chunks: scheme.data(), parity_chunks: scheme.parity() };
         order(Order::LayGroups(request), true, global).await?;
     }
-    let (_, fs) = connect(global, "coding").await?;
-    let who = myself(&fs)?;
+    let fs = connect(global, "coding").await?;
     match command {
         CodingCommand::On { path, scheme } => {
-            let (root, value, started) =
-                (fs.stat_path(&who, &path, true).await?, scheme.to_string(), Instant::now());
-            while let Err(error) = fs.setxattr(&who, root.inode_id, CODING_XATTR, value.as_bytes(), 0).await
+            let (root, value, started) = (fs.inode(&path, true).await?, scheme.to_string(), Instant::now());
+            while let Err(error) =
+                fs.client().setxattr(fs.credentials(), root.inode_id, CODING_XATTR, value.as_bytes(), 0).await
                 && error.kind() == ErrorKind::InvalidArgument
                 && started.elapsed() < ROUTING_TIMEOUT
             {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
-            let (directories, denied) = set_xattr(&fs, &who, &path, CODING_XATTR, Some(&value)).await?;
+            let (directories, denied) = set_xattr(&fs, &path, CODING_XATTR, Some(&value)).await?;
             let output = json!({ "directories": directories, "others": denied, "scheme": value });
             say(global, &output, || {
                 let summary = describe_changes(directories, denied);
@@ -74,7 +73,7 @@ pub(super) async fn run(command: CodingCommand, global: &Global) -> Result<()> {
             })?;
         }
         CodingCommand::Off { path } => {
-            let (directories, denied) = set_xattr(&fs, &who, &path, CODING_XATTR, None).await?;
+            let (directories, denied) = set_xattr(&fs, &path, CODING_XATTR, None).await?;
             let output = json!({ "directories": directories, "others": denied, "scheme": null });
             let summary = describe_changes(directories, denied);
             say(global, &output, || format!("new files in {path} will be replicated ({summary})"))?;

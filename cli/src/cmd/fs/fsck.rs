@@ -1,6 +1,6 @@
 //! `ff fs fsck` and `gc`.
 
-use super::{connect, fsck_report, print, recovery};
+use super::{fsck_report, print, recovery};
 use crate::cmd::plural::plural;
 use anyhow::{Result, bail};
 use firefly_console::table::table;
@@ -8,8 +8,9 @@ use firefly_context::Global;
 use firefly_types::ByteSize;
 use fs3_client::fsck::Report;
 use fs3_client::path::join;
-use fs3_client::{Credentials, Fs3, InodeKind, NewNode, Orphan};
+use fs3_client::{InodeKind, NewNode, Orphan};
 use fs3_core::coding::CODED;
+use fs3_vfs::Vfs;
 use serde_json::json;
 
 /// Directory for salvaged files.
@@ -39,21 +40,22 @@ fn name(orphan: &Orphan) -> String {
 }
 
 /// Creates a file for each orphan. Resumes an interrupted run.
-async fn salvage(fs: &Fs3, who: &Credentials, orphans: &[Orphan]) -> Result<()> {
+async fn salvage(fs: &Vfs, orphans: &[Orphan]) -> Result<()> {
     // The data may have been private.
-    let directory = fs.mkdir_all(who, LOST_AND_FOUND, 0o700).await?;
+    fs.create_dir_all(LOST_AND_FOUND, 0o700).await?;
+    let (client, who) = (fs.client(), fs.credentials());
     for orphan in orphans.iter().filter(|orphan| orphan.generation != CODED) {
-        let name = name(orphan);
+        let path = join(LOST_AND_FOUND, &name(orphan));
+        let (directory, name) = fs.locate(path.as_ref()).await?;
         let node = NewNode { kind: InodeKind::File, mode: 0o600, ..NewNode::default() };
-        let file = match fs.stat_path(who, &join(LOST_AND_FOUND, &name), false).await {
+        let file = match fs.inode(&path, false).await {
             Ok(file) if file.length == 0 => file,
-            Ok(_) => bail!(
-                "cannot salvage into {}: the file exists and is not empty; move it away and retry",
-                join(LOST_AND_FOUND, &name)
-            ),
-            Err(_) => fs.make(who, directory.inode_id, name.as_bytes(), &node).await?,
+            Ok(_) => {
+                bail!("cannot salvage into {path}: the file exists and is not empty; move it away and retry")
+            }
+            Err(_) => client.make(who, directory, name, &node).await?,
         };
-        fs.adopt(who, file.inode_id, orphan).await?;
+        client.adopt(who, file.inode_id, orphan).await?;
     }
     Ok(())
 }
@@ -79,20 +81,20 @@ fn show(orphans: &[Orphan], bytes: u64, odd: usize) {
 }
 
 pub(super) async fn fsck(action: OrphanAction, global: &Global) -> Result<()> {
-    let (context, fs) = connect(global, "fsck").await?;
-    let who = super::myself(&fs)?;
+    let (context, fs) = Vfs::connect_command(global, "ff fs fsck").await?;
+    let (client, who) = (fs.client(), fs.credentials());
     if who.uid != 0 {
         bail!("permission denied: orphaned data may belong to any user, so this command requires root");
     }
     // `gc` needs only the orphans.
     let report = match action {
-        OrphanAction::List | OrphanAction::Salvage => Some(fsck_report::check(&fs, &who, global).await?),
+        OrphanAction::List | OrphanAction::Salvage => Some(fsck_report::check(client, who, global).await?),
         OrphanAction::Delete | OrphanAction::Confirm => None,
     };
     let recovery = recovery::report(&context).await?;
     let (orphans, odd) = match &report {
         Some(report) => (report.orphans.clone(), report.odd),
-        None => fs.orphans(&who).await?,
+        None => client.orphans(who).await?,
     };
     let bytes: u64 = orphans.iter().map(|orphan| orphan.bytes).sum();
     if !global.json {
@@ -110,11 +112,11 @@ pub(super) async fn fsck(action: OrphanAction, global: &Global) -> Result<()> {
         OrphanAction::Salvage => {
             if !orphans.is_empty() {
                 report.iter().try_for_each(Report::need_all_chains)?;
-                salvage(&fs, &who, &orphans).await?;
+                salvage(&fs, &orphans).await?;
             }
             0
         }
-        OrphanAction::Delete => match fs.discard(&orphans).await {
+        OrphanAction::Delete => match client.discard(&orphans).await {
             (chunks, None) => chunks,
             (_, Some(error)) => bail!("cannot delete all orphaned data: {error}"),
         },

@@ -1,6 +1,6 @@
 //! `ff fs key`: access keys, for clients that must not hold the cluster secret.
 
-use super::myself;
+use super::connect;
 use crate::cmd::token::Ids;
 use crate::date::moment;
 use anyhow::{Context as _, Result, bail};
@@ -11,7 +11,6 @@ use firefly_proto::meta::InodeKind;
 use firefly_proto::mgmtd::{KeyInfo, RevokeKeyRequest};
 use firefly_types::key::{KeyGrant, KeyUsers, MAX_KEY_GROUPS};
 use firefly_types::{InodeId, NodeId, account};
-use fs3_mount::connect;
 use scheduler_client::Span;
 use serde_json::{Value, json};
 
@@ -111,8 +110,8 @@ async fn new_key(args: CreateArgs, global: &Global) -> Result<KeyInfo> {
         None if no_root_squash => KeyUsers::All,
         None => KeyUsers::SquashRoot,
     };
-    let (_, fs) = connect(global, "key").await?;
-    let dir = fs.stat_path(&myself(&fs)?, &path, true).await;
+    let fs = connect(global, "key").await?;
+    let dir = fs.inode(&path, true).await;
     fs.shutdown().await?;
     let dir = dir?;
     if dir.kind() != InodeKind::Directory {

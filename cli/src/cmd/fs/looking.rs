@@ -1,8 +1,8 @@
 //! `ff fs ls`, `stat` and `rm`.
 
-use super::{connect, myself, print};
+use super::{connect, print};
 use crate::date::Date;
-use anyhow::Result;
+use anyhow::{Context as _, Result, bail};
 use firefly_console::table::table;
 use firefly_context::Global;
 use firefly_types::ByteSize;
@@ -10,7 +10,7 @@ use firefly_types::text::visible;
 use fs3_client::{Entry, Inode, InodeKind};
 use fs3_core::coding::CODED;
 use serde_json::{Value, json};
-use std::io::IsTerminal;
+use std::io::{ErrorKind, IsTerminal};
 
 pub(super) fn kind_name(kind: InodeKind) -> &'static str {
     match kind {
@@ -85,11 +85,10 @@ fn inode_json(name: Option<&[u8]>, inode: &Inode) -> Value {
 }
 
 pub(super) async fn ls(path: &str, long: bool, global: &Global) -> Result<()> {
-    let (_, fs) = connect(global, "ls").await?;
-    let who = myself(&fs)?;
-    let found = fs.stat_path(&who, path, true).await?;
+    let fs = connect(global, "ls").await?;
+    let found = fs.inode(path, true).await?;
     let mut entries = if found.kind() == InodeKind::Directory {
-        fs.list(&who, path).await?
+        fs.client().list_inode(fs.credentials(), found.inode_id).await.with_context(|| path.to_owned())?
     } else {
         let entry =
             Entry { name: path.into(), inode_id: found.inode_id, kind: found.kind, ..Entry::default() };
@@ -134,8 +133,8 @@ pub(super) async fn ls(path: &str, long: bool, global: &Global) -> Result<()> {
 }
 
 pub(super) async fn stat(path: &str, global: &Global) -> Result<()> {
-    let (_, fs) = connect(global, "stat").await?;
-    let inode = fs.stat_path(&myself(&fs)?, path, false).await?;
+    let fs = connect(global, "stat").await?;
+    let inode = fs.inode(path, false).await?;
     fs.shutdown().await?;
     let layout = inode.layout.clone();
     let chunks_of = |is_coded: bool| -> u64 {
@@ -193,11 +192,13 @@ pub(super) async fn stat(path: &str, global: &Global) -> Result<()> {
 }
 
 pub(super) async fn rm(paths: &[String], recursive: bool, global: &Global) -> Result<()> {
-    let (_, fs) = connect(global, "rm").await?;
-    let who = myself(&fs)?;
+    let fs = connect(global, "rm").await?;
     let mut removed = 0;
     for path in paths {
-        removed += fs.remove_path(&who, path, recursive).await?;
+        removed += match fs.remove(path, recursive).await {
+            Err(error) if error.kind() == ErrorKind::IsADirectory => bail!("{error} with -r"),
+            count => count?,
+        };
     }
     fs.shutdown().await?;
     if global.json {

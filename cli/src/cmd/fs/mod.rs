@@ -34,15 +34,16 @@ pub use workers::ScrubCommand;
 
 use anyhow::Result;
 use firefly_context::Global;
-use fs3_mount::{How, connect};
+use fs3_mount::How;
+use fs3_vfs::Vfs;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::time::Duration;
 use transfer::Direction;
 
-/// The credentials of this process, as the client's access key maps them.
-fn myself(fs: &fs3_client::Fs3) -> Result<fs3_client::Credentials> {
-    Ok(fs.effective(fs3_vfs::process_credentials()?))
+/// Connects as this process's user. `purpose` becomes part of the client's name.
+async fn connect(global: &Global, purpose: &str) -> Result<Vfs> {
+    Ok(Vfs::connect_command(global, &format!("ff fs {purpose}")).await?.1)
 }
 
 /// File system paths are relative to its root, with or without a leading `/`.

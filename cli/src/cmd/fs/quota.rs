@@ -1,12 +1,13 @@
 //! `ff fs quota`: directory and user quotas.
 
-use super::{connect, myself, print};
+use super::{connect, print};
 use crate::cmd::token::Ids;
 use anyhow::{Context as _, Result, bail};
 use firefly_console::table::table;
 use firefly_context::{Global, Usage};
 use firefly_types::{ByteSize, ErrorKind};
-use fs3_client::{Credentials, Fs3, InodeKind, Quota};
+use fs3_client::{InodeKind, Quota};
+use fs3_vfs::Vfs;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -56,9 +57,9 @@ pub struct QuotaSubject {
 }
 
 impl QuotaSubject {
-    async fn find(&self, fs: &Fs3, who: &Credentials) -> Result<Quota> {
+    async fn find(&self, fs: &Vfs) -> Result<Quota> {
         if let Some(path) = &self.path {
-            let inode = fs.stat_path(who, path, true).await?;
+            let inode = fs.inode(path, true).await?;
             if inode.kind() != InodeKind::Directory {
                 bail!("{path} is not a directory: quotas apply to directories and users");
             }
@@ -81,8 +82,7 @@ impl QuotaSubject {
 
 /// Runs `ff fs quota …`.
 pub(super) async fn run(command: QuotaCommand, global: &Global) -> Result<()> {
-    let (_, fs) = connect(global, "quota").await?;
-    let who = myself(&fs)?;
+    let fs = connect(global, "quota").await?;
     match command {
         QuotaCommand::Set { subject, size, files, wait } => {
             if size == Some(ByteSize(0)) {
@@ -91,17 +91,17 @@ pub(super) async fn run(command: QuotaCommand, global: &Global) -> Result<()> {
                 )
                 .into());
             }
-            let key = subject.find(&fs, &who).await?;
+            let key = subject.find(&fs).await?;
             let quota = Quota { bytes: size.map_or(0, |size| size.0), inodes: files.unwrap_or(0), ..key };
-            fs.set_quota(&who, quota, false).await?;
-            while wait && find(&fs, &who, &key).await?.is_some_and(|quota| quota.counting) {
+            fs.client().set_quota(fs.credentials(), quota, false).await?;
+            while wait && find(&fs, &key).await?.is_some_and(|quota| quota.counting) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
-        QuotaCommand::Ls => list(&fs, &who, global).await?,
+        QuotaCommand::Ls => list(&fs, global).await?,
         QuotaCommand::Rm { subject } => {
-            let quota = subject.find(&fs, &who).await?;
-            match fs.set_quota(&who, quota, true).await {
+            let quota = subject.find(&fs).await?;
+            match fs.client().set_quota(fs.credentials(), quota, true).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => bail!("{} has no quota", subject.name()),
                 done => done?,
             }
@@ -111,18 +111,18 @@ pub(super) async fn run(command: QuotaCommand, global: &Global) -> Result<()> {
     Ok(())
 }
 
-async fn find(fs: &Fs3, who: &Credentials, key: &Quota) -> Result<Option<Quota>> {
-    let quotas = fs.quotas(who).await?;
+async fn find(fs: &Vfs, key: &Quota) -> Result<Option<Quota>> {
+    let quotas = fs.client().quotas(fs.credentials()).await?;
     Ok(quotas.into_iter().find(|quota| (quota.inode_id, quota.uid) == (key.inode_id, key.uid)))
 }
 
-async fn list(fs: &Fs3, who: &Credentials, global: &Global) -> Result<()> {
+async fn list(fs: &Vfs, global: &Global) -> Result<()> {
     let mut quotas: Vec<(String, Quota)> = Vec::new();
-    for quota in fs.quotas(who).await? {
+    for quota in fs.client().quotas(fs.credentials()).await? {
         let name = match quota.inode_id {
             0 => format!("user {}", quota.uid),
             // The path is hidden from users who cannot traverse it.
-            id => fs.path_of(who, id).await.unwrap_or_else(|_| format!("inode {id}")),
+            id => fs.client().path_of(fs.credentials(), id).await.unwrap_or_else(|_| format!("inode {id}")),
         };
         quotas.push((name, quota));
     }

@@ -1,6 +1,6 @@
 //! Recovery from lost disks: `ff fs chain promote`, and the problems that `ff status` lists.
 
-use super::{connect, myself, print};
+use super::{connect, print};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Context, Global, routing, sentence};
 use firefly_proto::mgmtd::administer_request::Order;
@@ -140,12 +140,13 @@ pub(super) async fn promote(chains: &[u32], target: Option<u32>, yes: bool, glob
     let (mut count, mut files) = (0u64, Vec::new());
     if !lossy.is_empty() {
         say("files that may be affected:");
-        let (_, fs) = connect(global, "chain promote").await?;
+        let fs = connect(global, "chain promote").await?;
         let each = |path: String| {
             count += 1;
             if global.json { files.push(path) } else { println!("  {path}") }
         };
-        fs.files_on_chains(&myself(&fs)?, &lossy, each)
+        fs.client()
+            .files_on_chains(fs.credentials(), &lossy, each)
             .await
             .context("cannot list the files that may be affected")?;
         say(&format!("{count} files may have lost data or gone back to older contents"));

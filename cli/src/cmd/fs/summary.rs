@@ -2,7 +2,7 @@
 
 use super::cluster::state_name;
 use super::looking::kind_name;
-use super::{connect, myself, print};
+use super::{connect, print};
 use anyhow::{Result, bail};
 use firefly_console::table::table;
 use firefly_context::Global;
@@ -71,9 +71,8 @@ async fn list(fs: &Fs3, who: &Credentials, path: String, id: u64) -> Result<List
 }
 
 pub(super) async fn summary(path: &str, global: &Global) -> Result<()> {
-    let (_, fs) = connect(global, "summary").await?;
-    let who = myself(&fs)?;
-    let root = fs.stat_path(&who, path, true).await?;
+    let fs = connect(global, "summary").await?;
+    let root = fs.inode(path, true).await?;
     if root.kind() != InodeKind::Directory {
         bail!("{path} is not a directory: use `ff fs stat` for a file");
     }
@@ -83,7 +82,7 @@ pub(super) async fn summary(path: &str, global: &Global) -> Result<()> {
         while running.len() < MAX_IN_FLIGHT
             && let Some((path, id)) = waiting.pop()
         {
-            running.push(list(&fs, &who, path, id));
+            running.push(list(fs.client(), fs.credentials(), path, id));
         }
         let Some(listing) = running.next().await else { break };
         let listing = listing?;
@@ -161,9 +160,9 @@ fn replicas_text(routing: &RoutingTable, chain: u32) -> String {
 }
 
 pub(super) async fn info(path: &str, global: &Global) -> Result<()> {
-    let (_, fs) = connect(global, "info").await?;
-    let inode = fs.stat_path(&myself(&fs)?, path, true).await?;
-    let routing = fs.routing().current();
+    let fs = connect(global, "info").await?;
+    let inode = fs.inode(path, true).await?;
+    let routing = fs.client().routing().current();
     fs.shutdown().await?;
     let Some(layout) = &inode.layout else {
         bail!("{path} is a {}: only files have chunks", kind_name(inode.kind()));

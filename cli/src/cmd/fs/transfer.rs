@@ -41,7 +41,7 @@ pub(super) async fn run(
     global: &Global,
 ) -> Result<()> {
     let verb = if direction == Direction::Put { "put" } else { "get" };
-    let fs = Vfs::new(connect(global, verb).await?.1, fs3_vfs::process_credentials()?);
+    let fs = connect(global, verb).await?;
     let (start, bar) = (Instant::now(), progress_bar(verb, global));
     let progress = |done, total| {
         bar.set_length(total);

@@ -2,7 +2,7 @@
 
 use super::looking::kind_name;
 use super::tree::{Dir, describe_changes, set_xattr, walk};
-use super::{connect, myself, print, say};
+use super::{connect, print, say};
 use crate::cmd::plural::plural;
 use crate::date::moment;
 use anyhow::{Context as _, Result, bail};
@@ -11,7 +11,8 @@ use firefly_context::Global;
 use firefly_proto::meta::KeptName;
 use firefly_types::{ByteSize, ErrorKind};
 use fs3_client::path::join;
-use fs3_client::{Credentials, Fs3, FsError, InodeKind};
+use fs3_client::{FsError, InodeKind};
+use fs3_vfs::Vfs;
 use futures::future::BoxFuture;
 use scheduler_client::Span;
 use serde_json::json;
@@ -80,16 +81,15 @@ pub enum TrashCommand {
 
 /// Runs `ff fs trash …`.
 pub(super) async fn run(command: TrashCommand, global: &Global) -> Result<()> {
-    let (_, fs) = connect(global, "trash").await?;
-    let who = myself(&fs)?;
+    let fs = connect(global, "trash").await?;
     match command {
-        TrashCommand::On { path, keep } => set_retention(&fs, &who, &path, Some(keep.0), global).await?,
-        TrashCommand::Off { path } => set_retention(&fs, &who, &path, None, global).await?,
-        TrashCommand::Ls { path } => list(&fs, &who, &path, global).await?,
+        TrashCommand::On { path, keep } => set_retention(&fs, &path, Some(keep.0), global).await?,
+        TrashCommand::Off { path } => set_retention(&fs, &path, None, global).await?,
+        TrashCommand::Ls { path } => list(&fs, &path, global).await?,
         TrashCommand::Restore { paths, recursive: true, .. } => {
             let mut restored = 0;
             for path in &paths {
-                restored += restore_all(&fs, &who, path).await?;
+                restored += restore_all(&fs, path).await?;
             }
             say(global, &json!({ "restored": restored }), || {
                 format!("restored {}", plural(restored, "entry"))
@@ -100,28 +100,22 @@ pub(super) async fn run(command: TrashCommand, global: &Global) -> Result<()> {
                 bail!("--to takes a single PATH: restore the paths one at a time");
             }
             for path in &paths {
-                restore(&fs, &who, path, to.as_deref().unwrap_or(path), removed.as_deref()).await?;
+                restore(&fs, path, to.as_deref().unwrap_or(path), removed.as_deref()).await?;
             }
             say(global, &json!({ "restored": paths.len() }), || match &to {
                 Some(to) => format!("restored to {to}"),
                 None => format!("restored {}", paths.join(", ")),
             })?;
         }
-        TrashCommand::Empty { path } => empty(&fs, &who, &path, global).await?,
+        TrashCommand::Empty { path } => empty(&fs, &path, global).await?,
     }
     fs.shutdown().await?;
     Ok(())
 }
 
-async fn set_retention(
-    fs: &Fs3,
-    who: &Credentials,
-    path: &str,
-    keep: Option<Duration>,
-    global: &Global,
-) -> Result<()> {
+async fn set_retention(fs: &Vfs, path: &str, keep: Option<Duration>, global: &Global) -> Result<()> {
     let value = keep.map(|keep| format!("{}s", keep.as_secs()));
-    let (directories, denied) = set_xattr(fs, who, path, RETENTION_XATTR, value.as_deref()).await?;
+    let (directories, denied) = set_xattr(fs, path, RETENTION_XATTR, value.as_deref()).await?;
     let output = json!({ "directories": directories, "others": denied, "keep_s": keep.map_or(0, |keep| keep.as_secs()) });
     say(global, &output, || {
         let outcome = match keep {
@@ -145,10 +139,11 @@ fn time(nanos: u64) -> String {
     moment(nanos / 1_000_000)
 }
 
-async fn list(fs: &Fs3, who: &Credentials, path: &str, global: &Global) -> Result<()> {
+async fn list(fs: &Vfs, path: &str, global: &Global) -> Result<()> {
+    let (client, who) = (fs.client(), fs.credentials());
     let visit =
-        |dir: Dir| -> BoxFuture<'_, _> { Box::pin(async move { fs.list_trash(who, dir.id, b"").await }) };
-    let (found, _) = walk(fs, who, path, visit).await?;
+        |dir: Dir| -> BoxFuture<'_, _> { Box::pin(async move { client.list_trash(who, dir.id, b"").await }) };
+    let (found, _) = walk(fs, path, visit).await?;
     let is_enabled = found.iter().any(|(_, _, trash)| !trash.retention.is_zero());
     let mut kept: Vec<(String, KeptName)> = Vec::new();
     for (dir, _, trash) in found {
@@ -189,27 +184,28 @@ async fn list(fs: &Fs3, who: &Credentials, path: &str, global: &Global) -> Resul
     Ok(())
 }
 
-async fn restore(fs: &Fs3, who: &Credentials, path: &str, to: &str, removed: Option<&str>) -> Result<()> {
-    let (dir, name) = match fs.parent_of(who, path).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            bail!("{error}: if the parent directory was deleted too, restore it first");
+async fn restore(fs: &Vfs, path: &str, to: &str, removed: Option<&str>) -> Result<()> {
+    let (client, who) = (fs.client(), fs.credentials());
+    let (dir, name) = match fs.locate(path.as_ref()).await {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            bail!("{path}: {error}: if the parent directory was deleted too, restore it first");
         }
-        found => found?,
+        found => found.with_context(|| path.to_owned())?,
     };
-    let trash = fs.list_trash(who, dir.inode_id, name.as_bytes()).await?;
+    let trash = client.list_trash(who, dir, name).await?;
     let is_selected = |kept: &&KeptName| removed.is_none_or(|at| time(kept.removed).starts_with(at));
     let Some(kept) = trash.names.iter().find(is_selected) else {
         if removed.is_some() && !trash.names.is_empty() {
             let times: Vec<String> = trash.names.iter().map(|kept| time(kept.removed)).collect();
             bail!("no version of {path} matches --removed: it was deleted at {}", times.join(", "));
         }
-        if fs.stat_path(who, path, false).await.is_ok_and(|inode| inode.kind() == InodeKind::Directory) {
+        if fs.inode(path, false).await.is_ok_and(|inode| inode.kind() == InodeKind::Directory) {
             bail!("{path} exists: use -r to restore the files deleted from it");
         }
         bail!("{path} is not in the trash: see `ff fs trash ls`");
     };
-    let (parent, name) = fs.parent_of(who, to).await?;
-    match fs.restore(who, (dir.inode_id, kept), (parent.inode_id, name.as_bytes())).await {
+    let (parent, name) = fs.locate(to.as_ref()).await.with_context(|| to.to_owned())?;
+    match client.restore(who, (dir, kept), (parent, name)).await {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             bail!("cannot restore {to}: it already exists; choose another name with --to PATH")
         }
@@ -218,12 +214,13 @@ async fn restore(fs: &Fs3, who: &Credentials, path: &str, to: &str, removed: Opt
 }
 
 /// Restores everything that was deleted from a directory tree. Returns the number of entries.
-async fn restore_all(fs: &Fs3, who: &Credentials, path: &str) -> Result<u64> {
+async fn restore_all(fs: &Vfs, path: &str) -> Result<u64> {
+    let (client, who) = (fs.client(), fs.credentials());
     let visit = |dir: Dir| -> BoxFuture<'_, Result<u64, FsError>> {
         Box::pin(async move {
             let mut restored = 0;
-            for kept in fs.list_trash(who, dir.id, b"").await?.names {
-                match fs.restore(who, (dir.id, &kept), (dir.id, &kept.name)).await {
+            for kept in client.list_trash(who, dir.id, b"").await?.names {
+                match client.restore(who, (dir.id, &kept), (dir.id, &kept.name)).await {
                     // A newer file has the name.
                     Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
                     done => {
@@ -235,21 +232,22 @@ async fn restore_all(fs: &Fs3, who: &Credentials, path: &str) -> Result<u64> {
             Ok(restored)
         })
     };
-    let (done, _) = walk(fs, who, path, visit).await?;
+    let (done, _) = walk(fs, path, visit).await?;
     Ok(done.iter().map(|(_, _, restored)| restored).sum())
 }
 
-async fn empty(fs: &Fs3, who: &Credentials, path: &str, global: &Global) -> Result<()> {
+async fn empty(fs: &Vfs, path: &str, global: &Global) -> Result<()> {
+    let (client, who) = (fs.client(), fs.credentials());
     let deleted = if who.uid == 0 && path == "/" {
-        fs.empty_whole_trash(who).await?
+        client.empty_whole_trash(who).await?
     } else {
         let purge = |dir: Dir| -> BoxFuture<'_, Result<u64, FsError>> {
             Box::pin(async move {
-                let names = fs.list_trash(who, dir.id, b"").await?.names;
-                fs.empty_trash(who, dir.id, &names).await
+                let names = client.list_trash(who, dir.id, b"").await?.names;
+                client.empty_trash(who, dir.id, &names).await
             })
         };
-        let (done, _) = walk(fs, who, path, purge).await?;
+        let (done, _) = walk(fs, path, purge).await?;
         done.iter().map(|(_, _, deleted)| deleted).sum()
     };
     say(global, &json!({ "removed": deleted }), || {

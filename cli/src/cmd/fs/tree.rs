@@ -4,7 +4,8 @@ use crate::cmd::plural::plural;
 use anyhow::{Context as _, Result, bail};
 use firefly_types::ErrorKind;
 use fs3_client::path::join;
-use fs3_client::{Credentials, Fs3, FsError, InodeKind};
+use fs3_client::{FsError, InodeKind};
+use fs3_vfs::Vfs;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 
@@ -24,12 +25,11 @@ pub(super) struct Dir {
 /// no concurrently created subdirectory is missed. Returns the results and the number of permission errors,
 /// which are skipped.
 pub(super) async fn walk<'a, T>(
-    fs: &'a Fs3,
-    who: &'a Credentials,
+    fs: &'a Vfs,
     path: &str,
     visit: impl Fn(Dir) -> BoxFuture<'a, Result<T, FsError>>,
 ) -> Result<(Vec<(String, u64, T)>, u64)> {
-    let root = fs.stat_path(who, path, true).await?;
+    let root = fs.inode(path, true).await?;
     if root.kind() != InodeKind::Directory {
         bail!("{path} is not a directory");
     }
@@ -43,7 +43,7 @@ pub(super) async fn walk<'a, T>(
             let visiting = visit(Dir { path: path.clone(), id });
             running.push(async move {
                 let visited = visiting.await;
-                let children = directories(fs, who, &path, id).await;
+                let children = directories(fs, &path, id).await;
                 (path, id, visited, children)
             });
         }
@@ -66,10 +66,10 @@ pub(super) async fn walk<'a, T>(
     }
 }
 
-async fn directories(fs: &Fs3, who: &Credentials, path: &str, id: u64) -> Result<Vec<Dir>, FsError> {
+async fn directories(fs: &Vfs, path: &str, id: u64) -> Result<Vec<Dir>, FsError> {
     let (mut children, mut cursor) = (Vec::new(), Vec::new());
     loop {
-        let page = fs.readdir(who, id, &cursor, PAGE_ENTRIES, false).await?;
+        let page = fs.client().readdir(fs.credentials(), id, &cursor, PAGE_ENTRIES, false).await?;
         for entry in page.entries {
             if entry.kind() == InodeKind::Directory {
                 children.push(Dir {
@@ -88,24 +88,24 @@ async fn directories(fs: &Fs3, who: &Credentials, path: &str, id: u64) -> Result
 /// Sets or removes an extended attribute on every directory of a tree. Returns the number of changed
 /// directories, and the number that were skipped because they belong to other users.
 pub(super) async fn set_xattr(
-    fs: &Fs3,
-    who: &Credentials,
+    fs: &Vfs,
     path: &str,
     name: &'static [u8],
     value: Option<&str>,
 ) -> Result<(usize, u64)> {
+    let (client, who) = (fs.client(), fs.credentials());
     let update = |dir: Dir| -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(async move {
             match value {
-                Some(value) => fs.setxattr(who, dir.id, name, value.as_bytes(), 0).await,
-                None => match fs.removexattr(who, dir.id, name).await {
+                Some(value) => client.setxattr(who, dir.id, name, value.as_bytes(), 0).await,
+                None => match client.removexattr(who, dir.id, name).await {
                     Err(error) if error.kind() == ErrorKind::NoAttribute => Ok(()),
                     removed => removed,
                 },
             }
         })
     };
-    let (done, denied) = walk(fs, who, path, update).await?;
+    let (done, denied) = walk(fs, path, update).await?;
     if done.is_empty() {
         bail!(
             "permission denied: {path} belongs to another user; only its owner or root can change this \
