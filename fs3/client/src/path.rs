@@ -4,6 +4,7 @@
 
 use crate::{Credentials, Durability, Entry, File, Fs3, FsError, Inode, InodeKind, OpenMode, ROOT};
 use firefly_types::ErrorKind;
+use fs3_core::acl::{Acl, Subject};
 
 /// Symbolic links followed in one path before it counts as a loop, as Linux does.
 const MOST_LINKS: u32 = 40;
@@ -13,6 +14,9 @@ const PAGE: u32 = 1000;
 
 /// Bytes read or written at once by the copying helpers.
 pub const COPY_BYTES: usize = 4 << 20;
+
+/// The extended attribute that holds an inode's ACL.
+pub const ACL_XATTR: &[u8] = b"system.posix_acl_access";
 
 /// Joins a directory's path and a name.
 pub fn join(dir: &str, name: &str) -> String {
@@ -24,6 +28,16 @@ pub(crate) fn about(path: &str, error: FsError) -> FsError {
         // The server's words name the entry again, and its directory by a number.
         ErrorKind::NotFound => FsError::invalid(error.kind(), format!("{path}: no such file or directory")),
         kind => FsError::invalid(kind, format!("{path}: {error}")),
+    }
+}
+
+impl Subject for Credentials {
+    fn is_user(&self, uid: u32) -> bool {
+        self.uid == uid
+    }
+
+    fn is_in(&self, gid: u32) -> bool {
+        Credentials::is_in(self, gid)
     }
 }
 
@@ -88,6 +102,17 @@ impl Fs3 {
             return Err(FsError::invalid(ErrorKind::InvalidArgument, "it does not name a directory entry"));
         }
         Ok((self.resolve_directory(who, directory).await?, name))
+    }
+
+    /// Fails unless the mode or the ACL grants `rights`, which are the bits of access(2).
+    pub async fn check_access(&self, who: &Credentials, inode: &Inode, rights: u8) -> Result<(), FsError> {
+        let is_granted = if inode.has_access_list && who.uid != 0 {
+            let acl = Acl::parse(&self.getxattr(who, inode.inode_id, ACL_XATTR).await?);
+            acl.is_some_and(|acl| acl.grants((inode.uid, inode.gid), who, rights))
+        } else {
+            who.may(inode, rights.into())
+        };
+        is_granted.then_some(()).ok_or_else(|| FsError::invalid(ErrorKind::AccessDenied, "permission denied"))
     }
 
     /// The path of a directory, which is found by its number among the names of the one above it.

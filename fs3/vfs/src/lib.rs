@@ -18,10 +18,12 @@ pub mod copy;
 mod error;
 mod file;
 mod metadata;
+mod new_file;
 mod vfs;
 
 pub use connect::process_credentials;
 pub use error::{Error, Result};
-pub use file::{File, NewFile};
+pub use file::File;
 pub use metadata::{DirEntry, FileKind, Metadata};
+pub use new_file::NewFile;
 pub use vfs::{Replace, Vfs};

@@ -2,7 +2,7 @@
 
 use crate::error::{Context as _, optional};
 use crate::{DirEntry, Error, Metadata, Result};
-use fs3_client::{Credentials, Fs3, Inode, InodeKind, SetAttr, symlink_target};
+use fs3_client::{Credentials, Fs3, Inode, InodeKind, SetAttr, SetTime, symlink_target};
 use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -181,6 +181,12 @@ impl Vfs {
     pub async fn set_mtime(&self, path: impl AsRef<Path>, mtime_ns: i128) -> Result<()> {
         let mtime = Some(crate::metadata::set_time(mtime_ns));
         self.set_attributes(path.as_ref(), SetAttr { mtime, ..SetAttr::default() }).await
+    }
+
+    /// Sets the access and modification times to now. Unlike [`Vfs::set_mtime`], write permission is enough.
+    pub async fn touch(&self, path: impl AsRef<Path>) -> Result<()> {
+        let now = Some(SetTime::Now);
+        self.set_attributes(path.as_ref(), SetAttr { atime: now, mtime: now, ..SetAttr::default() }).await
     }
 
     async fn set_attributes(&self, path: &Path, change: SetAttr) -> Result<()> {

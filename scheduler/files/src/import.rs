@@ -104,6 +104,8 @@ impl Images {
     async fn publish(&self, digest: &Digest, path: &Path, contents: &[u8]) -> Result<()> {
         let staged = digest.path(UPLOAD).join("record");
         self.fs.create_dir_all(digest.path(UPLOAD), 0o700).await?;
+        // An interrupted import may have left a read-only file.
+        optional(self.fs.remove_file(&staged).await)?;
         self.fs.write(&staged, contents).await?;
         self.fs.set_mode(&staged, 0o444).await?;
         self.fs.rename(&staged, path, Replace::Yes).await?;

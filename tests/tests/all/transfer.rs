@@ -2,7 +2,8 @@
 
 use firefly_local::Shape;
 use firefly_tests::{Cluster, eventually, ff, ran};
-use fs3_client::Credentials;
+use fs3_client::path::ACL_XATTR;
+use fs3_client::{Credentials, SetAttr};
 use fs3_vfs::copy::{self, Request};
 use fs3_vfs::{Replace, Vfs};
 use serde_json::Value;
@@ -233,5 +234,80 @@ fn the_library_works_by_path_and_checks_permissions() {
         fs.remove_all("/a").await.unwrap();
         let error = other.read("/link/file").await.unwrap_err();
         assert_eq!(error.to_string(), "cannot open /link/file: no such file or directory");
+    });
+}
+
+#[test]
+fn overwriting_needs_write_permission_and_keeps_the_identity_of_the_file() {
+    let cluster = small_cluster();
+    let runtime = Runtime::new().unwrap();
+    let client = connect(&cluster, &runtime).client().clone();
+    let [root, ann] = [0, 4001].map(|id| Vfs::new(client.clone(), Credentials::user(id, id)));
+    let overwrite = async |fs: &Vfs, path: &str, contents: &[u8]| {
+        let file = fs.overwrite(path).await?;
+        file.write_at(0, contents).await?;
+        file.commit().await
+    };
+    let of_bob = async |path: &str, mode| {
+        root.write(path, b"old contents").await.unwrap();
+        let id = root.metadata(path).await.unwrap().inode;
+        let change = SetAttr { uid: Some(4002), gid: Some(4002), mode: Some(mode), ..SetAttr::default() };
+        client.setattr(&Credentials::ROOT, id, &change).await.unwrap();
+        id
+    };
+    runtime.block_on(async {
+        for (directory, mode) in [("/open", 0o777), ("/sticky", 0o1777), ("/closed", 0o755)] {
+            root.create_dir(directory, mode).await.unwrap();
+            let (protected, shared) = (format!("{directory}/protected"), format!("{directory}/shared"));
+            of_bob(&protected, 0o644).await;
+            let source = cluster.dir().join("source");
+            std::fs::write(&source, "new").unwrap();
+            let request = Request { paths: vec![(source, protected.clone().into())], resume: false };
+            for refused in [
+                overwrite(&ann, &protected, b"new").await,
+                ann.write(&protected, b"new").await,
+                copy::put(&ann, &request, &|_, _| ()).await.map(drop),
+            ] {
+                assert_eq!(refused.unwrap_err().kind(), ErrorKind::PermissionDenied, "{directory}");
+            }
+            assert_eq!(root.read(&protected).await.unwrap(), b"old contents");
+
+            of_bob(&shared, 0o666).await;
+            for (fs, contents) in [(&ann, &b"ann"[..]), (&root, b"root")] {
+                overwrite(fs, &shared, contents).await.unwrap();
+                let now = root.metadata(&shared).await.unwrap();
+                assert_eq!((now.uid, now.gid, now.mode), (4002, 4002, 0o666), "{directory}");
+                assert_eq!(root.read(&shared).await.unwrap(), contents);
+            }
+            assert_eq!(root.read_dir(directory).await.unwrap().len(), 2);
+        }
+
+        // Only this ACL lets Ann write: the owner, user 4001, the group, the mask and others.
+        let entries =
+            [(1u16, 6u16, u32::MAX), (2, 6, 4001), (4, 0, u32::MAX), (16, 6, u32::MAX), (32, 0, u32::MAX)];
+        let entries = entries.map(|(tag, rights, id)| {
+            [&tag.to_le_bytes()[..], &rights.to_le_bytes(), &id.to_le_bytes()].concat()
+        });
+        let acl = [2u32.to_le_bytes().to_vec(), entries.concat()].concat();
+        client
+            .setxattr(&Credentials::ROOT, of_bob("/open/acl", 0o600).await, ACL_XATTR, &acl, 0)
+            .await
+            .unwrap();
+        for fs in [&root, &ann] {
+            overwrite(fs, "/open/acl", b"new").await.unwrap();
+            let id = root.metadata("/open/acl").await.unwrap().inode;
+            assert_eq!(client.getxattr(&Credentials::ROOT, id, ACL_XATTR).await.unwrap(), acl);
+        }
+
+        client
+            .link(&Credentials::ROOT, of_bob("/first", 0o644).await, fs3_client::ROOT, b"second")
+            .await
+            .unwrap();
+        overwrite(&root, "/first", b"both").await.unwrap();
+        assert_eq!(root.read("/second").await.unwrap(), b"both");
+
+        ann.symlink("/first", "/sticky/trap").await.unwrap();
+        let redirected = overwrite(&root, "/sticky/trap", b"").await;
+        assert_eq!(redirected.unwrap_err().kind(), ErrorKind::PermissionDenied);
     });
 }

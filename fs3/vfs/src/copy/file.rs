@@ -24,6 +24,12 @@ pub(super) async fn copy(
 ) -> Result<Summary> {
     let mut partial = Partial::new(&job.to, &job.metadata);
     let copy = async {
+        // The rename would ignore the permissions of another user's file. Its owner could change them anyway.
+        let is_foreign =
+            |old: &Metadata| old.kind == FileKind::File && ![0, old.uid].contains(&destination.uid());
+        if job.existing.as_ref().is_some_and(is_foreign) {
+            optional(destination.open(&job.to, true).await)?;
+        }
         let summary = if job.metadata.kind == FileKind::Symlink {
             destination.symlink(&source.read_link(&job.from).await?, &partial.path(&job.to)).await?;
             advance(job.metadata.size);

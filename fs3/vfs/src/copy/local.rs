@@ -38,6 +38,10 @@ async fn on_file<T: Send + 'static>(
 impl Side for Local {
     type File = Arc<File>;
 
+    fn uid(&self) -> u32 {
+        rustix::process::geteuid().as_raw()
+    }
+
     async fn metadata(&self, path: &Path) -> Result<Metadata> {
         at_path("stat", path, fs::metadata).await.map(Metadata::from)
     }

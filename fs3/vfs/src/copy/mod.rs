@@ -10,14 +10,15 @@ mod plan;
 mod remote;
 mod side;
 
-use crate::{Result, Vfs};
-use fs3_client::Credentials;
+use crate::new_file::temporary_name;
+use crate::{FileKind, Replace, Result, Vfs};
 use futures::{StreamExt, stream};
 use local::Local;
 use remote::Remote;
 use side::Side;
 use std::cell::Cell;
-use std::path::PathBuf;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
 /// Files in flight. Their creates and renames share transactions.
 const MAX_FILES_IN_FLIGHT: usize = 64;
@@ -51,8 +52,7 @@ pub type Progress<'a> = &'a dyn Fn(u64, u64);
 /// Copies local files and trees into fs3. It turns on [`fs3_client::Fs3::defer_changes`] for the connection.
 pub async fn put(fs: &Vfs, request: &Request, progress: Progress<'_>) -> Result<Summary> {
     fs.client.defer_changes();
-    let without_umask = Vfs::new(fs.client.clone(), Credentials { umask: 0, ..fs.who.clone() });
-    let copied = copy(&Local, &Remote::new(without_umask), request, progress).await;
+    let copied = copy(&Local, &Remote::new(fs), request, progress).await;
     let synced = fs.client.sync_directories().await;
     let summary = copied?;
     synced?;
@@ -61,7 +61,32 @@ pub async fn put(fs: &Vfs, request: &Request, progress: Progress<'_>) -> Result<
 
 /// Copies files and trees from fs3 to the local disk. The umask applies to files.
 pub async fn get(fs: &Vfs, request: &Request, progress: Progress<'_>) -> Result<Summary> {
-    copy(&Remote::new(fs.clone()), &Local, request, progress).await
+    copy(&Remote::new(fs), &Local, request, progress).await
+}
+
+/// Renames a file or a tree. If a quota forbids that, copies it and then removes the source, as `mv` does. The copy
+/// gets its name only when it is complete.
+pub async fn rename_or_copy(fs: &Vfs, from: &Path, to: &Path) -> Result<()> {
+    match fs.rename(from, to, Replace::Yes).await {
+        // The copy would follow a link.
+        Err(error)
+            if error.kind() == ErrorKind::CrossesDevices
+                && fs.symlink_metadata(from).await?.kind != FileKind::Symlink => {}
+        renamed => return renamed,
+    }
+    let (staged, side) = (to.with_file_name(temporary_name()), Remote::new(fs));
+    let request = Request { paths: vec![(from.to_owned(), staged.clone())], resume: false };
+    let publish = async {
+        copy(&side, &side, &request, &|_, _| ()).await?;
+        fs.rename(&staged, to, Replace::Yes).await?;
+        Ok(fs.client.sync_directories().await?)
+    };
+    if let Err(error) = publish.await {
+        // The first error is the cause.
+        let _ = fs.remove_all(&staged).await;
+        return Err(error);
+    }
+    fs.remove_all(from).await
 }
 
 async fn copy(

@@ -3,7 +3,7 @@
 //! A partial file's size says nothing after a crash. So the name records how many bytes were synced.
 
 use crate::Metadata;
-use crate::file::PARTIAL_PREFIX;
+use crate::new_file::PARTIAL_PREFIX;
 use sha2::{Digest, Sha256};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

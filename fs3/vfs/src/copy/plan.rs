@@ -26,7 +26,7 @@ pub(super) struct Job {
     pub(super) metadata: Metadata,
     /// What interrupted copies of this file have left.
     pub(super) partials: Vec<Partial>,
-    existing: Option<Metadata>,
+    pub(super) existing: Option<Metadata>,
 }
 
 impl Job {

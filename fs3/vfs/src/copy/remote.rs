@@ -4,7 +4,7 @@ use super::side::Side;
 use crate::error::Context as _;
 use crate::metadata::set_time;
 use crate::{DirEntry, File, Metadata, Result, Vfs};
-use fs3_client::{Data, OpenMode, SetAttr};
+use fs3_client::{Credentials, Data, OpenMode, SetAttr};
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::os::unix::ffi::OsStrExt;
@@ -23,7 +23,9 @@ pub(super) struct Remote {
 }
 
 impl Remote {
-    pub(super) fn new(vfs: Vfs) -> Self {
+    pub(super) fn new(vfs: &Vfs) -> Self {
+        // Copies keep their modes.
+        let vfs = Vfs { who: Credentials { umask: 0, ..vfs.who.clone() }, ..vfs.clone() };
         Self { vfs, directories: RefCell::default(), turns: RefCell::default() }
     }
 
@@ -45,6 +47,10 @@ impl Remote {
 
 impl Side for Remote {
     type File = File;
+
+    fn uid(&self) -> u32 {
+        self.vfs.who.uid
+    }
 
     async fn metadata(&self, path: &Path) -> Result<Metadata> {
         self.vfs.metadata(path).await

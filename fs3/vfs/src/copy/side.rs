@@ -7,6 +7,9 @@ use std::path::{Path, PathBuf};
 pub(super) trait Side {
     type File;
 
+    /// The user on whose behalf operations run.
+    fn uid(&self) -> u32;
+
     /// Follows symbolic links.
     async fn metadata(&self, path: &Path) -> Result<Metadata>;
     async fn read_dir(&self, path: &Path) -> Result<Vec<DirEntry>>;
