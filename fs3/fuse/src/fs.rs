@@ -17,6 +17,7 @@ use crate::rename_race::RenameRaces;
 use crate::resizes::Resizes;
 use crate::ring_listener::Rings;
 use crate::stale_retry::StaleRetries;
+use firefly_types::key::KeyUsers;
 use fs3_client::{Fs3, OpenMode};
 use fs3ring::layout::Address;
 use futures::future::BoxFuture;
@@ -242,13 +243,22 @@ impl Filesystem for MountFs {
             );
         }
         // Without leases nobody would say that another node has changed a list.
-        let lists = InitFlags::FUSE_POSIX_ACL | InitFlags::FUSE_DONT_MASK;
+        let mut lists = InitFlags::FUSE_DONT_MASK;
+        // This flag implies `default_permissions`. Without it, the kernel passes ACLs through.
+        lists.set(InitFlags::FUSE_POSIX_ACL, !self.0.fs.has_fixed_user());
         let has_lists = self.0.locks.is_cluster_wide() && config.add_capabilities(lists).is_ok();
         self.0.has_lists.store(has_lists, Ordering::Relaxed);
         config.set_max_write(MOST_IO);
         config.set_max_readahead(MOST_IO);
         config.set_max_background(BACKGROUND);
         Ok(())
+    }
+
+    fn fixed_owner(&self) -> Option<(u32, u32)> {
+        match self.0.fs.grant()?.users {
+            KeyUsers::One { uid, gid, .. } => Some((uid, gid)),
+            KeyUsers::All | KeyUsers::SquashRoot => None,
+        }
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -305,6 +315,16 @@ impl Filesystem for MountFs {
         self.0.run_here(
             caller_thread(request).run(async move { core.setattr(caller, ino.0, change, reply).await }),
         );
+    }
+
+    fn access(&self, request: &Request, ino: INodeNo, rights: u8, reply: ReplyEmpty) {
+        let (core, caller) = (self.core(), Caller::of(request));
+        self.0.run_here(async move {
+            match core.check_access(caller, ino.0, rights).await {
+                Ok(()) => reply.ok(),
+                Err(errno) => reply.error(errno),
+            }
+        });
     }
 
     fn readlink(&self, _request: &Request, ino: INodeNo, reply: ReplyData) {
@@ -530,9 +550,17 @@ impl Filesystem for MountFs {
         });
     }
 
-    fn opendir(&self, _request: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
-        let dir = Dir { id: ino.0, listed: tokio::sync::Mutex::default() };
-        reply.opened(FileHandle(self.0.dirs.add(dir)), FopenFlags::empty());
+    fn opendir(&self, request: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+        let (core, caller) = (self.core(), Caller::of(request));
+        self.0.run_here(async move {
+            if core.checks_permissions()
+                && let Err(errno) = core.check_access(caller, ino.0, libc::R_OK as u8).await
+            {
+                return reply.error(errno);
+            }
+            let dir = Dir { id: ino.0, listed: tokio::sync::Mutex::default() };
+            reply.opened(FileHandle(core.dirs.add(dir)), FopenFlags::empty());
+        });
     }
 
     fn readdir(&self, _request: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {

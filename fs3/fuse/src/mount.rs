@@ -152,6 +152,7 @@ pub fn mount(fs: Arc<Fs3>, mountpoint: &Path, options: MountOptions) -> Result<M
         relatime: options.relatime,
         allow_other: options.allow_other,
         suid_and_devices: options.suid_and_devices,
+        default_permissions: !fs.has_fixed_user(),
         io_uring: options.io_uring,
         replaces,
     };

@@ -145,12 +145,29 @@ impl Core {
         }
     }
 
-    // The kernel has checked the right to search: no need to know who asks.
+    /// Whether the mount must check what the kernel otherwise does. The kernel does not know the user of a key.
+    pub(crate) fn checks_permissions(&self) -> bool {
+        self.fixed_user().uid != 0
+    }
+
+    /// The user of the mount's key if it has one. Otherwise root, because the kernel has checked the permissions.
+    fn fixed_user(&self) -> Credentials {
+        if self.fs.has_fixed_user() { self.fs.effective(Credentials::ROOT) } else { Credentials::ROOT }
+    }
+
+    pub(crate) async fn check_access(&self, caller: Caller, id: u64, rights: u8) -> Result<(), Errno> {
+        let inode = self.fs.getattr(id).await.map_err(|error| inode_errno(&error))?;
+        self.fs
+            .check_access(&caller.credentials(&self.fs), &inode, rights)
+            .await
+            .map_err(|error| errno(&error))
+    }
+
     pub(crate) async fn lookup(&self, thread: u32, parent: u64, name: &[u8], reply: ReplyEntry) {
         let (name, pause) = (Name { parent, name }, self.rename_races.recent_pause(thread));
         let (asked, began, inode, must_have) = loop {
             let (asked, began) = (self.fs.asking(), Instant::now());
-            let inode = match self.fs.lookup(&Credentials::ROOT, parent, name.name).await {
+            let inode = match self.fs.lookup(&self.fixed_user(), parent, name.name).await {
                 Ok(inode) => inode,
                 Err(error) => {
                     self.stale_retries.missing(thread, hash(name.name));
@@ -258,8 +275,8 @@ impl Core {
         directory: bool,
         reply: ReplyEmpty,
     ) {
-        // The kernel has found the name, and has compared rights.
-        if !directory && self.fs.unlink_seen(parent, name) {
+        // The kernel has found the name and checked the permissions, but not for a user that the key maps.
+        if !directory && caller.unchecked(&self.fs).uid == 0 && self.fs.unlink_seen(parent, name) {
             self.changed_names(caller);
             return reply.ok();
         }

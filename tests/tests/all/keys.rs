@@ -110,6 +110,56 @@ fn a_mount_with_a_key_works_in_its_directory_until_the_key_is_revoked() {
 }
 
 #[test]
+fn a_mount_with_a_user_key_gives_a_local_user_the_rights_of_that_user_and_no_more() {
+    let mut cluster = Cluster::start();
+    let admin = cluster.mount();
+    let shell = |directory: &Path, id: u32, script: &str| {
+        let mut command = Command::new("sh");
+        // The directory is entered first, because only root may search the cluster's.
+        command.args([
+            "-ec",
+            &format!("exec setpriv --reuid {id} --regid {id} --clear-groups sh -ec '{script}'"),
+        ]);
+        command.current_dir(directory);
+        ran(command)
+    };
+    let setup = "mkdir ann bob bob/closed tmp; echo a > ann/private; echo b > bob/private; echo c > bob/public
+                 echo d > bob/closed/file; echo e > tmp/bobs; echo f > local; chmod 600 */private local
+                 chmod 700 ann bob/closed; chmod 1777 tmp; chown -R 4001:4001 ann; chown -R 4002:4002 bob tmp/bobs
+                 chown 1000:1000 local";
+    shell(&admin, 0, setup).ok();
+    let state = key(&cluster, "ann", &["--user", "4001:4001"]);
+    let mount = MountProcess::start(&ff(), &state, &state.join("mnt")).unwrap();
+    let as_local_user = |script: &str| shell(mount.mountpoint(), 1000, script);
+
+    let work =
+        "cat ann/private bob/public; mkdir -m 700 ann/new; cd -P ann/new; echo g > file; chmod 600 file
+                ln file link; chown 1000:1000 file; touch -d 2001-01-01 file; stat -c %u:%g file . ../../bob
+                printf \"#!/bin/sh\\necho h\" > run; chmod 700 run; ./run; test -w file; rm link; ls";
+    assert_eq!(as_local_user(work).ok(), "a\nc\n1000:1000\n1000:1000\n4002:4002\nh\nfile\nrun\n");
+    assert_eq!(fs::metadata(admin.join("ann/new/file")).unwrap().uid(), 4001);
+    for refused in [
+        "cat bob/private",
+        "cat local",
+        "ls bob/closed",
+        "cd -P bob/closed",
+        "stat bob/closed/file",
+        "test -w bob/public",
+        "echo >> bob/public",
+        "touch bob/new",
+        "rm -f bob/public",
+        "rm -f tmp/bobs",
+        "mv bob/public ann",
+        "chmod 666 bob/public",
+        "chown 4002 ann/private",
+    ] {
+        for id in [1000, 0] {
+            assert_ne!(shell(mount.mountpoint(), id, refused).code, 0, "user {id} could run `{refused}`");
+        }
+    }
+}
+
+#[test]
 fn a_remount_keeps_open_files_with_the_same_key_and_switches_to_another() {
     let mut cluster = Cluster::start();
     populate(&cluster.mount());

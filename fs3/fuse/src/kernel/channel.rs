@@ -2,6 +2,7 @@
 
 use super::decode::Header;
 use super::encode::Message;
+use super::id_map::IdMap;
 use super::pending::{CallStart, PendingRequests, Suspect};
 use super::signals::{self, ThreadState};
 use super::types::Errno;
@@ -353,6 +354,7 @@ impl Connection {
 pub(crate) struct Request {
     pub(super) header: Header,
     pub(super) channel: Arc<Channel>,
+    pub(super) ids: IdMap,
 }
 
 impl Request {

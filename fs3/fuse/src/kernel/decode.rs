@@ -216,6 +216,9 @@ pub(crate) enum Operation<'a> {
         datasync: bool,
     },
     StatFs,
+    Access {
+        rights: u8,
+    },
     SetXAttr {
         name: &'a OsStr,
         value: &'a [u8],
@@ -458,6 +461,7 @@ pub(crate) fn operation(opcode: u32, body: &[u8]) -> Result<Operation<'_>, Malfo
         code::READ => Operation::Read(f.read()?),
         code::WRITE => Operation::Write(f.write()?),
         17 => Operation::StatFs,
+        34 => Operation::Access { rights: (f.u32()? & 0o7) as u8 },
         code::RELEASE => Operation::Release(f.release()?),
         code::FSYNC => Operation::FSync { fh: f.handle()?, datasync: f.u32()? & FSYNC_FDATASYNC != 0 },
         21 => {

@@ -41,8 +41,10 @@ pub(crate) fn dispatch(fs: &Arc<dyn Filesystem>, request: &Request, operation: O
         }
         Operation::GetAttr { fh } => fs.getattr(request, ino, fh, ReplyAttr::to(request)),
         Operation::SetAttr(SetAttr { mode, uid, gid, size, atime, mtime, fh }) => {
+            let (uid, gid) = (uid.map(|uid| request.ids.uid(uid)), gid.map(|gid| request.ids.gid(gid)));
             fs.setattr(request, ino, mode, uid, gid, size, atime, mtime, fh, ReplyAttr::to(request));
         }
+        Operation::Access { rights } => fs.access(request, ino, rights, ReplyEmpty::to(request)),
         Operation::ReadLink => fs.readlink(request, ino, ReplyData::to(request)),
         Operation::SymLink { name, target } => {
             fs.symlink(request, ino, name, Path::new(target), ReplyEntry::to(request));

@@ -24,6 +24,11 @@ pub(crate) trait Filesystem: Send + Sync + 'static {
         Ok(())
     }
 
+    /// The user and group that each caller other than root sees under its own IDs.
+    fn fixed_owner(&self) -> Option<(u32, u32)> {
+        None
+    }
+
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         reply.error(Errno::ENOSYS);
     }
@@ -54,6 +59,11 @@ pub(crate) trait Filesystem: Send + Sync + 'static {
         fh: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
+        reply.error(Errno::ENOSYS);
+    }
+
+    /// Sent only on a mount without `default_permissions`. `rights` are the bits of access(2).
+    fn access(&self, request: &Request, ino: INodeNo, rights: u8, reply: ReplyEmpty) {
         reply.error(Errno::ENOSYS);
     }
 

@@ -15,6 +15,7 @@ mod filesystem;
 mod flags;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
+mod id_map;
 mod init;
 mod mounting;
 mod notify;

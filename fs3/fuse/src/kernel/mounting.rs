@@ -21,6 +21,8 @@ pub(crate) struct MountConfig {
     /// Allows access by users other than the one who mounts.
     pub(crate) allow_other: bool,
     pub(crate) suid_and_devices: bool,
+    /// The kernel checks permissions, for the local user.
+    pub(crate) default_permissions: bool,
     /// Uses FUSE over io_uring if the kernel offers it.
     pub(crate) io_uring: bool,
     /// Replaces the existing mount on the mount point.
@@ -54,7 +56,9 @@ pub(crate) fn create(channel: &Channel, config: &MountConfig) -> io::Result<(Own
     set("rootmode", format!("{:o}", libc::S_IFDIR))?;
     set("user_id", rustix::process::getuid().as_raw().to_string())?;
     set("group_id", rustix::process::getgid().as_raw().to_string())?;
-    fsconfig_set_flag(&fs, "default_permissions")?;
+    if config.default_permissions {
+        fsconfig_set_flag(&fs, "default_permissions")?;
+    }
     if config.allow_other {
         fsconfig_set_flag(&fs, "allow_other")?;
     }

@@ -4,6 +4,7 @@ use super::channel::{Channel, Request};
 use super::encode::{Entries, Message};
 use super::filesystem::Filesystem;
 use super::flags::FopenFlags;
+use super::id_map::IdMap;
 use super::types::{Errno, FileAttr, FileHandle, FileType, Generation, INodeNo, Lock, OpenFlags};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -15,11 +16,13 @@ struct Responder {
     unique: u64,
     /// `None`: already used, or there is no request.
     channel: Option<Arc<Channel>>,
+    /// Applies to the attributes in the reply.
+    ids: IdMap,
 }
 
 impl Responder {
     fn to(request: &Request) -> Self {
-        Self { unique: request.header.unique, channel: Some(request.channel.clone()) }
+        Self { unique: request.header.unique, channel: Some(request.channel.clone()), ids: request.ids }
     }
 
     /// False: the request is no longer pending.
@@ -87,7 +90,7 @@ replies! {
 impl ReplyEmpty {
     /// A reply that goes nowhere, for an operation that the kernel did not request.
     fn detached() -> Self {
-        Self(Responder { unique: 0, channel: None })
+        Self(Responder { unique: 0, channel: None, ids: IdMap::default() })
     }
 
     pub(crate) fn ok(mut self) {
@@ -109,19 +112,23 @@ impl ReplyEntry {
         attr: &FileAttr,
         generation: Generation,
     ) {
-        self.0.send(Message::new().entry(attr.ino, generation.0, attr_ttl, entry_ttl, attr), &[]);
+        self.0.send(
+            Message::new().entry(attr.ino, generation.0, attr_ttl, entry_ttl, &self.0.ids.attr(attr)),
+            &[],
+        );
     }
 
     /// Replies with an uncached alias of the inode. See [`INodeNo::alias`] for `which`.
     pub(crate) fn alias(mut self, attr: &FileAttr, which: u8) {
         let zero = Duration::ZERO;
-        self.0.send(Message::new().entry(attr.ino.alias(which), 0, &zero, &zero, attr), &[]);
+        self.0
+            .send(Message::new().entry(attr.ino.alias(which), 0, &zero, &zero, &self.0.ids.attr(attr)), &[]);
     }
 }
 
 impl ReplyAttr {
     pub(crate) fn attr(mut self, ttl: &Duration, attr: &FileAttr) {
-        self.0.send(Message::new().attributes(ttl, attr), &[]);
+        self.0.send(Message::new().attributes(ttl, &self.0.ids.attr(attr)), &[]);
     }
 }
 
@@ -266,6 +273,7 @@ impl ReplyCreate {
         fh: FileHandle,
         flags: FopenFlags,
     ) {
+        let attr = &self.responder.ids.attr(attr);
         let message = Message::new().entry(attr.ino, generation.0, ttl, ttl, attr).opened(fh, flags);
         if !self.responder.send(message, &[]) {
             self.cleanup.close(attr.ino, fh);
@@ -325,7 +333,7 @@ impl ReplyDirectoryPlus {
         attr: &FileAttr,
         generation: Generation,
     ) {
-        let entry = Message::new().entry(attr.ino, generation.0, ttl, ttl, attr);
+        let entry = Message::new().entry(attr.ino, generation.0, ttl, ttl, &self.0.responder.ids.attr(attr));
         let is_full = self.0.entries.add(Some(&entry), ino, offset, attr.kind, name.as_bytes());
         debug_assert!(!is_full);
     }

@@ -9,6 +9,7 @@ use super::decode::{self, Operation};
 use super::dispatch::dispatch;
 use super::filesystem::Filesystem;
 use super::flags::InitFlags;
+use super::id_map::IdMap;
 use super::init::KernelConfig;
 use super::mounting::{self, Device, MountConfig};
 use super::notify::Notifier;
@@ -163,7 +164,7 @@ fn handshake(
         return Err(kernel_error("did not send FUSE_INIT as its first request"));
     };
     channel.begin(&header, CallStart::new(opcode, 0));
-    let request = Request { header, channel: channel.clone() };
+    let request = Request { header, channel: channel.clone(), ids: IdMap::default() };
     let Some(mut config) = KernelConfig::new(offered) else {
         ReplyEmpty::to(&request).error(Errno::EPROTO);
         return Err(kernel_error(&format!(
@@ -251,7 +252,7 @@ fn accept(fs: &Arc<dyn Filesystem>, connection: &Connection, channel: &Arc<Chann
         }
         _ => channel.begin(&header, CallStart::new(opcode, 0)),
     }
-    let request = Request { header, channel: channel.clone() };
+    let request = Request { ids: IdMap::new(fs.fixed_owner(), &header), header, channel: channel.clone() };
     match operation {
         Ok(operation) => dispatch(fs, &request, operation),
         Err(error) => {

@@ -181,6 +181,7 @@ impl TestMount {
             relatime: false,
             allow_other: true,
             suid_and_devices: false,
+            default_permissions: true,
             io_uring,
             replaces: false,
         };

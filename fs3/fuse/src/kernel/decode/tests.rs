@@ -155,6 +155,7 @@ fn golden() -> Vec<(Vec<u8>, Operation<'static>)> {
         ),
         (request(47, &[&words(&[3, 0, 10, 0, 4, 0, 5, 0, 11, 0, 12, 0, 0, 0])]), copy(false)),
         (request(53, &[&words(&[3, 0, 10, 0, 4, 0, 5, 0, 11, 0, 12, 0, 0, 0])]), copy(true)),
+        (request(34, &[&words(&[6, 0])]), Operation::Access { rights: 6 }),
         (request(52, &[]), Operation::Other { opcode: 52 }),
     ]
 }
