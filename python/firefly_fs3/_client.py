@@ -1,25 +1,30 @@
-"""Calls into the bundled Rust library (python/native/src/fs3.rs). They run without the GIL."""
+"""Calls into the bundled Rust library (python/native/src/fs3.rs). They run without the GIL.
 
-import atexit
-import contextlib
+Finalisers write and close files while the interpreter clears other modules. So `write`, `sync`, `close` and
+`note_loss` use only this module's own names, and no Python code of the standard library.
+"""
+
+import builtins
 import ctypes
-import errno
 import importlib.util
 import json
 import os
 import threading
 from collections.abc import Callable
-from ctypes import POINTER, byref, c_char, c_char_p, c_int64, c_size_t, c_ssize_t, c_uint64, c_void_p
+from ctypes import POINTER, addressof, byref, c_char, c_char_p, c_size_t, c_ssize_t, c_uint64, c_void_p
+from errno import ENOTCONN
 from functools import cache
 from pathlib import Path
 from typing import Any
 
+# The interpreter clears the original before it runs the last finalisers.
+globals()["__builtins__"] = vars(builtins).copy()
+
 LIBRARY = "libffcheckpoint.so"
 MESSAGE_BYTES = 4096
-APPEND = -1
-"""The offset that makes `write` append."""
 
 _PYBUF_SIMPLE, _PYBUF_WRITABLE = 0, 1
+_Message = c_char * MESSAGE_BYTES
 
 
 class _Text(ctypes.Structure):
@@ -45,17 +50,19 @@ def _library() -> ctypes.CDLL:
     if path is None or not path.exists():
         raise ImportError(f"cannot use fs3://: firefly was installed without {LIBRARY}; reinstall firefly-cluster")
     library = ctypes.CDLL(str(path))
-    library.ffc_fs3_call.argtypes = (c_uint64, c_char_p, POINTER(c_void_p), _Text)
+    library.ffc_fs3_call.argtypes = (c_uint64, c_char_p, POINTER(c_char_p), _Text)
     library.ffc_fs3_read.argtypes = (c_uint64, c_uint64, c_void_p, POINTER(c_size_t), _Text)
-    library.ffc_fs3_write.argtypes = (c_uint64, c_int64, c_void_p, c_size_t, _Text)
+    library.ffc_fs3_write.argtypes = (c_uint64, POINTER(c_uint64), c_void_p, c_size_t, _Text)
     library.ffc_fs3_free.argtypes, library.ffc_fs3_free.restype = (c_void_p,), None
+    library.ffc_fs3_finish.argtypes = ()
+    ctypes.pythonapi.Py_AtExit(library.ffc_fs3_exit)
     return library
 
 
 def _check(function: Callable[..., int], *arguments: object) -> None:
-    message = (c_char * MESSAGE_BYTES)()
-    if code := function(*arguments, _Text(ctypes.addressof(message), MESSAGE_BYTES)):
-        error = ConnectionError if code == errno.ENOTCONN else OSError
+    message = _Message()
+    if code := function(*arguments, _Text(addressof(message), MESSAGE_BYTES)):
+        error = ConnectionError if code == ENOTCONN else OSError
         raise error(code, message.value.decode(errors="replace"))
 
 
@@ -70,15 +77,38 @@ def decode(name: str) -> str:
     return os.fsdecode(name.encode("latin-1"))
 
 
+def _send(handle: int, request: bytes) -> bytes:
+    reply = c_char_p()
+    _check(_library().ffc_fs3_call, handle, request, byref(reply))
+    try:
+        return reply.value or b""
+    finally:
+        _library().ffc_fs3_free(reply)
+
+
 def call(handle: int, operation: str, **arguments: object) -> Any:
     """Runs an operation on a connection or an open file. String arguments are paths."""
     request = {name: encode(value) if isinstance(value, str) else value for name, value in arguments.items()}
-    reply = c_void_p()
-    _check(_library().ffc_fs3_call, handle, json.dumps({operation: request}).encode(), byref(reply))
-    try:
-        return json.loads(ctypes.string_at(reply))
-    finally:
-        _library().ffc_fs3_free(reply)
+    return json.loads(_send(handle, json.dumps({operation: request}).encode()))
+
+
+def sync(handle: int) -> None:
+    _send(handle, b'{"sync": {}}')
+
+
+def close(handle: int, commit: bool = False) -> None:
+    """Closes a file. A new one gets its name with `commit`, and is otherwise discarded."""
+    _send(handle, b'{"close": {"commit": %s}}' % (b"true" if commit else b"false"))
+
+
+def note_loss() -> None:
+    """Makes the process exit with status 1."""
+    _send(0, b'{"note_loss": {}}')
+
+
+def finish() -> int:
+    """Completes all open files and disconnects, as the interpreter's exit does. Returns the exit status."""
+    return _library().ffc_fs3_finish()
 
 
 def read(handle: int, offset: int, into: object) -> int:
@@ -94,13 +124,13 @@ def read(handle: int, offset: int, into: object) -> int:
         _release_buffer(buffer)
 
 
-def write(handle: int, offset: int, data: object) -> int:
-    """Writes all of `data`, and returns its size."""
+def write(handle: int, position: c_uint64, data: object) -> int:
+    """Writes all of `data`, advances the position, and returns the size."""
     buffer = _Buffer()
     _get_buffer(data, buffer, _PYBUF_SIMPLE)
     try:
         if buffer.len:
-            _check(_library().ffc_fs3_write, handle, offset, buffer.buf, buffer.len)
+            _check(_library().ffc_fs3_write, handle, position, buffer.buf, buffer.len)
         return int(buffer.len)
     finally:
         _release_buffer(buffer)
@@ -125,13 +155,4 @@ def _forget_connections() -> None:
     _lock = threading.Lock()
 
 
-def _disconnect() -> None:
-    """Returns the leases, so that other nodes need not wait for them to expire."""
-    for handle in list(_connections.values()):
-        # Closed files are durable already.
-        with contextlib.suppress(OSError):
-            call(handle, "close", commit=True)
-
-
 os.register_at_fork(after_in_child=_forget_connections)
-atexit.register(_disconnect)

@@ -2,25 +2,46 @@
 
 import errno
 import os
-import time
-from collections.abc import Iterator
+import re
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import datetime, timezone
-from glob import has_magic
 from typing import Any
 
 from fsspec import AbstractFileSystem
+from fsspec.callbacks import DEFAULT_CALLBACK
+from fsspec.compression import compr
+from fsspec.core import get_compression
+from fsspec.implementations.local import LocalFileSystem, make_path_posix
 from fsspec.utils import stringify_path
 
-from . import _client
-from ._files import Reader, Writer
+from . import _client, _paths
+from ._files import CachedReader, Reader
+from ._writer import Codec, Writer
 
 Info = dict[str, Any]
 MISSING = (FileNotFoundError, NotADirectoryError)
+UNRESOLVABLE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
+WRITE_MODES = ("wb", "xb", "ab")
+# The temporary names of fs3/vfs.
+INCOMPLETE = re.compile(r"\.ff-part-[0-9a-f-]+")
 
 
 def _raise_unless_missing(error: OSError) -> None:
-    if not isinstance(error, MISSING):
+    if error.errno not in UNRESOLVABLE:
         raise error
+
+
+def _copy_links(plan: _paths.Plan, read_link: Callable[[str], str], destination: AbstractFileSystem) -> None:
+    for link, copy in plan.links:
+        target = read_link(link)
+        destination.makedirs(destination._parent(copy), exist_ok=True)
+        with suppress(FileNotFoundError):
+            destination.rm_file(copy)
+        # LocalFileSystem.symlink would make a relative target absolute.
+        (destination.symlink if isinstance(destination, Fs3FileSystem) else os.symlink)(target, copy)
 
 
 class Fs3FileSystem(AbstractFileSystem):
@@ -51,7 +72,10 @@ class Fs3FileSystem(AbstractFileSystem):
         return _client.call(_client.connection(self.state), operation, path=self._strip_protocol(path), **arguments)
 
     def info(self, path: str, **kwargs: Any) -> Info:
-        return {"name": self._strip_protocol(path), **self._call("stat", path, follow=True)}
+        info = self._call("stat", path, follow=False)
+        if is_link := info["type"] == "link":
+            info = self._call("stat", path, follow=True)
+        return {"name": self._strip_protocol(path), **info, "islink": is_link}
 
     def ls(self, path: str, detail: bool = True, **kwargs: Any) -> list[Any]:
         path = self._strip_protocol(path)
@@ -60,7 +84,11 @@ class Fs3FileSystem(AbstractFileSystem):
         except NotADirectoryError:
             entries = [self.info(path)]
         else:
-            entries = [{"name": f"{path.rstrip('/')}/{_client.decode(name)}", **info} for name, info in listed]
+            entries = [
+                {"name": f"{path.rstrip('/')}/{_client.decode(name)}", **info, "islink": info["type"] == "link"}
+                for name, info in listed
+                if not INCOMPLETE.fullmatch(name)
+            ]
         entries.sort(key=lambda entry: entry["name"])
         return [self._follow(entry) for entry in entries] if detail else [entry["name"] for entry in entries]
 
@@ -71,7 +99,7 @@ class Fs3FileSystem(AbstractFileSystem):
         try:
             target = self.info(entry["name"])
         except OSError as error:
-            if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES):
+            if error.errno not in (*UNRESOLVABLE, errno.EACCES):
                 raise
             return entry
         return target if target["type"] == "file" else entry
@@ -81,7 +109,9 @@ class Fs3FileSystem(AbstractFileSystem):
     def _type(self, path: str, follow: bool = True) -> str | None:
         try:
             return self._call("stat", path, follow=follow)["type"]
-        except MISSING:
+        except OSError as error:
+            if error.errno not in UNRESOLVABLE:
+                raise
             return None
 
     def exists(self, path: str, **kwargs: Any) -> bool:
@@ -96,11 +126,29 @@ class Fs3FileSystem(AbstractFileSystem):
     def isfile(self, path: str) -> bool:
         return self._type(path) == "file"
 
+    def islink(self, path: str) -> bool:
+        return self._type(path, follow=False) == "link"
+
     def walk(
         self, path: str, maxdepth: int | None = None, topdown: bool = True, on_error: Any = None, **kwargs: Any
     ) -> Iterator[Any]:
         # fsspec does not pass `on_error` to subdirectories, so there the default applies.
         return super().walk(path, maxdepth, topdown, on_error or _raise_unless_missing, **kwargs)
+
+    def find(
+        self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **kwargs: Any
+    ) -> Any:
+        found = super().find(path, maxdepth, withdirs, detail, **kwargs)
+        if detail and sys._getframe(1).f_globals.get("__name__") == "pyarrow.fs":
+            # pyarrow refuses names that do not start with the directory as its user has spelled it.
+            given, full = path.rstrip("/"), self._strip_protocol(path).rstrip("/")
+            return {given + name.removeprefix(full): info for name, info in found.items()}
+        return found
+
+    def expand_path(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> list[str]:
+        if kwargs.get("assume_literal"):
+            return super().expand_path(path, recursive, maxdepth, **kwargs)
+        return list(_paths.expand(self, path, recursive, maxdepth, follow=True))
 
     def modified(self, path: str) -> datetime:
         return datetime.fromtimestamp(self.info(path)["mtime"], timezone.utc)
@@ -109,7 +157,9 @@ class Fs3FileSystem(AbstractFileSystem):
         if self._strip_protocol(path) == self.root_marker:
             raise FileExistsError(errno.EEXIST, "cannot create /: it exists")
         if create_parents:
-            self._call("mkdir", self._parent(path), parents=True)
+            # If the parent is not a directory, the next call reports that.
+            with suppress(FileExistsError):
+                self._call("mkdir", self._parent(path), parents=True)
         self._call("mkdir", path, parents=False)
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
@@ -125,51 +175,108 @@ class Fs3FileSystem(AbstractFileSystem):
         self._call("remove", path, recursive=False)
 
     def rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None) -> None:
+        if path == []:
+            return
         is_limited = recursive and maxdepth is not None
-        for one in reversed(self.expand_path(path, recursive=is_limited, maxdepth=maxdepth)):
+        for one in reversed(_paths.expand(self, path, is_limited, maxdepth, follow=False)):
             if is_limited and self._type(one, follow=False) == "directory":
                 self.rmdir(one)
             else:
                 self._call("remove", one, recursive=recursive)
 
+    def symlink(self, target: str, path: str) -> None:
+        """Creates a symbolic link at `path`. A relative target starts at the link's directory."""
+        self._call("symlink", path, target=stringify_path(target))
+
+    def _read_link(self, path: str) -> str:
+        return _client.decode(self._call("read_link", path))
+
     def cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
-        if self.isdir(path1):
+        self.makedirs(self._parent(path2), exist_ok=True)
+        if not self.exists(path1):
+            raise FileNotFoundError(errno.ENOENT, f"cannot copy {path1}: no such file or directory")
+        source = self.info(path1)
+        if source["type"] == "directory":
             self.makedirs(path2, exist_ok=True)
+        elif self.exists(path2) and self.info(path2)["ino"] == source["ino"]:
+            raise shutil.SameFileError(f"cannot copy {path1} to {path2}: they are the same file")
         else:
-            self.makedirs(self._parent(path2), exist_ok=True)
             self._call("copy", path1, to=self._strip_protocol(path2))
+
+    def copy(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        on_error: str | None = None,
+        **kwargs: Any,
+    ) -> None:
+        plan = _paths.plan((self, path1), (self, path2), recursive, maxdepth)
+        super().copy(plan.sources, plan.destinations, recursive, on_error=on_error, **kwargs)
+        _copy_links(plan, self._read_link, self)
+
+    def get(
+        self,
+        rpath: Any,
+        lpath: Any,
+        recursive: bool = False,
+        callback: Any = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **kwargs: Any,
+    ) -> None:
+        local, lpath = LocalFileSystem(), lpath if isinstance(lpath, list) else make_path_posix(lpath)
+        plan = _paths.plan((self, rpath), (local, lpath), recursive, maxdepth)
+        super().get(plan.sources, plan.destinations, callback=callback, **kwargs)
+        _copy_links(plan, self._read_link, local)
+
+    def put(
+        self,
+        lpath: Any,
+        rpath: Any,
+        recursive: bool = False,
+        callback: Any = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **kwargs: Any,
+    ) -> None:
+        lpath = make_path_posix(lpath) if isinstance(lpath, str) else lpath
+        plan = _paths.plan((LocalFileSystem(), lpath), (self, rpath), recursive, maxdepth)
+        super().put(plan.sources, plan.destinations, callback=callback, **kwargs)
+        _copy_links(plan, os.readlink, self)
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
         path1, path2 = stringify_path(path1), stringify_path(path2)
-        is_one_path = isinstance(path1, str) and isinstance(path2, str) and not has_magic(path1)
+        is_one_path = isinstance(path1, str) and isinstance(path2, str) and not _paths.is_pattern(self, path1)
         if is_one_path and self._strip_protocol(path1) == self._strip_protocol(path2):
-            return
-        if not is_one_path or maxdepth is not None or path1.endswith("/"):
+            self._rename(path1, path2)
+        elif not is_one_path:
             self._move_each(path1, path2, recursive, maxdepth)
-            return
-        if path2.endswith("/") or self.isdir(path2):
-            path2 = f"{path2}/{os.path.basename(self._strip_protocol(path1))}"
-        self.makedirs(self._parent(path2), exist_ok=True)
-        self._call("rename", path1, to=self._strip_protocol(path2))
+        elif (maxdepth is not None or path1.endswith("/")) and self._type(path1, follow=False) == "directory":
+            self._move_each(path1, path2, True, maxdepth)
+        elif path2.endswith("/") or self.isdir(path2):
+            destination = f"{path2}/{os.path.basename(self._strip_protocol(path1))}"
+            if self.exists(destination):
+                raise FileExistsError(errno.EEXIST, f"cannot move {path1} into {path2}: that name exists there")
+            self._rename(path1, destination)
+        else:
+            self._rename(path1, path2)
+
+    def _rename(self, source: str, destination: str) -> None:
+        self.makedirs(self._parent(destination), exist_ok=True)
+        self._call("rename", source, to=self._strip_protocol(destination))
 
     def _move_each(self, path1: Any, path2: Any, recursive: bool, maxdepth: int | None) -> None:
         """Renames the files that `copy` would copy. Copying and then removing would lose a file moved onto itself."""
-        directories = []
-
-        def move(source: str, destination: str, **kwargs: Any) -> None:
-            if self._type(source, follow=False) == "directory":
+        plan, directories = _paths.plan((self, path1), (self, path2), recursive, maxdepth, follow=False), []
+        for source, destination in zip(plan.sources, plan.destinations, strict=True):
+            if self._type(source, follow=False) != "directory":
+                self._rename(source, destination)
+            elif self._strip_protocol(source) != self._strip_protocol(destination):
                 self.makedirs(destination, exist_ok=True)
-                if self._strip_protocol(source) != self._strip_protocol(destination):
-                    directories.append(source)
-            else:
-                self.makedirs(self._parent(destination), exist_ok=True)
-                self._call("rename", source, to=self._strip_protocol(destination))
-
-        mover = type(self)(self.state, skip_instance_cache=True)
-        mover.cp_file = move  # type: ignore[method-assign, assignment]
-        mover.copy(path1, path2, recursive=recursive, maxdepth=maxdepth, on_error="raise")
+                directories.append(source)
         for directory in reversed(directories):
-            if not self.ls(directory, detail=False):
+            # Unlike `ls`, this shows incomplete files.
+            if not self._call("list", directory):
                 self.rmdir(directory)
 
     def chmod(self, path: str, mode: int) -> None:
@@ -179,7 +286,7 @@ class Fs3FileSystem(AbstractFileSystem):
         if truncate or not self.exists(path):
             self.pipe_file(path, b"")
         else:
-            self._call("set_mtime", path, mtime_ns=time.time_ns())
+            self._call("touch", path)
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None, **kwargs: Any) -> bytes:
         with self.open(path, "rb") as file:
@@ -191,6 +298,20 @@ class Fs3FileSystem(AbstractFileSystem):
         with self.open(path, "xb" if mode == "create" else "wb", **kwargs) as file:
             file.write(value)
 
+    def open(
+        self,
+        path: str,
+        mode: str = "rb",
+        block_size: int | None = None,
+        cache_options: object = None,
+        compression: str | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        if mode in WRITE_MODES and (name := get_compression(self._strip_protocol(path), compression)):
+            # fsspec would return the codec, which does not close the file below it.
+            kwargs["codec"], compression = compr[name], None
+        return super().open(path, mode, block_size, cache_options, compression, **kwargs)
+
     def _open(
         self,
         path: str,
@@ -198,16 +319,19 @@ class Fs3FileSystem(AbstractFileSystem):
         block_size: int | None = None,
         autocommit: bool = True,
         cache_options: object = None,
+        codec: Codec | None = None,
         **kwargs: Any,
-    ) -> Reader | Writer:
+    ) -> Reader | CachedReader | Writer:
+        if mode == "rb" and kwargs.get("cache_type"):
+            return CachedReader(self, path, block_size=block_size, cache_options=cache_options, **kwargs)
         if mode == "rb":
             return Reader(self.state, path)
-        if mode not in ("wb", "xb", "ab"):
+        if mode not in WRITE_MODES:
             raise NotImplementedError(f"cannot open {path} with mode {mode!r}: fs3:// supports r, w, x and a")
         try:
-            return Writer(self.state, path, mode, autocommit)
-        except FileNotFoundError:
+            return Writer(self.state, path, mode, autocommit, codec)
+        except MISSING:
             if not self.auto_mkdir:
                 raise
         self.makedirs(self._parent(path), exist_ok=True)
-        return Writer(self.state, path, mode, autocommit)
+        return Writer(self.state, path, mode, autocommit, codec)

@@ -1,6 +1,9 @@
 """`fs3://` on a real cluster: fsspec's own test suite, the libraries that use it, forks and failures."""
 
 import errno
+import gc
+import gzip
+import io
 import json
 import multiprocessing
 import os
@@ -14,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import fsspec
+import fsspec_differential
 import pytest
 from fsspec.tests import abstract
 
@@ -37,6 +41,11 @@ def ff(state, *arguments):
 def python(code, *arguments):
     command = [sys.executable, "-c", code, *map(str, arguments)]
     return subprocess.run(command, check=False, capture_output=True, text=True, timeout=120)
+
+
+def names(fs, directory):
+    """Unlike `ls`, this includes incomplete files."""
+    return sorted(name for name, _ in fs._call("list", directory))
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -120,14 +129,14 @@ def test_errors_have_their_types_and_name_the_path(fs, root):
     ]:
         with pytest.raises(error, match=path):
             operation(path)
-    assert fs.ls(root, detail=False) == [f"{root}/file"]
+    assert names(fs, root) == ["file"]
 
 
 def test_names_need_not_be_utf8(fs, root):
-    names = sorted(f"{root}/{name}" for name in [os.fsdecode(b"\xff\xfe"), "größe", "a b", "n" * 255])
-    for name in names:
+    paths = sorted(f"{root}/{name}" for name in [os.fsdecode(b"\xff\xfe"), "größe", "a b", "n" * 255])
+    for name in paths:
         fs.pipe(name, os.fsencode(name))
-    assert fs.cat(f"{root}/*") == {name: os.fsencode(name) for name in names}
+    assert fs.cat(f"{root}/*") == {name: os.fsencode(name) for name in paths}
 
 
 def test_a_move_is_a_rename(fs, root):
@@ -155,10 +164,11 @@ def test_append_and_replacement_keep_the_mode(fs, root):
 
 @pytest.mark.parametrize("mode", ["wb", "w"])
 @pytest.mark.parametrize("through_open_file", [False, True])
-def test_a_failed_write_leaves_the_old_file(fs, root, mode, through_open_file):
+@pytest.mark.parametrize("compression", [None, "gzip"])
+def test_a_failed_write_leaves_the_old_file(fs, root, mode, through_open_file, compression):
     path = f"{root}/file"
     fs.pipe(path, b"old")
-    opened = fsspec.open(f"fs3://{path}", mode) if through_open_file else fs.open(path, mode)
+    opened = (fsspec.open if through_open_file else fs.open)(f"fs3://{path}", mode, compression=compression)
 
     def write_and_fail():
         with opened as file:
@@ -168,9 +178,235 @@ def test_a_failed_write_leaves_the_old_file(fs, root, mode, through_open_file):
 
     with pytest.warns(RuntimeWarning, match="was not written"), pytest.raises(KeyError):
         write_and_fail()
-    with pytest.warns(RuntimeWarning, match="never closed"):
-        fs.open(path, mode).write(b"new" if mode == "wb" else "new")
-    assert fs.cat(f"{root}/*") == {path: b"old"} and len(fs.ls(root)) == 1
+    assert fs.cat(f"{root}/*") == {path: b"old"} and names(fs, root) == ["file"]
+
+
+@pytest.mark.parametrize("compression", ["gzip", "bz2", "xz", "lzma", "zip"])
+def test_a_compressed_file_exists_once_it_is_closed(fs, root, compression):
+    with fs.open(f"{root}/text", "wt", compression=compression) as text:
+        text.write("row")
+    with fs.transaction, fs.open(f"{root}/binary", "wb", compression=compression) as binary:
+        binary.write(b"row")
+    opened = fsspec.open(f"fs3://{root}/opened", "wb", compression=compression).open()
+    opened.write(b"row")
+    opened.close()
+    assert [fs.read_text(f"{root}/{name}", compression=compression) for name in names(fs, root)] == ["row"] * 3
+
+
+def test_a_file_exists_however_the_program_lets_go_of_it(fs, root):
+    fs.open(f"{root}/dropped", "w").write("row")
+    with gzip.GzipFile(fileobj=fs.open(f"{root}/wrapped.gz", "wb"), mode="wb") as wrapper:
+        wrapper.write(b"row")
+    del wrapper
+
+    handled = fs.open(f"{root}/handled", "w")
+    try:
+        handled.write("row")
+        raise KeyboardInterrupt
+    except KeyboardInterrupt:
+        handled.close()
+    for leave in (SystemExit(0), StopIteration()):
+        with pytest.raises(type(leave)), fs.open(f"{root}/{type(leave).__name__}", "w") as file:
+            file.write("row")
+            raise leave
+
+    # The garbage collector finalises the inner, older objects first.
+    cycle = [io.TextIOWrapper(fs.open(f"{root}/cycle{suffix}", "wb", compression="infer")) for suffix in ("", ".gz")]
+    cycle[0].write("row"), cycle[1].write("row"), cycle.append(cycle)
+    del cycle
+    gc.collect()
+    assert [fs.read_text(f"{root}/{name}", compression="infer") for name in names(fs, root)] == ["row"] * 7
+
+
+PRELUDE = """
+import atexit, fsspec, multiprocessing, os, sys, threading
+def start(name, mode="w", **options):
+    file = fs.open(f"{sys.argv[1]}/{name}", mode, compression="infer", **options)
+    file.write("row")
+    return file
+def start_all(prefix):
+    return [start(prefix + "new"), start(prefix + "new.gz"), start(prefix + "log", "a"), start(prefix + "log.gz", "a")]
+fs = fsspec.filesystem("fs3")
+"""
+COMPLETE_EXITS = {
+    "exit handlers": (
+        """
+atexit.register(lambda: [file.close() for file in files] + [start("late").close()])
+files = start_all("")
+""",
+        5,
+    ),
+    "first use in an exit handler": ('atexit.register(lambda: globals().update(files=start_all("")))', 4),
+    "finalisers": (
+        """
+class Footer:
+    def __init__(self, name):
+        self.file, self.cycle = fs.open(f"{sys.argv[1]}/{name}", "w"), self
+    def __del__(self):
+        self.file.write("row")
+        self.file.close()
+files, footer = start_all(""), Footer("footer")
+# These are finalised after the standard library has been cleared, or never.
+sys.kept = start_all("late-"), Footer("late-footer"), list(sys.modules.values())[::-1][:200]
+import ctypes
+ctypes.pythonapi.Py_IncRef(ctypes.py_object(start_all("leaked-")))
+""",
+        14,
+    ),
+    "forked processes": (
+        """
+log = fs.open(f"{sys.argv[1]}/shared", "a")
+log.write("r")
+log.flush()
+kept = start("parent")
+def work():
+    global files
+    files = start_all("worker-")
+    log.write("ow")
+    try:
+        kept.write("refused")
+    except OSError:
+        start("refused")
+worker = multiprocessing.get_context("fork").Process(target=work)
+worker.start()
+worker.join()
+os._exit(worker.exitcode)
+""",
+        7,
+    ),
+}
+
+
+@pytest.mark.parametrize("route", COMPLETE_EXITS)
+def test_files_that_are_open_at_exit_are_completed(fs, root, route):
+    code, count = COMPLETE_EXITS[route]
+    done = python(PRELUDE + code, root)
+    assert done.returncode == 0 and "fs3" not in done.stderr, done.stderr
+    found = {name: fs.read_text(f"{root}/{name}", compression="infer") for name in names(fs, root)}
+    assert list(found.values()) == ["row"] * count, found
+
+
+@pytest.mark.parametrize(
+    ("code", "cause"),
+    [
+        ('file = start("file"); raise KeyError', "ended with an exception"),
+        ('start("file", autocommit=False).close()', "transaction was never completed"),
+        ('file = start("d/file"); fs.rm(sys.argv[1] + "/d", recursive=True); del file', "no such file"),
+        ('file = start("d/file"); fs.rm(sys.argv[1] + "/d", recursive=True); os._exit(0)', "no such file"),
+        ('atexit.register(start("d/file").close); fs.rm(sys.argv[1] + "/d", recursive=True)', "no such file"),
+        (
+            """opened = threading.Event()
+work = lambda: (start("file"), opened.set(), threading.Event().wait())
+threading.Thread(target=work, daemon=True).start(); opened.wait()""",
+            "still running",
+        ),
+    ],
+)
+def test_a_file_that_cannot_be_completed_fails_the_process(fs, root, code, cause):
+    fs.pipe(f"{root}/file", b"old")
+    done = python(PRELUDE + code, root)
+    assert done.returncode == 1 and cause in done.stderr, done.stderr
+    assert names(fs, root) == ["file"] and fs.cat(f"{root}/file") == b"old"
+
+
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 50), marks=pytest.mark.slow)], ids=["few", "many"])
+def test_random_calls_agree_with_the_local_file_system(fs, root, tmp_path, seeds):
+    succeeded = set()
+    for seed in seeds:
+        fs.mkdir(f"{root}/{seed}")
+        (tmp_path / str(seed)).mkdir()
+        succeeded |= fsspec_differential.compare(fs, f"{root}/{seed}", f"{tmp_path}/{seed}", seed, steps=150)
+    assert succeeded == set(fsspec_differential.CALLS)
+
+
+def test_names_that_exist_are_not_patterns_and_links_are_not_followed(fs, root, tmp_path):
+    fs.pipe({f"{root}/{name}/file": name.encode() for name in ("run1", "run[1]")})
+    assert fs.cat(f"{root}/run[1]/file") == b"run[1]"
+    fs.cp(f"{root}/run[1]/file", f"{root}/copy")
+    fs.get(f"{root}/run[1]", f"{tmp_path}/run[1]", recursive=True)
+    fs.put(f"{tmp_path}/run[1]/file", f"{root}/put")
+    assert fs.cat(f"{root}/copy") == fs.cat(f"{root}/put") == b"run[1]"
+    fs.rm(f"{root}/run[1]/*")
+    with pytest.raises(FileNotFoundError):
+        fs.rm(f"{root}/run[1]/file")
+    for remove in (lambda: fs.rm(f"{root}/l*", True, 3), lambda: fs.mv(f"{root}/l*", f"{root}/run[1]/", True)):
+        fs.symlink("run1", f"{root}/latest")
+        remove()
+        assert fs.cat(f"{root}/run1/file") == b"run1" and not fs.lexists(f"{root}/latest")
+
+
+def test_copies_of_trees_keep_links_to_directories(fs, root, tmp_path):
+    fs.pipe(f"{root}/run/step/file", b"x")
+    for target, name in [("step", "latest"), ("missing", "dangling"), ("step/file", "best")]:
+        fs.symlink(target, f"{root}/run/{name}")
+    fs.cp(f"{root}/run", f"{root}/copy", recursive=True)
+    for _ in range(2):
+        fs.get(f"{root}/copy/", f"{tmp_path}/copy", recursive=True)
+    fs.put(f"{tmp_path}/copy", f"{root}/back", recursive=True)
+    assert fs.cat(f"{root}/back/latest/file") == fs.cat(f"{root}/back/best") == b"x"
+    assert [entry["islink"] for entry in fs.ls(f"{root}/back")] == [False, True, True, False]
+    fs.cp(f"{root}/run/latest", f"{root}/named", recursive=True)
+    assert not fs.islink(f"{root}/named") and fs.cat(f"{root}/named/file") == b"x"
+
+
+def test_a_move_into_a_quota_copies_or_changes_nothing(fs, root, state):
+    fs.pipe({f"{root}/small/sub/file": b"x", **{f"{root}/large/{number}": b"x" for number in range(9)}})
+    fs.symlink("sub", f"{root}/small/link")
+    fs.chmod(f"{root}/small/sub/file", 0o600)
+    fs.mkdir(f"{root}/team")
+    ff(state, "fs", "quota", "set", f"{root}/team", "--files", "8", "--wait")
+    before = fsspec_differential.tree(fs, f"{root}/small")
+    fs.mv(f"{root}/small", f"{root}/team", recursive=True)
+    assert fsspec_differential.tree(fs, f"{root}/team/small") == before and not fs.exists(f"{root}/small")
+    with pytest.raises(OSError) as full:
+        fs.mv(f"{root}/large", f"{root}/team", recursive=True)
+    assert full.value.errno == errno.EDQUOT
+    assert names(fs, f"{root}/team") == ["small"] and len(names(fs, f"{root}/large")) == 9
+
+
+def test_permissions_are_those_of_the_current_user(fs, root):
+    if os.geteuid() != 0:
+        assert not os.environ.get("FIREFLY_REQUIRE_ALL"), "this test needs root"
+        pytest.skip("needs root")
+    fs.chmod(root, 0o777)
+    fs.pipe({f"{root}/protected": b"old", f"{root}/shared": b"old"})
+    fs.chmod(f"{root}/shared", 0o666)
+    code = """
+import fsspec, os, sys
+fs = fsspec.filesystem("fs3").get_mapper(sys.argv[1]).dirfs
+fs.ls("")
+os.setuid(4001)
+os.umask(0o077)
+fs.pipe({"own": b"new", "shared": b"new"})
+fs.touch("shared", truncate=False)
+for write in (fs.touch, lambda path: fs.open(path, "a"), lambda path: fs.cp("own", path)):
+    try:
+        write("protected")
+    except PermissionError:
+        print("refused")
+"""
+    done = python(code, root)
+    assert done.stdout.split() == ["refused"] * 3, done.stderr
+    found = [(fs.cat(entry["name"]), entry["uid"], entry["mode"] & 0o066) for entry in fs.ls(root)]
+    assert found == [(b"new", 4001, 0), (b"old", 0, 0o044), (b"new", 0, 0o066)]
+
+
+def test_readers_can_be_pickled_and_cached(fs, root, tmp_path):
+    path = f"{root}/file"
+    fs.pipe(path, DATA)
+    cached = fsspec.filesystem("blockcache", fs=fs, cache_storage=str(tmp_path))
+    for _ in range(2):
+        with cached.open(path, block_size=1 << 20) as file:
+            assert file.seek(5) == 5 and file.read() == DATA[5:]
+    assert not isinstance(file, fsspec.spec.AbstractBufferedFile), "the second reader uses the local copy"
+    with fs.open(path) as file:
+        file.read(7)
+        pickled = pickle.dumps(file)
+    assert pickle.loads(pickled).read() == DATA[7:]
+    with fs.open(path, "wb") as file, pytest.raises(ValueError, match="cannot pickle"):
+        pickle.dumps(file)
+    with pytest.raises(OSError, match="replaced"):
+        pickle.loads(pickled)
 
 
 def test_an_exception_handler_can_write_a_file(fs, root):
@@ -185,7 +421,8 @@ def test_a_killed_writer_leaves_the_old_file(fs, root):
     fs.pipe(f"{root}/file", b"old")
     code = "import fsspec, os, sys; f = fsspec.filesystem('fs3').open(sys.argv[1], 'wb'); f.write(bytes(9 << 20))"
     assert python(f"{code}; os.kill(os.getpid(), 9)", f"{root}/file").returncode == -signal.SIGKILL
-    assert fs.cat(f"{root}/file") == b"old"
+    assert fs.cat(f"{root}/*") == {f"{root}/file": b"old"} and list(fs.get_mapper(root)) == ["file"]
+    assert len(names(fs, root)) == 2, "the incomplete file is only hidden"
 
 
 def test_one_of_two_exclusive_writers_wins(fs, root):
@@ -194,7 +431,7 @@ def test_one_of_two_exclusive_writers_wins(fs, root):
     first.close()
     with pytest.raises(FileExistsError):
         second.close()
-    assert fs.cat(f"{root}/file") == b"first" and len(fs.ls(root)) == 1
+    assert fs.cat(f"{root}/file") == b"first" and names(fs, root) == ["file"]
 
 
 def test_a_transaction_names_its_files_at_the_end(fs, root):
@@ -204,7 +441,7 @@ def test_a_transaction_names_its_files_at_the_end(fs, root):
     with fs.transaction:
         fs.pipe(f"{root}/kept", b"x")
         assert not fs.exists(f"{root}/kept")
-    assert fs.ls(root, detail=False) == [f"{root}/kept"]
+    assert names(fs, root) == ["kept"]
 
 
 def test_changes_of_another_client_are_seen_at_once(fs, root, state, tmp_path):
@@ -275,6 +512,7 @@ def test_pandas_and_pyarrow(fs, root):
     import pandas as pd
     import pyarrow as pa
     import pyarrow.dataset as ds
+    import pyarrow.parquet as pq
 
     frame = pd.DataFrame({"number": range(50_000), "part": [0, 1] * 25_000})
     frame.to_parquet(f"fs3://{root}/table.parquet")
@@ -284,6 +522,9 @@ def test_pandas_and_pyarrow(fs, root):
     ds.write_dataset(pa.table(frame), f"{root}/set", filesystem=fs, format="parquet", partitioning=["part"])
     table = ds.dataset(f"{root}/set", filesystem=fs, partitioning=["part"]).to_table(filter=ds.field("part") == 1)
     assert sorted(table["number"].to_pylist()) == list(range(1, 50_000, 2))
+    for spelling in (root[1:], f"fs3:/{root}"):
+        assert ds.dataset(f"{spelling}/set", filesystem=fs).count_rows() == 50_000
+    assert pq.read_table(f"fsspec+fs3:/{root}/table.parquet").num_rows == 50_000
 
 
 def test_hugging_face_datasets(fs, root, tmp_path, monkeypatch):

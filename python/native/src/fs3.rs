@@ -3,18 +3,18 @@
 use crate::Text;
 use crate::error::{Error, Kind};
 use firefly_types::lock;
-use fs3_vfs::{File, FileKind, Metadata, NewFile, Replace, Vfs};
+use fs3_vfs::{File, FileKind, Metadata, NewFile, Replace, Vfs, copy};
 use rustix::io::Errno;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::cell::Cell;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, OsStr, OsString, c_char};
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Runtime;
@@ -27,10 +27,13 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of one process. A forked child has none of its threads and may find its locks held, so the child
 /// leaks it and starts its own.
+#[derive(Default)]
 struct Process {
     id: u32,
     runtime: OnceLock<io::Result<Runtime>>,
-    objects: Mutex<HashMap<u64, Arc<Object>>>,
+    objects: Mutex<BTreeMap<u64, Arc<Object>>>,
+    /// A file was lost where no exception could tell the program, so the exit status must.
+    has_lost_data: AtomicBool,
 }
 
 static PROCESS: AtomicPtr<Process> = AtomicPtr::new(std::ptr::null_mut());
@@ -45,7 +48,8 @@ thread_local! {
 
 enum Object {
     Connection(Vfs),
-    File(File),
+    Reader(File),
+    Appender(File),
     NewFile(NewFile),
 }
 
@@ -76,7 +80,7 @@ impl Process {
             if let Some(process) = unsafe { known.as_ref() }.filter(|process| process.id == id) {
                 return process;
             }
-            let new = Box::new(Self { id, runtime: OnceLock::new(), objects: Mutex::default() });
+            let new = Box::new(Self { id, ..Self::default() });
             // If another thread wins, this one leaks a few bytes.
             let _ = PROCESS.compare_exchange(known, Box::into_raw(new), Ordering::AcqRel, Ordering::Acquire);
         }
@@ -109,9 +113,21 @@ impl Process {
 }
 
 impl Object {
+    async fn close(&self, commit: bool) -> Result<()> {
+        match self {
+            Self::Connection(fs) => tokio::time::timeout(SHUTDOWN_TIMEOUT, fs.shutdown())
+                .await
+                .map_err(|_| failure(Errno::NOTCONN, "cannot disconnect from fs3: it is not responding"))??,
+            Self::Reader(file) | Self::Appender(file) => file.close().await?,
+            Self::NewFile(file) if commit => file.commit().await?,
+            Self::NewFile(file) => file.discard().await?,
+        }
+        Ok(())
+    }
+
     fn file(&self) -> Result<&File> {
         match self {
-            Self::File(file) => Ok(file),
+            Self::Reader(file) | Self::Appender(file) => Ok(file),
             Self::NewFile(file) => Ok(file),
             Self::Connection(_) => Err(bad_handle()),
         }
@@ -149,14 +165,17 @@ enum Request {
     Rmdir { path: BytePath },
     Remove { path: BytePath, recursive: bool },
     Rename { path: BytePath, to: BytePath },
+    ReadLink { path: BytePath },
+    Symlink { path: BytePath, target: BytePath },
     Copy { path: BytePath, to: BytePath },
     Chmod { path: BytePath, mode: u32 },
-    SetMtime { path: BytePath, mtime_ns: i64 },
+    Touch { path: BytePath },
     Open { path: BytePath, write: bool },
     Create { path: BytePath, replace: bool },
     StatFile {},
     Sync {},
     Close { commit: bool },
+    NoteLoss {},
 }
 
 fn describe(metadata: &Metadata) -> Value {
@@ -176,20 +195,15 @@ async fn execute(process: &Process, handle: u64, request: Request) -> Result<Val
         let fs = Vfs::connect(state.as_ref().map(AsRef::as_ref), "python fsspec").await?;
         return Ok(process.add(Object::Connection(fs)).into());
     }
+    if let Request::NoteLoss {} = request {
+        process.has_lost_data.store(true, Ordering::Release);
+        return Ok(Value::Null);
+    }
     let object = process.get(handle)?;
     match (request, &*object) {
         (Request::Close { commit }, object) => {
             lock(&process.objects).remove(&handle);
-            match object {
-                Object::Connection(fs) => {
-                    tokio::time::timeout(SHUTDOWN_TIMEOUT, fs.shutdown()).await.map_err(|_| {
-                        failure(Errno::NOTCONN, "cannot disconnect from fs3: it is not responding")
-                    })??
-                }
-                Object::File(file) => file.close().await?,
-                Object::NewFile(file) if commit => file.commit().await?,
-                Object::NewFile(file) => file.discard().await?,
-            }
+            object.close(commit).await?;
         }
         (Request::StatFile {}, object) => return Ok(describe(&object.file()?.metadata().await?)),
         (Request::Sync {}, object) => object.file()?.sync().await?,
@@ -200,6 +214,15 @@ async fn execute(process: &Process, handle: u64, request: Request) -> Result<Val
 }
 
 async fn execute_on_path(process: &Process, fs: &Vfs, request: Request) -> Result<Value> {
+    // The process may have changed its user or its umask since it connected.
+    let creates = matches!(
+        request,
+        Request::Open { write: true, .. }
+            | Request::Create { .. }
+            | Request::Mkdir { .. }
+            | Request::Copy { .. }
+    );
+    let fs = &fs.for_process(creates)?;
     match request {
         Request::Stat { path, follow: true } => return Ok(describe(&fs.metadata(path).await?)),
         Request::Stat { path, follow: false } => return Ok(describe(&fs.symlink_metadata(path).await?)),
@@ -211,26 +234,29 @@ async fn execute_on_path(process: &Process, fs: &Vfs, request: Request) -> Resul
                 .collect());
         }
         Request::Open { path, write } => {
-            let file = if write { fs.open_for_writing(path).await? } else { fs.open(path).await? };
+            let file = if write { fs.open_for_appending(path).await? } else { fs.open(path).await? };
             let info = describe(&file.metadata().await?);
-            return Ok(json!([process.add(Object::File(file)), info]));
+            let object = if write { Object::Appender(file) } else { Object::Reader(file) };
+            return Ok(json!([process.add(object), info]));
         }
         Request::Create { path, replace } => {
-            let file = fs.create(path, if replace { Replace::Yes } else { Replace::No }).await?;
+            let file = if replace { fs.overwrite(path).await? } else { fs.create(path, Replace::No).await? };
             return Ok(process.add(Object::NewFile(file)).into());
         }
         Request::Mkdir { path, parents: true } => fs.create_dir_all(path, 0o777).await?,
         Request::Mkdir { path, parents: false } => fs.create_dir(path, 0o777).await?,
         Request::Rmdir { path } => fs.remove_dir(path).await?,
-        Request::Remove { path, recursive: true } => fs.remove_all(path).await?,
-        Request::Remove { path, recursive: false } => fs.remove_file(path).await?,
-        Request::Rename { path, to } => fs.rename(path, to, Replace::Yes).await?,
-        Request::Copy { path, to } => fs.copy_file(path, to).await?,
-        Request::Chmod { path, mode } => fs.set_mode(path, mode).await?,
-        Request::SetMtime { path, mtime_ns } => fs.set_mtime(path, mtime_ns.into()).await?,
-        Request::Connect { .. } | Request::StatFile {} | Request::Sync {} | Request::Close { .. } => {
-            return Err(bad_handle());
+        Request::Remove { path, recursive } => drop(fs.remove(path, recursive).await?),
+        Request::Rename { path, to } => copy::rename_or_copy(fs, &path.0, &to.0).await?,
+        Request::ReadLink { path } => return Ok(encode(fs.read_link(path).await?.as_os_str()).into()),
+        Request::Symlink { path, target } => fs.symlink(target, path).await?,
+        Request::Copy { path, to } => {
+            let source = fs.open(path).await?;
+            fs.overwrite(to).await?.commit_copy_of(source).await?;
         }
+        Request::Chmod { path, mode } => fs.set_mode(path, mode).await?,
+        Request::Touch { path } => fs.touch(path).await?,
+        _ => return Err(bad_handle()),
     }
     Ok(Value::Null)
 }
@@ -246,6 +272,35 @@ unsafe fn run(error: Text, operation: impl AsyncFnOnce(&Process) -> Result<()>) 
         result.unwrap_or_else(|_| Err(failure(Errno::IO, "the fs3 client panicked; see standard error")));
     // SAFETY: the caller's promise.
     unsafe { crate::return_code(result.map_err(|Failure(error)| error), error, |()| 0) }
+}
+
+/// Completes the files that are still open, and disconnects. Returns 1 if data was lost, and otherwise 0.
+#[unsafe(no_mangle)]
+extern "C" fn ffc_fs3_finish() -> i32 {
+    let process = Process::current();
+    let objects = std::mem::take(&mut *lock(&process.objects));
+    for file in
+        objects.values().filter(|object| matches!(***object, Object::Appender(_) | Object::NewFile(_)))
+    {
+        if let Err(Failure(error)) = process.block_on(file.close(true)) {
+            process.has_lost_data.store(true, Ordering::Release);
+            // Unlike `eprintln`, this cannot panic.
+            let _ = writeln!(io::stderr(), "fs3://: a file that was open at exit is lost: {}", error.text);
+        }
+    }
+    for connection in objects.values().filter(|object| matches!(***object, Object::Connection(_))) {
+        // This only returns the leases early. Closed files are durable already.
+        let _ = process.block_on(connection.close(true));
+    }
+    process.has_lost_data.load(Ordering::Acquire).into()
+}
+
+/// The interpreter's last exit function. Until it runs, a finaliser may still write.
+#[unsafe(no_mangle)]
+extern "C" fn ffc_fs3_exit() {
+    if ffc_fs3_finish() != 0 {
+        std::process::exit(1);
+    }
 }
 
 /// Executes a JSON request on an object, and stores the JSON reply. Free it with `ffc_fs3_free`.
@@ -302,26 +357,28 @@ unsafe extern "C" fn ffc_fs3_read(
     unsafe { run(error, read) }
 }
 
-/// Writes at `offset`, or appends if it is negative.
+/// Writes at `*position`, or appends, and advances `*position`. The caller could be interrupted before it does that.
 ///
 /// # Safety
-/// `from` is not null and is valid for reading `bytes` bytes. `error` is as in `Text::set`.
+/// `from` is not null and is valid for reading `bytes` bytes. `position` is valid for writing. `error` is as in
+/// `Text::set`.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ffc_fs3_write(
     handle: u64,
-    offset: i64,
+    position: *mut u64,
     from: *const u8,
     bytes: usize,
     error: Text,
 ) -> i32 {
     // SAFETY: the caller's promise.
-    let data = unsafe { std::slice::from_raw_parts(from, bytes) };
+    let (data, position) = unsafe { (std::slice::from_raw_parts(from, bytes), &mut *position) };
     let write = async |process: &Process| {
-        let object = process.get(handle)?;
-        match u64::try_from(offset) {
-            Ok(offset) => Ok(object.file()?.write_at(offset, data).await?),
-            Err(_) => Ok(object.file()?.append(data).await?),
+        match &*process.get(handle)? {
+            Object::Appender(file) => file.append(data).await?,
+            object => object.file()?.write_at(*position, data).await?,
         }
+        *position += bytes as u64;
+        Ok(())
     };
     // SAFETY: the caller's promise.
     unsafe { run(error, write) }
