@@ -192,7 +192,10 @@ async fn simulate(options: Options) -> Outcome {
     let mut history = record.take(kernel::PAGE, &hidden);
     for loss in uncommitted.losses(|number| nodes[number as usize - 1].killed.is_cancelled()) {
         cluster.counts.add("lost deferred changes");
-        uncommitted::make_optional(&mut history, &loss);
+        if !uncommitted::make_optional(&mut history, &loss) {
+            cluster.counts.add("histories that end at a large loss");
+            uncommitted::truncate(&mut history, loss.begin);
+        }
     }
     if options.verbose {
         let mut operations = history.operations.clone();

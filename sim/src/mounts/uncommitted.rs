@@ -15,6 +15,9 @@ use std::time::Duration;
 /// A message takes longer than this to fail, so a change that is ever at risk is seen.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Each can triple the states that the checker keeps.
+const MAX_OPTIONAL_CHANGES: usize = 6;
+
 /// Each period, and whether the node reported a loss in it.
 pub(super) struct Uncommitted(Arc<Mutex<Vec<(Absence, bool)>>>);
 
@@ -55,7 +58,8 @@ impl Uncommitted {
 }
 
 /// Gives the node's calls of that period an unknown result, and also all calls on files that it opened then.
-pub(super) fn make_optional(history: &mut History, loss: &Absence) {
+/// Returns false if the checker would have too many combinations to try.
+pub(super) fn make_optional(history: &mut History, loss: &Absence) -> bool {
     // The node's kernel may show the lost changes a little longer.
     let end = loss.end + LEASE.as_nanos() as u64;
     let is_within = |one: &Operation| one.node == loss.node && one.end >= loss.begin && one.begin <= end;
@@ -71,4 +75,25 @@ pub(super) fn make_optional(history: &mut History, loss: &Absence) {
     // A loss also discards earlier writes to the files that were written after it.
     let (call, reply) = (Call::Death, Reply::Done);
     history.push(Operation { node: loss.node, program: 0, begin: loss.begin, end, call, reply });
+    let is_read = |call: &Call| {
+        matches!(
+            call,
+            Call::Read { .. }
+                | Call::Stat { .. }
+                | Call::StatOpen { .. }
+                | Call::List { .. }
+                | Call::Close { .. }
+        )
+    };
+    let is_optional =
+        |one: &&Operation| one.end >= loss.begin && one.reply == Reply::Unknown && !is_read(&one.call);
+    history.operations.iter().filter(is_optional).count() <= MAX_OPTIONAL_CHANGES
+}
+
+/// Ends the history at `cut`: later calls are removed, and running ones get an unknown result.
+pub(super) fn truncate(history: &mut History, cut: u64) {
+    history.operations.retain(|operation| operation.begin < cut);
+    for operation in history.operations.iter_mut().filter(|one| one.end >= cut && one.call != Call::Death) {
+        operation.reply = Reply::Unknown;
+    }
 }
