@@ -354,9 +354,7 @@ impl<'a> Op<'a> {
     pub(crate) fn settle_names(&mut self, dir: InodeId) -> Result<(), MetaError> {
         for (key, session) in self.sessions(dir)? {
             if session.client != self.client && self.claim.stop(session.client, dir) == Liveness::Dead {
-                // What it has answered for and not done is void.
-                self.tx.delete(&keys::client_session(session.client, keys::session_id(&key)?));
-                self.tx.delete(&key);
+                self.claim.revoke_delegation((session.client, dir, keys::session_id(&key)?));
             }
         }
         self.claim.check()

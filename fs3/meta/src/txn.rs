@@ -162,6 +162,15 @@ impl Transactor {
     /// Performs the recalls that `claim` is waiting for.
     pub(crate) async fn settle(&self, claim: &mut Claim) -> Result<(), MetaError> {
         self.holds.end_expired(&self.recaller);
+        // In a transaction of its own, because a change that is refused has also seen the directory without the holder's changes.
+        for (holder, dir, session) in claim.take_delegations() {
+            transact(self.kv.as_ref(), |tx| {
+                tx.delete(&keys::session(dir, session));
+                tx.delete(&keys::client_session(holder, session));
+                Ok::<_, MetaError>(())
+            })
+            .await?;
+        }
         // A paused process sends what it had queued when it continues, whatever has become of its leases.
         for client in claim.take_revocations() {
             let Some(chunk_store) = self.chunk_store() else { break };

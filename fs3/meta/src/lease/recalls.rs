@@ -458,6 +458,7 @@ impl Recaller {
             stopped: Vec::new(),
             fenced: Vec::new(),
             revoked: BTreeMap::new(),
+            delegations: Vec::new(),
             names: HashMap::new(),
             unnamed: HashMap::new(),
             data: Vec::new(),
@@ -482,6 +483,8 @@ pub(crate) struct Claim {
     fenced: Vec<(ClientId, InodeId)>,
     /// Dead writers whose requests in flight storage must refuse before the change commits, and whether it does.
     revoked: BTreeMap<ClientId, bool>,
+    /// The holder, directory and session of each delegation that must be revoked before the change runs again.
+    delegations: Vec<(ClientId, InodeId, u64)>,
     names: HashMap<InodeId, Vec<wire::Name>>,
     /// How many of an inode's names each client has invalidated.
     unnamed: HashMap<InodeId, HashMap<ClientId, usize>>,
@@ -621,6 +624,15 @@ impl Claim {
         pending.collect()
     }
 
+    /// Requests the revocation of an unresponsive client's delegation.
+    pub(crate) fn revoke_delegation(&mut self, delegation: (ClientId, InodeId, u64)) {
+        self.delegations.push(delegation);
+    }
+
+    pub(crate) fn take_delegations(&mut self) -> Vec<(ClientId, InodeId, u64)> {
+        std::mem::take(&mut self.delegations)
+    }
+
     /// Records that a transaction that fenced writers has committed.
     pub(crate) fn fenced(&mut self) {
         let (mut state, now) = (self.recaller.lock(), self.recaller.clock.monotonic());
@@ -655,8 +667,8 @@ impl Claim {
 
     /// Fails if recalls are needed before the change can commit. [`Claim::settle`] performs them.
     pub(crate) fn check(&self) -> Result<(), MetaError> {
-        let is_settled =
-            self.to_recall.is_empty() && self.busy.is_none() && self.revoked.values().all(|done| *done);
+        let has_revoked = self.delegations.is_empty() && self.revoked.values().all(|done| *done);
+        let is_settled = self.to_recall.is_empty() && self.busy.is_none() && has_revoked;
         if is_settled { Ok(()) } else { Err(MetaError::Recalling) }
     }
 
