@@ -443,7 +443,7 @@ fn a_revocation_is_answered_when_all_servers_refuse_the_session() {
         bench.beat(node, 1);
     }
     assert!(fences.iter().all(|fence| bench.state.is_in_force(*fence, bench.now)));
-    let (_, next) = bench.open(Some(client), None).unwrap();
+    let (_, next) = bench.open(Some(client.0), None).unwrap();
     assert!(!bench.state.tables().ended.contains(client, next));
 }
 
