@@ -23,7 +23,7 @@ MAX_CYCLE_MODULES = {
     "control": 2,
     "control/etcd": 2,
     "fs3/chunks": 4,
-    "fs3/client": 14,
+    "fs3/client": 4,
     "fs3/csi": 4,
     "fs3/fuse": 12,
     "fs3/meta": 5,

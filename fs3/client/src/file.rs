@@ -1,13 +1,12 @@
 //! An open file: writing, making durable. Reading is in `read`.
 
+use crate::FsError;
 use crate::budget::MOST_AT_ONCE;
-use crate::cache::changes::Scope;
 use crate::data::read_pattern::ReadPattern;
 use crate::data::writeback::Source;
 use crate::hold::{Hold, SharedHold};
 use crate::inode::{Access, OpenInode};
 use crate::sparse::missing::to_wire;
-use crate::{Credentials, FsError};
 use firefly_net::Buf;
 use firefly_proto::meta::{CloseReply, CloseRequest, Inode};
 use firefly_proto::methods::meta as method;
@@ -115,7 +114,7 @@ impl File {
             ));
         }
         self.report()?;
-        let most = self.inode.state().layout().max_length();
+        let most = self.inode.state().layout.max_length();
         if offset.checked_add(len as u64).is_none_or(|end| end > most) {
             return Err(FsError::invalid(
                 ErrorKind::TooLarge,
@@ -268,7 +267,7 @@ impl File {
         if durability > Durability::Direct || access == Access::Direct || !has_space {
             if !has_space {
                 // A pending create has no chains yet.
-                self.inode.be_born().await?;
+                self.inode.flush_create().await?;
             }
             // By way of the buffer: whoever reads on this node meanwhile, to fill the kernel's cache, gets the new bytes.
             self.inode.flush_range(offset, data.len() as u64).await?;
@@ -313,7 +312,8 @@ impl File {
     /// Everything written by this client to the file is on storage, its length published, and room is kept where that was
     /// asked for.
     pub async fn fsync(&self) -> Result<(), FsError> {
-        let _hurry = self.inode.is_unborn().then(|| self.inode.shared.meta.journal.hurry());
+        let _hurry =
+            self.inode.has_pending_create().then(|| self.inode.shared.meta.delegations.journal().hurry());
         let flushed = self.inode.flush().await;
         self.report()?;
         flushed?;
@@ -332,7 +332,7 @@ impl File {
         let meta = &self.inode.shared.meta;
         // As on ext4, a sync also makes the file's last rename durable.
         if meta.cache.has_deferred(self.inode.id) {
-            meta.journal.flush_to(&self.inode.shared, meta.journal.end()).await?;
+            meta.delegations.flush_to(meta.delegations.journal().end()).await?;
         }
         self.inode.write_zeros().await
     }
@@ -341,12 +341,27 @@ impl File {
     pub async fn flush(&self) -> Result<(), FsError> {
         if self.wrote.load(Ordering::Acquire)
             || (self.writes && self.inode.has_dirty())
-            || self.inode.is_unborn()
+            || self.inode.has_pending_create()
         {
             self.fsync().await
         } else {
             self.report()
         }
+    }
+
+    /// As [`File::flush`], but it only starts the flush. A later failure is logged, and reported by
+    /// [`Fs3::sync_directories`](crate::Fs3::sync_directories).
+    pub async fn start_flush(&self) -> Result<(), FsError> {
+        self.report()?;
+        let inode = &self.inode;
+        // Without leases, other nodes would not see the data.
+        if inode.shared.leases.is_disabled() || inode.pending_zeros.bytes() > 0 {
+            return self.flush().await;
+        }
+        if self.writes && inode.has_dirty() || inode.has_pending_create() {
+            inode.shared.background_flushes.start(inode).await;
+        }
+        Ok(())
     }
 
     /// Lets a change begin that depends on the file's length. Writes beside other writers go on for a while without
@@ -407,7 +422,7 @@ impl File {
 }
 
 async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<(), FsError> {
-    inode.be_born().await?;
+    inode.flush_create().await?;
     let mut waits = writes && inode.flush_data().await;
     let session = match std::mem::replace(&mut *hold.lock().await, Hold::Ended) {
         Hold::Session(session) if session != 0 => session,
@@ -420,34 +435,26 @@ async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<
         }
         let (news, asked) = (inode.unpublished(), inode.shared.leases.stamp());
         if !inode.shared.leases.is_disabled() && (!writes || news.is_empty()) {
-            inode.shared.meta.deferred_closes.add(&inode.shared, inode.id, session);
+            inode.shared.meta.deferred_closes.add(inode.id, session);
             break;
         }
         if writes && !inode.may_commit(&news).await? {
             continue;
         }
-        let reply: Result<CloseReply, FsError> = inode
-            .shared
-            .meta
-            .change(
-                "closing a file",
-                method::CLOSE,
-                (&Credentials::ROOT, Scope::Inodes(&[inode.id])),
-                |caller| CloseRequest {
-                    caller: Some(caller),
-                    inode_id: inode.id,
-                    session,
-                    length: news.length.filter(|_| writes),
-                    mtime: news.mtime.filter(|_| writes),
-                    ctime: news.ctime,
-                    truncate_version: Some(news.truncate_version),
-                    tail: news.tail && writes,
-                    made_holes: inode.made_holes.load(Ordering::Relaxed),
-                    small: news.small().filter(|_| writes),
-                    filled: writes.then(|| to_wire(&news.filled)),
-                },
-            )
-            .await;
+        let request = |caller| CloseRequest {
+            caller: Some(caller),
+            inode_id: inode.id,
+            session,
+            length: news.length.filter(|_| writes),
+            mtime: news.mtime.filter(|_| writes),
+            ctime: news.ctime,
+            truncate_version: Some(news.truncate_version),
+            tail: news.tail && writes,
+            made_holes: inode.made_holes.load(Ordering::Relaxed),
+            small: news.small().filter(|_| writes),
+            filled: writes.then(|| to_wire(&news.filled)),
+        };
+        let reply: Result<CloseReply, FsError> = inode.change("closing a file", method::CLOSE, request).await;
         if !writes {
             return reply.map(drop);
         }

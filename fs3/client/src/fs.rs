@@ -2,31 +2,31 @@
 
 use crate::cache::Slot;
 use crate::cache::changes::Scope;
-use crate::delegation::Intent;
+use crate::connection::reply_inode;
+use crate::delegation::{Delegations, Intent};
 use crate::file::File;
 use crate::hold::Hold;
 use crate::lease::{Cache, LeaseView, ReplyKind, RequestStamp};
 use crate::options::ClientOptions;
+use crate::request::{
+    NewNode, OpenMode, SetAttr, SetTime, check_name, rename_request, setattr_request, shown,
+};
 use crate::routing::{RoutingCache, open_session};
 use crate::shared::Shared;
 use crate::stats::{ClientStats, Stats};
 use crate::transport::{self, Transport};
-use crate::{Credentials, FsError};
+use crate::{Credentials, FsError, watch};
 use firefly_net::BufMut;
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
 use firefly_types::ErrorKind;
 use futures::future::BoxFuture;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Inode number of the root directory.
 pub const ROOT: u64 = 1;
-
-/// Longest name of a directory entry, bytes.
-pub const NAME_MAX: usize = 255;
 
 /// Longest wait for the server to look through a directory that is removed with everything in it: some seconds for ten
 /// million names.
@@ -35,61 +35,6 @@ const LOOKS_THROUGH: Duration = Duration::from_secs(25);
 /// A connected client.
 pub struct Fs3 {
     pub(crate) shared: Arc<Shared>,
-}
-
-/// What to change of an inode. Absent fields stay.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct SetAttr {
-    /// Permission bits.
-    pub mode: Option<u32>,
-    /// Owner.
-    pub uid: Option<u32>,
-    /// Group.
-    pub gid: Option<u32>,
-    /// Length of a regular file.
-    pub length: Option<u64>,
-    /// Time of last access.
-    pub atime: Option<SetTime>,
-    /// Time of last modification.
-    pub mtime: Option<SetTime>,
-    /// The length is set through a descriptor that is open for writing.
-    pub opened: bool,
-}
-
-/// A time to set.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum SetTime {
-    /// The server's present.
-    Now,
-    /// This one.
-    At(Time),
-}
-
-/// What to make.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct NewNode {
-    /// Sort of inode.
-    pub kind: InodeKind,
-    /// Permission bits, before the umask.
-    pub mode: u32,
-    /// Target of a symbolic link.
-    pub symlink: Vec<u8>,
-    /// Number of a device.
-    pub rdev: u32,
-}
-
-/// How to open a file.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OpenMode {
-    /// For writing.
-    pub write: bool,
-    /// With `write`: for reading as well, so that permission to read is checked. Without `write`
-    /// it is implied.
-    pub read: bool,
-    /// To run it: permission to execute is enough.
-    pub execute: bool,
-    /// Drop the content (O_TRUNC).
-    pub truncate: bool,
 }
 
 /// A page of a directory.
@@ -103,54 +48,9 @@ pub struct Page {
     pub parent: u64,
 }
 
-pub(crate) fn inode(what: &str, inode: Option<Inode>) -> Result<Inode, FsError> {
-    inode.ok_or_else(|| FsError::protocol(&what, "the reply has no inode"))
-}
-
 /// Target of a symbolic link.
 pub fn symlink_target(inode: &Inode) -> &[u8] {
     if inode.symlink_target.is_empty() { inode.symlink.as_bytes() } else { &inode.symlink_target }
-}
-
-pub(crate) fn check_name(name: &[u8]) -> Result<(), FsError> {
-    if name.len() > NAME_MAX {
-        return Err(FsError::invalid(
-            ErrorKind::NameTooLong,
-            format!("file name too long: {} bytes, the maximum is {NAME_MAX}", name.len()),
-        ));
-    }
-    Ok(())
-}
-
-pub(crate) fn shown(name: &[u8]) -> std::borrow::Cow<'_, str> {
-    String::from_utf8_lossy(name)
-}
-
-/// Whether a directory can have an entry of this name.
-pub(crate) fn is_plain_name(name: &[u8]) -> bool {
-    !matches!(name, b"" | b"." | b"..")
-        && name.len() <= NAME_MAX
-        && !name.iter().any(|byte| matches!(byte, b'/' | 0))
-}
-
-pub(crate) fn setattr_request(caller: Caller, id: u64, change: &SetAttr) -> SetAttrRequest {
-    let at = |time: Option<SetTime>| match time {
-        Some(SetTime::At(time)) => Some(time),
-        _ => None,
-    };
-    SetAttrRequest {
-        caller: Some(caller),
-        inode_id: id,
-        mode: change.mode,
-        uid: change.uid,
-        gid: change.gid,
-        length: change.length,
-        atime: at(change.atime),
-        mtime: at(change.mtime),
-        atime_now: change.atime == Some(SetTime::Now),
-        mtime_now: change.mtime == Some(SetTime::Now),
-        opened: change.opened,
-    }
 }
 
 impl Fs3 {
@@ -189,9 +89,9 @@ impl Fs3 {
         }
         let every = options.publish_every;
         guard.disarm();
-        let shared = Arc::new(Shared::new(options, net, routing, session, stats, stop.clone()));
-        let received = shared.begin_watching().await?;
-        tokio::spawn(Shared::watch(Arc::downgrade(&shared), received, shared.listens.clone()));
+        let shared = Shared::new(options, net, routing, session, stats, stop.clone());
+        let received = watch::begin(&shared).await?;
+        tokio::spawn(watch::run(Arc::downgrade(&shared), received, shared.listens.clone()));
         tokio::spawn(Shared::publish_periodically(Arc::downgrade(&shared), every, stop));
         Ok(Arc::new(Self { shared }))
     }
@@ -200,18 +100,18 @@ impl Fs3 {
     pub async fn shutdown(&self) -> Result<(), FsError> {
         let flushed = self.shared.flush_everything().await;
         self.shared.settle_metadata().await;
-        self.shared.leave_locks().await;
+        self.shared.locks.leave().await;
         self.shared.listens.cancel();
-        self.shared.stop_watching().await;
+        self.shared.leases.leave(&self.shared.meta.connection).await;
         self.shared.stop.cancel();
         self.shared.session.close().await;
-        flushed.and(self.shared.meta.fence.sync())
+        flushed.and(self.delegations().fence().sync())
     }
 
     /// Sends and publishes everything that any file of this client holds back.
     pub async fn sync(&self) -> Result<(), FsError> {
         self.shared.flush_everything().await?;
-        self.shared.meta.fence.sync()
+        self.delegations().fence().sync()
     }
 
     /// Memory for `len` bytes to be written with [`File::write_buf`], once the client has room for them:
@@ -225,6 +125,10 @@ impl Fs3 {
         self.shared.stats.snapshot(self.shared.budget.in_use() as u64)
     }
 
+    fn delegations(&self) -> &Arc<Delegations> {
+        &self.shared.meta.delegations
+    }
+
     /// The routing table's cache.
     pub fn routing(&self) -> &RoutingCache {
         self.shared.io.routing()
@@ -233,17 +137,6 @@ impl Fs3 {
     /// Our id in the cluster.
     pub fn client_id(&self) -> u64 {
         self.shared.session.client_id
-    }
-
-    /// Attributes with what this client has written and not published.
-    pub(crate) fn view(&self, attr: Inode) -> Inode {
-        match self.shared.find(attr.inode_id) {
-            Some(open) => {
-                open.learn(&attr);
-                Inode { lease_ms: attr.lease_ms, ..open.state().view() }
-            }
-            None => attr,
-        }
     }
 
     /// To be called before a question whose answer the caller keeps: see [`Fs3::leases`].
@@ -264,19 +157,25 @@ impl Fs3 {
     /// Attributes that a server sent, as this client sees them: with what has been written to the
     /// file here and is not published yet.
     pub fn as_seen(&self, attr: Inode) -> Inode {
-        self.view(attr)
+        match self.shared.find(attr.inode_id) {
+            Some(open) => {
+                open.learn(&attr);
+                Inode { lease_ms: attr.lease_ms, ..open.state().view() }
+            }
+            None => attr,
+        }
     }
 
     /// Lets this client acknowledge namespace changes in busy directories itself, and commit them a few milliseconds
     /// later. Other clients still see each change at once. They are durable after [`Fs3::sync_directories`],
     /// [`Fs3::sync`] or [`Fs3::shutdown`], so call one of these before the process exits.
     pub fn defer_changes(&self) {
-        self.shared.defers_changes.store(true, Ordering::Relaxed);
+        self.delegations().defer_changes();
     }
 
     /// The deferred changes and closed files that a crash of this client would lose, although their calls have returned.
     pub fn uncommitted_changes(&self) -> usize {
-        self.shared.meta.journal.pending() as usize + self.shared.background_flush_count()
+        self.delegations().journal().pending() as usize + self.shared.background_flushes.count()
     }
 
     /// Limits the memory for cached attributes, directory listings and inline data, and empties that cache. The default
@@ -287,17 +186,17 @@ impl Fs3 {
 
     /// Changes attributes.
     pub async fn setattr(&self, who: &Credentials, id: u64, change: &SetAttr) -> Result<Inode, FsError> {
-        if let Some(attr) = self.shared.setattr_locally(who, id, change) {
+        if let Some(attr) = self.setattr_locally(who, id, change) {
             return Ok(attr);
         }
         let what = format!("setting attributes of inode {id}");
         let Some(length) = change.length else {
             let open = self.shared.find(id);
-            if let Some(open) = open.as_ref().filter(|open| open.is_unborn()) {
-                let hurry = self.shared.meta.journal.hurry();
-                open.be_born().await?;
+            if let Some(open) = open.as_ref().filter(|open| open.has_pending_create()) {
+                let hurry = self.delegations().journal().hurry();
+                open.flush_create().await?;
                 drop(hurry);
-                if let Some(attr) = self.shared.setattr_locally(who, id, change) {
+                if let Some(attr) = self.setattr_locally(who, id, change) {
                     return Ok(attr);
                 }
             }
@@ -326,7 +225,7 @@ impl Fs3 {
         let open = self.shared.opened(&known)?;
         let _alone = open.gate.write().await;
         open.flush().await?;
-        let most = open.state().layout().max_length();
+        let most = open.state().layout.max_length();
         if length > most {
             return Err(FsError::invalid(
                 ErrorKind::TooLarge,
@@ -337,16 +236,18 @@ impl Fs3 {
         change.mtime.get_or_insert(SetTime::Now);
         let asked = self.asking();
         let attr = open.quietly(self.send_setattr(&what, who, id, &change)).await?;
-        if self.shared.leases.is_disabled() {
-            // Servers of the first release leave the chunks to the client.
-            let before = open.state().length();
-            open.cut(before, length).await?;
-        }
         open.reset(&attr);
         open.told(&attr, asked, ReplyKind::Settled);
         // What others here were told of the file before is old, and nobody may know better soon.
         self.shared.leases.recall(id);
         Ok(Inode { lease_ms: attr.lease_ms, ..open.state().view() })
+    }
+
+    fn setattr_locally(&self, who: &Credentials, id: u64, change: &SetAttr) -> Option<Inode> {
+        match self.shared.find(id) {
+            Some(open) if open.has_pending_create() => open.amend_create(who, change),
+            open => self.delegations().setattr_locally(who, id, open.as_deref(), change),
+        }
     }
 
     async fn send_setattr(
@@ -359,7 +260,7 @@ impl Fs3 {
         let request = |caller| setattr_request(caller, id, change);
         let reply: InodeReply =
             self.shared.meta.change(what, method::SET_ATTR, (who, Scope::Inodes(&[id])), request).await?;
-        inode(what, reply.inode)
+        reply_inode(what, reply.inode)
     }
 
     async fn send_create(
@@ -376,24 +277,22 @@ impl Fs3 {
         let names = [(parent, name)];
         let scope =
             if open.truncate && !exclusive { Scope::Names(&names) } else { Scope::NewName(names[0], None) };
-        self.shared
-            .meta
-            .change(&what, method::CREATE, (who, scope), |caller| CreateRequest {
-                caller: Some(caller),
-                parent,
-                name: name.to_vec(),
-                kind: node.kind.into(),
-                mode: node.mode & !who.umask,
-                asked_mode: Some(node.mode),
-                symlink: String::from_utf8(node.symlink.clone()).unwrap_or_default(),
-                symlink_target: node.symlink.clone(),
-                rdev: node.rdev,
-                exclusive,
-                open_write: open.write,
-                open_read: open.read && !open.write,
-                truncate: open.truncate,
-            })
-            .await
+        let request = |caller| CreateRequest {
+            caller: Some(caller),
+            parent,
+            name: name.to_vec(),
+            kind: node.kind.into(),
+            mode: node.mode & !who.umask,
+            asked_mode: Some(node.mode),
+            symlink: String::from_utf8(node.symlink.clone()).unwrap_or_default(),
+            symlink_target: node.symlink.clone(),
+            rdev: node.rdev,
+            exclusive,
+            open_write: open.write,
+            open_read: open.read && !open.write,
+            truncate: open.truncate,
+        };
+        self.shared.meta.change(&what, method::CREATE, (who, scope), request).await
     }
 
     /// Makes an inode of any kind; fails if the name exists.
@@ -404,12 +303,12 @@ impl Fs3 {
         name: &[u8],
         node: &NewNode,
     ) -> Result<Inode, FsError> {
-        let locally = || self.shared.make_locally(who, (parent, name), node);
-        if let Some(attr) = self.shared.defer((parent, &[name]), Intent::Create, locally).await {
+        let locally = || self.delegations().make_locally(who, (parent, name), node);
+        if let Some(attr) = self.delegations().defer((parent, &[name]), Intent::Create, locally).await {
             return Ok(attr);
         }
         let reply = self.send_create(who, parent, name, node, true, OpenMode::default()).await?;
-        inode("creating", reply.inode)
+        reply_inode("creating", reply.inode)
     }
 
     /// Makes a directory.
@@ -446,8 +345,8 @@ impl Fs3 {
         exclusive: bool,
         open: OpenMode,
     ) -> Result<(Inode, File), FsError> {
-        let locally = || self.shared.create_locally(who, (parent, name), mode, open);
-        if let Some(created) = self.shared.defer((parent, &[name]), Intent::Create, locally).await {
+        let locally = || self.create_locally(who, (parent, name), mode, open);
+        if let Some(created) = self.delegations().defer((parent, &[name]), Intent::Create, locally).await {
             return Ok(created);
         }
         let node = NewNode { kind: InodeKind::File, mode, ..NewNode::default() };
@@ -455,7 +354,7 @@ impl Fs3 {
         // A session also for reading: a file that is removed meanwhile stays readable.
         let wanted = OpenMode { read: true, ..open };
         let reply = self.send_create(who, parent, name, &node, exclusive, wanted).await?;
-        let attr = inode("creating", reply.inode)?;
+        let attr = reply_inode("creating", reply.inode)?;
         if attr.kind() != InodeKind::File {
             let kind = match attr.kind() {
                 InodeKind::Directory => ErrorKind::IsDirectory,
@@ -465,9 +364,6 @@ impl Fs3 {
                 kind,
                 format!("{:?} exists and is not a regular file", shown(name)),
             ));
-        }
-        if !reply.created && open.truncate && !reply.truncated {
-            self.setattr(who, attr.inode_id, &SetAttr { length: Some(0), ..SetAttr::default() }).await?;
         }
         let file = File::new(self.shared.opened(&attr)?, Hold::Session(reply.session), open.write);
         let is_new = reply.created || reply.truncated;
@@ -485,15 +381,26 @@ impl Fs3 {
         mode: u32,
         open: OpenMode,
     ) -> Option<(Inode, File)> {
-        let created = self.shared.create_locally(who, (parent, name), mode, open);
+        let created = self.create_locally(who, (parent, name), mode, open);
         self.count_unless(created.is_some(), parent, Intent::Create);
         created
     }
 
+    fn create_locally(
+        &self,
+        who: &Credentials,
+        name: (u64, &[u8]),
+        mode: u32,
+        open: OpenMode,
+    ) -> Option<(Inode, File)> {
+        let handle = |inode, session| File::new(inode, Hold::Session(session), open.write);
+        self.delegations().create_locally(who, name, mode, |attr| self.shared.opened(attr).ok(), handle)
+    }
+
     /// Counts a change towards a delegation, unless the request that follows will.
     fn count_unless(&self, is_deferred: bool, dir: u64, intent: Intent) {
-        if !is_deferred && !self.shared.defers_changes.load(Ordering::Relaxed) {
-            self.shared.meta.delegations.count(&self.shared, dir, intent);
+        if !is_deferred && !self.delegations().defers_changes() {
+            self.delegations().count(dir, intent);
         }
     }
 
@@ -554,18 +461,18 @@ impl Fs3 {
             if let Err(error) = open.flush().await {
                 tracing::debug!(inode = id, %error, "cannot flush buffered writes; they are about to be discarded");
             }
-            if open.is_unborn() {
+            if open.has_pending_create() {
                 open.publish().await?;
             }
             let _one = open.publishing.lock().await;
             let reply = open.quietly(send()).await?;
-            let attr = inode(&what, reply.inode)?;
+            let attr = reply_inode(&what, reply.inode)?;
             open.reset(&attr);
             open.told(&attr, asked, ReplyKind::Settled);
             return Ok((attr, File::new(open.clone(), Hold::Session(reply.session), mode.write)));
         }
         let reply = send().await?;
-        let attr = inode(&what, reply.inode)?;
+        let attr = reply_inode(&what, reply.inode)?;
         let hold = if brief && reply.session == 0 { Hold::Brief } else { Hold::Session(reply.session) };
         let file = File::new(self.shared.opened(&attr)?, hold, mode.write);
         file.inode.told(&attr, asked, ReplyKind::of_open(mode.truncate, mode.write));
@@ -581,20 +488,18 @@ impl Fs3 {
         check_name(name)?;
         let what = format!("linking inode {id} as {:?}", shown(name));
         self.shared.finish_background_flushes(Some(id)).await?;
-        let reply: InodeReply = self
-            .shared
-            .meta
-            .change(&what, method::LINK, (who, Scope::NewName((parent, name), Some(id))), |caller| {
-                LinkRequest { caller: Some(caller), inode_id: id, parent, name: name.to_vec() }
-            })
-            .await?;
-        Ok(self.view(inode(&what, reply.inode)?))
+        let request =
+            |caller| LinkRequest { caller: Some(caller), inode_id: id, parent, name: name.to_vec() };
+        let scope = Scope::NewName((parent, name), Some(id));
+        let reply: InodeReply = self.shared.meta.change(&what, method::LINK, (who, scope), request).await?;
+        Ok(self.as_seen(reply_inode(&what, reply.inode)?))
     }
 
     /// Removes a name of something that is no directory, where the caller knows that it is there and may be removed: the
     /// kernel does. False: it is to be removed by [`Fs3::unlink`], which waits for the server.
     pub fn unlink_seen(&self, parent: u64, name: &[u8]) -> bool {
-        let is_removed = self.shared.unlink_locally(&Credentials::ROOT, (parent, name), false).is_some();
+        let is_removed =
+            self.delegations().unlink_locally(&Credentials::ROOT, (parent, name), false).is_some();
         self.count_unless(is_removed, parent, Intent::Remove);
         is_removed
     }
@@ -603,21 +508,21 @@ impl Fs3 {
     /// `relatime`.
     pub fn accessed(&self, attr: &Inode) {
         if !self.shared.leases.is_disabled() {
-            self.shared.meta.atimes.record(attr);
+            self.shared.atimes.record(attr);
         }
     }
 
     /// Waits until every name that was removed is gone durably.
     pub async fn sync_names(&self) {
-        while self.shared.meta.flush_deferred().await.is_err() {}
+        while self.delegations().flush().await.is_err() {}
     }
 
     /// Makes all namespace changes durable, and the data of files that were closed without waiting. Fails once for
     /// those that were lost since the last call. That ends the refusal of changes which follows a loss.
     pub async fn sync_directories(&self) -> Result<(), FsError> {
-        self.shared.meta.flush_deferred().await?;
+        self.delegations().flush().await?;
         self.shared.finish_background_flushes(None).await?;
-        self.shared.meta.fence.sync()
+        self.delegations().fence().sync()
     }
 
     /// Removes a directory with everything in it, in one step as far as its name goes; the room comes back later. Returns how
@@ -644,20 +549,16 @@ impl Fs3 {
     ) -> Result<(), FsError> {
         check_name(name)?;
         if directory {
-            self.shared.meta.delegations.lock().count_removal();
+            self.delegations().count_removal();
         }
-        let locally = || self.shared.unlink_locally(who, (parent, name), directory);
-        if self.shared.defer((parent, &[name]), Intent::Remove, locally).await.is_some() {
+        let locally = || self.delegations().unlink_locally(who, (parent, name), directory);
+        if self.delegations().defer((parent, &[name]), Intent::Remove, locally).await.is_some() {
             return Ok(());
         }
         let what = format!("removing {:?}", shown(name));
-        let _: UnlinkReply =
-            self.shared
-                .meta
-                .change(&what, method::UNLINK, (who, Scope::Names(&[(parent, name)])), |caller| {
-                    UnlinkRequest { caller: Some(caller), parent, name: name.to_vec(), directory }
-                })
-                .await?;
+        let request = |caller| UnlinkRequest { caller: Some(caller), parent, name: name.to_vec(), directory };
+        let scope = Scope::Names(&[(parent, name)]);
+        let UnlinkReply {} = self.shared.meta.change(&what, method::UNLINK, (who, scope), request).await?;
         Ok(())
     }
 
@@ -678,7 +579,8 @@ impl Fs3 {
             _ => None,
         };
         self.shared.finish_background_flushes(source).await?;
-        let locally = || self.shared.rename_locally(who, (parent, name), (new_parent, new_name), flags);
+        let locally =
+            || self.delegations().rename_locally(who, (parent, name), (new_parent, new_name), flags);
         let names = [name, new_name];
         let dirs: &[_] = match parent == new_parent {
             true => &[(parent, &names[..])],
@@ -687,99 +589,13 @@ impl Fs3 {
             false => &[(parent, &names[..1]), (new_parent, &names[1..])],
         };
         for dir in dirs {
-            if self.shared.defer(*dir, Intent::Create, locally).await.is_some() {
+            if self.delegations().defer(*dir, Intent::Create, locally).await.is_some() {
                 return Ok(());
             }
         }
-        let _: RenameReply = self
-            .shared
-            .meta
-            .change(
-                &what,
-                method::RENAME,
-                (who, Scope::Names(&[(parent, name), (new_parent, new_name)])),
-                |caller| RenameRequest {
-                    caller: Some(caller),
-                    parent,
-                    name: name.to_vec(),
-                    new_parent,
-                    new_name: new_name.to_vec(),
-                    flags,
-                },
-            )
-            .await?;
-        Ok(())
-    }
-
-    /// Sets an extended attribute; `flags` are XATTR_CREATE 1, XATTR_REPLACE 2.
-    pub async fn setxattr(
-        &self,
-        who: &Credentials,
-        id: u64,
-        name: &[u8],
-        value: &[u8],
-        flags: u32,
-    ) -> Result<(), FsError> {
-        self.shared.meta.delegations.invalidate_defaults(id);
-        let _: XattrReply = self
-            .shared
-            .meta
-            .change(
-                "setting an extended attribute",
-                method::SET_XATTR,
-                (who, Scope::Inodes(&[id])),
-                |caller| SetXattrRequest {
-                    caller: Some(caller),
-                    inode_id: id,
-                    name: name.to_vec(),
-                    value: value.to_vec(),
-                    flags,
-                },
-            )
-            .await?;
-        Ok(())
-    }
-
-    /// Value of an extended attribute.
-    pub async fn getxattr(&self, who: &Credentials, id: u64, name: &[u8]) -> Result<Vec<u8>, FsError> {
-        let reply: GetXattrReply = self
-            .shared
-            .meta
-            .ask("reading an extended attribute", method::GET_XATTR, who, |caller| GetXattrRequest {
-                caller: Some(caller),
-                inode_id: id,
-                name: name.to_vec(),
-            })
-            .await?;
-        Ok(reply.value)
-    }
-
-    /// Names of the extended attributes.
-    pub async fn listxattr(&self, who: &Credentials, id: u64) -> Result<Vec<Vec<u8>>, FsError> {
-        let reply: ListXattrReply = self
-            .shared
-            .meta
-            .ask("listing extended attributes", method::LIST_XATTR, who, |caller| ListXattrRequest {
-                caller: Some(caller),
-                inode_id: id,
-            })
-            .await?;
-        Ok(reply.names)
-    }
-
-    /// Removes an extended attribute.
-    pub async fn removexattr(&self, who: &Credentials, id: u64, name: &[u8]) -> Result<(), FsError> {
-        self.shared.meta.delegations.invalidate_defaults(id);
-        let _: XattrReply = self
-            .shared
-            .meta
-            .change(
-                "removing an extended attribute",
-                method::REMOVE_XATTR,
-                (who, Scope::Inodes(&[id])),
-                |caller| RemoveXattrRequest { caller: Some(caller), inode_id: id, name: name.to_vec() },
-            )
-            .await?;
+        let request = |caller| rename_request(caller, (parent, name), (new_parent, new_name), flags);
+        let scope = Scope::Names(&[(parent, name), (new_parent, new_name)]);
+        let RenameReply {} = self.shared.meta.change(&what, method::RENAME, (who, scope), request).await?;
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use crate::locks::LocksState;
 use crate::routing::{RoutingCache, keep_session};
 use crate::shared::Shared;
 use crate::stats::Stats;
-use crate::{File, Fs3, FsError, Inode, LockSession};
+use crate::{File, Fs3, FsError, Inode, LockSession, watch};
 use firefly_types::ErrorKind;
 use prost::Message;
 use std::mem::ManuallyDrop;
@@ -64,10 +64,6 @@ struct Failure {
     is_reported: bool,
 }
 
-pub(crate) fn malformed(what: &str) -> FsError {
-    FsError::protocol(&"handover state of the previous client", what)
-}
-
 impl Fs3 {
     /// Whether the metadata server grants and recalls leases. A handover requires that.
     pub fn has_leases(&self) -> bool {
@@ -90,16 +86,19 @@ impl Fs3 {
     /// while the guard exists.
     pub fn quiesce(&self) -> Option<Quiesced> {
         let shared = &self.shared;
-        let gate = shared.meta.gate.clone().try_write_owned().ok()?;
+        let gate = shared.meta.connection.gate.clone().try_write_owned().ok()?;
         let is_flushed =
             shared.all_open().iter().all(|open| !open.has_dirty() && open.pending_zeros.bytes() == 0);
-        if !shared.meta.delegations.is_empty() || shared.meta.journal.pending() > 0 || !is_flushed {
+        if !shared.meta.delegations.is_empty()
+            || shared.meta.delegations.journal().pending() > 0
+            || !is_flushed
+        {
             return None;
         }
         let state = ClientState {
             client_id: shared.session.client_id,
             epoch: shared.session.epoch(),
-            meta_lanes: shared.meta.lanes.state()?,
+            meta_lanes: shared.meta.connection.lanes.state()?,
             update_lanes: shared.io.lanes.state()?,
             locks: shared.locks.export()?,
             leased: shared.leases.all_held(),
@@ -117,14 +116,14 @@ impl Fs3 {
     /// Builds a client, with this one's cluster and options, that continues a quiesced client of
     /// another process.
     pub async fn successor(&self, state: &ClientState) -> Result<Successor, FsError> {
-        let (options, net) = (self.shared.options.clone(), self.shared.meta.net.clone());
+        let (options, net) = (self.shared.options.clone(), self.shared.meta.connection.net.clone());
         let (stop, stats) = (CancellationToken::new(), Arc::new(Stats::default()));
         let guard = stop.clone().drop_guard();
         let routing = RoutingCache::start(net.manager(), stats.clone(), stop.clone()).await?;
         let session = self.shared.session.take_over(state.client_id, state.epoch);
-        let shared = Arc::new(Shared::new(options, net, routing, session, stats, guard.disarm()));
-        let gate = ManuallyDrop::new(shared.meta.gate.clone().write_owned().await);
-        shared.meta.lanes.continue_from(&state.meta_lanes)?;
+        let shared = Shared::new(options, net, routing, session, stats, guard.disarm());
+        let gate = ManuallyDrop::new(shared.meta.connection.gate.clone().write_owned().await);
+        shared.meta.connection.lanes.continue_from(&state.meta_lanes)?;
         shared.io.lanes.continue_from(&state.update_lanes)?;
         shared.locks.continue_from(&state.locks)?;
         shared.leases.inherit(&state.leased);
@@ -203,18 +202,18 @@ impl Successor {
         drop(ManuallyDrop::into_inner(self.gate));
         let shared = self.fs.shared.clone();
         keep_session(shared.session.clone(), shared.io.routing().clone(), shared.stop.clone());
-        shared.keep_inherited_locks();
+        shared.locks.keep_inherited();
         let (weak, every) = (Arc::downgrade(&shared), shared.options.publish_every);
         tokio::spawn(Shared::publish_periodically(weak.clone(), every, shared.stop.clone()));
         tokio::spawn(async move {
-            if let Err(error) = shared.begin_watching().await {
+            if let Err(error) = watch::begin(&shared).await {
                 tracing::debug!(%error, "cannot poll for lease recalls yet");
             }
             let listens = shared.listens.clone();
             drop(shared);
             // Treat the server as a new leader, which it may be: it learns of the inherited leases
             // and repeats unacknowledged recalls.
-            Shared::watch(weak, 0, listens).await;
+            watch::run(weak, 0, listens).await;
         });
     }
 }

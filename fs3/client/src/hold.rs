@@ -11,9 +11,10 @@ use crate::metaio::MetaIo;
 use crate::parallel::all;
 use firefly_proto::meta::{OpenReply, OpenRequest};
 use firefly_proto::methods::meta as method;
+use firefly_types::lock;
 use futures::FutureExt;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -43,20 +44,16 @@ struct Reader {
 pub(crate) struct Readers(Mutex<VecDeque<Reader>>);
 
 impl Readers {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Reader>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A file was opened without a session.
     pub(crate) fn add(&self, inode: u64, hold: &SharedHold) {
-        self.lock().push_back(Reader { since: Instant::now(), inode, hold: Arc::downgrade(hold) });
+        lock(&self.0).push_back(Reader { since: Instant::now(), inode, hold: Arc::downgrade(hold) });
     }
 
     /// Opens sessions for the handles that have been open for `age`.
     pub(crate) async fn hold(&self, meta: &MetaIo, age: Duration) {
         let mut due = Vec::new();
         {
-            let mut readers = self.lock();
+            let mut readers = lock(&self.0);
             while readers.front().is_some_and(|reader| reader.since.elapsed() >= age) {
                 due.extend(readers.pop_front().and_then(|r| Some((r.inode, r.hold.upgrade()?))));
             }

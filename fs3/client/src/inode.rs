@@ -7,24 +7,22 @@
 //! The length that is published never covers bytes that are not on storage: others would read zeros in their place.
 
 use crate::cache::changes::Scope;
+use crate::connection::reply_inode;
 use crate::data::state::{DirtyAttrs, State};
-use crate::delegation::deferred::PendingCreate;
 use crate::lease::{Lease, ReplyKind, RequestStamp};
 use crate::shared::Shared;
 use crate::sparse::fallocate::PendingZeros;
 use crate::sparse::missing::to_wire;
 use crate::{Credentials, FsError};
-use firefly_proto::meta::{Chunks, GetAttrRequest, HoldRequest, Inode, InodeReply, SyncRequest};
+use firefly_proto::meta::{Caller, Chunks, GetAttrRequest, HoldRequest, Inode, InodeReply, SyncRequest};
 use firefly_proto::methods::meta as method;
-use firefly_types::ErrorKind;
+use firefly_types::{ErrorKind, lock};
 use fs3_core::target::payload_crc;
 use futures::future::BoxFuture;
+use prost::Message;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, RwLock, RwLockReadGuard};
-
-/// A file whose create is pending buffers this much before it needs its chains.
-const MAX_PENDING_BYTES: u64 = 1 << 20;
 
 pub(crate) struct OpenInode {
     pub(crate) id: u64,
@@ -77,7 +75,7 @@ impl OpenInode {
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     pub(crate) fn has_dirty(&self) -> bool {
@@ -148,7 +146,7 @@ impl OpenInode {
             }
             // A recall waits for the gate, and the server may hold this question until it is answered.
             drop(gate);
-            if self.is_unborn() {
+            if self.has_pending_create() {
                 // This client was silent for a while: only the server knows whether the name is still free.
                 self.publish().await?;
                 continue;
@@ -170,10 +168,24 @@ impl OpenInode {
         }
     }
 
+    /// Sends a change of this file. The server has checked the permissions when the file was opened.
+    pub(crate) async fn change<Q: Message, R: Message + Default>(
+        &self,
+        what: &str,
+        method: u16,
+        request: impl Fn(Caller) -> Q + Sync,
+    ) -> Result<R, FsError> {
+        self.shared.meta.change(what, method, (&Credentials::ROOT, Scope::Inodes(&[self.id])), request).await
+    }
+
+    async fn fetch_attr(&self, wanted: GetAttrRequest) -> Result<Inode, FsError> {
+        self.shared.meta.cache.fetch_attr(&self.shared.meta.connection, wanted).await
+    }
+
     /// The attributes once nobody is truncating the file. The caller does not hold the gate.
     pub(crate) async fn settled_attributes(&self, read_only: bool) -> Result<Inode, FsError> {
         let wanted = GetAttrRequest { inode_id: self.id, settled: true, read_only, ..Default::default() };
-        self.shared.fetch_attr_with(wanted).await.map_err(|error| match error.kind() {
+        self.fetch_attr(wanted).await.map_err(|error| match error.kind() {
             // As long as the server counts on this client, it keeps what is open here.
             ErrorKind::NotFound => FsError::invalid(
                 ErrorKind::Stale,
@@ -195,13 +207,8 @@ impl OpenInode {
         if state.is_on_chains() {
             return state.is_own(offset, end);
         }
-        if state.stays_inline(offset, end, self.shared.leases.max_inline_bytes()) {
-            return true;
-        }
-        // The data follow the create when the file is closed, so that no write waits for a commit.
-        let may_wait = state.pending_create.is_some() && offset <= state.length() && end <= MAX_PENDING_BYTES;
-        state.goes_to_chains |= may_wait && state.commits.0 == 0;
-        may_wait && state.goes_to_chains
+        state.stays_inline(offset, end, self.shared.leases.max_inline_bytes())
+            || state.waits_for_create(offset, end)
     }
 
     /// Another client is about to change the file: waits for what is on its way here, publishes it and forgets.
@@ -243,12 +250,13 @@ impl OpenInode {
     /// Does `work` on a file that others write, too, while the meta server keeps them away. The caller holds the gate exclusively.
     pub(crate) async fn held<T>(&self, work: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
         self.flush().await?;
-        let (what, root) = ("acquiring exclusive access to a file", Credentials::ROOT);
+        let what = "acquiring exclusive access to a file";
         let serial = self.shared.hold_serials.fetch_add(1, Ordering::Relaxed);
         let ask = |caller| HoldRequest { caller: Some(caller), inode_id: self.id, serial };
-        let reply: InodeReply = self.quietly(self.shared.meta.ask(what, method::HOLD, &root, ask)).await?;
+        let reply: InodeReply =
+            self.quietly(self.shared.meta.connection.ask(what, method::HOLD, ask)).await?;
         let done = async {
-            self.learn(&reply.inode.ok_or_else(|| FsError::protocol(&what, "the reply has no inode"))?);
+            self.learn(&reply_inode(what, reply.inode)?);
             // As whoever holds a file finds it.
             self.state().goes_to_chains = true;
             work.await
@@ -300,20 +308,6 @@ impl OpenInode {
         self.shared.budget.give(dropped);
     }
 
-    /// Has the meta server make the file if it does not know it.
-    pub(crate) async fn be_born(&self) -> Result<(), FsError> {
-        if self.is_unborn() { self.flush().await } else { Ok(()) }
-    }
-
-    pub(crate) fn is_unborn(&self) -> bool {
-        self.state().pending_create.is_some()
-    }
-
-    /// Commits the create if it is pending, but not data that belong on the chains.
-    pub(crate) async fn commit_create(&self) -> Result<(), FsError> {
-        if self.is_unborn() { self.publish().await } else { Ok(()) }
-    }
-
     /// Publishes length and modification time if they changed.
     pub(crate) async fn publish(&self) -> Result<(), FsError> {
         self.publish_and(None).await
@@ -339,29 +333,22 @@ impl OpenInode {
         }
         loop {
             self.have_small().await?;
-            let (mut news, pending_create, number) = {
+            let (pending, number) = {
+                let mut state = self.state();
                 // First, so that no write relies on the create having no inline data.
-                self.state().commits.0 += 1;
-                let news = self.unpublished();
-                let state = self.state();
-                (news, state.pending_create.clone(), state.commits.0)
+                state.lifecycle.begin_commit();
+                state.commits.0 += 1;
+                (state.lifecycle.pending().cloned(), state.commits.0)
             };
-            if news.is_empty() && pending_create.is_none() && release.is_none() {
+            let news = self.unpublished();
+            if let Some(pending) = pending {
+                self.finish_create(&pending, news, may_stage).await?;
+                continue;
+            }
+            if news.is_empty() && release.is_none() {
                 return Ok(());
             }
             let asked = self.shared.leases.stamp();
-            if let Some(pending_create) = pending_create {
-                let is_staged = match self.send_create(&pending_create, &mut news, may_stage).await {
-                    Ok((attr, is_staged)) => {
-                        self.published(Some(&attr), &news, asked)?;
-                        self.shared.meta.cache.insert_created(attr);
-                        is_staged
-                    }
-                    Err(error) => self.create_failed(&pending_create, error).await.map(|()| false)?,
-                };
-                self.born(&pending_create, is_staged.then_some(news.serial));
-                continue;
-            }
             if !self.may_commit(&news).await? {
                 continue;
             }
@@ -369,30 +356,23 @@ impl OpenInode {
             if is_only_time && release.is_none() && self.state().awaits_first_write() {
                 return Ok(());
             }
-            let reply: Result<InodeReply, FsError> = self
-                .shared
-                .meta
-                .change(
-                    "committing a file's size",
-                    method::SYNC,
-                    (&Credentials::ROOT, Scope::Inodes(&[self.id])),
-                    |caller| SyncRequest {
-                        caller: Some(caller),
-                        inode_id: self.id,
-                        length: news.length,
-                        mtime: news.mtime,
-                        ctime: news.ctime,
-                        truncate_version: Some(news.truncate_version),
-                        tail: news.tail,
-                        release: release.is_some(),
-                        hold_serial: release.unwrap_or_default(),
-                        made_holes: self.made_holes.load(Ordering::Relaxed),
-                        small: news.small(),
-                        filled: Some(to_wire(&news.filled)),
-                        punched: None,
-                    },
-                )
-                .await;
+            let request = |caller| SyncRequest {
+                caller: Some(caller),
+                inode_id: self.id,
+                length: news.length,
+                mtime: news.mtime,
+                ctime: news.ctime,
+                truncate_version: Some(news.truncate_version),
+                tail: news.tail,
+                release: release.is_some(),
+                hold_serial: release.unwrap_or_default(),
+                made_holes: self.made_holes.load(Ordering::Relaxed),
+                small: news.small(),
+                filled: Some(to_wire(&news.filled)),
+                punched: None,
+            };
+            let reply: Result<InodeReply, FsError> =
+                self.change("committing a file's size", method::SYNC, request).await;
             let reply = reply.inspect_err(|error| self.refused(&news, error))?;
             if self.published(reply.inode.as_ref(), &news, asked)? {
                 self.state().commits.1 = number;
@@ -405,57 +385,6 @@ impl OpenInode {
     pub(crate) async fn may_commit(&self, dirty: &DirtyAttrs) -> Result<bool, FsError> {
         self.pass_barrier().await?;
         Ok(self.state().truncate_epoch == dirty.truncate_epoch)
-    }
-
-    /// Handles a failure of the deferred create. `Ok`: the file exists, because an earlier request got through.
-    ///
-    /// A refusal is final. Creating the file later, when the name is free again, would let two exclusive creates succeed.
-    async fn create_failed(&self, pending_create: &PendingCreate, error: FsError) -> Result<(), FsError> {
-        use ErrorKind::*;
-        if !matches!(
-            error.kind(),
-            AlreadyExists
-                | InvalidArgument
-                | NotFound
-                | AccessDenied
-                | PermissionDenied
-                | QuotaExceeded
-                | NoSpace
-        ) {
-            return Err(error);
-        }
-        match self.shared.fetch_attr(self.id, false).await {
-            Ok(attr) => {
-                self.learn(&attr);
-                return Ok(());
-            }
-            Err(missing) if missing.kind() == NotFound => {}
-            Err(other) => return Err(other),
-        }
-        // Only servers of 0.2.0 refuse for quota or space. The other errors would make no sense from `write` or `close`.
-        let kind = if matches!(error.kind(), QuotaExceeded | NoSpace) { error.kind() } else { Internal };
-        let name = String::from_utf8_lossy(&pending_create.name);
-        let lost = FsError::invalid(
-            kind,
-            format!("the deferred create of {name:?} failed, and its data are lost: {error}"),
-        );
-        self.born(pending_create, None);
-        self.discard_writes(None, lost.clone());
-        Err(lost)
-    }
-
-    /// The create is no longer pending. `staged`: it has committed the write buffer as of this serial.
-    fn born(&self, pending_create: &PendingCreate, staged: Option<u64>) {
-        let mut state = self.state();
-        // Not earlier: reads use only the buffer while the create is pending.
-        if staged == Some(state.dirty_serial) {
-            self.shared.budget.give(state.drop_unsent());
-        }
-        state.pending_create = None;
-        state.lease.end_unlimited();
-        drop(state);
-        self.shared.meta.delegations.remove_pending_create(self.id);
-        self.shared.reservations.end_create(pending_create);
     }
 
     /// The meta server has not taken `news`. If it does not want the data of this file, they go to the chains.
@@ -483,11 +412,19 @@ impl OpenInode {
 
     /// Asks for the data that lie with the file's inode.
     pub(crate) async fn fetch_small(&self) -> Result<(), FsError> {
-        if self.prefetch_inline_data().await? {
-            return Ok(());
+        let (meta, known) = (&self.shared.meta, self.state().attr.clone());
+        if meta.cache.inline_data(self.id, known.version).is_some()
+            || meta.cache.prefetch_inline_data(&meta.connection, self.id).await?
+        {
+            let small = meta.cache.inline_data(self.id, known.version);
+            let mut state = self.state();
+            state.update_inline(&Inode { small, ..known });
+            if state.committed_inline().is_some() {
+                return Ok(());
+            }
         }
         let wanted = GetAttrRequest { inode_id: self.id, with_small: true, ..GetAttrRequest::default() };
-        let attr = self.shared.fetch_attr_with(wanted).await?;
+        let attr = self.fetch_attr(wanted).await?;
         if attr.is_small && attr.small.is_none() {
             let denied = format!(
                 "cannot read inode {}: this client's access key has no read permission; check the file's mode and owner",
@@ -517,7 +454,7 @@ impl OpenInode {
             state.goes_to_chains
         };
         // The meta server names the chains.
-        if may_go && self.is_unborn() {
+        if may_go && self.has_pending_create() {
             self.publish().await?;
         }
         Ok(may_go)
@@ -546,7 +483,7 @@ impl OpenInode {
             let asked = self.shared.leases.stamp();
             let wanted =
                 GetAttrRequest { inode_id: self.id, settled: true, on_chains, own, ..Default::default() };
-            let attr = self.quietly(self.shared.fetch_attr_with(wanted)).await?;
+            let attr = self.quietly(self.fetch_attr(wanted)).await?;
             self.told(&attr, asked, ReplyKind::Settled);
         }
     }
@@ -646,28 +583,13 @@ impl OpenInode {
         };
         if waits || !is_known { self.flush().await } else { Ok(()) }
     }
-
-    /// Cuts the file's chunks down to `length` on storage. The caller holds the gate exclusively
-    /// and has flushed.
-    pub(crate) async fn cut(&self, from: u64, length: u64) -> Result<(), FsError> {
-        let (layout, data) = {
-            let state = self.state();
-            let first = state.chunk(0);
-            (state.layout.clone(), (first.data, first.generation))
-        };
-        self.shared.io.cut(data, &layout, length, from).await
-    }
 }
 
 impl Drop for OpenInode {
     fn drop(&mut self) {
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
-        if let Some(pending_create) = state.pending_create.take() {
-            // Later steps of the journal would wait for it forever.
-            let abandoned = (pending_create.position, tokio::sync::oneshot::channel().0);
-            self.shared.meta.journal.close_create(&self.shared, abandoned, |_| {});
-            self.shared.meta.delegations.remove_pending_create(self.id);
-            self.shared.reservations.end_create(&pending_create);
+        if let Some(pending) = state.lifecycle.pending() {
+            self.shared.meta.delegations.abandon_create(self.id, pending);
         }
         let lost: usize = state.chunks.values().map(|c| c.dirty.bytes()).sum();
         if lost > 0 {

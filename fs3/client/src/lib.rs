@@ -16,15 +16,23 @@
 //! * What one client was told of an inode holds until its lease ends or the meta server recalls it, which it does
 //!   before another client's change commits: after that change has returned, every look sees it.
 //!
-//! Layers, lower ones first: [`fs3_chunks`] (chunk I/O) and `metaio` (one request with its retries) → `cache`, `journal`,
-//! `delegation`, `deferred_close` and `atime` (metadata) → `extents`, `blocks`, `torn_reads`, `state`, `inode` (buffers of one
-//! file) → `file`, `read`, `lookup`, `deferred`, `fs`, `path`, `handover`.
+//! Layers, lower ones first:
+//!
+//! 1. [`fs3_chunks`] (chunk I/O) and `connection` (metadata requests).
+//! 2. The mechanisms, which know neither the client nor its open files: `access`, `cache`, `lease`, `capacity`, `locks` and
+//!    `delegation`. `metaio` orders requests with the cache and the deferred changes.
+//! 3. Open files: `inode`, `data` and `sparse`. `shared` owns them and the mechanisms.
+//! 4. `watch` (recalls), and the public operations: `file`, `read`, `fs`, `ops`, `maintenance`, `handover` and `path`.
 
+mod access;
 mod blocks;
 mod budget;
 mod cache;
 mod capacity;
+mod clock;
+mod connection;
 mod data;
+mod deferred_close;
 mod delegation;
 mod eager;
 mod extents;
@@ -40,18 +48,21 @@ mod metaio;
 mod ops;
 pub mod path;
 mod read;
+mod request;
 mod shared;
 mod sparse;
+mod watch;
 
 use fs3_chunks::{chunkio, coding, lanes, options, parallel, retry, stats};
 
+pub use access::Credentials;
 pub use capacity::space::StatFs;
 pub use delegation::fence::CallingThread;
 #[doc(hidden)]
 pub use eager::spawn_eagerly;
 pub use file::{Durability, File};
 pub use firefly_proto::meta::{Entry, Inode, InodeKind, Name, Quota, Time};
-pub use fs::{Fs3, NAME_MAX, NewNode, OpenMode, Page, ROOT, SetAttr, SetTime, symlink_target};
+pub use fs::{Fs3, Page, ROOT, symlink_target};
 pub use fs3_chunks::{COPY_DEADLINE, ChunkClient, ClientOptions, ClientStats, FsError, RemovedFiles};
 pub use fs3_chunks::{attempt, routing, transport};
 pub use handover::{ClientState, FileState, Quiesced, Successor};
@@ -60,7 +71,7 @@ pub use locks::{FileLock, LockError, LockFamily, LockMode, LockOwner, LockRange,
 pub use maintenance::fsck;
 pub use maintenance::orphans::Orphan;
 pub use maintenance::trash::Trash;
-pub use metaio::Credentials;
 pub use ops::clone::Cloned;
 pub use read::{Data, FileRange};
+pub use request::{NAME_MAX, NewNode, OpenMode, SetAttr, SetTime};
 pub use sparse::missing::hole_map;

@@ -112,7 +112,7 @@ impl File {
         }
         let len = (len.min(MOST_READ) as u64).min(length - offset) as usize;
         let end = offset + len as u64;
-        let pieces: Vec<Piece> = state.layout().pieces(offset, len as u64)?.collect();
+        let pieces: Vec<Piece> = state.layout.pieces(offset, len as u64)?.collect();
         let mut patches = state.patches(&pieces);
         let place = match state.committed_inline() {
             _ if state.is_on_chains() => Place::Chains,
@@ -137,7 +137,7 @@ impl File {
             data: state.data(),
             shares: state.shares.clone(),
             codings: state.codings.clone(),
-            layout: state.layout().clone(),
+            layout: state.layout.clone(),
             blocks: Vec::new(),
             ahead: Vec::new(),
             place,

@@ -2,13 +2,17 @@
 
 use crate::FsError;
 use crate::budget::Budget;
+use crate::cache::MetaCache;
 use crate::capacity::reservations::Reservations;
 use crate::capacity::space::SpaceCache;
 use crate::capacity::space_grant::SpaceGrant;
 use crate::chunkio::ChunkIo;
-use crate::data::background_flush::MAX_BACKGROUND_FLUSHES;
-use crate::delegation::IDLE_TIMEOUT;
+use crate::connection::Connection;
+use crate::data::atime::PendingAtimes;
+use crate::data::background_flush::BackgroundFlushes;
+use crate::deferred_close::DeferredCloses;
 use crate::delegation::staging::Slots;
+use crate::delegation::{Delegations, IDLE_TIMEOUT};
 use crate::hold::Readers;
 use crate::inode::OpenInode;
 use crate::lease::Leases;
@@ -22,11 +26,9 @@ use firefly_control::Session;
 use firefly_proto::meta::{Inode, QuotaRecall};
 use firefly_types::lock;
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::Ordering;
-use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::Duration;
-use std::time::UNIX_EPOCH;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -41,16 +43,15 @@ pub(crate) struct Shared {
     /// Held by the one write that tries again where a disk is full.
     pub(crate) overwriting: tokio::sync::Mutex<()>,
     pub(crate) readers: Readers,
-    /// Set by [`Fs3::defer_changes`](crate::Fs3::defer_changes).
-    pub(crate) defers_changes: AtomicBool,
-    pub(crate) background_flushes: Arc<Semaphore>,
+    pub(crate) background_flushes: BackgroundFlushes,
+    pub(crate) atimes: PendingAtimes,
     /// The serial of the next hold. It starts at the time, so it keeps growing when another process takes over the session.
     pub(crate) hold_serials: AtomicU64,
     pub(crate) space: SpaceCache,
-    pub(crate) space_grant: SpaceGrant,
-    pub(crate) reservations: Reservations,
-    pub(crate) staging: Slots,
-    pub(crate) leases: Leases,
+    pub(crate) space_grant: Arc<SpaceGrant>,
+    pub(crate) reservations: Arc<Reservations>,
+    pub(crate) staging: Arc<Slots>,
+    pub(crate) leases: Arc<Leases>,
     pub(crate) locks: Arc<Locks>,
     pub(crate) runtime: tokio::runtime::Handle,
     /// Ends before `stop` does: the client says that it leaves while it still follows who the servers are.
@@ -69,48 +70,60 @@ impl Shared {
         session: Arc<Session>,
         stats: Arc<Stats>,
         stop: CancellationToken,
-    ) -> Self {
-        let io = ChunkIo::new(&options, net.clone(), routing.clone(), session.clone(), stats.clone());
-        let meta = MetaIo::new(&options, net, routing, session.clone(), stats.clone());
-        Self {
-            budget: Budget::new(options.dirty_bytes),
-            readahead: Arc::new(Semaphore::new(options.readahead_bytes)),
-            overwriting: tokio::sync::Mutex::default(),
-            readers: Readers::default(),
-            defers_changes: AtomicBool::new(false),
-            background_flushes: Arc::new(Semaphore::new(MAX_BACKGROUND_FLUSHES as usize)),
-            hold_serials: AtomicU64::new(UNIX_EPOCH.elapsed().map_or(1, |time| time.as_nanos() as u64)),
-            space: SpaceCache::default(),
-            space_grant: SpaceGrant::default(),
-            reservations: Reservations::default(),
-            staging: Slots::default(),
-            leases: Leases::default(),
-            locks: Arc::default(),
-            options,
-            io,
-            meta: Arc::new(meta),
-            session,
-            stats,
-            runtime: tokio::runtime::Handle::current(),
-            listens: stop.child_token(),
-            stop,
-            open: Mutex::default(),
-            buffering: Mutex::default(),
-        }
-    }
-
-    fn table(&self) -> MutexGuard<'_, HashMap<u64, Weak<OpenInode>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|client: &Weak<Self>| {
+            let io = ChunkIo::new(&options, net.clone(), routing.clone(), session.clone(), stats.clone());
+            let owner = (client.clone() as Weak<dyn Send + Sync>, stop.clone());
+            let connection =
+                Arc::new(Connection::new(&options, (net, routing), session.clone(), stats.clone(), owner));
+            let (cache, leases) = (MetaCache::default(), Arc::<Leases>::default());
+            let (reservations, space_grant) =
+                (Reservations::new(connection.clone()), Arc::new(SpaceGrant::new()));
+            let deferred_closes = DeferredCloses::new(connection.clone());
+            let delegations = Delegations::new(
+                connection.clone(),
+                (cache.clone(), leases.clone()),
+                deferred_closes.clone(),
+                (reservations.clone(), space_grant.clone()),
+                client.clone(),
+                options.holds_after,
+            );
+            Self {
+                budget: Budget::new(options.dirty_bytes),
+                readahead: Arc::new(Semaphore::new(options.readahead_bytes)),
+                overwriting: tokio::sync::Mutex::default(),
+                readers: Readers::default(),
+                background_flushes: BackgroundFlushes::new(),
+                atimes: PendingAtimes::default(),
+                hold_serials: AtomicU64::new(UNIX_EPOCH.elapsed().map_or(1, |time| time.as_nanos() as u64)),
+                space: SpaceCache::default(),
+                space_grant,
+                reservations,
+                staging: Slots::new(connection.clone()),
+                leases,
+                locks: Locks::new(connection.clone()),
+                options,
+                io,
+                meta: Arc::new(MetaIo { connection, cache, deferred_closes, delegations }),
+                session,
+                stats,
+                runtime: tokio::runtime::Handle::current(),
+                listens: stop.child_token(),
+                stop,
+                open: Mutex::default(),
+                buffering: Mutex::default(),
+            }
+        })
     }
 
     /// The file, if some handle of this client has it open.
     pub(crate) fn find(&self, id: u64) -> Option<Arc<OpenInode>> {
-        self.table().get(&id)?.upgrade()
+        lock(&self.open).get(&id)?.upgrade()
     }
 
     /// The file as open in this client; its attributes become `attr` unless they are older.
     pub(crate) fn opened(self: &Arc<Self>, attr: &Inode) -> Result<Arc<OpenInode>, FsError> {
-        let mut table = self.table();
+        let mut table = lock(&self.open);
         if let Some(inode) = table.get(&attr.inode_id).and_then(Weak::upgrade) {
             drop(table);
             inode.learn(attr);
@@ -123,7 +136,7 @@ impl Shared {
 
     /// The last user of the file is gone.
     pub(crate) fn forget(&self, id: u64) {
-        let mut table = self.table();
+        let mut table = lock(&self.open);
         // Another thread may have opened it anew since.
         if table.get(&id).is_some_and(|inode| inode.strong_count() == 0) {
             table.remove(&id);
@@ -132,7 +145,7 @@ impl Shared {
     }
 
     pub(crate) fn all_open(&self) -> Vec<Arc<OpenInode>> {
-        self.table().values().filter_map(Weak::upgrade).collect()
+        lock(&self.open).values().filter_map(Weak::upgrade).collect()
     }
 
     /// The file holds data that [`Shared::flush_in_background`] can send.
@@ -150,7 +163,7 @@ impl Shared {
             if inode.has_dirty() {
                 self.runtime.spawn(async move {
                     // What cannot be published stays, and is tried again.
-                    let _hurry = inode.shared.meta.journal.hurry();
+                    let _hurry = inode.shared.meta.delegations.journal().hurry();
                     if inode.flush_data().await
                         && let Err(error) = inode.flush().await
                     {
@@ -164,7 +177,7 @@ impl Shared {
 
     /// Sends and publishes everything that waits; failures are in each file's record.
     pub(crate) async fn flush_everything(&self) -> Result<(), FsError> {
-        let mut result = self.meta.flush_deferred().await;
+        let mut result = self.meta.delegations.flush().await;
         for inode in self.all_open() {
             if inode.has_dirty()
                 && let Err(error) = inode.flush().await
@@ -176,11 +189,11 @@ impl Shared {
     }
 
     /// Gives held directories back, and sends the closes and access times that wait. Returns reserved quota.
-    pub(crate) async fn settle_metadata(self: &Arc<Self>) {
-        self.meta.delegations.return_idle(self, Duration::ZERO);
+    pub(crate) async fn settle_metadata(&self) {
+        self.meta.delegations.return_idle(Duration::ZERO);
         self.meta.deferred_closes.flush().await;
-        self.return_reservations(&QuotaRecall::default()).await;
-        self.meta.atimes.flush(&self.meta).await;
+        self.reservations.return_unused(&QuotaRecall::default()).await;
+        self.atimes.flush(&self.meta).await;
     }
 
     /// The periodic publisher: bounds what a crash of this client loses, and what others miss.
@@ -193,9 +206,9 @@ impl Shared {
             let Some(shared) = shared.upgrade() else { return };
             let readers = shared.clone();
             shared.runtime.spawn(async move { readers.readers.hold(&readers.meta, every).await });
-            let read = shared.meta.clone();
-            shared.runtime.spawn(async move { read.atimes.flush(&read).await });
-            shared.meta.delegations.return_idle(&shared, IDLE_TIMEOUT);
+            let read = shared.clone();
+            shared.runtime.spawn(async move { read.atimes.flush(&read.meta).await });
+            shared.meta.delegations.return_idle(IDLE_TIMEOUT);
             for inode in shared.all_open() {
                 inode.state().blocks.expire();
                 if inode.has_dirty() {

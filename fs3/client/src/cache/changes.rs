@@ -9,8 +9,7 @@
 use super::listing::Listing;
 use super::table::Node;
 use super::{MetaCache, Slot, State};
-use crate::data::state;
-use crate::{Credentials, lease};
+use crate::{Credentials, clock};
 use firefly_proto::meta::{Inode, InodeKind, Time};
 use firefly_types::{Nanos, lock};
 use fs3_core::leases::LEASE;
@@ -76,7 +75,7 @@ impl Drop for InFlight {
         }
         if !self.is_finished {
             state.clear();
-            state.in_doubt_until = lease::now().after(MAX_IN_FLIGHT_TIME);
+            state.in_doubt_until = clock::now().after(MAX_IN_FLIGHT_TIME);
         }
         state.change_ended.notify_waiters();
     }
@@ -99,12 +98,6 @@ impl Pinned {
 
     pub(crate) fn directories(&self) -> &[u64] {
         &self.ids[self.ids.len() - self.directories..]
-    }
-}
-
-impl std::fmt::Debug for Pinned {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.ids.fmt(f)
     }
 }
 
@@ -142,7 +135,7 @@ impl State {
 impl MetaCache {
     /// Call it before a change is sent. `None`: it affects nothing that is cached.
     pub(crate) fn begin_change(&self, scope: Scope<'_>) -> Option<InFlight> {
-        let (mut state, now) = (lock(&self.0), lease::now());
+        let (mut state, now) = (lock(&self.0), clock::now());
         let (mut pinned, mut is_unscoped, mut may_remove) = (Vec::new(), false, false);
         match scope {
             Scope::Nothing => return None,
@@ -225,9 +218,9 @@ impl MetaCache {
         });
     }
 
-    /// The directory and the delegation of a file that may be [private](crate::delegation::deferred_attrs).
+    /// The directory and the delegation of a file that may be [private](crate::delegation).
     pub(crate) fn private_to(&self, id: u64) -> Option<(u64, u64)> {
-        lock(&self.0).node(id, lease::now())?.private_to
+        lock(&self.0).node(id, clock::now())?.private_to
     }
 
     /// Call it before a file is opened, because the new handle could miss a deferred change.
@@ -242,9 +235,9 @@ impl MetaCache {
 
     /// Begins a deferred change of a directory in which `who` certainly has these rights.
     pub(crate) fn edit(&self, who: &Credentials, dir: u64, rights: u32) -> Option<Edit<'_>> {
-        let (mut state, now) = (lock(&self.0), lease::now());
+        let (mut state, now) = (lock(&self.0), clock::now());
         let attr = state.directory(who, dir, rights, now)?.attr.clone()?;
-        let time = time_of_change(&attr, state::now());
+        let time = time_of_change(&attr, clock::wall_time());
         Some(Edit {
             cache: self,
             state,

@@ -1,14 +1,16 @@
 //! The metadata cache: attributes, directory listings, absent names, link targets and inline data.
 //!
-//! * An entry is valid while its inode's lease holds. Names belong to their directory's lease. Each poll renews
-//!   all leases, so an unchanged inode stays cached until it is evicted.
-//! * Another client's change is a recall, which drops the entry.
-//! * This client's own changes are in [`changes`].
-//! * A reply is cached only if nothing has happened to its inode since the request was sent.
+//! * **Grants:** nothing of its own. An entry is valid under its inode's [lease](crate::lease), and a name under its
+//!   directory's.
+//! * **Expires:** with the lease. Each poll renews all leases, so an unchanged inode stays cached until it is evicted.
+//! * **Recalled by:** another client's change. This client's own changes are in [`changes`].
+//! * **Failover:** empties the cache, as does an expiry of the client.
 //!
+//! A reply is cached only if nothing has happened to its inode since the request was sent.
 //! Any entry may be dropped at any time. A miss commits the deferred changes and asks the server.
 
 pub(crate) mod changes;
+mod fetch;
 mod listing;
 mod prefetch;
 mod table;
@@ -17,7 +19,7 @@ mod tests;
 
 pub(crate) use listing::Slot;
 
-use crate::{Credentials, lease};
+use crate::{Credentials, clock};
 use changes::Pins;
 use firefly_proto::meta::{Inode, InodeKind, ReadDirReply, ReadInlineReply, Small, WatchReply};
 use firefly_types::{Nanos, lock};
@@ -195,7 +197,7 @@ impl MetaCache {
 
     /// Call it before sending a request whose reply may be cached.
     pub(crate) fn stamp(&self) -> Stamp {
-        Stamp { clock: lock(&self.0).clock, at: lease::now() }
+        Stamp { clock: lock(&self.0).clock, at: clock::now() }
     }
 
     /// Applies the reply to a poll that was sent at `sent`: its recalls, and then the renewal of what remains.
@@ -220,24 +222,24 @@ impl MetaCache {
 
     /// The attributes of an inode, with the remaining lease time.
     pub(crate) fn attributes(&self, id: u64) -> Option<Inode> {
-        lock(&self.0).attributes(id, lease::now())
+        lock(&self.0).attributes(id, clock::now())
     }
 
     /// What a name refers to.
     pub(crate) fn entry(&self, dir: u64, name: &[u8]) -> Slot {
-        lock(&self.0).node(dir, lease::now()).map_or(Slot::Unknown, |node| node.listing.get(name))
+        lock(&self.0).node(dir, clock::now()).map_or(Slot::Unknown, |node| node.listing.get(name))
     }
 
     /// Whether any part of the directory is cached.
     pub(crate) fn has_listing(&self, dir: u64) -> bool {
         lock(&self.0)
-            .node(dir, lease::now())
+            .node(dir, clock::now())
             .is_some_and(|node| node.attr.is_some() && node.listing.bytes() > 0)
     }
 
     /// Looks a name up on behalf of `who`.
     pub(crate) fn lookup(&self, who: &Credentials, dir: u64, name: &[u8]) -> Lookup {
-        let (mut state, now) = (lock(&self.0), lease::now());
+        let (mut state, now) = (lock(&self.0), clock::now());
         state.prefetch.note_lookup(dir);
         match state.directory(who, dir, Credentials::EXECUTE, now).map(|node| node.listing.get(name)) {
             Some(Slot::Entry(id, _)) => {
@@ -256,7 +258,7 @@ impl MetaCache {
         limit: usize,
         with_attributes: bool,
     ) -> Option<ReadDirReply> {
-        let (mut state, now) = (lock(&self.0), lease::now());
+        let (mut state, now) = (lock(&self.0), clock::now());
         let node = state.directory(who, dir, Credentials::READ | Credentials::EXECUTE, now)?;
         let (parent, (mut entries, end)) = (node.attr.as_ref()?.parent, node.listing.page(cursor, limit)?);
         for entry in entries.iter_mut().filter(|_| with_attributes) {
@@ -268,7 +270,7 @@ impl MetaCache {
     /// The attributes of a file that `who` may certainly open with these rights, and its inline data if they
     /// are cached.
     pub(crate) fn open(&self, who: &Credentials, id: u64, rights: u32) -> Option<(Inode, OpenUnderLease)> {
-        let (mut state, now) = (lock(&self.0), lease::now());
+        let (mut state, now) = (lock(&self.0), clock::now());
         // A server that renews no leases would not keep the file for this handle.
         let is_usable = |attr: &Inode| attr.lease_generation > 0 && attr.kind() == InodeKind::File;
         let mut attr = state.attributes(id, now).filter(|attr| is_usable(attr) && who.may(attr, rights))?;
@@ -292,12 +294,12 @@ impl MetaCache {
 
     /// Caches the attributes in a reply.
     pub(crate) fn insert(&self, attr: &Inode, stamp: Stamp) {
-        lock(&self.0).insert(attr, stamp, lease::now());
+        lock(&self.0).insert(attr, stamp, clock::now());
     }
 
     /// Caches a page that was requested with this cursor.
-    pub(crate) fn insert_page(&self, (dir, cursor): (u64, &[u8]), page: &ReadDirReply, stamp: Stamp) {
-        let (mut state, now) = (lock(&self.0), lease::now());
+    fn insert_page(&self, (dir, cursor): (u64, &[u8]), page: &ReadDirReply, stamp: Stamp) {
+        let (mut state, now) = (lock(&self.0), clock::now());
         for (entry, attr) in page.entries.iter().filter_map(|entry| Some((entry, entry.inode.as_ref()?))) {
             state.insert(attr, stamp, now);
             if attr.is_small || attr.kind() == InodeKind::Directory {
@@ -314,8 +316,8 @@ impl MetaCache {
     }
 
     /// The cursor and the limit of the page to fetch after a lookup has missed. `None`: only look the name up.
-    pub(crate) fn plan_page(&self, dir: u64, name: &[u8]) -> Option<(Vec<u8>, u32)> {
-        let (mut state, now) = (lock(&self.0), lease::now());
+    fn plan_page(&self, dir: u64, name: &[u8]) -> Option<(Vec<u8>, u32)> {
+        let (mut state, now) = (lock(&self.0), clock::now());
         if state.unscoped_changes > 0 {
             return None;
         }
@@ -335,8 +337,8 @@ impl MetaCache {
     }
 
     /// The unlisted directories that follow this one in its parent, as far as they are worth fetching with it.
-    pub(crate) fn plan_directories(&self, dir: u64) -> Vec<u64> {
-        let (state, now) = (&mut *lock(&self.0), lease::now());
+    fn plan_directories(&self, dir: u64) -> Vec<u64> {
+        let (state, now) = (&mut *lock(&self.0), clock::now());
         let is_unlisted = |id| state.table.peek(id, now).is_none_or(|node| node.listing.bytes() == 0);
         let Some((parent, siblings)) = state.table.siblings(dir, now).filter(|_| is_unlisted(dir)) else {
             return Vec::new();
@@ -349,7 +351,7 @@ impl MetaCache {
 
     /// Up to `limit` directories below `top` that `is_wanted` accepts, in the order of a recursive delete.
     pub(crate) fn descendants(&self, top: u64, limit: usize, is_wanted: impl Fn(u64) -> bool) -> Vec<u64> {
-        let (state, now) = (lock(&self.0), lease::now());
+        let (state, now) = (lock(&self.0), clock::now());
         let mut stack = vec![top];
         let walk = std::iter::from_fn(|| {
             let (dir, first) = (stack.pop()?, stack.len());
@@ -373,13 +375,13 @@ impl MetaCache {
     /// The inline data of this version of the file.
     pub(crate) fn inline_data(&self, id: u64, version: u64) -> Option<Small> {
         let state = lock(&self.0);
-        let node = state.table.peek(id, lease::now())?;
+        let node = state.table.peek(id, clock::now())?;
         node.attr.as_ref().filter(|attr| attr.version == version).and(node.inline_data.clone())
     }
 
     /// The inline files that follow this one in its directory, as far as their data are worth fetching.
-    pub(crate) fn plan_inline_data(&self, id: u64) -> Vec<u64> {
-        let (state, now) = (&mut *lock(&self.0), lease::now());
+    fn plan_inline_data(&self, id: u64) -> Vec<u64> {
+        let (state, now) = (&mut *lock(&self.0), clock::now());
         let Some((dir, siblings)) = state.table.siblings(id, now) else { return Vec::new() };
         let (limit, mut bytes, mut ids) = (state.prefetch.data_bytes(dir), 0, Vec::new());
         for slot in siblings {
@@ -398,7 +400,7 @@ impl MetaCache {
     }
 
     /// Caches inline data. They need no lease of their own, because a version has only one content.
-    pub(crate) fn insert_inline_data(&self, reply: ReadInlineReply) {
+    fn insert_inline_data(&self, reply: ReadInlineReply) {
         let table = &mut lock(&self.0).table;
         for file in reply.files {
             table.update(file.inode_id, |node| {

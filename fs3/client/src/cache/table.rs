@@ -11,6 +11,7 @@ use std::collections::HashMap;
 const OVERHEAD_BYTES: usize = 128;
 
 /// Everything that is cached under the lease on one inode.
+#[derive(Default)]
 pub(super) struct Node {
     /// The end of the lease without renewals.
     pub(super) until: Nanos,
@@ -33,17 +34,7 @@ pub(super) struct Node {
 
 impl Node {
     pub(super) fn new(attr: Inode, (until, generation): (Nanos, u64), listed_since: u64) -> Self {
-        Self {
-            until,
-            generation,
-            attr: Some(attr),
-            has_stale_times: false,
-            inline_data: None,
-            listed_as: None,
-            private_to: None,
-            listing: Listing::default(),
-            listed_since,
-        }
+        Self { until, generation, attr: Some(attr), listed_since, ..Self::default() }
     }
 
     fn bytes(&self) -> usize {

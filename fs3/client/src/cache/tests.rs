@@ -34,7 +34,7 @@ fn poll(cache: &MetaCache, oldest_generation: u64, recalled: &[u64]) {
         recalls: recalled.iter().map(|id| Recall { inode_id: *id, ..Recall::default() }).collect(),
         ..WatchReply::default()
     };
-    cache.renew(lease::now(), &reply);
+    cache.renew(clock::now(), &reply);
 }
 
 fn filled() -> MetaCache {

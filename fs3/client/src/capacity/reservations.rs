@@ -5,22 +5,16 @@
 //! reservation serves all files with the same directory quota and owner. The server recalls
 //! reservations before it refuses a request.
 
-use crate::data::state::State;
-use crate::delegation::deferred::PendingCreate;
-use crate::inode::OpenInode;
+use crate::FsError;
+use crate::connection::Connection;
 use crate::parallel::all;
-use crate::shared::Shared;
-use crate::{Credentials, FsError};
-use firefly_proto::meta::{QuotaRecall, Reservation, ReserveReply, ReserveRequest, RoomReply, RoomRequest};
+use firefly_proto::meta::{QuotaRecall, Reservation, ReserveReply, ReserveRequest};
 use firefly_proto::methods::meta as method;
-use firefly_types::{ErrorKind, lock};
-use futures::future::BoxFuture;
+use firefly_types::lock;
+use futures::FutureExt;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-
-/// Grants that one write asks for at most. Each can be lost to a recall or to another writer of this client.
-const MAX_GRANTS: u32 = 1000;
 
 /// Smallest list of files that is searched for closed ones.
 const MIN_FILES_TO_PRUNE: usize = 64;
@@ -40,15 +34,17 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    fn for_bytes(state: &State) -> Self {
-        Self { quota_id: state.attr.quota_id, uid: state.attr.uid, resource: Resource::Bytes }
-    }
-
     fn is_in(self, recall: &QuotaRecall) -> bool {
         *recall == QuotaRecall::default()
             || recall.quota_ids.contains(&self.quota_id)
             || recall.uids.contains(&self.uid)
     }
+}
+
+/// An open file that takes bytes from a reservation.
+pub(crate) trait QuotaUser: Send + Sync {
+    /// The bytes that it has taken and not committed.
+    fn reserved_bytes(&self) -> u64;
 }
 
 /// One reservation. `returned <= taken <= granted`, and all three only grow.
@@ -67,7 +63,7 @@ struct Pool {
     /// Deferred creates that are not committed.
     creates: u64,
     /// Files that may have taken bytes and not committed them.
-    files: BTreeMap<u64, Weak<OpenInode>>,
+    files: BTreeMap<u64, Weak<dyn QuotaUser>>,
     files_after_pruning: usize,
 }
 
@@ -80,8 +76,8 @@ impl Pool {
         fits
     }
 
-    fn add_file(&mut self, file: &Arc<OpenInode>) {
-        self.files.insert(file.id, Arc::downgrade(file));
+    fn add_file(&mut self, id: u64, file: Weak<dyn QuotaUser>) {
+        self.files.insert(id, file);
         if self.files.len() >= MIN_FILES_TO_PRUNE.max(2 * self.files_after_pruning) {
             self.files.retain(|_, file| file.strong_count() > 0);
             self.files_after_pruning = self.files.len();
@@ -103,14 +99,18 @@ impl Pool {
 }
 
 /// Lock order: a file's state, then `pools`.
-#[derive(Default)]
 pub(crate) struct Reservations {
+    connection: Arc<Connection>,
     /// The server has quotas and grants reservations. If not, creates take no lock and send no request.
     has_quotas: AtomicBool,
     pools: Mutex<BTreeMap<Scope, Pool>>,
 }
 
 impl Reservations {
+    pub(crate) fn new(connection: Arc<Connection>) -> Arc<Self> {
+        Arc::new(Self { connection, has_quotas: AtomicBool::new(false), pools: Mutex::default() })
+    }
+
     pub(crate) fn set_has_quotas(&self, has_quotas: bool) {
         self.has_quotas.store(has_quotas, Ordering::Release);
     }
@@ -128,13 +128,14 @@ impl Reservations {
     }
 
     /// A deferred create was committed, or has failed for good.
-    pub(crate) fn end_create(&self, pending_create: &PendingCreate) {
-        if let Some(scope) = pending_create.reserved {
+    pub(crate) fn end_create(&self, reserved: Option<Scope>) {
+        if let Some(scope) = reserved {
             self.with(scope, |pool| pool.creates -= 1);
         }
     }
 
-    fn revoke(&self, recall: &QuotaRecall) -> Vec<Scope> {
+    /// Stops using the recalled reservations.
+    pub(crate) fn revoke(&self, recall: &QuotaRecall) -> Vec<Scope> {
         let mut pools = lock(&self.pools);
         let recalled = pools.iter_mut().filter(|(scope, _)| scope.is_in(recall));
         recalled
@@ -145,20 +146,19 @@ impl Reservations {
             .collect()
     }
 
-    /// The total taken, and the files that took from it, at one moment.
-    fn users(&self, scope: Scope) -> (u64, Vec<Arc<OpenInode>>) {
-        self.with(scope, |pool| {
-            (pool.taken - pool.creates, pool.files.values().filter_map(Weak::upgrade).collect())
-        })
+    /// The open files that have taken bytes from these reservations.
+    pub(crate) fn files(&self, scopes: &[Scope]) -> Vec<u64> {
+        let pools = lock(&self.pools);
+        let files = scopes.iter().filter_map(|scope| pools.get(scope)).flat_map(|pool| &pool.files);
+        files.filter(|(_, file)| file.strong_count() > 0).map(|(id, _)| *id).collect()
     }
 
     /// The reservation as it is reported: all that was taken and is no longer pending counts as returned.
     fn report(&self, scope: Scope) -> Reservation {
-        let (taken, files) = self.users(scope);
-        let pending = files.iter().map(|file| {
-            let state = file.state();
-            state.reserved_length.saturating_sub(state.attr.length)
+        let (taken, files): (u64, Vec<_>) = self.with(scope, |pool| {
+            (pool.taken - pool.creates, pool.files.values().filter_map(Weak::upgrade).collect())
         });
+        let pending = files.iter().map(|file| file.reserved_bytes());
         let returned = pending.fold(taken, u64::saturating_sub);
         let (granted, returned) = self.with(scope, |pool| {
             pool.returned = pool.returned.max(returned);
@@ -167,16 +167,26 @@ impl Reservations {
         let Scope { quota_id, uid, resource } = scope;
         Reservation { quota_id, uid, files: resource == Resource::Files, granted, returned }
     }
-}
 
-impl Shared {
+    /// Takes quota for a write, if the reservation covers it. `register` is called if a quota applies.
+    pub(crate) fn take_bytes(
+        &self,
+        (scope, id): (Scope, u64),
+        bytes: u64,
+        register: impl FnOnce() -> Weak<dyn QuotaUser>,
+    ) -> bool {
+        self.with(scope, |pool| {
+            pool.is_unlimited || pool.take(bytes).then(|| pool.add_file(id, register())).is_some()
+        })
+    }
+
     /// Takes quota for a deferred create, and returns the reservation that it came from, if one was needed. `None`: nothing is
     /// reserved, so the server must create the file.
     pub(crate) fn reserve_create(self: &Arc<Self>, scope: Scope) -> Option<Option<Scope>> {
-        if !self.reservations.has_quotas() {
+        if !self.has_quotas() {
             return Some(None);
         }
-        self.reservations.with(scope, |pool| {
+        self.with(scope, |pool| {
             if pool.is_unlimited {
                 return Some(None);
             }
@@ -191,8 +201,8 @@ impl Shared {
 
     /// Whether no quota is known to apply. If nothing is known, it asks in the background.
     pub(crate) fn is_unlimited(self: &Arc<Self>, scope: Scope) -> bool {
-        !self.reservations.has_quotas()
-            || self.reservations.with(scope, |pool| {
+        !self.has_quotas()
+            || self.with(scope, |pool| {
                 if !pool.is_unlimited && pool.granted == 0 {
                     self.refill(scope, pool);
                 }
@@ -202,56 +212,42 @@ impl Shared {
 
     fn refill(self: &Arc<Self>, scope: Scope, pool: &mut Pool) {
         if !std::mem::replace(&mut pool.is_refilling, true) {
-            let shared = self.clone();
-            self.runtime.spawn(async move {
-                if let Err(error) = shared.request_quota(scope, 1, false).await {
+            let this = self.clone();
+            self.connection.spawn(async move {
+                if let Err(error) = this.request_quota(scope, 1, false).await {
                     tracing::debug!(?scope, %error, "no quota reserved for deferred creates");
                 }
-                shared.reservations.with(scope, |pool| pool.is_refilling = false);
+                this.with(scope, |pool| pool.is_refilling = false);
             });
         }
     }
 
     /// Reports a reservation, and asks for it to cover `amount` more. `required`: a program waits for it.
-    async fn request_quota(&self, scope: Scope, amount: u64, required: bool) -> Result<(), FsError> {
+    pub(crate) async fn request_quota(
+        &self,
+        scope: Scope,
+        amount: u64,
+        required: bool,
+    ) -> Result<(), FsError> {
         // Abandon the remainder: the request must not rely on quota that a recall may take before
         // it is granted.
-        let (wanted, recalls) = self.reservations.with(scope, |pool| {
+        let (wanted, recalls) = self.with(scope, |pool| {
             pool.taken = pool.granted;
             (pool.granted.saturating_add(amount), pool.recalls)
         });
-        let reservation = Some(self.reservations.report(scope));
+        let reservation = Some(self.report(scope));
         let request = |caller| ReserveRequest { caller: Some(caller), reservation, wanted, required };
-        let reply: ReserveReply =
-            self.meta.ask("reserving quota", method::RESERVE, &Credentials::ROOT, request).await?;
-        self.reservations.with(scope, |pool| {
+        let reply: ReserveReply = self.connection.ask("reserving quota", method::RESERVE, request).await?;
+        self.with(scope, |pool| {
             pool.merge(&reply);
             pool.is_unlimited |= reply.unlimited && pool.recalls == recalls;
         });
         Ok(())
     }
 
-    /// Commits all that changes the usage of the recalled quotas, and returns the reservations on them.
-    pub(crate) async fn handle_quota_recall(&self, recall: &QuotaRecall) {
-        let scopes = self.reservations.revoke(recall);
-        if let Err(error) = self.meta.flush_deferred().await {
-            tracing::warn!(%error, "cannot commit deferred changes for a quota recall");
-        }
-        self.meta.deferred_closes.flush().await;
-        let files: Vec<_> = scopes.iter().flat_map(|scope| self.reservations.users(*scope).1).collect();
-        let dirty = files.iter().filter(|file| file.has_dirty());
-        let flushes: Vec<BoxFuture<'_, _>> = dirty.map(|file| Box::pin(file.flush()) as _).collect();
-        for error in all(flushes).await.into_iter().filter_map(Result::err) {
-            tracing::warn!(%error, "cannot flush a file for a quota recall; its quota stays reserved");
-        }
-        self.return_reservations(recall).await;
-    }
-
     /// Returns all reserved quota that no pending write or create needs.
-    pub(crate) async fn return_reservations(&self, recall: &QuotaRecall) {
-        let scopes = self.reservations.revoke(recall);
-        let returns: Vec<BoxFuture<'_, _>> =
-            scopes.into_iter().map(|scope| Box::pin(self.return_quota(scope)) as _).collect();
+    pub(crate) async fn return_unused(&self, recall: &QuotaRecall) {
+        let returns = self.revoke(recall).into_iter().map(|scope| self.return_quota(scope).boxed()).collect();
         for error in all(returns).await.into_iter().filter_map(Result::err) {
             tracing::debug!(%error, "cannot return reserved quota; the server recalls it when it is needed");
         }
@@ -262,10 +258,10 @@ impl Shared {
             pool.revoke();
             pool.granted
         };
-        let known = self.reservations.with(scope, revoke);
+        let known = self.with(scope, revoke);
         self.request_quota(scope, 0, false).await?;
         // The reply may show a grant that was lost, or is still in flight.
-        if self.reservations.with(scope, revoke) > known {
+        if self.with(scope, revoke) > known {
             self.request_quota(scope, 0, false).await?;
         }
         Ok(())
@@ -273,77 +269,10 @@ impl Shared {
 
     /// Returns all reservations after a server restart or a client expiry, because the server may
     /// have granted them to others.
-    pub(crate) fn reset_reservations(self: &Arc<Self>) {
-        let (shared, all_quotas) = (self.clone(), QuotaRecall::default());
-        if !self.reservations.revoke(&all_quotas).is_empty() {
-            self.runtime.spawn(async move { shared.return_reservations(&all_quotas).await });
+    pub(crate) fn reset(self: &Arc<Self>) {
+        let (this, all_quotas) = (self.clone(), QuotaRecall::default());
+        if !self.revoke(&all_quotas).is_empty() {
+            self.connection.spawn(async move { this.return_unused(&all_quotas).await });
         }
-    }
-}
-
-impl OpenInode {
-    /// Takes quota for a write that ends at `end`. False: the reservation is too small.
-    pub(crate) fn try_reserve(self: &Arc<Self>, end: u64) -> bool {
-        let mut state = self.state();
-        let missing = end.saturating_sub(state.length_limit());
-        if missing == 0 {
-            return true;
-        }
-        self.shared.reservations.with(Scope::for_bytes(&state), |pool| {
-            if pool.is_unlimited {
-                return true;
-            }
-            let fits = pool.take(missing);
-            if fits {
-                state.reserved_length = end;
-                pool.add_file(self);
-            }
-            fits
-        })
-    }
-
-    /// Takes quota for a write that ends at `end`, or fails with EDQUOT.
-    pub(crate) async fn reserve(self: &Arc<Self>, end: u64) -> Result<(), FsError> {
-        for _ in 0..MAX_GRANTS {
-            if self.try_reserve(end) {
-                return Ok(());
-            }
-            let (scope, covered) = {
-                let state = self.state();
-                (Scope::for_bytes(&state), state.length_limit())
-            };
-            match self.shared.request_quota(scope, end.saturating_sub(covered), true).await {
-                Err(error) if error.kind() == ErrorKind::Unsupported => {
-                    return self.request_length_limit(end).await;
-                }
-                Err(error) if error.kind() == ErrorKind::QuotaExceeded && !self.is_unborn() => {
-                    // Another node may have extended the file, or moved it to another quota.
-                    self.learn(&self.shared.fetch_attr(self.id, false).await?);
-                    let state = self.state();
-                    if state.length_limit() <= covered && Scope::for_bytes(&state) == scope {
-                        return Err(error);
-                    }
-                }
-                other => other?,
-            }
-        }
-        let message =
-            format!("cannot reserve quota for inode {}: other writers took every grant; try again", self.id);
-        Err(FsError::invalid(ErrorKind::Unavailable, message))
-    }
-
-    /// Asks a server of 0.2.0, which grants no reservations, how long the file may become.
-    async fn request_length_limit(&self, end: u64) -> Result<(), FsError> {
-        self.be_born().await?;
-        let request = |caller| RoomRequest { caller: Some(caller), inode_id: self.id, length: end };
-        let meta = &self.shared.meta;
-        let reply: RoomReply =
-            meta.ask("checking a quota", method::ROOM, &Credentials::ROOT, request).await?;
-        self.state().reserved_length = reply.length;
-        if end <= reply.length {
-            return Ok(());
-        }
-        let message = format!("cannot extend inode {}: quota exceeded", self.id);
-        Err(FsError::invalid(ErrorKind::QuotaExceeded, message))
     }
 }

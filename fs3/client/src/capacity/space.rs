@@ -1,15 +1,16 @@
 //! Capacity and usage of the file system, as shown by `df`.
 
 use crate::routing::RoutingCache;
-use crate::{Credentials, Fs3, FsError};
 use firefly_control::{Session, Space, fetch_space};
-use firefly_proto::meta::{Quota, StatFsReply, StatFsRequest};
-use firefly_proto::methods::meta as method;
+use firefly_proto::meta::{Quota, StatFsReply};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
 /// How long the figures are cached. The servers' reports can be as old again.
 const CACHE_TTL: Duration = Duration::from_secs(1);
+
+/// Free bytes per reported free inode, when no quota limits inodes.
+const BYTES_PER_INODE: u64 = 4096;
 
 /// Capacity and usage of the file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,6 +28,15 @@ pub struct StatFs {
 }
 
 impl StatFs {
+    pub(crate) fn new(
+        Space { used, free }: Space,
+        StatFsReply { inodes, logical_bytes, quota }: StatFsReply,
+    ) -> Self {
+        let (total_bytes, free_inodes) = (used + free, free / BYTES_PER_INODE);
+        let total = Self { total_bytes, free_bytes: free, inodes, free_inodes, logical_bytes };
+        quota.map_or(total, |quota| total.within(&quota))
+    }
+
     /// The figures as limited by a quota.
     fn within(self, quota: &Quota) -> Self {
         let mut within = Self { logical_bytes: quota.used_bytes, ..self };
@@ -47,7 +57,7 @@ impl StatFs {
 pub(crate) struct SpaceCache(Mutex<Option<(Instant, Space)>>);
 
 impl SpaceCache {
-    async fn get(&self, session: &Session, routing: &RoutingCache) -> Space {
+    pub(crate) async fn get(&self, session: &Session, routing: &RoutingCache) -> Space {
         let mut known = self.0.lock().await;
         if let Some((at, space)) = *known
             && at.elapsed() < CACHE_TTL
@@ -64,28 +74,6 @@ impl SpaceCache {
         };
         *known = Some((Instant::now(), space));
         space
-    }
-}
-
-/// Free bytes per reported free inode, when no quota limits inodes.
-const BYTES_PER_INODE: u64 = 4096;
-
-impl Fs3 {
-    /// Capacity and usage, at most a few seconds old. If the directory `id` is under a quota, the
-    /// figures are those of the quota.
-    pub async fn statfs(&self, id: u64) -> Result<StatFs, FsError> {
-        let shared = &self.shared;
-        let root = Credentials::ROOT;
-        let inode_stats =
-            shared.meta.ask("reading file system statistics", method::STAT_FS, &root, |caller| {
-                StatFsRequest { caller: Some(caller), inode_id: id }
-            });
-        let (reply, space) = tokio::join!(inode_stats, shared.space.get(&shared.session, self.routing()));
-        let StatFsReply { inodes, logical_bytes, quota } = reply?;
-        let Space { used, free } = space;
-        let (total_bytes, free_inodes) = (used + free, free / BYTES_PER_INODE);
-        let total = StatFs { total_bytes, free_bytes: free, inodes, free_inodes, logical_bytes };
-        Ok(quota.map_or(total, |quota| total.within(&quota)))
     }
 }
 

@@ -1,9 +1,8 @@
 //! Batched access time updates, for mounts with `relatime`.
 
 use crate::cache::changes::Scope;
-use crate::data::state;
 use crate::metaio::MetaIo;
-use crate::{Credentials, FsError};
+use crate::{Credentials, clock};
 use firefly_proto::meta::{AccessedReply, AccessedRequest, Inode, Time};
 use firefly_proto::methods::meta as method;
 use firefly_types::lock;
@@ -24,7 +23,7 @@ impl PendingAtimes {
     /// Records a read of the file, if its atime is due for an update.
     pub(crate) fn record(&self, attr: &Inode) {
         let time = |time: Option<Time>| time.map_or((0, 0), |time| (time.seconds, time.nanos));
-        if is_due(time(attr.atime), time(attr.mtime), time(attr.ctime), time(Some(state::now()))) {
+        if is_due(time(attr.atime), time(attr.mtime), time(attr.ctime), time(Some(clock::wall_time()))) {
             let mut files = lock(&self.0);
             if files.len() < MAX_PENDING {
                 files.insert(attr.inode_id);
@@ -37,15 +36,9 @@ impl PendingAtimes {
         let files: Vec<u64> = std::mem::take(&mut *lock(&self.0)).into_iter().collect();
         for batch in files.chunks(BATCH_SIZE) {
             let request = |caller| AccessedRequest { caller: Some(caller), inode_ids: batch.to_vec() };
-            let reply: Result<AccessedReply, FsError> = meta
-                .change(
-                    "updating access times",
-                    method::ACCESSED,
-                    (&Credentials::ROOT, Scope::Inodes(batch)),
-                    request,
-                )
-                .await;
-            if let Err(error) = reply {
+            let who = (&Credentials::ROOT, Scope::Inodes(batch));
+            let reply = meta.change("updating access times", method::ACCESSED, who, request).await;
+            if let Err(error) = reply.map(|AccessedReply {}| ()) {
                 tracing::warn!(files = batch.len(), %error, "cannot update access times; the files keep their old atime");
             }
         }

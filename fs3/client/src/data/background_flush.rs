@@ -3,41 +3,38 @@
 //! The file keeps its write session until the flush ends. So other nodes still make this client finish it before
 //! they see the file.
 
+use crate::FsError;
 use crate::inode::OpenInode;
 use crate::shared::Shared;
 use crate::stats::add;
-use crate::{File, FsError};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Files that are flushed in the background at once. A further close waits for one of them.
-pub(crate) const MAX_BACKGROUND_FLUSHES: u32 = 512;
+const MAX_BACKGROUND_FLUSHES: usize = 512;
 
 /// Delay before a flush is repeated after its retries have ended.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-impl File {
-    /// As [`File::flush`], but it only starts the flush. A later failure is logged, and reported by
-    /// [`Fs3::sync_directories`](crate::Fs3::sync_directories).
-    pub async fn start_flush(&self) -> Result<(), FsError> {
-        self.report()?;
-        let (inode, shared) = (&self.inode, &self.inode.shared);
-        // Without leases, other nodes would not see the data.
-        if shared.leases.is_disabled() || inode.pending_zeros.bytes() > 0 {
-            return self.flush().await;
-        }
-        if !(self.writable() && inode.has_dirty() || inode.is_unborn()) {
-            return Ok(());
-        }
-        let Ok(permit) = shared.background_flushes.clone().acquire_owned().await else {
-            return self.flush().await;
-        };
+/// The client's permits for background flushes.
+pub(crate) struct BackgroundFlushes(Arc<Semaphore>);
+
+impl BackgroundFlushes {
+    pub(crate) fn new() -> Self {
+        Self(Arc::new(Semaphore::new(MAX_BACKGROUND_FLUSHES)))
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        MAX_BACKGROUND_FLUSHES - self.0.available_permits()
+    }
+
+    pub(crate) async fn start(&self, inode: &Arc<OpenInode>) {
+        let permit = self.0.clone().acquire_owned().await.expect("the semaphore is never closed");
         inode.background_flushes.fetch_add(1, Ordering::AcqRel);
         // The first poll completes a pending create, so that the program's next operations need not wait for it.
-        crate::spawn_eagerly(&shared.runtime, Box::pin(flush(inode.clone(), permit)));
-        Ok(())
+        crate::spawn_eagerly(&inode.shared.runtime, Box::pin(flush(inode.clone(), permit)));
     }
 }
 
@@ -55,7 +52,7 @@ async fn flush(inode: Arc<OpenInode>, _permit: OwnedSemaphorePermit) {
     if let Some(error) = inode.unseen_error(seen).map(|(_, error)| error).or(flushed.err()) {
         add(&shared.stats.lost_changes, 1);
         let loss = format!("cannot commit the data of the closed file with inode {}: {error}", inode.id);
-        shared.meta.fence.raise(loss, Vec::new());
+        shared.meta.delegations.fence().raise(loss, Vec::new());
     }
     inode.background_flushes.fetch_sub(1, Ordering::AcqRel);
 }
@@ -67,19 +64,15 @@ impl OpenInode {
 }
 
 impl Shared {
-    pub(crate) fn background_flush_count(&self) -> usize {
-        MAX_BACKGROUND_FLUSHES as usize - self.background_flushes.available_permits()
-    }
-
     /// Makes a closed file durable before it gets another name, so that a crash cannot replace a good file with an
     /// empty one. `None`: the file is not known, so all are flushed.
     pub(crate) async fn finish_background_flushes(&self, id: Option<u64>) -> Result<(), FsError> {
-        if self.background_flush_count() == 0 {
+        if self.background_flushes.count() == 0 {
             return Ok(());
         }
         let files = id.map_or_else(|| self.all_open(), |id| self.find(id).into_iter().collect());
         for file in files.iter().filter(|file| file.is_flushing_in_background()) {
-            let (_hurry, seen) = (self.meta.journal.hurry(), file.error_count());
+            let (_hurry, seen) = (self.meta.delegations.journal().hurry(), file.error_count());
             file.flush().await?;
             if let Some((_, error)) = file.unseen_error(seen) {
                 return Err(error);

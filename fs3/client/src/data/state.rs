@@ -3,13 +3,16 @@
 
 use crate::FsError;
 use crate::blocks::Blocks;
+use crate::chunkio::Update;
+use crate::clock;
 use crate::coding::codings_of;
 use crate::data::torn_reads::ActiveReads;
-use crate::delegation::deferred::PendingCreate;
+use crate::delegation::new_file::Lifecycle;
 use crate::extents::Extents;
-use crate::lease::{self, Lease, RequestStamp};
+use crate::lease::{Lease, RequestStamp};
 use crate::sparse::missing::{Filled, hole_map};
 use firefly_proto::meta::{Chunks, Inode, Small, Time};
+use firefly_proto::storage::UpdateKind;
 use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, Nanos};
 use fs3_chunks::tickets::TicketHolder;
 use fs3_core::coding::Codings;
@@ -19,7 +22,6 @@ use fs3_core::sparse::{ByteRanges, HoleMap};
 use fs3_core::target::payload_crc;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Limit on shared data that are copied ahead of a sequential writer.
 const MAX_COPY_AHEAD_BYTES: u32 = 16 << 20;
@@ -36,8 +38,7 @@ pub(crate) struct State {
     pub(crate) filled: Filled,
     pub(crate) lease: Lease,
     pub(crate) tickets: TicketHolder,
-    /// Set until the deferred create is committed.
-    pub(crate) pending_create: Option<Arc<PendingCreate>>,
+    pub(crate) lifecycle: Lifecycle,
     /// The journal's steps before this position must commit before the file's writes, which may depend on them.
     pub(crate) barrier: u64,
     /// The committed inline data, and their inode version.
@@ -124,11 +125,6 @@ pub(crate) struct ChunkBuffer {
 /// Buffered writes that overlap a read: the position in the read, and the bytes.
 pub(crate) type Patches = Vec<(usize, Vec<u8>)>;
 
-pub(crate) fn now() -> Time {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Time { seconds: since.as_secs() as i64, nanos: since.subsec_nanos() }
-}
-
 pub(crate) fn layout_of(attr: &Inode) -> Result<Layout, FsError> {
     let layout = attr.layout.as_ref().ok_or_else(|| {
         FsError::invalid(
@@ -162,7 +158,7 @@ impl State {
             filled: Filled::default(),
             lease: Lease::default(),
             tickets,
-            pending_create: None,
+            lifecycle: Lifecycle::Committed,
             barrier: 0,
             inline_data: None,
             goes_to_chains: false,
@@ -195,7 +191,7 @@ impl State {
 
     /// Whether the data are on chains or can be sent there. A pending create has no chains yet.
     pub(crate) fn is_on_chains(&self) -> bool {
-        self.pending_create.is_none() && !self.may_be_inline()
+        !self.lifecycle.is_pending() && !self.may_be_inline()
     }
 
     /// The committed data of a file that is not on chains. `None`: they are not cached.
@@ -333,13 +329,15 @@ impl State {
         (length > committed).then_some(length)
     }
 
-    pub(crate) fn layout(&self) -> &Layout {
-        &self.layout
-    }
-
     /// The id of a chunk for writing. Shared chunks ([`State::shares`]) are read-only.
     pub(crate) fn chunk(&self, index: u32) -> ChunkId {
         ChunkId { data: DataId(self.attr.data_id), generation: Generation(self.attr.generation), index }
+    }
+
+    /// An update of this piece of the file.
+    pub(crate) fn update_of(&self, kind: UpdateKind, piece: &Piece) -> Update {
+        let update = Update::new(kind, self.chunk(piece.index), piece.chain, self.layout.chunk_bytes());
+        Update { offset: piece.chunk_offset, length: piece.len, ..update }
     }
 
     /// The id of a chunk for reading: the file's own, or a shared one.
@@ -371,14 +369,14 @@ impl State {
         let Time { seconds, nanos } = self.ctime().unwrap_or_default();
         let next =
             Time { seconds: seconds + i64::from(nanos == 999_999_999), nanos: (nanos + 1) % 1_000_000_000 };
-        std::cmp::max_by_key(next, now(), |time| (time.seconds, time.nanos))
+        std::cmp::max_by_key(next, clock::wall_time(), |time| (time.seconds, time.nanos))
     }
 
     /// Records a write from `start` to `end`.
     pub(crate) fn grow(&mut self, start: u64, end: u64) {
         let length = self.length();
         if end > length {
-            self.grown = lease::now();
+            self.grown = clock::now();
         }
         if start > length {
             self.holes = Some((self.holes.map_or(length, |(first, _)| first), length));
@@ -467,7 +465,7 @@ impl State {
             && end > self.stored_end.unwrap_or(self.attr.length)
         {
             self.stored_end = Some(end);
-            self.grown = lease::now();
+            self.grown = clock::now();
             self.dirty_serial += 1;
         }
     }
@@ -534,7 +532,7 @@ impl State {
     }
 
     pub(crate) fn has_dirty(&self) -> bool {
-        self.pending_create.is_some()
+        self.lifecycle.is_pending()
             || !self.chunks.is_empty()
             || self.stored_end.is_some()
             || self.dirty_mtime.is_some()

@@ -2,16 +2,17 @@
 
 use crate::FsError;
 use crate::chunkio::Update;
+use crate::clock;
 use crate::data::state::State;
 use crate::extents::Extents;
 use crate::inode::OpenInode;
-use crate::lease;
 use crate::parallel::all;
 use crate::sparse::missing::Miss;
 use firefly_net::Buf;
 use firefly_proto::storage::UpdateKind;
 use firefly_types::ErrorKind;
 use fs3_core::layout::Piece;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -48,13 +49,18 @@ impl Deref for Source<'_> {
     }
 }
 
+fn is_full(result: &Result<(), FsError>) -> bool {
+    result.as_ref().is_err_and(|error| error.kind() == ErrorKind::NoSpace)
+}
+
 impl OpenInode {
     /// Orders a write behind the deferred changes so far. It fails behind a lost one.
     pub(crate) fn order_write(&self, state: &mut State) -> Result<(), FsError> {
-        let journal = &self.shared.meta.journal;
-        self.shared.meta.fence.check(|| [])?;
+        let (delegations, is_new) = (&self.shared.meta.delegations, state.lifecycle.is_pending());
+        delegations.fence().check(|| [])?;
         // Otherwise files that are written in parallel could never carry their data in their creates.
-        state.barrier = if state.pending_create.is_some() { journal.end_of_names() } else { journal.end() };
+        state.barrier =
+            if is_new { delegations.journal().end_of_names() } else { delegations.journal().end() };
         Ok(())
     }
 
@@ -62,7 +68,7 @@ impl OpenInode {
     /// and the truncation epoch changes.
     pub(crate) async fn pass_barrier(&self) -> Result<(), FsError> {
         let barrier = self.state().barrier;
-        self.shared.meta.journal.flush_to(&self.shared, barrier).await
+        self.shared.meta.delegations.flush_to(barrier).await
     }
 
     /// Adds data to the write buffer. The caller holds the gate and has taken the memory budget.
@@ -119,8 +125,6 @@ impl OpenInode {
         let mut needed = None;
         loop {
             let changed = self.changed.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
             let work = {
                 let mut state = self.state();
                 if !state.is_on_chains() {
@@ -235,8 +239,8 @@ impl OpenInode {
         let mut first_refusal = None;
         loop {
             let result = self.store_in_pieces(update, &payload, truncate_epoch).await;
-            let is_full = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::NoSpace);
-            if !is_full || !self.shared.wait_for_space(*first_refusal.get_or_insert_with(lease::now)).await {
+            if !is_full(&result) || !self.wait_for_space(*first_refusal.get_or_insert_with(clock::now)).await
+            {
                 return result;
             }
         }
@@ -250,8 +254,6 @@ impl OpenInode {
         payload: &Buf,
         truncate_epoch: u64,
     ) -> Result<(), FsError> {
-        let is_full =
-            |result: &Result<(), FsError>| result.as_ref().is_err_and(|e| e.kind() == ErrorKind::NoSpace);
         let result = self.update(update, Some(payload.clone()), truncate_epoch).await;
         let start = u64::from(update.chunk.index) * u64::from(update.chunk_bytes) + u64::from(update.offset);
         if !is_full(&result) || start >= self.state().attr.length {
@@ -326,7 +328,7 @@ impl OpenInode {
         let (dirty, length, truncate_epoch) = {
             let state = self.state();
             if !state.is_on_chains() {
-                return state.has_unsent() || state.pending_create.is_some();
+                return state.has_unsent() || state.lifecycle.is_pending();
             }
             (state.chunks.keys().copied().collect::<Vec<u32>>(), state.length(), state.truncate_epoch)
         };
@@ -364,10 +366,7 @@ impl OpenInode {
     }
 
     async fn flush_chunks(&self, indices: impl Iterator<Item = u32>) {
-        let mut flushes: Vec<BoxFuture<'_, ()>> = Vec::new();
-        for index in indices {
-            flushes.push(Box::pin(self.flush_chunk(index)));
-        }
+        let flushes = indices.map(|index| self.flush_chunk(index).boxed()).collect();
         all(flushes).await;
     }
 
@@ -409,15 +408,7 @@ impl OpenInode {
             self.order_write(&mut state)?;
             state.forget_blocks(piece);
             state.reads.note_write(piece.file_offset, piece.file_offset + u64::from(piece.len));
-            let update = Update {
-                chunk: state.chunk(piece.index),
-                chain: piece.chain,
-                kind: UpdateKind::Write,
-                offset: piece.chunk_offset,
-                length: piece.len,
-                chunk_bytes: state.layout.chunk_bytes(),
-                expected_length: 0,
-            };
+            let update = state.update_of(UpdateKind::Write, piece);
             (update, state.truncate_epoch)
         };
         let result = self.write(update, payload, truncate_epoch).await;

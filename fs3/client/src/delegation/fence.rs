@@ -3,7 +3,7 @@
 //! A program's next change may depend on a lost one: a `done` marker on a rename, or anything on a lock directory. So
 //! a loss makes changes fail for a while. The program then runs into an error, and so do its cleanup handlers.
 
-use crate::{FsError, lease};
+use crate::{FsError, clock};
 use firefly_types::{ErrorKind, Nanos, lock};
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -82,7 +82,7 @@ impl Fence {
     /// Records a loss. Without entries, only the next sync reports it.
     pub(crate) fn raise(&self, loss: String, entries: Vec<Fenced>) {
         tracing::error!("{}", error(&loss));
-        let (mut state, until) = (lock(&self.state), lease::now().after(FENCE_TIME));
+        let (mut state, until) = (lock(&self.state), clock::now().after(FENCE_TIME));
         state.unsynced.get_or_insert_with(|| loss.clone());
         if entries.is_empty() {
             return;
@@ -107,7 +107,7 @@ impl Fence {
         if !self.is_raised.load(Ordering::Acquire) {
             return Ok(());
         }
-        let (mut state, now, mut is_refused) = (lock(&self.state), lease::now(), false);
+        let (mut state, now, mut is_refused) = (lock(&self.state), clock::now(), false);
         for entry in [Fenced::Node, Fenced::caller()].into_iter().chain(affected()) {
             match state.entries.get_mut(&entry).map(|until| *until.get_or_insert(now.after(FENCE_TIME))) {
                 Some(until) if now < until => is_refused = true,
@@ -125,14 +125,14 @@ impl Fence {
         }
         let mut state = lock(&self.state);
         let Some(until @ None) = state.entries.get_mut(&Fenced::Directory(dir)) else { return Ok(()) };
-        *until = Some(lease::now().after(FENCE_TIME));
+        *until = Some(clock::now().after(FENCE_TIME));
         Err(error(&state.loss))
     }
 
     /// Reports what was lost since the last call, or what the caller has lost. Only other sessions stay fenced.
     pub(crate) fn sync(&self) -> Result<(), FsError> {
         let (State { entries, loss, unsynced, lost_names }, until) =
-            (&mut *lock(&self.state), lease::now().after(FENCE_TIME));
+            (&mut *lock(&self.state), clock::now().after(FENCE_TIME));
         let is_new_to_caller = !entries.is_empty() && entries.remove(&Fenced::caller()) == Some(None);
         let Some(loss) = unsynced.take().or_else(|| is_new_to_caller.then(|| loss.clone())) else {
             return Ok(());

@@ -6,14 +6,13 @@
 //! A new file has its position from the moment it is created. It waits there for its contents until it is closed, or
 //! until a later step is due.
 
-use crate::cache::changes::Pinned;
-use crate::delegation::deferred::step;
-use crate::delegation::fence::Fenced;
-use crate::fs::shown;
-use crate::shared::Shared;
+use super::Delegations;
+use super::fence::Fenced;
+use crate::cache::changes::{Edit, Pinned};
+use crate::request::shown;
 use crate::stats::add;
-use crate::{FsError, lease};
-use firefly_proto::meta::{BatchRequest, BatchStep, Inode, NewFileRequest, StagedData};
+use crate::{Credentials, FsError, clock};
+use firefly_proto::meta::{BatchReply, BatchRequest, BatchStep, Inode, NewFileRequest, StagedData, Time};
 use firefly_proto::methods::meta as method;
 use firefly_types::{ErrorKind, Nanos, lock};
 use prost::Message;
@@ -41,6 +40,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Receives the result of a file's create.
 type Created = oneshot::Sender<Result<Inode, FsError>>;
+
+/// The owner of the open files.
+pub(crate) trait LossHandler: Send + Sync {
+    /// Discards the writes that are ordered behind the lost step at `position`. The lost steps had `changed` these inodes.
+    fn discard_dependent_writes(&self, position: u64, changed: &HashSet<u64>, loss: &str);
+}
 
 /// One operation.
 struct Step {
@@ -121,13 +126,23 @@ impl Step {
     }
 }
 
-pub(crate) fn describe_creation(parent: u64, name: &[u8]) -> String {
+pub(super) fn step(method: u16, request: &impl Message, session: u64, time: Time) -> BatchStep {
+    BatchStep {
+        method: method.into(),
+        request: request.encode_to_vec(),
+        session,
+        time: Some(time),
+        ..BatchStep::default()
+    }
+}
+
+pub(super) fn describe_creation(parent: u64, name: &[u8]) -> String {
     format!("the creation of {:?} in directory {parent}", shown(name))
 }
 
 /// A create that has got its attributes and inline data. It is sent once this is dropped.
 pub(crate) struct ClosedCreate<'a> {
-    shared: &'a Arc<Shared>,
+    owner: &'a Arc<Delegations>,
     position: u64,
     pub(crate) staged: Option<StagedData>,
 }
@@ -135,17 +150,18 @@ pub(crate) struct ClosedCreate<'a> {
 impl ClosedCreate<'_> {
     /// As a drop, but the request may leave from this thread. The caller must hold no mutex.
     pub(crate) fn send(self) {
-        let Self { shared, position, staged } = *std::mem::ManuallyDrop::new(self);
-        if shared.meta.journal.mark_ready(position, staged) {
-            crate::spawn_eagerly(&shared.runtime, Box::pin(send_batches(shared.clone())));
+        let Self { owner, position, staged } = *std::mem::ManuallyDrop::new(self);
+        if owner.journal.mark_ready(position, staged) {
+            let task = owner.connection.attach(owner.clone().send_batches());
+            crate::spawn_eagerly(&owner.connection.runtime, Box::pin(task));
         }
     }
 }
 
 impl Drop for ClosedCreate<'_> {
     fn drop(&mut self) {
-        if self.shared.meta.journal.mark_ready(self.position, self.staged) {
-            self.shared.runtime.spawn(send_batches(self.shared.clone()));
+        if self.owner.journal.mark_ready(self.position, self.staged) {
+            self.owner.connection.spawn(self.owner.clone().send_batches());
         }
     }
 }
@@ -212,7 +228,7 @@ impl Journal {
         self.end() - queue.finished
     }
 
-    pub(crate) fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.pending() >= MAX_PENDING_STEPS
     }
 
@@ -234,45 +250,18 @@ impl Journal {
         (queue, self.added.fetch_add(1, Ordering::AcqRel))
     }
 
-    /// Adds an operation other than a file's create.
-    pub(crate) fn push(&self, shared: &Arc<Shared>, request: BatchStep, pinned: Pinned, what: String) {
-        let (mut queue, position) = self.add(Arc::new(pinned), StepKind::Other(request, what));
-        self.added_names.store(position + 1, Ordering::Release);
-        if queue.start_sending(position + 1) {
-            shared.runtime.spawn(send_batches(shared.clone()));
-        }
-    }
-
     /// Adds the create of a file that is open.
-    pub(crate) fn push_create(&self, request: NewFileRequest, delegation: u64, pinned: Arc<Pinned>) {
-        let (request, phase) = (Box::new(request), Phase::Open(lease::now()));
+    pub(super) fn push_create(&self, request: NewFileRequest, delegation: u64, pinned: Arc<Pinned>) {
+        let (request, phase) = (Box::new(request), Phase::Open(clock::now()));
         drop(self.add(pinned, StepKind::File { request, delegation, phase, created: None }));
     }
 
     /// Changes a create. `None`: it has been sent.
-    pub(crate) fn amend_create(&self, position: u64, change: impl FnOnce(&mut NewFileRequest)) -> Option<()> {
+    pub(super) fn amend_create(&self, position: u64, change: impl FnOnce(&mut NewFileRequest)) -> Option<()> {
         let mut queue = lock(&self.queue);
         let StepKind::File { request, .. } = queue.unsent(position)? else { return None };
         change(request);
         Some(())
-    }
-
-    /// Completes a create, whose result goes to `sender`. `None`: it was completed before, or is lost.
-    pub(crate) fn close_create<'a>(
-        &self,
-        shared: &'a Arc<Shared>,
-        (position, sender): (u64, Created),
-        complete: impl FnOnce(&mut NewFileRequest),
-    ) -> Option<ClosedCreate<'a>> {
-        let mut queue = lock(&self.queue);
-        let StepKind::File { request, phase: phase @ Phase::Open(_), created, .. } =
-            queue.unsent(position)?
-        else {
-            return None;
-        };
-        complete(request);
-        (*phase, *created) = (Phase::Staging, Some(sender));
-        Some(ClosedCreate { shared, position, staged: None })
     }
 
     /// Returns whether the caller must start the task that sends batches.
@@ -309,14 +298,6 @@ impl Journal {
         }
     }
 
-    /// As [`Journal::wait_for`], and files that stay open are committed without their contents.
-    pub(crate) async fn flush_to(&self, shared: &Arc<Shared>, end: u64) -> Result<(), FsError> {
-        if lock(&self.queue).start_sending(end) {
-            shared.runtime.spawn(send_batches(shared.clone()));
-        }
-        self.wait_for(end).await
-    }
-
     fn next_batch(&self) -> Vec<Step> {
         let (mut queue, mut bytes) = (lock(&self.queue), 0);
         let fits = |step: &&Step| {
@@ -346,138 +327,171 @@ impl Journal {
     }
 }
 
-/// Commits batches until no step is due.
-async fn send_batches(shared: Arc<Shared>) {
-    let journal = &shared.meta.journal;
-    loop {
-        let wakeup = journal.wakeup.notified();
-        if journal.waiters.load(Ordering::Acquire) == 0 && lock(&journal.queue).steps.len() < MAX_BATCH_STEPS
-        {
-            let _ = tokio::time::timeout(BATCH_DELAY, wakeup).await;
-        }
-        wait_for_first_step(&shared).await;
-        send_batch(&shared, journal.next_batch()).await;
-        let mut queue = lock(&journal.queue);
-        queue.is_sending = queue.taken < queue.due;
-        if !queue.is_sending {
-            return;
+impl Delegations {
+    /// Adds an operation other than a file's create.
+    pub(super) fn append(self: &Arc<Self>, edit: Edit<'_>, request: BatchStep, what: String) {
+        let (mut queue, position) = self.journal.add(Arc::new(edit.finish()), StepKind::Other(request, what));
+        self.journal.added_names.store(position + 1, Ordering::Release);
+        self.last_used.store(clock::now().0, Ordering::Relaxed);
+        if queue.start_sending(position + 1) {
+            self.connection.spawn(self.clone().send_batches());
         }
     }
-}
 
-/// Waits until the first step is ready. If it is a file that stays open, all that are due are committed as they are.
-async fn wait_for_first_step(shared: &Shared) {
-    let (journal, mut is_committing) = (&shared.meta.journal, false);
-    loop {
-        let ready = journal.ready.notified();
-        let first = lock(&journal.queue).steps.front().map(Step::phase);
-        match first {
-            Some(Phase::Open(since)) if !is_committing => {
-                is_committing = tokio::time::timeout(since.after(CLOSE_TIMEOUT).since(lease::now()), ready)
-                    .await
-                    .is_err();
-                if is_committing {
-                    let due = lock(&journal.queue).due;
-                    shared.meta.delegations.commit_creates(due).map(|commits| shared.runtime.spawn(commits));
-                }
-            }
-            Some(Phase::Open(_) | Phase::Staging) => ready.await,
-            Some(Phase::Ready) | None => return,
-        }
+    /// Completes a create, whose result goes to `sender`. `None`: it was completed before, or is lost.
+    pub(crate) fn close_create<'a>(
+        self: &'a Arc<Self>,
+        (position, sender): (u64, Created),
+        complete: impl FnOnce(&mut NewFileRequest),
+    ) -> Option<ClosedCreate<'a>> {
+        let mut queue = lock(&self.journal.queue);
+        let StepKind::File { request, phase: phase @ Phase::Open(_), created, .. } =
+            queue.unsent(position)?
+        else {
+            return None;
+        };
+        complete(request);
+        (*phase, *created) = (Phase::Staging, Some(sender));
+        Some(ClosedCreate { owner: self, position, staged: None })
     }
-}
 
-/// Commits the steps up to the first that the server refuses.
-async fn send_batch(shared: &Arc<Shared>, mut steps: Vec<Step>) {
-    let mut count = steps.len();
-    while !steps.is_empty() {
-        match (commit(shared, &mut steps[..count]).await, &mut steps[0].kind) {
-            (Ok(files), _) => {
-                let missing = || FsError::protocol(&"committing a deferred create", "the reply has no inode");
-                let (rest, mut files) = (steps.split_off(count), files.into_iter());
-                shared
-                    .meta
-                    .journal
-                    .finish(std::mem::replace(&mut steps, rest), || files.next().ok_or_else(missing));
-            }
-            // A batch is atomic, so a refused step must not take the earlier ones with it.
-            (Err(_), _) if count > 1 => count = 1,
-            // The file keeps its position, and its data follow on the chains.
-            (Err(error), StepKind::File { request, .. })
-                if error.kind() == ErrorKind::Unsupported && request.small.is_some() =>
+    /// As [`Journal::wait_for`], and files that stay open are committed without their contents.
+    pub(crate) async fn flush_to(self: &Arc<Self>, end: u64) -> Result<(), FsError> {
+        if lock(&self.journal.queue).start_sending(end) {
+            self.connection.spawn(self.clone().send_batches());
+        }
+        self.journal.wait_for(end).await
+    }
+
+    /// Commits batches until no step is due.
+    async fn send_batches(self: Arc<Self>) {
+        let journal = &self.journal;
+        loop {
+            let wakeup = journal.wakeup.notified();
+            if journal.waiters.load(Ordering::Acquire) == 0
+                && lock(&journal.queue).steps.len() < MAX_BATCH_STEPS
             {
-                request.small = None;
+                let _ = tokio::time::timeout(BATCH_DELAY, wakeup).await;
             }
-            (Err(error), _) => return lose(shared, steps, &error),
+            self.wait_for_first_step().await;
+            self.send_batch(journal.next_batch()).await;
+            let mut queue = lock(&journal.queue);
+            queue.is_sending = queue.taken < queue.due;
+            if !queue.is_sending {
+                return;
+            }
         }
     }
-}
 
-/// Drops a refused step and everything that programs have done after it.
-fn lose(shared: &Arc<Shared>, mut steps: Vec<Step>, error: &FsError) {
-    let meta = &shared.meta;
-    // No step is added while this is locked.
-    let mut dirs = meta.delegations.lock();
-    let first = {
-        let mut queue = lock(&meta.journal.queue);
-        let count = queue.steps.len();
-        steps.extend(queue.take(count));
-        queue.finished
-    };
-    add(&shared.stats.lost_changes, steps.len() as u64);
-    let loss = format!(
-        "cannot commit {}: {error}; it is lost with {} later changes",
-        steps[0].describe(),
-        steps.len() - 1
-    );
-    // Another node has proceeded without this one. Any program here may rely on a lock that it does not have.
-    let node = (error.kind() == ErrorKind::PermissionDenied).then_some(Fenced::Node);
-    meta.fence.raise(loss.clone(), steps.iter().flat_map(Step::fenced).chain(node).collect());
-    dirs.end_all(shared);
-    meta.cache.clear();
-    let changed: HashSet<u64> = steps.iter().flat_map(|step| step.pinned.ids()).copied().collect();
-    for file in shared.all_open() {
-        if changed.contains(&file.id) {
-            // The next reply replaces attributes that only this client has.
-            file.state().attr.version = 0;
-        }
-        if file.state().barrier > first {
-            file.discard_writes(
-                None,
-                FsError::invalid(ErrorKind::Internal, format!("{loss}, and so are later writes")),
-            );
-        }
-    }
-    meta.journal.finish(steps, || Err(error.clone()));
-}
-
-/// Sends a batch until the server answers. It keeps its lane, because a rename must not run twice.
-async fn commit(shared: &Shared, batch: &mut [Step]) -> Result<Vec<Inode>, FsError> {
-    let meta = &shared.meta;
-    let _awake = meta.gate.read().await;
-    let lane = meta.lanes.take().await;
-    loop {
-        let request =
-            |caller| BatchRequest { caller: Some(caller), steps: batch.iter().map(Step::request).collect() };
-        let sent = meta.send_change(&lane, "committing deferred changes", method::BATCH, request).await;
-        match sent {
-            Err(error @ FsError::GaveUp { .. }) if !shared.stop.is_cancelled() => {
-                tracing::warn!(steps = batch.len(), %error, "cannot commit deferred changes; retrying");
-                meta.journal.report_outage(batch, &error);
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-            Err(error) => {
-                if !matches!(error, FsError::GaveUp { .. }) {
-                    lane.answered();
+    /// Waits until the first step is ready. If it is a file that stays open, all that are due are committed as they are.
+    async fn wait_for_first_step(self: &Arc<Self>) {
+        let (journal, mut is_committing) = (&self.journal, false);
+        loop {
+            let ready = journal.ready.notified();
+            let first = lock(&journal.queue).steps.front().map(Step::phase);
+            match first {
+                Some(Phase::Open(since)) if !is_committing => {
+                    is_committing =
+                        tokio::time::timeout(since.after(CLOSE_TIMEOUT).since(clock::now()), ready)
+                            .await
+                            .is_err();
+                    if is_committing {
+                        let due = lock(&journal.queue).due;
+                        self.commit_creates(due).map(|commits| self.connection.runtime.spawn(commits));
+                    }
                 }
-                meta.cache.clear();
-                return Err(error);
+                Some(Phase::Open(_) | Phase::Staging) => ready.await,
+                Some(Phase::Ready) | None => return,
             }
-            Ok((firefly_proto::meta::BatchReply { files }, touched)) => {
-                lane.answered();
-                let pinned: HashSet<u64> = batch.iter().flat_map(|step| step.pinned.ids()).copied().collect();
-                meta.cache.remove_touched(touched.as_deref(), |id| pinned.contains(&id));
-                return Ok(files);
+        }
+    }
+
+    /// Commits the steps up to the first that the server refuses.
+    async fn send_batch(&self, mut steps: Vec<Step>) {
+        let mut count = steps.len();
+        while !steps.is_empty() {
+            match (self.commit(&mut steps[..count]).await, &mut steps[0].kind) {
+                (Ok(files), _) => {
+                    let missing =
+                        || FsError::protocol(&"committing a deferred create", "the reply has no inode");
+                    let (rest, mut files) = (steps.split_off(count), files.into_iter());
+                    self.journal
+                        .finish(std::mem::replace(&mut steps, rest), || files.next().ok_or_else(missing));
+                }
+                // A batch is atomic, so a refused step must not take the earlier ones with it.
+                (Err(_), _) if count > 1 => count = 1,
+                // The file keeps its position, and its data follow on the chains.
+                (Err(error), StepKind::File { request, .. })
+                    if error.kind() == ErrorKind::Unsupported && request.small.is_some() =>
+                {
+                    request.small = None;
+                }
+                (Err(error), _) => return self.lose(steps, &error),
+            }
+        }
+    }
+
+    /// Drops a refused step and everything that programs have done after it.
+    fn lose(&self, mut steps: Vec<Step>, error: &FsError) {
+        // No step is added while this is locked.
+        let mut dirs = self.lock();
+        let first = {
+            let mut queue = lock(&self.journal.queue);
+            let count = queue.steps.len();
+            steps.extend(queue.take(count));
+            queue.finished
+        };
+        add(&self.connection.stats.lost_changes, steps.len() as u64);
+        let loss = format!(
+            "cannot commit {}: {error}; it is lost with {} later changes",
+            steps[0].describe(),
+            steps.len() - 1
+        );
+        // Another node has proceeded without this one. Any program here may rely on a lock that it does not have.
+        let node = (error.kind() == ErrorKind::PermissionDenied).then_some(Fenced::Node);
+        self.fence.raise(loss.clone(), steps.iter().flat_map(Step::fenced).chain(node).collect());
+        self.end_all(&mut dirs);
+        self.cache.clear();
+        let changed: HashSet<u64> = steps.iter().flat_map(|step| step.pinned.ids()).copied().collect();
+        if let Some(handler) = self.loss_handler.upgrade() {
+            handler.discard_dependent_writes(first, &changed, &loss);
+        }
+        self.journal.finish(steps, || Err(error.clone()));
+    }
+
+    /// Sends a batch until the server answers. It keeps its lane, because a rename must not run twice.
+    async fn commit(&self, batch: &mut [Step]) -> Result<Vec<Inode>, FsError> {
+        let connection = &self.connection;
+        let _awake = connection.gate.read().await;
+        let lane = connection.lanes.take().await;
+        loop {
+            let request = |caller| BatchRequest {
+                caller: Some(caller),
+                steps: batch.iter().map(Step::request).collect(),
+            };
+            let (root, what) = (Credentials::ROOT, "committing deferred changes");
+            let sent =
+                connection.change_on(&lane, &root, connection.timeout, what, method::BATCH, request).await;
+            match sent {
+                Err(error @ FsError::GaveUp { .. }) if !connection.stop.is_cancelled() => {
+                    tracing::warn!(steps = batch.len(), %error, "cannot commit deferred changes; retrying");
+                    self.journal.report_outage(batch, &error);
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                Err(error) => {
+                    if !matches!(error, FsError::GaveUp { .. }) {
+                        lane.answered();
+                    }
+                    self.cache.clear();
+                    return Err(error);
+                }
+                Ok((BatchReply { files }, touched)) => {
+                    lane.answered();
+                    let pinned: HashSet<u64> =
+                        batch.iter().flat_map(|step| step.pinned.ids()).copied().collect();
+                    self.cache.remove_touched(touched.as_deref(), |id| pinned.contains(&id));
+                    return Ok(files);
+                }
             }
         }
     }

@@ -1,8 +1,7 @@
 //! Lock state for a client handover ([`crate::handover`]).
 
-use super::{LockFamily, LockMode, LockOwner, LockRange, LockSession, Locks, Shared};
+use super::{LockFamily, LockMode, LockOwner, LockRange, LockSession, Locks};
 use crate::FsError;
-use crate::handover::malformed;
 use crate::lanes::LaneState;
 use firefly_proto::meta as wire;
 use prost::Message;
@@ -23,6 +22,10 @@ pub(crate) struct LocksState {
     last_session: u64,
     #[prost(uint32, tag = "6")]
     lapse_ms: u32,
+}
+
+fn malformed(what: &str) -> FsError {
+    FsError::protocol(&"handover state of the previous client", what)
 }
 
 impl Locks {
@@ -65,13 +68,11 @@ impl Locks {
     pub(crate) fn current_session(&self) -> Arc<LockSession> {
         self.state().session.clone()
     }
-}
 
-impl Shared {
     /// Starts renewals. The inherited locks are unconfirmed until the server replies to this
     /// process.
-    pub(crate) fn keep_inherited_locks(self: &Arc<Self>) {
-        if !self.locks.state().held.is_empty() {
+    pub(crate) fn keep_inherited(self: &Arc<Self>) {
+        if !self.state().held.is_empty() {
             self.start_renewals();
         }
     }

@@ -1,29 +1,30 @@
-//! Cluster-wide file locks. The metadata server owns the lock table. The client records its own
-//! locks so that it can reclaim them after a server restart.
+//! Cluster-wide file locks. The metadata server owns the lock table, and the client records its own locks.
 //!
-//! * Each request runs in its own task, so the caller may stop waiting at any time. The task
-//!   continues until it knows the outcome.
-//! * Writes are flushed before a lock is released, so the next holder sees them even if this node
-//!   crashes.
-//! * The client renews its [`LockSession`] every second. If renewals fail, the server eventually
-//!   grants the locks to others. Before that, the session stops being valid and I/O under its locks
-//!   must wait.
+//! * **Grants:** `flock` and `fcntl` locks, all in one [`LockSession`].
+//! * **Expires:** when the session's renewals, one per second, keep failing. Before the server grants the locks to
+//!   others, the session stops being valid and I/O under its locks must wait.
+//! * **Recalled by:** nothing. Writes are flushed before a lock is released, so the next holder sees them even if this
+//!   node crashes.
+//! * **Failover:** the client reclaims its locks during the new leader's grace period.
+//!
+//! Each request runs in its own task, so the caller may stop waiting at any time. The task continues until it knows
+//! the outcome.
 
 mod handover;
 mod session;
 
+use crate::FsError;
+use crate::connection::Connection;
 use crate::lanes::Lanes;
-use crate::shared::Shared;
-use crate::{Credentials, Fs3, FsError};
 use firefly_proto::meta::{self as wire, LockAnswer, LockFindReply, LockFindRequest, LockReply, LockRequest};
 use firefly_proto::methods::locks as method;
-use firefly_types::ErrorKind;
+use firefly_types::{ErrorKind, lock};
 pub use fs3_core::locks::{Family as LockFamily, Mode as LockMode, Range as LockRange};
 use fs3_core::locks::{MAX_LOCKS, Ranges};
 pub(crate) use handover::LocksState;
 pub use session::LockSession;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -88,6 +89,7 @@ impl LockError {
 }
 
 pub(crate) struct Locks {
+    connection: Arc<Connection>,
     lanes: Lanes,
     state: Mutex<State>,
     /// The server's id of the lock session; 0: none is open.
@@ -116,32 +118,32 @@ struct Held {
 
 /// A lock or unlock request.
 #[derive(Clone, Copy)]
-struct Change {
-    of: LockOwner,
-    range: LockRange,
+pub(crate) struct Change {
+    pub(crate) of: LockOwner,
+    pub(crate) range: LockRange,
     /// `None` unlocks.
-    mode: Option<LockMode>,
-    pid: u32,
-    waits: bool,
+    pub(crate) mode: Option<LockMode>,
+    pub(crate) pid: u32,
+    pub(crate) waits: bool,
 }
 
 type ResultReceiver = oneshot::Receiver<Result<Arc<LockSession>, LockError>>;
 
-impl Default for Locks {
-    fn default() -> Self {
-        Self {
-            // This limit is never reached, because the server refuses that many blocked requests.
-            lanes: Lanes::new(2 * MAX_LOCKS),
-            state: Mutex::default(),
-            session_id: watch::Sender::new(0),
-            wanted: Notify::new(),
-        }
-    }
+/// The client's open files.
+pub(crate) trait OpenFiles: Send + Sync + 'static {
+    /// Flushes this client's writes, so that the next lock holder sees them.
+    fn flush_before_unlock(&self, inode: u64) -> impl Future<Output = ()> + Send;
 }
 
 impl Locks {
+    pub(crate) fn new(connection: Arc<Connection>) -> Arc<Self> {
+        // This limit is never reached, because the server refuses that many blocked requests.
+        let (lanes, session_id) = (Lanes::new(2 * MAX_LOCKS), watch::Sender::new(0));
+        Arc::new(Self { connection, lanes, state: Mutex::default(), session_id, wanted: Notify::new() })
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Records the server's reply. `None`: it belongs to an ended session.
@@ -201,53 +203,33 @@ impl State {
     }
 }
 
-impl Change {
-    /// Whether the request releases or downgrades a held lock, whatever its outcome.
-    fn releases(&self, held: Option<&Held>) -> bool {
-        let Some(held) = held else { return false };
-        let of_range = |(range, mode): (LockRange, LockMode)| range.overlaps(self.range).then_some(mode);
-        let mut had = held.ranges.iter().filter_map(of_range);
-        match self.mode {
-            None => had.next().is_some(),
-            // flock(2) releases the old lock before it takes the new one.
-            Some(mode) if self.of.family == LockFamily::Flock => had.any(|had| had != mode),
-            Some(mode) => had.any(|had| mode < had),
-        }
-    }
-}
-
-impl Shared {
-    /// Flushes this client's writes, so that the next lock holder sees them.
-    async fn flush_before_unlock(&self, inode: u64) {
-        if let Some(open) = self.find(inode)
-            && open.has_dirty()
-            && let Err(error) = open.flush().await
-        {
-            // The file's handles report the error. Other owners must not wait for the lock forever.
-            tracing::warn!(inode, %error, "cannot flush the file before unlocking it; the next lock holder may miss these writes");
-        }
-    }
-
+impl Locks {
     /// Spawns a request and returns the receiver of its result.
-    fn start_change(self: &Arc<Self>, change: Change, cancellation: CancellationToken) -> ResultReceiver {
+    fn start_change(
+        self: &Arc<Self>,
+        files: Arc<impl OpenFiles>,
+        change: Change,
+        cancellation: CancellationToken,
+    ) -> ResultReceiver {
         let (sender, receiver) = oneshot::channel();
         // Take the gate here, so that the client cannot quiesce between a request and the one that
         // undoes it.
-        let (shared, awake) = (self.clone(), self.meta.gate.clone().try_read_owned());
-        self.runtime.spawn(async move {
+        let (locks, awake) = (self.clone(), self.connection.gate.clone().try_read_owned());
+        self.connection.runtime.spawn(async move {
             let _awake = match awake {
                 Ok(awake) => awake,
-                Err(_) => shared.meta.gate.clone().read_owned().await,
+                Err(_) => locks.connection.gate.clone().read_owned().await,
             };
-            shared.change_lock(change, cancellation, sender).await;
+            locks.run_change(files, change, cancellation, sender).await;
         });
         receiver
     }
 
     /// Runs a request until its outcome is known. `cancellation` fires when the caller stops
     /// waiting.
-    async fn change_lock(
+    async fn run_change(
         self: Arc<Self>,
+        files: Arc<impl OpenFiles>,
         change: Change,
         cancellation: CancellationToken,
         sender: oneshot::Sender<Result<Arc<LockSession>, LockError>>,
@@ -257,9 +239,9 @@ impl Shared {
         let mut sender = Some(sender);
         // False: the caller is gone, or already has a result.
         let mut respond = |result| sender.take().is_some_and(|sender| sender.send(result).is_ok());
-        let is_release = change.releases(self.locks.state().held.get(&change.of));
+        let is_release = self.is_release(change);
         if is_release {
-            self.flush_before_unlock(change.of.inode).await;
+            files.flush_before_unlock(change.of.inode).await;
         }
         let converts = is_release && change.mode.is_some() && change.of.family == LockFamily::Flock;
         loop {
@@ -269,7 +251,7 @@ impl Shared {
                     respond(Err(LockError::Interrupted));
                     return;
                 }
-                () = self.stop.cancelled() => return,
+                () = self.connection.stop.cancelled() => return,
             };
             let Some(session) = session else {
                 respond(Err(timeout_error().into()));
@@ -279,9 +261,9 @@ impl Shared {
                 continue;
             };
             if converts {
-                self.locks.state().held.remove(&change.of);
+                self.state().held.remove(&change.of);
             }
-            let lane = self.locks.lanes.take().await;
+            let lane = self.lanes.take().await;
             let (channel, sequence) = (lane.channel(), lane.sequence());
             let answer = loop {
                 let cancel = cancellation.is_cancelled();
@@ -290,7 +272,7 @@ impl Shared {
                     answer = request => answer,
                     // Resend the request as a cancellation.
                     () = cancellation.cancelled(), if !cancel => continue,
-                    () = self.stop.cancelled() => return,
+                    () = self.connection.stop.cancelled() => return,
                 };
                 match answer {
                     Ok(LockAnswer::Waits) => {}
@@ -311,7 +293,7 @@ impl Shared {
                 }
             };
             lane.answered();
-            let Some(result) = self.locks.apply_reply(change, session, answer) else {
+            let Some(result) = self.apply_reply(change, session, answer) else {
                 // A reply from an ended session is void.
                 self.forget_session(session);
                 continue;
@@ -323,7 +305,7 @@ impl Shared {
                 // The caller does not know that it holds the lock, or a conversion was cancelled
                 // before the server released the old lock.
                 let none = Change { mode: None, waits: false, ..change };
-                drop(self.start_change(none, CancellationToken::new()));
+                drop(self.start_change(files, none, CancellationToken::new()));
             }
             return;
         }
@@ -336,124 +318,94 @@ impl Shared {
         (channel, sequence): (u32, u64),
         cancel: bool,
     ) -> Result<LockAnswer, FsError> {
-        let hold_ms = (self.options.call_timeout * 2 / 3).as_millis() as u32;
-        let reply: LockReply = self
-            .meta
-            .ask("locking a file", method::LOCK, &Credentials::ROOT, |caller| LockRequest {
-                caller: Some(wire::Caller { channel, sequence, ..caller }),
-                tenure: session,
-                lock: Some(to_wire(change.of, change.range, change.mode, change.pid)),
-                waits: change.waits,
-                hold_ms,
-                cancel,
-            })
-            .await?;
+        let request = |caller| LockRequest {
+            caller: Some(wire::Caller { channel, sequence, ..caller }),
+            tenure: session,
+            lock: Some(to_wire(change.of, change.range, change.mode, change.pid)),
+            waits: change.waits,
+            hold_ms: self.long_poll_ms(),
+            cancel,
+        };
+        let reply: LockReply = self.connection.ask("locking a file", method::LOCK, request).await?;
         Ok(reply.answer())
     }
-}
 
-fn timeout_error() -> FsError {
-    let message = "the metadata server does not respond".to_owned();
-    FsError::Call { what: "locking a file".into(), kind: ErrorKind::Timeout, message }
-}
+    /// How long the server may delay its reply to a blocked request.
+    fn long_poll_ms(&self) -> u32 {
+        (self.connection.timeout * 2 / 3).as_millis() as u32
+    }
 
-impl Fs3 {
-    async fn change_lock(
-        &self,
+    /// Sends a request, and waits for its result or until `interrupted` resolves.
+    pub(crate) async fn change(
+        self: &Arc<Self>,
+        files: Arc<impl OpenFiles>,
         change: Change,
         interrupted: impl Future<Output = ()>,
     ) -> Result<Arc<LockSession>, LockError> {
         let cancellation = CancellationToken::new();
         // Cancels the request if this future is dropped.
         let guard = cancellation.clone().drop_guard();
-        let mut receiver = self.shared.start_change(change, cancellation);
-        let closed = || Err(LockError::Interrupted);
+        let mut receiver = self.start_change(files, change, cancellation);
         let received = tokio::select! {
-            received = &mut receiver => Some(received),
-            () = interrupted => None,
+            received = &mut receiver => {
+                guard.disarm();
+                received.ok()
+            }
+            () = interrupted => {
+                drop(guard);
+                tokio::time::timeout(CANCEL_TIMEOUT, receiver).await.ok().and_then(Result::ok)
+            }
         };
-        if let Some(received) = received {
-            guard.disarm();
-            return received.unwrap_or_else(|_| closed());
-        }
-        drop(guard);
-        match tokio::time::timeout(CANCEL_TIMEOUT, receiver).await {
-            Ok(Ok(result)) => result,
-            _ => closed(),
+        received.unwrap_or(Err(LockError::Interrupted))
+    }
+
+    pub(crate) fn holds(&self, of: LockOwner) -> bool {
+        self.state().held.contains_key(&of)
+    }
+
+    /// Whether the request releases or downgrades a held lock, whatever its outcome.
+    pub(crate) fn is_release(&self, change: Change) -> bool {
+        let state = self.state();
+        let Some(held) = state.held.get(&change.of) else { return false };
+        let mut had = held.ranges.iter().filter(|(range, _)| range.overlaps(change.range));
+        match change.mode {
+            None => had.next().is_some(),
+            // flock(2) releases the old lock before it takes the new one.
+            Some(mode) if change.of.family == LockFamily::Flock => had.any(|(_, had)| had != mode),
+            Some(mode) => had.any(|(_, had)| mode < had),
         }
     }
 
-    /// Whether the metadata server supports file locks. Servers of 0.1.0 do not.
-    pub async fn offers_locks(&self) -> bool {
-        let renew = |caller| wire::LockRenewRequest { caller: Some(caller), tenure: 0 };
-        let what = "checking for file lock support";
-        let reply: Result<wire::LockRenewReply, _> =
-            self.shared.meta.ask(what, method::RENEW, &Credentials::ROOT, renew).await;
-        !reply.is_err_and(|error| error.kind() == ErrorKind::Unsupported)
-    }
-
-    /// Takes or converts a lock. If `waits`, it blocks until the lock is free or `interrupted`
-    /// resolves. The lock lasts as long as the returned session.
-    pub async fn lock(
-        &self,
+    /// A lock that conflicts with the given one.
+    pub(crate) async fn find(
+        self: &Arc<Self>,
         of: LockOwner,
         lock: FileLock,
-        waits: bool,
-        interrupted: impl Future<Output = ()>,
-    ) -> Result<Arc<LockSession>, LockError> {
-        let FileLock { range, mode, pid } = lock;
-        self.change_lock(Change { of, range, mode: Some(mode), pid, waits }, interrupted).await
-    }
-
-    /// Releases the owner's locks on this range.
-    pub async fn unlock(&self, of: LockOwner, range: LockRange) -> Result<(), LockError> {
-        let change = Change { of, range, mode: None, pid: 0, waits: false };
-        if !change.releases(self.shared.locks.state().held.get(&of)) {
-            return Ok(());
-        }
-        self.change_lock(change, std::future::pending()).await.map(drop)
-    }
-
-    /// Whether the owner has any lock on the file.
-    pub fn holds_lock(&self, of: LockOwner) -> bool {
-        self.shared.locks.state().held.contains_key(&of)
-    }
-
-    /// Releases all of the owner's locks on the file, when it exits or closes the file.
-    pub async fn release_owner(&self, of: LockOwner) -> Result<(), LockError> {
-        self.unlock(of, LockRange::ALL).await
-    }
-
-    /// A lock that conflicts with the given one, as for `F_GETLK`.
-    pub async fn get_lock(&self, of: LockOwner, lock: FileLock) -> Result<Option<FileLock>, LockError> {
-        let shared = &self.shared;
-        let hold_ms = (shared.options.call_timeout * 2 / 3).as_millis() as u32;
-        loop {
-            let session = shared.session_id().await.ok_or_else(timeout_error)?;
-            let reply: LockFindReply = shared
-                .meta
-                .ask("querying a file's locks", method::FIND, &Credentials::ROOT, |caller| LockFindRequest {
-                    caller: Some(caller),
-                    tenure: session,
-                    lock: Some(to_wire(of, lock.range, Some(lock.mode), lock.pid)),
-                    hold_ms,
-                })
-                .await?;
+    ) -> Result<Option<FileLock>, LockError> {
+        let (lock, hold_ms) = (Some(to_wire(of, lock.range, Some(lock.mode), lock.pid)), self.long_poll_ms());
+        let reply = loop {
+            let session = self.session_id().await.ok_or_else(timeout_error)?;
+            let request = |caller| LockFindRequest { caller: Some(caller), tenure: session, lock, hold_ms };
+            let reply: LockFindReply =
+                self.connection.ask("querying a file's locks", method::FIND, request).await?;
             match reply.answer() {
                 LockAnswer::Waits => {}
-                LockAnswer::Stranger => shared.forget_session(session),
-                _ => {
-                    let is_ours = reply.client_id == self.client_id();
-                    return Ok(reply.lock.and_then(|found| {
-                        let mode = match found.mode() {
-                            wire::LockMode::Exclusive => LockMode::Exclusive,
-                            _ => LockMode::Shared,
-                        };
-                        let pid = if is_ours { found.pid } else { 0 };
-                        Some(FileLock { range: LockRange::new(found.first, found.last)?, mode, pid })
-                    }));
-                }
+                LockAnswer::Stranger => self.forget_session(session),
+                _ => break reply,
             }
-        }
+        };
+        Ok(reply.lock.and_then(|found| {
+            let mode = match found.mode() {
+                wire::LockMode::Exclusive => LockMode::Exclusive,
+                _ => LockMode::Shared,
+            };
+            let pid = if reply.client_id == self.connection.session.client_id { found.pid } else { 0 };
+            Some(FileLock { range: LockRange::new(found.first, found.last)?, mode, pid })
+        }))
     }
+}
+
+fn timeout_error() -> FsError {
+    let message = "the metadata server does not respond".to_owned();
+    FsError::Call { what: "locking a file".into(), kind: ErrorKind::Timeout, message }
 }

@@ -1,16 +1,16 @@
 //! The client's lock session: opening, renewal, reclaim after a server restart, and loss.
 
-use super::{Shared, State};
-use crate::lease::now;
-use crate::{Credentials, FsError};
+use super::{Locks, State};
+use crate::FsError;
+use crate::clock::now;
 use firefly_proto::meta::{
     LockClaimReply, LockClaimRequest, LockJoinReply, LockJoinRequest, LockLeaveReply, LockLeaveRequest,
     LockRenewReply, LockRenewRequest,
 };
 use firefly_proto::methods::locks as method;
-use firefly_types::{Backoff, Nanos};
+use firefly_types::{Backoff, ErrorKind, Nanos};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// How often the session is renewed.
@@ -83,19 +83,23 @@ impl State {
     }
 }
 
-impl Shared {
+impl Locks {
     pub(super) fn start_renewals(self: &Arc<Self>) {
-        let starts = !std::mem::replace(&mut self.locks.state().is_renewing, true);
+        let starts = !std::mem::replace(&mut self.state().is_renewing, true);
         if starts {
-            self.runtime.spawn(keep_alive(Arc::downgrade(self)));
+            // Not attached: the task must not keep the client alive.
+            let (locks, stop) = (self.clone(), self.connection.stop.clone());
+            self.connection
+                .runtime
+                .spawn(stop.run_until_cancelled_owned(async move { locks.keep_alive().await }));
         }
     }
 
     /// Waits for the session id. `None`: the server does not respond.
     pub(super) async fn session_id(self: &Arc<Self>) -> Option<u64> {
         self.start_renewals();
-        self.locks.wanted.notify_one();
-        let mut session = self.locks.session_id.subscribe();
+        self.wanted.notify_one();
+        let mut session = self.session_id.subscribe();
         let known =
             tokio::time::timeout(Backoff::CLUSTER.total, session.wait_for(|session| *session != 0)).await;
         Some(*known.ok()?.ok()?)
@@ -103,36 +107,27 @@ impl Shared {
 
     /// Forgets a session id that the server does not know.
     pub(super) fn forget_session(&self, session: u64) {
-        let _state = self.locks.state();
-        self.locks.session_id.send_if_modified(|current| {
+        let _state = self.state();
+        self.session_id.send_if_modified(|current| {
             let matches = *current == session;
             if matches {
                 *current = 0;
             }
             matches
         });
-        self.locks.wanted.notify_one();
+        self.wanted.notify_one();
     }
 
     /// Releases all locks at shutdown.
-    pub(crate) async fn leave_locks(&self) {
-        let session = *self.locks.session_id.borrow();
+    pub(crate) async fn leave(&self) {
+        let session = *self.session_id.borrow();
         if session == 0 {
             return;
         }
-        let left = async {
-            let leave = |caller| LockLeaveRequest { caller: Some(caller), tenure: session };
-            self.meta
-                .ask::<_, LockLeaveReply>(
-                    "closing the lock session",
-                    method::LEAVE,
-                    &Credentials::ROOT,
-                    leave,
-                )
-                .await
-        };
+        let request = |caller| LockLeaveRequest { caller: Some(caller), tenure: session };
+        let left = self.connection.ask("closing the lock session", method::LEAVE, request);
         match tokio::time::timeout(RENEW_INTERVAL, left).await {
-            Ok(Ok(_)) => {}
+            Ok(Ok(LockLeaveReply {})) => {}
             Ok(Err(error)) => {
                 tracing::debug!(%error, "cannot close the lock session; its locks are released when it expires")
             }
@@ -143,106 +138,89 @@ impl Shared {
     }
 
     /// Opens a session, and reclaims the held locks if the server allows it.
-    async fn join_locks(&self) -> Result<(), FsError> {
-        let _awake = self.meta.gate.read().await;
+    async fn join(&self) -> Result<(), FsError> {
+        let _awake = self.connection.gate.read().await;
         let (number, before) = {
-            let mut state = self.locks.state();
+            let mut state = self.state();
             state.joins = state.joins.saturating_add(1);
             (state.joins, state.last_session)
         };
         let sent = now();
-        let joined: LockJoinReply = self
-            .meta
-            .ask("opening a lock session", method::JOIN, &Credentials::ROOT, |caller| LockJoinRequest {
-                caller: Some(caller),
-                number,
-                before,
-            })
-            .await?;
+        let request = |caller| LockJoinRequest { caller: Some(caller), number, before };
+        let joined: LockJoinReply =
+            self.connection.ask("opening a lock session", method::JOIN, request).await?;
         // The set of locks cannot change while there is no session.
-        let held = self.locks.state().to_wire();
+        let held = self.state().to_wire();
         let mut keeps = joined.keeps || held.is_empty();
         for page in held.chunks(RECLAIM_BATCH_SIZE) {
             if !keeps {
                 break;
             }
-            let claimed: LockClaimReply = self
-                .meta
-                .ask("reclaiming locks", method::CLAIM, &Credentials::ROOT, |caller| LockClaimRequest {
-                    caller: Some(caller),
-                    tenure: joined.tenure,
-                    locks: page.to_vec(),
-                })
-                .await?;
+            let request = |caller| LockClaimRequest {
+                caller: Some(caller),
+                tenure: joined.tenure,
+                locks: page.to_vec(),
+            };
+            let claimed: LockClaimReply =
+                self.connection.ask("reclaiming locks", method::CLAIM, request).await?;
             keeps = claimed.kept;
         }
-        let mut state = self.locks.state();
+        let mut state = self.state();
         if !keeps {
             state.lose();
         }
         state.session.renewed(sent, joined.lapse_ms);
-        self.locks.session_id.send_replace(joined.tenure);
+        self.session_id.send_replace(joined.tenure);
         (state.last_session, state.lapse_ms) = (joined.tenure, joined.lapse_ms);
         Ok(())
     }
 
-    async fn renew_locks(&self, session: u64) -> Result<(), FsError> {
+    pub(crate) async fn are_supported(&self) -> bool {
+        let reply = self.send_renewal("checking for file lock support", 0).await;
+        !reply.is_err_and(|error| error.kind() == ErrorKind::Unsupported)
+    }
+
+    async fn send_renewal(&self, what: &str, session: u64) -> Result<LockRenewReply, FsError> {
+        let request = |caller| LockRenewRequest { caller: Some(caller), tenure: session };
+        self.connection.ask(what, method::RENEW, request).await
+    }
+
+    async fn renew(&self, session: u64) -> Result<(), FsError> {
         let sent = now();
-        let reply: LockRenewReply =
-            self.meta
-                .ask("renewing the lock session", method::RENEW, &Credentials::ROOT, |caller| {
-                    LockRenewRequest { caller: Some(caller), tenure: session }
-                })
-                .await?;
-        if reply.known {
-            let state = self.locks.state();
+        if self.send_renewal("renewing the lock session", session).await?.known {
+            let state = self.state();
             state.session.renewed(sent, state.lapse_ms);
         } else {
             self.forget_session(session);
         }
         Ok(())
     }
-}
 
-/// Maintains the session from the first lock until shutdown. It holds no strong reference to the
-/// client between requests.
-async fn keep_alive(client: Weak<Shared>) {
-    let Some((locks, stop)) = client.upgrade().map(|shared| (shared.locks.clone(), shared.stop.clone()))
-    else {
-        return;
-    };
-    let mut idle = 0;
-    let mut session = locks.session_id.subscribe();
-    let work = async {
+    /// Maintains the session from the first lock on.
+    async fn keep_alive(&self) {
+        let (mut idle, mut session) = (0, self.session_id.subscribe());
         loop {
             let current = *session.borrow_and_update();
-            let Some(shared) = client.upgrade() else { return };
             if current == 0 {
-                if let Err(error) = shared.join_locks().await {
+                if let Err(error) = self.join().await {
                     tracing::warn!(%error, "cannot open a lock session with the metadata server; file locks are \
                          unavailable, retrying");
-                    drop(shared);
                     tokio::time::sleep(RENEW_INTERVAL).await;
                 }
                 continue;
             }
-            if let Err(error) = shared.renew_locks(current).await {
+            if let Err(error) = self.renew(current).await {
                 tracing::warn!(%error, "cannot renew the lock session with the metadata server; file locks may expire");
             }
-            drop(shared);
-            idle = if locks.state().held.is_empty() { idle + 1 } else { 0 };
+            idle = if self.state().held.is_empty() { idle + 1 } else { 0 };
             if idle > MAX_IDLE_RENEWALS {
                 // No lock can be lost, so let the session expire. The next lock opens a new one.
-                locks.wanted.notified().await;
+                self.wanted.notified().await;
                 idle = 0;
             } else {
                 // Wake early if the server has dropped the session.
                 let _ = tokio::time::timeout(RENEW_INTERVAL, session.changed()).await;
             }
         }
-    };
-    tokio::select! {
-        () = work => {}
-        () = stop.cancelled() => {}
     }
 }

@@ -1,4 +1,4 @@
-//! Administrative operations: fsck, orphaned data and the trash.
+//! Administrative operations: fsck, orphaned data and the trash. They need no grant, and the client keeps no state for them.
 
 pub mod fsck;
 pub(crate) mod orphans;

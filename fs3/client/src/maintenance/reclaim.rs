@@ -2,6 +2,7 @@
 //! them, and it deletes the chunks.
 
 use crate::cache::changes::Scope;
+use crate::connection::reply_inode;
 use crate::{Credentials, Fs3, FsError, Inode, Orphan};
 use firefly_proto::meta::{AdoptRequest, DiscardReply, DiscardRequest, InodeReply, Layout, OrphanedData};
 use firefly_proto::methods::meta as method;
@@ -31,7 +32,7 @@ impl Fs3 {
         let what = "salvaging orphaned data";
         let reply: InodeReply =
             self.shared.meta.change(what, method::ADOPT, (who, Scope::Unknown), request).await?;
-        reply.inode.ok_or_else(|| FsError::protocol(&what, "the reply has no inode"))
+        reply_inode(what, reply.inode)
     }
 
     /// Deletes the data permanently, except those that a file refers to. Returns the number of chunks deleted so far, and the

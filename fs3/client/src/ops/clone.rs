@@ -1,6 +1,7 @@
 //! Copy-on-write clones of files and directory trees.
 
 use crate::cache::changes::Scope;
+use crate::connection::reply_inode;
 use crate::lease::ReplyKind;
 use crate::path::about;
 use crate::{Credentials, Entry, File, Fs3, FsError, Inode, InodeKind, ROOT, SetAttr, SetTime};
@@ -64,18 +65,10 @@ impl File {
             length: len,
         };
         // The server checked permissions when the files were opened.
-        let (what, who) = ("cloning a file range", Credentials::ROOT);
-        let filled = inode
-            .quietly(inode.shared.meta.change(
-                what,
-                method::FILL,
-                (&who, Scope::Inodes(&[inode.id, source.id])),
-                request,
-            ))
-            .await;
-        let attr = match filled {
-            Ok(InodeReply { inode: Some(attr) }) => attr,
-            Ok(_) => return Err(FsError::protocol(&what, "the reply has no inode")),
+        let (what, who) =
+            ("cloning a file range", (&Credentials::ROOT, Scope::Inodes(&[inode.id, source.id])));
+        let attr = match inode.quietly(inode.shared.meta.change(what, method::FILL, who, request)).await {
+            Ok(InodeReply { inode }) => reply_inode(what, inode)?,
             Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(None),
             Err(error) => return Err(error),
         };

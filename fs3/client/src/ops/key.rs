@@ -1,8 +1,7 @@
-//! The client's side of an access key. The servers enforce it; the client follows it, so that its caches and
-//! deferred changes agree with them.
+//! The client's access key ([`crate::access`]).
 
 use crate::{Credentials, Fs3};
-use firefly_types::key::{KeyGrant, KeyUsers, NOBODY};
+use firefly_types::key::{KeyGrant, KeyUsers};
 
 impl Fs3 {
     /// The rights of the client's access key. `None` with the cluster secret.
@@ -25,17 +24,7 @@ impl Fs3 {
     }
 
     /// The credentials that `who` has under the client's key. Pass these to operations.
-    pub fn effective(&self, mut who: Credentials) -> Credentials {
-        match self.grant().map(|grant| &grant.users) {
-            None | Some(KeyUsers::All) => who,
-            Some(KeyUsers::SquashRoot) => {
-                let squash = |id| if id == 0 { NOBODY } else { id };
-                who.groups.retain(|group| *group != 0);
-                Credentials { uid: squash(who.uid), gid: squash(who.gid), ..who }
-            }
-            Some(KeyUsers::One { uid, gid, groups }) => {
-                Credentials { uid: *uid, gid: *gid, groups: groups.clone(), umask: who.umask }
-            }
-        }
+    pub fn effective(&self, who: Credentials) -> Credentials {
+        who.mapped(self.grant().map_or(&KeyUsers::All, |grant| &grant.users))
     }
 }

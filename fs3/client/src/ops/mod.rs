@@ -1,6 +1,9 @@
-//! Public operations that combine several mechanisms.
+//! Public operations of [`Fs3`](crate::Fs3) and [`File`](crate::File). They combine the mechanisms, which do not know them.
 
+mod capacity;
 pub(crate) mod clone;
 mod key;
+mod locks;
 mod lookup;
-mod quota;
+mod sparse;
+mod xattr;

@@ -5,12 +5,13 @@
 //! checkpoint writer, would write everything twice. So while free space is plentiful, the zeros are
 //! deferred until the file is synced or closed, or the program turns out to fill it too slowly.
 
+use crate::FsError;
 use crate::data::writeback::Source;
 use crate::inode::{Access, OpenInode};
 use crate::parallel::all;
-use crate::{File, Fs3, FsError};
-use firefly_types::{ErrorKind, lock};
-use futures::future::BoxFuture;
+use firefly_types::lock;
+use fs3_core::sparse::ByteRanges;
+use futures::FutureExt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -32,8 +33,7 @@ const FILL_STEP_BYTES: u64 = 16 << 20;
 /// The preallocated ranges of a file whose holes are not zero-filled yet.
 #[derive(Default)]
 pub(crate) struct PendingZeros {
-    /// Sorted and disjoint.
-    ranges: Mutex<Vec<Range<u64>>>,
+    ranges: Mutex<ByteRanges>,
     /// Bytes that programs have written since the last check.
     written: AtomicU64,
     /// A task runs [`monitor`].
@@ -44,26 +44,14 @@ pub(crate) struct PendingZeros {
 
 impl PendingZeros {
     /// Adds a range and returns the number of ranges.
-    fn add(&self, mut new: Range<u64>) -> usize {
+    fn add(&self, range: Range<u64>) -> usize {
         let mut ranges = lock(&self.ranges);
-        ranges.retain(|pending| {
-            let is_disjoint = pending.end < new.start || new.end < pending.start;
-            if !is_disjoint {
-                new = pending.start.min(new.start)..pending.end.max(new.end);
-            }
-            is_disjoint
-        });
-        let index = ranges.partition_point(|pending| pending.start < new.start);
-        ranges.insert(index, new);
-        ranges.len()
+        ranges.insert(range);
+        ranges.iter().count()
     }
 
-    pub(crate) fn remove(&self, removed: &Range<u64>) {
-        let mut ranges = lock(&self.ranges);
-        let rest = |pending: &Range<u64>| {
-            [pending.start..pending.end.min(removed.start), pending.start.max(removed.end)..pending.end]
-        };
-        *ranges = ranges.iter().flat_map(rest).filter(|pending| !pending.is_empty()).collect();
+    pub(crate) fn remove(&self, range: &Range<u64>) {
+        lock(&self.ranges).remove(range.clone());
     }
 
     pub(crate) fn wrote(&self, bytes: usize) {
@@ -71,7 +59,7 @@ impl PendingZeros {
     }
 
     fn first(&self) -> Option<Range<u64>> {
-        lock(&self.ranges).first().cloned()
+        lock(&self.ranges).iter().next()
     }
 
     fn covers(&self, range: &Range<u64>) -> bool {
@@ -94,39 +82,6 @@ fn holes(range: &Range<u64>, extents: &[Range<u64>]) -> Vec<Range<u64>> {
     holes
 }
 
-impl Fs3 {
-    /// Preallocates `len` bytes at `offset`, and extends the file unless `keep_size`. Space past
-    /// the end of the file is checked but not reserved. The space is guaranteed once the file is
-    /// synced or flushed.
-    pub async fn allocate(&self, file: &File, offset: u64, len: u64, keep_size: bool) -> Result<(), FsError> {
-        let (id, end) = (file.inode_id(), offset.saturating_add(len));
-        let (space, attr) = tokio::try_join!(self.statfs(id), self.getattr(id))?;
-        let (beyond, stored) = (end.saturating_sub(attr.length), attr.stored_bytes.unwrap_or(attr.length));
-        let missing = beyond.min(len).max(len.saturating_sub(stored));
-        // A total of zero means that the servers have not reported yet.
-        let free = if space.total_bytes == 0 { u64::MAX } else { space.free_bytes };
-        if missing > free {
-            let message =
-                format!("cannot allocate {missing} bytes: only {free} bytes of disk space are free");
-            return Err(FsError::invalid(ErrorKind::NoSpace, message));
-        }
-        file.extend(if keep_size { 0 } else { end }).await?;
-        let (inode, wanted) = (&file.inode, offset..end.min(file.length()));
-        if wanted.is_empty() {
-            return Ok(());
-        }
-        if inode.pending_zeros.add(wanted) > MAX_PENDING_RANGES
-            || inode.pending_zeros.bytes() > free / FREE_SPACE_FACTOR
-        {
-            return inode.write_zeros().await;
-        }
-        if !inode.pending_zeros.is_monitored.swap(true, Ordering::AcqRel) {
-            self.shared.runtime.spawn(monitor(Arc::downgrade(inode)));
-        }
-        Ok(())
-    }
-}
-
 /// Writes the deferred zeros if programs fill the file too slowly. Runs until the file is closed.
 async fn monitor(inode: Weak<OpenInode>) {
     loop {
@@ -143,6 +98,21 @@ async fn monitor(inode: Weak<OpenInode>) {
 }
 
 impl OpenInode {
+    /// Fills the holes of a range with zeros, now or later. `free` is the free disk space.
+    pub(crate) async fn preallocate(self: &Arc<Self>, range: Range<u64>, free: u64) -> Result<(), FsError> {
+        if range.is_empty() {
+            return Ok(());
+        }
+        let zeros = &self.pending_zeros;
+        if zeros.add(range) > MAX_PENDING_RANGES || zeros.bytes() > free / FREE_SPACE_FACTOR {
+            return self.write_zeros().await;
+        }
+        if !zeros.is_monitored.swap(true, Ordering::AcqRel) {
+            self.shared.runtime.spawn(monitor(Arc::downgrade(self)));
+        }
+        Ok(())
+    }
+
     /// Writes all deferred zeros. A failure drops the rest, so the program sees the error once.
     pub(crate) async fn write_zeros(&self) -> Result<(), FsError> {
         let _one = self.pending_zeros.filling.lock().await;
@@ -190,7 +160,7 @@ impl OpenInode {
         if !self.pending_zeros.covers(step) || !self.state().is_own(step.start, step.end) {
             return Ok(false);
         }
-        let (layout, mut pieces) = (self.state().layout().clone(), Vec::new());
+        let (layout, mut pieces) = (self.state().layout.clone(), Vec::new());
         let stripe_bytes = u64::from(layout.chunk_bytes()) * layout.chains().len() as u64;
         let (mut at, end) = (step.start, step.end.min(self.state().length()));
         while at < end {
@@ -202,10 +172,8 @@ impl OpenInode {
             at = known;
         }
         let zeros = vec![0; FILL_STEP_BYTES.min(layout.chunk_bytes().into()) as usize];
-        let mut sends: Vec<BoxFuture<'_, _>> = Vec::new();
-        for piece in &pieces {
-            sends.push(Box::pin(self.write_piece(piece, Source::Borrowed(&zeros), 0)));
-        }
+        let sends =
+            pieces.iter().map(|piece| self.write_piece(piece, Source::Borrowed(&zeros), 0).boxed()).collect();
         all(sends).await.into_iter().collect::<Result<(), _>>().map(|()| true)
     }
 }
@@ -226,7 +194,7 @@ mod tests {
                 if adds { _ = pending_zeros.add(at..at + len) } else { pending_zeros.remove(&(at..at + len)) }
                 model[at as usize..(at + len) as usize].fill(adds);
             }
-            let ranges = lock(&pending_zeros.ranges).clone();
+            let ranges: Vec<_> = lock(&pending_zeros.ranges).iter().collect();
             prop_assert!(ranges.windows(2).all(|two| two[0].end < two[1].start));
             let bytes = |ranges: Vec<Range<u64>>| ranges.into_iter().flatten().collect::<Vec<_>>();
             let offsets = |range: Range<u64>, is| range.filter(|at| model[*at as usize] == is).collect::<Vec<_>>();

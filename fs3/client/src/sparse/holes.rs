@@ -4,15 +4,15 @@
 //! that a nearby result is found quickly. A hole is a chunk or block that was never written or was
 //! punched. Zeros that a program wrote count as data.
 
-use crate::chunkio::decode;
+use crate::chunkio::{ChunkIo, decode};
 use crate::data::state::layout_of;
 use crate::inode::OpenInode;
 use crate::parallel::all;
-use crate::{File, Fs3, FsError, Inode, hole_map};
+use crate::{FsError, Inode, hole_map};
 use firefly_proto::meta::Share;
 use firefly_proto::methods::storage as method;
 use firefly_proto::storage::{QueryLastChunkReply, QueryLastChunkRequest};
-use firefly_types::{ErrorKind, TargetId};
+use firefly_types::TargetId;
 use fs3_chunks::extent_map::ChainChunks;
 use fs3_core::coding::{CODED, is_coded};
 use futures::future::BoxFuture;
@@ -51,7 +51,7 @@ impl OpenInode {
         let (layout, shared, own, length, last) = {
             let state = self.state();
             let (shared, last) = (state.shares.find(first), state.shares.end_of_part(first));
-            (state.layout().clone(), shared, state.data(), state.length(), last)
+            (state.layout.clone(), shared, state.data(), state.length(), last)
         };
         let data = shared.map_or(own, |(data, generation)| (data.get(), generation.get()));
         let (chunk_bytes, stride) = (layout.chunk_bytes(), layout.chains().len() as u32);
@@ -95,7 +95,7 @@ impl OpenInode {
         Ok((end, found))
     }
 
-    /// As [`File::seek`].
+    /// As [`File::seek`](crate::File::seek).
     pub(crate) async fn seek(&self, offset: u64, content: bool) -> Result<Option<u64>, FsError> {
         // As for a read, make other clients flush and block truncation. This client's buffer is
         // flushed below, because the servers report only what they store.
@@ -112,14 +112,8 @@ impl OpenInode {
             if at >= length {
                 return Ok((!content && offset < length).then_some(length));
             }
-            let (first, _) = self.state().layout().locate(at)?;
-            let (end, extents) = match self.data_extents(first, stripes).await {
-                // Servers of 0.1.0 do not report holes.
-                Err(error) if error.kind() == ErrorKind::Unsupported => {
-                    return Ok(Some(if content { at } else { length }));
-                }
-                reply => reply?,
-            };
+            let (first, _) = self.state().layout.locate(at)?;
+            let (end, extents) = self.data_extents(first, stripes).await?;
             if let Some(found) = find(at, end, content, &extents) {
                 return Ok(Some(found));
             }
@@ -128,72 +122,57 @@ impl OpenInode {
     }
 }
 
-impl Fs3 {
-    /// Adds the disk usage to the attributes of a sparse file. It is the sum of the chunk lengths,
-    /// which the servers know without disk I/O.
-    pub(crate) async fn with_disk_usage(&self, mut inode: Inode) -> Inode {
-        if inode.has_holes {
-            match self.stored_bytes(&inode).await {
-                // Lost data count too: `tar --sparse` does not read a file that takes no space.
-                Ok(bytes) => {
-                    inode.stored_bytes = Some(bytes.max(hole_map(&inode).required_bytes(inode.length)))
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "cannot query the disk usage of a sparse file; reporting its full size")
-                }
+/// Adds the disk usage to the attributes of a sparse file. It is the sum of the chunk lengths,
+/// which the servers know without disk I/O.
+pub(crate) async fn with_disk_usage(io: &ChunkIo, mut inode: Inode) -> Inode {
+    if inode.has_holes {
+        match stored_bytes(io, &inode).await {
+            // Lost data count too: `tar --sparse` does not read a file that takes no space.
+            Ok(bytes) => inode.stored_bytes = Some(bytes.max(hole_map(&inode).required_bytes(inode.length))),
+            Err(error) => {
+                tracing::debug!(%error, "cannot query the disk usage of a sparse file; reporting its full size")
             }
         }
-        inode
     }
-
-    /// Shared data count in full, up to the file's size.
-    async fn stored_bytes(&self, inode: &Inode) -> Result<u64, FsError> {
-        let layout = layout_of(inode)?;
-        let chunks = usize::try_from(layout.chunk_count(inode.length)).unwrap_or(usize::MAX);
-        let io = &self.shared.io;
-        let mut tickets = io.tickets.holder();
-        tickets.add(&inode.tickets);
-        let what = format!("querying the disk usage of inode {}", inode.inode_id);
-        let is_coded = |share: &&Share| share.generation == CODED.get();
-        let chunks_of = |share: &Share| u64::from(share.last - share.first) + 1;
-        let coded = inode.shares.iter().filter(is_coded).map(chunks_of).sum::<u64>();
-        let shared = inode.shares.iter().filter(|share| !is_coded(share));
-        let shared = shared.map(|share| (share.data_id, share.generation));
-        let data: BTreeSet<(u64, u32)> = shared.chain([(inode.data_id, inode.generation)]).collect();
-        let chains = layout.chains().iter().copied().take(chunks);
-        let mut requests: Vec<BoxFuture<'_, Result<u64, FsError>>> = Vec::new();
-        for (chain, data) in chains.flat_map(|chain| data.iter().map(move |data| (chain, *data))) {
-            let what = &what;
-            requests.push(Box::pin(async move {
-                let request = |chain_version, target: TargetId| {
-                    let request = QueryLastChunkRequest {
-                        context: Some(io.context_for(data.0, (0, 0))),
-                        chain_id: chain.get(),
-                        chain_version,
-                        target_id: target.get(),
-                        data_id: data.0,
-                        generation: data.1,
-                    };
-                    request.encode_to_vec()
-                };
-                let head = io.ask_tail(what, chain, method::QUERY_LAST_CHUNK, request).await?;
-                Ok(decode::<QueryLastChunkReply>(what, &head)?.bytes)
-            }));
-        }
-        let stored: u64 = all(requests).await.into_iter().sum::<Result<_, _>>()?;
-        let stored = stored.saturating_add(coded.saturating_mul(layout.chunk_bytes().into()));
-        Ok(if inode.shares.is_empty() { stored } else { stored.min(inode.length) })
-    }
+    inode
 }
 
-impl File {
-    /// The first offset from `offset` on that is data if `content`, or a hole otherwise. `None`: no
-    /// data follow. The end of the file counts as a hole.
-    pub async fn seek(&self, offset: u64, content: bool) -> Result<Option<u64>, FsError> {
-        let found = self.inode.seek(offset, content).await?;
-        self.report()?;
-        Ok(found)
+/// Shared data count in full, up to the file's size.
+async fn stored_bytes(io: &ChunkIo, inode: &Inode) -> Result<u64, FsError> {
+    let layout = layout_of(inode)?;
+    let chunks = usize::try_from(layout.chunk_count(inode.length)).unwrap_or(usize::MAX);
+    let mut tickets = io.tickets.holder();
+    tickets.add(&inode.tickets);
+    let what = format!("querying the disk usage of inode {}", inode.inode_id);
+    let is_coded = |share: &&Share| share.generation == CODED.get();
+    let chunks_of = |share: &Share| u64::from(share.last - share.first) + 1;
+    let coded = inode.shares.iter().filter(is_coded).map(chunks_of).sum::<u64>();
+    let shared = inode.shares.iter().filter(|share| !is_coded(share));
+    let shared = shared.map(|share| (share.data_id, share.generation));
+    let data: BTreeSet<(u64, u32)> = shared.chain([(inode.data_id, inode.generation)]).collect();
+    let chains = layout.chains().iter().copied().take(chunks);
+    let mut requests: Vec<BoxFuture<'_, Result<u64, FsError>>> = Vec::new();
+    for (chain, data) in chains.flat_map(|chain| data.iter().map(move |data| (chain, *data))) {
+        let what = &what;
+        requests.push(Box::pin(async move {
+            let request = |chain_version, target: TargetId| {
+                let request = QueryLastChunkRequest {
+                    context: Some(io.context_for(data.0, (0, 0))),
+                    chain_id: chain.get(),
+                    chain_version,
+                    target_id: target.get(),
+                    data_id: data.0,
+                    generation: data.1,
+                };
+                request.encode_to_vec()
+            };
+            let head = io.ask_tail(what, chain, method::QUERY_LAST_CHUNK, request).await?;
+            Ok(decode::<QueryLastChunkReply>(what, &head)?.bytes)
+        }));
     }
+    let stored: u64 = all(requests).await.into_iter().sum::<Result<_, _>>()?;
+    let stored = stored.saturating_add(coded.saturating_mul(layout.chunk_bytes().into()));
+    Ok(if inode.shares.is_empty() { stored } else { stored.min(inode.length) })
 }
 
 #[cfg(test)]

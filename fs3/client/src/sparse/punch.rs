@@ -1,12 +1,11 @@
 //! Punching holes: zeroing a range of a file on storage.
 
-use crate::cache::changes::Scope;
 use crate::chunkio::Update;
-use crate::data::state::now;
+use crate::connection::reply_inode;
 use crate::inode::OpenInode;
 use crate::parallel::all;
 use crate::sparse::missing::to_wire;
-use crate::{Credentials, FsError};
+use crate::{FsError, clock};
 use firefly_proto::meta::{InodeReply, SyncRequest};
 use firefly_proto::methods::meta as method;
 use firefly_proto::storage::UpdateKind;
@@ -47,15 +46,9 @@ impl OpenInode {
         while pieces.peek().is_some() {
             let mut sends: Vec<BoxFuture<'_, _>> = Vec::new();
             for piece in pieces.by_ref().take(MAX_CONCURRENT_PUNCHES) {
-                let (chunk, truncate_epoch) = {
-                    let state = self.state();
-                    (state.chunk(piece.index), state.truncate_epoch)
-                };
-                let update = Update {
-                    offset: piece.chunk_offset,
-                    length: piece.len,
-                    ..Update::new(UpdateKind::Punch, chunk, piece.chain, chunk_bytes)
-                };
+                let state = self.state();
+                let (update, truncate_epoch) =
+                    (state.update_of(UpdateKind::Punch, &piece), state.truncate_epoch);
                 sends.push(match removes && piece.len == chunk_bytes {
                     true => Box::pin(self.remove_chunk(update, truncate_epoch, expiries)),
                     false => Box::pin(self.update(update, None, truncate_epoch)),
@@ -86,7 +79,7 @@ impl OpenInode {
         let request = |caller| SyncRequest {
             caller: Some(caller),
             inode_id: self.id,
-            mtime: Some(now()),
+            mtime: Some(clock::wall_time()),
             truncate_version,
             made_holes: true,
             filled: Some(Default::default()),
@@ -94,12 +87,8 @@ impl OpenInode {
             ..SyncRequest::default()
         };
         let what = "recording a hole";
-        let reply: InodeReply = self
-            .shared
-            .meta
-            .change(what, method::SYNC, (&Credentials::ROOT, Scope::Inodes(&[self.id])), request)
-            .await?;
-        self.learn(&reply.inode.ok_or_else(|| FsError::protocol(&what, "the reply has no inode"))?);
+        let reply: InodeReply = self.change(what, method::SYNC, request).await?;
+        self.learn(&reply_inode(what, reply.inode)?);
         self.state().filled.truncate(0);
         Ok(())
     }

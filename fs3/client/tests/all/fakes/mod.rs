@@ -10,14 +10,14 @@ use firefly_proto::mgmtd::manager_server::{Manager, ManagerServer};
 use firefly_proto::mgmtd::*;
 use firefly_proto::storage::*;
 use firefly_types::{ClusterId, ClusterSecret, ErrorKind, WireError};
-use fs3_client::{ClientOptions, Fs3};
+use fs3_client::{ChunkClient, ClientOptions, Fs3};
 use futures::future::BoxFuture;
 use prost::Message;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 use tokio_util::sync::CancellationToken;
 
 pub const CHUNK: u32 = 64 << 10;
@@ -256,6 +256,9 @@ impl Service for Storage {
 pub struct Meta {
     pub state: Mutex<MetaState>,
     chains: Vec<u32>,
+    /// The manager's address, for truncating chunks.
+    manager: (String, Identity),
+    chunks: OnceCell<ChunkClient>,
 }
 
 #[derive(Default)]
@@ -274,6 +277,13 @@ pub struct MetaState {
 
 fn not_found() -> WireError {
     WireError::new(ErrorKind::NotFound, "no such entry")
+}
+
+fn replace_data(inode: &mut Inode) {
+    inode.generation += 1;
+    inode.length = 0;
+    inode.version += 1;
+    inode.truncate_version += 1;
 }
 
 impl MetaState {
@@ -327,14 +337,13 @@ impl MetaState {
                     if q.exclusive {
                         return Err(WireError::new(ErrorKind::AlreadyExists, "exists"));
                     }
-                    let inode = self.inode(*id)?;
-                    return Ok(CreateReply {
-                        inode: Some(inode),
-                        created: false,
-                        session: 0,
-                        truncated: false,
+                    let inode = self.inodes.get_mut(id).ok_or_else(not_found)?;
+                    if q.truncate {
+                        replace_data(inode);
                     }
-                    .encode_to_vec());
+                    let inode = Some(inode.clone());
+                    return Ok(CreateReply { inode, created: false, session: 0, truncated: q.truncate }
+                        .encode_to_vec());
                 }
                 self.creates += 1;
                 self.next += 1;
@@ -362,10 +371,7 @@ impl MetaState {
                 let q = OpenRequest::decode(head).unwrap();
                 let inode = self.inodes.get_mut(&q.inode_id).ok_or_else(not_found)?;
                 if q.truncate {
-                    inode.generation += 1;
-                    inode.length = 0;
-                    inode.version += 1;
-                    inode.truncate_version += 1;
+                    replace_data(inode);
                 }
                 if q.brief {
                     return Ok(OpenReply { inode: Some(inode.clone()), session: 0 }.encode_to_vec());
@@ -418,6 +424,19 @@ impl MetaState {
     }
 }
 
+impl Meta {
+    /// Removes the bytes behind the file's end from storage.
+    async fn truncate_chunks(&self, id: u64) {
+        let (manager, identity) = &self.manager;
+        let chunks =
+            self.chunks.get_or_try_init(|| ChunkClient::connect(manager, identity.clone())).await.unwrap();
+        let file = self.state.lock().unwrap().inode(id).unwrap();
+        let layout =
+            fs3_core::layout::Layout::new(CHUNK, self.chains.iter().map(|chain| (*chain).into()).collect());
+        chunks.cut(file.data_id.into(), file.generation.into(), &layout.unwrap(), file.length).await.unwrap();
+    }
+}
+
 impl Service for Meta {
     fn payload_limit(&self, _method: u16) -> usize {
         0
@@ -451,6 +470,13 @@ impl Service for Meta {
                 }
                 (swallow, result)
             };
+            if request.method == methods::meta::SET_ATTR
+                && result.is_ok()
+                && let Ok(SetAttrRequest { inode_id, length: Some(_), .. }) =
+                    SetAttrRequest::decode(request.head)
+            {
+                self.truncate_chunks(inode_id).await;
+            }
             if swallow {
                 std::future::pending::<()>().await;
             }
@@ -539,7 +565,14 @@ impl Cluster {
             let mut state = storage.state.lock().unwrap();
             state.chain_targets = HashMap::from([(1, vec![11, 12]), (2, vec![22, 21])]);
         }
-        let meta = Arc::new(Meta { state: Mutex::default(), chains: vec![1, 2] });
+        let listener = tokio::net::TcpListener::bind(any_port()).await.unwrap();
+        let manager = listener.local_addr().unwrap().to_string();
+        let meta = Arc::new(Meta {
+            state: Mutex::default(),
+            chains: vec![1, 2],
+            manager: (manager.clone(), identity.clone()),
+            chunks: OnceCell::new(),
+        });
         {
             let mut state = meta.state.lock().unwrap();
             state.next = 1;
@@ -592,8 +625,6 @@ impl Cluster {
             FakeManager { routing: receiver, cluster: identity.cluster.to_string() },
             CheckToken::new(&identity.secret),
         );
-        let listener = tokio::net::TcpListener::bind(any_port()).await.unwrap();
-        let manager = listener.local_addr().unwrap().to_string();
         let stopped = stop.clone();
         let servers = directory(Arc::new(firefly_proto::store::Server::default()), &identity.secret);
         let incoming = accept_connections(listener, &identity.secret);

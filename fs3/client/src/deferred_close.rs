@@ -4,9 +4,7 @@
 //! metadata server's disk throughput when a program creates many files. A recall makes this client
 //! end the file's sessions first.
 
-use crate::cache::changes::Scope;
-use crate::shared::Shared;
-use crate::{Credentials, FsError};
+use crate::connection::Connection;
 use firefly_proto::meta::{EndSessionsReply, EndSessionsRequest, Opened};
 use firefly_proto::methods::meta as method;
 use firefly_types::lock;
@@ -21,8 +19,8 @@ const BATCH_DELAY: Duration = Duration::from_millis(50);
 /// Sessions per request.
 const BATCH_SIZE: usize = 256;
 
-#[derive(Default)]
 pub(crate) struct DeferredCloses {
+    connection: Arc<Connection>,
     queue: Mutex<Queue>,
     /// Cuts [`BATCH_DELAY`] short. A notification is kept until the sender sees it.
     expedite: Notify,
@@ -37,15 +35,19 @@ struct Queue {
 }
 
 impl DeferredCloses {
+    pub(crate) fn new(connection: Arc<Connection>) -> Arc<Self> {
+        Arc::new(Self { connection, queue: Mutex::default(), expedite: Notify::new(), done: Notify::new() })
+    }
+
     /// Queues the session of a closed file that has no dirty attributes.
-    pub(crate) fn add(&self, shared: &Arc<Shared>, inode_id: u64, session: u64) {
+    pub(crate) fn add(self: &Arc<Self>, inode_id: u64, session: u64) {
         let mut queue = lock(&self.queue);
         queue.opened.push(Opened { inode_id, session });
         if queue.opened.len() == BATCH_SIZE {
             self.expedite();
         }
         if !std::mem::replace(&mut queue.is_sending, true) {
-            shared.runtime.spawn(send_batches(shared.clone()));
+            self.connection.spawn(self.clone().send_batches());
         }
     }
 
@@ -74,8 +76,6 @@ impl DeferredCloses {
     async fn wait_until(&self, condition: impl Fn(&Queue) -> bool) {
         loop {
             let done = self.done.notified();
-            tokio::pin!(done);
-            done.as_mut().enable();
             if condition(&lock(&self.queue)) {
                 return;
             }
@@ -83,35 +83,27 @@ impl DeferredCloses {
             done.await;
         }
     }
-}
 
-/// Sends batches until the queue is empty.
-async fn send_batches(shared: Arc<Shared>) {
-    let deferred_closes = &shared.meta.deferred_closes;
-    loop {
-        if lock(&deferred_closes.queue).opened.len() < BATCH_SIZE {
-            let _ = tokio::time::timeout(BATCH_DELAY, deferred_closes.expedite.notified()).await;
-        }
-        let batch: Vec<Opened> =
-            lock(&deferred_closes.queue).opened.iter().take(BATCH_SIZE).copied().collect();
-        let request = |caller| EndSessionsRequest { caller: Some(caller), opened: batch.clone() };
-        let ended: Result<EndSessionsReply, FsError> = shared
-            .meta
-            .change("closing files", method::END_SESSIONS, (&Credentials::ROOT, Scope::Nothing), request)
-            .await;
-        if let Err(error) = ended {
-            tracing::warn!(files = batch.len(), %error, "cannot close file sessions; the metadata server keeps the files open until this client \
-                 exits");
-        }
-        let is_finished = {
-            let mut queue = lock(&deferred_closes.queue);
+    /// Sends batches until the queue is empty.
+    async fn send_batches(self: Arc<Self>) {
+        let mut is_sending = true;
+        while is_sending {
+            if lock(&self.queue).opened.len() < BATCH_SIZE {
+                let _ = tokio::time::timeout(BATCH_DELAY, self.expedite.notified()).await;
+            }
+            let batch: Vec<Opened> = lock(&self.queue).opened.iter().take(BATCH_SIZE).copied().collect();
+            let request = |caller| EndSessionsRequest { caller: Some(caller), opened: batch.clone() };
+            let ended = self.connection.change("closing files", method::END_SESSIONS, request).await;
+            if let Err(error) = ended.map(|EndSessionsReply {}| ()) {
+                tracing::warn!(files = batch.len(), %error, "cannot close file sessions; the metadata server keeps the files open until this client \
+                     exits");
+            }
+            let mut queue = lock(&self.queue);
             queue.opened.drain(..batch.len());
-            queue.is_sending = !queue.opened.is_empty();
-            !queue.is_sending
-        };
-        deferred_closes.done.notify_waiters();
-        if is_finished {
-            return;
+            is_sending = !queue.opened.is_empty();
+            queue.is_sending = is_sending;
+            drop(queue);
+            self.done.notify_waiters();
         }
     }
 }
