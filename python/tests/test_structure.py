@@ -109,6 +109,17 @@ def files_with_impl(crate: Path, name: str) -> set[Path]:
     return {module.file for module in rust_source.modules(crate) if block.search(module.code)}
 
 
+def unit_test_errors(crate: Path) -> Iterator[str]:
+    """A library or program without unit tests needs no test binary. One with tests must not disable it."""
+    manifest = crate / "Cargo.toml"
+    programs = {*crate.glob("src/main.rs"), *crate.glob("src/bin/*.rs")}
+    targets = {"lib": set(crate.glob("src/**/*.rs")) - programs, "[bin]": programs}
+    for target, files in targets.items():
+        has_tests = any(re.search(r"#\[(tokio::)?test\b", read(file)) for file in files)
+        if files and has_tests == ("test = false" in section(manifest, target)):
+            yield f"{manifest}: {'remove' if has_tests else 'add'} `test = false` and `bench = false` in [{target}]"
+
+
 def missing_paths(root: Path, pages: Iterable[Path]) -> Iterator[str]:
     """Checks code spans that start with a source directory, and names of Rust files."""
     directories = {path.name for path in root.iterdir() if path.is_dir()} - set(GENERATED_PATHS)
@@ -145,6 +156,10 @@ def test_import_cycles_match_their_limits() -> None:
 def test_files_with_impl_meta_match_their_limit() -> None:
     files = files_with_impl(ROOT / "fs3/meta", "Meta")
     assert limit_errors("files with `impl Meta`", len(files), MAX_FILES_WITH_IMPL_META) == []
+
+
+def test_exactly_the_targets_with_unit_tests_have_a_test_binary() -> None:
+    assert [error for crate in crates(ROOT) for error in unit_test_errors(ROOT / crate)] == []
 
 
 def test_paths_in_the_manual_exist() -> None:
@@ -224,6 +239,11 @@ def test_wrong_dependencies_are_reported() -> None:
         "the table lets loop depend on itself",
         "new has no row in the table",
     ]
+
+
+def test_disabled_tests_and_empty_test_binaries_are_reported(tmp_path: Path) -> None:
+    write_tree(tmp_path, {"Cargo.toml": "[lib]\ntest = false\n", "src/a/b.rs": "#[test]", "src/main.rs": ""})
+    assert [error.split()[1] for error in unit_test_errors(tmp_path)] == ["remove", "add"]
 
 
 def test_missing_paths_are_reported(tmp_path: Path) -> None:
