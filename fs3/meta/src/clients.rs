@@ -170,10 +170,14 @@ impl Clients {
                         continue;
                     }
                     let Some(bytes) = op.tx.get(&keys::inode(inode))? else { continue };
-                    let inode = InodeRecord::decode(inode, &bytes)?;
+                    let mut inode = InodeRecord::decode(inode, &bytes)?;
                     if record.write && inode.kind == Kind::File {
                         // It may have written more than it published.
                         op.leave_tail(&inode);
+                        // If it returns, it must not commit a length that covers those bytes.
+                        inode = op.stored(inode.id)?;
+                        op.count_truncate(&mut inode)?;
+                        op.save(&mut inode);
                     }
                     op.close_session(&inode, client, session)?;
                     closed.push(inode.id);

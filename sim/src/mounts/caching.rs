@@ -406,6 +406,25 @@ fn a_write_in_flight_during_a_pause_does_not_overwrite_another_nodes_data() {
 }
 
 #[test]
+fn a_writer_whose_sessions_have_expired_does_not_commit_data_that_were_removed() {
+    run(1, None, async |Setup { cluster, a, b }| {
+        let id = put(a, ROOT, "file", &[1; 20_480]).await;
+        let (_, file) = a.open(ADMIN, id, WRITE).await.unwrap();
+        // Whole chunks go to storage at once, and their length follows later.
+        cluster.network.delay_requests(method::SYNC, Duration::from_secs(1000));
+        file.append(&[2; 8192], Durability::Buffered).await.unwrap();
+        sleep(Duration::from_millis(200)).await;
+        cluster.network.stop(1);
+        sleep(Duration::from_secs(90)).await;
+        cluster.network.delay_requests(method::SYNC, Duration::ZERO);
+        cluster.network.resume(1);
+        sleep(QUIET).await;
+        file.close().await.unwrap_err();
+        assert!(get(b, ADMIN, "/file").await.unwrap() == [1; 20_480]);
+    });
+}
+
+#[test]
 fn a_sync_of_a_file_commits_its_rename() {
     run(1, None, async |setup| {
         let id = put(&setup.a, ROOT, "tmp", b"x").await;
