@@ -253,8 +253,16 @@ impl OpenInode {
         let what = "acquiring exclusive access to a file";
         let serial = self.shared.hold_serials.fetch_add(1, Ordering::Relaxed);
         let ask = |caller| HoldRequest { caller: Some(caller), inode_id: self.id, serial };
-        let reply: InodeReply =
-            self.quietly(self.shared.meta.connection.ask(what, method::HOLD, ask)).await?;
+        let leases = &self.shared.leases;
+        let reply: InodeReply = loop {
+            self.quietly(leases.wait_active()).await?;
+            let (expiries, sent) = (leases.expiries(), leases.stamp());
+            let reply = self.quietly(self.shared.meta.connection.ask(what, method::HOLD, ask)).await?;
+            // Otherwise the hold may have ended while the reply was in flight.
+            if leases.is_active_since(expiries) && !leases.has_failed_over(sent) {
+                break reply;
+            }
+        };
         let done = async {
             self.learn(&reply_inode(what, reply.inode)?);
             // As whoever holds a file finds it.

@@ -8,6 +8,7 @@ use crate::{FsError, clock};
 use firefly_proto::meta::{QuotaRecall, Recall, WatchReply, WatchRequest};
 use firefly_types::{Backoff, ErrorKind};
 use futures::FutureExt;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -156,8 +157,10 @@ async fn revalidate_after_expiry(shared: &Shared) -> bool {
     for open in shared.all_open() {
         shared.leases.recall(open.id);
         open.state().lease = Lease::default();
-        // A pending create is sent before the next write, and succeeds if the name is still free.
-        if open.has_pending_create() || !open.has_dirty() {
+        // An unbuffered write in flight is not dirty, and would be sent again.
+        let is_writing = open.writers.load(Ordering::Acquire) > 0 && open.gate.try_write().is_err();
+        // A pending create is sent before the next write, and succeeds unless its delegation was revoked.
+        if open.has_pending_create() || !(is_writing || open.has_dirty()) {
             continue;
         }
         match shared.meta.fetch_attr(open.id).await {

@@ -382,7 +382,7 @@ fn a_late_rename_does_not_replace_another_nodes_file_and_is_reported() {
 
 #[test]
 fn a_write_in_flight_during_a_pause_does_not_overwrite_another_nodes_data() {
-    let contents = |bug| {
+    let contents = |durability, bug| {
         run(1, bug, async |Setup { cluster, a, b }| {
             let id = put(a, ROOT, "file", &[0; 20_000]).await;
             let (_, file) = a.open(ADMIN, id, WRITE).await.unwrap();
@@ -396,13 +396,19 @@ fn a_write_in_flight_during_a_pause_does_not_overwrite_another_nodes_data() {
                 sleep(QUIET).await;
                 cluster.network.resume(1);
             };
-            file.write_at(0, &[1; 100], Durability::Buffered).await.unwrap();
-            tokio::join!(file.fsync(), rewrite).0.unwrap_err();
+            let write = async { file.write_at(0, &[1; 100], durability).await.and(file.fsync().await) };
+            tokio::join!(write, rewrite).0.unwrap_err();
             get(&*cluster.client(3).await, ADMIN, "/file").await.unwrap()
         })
     };
-    assert!(contents(None) == [2; 20_000]);
-    assert_eq!(contents(Some(Bug::UnfencedWriter))[0], 1, "the injected bug was not detected");
+    for durability in [Durability::Buffered, Durability::Direct] {
+        assert!(contents(durability, None) == [2; 20_000]);
+        assert_eq!(
+            contents(durability, Some(Bug::UnfencedWriter))[0],
+            1,
+            "the injected bug was not detected"
+        );
+    }
 }
 
 #[test]
@@ -422,6 +428,27 @@ fn a_writer_whose_sessions_have_expired_does_not_commit_data_that_were_removed()
         file.close().await.unwrap_err();
         assert!(get(b, ADMIN, "/file").await.unwrap() == [1; 20_480]);
     });
+}
+
+#[test]
+fn an_append_whose_hold_ends_during_a_pause_does_not_overwrite_another_nodes() {
+    for seed in 0..4 {
+        run(seed, None, async |Setup { cluster, a, b }| {
+            let id = put(a, ROOT, "log", &[0; 20_000]).await;
+            let (first, second) =
+                (a.open(ADMIN, id, WRITE).await.unwrap().1, b.open(ADMIN, id, WRITE).await.unwrap().1);
+            cluster.network.delay_answers(method::HOLD, Duration::from_secs(1));
+            let overtake = async {
+                sleep(Duration::from_millis(700)).await;
+                cluster.network.stop(1);
+                second.append(b"b", Durability::Synced).await.unwrap();
+                cluster.network.resume(1);
+            };
+            let (appended, ()) = tokio::join!(first.append(b"a", Durability::Direct), overtake);
+            appended.unwrap();
+            assert_eq!(&get(b, ADMIN, "/log").await.unwrap()[20_000..], b"ba", "seed {seed}");
+        });
+    }
 }
 
 #[test]

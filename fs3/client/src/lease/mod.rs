@@ -216,6 +216,11 @@ impl Leases {
         self.view().recalled.is_newer(inode, sent)
     }
 
+    /// Whether this client has learned of a new leader after the request was sent.
+    pub(crate) fn has_failed_over(&self, sent: RequestStamp) -> bool {
+        self.view().recalled.all > sent.recalls
+    }
+
     pub(crate) fn set_cache(&self, cache: Arc<dyn Cache>) {
         // Set once, by the owner of this client.
         let _ = self.cache.set(cache);
