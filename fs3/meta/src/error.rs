@@ -59,6 +59,9 @@ pub enum MetaError {
         /// What for.
         wanted: &'static str,
     },
+    /// A deferred change of a client that others have stopped waiting for.
+    #[error("another node may have used the directory or file while this one was unresponsive")]
+    LateChange,
     /// A directory is needed.
     #[error("{0} is not a directory")]
     NotDirectory(InodeId),
@@ -194,7 +197,7 @@ impl MetaError {
             Self::NoInode(_) | Self::NoEntry { .. } => ErrorKind::NotFound,
             Self::Exists { .. } => ErrorKind::AlreadyExists,
             Self::Access { .. } | Self::KeyDenied(_) => ErrorKind::AccessDenied,
-            Self::Permission { .. } => ErrorKind::PermissionDenied,
+            Self::Permission { .. } | Self::LateChange => ErrorKind::PermissionDenied,
             Self::NotDirectory(_) => ErrorKind::NotDirectory,
             Self::IsDirectory(_) => ErrorKind::IsDirectory,
             Self::NotEmpty(_) => ErrorKind::NotEmpty,

@@ -452,6 +452,25 @@ fn an_append_whose_hold_ends_during_a_pause_does_not_overwrite_another_nodes() {
 }
 
 #[test]
+fn a_late_unlink_does_not_change_a_file_that_another_node_has_seen_through_a_hard_link() {
+    run(1, None, async |setup| {
+        let Setup { cluster, a, b } = setup;
+        let (id, dir) =
+            (put(a, ROOT, "file", b"x").await, a.mkdir(ADMIN, ROOT, b"dir", 0o755).await.unwrap());
+        a.link(ADMIN, id, dir.inode_id, b"link").await.unwrap();
+        setup.delegate().await;
+        a.unlink(ADMIN, ROOT, b"file", false).await.unwrap();
+        assert_eq!(a.uncommitted_changes(), 1);
+        cluster.network.cut(1);
+        sleep(QUIET).await;
+        assert_eq!(b.lookup(ADMIN, dir.inode_id, b"link").await.unwrap().nlink, 2);
+        cluster.network.join(1);
+        a.sync_directories().await.unwrap_err();
+        assert_eq!(b.getattr(id).await.unwrap().nlink, 2);
+    });
+}
+
+#[test]
 fn a_sync_of_a_file_commits_its_rename() {
     run(1, None, async |setup| {
         let id = put(&setup.a, ROOT, "tmp", b"x").await;

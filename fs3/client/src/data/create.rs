@@ -58,7 +58,7 @@ impl LossHandler for Shared {
                 file.state().attr.version = 0;
             }
             if file.state().barrier > position {
-                let message = format!("{loss}, and so are later writes");
+                let message = format!("{loss}; later writes to this file are lost too");
                 file.discard_writes(None, FsError::invalid(ErrorKind::Internal, message));
             }
         }

@@ -442,11 +442,9 @@ impl Delegations {
             queue.finished
         };
         add(&self.connection.stats.lost_changes, steps.len() as u64);
-        let loss = format!(
-            "cannot commit {}: {error}; it is lost with {} later changes",
-            steps[0].describe(),
-            steps.len() - 1
-        );
+        let cause =
+            if let FsError::Remote { error, .. } = error { error.to_string() } else { error.to_string() };
+        let loss = format!("cannot commit {}: {cause} (lost changes: {})", steps[0].describe(), steps.len());
         // Another node has proceeded without this one. Any program here may rely on a lock that it does not have.
         let node = (error.kind() == ErrorKind::PermissionDenied).then_some(Fenced::Node);
         self.fence.raise(loss.clone(), steps.iter().flat_map(Step::fenced).chain(node).collect());

@@ -97,8 +97,8 @@ pub(crate) fn need(op: &mut Op<'_>, dir: InodeId, session: u64) -> Result<(), Me
     Err(refuse(op))
 }
 
-/// Fails if another client may have used the entry's inode while this one was unresponsive. It needs no lookup to use a
-/// file that it has open, so the delegation does not show that.
+/// Fails if another client may have used the entry's inode while this one was unresponsive. It can reach a file
+/// through a descriptor or another hard link, so the delegation does not show that.
 pub(crate) fn need_unseen(
     op: &mut Op<'_>,
     (dir, name): (InodeId, &[u8]),
@@ -109,7 +109,9 @@ pub(crate) fn need_unseen(
     }
     let Some(entry) = op.entry(dir, name)? else { return Ok(()) };
     let is_open = op.sessions(entry.inode)?.iter().any(|(_, session)| session.client != op.client);
-    if is_open || op.inode(entry.inode)?.ctime > time { Err(refuse(op)) } else { Ok(()) }
+    let inode = op.inode(entry.inode)?;
+    let has_other_names = inode.kind != Kind::Directory && inode.nlink > 1;
+    if is_open || has_other_names || inode.ctime > time { Err(refuse(op)) } else { Ok(()) }
 }
 
 /// Refuses a deferred change. Later ones depend on its order, and clients of 0.3.0 would still send them.
@@ -117,8 +119,7 @@ fn refuse(op: &Op<'_>) -> MetaError {
     if op.claim.standing() == Standing::Late {
         op.claim.set_standing(Standing::Fenced);
     }
-    let wanted = "commit a deferred change: another node used the directory while this one was unresponsive";
-    MetaError::Permission { uid: op.cred.uid, wanted }
+    MetaError::LateChange
 }
 
 /// Removes entries in order, until the transaction is full. Returns the number of entries processed.

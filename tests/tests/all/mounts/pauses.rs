@@ -1,4 +1,4 @@
-//! The [pause workload](firefly_sim::pauses) on two real mounts, one of which is paused or cut off.
+//! The [pause workload](firefly_sim::pauses) on two real mounts, one of which is paused.
 
 use super::{Mounts, number};
 use firefly_sim::pauses::{self, Call, File, Node, Reply, Stat};
@@ -17,7 +17,6 @@ const MIN_ROUNDS: u64 = 8;
 struct Pair {
     mounts: Mounts,
     open: BTreeMap<File, fs::File>,
-    is_partitioned: bool,
 }
 
 /// Unlike a drop, this reports the error.
@@ -90,26 +89,17 @@ impl pauses::Cluster for Pair {
     }
 
     async fn suspend(&mut self, is_long: bool) {
-        // The pause comes first in both cases, because a batch leaves sooner than a link is cut.
-        let (holder, rng) = (&self.mounts.nodes[0], &mut self.mounts.rng);
-        holder.mount.signal(libc::SIGSTOP).unwrap();
-        self.is_partitioned = rng.random_bool(0.3);
-        if self.is_partitioned {
-            self.mounts.rig.lab.cut(holder.network);
-            holder.mount.signal(libc::SIGCONT).unwrap();
-        }
+        // No partition: that would start a process, whose copies of our descriptors would flush the open files.
+        self.mounts.nodes[0].mount.signal(libc::SIGSTOP).unwrap();
         if is_long {
-            std::thread::sleep(LIVENESS_TIMEOUT + Duration::from_millis(rng.random_range(1000..3000)));
+            std::thread::sleep(
+                LIVENESS_TIMEOUT + Duration::from_millis(self.mounts.rng.random_range(1000..3000)),
+            );
         }
     }
 
     async fn resume(&mut self) {
-        let holder = &self.mounts.nodes[0];
-        if self.is_partitioned {
-            self.mounts.rig.lab.join(holder.network);
-        } else {
-            holder.mount.signal(libc::SIGCONT).unwrap();
-        }
+        self.mounts.nodes[0].mount.signal(libc::SIGCONT).unwrap();
     }
 }
 
@@ -119,7 +109,7 @@ fn deferred_changes_of_a_suspended_mount_commit_as_a_prefix_or_are_reported() {
     let (seed, seconds) =
         (number("FIREFLY_FAULTS_SEED").unwrap_or(1), number("FIREFLY_FAULTS_SECONDS").unwrap_or(0));
     let Some(mounts) = Mounts::start(seed) else { return };
-    let (mut pair, started) = (Pair { mounts, open: BTreeMap::new(), is_partitioned: false }, Instant::now());
+    let (mut pair, started) = (Pair { mounts, open: BTreeMap::new() }, Instant::now());
     let (runtime, mut rounds, mut losses) = (tokio::runtime::Runtime::new().unwrap(), 0, 0);
     while rounds < MIN_ROUNDS || losses == 0 || started.elapsed().as_secs() < seconds {
         assert!(
