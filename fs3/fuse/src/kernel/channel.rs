@@ -74,7 +74,7 @@ pub(super) static OPERATIONS: [&str; 54] = [
     "getlk",
     "setlk",
     "setlkw",
-    "",
+    "access",
     "create",
     "",
     "",
