@@ -97,6 +97,10 @@ impl<C: Cluster> Round<'_, C> {
             };
             self.defer(call).await?;
         }
+        if is_shared && self.rng.random() {
+            let removal = if self.rng.random() { Call::Unlink("a") } else { Call::Rename("b", "a") };
+            self.defer(removal).await?;
+        }
 
         self.history
             .push(format!("the holder is suspended{}", if is_long { " beyond its leases" } else { "" }));
