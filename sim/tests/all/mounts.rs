@@ -188,21 +188,22 @@ fn replay() {
 }
 
 const FIRST_SEEDS: &[(&str, u64)] = &[
-    ("StaleName", 11),
+    ("StaleName", 21),
     ("StaleInode", 72),
     ("OneNumber", 559),
     ("EarlyRecall", 1423),
     ("OldEnd", 119),
     ("LateCut", 301),
-    ("ChangeTwice", 7),
+    ("ChangeTwice", 9),
     ("LongBelief", 497),
     ("SharedLock", 20),
     ("FullHole", 10),
-    ("LostMove", 37),
+    ("LostMove", 57),
     ("LostName", 12),
     ("EndlessRenewal", 16),
     ("SilentOwnChange", 34),
     ("ReorderedBatch", 17),
+    ("LateCommit", 22),
     ("InPlace", 14),
     ("SoleHolder", 314),
 ];
