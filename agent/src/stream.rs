@@ -82,6 +82,7 @@ pub(crate) async fn attach(
         can_suspend: true,
         can_run_images: crate::container::is_supported(),
         has_sessions: true,
+        unavailable: Default::default(),
         tmp_bytes: ranks.tmp.capacity(),
         last_job_id: ranks.last_job(),
     };

@@ -25,6 +25,8 @@ pub struct Container {
     pub read_only: bool,
     pub mount_home: bool,
     pub name: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub entrypoint: bool,
 }
 
 /// What a job requires of its nodes' agents.

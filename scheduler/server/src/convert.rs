@@ -127,6 +127,7 @@ macro_rules! container {
             read_only: $from.read_only,
             mount_home: $from.mount_home,
             name: $from.name,
+            entrypoint: $from.entrypoint,
         }
     };
 }
@@ -425,6 +426,7 @@ pub(crate) fn node_to(node: &Node, View { core, now, checks, .. }: View<'_>) -> 
         gpus_used: info.gpus.saturating_sub(node.free().gpus),
         cores_used: info.cores.saturating_sub(node.free().cores),
         memory_used_bytes: info.memory_bytes.saturating_sub(node.free().memory_bytes),
+        unavailable: Default::default(),
         checks: checks
             .get(&node.record.id)
             .into_iter()
@@ -709,6 +711,7 @@ mod tests {
                 read_only: true,
                 mount_home: true,
                 name: "o".into(),
+                entrypoint: true,
             }),
             ports: vec!["p".into()],
             idle_timeout_ms: 28,

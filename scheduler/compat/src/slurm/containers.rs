@@ -69,6 +69,7 @@ impl ContainerOptions {
             read_only: self.container_readonly,
             mount_home: self.container_mount_home,
             name: self.container_name.clone().unwrap_or_default(),
+            entrypoint: false,
         }))
     }
 }
