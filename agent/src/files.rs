@@ -30,6 +30,7 @@
 //! ```
 
 use crate::cgroup::RankCgroup;
+use crate::cleaner;
 use crate::container::Imports;
 use crate::gpu::{Device, positions};
 use firefly_proto::scheduler::Container;
@@ -293,7 +294,7 @@ pub(crate) struct Process {
 }
 
 /// Where those folders lie for which the rank's user cannot come through the agent's.
-const OUTSIDE: &str = "/run/firefly-jobs";
+pub(crate) const OUTSIDE: &str = "/run/firefly-jobs";
 
 /// The folder that holds what the rank itself reads and writes: `status` and `control`.
 pub(crate) fn of_user(dir: &Path) -> PathBuf {
@@ -333,15 +334,14 @@ pub(crate) fn passage(path: &Path) -> io::Result<()> {
 }
 
 /// Removes a rank's folder, and what lies outside it.
-pub(crate) fn remove_rank(dir: &Path) -> io::Result<()> {
+pub(crate) fn remove_rank(dir: &Path) {
     let outside = of_user(dir);
     if outside.starts_with(OUTSIDE) {
-        match fs::remove_dir_all(&outside) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => {}
-        }
+        // The link goes first, because another agent may reuse the name.
+        let _ = fs::remove_file(dir.join("outside"));
+        cleaner::discard(&outside);
     }
-    fs::remove_dir_all(dir)
+    cleaner::discard(dir);
 }
 
 /// Largest of these files that is read: bounds what a damaged one can cost.

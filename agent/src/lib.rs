@@ -28,6 +28,7 @@
 mod agent;
 mod cgroup;
 mod checks;
+mod cleaner;
 mod config;
 mod container;
 mod error;

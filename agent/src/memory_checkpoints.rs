@@ -1,6 +1,7 @@
 //! In-memory checkpoints that jobs leave on this node for their next attempt
 //! (`firefly.checkpoint`). Each job has one directory, which is removed when the job ends.
 
+use crate::cleaner;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -36,6 +37,7 @@ impl MemoryCheckpoints {
     pub(crate) fn open(state_dir: &Path) -> Self {
         let mut idle_since = BTreeMap::new();
         if let (Ok(prefix), Ok(entries)) = (prefix(state_dir), fs::read_dir(MEMORY)) {
+            cleaner::resume(Path::new(MEMORY), &prefix);
             let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
             let jobs = names.filter_map(|name| name.strip_prefix(&prefix)?.strip_prefix('j')?.parse().ok());
             idle_since.extend(jobs.map(|job: u64| (job, Instant::now())));
@@ -70,11 +72,8 @@ impl MemoryCheckpoints {
 
     fn remove(&mut self, job: u64) {
         self.idle_since.remove(&job);
-        let removed = dir(&self.state_dir, job).and_then(fs::remove_dir_all);
-        if let Err(error) = removed
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            tracing::warn!(job, %error, "cannot remove the job's in-memory checkpoint");
+        if let Ok(dir) = dir(&self.state_dir, job) {
+            cleaner::discard(&dir);
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::shim::{input, io_counters};
 use crate::status::AgentStatus;
 use crate::tmp::Tmp;
 use crate::trace::{self, Clock};
-use crate::{signals, spool, stall, sys};
+use crate::{cleaner, signals, spool, stall, sys};
 use firefly_control::{JOB_SCHEDULER, JOB_TOKEN};
 use firefly_proto::scheduler as wire;
 use firefly_types::{ByteSize, NodeId};
@@ -288,10 +288,10 @@ impl Ranks {
             match entry.file_name().to_str().and_then(Key::parse) {
                 Some(key) => ranks.adopt(key, dir).map_err(AgentError::state(format!("adopt {key}")))?,
                 // Half made or half removed.
-                None => files::remove_rank(&dir)
-                    .map_err(AgentError::state("remove an incomplete rank directory"))?,
+                None => files::remove_rank(&dir),
             }
         }
+        cleaner::resume(Path::new(files::OUTSIDE), "");
         trace::sweep(state_dir, |key| ranks.map.contains_key(&key));
         ranks.sweep_tmp();
         if let Some(groups) = &ranks.groups {
@@ -308,14 +308,16 @@ impl Ranks {
         {
             // The agent died between making the folder and the shim's first word, and no shim has
             // it; while we hold the lock none can take it. The scheduler will order it again.
-            return files::remove_rank(&dir);
+            files::remove_rank(&dir);
+            return Ok(());
         }
         let is_over = status.as_ref().is_some_and(|s| s.state == State::Exited);
         let prepare: Option<Prepare> = files::read(&dir.join("prepare.json"))?;
         if !is_over && prepare.as_ref().is_some_and(|p| !p.boot.is_empty() && p.boot != sys::boot_id()) {
             // It went down with the machine. A rank that the node does not know is the node's fault, not the job's.
             tracing::info!(rank = %key, "the rank was lost in a reboot");
-            return files::remove_rank(&dir);
+            files::remove_rank(&dir);
+            return Ok(());
         }
         tracing::info!(rank = %key, "adopted");
         self.shadows.attempt_started(key.job);
@@ -539,7 +541,7 @@ impl Ranks {
         let root = self.state_dir.join("ranks");
         let (dir, making) = (root.join(key.to_string()), root.join(format!("{key}.new")));
         if making.exists() {
-            files::remove_rank(&making)?;
+            files::remove_rank(&making);
         }
         files::passage(&making)?;
         files::write(&making.join("prepare.json"), &prepare, 0o600)?;
@@ -800,10 +802,8 @@ impl Ranks {
             if let Err(e) = trace::save(&self.state_dir, key, &self.clock) {
                 tracing::warn!(rank = %key, error = %e, "cannot save the rank's trace");
             }
-            if let Some(rank) = self.map.remove(&key)
-                && let Err(e) = files::remove_rank(&rank.dir)
-            {
-                tracing::warn!(rank = %key, error = %e, "cannot remove the rank's directory");
+            if let Some(rank) = self.map.remove(&key) {
+                files::remove_rank(&rank.dir);
             }
         }
         self.sweep_tmp();

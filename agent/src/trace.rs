@@ -2,6 +2,7 @@
 //! ([`firefly_types::trace`]). The agent saves them to disk when a rank ends, and converts their
 //! times to the scheduler's clock.
 
+use crate::cleaner;
 use crate::key::Key;
 use crate::memory_checkpoints::{MEMORY, prefix};
 use crate::sys::{self, Credentials};
@@ -45,7 +46,7 @@ pub(crate) fn sweep(state_dir: &Path, is_here: impl Fn(Key) -> bool) {
         let name = entry.file_name();
         let key = name.to_str().and_then(|name| Key::parse(name.strip_prefix(&prefix)?));
         if key.is_some_and(|key| !is_here(key)) {
-            let _ = fs::remove_dir_all(entry.path());
+            cleaner::discard(&entry.path());
         }
     }
 }
@@ -156,7 +157,8 @@ pub(crate) fn save(state_dir: &Path, key: Key, clock: &Clock) -> io::Result<()> 
         lanes => lanes.and_then(|lanes| write(state_dir, key, &clock.report(lanes))),
     };
     // Free the memory even if writing failed.
-    fs::remove_dir_all(dir).and(written)
+    cleaner::discard(&dir);
+    written
 }
 
 fn write(state_dir: &Path, key: Key, trace: &wire::RankTrace) -> io::Result<()> {

@@ -5,6 +5,7 @@ use crate::sys::Credentials;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags, mount, move_mount, open_tree};
 use scheduler_job::program::{COMMANDS, LIBRARIES, LOADER, PROGRAM};
+use scheduler_job::remove_tree;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::AsFd;
@@ -61,10 +62,10 @@ fn mount_overlay(lower: &str, flags: MountFlags) -> io::Result<()> {
 /// yet, but the image may have links that point anywhere.
 pub(super) fn populate(account: &Account<'_>) -> io::Result<()> {
     let root = Path::new(ROOT);
-    remove(&root.join(".firefly"))?;
+    remove_tree(&root.join(".firefly"))?;
     for name in ["dev", "etc", "proc", "sys", "tmp", ".firefly", &COMMANDS[1..], &LIBRARIES[1..]] {
         if !root.join(name).symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
-            remove(&root.join(name))?;
+            remove_tree(&root.join(name))?;
             fs::create_dir(root.join(name))?;
         }
     }
@@ -106,18 +107,10 @@ fn read(path: &str) -> String {
     open(path).and_then(|file| io::read_to_string(file.take(MAX_ACCOUNT_FILE_BYTES))).unwrap_or_default()
 }
 
-fn remove(path: &Path) -> io::Result<()> {
-    match path.symlink_metadata() {
-        Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
-        Ok(_) => fs::remove_file(path),
-        Err(_) => Ok(()),
-    }
-}
-
 /// Replaces a file whose parents are known to be directories.
 fn replace(path: &str, contents: &[u8], mode: u32) -> io::Result<()> {
     let path = Path::new(ROOT).join(path);
-    remove(&path)?;
+    remove_tree(&path)?;
     fs::write(&path, contents)?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }

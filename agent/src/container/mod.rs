@@ -21,6 +21,7 @@ mod syscalls;
 pub(crate) use helper::{Pending, helper_main};
 pub(crate) use imports::Imports;
 
+use crate::cleaner;
 use crate::tmp::names;
 use firefly_proto::scheduler::Container;
 use scheduler_job::program::COMMANDS;
@@ -72,21 +73,7 @@ fn layers_dir(state_dir: &Path) -> PathBuf {
 /// Removes the writable layers of the attempts that are no longer known.
 pub(crate) fn sweep(state_dir: &Path, is_known: impl Fn(&str) -> bool) {
     let root = layers_dir(state_dir);
-    let gone: Vec<_> =
-        names(&root).iter().filter(|name| !is_known(name)).map(|name| root.join(name)).collect();
-    if gone.is_empty() {
-        return;
-    }
-    // A layer may have many files, and must not delay heartbeats.
-    std::thread::spawn(move || {
-        for dir in gone {
-            if let Err(error) = std::fs::remove_dir_all(&dir)
-                && error.kind() != std::io::ErrorKind::NotFound
-            {
-                tracing::warn!(directory = %dir.display(), %error, "cannot remove a container's writable layer");
-            }
-        }
-    });
+    names(&root).iter().filter(|name| !is_known(name)).for_each(|name| cleaner::discard(&root.join(name)));
 }
 
 /// Adds the failed operation to an error.

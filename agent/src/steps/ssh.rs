@@ -88,7 +88,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         // The rest goes with the rank's directory.
-        let _ = std::fs::remove_dir_all(&self.dir);
+        let _ = scheduler_job::remove_tree(&self.dir);
     }
 }
 

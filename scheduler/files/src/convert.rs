@@ -195,7 +195,7 @@ impl Source {
         // Rootless, so that no device file or file of another user appears on this machine.
         let image = format!("{}:image", layout.display());
         output(tool("umoci").args(["raw", "unpack", "--rootless", "--image", &image]).arg(&tree)).await?;
-        std::fs::remove_dir_all(&layout)?;
+        scheduler_job::remove_tree(&layout)?;
         output(tool("chmod").args(["-R", "u+rwX,a+rX,ug-s"]).arg(&tree)).await?;
         eprintln!("ff: compressing");
         let mut command = tool("mksquashfs");

@@ -2,16 +2,17 @@
 
 use crate::tools::UID;
 use anyhow::{Context as _, Result, anyhow};
+use scheduler_job::remove_tree;
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tokio::signal::unix::{SignalKind, signal};
 
 const PREFIX: &str = "ff-image-import-";
 
 /// A private directory that is locked while its import runs.
 pub(crate) struct Scratch {
-    dir: tempfile::TempDir,
+    dir: PathBuf,
     _lock: File,
 }
 
@@ -24,7 +25,7 @@ impl Scratch {
                 && File::open(entry.path()).is_ok_and(|dir| dir.try_lock().is_ok())
             {
                 // It may be another user's.
-                let _ = std::fs::remove_dir_all(entry.path());
+                let _ = remove_tree(&entry.path());
             }
         }
         let mut builder = tempfile::Builder::new();
@@ -34,11 +35,18 @@ impl Scratch {
         lock.lock()?;
         std::fs::create_dir(dir.path().join("locked"))?;
         std::os::unix::fs::chown(dir.path(), UID.get().copied(), None)?;
-        Ok(Self { dir, _lock: lock })
+        Ok(Self { dir: dir.keep(), _lock: lock })
     }
 
     pub(crate) fn path(&self) -> &Path {
-        self.dir.path()
+        &self.dir
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        // The next import tries again.
+        let _ = remove_tree(&self.dir);
     }
 }
 

@@ -12,6 +12,7 @@ pub mod steps;
 pub mod store;
 pub mod tasks;
 mod terminal;
+mod tree;
 pub mod variables;
 
 pub use bind_mount::Mount;
@@ -20,3 +21,4 @@ pub use output_names::{OutputNames, OutputSource};
 pub use script::BatchCommand;
 pub use tasks::TaskLayout;
 pub use terminal::{Raw, read_input, terminal_size};
+pub use tree::{remove_tree, remove_tree_until};
