@@ -31,13 +31,13 @@
 
 use crate::cgroup::RankCgroup;
 use crate::cleaner;
-use crate::container::Imports;
 use crate::gpu::{Device, positions};
+use crate::sys::Process;
 use firefly_proto::scheduler::Container;
 use scheduler_job::TaskLayout;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -180,6 +180,13 @@ impl Prepare {
     }
 }
 
+/// A node's settings for changes to the image store; see `container::imports`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Imports {
+    pub(crate) cluster_dir: PathBuf,
+    pub(crate) quota_bytes: u64,
+}
+
 /// A signal that tells a rank of its job's time limit.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Warning {
@@ -285,14 +292,6 @@ pub(crate) struct Status {
     pub(crate) out_of_memory: bool,
 }
 
-/// A process that can be told from a later one with the same id.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Process {
-    pub(crate) pid: i32,
-    /// Field 22 of /proc/pid/stat: ticks since boot.
-    pub(crate) start: u64,
-}
-
 /// Where those folders lie for which the rank's user cannot come through the agent's.
 pub(crate) const OUTSIDE: &str = "/run/firefly-jobs";
 
@@ -342,48 +341,6 @@ pub(crate) fn remove_rank(dir: &Path) {
         cleaner::discard(&outside);
     }
     cleaner::discard(dir);
-}
-
-/// Largest of these files that is read: bounds what a damaged one can cost.
-const MOST_BYTES: u64 = 4 << 20;
-
-/// Replaces `path` by `value`, durably. `mode` is that of a new file.
-pub(crate) fn write<T: Serialize>(path: &Path, value: &T, mode: u32) -> io::Result<()> {
-    let bytes = serde_json::to_vec(value).map_err(io::Error::other)?;
-    replace(path, &bytes, mode, true)
-}
-
-/// Replaces the content of `path` in one step.
-pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32, durable: bool) -> io::Result<()> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".new");
-    let temporary = PathBuf::from(temporary);
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
-    file.write_all(bytes)?;
-    if durable {
-        file.sync_all()?;
-    }
-    fs::rename(&temporary, path)?;
-    if durable && let Some(parent) = path.parent() {
-        File::open(parent)?.sync_all()?;
-    }
-    Ok(())
-}
-
-/// Reads a file of ours; `None` if it does not exist.
-pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    let size = match fs::metadata(path) {
-        Ok(meta) => meta.len(),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(e) => return Err(e),
-    };
-    if size > MOST_BYTES {
-        return Err(io::Error::other(format!("{} is too large ({size} bytes)", path.display())));
-    }
-    let bytes = fs::read(path)?;
-    serde_json::from_slice(&bytes)
-        .map(Some)
-        .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {e}", path.display())))
 }
 
 /// Rings a fifo. Nobody listening is no error: what matters is in the files.

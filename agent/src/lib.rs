@@ -27,6 +27,7 @@
 
 mod agent;
 mod cgroup;
+mod check_result;
 mod checks;
 mod cleaner;
 mod config;
@@ -44,6 +45,7 @@ mod shutdown;
 mod signals;
 mod spool;
 mod stall;
+mod state_file;
 mod status;
 mod steps;
 mod stream;

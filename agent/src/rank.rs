@@ -1,11 +1,11 @@
 //! The ranks of this node, as the agent sees them: folders, shims and what was said about them.
 
 use crate::cgroup::{self, JobCgroups, RankCgroup};
-use crate::checks::{CheckResult, HealthReporter};
+use crate::check_result::CheckResult;
+use crate::checks::HealthReporter;
 use crate::config::AgentConfig;
-use crate::container::Imports;
 use crate::error::AgentError;
-use crate::files::{self, Phase, Prepare, Said, Start, State, Status, Stop, Suspend};
+use crate::files::{self, Imports, Phase, Prepare, Said, Start, State, Status, Stop, Suspend};
 use crate::gpu::{EXPECTED_VARIABLE, GpuTracker, of_rank, positions};
 use crate::key::Key;
 use crate::memory_checkpoints::MemoryCheckpoints;
@@ -14,7 +14,7 @@ use crate::shim::{input, io_counters};
 use crate::status::AgentStatus;
 use crate::tmp::Tmp;
 use crate::trace::{self, Clock};
-use crate::{cleaner, signals, spool, stall, sys};
+use crate::{cleaner, signals, spool, stall, state_file, sys};
 use firefly_control::{JOB_SCHEDULER, JOB_TOKEN};
 use firefly_proto::scheduler as wire;
 use firefly_types::{ByteSize, NodeId};
@@ -157,7 +157,7 @@ impl Rank {
     fn take_input(&self, order: &wire::InputRank) -> io::Result<bool> {
         if let Some(size) = &order.terminal {
             let text = format!("{} {}", size.rows, size.columns);
-            files::replace(&self.dir.join(input::SIZE), text.as_bytes(), 0o600, false)?;
+            state_file::replace(&self.dir.join(input::SIZE), text.as_bytes(), 0o600, false)?;
         }
         let path = self.dir.join(input::DATA);
         let mut file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
@@ -170,7 +170,7 @@ impl Rank {
         file.write_all(new)?;
         if order.end {
             let end = (here + new.len() as u64).to_string();
-            files::replace(&self.dir.join(input::END), end.as_bytes(), 0o600, false)?;
+            state_file::replace(&self.dir.join(input::END), end.as_bytes(), 0o600, false)?;
         }
         files::ring(&self.dir.join("ctl"));
         Ok(true)
@@ -204,7 +204,7 @@ impl Rank {
         (status.exit_code, status.signal) = (None, None);
         status.detail = detail.into();
         status.log_end = spool::end(&self.dir).unwrap_or(0);
-        files::write(&self.dir.join("status.json"), &status, 0o600)?;
+        state_file::write(&self.dir.join("status.json"), &status, 0o600)?;
         self.status = Some(status);
         Ok(())
     }
@@ -246,7 +246,7 @@ impl Ranks {
             .mode(0o711)
             .create(&root)
             .map_err(AgentError::state(format!("create {}", root.display())))?;
-        let ended = files::read(&state_dir.join("ended.json"))
+        let ended = state_file::read(&state_dir.join("ended.json"))
             .map_err(AgentError::state("read ended.json"))?
             .unwrap_or_default();
         let pulse = Arc::<AgentStatus>::default();
@@ -302,7 +302,7 @@ impl Ranks {
     }
 
     fn adopt(&mut self, key: Key, dir: PathBuf) -> io::Result<()> {
-        let status: Option<Status> = files::read(&dir.join("status.json"))?;
+        let status: Option<Status> = state_file::read(&dir.join("status.json"))?;
         if status.is_none()
             && let Some(_lock) = sys::lock(&dir.join("lock"))?
         {
@@ -312,7 +312,7 @@ impl Ranks {
             return Ok(());
         }
         let is_over = status.as_ref().is_some_and(|s| s.state == State::Exited);
-        let prepare: Option<Prepare> = files::read(&dir.join("prepare.json"))?;
+        let prepare: Option<Prepare> = state_file::read(&dir.join("prepare.json"))?;
         if !is_over && prepare.as_ref().is_some_and(|p| !p.boot.is_empty() && p.boot != sys::boot_id()) {
             // It went down with the machine. A rank that the node does not know is the node's fault, not the job's.
             tracing::info!(rank = %key, "the rank was lost in a reboot");
@@ -363,7 +363,7 @@ impl Ranks {
 
     /// Updates the GPU inventory, and returns the number and the type of its devices.
     pub(crate) fn refresh_gpus(&mut self) -> (u32, String) {
-        self.gpus.refresh(&self.pulse, self.any_runs());
+        self.gpus.refresh(&self.pulse.gpus, &self.pulse.checks, self.any_runs());
         self.gpus.summary()
     }
 
@@ -544,7 +544,7 @@ impl Ranks {
             files::remove_rank(&making);
         }
         files::passage(&making)?;
-        files::write(&making.join("prepare.json"), &prepare, 0o600)?;
+        state_file::write(&making.join("prepare.json"), &prepare, 0o600)?;
         mkfifo(&making.join("ctl"))?;
         if let Err(e) =
             files::let_in(&making, &dir, prepare.uid, prepare.tmp.is_some() && dir.starts_with("/tmp"))
@@ -603,7 +603,7 @@ impl Ranks {
         };
         let path = rank.dir.join("start.json");
         if !path.exists()
-            && let Err(e) = files::write(&path, &start, 0o600)
+            && let Err(e) = state_file::write(&path, &start, 0o600)
         {
             // The scheduler sees that it does not start and ends the attempt in the end.
             tracing::error!(rank = %key, error = %e, "cannot release the rank's start barrier");
@@ -628,7 +628,7 @@ impl Ranks {
             grace_ms,
             deadline_unix_ms: sys::unix_ms().saturating_add(grace_ms),
         };
-        if let Err(e) = files::write(&flag, &suspend, 0o644) {
+        if let Err(e) = state_file::write(&flag, &suspend, 0o644) {
             // The scheduler ends the attempt when the grace is over.
             tracing::error!(rank = %key, error = %e, "cannot send the preemption request to the rank");
         }
@@ -638,7 +638,7 @@ impl Ranks {
     pub(crate) fn set_time_left(&self, order: &wire::SetTimeLeft) {
         let key = Key { job: order.job_id, epoch: order.epoch, rank: order.rank };
         if let Some(rank) = self.map.get(&key).filter(|rank| !rank.is_over())
-            && let Err(e) = files::write(&rank.dir.join("time_left.json"), &order.time_left_ms, 0o600)
+            && let Err(e) = state_file::write(&rank.dir.join("time_left.json"), &order.time_left_ms, 0o600)
         {
             tracing::error!(rank = %key, error = %e, "cannot pass the new time limit to the shim");
         }
@@ -734,7 +734,7 @@ impl Ranks {
         let grace = Duration::from_millis(order.grace_ms.into());
         rank.stop_by = Some(Instant::now() + grace + SHIM_STOP);
         let stop = Stop { grace_ms: order.grace_ms.into(), cause: order.cause.clone() };
-        if let Err(e) = files::write(&rank.dir.join("stop.json"), &stop, 0o600) {
+        if let Err(e) = state_file::write(&rank.dir.join("stop.json"), &stop, 0o600) {
             tracing::error!(
                 rank = %key,
                 error = %e,
@@ -794,7 +794,7 @@ impl Ranks {
             self.ended.pop_first();
         }
         // First the memory that it is over, then its files.
-        if let Err(e) = files::write(&self.state_dir.join("ended.json"), &self.ended, 0o600) {
+        if let Err(e) = state_file::write(&self.state_dir.join("ended.json"), &self.ended, 0o600) {
             tracing::warn!(error = %e, "cannot save the list of ended attempts to ended.json");
             return;
         }
@@ -821,11 +821,11 @@ fn refresh(rank: &mut Rank) -> io::Result<()> {
         return Ok(());
     }
     let path = rank.dir.join("status.json");
-    if let Some(status) = files::read::<Status>(&path)? {
+    if let Some(status) = state_file::read::<Status>(&path)? {
         rank.status = Some(status);
     }
     // After the status: what is said last is written before the end.
-    if let Some(said) = files::read::<Said>(&rank.dir.join("said.json"))? {
+    if let Some(said) = state_file::read::<Said>(&rank.dir.join("said.json"))? {
         rank.said = said;
     }
     if rank.is_over() {
@@ -844,7 +844,7 @@ fn refresh(rank: &mut Rank) -> io::Result<()> {
         && let Some(_lock) = sys::lock(&rank.dir.join("lock"))?
     {
         // It may have ended properly just now.
-        if let Some(status) = files::read::<Status>(&path)?.filter(|s| s.state == State::Exited) {
+        if let Some(status) = state_file::read::<Status>(&path)?.filter(|s| s.state == State::Exited) {
             rank.status = Some(status);
             return Ok(());
         }

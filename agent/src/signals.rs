@@ -1,7 +1,7 @@
 //! Signals requested by a job's owner, either immediately or before the time limit.
 
-use crate::files::{Process, Warning};
-use crate::sys;
+use crate::files::Warning;
+use crate::sys::{self, Process};
 use firefly_proto::scheduler::{JobSpec, Receivers};
 use rustix::process::{Pid, Signal, getpgid};
 

@@ -1,8 +1,7 @@
 //! Which collective of a rank does not move, and whom it waits for: read from the status pages that
 //! its processes keep ([`firefly_types::rank_status`]).
 
-use crate::files::Process;
-use crate::sys;
+use crate::sys::{self, Process};
 use firefly_proto::scheduler as wire;
 use firefly_types::RankStatus;
 use firefly_types::rank_status::of_process;

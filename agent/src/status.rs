@@ -1,6 +1,6 @@
 //! The agent's status, shared with the metrics and health endpoints.
 
-use crate::checks::CheckResults;
+use crate::check_result::CheckResults;
 use crate::gpu::{Driver, Gpus};
 use firefly_metrics::{Readiness, Registration, names};
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 
 use crate::config::AgentConfig;
 use crate::rank::Ranks;
-use crate::{files, logs, sys, tunnel};
+use crate::{logs, state_file, sys, tunnel};
 use firefly_control::Link;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::agent_order::Order;
@@ -217,7 +217,7 @@ async fn send(up: &mpsc::Sender<wire::AgentReport>, report: Report) -> Result<()
 /// Relays the scheduler's sign of life to the shims.
 fn relay(config: &AgentConfig, at: Duration) {
     let path = config.state_dir.join("lease");
-    if let Err(e) = files::replace(&path, at.as_nanos().to_string().as_bytes(), 0o600, false) {
+    if let Err(e) = state_file::replace(&path, at.as_nanos().to_string().as_bytes(), 0o600, false) {
         tracing::warn!(error = %e, "cannot forward the scheduler's heartbeat to the shims");
     }
 }

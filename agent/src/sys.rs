@@ -1,16 +1,24 @@
 //! The few system calls that need `unsafe`, each behind a safe function, and /proc.
 
-use crate::files::Process;
 use firefly_types::clock;
 pub(crate) use firefly_types::clock::unix_ms;
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
+
+/// A process that can be told from a later one with the same id.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Process {
+    pub(crate) pid: i32,
+    /// Field 22 of /proc/pid/stat: ticks since boot.
+    pub(crate) start: u64,
+}
 
 /// Time since boot, suspend included.
 pub(crate) fn boottime() -> Duration {

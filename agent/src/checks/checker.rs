@@ -4,7 +4,7 @@ use super::plugins::Plugins;
 use super::{CheckResult, State, kernel, readings};
 use crate::config::{AgentConfig, CheckSettings};
 use crate::status::AgentStatus;
-use crate::{cgroup, files, sys};
+use crate::{cgroup, state_file, sys};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File, OpenOptions};
@@ -47,7 +47,7 @@ pub(crate) struct HealthChecker {
 impl HealthChecker {
     pub(crate) fn new(config: &AgentConfig, agent: Arc<AgentStatus>) -> Self {
         let state_dir = config.state_dir.clone();
-        let findings = files::read::<KernelFindings>(&state_dir.join("kernel.json")).ok().flatten();
+        let findings = state_file::read::<KernelFindings>(&state_dir.join("kernel.json")).ok().flatten();
         let findings = findings.filter(|findings| findings.boot == sys::boot_id());
         // Usually readable only by root.
         let messages = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open("/dev/kmsg");
@@ -138,7 +138,8 @@ impl HealthChecker {
                 _ => break,
             }
         }
-        if is_changed && let Err(e) = files::write(&self.state_dir.join("kernel.json"), &self.findings, 0o600)
+        if is_changed
+            && let Err(e) = state_file::write(&self.state_dir.join("kernel.json"), &self.findings, 0o600)
         {
             tracing::warn!(error = %e, "cannot save the kernel log findings to kernel.json");
         }

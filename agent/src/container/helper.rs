@@ -6,9 +6,10 @@
 use super::binds::{self, Bind};
 use super::layer::{self, Account};
 use super::{Context, Namespace, cdi, layers_dir, runtime, syscalls};
-use crate::files::{self, Prepare, Process};
+use crate::files::{self, Prepare};
 use crate::key::Key;
-use crate::sys::{self, Credentials};
+use crate::state_file;
+use crate::sys::{self, Credentials, Process};
 use crate::user;
 use firefly_proto::scheduler::Container;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, openat};
@@ -111,7 +112,7 @@ impl Pending {
         if let Entry::Vacant(entry) = bases.entry(reply.base_dir) {
             let (base, process) = (open(reply.base)?, sys::identify(std::process::id().cast_signed()));
             let record = serde_json::to_vec(&Holder { process, fd: base.as_raw_fd() })?;
-            files::replace(&entry.key().join(format!("holder.{}", process.pid)), &record, 0o600, false)?;
+            state_file::replace(&entry.key().join(format!("holder.{}", process.pid)), &record, 0o600, false)?;
             entry.insert(base);
         }
         Ok(Namespace { file: open(reply.namespace)?, directory: reply.directory, env: reply.env })
@@ -133,7 +134,7 @@ pub(crate) fn helper_main() -> ! {
 /// Returns the reply, and the files that must stay open until the shim has read it.
 fn build(request: &Request) -> Result<(Reply, [File; 3]), String> {
     let Request { rank_dir, container, .. } = request;
-    let prepare: Prepare = files::read(&rank_dir.join("prepare.json"))
+    let prepare: Prepare = state_file::read(&rank_dir.join("prepare.json"))
         .context("read prepare.json")?
         .ok_or("the rank has ended")?;
     let user = user::credentials(&prepare)?;
@@ -154,7 +155,7 @@ fn build(request: &Request) -> Result<(Reply, [File; 3]), String> {
         }
     };
     let manifest: Manifest =
-        files::read(&base_dir.join("manifest.json")).context("read the manifest")?.unwrap_or_default();
+        state_file::read(&base_dir.join("manifest.json")).context("read the manifest")?.unwrap_or_default();
 
     // From here on, the user controls all paths. No program or library may be loaded.
     move_into_link_name_space(base.as_fd(), Some(LinkNameSpaceType::Mount)).context("enter the container")?;
@@ -239,7 +240,7 @@ fn lock(base_dir: &Path) -> io::Result<File> {
 
 fn find_base(base_dir: &Path) -> Option<File> {
     let mut names = crate::tmp::names(base_dir).into_iter().filter(|name| name.starts_with("holder."));
-    names.find_map(|name| files::read::<Holder>(&base_dir.join(name)).ok()??.open().ok())
+    names.find_map(|name| state_file::read::<Holder>(&base_dir.join(name)).ok()??.open().ok())
 }
 
 fn create_base(
@@ -275,6 +276,7 @@ fn create_base(
     layer::mount_root(&store.open_image(&digest)?, account.credentials)?;
     layer::populate(account).context("write to the writable layer")?;
     let record = serde_json::to_vec(&manifest).context("encode the manifest")?;
-    files::replace(&base_dir.join("manifest.json"), &record, 0o600, false).context("write the manifest")?;
+    state_file::replace(&base_dir.join("manifest.json"), &record, 0o600, false)
+        .context("write the manifest")?;
     runtime::create(&gpu)
 }

@@ -2,25 +2,16 @@
 
 use crate::cgroup::{self, RankCgroup};
 use crate::config::AgentConfig;
-use crate::files::Prepare;
+use crate::files::{Imports, Prepare};
 use crate::sys;
 use firefly_types::ByteSize;
-use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
 use std::process::Command;
 
 const DEFAULT_QUOTA: ByteSize = ByteSize(200 << 30);
-
-/// A node's settings for such changes.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Imports {
-    cluster_dir: PathBuf,
-    quota_bytes: u64,
-}
 
 impl Imports {
     pub(crate) fn of(config: &AgentConfig) -> Self {

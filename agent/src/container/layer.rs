@@ -4,7 +4,7 @@ use super::{Context, syscalls};
 use crate::sys::Credentials;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags, mount, move_mount, open_tree};
-use scheduler_job::program::{COMMANDS, LIBRARIES, LOADER, PROGRAM};
+use scheduler_job::program::{COMMANDS, LIBRARIES, LOADER, PROGRAM, SLURM_COMMANDS};
 use scheduler_job::remove_tree;
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -72,7 +72,7 @@ pub(super) fn populate(account: &Account<'_>) -> io::Result<()> {
     for name in ["etc/hosts", "etc/resolv.conf"] {
         replace(name, &fs::read(Path::new("/").join(name)).unwrap_or_default(), 0o644)?;
     }
-    for name in crate::steps::COMMANDS.into_iter().chain(["ff"]) {
+    for name in SLURM_COMMANDS.into_iter().chain(["ff"]) {
         let command = if name == "ff" { "" } else { name };
         let script =
             format!("#!/bin/sh\nexec {LOADER} --library-path {LIBRARIES} {PROGRAM} {command} \"$@\"\n");

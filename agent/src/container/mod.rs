@@ -19,7 +19,6 @@ mod runtime;
 mod syscalls;
 
 pub(crate) use helper::{Pending, helper_main};
-pub(crate) use imports::Imports;
 
 use crate::cleaner;
 use crate::tmp::names;

@@ -1,7 +1,7 @@
 //! Queries of the NVIDIA driver through `nvidia-smi`, procfs and sysfs. `nvidia-smi` is a separate
 //! process, so a hung driver blocks only the thread that waits for it.
 
-use crate::checks::clean;
+use crate::check_result::clean;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;

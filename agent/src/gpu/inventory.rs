@@ -4,7 +4,7 @@
 
 use super::driver::{Gpu, Survey};
 use super::positions;
-use crate::checks::CheckResult;
+use crate::check_result::CheckResult;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -148,7 +148,7 @@ pub(crate) fn health(survey: &Survey, expected: u32) -> CheckResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checks::State;
+    use crate::check_result::State;
     use crate::gpu::driver::MigInstance;
 
     fn gpu(number: u32) -> Gpu {

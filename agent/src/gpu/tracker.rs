@@ -1,10 +1,11 @@
 //! Maintenance of the GPU inventory: it follows the queries, is saved to disk, and feeds the health
 //! check `gpus`.
 
+use super::Gpus;
 use super::inventory::{self, Assignment, Inventory};
+use crate::check_result::CheckResults;
 use crate::config::AgentConfig;
-use crate::status::AgentStatus;
-use crate::{files, sys};
+use crate::{state_file, sys};
 use std::path::{Path, PathBuf};
 
 /// The owner of the node's GPU inventory.
@@ -19,7 +20,7 @@ impl GpuTracker {
     /// Loads the inventory that an earlier agent has saved since boot.
     pub(crate) fn open(state_dir: &Path, config: &AgentConfig) -> Self {
         let (path, boot) = (state_dir.join("gpus.json"), sys::boot_id());
-        let saved = files::read::<Inventory>(&path).ok().flatten().filter(|saved| saved.boot == boot);
+        let saved = state_file::read::<Inventory>(&path).ok().flatten().filter(|saved| saved.boot == boot);
         Self {
             inventory: saved.unwrap_or(Inventory { boot, ..Inventory::default() }),
             path,
@@ -29,17 +30,17 @@ impl GpuTracker {
     }
 
     /// Applies the latest query. `is_busy` means that ranks may hold GPUs.
-    pub(crate) fn refresh(&mut self, status: &AgentStatus, is_busy: bool) {
-        let Some((_, survey)) = status.gpus.latest() else { return };
+    pub(crate) fn refresh(&mut self, gpus: &Gpus, checks: &CheckResults, is_busy: bool) {
+        let Some((_, survey)) = gpus.latest() else { return };
         let before = self.inventory.clone();
         self.inventory.update(&survey, is_busy);
         if self.inventory != before
-            && let Err(e) = files::write(&self.path, &self.inventory, 0o600)
+            && let Err(e) = state_file::write(&self.path, &self.inventory, 0o600)
         {
             tracing::warn!(error = %e, "cannot save the GPU inventory to gpus.json");
         }
         if self.is_checked {
-            status.checks.set("gpus", inventory::health(&survey, self.expected()), sys::unix_ms());
+            checks.set("gpus", inventory::health(&survey, self.expected()), sys::unix_ms());
         }
     }
 

@@ -3,7 +3,7 @@
 use super::cuda::Cuda;
 use super::driver::{Driver, QUERY_TIMEOUT, Survey};
 use super::inventory::health;
-use crate::checks::State;
+use crate::check_result::State;
 use scheduler_job::variables::VISIBLE_DEVICES;
 use std::sync::mpsc;
 use std::time::Duration;

@@ -10,6 +10,7 @@
 //! ```
 
 use crate::files::{self, Phase, Said};
+use crate::state_file;
 use crate::sys::Credentials;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read};
@@ -139,7 +140,7 @@ impl Ear {
         }
         // Not synced: a machine that goes down takes the rank along.
         let bytes = serde_json::to_vec(&self.said).map_err(io::Error::other)?;
-        files::replace(&self.dir.join("said.json"), &bytes, 0o600, false)?;
+        state_file::replace(&self.dir.join("said.json"), &bytes, 0o600, false)?;
         self.written.clone_from(&self.said);
         self.written_at = Some(Instant::now());
         Ok(true)
@@ -178,7 +179,7 @@ mod tests {
         assert!(say(&mut ear, &"x".repeat(5_000))[0].contains("dropped"));
         assert!(say(&mut ear, "step 9\n").is_empty());
         assert!(ear.forward(true).unwrap());
-        assert_eq!(files::read::<Said>(&dir.path().join("said.json")).unwrap().unwrap(), ear.said);
+        assert_eq!(state_file::read::<Said>(&dir.path().join("said.json")).unwrap().unwrap(), ear.said);
         assert!(!ear.forward(true).unwrap(), "nothing new");
     }
 

@@ -20,7 +20,7 @@ use crate::container::{self, Namespace, Pending};
 use crate::files::{self, Prepare, Start, State, Status, Stop};
 use crate::secrets::Secrets;
 use crate::spool::{Line, Writer};
-use crate::{signals, sys, user};
+use crate::{signals, state_file, sys, user};
 use ear::Ear;
 use firefly_proto::scheduler::Receivers;
 use idle::IdleWatch;
@@ -140,9 +140,9 @@ impl Shim {
         let _ = rustix::process::setsid();
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let signals = sys::signal_fd(&[libc::SIGCHLD, libc::SIGTERM, libc::SIGINT, libc::SIGHUP])?;
-        let prepare: Prepare = files::read(&dir.join("prepare.json"))?
+        let prepare: Prepare = state_file::read(&dir.join("prepare.json"))?
             .ok_or_else(|| io::Error::other("prepare.json is missing"))?;
-        if let Some(old) = files::read::<Status>(&dir.join("status.json"))? {
+        if let Some(old) = state_file::read::<Status>(&dir.join("status.json"))? {
             // The rank has had a shim before: it is over, whatever it says.
             return Err(io::Error::other(format!(
                 "cannot run the rank again: a previous shim left it in state {:?}",
@@ -222,7 +222,7 @@ impl Shim {
                     self.interrupt(self.prepare.grace_ms, format!("its shim received {}", name(signal)));
                 }
             }
-            if let Some(stop) = files::read::<Stop>(&self.dir.join("stop.json"))? {
+            if let Some(stop) = state_file::read::<Stop>(&self.dir.join("stop.json"))? {
                 if self.stop_detail.is_none() && self.prepare.rank == 0 {
                     self.write_notice(slurm::stop_notice(&self.prepare, &self.host, &stop.cause));
                 }
@@ -246,7 +246,7 @@ impl Shim {
                     return Ok(());
                 }
                 if self.building.is_none()
-                    && let Some(start) = files::read::<Start>(&self.dir.join("start.json"))?
+                    && let Some(start) = state_file::read::<Start>(&self.dir.join("start.json"))?
                     && !self.launch(&start)?
                 {
                     return Ok(());
@@ -475,7 +475,7 @@ impl Shim {
     /// By the node's own clock, so that an outage of the scheduler or the agent does not make it late.
     fn warn(&mut self) {
         if let Some(warning) = self.prepare.warning.filter(|_| self.started.is_some())
-            && let Ok(Some(left_ms)) = files::read::<u64>(&self.dir.join("time_left.json"))
+            && let Ok(Some(left_ms)) = state_file::read::<u64>(&self.dir.join("time_left.json"))
         {
             self.schedule_warning(signals::warning_delay_ms(warning.before_ms, left_ms));
         }
@@ -601,7 +601,7 @@ impl Shim {
 
     fn publish(&mut self) -> io::Result<()> {
         self.status.log_end = self.log.end();
-        files::write(&self.dir.join("status.json"), &self.status, 0o600)?;
+        state_file::write(&self.dir.join("status.json"), &self.status, 0o600)?;
         files::ring(&self.state_dir.join("wake"));
         Ok(())
     }

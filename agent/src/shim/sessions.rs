@@ -6,10 +6,10 @@
 
 use super::launch;
 use crate::container::{Namespace, Pending};
-use crate::files::{self, Prepare, Process};
-use crate::{steps, sys};
+use crate::files::{self, Prepare};
+use crate::sys::{self, Process};
 use scheduler_job::program::program;
-use scheduler_job::steps::session_client::{Entry, SOCKET, with_socket_path};
+use scheduler_job::steps::session_client::{Entry, SESSION, SOCKET, acceptance, refusal, with_socket_path};
 use scheduler_job::variables::VISIBLE_DEVICES;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -106,7 +106,7 @@ impl Sessions {
                     self.has_started_one = true;
                 }
                 // The client may have gone.
-                Err(cause) => drop(client.stream.write_all(&steps::session::refusal(cause))),
+                Err(cause) => drop(client.stream.write_all(&refusal(cause))),
             }
         }
     }
@@ -156,7 +156,7 @@ impl Sessions {
             return Err(io::Error::other("this job is already changing one"));
         }
         let mut command = prepare.imports.command(prepare, stream)?;
-        stream.write_all(&steps::session::acceptance())?;
+        stream.write_all(&acceptance())?;
         stream.set_nonblocking(false)?;
         let started = command.spawn();
         if started.is_err() {
@@ -189,7 +189,7 @@ fn spawn(
 ) -> Result<Process, String> {
     let failed = |error: io::Error| format!("cannot start a process in the job: {error}");
     let mut command = program(namespace.is_some());
-    command.args(["steps", steps::SESSION]).env_clear().envs(env);
+    command.args(["steps", SESSION]).env_clear().envs(env);
     command
         .stdin(OwnedFd::from(stream.try_clone().map_err(failed)?))
         .stdout(Stdio::null())

@@ -21,19 +21,15 @@ mod gpus;
 mod host;
 mod hub;
 mod memory;
-pub(crate) mod session;
+mod session;
 mod ssh;
 
-use scheduler_job::program::command_path;
-use scheduler_job::steps::session_client::{self, CONTAINER};
+use scheduler_job::program::{SLURM_COMMANDS, command_path};
+use scheduler_job::steps::session_client::{self, CONTAINER, SESSION};
 use scheduler_job::steps::{JobContext, environment};
 use std::ffi::OsString;
 
-/// The Slurm commands that this program implements.
-pub(crate) const COMMANDS: [&str; 10] =
-    ["srun", "sbatch", "salloc", "squeue", "scancel", "sinfo", "sacct", "scontrol", "sacctmgr", "sshare"];
-/// The first arguments that select other modes of [`steps_main`]. No interpreter is named like this.
-pub(crate) const SESSION: &str = "@session";
+/// The first argument that selects the login shell of an SSH session. No interpreter is named like this.
 const LOGIN: &str = "@login";
 /// The variable that tells a session its task's NUMA node and minimum number of CPUs, as `NODE:CPUS`.
 const NUMA_BINDING: &str = "FIREFLY_NUMA_BINDING";
@@ -45,7 +41,7 @@ fn link_commands(context: &JobContext) -> Option<String> {
     let dir = environment::commands(context.own.get("FIREFLY_STATUS")?);
     std::fs::create_dir(&dir).ok()?;
     let link = |name: &&str| std::os::unix::fs::symlink(command_path(name), format!("{dir}/{name}"));
-    COMMANDS.iter().try_for_each(link).ok()?;
+    SLURM_COMMANDS.iter().try_for_each(link).ok()?;
     let path = context.own.get("PATH").map(String::as_str).unwrap_or_default();
     Some(format!("{dir}:{path}"))
 }

@@ -13,16 +13,6 @@ use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-/// The frame that tells a client why it gets no session.
-pub(crate) fn refusal(cause: String) -> Vec<u8> {
-    wire::encode(&Message::Refused(cause).into()).unwrap_or_default()
-}
-
-/// The frame that tells a client that its request is being served.
-pub(crate) fn acceptance() -> Vec<u8> {
-    wire::encode(&Message::Ready.into()).unwrap_or_default()
-}
-
 pub(super) async fn serve() -> io::Result<i32> {
     let mut stream = UnixStream::from_std(io::stdin().as_fd().try_clone_to_owned()?.into())?;
     wire::write(&mut stream, &Message::Ready.into()).await?;

@@ -10,6 +10,9 @@ pub const LOADER: &str = "/.firefly/lib/ld.so";
 pub const PROGRAM: &str = "/.firefly/lib/ff";
 /// Inside a container: the scripts that run `ff` and the Slurm commands.
 pub const COMMANDS: &str = "/.firefly/bin";
+/// The Slurm commands that this program implements.
+pub const SLURM_COMMANDS: [&str; 10] =
+    ["srun", "sbatch", "salloc", "squeue", "scancel", "sinfo", "sacct", "scontrol", "sacctmgr", "sshare"];
 
 fn is_inside() -> bool {
     std::env::current_exe().is_ok_and(|path| path == Path::new(LOADER))

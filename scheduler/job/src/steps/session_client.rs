@@ -21,6 +21,8 @@ use tokio::sync::mpsc;
 pub const SOCKET: &str = "session";
 /// The first word of a step's command that runs in a container. No program is named like this.
 pub const CONTAINER: &str = "@container";
+/// The argument of `ff steps` that serves a session.
+pub const SESSION: &str = "@session";
 
 /// A client's request for a session.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -37,6 +39,16 @@ pub struct Entry {
 pub fn with_socket_path<T>(control: &Path, action: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let dir = File::options().read(true).custom_flags(libc::O_PATH).open(control)?;
     action(format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd()).as_ref())
+}
+
+/// The frame that tells a client why it gets no session.
+pub fn refusal(cause: String) -> Vec<u8> {
+    wire::encode(&Message::Refused(cause).into()).unwrap_or_default()
+}
+
+/// The frame that tells a client that its request is being served.
+pub fn acceptance() -> Vec<u8> {
+    wire::encode(&Message::Ready.into()).unwrap_or_default()
 }
 
 /// A connection to a shim.
