@@ -10,6 +10,7 @@ mod convert;
 mod delegation;
 mod images;
 mod import;
+mod links;
 mod removal;
 mod scratch;
 mod snapshot;

@@ -5,6 +5,7 @@
 //! /.firefly/snapshots/ID.json    the job's id, and the identity of each copied file
 //! ```
 
+use crate::links::{self, Target};
 use crate::worktree::{Worktree, commit};
 use crate::{SNAPSHOTS, create_layout, has_cluster_secret, list_jobs, optional};
 use anyhow::{Context as _, Result, bail};
@@ -23,6 +24,9 @@ use std::path::{Path, PathBuf};
 
 /// The value of `JobSpec.snapshot` that asks the submission to take one.
 pub const NEW_SNAPSHOT: &str = "new";
+
+/// The variable with the commit of the job's snapshot, which has no `.git`.
+const COMMIT_VARIABLE: &str = "FIREFLY_GIT_COMMIT";
 
 const MAX_CLONES_IN_FLIGHT: usize = 32;
 /// Python's cache belongs to the code beside it.
@@ -68,7 +72,11 @@ impl Snapshot {
             return Err(error.context(failed()));
         }
         spec.snapshot = snapshot.path.display().to_string();
-        spec.labels.extend(commit(&source).await.map(|commit| ("git_commit".to_owned(), commit)));
+        spec.env.remove(COMMIT_VARIABLE);
+        if let Some(commit) = commit(&source).await {
+            spec.env.insert(COMMIT_VARIABLE.to_owned(), commit.clone());
+            spec.labels.insert("git_commit".to_owned(), commit);
+        }
         make_relative(spec, &source, &tree);
         Ok(snapshot)
     }
@@ -82,23 +90,15 @@ impl Snapshot {
                 "/{SNAPSHOTS} does not exist on fs3: ask an administrator to create it (docs/code-snapshots.md)"
             ),
         }
-        let original = path_on_fs3(fs, context, source).await;
-        let mut links = Vec::new();
-        for link in &tree.links {
-            links.push((link, std::fs::read_link(source.join(link))?));
-        }
-        // git also lists a directory that only has ignored files, and then those files.
-        let ignored: BTreeSet<&Path> = tree.ignored.iter().map(PathBuf::as_path).collect();
-        let is_linked = |name: &&PathBuf| {
-            original.is_some()
-                && !name.ends_with(BYTECODE)
-                && !name.ancestors().skip(1).any(|dir| ignored.contains(dir))
-        };
-        links.extend(tree.ignored.iter().filter(is_linked).map(|name| (name, source.join(name))));
+        let source = &source.canonicalize()?;
+        let (mount, original) = locate_on_fs3(fs, context, source).await.unzip();
+        let links = self.links(source, mount.as_deref(), tree)?;
         fs.client().defer_changes();
         fs.create_dir(path, 0o700).await?;
+        let emptied = tree.emptied.iter().filter(|name| mount.is_none() && !name.ends_with(BYTECODE));
         let names = tree.files.iter().chain(links.iter().map(|(name, _)| *name));
-        for dir in names.filter_map(|name| name.parent()).collect::<BTreeSet<_>>() {
+        let dirs = tree.dirs.iter().chain(emptied).map(PathBuf::as_path);
+        for dir in dirs.chain(names.filter_map(|name| name.parent())).collect::<BTreeSet<_>>() {
             fs.create_dir_all(path.join(dir), 0o755).await?;
         }
         for (name, target) in links {
@@ -120,6 +120,50 @@ impl Snapshot {
         Ok(())
     }
 
+    /// The name and the text of each link. `mount` is the mount of fs3 that has the working directory.
+    fn links<'a>(
+        &self,
+        source: &Path,
+        mount: Option<&Path>,
+        tree: &'a Worktree,
+    ) -> Result<Vec<(&'a PathBuf, PathBuf)>> {
+        // Nodes may mount fs3 elsewhere than this machine does.
+        let to_original =
+            |name: &Path, path: PathBuf| match mount.and_then(|mount| path.strip_prefix(mount).ok()) {
+                Some(path) => links::relative(&self.path.join(name), path),
+                None => path,
+            };
+        let ignored = tree.ignored.iter().filter(|name| !name.ends_with(BYTECODE));
+        let mut found = Vec::new();
+        let mut copied: Vec<&PathBuf> = tree.links.iter().collect();
+        match mount {
+            Some(_) => found.extend(ignored.map(|name| (name, to_original(name, source.join(name))))),
+            None => copied.extend(ignored.filter(|name| source.join(name).is_symlink())),
+        }
+        let mut local = Vec::new();
+        for name in copied {
+            let target = Target::of(source, name, tree);
+            let text = match target.with_context(|| format!("cannot read the link {}", name.display()))? {
+                Target::Unchanged(text) => text,
+                Target::Copy(path) => links::relative(name, &path),
+                Target::Outside(path) => {
+                    let text = to_original(name, path);
+                    local.extend(text.is_absolute().then(|| (name, text.clone())));
+                    text
+                }
+            };
+            found.push((name, text));
+        }
+        if let Some((name, path)) = local.first() {
+            eprintln!(
+                "ff: warning: the link {name:?} leads out of the snapshot to {path:?}, which the job's nodes must \
+                 have (such links: {})",
+                local.len()
+            );
+        }
+        Ok(found)
+    }
+
     /// Removes the snapshot of a job that was not submitted.
     pub async fn discard(self) {
         // The submission's error matters more.
@@ -137,9 +181,13 @@ impl Snapshot {
     /// Records the snapshot's job, and removes the user's snapshots whose jobs are no longer kept.
     pub async fn keep(self, context: &Context, job: JobId, user: &str) {
         let Self { fs, path, files, summary } = self;
+        let mounts = mount_points(&context.cluster.mount_source());
+        let place = match mounts.iter().map(|mount| mount.join(&path)).find(|path| path.is_dir()) {
+            Some(mounted) => mounted.display().to_string(),
+            None => format!("/{} on fs3", path.display()),
+        };
         eprintln!(
-            "ff: {job} runs in a snapshot ({summary}); files that it writes to relative paths go to /{} on fs3",
-            path.display()
+            "ff: {job} runs in a snapshot ({summary}); files that it writes to relative paths go to {place}"
         );
         let tidy = async {
             fs.write(path.with_extension("json"), &serde_json::to_vec(&Record { job: job.0, files })?)
@@ -152,12 +200,12 @@ impl Snapshot {
     }
 }
 
-/// The path on fs3 of a local directory, if it is on a mount of the root.
-async fn path_on_fs3(fs: &Vfs, context: &Context, dir: &Path) -> Option<PathBuf> {
-    let dir = dir.canonicalize().ok()?;
-    let roots = mount_points(&context.cluster.mount_source());
-    let path = Path::new("/").join(roots.iter().find_map(|root| dir.strip_prefix(root).ok())?);
-    (fs.metadata(&path).await.ok()?.inode == dir.metadata().ok()?.ino()).then_some(path)
+/// The mount point and the path on fs3 of a canonical local directory, if it is on a mount of the root.
+async fn locate_on_fs3(fs: &Vfs, context: &Context, dir: &Path) -> Option<(PathBuf, PathBuf)> {
+    let mount =
+        mount_points(&context.cluster.mount_source()).into_iter().find(|mount| dir.starts_with(mount))?;
+    let path = Path::new("/").join(dir.strip_prefix(&mount).ok()?);
+    (fs.metadata(&path).await.ok()?.inode == dir.metadata().ok()?.ino()).then_some((mount, path))
 }
 
 /// Makes the command and `PYTHONPATH` refer to the snapshot where they name copied code by its absolute path.

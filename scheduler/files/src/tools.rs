@@ -42,6 +42,10 @@ pub(crate) async fn finish(command: &Command, child: Child) -> Result<Vec<u8>> {
         return Ok(stdout);
     }
     let stderr = String::from_utf8_lossy(&stderr);
+    // git's last line is only the advice that follows the cause.
+    if let Some((_, cause)) = stderr.split_once("fatal: ").filter(|_| name(command) == "git") {
+        return Err(anyhow!("git: {}", cause.split_whitespace().collect::<Vec<_>>().join(" ")));
+    }
     let line = stderr.lines().rfind(|line| !line.trim().is_empty()).map_or(status.to_string(), str::to_owned);
     // skopeo logs `time="…" level=fatal msg="…"`.
     let message = line.split_once(" msg=").map_or(&*line, |(_, message)| message.trim_matches('"'));

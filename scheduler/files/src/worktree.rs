@@ -3,6 +3,7 @@
 use crate::tools::{output, tool};
 use anyhow::{Context as _, Result, ensure};
 use firefly_types::ByteSize;
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -15,8 +16,12 @@ const MAX_BYTES: u64 = 1 << 30;
 pub(crate) struct Worktree {
     pub(crate) files: Vec<PathBuf>,
     pub(crate) links: Vec<PathBuf>,
-    /// The ignored files, and the top of each ignored directory.
-    pub(crate) ignored: Vec<PathBuf>,
+    /// Each directory comes before those inside it.
+    pub(crate) dirs: Vec<PathBuf>,
+    /// The ignored files, and the top of each directory that is ignored or has only ignored files.
+    pub(crate) ignored: BTreeSet<PathBuf>,
+    /// Those directories among them that lack nothing but ignored files if they are copied empty.
+    pub(crate) emptied: Vec<PathBuf>,
     pub(crate) bytes: u64,
 }
 
@@ -74,16 +79,62 @@ impl Worktree {
                     }
                     Ok(_) => repositories.extend(root.join(&path).join(".git").exists().then_some(path)),
                 }
-                ensure!(
-                    tree.bytes <= MAX_BYTES && tree.files.len() + tree.links.len() <= MAX_FILES,
-                    "it exceeds the limit of {MAX_FILES} files or {}: list data and outputs in .gitignore, or pass \
-                     --no-snapshot",
-                    ByteSize(MAX_BYTES)
-                );
+                tree.check_size()?;
             }
             tree.ignored.extend(list(["--ignored", "--directory"]).await?);
         }
         ensure!(!tree.files.is_empty(), "it has no files that .gitignore allows");
+        tree.keep_ignored_tops(root);
+        tree.find_dirs(root)?;
         Ok(tree)
+    }
+
+    /// Whether a snapshot has a copy of this file or directory.
+    pub(crate) fn contains(&self, path: &Path) -> bool {
+        path.as_os_str().is_empty() || self.files.iter().chain(&self.dirs).any(|name| name == path)
+    }
+
+    fn check_size(&self) -> Result<()> {
+        ensure!(
+            self.bytes <= MAX_BYTES
+                && self.files.len() + self.links.len() <= MAX_FILES
+                && self.dirs.len() <= MAX_FILES,
+            "it exceeds the limit of {MAX_FILES} files, {MAX_FILES} directories or {}: list data and outputs in \
+             .gitignore, or pass --no-snapshot",
+            ByteSize(MAX_BYTES)
+        );
+        Ok(())
+    }
+
+    /// git lists a directory that has only ignored files, and then those files.
+    fn keep_ignored_tops(&mut self, root: &Path) {
+        let mut listed = std::mem::take(&mut self.ignored).into_iter().peekable();
+        while let Some(top) = listed.next() {
+            let files = std::iter::from_fn(|| listed.next_if(|path| path.starts_with(&top))).count();
+            let path = root.join(&top);
+            if files > 0 || (!path.is_symlink() && path.read_dir().is_ok_and(|mut dir| dir.next().is_none()))
+            {
+                self.emptied.push(top.clone());
+            }
+            self.ignored.insert(top);
+        }
+    }
+
+    /// git does not list empty directories.
+    fn find_dirs(&mut self, root: &Path) -> Result<()> {
+        let mut pending = vec![PathBuf::new()];
+        while let Some(dir) = pending.pop() {
+            // git skips a directory that it cannot read, too.
+            for entry in root.join(&dir).read_dir().into_iter().flatten().flatten() {
+                let path = dir.join(entry.file_name());
+                let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
+                if is_dir && entry.file_name() != ".git" && !self.ignored.contains(&path) {
+                    self.dirs.push(path.clone());
+                    self.check_size()?;
+                    pending.push(path);
+                }
+            }
+        }
+        Ok(())
     }
 }

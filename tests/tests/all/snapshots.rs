@@ -39,6 +39,22 @@ fn a_job_runs_the_code_of_its_submission() {
     script(&cluster, &local, "truncate -s 2G big; ff run --snapshot true").fails(1, ".gitignore");
     assert_eq!(count(), before);
 
+    // Links that leave the directory or return to it, and empty directories, on fs3 and elsewhere.
+    let text = "mkdir -p sets c/{logs,out/empty,cache}; cd c; echo set > ../sets/a; echo old > code; touch cache/a.tmp
+        printf '*.tmp\nhidden\n' > .gitignore; ln -s ../sets data; ln -s $PWD/../sets hidden; ln -s ../c/code back
+        job=$(ff job submit --hold --snapshot -- sh -ec 'cat data/a hidden/a back; touch logs/a out/empty/a cache/a')
+        echo new > code; ff job resume $job >&2; ff job wait $job >&2; ff job logs $job";
+    for (dir, is_local) in [(&*mount, false), (cluster.dir(), true)] {
+        let ran = script(&cluster, dir, text);
+        assert_eq!(ran.err.contains("the link \"data\" leads out of the snapshot"), is_local, "{}", ran.err);
+        assert!(ran.err.contains(&format!("go to {}/.firefly/", mount.display())), "{}", ran.err);
+        assert_eq!(ran.ok(), "set\nset\nold\n");
+    }
+    let print_commit = "ff run --snapshot printenv FIREFLY_GIT_COMMIT";
+    assert_eq!(script(&cluster, &mount.join("a"), print_commit).ok(), format!("{}-dirty\n", commit.trim()));
+    script(&cluster, cluster.dir(), "git init -q d; chown nobody d; cd d; ff run --snapshot true")
+        .fails(1, "ownership");
+
     // The site's default applies to repositories.
     cluster.configure_commands(|description| description.snapshot_code = true);
     let directory =
