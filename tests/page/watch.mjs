@@ -19,7 +19,7 @@ export async function watch(page, run, directory) {
   const visit = (path) => page.goto(address + path);
   const submit = (name, ...args) => run("job", "submit", "--name", name, ...args).match(/j\d+/)[0];
   const finish = join(directory, "finish");
-  const trainer = (name, loss) => submit(name, "-o", join(directory, "%x-%j.out"), "--", "python3", "-B", TRAINER, loss, finish);
+  const trainer = (name, loss) => submit(name, "--port", "board", "-o", join(directory, "%x-%j.out"), "--", "python3", "-B", TRAINER, loss, finish);
   const [first, second] = [trainer("baseline", "100"), trainer("<b>tuned</b>", "50")];
 
   await visit(`/jobs/${first}`);
@@ -41,6 +41,8 @@ const fact = (page, name) => page.locator(".facts div").filter({ has: page.getBy
 async function header(page, outputFile) {
   await fact(page, "Hosts").getByText(hostname()).waitFor();
   assert.equal(await fact(page, "Output file").innerText(), outputFile);
+  assert.equal(await fact(page, "Attempt").innerText(), "1");
+  assert.equal(await fact(page, "Ports").innerText(), "board");
   // CPU use needs two samples, which are ten seconds apart.
   await fact(page, "CPU").getByText(/^\d+\.\d+ cores/).waitFor({ timeout: 60_000 });
   assert.match(await fact(page, "Memory").innerText(), /^[\d.]+ MiB/);

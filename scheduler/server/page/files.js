@@ -25,10 +25,14 @@ function rates(all) {
 /** @param {number} rate */
 const speed = (rate) => (rate >= 1 ? `${bytes(rate)}/s` : "");
 
-/** @param {{ whole: number, degraded: number, down: number }} chains */
-function health({ whole, degraded, down }) {
+/**
+ * @param {{ whole: number, degraded: number, down: number }} chains
+ * @param {boolean} isRedundant Whether all data survive the loss of a disk.
+ */
+function health({ whole, degraded, down }, isRedundant) {
   if (down > 0) return el("p", {}, state("failed", `${count(down)} of ${count(whole + degraded + down)} chains are unavailable`), " Their storage servers are offline. Run `ff fs target ls` to list them.");
   if (degraded > 0) return el("p", {}, state("suspending", `${count(degraded)} of ${count(whole + degraded)} chains are degraded`), " All data is readable, and the missing replicas are being rebuilt.");
+  if (!isRedundant) return el("p", {}, state("suspending", "no redundancy"), " All data is readable, but some of it is stored on only one disk.");
   return el("p", {}, state("succeeded", "healthy: all data is fully replicated"));
 }
 
@@ -46,7 +50,7 @@ export const files = {
       el("h1", {}, "Files"),
       el("p", {}, el("strong", {}, `${bytes(summary.used)} used, ${bytes(summary.free)} free`), " ", el("span", { class: "quiet" }, `${percent} % full, ${counted(summary.copies, "replica")}`)),
       bar(`${percent} % full`, [["runs", summary.used], ["free", summary.free]]),
-      health(summary.chains),
+      health(summary.chains, Boolean(summary.redundancy.survives)),
       el("p", {}, summary.redundancy.survives ? `The data survive the loss of any one ${summary.redundancy.survives}.` : "Some data would not survive the loss of one disk.",
         summary.redundancy.misplaced > 0 && ` Replicas share a host, rack or zone needlessly in ${counted(summary.redundancy.misplaced, "chain")}. Run \`ff fs rebalance\`.`),
       summary.blocked.length > 0 && el("ul", { class: "because" }, summary.blocked.map((/** @type {string} */ line) => el("li", {}, line))),
@@ -72,6 +76,7 @@ export const files = {
         ["reason", (disk) => disk.reason || (disk.low_on_space ? "low on space: new files avoid it" : "")],
       ], summary.disks),
       el("h2", {}, "Servers"),
+      el("p", { class: "quiet" }, "File servers and compute nodes are numbered separately."),
       table("Servers", [
         ["server", (server) => server.node, "short"],
         ["role", (server) => (server.role === "names" ? "metadata" : "storage"), "short wide"],

@@ -81,7 +81,8 @@ function settings(job) {
     ["Dependent jobs", job.follows.length && job.follows.map((/** @type {string} */ label) => [jobLink(label), " "])],
     ["Working directory", job.folder],
     ["Code snapshot", job.snapshot],
-    ["Image", job.image],
+    ["Commit", job.commit],
+    ["Image digest", job.image_digest],
   ]);
 }
 

@@ -1,6 +1,6 @@
 // The list of jobs.
 
-import { ago, ask, choices, count, duration, el, searchField, jobLink, ownerChoices, pager, query, state, table, withJobLinks, withQuery } from "./parts.js";
+import { ago, ask, bytes, choices, count, duration, el, searchField, jobLink, ownerChoices, pager, query, state, table, withJobLinks, withQuery } from "./parts.js";
 
 const KINDS = /** @type {const} */ ([["", "active"], ["running", "running"], ["waiting", "waiting"], ["ended", "finished"], ["failed", "failed"], ["all", "all"]]);
 const PERIODS = /** @type {const} */ ([["", "any time"], ["1", "last hour"], ["24", "last 24 h"], ["168", "last 7 days"]]);
@@ -15,6 +15,12 @@ const selected = new Set();
 export const stateBadge = (job) => job.parts.length === 0
   ? state(job.state)
   : job.parts.map((/** @type {[string, number]} */ [name, jobs]) => el("div", {}, state(name, `${count(jobs)} ${name}`)));
+
+/** The measured use of a job's latest attempt. @param {any} job */
+function usage(job) {
+  const { cores = null, memory = 0, gpu_percent: gpuPercent = null } = job.usage ?? {};
+  return [gpuPercent !== null && `GPU ${Math.round(gpuPercent)} %`, cores !== null && `${cores.toFixed(1)} cores`, memory && bytes(memory)].filter(Boolean).join(", ");
+}
 
 /** @type {import("./app.js").Page} */
 export const jobs = {
@@ -47,16 +53,17 @@ export const jobs = {
         : table("Jobs", [
           ["", checkbox, "short wide"],
           ["job", (job) => jobLink(job.id, job.job), "short wide", "-job"],
-          ["name", (job) => [jobLink(job.id, job.name), el("span", { class: "quiet narrow" }, job.job)], "name", "name"],
+          ["name", (job) => [jobLink(job.id, job.name), el("span", { class: "quiet narrow" }, job.job), job.image && el("div", { class: "quiet" }, job.image)], "name", "name"],
           ["user", (job) => job.user, "short wide", "user"],
           ["state", stateBadge, "short", "state"],
           ["nodes", (job) => count(job.nodes), "number widest", "-nodes"],
           ["GPUs", (job) => (job.gpus ? count(job.gpus) : ""), "number wide", "-gpus"],
+          ["use", usage, "short widest"],
           ["submitted", (job) => ago(job.submitted), "short wide", "-submitted"],
           ["run time", (job) => (job.run_time ? duration(job.run_time) : ""), "short", "-run_time"],
           ...(list.jobs.some((/** @type {any} */ job) => job.ended)
             ? [/** @type {import("./parts.js").Column} */ (["finished", (/** @type {any} */ job) => ago(job.ended), "short widest", "-ended"])] : []),
-          ["reason", (job) => job.state !== "succeeded" && withJobLinks(job.why), "wide"],
+          ["reason", (job) => job.state !== "succeeded" && withJobLinks(job.waits_for ? `waits for ${job.waits_for}` : job.why), "wide"],
           ["", (job) => hasCharts(job) && el("a", { href: `/jobs/${encodeURIComponent(job.job)}?tab=charts`, "aria-label": `Charts of ${job.name} (${job.job})` }, "charts"), "short widest"],
         ], list.jobs),
       pager(list),

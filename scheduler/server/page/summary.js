@@ -2,6 +2,9 @@
 
 import { ago, bytes, count, counted, duration, el, expectedStart, withJobLinks } from "./parts.js";
 
+/** `sha256:` and twelve digits. */
+const SHORT_DIGEST_LENGTH = 19;
+
 export const ENDED = ["succeeded", "failed", "stopped"];
 
 /**
@@ -32,6 +35,7 @@ export function summary(job) {
     ["Submitted", ago(job.submitted)],
     ["Expected start", job.state === "pending" && expectedStart(job.expected_start)],
     ["Run time", !job.members && job.run_time > 0 && [duration(job.run_time), note(job.time_limit && ` of ${duration(job.time_limit)}`)]],
+    ["Attempt", job.attempt && count(job.attempt)],
     ["Step", !job.members && step && count(step)],
     ["Nodes", (isWaiting || job.members) && count(job.nodes)],
     ["GPU", gpuPercent === null ? job.gpus && counted(job.gpus, "GPU")
@@ -40,6 +44,8 @@ export function summary(job) {
       : [`${cores.toFixed(cores < 1 ? 2 : 1)} cores`, note(job.cores_per_node && ` of ${count(job.cores_per_node * job.nodes)}`)]],
     [ended ? "Peak memory" : "Memory", memory ? [bytes(memory), note(job.memory_per_node && ` of ${bytes(job.memory_per_node * job.nodes)}`)] : unmeasured],
     ["Hosts", !isWaiting && job.hosts?.length && hosts(job)],
+    ["Image", job.image && [job.image, note(job.image_digest ? ` (${job.image_digest.slice(0, SHORT_DIGEST_LENGTH)})` : 0)]],
+    ["Ports", job.ports.join(", ")],
     ["Output file", job.output_file && el("code", {}, job.output_file)],
     ["Error file", job.error_file && el("code", {}, job.error_file)],
   ]);

@@ -1,6 +1,7 @@
 //! The job list as JSON.
 
 use super::filter::{ListFilter, PAGE_ROWS};
+use super::utilization::Utilization;
 use super::views::{kind_of, row, run_time};
 use crate::actor::View;
 use crate::arrays::array_to;
@@ -52,12 +53,17 @@ pub(super) fn list(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Valu
     let mut reasons = Reasons::few();
     let line = |job: &&Job| match job.array {
         Some((first, _)) => {
-            array_to(first, &view.core.members(first).collect::<Vec<_>>(), view, false, &mut reasons)
+            let members: Vec<_> = view.core.members(first).collect();
+            Some(row(&array_to(first, &members, view, false, &mut reasons)?, now))
         }
-        None => Some(listed_to(job, view, false, &mut reasons)),
+        None => {
+            let mut line = row(&listed_to(job, view, false, &mut reasons), now);
+            line["usage"] = json!(Utilization::of_job(job, view));
+            Some(line)
+        }
     };
     let page = found.iter().skip(wanted.from).take(PAGE_ROWS);
-    let lines: Vec<Value> = page.filter_map(line).map(|job| row(&job, now)).collect();
+    let lines: Vec<Value> = page.filter_map(line).collect();
     json!({ "jobs": lines, "counts": counts, "found": found.len(), "from": wanted.from, "page": PAGE_ROWS })
 }
 

@@ -356,6 +356,22 @@ async fn only_the_owner_can_run_a_job_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_jobs_page_has_its_image_ports_and_attempt() {
+    let dir = tempfile::tempdir().unwrap();
+    let bench = Bench::start(dir.path(), Policy::default()).await;
+    let digest = format!("sha256:{}", "a".repeat(64));
+    let container = wire::Container { image: "box:1".into(), digest: digest.clone(), ..Default::default() };
+    let spec = wire::JobSpec { container: Some(container), ports: vec!["web".into()], ..job("a", "ann") };
+    submit(&mut bench.member(), spec, "").await;
+    let session = bench.log_in(&bench.token("olga", Role::Operator).await.1).await;
+    let (_, shown) = bench.get("/api/jobs/j1", &session).await;
+    let facts = ["image", "image_digest", "ports", "attempt"].map(|name| shown[name].clone());
+    assert_eq!(Value::from_iter(facts), serde_json::json!(["box:1", digest, ["web"], 0]));
+    assert_eq!(bench.get("/api/jobs", &session).await.1["jobs"][0]["image"], "box:1");
+    bench.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_job_list_is_filtered_and_sorted_before_it_is_paginated() {
     let dir = tempfile::tempdir().unwrap();
     let bench = Bench::start(dir.path(), Policy::default()).await;

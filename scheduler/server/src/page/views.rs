@@ -66,6 +66,8 @@ pub(super) fn row(job: &wire::Job, now: u64) -> Value {
         "time_limit": spec.time_limit_ms,
         "restarts": job.restarts,
         "redacted": job.redacted,
+        "image": spec.container.as_ref().map(|container| &container.image),
+        "waits_for": job.waits_for,
         "why": if job.waits_for.is_empty() { &job.reason } else { &job.waits_for },
     })
 }
