@@ -24,7 +24,7 @@ LIBRARY = "libffcheckpoint.so"
 MESSAGE_BYTES = 4096
 
 _PYBUF_SIMPLE, _PYBUF_WRITABLE = 0, 1
-_Message = c_char * MESSAGE_BYTES
+Message = c_char * MESSAGE_BYTES
 
 
 class _Text(ctypes.Structure):
@@ -59,8 +59,8 @@ def _library() -> ctypes.CDLL:
     return library
 
 
-def _check(function: Callable[..., int], *arguments: object) -> None:
-    message = _Message()
+def _check(function: Callable[..., int], *arguments: object, message: Any = None) -> None:
+    message = Message() if message is None else message
     if code := function(*arguments, _Text(addressof(message), MESSAGE_BYTES)):
         error = ConnectionError if code == ENOTCONN else OSError
         raise error(code, message.value.decode(errors="replace"))
@@ -77,9 +77,9 @@ def decode(name: str) -> str:
     return os.fsdecode(name.encode("latin-1"))
 
 
-def _send(handle: int, request: bytes) -> bytes:
+def _send(handle: int, request: bytes, message: Any = None) -> bytes:
     reply = c_char_p()
-    _check(_library().ffc_fs3_call, handle, request, byref(reply))
+    _check(_library().ffc_fs3_call, handle, request, byref(reply), message=message)
     try:
         return reply.value or b""
     finally:
@@ -96,9 +96,9 @@ def sync(handle: int) -> None:
     _send(handle, b'{"sync": {}}')
 
 
-def close(handle: int, commit: bool = False) -> None:
-    """Closes a file. A new one gets its name with `commit`, and is otherwise discarded."""
-    _send(handle, b'{"close": {"commit": %s}}' % (b"true" if commit else b"false"))
+def close(handle: int, commit: bool = False, message: Any = None) -> None:
+    """Closes a file. A new one gets its name with `commit`, and is otherwise discarded. `message` receives an error."""
+    _send(handle, b'{"close": {"commit": %s}}' % (b"true" if commit else b"false"), message)
 
 
 def note_loss() -> None:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from ctypes import c_uint64
 from errno import EBADF, EIO
 from functools import cache
+from itertools import count
 from opcode import opmap
 from os import getpid
 from os import write as write_descriptor
@@ -32,6 +33,8 @@ Codec = Callable[..., Any]
 STDERR = 2
 # The instruction that calls `__exit__` with an exception.
 WITH_EXCEPT_START = opmap["WITH_EXCEPT_START"]
+# The packages whose context managers stand for a file. Any other `__exit__` that calls `close` means to keep it.
+FILE_WRAPPERS = (__package__, "contextlib", "fsspec", "pandas")
 
 
 def _failure_of_with_block() -> BaseException | None:
@@ -40,11 +43,15 @@ def _failure_of_with_block() -> BaseException | None:
     Only the stack shows it, because wrappers such as `fsspec.open` and TextIOWrapper call `close` in either case.
     """
     exception = exc_info()[1]
-    is_success = isinstance(exception, SystemExit) and exception.code in (0, None)
+    # Click and Typer end a command with an exception that has `exit_code`.
+    status = exception.code if isinstance(exception, SystemExit) else getattr(exception, "exit_code", 1)
+    is_success = status in (0, None)
     if exception is None or is_success or isinstance(exception, (GeneratorExit, StopIteration, StopAsyncIteration)):
         return None
     frame: FrameType | None = _getframe()
     while frame is not None and frame.f_code.co_code[frame.f_lasti] != WITH_EXCEPT_START:
+        if frame.f_globals.get("__name__", "").partition(".")[0] not in FILE_WRAPPERS:
+            return None
         frame = frame.f_back
     return None if frame is None else exception
 
@@ -61,7 +68,8 @@ class Output(io.RawIOBase):
         self._handle: int | None = None
         self._error: OSError | None = None
         self._encoder: Any = None
-        self.is_abandoned = False
+        self._close_error: Any = None
+        self._serial, self.is_abandoned, self._is_outdated = next(_serials), False, False
         self._open()
         if codec is not None:
             try:
@@ -148,9 +156,19 @@ class Output(io.RawIOBase):
 
     def _release(self, commit: bool) -> None:
         if self._handle is not None and self._is_open():
-            handle, self._handle = self._handle, None
-            _outputs.discard(self)
-            _client.close(handle, commit)
+            # A KeyboardInterrupt can come before or after the call. So the handle stays, and so does the outcome.
+            earlier, self._close_error = self._close_error, _client.Message()
+            try:
+                _client.close(self._handle, commit, self._close_error)
+            except OSError as error:
+                if error.errno != EBADF or earlier is None or earlier.value:
+                    self._forget_handle()
+                    raise
+            self._forget_handle()
+
+    def _forget_handle(self) -> None:
+        self._handle = None
+        _outputs.discard(self)
 
     def commit(self) -> None:
         try:
@@ -159,11 +177,23 @@ class Output(io.RawIOBase):
             if self._is_open():
                 self._end_encoding()
                 self._release(commit=True)
+                self._outdate_older_outputs()
+        except (KeyboardInterrupt, SystemExit):
+            # A signal handler has raised this, and the program may call `close` again.
+            if self._encoder is not None:
+                self._fail(OSError(EIO, "the compression was interrupted"))
+            raise
         except BaseException as error:
             self._discard_quietly()
             if isinstance(error, OSError):
                 self._fail(error)
             raise
+
+    def _outdate_older_outputs(self) -> None:
+        """A writer that the program has forgotten must not replace this file when it is freed."""
+        for other in list(_outputs):
+            if (other._state, other.path) == (self._state, self.path) and other._serial < self._serial:
+                other._is_outdated = not self.appends and not other.appends
 
     def discard(self) -> None:
         try:
@@ -194,6 +224,10 @@ class Output(io.RawIOBase):
         failure = None if self.appends or self.is_abandoned else _failure_of_with_block()
         if failure is not None and failure is not ignored:
             self._discard_because(f"its `with` block raised {type(failure).__name__}")
+            # The program has seen the exception. If it continues a transaction, that commits the other files.
+            self._error = None
+        elif self.is_abandoned and self._is_outdated:
+            self._discard_quietly()
         elif self._autocommit:
             self.commit()
 
@@ -211,6 +245,9 @@ class Output(io.RawIOBase):
             cause = None
         elif has_crashed:
             self._discard_because("the program ended with an exception before closing it")
+            return
+        elif self._is_outdated:
+            self._discard_quietly()
             return
         elif not self._autocommit:
             cause = "its transaction was never completed"
@@ -280,10 +317,13 @@ class Writer(io.BufferedIOBase):
 
     def close(self) -> None:
         if not self.closed:
+            # After a KeyboardInterrupt the file stays open, so that another `close` completes it.
             try:
                 self._output.end()
-            finally:
+            except Exception:
                 super().close()
+                raise
+            super().close()
 
     def __reduce_ex__(self, protocol: object) -> NoReturn:
         raise ValueError(f"cannot pickle the writer of {self.path}; pass the path and open it in the other process")
@@ -297,6 +337,7 @@ class Writer(io.BufferedIOBase):
             self._completion = _Completion(self._output)
 
 
+_serials = count()
 _outputs: set[Output] = set()
 _writers: WeakSet[Writer] = WeakSet()
 

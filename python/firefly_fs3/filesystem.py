@@ -34,6 +34,10 @@ def _raise_unless_missing(error: OSError) -> None:
         raise error
 
 
+def _is_called_from(module: str, depth: int = 1) -> bool:
+    return sys._getframe(depth + 1).f_globals.get("__name__") == module
+
+
 def _copy_links(plan: _paths.Plan, read_link: Callable[[str], str], destination: AbstractFileSystem) -> None:
     for link, copy in plan.links:
         target = read_link(link)
@@ -139,13 +143,16 @@ class Fs3FileSystem(AbstractFileSystem):
         self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **kwargs: Any
     ) -> Any:
         found = super().find(path, maxdepth, withdirs, detail, **kwargs)
-        if detail and sys._getframe(1).f_globals.get("__name__") == "pyarrow.fs":
+        if detail and _is_called_from("pyarrow.fs"):
             # pyarrow refuses names that do not start with the directory as its user has spelled it.
             given, full = path.rstrip("/"), self._strip_protocol(path).rstrip("/")
             return {given + name.removeprefix(full): info for name, info in found.items()}
         return found
 
     def expand_path(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> list[str]:
+        # A mapper calls `cat`, and its keys are never patterns.
+        if _is_called_from("fsspec.mapping", depth=2):
+            return self._strip_protocol([path] if isinstance(path, str) else path)
         if kwargs.get("assume_literal"):
             return super().expand_path(path, recursive, maxdepth, **kwargs)
         return list(_paths.expand(self, path, recursive, maxdepth, follow=True))
@@ -176,6 +183,11 @@ class Fs3FileSystem(AbstractFileSystem):
 
     def rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None) -> None:
         if path == []:
+            return
+        if _is_called_from("fsspec.mapping"):
+            # A missing key such as `run[1]` must not stand for `run1`.
+            for key in [path] if isinstance(path, str) else path:
+                self._call("remove", key, recursive=recursive)
             return
         is_limited = recursive and maxdepth is not None
         for one in reversed(_paths.expand(self, path, is_limited, maxdepth, follow=False)):
@@ -230,6 +242,14 @@ class Fs3FileSystem(AbstractFileSystem):
         super().get(plan.sources, plan.destinations, callback=callback, **kwargs)
         _copy_links(plan, self._read_link, local)
 
+    def get_file(self, rpath: str, lpath: Any, *args: Any, **kwargs: Any) -> None:
+        if isinstance(lpath, (str, os.PathLike)) and os.path.isfile(lpath):
+            source, local = self.info(rpath), os.stat(lpath)
+            # A mount shows fs3's inode numbers. The time rules out a coincidence.
+            if source["ino"] == local.st_ino and abs(source["mtime"] - local.st_mtime) < 1e-3:
+                raise shutil.SameFileError(f"cannot copy {rpath} to {lpath}: they are the same file")
+        super().get_file(rpath, lpath, *args, **kwargs)
+
     def put(
         self,
         lpath: Any,
@@ -268,6 +288,11 @@ class Fs3FileSystem(AbstractFileSystem):
     def _move_each(self, path1: Any, path2: Any, recursive: bool, maxdepth: int | None) -> None:
         """Renames the files that `copy` would copy. Copying and then removing would lose a file moved onto itself."""
         plan, directories = _paths.plan((self, path1), (self, path2), recursive, maxdepth, follow=False), []
+        sources: dict[str, str] = {}
+        for source, destination in zip(plan.sources, plan.destinations, strict=True):
+            other = sources.setdefault(self._strip_protocol(destination), source)
+            if other != source and not (self.isdir(other) and self.isdir(source)):
+                raise FileExistsError(errno.EEXIST, f"cannot move both {other} and {source} to {destination}")
         for source, destination in zip(plan.sources, plan.destinations, strict=True):
             if self._type(source, follow=False) != "directory":
                 self._rename(source, destination)

@@ -19,6 +19,7 @@ from pathlib import Path
 import fsspec
 import fsspec_differential
 import pytest
+from firefly_fs3 import _client
 from fsspec.tests import abstract
 
 FF = Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).resolve().parents[2] / "target")) / "debug" / "ff"
@@ -415,6 +416,88 @@ def test_an_exception_handler_can_write_a_file(fs, root):
     except KeyError:
         fs.pipe(f"{root}/report", b"failed")
     assert fs.cat(f"{root}/report") == b"failed"
+
+
+def test_a_programs_own_context_manager_keeps_the_file_that_it_closes(fs, root):
+    class Results:
+        def __enter__(self):
+            self.file = fs.open(f"{root}/results", "w")
+            return self.file
+
+        def __exit__(self, *exception):
+            self.file.close()
+
+    class Exit(RuntimeError):
+        exit_code = 0
+
+    with pytest.raises(KeyError), Results() as file:
+        file.write("so far")
+        raise KeyError
+    with pytest.raises(Exit), fs.open(f"{root}/command", "w") as file:
+        file.write("done")
+        raise Exit
+    assert fs.cat([f"{root}/results", f"{root}/command"]) == {f"{root}/results": b"so far", f"{root}/command": b"done"}
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_an_interrupted_close_can_be_repeated(fs, root, monkeypatch, is_late):
+    close = _client.close
+
+    def interrupted(*arguments):
+        monkeypatch.undo()
+        if is_late:
+            close(*arguments)
+        raise KeyboardInterrupt
+
+    file = fs.open(f"{root}/file", "wb")
+    file.write(b"data")
+    monkeypatch.setattr(_client, "close", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        file.close()
+    file.close()
+    assert file.closed and fs.cat(f"{root}/file") == b"data" and names(fs, root) == ["file"]
+
+
+def test_a_forgotten_writer_does_not_replace_newer_contents(fs, root):
+    forgotten = fs.open(f"{root}/file", "wb")
+    forgotten.write(b"old")
+    fs.pipe(f"{root}/file", b"new")
+    del forgotten
+    gc.collect()
+    assert fs.cat(f"{root}/file") == b"new" and names(fs, root) == ["file"]
+
+
+def test_other_files_survive_a_missing_key_and_colliding_moves(fs, root):
+    mapper = fs.get_mapper(root)
+    mapper.setitems({"run1": b"1", "a/x": b"a", "b/x": b"b"})
+    assert mapper.pop("run[1]", None) is None and mapper.getitems(["run1", "run[1]"], on_error="omit") == {"run1": b"1"}
+    with pytest.raises(FileExistsError, match="cannot move both"):
+        fs.mv([f"{root}/a/x", f"{root}/b/x"], f"{root}/out/")
+    assert dict(mapper) == {"run1": b"1", "a/x": b"a", "b/x": b"b"}
+    mapper.clear()
+    assert names(fs, root) == []
+
+
+def test_a_download_onto_the_same_file_is_refused(fs, root, state, tmp_path):
+    if os.geteuid() != 0:
+        assert not os.environ.get("FIREFLY_REQUIRE_ALL")
+        pytest.skip("a mount needs root")
+    fs.pipe(f"{root}/file", b"data")
+    ff(state, "fs", "mount", tmp_path)
+    try:
+        with pytest.raises(shutil.SameFileError):
+            fs.get(f"{root}/file", f"{tmp_path}{root}/file")
+    finally:
+        ff(state, "fs", "umount", tmp_path)
+    assert fs.cat(f"{root}/file") == b"data"
+
+
+def test_a_transaction_continues_after_a_failed_file(fs, root):
+    with fs.transaction:
+        with pytest.warns(RuntimeWarning), pytest.raises(KeyError), fs.open(f"{root}/failed", "wb"):
+            raise KeyError
+        fs.pipe(f"{root}/good", b"x")
+    assert names(fs, root) == ["good"]
 
 
 def test_a_killed_writer_leaves_the_old_file(fs, root):
