@@ -3,8 +3,9 @@
 use crate::checks::{HealthChecker, mounted};
 use crate::config::AgentConfig;
 use crate::error::AgentError;
+use crate::files::mkfifo;
 use crate::gpu::Driver;
-use crate::rank::{Ranks, mkfifo};
+use crate::rank::Ranks;
 use crate::stream::{Host, attach};
 use crate::sys;
 use firefly_control::Link;
@@ -14,7 +15,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::net::unix::pipe;
-use tokio::task::JoinHandle;
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 /// Between two tries to connect. There is no giving up: an agent without scheduler keeps its ranks.
@@ -27,14 +28,14 @@ const FIRST_GPU_QUERY_WAIT: Duration = Duration::from_secs(5);
 /// An agent that runs.
 #[derive(Debug)]
 pub struct Running {
-    task: JoinHandle<()>,
+    ended: oneshot::Receiver<()>,
 }
 
 impl Running {
     /// Returns when the agent has ended. Its ranks live on.
     pub async fn wait(self) {
-        // The task ends by its token; a panic in it has been reported by the runtime.
-        let _ = self.task.await;
+        // The main loop drops the sender when it ends, also after a panic.
+        let _ = self.ended.await;
     }
 }
 
@@ -63,12 +64,12 @@ pub async fn serve(config: AgentConfig, stop: CancellationToken) -> Result<Runni
     let mut ranks = Ranks::open(&dir, &config)?;
     let host = Host::find_out();
     let pulse = ranks.pulse.clone();
-    let (first_query, gpus_queried) = tokio::sync::oneshot::channel();
+    let (first_query, gpus_queried) = oneshot::channel();
     let interval = Duration::from_millis(config.checks.interval_ms.max(100));
     let driver = Driver::new(config.gpu_root.clone());
     tokio::spawn(pulse.clone().watch_gpus(driver, interval, first_query, stop.clone()));
     tokio::spawn(HealthChecker::new(&config, pulse.clone()).run(stop.clone()));
-    let task = tokio::spawn(async move {
+    let main_loop = async move {
         let (_lock, _offers) = (lock, pulse.export());
         // Ranks that run need the scheduler, whatever is mounted.
         if !ranks.any_runs() {
@@ -94,8 +95,16 @@ pub async fn serve(config: AgentConfig, stop: CancellationToken) -> Result<Runni
                 () = tokio::time::sleep(delay) => ranks.refresh(),
             }
         }
+        ranks.close();
+    };
+    // The loop waits for the disk. On a thread of the runtime, it would hold up heartbeats and the process's other roles.
+    let (runtime, (sender, ended)) = (tokio::runtime::Handle::current(), oneshot::channel());
+    let thread = std::thread::Builder::new().name("agent".into()).spawn(move || {
+        runtime.block_on(main_loop);
+        drop(sender);
     });
-    Ok(Running { task })
+    thread.map_err(AgentError::state("start the main loop"))?;
+    Ok(Running { ended })
 }
 
 /// After a power cut the scheduler may be back before the file system: each job that came here meanwhile would fail.

@@ -5,6 +5,7 @@
 
 use crate::sys;
 use firefly_types::lock;
+use rustix::mount::{UnmountFlags, unmount};
 use scheduler_job::remove_tree_until;
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -59,7 +60,13 @@ fn is_marked(path: &Path) -> bool {
 
 fn work() {
     while let Some(tree) = next_tree() {
-        let outcome = remove_tree_until(&tree, Instant::now() + TIME_SLICE);
+        let remove = || remove_tree_until(&tree, Instant::now() + TIME_SLICE);
+        let outcome = match remove() {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                unmount_ours(&tree).and_then(|()| remove())
+            }
+            outcome => outcome,
+        };
         lock(&QUEUE).trees.pop_front();
         match outcome {
             Ok(()) => {}
@@ -71,6 +78,17 @@ fn work() {
             ),
         }
     }
+}
+
+/// Detaches the mounts that a killed shim has left in a tree.
+fn unmount_ours(tree: &Path) -> io::Result<()> {
+    let tree = tree.canonicalize()?;
+    for mount in firefly_mountinfo::read()? {
+        if mount.source.starts_with("firefly-") && mount.mountpoint.starts_with(&tree) {
+            unmount(&mount.mountpoint, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
+        }
+    }
+    Ok(())
 }
 
 fn next_tree() -> Option<PathBuf> {

@@ -5,7 +5,8 @@
 //! state_dir/
 //!   agent.lock          held by the agent
 //!   wake                fifo: shims -> agent
-//!   lease               boot-time clock of the last sign of life of the scheduler
+//!   lease               boot-time clock of the last sign of life of the scheduler; see `lease`
+//!   memory              link to the directory of traces and checkpoints; see `shared_memory`
 //!   gpus.json           the GPU inventory since boot; see `gpu::inventory`
 //!   ended.json          job -> newest attempt that is over here: older orders are refused
 //!   containers/j3.a1/   the attempt's writable layers; see `container`
@@ -15,14 +16,15 @@
 //!     start.json        agent -> shim: the barrier is open
 //!     stop.json         agent -> shim: end it
 //!     time_left.json    agent -> shim: the attempt's new time limit in milliseconds
-//!     slurm_script      the batch script, readable only by the job's user
 //!     status.json       shim -> agent
 //!     ctl               fifo: agent -> shim
 //!     said.json         shim -> agent: what user code has said of its progress; not synced
 //!     input.*, input    what the rank reads; see `shim::input`
 //!     log.<offset>      output; see `spool`
-//!     outside           link to the folder of the two below, where the rank's user cannot reach this one
-//!     status/           FIREFLY_STATUS of the rank, owned by its user
+//!     *.spare*          disk space for changes on a full disk; see `state_file`
+//!     outside           under root, a link to the directory in /run that holds the two below
+//!     status/           FIREFLY_STATUS of the rank; see `shim::status_dir`
+//!       slurm_script    the batch script
 //!     control/          FIREFLY_CONTROL of the rank: the door between user code and scheduler
 //!       suspend         agent -> rank: exists once the rank shall save and exit; see [`Suspend`]
 //!       say             fifo, rank -> shim, its user's alone; see `shim::ear`
@@ -292,7 +294,7 @@ pub(crate) struct Status {
     pub(crate) out_of_memory: bool,
 }
 
-/// Where those folders lie for which the rank's user cannot come through the agent's.
+/// Holds root's lease and the directories that its ranks use. Every user can reach it, and it needs no disk space.
 pub(crate) const OUTSIDE: &str = "/run/firefly-jobs";
 
 /// The folder that holds what the rank itself reads and writes: `status` and `control`.
@@ -300,23 +302,25 @@ pub(crate) fn of_user(dir: &Path) -> PathBuf {
     fs::read_link(dir.join("outside")).unwrap_or_else(|_| dir.to_owned())
 }
 
+/// Creates [`OUTSIDE`] unless it exists.
+pub(crate) fn outside_dir() -> io::Result<&'static Path> {
+    match passage(Path::new(OUTSIDE)) {
+        Err(e) if e.kind() != io::ErrorKind::AlreadyExists => Err(e),
+        _ => Ok(Path::new(OUTSIDE)),
+    }
+}
+
 /// Sees to it that a user reaches [`of_user`] of a rank's folder `new`, which will be at `dir`.
-/// `is_hidden`: the job's private `/tmp` covers `dir`.
-pub(crate) fn let_in(new: &Path, dir: &Path, uid: u32, is_hidden: bool) -> io::Result<()> {
-    let ours = rustix::process::geteuid();
-    let passes = |folder: &Path| fs::metadata(folder).is_ok_and(|m| m.permissions().mode() & 0o001 != 0);
+pub(crate) fn let_in(new: &Path, dir: &Path) -> io::Result<()> {
     // Only root runs jobs of others.
-    if !ours.is_root() || (!is_hidden && (uid == 0 || dir.ancestors().skip(1).all(passes))) {
+    if !rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    match passage(Path::new(OUTSIDE)) {
-        Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
-        _ => {}
-    }
+    let outside = outside_dir()?;
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
     // Several agents may run on one machine, of one cluster or of several.
     for number in 0u32.. {
-        let folder = Path::new(OUTSIDE).join(format!("{name}.{number}"));
+        let folder = outside.join(format!("{name}.{number}"));
         match passage(&folder) {
             Ok(()) => return std::os::unix::fs::symlink(&folder, new.join("outside")),
             Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
@@ -349,5 +353,14 @@ pub(crate) fn ring(fifo: &Path) {
     if let Ok(mut fifo) = opened {
         // A full fifo rings anyway.
         let _ = fifo.write(b".");
+    }
+}
+
+/// Makes a fifo, unless it exists.
+pub(crate) fn mkfifo(path: &Path) -> io::Result<()> {
+    let mode = rustix::fs::Mode::from_raw_mode(0o600);
+    match rustix::fs::mknodat(rustix::fs::CWD, path, rustix::fs::FileType::Fifo, mode, 0) {
+        Err(e) if e != rustix::io::Errno::EXIST => Err(e.into()),
+        _ => Ok(()),
     }
 }

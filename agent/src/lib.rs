@@ -23,6 +23,9 @@
 //! * no descendant of a rank outlives its shim in ordinary ends (the shim is their reaper);
 //! * a batch script runs once, in rank 0; the other ranks run what its `srun` gives them ([`steps_main`]);
 //! * a job's container is only a mount namespace (`container`), so all of the above holds inside it;
+//! * the main loop never touches what a job controls: `worker` and `cleaner` do that for the agent, and child
+//!   processes for the shim;
+//! * heartbeats, the lease, a stop and a rank's exit status need no free disk space;
 //! * a job keeps to its part of the node and to its GPUs, where the agent may use the kernel's cgroups.
 
 mod agent;
@@ -35,11 +38,15 @@ mod container;
 mod error;
 mod files;
 mod gpu;
+mod heartbeat;
 mod key;
+mod lease;
 mod logs;
 mod memory_checkpoints;
+mod processes;
 mod rank;
 mod secrets;
+mod shared_memory;
 mod shim;
 mod shutdown;
 mod signals;
@@ -47,6 +54,7 @@ mod spool;
 mod stall;
 mod state_file;
 mod status;
+mod status_pages;
 mod steps;
 mod stream;
 mod sys;
@@ -54,6 +62,7 @@ mod tmp;
 mod trace;
 mod tunnel;
 mod user;
+mod worker;
 
 pub use agent::{Running, serve};
 pub use config::{AgentConfig, CheckSettings, JobLimits, Place};

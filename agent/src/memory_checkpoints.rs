@@ -1,28 +1,36 @@
 //! In-memory checkpoints that jobs leave on this node for their next attempt
 //! (`firefly.checkpoint`). Each job has one directory, which is removed when the job ends.
 
-use crate::cleaner;
+use crate::{cleaner, shared_memory};
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
-pub(crate) const MEMORY: &str = "/dev/shm";
 /// A job that has not returned by then is running elsewhere or is held. It still has its
 /// checkpoints on disk.
 const RETENTION: Duration = Duration::from_secs(10 * 60);
 
-/// The prefix of an agent's directory names. Several agents may run on one machine.
-pub(crate) fn prefix(state_dir: &Path) -> io::Result<String> {
-    let meta = fs::metadata(state_dir)?;
-    Ok(format!("firefly-{:x}.{:x}-", meta.dev(), meta.ino()))
+/// The directory of a job's in-memory checkpoints.
+pub(crate) fn dir(state_dir: &Path, job: u64) -> io::Result<PathBuf> {
+    Ok(shared_memory::dir(state_dir)?.join(format!("j{job}")))
 }
 
-/// The directory of a job's in-memory checkpoints. The ranks create it, as their own user.
-pub(crate) fn dir(state_dir: &Path, job: u64) -> io::Result<PathBuf> {
-    Ok(Path::new(MEMORY).join(format!("{}j{job}", prefix(state_dir)?)))
+/// Creates that directory for the user with these IDs, unless an earlier rank has left it.
+pub(crate) fn create(state_dir: &Path, job: u64, (uid, gid): (u32, u32)) -> io::Result<()> {
+    let name = format!("j{job}");
+    let (dir, legacy) =
+        (shared_memory::create(state_dir)?.join(&name), shared_memory::legacy_path(state_dir, &name)?);
+    if shared_memory::is_directory_of(&dir, uid) {
+        return Ok(());
+    }
+    cleaner::discard(&dir);
+    if shared_memory::is_directory_of(&legacy, uid) {
+        return fs::rename(legacy, dir);
+    }
+    fs::DirBuilder::new().mode(0o700).create(&dir)?;
+    chown(dir, Some(uid), Some(gid))
 }
 
 /// The jobs that may have left in-memory checkpoints.
@@ -33,16 +41,14 @@ pub(crate) struct MemoryCheckpoints {
 }
 
 impl MemoryCheckpoints {
-    /// Includes the checkpoints left under a previous agent.
-    pub(crate) fn open(state_dir: &Path) -> Self {
-        let mut idle_since = BTreeMap::new();
-        if let (Ok(prefix), Ok(entries)) = (prefix(state_dir), fs::read_dir(MEMORY)) {
-            cleaner::resume(Path::new(MEMORY), &prefix);
-            let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-            let jobs = names.filter_map(|name| name.strip_prefix(&prefix)?.strip_prefix('j')?.parse().ok());
-            idle_since.extend(jobs.map(|job: u64| (job, Instant::now())));
-        }
-        Self { state_dir: state_dir.to_owned(), idle_since }
+    pub(crate) fn new(state_dir: &Path) -> Self {
+        Self { state_dir: state_dir.to_owned(), idle_since: BTreeMap::new() }
+    }
+
+    /// Lets the checkpoints among a previous agent's leftovers expire, unless their job is on this node.
+    pub(crate) fn adopt(&mut self, leftovers: &[String], is_here: impl Fn(u64) -> bool) {
+        let jobs = leftovers.iter().filter_map(|name| name.strip_prefix('j')?.parse().ok());
+        jobs.filter(|job| !is_here(*job)).for_each(|job| self.attempt_ended(job, false));
     }
 
     /// Records that an attempt of the job is on this node.
@@ -72,27 +78,44 @@ impl MemoryCheckpoints {
 
     fn remove(&mut self, job: u64) {
         self.idle_since.remove(&job);
-        if let Ok(dir) = dir(&self.state_dir, job) {
-            cleaner::discard(&dir);
-        }
+        shared_memory::discard(&self.state_dir, &format!("j{job}"));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::worker::Worker;
+
+    fn own_ids() -> (u32, u32) {
+        (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw())
+    }
+
+    #[test]
+    fn a_name_that_another_user_has_taken_is_avoided_and_an_own_checkpoint_is_kept() {
+        let state = tempfile::tempdir().unwrap();
+        let legacy = |name| shared_memory::legacy_path(state.path(), name).unwrap();
+        fs::write(legacy("j1"), "").unwrap();
+        fs::create_dir_all(legacy("j2").join("run")).unwrap();
+        [1, 2].into_iter().for_each(|job| create(state.path(), job, own_ids()).unwrap());
+        assert!(dir(state.path(), 1).unwrap().is_dir() && dir(state.path(), 2).unwrap().join("run").is_dir());
+        fs::remove_file(legacy("j1")).unwrap();
+        fs::remove_dir_all(shared_memory::dir(state.path()).unwrap()).unwrap();
+    }
 
     #[test]
     fn checkpoints_are_removed_when_the_job_ends_or_they_expire() {
         let state = tempfile::tempdir().unwrap();
         let other = tempfile::tempdir().unwrap();
         let make = |state: &Path, job| {
+            create(state, job, own_ids()).unwrap();
             let dir = dir(state, job).unwrap();
             fs::create_dir_all(dir.join("run")).unwrap();
             dir
         };
         let (one, two, three) = (make(state.path(), 1), make(state.path(), 2), make(other.path(), 1));
-        let mut checkpoints = MemoryCheckpoints::open(state.path());
+        let mut checkpoints = MemoryCheckpoints::new(state.path());
+        checkpoints.adopt(&shared_memory::leftovers(&Worker::for_test(), state.path()), |_| false);
         assert_eq!(checkpoints.idle_since.keys().copied().collect::<Vec<_>>(), [1, 2]);
         checkpoints.attempt_started(1);
         checkpoints.attempt_ended(1, false);
@@ -104,6 +127,8 @@ mod tests {
         checkpoints.idle_since.insert(2, long_ago);
         checkpoints.sweep();
         assert!(!two.exists());
-        fs::remove_dir_all(three).unwrap();
+        for state in [state, other] {
+            scheduler_job::remove_tree(&shared_memory::dir(state.path()).unwrap()).unwrap();
+        }
     }
 }

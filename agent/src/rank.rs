@@ -5,16 +5,18 @@ use crate::check_result::CheckResult;
 use crate::checks::HealthReporter;
 use crate::config::AgentConfig;
 use crate::error::AgentError;
-use crate::files::{self, Imports, Phase, Prepare, Said, Start, State, Status, Stop, Suspend};
+use crate::files::{self, Imports, Phase, Prepare, Said, Start, State, Status, Stop, Suspend, mkfifo};
 use crate::gpu::{EXPECTED_VARIABLE, GpuTracker, of_rank, positions};
 use crate::key::Key;
-use crate::memory_checkpoints::MemoryCheckpoints;
+use crate::lease::Lease;
+use crate::memory_checkpoints::{self, MemoryCheckpoints};
 use crate::secrets::Secrets;
-use crate::shim::{input, io_counters};
+use crate::shim::input;
 use crate::status::AgentStatus;
 use crate::tmp::Tmp;
 use crate::trace::{self, Clock};
-use crate::{cleaner, signals, spool, stall, state_file, sys};
+use crate::worker::{Periodic, Progress, Queue, Task};
+use crate::{cleaner, processes, shared_memory, signals, spool, stall, state_file, sys, user};
 use firefly_control::{JOB_SCHEDULER, JOB_TOKEN};
 use firefly_proto::scheduler as wire;
 use firefly_types::{ByteSize, NodeId};
@@ -41,6 +43,11 @@ const USED: Duration = Duration::from_secs(10);
 const MOST_INPUT: u64 = 1 << 20;
 /// Status pages are looked at this often.
 const PAGES: Duration = Duration::from_secs(2);
+/// A rank without a shim is reported as ended after this time, even if killing its processes blocks.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+const WORKER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The files of a rank that must change on a full disk too.
+const RESERVED_FILES: [&str; 5] = ["status.json", "said.json", "start.json", "stop.json", "time_left.json"];
 /// Jobs of which it is remembered which attempts are over here.
 const ENDED_KEPT: usize = 10_000;
 
@@ -75,6 +82,17 @@ pub(crate) struct Rank {
     batch: bool,
     /// Of the last signal that a person sent it.
     signal_key: u64,
+    stall_check: Periodic<Option<wire::Stall>>,
+    usage: Periodic<wire::Used>,
+    forced_end: Option<ForcedEnd>,
+}
+
+/// The end of a rank whose shim is gone or stuck.
+struct ForcedEnd {
+    killing: Task<()>,
+    detail: &'static str,
+    /// Keeps a late shim from starting.
+    _lock: Option<fs::File>,
 }
 
 impl Rank {
@@ -102,6 +120,9 @@ impl Rank {
             cell: prepare.and_then(|p| p.cell.clone()),
             batch: prepare.is_some_and(|p| p.batch),
             signal_key: 0,
+            stall_check: Periodic::new(PAGES),
+            usage: Periodic::new(USED),
+            forced_end: None,
         }
     }
 
@@ -136,7 +157,7 @@ impl Rank {
                 Phase::Saved => "saved".into(),
             },
             leaves: self.said.leaves,
-            stall: self.stall.clone(),
+            stall: self.stall.clone().filter(|_| !self.is_over()),
             node_failed: status.interrupted,
             out_of_memory: status.out_of_memory,
             used: (status.most_memory_bytes > 0).then_some(wire::Used {
@@ -187,26 +208,86 @@ impl Rank {
         wire::InputTaken { job_id: self.key.job, epoch: self.key.epoch, rank: self.key.rank, taken }
     }
 
-    /// Kills its processes without its shim.
-    fn kill(&self) {
-        sys::kill_marked(&format!("FIREFLY_STATUS={}", files::of_user(&self.dir).join("status").display()));
-        if let Some(cell) = &self.cell {
-            cell.kill();
-        }
+    /// Kills its processes, and its shim if that still holds the lock.
+    fn force_end(&mut self, lock: Option<fs::File>) {
+        // These two steps need no thread, in case that the machine has run out of process IDs.
+        self.status.iter().for_each(|status| sys::signal(status.shim, Signal::KILL));
+        self.cell.iter().for_each(|cell| _ = cell.kill());
+        let (dir, cell, has_reported) = (self.dir.clone(), self.cell.clone(), self.status.is_some());
+        let killing = Task::start(KILL_TIMEOUT, move |worker| {
+            if !has_reported {
+                processes::kill_shim(worker, &dir);
+            }
+            cell.iter().for_each(RankCgroup::remove);
+            processes::kill_rank(worker, &dir);
+        });
+        let detail = match has_reported {
+            true => "its shim was killed",
+            false => "its shim did not start (see shim.log in the rank's directory on the node)",
+        };
+        self.forced_end = Some(ForcedEnd { killing, detail, _lock: lock });
     }
 
-    /// The end of a rank that its shim cannot tell: the shim is gone.
+    /// The end of a rank that its shim cannot tell. It is reported even if it cannot be stored.
     fn bury(&mut self, detail: &str) -> io::Result<()> {
-        self.kill();
-        self.cell.iter().for_each(RankCgroup::remove);
-        let mut status = self.status.clone().unwrap_or_default();
+        let status = self.status.get_or_insert_default();
         status.state = State::Exited;
         (status.exit_code, status.signal) = (None, None);
         status.detail = detail.into();
         status.log_end = spool::end(&self.dir).unwrap_or(0);
-        state_file::write(&self.dir.join("status.json"), &status, 0o600)?;
-        self.status = Some(status);
+        state_file::write(&self.dir.join("status.json"), status, 0o600)
+    }
+
+    /// Reads what the shim has written. Returns whether the rank has ended.
+    fn read_status(&mut self) -> bool {
+        let read = state_file::read(&self.dir.join("status.json")).and_then(|status: Option<Status>| {
+            self.status = status.or(self.status.take());
+            // After the status: what is said last is written before the end.
+            state_file::read(&self.dir.join("said.json"))
+        });
+        match read {
+            Ok(said) => self.said = said.unwrap_or_default(),
+            Err(error) => tracing::warn!(rank = %self.key, %error, "cannot read the rank's status"),
+        }
+        self.is_over()
+    }
+
+    fn refresh(&mut self) -> io::Result<()> {
+        if self.is_over() || self.read_status() {
+            (self.stall, self.forced_end) = (None, None);
+            return Ok(());
+        }
+        if let Some(end) = &self.forced_end {
+            let detail = end.detail;
+            return if matches!(end.killing.poll(), Progress::Running) { Ok(()) } else { self.bury(detail) };
+        }
+        if self.stop_by.is_some_and(|by| Instant::now() > by) {
+            // A shim that is blocked in the kernel keeps its lock, so the end does not wait for that.
+            self.force_end(None);
+        } else if self.status.is_some() || self.born.elapsed() > SHIM_START {
+            // A shim takes its lock before its first word: before that, looking at the lock could take it
+            // away from it. It may have ended properly just now.
+            if let Some(lock) = sys::lock(&self.dir.join("lock"))?
+                && !self.read_status()
+            {
+                self.force_end(Some(lock));
+            }
+        }
+        if let Some((process, shim)) = self.processes() {
+            let known = self.stall.clone();
+            if let Some(stall) =
+                self.stall_check.poll(move |worker| stall::look(worker, process, shim, known))
+            {
+                self.stall = stall;
+            }
+        }
         Ok(())
+    }
+
+    /// Its first process and its shim, while it runs.
+    fn processes(&self) -> Option<(sys::Process, sys::Process)> {
+        let status = self.status.as_ref().filter(|status| status.state == State::Running)?;
+        Some((status.process?, status.shim))
     }
 }
 
@@ -220,10 +301,11 @@ pub(crate) struct Ranks {
     shadows: MemoryCheckpoints,
     /// The scheduler's.
     pub(crate) clock: Clock,
-    /// When the status pages were last looked at.
-    pages: Option<Instant>,
-    /// When it was last looked what the ranks use.
-    used_at: Option<Instant>,
+    pub(crate) lease: Lease,
+    /// The search for what earlier agents have left in shared memory.
+    leftovers: Option<Task<Vec<String>>>,
+    traces: Queue,
+    signals: Queue,
     pub(crate) pulse: Arc<AgentStatus>,
     /// `None`: jobs are not held to their part of the node.
     groups: Option<JobCgroups>,
@@ -261,16 +343,22 @@ impl Ranks {
             pulse.checks.set("cgroups", CheckResult::warning(told), sys::unix_ms());
             None
         });
+        let dir = state_dir.to_owned();
+        let queue = |name| Queue::start(name, WORKER_TIMEOUT).map_err(AgentError::state("start a worker"));
         let mut ranks = Self {
             state_dir: state_dir.to_owned(),
             node_id: config.node_id,
             shim_command: config.shim_command.clone(),
             map: BTreeMap::new(),
             ended,
-            shadows: MemoryCheckpoints::open(state_dir),
+            shadows: MemoryCheckpoints::new(state_dir),
             clock: Clock::default(),
-            pages: None,
-            used_at: None,
+            lease: Lease::open(state_dir).map_err(AgentError::state("open the lease"))?,
+            leftovers: Some(Task::start(WORKER_TIMEOUT, move |worker| {
+                shared_memory::leftovers(worker, &dir)
+            })),
+            traces: queue("traces")?,
+            signals: queue("signals")?,
             pulse,
             groups,
             checks: HealthReporter::new(config.checks.clone()),
@@ -292,7 +380,6 @@ impl Ranks {
             }
         }
         cleaner::resume(Path::new(files::OUTSIDE), "");
-        trace::sweep(state_dir, |key| ranks.map.contains_key(&key));
         ranks.sweep_tmp();
         if let Some(groups) = &ranks.groups {
             let key = |job: &str, rank: &str| Key::parse(&format!("{job}.{rank}"));
@@ -325,6 +412,14 @@ impl Ranks {
         Ok(())
     }
 
+    /// Removes the agent's files outside its state directory, unless ranks need them.
+    pub(crate) fn close(self) {
+        if !self.any_runs() {
+            self.lease.remove();
+            shared_memory::release(&self.state_dir);
+        }
+    }
+
     /// A new stream knows nothing of what was said on the one before.
     pub(crate) fn new_stream(&mut self) {
         self.clock.invalidate();
@@ -337,20 +432,10 @@ impl Ranks {
 
     /// Looks at every rank. Cheap: a small file and a lock for each.
     pub(crate) fn refresh(&mut self) {
-        let pages = self.pages.is_none_or(|at| at.elapsed() >= PAGES);
         for rank in self.map.values_mut() {
-            if let Err(e) = refresh(rank) {
+            if let Err(e) = rank.refresh() {
                 tracing::warn!(rank = %rank.key, error = %e, "cannot refresh the rank's status");
             }
-            let running = rank.status.as_ref().filter(|s| s.state == State::Running);
-            match running.and_then(|s| Some((s.process?, s.shim))) {
-                Some((process, shim)) if pages => rank.stall = stall::look(process, shim, rank.stall.take()),
-                Some(_) => {}
-                None => rank.stall = None,
-            }
-        }
-        if pages {
-            self.pages = Some(Instant::now());
         }
         let runs = |rank: &&Rank| rank.status.as_ref().is_some_and(|s| s.state == State::Running);
         self.pulse.ranks.store(self.map.values().filter(runs).count() as u64, Ordering::Relaxed);
@@ -435,21 +520,16 @@ impl Ranks {
                 self.map.insert(key, rank);
                 None
             }
-            Err(e) => {
-                let report = never_ran(
-                    key,
-                    format!(
-                        "n{} cannot prepare the rank in {}: {e}",
-                        self.node_id.0,
-                        self.state_dir.display()
-                    ),
-                );
-                Some(wire::RankReport { node_failed: true, ..report })
+            Err(failure) => {
+                files::remove_rank(&self.state_dir.join("ranks").join(format!("{key}.new")));
+                files::remove_rank(&self.state_dir.join("ranks").join(key.to_string()));
+                self.sweep_tmp();
+                Some(failure.report(key, self.node_id, &self.state_dir))
             }
         }
     }
 
-    fn create(&self, key: Key, order: wire::PrepareRank, schedulers: &[String]) -> io::Result<Rank> {
+    fn create(&self, key: Key, order: wire::PrepareRank, schedulers: &[String]) -> Result<Rank, CreateError> {
         let gpus = self.gpus.assign(order.gpus, order.part.is_some()).map_err(io::Error::other)?;
         let held = self.groups.as_ref().map(|groups| groups.create_for_rank(key, &order)).transpose();
         let mut cell = held.unwrap_or_else(|e| {
@@ -479,7 +559,9 @@ impl Ranks {
             spec.env.insert(JOB_SCHEDULER.into(), schedulers.join(","));
             spec.env.insert(scheduler_job::variables::MOUNT_SOURCE.into(), self.mount_source.clone());
         }
-        let tmp = self.tmp.make(&key.attempt(), ByteSize(spec.tmp_per_node_bytes))?;
+        let tmp = self.tmp.make(&key.attempt(), ByteSize(spec.tmp_per_node_bytes));
+        // Jobs that ask for less can still run here.
+        let tmp = tmp.map_err(CreateError::of_job_if(&[io::ErrorKind::StorageFull]))?;
         let prepare = Prepare {
             version: files::VERSION,
             warning: signals::warning(&spec, order.time_left_ms),
@@ -546,9 +628,8 @@ impl Ranks {
         files::passage(&making)?;
         state_file::write(&making.join("prepare.json"), &prepare, 0o600)?;
         mkfifo(&making.join("ctl"))?;
-        if let Err(e) =
-            files::let_in(&making, &dir, prepare.uid, prepare.tmp.is_some() && dir.starts_with("/tmp"))
-        {
+        RESERVED_FILES.iter().for_each(|name| state_file::reserve(&making.join(name)));
+        if let Err(e) = files::let_in(&making, &dir) {
             // It runs all the same; `firefly.job` tells its user.
             tracing::warn!(
                 rank = %key,
@@ -560,9 +641,15 @@ impl Ranks {
         files::passage(&control)?;
         // The shim gives it to the rank's user.
         mkfifo(&control.join("say"))?;
+        state_file::reserve(&control.join("suspend"));
+        if let Err(e) = memory_checkpoints::create(&self.state_dir, key.job, user::ids(&prepare)) {
+            tracing::warn!(rank = %key, error = %e, "cannot create the job's directory in /dev/shm");
+        }
         fs::rename(&making, &dir)?;
         fs::File::open(&root)?.sync_all()?;
-        self.spawn(&dir, &secrets)?;
+        // The shim gets the job's secret variables in its environment.
+        let invalid_secrets = &[io::ErrorKind::InvalidInput, io::ErrorKind::ArgumentListTooLong];
+        self.spawn(&dir, &secrets).map_err(CreateError::of_job_if(invalid_secrets))?;
         Ok(Rank::new(key, dir, None, Some(&prepare)))
     }
 
@@ -644,14 +731,17 @@ impl Ranks {
         }
     }
 
-    pub(crate) fn signal(&mut self, order: &wire::SignalRank) {
+    pub(crate) fn signal(&mut self, order: wire::SignalRank) {
         let key = Key { job: order.job_id, epoch: order.epoch, rank: order.rank };
         if let Some(rank) = self.map.get_mut(&key).filter(|rank| !rank.is_over())
             && let Some(first) = rank.status.as_ref().and_then(|status| status.process)
             && (order.key == 0 || order.key != rank.signal_key)
         {
             rank.signal_key = order.key;
-            signals::send(first, rank.batch, order.signal, order.receivers());
+            let is_batch = rank.batch;
+            if !self.signals.push(move |worker| processes::signal(worker, first, is_batch, &order)) {
+                tracing::warn!(rank = %key, "cannot signal the rank: too many signals are waiting");
+            }
         }
     }
 
@@ -674,42 +764,30 @@ impl Ranks {
         (!rank.is_over()).then(|| files::of_user(&rank.dir).join("control"))
     }
 
-    /// What a rank did.
-    pub(crate) fn trace(&self, order: &wire::TraceRank) -> wire::RankTrace {
-        trace::report(&self.state_dir, order, &self.clock)
+    /// Reads a rank's trace in the background. The request is dropped if too many are waiting.
+    pub(crate) fn trace(&self, order: wire::TraceRank, reply: impl FnOnce(wire::RankTrace) + Send + 'static) {
+        let (state_dir, clock) = (self.state_dir.clone(), self.clock);
+        self.traces.push(move |worker| reply(trace::report(worker, &state_dir, &order, &clock)));
     }
 
-    /// What the ranks that run use, if that is due.
+    /// The new measurements of what the running ranks use.
     pub(crate) fn used(&mut self) -> Vec<wire::RankReport> {
-        if self.used_at.is_some_and(|at| at.elapsed() < USED) {
-            return Vec::new();
-        }
-        self.used_at = Some(Instant::now());
-        let running =
-            self.map.values_mut().filter(|r| r.status.as_ref().is_some_and(|s| s.state == State::Running));
         let gpus = &self.pulse.gpus;
         let report = |rank: &mut Rank| {
-            let shim = u32::try_from(rank.status.as_ref()?.shim.pid).ok()?;
-            let processes = sys::descendants(shim);
-            let (cpu_ms, memory_bytes) = sys::used_below(shim, &processes);
-            rank.most_memory_bytes = rank.most_memory_bytes.max(memory_bytes);
-            let [read_bytes, written_bytes] =
-                io_counters(processes).fold([0, 0], |[read, written], (_, [r, w])| [read + r, written + w]);
+            let (_, shim) = rank.processes()?;
+            let used = rank.usage.poll(move |worker| processes::usage(worker, shim))?;
+            rank.most_memory_bytes = rank.most_memory_bytes.max(used.memory_bytes);
             let gpu = gpus.used(&rank.gpus);
             let used = wire::Used {
-                cpu_ms,
-                memory_bytes,
                 most_memory_bytes: rank.most_memory_bytes,
                 gpu_percent: gpu.map(|(percent, _)| percent),
                 gpu_memory_bytes: gpu.map_or(0, |(_, bytes)| bytes),
-                seen_unix_ms: sys::unix_ms(),
-                read_bytes,
-                written_bytes,
+                ..used
             };
             let Key { job, epoch, rank } = rank.key;
             Some(wire::RankReport { job_id: job, epoch, rank, used: Some(used), ..Default::default() })
         };
-        running.filter_map(report).collect()
+        self.map.values_mut().filter_map(report).collect()
     }
 
     /// Ranks that have room for more input now.
@@ -732,7 +810,8 @@ impl Ranks {
             return Some(never_ran(key, format!("the rank is not on n{}", self.node_id.0)));
         };
         let grace = Duration::from_millis(order.grace_ms.into());
-        rank.stop_by = Some(Instant::now() + grace + SHIM_STOP);
+        let deadline = Instant::now() + grace + SHIM_STOP;
+        rank.stop_by = Some(rank.stop_by.map_or(deadline, |earlier| earlier.min(deadline)));
         let stop = Stop { grace_ms: order.grace_ms.into(), cause: order.cause.clone() };
         if let Err(e) = state_file::write(&rank.dir.join("stop.json"), &stop, 0o600) {
             tracing::error!(
@@ -771,7 +850,7 @@ impl Ranks {
 
     /// Removes ranks that the scheduler has recorded and whose log it has.
     fn sweep(&mut self) {
-        self.shadows.sweep();
+        self.sweep_shared_memory();
         let gone: Vec<Key> = self
             .map
             .values()
@@ -793,20 +872,37 @@ impl Ranks {
         while self.ended.len() > ENDED_KEPT {
             self.ended.pop_first();
         }
-        // First the memory that it is over, then its files.
+        // First the memory that it is over, then its files. On a full disk they go anyway, which frees space.
         if let Err(e) = state_file::write(&self.state_dir.join("ended.json"), &self.ended, 0o600) {
             tracing::warn!(error = %e, "cannot save the list of ended attempts to ended.json");
-            return;
         }
         for key in gone {
-            if let Err(e) = trace::save(&self.state_dir, key, &self.clock) {
-                tracing::warn!(rank = %key, error = %e, "cannot save the rank's trace");
+            let (state_dir, clock) = (self.state_dir.clone(), self.clock);
+            let is_queued = self.traces.push(move |worker| {
+                if let Err(e) = trace::save(worker, &state_dir, key, &clock) {
+                    tracing::warn!(rank = %key, error = %e, "cannot save the rank's trace");
+                }
+            });
+            if !is_queued {
+                shared_memory::discard(&self.state_dir, &key.to_string());
             }
             if let Some(rank) = self.map.remove(&key) {
                 files::remove_rank(&rank.dir);
             }
         }
         self.sweep_tmp();
+    }
+
+    fn sweep_shared_memory(&mut self) {
+        if let Some(Progress::Done(names)) = self.leftovers.as_ref().map(Task::poll) {
+            self.leftovers = None;
+            trace::sweep(&self.state_dir, &names, |key| self.map.contains_key(&key));
+            self.shadows.adopt(&names, |job| self.map.keys().any(|key| key.job == job));
+        }
+        self.shadows.sweep();
+        if self.map.is_empty() {
+            shared_memory::release(&self.state_dir);
+        }
     }
 
     fn sweep_tmp(&self) {
@@ -816,45 +912,33 @@ impl Ranks {
     }
 }
 
-fn refresh(rank: &mut Rank) -> io::Result<()> {
-    if rank.is_over() {
-        return Ok(());
+/// Why a rank could not be created.
+struct CreateError {
+    cause: io::Error,
+    /// The job has caused it, so the node must not be cordoned.
+    is_of_job: bool,
+}
+
+impl From<io::Error> for CreateError {
+    fn from(cause: io::Error) -> Self {
+        Self { cause, is_of_job: false }
     }
-    let path = rank.dir.join("status.json");
-    if let Some(status) = state_file::read::<Status>(&path)? {
-        rank.status = Some(status);
+}
+
+impl CreateError {
+    fn of_job_if(kinds: &[io::ErrorKind]) -> impl FnOnce(io::Error) -> Self {
+        move |cause| Self { is_of_job: kinds.contains(&cause.kind()), cause }
     }
-    // After the status: what is said last is written before the end.
-    if let Some(said) = state_file::read::<Said>(&rank.dir.join("said.json"))? {
-        rank.said = said;
-    }
-    if rank.is_over() {
-        return Ok(());
-    }
-    if rank.stop_by.is_some_and(|by| Instant::now() > by) {
-        // The shim does not do its work: it was stopped, or the rank cannot die.
-        if let Some(status) = &rank.status {
-            rank.kill();
-            sys::signal(status.shim, Signal::KILL);
+
+    /// The scheduler charges an exit code to the job, and an end without one to the node.
+    fn report(&self, key: Key, node: NodeId, state_dir: &Path) -> wire::RankReport {
+        let detail = format!("{node} cannot prepare the rank in {}: {}", state_dir.display(), self.cause);
+        wire::RankReport {
+            node_failed: !self.is_of_job,
+            exit_code: self.is_of_job.then_some(126),
+            ..never_ran(key, detail)
         }
     }
-    // A shim takes its lock before its first word: before that, looking at the lock could take it
-    // away from it.
-    if (rank.status.is_some() || rank.born.elapsed() > SHIM_START)
-        && let Some(_lock) = sys::lock(&rank.dir.join("lock"))?
-    {
-        // It may have ended properly just now.
-        if let Some(status) = state_file::read::<Status>(&path)?.filter(|s| s.state == State::Exited) {
-            rank.status = Some(status);
-            return Ok(());
-        }
-        let detail = match rank.status {
-            Some(_) => "its shim was killed",
-            None => "its shim did not start (see shim.log in the rank's directory on the node)",
-        };
-        rank.bury(detail)?;
-    }
-    Ok(())
 }
 
 /// A rank that has never been here.
@@ -866,14 +950,5 @@ fn never_ran(key: Key, detail: String) -> wire::RankReport {
         state: "exited".into(),
         detail,
         ..wire::RankReport::default()
-    }
-}
-
-/// Makes a fifo, unless it exists.
-pub(crate) fn mkfifo(path: &Path) -> io::Result<()> {
-    let mode = rustix::fs::Mode::from_raw_mode(0o600);
-    match rustix::fs::mknodat(rustix::fs::CWD, path, rustix::fs::FileType::Fifo, mode, 0) {
-        Err(e) if e != rustix::io::Errno::EXIST => Err(e.into()),
-        _ => Ok(()),
     }
 }

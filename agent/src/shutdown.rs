@@ -5,6 +5,7 @@
 use crate::sys;
 use rustix::process::Signal;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -41,7 +42,8 @@ pub(crate) fn stop_ranks() {
 
 fn is_unit_shim(pid: i32) -> bool {
     let read = |name: &str| fs::read(format!("/proc/{pid}/{name}")).unwrap_or_default();
-    // The cgroup comes first: reading the command line of a process that is stuck on a mount can block.
-    String::from_utf8_lossy(&read("cgroup")).contains("/firefly@")
+    // The command line comes last: reading that of a user's process that is stuck on a mount can block.
+    fs::metadata(format!("/proc/{pid}")).is_ok_and(|process| process.uid() == 0)
+        && String::from_utf8_lossy(&read("cgroup")).contains("/firefly@")
         && read("cmdline").starts_with(b"ff\0shim\0--dir\0")
 }

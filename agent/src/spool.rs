@@ -17,6 +17,8 @@ const SEGMENT_BYTES: u64 = 4 << 20;
 /// Segments that a rank may have: 64 MiB. Beyond it (the scheduler is away, or the rank writes
 /// faster than the network carries) lines are dropped and counted; the rank is never held up.
 const MOST_SEGMENTS: usize = 16;
+/// The ranks of a job on one node share this equally.
+const MAX_JOB_BYTES: u64 = 512 << 20;
 /// Longer lines are cut into pieces.
 pub(crate) const MOST_LINE_BYTES: usize = 16 << 10;
 const HEADER: usize = 13;
@@ -54,6 +56,7 @@ pub(crate) struct Writer {
     end: u64,
     dropped: u64,
     segment_bytes: u64,
+    max_bytes: u64,
 }
 
 impl Writer {
@@ -65,6 +68,17 @@ impl Writer {
             end: 0,
             dropped: 0,
             segment_bytes: SEGMENT_BYTES,
+            max_bytes: MAX_JOB_BYTES,
+        }
+    }
+
+    /// Limits the spool to its share, if the job has `ranks` ranks on this node.
+    pub(crate) fn shared_by(self, ranks: u32) -> Self {
+        let share = MAX_JOB_BYTES / u64::from(ranks.max(1));
+        Self {
+            segment_bytes: (share / MOST_SEGMENTS as u64).clamp(1, SEGMENT_BYTES),
+            max_bytes: share,
+            ..self
         }
     }
 
@@ -85,7 +99,12 @@ impl Writer {
 
     fn write(&mut self, lines: &[Line]) -> io::Result<()> {
         if self.file.is_none() || self.in_segment >= self.segment_bytes {
-            if segments(&self.dir)?.len() >= MOST_SEGMENTS {
+            let segments = segments(&self.dir)?;
+            // One write can exceed a small segment. The last segment is never trimmed, so it alone must not block.
+            let is_large = |(first, _): &(u64, PathBuf)| self.end - first >= self.max_bytes;
+            if segments.len() >= MOST_SEGMENTS
+                || (segments.len() > 1 && segments.first().is_some_and(is_large))
+            {
                 return Err(io::Error::other("the log spool is full"));
             }
             let path = self.dir.join(format!("log.{:016x}", self.end));
@@ -278,6 +297,18 @@ mod tests {
         let texts: Vec<_> = last.iter().map(|l| String::from_utf8_lossy(&l.bytes).into_owned()).collect();
         assert!(texts.iter().any(|t| t.contains("lines were dropped")), "{texts:?}");
         assert_eq!(texts.last().unwrap(), "line 99");
+    }
+
+    #[test]
+    fn the_ranks_of_a_job_share_one_limit() {
+        let (dir, ranks) = (tempfile::tempdir().unwrap(), 1024);
+        let mut writer = Writer::new(dir.path()).shared_by(ranks);
+        let burst = vec![Line { bytes: vec![b'x'; MOST_LINE_BYTES - HEADER], ..line(0) }; 8];
+        (0..32).for_each(|_| writer.append(&burst));
+        assert_eq!(writer.end(), MAX_JOB_BYTES / u64::from(ranks));
+        trim(dir.path(), writer.end()).unwrap();
+        writer.append(&burst);
+        assert_eq!(writer.dropped, 0);
     }
 
     #[test]

@@ -1,10 +1,11 @@
 //! Which collective of a rank does not move, and whom it waits for: read from the status pages that
 //! its processes keep ([`firefly_types::rank_status`]).
 
+use crate::status_pages::of_process;
 use crate::sys::{self, Process};
+use crate::worker::Worker;
 use firefly_proto::scheduler as wire;
 use firefly_types::RankStatus;
-use firefly_types::rank_status::of_process;
 use std::time::Duration;
 
 /// A collective counts as stalled when it has not moved for so long: longer than usual steps differ
@@ -12,14 +13,20 @@ use std::time::Duration;
 const STALLED: Duration = Duration::from_secs(5);
 
 /// The oldest stall of a rank; `known`, the one told before, stays as it is while it lasts.
-pub(crate) fn look(process: Process, shim: Process, known: Option<wire::Stall>) -> Option<wire::Stall> {
+pub(crate) fn look(
+    worker: &Worker,
+    process: Process,
+    shim: Process,
+    known: Option<wire::Stall>,
+) -> Option<wire::Stall> {
     let pid = u32::try_from(process.pid).ok()?;
-    let mut pages = of_process(pid).unwrap_or_default();
+    let mut pages = of_process(worker, pid);
     if pages.is_empty() {
         // A launcher or a shell: the trainer is below it. The shim itself starts steps in containers.
         pages = sys::descendants(shim.pid.cast_unsigned())
             .into_iter()
-            .flat_map(|p| of_process(p).unwrap_or_default())
+            .take_while(|_| worker.has_time())
+            .flat_map(|p| of_process(worker, p))
             .collect();
     }
     choose(pages, sys::boottime(), sys::unix_ms(), known)

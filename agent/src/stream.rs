@@ -1,13 +1,13 @@
 //! One life of the connection to the scheduler.
 
 use crate::config::AgentConfig;
+use crate::heartbeat::{Event, Heartbeat, SEND_TIMEOUT, send};
 use crate::rank::Ranks;
-use crate::{logs, state_file, sys, tunnel};
+use crate::{logs, sys, tunnel};
 use firefly_control::Link;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::agent_order::Order;
 use firefly_proto::scheduler::agent_report::Report;
-use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
@@ -17,14 +17,8 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-/// Signs of life go up this often.
-const PING: Duration = Duration::from_secs(1);
-/// Without an answer for so long the connection is given up.
-const SILENCE: Duration = Duration::from_secs(10);
 /// Ranks are looked at this often even if no shim rings.
 const LOOK: Duration = Duration::from_millis(200);
-/// A scheduler that takes nothing for so long has its connection given up.
-const SEND: Duration = Duration::from_secs(10);
 
 /// Who we are and what we have.
 pub(crate) struct Host {
@@ -87,78 +81,36 @@ pub(crate) async fn attach(
         last_job_id: ranks.last_job(),
     };
     send(&up, Report::Hello(hello)).await?;
-    let call = tokio::time::timeout(SEND, client.attach(ReceiverStream::new(reports)));
-    let mut orders = call
+    let call = tokio::time::timeout(SEND_TIMEOUT, client.attach(ReceiverStream::new(reports)));
+    let orders = call
         .await
         .map_err(|_| "the scheduler did not reply to the agent's registration")?
         .map_err(|e| e.message().to_owned())?
         .into_inner();
 
-    let mut ping = tokio::time::interval(PING);
+    let orders = orders.map(|order| order.map_err(|status| status.message().to_owned()));
+    let mut heartbeat = Heartbeat::start(orders, up.clone(), ranks.lease.clone());
     let mut look = tokio::time::interval(LOOK);
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut sequence = 0;
-    let mut pings: VecDeque<(u64, Duration)> = VecDeque::new();
-    let mut heard = sys::boottime();
     let mut rung = [0; 4096];
     loop {
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            order = orders.next() => match order {
-                Some(Ok(order)) => {
-                    heard = sys::boottime();
-                    let answer = match order.order {
-                        Some(Order::Prepare(o)) => ranks.prepare(o, &scheduler.addresses()),
-                        Some(Order::Start(o)) => { ranks.start(&o); None }
-                        Some(Order::Stop(o)) => ranks.stop(&o),
-                        Some(Order::Suspend(o)) => ranks.suspend(&o),
-                        Some(Order::Signal(o)) => { ranks.signal(&o); None }
-                        Some(Order::TimeLeft(o)) => { ranks.set_time_left(&o); None }
-                        Some(Order::Tunnel(o)) => { tunnel::open(config, o.tunnel, ranks.control_dir(&o)); None }
-                        Some(Order::Forget(o)) => { ranks.forget(&o); None }
-                        Some(Order::LogAck(o)) => { ranks.log_ack(&o); None }
-                        Some(Order::Input(o)) => {
-                            if let Some(taken) = ranks.input(&o) {
-                                send(&up, Report::Input(taken)).await?;
-                            }
-                            None
-                        }
-                        Some(Order::Trace(o)) => {
-                            send(&up, Report::Trace(ranks.trace(&o))).await?;
-                            None
-                        }
-                        Some(Order::Pong(pong)) => {
-                            *connected = true;
-                            ranks.pulse.is_connected.store(true, Ordering::Relaxed);
-                            let now = sys::boottime();
-                            while pings.front().is_some_and(|(s, _)| *s <= pong.sequence) {
-                                // The lease counts from when the ping was sent: the scheduler was
-                                // alive after that, whatever took how long since.
-                                let sent = pings.pop_front().map(|(_, at)| at);
-                                ranks.clock.observe(sent.unwrap_or_default(), now, pong.unix_ns);
-                                relay(config, sent.unwrap_or_default());
-                            }
-                            None
-                        }
-                        None => None,
-                    };
-                    if let Some(report) = answer {
-                        send(&up, Report::Rank(report)).await?;
+            event = heartbeat.next() => match event {
+                Event::Order(order) => {
+                    if let Some(report) = execute(*order, config, scheduler, ranks, &up) {
+                        send(&up, report).await?;
                     }
                     // An acknowledgement opens the window for more lines.
                     pump(&up, ranks).await?;
                 }
-                Some(Err(status)) => return Err(status.message().to_owned()),
-                None => return Err("the scheduler closed the connection".into()),
-            },
-            _ = ping.tick() => {
-                if sys::boottime().saturating_sub(heard) > SILENCE {
-                    return Err(format!("the scheduler has not responded for {} s", SILENCE.as_secs()));
+                Event::Pong { sent, received, unix_ns } => {
+                    *connected = true;
+                    ranks.pulse.is_connected.store(true, Ordering::Relaxed);
+                    ranks.clock.observe(sent, received, unix_ns);
                 }
-                sequence += 1;
-                pings.push_back((sequence, sys::boottime()));
-                send(&up, Report::Ping(wire::Ping { sequence })).await?;
-            }
+                Event::Closed(reason) => return Err(reason),
+            },
             read = wake.read(&mut rung) => {
                 read.map_err(|e| format!("cannot read the wake FIFO: {e}"))?;
                 look_around(&up, ranks).await?;
@@ -171,6 +123,38 @@ pub(crate) async fn attach(
             }
         }
     }
+}
+
+/// Carries out an order. Returns the reply, if one is due at once.
+fn execute(
+    order: Order,
+    config: &AgentConfig,
+    scheduler: &Link,
+    ranks: &mut Ranks,
+    up: &mpsc::Sender<wire::AgentReport>,
+) -> Option<Report> {
+    match order {
+        Order::Prepare(o) => return ranks.prepare(o, &scheduler.addresses()).map(Report::Rank),
+        Order::Stop(o) => return ranks.stop(&o).map(Report::Rank),
+        Order::Suspend(o) => return ranks.suspend(&o).map(Report::Rank),
+        Order::Input(o) => return ranks.input(&o).map(Report::Input),
+        Order::Start(o) => ranks.start(&o),
+        Order::Signal(o) => ranks.signal(o),
+        Order::TimeLeft(o) => ranks.set_time_left(&o),
+        Order::Tunnel(o) => tunnel::open(config, o.tunnel, ranks.control_dir(&o)),
+        Order::Forget(o) => ranks.forget(&o),
+        Order::LogAck(o) => ranks.log_ack(&o),
+        Order::Trace(o) => {
+            let (up, runtime) = (up.downgrade(), tokio::runtime::Handle::current());
+            ranks.trace(o, move |trace| {
+                // Without a connection, the request times out in the scheduler.
+                let _ = up.upgrade().map(|up| runtime.block_on(send(&up, Report::Trace(trace))));
+            });
+        }
+        // The heartbeat task takes these.
+        Order::Pong(_) => {}
+    }
+    None
 }
 
 async fn look_around(up: &mpsc::Sender<wire::AgentReport>, ranks: &mut Ranks) -> Result<(), String> {
@@ -204,20 +188,4 @@ async fn pump(up: &mpsc::Sender<wire::AgentReport>, ranks: &mut Ranks) -> Result
         }
     }
     Ok(())
-}
-
-async fn send(up: &mpsc::Sender<wire::AgentReport>, report: Report) -> Result<(), String> {
-    match tokio::time::timeout(SEND, up.send(wire::AgentReport { report: Some(report) })).await {
-        Ok(Ok(())) => Ok(()),
-        Ok(Err(_)) => Err("the connection broke".into()),
-        Err(_) => Err("sending to the scheduler timed out".into()),
-    }
-}
-
-/// Relays the scheduler's sign of life to the shims.
-fn relay(config: &AgentConfig, at: Duration) {
-    let path = config.state_dir.join("lease");
-    if let Err(e) = state_file::replace(&path, at.as_nanos().to_string().as_bytes(), 0o600, false) {
-        tracing::warn!(error = %e, "cannot forward the scheduler's heartbeat to the shims");
-    }
 }

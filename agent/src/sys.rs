@@ -143,7 +143,7 @@ pub(crate) fn set_nonblocking(fd: &impl AsFd) -> io::Result<()> {
 }
 
 /// Whom a rank runs as.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Credentials {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
@@ -172,11 +172,7 @@ pub(crate) fn become_rank(credentials: Option<&Credentials>, directory: &std::ff
         // RDMA registers memory: unlimited if we may, else as much as we may. Best effort.
         raise_limit(libc::RLIMIT_MEMLOCK, libc::RLIM_INFINITY);
         raise_limit(libc::RLIMIT_NOFILE, 1 << 20);
-        if let Some(who) = credentials {
-            check(libc::setgroups(who.groups.len(), who.groups.as_ptr()))?;
-            check(libc::setresgid(who.gid, who.gid, who.gid))?;
-            check(libc::setresuid(who.uid, who.uid, who.uid))?;
-        }
+        credentials.map_or(Ok(()), become_user)?;
         check(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))?;
         // After the change of user, which clears it. If the shim is killed, so is the rank.
         check(libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0))?;
@@ -238,7 +234,19 @@ pub(crate) fn used_below(root: u32, processes: &[u32]) -> (u64, u64) {
     (ticks * tick_ms, pages * page)
 }
 
-/// Gives the calling thread, and it alone, the rights of a user.
+/// Makes this process the user's for good. Safe between fork and exec.
+pub(crate) fn become_user(who: &Credentials) -> io::Result<()> {
+    let check = |result: libc::c_int| if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) };
+    // SAFETY: system calls on numbers, and on a list that lives as long as the call.
+    unsafe {
+        check(libc::setgroups(who.groups.len(), who.groups.as_ptr()))?;
+        check(libc::setresgid(who.gid, who.gid, who.gid))?;
+        check(libc::setresuid(who.uid, who.uid, who.uid))
+    }
+}
+
+/// Gives the calling thread, and it alone, the rights of a user. The real and saved user IDs stay root's, or else the
+/// user could signal the whole process through this thread.
 pub(crate) fn become_user_here(who: &Credentials) -> io::Result<()> {
     let check = |result: libc::c_long| if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) };
     let (uid, gid) = (who.uid, who.gid);
@@ -247,7 +255,7 @@ pub(crate) fn become_user_here(who: &Credentials) -> io::Result<()> {
     unsafe {
         check(libc::syscall(libc::SYS_setgroups, who.groups.len(), who.groups.as_ptr()))?;
         check(libc::syscall(libc::SYS_setresgid, gid, gid, gid))?;
-        check(libc::syscall(libc::SYS_setresuid, uid, uid, uid))
+        check(libc::syscall(libc::SYS_setresuid, libc::uid_t::MAX, uid, libc::uid_t::MAX))
     }
 }
 
@@ -306,6 +314,18 @@ pub(crate) fn home_of(uid: u32) -> Option<String> {
     Some(firefly_types::account::name_and_home(uid)?.1)
 }
 
+/// The user ID of a name, by the system's name service.
+pub(crate) fn uid_of(name: &str) -> Option<u32> {
+    let name = std::ffi::CString::new(name).ok()?;
+    let (mut buffer, mut found) = (vec![0; 16 << 10], std::ptr::null_mut());
+    // SAFETY: the call writes only to locals, and gets the buffer's length.
+    unsafe {
+        let mut entry = std::mem::zeroed::<libc::passwd>();
+        libc::getpwnam_r(name.as_ptr(), &raw mut entry, buffer.as_mut_ptr(), buffer.len(), &raw mut found);
+        (!found.is_null()).then_some(entry.pw_uid)
+    }
+}
+
 /// Ends this process by a signal, as if nobody had listened for it. Returns only if that does not end processes.
 pub(crate) fn end_by(signal: i32) {
     // SAFETY: system calls on numbers.
@@ -331,14 +351,13 @@ fn kill_if(pid: i32, is_meant: impl FnOnce() -> bool) -> bool {
     is_meant() && rustix::process::pidfd_send_signal(&fd, Signal::KILL).is_ok()
 }
 
-/// Kills every process that has `marker` among its environment variables: what is left of a rank
-/// whose shim is gone. Names by content, because process ids may belong to somebody else by now.
-pub(crate) fn kill_marked(marker: &str) -> usize {
-    let has_marker = |environ: Vec<u8>| environ.split(|b| *b == 0).any(|v| v == marker.as_bytes());
-    let Ok(entries) = std::fs::read_dir("/proc") else { return 0 };
-    let pids = entries.flatten().filter_map(|e| e.file_name().to_str()?.parse::<i32>().ok());
-    pids.filter(|pid| kill_if(*pid, || std::fs::read(format!("/proc/{pid}/environ")).is_ok_and(has_marker)))
-        .count()
+/// Kills every process whose `file` in /proc matches. Selects by content, because process ids may belong to somebody
+/// else by now.
+pub(crate) fn kill_matching(file: &str, matches: impl Fn(&[u8]) -> bool) {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    for pid in entries.filter_map(|e| e.file_name().to_str()?.parse::<i32>().ok()) {
+        kill_if(pid, || std::fs::read(format!("/proc/{pid}/{file}")).is_ok_and(|content| matches(&content)));
+    }
 }
 
 /// Whether systemd, if it runs the machine, is shutting it down.

@@ -11,6 +11,7 @@
 
 use crate::cgroup;
 use crate::config::JobLimits;
+use crate::worker::Task;
 use firefly_types::ByteSize;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
@@ -21,6 +22,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 /// The last 1/n of the disk is never given to jobs.
 const RESERVED_DIVISOR: u64 = 10;
@@ -83,11 +85,11 @@ impl Tmp {
         let make = || match (requested.0, self.default_size, &self.disk) {
             (0, None, _) => Ok(None),
             (0, Some(size), _) => {
-                fs::create_dir_all(&mount_point)?;
+                self.create_mount_point(&mount_point)?;
                 in_memory(&mount_point, size).map(Some)
             }
             (_, _, Some(disk)) => {
-                fs::create_dir_all(&mount_point)?;
+                self.create_mount_point(&mount_point)?;
                 disk.make(attempt, &mount_point, requested).map(Some)
             }
             (_, _, None) => Err(io::Error::other("this node does not support private /tmp directories")),
@@ -104,6 +106,12 @@ impl Tmp {
         }
     }
 
+    /// The mount itself is open to all, as `/tmp` must be. So only root may pass through its parent.
+    fn create_mount_point(&self, mount_point: &Path) -> io::Result<()> {
+        fs::create_dir_all(mount_point)?;
+        fs::set_permissions(&self.mounts_dir, Permissions::from_mode(0o700))
+    }
+
     /// Removes the directories of attempts that are no longer `known`, with their contents.
     pub(crate) fn sweep(&self, known: impl Fn(&str) -> bool) {
         let files = self.disk.iter().flat_map(|disk| names(&disk.dir));
@@ -111,7 +119,7 @@ impl Tmp {
         let gone: Vec<_> = all.iter().filter(|name| !known(name)).map(|name| self.paths(name)).collect();
         if !gone.is_empty() {
             // Unmounting can be slow after heavy writes, and must not delay heartbeats.
-            std::thread::spawn(move || gone.iter().for_each(remove));
+            Task::start(Duration::ZERO, move |_| gone.iter().for_each(remove));
         }
     }
 
@@ -181,10 +189,13 @@ impl Disk {
             (disk.f_bavail * disk.f_frsize).saturating_sub(disk.f_blocks * disk.f_frsize / RESERVED_DIVISOR);
         if left < bytes {
             let left = ByteSize(left);
-            return Err(io::Error::other(format!(
-                "not enough disk space: {left} is available, not counting the reserved 10% of \
+            return Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                format!(
+                    "not enough disk space: {left} is available, not counting the reserved 10% of \
                  the disk"
-            )));
+                ),
+            ));
         }
         let path = self.dir.join(attempt);
         let file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&path)?;

@@ -2,10 +2,10 @@
 //! ([`firefly_types::trace`]). The agent saves them to disk when a rank ends, and converts their
 //! times to the scheduler's clock.
 
-use crate::cleaner;
 use crate::key::Key;
-use crate::memory_checkpoints::{MEMORY, prefix};
+use crate::shared_memory;
 use crate::sys::{self, Credentials};
+use crate::worker::Worker;
 use firefly_proto::scheduler as wire;
 use firefly_types::trace::{Lane, lanes};
 use prost::Message;
@@ -19,17 +19,14 @@ use std::time::Duration;
 const MAX_SAVED_BYTES: u64 = 256 << 20;
 /// Maximum events per rank in a report, so that it fits in one message.
 const MAX_EVENTS: usize = 30_000;
+/// A directory with more entries is not read, because that takes memory for each.
+const MAX_FILES: usize = 100_000;
 /// Maximum relative clock drift.
 const MAX_DRIFT: f64 = 50e-6;
 
-/// The trace directory of a running rank. `key` is the name of the rank's state directory.
-pub(crate) fn dir(state_dir: &Path, key: &str) -> io::Result<PathBuf> {
-    Ok(Path::new(MEMORY).join(format!("{}{key}", prefix(state_dir)?)))
-}
-
-/// Creates the trace directory, accessible only to this process's user.
+/// Creates a rank's trace directory, accessible only to this process's user. `key` is the name of the rank's directory.
 pub(crate) fn make(state_dir: &Path, key: &str) -> io::Result<PathBuf> {
-    let dir = dir(state_dir, key)?;
+    let dir = shared_memory::dir(state_dir)?.join(key);
     fs::DirBuilder::new().mode(0o700).create(&dir)?;
     Ok(dir)
 }
@@ -39,16 +36,20 @@ pub(crate) fn hand_over(dir: &Path, user: Option<&Credentials>) -> io::Result<()
     user.map_or(Ok(()), |who| std::os::unix::fs::chown(dir, Some(who.uid), Some(who.gid)))
 }
 
-/// Removes the trace directories of ranks that are no longer on this node.
-pub(crate) fn sweep(state_dir: &Path, is_here: impl Fn(Key) -> bool) {
-    let (Ok(prefix), Ok(entries)) = (prefix(state_dir), fs::read_dir(MEMORY)) else { return };
-    for entry in entries.flatten() {
-        let name = entry.file_name();
-        let key = name.to_str().and_then(|name| Key::parse(name.strip_prefix(&prefix)?));
-        if key.is_some_and(|key| !is_here(key)) {
-            cleaner::discard(&entry.path());
-        }
+/// Removes the traces among a previous agent's leftovers whose ranks are no longer on this node.
+pub(crate) fn sweep(state_dir: &Path, leftovers: &[String], is_here: impl Fn(Key) -> bool) {
+    let gone = leftovers.iter().filter(|name| Key::parse(name).is_some_and(|key| !is_here(key)));
+    gone.for_each(|name| shared_memory::discard(state_dir, name));
+}
+
+/// The tracks in a rank's trace directory.
+fn read(_: &Worker, state_dir: &Path, key: &str) -> io::Result<Vec<Lane>> {
+    let is_dir = |path: &PathBuf| path.symlink_metadata().is_ok_and(|meta| meta.is_dir());
+    let dir = shared_memory::paths(state_dir, key).find(is_dir).ok_or(io::ErrorKind::NotFound)?;
+    if fs::read_dir(&dir)?.nth(MAX_FILES).is_some() {
+        return Err(io::Error::other(format!("$FIREFLY_TRACE exceeds the limit of {MAX_FILES} files")));
     }
+    lanes(&dir)
 }
 
 /// The assumed error of an unmeasured clock. The machines of a cluster use the same time servers.
@@ -131,11 +132,16 @@ impl Clock {
 }
 
 /// The trace of a running or finished rank.
-pub(crate) fn report(state_dir: &Path, order: &wire::TraceRank, clock: &Clock) -> wire::RankTrace {
+pub(crate) fn report(
+    worker: &Worker,
+    state_dir: &Path,
+    order: &wire::TraceRank,
+    clock: &Clock,
+) -> wire::RankTrace {
     let key = Key { job: order.job_id, epoch: order.epoch, rank: order.rank }.to_string();
-    let live = dir(state_dir, &key).and_then(|dir| lanes(&dir)).map(|lanes| clock.report(lanes));
-    let trace = live.or_else(|_| {
-        let bytes = fs::read(state_dir.join("traces").join(&key))?;
+    let live = read(worker, state_dir, &key).map(|lanes| clock.report(lanes));
+    let trace = live.or_else(|error| {
+        let bytes = fs::read(state_dir.join("traces").join(&key)).map_err(|_| error)?;
         wire::RankTrace::decode(&bytes[..]).map_err(io::Error::other)
     });
     let missing = |e: io::Error| {
@@ -150,14 +156,13 @@ pub(crate) fn report(state_dir: &Path, order: &wire::TraceRank, clock: &Clock) -
 }
 
 /// Moves a finished rank's trace from shared memory to disk.
-pub(crate) fn save(state_dir: &Path, key: Key, clock: &Clock) -> io::Result<()> {
-    let dir = dir(state_dir, &key.to_string())?;
-    let written = match lanes(&dir) {
+pub(crate) fn save(worker: &Worker, state_dir: &Path, key: Key, clock: &Clock) -> io::Result<()> {
+    let written = match read(worker, state_dir, &key.to_string()) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         lanes => lanes.and_then(|lanes| write(state_dir, key, &clock.report(lanes))),
     };
     // Free the memory even if writing failed.
-    cleaner::discard(&dir);
+    shared_memory::discard(state_dir, &key.to_string());
     written
 }
 
@@ -227,23 +232,26 @@ mod tests {
     fn a_trace_outlives_its_rank_until_evicted() {
         let state = tempfile::tempdir().unwrap();
         let key = Key { job: 3, epoch: 1, rank: 0 };
+        let (worker, memory) = (&Worker::for_test(), shared_memory::create(state.path()).unwrap());
+        let leftovers = || shared_memory::leftovers(worker, state.path());
         let place = make(state.path(), &key.to_string()).unwrap();
         Recorder::create(&place, "steps").unwrap().ended("step 1", SECOND, 7);
         let (order, clock) = (wire::TraceRank { job_id: 3, epoch: 1, rank: 0, request: 9 }, Clock::default());
         let now = sys::unix_ms() * 1_000_000;
-        let live = report(state.path(), &order, &clock);
+        let live = report(worker, state.path(), &order, &clock);
         let event = &live.lanes[0].events[0];
         assert_eq!((live.request, event.name.as_str(), event.bytes), (9, "step 1", 7));
         assert!((event.begin_unix_ns + event.duration_ns).abs_diff(now) < 5_000_000_000);
-        sweep(state.path(), |other| other == key);
-        save(state.path(), key, &clock).unwrap();
+        sweep(state.path(), &leftovers(), |other| other == key);
+        save(worker, state.path(), key, &clock).unwrap();
         assert!(!place.exists());
-        let ended = report(state.path(), &order, &clock);
+        let ended = report(worker, state.path(), &order, &clock);
         assert_eq!(ended.lanes[0].events[0].duration_ns, live.lanes[0].events[0].duration_ns);
         evict_oldest(&state.path().join("traces"), 0).unwrap();
-        assert!(report(state.path(), &order, &clock).missing.contains("no longer has the trace"));
+        assert!(report(worker, state.path(), &order, &clock).missing.contains("no longer has the trace"));
         let lost = make(state.path(), "j4.a1.r0").unwrap();
-        sweep(state.path(), |_| false);
+        sweep(state.path(), &leftovers(), |_| false);
         assert!(!lost.exists());
+        scheduler_job::remove_tree(&memory).unwrap();
     }
 }

@@ -51,7 +51,8 @@ impl LocalCluster {
             if let Some(agent) = config.agent {
                 let dir = self.state().join(name);
                 if dir.exists() && agent.data_dir.ends_with(name) {
-                    fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
+                    scheduler_job::remove_tree(&dir)
+                        .with_context(|| format!("cannot remove {}", dir.display()))?;
                 }
             }
         }

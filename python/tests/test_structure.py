@@ -44,6 +44,10 @@ MAX_CYCLE_MODULES = {
 PURE_CRATES = ("fs3/core", "scheduler/core")
 IMPURE_LIBRARIES = {"tokio", "rand", "libc", "rustix", "socket2"}
 
+# The agent's main loop, and the calls that it must leave to a worker because a job controls how long they take.
+AGENT_MAIN_LOOP = ("agent.rs", "stream.rs", "heartbeat.rs", "logs.rs", "rank.rs", "ranks/*.rs")
+WORKER_CALLS = r"descendants|used_below|io_counters|kill_matching|signals::send|of_process|lanes|remove_tree\w*|thread::sleep"
+
 # Paths that the manual names, and that only exist after a build or a test run.
 GENERATED_PATHS = ("target", ".cache", ".venv", ".git", "tests/fuzz/corpus")
 
@@ -159,6 +163,22 @@ def test_files_with_impl_meta_match_their_limit() -> None:
 
 def test_exactly_the_targets_with_unit_tests_have_a_test_binary() -> None:
     assert [error for crate in crates(ROOT) for error in unit_test_errors(ROOT / crate)] == []
+
+
+def calls(crate: str, names: str, files: Iterable[str] = ("**/*.rs",)) -> list[str]:
+    selected = {file for pattern in files for file in (ROOT / crate / "src").glob(pattern)}
+    modules = [module for module in rust_source.modules(ROOT / crate) if module.file in selected]
+    return [f"{module.file.name}: {name}" for module in modules for name in re.findall(rf"\b({names})\b", module.code)]
+
+
+def test_the_agents_main_loop_leaves_jobs_files_and_processes_to_workers() -> None:
+    assert calls("agent", WORKER_CALLS, ["processes.rs"])
+    assert calls("agent", WORKER_CALLS, AGENT_MAIN_LOOP) == []
+
+
+def test_users_trees_are_never_deleted_recursively() -> None:
+    for crate in ("agent", "scheduler/job", "scheduler/files"):
+        assert calls(crate, "remove_dir_all") == [], "use scheduler_job::remove_tree"
 
 
 def test_paths_in_the_manual_exist() -> None:

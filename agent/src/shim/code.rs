@@ -2,20 +2,15 @@
 
 use crate::files::Prepare;
 use crate::{sys, user};
-use scheduler_job::mount_points;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// A warning is not worth delaying the job for a slow file system.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Makes the job's snapshot its working directory.
-pub(super) fn use_snapshot(prepare: &mut Prepare) -> Result<(), String> {
-    if prepare.snapshot.is_empty() {
-        return Ok(());
-    }
-    let mut paths = mount_points(&prepare.mount_source).into_iter().map(|root| root.join(&prepare.snapshot));
-    let path = paths.find(|path| path.is_dir()).ok_or_else(|| {
+/// Makes the job's snapshot, which was `found` there, its working directory.
+pub(super) fn use_snapshot(prepare: &mut Prepare, found: Option<PathBuf>) -> Result<(), String> {
+    let path = found.ok_or_else(|| {
         format!(
             "cannot find the job's snapshot {}: it was removed, or this node has no mount of the file system's root",
             prepare.snapshot
@@ -47,7 +42,7 @@ pub(super) fn change_warning(prepare: &Prepare) -> Option<String> {
     }
     let directory = Path::new(&prepare.working_directory);
     // An absolute path in a container may name another file than on the host.
-    let is_on_host = |path: &std::path::PathBuf| prepare.container.is_none() || path.starts_with(directory);
+    let is_on_host = |path: &PathBuf| prepare.container.is_none() || path.starts_with(directory);
     let paths: Vec<_> = program_files(&prepare.command)
         .into_iter()
         .map(|file| directory.join(file))
@@ -56,12 +51,13 @@ pub(super) fn change_warning(prepare: &Prepare) -> Option<String> {
     let submitted = UNIX_EPOCH + Duration::from_millis(prepare.submitted_unix_ms + 1);
     let credentials = user::credentials(prepare).ok()?;
     let (sender, changed) = std::sync::mpsc::channel();
-    std::thread::spawn(move || {
+    let check = move || {
         credentials.as_ref().map(sys::become_user_here).transpose().ok()?;
         let is_newer =
             |path: &Path| path.metadata().and_then(|file| file.modified()).is_ok_and(|at| at > submitted);
         sender.send(paths.into_iter().find(|path| is_newer(path))?).ok()
-    });
+    };
+    std::thread::Builder::new().spawn(check).ok()?;
     let path = changed.recv_timeout(CHECK_TIMEOUT).ok()?;
     Some(format!(
         "ff: warning: {} has changed since the job was submitted, and this attempt runs the new version; \

@@ -154,7 +154,7 @@ mod tests {
 
     fn ear(dir: &Path, rank: u32) -> Ear {
         std::fs::create_dir_all(dir.join("control")).unwrap();
-        crate::rank::mkfifo(&dir.join("control/say")).unwrap();
+        files::mkfifo(&dir.join("control/say")).unwrap();
         Ear::open(dir, rank, None).unwrap()
     }
 

@@ -1,15 +1,16 @@
 //! Starting the user's command.
 
 use super::ear::Ear;
+use super::gpus;
 use super::meter::IoMeter;
-use super::{Child, Output, gpus};
+use super::spawn::{self, Failure, Spawned};
+use super::streams::Output;
 use crate::cgroup::{self, RankCgroup};
 use crate::container::Namespace;
 use crate::files::{self, Prepare, Start};
 use crate::gpu::numa::Binding;
 use crate::secrets::Secrets;
 use crate::{memory_checkpoints, sys, user};
-use firefly_types::STATE;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use scheduler_job::BatchCommand;
 use scheduler_job::steps::Settings;
@@ -25,11 +26,14 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Why the command could not be run.
-pub(crate) struct Failure {
-    /// As a shell would exit: 127 not found, 126 not runnable.
-    pub(crate) code: i32,
-    pub(crate) message: String,
+/// What the launcher hands over.
+pub(super) struct Child {
+    pub(super) process: Spawned,
+    pub(super) env: BTreeMap<String, String>,
+    pub(super) ear: Ear,
+    pub(super) meter: Option<IoMeter>,
+    pub(super) input: Option<OwnedFd>,
+    pub(super) output: Output,
 }
 
 /// Largest error file that is read.
@@ -141,7 +145,7 @@ fn writes_one_file(prepare: &Prepare) -> bool {
 }
 
 /// Starts the command in a session of its own, with pipes for its output.
-pub(crate) fn spawn(
+pub(super) fn spawn(
     prepare: &Prepare,
     secrets: &Secrets,
     start: &Start,
@@ -151,12 +155,6 @@ pub(crate) fn spawn(
     let fail = |code, message: String| Failure { code, message };
     let credentials = user::credentials(prepare).map_err(|e| fail(126, e))?;
     let theirs = files::of_user(dir);
-    let status = theirs.join("status");
-    let made = fs::create_dir_all(&status).and_then(|()| match &credentials {
-        Some(who) => std::os::unix::fs::chown(&status, Some(who.uid), Some(who.gid)),
-        None => Ok(()),
-    });
-    made.map_err(|e| fail(126, format!("cannot create {}: {e}", status.display())))?;
     let ear = Ear::open(dir, prepare.rank, credentials.as_ref())
         .map_err(|e| fail(126, format!("cannot open the FIFO for the rank's status reports: {e}")))?;
     if let Some(name) = prepare.secret_names.iter().find(|name| !secrets.0.contains_key(*name)) {
@@ -169,10 +167,6 @@ pub(crate) fn spawn(
     env.extend(secrets.0.clone());
     if !prepare.secret_names.is_empty() {
         env.insert(SECRET_NAMES.to_owned(), prepare.secret_names.join(","));
-    }
-    // Where the submitter's folder is not, commands find the machine's cluster by themselves.
-    if env.get(STATE).is_some_and(|folder| !Path::new(folder).join("cluster.toml").exists()) {
-        env.remove(STATE);
     }
     let state = dir.ancestors().nth(2).unwrap_or(dir);
     // Without shared memory there is nothing to tell of.
@@ -197,7 +191,8 @@ pub(crate) fn spawn(
         if prepare.rank == 0 {
             let script = BatchCommand::from_command(&prepare.command);
             let owner = credentials.as_ref().map(|who| (who.uid, who.gid));
-            let installed = script.map(|script| script.install(&theirs, owner)).transpose();
+            // The status directory allows programs, unlike its parent in /run. A script may run itself.
+            let installed = script.map(|script| script.install(&theirs.join("status"), owner)).transpose();
             let installed =
                 installed.map_err(|e| fail(126, format!("cannot write the batch script: {e}")))?;
             command.args(installed.as_ref().unwrap_or(&prepare.command));
@@ -215,26 +210,19 @@ pub(crate) fn spawn(
         prepare.terminal.map(|size| sys::open_terminal(size, uid)).transpose().map_err(no_terminal)?;
     let has_terminal = terminal.is_some();
     let no_pipes = |e: std::io::Error| fail(126, format!("cannot create the output pipes: {e}"));
-    let mut together = None;
-    if let Some((_, theirs)) = &terminal {
+    let (input, output) = if let Some((ours, theirs)) = terminal {
         let theirs = || theirs.try_clone().map(Stdio::from).map_err(no_terminal);
         command.stdin(theirs()?).stdout(theirs()?).stderr(theirs()?);
+        (Some(ours.try_clone().map_err(no_terminal)?), Output::Terminal(ours))
     } else {
-        command.stdin(if prepare.input { Stdio::piped() } else { Stdio::null() });
-        if writes_one_file(prepare) {
-            let (ours, theirs) = std::io::pipe().map_err(no_pipes)?;
-            command.stdout(theirs.try_clone().map_err(no_pipes)?).stderr(theirs);
-            together = Some(ours);
-        } else {
-            command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        }
-    }
+        connect_pipes(&mut command, prepare).map_err(no_pipes)?
+    };
     confine(&mut command, prepare, directory, namespace).map_err(|e| fail(126, e))?;
     if has_terminal {
         // SAFETY: the function makes one system call.
         unsafe { command.pre_exec(sys::take_terminal) };
     }
-    let child = command.spawn().map_err(|e| {
+    let process = spawn::start(command, |e| {
         let code = if e.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 };
         if let Some(container) = &prepare.container {
             return fail(code, format!("cannot run {program:?} in the image {}: {e}", container.image));
@@ -244,15 +232,17 @@ pub(crate) fn spawn(
         }
         fail(code, format!("cannot run {program:?} in {directory}: {e}"))
     })?;
-    let pid = i32::try_from(child.id()).unwrap_or(0);
-    if let Some((ours, _)) = terminal {
-        let input = ours.try_clone().map_err(no_terminal)?;
-        return Ok(Child { pid, env, ear, meter, input: Some(input), output: Output::Terminal(ours) });
-    }
-    let stdout = together.map(OwnedFd::from).or(child.stdout.map(Into::into));
-    let Some(stdout) = stdout else { return Err(no_pipes(std::io::ErrorKind::NotFound.into())) };
-    let output = Output::Pipes(stdout, child.stderr.map(Into::into));
-    Ok(Child { pid, env, ear, meter, input: child.stdin.map(Into::into), output })
+    Ok(Child { process, env, ear, meter, input, output })
+}
+
+/// Returns the shim's ends of the command's input and output.
+fn connect_pipes(command: &mut Command, prepare: &Prepare) -> std::io::Result<(Option<OwnedFd>, Output)> {
+    let (reader, input) = prepare.input.then(std::io::pipe).transpose()?.unzip();
+    command.stdin(reader.map_or_else(Stdio::null, Stdio::from));
+    let (stdout, out) = std::io::pipe()?;
+    let (stderr, err) = (!writes_one_file(prepare)).then(std::io::pipe).transpose()?.unzip();
+    command.stderr(err.map_or_else(|| out.try_clone(), Ok)?).stdout(out);
+    Ok((input.map(Into::into), Output::Pipes(stdout.into(), stderr.map(Into::into))))
 }
 
 /// The directory in which a rank's commands start.

@@ -1,38 +1,45 @@
 //! The shim: one small process per rank, in a session of its own. It holds the rank at the
-//! barrier, runs it, keeps its output and records its end. One thread, one poll loop.
+//! barrier, runs it, keeps its output and records its end. One poll loop, which never waits for a path of the
+//! job: see `job_paths`, `spawn` and `output_file`.
 
+mod children;
 mod code;
 mod ear;
 mod gpus;
 mod idle;
 pub(crate) mod input;
+mod job_paths;
 mod launch;
 mod meter;
 mod output;
 mod output_file;
+mod path_helper;
 pub(crate) mod port;
 mod sessions;
 mod slurm;
+mod spawn;
+mod status_dir;
+mod streams;
 mod termination;
+mod time_warning;
 
 use crate::cgroup::RankCgroup;
 use crate::container::{self, Namespace, Pending};
 use crate::files::{self, Prepare, Start, State, Status, Stop};
 use crate::secrets::Secrets;
-use crate::spool::{Line, Writer};
-use crate::{signals, state_file, sys, user};
+use crate::{lease, signals, state_file, sys, user};
+use children::Exit;
 use ear::Ear;
-use firefly_proto::scheduler::Receivers;
 use idle::IdleWatch;
+use job_paths::{JobPaths, Progress};
 pub(crate) use launch::error_in;
 use meter::IoMeter;
 pub(crate) use meter::io_counters;
-use output::{Pipe, now_lines};
-use output_file::OutputFile;
 use rustix::event::{PollFd, PollFlags, poll};
-use rustix::process::{Pid, Signal, WaitOptions, wait};
 use scheduler_job::variables::PORT_PREFIX;
 use sessions::Sessions;
+use spawn::Spawned;
+use status_dir::StatusDir;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
@@ -41,14 +48,17 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use streams::Streams;
 use termination::Termination;
+use time_warning::TimeWarning;
 
 /// How often leases and deadlines are looked at.
 const TICK: Duration = Duration::from_millis(250);
-/// How long output of descendants is awaited once the rank and they have been killed.
-const DRAIN: Duration = Duration::from_millis(500);
-/// How long a file of the job's own may take for the last of its output.
-const COPY: Duration = Duration::from_secs(10);
+/// The wait for a slow output file after the rank's end. After a stop it is shorter than the agent's wait for the shim.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(40);
+const FLUSH_TIMEOUT_AFTER_STOP: Duration = Duration::from_secs(8);
+/// The scheduler keeps no more, and the status must fit in its reserved disk space.
+const MAX_DETAIL_BYTES: usize = 300;
 /// Exit codes of the shim itself, for its log.
 const EXIT_USAGE: i32 = 2;
 const EXIT_TAKEN: i32 = 3;
@@ -60,6 +70,7 @@ pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ! {
     let dir = match (arguments.next(), arguments.next(), arguments.next()) {
         (Some(flag), Some(dir), None) if flag == "--dir" => PathBuf::from(dir),
         (Some(flag), None, None) if flag == "--container" => container::helper_main(),
+        (Some(flag), None, None) if flag == "--paths" => path_helper::helper_main(),
         (Some(flag), None, None) if flag == "--stop-all" => {
             crate::shutdown::stop_ranks();
             std::process::exit(0);
@@ -96,13 +107,16 @@ struct Shim {
     state_dir: PathBuf,
     prepare: Prepare,
     status: Status,
-    log: Writer,
+    /// The status as the agent can read it.
+    published: Option<Status>,
+    streams: Streams,
+    status_dir: StatusDir,
     signals: OwnedFd,
     control: File,
-    stdout: Option<Pipe>,
-    stderr: Option<Pipe>,
-    /// Files of the job's own for both.
-    copies: [Option<OutputFile>; 2],
+    /// `None` once they are open.
+    paths: Option<JobPaths>,
+    /// The rank's first process.
+    command: Option<Spawned>,
     /// The rendezvous port of rank 0, and the job's named ports.
     claims: Vec<port::Claim>,
     /// The rank's container, while it is being built and afterwards.
@@ -117,17 +131,15 @@ struct Shim {
     feed: Option<input::InputForwarder>,
     /// When the rank must be gone.
     deadline: Option<Instant>,
-    /// When it is warned of its job's time limit.
-    warn_at: Option<Instant>,
-    /// When the command started, and how long it may run, as far as the warning is concerned.
-    started: Option<Instant>,
-    warning_delay: Option<Duration>,
+    flush_deadline: Option<Instant>,
+    warning: Option<TimeWarning>,
     stop_detail: Option<String>,
     termination: Termination,
     secrets: Secrets,
     /// This node's name in Slurm's messages.
     host: String,
-    born: Duration,
+    /// The latest sign of life of the scheduler, since boot.
+    heard: Duration,
     /// Held for life: who holds it is alive.
     _lock: File,
 }
@@ -163,14 +175,15 @@ impl Shim {
         Ok(Some(Self {
             dir: dir.to_owned(),
             state_dir: state_dir.to_owned(),
+            streams: Streams::new(dir, &prepare),
+            status_dir: StatusDir::of(dir),
             prepare,
             status: Status { shim: sys::identify(pid), ..Status::default() },
-            log: Writer::new(dir),
+            published: None,
             signals,
             control,
-            stdout: None,
-            stderr: None,
-            copies: [None, None],
+            paths: None,
+            command: None,
             claims: Vec::new(),
             building: None,
             namespace: None,
@@ -181,14 +194,13 @@ impl Shim {
             meter: None,
             feed: None,
             deadline: None,
-            warn_at: None,
-            started: None,
-            warning_delay: None,
+            flush_deadline: None,
+            warning: None,
             stop_detail: None,
             termination: Termination::default(),
             secrets: Secrets::of_shim(),
             host: String::new(),
-            born: sys::boottime(),
+            heard: sys::boottime(),
             _lock: lock,
         }))
     }
@@ -206,14 +218,12 @@ impl Shim {
                 .insert(format!("{PORT_PREFIX}{}", name.to_uppercase()), claim.port().to_string());
             self.claims.push(claim);
         }
-        if let Err(message) = self.open_copies().and_then(|()| self.prepare_files()) {
+        if let Err(message) = self.begin_preparation() {
             self.fail(126, message);
             return Ok(());
         }
-        self.publish()?;
-        let mut exit = None;
+        let (mut exit, mut log_end) = (None, 0);
         loop {
-            self.wait()?;
             let mut buffer = [0; 64];
             while self.control.read(&mut buffer).is_ok_and(|n| n > 0) {}
             while let Some(signal) = sys::next_signal(&self.signals) {
@@ -222,7 +232,7 @@ impl Shim {
                     self.interrupt(self.prepare.grace_ms, format!("its shim received {}", name(signal)));
                 }
             }
-            if let Some(stop) = state_file::read::<Stop>(&self.dir.join("stop.json"))? {
+            if let Ok(Some(stop)) = state_file::read::<Stop>(&self.dir.join("stop.json")) {
                 if self.stop_detail.is_none() && self.prepare.rank == 0 {
                     self.write_notice(slurm::stop_notice(&self.prepare, &self.host, &stop.cause));
                 }
@@ -230,7 +240,7 @@ impl Shim {
             }
             self.check_lease();
             self.warn();
-            self.pump();
+            self.streams.pump();
             self.pass_input_on();
             self.listen(false);
             self.meter.iter_mut().for_each(IoMeter::sample);
@@ -241,11 +251,16 @@ impl Shim {
                     self.finish(None, detail);
                     return Ok(());
                 }
-                if let Err(cause) = self.poll_container() {
-                    self.fail(126, format!("cannot start the container: {cause}"));
-                    return Ok(());
+                match self.prepare_further() {
+                    Ok(Progress::Waiting) => {}
+                    Ok(Progress::Delayed | Progress::Done) => self.publish()?,
+                    Err(message) => {
+                        self.fail(126, message);
+                        return Ok(());
+                    }
                 }
-                if self.building.is_none()
+                if self.paths.is_none()
+                    && self.building.is_none()
                     && let Some(start) = state_file::read::<Start>(&self.dir.join("start.json"))?
                     && !self.launch(&start)?
                 {
@@ -253,33 +268,60 @@ impl Shim {
                 }
             }
             if self.status.state == State::Running {
+                // A failure must not end a running rank, and the next turn tries again.
+                let _ = self.publish();
                 self.sessions.serve(&self.prepare, &self.env, self.namespace.as_ref());
                 self.check_idle();
             }
-            exit = self.reap()?.or(exit);
+            exit = children::reap(self.status.process)?.or(exit);
             if let Some(exit) = exit.filter(|_| !self.waits_for_descendants()) {
                 self.kill_all();
-                self.drain();
+                let deadline = self.flush_deadline();
+                self.streams.drain(deadline);
                 // Its last words may have come after we last listened.
                 self.listen(true);
-                let detail = self.stop_detail.take().unwrap_or_default();
+                let failure =
+                    self.command.as_mut().and_then(Spawned::take_failure).map(|failure| failure.message);
+                failure.iter().for_each(|message| self.streams.announce(message));
+                let detail = self.stop_detail.take().or(failure).unwrap_or_default();
                 self.finish(Some(exit), detail);
                 return Ok(());
             }
             if self.deadline.is_some_and(|d| Instant::now() >= d) {
                 self.kill();
             }
+            if std::mem::replace(&mut log_end, self.streams.log_end()) != log_end {
+                files::ring(&self.state_dir.join("wake"));
+            }
+            self.wait()?;
         }
     }
 
-    /// Finds the job's snapshot, and begins to build its container.
-    fn prepare_files(&mut self) -> Result<(), String> {
-        code::use_snapshot(&mut self.prepare)?;
-        if let Some(container) = &self.prepare.container {
-            let started = Pending::start(&self.dir, container, &self.prepare.working_directory);
-            self.building = Some(started.map_err(|cause| format!("cannot start the container: {cause}"))?);
-        }
+    fn begin_preparation(&mut self) -> Result<(), String> {
+        let user = user::credentials(&self.prepare)?;
+        // Before the container is built, which copies the mount.
+        let created = self.status_dir.create(user.as_ref());
+        created.map_err(|cause| format!("cannot create the rank's status directory: {cause}"))?;
+        self.paths = Some(JobPaths::request(&self.prepare, user)?);
         Ok(())
+    }
+
+    /// Takes the job's paths as they are opened, and then has its container built. Returns the state of the paths.
+    fn prepare_further(&mut self) -> Result<Progress, String> {
+        let no_container = |cause| format!("cannot start the container: {cause}");
+        if let Some(paths) = &mut self.paths {
+            let progress = paths.poll(&mut self.prepare, &mut self.streams)?;
+            if progress != Progress::Done {
+                return Ok(progress);
+            }
+            self.paths = None;
+            if let Some(container) = &self.prepare.container {
+                let started = Pending::start(&self.dir, container, &self.prepare.working_directory);
+                self.building = Some(started.map_err(no_container)?);
+            }
+        }
+        self.poll_container().map_err(no_container)?;
+        Ok(Progress::Done)
     }
 
     fn poll_container(&mut self) -> Result<(), String> {
@@ -295,24 +337,20 @@ impl Shim {
         let Some(idle) = self.idle.as_mut().filter(|idle| idle.is_due(Instant::now())) else { return };
         let shim = std::process::id();
         let (cpu_ms, _) = sys::used_below(shim, &sys::descendants(shim));
-        if idle.has_expired(Instant::now(), self.sessions.was_used(), self.log.end(), cpu_ms) {
+        if idle.has_expired(Instant::now(), self.sessions.was_used(), self.streams.log_end(), cpu_ms) {
             self.idle = None;
             let seconds = Duration::from_millis(self.prepare.idle_timeout_ms).as_secs_f64();
             let detail = format!("it was ended after {seconds} s without activity (--idle-timeout)");
-            self.log.append(&now_lines(&detail, true));
+            self.streams.log(&detail);
             self.stop(self.prepare.grace_ms, detail);
         }
     }
 
     /// Ends a rank whose command cannot be started.
-    fn fail(&mut self, code: i32, message: String) {
+    fn fail(&mut self, code: u8, message: String) {
         self.kill_all();
-        self.log.append(&now_lines(&message, true));
-        if let Some(file) = &self.copies[1] {
-            file.write(format!("{message}\n").as_bytes());
-            file.flush(COPY);
-        }
-        self.status.exit_code = Some(code);
+        self.streams.announce(&message);
+        self.status.exit_code = Some(code.into());
         self.finish(None, message);
     }
 
@@ -325,41 +363,19 @@ impl Shim {
     /// Adds a message of Slurm's to the job's error file, where its users and their tools look for it.
     fn write_notice(&mut self, notice: Option<String>) {
         // Earlier output comes first.
-        self.pump();
-        if let (Some(notice), Some(file)) = (notice.filter(|_| self.started.is_some()), &self.copies[1]) {
-            file.write(format!("{notice}\n").as_bytes());
-        }
-    }
-
-    fn append_output(&mut self, mut lines: Vec<Line>) {
-        lines.iter_mut().for_each(|line| self.secrets.mask(&mut line.bytes));
-        self.log.append(&lines);
-    }
-
-    /// Opens the files that get the output, before any rank writes: the first attempt empties them.
-    fn open_copies(&mut self) -> Result<(), String> {
-        let Prepare { output, error, epoch, append, .. } = &self.prepare;
-        if output.is_empty() && error.is_empty() {
-            return Ok(());
-        }
-        let host = firefly_types::procfs::host_name().unwrap_or_default();
-        let who = user::credentials(&self.prepare)?;
-        let open = |pattern: &str| {
-            let name = output_file::file_name(pattern, &self.prepare, &host);
-            OutputFile::open(name, *epoch == 1 && !append, who.clone())
-        };
-        let both = if output.is_empty() { None } else { Some(open(output)?) };
-        let errors = if error.is_empty() || error == output { both.clone() } else { Some(open(error)?) };
-        self.copies = [both, errors];
-        Ok(())
+        self.streams.pump();
+        notice
+            .iter()
+            .filter(|_| self.command.is_some())
+            .for_each(|notice| self.streams.write_to_error_file(notice));
     }
 
     fn wait(&self) -> io::Result<()> {
         let mut fds =
             vec![PollFd::new(&self.signals, PollFlags::IN), PollFd::new(&self.control, PollFlags::IN)];
-        for pipe in [&self.stdout, &self.stderr].into_iter().flatten().filter(|pipe| pipe.is_ready()) {
-            fds.push(PollFd::new(pipe.file(), PollFlags::IN));
-        }
+        fds.extend(self.streams.descriptors());
+        let paths = self.paths.as_ref().and_then(JobPaths::socket);
+        fds.extend(paths.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN)));
         fds.extend(self.ear.iter().map(|ear| PollFd::new(ear.file(), PollFlags::IN)));
         fds.extend(self.building.iter().map(|helper| PollFd::new(&helper.output, PollFlags::IN)));
         if self.status.state == State::Running {
@@ -386,7 +402,7 @@ impl Shim {
         self.host = start.hosts.get(self.prepare.node_rank as usize).cloned().unwrap_or_default();
         self.sessions.admit(&self.prepare);
         if let Some(warning) = code::change_warning(&self.prepare) {
-            self.log.append(&now_lines(&warning, true));
+            self.streams.log(&warning);
         }
         match launch::spawn(&self.prepare, &self.secrets, start, &self.dir, self.namespace.as_ref()) {
             Ok(child) => {
@@ -394,28 +410,14 @@ impl Shim {
                 self.idle =
                     IdleWatch::new(Duration::from_millis(self.prepare.idle_timeout_ms), Instant::now());
                 self.status.state = State::Running;
-                self.status.process = Some(sys::identify(child.pid));
-                self.started = Some(Instant::now());
-                self.schedule_warning(self.prepare.warning.map(|warning| warning.after_ms));
+                self.status.process = Some(sys::identify(child.process.pid));
+                self.command = Some(child.process);
+                self.warning = self.prepare.warning.map(TimeWarning::start);
                 (self.ear, self.meter) = (Some(child.ear), child.meter);
-                match child.output {
-                    Output::Pipes(stdout, stderr) => {
-                        let is_single_srun =
-                            self.prepare.slurm && !self.prepare.batch && self.prepare.world_size == 1;
-                        self.stdout =
-                            Some(Pipe::new(stdout, false, self.copies[0].clone())?.exact(is_single_srun));
-                        self.stderr = stderr
-                            .map(|stderr| Pipe::new(stderr, true, self.copies[1].clone()))
-                            .transpose()?;
-                    }
-                    Output::Terminal(ours) => {
-                        self.stdout = Some(Pipe::terminal(ours, self.copies[0].clone())?);
-                    }
-                }
+                self.streams.connect(child.output, &self.prepare)?;
                 let terminal = self.prepare.terminal.is_some();
                 self.feed =
                     child.input.map(|fd| input::InputForwarder::new(&self.dir, fd, terminal)).transpose()?;
-                self.publish()?;
                 Ok(true)
             }
             Err(failure) => {
@@ -452,39 +454,20 @@ impl Shim {
         if lease.is_zero() || self.stop_detail.is_some() {
             return;
         }
-        let now = sys::boottime();
-        let text = std::fs::read_to_string(self.state_dir.join("lease")).unwrap_or_default();
-        let told = text.trim().parse().map_or(Duration::ZERO, Duration::from_nanos);
-        // A later time than now is from before a reboot: it says nothing.
-        let told = if told > now { Duration::ZERO } else { told };
-        if now.saturating_sub(told.max(self.born)) > lease {
+        // One failed read must not end the rank.
+        self.heard = self.heard.max(lease::last_renewal(&self.state_dir));
+        if sys::boottime().saturating_sub(self.heard) > lease {
             let detail =
                 format!("no contact with the scheduler for {} s (the orphan lease expired)", lease.as_secs());
             self.interrupt(0, detail);
         }
     }
 
-    /// Sets the time from the start to the warning. An unchanged time does not repeat a warning that has been sent.
-    fn schedule_warning(&mut self, after_ms: Option<u64>) {
-        let delay = after_ms.map(Duration::from_millis);
-        if std::mem::replace(&mut self.warning_delay, delay) != delay {
-            self.warn_at = self.started.zip(delay).and_then(|(started, delay)| started.checked_add(delay));
-        }
-    }
-
-    /// By the node's own clock, so that an outage of the scheduler or the agent does not make it late.
     fn warn(&mut self) {
-        if let Some(warning) = self.prepare.warning.filter(|_| self.started.is_some())
-            && let Ok(Some(left_ms)) = state_file::read::<u64>(&self.dir.join("time_left.json"))
+        let due = self.warning.as_mut().and_then(|warning| warning.take_due(&self.dir));
+        if let (Some((signal, receivers)), Some(first), None) = (due, self.status.process, &self.stop_detail)
         {
-            self.schedule_warning(signals::warning_delay_ms(warning.before_ms, left_ms));
-        }
-        if self.warn_at.take_if(|at| *at <= Instant::now()).is_some()
-            && let (Some(warning), Some(first), None) =
-                (self.prepare.warning, self.status.process, &self.stop_detail)
-        {
-            let receivers = if warning.script { Receivers::Script } else { Receivers::Commands };
-            signals::send(first, self.prepare.batch, warning.signal, receivers);
+            signals::send(first, self.prepare.batch, signal, receivers);
         }
     }
 
@@ -492,7 +475,7 @@ impl Shim {
     fn listen(&mut self, all: bool) {
         let Some(ear) = &mut self.ear else { return };
         for complaint in ear.listen() {
-            self.log.append(&now_lines(&complaint, true));
+            self.streams.log(&complaint);
         }
         match ear.forward(all) {
             Ok(true) => files::ring(&self.state_dir.join("wake")),
@@ -510,103 +493,32 @@ impl Shim {
         }
     }
 
-    /// Moves output to the log.
-    fn pump(&mut self) {
-        let mut lines = Vec::new();
-        for slot in [&mut self.stdout, &mut self.stderr] {
-            if let Some(pipe) = slot
-                && !pipe.read(&mut lines)
-            {
-                *slot = None;
-            }
-        }
-        for complaint in self.copies.iter().flatten().filter_map(OutputFile::take_error) {
-            lines.extend(now_lines(&complaint, true));
-        }
-        if !lines.is_empty() {
-            self.append_output(lines);
+    fn kill(&self) {
+        children::kill(self.status.process, self.prepare.cell.as_ref());
+    }
+
+    fn kill_all(&self) {
+        children::kill_all(self.status.process, self.prepare.cell.as_ref());
+    }
+
+    /// One deadline covers all waits for the output files after the rank's end.
+    fn flush_deadline(&mut self) -> Instant {
+        let timeout = if self.deadline.is_some() { FLUSH_TIMEOUT_AFTER_STOP } else { FLUSH_TIMEOUT };
+        *self.flush_deadline.get_or_insert_with(|| Instant::now() + timeout)
+    }
+
+    /// Writes the status for the agent, if it has changed.
+    fn publish(&mut self) -> io::Result<()> {
+        if self.published.as_ref() != Some(&self.status) {
+            self.status.log_end = self.streams.log_end();
+            state_file::write(&self.dir.join("status.json"), &self.status, 0o600)?;
+            self.published = Some(self.status.clone());
             files::ring(&self.state_dir.join("wake"));
         }
-    }
-
-    /// After the end: what is left in the pipes.
-    fn drain(&mut self) {
-        let flush =
-            |copies: &[Option<OutputFile>; 2]| copies.iter().flatten().for_each(|copy| copy.flush(COPY));
-        flush(&self.copies);
-        let until = Instant::now() + DRAIN;
-        while (self.stdout.is_some() || self.stderr.is_some()) && Instant::now() < until {
-            self.pump();
-            if self.stdout.is_some() || self.stderr.is_some() {
-                let _ = self.wait();
-            }
-        }
-        let mut lines = Vec::new();
-        for pipe in [&mut self.stdout, &mut self.stderr].into_iter().flatten() {
-            pipe.flush(&mut lines);
-        }
-        flush(&self.copies);
-        for complaint in self.copies.iter().flatten().filter_map(OutputFile::take_error) {
-            lines.extend(now_lines(&complaint, true));
-        }
-        self.append_output(lines);
-    }
-
-    /// Collects dead children; the rank's own end is returned.
-    fn reap(&self) -> io::Result<Option<(Option<i32>, Option<i32>)>> {
-        let main = self.status.process.map_or(0, |p| p.pid);
-        let mut ended = None;
-        loop {
-            match wait(WaitOptions::NOHANG) {
-                Ok(Some((pid, status))) => {
-                    if pid.as_raw_nonzero().get() == main {
-                        ended = Some((status.exit_status(), status.terminating_signal()));
-                    }
-                }
-                Ok(None) | Err(rustix::io::Errno::CHILD) => return Ok(ended),
-                Err(rustix::io::Errno::INTR) => {}
-                Err(e) => return Err(e.into()),
-            }
-        }
-    }
-
-    fn kill(&self) {
-        if let Some(process) = self.status.process {
-            if let Some(cell) = &self.prepare.cell {
-                cell.kill();
-            }
-            sys::signal_group(process.pid, Signal::KILL);
-        }
-        // Those that made sessions of their own: direct children now, deeper ones as they fall
-        // to us when their parents die.
-        for pid in sys::children().into_iter().filter_map(Pid::from_raw) {
-            let _ = rustix::process::kill_process(pid, Signal::KILL);
-        }
-    }
-
-    /// Kills every descendant: each that dies hands its children to us, until there are none.
-    fn kill_all(&self) {
-        let until = Instant::now() + Duration::from_secs(5);
-        loop {
-            self.kill();
-            let _ = self.reap();
-            let is_empty =
-                sys::children().is_empty() && self.prepare.cell.as_ref().is_none_or(RankCgroup::kill);
-            if is_empty || Instant::now() > until {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(2));
-        }
-    }
-
-    fn publish(&mut self) -> io::Result<()> {
-        self.status.log_end = self.log.end();
-        state_file::write(&self.dir.join("status.json"), &self.status, 0o600)?;
-        files::ring(&self.state_dir.join("wake"));
         Ok(())
     }
 
-    fn finish(&mut self, exit: Option<(Option<i32>, Option<i32>)>, mut detail: String) {
+    fn finish(&mut self, exit: Option<Exit>, mut detail: String) {
         let was_stopped = self.deadline.is_some();
         if let Some((code, signal)) = exit {
             (self.status.exit_code, self.status.signal) = (code, signal);
@@ -614,10 +526,13 @@ impl Shim {
         let starved = self.prepare.cell.as_ref().and_then(RankCgroup::out_of_memory);
         if let Some(reason) = &starved {
             // Also where the program has gone on without what the kernel ended.
-            self.log.append(&now_lines(reason, true));
+            self.streams.log(reason);
             self.write_notice(slurm::out_of_memory_notice(&self.prepare, reason));
-            self.copies[1].iter().for_each(|file| file.flush(COPY));
         }
+        let error = launch::error_file(&self.dir);
+        self.status_dir.release().iter().for_each(|warning| self.streams.announce(warning));
+        let deadline = self.flush_deadline();
+        self.streams.close_files(deadline);
         self.status.out_of_memory = starved.is_some();
         self.prepare.cell.iter().for_each(RankCgroup::remove);
         self.status.state = State::Exited;
@@ -629,14 +544,15 @@ impl Shim {
             detail = "its machine was being shut down".into();
         }
         let starved = starved.filter(|_| exit != Some((Some(0), None)));
-        self.status.detail = match starved.or_else(|| launch::error_file(&self.dir)) {
+        self.status.detail = match starved.or(error) {
             Some(error) if detail.is_empty() => error,
             _ => detail,
         };
         let mut masked = std::mem::take(&mut self.status.detail).into_bytes();
         self.secrets.mask(&mut masked);
         self.status.detail = String::from_utf8_lossy(&masked).into_owned();
-        // Full disk: the end must be told all the same, so try for a while. If it stays in vain the
+        self.status.detail.truncate(self.status.detail.floor_char_boundary(MAX_DETAIL_BYTES));
+        // A full copy-on-write disk refuses even the reserved space, so try for a while. If it stays in vain the
         // agent finds the lock free and says so itself.
         for _ in 0..50 {
             match self.publish() {
@@ -655,21 +571,4 @@ fn name(signal: i32) -> &'static str {
         libc::SIGHUP => "SIGHUP",
         _ => "a signal",
     }
-}
-
-/// What the launcher hands over.
-pub(crate) struct Child {
-    pid: i32,
-    env: BTreeMap<String, String>,
-    ear: Ear,
-    meter: Option<IoMeter>,
-    input: Option<OwnedFd>,
-    output: Output,
-}
-
-/// Where the rank writes.
-pub(crate) enum Output {
-    /// The second is for standard error, unless that goes the same way.
-    Pipes(OwnedFd, Option<OwnedFd>),
-    Terminal(OwnedFd),
 }

@@ -1,14 +1,12 @@
 //! The job's output file (`--output`), which receives the ranks' unmodified output in addition to
 //! the job log.
-//! A separate thread with the user's credentials opens and writes the file. The user therefore
-//! cannot create files without permission, and a hung file system cannot block the shim.
+//! A separate thread with the user's rights writes the file, so that a hung file system cannot block the shim.
 
 use crate::files::Prepare;
 use crate::sys::{self, Credentials};
 use scheduler_job::{OutputNames, OutputSource};
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
@@ -26,33 +24,15 @@ pub(crate) struct OutputFile {
 }
 
 impl OutputFile {
-    /// Opens the file. The first attempt truncates it, and later attempts append.
-    pub(crate) fn open(path: PathBuf, truncate: bool, user: Option<Credentials>) -> Result<Self, String> {
+    /// `file` is open at `path`. The user's quota applies to the writes.
+    pub(crate) fn new(mut file: File, path: PathBuf, user: Option<Credentials>) -> io::Result<Self> {
         let (bytes, inbox) = mpsc::channel::<Vec<u8>>();
-        let (opened, answer) = mpsc::channel();
+        let (started, answer) = mpsc::channel();
         let buffered = Arc::new(AtomicUsize::new(0));
         let failure = Arc::new(std::sync::Mutex::new(None));
         let output = Self { bytes, buffered: buffered.clone(), failure: failure.clone() };
-        let shown = path.display().to_string();
-        std::thread::spawn(move || {
-            let file = user.map_or(Ok(()), |user| sys::become_user_here(&user)).and_then(|()| {
-                let mut options = OpenOptions::new();
-                options.create(true).mode(0o666);
-                // The ranks share the file, so each must append, even after truncating it.
-                options.append(true);
-                let file = options.open(&path)?;
-                if truncate && file.metadata()?.is_file() {
-                    file.set_len(0)?;
-                }
-                Ok(file)
-            });
-            let mut file: File = match file {
-                Ok(file) => {
-                    let _ = opened.send(Ok(()));
-                    file
-                }
-                Err(e) => return drop(opened.send(Err(e))),
-            };
+        std::thread::Builder::new().spawn(move || {
+            let _ = started.send(user.map_or(Ok(()), |user| sys::become_user_here(&user)));
             for bytes in inbox {
                 if firefly_types::lock(&failure).is_none()
                     && let Err(e) = file.write_all(&bytes)
@@ -64,10 +44,8 @@ impl OutputFile {
                 }
                 buffered.fetch_sub(bytes.len(), Ordering::Release);
             }
-        });
-        let opened: Result<(), io::Error> =
-            answer.recv().unwrap_or_else(|_| Err(io::Error::other("the writer thread exited")));
-        opened.map_err(|e| format!("cannot write to {shown}: {e}"))?;
+        })?;
+        answer.recv().map_err(io::Error::other)??;
         Ok(output)
     }
 
@@ -92,12 +70,15 @@ impl OutputFile {
         error
     }
 
-    /// Waits until all output is written, or until the timeout.
-    pub(crate) fn flush(&self, timeout: Duration) {
-        let until = Instant::now() + timeout;
-        while self.buffered.load(Ordering::Acquire) > 0 && Instant::now() < until {
+    /// Waits until all output is written. Returns false if the deadline comes first.
+    pub(crate) fn flush(&self, deadline: Instant) -> bool {
+        while self.buffered.load(Ordering::Acquire) > 0 {
+            if Instant::now() >= deadline {
+                return false;
+            }
             std::thread::sleep(Duration::from_millis(5));
         }
+        true
     }
 }
 
@@ -112,6 +93,7 @@ pub(super) fn file_name(pattern: &str, prepare: &Prepare, host: &str) -> PathBuf
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shim::path_helper::Request;
 
     #[test]
     fn placeholders_expand_as_in_slurm() {
@@ -144,18 +126,27 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("out");
         std::fs::write(&path, "of yesterday").unwrap();
+        let open = |path: PathBuf, truncate: bool| {
+            let request =
+                Request::Output { path: path.clone(), truncate_within: truncate.then_some(Duration::MAX) };
+            OutputFile::new(request.answer(Instant::now())?.1.unwrap(), path, None)
+        };
+        let deadline = Instant::now() + Duration::from_secs(60);
         for (truncate, text, all) in [(true, "one\n", "one\n"), (false, "two\n", "one\ntwo\n")] {
-            let output = OutputFile::open(path.clone(), truncate, None).unwrap();
+            let output = open(path.clone(), truncate).unwrap();
             output.write(text.as_bytes());
-            output.flush(Duration::from_secs(60));
+            output.flush(deadline);
             assert_eq!(std::fs::read_to_string(&path).unwrap(), all);
             assert_eq!(output.take_error(), None);
         }
-        let wrong = OutputFile::open(dir.path().join("no/out"), true, None).err().unwrap();
-        assert!(wrong.contains("no/out: No such file"), "{wrong}");
-        let full = OutputFile::open("/dev/full".into(), true, None).unwrap();
+        let wrong = open(dir.path().join("no/out"), true).err().unwrap();
+        assert_eq!(wrong.kind(), io::ErrorKind::NotFound);
+        let late = Request::Output { path: path.clone(), truncate_within: Some(Duration::ZERO) };
+        assert_eq!(late.answer(Instant::now()).unwrap().0, 1);
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "one\ntwo\n", "other ranks may be writing");
+        let full = open("/dev/full".into(), true).unwrap();
         full.write(b"x");
-        full.flush(Duration::from_secs(60));
+        full.flush(deadline);
         assert!(full.take_error().is_some_and(|c| c.contains("/dev/full")));
         assert_eq!(full.take_error(), None, "reported only once");
     }

@@ -195,5 +195,6 @@ fn spawn(
         .stdout(Stdio::null())
         .stderr(Stdio::null());
     launch::confine(&mut command, prepare, &launch::directory(prepare, env, namespace), namespace)?;
-    Ok(sys::identify(command.spawn().map_err(failed)?.id().cast_signed()))
+    let spawned = super::spawn::start(command, |error| failed(error).into());
+    Ok(sys::identify(spawned.map_err(|failure| failure.message)?.pid))
 }

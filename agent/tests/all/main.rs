@@ -2,6 +2,7 @@
 
 mod checks;
 mod gpus;
+mod isolation;
 mod jobs;
 mod limits;
 mod outages;

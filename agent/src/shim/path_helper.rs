@@ -1,0 +1,139 @@
+//! The process that opens and looks up a job's paths for the shim, as the job's user.
+//!
+//! Any of these paths may be on a hung mount. The shim only polls a socket, and can give up or be stopped meanwhile.
+//! The helper answers each request with one packet: a number, which is negative for an error, and any opened file.
+
+use crate::sys::{self, Credentials};
+use rustix::fs::{Mode, OFlags, fcntl_setfl};
+use rustix::io::Errno;
+use rustix::net::{
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
+};
+use scheduler_job::program::program;
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+/// Holds the requests. Other users could read an argument.
+const REQUEST_VARIABLE: &str = "FIREFLY_PATH_REQUEST";
+const LEASE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Opens a file for appending. It is truncated if this much time has not passed yet. The answer is 1 if it has
+    /// passed and the file has content.
+    Output { path: PathBuf, truncate_within: Option<Duration> },
+    /// The answer is the index of the first path that exists.
+    Find(Vec<PathBuf>),
+}
+
+pub(super) type Answer = io::Result<(usize, Option<File>)>;
+
+/// The shim's side of a helper.
+pub(super) struct PathHelper(OwnedFd);
+
+impl PathHelper {
+    pub(super) fn start(user: Option<&Credentials>, requests: &[&Request]) -> io::Result<Self> {
+        let (ours, theirs) =
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+        let mut command = program(false);
+        command
+            .args(["shim", "--paths"])
+            .env_clear()
+            .env(REQUEST_VARIABLE, serde_json::to_string(&(user, requests))?);
+        // SAFETY: the function makes only async-signal-safe system calls.
+        unsafe { command.pre_exec(|| sys::become_rank(None, c"/")) };
+        // The shim reaps all of its children.
+        command.stdin(theirs).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        Ok(Self(ours))
+    }
+
+    /// Readable when there is an answer.
+    pub(super) fn socket(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+
+    /// The next answer, if it has arrived.
+    pub(super) fn poll(&self) -> Option<Answer> {
+        let (mut number, mut space) = ([0; 4], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
+        match recvmsg(&self.0, &mut [IoSliceMut::new(&mut number)], &mut control, flags) {
+            Err(Errno::AGAIN | Errno::INTR) => return None,
+            Ok(received) if received.bytes == number.len() => {}
+            _ => return Some(Err(io::Error::other("the process that opens it has exited"))),
+        }
+        let file = control.drain().find_map(|message| match message {
+            RecvAncillaryMessage::ScmRights(mut files) => files.next().map(File::from),
+            _ => None,
+        });
+        let number = i32::from_ne_bytes(number);
+        let error = |_| io::Error::from_raw_os_error(number.saturating_neg());
+        Some(usize::try_from(number).map(|number| (number, file)).map_err(error))
+    }
+}
+
+/// Runs the helper.
+pub(super) fn helper_main() -> ! {
+    std::process::exit(i32::from(serve().is_err()))
+}
+
+fn serve() -> io::Result<()> {
+    let started = Instant::now();
+    let (user, requests): (Option<Credentials>, Vec<Request>) =
+        serde_json::from_str(&std::env::var(REQUEST_VARIABLE).unwrap_or_default())?;
+    user.as_ref().map(sys::become_user).transpose()?;
+    requests.iter().try_for_each(|request| send(request.answer(started)))
+}
+
+impl Request {
+    pub(super) fn answer(&self, started: Instant) -> Answer {
+        match self {
+            Self::Output { path, truncate_within } => {
+                let file = open_output(path)?;
+                let meta = file.metadata()?;
+                match truncate_within.filter(|_| meta.is_file()) {
+                    Some(timeout) if started.elapsed() >= timeout => {
+                        return Ok(((meta.len() > 0).into(), Some(file)));
+                    }
+                    Some(_) => file.set_len(0)?,
+                    None => {}
+                }
+                Ok((0, Some(file)))
+            }
+            Self::Find(paths) => Ok((paths.iter().position(|path| path.exists()).ok_or(Errno::NOENT)?, None)),
+        }
+    }
+}
+
+fn open_output(path: &Path) -> io::Result<File> {
+    // The ranks share the file, so each must append. A FIFO without a reader fails with ENXIO instead of blocking.
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND | OFlags::NONBLOCK | OFlags::NOCTTY;
+    loop {
+        match rustix::fs::open(path, flags, Mode::from_raw_mode(0o666)) {
+            // Another program is being asked to give up its lease on the file.
+            Err(Errno::AGAIN) => std::thread::sleep(LEASE_RETRY_INTERVAL),
+            opened => return Ok(opened.and_then(|fd| fcntl_setfl(&fd, OFlags::APPEND).map(|()| fd))?.into()),
+        }
+    }
+}
+
+fn send(answer: Answer) -> io::Result<()> {
+    let (number, file) = match answer {
+        Ok((number, file)) => (i32::try_from(number).unwrap_or(i32::MAX), file),
+        Err(error) => (-error.raw_os_error().unwrap_or(libc::EINVAL), None),
+    };
+    let files: Vec<_> = file.iter().map(AsFd::as_fd).collect();
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(&files));
+    sendmsg(io::stdin(), &[IoSlice::new(&number.to_ne_bytes())], &mut control, SendFlags::NOSIGNAL)?;
+    Ok(())
+}
