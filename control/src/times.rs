@@ -11,6 +11,9 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout until a server has identified itself.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Time for requests in flight to complete when a server stops. Their connections are closed afterwards.
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Pause between attempts to find a server.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 

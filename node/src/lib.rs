@@ -8,6 +8,7 @@ pub mod members;
 mod roles;
 pub mod serve;
 mod site;
+mod stop;
 mod storage;
 
 pub use config::{DiskSection, NodeConfig};

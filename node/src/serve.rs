@@ -11,6 +11,7 @@ use firefly_endpoint::Endpoint;
 use firefly_net::Fabric;
 use firefly_proto::mgmtd::{CloseSessionRequest, OpenSessionRequest};
 use firefly_types::{ClusterId, ClusterSecret};
+use futures::stream::{FuturesUnordered, StreamExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -37,39 +38,21 @@ pub async fn run(args: &ServeArgs) -> Result<()> {
     let config: NodeConfig = firefly_types::config::load(&args.config)?;
     raise_descriptor_limit();
     let stop = CancellationToken::new();
-    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    let signalled = crate::stop::on_signal(args.ready_file.clone(), stop.clone())?;
     let metrics = args.ready_file.as_deref().map(firefly_context::metrics_beside);
     let endpoint = Endpoint::open(&config.metrics, metrics).await?;
     let endings = start(config, &std::path::absolute(&args.config)?, &stop).await?;
     endpoint.mark_started();
-    if let Some(path) = &args.ready_file {
+    if let Some(path) = args.ready_file.as_ref().filter(|_| !signalled.is_cancelled()) {
         std::fs::write(path, "").with_context(|| format!("cannot write {}", path.display()))?;
     }
-    let mut all = futures::future::select_all(endings);
-    let mut was_asked = false;
-    loop {
-        tokio::select! {
-            // A role that ends unasked takes the process down, so that whoever watches it sees it.
-            (outcome, _, rest) = &mut all => {
-                outcome?;
-                if !was_asked {
-                    bail!("a role exited unexpectedly; see the log above");
-                }
-                if rest.is_empty() {
-                    break;
-                }
-                all = futures::future::select_all(rest);
-                continue;
-            }
-            _ = terminate.recv(), if !was_asked => {}
-            _ = tokio::signal::ctrl_c(), if !was_asked => {}
+    let mut roles: FuturesUnordered<_> = endings.into_iter().collect();
+    while let Some(outcome) = roles.next().await {
+        outcome?;
+        // A role that ends unasked takes the process down, so that whoever watches it sees it.
+        if !signalled.is_cancelled() {
+            bail!("a role exited unexpectedly; see the log above");
         }
-        was_asked = true;
-        if let Some(path) = &args.ready_file {
-            // For who starts roles again that end by a fault.
-            let _ = std::fs::rename(path, path.with_extension("ended"));
-        }
-        stop.cancel();
     }
     endpoint.close();
     tracing::info!("stopped");

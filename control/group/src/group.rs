@@ -96,8 +96,11 @@ pub async fn open(
     );
     let server = tonic::transport::Server::builder()
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
-        .add_service(service)
-        .serve_with_incoming_shutdown(accept_connections(listener, secret), stop.clone().cancelled_owned());
+        .add_service(service);
+    let incoming = accept_connections(listener, secret);
+    let server = firefly_control::serve_until_stopped(incoming, stop.clone(), |connections, signal| {
+        server.serve_with_incoming_shutdown(connections, signal)
+    });
     tokio::spawn(async move {
         if let Err(error) = server.await {
             tracing::error!(%error, "the Raft listener of the store has failed");

@@ -162,8 +162,10 @@ pub async fn serve_on(
             .add_service(service)
             .add_service(operator)
             .add_service(backups)
-            .add_service(servers)
-            .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
+            .add_service(servers);
+        let server = firefly_control::serve_until_stopped(incoming, stop.clone(), |connections, signal| {
+            server.serve_with_incoming_shutdown(connections, signal)
+        });
         let served = server.await.map_err(|e| MgmtdError::Serve(e.to_string()));
         stop.cancel();
         let owned =
