@@ -18,5 +18,6 @@ pub use context::{
     ClusterDescription, Context, Global, SOURCE_PREFIX, STATE_VARIABLE, Usage, caller, is_default,
     open_to_all,
 };
+pub use firefly_control::{list_jobs, visit_jobs};
 pub use state::{Origin, StateDir, metrics_beside};
 pub use token::{SCHEDULER_VARIABLE, TOKEN_VARIABLE};

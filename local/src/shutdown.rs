@@ -32,8 +32,9 @@ pub async fn close_jobs(cluster: &LocalCluster, reason: &str) -> Result<Closed> 
     let started = Instant::now();
     loop {
         let request = ListJobsRequest { brief: true, ..Default::default() };
-        let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
-        let remaining: Vec<_> = jobs.into_iter().filter(holds_nodes).collect();
+        let remaining = firefly_context::list_jobs(&mut scheduler, request, holds_nodes)
+            .await
+            .map_err(|s| sentence(&s))?;
         let stop_timeout = remaining.iter().filter_map(|job| job.spec.as_ref()).map(stop_timeout).max();
         match stop_timeout {
             Some(stop_timeout) if started.elapsed() <= stop_timeout => {

@@ -191,8 +191,8 @@ pub struct SchedulerSection {
     /// Maximum size of one job's stored output. The oldest output is deleted first. Default: 64 MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_per_job: Option<ByteSize>,
-    /// Maximum size of the stored output of one user's finished jobs. The oldest jobs' output is deleted first.
-    /// Default: 10 GiB.
+    /// Maximum size of the stored output of one user's jobs. That of finished jobs is deleted first, oldest
+    /// first. Then the largest logs of running jobs lose their start. Default: 10 GiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_per_user: Option<ByteSize>,
     /// This server's membership in a replicated group, for high availability. Default: the role is not replicated.

@@ -8,14 +8,17 @@ use crate::empty_start::store_options;
 use crate::site;
 use anyhow::Result;
 use firefly_context::SOURCE_PREFIX;
-use firefly_control::Directory;
+use firefly_control::{Directory, Link, follow_routing};
 use firefly_etcd::Site;
 use firefly_net::Identity;
+use firefly_proto::mgmtd::RoutingTable;
 use firefly_store::{BackupPlace, Store, StoreOptions};
 use firefly_types::{ClusterId, ClusterSecret, NodeId};
+use fs3_core::format;
 use fs3_mgmtd::{MgmtdConfig, MgmtdSettings};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -37,6 +40,21 @@ impl Node {
 
     fn backup(&self, role: &str) -> Option<BackupPlace> {
         self.backups.as_ref().map(|all| NodeConfig::backup_in(all, self.cluster, role))
+    }
+
+    /// Sets `flag` once the cluster has the format `version`.
+    fn flag_format(&self, manager: &str, version: u32, flag: Arc<AtomicBool>) -> Result<()> {
+        let (manager, stop) = (Arc::new(Link::open(manager, &self.secret)?), self.stop.child_token());
+        let done = stop.clone();
+        let check = move |table: RoutingTable| {
+            if table.format_version >= version {
+                flag.store(true, Ordering::Relaxed);
+                done.cancel();
+            }
+            std::future::ready(())
+        };
+        tokio::spawn(follow_routing(manager, RoutingTable::default(), check, stop));
+        Ok(())
     }
 
     pub(crate) async fn manager(&self, section: ManagerSection) -> Result<RoleTask> {
@@ -160,6 +178,9 @@ impl Node {
         };
         config.page =
             scheduler_server::Page::open(section.web_listen, listen, certificate, self.stop.clone()).await;
+        if let Some(manager) = &section.manager {
+            self.flag_format(manager, format::FOURTH, config.shares_specs.clone())?;
+        }
         config.files = section.manager;
         config.policy = section.policy;
         config.policy_file = Some(file.to_owned());

@@ -262,7 +262,7 @@ pub async fn run(mut command: JobCommand, global: &Global) -> Result<ExitCode> {
                 println!("{}", why_json(&job, &reply));
             } else {
                 for line in reply.lines {
-                    println!("{line}");
+                    println!("{}", firefly_types::text::visible(&line));
                 }
             }
             Ok(())

@@ -254,8 +254,9 @@ pub fn start(cluster: &LocalCluster, json: bool) -> Result<()> {
 async fn order_stop(cluster: &LocalCluster, reason: &str) -> Result<usize> {
     let mut scheduler = cluster.context()?.scheduler().await?;
     let request = ListJobsRequest { brief: true, ..Default::default() };
-    let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
-    let live: Vec<_> = jobs.into_iter().filter(|job| !is_final(job)).collect();
+    let live = firefly_context::list_jobs(&mut scheduler, request, |job| !is_final(job))
+        .await
+        .map_err(|s| sentence(&s))?;
     for job in &live {
         let request = StopJobRequest { job: job.job_id.to_string(), reason: reason.to_owned() };
         scheduler.stop_job(request).await.map_err(|s| sentence(&s))?;

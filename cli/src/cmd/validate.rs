@@ -242,7 +242,11 @@ async fn update_cordon(context: &Context, report: &NodeReport) -> Result<()> {
     };
     let node = context.scheduler().await?.cordon_node(request).await.map_err(|s| sentence(&s))?.into_inner();
     match (has_failed, node.state == "cordoned") {
-        (false, true) => eprintln!("ff: {} passed but stays cordoned: {}", report.node, node.reason),
+        (false, true) => eprintln!(
+            "ff: {} passed but stays cordoned: {}",
+            report.node,
+            firefly_types::text::visible(&node.reason)
+        ),
         (true, false) => eprintln!(
             "ff: {0} failed but was not cordoned, because too many nodes are already cordoned \
              automatically; run `ff node cordon {0}`",

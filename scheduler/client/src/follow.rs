@@ -157,7 +157,10 @@ impl Printer {
             let (on, off) = if self.colour { ("\x1b[2m", "\x1b[0m") } else { ("", "") };
             text.extend_from_slice(on.as_bytes());
             text.extend_from_slice(b"-- ");
-            text.extend_from_slice(&chunk.line);
+            // It may quote a reason or a name from another user.
+            text.extend_from_slice(
+                firefly_types::text::visible(&String::from_utf8_lossy(&chunk.line)).as_bytes(),
+            );
             text.extend_from_slice(off.as_bytes());
         } else {
             if let Some(layout) = self.tasks {

@@ -8,6 +8,7 @@ use firefly_context::{Context, STATE_VARIABLE, Usage, sentence};
 use firefly_proto::scheduler::{
     GetJobRequest, Job, JobSpec, JobState, LogsRequest, SubmitReply, SubmitRequest,
 };
+use firefly_types::text::visible;
 use firefly_types::{Backoff, ErrorKind, JobId};
 use scheduler_files::{NEW_SNAPSHOT, Snapshot};
 use scheduler_job::TaskLayout;
@@ -95,7 +96,7 @@ pub async fn follow_to_end(
         println!("{}", to_json(&job));
     } else if job.state() != JobState::Succeeded && (quiet || !job.parts.is_empty()) {
         // For a single job, the log has already shown the reason.
-        eprintln!("ff: {id} {}: {}", state_word(&job), job.reason);
+        eprintln!("ff: {id} {}: {}", state_word(&job), visible(&job.reason));
     }
     Ok(job)
 }
@@ -122,7 +123,7 @@ async fn explain_wait(context: &Context, id: JobId, pty: bool) {
         let end = if pty { "\r" } else { "" };
         eprintln!("ff: {id} is waiting:{end}");
         for line in why.lines {
-            eprintln!("ff:   {line}{end}");
+            eprintln!("ff:   {}{end}", visible(&line));
         }
     }
     std::future::pending().await

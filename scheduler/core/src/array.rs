@@ -113,6 +113,18 @@ impl Core {
         self.jobs.array(first)
     }
 
+    /// Whether a job of the array satisfies `test`. Arrays run from the front and are cancelled from the back, so
+    /// this searches from both ends.
+    pub(crate) fn any_member(&self, first: JobId, test: impl Fn(&Job) -> bool) -> bool {
+        let mut members = self.members(first);
+        let mut from_back = false;
+        let next = || {
+            from_back = !from_back;
+            if from_back { members.next_back() } else { members.next() }
+        };
+        std::iter::from_fn(next).any(test)
+    }
+
     /// The id of a job as shown to users.
     pub fn label(&self, id: JobId) -> String {
         self.jobs.get(&id).map_or_else(|| id.to_string(), Job::label)

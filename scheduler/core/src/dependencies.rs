@@ -6,7 +6,7 @@
 use crate::event::{Now, Refusal};
 use crate::job::{Job, JobState};
 use crate::machine::{Core, Out, reached};
-use crate::spec::{After, Dependency};
+use crate::spec::{After, Dependency, JobSpec};
 use firefly_types::JobId;
 use std::collections::BTreeMap;
 
@@ -31,6 +31,26 @@ impl CorrespondingJobs {
 fn start_time(job: &Job) -> Option<u64> {
     let first_run = job.attempts.iter().map(|attempt| attempt.running_unix_ms).find(|time| *time > 0);
     first_run.or(job.state.is_final().then_some(job.ended_unix_ms))
+}
+
+/// Facts about the targets of dependencies, while those do not change. Finding one visits a whole array, and every job
+/// of a dependent array needs the same.
+#[derive(Default)]
+pub(crate) struct TargetCache {
+    outcomes: Vec<(Dependency, Option<bool>)>,
+    have_ended: Vec<(Dependency, bool)>,
+    last_starts: Vec<(Dependency, u64)>,
+    first_failures: Vec<(Dependency, Option<JobId>)>,
+}
+
+fn cached<T: Copy>(cache: &mut Vec<(Dependency, T)>, dependency: &Dependency, find: impl FnOnce() -> T) -> T {
+    if let Some((_, known)) = cache.iter().find(|(key, _)| key == dependency) {
+        return *known;
+    }
+    let found = find();
+    // A single job costs nothing to visit, and there can be thousands.
+    cache.extend((!dependency.only).then_some((*dependency, found)));
+    found
 }
 
 impl Core {
@@ -87,9 +107,16 @@ impl Core {
         while let Some(other) = changed.pop() {
             let array = self.jobs.get(&other).and_then(|j| j.array).map(|(first, _)| first);
             for named in array.into_iter().filter(|first| *first != other).chain([other]) {
+                if !self.dependents.exist(named)
+                    || (named != other && self.is_redundant_failure(named, other, out))
+                {
+                    continue;
+                }
+                let cache = &mut TargetCache::default();
                 for id in self.dependents.of(named) {
-                    if self.may_be_decided(id, named, other)
-                        && self.review_dependencies(id, Some(other), now, out)
+                    reached!(self, "reviewed dependents");
+                    if self.may_be_decided(id, named, other, cache)
+                        && self.review_dependencies(id, Some(other), cache, now, out)
                     {
                         changed.push(id);
                     }
@@ -100,13 +127,25 @@ impl Core {
 
     /// Whether the change of `other` can decide a dependency of job `id` on `named`. This check keeps the work for an
     /// array linear in its size.
-    fn may_be_decided(&self, id: JobId, named: JobId, other: JobId) -> bool {
+    /// Whether the failure of `member` decides no dependency on its array: this step has reviewed another failure, and
+    /// a job of the array has yet to start.
+    fn is_redundant_failure(&self, array: JobId, member: JobId, out: &mut Out) -> bool {
+        let has_failed =
+            self.jobs.get(&member).is_some_and(|j| matches!(j.state, JobState::Failed | JobState::Stopped));
+        has_failed
+            && !out.failed_arrays.insert(array)
+            && self.any_member(array, |job| start_time(job).is_none())
+    }
+
+    fn may_be_decided(&self, id: JobId, named: JobId, other: JobId, cache: &mut TargetCache) -> bool {
         let (Some(job), Some(changed)) = (self.jobs.get(&id), self.jobs.get(&other)) else { return false };
         job.waits_for.iter().filter(|d| d.job == named && (!d.only || d.job == other)).any(|d| match changed
             .state
         {
-            _ if d.start_delay_ms.is_some() => self.outcome(d).is_some(),
-            JobState::Succeeded => self.targets(d).rev().all(|j| j.state.is_final()),
+            _ if d.start_delay_ms.is_some() => cached(&mut cache.outcomes, d, || self.outcome(d)).is_some(),
+            JobState::Succeeded => {
+                cached(&mut cache.have_ended, d, || self.targets(d).rev().all(|j| j.state.is_final()))
+            }
             state => state.is_final(),
         })
     }
@@ -117,6 +156,7 @@ impl Core {
         &mut self,
         id: JobId,
         cause: Option<JobId>,
+        cache: &mut TargetCache,
         now: Now,
         out: &mut Out,
     ) -> bool {
@@ -125,7 +165,8 @@ impl Core {
         let is_affected = |d: &Dependency| cause.is_none_or(|cause| d.job == cause || Some(d.job) == array);
         let (mut satisfied, mut failed, mut open) = (Vec::new(), Vec::new(), Vec::new());
         for dependency in &job.waits_for {
-            match is_affected(dependency).then(|| self.outcome(dependency)).flatten() {
+            let outcome = || cached(&mut cache.outcomes, dependency, || self.outcome(dependency));
+            match is_affected(dependency).then(outcome).flatten() {
                 Some(true) => satisfied.push(*dependency),
                 Some(false) => failed.push(*dependency),
                 None => open.push(*dependency),
@@ -134,7 +175,7 @@ impl Core {
         let any = job.spec.any_dependency;
         if let Some(dependency) = failed.first().filter(|_| !any || (satisfied.is_empty() && open.is_empty()))
         {
-            self.fail_dependent(id, dependency, now, out);
+            self.fail_dependent(id, dependency, cache, now, out);
             return true;
         }
         if satisfied.is_empty() && failed.is_empty() {
@@ -146,15 +187,18 @@ impl Core {
         }
         let delayed = |d: &Dependency| match d.start_delay_ms {
             Some(delay @ 1..) => {
-                self.targets(d).filter_map(start_time).max().unwrap_or(0).saturating_add(delay)
+                let last_start = || self.targets(d).filter_map(start_time).max().unwrap_or(0);
+                cached(&mut cache.last_starts, d, last_start).saturating_add(delay)
             }
             _ => 0,
         };
         let times = satisfied.iter().map(delayed);
         let begin = if any { times.min() } else { times.max() }.unwrap_or(0);
         self.set_dependencies(id, open);
+        if let Some(job) = self.jobs.get(&id).filter(|job| job.spec.begin_unix_ms < begin) {
+            self.jobs.set_spec(id, JobSpec { begin_unix_ms: begin, ..JobSpec::clone(&job.spec) });
+        }
         if let Some(job) = self.jobs.get_mut(&id) {
-            job.spec.begin_unix_ms = job.spec.begin_unix_ms.max(begin);
             job.not_before = job.not_before.max(now.mono.after(job.spec.too_early_by(now.unix_ms)));
             job.version += 1;
         }
@@ -172,15 +216,23 @@ impl Core {
         self.dependents.add(id, &job.waits_for);
     }
 
-    fn fail_dependent(&mut self, id: JobId, dependency: &Dependency, now: Now, out: &mut Out) {
+    fn fail_dependent(
+        &mut self,
+        id: JobId,
+        dependency: &Dependency,
+        cache: &mut TargetCache,
+        now: Now,
+        out: &mut Out,
+    ) {
         reached!(self, "failed dependencies");
         let (state, reason) = if dependency.failure {
             let other = self.label_of(dependency);
             (JobState::Stopped, format!("it depended on a failure of {other}, which did not fail"))
         } else {
-            let failed =
-                self.targets(dependency).find(|j| matches!(j.state, JobState::Failed | JobState::Stopped));
-            let other = failed.map_or_else(|| self.label_of(dependency), Job::label);
+            let has_failed = |j: &&Job| matches!(j.state, JobState::Failed | JobState::Stopped);
+            let find = || self.targets(dependency).find(has_failed).map(|job| job.id);
+            let failed = cached(&mut cache.first_failures, dependency, find);
+            let other = failed.map_or_else(|| self.label_of(dependency), |id| self.label(id));
             (JobState::Failed, format!("it depended on {other}, which did not succeed"))
         };
         if let Some(job) = self.jobs.get_mut(&id) {
@@ -194,7 +246,7 @@ impl Core {
 mod tests {
     use super::*;
     use crate::unit_tests::{Bench, exit, spec};
-    use crate::{Event, JobSpec, Policy};
+    use crate::{Event, Policy};
     use std::time::Duration;
 
     fn after(after: Vec<Dependency>) -> JobSpec {
@@ -232,6 +284,21 @@ mod tests {
             b.run(two);
             b.say(two, 0, exit(code));
             assert_eq!(b.state(job), state);
+        }
+    }
+
+    #[test]
+    fn stopping_an_array_reviews_a_dependent_array_a_few_times_only() {
+        for (condition, state) in [(After::End, JobState::Pending), (After::Success, JobState::Failed)] {
+            let mut b = Bench::with(Policy::default(), &[]);
+            let first = b.submit_spec(JobSpec { array: 50, ..after(Vec::new()) });
+            let second =
+                b.submit_spec(JobSpec { array: 50, ..after(vec![Dependency::on(first, condition)]) });
+            b.step(Event::Each(
+                (1..=50).map(|id| Event::Stop { job: JobId(id), reason: String::new() }).collect(),
+            ));
+            assert!(b.core.members(second).all(|job| job.state == state && job.waits_for.is_empty()));
+            assert!(b.core.reached["reviewed dependents"] <= 3 * 50);
         }
     }
 

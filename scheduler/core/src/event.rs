@@ -410,6 +410,9 @@ pub enum Refusal {
     /// No such window.
     #[error("no maintenance window {0}")]
     NoMaintenance(u32),
+    /// A limit on one user's jobs.
+    #[error("{0}")]
+    OverLimit(String),
 }
 
 /// Nodes that have not said of which group they are have none.
@@ -433,6 +436,7 @@ impl Refusal {
             | Refusal::NoSuchNode(_)
             | Refusal::BeyondQuota { .. } => ErrorKind::InvalidArgument,
             Refusal::NotNow(_) => ErrorKind::Unsupported,
+            Refusal::OverLimit(_) => ErrorKind::QuotaExceeded,
             Refusal::NoJob(_) | Refusal::NoNode(_) | Refusal::NoGroup { .. } | Refusal::NoMaintenance(_) => {
                 ErrorKind::NotFound
             }

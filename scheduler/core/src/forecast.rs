@@ -125,7 +125,7 @@ impl Core {
         if spec.hold || !spec.after.is_empty() {
             return None;
         }
-        let new = Job::new(JobId(self.next_job), spec.clone(), now);
+        let new = Job::new(JobId(self.next_job), spec.clone().into(), now);
         let queue = self.queue_order(&spec.group, now);
         let ahead =
             queue.iter().filter_map(|id| self.jobs.get(id)).filter(|job| job.priority >= new.priority);

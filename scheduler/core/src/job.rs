@@ -3,7 +3,8 @@
 use crate::accounts::Days;
 use crate::amount::Amount;
 use crate::event::{Now, RankKey};
-use crate::spec::{Dependency, JobSpec, is_default};
+use crate::jobs::SharedSpec;
+use crate::spec::{Dependency, is_default};
 use firefly_types::{AttemptEpoch, JobId, Nanos, NodeId, Rank};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -53,7 +54,8 @@ pub struct Job {
     /// Identity, never reused.
     pub id: JobId,
     /// What was asked.
-    pub spec: JobSpec,
+    #[serde(default = "SharedSpec::omitted", skip_serializing_if = "SharedSpec::is_omitted")]
+    pub spec: SharedSpec,
     /// Idempotency key, may be empty.
     pub key: String,
     /// Where it stands.
@@ -160,7 +162,7 @@ pub struct Job {
 
 impl Job {
     /// A job that has just been submitted, outside an array and without dependencies.
-    pub(crate) fn new(id: JobId, spec: JobSpec, now: Now) -> Self {
+    pub(crate) fn new(id: JobId, spec: SharedSpec, now: Now) -> Self {
         Self {
             id,
             key: String::new(),
@@ -384,7 +386,12 @@ impl Attempt {
     }
 
     /// Changes a rank's state and the tally with it.
-    pub(crate) fn set(&mut self, rank: Rank, state: RankState) {
+    pub(crate) fn set(&mut self, rank: Rank, mut state: RankState) {
+        if let RankState::Exited(exit) = &mut state {
+            // The details of thousands of ranks would not fit into the job's record. `end_reason` has the first.
+            let max_bytes = if self.ranks.len() > RANKS_KEPT { 0 } else { DETAIL_BYTES };
+            exit.detail = exit.detail[..exit.detail.floor_char_boundary(max_bytes)].to_owned();
+        }
         let Some(slot) = self.ranks.get_mut(rank.0 as usize) else { return };
         let count = |tally: &mut Tally, state: &RankState, by: i64| {
             let change = |n: &mut u32, is: bool| {

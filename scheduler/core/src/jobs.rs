@@ -6,8 +6,17 @@
 //! Who asks others to give way looks at all that run in its group, several thousand times a day. What such a look
 //! needs of them is therefore kept side by side as well, see [`Holder`].
 
+mod footprint;
+mod oversized;
+mod shared_spec;
+
+pub(crate) use footprint::Footprint;
+pub(crate) use oversized::shrink;
+pub use shared_spec::SharedSpec;
+
 use crate::baseline::Lateness;
 use crate::job::{Attempt, Job, Stage, millis};
+use crate::spec::JobSpec;
 use firefly_types::{JobId, Nanos};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +25,10 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Jobs {
     all: BTreeMap<JobId, Box<Job>>,
     by_user: BTreeMap<String, BTreeSet<JobId>>,
+    /// The size of each user's jobs.
+    footprints: BTreeMap<String, Footprint>,
+    /// The latest result of [`Jobs::set_spec`], for the other jobs of the same request.
+    latest_spec: Option<SharedSpec>,
     /// By group; as of the last [`Jobs::settle`].
     holders: BTreeMap<String, BTreeMap<JobId, Holder>>,
     /// Jobs that may have changed since.
@@ -92,17 +105,87 @@ impl Holder {
 }
 
 impl Jobs {
-    pub(crate) fn insert(&mut self, job: Box<Job>) {
+    pub(crate) fn insert(&mut self, mut job: Box<Job>) {
+        if let Some(previous) = self.previous(job.id).filter(|previous| previous.spec == job.spec) {
+            job.spec = previous.spec.clone();
+        }
         self.touched.push(job.id);
         match self.by_user.get_mut(&job.spec.user) {
             Some(theirs) => _ = theirs.insert(job.id),
             None => _ = self.by_user.insert(job.spec.user.clone(), [job.id].into()),
         }
-        self.all.insert(job.id, job);
+        let (id, spec) = (job.id, job.spec.clone());
+        self.recount(&spec.user, id, |all| all.insert(id, job));
+    }
+
+    /// Replaces a job's specification. Its user must stay the same.
+    pub(crate) fn set_spec(&mut self, id: JobId, spec: JobSpec) {
+        let equal = [self.get(&id), self.previous(id)].into_iter().flatten().map(|job| &job.spec);
+        let equal = equal.chain(&self.latest_spec).find(|known| ***known == spec).cloned();
+        let spec = equal.unwrap_or_else(|| spec.into());
+        self.touched.push(id);
+        self.recount(&spec.user, id, |all| all.get_mut(&id).map(|job| job.spec = spec.clone()));
+        self.latest_spec = Some(spec);
+    }
+
+    fn previous(&self, id: JobId) -> Option<&Job> {
+        self.get(&JobId(id.0.checked_sub(1)?))
+    }
+
+    /// Applies a change to the job `id`, and updates the footprint of its user.
+    fn recount<T>(
+        &mut self,
+        user: &str,
+        id: JobId,
+        change: impl FnOnce(&mut BTreeMap<JobId, Box<Job>>) -> T,
+    ) -> T {
+        // The size of the next job depends on this one.
+        let size = |jobs: &Self| {
+            let pair = [id, JobId(id.0.saturating_add(1))].into_iter().filter_map(|id| jobs.get(&id));
+            jobs.footprint(pair.filter(|job| job.spec.user == user))
+        };
+        let before = size(self);
+        let result = change(&mut self.all);
+        let total = self.footprint_of(user) + size(self) - before;
+        match self.footprints.get_mut(user) {
+            _ if total.jobs == 0 => _ = self.footprints.remove(user),
+            Some(footprint) => *footprint = total,
+            None => _ = self.footprints.insert(user.to_owned(), total),
+        }
+        result
+    }
+
+    /// The size of some jobs.
+    pub(crate) fn footprint<'a>(&self, jobs: impl Iterator<Item = &'a Job>) -> Footprint {
+        jobs.fold(Footprint::default(), |sum, job| {
+            sum + Footprint::of(job, job.array.and_then(|_| self.previous(job.id)))
+        })
+    }
+
+    /// The size of all jobs of a user.
+    pub(crate) fn footprint_of(&self, user: &str) -> Footprint {
+        self.footprints.get(user).copied().unwrap_or_default()
+    }
+
+    /// The jobs from this id on, of one user or of all.
+    pub(crate) fn starting_at<'a>(
+        &'a self,
+        id: JobId,
+        user: Option<&str>,
+    ) -> Box<dyn Iterator<Item = &'a Job> + 'a> {
+        let Some(user) = user else { return Box::new(self.all.range(id..).map(|(_, job)| job.as_ref())) };
+        Box::new(
+            self.by_user
+                .get(user)
+                .into_iter()
+                .flat_map(move |ids| ids.range(id..))
+                .filter_map(|id| self.get(id)),
+        )
     }
 
     pub(crate) fn remove(&mut self, id: &JobId) -> Option<Box<Job>> {
-        let job = self.all.remove(id)?;
+        let spec = self.get(id)?.spec.clone();
+        let job = self.recount(&spec.user, *id, |all| all.remove(id))?;
         if let Some(group) = self.holders.get_mut(&job.spec.group) {
             group.remove(id);
         }
@@ -191,6 +274,11 @@ impl Jobs {
         self.values().for_each(|job| _ = by_user.entry(job.spec.user.clone()).or_default().insert(job.id));
         if by_user != self.by_user {
             return Err(format!("{:?} are listed as their users' jobs, {by_user:?} are", self.by_user));
+        }
+        let footprints =
+            by_user.keys().map(|user| (user.clone(), self.footprint(self.of_user(user)))).collect();
+        if self.footprints != footprints {
+            return Err(format!("users are charged {:?}, their jobs take {footprints:?}", self.footprints));
         }
         let held = |job: &Job| job.attempt().filter(|a| a.tally.seats > 0).map(|a| Holder::of(job, a));
         let holding = self.values().filter_map(|j| Some((j.id, (j.spec.group.as_str(), held(j)?)))).collect();

@@ -46,6 +46,7 @@
 //! | `preempt`, `suspend` | who gives way, and how |
 //! | `dependencies` | when a job that waits for others may start |
 //! | `update` | requeuing a job, and changing its specification |
+//! | `admission` | how many jobs one user may have, and of what size |
 //! | `retention` | how long finished jobs are remembered |
 //! | `restart`, `faults` | what follows from an end, whom to blame, when to stop trying |
 //! | `why` | what binds, and the smallest change that helps |
@@ -133,6 +134,7 @@
 //! always (or [`Event::Fenced`], if the simulated site can prove that the node is off).
 
 mod accounts;
+mod admission;
 mod amount;
 mod array;
 mod baseline;
@@ -202,6 +204,7 @@ mod unit_tests;
 mod why_tests;
 
 pub use accounts::{Charge, Days};
+pub use admission::SpecStorage;
 pub use amount::{Amount, Usage};
 pub use array::Numbers;
 pub use event::{
@@ -214,6 +217,7 @@ pub use job::{
     Attempt, EndCause, Exit, Job, JobState, Opportunistic, RankSlot, RankState, Seat, Stage, Suspend,
     signal_name,
 };
+pub use jobs::SharedSpec;
 pub use machine::Core;
 pub use node::{Node, NodeInfo, NodeRecord, NodeState, Place};
 pub use order::OrderBy;

@@ -169,6 +169,8 @@ pub(crate) struct Out {
     pub(crate) dirty_jobs: BTreeSet<JobId>,
     pub(crate) dirty_nodes: BTreeSet<NodeId>,
     pub(crate) removed: Vec<JobId>,
+    /// The arrays whose dependents have been reviewed for a failure.
+    pub(crate) failed_arrays: BTreeSet<JobId>,
     pub(crate) records: Vec<Record>,
     pub(crate) notes: Vec<(JobId, AttemptEpoch, String)>,
     pub(crate) orders: Vec<(NodeId, Order)>,
@@ -267,6 +269,11 @@ impl Core {
         self.jobs.of_user(user)
     }
 
+    /// The jobs from this id on, of one user or of all, oldest first.
+    pub fn jobs_from<'a>(&'a self, id: JobId, user: Option<&str>) -> Box<dyn Iterator<Item = &'a Job> + 'a> {
+        self.jobs.starting_at(id, user)
+    }
+
     /// Jobs that wait for the end of this one, or of the array that begins with it.
     pub fn followers(&self, id: JobId) -> Vec<JobId> {
         self.dependents.of(id)
@@ -326,7 +333,7 @@ impl Core {
             Event::Requeue { job, reason, hold } => self.requeue(job, reason, hold, now, out),
             Event::Update { job, update } => self.update(job, *update, now, out),
             Event::SetPriority { job, priority } => self.reorder(job, now, out, |j| j.priority = priority),
-            Event::SetUserRank { job, rank } => self.reorder(job, now, out, |j| j.spec.user_rank = rank),
+            Event::SetUserRank { job, rank } => self.set_user_rank(job, rank, now, out),
             Event::Cordon { node, cordon, reason } => self.cordon(node, cordon, reason, now, out),
             Event::RemoveNode { node } => self.remove_node(node, out),
             Event::Hello { node, info, inventory } => self.hello(node, info, &inventory, now, out),

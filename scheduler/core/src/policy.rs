@@ -18,6 +18,16 @@ fn is_default_max_user_priority(priority: &i32) -> bool {
     *priority == MAX_USER_PRIORITY
 }
 
+const MAX_JOBS_PER_USER: u64 = 200_000;
+const MAX_JOB_BYTES_PER_USER: u64 = 4 << 30;
+const MAX_SESSIONS_PER_USER: u64 = 1_024;
+const MAX_STREAMS_PER_USER: u64 = 4_096;
+
+/// Leaves a default out, because `ff job policy` of release 0.3.0 rejects unknown keys.
+fn equals<const DEFAULT: u64>(value: &u64) -> bool {
+    *value == DEFAULT
+}
+
 /// Times, limits and rules of the scheduler.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -58,6 +68,22 @@ pub struct Policy {
     /// 10,000, the size of the largest array.
     #[serde(rename = "finished_jobs_kept", alias = "max_finished_jobs")]
     pub max_finished_jobs: usize,
+    /// Maximum number of unfinished jobs per user. All jobs of an array count until the last one ends.
+    /// Default: 200,000.
+    #[serde(skip_serializing_if = "equals::<MAX_JOBS_PER_USER>")]
+    pub max_jobs_per_user: u64,
+    /// Maximum size of one user's jobs in the scheduler's memory. Finished jobs are removed to stay within it,
+    /// and then submissions are refused. Default: 4 GiB, enough for 100,000 jobs with a large environment each.
+    #[serde(skip_serializing_if = "equals::<MAX_JOB_BYTES_PER_USER>")]
+    pub max_job_bytes_per_user: u64,
+    /// Maximum number of open connections into jobs per user: `ff job exec`, `ssh`, `forward`, and `srun` from
+    /// outside the job. Default: 1,024.
+    #[serde(skip_serializing_if = "equals::<MAX_SESSIONS_PER_USER>")]
+    pub max_sessions_per_user: u64,
+    /// Maximum number of open streams of each kind per user: job watches, logs, standard input and traces.
+    /// Default: 4,096.
+    #[serde(skip_serializing_if = "equals::<MAX_STREAMS_PER_USER>")]
+    pub max_streams_per_user: u64,
 
     /// Scheduling preset: default, easy, easy-fair-share or fifo. It sets `order`, `backfill`,
     /// `preemption` and `borrow`. Default: none, so these four keys apply.
@@ -254,6 +280,10 @@ impl Default for Policy {
             max_unstable_attempts: 20,
             finished_retention_ms: 30 * 86_400_000,
             max_finished_jobs: 10_000,
+            max_jobs_per_user: MAX_JOBS_PER_USER,
+            max_job_bytes_per_user: MAX_JOB_BYTES_PER_USER,
+            max_sessions_per_user: MAX_SESSIONS_PER_USER,
+            max_streams_per_user: MAX_STREAMS_PER_USER,
             preset: None,
             order: vec![
                 OrderBy::Overdue,

@@ -468,6 +468,11 @@ impl Dependents {
         self.0.get(&job).into_iter().flatten().copied().collect()
     }
 
+    /// Whether any job waits for this one, or for its array.
+    pub(crate) fn exist(&self, job: JobId) -> bool {
+        self.0.contains_key(&job)
+    }
+
     /// The job waits for this one no more.
     pub(crate) fn remove(&mut self, job: JobId, after: JobId) {
         if let Some(waiting) = self.0.get_mut(&after) {

@@ -7,10 +7,11 @@
 //! gone another way: reports of attempts that the other policy never started are then skipped.
 
 use crate::event::{Decision, Event, Now, Order, Record};
+use crate::jobs::SharedSpec;
 use crate::machine::Core;
 use crate::policy::Policy;
 use firefly_types::JobId;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 
 /// The first line of a log.
@@ -22,7 +23,15 @@ pub struct Start {
     /// The site's policy.
     pub policy: Policy,
     /// What was durable: what [`Core::restore`] began with.
+    #[serde(deserialize_with = "records_with_specs")]
     pub records: Vec<Record>,
+}
+
+impl Start {
+    /// Omits each specification that the job before has too. Deserialising restores it.
+    pub fn omit_repeated_specs(&mut self) {
+        omit_repeated(self.records.iter_mut());
+    }
 }
 
 /// The version that this code writes.
@@ -35,7 +44,56 @@ pub struct Entry {
     /// What happened.
     pub event: Event,
     /// What was decided.
+    #[serde(deserialize_with = "decisions_with_specs")]
     pub decisions: Vec<Decision>,
+}
+
+impl Entry {
+    /// As [`Start::omit_repeated_specs`].
+    pub fn omit_repeated_specs(&mut self) {
+        omit_repeated(persisted(&mut self.decisions));
+    }
+}
+
+fn persisted(decisions: &mut [Decision]) -> impl Iterator<Item = &mut Record> {
+    decisions.iter_mut().filter_map(|d| if let Decision::Persist(record) = d { Some(record) } else { None })
+}
+
+fn specs<'a>(records: impl Iterator<Item = &'a mut Record>) -> impl Iterator<Item = &'a mut SharedSpec> {
+    records.filter_map(|record| if let Record::Job(job) = record { Some(&mut job.spec) } else { None })
+}
+
+fn omit_repeated<'a>(records: impl Iterator<Item = &'a mut Record>) {
+    let mut previous = SharedSpec::omitted();
+    for spec in specs(records) {
+        if *spec == previous {
+            *spec = SharedSpec::omitted();
+        } else {
+            previous = spec.clone();
+        }
+    }
+}
+
+fn restore_omitted<'a>(records: impl Iterator<Item = &'a mut Record>) {
+    let mut previous = SharedSpec::omitted();
+    for spec in specs(records) {
+        if spec.is_omitted() {
+            *spec = previous;
+        }
+        previous = spec.clone();
+    }
+}
+
+fn records_with_specs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Record>, D::Error> {
+    let mut records = Vec::deserialize(deserializer)?;
+    restore_omitted(records.iter_mut());
+    Ok(records)
+}
+
+fn decisions_with_specs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Decision>, D::Error> {
+    let mut decisions = Vec::deserialize(deserializer)?;
+    restore_omitted(persisted(&mut decisions));
+    Ok(decisions)
 }
 
 /// A step at which the replay decided otherwise.

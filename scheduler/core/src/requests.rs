@@ -5,6 +5,7 @@ use crate::amount::Amount;
 use crate::event::{AccountRecord, Answer, Now, Record, Refusal};
 use crate::features::Features;
 use crate::job::{EndCause, Job, JobState, Stage};
+use crate::jobs::{SharedSpec, shrink};
 use crate::machine::{Core, Out, planted};
 use crate::order;
 use crate::policy::{Backfill, Policy};
@@ -45,6 +46,8 @@ impl Core {
             spec.array = u32::try_from(array.len()).unwrap_or(u32::MAX);
         }
         let partners = self.corresponding_jobs(&spec.after);
+        let spec = SharedSpec::from(spec);
+        self.finished.recheck(&spec.user);
         for number in array {
             let id = JobId(self.next_job);
             self.next_job += 1;
@@ -64,8 +67,9 @@ impl Core {
             out.dirty_jobs.insert(id);
         }
         // Only now, because an array counts as finished when all of its existing jobs are.
+        let cache = &mut Default::default();
         for id in (first.0..self.next_job).map(JobId) {
-            self.review_dependencies(id, None, now, out);
+            self.review_dependencies(id, None, cache, now, out);
             self.enqueue(id, now, out);
         }
         out.answer = Some(Answer::Job(first));
@@ -309,7 +313,14 @@ impl Core {
         out.answer = Some(Answer::Job(id));
     }
 
-    /// The same without a person. What the job holds moves to its new account.
+    pub(crate) fn set_user_rank(&mut self, id: JobId, user_rank: i32, now: Now, out: &mut Out) {
+        if let Some(job) = self.jobs.get(&id).filter(|job| !job.state.is_final()) {
+            self.jobs.set_spec(id, JobSpec { user_rank, ..JobSpec::clone(&job.spec) });
+        }
+        self.reorder(id, now, out, |_| {});
+    }
+
+    /// Reorders a job without a request. What the job holds moves to its new account.
     pub(crate) fn change_order(&mut self, id: JobId, now: Now, out: &mut Out, change: impl FnOnce(&mut Job)) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let held = job.entitled_held();
@@ -565,7 +576,8 @@ impl Core {
 
     fn take_record(&mut self, record: Record, now: Now) {
         match record {
-            Record::Job(job) => {
+            Record::Job(mut job) => {
+                shrink(&mut job);
                 self.jobs.insert(job);
             }
             Record::Node(node) => {
@@ -672,7 +684,11 @@ impl Core {
         }
         self.ledger.charge(owner, held);
         self.dependents.add(id, &waits_for);
-        self.note_finished(id);
+        // Once for an array, because it visits every job of it.
+        let next = self.jobs.get(&JobId(id.0 + 1));
+        if array.is_none_or(|(first, _)| next.is_none_or(|next| next.array_or_id() != first)) {
+            self.note_finished(id);
+        }
         if self.jobs.get(&id).is_some_and(crate::machine::is_busy) {
             self.active.insert(id);
         }

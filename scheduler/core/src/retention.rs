@@ -1,8 +1,9 @@
-//! Retention of finished jobs, limited by age and by a count per user. One user's jobs never evict
+//! Retention of finished jobs, limited by age, and by count and size per user. One user's jobs never evict
 //! another's. An array is kept until its last job expires.
 
 use crate::event::{Now, Record};
 use crate::job::Job;
+use crate::jobs::Footprint;
 use crate::machine::{Core, Out};
 use firefly_types::JobId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,28 +23,39 @@ pub(crate) struct Finished {
 #[derive(Clone, Debug, Default)]
 struct UserJobs {
     by_end: BTreeSet<(u64, JobId)>,
-    /// The number of jobs, including array members.
-    jobs: usize,
+    size: Footprint,
 }
 
 impl Finished {
-    fn insert(&mut self, user: &str, ended: u64, id: JobId, jobs: usize) {
+    fn insert(&mut self, user: &str, ended: u64, id: JobId, size: Footprint) {
         if self.by_end.insert((ended, id)) {
             let theirs = self.users.entry(user.to_owned()).or_default();
             theirs.by_end.insert((ended, id));
-            theirs.jobs += jobs;
+            theirs.size = theirs.size + size;
             self.to_check.insert(user.to_owned());
         }
     }
 
-    fn remove(&mut self, user: &str, ended: u64, id: JobId, jobs: usize) {
+    fn remove(&mut self, user: &str, ended: u64, id: JobId, size: Footprint) {
         self.by_end.remove(&(ended, id));
         if let Some(theirs) = self.users.get_mut(user) {
             theirs.by_end.remove(&(ended, id));
-            theirs.jobs = theirs.jobs.saturating_sub(jobs);
+            theirs.size = theirs.size - size;
             if theirs.by_end.is_empty() {
                 self.users.remove(user);
             }
+        }
+    }
+
+    /// The size of a user's removable jobs.
+    pub(crate) fn footprint_of(&self, user: &str) -> Footprint {
+        self.users.get(user).map(|theirs| theirs.size).unwrap_or_default()
+    }
+
+    /// Checks the user's limits at the end of this step.
+    pub(crate) fn recheck(&mut self, user: &str) {
+        if self.users.contains_key(user) {
+            self.to_check.insert(user.to_owned());
         }
     }
 
@@ -58,8 +70,8 @@ impl Core {
     pub(crate) fn note_finished(&mut self, id: JobId) {
         let Some(job) = self.jobs.get(&id) else { return };
         let (user, first) = (job.spec.user.clone(), job.array_or_id());
-        if let Some((ended, jobs)) = self.ended(first) {
-            self.finished.insert(&user, ended, first, jobs);
+        if let Some(ended) = self.ended(first) {
+            self.finished.insert(&user, ended, first, self.jobs.footprint(self.members(first)));
         }
     }
 
@@ -67,18 +79,17 @@ impl Core {
     pub(crate) fn note_reopened(&mut self, id: JobId) {
         let Some(job) = self.jobs.get(&id) else { return };
         let (user, first) = (job.spec.user.clone(), job.array_or_id());
-        if let Some((ended, jobs)) = self.ended(first) {
-            self.finished.remove(&user, ended, first, jobs);
+        if let Some(ended) = self.ended(first) {
+            self.finished.remove(&user, ended, first, self.jobs.footprint(self.members(first)));
         }
     }
 
-    /// The end time and the job count of an array or a single job. `None` if any job is unfinished.
-    pub(crate) fn ended(&self, first: JobId) -> Option<(u64, usize)> {
-        if self.members(first).rev().any(|j| !j.state.is_final()) {
+    /// The end time of an array or a single job. `None` if any job is unfinished.
+    pub(crate) fn ended(&self, first: JobId) -> Option<u64> {
+        if self.any_member(first, |j| !j.state.is_final()) {
             return None;
         }
-        let ends = self.members(first).map(|j| j.ended_unix_ms);
-        Some((ends.max()?, self.members(first).count()))
+        self.members(first).map(|j| j.ended_unix_ms).max()
     }
 
     /// Rechecks every user, because the limit may have been lowered.
@@ -108,11 +119,12 @@ impl Core {
 
     /// Removes expired jobs.
     pub(crate) fn sweep(&mut self, now: Now, out: &mut Out) {
-        let max_jobs = self.policy.max_finished_jobs.max(1);
+        let max_jobs = self.policy.max_finished_jobs.max(1) as u64;
+        let max_bytes = self.policy.max_job_bytes_per_user;
         for user in std::mem::take(&mut self.finished.to_check) {
             // The newest entry stays, however large it is.
             while let Some(theirs) = self.finished.users.get(&user)
-                && theirs.jobs > max_jobs
+                && (theirs.size.jobs > max_jobs || self.jobs.footprint_of(&user).bytes > max_bytes)
                 && theirs.by_end.len() > 1
                 && let Some(oldest) = theirs.by_end.iter().find(|(_, id)| !self.is_held(*id)).copied()
             {
@@ -136,6 +148,7 @@ impl Core {
 
     fn remove_finished(&mut self, (ended, first): (u64, JobId), out: &mut Out) {
         let ids: Vec<JobId> = self.members(first).map(|j| j.id).collect();
+        let size = self.jobs.footprint(self.members(first));
         let mut owner = String::new();
         for id in &ids {
             if let Some(job) = self.jobs.remove(id) {
@@ -146,7 +159,7 @@ impl Core {
             }
             out.dirty_jobs.remove(id);
         }
-        self.finished.remove(&owner, ended, first, ids.len());
+        self.finished.remove(&owner, ended, first, size);
         out.removed.extend(ids);
     }
 }
@@ -158,7 +171,7 @@ pub(crate) fn check(core: &Core, job: &Job) -> Result<(), String> {
         // Check each array only once, or the check would be quadratic.
         return Ok(());
     }
-    let listed = core.ended(first).is_some_and(|(ended, _)| core.finished.contains(ended, first));
+    let listed = core.ended(first).is_some_and(|ended| core.finished.contains(ended, first));
     let over = core.ended(first).is_some();
     if listed == over {
         return Ok(());

@@ -126,12 +126,12 @@ impl Core {
             job.not_before = now.mono.after(spec.too_early_by(now.unix_ms));
         }
         let index = job.array.map(|(_, index)| index);
-        job.spec = spec;
         job.version += 1;
+        self.jobs.set_spec(id, spec);
         out.dirty_jobs.insert(id);
         if let Some((after, _)) = &update.dependencies {
             self.set_dependencies(id, self.corresponding_jobs(after).resolve(after, index));
-            if self.review_dependencies(id, None, now, out) {
+            if self.review_dependencies(id, None, &mut Default::default(), now, out) {
                 self.review_dependents(id, now, out);
             }
         }

@@ -77,10 +77,7 @@ pub async fn user_of(context: &Context) -> Result<String> {
 }
 
 async fn list_jobs(context: &Context, request: ListJobsRequest) -> Result<Vec<Job>> {
-    let reply = context.scheduler().await?.list_jobs(ListJobsRequest { brief: true, ..request }).await;
-    Ok(reply
-        .map_err(|status| firefly_context::sentence(&status))
-        .context("cannot list the jobs")?
-        .into_inner()
-        .jobs)
+    let request = ListJobsRequest { brief: true, ..request };
+    let jobs = firefly_context::list_jobs(&mut context.scheduler().await?, request, |_| true).await;
+    jobs.map_err(|status| firefly_context::sentence(&status)).context("cannot list the jobs")
 }

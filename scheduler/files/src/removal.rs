@@ -48,7 +48,7 @@ impl Removal {
     pub async fn check_jobs(&self, context: &Context) -> Result<()> {
         let uses_it =
             |container: &Container| self.removes_image && container.digest == self.digest.to_string();
-        for job in list_jobs(context, ListJobsRequest::default()).await? {
+        for job in list_jobs(context, ListJobsRequest { arrays: true, ..Default::default() }).await? {
             let container = job.spec.as_ref().and_then(|spec| spec.container.as_ref());
             if job.ended_unix_ms == 0 && container.is_some_and(uses_it) {
                 bail!(

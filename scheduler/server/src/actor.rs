@@ -13,10 +13,12 @@ use crate::usage::LiveUsage;
 use firefly_proto::scheduler as wire;
 use firefly_types::JobId;
 use firefly_types::{ClusterSecret, NodeId, clock};
-use scheduler_core::{Answer, Core, Decision, Event, NodeInfo, Now, RankReport, Record, Reported, Stage};
+use scheduler_core::{
+    Answer, Core, Decision, Event, NodeInfo, Now, RankReport, Record, Reported, SpecStorage, Stage,
+};
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -24,6 +26,10 @@ use tokio_util::sync::CancellationToken;
 const BATCH: usize = 32;
 /// Looks that wait at most, before whoever asks has to.
 const LOOKS: usize = 1024;
+/// Queries yield to commands after this time, so that they cannot delay the heartbeats of nodes.
+const MAX_QUERY_TIME: Duration = Duration::from_millis(100);
+/// An event about more jobs takes long enough to delay others.
+const MIN_BULK_JOBS: usize = 100;
 /// Time passes for the core this often.
 const TICK: Duration = Duration::from_millis(250);
 
@@ -43,6 +49,7 @@ pub(crate) struct View<'a> {
     pub(crate) uses: &'a LiveUsage,
     pub(crate) checks: &'a Checks,
     pub(crate) audit: &'a Audit,
+    pub(crate) spec_storage: SpecStorage,
     pub(crate) now: Now,
 }
 
@@ -95,6 +102,8 @@ pub(crate) struct Session {
 pub(crate) struct Handle {
     commands: mpsc::Sender<Command>,
     looks: mpsc::Sender<Look>,
+    /// Held during an event about many jobs. One at a time, so that the heartbeats of nodes pass between them.
+    bulk_turn: Arc<tokio::sync::Mutex<()>>,
     /// Grows with every batch that may have changed something.
     pub(crate) changed: watch::Receiver<u64>,
 }
@@ -106,6 +115,14 @@ impl Handle {
 
     /// `act`: what this is to whoever wants to know who did it.
     pub(crate) async fn event(&self, event: Event, act: Option<AuditEntry>) -> Result<Answer, tonic::Status> {
+        let is_bulk = match &event {
+            Event::Each(events) => events.len() > MIN_BULK_JOBS,
+            Event::Submit { spec, .. } => {
+                spec.array as usize > MIN_BULK_JOBS || !spec.array_numbers.is_empty()
+            }
+            _ => false,
+        };
+        let _turn = if is_bulk { Some(self.bulk_turn.lock().await) } else { None };
         let (reply, answer) = oneshot::channel();
         self.send(Command::Event(event, act, reply)).await?;
         answer.await.map_err(|_| gone())
@@ -199,7 +216,8 @@ pub(crate) fn spawn(state: State, stop: CancellationToken) -> (Handle, tokio::ta
         loop {
             // Between two batches all that is in memory is durable. Those who ask meanwhile have their turn after the next:
             // however many they are, others get something done.
-            for _ in 0..asked.len() {
+            let deadline = Instant::now() + MAX_QUERY_TIME;
+            for _ in (0..asked.len()).take_while(|_| Instant::now() < deadline) {
                 if let Ok(look) = asked.try_recv() {
                     look(actor.view());
                 }
@@ -249,7 +267,7 @@ pub(crate) fn spawn(state: State, stop: CancellationToken) -> (Handle, tokio::ta
             session.close.cancel();
         }
     }));
-    (Handle { commands, looks, changed }, task)
+    (Handle { commands, looks, bulk_turn: Arc::default(), changed }, task)
 }
 
 /// One step can compute for seconds, as for a large array. A worker thread that is busy with it may be the one that polls the
@@ -310,7 +328,9 @@ impl Actor {
     fn take(&mut self, command: Command, more: bool, facts: &mut Vec<Fact>, effects: &mut Vec<Effect>) {
         match command {
             Command::Event(event, act, reply) => {
-                if let Some(answer) = self.step(event, facts, effects) {
+                if let Err(refusal) = self.state.core.admit(&event, self.state.journal.spec_storage()) {
+                    effects.push(Effect::Answer(reply, Answer::Refused(refusal)));
+                } else if let Some(answer) = self.step(event, facts, effects) {
                     if let Some(act) = act {
                         self.note(act, &answer, facts);
                     }
@@ -529,6 +549,7 @@ impl Actor {
             uses: &self.state.uses,
             checks: &self.state.checks,
             audit: &self.state.audit,
+            spec_storage: self.state.journal.spec_storage(),
             now: now(),
         }
     }

@@ -1,13 +1,14 @@
 //! Summaries that present an array as one job.
 
 use crate::actor::View;
-use crate::convert::{exit_code, listed_to, state_to};
+use crate::convert::{Detail, exit_code, listed_to, state_to};
 use crate::select::Selection;
 use crate::waiting::Reasons;
 use firefly_proto::scheduler as wire;
 use firefly_types::JobId;
 use scheduler_core::{Explanation, Job, JobState, Numbers};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// States in display order: running first, finished last.
 const STATES: [JobState; 9] = [
@@ -22,17 +23,22 @@ const STATES: [JobState; 9] = [
     JobState::Succeeded,
 ];
 
-/// The selected jobs as one, including ranks if `full`. `None` if they are no longer kept.
+/// The pause between two checks of a watched array. Each check visits all of its jobs on the actor.
+pub(crate) fn poll_interval(jobs: usize) -> Duration {
+    Duration::from_micros(100 * jobs as u64)
+}
+
+/// The selected jobs as one. `None` if they are no longer kept.
 pub(crate) fn selected_to(
     selected: &Selection,
     view: View<'_>,
-    full: bool,
+    detail: Detail,
     reasons: &mut Reasons,
 ) -> Option<wire::Job> {
     let jobs: Vec<&Job> = selected.jobs().iter().filter_map(|id| view.core.job(*id)).collect();
     match selected {
-        Selection::One(_) => jobs.first().map(|job| listed_to(job, view, full, reasons)),
-        Selection::Of { array, .. } => array_to(*array, &jobs, view, full, reasons),
+        Selection::One(_) => jobs.first().map(|job| listed_to(job, view, detail, reasons)),
+        Selection::Of { array, .. } => array_to(*array, &jobs, view, detail, reasons),
     }
 }
 
@@ -41,7 +47,7 @@ pub(crate) fn array_to(
     array: JobId,
     jobs: &[&Job],
     view: View<'_>,
-    full: bool,
+    detail: Detail,
     reasons: &mut Reasons,
 ) -> Option<wire::Job> {
     let first = *jobs.first()?;
@@ -67,7 +73,7 @@ pub(crate) fn array_to(
         array_index: None,
         parts: parts(jobs),
         exit_code: jobs.iter().find_map(|j| exit_code(j)),
-        ..listed_to(first, view, full, reasons)
+        ..listed_to(first, view, detail, reasons)
     })
 }
 
@@ -79,7 +85,10 @@ fn state_of(jobs: &[&Job]) -> JobState {
 fn reason_of(jobs: &[&Job]) -> String {
     let failed: Vec<&Job> = jobs.iter().copied().filter(|j| j.state == JobState::Failed).collect();
     match failed[..] {
-        [] => jobs.iter().find(|j| j.state == state_of(jobs)).map(|j| j.reason.clone()).unwrap_or_default(),
+        [] => {
+            let state = state_of(jobs);
+            jobs.iter().find(|j| j.state == state).map(|j| j.reason.clone()).unwrap_or_default()
+        }
         [one] if jobs.len() == 1 => one.reason.clone(),
         [first, ..] => {
             let (count, all) = (failed.len(), jobs.len());

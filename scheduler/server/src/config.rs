@@ -6,6 +6,8 @@ use scheduler_core::Policy;
 use serde::Deserialize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 /// How to run a scheduler.
 #[derive(Clone, Debug)]
@@ -26,7 +28,7 @@ pub struct SchedulerConfig {
     /// go first. Default 64 MiB: days of ordinary training output, and a thousand chatty jobs
     /// still fit a disk.
     pub log_bytes_per_job: u64,
-    /// Bytes of log that are kept of each user's ended jobs; the log of the one that ended first goes first.
+    /// Bytes of log that are kept of each user's jobs; the log of the one that ended first goes first.
     /// Default 10 GiB.
     pub log_bytes_per_user: u64,
     /// Bytes of the event log, over all its segments; 0: none is kept. Default 1 GiB: a node costs
@@ -36,6 +38,8 @@ pub struct SchedulerConfig {
     pub page: Option<Page>,
     /// Addresses of the fs3 managers whose file system the page shows. Default: none.
     pub files: Option<String>,
+    /// Set once the upgrade to 0.4.0 is finalised. From then on, the specification of an array is stored once.
+    pub shares_specs: Arc<AtomicBool>,
 }
 
 impl SchedulerConfig {
@@ -53,6 +57,7 @@ impl SchedulerConfig {
             event_log_bytes: 1 << 30,
             page: None,
             files: None,
+            shares_specs: Arc::default(),
         }
     }
 }

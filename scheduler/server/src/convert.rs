@@ -20,10 +20,6 @@ use tonic::Status;
 const RANKS_LISTED: usize = 64;
 /// Most ranks that a node can claim to take.
 const MOST_SLOTS: u32 = 4_096;
-/// Most bytes of a checkpoint's path, and of the names of a node's place.
-const MOST_NAME_BYTES: usize = 4_096;
-/// Most checks of one node that are looked at.
-const MOST_CHECKS: usize = 256;
 /// Time between SIGTERM and SIGKILL for a rank that was asked to save and did not: enough for a last
 /// line of its log. Others wait for its node.
 const FORCED_GRACE: Duration = Duration::from_secs(2);
@@ -57,10 +53,8 @@ pub(crate) fn status(kind: ErrorKind, message: impl Into<String>) -> Status {
 macro_rules! wishes {
     ($($to:ident)::+, $spec:ident, { $($rest:tt)* }) => {
         $($to)::+ {
-            name: $spec.name,
-            command: $spec.command,
-            env: $spec.env.into_iter().collect(),
-            working_directory: $spec.working_directory,
+            name: $spec.name.clone(),
+            working_directory: $spec.working_directory.clone(),
             nodes: $spec.nodes,
             most_nodes: $spec.most_nodes,
             ranks_per_node: $spec.ranks_per_node,
@@ -68,11 +62,11 @@ macro_rules! wishes {
             max_restarts: $spec.max_restarts,
             uid: $spec.uid,
             gid: $spec.gid,
-            user: $spec.user,
+            user: $spec.user.clone(),
             grace_ms: $spec.grace_ms,
-            group: $spec.group,
+            group: $spec.group.clone(),
             gpus_per_node: $spec.gpus_per_node,
-            gpu_type: $spec.gpu_type,
+            gpu_type: $spec.gpu_type.clone(),
             cores_per_node: $spec.cores_per_node,
             memory_per_node_bytes: $spec.memory_per_node_bytes,
             tmp_per_node_bytes: $spec.tmp_per_node_bytes,
@@ -85,14 +79,14 @@ macro_rules! wishes {
             user_rank: $spec.user_rank,
             array: $spec.array,
             array_parallel: $spec.array_parallel,
-            array_numbers: $spec.array_numbers,
+            array_numbers: $spec.array_numbers.clone(),
             hold: $spec.hold,
-            output: $spec.output,
-            error: $spec.error,
+            output: $spec.output.clone(),
+            error: $spec.error.clone(),
             umask: $spec.umask,
             input: $spec.input,
-            only_nodes: $spec.only_nodes,
-            without_nodes: $spec.without_nodes,
+            only_nodes: $spec.only_nodes.clone(),
+            without_nodes: $spec.without_nodes.clone(),
             slurm: $spec.slurm,
             batch: $spec.batch,
             begin_unix_ms: $spec.begin_unix_ms,
@@ -104,12 +98,12 @@ macro_rules! wishes {
             tasks: $spec.tasks,
             no_requeue: $spec.no_requeue,
             any_dependency: $spec.any_dependency,
-            labels: $spec.labels.into_iter().collect(),
-            notify: $spec.notify,
-            mail_address: $spec.mail_address,
-            ports: $spec.ports,
+            labels: $spec.labels.clone().into_iter().collect(),
+            notify: $spec.notify.clone(),
+            mail_address: $spec.mail_address.clone(),
+            ports: $spec.ports.clone(),
             idle_timeout_ms: $spec.idle_timeout_ms,
-            snapshot: $spec.snapshot,
+            snapshot: $spec.snapshot.clone(),
             $($rest)*
         }
     };
@@ -136,7 +130,8 @@ pub(crate) fn spec_from(spec: wire::JobSpec) -> JobSpec {
     let after = spec.after.into_iter().map(dependency_from).collect();
     let terminal = spec.terminal.map(|t| (t.rows, t.columns));
     let container = spec.container.map(|from| Box::new(container!(scheduler_core::Container, from)));
-    wishes!(JobSpec, spec, { after, terminal, container, hint_ms: spec.expected_ms, encrypted_env: BTreeMap::new() })
+    let (command, env) = (spec.command, spec.env.into_iter().collect());
+    wishes!(JobSpec, spec, { command, env, after, terminal, container, hint_ms: spec.expected_ms, encrypted_env: BTreeMap::new() })
 }
 
 /// What it names by `job` is found by whoever knows the jobs.
@@ -150,8 +145,28 @@ pub(crate) fn dependency_from(after: wire::Dependency) -> Dependency {
     }
 }
 
-fn spec_to(spec: &JobSpec, core: &Core) -> wire::JobSpec {
-    let spec = spec.clone();
+/// How much of a job a reply contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Detail {
+    /// Of the specification, only the user.
+    Owner,
+    /// The specification without the environment and the text of a batch script.
+    Brief,
+    /// The whole specification.
+    Spec,
+    /// Also every rank, however many.
+    Ranks,
+}
+
+fn spec_to(spec: &JobSpec, core: &Core, detail: Detail) -> wire::JobSpec {
+    let (command, env) = match detail {
+        Detail::Owner => return wire::JobSpec { user: spec.user.clone(), ..Default::default() },
+        Detail::Brief => (
+            spec.command.iter().take(if spec.batch { 1 } else { usize::MAX }).cloned().collect(),
+            Default::default(),
+        ),
+        Detail::Spec | Detail::Ranks => (spec.command.clone(), spec.env.clone().into_iter().collect()),
+    };
     let dependency = |d: &Dependency| wire::Dependency {
         job_id: d.job.0,
         any_end: d.after == After::End,
@@ -164,8 +179,8 @@ fn spec_to(spec: &JobSpec, core: &Core) -> wire::JobSpec {
     let after = spec.after.iter().map(dependency).collect();
     let terminal = spec.terminal.map(|(rows, columns)| wire::Terminal { rows, columns });
     let secret_env = spec.encrypted_env.keys().cloned().collect();
-    let container = spec.container.map(|from| container!(wire::Container, from));
-    wishes!(wire::JobSpec, spec, { after, terminal, container, secret_env, expected_ms: spec.hint_ms })
+    let container = spec.container.clone().map(|from| container!(wire::Container, from));
+    wishes!(wire::JobSpec, spec, { command, env, after, terminal, container, secret_env, expected_ms: spec.hint_ms })
 }
 
 pub(crate) fn state_to(state: JobState) -> wire::JobState {
@@ -263,13 +278,13 @@ fn stop_cause(job: &Job, attempt: &Attempt) -> &'static str {
     }
 }
 
-/// `full`: with every rank, however many.
-pub(crate) fn listed_to(job: &Job, view: View<'_>, full: bool, reasons: &mut Reasons) -> wire::Job {
+pub(crate) fn listed_to(job: &Job, view: View<'_>, detail: Detail, reasons: &mut Reasons) -> wire::Job {
+    let full = detail == Detail::Ranks;
     let saved = view.checkpoints.get(&job.id);
     let (waits_for, binding) = reasons.with_binding(job, view);
     wire::Job {
         job_id: job.id.0,
-        spec: Some(spec_to(&job.spec, view.core)),
+        spec: Some(spec_to(&job.spec, view.core, detail)),
         state: state_to(job.state).into(),
         epoch: job.epoch().0,
         restarts: job.epoch().0.saturating_sub(1),
@@ -361,7 +376,8 @@ pub(crate) fn accounts_to(
     let mut sums: BTreeMap<(u32, &str, &str, u64), Usage> = BTreeMap::new();
     let days = request.from_day..=request.until_day;
     let charges = view.core.charges(view.now).filter(|c| days.contains(&c.day));
-    let charges = charges.filter(|c| only.is_none_or(|only| c.job.is_some_and(|job| only.contains(&job))));
+    let charges =
+        charges.filter(|c| only.is_none_or(|only| c.job.is_some_and(|job| only.binary_search(&job).is_ok())));
     for c in charges.filter(|c| request.user.is_empty() || c.user == request.user) {
         let key = (
             if request.by_day { c.day } else { 0 },
@@ -463,7 +479,7 @@ pub(crate) fn checks_from(checks: wire::Checks) -> Vec<wire::Check> {
         evidence: name(&check.evidence),
         ..check
     };
-    checks.checks.into_iter().take(MOST_CHECKS).map(check).collect()
+    checks.checks.into_iter().map(check).collect()
 }
 
 fn name(text: &str) -> String {
@@ -474,10 +490,7 @@ fn name(text: &str) -> String {
 pub(crate) fn report_from(report: wire::RankReport) -> Option<(RankReport, Said)> {
     let said = Said {
         step: report.step,
-        saved: report.saved_step.filter(|_| report.saved_path.len() <= MOST_NAME_BYTES).map(|step| {
-            // Of a path that would not fit the next attempt's environment nothing is kept.
-            (step, report.saved_path.replace('\0', ""))
-        }),
+        saved: report.saved_step.map(|step| (step, report.saved_path.replace('\0', ""))),
         phase: match report.suspend.as_str() {
             "received" => SaidPhase::Received,
             "saved" => SaidPhase::Saved,
@@ -525,7 +538,8 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
             let chosen = job.spec.whole() && job.spec.env.contains_key("CUDA_VISIBLE_DEVICES");
             let attempt = job.attempt()?;
             // An agent sees one attempt, and that has a fixed number of nodes.
-            let mut spec = wire::JobSpec { nodes: job.nodes(), most_nodes: 0, ..spec_to(&job.spec, core) };
+            let mut spec =
+                wire::JobSpec { nodes: job.nodes(), most_nodes: 0, ..spec_to(&job.spec, core, Detail::Spec) };
             // The agent refuses to start a rank whose secret variable has no value.
             let decrypt = |name: &String| Some((name.clone(), secrets::decrypt(secret, &job.spec, name)?));
             spec.env.extend(spec.secret_env.iter().filter_map(decrypt));
@@ -719,7 +733,7 @@ mod tests {
             terminal: Some(wire::Terminal { rows: 20, columns: 21 }),
         };
         let core = Core::new(scheduler_core::Policy::default());
-        assert_eq!(spec_to(&spec_from(spec.clone()), &core), spec);
+        assert_eq!(spec_to(&spec_from(spec.clone()), &core, Detail::Spec), spec);
     }
 
     #[test]

@@ -14,6 +14,8 @@
 //! A thread of its own writes: the scheduler never waits for this disk. If the thread falls behind
 //! or cannot write, the segment ends and a new one begins with the state of that time.
 
+use crate::disk_reserve::{self, Priority};
+use firefly_types::Nanos;
 use scheduler_core::{Core, Decision, Entry, Event, LOG_VERSION, Now, Policy, Record, Start};
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
@@ -24,11 +26,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 /// Segments in which the log is kept: the oldest goes when all together reach the limit.
 const SEGMENTS: u64 = 8;
 /// Lines that may wait for the disk.
 const WAITING: usize = 65_536;
+/// Each segment begins with a copy of the whole state, so a full disk must not cause one after every step.
+const MIN_SEGMENT_INTERVAL: Duration = Duration::from_secs(10);
+/// Free space is checked at this interval, also within a line.
+const SPACE_CHECK_BYTES: u64 = 256 << 10;
 
 enum Line {
     Start(Box<Start>),
@@ -41,36 +48,46 @@ pub(crate) struct EventLog {
     /// A new segment is due.
     due: Arc<AtomicBool>,
     writer: Option<JoinHandle<()>>,
+    /// The earliest time for the next segment.
+    next_turn: Nanos,
+    /// Whether a line may omit repeated specifications, which release 0.3.0 cannot read.
+    pub(crate) shares_specs: Arc<AtomicBool>,
 }
 
 impl EventLog {
     /// A log in `dir` of at most about `most_bytes`; 0: none is kept.
     pub(crate) fn open(dir: &Path, most_bytes: u64) -> io::Result<Self> {
         let due = Arc::new(AtomicBool::new(false));
+        let (next_turn, shares_specs) = Default::default();
         if most_bytes == 0 {
-            return Ok(Self { lines: None, due, writer: None });
+            return Ok(Self { lines: None, due, writer: None, next_turn, shares_specs });
         }
         fs::create_dir_all(dir)?;
         let mut writer = Writer::open(dir, most_bytes, due.clone())?;
         let (lines, inbox) = sync_channel(WAITING);
         let writer =
             std::thread::Builder::new().name("event-log".into()).spawn(move || writer.run(&inbox))?;
-        Ok(Self { lines: Some(lines), due, writer: Some(writer) })
+        Ok(Self { lines: Some(lines), due, writer: Some(writer), next_turn, shares_specs })
     }
 
     /// Begins a segment with this state.
     pub(crate) fn begin(&mut self, now: Now, policy: Policy, records: Vec<Record>) {
-        let start = Start { version: LOG_VERSION, now, policy, records };
+        let mut start = Start { version: LOG_VERSION, now, policy, records };
+        if self.shares_specs.load(Ordering::Relaxed) {
+            start.omit_repeated_specs();
+        }
         if let Some(lines) = &self.lines {
             self.due.store(false, Ordering::Relaxed);
-            // Fails only if the writer has gone, and then nothing is kept any more.
-            let _ = lines.send(Line::Start(Box::new(start)));
+            if lines.try_send(Line::Start(Box::new(start))).is_err() {
+                self.due.store(true, Ordering::Relaxed);
+            }
         }
     }
 
     /// Begins a new segment if one is due.
     pub(crate) fn turn(&mut self, core: &Core, now: Now) {
-        if self.lines.is_some() && self.due.load(Ordering::Relaxed) {
+        if self.lines.is_some() && self.due.load(Ordering::Relaxed) && now.mono >= self.next_turn {
+            self.next_turn = now.mono.after(MIN_SEGMENT_INTERVAL);
             self.begin(now, core.policy().clone(), core.records());
         }
     }
@@ -82,7 +99,10 @@ impl EventLog {
 
     /// Keeps one step.
     pub(crate) fn entry(&self, now: Now, event: Event, decisions: &[Decision]) {
-        let entry = Entry { now, event, decisions: decisions.to_vec() };
+        let mut entry = Entry { now, event, decisions: decisions.to_vec() };
+        if self.shares_specs.load(Ordering::Relaxed) {
+            entry.omit_repeated_specs();
+        }
         if let Some(lines) = &self.lines
             && lines.try_send(Line::Entry(Box::new(entry))).is_err()
         {
@@ -114,6 +134,7 @@ struct Writer {
 
 struct Segment {
     name: u64,
+    dir: PathBuf,
     file: BufWriter<File>,
     bytes: u64,
     /// Of these, the state at the beginning.
@@ -196,10 +217,12 @@ impl Writer {
         // Two in one millisecond, or a clock that was set back.
         let newest = self.closed.back().map_or(0, |(name, _)| name + 1);
         let name = start.now.unix_ms.max(newest);
+        disk_reserve::check(&self.dir, Priority::Bulk)?;
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(self.path(name))?;
-        let segment = Segment { name, file: BufWriter::new(file), bytes: 0, start_bytes: 0 };
+        let segment =
+            Segment { name, dir: self.dir.clone(), file: BufWriter::new(file), bytes: 0, start_bytes: 0 };
         let segment = self.open.insert(segment);
-        segment.write(start)?;
+        segment.write_line(start)?;
         segment.start_bytes = segment.bytes;
         self.told = false;
         Ok(())
@@ -208,7 +231,7 @@ impl Writer {
     fn append(&mut self, entry: &Entry) -> io::Result<()> {
         // Without a segment: after a gap, until the next state comes.
         let Some(segment) = &mut self.open else { return Ok(()) };
-        segment.write(entry)?;
+        segment.write_line(entry)?;
         if segment.bytes - segment.start_bytes >= self.most_bytes / SEGMENTS {
             self.due.store(true, Ordering::Relaxed);
         }
@@ -217,19 +240,32 @@ impl Writer {
 }
 
 impl Segment {
-    fn write<T: serde::Serialize>(&mut self, value: &T) -> io::Result<()> {
-        let mut bytes = serde_json::to_vec(value).map_err(io::Error::other)?;
-        bytes.push(b'\n');
-        self.file.write_all(&bytes)?;
+    /// Without a buffer for the line, which can be as large as the whole state.
+    fn write_line<T: serde::Serialize>(&mut self, value: &T) -> io::Result<()> {
+        serde_json::to_writer(&mut *self, value)?;
+        self.write_all(b"\n")
+    }
+}
+
+impl Write for Segment {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.bytes % SPACE_CHECK_BYTES + bytes.len() as u64 >= SPACE_CHECK_BYTES {
+            disk_reserve::check(&self.dir, Priority::Bulk)?;
+        }
+        self.file.write_all(bytes)?;
         self.bytes += bytes.len() as u64;
-        Ok(())
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use firefly_types::{AttemptEpoch, JobId, Nanos, NodeId, Rank};
+    use firefly_types::{AttemptEpoch, JobId, NodeId, Rank};
     use scheduler_core::{Exit, JobSpec, NodeInfo, RankKey, RankReport, Replay, Reported};
 
     fn at(seconds: u64) -> Now {

@@ -1,6 +1,7 @@
 //! Streaming of job logs to a client, including logs that are still growing.
 
 use crate::actor::{Handle, View};
+use crate::arrays::poll_interval;
 use crate::convert;
 use crate::logs::{Cursor, JobLog, JobLogs};
 use firefly_proto::scheduler as wire;
@@ -13,12 +14,10 @@ use tokio::sync::{mpsc, watch};
 use tonic::Status;
 
 /// Bytes read from a log at once.
-const LOG_BYTES: u64 = 256 << 10;
+const LOG_BYTES: u64 = 64 << 10;
 /// How long to wait for the rest of a finished job's log. Its last lines may be in flight, or their
 /// node may be lost.
 const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum lines for `tail`, which are buffered in memory.
-const MAX_TAIL_LINES: usize = 100_000;
 
 fn disk(error: &std::io::Error) -> Status {
     convert::status(ErrorKind::Unavailable, format!("cannot read the job's log: {error}"))
@@ -115,7 +114,7 @@ impl Follow {
                         only.changed.mark_changed();
                     }
                 }
-                _ => tokio::time::sleep(poll).await,
+                parts => tokio::time::sleep(poll.max(poll_interval(parts.len()))).await,
             }
         }
     }
@@ -130,26 +129,35 @@ impl Follow {
         self.flow.send(Ok(chunk)).await.is_ok()
     }
 
-    /// Sends the last lines of the current log.
+    /// Sends the last lines of the current log. It counts lines instead of
+    /// keeping them, so that a reader's memory does not depend on the request.
     async fn tail(&mut self, part: usize) -> Result<(), Status> {
-        let max_lines = (self.request.tail as usize).min(MAX_TAIL_LINES);
-        let mut last: VecDeque<wire::LogChunk> = VecDeque::new();
+        let max_lines = self.request.tail as usize;
+        // The reads that contain the last lines: where each begins, and its number of lines.
+        let (mut reads, mut lines) = (VecDeque::new(), 0);
         loop {
             let (chunks, next) = self.parts[part].read().await?;
-            self.parts[part].cursor = next;
+            let begin = std::mem::replace(&mut self.parts[part].cursor, next);
             if chunks.is_empty() {
                 break;
             }
-            for chunk in chunks.into_iter().filter(|c| self.wanted(c)) {
-                if last.len() == max_lines {
-                    last.pop_front();
-                }
-                last.push_back(chunk);
+            let count = chunks.iter().filter(|c| self.wanted(c)).count();
+            reads.push_back((begin, count));
+            lines += count;
+            while let Some((_, count)) = reads.pop_front_if(|(_, count)| lines - *count >= max_lines) {
+                lines -= count;
             }
         }
-        for chunk in last {
-            if !self.send(part, chunk).await {
-                break;
+        let Some((begin, _)) = reads.front() else { return Ok(()) };
+        self.parts[part].cursor = *begin;
+        let mut skip = lines.saturating_sub(max_lines);
+        for _ in 0..reads.len() {
+            let (chunks, next) = self.parts[part].read().await?;
+            self.parts[part].cursor = next;
+            for chunk in chunks.into_iter().filter(|c| self.wanted(c)).skip(std::mem::take(&mut skip)) {
+                if !self.send(part, chunk).await {
+                    return Ok(());
+                }
             }
         }
         Ok(())

@@ -14,7 +14,8 @@ pub(crate) fn start_time(wait: Duration, view: View<'_>) -> u64 {
 /// Sets the expected start of the pending jobs among `jobs`, with one forecast for each group.
 pub(crate) fn add_expected_starts(jobs: &mut [wire::Job], view: View<'_>) {
     let pending = jobs.iter().filter(|job| job.state() == wire::JobState::Pending);
-    let groups: BTreeSet<&str> = pending.filter_map(|job| Some(job.spec.as_ref()?.group.as_str())).collect();
+    let groups: BTreeSet<&str> =
+        pending.filter_map(|job| Some(view.core.job(JobId(job.job_id))?.spec.group.as_str())).collect();
     let forecast = |group| view.core.expected_waits(&view.core.queue_order(group, view.now), view.now);
     let waits: BTreeMap<JobId, Duration> = groups.into_iter().flat_map(forecast).collect();
     for job in jobs {

@@ -108,8 +108,7 @@ impl AgentGateway for Gateway {
         tracing::info!(node = %session.node, host = hello.host, ranks = hello.running.len(), "agent connected");
         // From where each known rank's log is wanted.
         for rank in &hello.running {
-            let offset = self.log(rank.job_id)?.offset(rank.epoch, rank.rank);
-            self.note_end(rank)?;
+            let offset = self.logs.observe(rank);
             let ack = log_ack(rank.job_id, rank.epoch, rank.rank, offset);
             orders.try_send(Ok(ack)).map_err(|_| convert::status(ErrorKind::TooLarge, "too many ranks"))?;
         }
@@ -181,21 +180,6 @@ impl Gateway {
         }
         Ok(())
     }
-
-    fn log(&self, job: u64) -> Result<Arc<crate::logs::JobLog>, Status> {
-        self.logs.job(JobId(job)).map_err(|e| disk(&e))
-    }
-
-    fn note_end(&self, report: &wire::RankReport) -> Result<(), Status> {
-        if report.state == "exited" {
-            self.log(report.job_id)?.set_end(report.epoch, report.rank, report.log_end);
-        }
-        Ok(())
-    }
-}
-
-fn disk(error: &std::io::Error) -> Status {
-    convert::status(ErrorKind::Unavailable, format!("the scheduler cannot store job logs: {error}"))
 }
 
 fn log_ack(job_id: u64, epoch: u32, rank: u32, offset: u64) -> wire::AgentOrder {
@@ -227,8 +211,7 @@ impl Serve {
             match report.report {
                 Some(Report::Rank(report)) => {
                     if report.state == "exited" {
-                        let log = self.logs.job(JobId(report.job_id)).map_err(|e| disk(&e))?;
-                        log.set_end(report.epoch, report.rank, report.log_end);
+                        self.logs.observe(&report);
                     }
                     if let Some((report, said)) = convert::report_from(report) {
                         self.actor.send(Command::Report(self.session.clone(), report, said)).await?;
@@ -241,13 +224,12 @@ impl Serve {
                     let bytes = message.chunks.iter().map(|chunk| chunk.line.len() as u64).sum();
                     self.counts.output.fetch_add(bytes, Ordering::Relaxed);
                     let job = message.job_id;
-                    let log = self.logs.job(JobId(job)).map_err(|e| disk(&e))?;
                     let offset = {
                         let newest = lock(&self.newest);
                         if *newest != self.session.number {
                             return Err(Status::cancelled("the node has opened a newer connection"));
                         }
-                        log.append(epoch, rank, message).map_err(|e| disk(&e))?
+                        self.logs.append_or_drop(epoch, rank, message)
                     };
                     self.orders
                         .send(Ok(log_ack(job, epoch, rank, offset)))

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! scheduler/v1/job/     <id u64 BE> <part u16 BE>   JSON of the job, cut into parts
+//! scheduler/v1/spec/    <id u64 BE> <part u16 BE>   JSON of the specification of an array's jobs
 //! scheduler/v1/node/    <id u32 BE> <part u16 BE>   JSON of the node
 //! scheduler/v1/account/ <day u32 BE> <user> 0 <group> <part u16 BE>
 //!                                                   JSON of what removed jobs used
@@ -15,16 +16,23 @@
 //!
 //! Jobs with thousands of ranks are larger than one value may be, hence the parts.
 
+mod shared_specs;
+#[cfg(test)]
+mod size_tests;
+
+use self::shared_specs::{SharedRecord, SharedSpecs};
 use crate::auth::{AuditEntry, Token};
 use crate::error::SchedulerError;
-use firefly_store::{Kv, StoreError};
+use firefly_store::{Kv, StoreError, Txn};
 use firefly_types::JobId;
-use scheduler_core::{Record, SKIPPED};
+use scheduler_core::{Job, Record, SKIPPED, SharedSpec, SpecStorage};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 const JOB: &[u8] = b"scheduler/v1/job/";
+const SPEC: &[u8] = b"scheduler/v1/spec/";
 const NODE: &[u8] = b"scheduler/v1/node/";
 const ACCOUNT: &[u8] = b"scheduler/v1/account/";
 const WINDOW: &[u8] = b"scheduler/v1/window/";
@@ -74,44 +82,103 @@ pub(crate) struct Journal {
     kv: Arc<dyn Kv>,
     /// Parts that each key has now, so that a shorter record removes what it no longer covers.
     parts: HashMap<Vec<u8>, usize>,
+    specs: SharedSpecs,
+    /// Whether the upgrade to 0.4.0 is finalised.
+    shares_specs: Arc<AtomicBool>,
+}
+
+/// The transaction that a commit is filling.
+struct Batch {
+    txn: Txn,
+    bytes: usize,
+}
+
+fn encode(value: &impl Serialize) -> Result<Vec<u8>, StoreError> {
+    serde_json::to_vec(value).map_err(|e| StoreError::Failed(format!("cannot encode a record: {e}")))
+}
+
+fn spec_key(id: u64) -> Vec<u8> {
+    [SPEC, &id.to_be_bytes()].concat()
 }
 
 impl Journal {
     /// Opens the journal and reads everything in it.
     pub(crate) fn load(kv: Arc<dyn Kv>) -> Result<(Self, Loaded), SchedulerError> {
-        let mut values: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
-        let mut parts: HashMap<Vec<u8>, usize> = HashMap::new();
-        for prefix in [JOB, NODE, ACCOUNT, WINDOW, SAVED, NUMBER, TOKEN, ACT] {
+        let (parts, specs, shares_specs) = Default::default();
+        let (mut journal, mut loaded) = (Self { kv, parts, specs, shares_specs }, Loaded::default());
+        // Specifications come before the jobs that refer to them.
+        for prefix in [SPEC, ACCOUNT, ACT, JOB, NODE, NUMBER, SAVED, TOKEN, WINDOW] {
             let end = successor(prefix);
             let mut from = prefix.to_vec();
+            // One record at a time, because a journal of 0.3.0 is much larger than the state in it.
+            let (mut record, mut bytes) = (Vec::new(), Vec::new());
             loop {
                 // A new snapshot per page is sound: nobody else writes here.
-                let page = kv.begin().snapshot_range(&from, &end, PAGE)?;
+                let page = journal.kv.begin().snapshot_range(&from, &end, PAGE)?;
                 let Some((last, _)) = page.last() else { break };
                 from.clone_from(last);
                 from.push(0);
                 for (key, value) in page {
-                    let record = key[..key.len().saturating_sub(2)].to_vec();
-                    values.entry(record.clone()).or_default().extend(value);
-                    *parts.entry(record).or_default() += 1;
+                    let key = &key[..key.len().saturating_sub(2)];
+                    if key != record {
+                        journal.decode(&record, &std::mem::take(&mut bytes), &mut loaded)?;
+                        record = key.to_vec();
+                    }
+                    bytes.extend(value);
+                    *journal.parts.entry(record.clone()).or_default() += 1;
                 }
             }
+            journal.decode(&record, &bytes, &mut loaded)?;
         }
-        let mut loaded = Loaded { records: Vec::with_capacity(values.len()), ..Loaded::default() };
-        for (key, value) in values {
-            let damaged = |e| SchedulerError::Damaged(format!("{}: {e}", key.escape_ascii()));
-            if key.starts_with(SAVED) {
-                let saved: Checkpoint = serde_json::from_slice(&value).map_err(damaged)?;
-                loaded.checkpoints.insert(saved.job, saved);
-            } else if key.starts_with(TOKEN) {
-                loaded.tokens.push(serde_json::from_slice(&value).map_err(damaged)?);
-            } else if key.starts_with(ACT) {
-                loaded.acts.push(serde_json::from_slice(&value).map_err(damaged)?);
-            } else {
-                loaded.records.push(serde_json::from_slice(&value).map_err(damaged)?);
+        Ok((journal, loaded))
+    }
+
+    /// Adds a stored record to `loaded`. An empty key stands for none.
+    fn decode(&mut self, key: &[u8], value: &[u8], loaded: &mut Loaded) -> Result<(), SchedulerError> {
+        let damaged = |cause: &dyn ToString| {
+            SchedulerError::Damaged(format!("{}: {}", key.escape_ascii(), cause.to_string()))
+        };
+        let invalid = |error: serde_json::Error| damaged(&error);
+        if let Some(id) = key.strip_prefix(SPEC) {
+            let id = id.try_into().map_err(|error| damaged(&error))?;
+            self.specs.insert(u64::from_be_bytes(id), serde_json::from_slice(value).map_err(invalid)?);
+        } else if key.starts_with(SAVED) {
+            let saved: Checkpoint = serde_json::from_slice(value).map_err(invalid)?;
+            loaded.checkpoints.insert(saved.job, saved);
+        } else if key.starts_with(TOKEN) {
+            loaded.tokens.push(serde_json::from_slice(value).map_err(invalid)?);
+        } else if key.starts_with(ACT) {
+            loaded.acts.push(serde_json::from_slice(value).map_err(invalid)?);
+        } else if value.starts_with(SharedRecord::PREFIX) {
+            let SharedRecord::ArrayJob { spec, mut job } = serde_json::from_slice(value).map_err(invalid)?;
+            job.spec =
+                self.specs.link(job.id, spec).ok_or_else(|| damaged(&"its specification is missing"))?;
+            loaded.records.push(Record::Job(job));
+        } else if !key.is_empty() {
+            let mut record = serde_json::from_slice(value).map_err(invalid)?;
+            match (&mut record, loaded.records.last()) {
+                (Record::Job(job), _) if job.spec.is_omitted() => {
+                    return Err(damaged(&"it has no specification"));
+                }
+                (Record::Job(job), Some(Record::Job(last))) if job.spec == last.spec => {
+                    job.spec = last.spec.clone()
+                }
+                _ => {}
             }
+            loaded.records.push(record);
         }
-        Ok((Self { kv, parts }, loaded))
+        Ok(())
+    }
+
+    /// Stores the specification of an array once, from the time when `flag` is set.
+    pub(crate) fn share_specs_when(&mut self, flag: Arc<AtomicBool>) {
+        // A journal that has one is past the upgrade, even if the manager cannot be reached.
+        flag.fetch_or(!self.specs.is_empty(), Ordering::Relaxed);
+        self.shares_specs = flag;
+    }
+
+    pub(crate) fn spec_storage(&self) -> SpecStorage {
+        if self.shares_specs.load(Ordering::Relaxed) { SpecStorage::Shared } else { SpecStorage::Copied }
     }
 
     /// Makes the facts durable, all or none. Later ones of one key replace earlier ones.
@@ -120,13 +187,13 @@ impl Journal {
     /// If the power fails between two of them, some of these jobs are as they were before; what runs is settled with the
     /// nodes, as after every restart.
     pub(crate) async fn commit(&mut self, facts: Vec<Fact>) -> Result<(), StoreError> {
-        let mut txn = self.kv.begin();
         let mut latest: BTreeMap<Vec<u8>, Option<Fact>> = BTreeMap::new();
         for fact in facts {
             let (prefix, id) = match &fact {
                 Fact::Core(Record::Job(job)) => (JOB, job.id.0.to_be_bytes().to_vec()),
                 Fact::Core(Record::RemoveJob(id)) => {
                     latest.insert([SAVED, &id.0.to_be_bytes()].concat(), None);
+                    self.specs.unlink(*id);
                     (JOB, id.0.to_be_bytes().to_vec())
                 }
                 Fact::Core(Record::Node(node)) => (NODE, node.id.0.to_be_bytes().to_vec()),
@@ -151,41 +218,64 @@ impl Journal {
             );
             latest.insert([prefix, &id].concat(), (!removes).then_some(fact));
         }
-        let mut bytes_in_txn = 0;
+        let mut batch = Batch { txn: self.kv.begin(), bytes: 0 };
         for (key, fact) in latest {
-            let part_key = |part: usize| {
-                [key.as_slice(), &u16::try_from(part).unwrap_or(u16::MAX).to_be_bytes()].concat()
-            };
-            let encoded = match &fact {
-                Some(Fact::Core(record)) => serde_json::to_vec(record),
-                Some(Fact::Saved(saved)) => serde_json::to_vec(saved),
-                Some(Fact::Token(token)) => serde_json::to_vec(&**token),
-                Some(Fact::Act(act)) => serde_json::to_vec(&**act),
+            let bytes = match fact {
+                Some(Fact::Core(Record::Job(job))) => self.encode_job(job, &mut batch).await?,
+                Some(Fact::Core(record)) => encode(&record)?,
+                Some(Fact::Saved(saved)) => encode(&saved)?,
+                Some(Fact::Token(token)) => encode(&*token)?,
+                Some(Fact::Act(act)) => encode(&*act)?,
                 // What is removed has come as `None`.
-                Some(Fact::RemoveToken(_) | Fact::RemoveAct(_)) | None => Ok(Vec::new()),
+                Some(Fact::RemoveToken(_) | Fact::RemoveAct(_)) | None => Vec::new(),
             };
-            let bytes = encoded.map_err(|e| StoreError::Failed(format!("cannot encode a record: {e}")))?;
-            if bytes_in_txn > 0 && bytes_in_txn + bytes.len() > TXN_BYTES {
-                std::mem::replace(&mut txn, self.kv.begin()).commit().await?;
-                bytes_in_txn = 0;
-            }
-            // Keys and lengths take room as well.
-            bytes_in_txn += bytes.len() + 2 * key.len() + 64;
-            let mut count = 0;
-            for part in bytes.chunks(PART_BYTES) {
-                txn.put(&part_key(count), part);
-                count += 1;
-            }
-            for stale in count..self.parts.get(&key).copied().unwrap_or(0) {
-                txn.delete(&part_key(stale));
-            }
-            if count == 0 {
-                self.parts.remove(&key);
-            } else {
-                self.parts.insert(key, count);
-            }
+            self.put(key, &bytes, &mut batch).await?;
         }
-        txn.commit().await.map(|_| ())
+        // Last, so that no stored job lacks its specification after a crash between two transactions.
+        for id in self.specs.take_unused() {
+            self.put(spec_key(id), &[], &mut batch).await?;
+        }
+        batch.txn.commit().await.map(|_| ())
+    }
+
+    /// A job's record. If it refers to a new specification, this writes that first.
+    async fn encode_job(&mut self, mut job: Box<Job>, batch: &mut Batch) -> Result<Vec<u8>, StoreError> {
+        if job.array.is_none() || self.spec_storage() == SpecStorage::Copied {
+            self.specs.unlink(job.id);
+            return encode(&Record::Job(job));
+        }
+        let spec = std::mem::replace(&mut job.spec, SharedSpec::omitted());
+        let (id, is_new) = self.specs.id_of(&spec);
+        if is_new {
+            self.put(spec_key(id), &encode(&spec)?, batch).await?;
+        }
+        self.specs.link(job.id, id);
+        encode(&SharedRecord::ArrayJob { spec: id, job })
+    }
+
+    /// Replaces a record, or removes it if `bytes` is empty. Commits the batch first if that is full.
+    async fn put(&mut self, key: Vec<u8>, bytes: &[u8], batch: &mut Batch) -> Result<(), StoreError> {
+        let part_key =
+            |part: usize| [key.as_slice(), &u16::try_from(part).unwrap_or(u16::MAX).to_be_bytes()].concat();
+        if batch.bytes > 0 && batch.bytes + bytes.len() > TXN_BYTES {
+            std::mem::replace(batch, Batch { txn: self.kv.begin(), bytes: 0 }).txn.commit().await?;
+        }
+        // Keys and lengths take room as well.
+        batch.bytes += bytes.len() + 2 * key.len() + 64;
+        let mut count = 0;
+        for part in bytes.chunks(PART_BYTES) {
+            batch.txn.put(&part_key(count), part);
+            count += 1;
+        }
+        for stale in count..self.parts.get(&key).copied().unwrap_or(0) {
+            batch.txn.delete(&part_key(stale));
+        }
+        if count == 0 {
+            self.parts.remove(&key);
+        } else {
+            self.parts.insert(key, count);
+        }
+        Ok(())
     }
 }
 

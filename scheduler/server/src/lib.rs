@@ -7,7 +7,8 @@
 //!         └─ log lines ─▶ job logs (files)      every event and decision ─▶ event log (files)
 //! ```
 //!
-//! Before both services stands a gate that knows who asks and what they may (`auth`). The web page asks the first of them
+//! Before both services stands a gate that knows who asks and what they may (`auth`), and then the limits on requests
+//! (`limits`). The web page asks the first of them
 //! as everybody does (`page`).
 //!
 //! Invariants:
@@ -25,6 +26,7 @@ mod arrays;
 mod auth;
 mod config;
 mod convert;
+mod disk_reserve;
 mod error;
 mod events;
 mod follow;
@@ -32,6 +34,8 @@ mod forecast;
 mod gateway;
 mod input;
 mod journal;
+mod limits;
+mod listing;
 mod logs;
 mod metrics;
 mod notify;

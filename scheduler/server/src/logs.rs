@@ -5,16 +5,22 @@
 //! ```
 //!
 //! When the segments of a job reach the limit, the oldest goes, and who reads from the beginning is told so. The logs
-//! of a user's ended jobs share a limit of their own: the oldest log is emptied first. Each segment begins with the
-//! positions that were reached before it, so that they survive the older ones.
+//! of a user's jobs share a limit of their own (`user_limit`). Output that cannot be stored is dropped. Each segment
+//! begins with the positions that were reached before it, so that they survive the older ones.
 //!
 //! Lines are written to the page cache, not synced: they survive every death of the daemon, and a
 //! power failure costs the last seconds of them. A torn end is cut off when a log is opened.
 
+#[cfg(test)]
+mod limit_tests;
+mod user_limit;
+
+pub(crate) use self::user_limit::LogOwner;
+use crate::disk_reserve::{self, Priority};
 use firefly_proto::scheduler as wire;
 use firefly_types::{AttemptEpoch, ByteSize, JobId, lock};
 use prost::Message;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -24,8 +30,10 @@ use tokio::sync::watch;
 
 /// Segments of a job's log: removing one of four keeps at least three quarters of the limit.
 const SEGMENTS: u64 = 4;
-/// A log of at most so many bytes is not worth emptying.
-const EMPTY_BYTES: u64 = 4096;
+/// Attempts whose positions are kept. A job that requeues itself has any number of attempts.
+const MAX_TRACKED_ATTEMPTS: u32 = 64;
+/// The position that holds the sum of the discarded ones. No attempt has this number.
+const EARLIER_ATTEMPTS: RankKey = (0, 0);
 /// Largest record that is read back: more than one message from an agent can have.
 const MOST_RECORD_BYTES: usize = 8 << 20;
 
@@ -41,14 +49,6 @@ pub(crate) struct JobLogs {
     jobs: Mutex<HashMap<JobId, Arc<JobLog>>>,
     /// Segments that were there at the start, with their lengths, of jobs whose logs are not open.
     found: Mutex<HashMap<JobId, Vec<(u32, u64)>>>,
-}
-
-/// A job that has ended: its log may go.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Ended {
-    pub(crate) at: u64,
-    pub(crate) job: JobId,
-    pub(crate) user: String,
 }
 
 /// The log of one job.
@@ -69,7 +69,9 @@ struct State {
     /// Position reached in each rank's own log.
     offsets: HashMap<RankKey, u64>,
     /// Where the logs of ranks that have exited end.
-    ends: HashMap<RankKey, u64>,
+    ends: BTreeMap<RankKey, u64>,
+    /// Output is being dropped, and the log says so.
+    is_dropping: bool,
 }
 
 /// A place in a job's log.
@@ -137,20 +139,33 @@ impl JobLogs {
 
     /// A line of the system.
     pub(crate) fn note(&self, job: JobId, epoch: AttemptEpoch, text: &str) {
-        let chunk = wire::LogChunk {
-            epoch: epoch.0,
-            rank: 0,
-            unix_ms: firefly_types::clock::unix_ms(),
-            line: text.as_bytes().to_vec(),
-            is_stderr: false,
-            is_system: true,
-            ..Default::default()
-        };
-        let message = wire::AgentLog { job_id: job.0, chunks: vec![chunk], offset: 0, start: 0 };
-        let written = self.job(job).and_then(|log| log.append_record(&mut lock(&log.state), &message));
-        if let Err(e) = written {
+        // A full disk has been reported with the output that it cost, and an array has thousands of these lines.
+        if let Err(e) = self.job(job).and_then(|log| log.note(epoch.0, text))
+            && e.kind() != io::ErrorKind::StorageFull
+        {
             tracing::warn!(%job, error = %e, "cannot write to the job's log");
         }
+    }
+
+    /// Stores the lines of one rank, and returns the position from which its node continues. Lines that cannot be
+    /// stored are dropped, because the node's connection also carries the heartbeats for all of its jobs.
+    pub(crate) fn append_or_drop(&self, epoch: u32, rank: u32, message: wire::AgentLog) -> u64 {
+        let (job, end) = (JobId(message.job_id), message.offset);
+        let log =
+            self.job(job).inspect_err(|error| tracing::warn!(%job, %error, "cannot open the job's log"));
+        let append =
+            |log: Arc<JobLog>| log.append(epoch, rank, message).inspect_err(|e| log.report_drop(epoch, e));
+        log.and_then(append).unwrap_or(end)
+    }
+
+    /// Records where the log of a rank ends, if it has exited. Returns the position from which its node continues.
+    pub(crate) fn observe(&self, rank: &wire::RankReport) -> u64 {
+        // `append_or_drop` reports a log that cannot be opened.
+        let Ok(log) = self.job(JobId(rank.job_id)) else { return 0 };
+        if rank.state == "exited" {
+            log.set_end(rank.epoch, rank.rank, rank.log_end);
+        }
+        log.offset(rank.epoch, rank.rank)
     }
 
     /// Bytes that are kept of each job.
@@ -161,20 +176,14 @@ impl JobLogs {
         open.iter().map(|(job, log)| (*job, log.bytes())).chain(closed).collect()
     }
 
-    /// Empties logs of ended jobs until those of each user have room in `most_bytes`.
-    pub(crate) fn sweep(&self, mut ended: Vec<Ended>, most_bytes: u64) {
-        ended.sort_unstable();
-        let sizes = self.sizes();
-        for job in to_empty(&ended, &sizes, most_bytes) {
-            match self.job(job).and_then(|log| log.empty()) {
+    /// Shrinks logs until those of each user fit into `most_bytes`.
+    pub(crate) fn sweep(&self, owners: Vec<LogOwner>, most_bytes: u64) {
+        for (job, max_bytes) in user_limit::plan(owners, &self.sizes(), most_bytes) {
+            match self.job(job).and_then(|log| log.shrink(max_bytes)) {
                 Ok(()) => {
-                    tracing::info!(
-                        %job,
-                        "removed the job's log, because its user's finished jobs exceed the log size \
-                         limit"
-                    )
+                    tracing::info!(%job, "truncated the job's log, because its user's logs exceed `log_per_user`")
                 }
-                Err(e) => tracing::warn!(%job, error = %e, "cannot remove the job's log"),
+                Err(e) => tracing::warn!(%job, error = %e, "cannot truncate the job's log"),
             }
         }
     }
@@ -183,8 +192,9 @@ impl JobLogs {
     pub(crate) fn remove(&self, job: JobId) {
         let removed = self.job(job).and_then(|log| {
             lock(&self.jobs).remove(&job);
-            for (sequence, _) in &lock(&log.state).segments {
-                fs::remove_file(log.path(*sequence))?;
+            let mut state = lock(&log.state);
+            while !state.segments.is_empty() {
+                log.remove_oldest(&mut state)?;
             }
             Ok(())
         });
@@ -192,23 +202,6 @@ impl JobLogs {
             tracing::warn!(%job, error = %e, "cannot remove the job's log");
         }
     }
-}
-
-/// Whose logs go so that each user's fit: the oldest first.
-fn to_empty(ended: &[Ended], sizes: &HashMap<JobId, u64>, most_bytes: u64) -> Vec<JobId> {
-    let mut used: HashMap<&str, u64> = HashMap::new();
-    let mut go = Vec::new();
-    for Ended { job, user, .. } in ended.iter().rev() {
-        let size = sizes.get(job).copied().unwrap_or(0);
-        let used = used.entry(user).or_default();
-        *used += size;
-        // What is left of a log that was emptied is not worth another try.
-        if *used > most_bytes && size > EMPTY_BYTES {
-            *used -= size;
-            go.push(*job);
-        }
-    }
-    go
 }
 
 impl JobLog {
@@ -237,6 +230,12 @@ impl JobLog {
         let whole = file.get_ref().metadata()?.len();
         let mut at = 0;
         while let Some((message, used)) = decode_next(&mut file)? {
+            if is_position(&message)
+                && message.chunks.first().is_some_and(|c| (c.epoch, c.rank) == EARLIER_ATTEMPTS)
+            {
+                // It includes positions from earlier segments. The others follow it.
+                state.offsets.clear();
+            }
             note_offset(&mut state.offsets, &message);
             state.mark(sequence, at);
             at += used;
@@ -272,8 +271,28 @@ impl JobLog {
             // What a node says about its lines is limited to its own.
             (chunk.epoch, chunk.rank, chunk.is_system) = (epoch, rank, false);
         }
+        disk_reserve::check(&self.dir, Priority::Bulk)?;
         self.append_record(&mut state, &message)?;
+        state.is_dropping = false;
         Ok(message.offset)
+    }
+
+    /// Appends a line of the scheduler.
+    fn note(&self, epoch: u32, text: &str) -> io::Result<()> {
+        let (unix_ms, line) = (firefly_types::clock::unix_ms(), text.as_bytes().to_vec());
+        let chunk = wire::LogChunk { epoch, unix_ms, line, is_system: true, ..Default::default() };
+        let message = wire::AgentLog { job_id: self.job.0, chunks: vec![chunk], offset: 0, start: 0 };
+        disk_reserve::check(&self.dir, Priority::Notice)?;
+        self.append_record(&mut lock(&self.state), &message)
+    }
+
+    /// Reports once that output is being dropped. The next line that is stored says how much.
+    fn report_drop(&self, epoch: u32, error: &io::Error) {
+        if !std::mem::replace(&mut lock(&self.state).is_dropping, true) {
+            tracing::warn!(job = %self.job, %error, "cannot write the job's log; its output is dropped");
+            // The disk may have no space for this line either.
+            let _ = self.note(epoch, &format!("output is being dropped: {error}; tell an administrator"));
+        }
     }
 
     fn append_record(&self, state: &mut State, message: &wire::AgentLog) -> io::Result<()> {
@@ -291,7 +310,9 @@ impl JobLog {
     fn turn(&self, state: &mut State, keep: u64) -> io::Result<()> {
         let next = state.segments.back().map_or(0, |(s, _)| s + 1);
         state.segments.push_back((next, 0));
-        let offsets: Vec<(RankKey, u64)> = state.offsets.iter().map(|(k, o)| (*k, *o)).collect();
+        state.forget_earlier_attempts();
+        let mut offsets: Vec<(RankKey, u64)> = state.offsets.iter().map(|(k, o)| (*k, *o)).collect();
+        offsets.sort_unstable();
         for ((epoch, rank), offset) in offsets {
             let chunks = vec![wire::LogChunk { epoch, rank, ..wire::LogChunk::default() }];
             // `start` == `offset`: a position, no line.
@@ -299,17 +320,28 @@ impl JobLog {
             self.write(state, &position)?;
         }
         while state.segments.len() as u64 > keep {
-            if let Some((oldest, _)) = state.segments.pop_front() {
-                state.marks.retain(|mark| mark.segment > oldest);
-                fs::remove_file(self.path(oldest))?;
-            }
+            self.remove_oldest(state)?;
         }
         Ok(())
     }
 
-    /// Removes all lines.
-    fn empty(&self) -> io::Result<()> {
+    fn remove_oldest(&self, state: &mut State) -> io::Result<()> {
+        let Some((oldest, _)) = state.segments.pop_front() else { return Ok(()) };
+        state.marks.retain(|mark| mark.segment > oldest);
+        // A segment has no file if its first write failed.
+        fs::remove_file(self.path(oldest))
+            .or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
+    }
+
+    /// Removes the oldest segments until the log has at most `max_bytes`, or else all lines.
+    fn shrink(&self, max_bytes: u64) -> io::Result<()> {
         let mut state = lock(&self.state);
+        while state.bytes() > max_bytes && state.segments.len() > 1 {
+            self.remove_oldest(&mut state)?;
+        }
+        if state.bytes() <= max_bytes {
+            return Ok(());
+        }
         self.turn(&mut state, 1)?;
         // Without positions there is no file yet.
         let (sequence, _) = state.segments.back().copied().unwrap_or_default();
@@ -317,7 +349,7 @@ impl JobLog {
     }
 
     fn bytes(&self) -> u64 {
-        lock(&self.state).segments.iter().map(|(_, length)| length).sum()
+        lock(&self.state).bytes()
     }
 
     fn write(&self, state: &mut State, message: &wire::AgentLog) -> io::Result<()> {
@@ -345,7 +377,10 @@ impl JobLog {
 
     /// A rank has exited and its log ends at `end`.
     pub(crate) fn set_end(&self, epoch: u32, rank: u32, end: u64) {
-        lock(&self.state).ends.insert((epoch, rank), end);
+        let mut state = lock(&self.state);
+        state.ends.insert((epoch, rank), end);
+        state.ends = state.ends.split_off(&(epoch.saturating_sub(MAX_TRACKED_ATTEMPTS), 0));
+        drop(state);
         self.changed.send_modify(|n| *n += 1);
     }
 
@@ -391,12 +426,12 @@ impl JobLog {
             }
             let mut file = File::open(self.path(sequence))?;
             file.seek(SeekFrom::Start(cursor.at))?;
-            let want = (length - cursor.at).min(most + MOST_RECORD_BYTES as u64);
-            let mut bytes = Vec::new();
-            file.take(want).read_to_end(&mut bytes)?;
+            // Record by record: the allocator would keep a buffer for the largest record in each thread.
+            let mut file = BufReader::new(file.take(length - cursor.at));
             let mut at = 0;
-            while at as u64 <= most
-                && let Some((message, used)) = decode(&bytes[at..])
+            // Positions do not count, because a reader takes a result without lines for the end.
+            while (at <= most || chunks.is_empty())
+                && let Some((message, used)) = decode_next(&mut file)?
             {
                 if !is_position(&message) {
                     chunks.extend(message.chunks);
@@ -405,7 +440,7 @@ impl JobLog {
                 }
                 at += used;
             }
-            cursor.at += at as u64;
+            cursor.at += at;
             if at == 0 {
                 // Damaged in the middle: nothing beyond it can be told apart.
                 cursor.at = length;
@@ -500,16 +535,11 @@ impl JobLog {
         let line = format!(
             "the start of this log was truncated: {gone} of output were removed. The \
              scheduler keeps the newest {most} per job and limits the total for each user's \
-             finished jobs; use `ff run --output FILE` to keep everything"
+             jobs; use `ff run --output FILE` to keep everything"
         );
         let (epoch, unix_ms) = next.map_or((0, 0), |c| (c.epoch, c.unix_ms));
         wire::LogChunk { epoch, unix_ms, line: line.into_bytes(), is_system: true, ..Default::default() }
     }
-}
-
-fn decode(bytes: &[u8]) -> Option<(wire::AgentLog, usize)> {
-    let (message, used) = decode_next(&mut &*bytes).ok()??;
-    Some((message, usize::try_from(used).ok()?))
 }
 
 /// The next record of a file, and its length there; `None` where there is no whole one.
@@ -535,6 +565,19 @@ fn is_position(message: &wire::AgentLog) -> bool {
 }
 
 impl State {
+    fn bytes(&self) -> u64 {
+        self.segments.iter().map(|(_, length)| length).sum()
+    }
+
+    /// Replaces the positions of old attempts by their sum, because each segment repeats all positions.
+    fn forget_earlier_attempts(&mut self) {
+        let newest = self.offsets.keys().map(|(epoch, _)| *epoch).max().unwrap_or(0);
+        let earlier =
+            self.offsets.extract_if(|(epoch, _), _| epoch.saturating_add(MAX_TRACKED_ATTEMPTS) < newest);
+        let sum: u64 = earlier.map(|(_, offset)| offset).sum();
+        self.offsets.extend((sum > 0).then_some((EARLIER_ATTEMPTS, sum)));
+    }
+
     /// A record begins here.
     fn mark(&mut self, segment: u32, at: u64) {
         let is_due = |last: &Cursor| last.segment != segment || at >= last.at + MARK_BYTES;
@@ -696,11 +739,11 @@ mod tests {
 
     #[test]
     fn logs_of_ended_jobs_go_by_age_within_their_users_room_and_say_so() {
-        let ended = |at, job, user: &str| Ended { at, job: JobId(job), user: user.into() };
+        let ended = |at, job, user: &str| LogOwner { ended: Some(at), job: JobId(job), user: user.into() };
         let all = [ended(1, 4, "ann"), ended(2, 1, "bob"), ended(3, 2, "bob"), ended(4, 3, "bob")];
         let sizes =
             [(4, 9_000), (1, 6_000), (2, 5_000), (3, 5_000)].map(|(job, size)| (JobId(job), size)).into();
-        assert_eq!(to_empty(&all, &sizes, 10_000), [JobId(1)]);
+        assert_eq!(user_limit::plan(all.into(), &sizes, 10_000), [(JobId(1), 0)]);
 
         let dir = tempfile::tempdir().unwrap();
         let logs = JobLogs::open(dir.path().into(), 1 << 20).unwrap();
@@ -713,7 +756,7 @@ mod tests {
             let log = logs.job(JobId(job)).unwrap();
             let got = all_of(&log);
             assert!(got.len() == 1 && got[0].contains("was truncated"), "{got:?}");
-            assert!(log.bytes() < EMPTY_BYTES);
+            assert!(log.bytes() < user_limit::MIN_SHRINK_BYTES);
         }
         assert_eq!(logs.job(JobId(1)).unwrap().offset(1, 0), 10_000, "its positions stay");
     }

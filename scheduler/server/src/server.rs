@@ -8,7 +8,8 @@ use crate::events::EventLog;
 use crate::gateway::{Agents, Gateway, Newest};
 use crate::input::Inputs;
 use crate::journal::Journal;
-use crate::logs::{Ended, JobLogs};
+use crate::limits::{Limits, Streams};
+use crate::logs::{JobLogs, LogOwner};
 use crate::metrics::{self, Counts};
 use crate::notify::Notifier;
 use crate::page::Site;
@@ -24,7 +25,7 @@ use firefly_proto::scheduler::agent_gateway_server::AgentGatewayServer;
 use firefly_proto::scheduler::scheduler_server::SchedulerServer;
 use firefly_proto::store::Server;
 use firefly_store::{Store, StoreOptions};
-use scheduler_core::Core;
+use scheduler_core::{Core, Job};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,8 +34,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// Logs of ended jobs are looked at this often.
-const SWEEP: Duration = Duration::from_secs(30);
+/// The interval at which each user's logs are checked against their limit.
+const SWEEP: Duration = Duration::from_secs(10);
 
 /// A scheduler that serves.
 #[derive(Debug)]
@@ -77,9 +78,11 @@ pub async fn serve_on(
         Arc::new(JobLogs::open(config.data_dir.join("logs"), config.log_bytes_per_job).map_err(folder)?);
     let backups = firefly_group::backups(&store, &config.secret);
     let opened = tokio::task::spawn_blocking(move || Journal::load(store));
-    let (journal, loaded) = opened.await.map_err(|e| SchedulerError::Damaged(e.to_string()))??;
+    let (mut journal, loaded) = opened.await.map_err(|e| SchedulerError::Damaged(e.to_string()))??;
+    journal.share_specs_when(config.shares_specs.clone());
     let mut events =
         EventLog::open(&config.data_dir.join("events"), config.event_log_bytes).map_err(folder)?;
+    events.shares_specs = config.shares_specs.clone();
     let now = actor::now();
     events.begin(now, config.policy.clone(), loaded.records.clone());
     let core = Core::restore(config.policy.clone(), loaded.records, now);
@@ -128,6 +131,7 @@ pub async fn serve_on(
         page: config.page.clone(),
         stop: stop.clone(),
     });
+    let limits = Limits { actor: handle.clone(), streams: Streams::default() };
     if let Some(page) = &config.page {
         let (service, actor, gate, logs) = (service.clone(), handle.clone(), gate.clone(), logs.clone());
         page.show(Some(Site {
@@ -138,6 +142,7 @@ pub async fn serve_on(
             stop: stop.clone(),
             overview: Default::default(),
             files,
+            streams: limits.streams.clone(),
             volume: Default::default(),
         }));
     }
@@ -177,13 +182,15 @@ pub async fn serve_on(
         .layer(timed)
         // Before all of them, so that none can be forgotten.
         .layer(Guard(gate))
+        .layer(limits)
         .add_service(SchedulerServer::from_arc(service))
         .add_service(AgentGatewayServer::new(gateway))
         .add_service(backups)
         .add_service(directory(servers, &config.secret));
     let task = tokio::spawn(async move {
         let _offer = offer;
-        if let Err(error) = server.serve_with_incoming_shutdown(incoming, stop.cancelled()).await {
+        let serve = |connections, signal| server.serve_with_incoming_shutdown(connections, signal);
+        if let Err(error) = firefly_control::serve_until_stopped(incoming, stop.clone(), serve).await {
             tracing::error!(%error, "the scheduler's gRPC server failed");
         }
         stop.cancel();
@@ -197,20 +204,28 @@ pub async fn serve_on(
     Ok(Running { addr, task })
 }
 
-/// Keeps the logs of each user's ended jobs within their room.
+/// Keeps the logs of each user's jobs within their limit.
 async fn sweep_logs(actor: Handle, logs: Arc<JobLogs>, most_bytes: u64, stop: CancellationToken) {
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(SWEEP) => {}
         }
-        let look = |view: View<'_>| {
-            let ended = view.core.jobs().filter(|j| j.state.is_final());
-            ended.map(|j| Ended { at: j.ended_unix_ms, job: j.id, user: j.spec.user.clone() }).collect()
+        let sizes = logs.sizes();
+        if sizes.values().sum::<u64>() <= most_bytes {
+            continue;
+        }
+        let look = move |view: View<'_>| {
+            let owner = |j: &Job| LogOwner {
+                ended: j.state.is_final().then_some(j.ended_unix_ms),
+                job: j.id,
+                user: j.spec.user.clone(),
+            };
+            sizes.keys().filter_map(|id| view.core.job(*id)).map(owner).collect()
         };
-        let Ok(ended) = actor.query(look).await else { return };
+        let Ok(owners) = actor.query(look).await else { return };
         let logs = logs.clone();
         // A panic in it has been reported.
-        let _ = tokio::task::spawn_blocking(move || logs.sweep(ended, most_bytes)).await;
+        let _ = tokio::task::spawn_blocking(move || logs.sweep(owners, most_bytes)).await;
     }
 }

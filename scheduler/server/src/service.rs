@@ -1,12 +1,13 @@
 //! The people's door.
 
 use crate::actor::{Command, Handle, View};
-use crate::arrays::{self, array_to, selected_to};
+use crate::arrays::{self, selected_to};
 use crate::auth::{AuditEntry, Caller, Gate, Kind, New, Role, TokenRequest, fresh};
-use crate::convert::{self, listed_to, nodes_to, window_to};
+use crate::convert::{self, Detail, listed_to, nodes_to, window_to};
 use crate::follow::Follow;
-use crate::forecast::{add_expected_starts, start_time};
+use crate::forecast::start_time;
 use crate::input::{Feed, Inputs};
+use crate::listing;
 use crate::logs::JobLogs;
 use crate::page::Page;
 use crate::privacy::redact;
@@ -21,8 +22,8 @@ use firefly_control::tunnel::MAX_QUEUED_MESSAGES;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::scheduler_server::Scheduler;
 use firefly_types::{ErrorKind, JobId, NodeId};
-use scheduler_core::{Answer, Core, Event, Job, JobState, JobUpdate, Maintenance};
-use std::collections::{BTreeMap, BTreeSet};
+use scheduler_core::{Answer, Event, Job, JobState, JobUpdate, Maintenance};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -33,8 +34,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-/// A listing without `all` shows what has not ended, or ended less than an hour ago.
-const RECENT_MS: u64 = 3_600_000;
 /// How long a drained node stays so unless a person takes it back: a hundred years, for good.
 const DRAIN_MS: u64 = 100 * 365 * 86_400_000;
 /// Most acts in one answer.
@@ -65,7 +64,7 @@ impl Service {
 
     /// The jobs as one, with everything that is known of them.
     async fn shown(&self, selected: Selection, caller: &Caller) -> Result<Response<wire::Job>, Status> {
-        let look = move |view: View<'_>| selected_to(&selected, view, true, &mut Reasons::default());
+        let look = move |view: View<'_>| selected_to(&selected, view, Detail::Ranks, &mut Reasons::default());
         let job = self.actor.query(look).await?;
         job.map(|job| Response::new(redact(job, caller)))
             .ok_or_else(|| convert::status(ErrorKind::NotFound, "the job is no longer kept"))
@@ -200,7 +199,8 @@ impl Scheduler for Service {
         let caller = Caller::of(&request)?;
         let Submission { spec, warnings, .. } = self.submission(request.into_inner(), &caller).await?;
         let check = move |view: View<'_>| {
-            let checked = view.core.check_submission(&spec, view.now);
+            let admitted = view.core.admit_submission(&spec, view.spec_storage);
+            let checked = admitted.and_then(|()| view.core.check_submission(&spec, view.now));
             checked.map_err(|refusal| convert::status(refusal.kind(), refusal.to_string()))?;
             let mut reply = wire::SubmitReply { warnings, ..Default::default() };
             if let Some(start) = view.core.expected_start_of_new(&spec, view.now) {
@@ -312,48 +312,7 @@ impl Scheduler for Service {
         request: Request<wire::ListJobsRequest>,
     ) -> Result<Response<wire::ListJobsReply>, Status> {
         let caller = Caller::of(&request)?;
-        let wire::ListJobsRequest { all, user, arrays, brief, own, job_ids, expected_starts, array_indices } =
-            request.into_inner();
-        let user = if own && caller.token.is_some() { caller.user.clone() } else { user };
-        let jobs = self
-            .actor
-            .query(move |view| {
-                let mut reasons = Reasons::default();
-                let since = view.now.unix_ms.saturating_sub(RECENT_MS);
-                let indices = BTreeSet::from_iter(array_indices);
-                let has_index =
-                    |j: &&Job| indices.is_empty() || j.array.is_some_and(|(_, n)| indices.contains(&n));
-                let users = listable(view.core, &user, &job_ids, &caller).filter(has_index);
-                let recent = |j: &&Job| all || j.ended_unix_ms == 0 || j.ended_unix_ms > since;
-                let short = |job: wire::Job| {
-                    let mut job = redact(job, &caller);
-                    if let Some(spec) = job.spec.as_mut().filter(|_| brief) {
-                        spec.env = Default::default();
-                        spec.command.truncate(if spec.batch { 1 } else { usize::MAX });
-                    }
-                    job
-                };
-                if !arrays {
-                    let mut jobs: Vec<_> = users
-                        .filter(recent)
-                        .map(|j| short(listed_to(j, view, false, &mut reasons)))
-                        .collect();
-                    if expected_starts {
-                        add_expected_starts(&mut jobs, view);
-                    }
-                    return jobs;
-                }
-                let groups = arrays::grouped(users).into_iter();
-                // Of an array all is shown, or nothing.
-                let groups = groups.filter(|(_, jobs)| jobs.iter().any(&recent));
-                let one = |(array, jobs): (Option<JobId>, Vec<&Job>)| match array {
-                    Some(array) => array_to(array, &jobs, view, false, &mut reasons),
-                    None => jobs.first().map(|j| listed_to(j, view, false, &mut reasons)),
-                };
-                groups.filter_map(one).map(short).collect()
-            })
-            .await?;
-        Ok(Response::new(wire::ListJobsReply { jobs }))
+        listing::list(&self.actor, request.into_inner(), caller).await.map(Response::new)
     }
 
     async fn get_job(&self, request: Request<wire::GetJobRequest>) -> Result<Response<wire::Job>, Status> {
@@ -386,7 +345,7 @@ impl Scheduler for Service {
                         let jobs = || wanted.jobs().iter().filter_map(|id| view.core.job(*id));
                         let version = jobs().fold(0, |sum: u64, j| sum.wrapping_add(j.version));
                         let job = (version != known)
-                            .then(|| selected_to(&wanted, view, true, &mut Reasons::default()))
+                            .then(|| selected_to(&wanted, view, Detail::Ranks, &mut Reasons::default()))
                             .flatten();
                         (jobs().all(|j| j.state.is_final()), job)
                     };
@@ -406,6 +365,9 @@ impl Scheduler for Service {
                             let _ = flow.send(Err(status)).await;
                             return;
                         }
+                    }
+                    if let Selection::Of { jobs, .. } = &selected {
+                        tokio::time::sleep(arrays::poll_interval(jobs.len())).await;
                     }
                     if changed.changed().await.is_err() {
                         return;
@@ -625,7 +587,7 @@ impl Scheduler for Service {
             let mut reasons = Reasons::default();
             let mut of = |states: &[JobState]| -> Vec<wire::Job> {
                 let jobs = view.core.jobs().filter(|j| states.contains(&j.state));
-                jobs.map(|j| listed_to(j, view, false, &mut reasons)).collect()
+                jobs.map(|j| listed_to(j, view, Detail::Brief, &mut reasons)).collect()
             };
             let (ended, saved) = (of(&[JobState::Stopping]), of(&[JobState::Starting, JobState::Suspending]));
             let waits = |j: &&Job| matches!(j.state, JobState::Pending | JobState::Held);
@@ -899,28 +861,4 @@ impl Scheduler for Service {
         self.actor.people(wish, caller.act("open the page", "page", "")).await?;
         Ok(Response::new(wire::OpenPageReply { address, entry: format!("/#{entry}"), fingerprint }))
     }
-}
-
-/// The jobs that a listing considers, oldest first. Of other users' jobs, the user role sees only those in the queue.
-fn listable<'a>(
-    core: &'a Core,
-    user: &'a str,
-    ids: &[u64],
-    caller: &'a Caller,
-) -> impl Iterator<Item = &'a Job> {
-    let is_private = core.policy().private_queue;
-    let candidates: Box<dyn Iterator<Item = &Job>> = match user {
-        _ if !ids.is_empty() => {
-            let jobs =
-                ids.iter().collect::<BTreeSet<_>>().into_iter().flat_map(|id| core.members(JobId(*id)));
-            Box::new(jobs.map(|job| (job.id, job)).collect::<BTreeMap<_, _>>().into_values())
-        }
-        "" if is_private => caller.jobs(core),
-        "" => Box::new(core.jobs()),
-        user => Box::new(core.jobs_of(user)),
-    };
-    candidates.filter(move |job| {
-        (user.is_empty() || job.spec.user == user)
-            && (caller.sees(&job.spec.user) || !(is_private || job.state.is_final()))
-    })
 }

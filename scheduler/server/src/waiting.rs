@@ -1,7 +1,7 @@
 //! What each pending job of a list waits for, in a few words. `ff job why` tells the whole.
 
 use crate::actor::View;
-use scheduler_core::{Binding, Change, Core, Explanation, Job, JobState, counted};
+use scheduler_core::{Binding, Change, Core, Dependency, Explanation, Job, JobState, counted};
 use std::collections::HashMap;
 
 /// Different requests that one list explains. A long queue has many jobs and few kinds of them;
@@ -42,8 +42,11 @@ impl Reasons {
         }
         let reason = |e: Explanation| (short(&e, job, view.core), crate::convert::binding_to(&e.binding));
         let explain = || view.core.explain(job.id, view.now).map(reason).unwrap_or_default();
+        if let Some(dependency) = job.waits_for.first().filter(|_| job.state == JobState::Pending) {
+            // An explanation would count the jobs of each array that it depends on.
+            return (dependency_text(dependency, view.core), "dependency");
+        }
         let own = job.state == JobState::Held
-            || !job.waits_for.is_empty()
             || !job.avoid.is_empty()
             || job.not_before > view.now.mono
             || job.unproven().next().is_some();
@@ -76,15 +79,18 @@ impl Reasons {
     }
 }
 
+fn dependency_text(dependency: &Dependency, core: &Core) -> String {
+    let event = if dependency.start_delay_ms.is_some() { "start" } else { "end" };
+    format!("the {event} of {}", core.label_of(dependency))
+}
+
 /// An explanation in a few words, to be read after "waits for".
 fn short(explanation: &Explanation, job: &Job, core: &Core) -> String {
     match (&explanation.binding, &explanation.change) {
         (Binding::None, _) => "nothing: it starts now".into(),
         (Binding::Held, _) => "release of its hold".into(),
         (Binding::Dependency(_), _) => {
-            let first = job.waits_for.first();
-            let event = if first.is_some_and(|d| d.start_delay_ms.is_some()) { "start" } else { "end" };
-            format!("the {event} of {}", first.map(|d| core.label_of(d)).unwrap_or_default())
+            job.waits_for.first().map(|d| dependency_text(d, core)).unwrap_or_default()
         }
         (Binding::Unproven, _) => "confirmation that its last attempt has ended".into(),
         (Binding::Delay, _) => match explanation.latest {

@@ -20,6 +20,7 @@ mod fsck;
 mod images;
 mod jobs;
 mod keys;
+mod limits;
 mod many_disks;
 mod metrics;
 mod missing_data;

@@ -19,11 +19,8 @@ pub(super) async fn list(
     user: String,
     json: bool,
 ) -> Result<()> {
-    let reply = scheduler
-        .list_jobs(ListJobsRequest { all, user, arrays: !json, brief: true, ..Default::default() })
-        .await
-        .map_err(|s| sentence(&s))?;
-    let jobs = reply.into_inner().jobs;
+    let request = ListJobsRequest { all, user, arrays: !json, brief: true, ..Default::default() };
+    let jobs = firefly_context::list_jobs(scheduler, request, |_| true).await.map_err(|s| sentence(&s))?;
     if json {
         let jobs: Vec<_> = jobs.iter().map(to_json).collect();
         println!("{}", serde_json::to_string_pretty(&jobs)?);

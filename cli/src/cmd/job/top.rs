@@ -195,9 +195,11 @@ async fn selected_jobs(
         return Ok(vec![super::get(scheduler, job).await?]);
     }
     let request = ListJobsRequest { brief: true, ..Default::default() };
-    let listed = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
+    let listed = firefly_context::list_jobs(scheduler, request, |job| job.state() == JobState::Running)
+        .await
+        .map_err(|s| sentence(&s))?;
     let mut jobs = Vec::new();
-    for job in listed.iter().filter(|job| job.state() == JobState::Running).rev().take(MAX_JOBS) {
+    for job in listed.iter().rev().take(MAX_JOBS) {
         // A job listing has no usage data.
         jobs.push(super::get(scheduler, &label(job)).await?);
     }

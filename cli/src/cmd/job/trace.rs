@@ -53,7 +53,12 @@ pub(super) async fn run(
     }
     ranks.sort_by_key(|rank| (rank.epoch, rank.rank));
     for rank in ranks.iter().filter(|rank| !rank.missing.is_empty()) {
-        eprintln!("ff: no trace of rank {} in attempt {}: {}", rank.rank, rank.epoch, rank.missing);
+        eprintln!(
+            "ff: no trace of rank {} in attempt {}: {}",
+            rank.rank,
+            rank.epoch,
+            firefly_types::text::visible(&rank.missing)
+        );
     }
     let text = serde_json::to_vec(&timeline(&job, &notes, &ranks))?;
     let path = args.output.unwrap_or_else(|| PathBuf::from(format!("{id}.trace.json")));

@@ -3,6 +3,7 @@
 use super::all_nodes;
 use super::hosts::{self, Hosts, Names};
 use anyhow::Result;
+use firefly_context::visit_jobs;
 use firefly_context::{Authenticated, caller, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{Job, JobSpec, JobState, ListJobsRequest};
@@ -13,6 +14,7 @@ use scheduler_job::TaskLayout;
 use std::collections::{BTreeSet, HashMap};
 use std::process::ExitCode;
 use std::str::FromStr;
+use std::sync::Arc;
 
 /// Short and long names of Slurm's states. Firefly never reports the last ones, but scripts filter by them.
 const STATES: [(&str, &str); 24] = [
@@ -84,9 +86,9 @@ impl FromStr for Ids {
 /// One job, or the jobs of an array that share a line.
 #[derive(Debug)]
 pub(super) struct JobRow {
-    /// The job, with its specification moved to `spec`.
+    /// The job without its specification, which the jobs of an array share.
     pub(super) job: Job,
-    pub(super) spec: JobSpec,
+    pub(super) spec: Arc<JobSpec>,
     /// The array indices.
     pub(super) numbers: Vec<u32>,
     /// The hosts of the current or final attempt.
@@ -94,14 +96,9 @@ pub(super) struct JobRow {
 }
 
 impl JobRow {
-    pub(super) fn new(mut job: Job, names: &Names) -> Self {
+    pub(super) fn new(job: Job, spec: Arc<JobSpec>, names: &Names) -> Self {
         let hosts = node_ids(&job).into_iter().map(|node| names.of(node)).collect();
-        Self {
-            spec: job.spec.take().unwrap_or_default(),
-            numbers: job.array_index.into_iter().collect(),
-            hosts,
-            job,
-        }
+        Self { spec, numbers: job.array_index.into_iter().collect(), hosts, job }
     }
 
     /// `12`; in an array `12_3` or `12_[4-99%8]`.
@@ -344,13 +341,16 @@ impl Filter {
             own: self.own,
             job_ids,
             expected_starts: self.expected_starts,
+            page_start: None,
         };
-        let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
-        let has_nodes = jobs.iter().any(|job| !job.attempts.is_empty());
+        let mut jobs = Vec::new();
+        let collect = |job, spec: &Arc<JobSpec>| jobs.push((job, spec.clone()));
+        visit_jobs(scheduler, request, collect).await.map_err(|s| sentence(&s))?;
+        let has_nodes = jobs.iter().any(|(job, _)| !job.attempts.is_empty());
         let names = if has_nodes { Names::new(&all_nodes(scheduler).await?) } else { Names::default() };
         Ok(jobs
             .into_iter()
-            .map(|job| JobRow::new(job, &names))
+            .map(|(job, spec)| JobRow::new(job, spec, &names))
             .filter(|job| self.matches(job, &names))
             .collect())
     }
@@ -398,14 +398,8 @@ mod tests {
     #[test]
     fn a_job_must_match_every_filter() {
         let spec = JobSpec { name: "sweep".into(), user: "ann".into(), ..JobSpec::default() };
-        let job = Job {
-            job_id: 14,
-            array_job_id: Some(12),
-            array_index: Some(2),
-            spec: Some(spec),
-            ..Job::default()
-        };
-        let row = JobRow::new(job, &Names::default());
+        let job = Job { job_id: 14, array_job_id: Some(12), array_index: Some(2), ..Job::default() };
+        let row = JobRow::new(job, spec.into(), &Names::default());
         let matches = |ids: &str, state: &str, user: &str| {
             let (ids, states) = (vec![ids.parse().unwrap()], vec![state.parse().unwrap()]);
             let filter = Filter {

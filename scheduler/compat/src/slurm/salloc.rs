@@ -66,7 +66,7 @@ pub(super) async fn salloc(args: Salloc, global: &Global) -> Result<ExitCode> {
         }
     };
     if is_final(&job) {
-        bail!("job {id} ended before it could be used: {}", job.reason);
+        bail!("job {id} ended before it could be used: {}", firefly_types::text::visible(&job.reason));
     }
     let remote = RemoteJob::open(&context, &name).await?;
     // Waits until the job accepts steps.

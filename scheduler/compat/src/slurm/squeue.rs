@@ -281,15 +281,8 @@ mod tests {
         let job = |job_id: u64, array_index: Option<u32>, state: JobState, nodes| {
             let spec = JobSpec { nodes, array_parallel: 2, time_limit_ms: 90_061_000, ..JobSpec::default() };
             let array_job_id = array_index.map(|_| 10);
-            let job = Job {
-                job_id,
-                array_job_id,
-                array_index,
-                state: state.into(),
-                spec: Some(spec),
-                ..Job::default()
-            };
-            JobRow::new(job, &Names::default())
+            let job = Job { job_id, array_job_id, array_index, state: state.into(), ..Job::default() };
+            JobRow::new(job, spec.into(), &Names::default())
         };
         let mut jobs = group_pending(vec![
             job(9, None, JobState::Pending, 12),

@@ -11,7 +11,7 @@ use super::{all_nodes, command, parse};
 use anyhow::Result;
 use clap::Parser;
 use firefly_context::{Context, Global, Usage, sentence};
-use firefly_proto::scheduler::{Dependency, JobSpec, JobState, ListJobsRequest};
+use firefly_proto::scheduler::{Dependency, Job, JobSpec, JobState, ListJobsRequest};
 use firefly_types::JobId;
 use scheduler_client::{Array, exit_code, is_final, plain, submit, wait_until};
 use scheduler_job::variables;
@@ -100,10 +100,10 @@ async fn wait(context: &Context, id: JobId) -> Result<ExitCode> {
     }
     let request =
         ListJobsRequest { all: true, brief: true, job_ids: vec![id.0], ..ListJobsRequest::default() };
-    let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
+    let has_failed = |job: &Job| job.array_job_id == Some(id.0) && job.state() != JobState::Succeeded;
     let members =
-        jobs.iter().filter(|job| job.array_job_id == Some(id.0) && job.state() != JobState::Succeeded);
-    Ok(exit_code(members.max_by_key(|job| job.exit_code).unwrap_or(&job)))
+        firefly_context::list_jobs(&mut scheduler, request, has_failed).await.map_err(|s| sentence(&s))?;
+    Ok(exit_code(members.iter().max_by_key(|job| job.exit_code).unwrap_or(&job)))
 }
 
 pub(super) async fn test_only(tool: &str, context: &Context, spec: JobSpec) -> Result<ExitCode> {
@@ -239,9 +239,10 @@ pub(super) async fn build_spec(
             own: true,
             ..Default::default()
         };
-        let own = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
-        let before =
-            own.iter().filter(|job| !is_final(job) && job.spec.as_ref().is_some_and(|s| s.name == spec.name));
+        let own = firefly_context::list_jobs(&mut scheduler, request, |job| !is_final(job))
+            .await
+            .map_err(|s| sentence(&s))?;
+        let before = own.iter().filter(|job| job.spec.as_ref().is_some_and(|s| s.name == spec.name));
         spec.after.extend(before.map(|job| Dependency {
             job_id: job.job_id,
             any_end: true,

@@ -824,7 +824,7 @@ impl World {
         }
         // Whether or not the answer came, what is durable exists.
         for job in self.core.jobs() {
-            self.specs.entry(job.id).or_insert_with(|| job.spec.clone());
+            self.specs.entry(job.id).or_insert_with(|| JobSpec::clone(&job.spec));
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use super::views::{MAX_LISTED, row};
 use crate::actor::View;
 use crate::arrays::{self, selected_to};
 use crate::auth::Caller;
-use crate::convert::{self, state_word};
+use crate::convert::{self, Detail, state_word};
 use crate::select::Selection;
 use crate::waiting::Reasons;
 use firefly_proto::scheduler as wire;
@@ -24,7 +24,7 @@ const MAX_MEMBERS: usize = 500;
 pub(super) fn details(view: View<'_>, wanted: &str, caller: &Caller) -> Result<Value, Status> {
     let selected = Selection::find(view.core, wanted, caller)?;
     let gone = || convert::status(firefly_types::ErrorKind::NotFound, "the job is no longer kept");
-    let job = selected_to(&selected, view, true, &mut Reasons::default()).ok_or_else(gone)?;
+    let job = selected_to(&selected, view, Detail::Ranks, &mut Reasons::default()).ok_or_else(gone)?;
     let (first, explanation) = arrays::explain(&selected, view).ok_or_else(gone)?;
     let why = convert::why_to(explanation);
     let stalls =

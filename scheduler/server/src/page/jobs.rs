@@ -6,7 +6,7 @@ use super::views::{kind_of, row, run_time};
 use crate::actor::View;
 use crate::arrays::array_to;
 use crate::auth::Caller;
-use crate::convert::{listed_to, state_word};
+use crate::convert::{Detail, listed_to, state_word};
 use crate::waiting::Reasons;
 use firefly_types::JobId;
 use scheduler_core::{Job, JobState};
@@ -54,10 +54,10 @@ pub(super) fn list(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Valu
     let line = |job: &&Job| match job.array {
         Some((first, _)) => {
             let members: Vec<_> = view.core.members(first).collect();
-            Some(row(&array_to(first, &members, view, false, &mut reasons)?, now))
+            Some(row(&array_to(first, &members, view, Detail::Brief, &mut reasons)?, now))
         }
         None => {
-            let mut line = row(&listed_to(job, view, false, &mut reasons), now);
+            let mut line = row(&listed_to(job, view, Detail::Brief, &mut reasons), now);
             line["usage"] = json!(Utilization::of_job(job, view));
             Some(line)
         }

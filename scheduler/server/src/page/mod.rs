@@ -37,6 +37,7 @@ use self::certificate::Current;
 use self::leader::LeaderNotice;
 use crate::actor::Handle;
 use crate::auth::Gate;
+use crate::limits::Streams;
 use crate::logs::JobLogs;
 use crate::service::Service;
 use firefly_control::Link;
@@ -71,6 +72,7 @@ pub(crate) struct Site {
     pub(crate) actor: Handle,
     pub(crate) gate: Gate,
     pub(crate) logs: Arc<JobLogs>,
+    pub(crate) streams: Streams,
     pub(crate) stop: CancellationToken,
     /// The cached overview for users who can see all jobs, and its creation time.
     pub(crate) overview: Mutex<Option<(Instant, Arc<serde_json::Value>)>>,
@@ -136,7 +138,8 @@ impl Page {
         let mut server = tonic::transport::Server::builder().accept_http1(true);
         let server = server.add_routes(routes::all(page.clone()).into());
         tokio::spawn(async move {
-            let served = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await;
+            let serve = |connections, signal| server.serve_with_incoming_shutdown(connections, signal);
+            let served = firefly_control::serve_until_stopped(incoming, stop, serve).await;
             served.unwrap_or_else(|error| tracing::error!(%error, "the web UI's server failed"));
         });
         tracing::info!(address = page.address(), "the web UI is listening");

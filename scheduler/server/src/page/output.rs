@@ -4,6 +4,7 @@
 use super::routes::Query;
 use super::session::{ApiError, WebSession};
 use crate::convert::status;
+use crate::limits::{Permit, StreamKind};
 use crate::logs::{Cursor, JobLog};
 use crate::select::Selection;
 use axum::body::Body;
@@ -20,7 +21,7 @@ use tokio::task::spawn_blocking;
 /// Approximate log bytes per response.
 const CHUNK_BYTES: u64 = 48 << 10;
 /// Approximate log bytes per read of a download.
-const DOWNLOAD_CHUNK_BYTES: u64 = 4 << 20;
+const DOWNLOAD_CHUNK_BYTES: u64 = 256 << 10;
 /// Log bytes scanned per search request.
 const MAX_SEARCH_BYTES: u64 = 8 << 20;
 /// Maximum matching lines per search response.
@@ -81,9 +82,11 @@ struct OpenLog {
     log: Arc<JobLog>,
     is_over: bool,
     has_several_ranks: bool,
+    permit: Permit,
 }
 
 async fn open(session: &WebSession, job: String) -> Result<OpenLog, ApiError> {
+    let permit = session.open_stream(StreamKind::Log).await?;
     let caller = session.caller.clone();
     let find = move |view: crate::actor::View<'_>| {
         let Selection::One(id) = Selection::find(view.core, &job, &caller)? else {
@@ -98,18 +101,20 @@ async fn open(session: &WebSession, job: String) -> Result<OpenLog, ApiError> {
     };
     let (id, is_over, has_several_ranks) = session.site.actor.query(find).await??;
     let log = session.site.logs.job(id).map_err(|error| disk(&error))?;
-    Ok(OpenLog { log, is_over, has_several_ranks })
+    Ok(OpenLog { log, is_over, has_several_ranks, permit })
 }
 
 /// The whole log as text. `rank` filters the lines, and `times` adds timestamps.
 pub(super) async fn download(session: &WebSession, job: String, query: &Query) -> Result<Response, ApiError> {
-    let OpenLog { log, has_several_ranks, .. } = open(session, job).await?;
+    let OpenLog { log, has_several_ranks, permit, .. } = open(session, job).await?;
     let filter = Filter { rank: query.number("rank"), find: String::new() };
     let (times, ranks) = (!query.text("times").is_empty(), has_several_ranks && filter.rank.is_none());
     // The end is fixed now, or the download of a running job's log might never finish.
     let tail = log.clone();
     let end = on_disk(move || tail.read_back(None, 1)).await?.until;
     let pieces = futures::stream::try_unfold(Some(Cursor::default()), move |cursor| {
+        // The download counts until its body is dropped.
+        let _ = &permit;
         let (log, filter) = (log.clone(), filter.clone());
         async move {
             let Some(cursor) = cursor else { return Ok(None) };
@@ -153,7 +158,7 @@ fn write_line(text: &mut Vec<u8>, chunk: &LogChunk, times: bool, ranks: bool) ->
 /// Returns the lines before the cursor `before`, waits for lines after the cursor `after`, or with
 /// neither returns the tail. `rank` and `find` filter the lines.
 pub(super) async fn answer(session: &WebSession, job: String, query: &Query) -> Result<Value, ApiError> {
-    let OpenLog { log, is_over, .. } = open(session, job).await?;
+    let OpenLog { log, is_over, permit: _permit, .. } = open(session, job).await?;
     let filter = Filter { rank: query.number("rank"), find: query.text("find").to_lowercase() };
     if let Some(after) = query.number::<Cursor>("after") {
         return follow(session, log, after, filter, is_over).await;

@@ -6,6 +6,7 @@ use super::views::row;
 use crate::actor::View;
 use crate::arrays::selected_to;
 use crate::auth::{AuditEntry, Caller};
+use crate::convert::Detail;
 use crate::forecast::start_time;
 use crate::privacy::redact;
 use crate::select::Selection;
@@ -54,7 +55,7 @@ pub(super) fn all(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Value
             Some(_) => Selection::Of { array, jobs },
             None => Selection::One(array),
         };
-        selected_to(&selected, view, false, &mut reasons)
+        selected_to(&selected, view, Detail::Brief, &mut reasons)
             .map(|job| row(&redact(job, caller), view.now.unix_ms))
     };
     let (mut groups, mut queued) = (Vec::new(), HashSet::new());

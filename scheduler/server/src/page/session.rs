@@ -7,6 +7,7 @@ use super::files::with_status;
 use super::{Page, Site};
 use crate::auth::{Caller, Kind, Token, TokenRequest, allowed, fresh, sender};
 use crate::convert::status;
+use crate::limits::{Limited, Permit, StreamKind};
 use axum::body::{Body, to_bytes};
 use axum::extract::{FromRequestParts, Request, State};
 use axum::http::request::Parts;
@@ -22,6 +23,8 @@ use tonic::{Code, Status};
 const SESSION_HEADER: &str = "firefly-session";
 /// The maximum size of a request body.
 const MAX_BODY_BYTES: usize = 64 << 10;
+/// The maximum size of a request's path and query.
+const MAX_URL_BYTES: usize = 8 << 10;
 
 /// An API error, which converts to an HTTP response.
 #[derive(Debug)]
@@ -64,12 +67,18 @@ pub(super) struct WebSession {
 }
 
 impl WebSession {
-    /// Builds a request to the gRPC service, if the user's role allows it.
-    pub(super) fn ask<T>(&self, rpc: &str, message: T) -> Result<tonic::Request<T>, ApiError> {
+    /// Builds a request to the gRPC service, if the user's role and the limits allow it.
+    pub(super) fn ask<T: Limited>(&self, rpc: &str, mut message: T) -> Result<tonic::Request<T>, ApiError> {
         self.may(rpc)?;
+        message.limit().map_err(Status::from)?;
         let mut request = tonic::Request::new(message);
         request.extensions_mut().insert(self.caller.clone());
         Ok(request)
+    }
+
+    /// Counts a request towards the user's limit on streams.
+    pub(super) async fn open_stream(&self, kind: StreamKind) -> Result<Permit, ApiError> {
+        Ok(self.site.streams.open(&self.site.actor, &self.caller.user, kind).await?)
     }
 
     /// Rejects a call that the user's role does not allow.
@@ -125,6 +134,11 @@ impl FromRequestParts<Page> for WebSession {
 
     async fn from_request_parts(parts: &mut Parts, page: &Page) -> Result<Self, ApiError> {
         check_origin(parts)?;
+        if parts.uri.path_and_query().is_some_and(|url| url.as_str().len() > MAX_URL_BYTES) {
+            let message =
+                format!("the URL exceeds the fixed limit of {MAX_URL_BYTES} bytes; shorten the search");
+            return Err(ApiError(status(ErrorKind::InvalidArgument, message)));
+        }
         let site = leader_site(page)?;
         let presented = parts
             .headers

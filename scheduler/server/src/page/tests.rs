@@ -137,6 +137,26 @@ fn by_id(job: u64) -> wire::GetJobRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_web_ui_has_the_limits_of_grpc() {
+    let dir = tempfile::tempdir().unwrap();
+    let bench = Bench::start(dir.path(), Policy { max_streams_per_user: 1, ..Policy::default() }).await;
+    let [(_, ann), (_, bob)] = [bench.token("ann", Role::User).await, bench.token("bob", Role::User).await];
+    let (session, mut readers) = (bench.log_in(&ann).await, Vec::new());
+    for token in [&ann, &bob] {
+        let job = submit(&mut bench.person(token), job("train", ""), "").await.to_string();
+        let follow = wire::LogsRequest { job, follow: true, ..Default::default() };
+        readers.push(bench.person(token).logs(follow).await.expect("each user has their own limit"));
+    }
+    let (_, refusal) = bench.get("/api/jobs/j1/output", &session).await;
+    assert!(refusal["error"].as_str().unwrap().contains("`max_streams_per_user`"), "{refusal}");
+    let long = "x".repeat(10_000);
+    assert_eq!(bench.get(&format!("/api/jobs?find={long}"), &session).await.0, 400);
+    assert_eq!(bench.post("/api/jobs/j1/stop", &session, &format!("{{\"reason\":\"{long}\"}}")).await.0, 200);
+    assert_eq!(bench.member().get_job(by_id(1)).await.unwrap().into_inner().reason.len(), 1_024);
+    bench.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn every_rpc_enforces_the_permission_table() {
     let dir = tempfile::tempdir().unwrap();
     let bench = Bench::start(dir.path(), Policy::default()).await;

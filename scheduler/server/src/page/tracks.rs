@@ -2,6 +2,7 @@
 
 use super::routes::Query;
 use super::session::{ApiError, WebSession};
+use crate::limits::StreamKind;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::scheduler_server::Scheduler;
 use firefly_types::NodeId;
@@ -21,6 +22,7 @@ pub(super) async fn fetch(
     job: String,
     ranks: Vec<u32>,
 ) -> Result<Vec<wire::RankTrace>, ApiError> {
+    let _permit = session.open_stream(StreamKind::Trace).await?;
     let request = session.ask("Trace", wire::TraceRequest { job, ranks })?;
     let replies = session.site.service.trace(request).await?.into_inner();
     let shown = replies.filter(|reply| reply.as_ref().map_or(true, |trace| trace.rank < MAX_RANKS));
