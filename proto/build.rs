@@ -7,6 +7,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let serde = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default, deny_unknown_fields)]";
     tonic_prost_build::configure()
         .type_attribute(".firefly.scheduler.v1.Container", serde)
+        // Release 0.3.0 refuses unknown keys.
+        .field_attribute(
+            ".firefly.scheduler.v1.Container.entrypoint",
+            r#"#[serde(skip_serializing_if = "std::ops::Not::not")]"#,
+        )
         .compile_protos(&files, &["proto".to_owned()])?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The options of a job that only some nodes support: images, ports, idle timeouts and snapshots.
+//! The options of a job that only some nodes support: images, entrypoints, ports, idle timeouts and snapshots.
 //!
 //! An agent ignores fields that it does not know, so such a job must never be placed on a node that lacks them.
 
@@ -33,13 +33,15 @@ pub struct Container {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Features {
     images: bool,
+    entrypoint: bool,
     sessions: bool,
 }
 
 impl Features {
     pub(crate) fn of(spec: &JobSpec) -> Self {
         let sessions = !spec.ports.is_empty() || spec.idle_timeout_ms > 0 || !spec.snapshot.is_empty();
-        Self { images: spec.container.is_some(), sessions }
+        let entrypoint = spec.container.as_ref().is_some_and(|container| container.entrypoint);
+        Self { images: spec.container.is_some(), entrypoint, sessions }
     }
 
     /// Whether some nodes may be unsuitable.
@@ -50,7 +52,9 @@ impl Features {
     /// What a node lacks, if anything.
     pub(crate) fn missing_on(self, node: &NodeInfo) -> Option<&'static str> {
         if self.images && !node.can_run_images {
-            Some("images require an agent of release 0.3.0 that runs as root, and crun or runc")
+            Some("images require an agent of release 0.3.0 that runs as root, crun or runc, and mkfs.ext4")
+        } else if self.entrypoint && !node.has_entrypoints {
+            Some("an image's entrypoint requires an agent of release 0.4.0")
         } else if self.sessions && !node.has_sessions {
             Some("ports, idle timeouts and snapshots require an agent of release 0.3.0")
         } else {
@@ -64,7 +68,9 @@ pub(crate) fn validate(spec: &JobSpec) -> Result<(), Refusal> {
     let mut texts = vec![&spec.snapshot];
     if let Some(container) = &spec.container {
         if container.digest.is_empty() {
-            return refuse("the job's image has no digest: submit it with `ff run --image`".into());
+            // By this addition, clients tell the scheduler from release 0.3.0, which ignores the entrypoint.
+            let effect = if container.entrypoint { ", so its entrypoint is unknown" } else { "" };
+            return refuse(format!("the job's image has no digest{effect}: submit it with `ff run --image`"));
         }
         texts.extend([&container.image, &container.digest, &container.workdir, &container.name]);
         texts.extend(container.mounts.iter().chain(&container.keep_env));
@@ -144,6 +150,24 @@ mod tests {
         let why = b.core.explain(job, b.now).unwrap();
         assert_eq!((why.binding, why.change), (crate::Binding::TooFewNodes, crate::Change::MoreNodes(1)));
         set_runtime(&mut b, true);
+        assert_eq!(b.core.job(job).unwrap().attempt().unwrap().seats[0].node, NodeId(2));
+    }
+
+    #[test]
+    fn a_job_with_an_entrypoint_avoids_agents_that_would_ignore_it() {
+        let mut b = bench(2, Policy::default());
+        let upgrade = |b: &mut Bench, node, has_entrypoints| {
+            let old = b.core.node(node).unwrap().record.info.clone();
+            let info = NodeInfo { can_run_images: true, has_entrypoints, ..old };
+            b.step(Event::Hello { node, info, inventory: Vec::new() });
+        };
+        let container = Container { digest: "sha256:0".into(), entrypoint: true, ..Container::default() };
+        let spec = JobSpec { container: Some(Box::new(container)), ..gang(1, "a", 0) };
+        upgrade(&mut b, NodeId(1), false);
+        upgrade(&mut b, NodeId(2), false);
+        assert!(b.core.check_submission(&spec, b.now).unwrap_err().to_string().contains("0.4.0"));
+        upgrade(&mut b, NodeId(2), true);
+        let job = b.submit_spec(spec);
         assert_eq!(b.core.job(job).unwrap().attempt().unwrap().seats[0].node, NodeId(2));
     }
 }

@@ -53,6 +53,9 @@ pub struct NodeInfo {
     /// Whether its agent can run containers.
     #[serde(default, skip_serializing_if = "crate::spec::is_default")]
     pub can_run_images: bool,
+    /// Whether its agent passes a job's command to the image's entrypoint on request.
+    #[serde(default, skip_serializing_if = "crate::spec::is_default")]
+    pub has_entrypoints: bool,
     /// Whether its agent supports sessions, ports, idle timeouts and snapshots.
     #[serde(default, skip_serializing_if = "crate::spec::is_default")]
     pub has_sessions: bool,

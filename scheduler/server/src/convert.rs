@@ -468,6 +468,7 @@ pub(crate) fn info_from(hello: &wire::AgentHello) -> NodeInfo {
         // Agents of the release before do not take part in the suspend handshake.
         can_suspend: hello.can_suspend,
         can_run_images: hello.can_run_images,
+        has_entrypoints: hello.has_entrypoints,
         has_sessions: hello.has_sessions,
     }
 }

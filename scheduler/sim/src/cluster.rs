@@ -48,6 +48,7 @@ impl Machine {
             place: Place { zone: self.zone.clone(), spine: self.spine.clone(), leaf: self.leaf.clone() },
             can_suspend: true,
             can_run_images: true,
+            has_entrypoints: true,
             has_sessions: true,
             tmp_bytes: 0,
         }

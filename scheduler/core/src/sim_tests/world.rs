@@ -99,7 +99,7 @@ impl SimRank {
     }
 }
 
-/// The node that cannot run images.
+/// The node that cannot run the world's jobs with images.
 const NODE_WITHOUT_RUNTIME: NodeId = NodeId(2);
 
 #[derive(Default)]
@@ -118,6 +118,8 @@ struct SimNode {
 pub(super) type Seen = BTreeMap<&'static str, u64>;
 
 pub(super) struct World {
+    /// Whether jobs with images need the entrypoint. Only that is then missing on [`NODE_WITHOUT_RUNTIME`].
+    uses_entrypoints: bool,
     rng: ChaCha8Rng,
     core: Core,
     policy: Policy,
@@ -159,6 +161,7 @@ impl World {
             core,
             policy,
             variant: seed,
+            uses_entrypoints: seed % 2 == 1,
             planted,
             disk: BTreeMap::new(),
             nodes: nodes.collect(),
@@ -301,7 +304,7 @@ impl World {
                 }
                 let has_image = self.on_disk(key.job).is_some_and(|job| job.spec.container.is_some());
                 if has_image && node == NODE_WITHOUT_RUNTIME {
-                    return Err(format!("{key} needs an image, but is placed on a node without a runtime"));
+                    return Err(format!("{key} needs an image, but is placed on a node that cannot run it"));
                 }
                 self.books.prepared(key)?;
                 self.sized(key)?;
@@ -396,7 +399,8 @@ impl World {
             gpus: GPUS,
             place: Place { zone: place(id.0 / 4), spine: String::new(), leaf: place(id.0 / 2) },
             can_suspend: node.can_suspend,
-            can_run_images: id != NODE_WITHOUT_RUNTIME,
+            can_run_images: id != NODE_WITHOUT_RUNTIME || self.uses_entrypoints,
+            has_entrypoints: id != NODE_WITHOUT_RUNTIME,
             ..NodeInfo::default()
         };
         self.step(Event::Hello { node: id, info, inventory }, true).map(|_| ())
@@ -793,8 +797,8 @@ impl World {
             ..JobSpec::default()
         };
         if spec.max_restarts == 1 && spec.priority % 2 == 1 && nodes < NODES {
-            spec.container =
-                Some(Box::new(crate::Container { digest: "sha256:0".into(), ..Default::default() }));
+            let (digest, entrypoint) = ("sha256:0".into(), self.uses_entrypoints);
+            spec.container = Some(Box::new(crate::Container { digest, entrypoint, ..Default::default() }));
         }
         if self.rng.random_ratio(1, 6)
             && let Some(job) = self.pick_job()
