@@ -224,6 +224,8 @@ for part in "$@"; do
             need skopeo skopeo
             need umoci umoci
             need mksquashfs squashfs-tools
+            need zstd zstd
+            need /usr/sbin/mkfs.ext4 e2fsprogs
             need ssh openssh-client
             need rsync rsync
             need /usr/share/doc/libwrap0 libwrap0

@@ -162,4 +162,5 @@ def main() -> None:
     print(f"{path}: firefly:{version}, {path.stat().st_size >> 20} MiB")
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -33,7 +33,6 @@ MAX_CYCLE_MODULES = {
     "reduce": 18,
     "scheduler/client": 2,
     "scheduler/core": 29,
-    "scheduler/files": 2,
     "scheduler/server": 9,
     "scheduler/sim": 2,
     "sim": 9,

@@ -25,7 +25,7 @@ pub enum ImageCommand {
     /// Convert an image into a file on fs3, which nodes mount without unpacking it
     ///
     /// This requires the packages skopeo, umoci and squashfs-tools, and disk space in $TMPDIR for twice the unpacked
-    /// image. Credentials come from `skopeo login`, `podman login` or `docker login`.
+    /// image. Layers that are compressed with zstd also require that package. Credentials come from `skopeo login`, `podman login` or `docker login`.
     ///
     /// With a user token, you need only skopeo: a short job converts the image on a node. It is named @USER/NAME, and
     /// your own jobs find it as NAME.
@@ -33,7 +33,8 @@ pub enum ImageCommand {
         after_help = "Examples:\n  ff image import nvcr.io/nvidia/pytorch:25.01-py3\n  ff image import ./train.tar train:v2\n  ff image import /images/nemo.sqsh"
     )]
     Import {
-        /// An image in a registry, an OCI or Docker archive, an OCI directory, or a squashfs file
+        /// An image in a registry, an OCI or Docker archive, an OCI directory, or a squashfs file. PATH:TAG selects one of
+        /// several images
         source: String,
         /// The image's name in the cluster [default: its name in the registry, an archive's file name, or the path of
         /// a squashfs file]

@@ -4,9 +4,11 @@
 //! the kernel never mounts a file that a user has made. The request and each reply are one line of JSON. The node's
 //! other lines are messages for the user.
 
-use crate::convert::Source;
+use crate::convert::to_squashfs;
+use crate::layers::Layers;
 use crate::scratch::{Scratch, interruptible};
-use crate::tools::{UID, finish, spawn, tool};
+use crate::source::{Kind, Source, sha256};
+use crate::tools::{Role, UID, finish, spawn, tool};
 use crate::{Image, Images, ImportOptions, image_name};
 use anyhow::{Context as _, Result, bail, ensure};
 use firefly_console::out::with_causes;
@@ -16,6 +18,8 @@ use scheduler_job::steps::session_client::Connection;
 use scheduler_job::store::{Digest, Manifest, personal};
 use serde::{Deserialize, Serialize};
 use std::io::{BufRead, Read};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -24,6 +28,8 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 const MAX_REQUEST_BYTES: u64 = 4096;
 /// Each name is a file that belongs to root.
 const MAX_NAMES_PER_USER: usize = 1000;
+/// An upload that has begun is given up after this time without data.
+const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The tools run with this user id plus the process id. Accounts do not use this range.
 const FIRST_TOOL_UID: u32 = 0x7100_0000;
 
@@ -75,9 +81,9 @@ pub struct PreparedImport<'a> {
 impl<'a> PreparedImport<'a> {
     pub async fn new(options: &'a ImportOptions) -> Result<Self> {
         let scratch = Scratch::create()?;
-        let source = interruptible(Source::inspect(options, scratch.path())).await?;
+        let source = interruptible(Source::inspect(options, &scratch)).await?;
         ensure!(
-            !source.is_squashfs(),
+            matches!(source.kind, Kind::Layers(..)),
             "permission denied: nodes would mount a squashfs file as it is, so an administrator must import it"
         );
         Ok(Self { options, source, scratch })
@@ -95,12 +101,12 @@ impl<'a> PreparedImport<'a> {
             let mut node = connect.await?;
             send(&mut node, &request).await?;
             let (from_node, mut to_node) = tokio::io::split(node);
-            let (mut from_node, layers) = (BufReader::new(from_node), scratch.path().join("layers"));
+            let (mut from_node, layers) = (BufReader::new(from_node), scratch.own("layers"));
             let mut reply = receive(&mut from_node).await?;
-            if matches!(reply, Reply::SendLayers) {
-                source.save(&layers, options, scratch.path()).await?;
+            if let (Reply::SendLayers, Kind::Layers(reference, config)) = (&reply, &source.kind) {
+                Layers::download(reference, config, options, scratch).await?.to_dir(&layers)?;
                 eprintln!("ff: sending the layers");
-                let mut tar = spawn(tool("tar").arg("-C").arg(&layers).args(["-cf", "-", "."]))?;
+                let mut tar = spawn(tool("tar").arg("-C").arg(&layers).args(["-chf", "-", "."]))?;
                 let mut archive = tar.stdout.take().context("tar has no output")?;
                 // If the node stops reading, its reply has the cause.
                 let sending = async {
@@ -176,34 +182,57 @@ async fn import(
     quota: ByteSize,
 ) -> Result<Image> {
     check_quota(images, user, 0, quota).await?;
+    let name = personal(user, &image_name(name));
+    if images.stored(digest).await?.is_some_and(|manifest| manifest.entrypoint.is_some()) {
+        let convert = async { bail!("the image has just been removed: try again") };
+        return images.tidy_after(images.add(digest, name, None, convert, &|_, _| {})).await;
+    }
     // The tools parse the user's data. Their user id owns nothing else, and the job cannot touch their files.
     UID.get_or_init(|| FIRST_TOOL_UID + std::process::id());
     let scratch = Scratch::create()?;
     let max_size = ByteSize(max_bytes.min(quota.0));
     let options =
-        ImportOptions { source: name.into(), name: None, insecure: false, max_size, timeout: Duration::MAX };
-    let convert = async {
+        ImportOptions { source: name.clone(), name: None, insecure: false, max_size, timeout: Duration::MAX };
+    let imported = async {
+        // No lock is held yet, so a client that stalls delays nobody.
         reply(&Reply::SendLayers);
-        let layers = receive_layers(scratch.path(), max_size).await?;
+        let layers = receive_layers(&scratch.of(Role::Reader), max_size).await?;
         let source =
-            Source::of_layers(format!("dir:{}", layers.display()), String::new(), &options, scratch.path())
-                .await?;
+            Source::of_layers(format!("dir:{}", layers.display()), String::new(), &options, &scratch).await?;
         ensure!(source.digest == *digest, "its digest is {}, not {digest}", source.digest);
-        let (file, manifest) = source.to_squashfs(&options, scratch.path()).await?;
-        check_quota(images, user, manifest.bytes, quota).await?;
-        Ok((file, Manifest { owner: user.into(), ..manifest }))
+        // Concurrent imports of one user would all pass the quota check.
+        let user_lock = sha256(personal(user, "").as_bytes())?;
+        if !images.lock(&user_lock, false).await? {
+            eprintln!("ff: waiting for another import of yours");
+            images.lock(&user_lock, true).await?;
+        }
+        let convert = async {
+            let (file, manifest) = to_squashfs(&source, &options, &scratch).await?;
+            check_quota(images, user, manifest.bytes, quota).await?;
+            Ok((file, Manifest { owner: user.into(), ..manifest }))
+        };
+        images.add(digest, name, source.manifest.entrypoint.clone(), convert, &|_, _| {}).await
     };
-    images.tidy_after(images.add(digest, personal(user, &image_name(name)), convert, &|_, _| {})).await
+    images.tidy_after(imported).await
 }
 
-async fn receive_layers(scratch: &Path, max_size: ByteSize) -> Result<PathBuf> {
+async fn receive_layers(dir: &Path, max_size: ByteSize) -> Result<PathBuf> {
     let (mut tar, (archive, mut sink)) = (tool("tar"), std::io::pipe()?);
-    tar.arg("-C").arg(scratch).args(["--one-top-level=layers", "-xf", "-"]).stdin(archive);
+    tar.arg("-C").arg(dir).args(["--one-top-level=layers", "-xf", "-"]).stdin(archive);
     let child = spawn(&mut tar)?;
     // Otherwise the pipe would stay open after tar has failed.
     tar.stdin(Stdio::null());
+    let socket = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
     // A blocking read cannot be cancelled, so it runs on a detached thread.
-    std::thread::spawn(move || std::io::copy(&mut std::io::stdin().lock().take(max_size.0), &mut sink));
-    finish(&tar, child).await.with_context(|| format!("the layers are incomplete, or exceed {max_size}"))?;
-    Ok(scratch.join("layers"))
+    std::thread::spawn(move || {
+        let mut input = std::io::stdin().lock();
+        // The client sends nothing while it downloads the layers, and no disk space is in use here until then.
+        input.fill_buf()?;
+        socket.set_read_timeout(Some(UPLOAD_IDLE_TIMEOUT))?;
+        std::io::copy(&mut input.take(max_size.0), &mut sink)
+    });
+    finish(&tar, child).await.with_context(|| {
+        format!("the layers are incomplete, have stalled for {UPLOAD_IDLE_TIMEOUT:?}, or exceed {max_size}")
+    })?;
+    Ok(dir.join("layers"))
 }

@@ -1,7 +1,7 @@
 //! The image store, accessed without a mount. `scheduler_job::store` describes its layout.
 
 use crate::{as_root, optional, user_of};
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result};
 use firefly_context::Context;
 use firefly_proto::scheduler::Container;
 use fs3_client::{FileLock, LockError, LockFamily, LockMode, LockOwner, LockRange};
@@ -61,21 +61,29 @@ pub async fn resolve(context: &Context, container: &mut Container) -> Result<()>
     container.image = image_name(&container.image);
     let wanted = if container.digest.is_empty() { &container.image } else { &container.digest };
     let user = user_of(context).await?;
-    let digest = match mounted_store(context) {
-        Some(store) => store.resolve(wanted, &user).map_err(anyhow::Error::msg)?.0,
+    let (digest, manifest) = match mounted_store(context) {
+        Some(store) => store.resolve(wanted, &user).map_err(anyhow::Error::msg)?,
         // Without a route to fs3, the node reports a digest that does not exist.
-        None if context.cluster.cluster_id.is_empty() => Digest::parse(wanted).with_context(|| {
-            format!(
-                "cannot look up the image {wanted}: copy the cluster's cluster.toml to {}, or give the image's digest",
-                context.state.display()
-            )
-        })?,
+        None if context.cluster.cluster_id.is_empty() => {
+            let digest = Digest::parse(wanted).with_context(|| {
+                format!(
+                    "cannot look up the image {wanted}: copy the cluster's cluster.toml to {}, or give the image's \
+                     digest",
+                    context.state.display()
+                )
+            })?;
+            container.digest = digest.to_string();
+            return Ok(());
+        }
         None => {
             let images = Images::open(context).await?;
             let (found, closed) = (images.find(wanted, &user).await, images.close().await);
             closed.and(found)?
         }
     };
+    if container.entrypoint {
+        manifest.entrypoint(&container.image).map_err(anyhow::Error::msg)?;
+    }
     container.digest = digest.to_string();
     Ok(())
 }
@@ -115,7 +123,7 @@ impl Images {
     }
 
     /// The image with this normalised name or digest.
-    async fn find(&self, name: &str, user: &str) -> Result<Digest> {
+    async fn find(&self, name: &str, user: &str) -> Result<(Digest, Manifest)> {
         let digest = match Digest::parse(name) {
             Some(digest) => Some(digest),
             None => {
@@ -129,10 +137,9 @@ impl Images {
                 }
             }
         };
-        match digest {
-            Some(digest) if self.manifest(&digest).await?.is_some() => Ok(digest),
-            _ => Err(anyhow!(unknown(name))),
-        }
+        let digest = digest.with_context(|| unknown(name))?;
+        let manifest = self.manifest(&digest).await?.with_context(|| unknown(name))?;
+        Ok((digest, manifest))
     }
 
     /// All images, the newest first.

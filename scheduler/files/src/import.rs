@@ -1,43 +1,29 @@
 //! The import of an image into the store: once for each digest, and completely or not at all.
 
-use crate::convert::Source;
+use crate::convert::to_squashfs;
 use crate::scratch::{Scratch, interruptible};
-use crate::{Image, Images, create_layout, optional};
+use crate::source::Source;
+use crate::{Image, Images, ImportOptions, create_layout, optional};
 use anyhow::{Context as _, Result};
 use firefly_types::ByteSize;
 use fs3_vfs::Replace;
 use fs3_vfs::copy::{self, Progress, Request};
 use scheduler_job::store::{Digest, IMAGES, Manifest, NAMES, name_path};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 /// The extension of the directory on fs3 that an upload goes to.
 const UPLOAD: &str = "upload";
-
-/// How to import an image.
-#[derive(Clone, Debug)]
-pub struct ImportOptions {
-    /// A registry's reference, or the path of a file or directory.
-    pub source: String,
-    /// By default, it follows from the source.
-    pub name: Option<String>,
-    /// Allows a registry without a valid certificate.
-    pub insecure: bool,
-    /// The limit on the unpacked size.
-    pub max_size: ByteSize,
-    /// The time after which a registry that sends nothing is given up.
-    pub timeout: Duration,
-}
 
 impl Images {
     /// Imports an image, unless the store has it, and gives it its name. `progress` reports the upload.
     pub async fn import(&self, options: &ImportOptions, progress: Progress<'_>) -> Result<Image> {
         let scratch = Scratch::create()?;
-        let inspected = interruptible(Source::inspect(options, scratch.path())).await;
+        let inspected = interruptible(Source::inspect(options, &scratch)).await;
         let imported = async {
             let source = inspected?;
-            let convert = source.to_squashfs(options, scratch.path());
-            self.add(&source.digest, source.name(options), convert, progress).await
+            let convert = to_squashfs(&source, options, &scratch);
+            let entrypoint = source.manifest.entrypoint.clone();
+            self.add(&source.digest, source.name(options), entrypoint, convert, progress).await
         };
         self.tidy_after(imported).await.with_context(|| format!("cannot import {}", options.source))
     }
@@ -48,11 +34,13 @@ impl Images {
         imported.and_then(|image| swept.map(|()| image))
     }
 
-    /// Names an image. If the store lacks it, `convert` supplies its file and its manifest first.
+    /// Names an image. If the store lacks it, `convert` supplies its file and its manifest first. `entrypoint`
+    /// completes a manifest of release 0.3.0.
     pub(crate) async fn add(
         &self,
         digest: &Digest,
         name: String,
+        entrypoint: Option<Vec<String>>,
         convert: impl Future<Output = Result<(PathBuf, Manifest)>>,
         progress: Progress<'_>,
     ) -> Result<Image> {
@@ -62,10 +50,13 @@ impl Images {
             eprintln!("ff: waiting for another import of this image");
             self.lock(digest, true).await?;
         }
-        let has_file = optional(self.fs.metadata(digest.path("squashfs")).await)?.is_some();
-        let manifest = match self.manifest(digest).await?.filter(|_| has_file) {
-            Some(manifest) => {
+        let manifest = match self.stored(digest).await? {
+            Some(mut manifest) => {
                 eprintln!("ff: the cluster already has this image");
+                if manifest.entrypoint.is_none() && entrypoint.is_some() {
+                    manifest.entrypoint = entrypoint;
+                    self.publish(digest, &digest.path("json"), &serde_json::to_vec(&manifest)?).await?;
+                }
                 manifest
             }
             None => {
@@ -77,6 +68,12 @@ impl Images {
         };
         self.publish(digest, &name_file, digest.to_string().as_bytes()).await?;
         Ok(Image { digest: digest.clone(), names: vec![name], manifest })
+    }
+
+    /// The manifest of an image whose file is in the store.
+    pub(crate) async fn stored(&self, digest: &Digest) -> Result<Option<Manifest>> {
+        let has_file = optional(self.fs.metadata(digest.path("squashfs")).await)?.is_some();
+        Ok(self.manifest(digest).await?.filter(|_| has_file))
     }
 
     async fn upload(

@@ -8,18 +8,23 @@ extern crate firefly_console;
 
 mod convert;
 mod delegation;
+mod download;
+mod enroot;
 mod images;
 mod import;
+mod layers;
 mod links;
+mod options;
 mod removal;
 mod scratch;
 mod snapshot;
+mod source;
 mod tools;
 mod worktree;
 
 pub use delegation::{PreparedImport, request_removal, serve};
 pub use images::{Image, Images, has_images, image_name, resolve};
-pub use import::ImportOptions;
+pub use options::ImportOptions;
 pub use removal::Removal;
 pub use snapshot::{NEW_SNAPSHOT, Snapshot};
 pub use worktree::is_in_repository;

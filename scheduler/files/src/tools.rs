@@ -1,15 +1,37 @@
 //! The external programs that do the work of imports and snapshots.
 
 use anyhow::{Result, anyhow};
+use std::io::IsTerminal;
 use std::process::{Output, Stdio};
 use std::sync::OnceLock;
 use tokio::process::{Child, Command};
 
-/// The user that the tools run as, if it is not this process's.
+/// The user and group ID of the tools, if they do not run as this process's user.
 pub(crate) static UID: OnceLock<u32> = OnceLock::new();
+/// The offset of the builder's user ID. [`UID`] contains a process ID, and this exceeds all of them.
+const BUILDER_UID_OFFSET: u32 = 1 << 22;
+
+/// The roles have different user IDs, so that a layer that subverts a tool cannot supply the published file.
+#[derive(Clone, Copy)]
+pub(crate) enum Role {
+    /// The tools that parse the image.
+    Reader,
+    /// mksquashfs.
+    Builder,
+}
+
+/// The user and group ID of a role's tools, if they differ from this process's.
+pub(crate) fn identity(role: Role) -> Option<(u32, u32)> {
+    let id = *UID.get()?;
+    Some((if matches!(role, Role::Builder) { id + BUILDER_UID_OFFSET } else { id }, id))
+}
 
 /// A command that is killed if its import is cancelled. Its standard output is captured.
 pub(crate) fn tool(name: &str) -> Command {
+    tool_as(Role::Reader, name)
+}
+
+pub(crate) fn tool_as(role: Role, name: &str) -> Command {
     let mut command = Command::new(name);
     command
         .stdin(Stdio::null())
@@ -17,10 +39,15 @@ pub(crate) fn tool(name: &str) -> Command {
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .env("LC_ALL", "C");
-    if let Some(uid) = UID.get() {
-        command.uid(*uid).gid(*uid).env("HOME", "/nonexistent");
+    if let Some((uid, gid)) = identity(role) {
+        command.uid(uid).gid(gid).env("HOME", "/nonexistent");
     }
     command
+}
+
+/// Shows a tool's own progress bars on a terminal.
+pub(crate) fn with_progress(command: &mut Command) -> &mut Command {
+    if std::io::stderr().is_terminal() { command.stdout(std::io::stderr()) } else { command }
 }
 
 fn name(command: &Command) -> String {

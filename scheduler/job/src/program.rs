@@ -38,3 +38,21 @@ pub fn program(in_container: bool) -> Command {
 pub fn command_path(name: &str) -> String {
     if is_inside() { format!("{COMMANDS}/{name}") } else { format!("/proc/{}/exe", std::process::id()) }
 }
+
+/// Whether the output of a tool's `--version` names at least the version `minimum`.
+pub fn is_at_least(output: &str, minimum: &str) -> bool {
+    let numbers = |text: &str| -> Vec<u32> {
+        text.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).take(3).collect()
+    };
+    numbers(output) >= numbers(minimum)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn versions_are_compared_by_their_numbers() {
+        let is_new = |output| super::is_at_least(output, "0.4.7");
+        assert!(is_new("umoci version 0.4.7+ds-3+b7") && is_new("version 0.10.0\ncommit: 1"));
+        assert!(!is_new("umoci version 0.4.6+dev9") && !is_new("unknown"));
+    }
+}

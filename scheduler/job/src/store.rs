@@ -32,11 +32,26 @@ pub struct Manifest {
     pub env: BTreeMap<String, String>,
     /// The image's `WORKDIR`. May be empty.
     pub workdir: String,
+    /// The image's `ENTRYPOINT`. `None` if release 0.3.0 has imported the image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub entrypoint: Option<Vec<String>>,
     /// The size of the squashfs file.
     pub bytes: u64,
     pub imported_unix_ms: u64,
     /// The user who imported it. Empty for an administrator.
     pub owner: String,
+}
+
+impl Manifest {
+    /// The words that precede the command of a job that asks for the entrypoint.
+    pub fn entrypoint(&self, image: &str) -> Result<&[String], String> {
+        self.entrypoint.as_deref().ok_or_else(|| {
+            format!(
+                "the image {image} has no record of its entrypoint, because release 0.3.0 has imported it: run \
+                 `ff image import` for it again"
+            )
+        })
+    }
 }
 
 /// The SHA-256 of an image's configuration, which covers its layers, or of an imported squashfs file.
@@ -81,12 +96,24 @@ impl std::fmt::Display for Digest {
     }
 }
 
+/// A registry's reference in Docker's syntax. enroot's syntax is `[USER@]REGISTRY#IMAGE`, where the user only selects
+/// credentials.
+pub fn reference(name: &str) -> String {
+    let name = name.strip_prefix("docker://").unwrap_or(name);
+    match name.split_once('#') {
+        // A personal name starts with `@` too.
+        Some((registry, image)) if name.starts_with('@') => format!("{registry}/{image}"),
+        Some((registry, image)) => format!("{}/{image}", registry.rsplit('@').next().unwrap_or(registry)),
+        None => name.to_owned(),
+    }
+}
+
 /// The one spelling of an image's name. It accepts those of Docker and pyxis, and the path of an imported file.
 pub fn normalise(name: &str) -> String {
     if name.starts_with('/') || Digest::parse(name).is_some() {
         return name.to_owned();
     }
-    let name = name.strip_prefix("docker://").unwrap_or(name).replacen('#', "/", 1);
+    let name = reference(name);
     let name = name.strip_prefix("docker.io/").unwrap_or(&name);
     let name = name.strip_prefix("library/").unwrap_or(name);
     let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
@@ -184,6 +211,11 @@ impl Store {
         Ok((digest, manifest))
     }
 
+    /// The path of an image's file system.
+    pub fn image_path(&self, digest: &Digest) -> PathBuf {
+        self.0.join(digest.path("squashfs"))
+    }
+
     /// Opens an image's file system.
     pub fn open_image(&self, digest: &Digest) -> Result<File, String> {
         self.open(&digest.path("squashfs"), &digest.to_string())
@@ -200,6 +232,8 @@ mod tests {
             ("ubuntu", "ubuntu:latest"),
             ("docker://docker.io/library/ubuntu:24.04", "ubuntu:24.04"),
             ("nvcr.io#nvidia/pytorch:25.01", "nvcr.io/nvidia/pytorch:25.01"),
+            ("$oauthtoken@nvcr.io#a:1@sha256:0", "nvcr.io/a:1@sha256:0"),
+            ("@ann/nvcr.io#a:1", "@ann/nvcr.io/a:1"),
             ("localhost:5000/a", "localhost:5000/a:latest"),
             ("/images/a#b.sqsh", "/images/a#b.sqsh"),
         ] {

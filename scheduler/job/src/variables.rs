@@ -33,3 +33,21 @@ pub const STEP_VARIABLES: [&str; 5] = [STEPS, SETTINGS, HOSTS, DEFAULTS, INPUT_F
 pub const OPEN_MODE: &str = "SLURM_OPEN_MODE";
 /// Set in tasks started by `srun`.
 pub(crate) const STEP_ID: &str = "SLURM_STEP_ID";
+
+/// Variables that select the Python installation or the locale of the submitting machine. `LC_*` are added to them.
+const HOST_SETTINGS: [&str; 9] = [
+    "LANG",
+    "LANGUAGE",
+    "PYTHONPATH",
+    "PYTHONHOME",
+    "PYTHONSTARTUP",
+    "PYTHONUSERBASE",
+    "VIRTUAL_ENV",
+    "CONDA_PREFIX",
+    "CONDA_DEFAULT_ENV",
+];
+
+/// Whether a variable of the submitter enters a container only if an option names it.
+pub fn is_host_setting(name: &str) -> bool {
+    HOST_SETTINGS.contains(&name) || name.starts_with("LC_")
+}
