@@ -69,6 +69,7 @@ pub async fn serve(config: AgentConfig, stop: CancellationToken) -> Result<Runni
     let driver = Driver::new(config.gpu_root.clone());
     tokio::spawn(pulse.clone().watch_gpus(driver, interval, first_query, stop.clone()));
     tokio::spawn(HealthChecker::new(&config, pulse.clone()).run(stop.clone()));
+    crate::container::keep_images_mounted(&config, stop.clone());
     let main_loop = async move {
         let (_lock, _offers) = (lock, pulse.export());
         // Ranks that run need the scheduler, whatever is mounted.

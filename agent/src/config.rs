@@ -44,6 +44,14 @@ pub struct JobLimits {
     /// to administrators. Default: 200 GiB.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub images_per_user: Option<ByteSize>,
+    /// Maximum size of each container's writable layer, which can hold one file per 16 KiB of it. A layer gets less while
+    /// the disk of `data_dir` is short of space. Default: 128 GiB.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub writable_layer: Option<ByteSize>,
+    /// Number of recently used images that stay mounted between jobs, so that their files stay in the page cache. 0
+    /// disables this. Default: 16.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mounted_images: Option<u32>,
 }
 
 /// Keeps a key out of written files while it has its default, because 0.2.0 rejects unknown keys.
@@ -61,6 +69,8 @@ impl Default for JobLimits {
             tmp_capacity: None,
             tmp_dir: None,
             images_per_user: None,
+            writable_layer: None,
+            mounted_images: None,
         }
     }
 }

@@ -10,6 +10,8 @@
 //!   gpus.json           the GPU inventory since boot; see `gpu::inventory`
 //!   ended.json          job -> newest attempt that is over here: older orders are refused
 //!   containers/j3.a1/   the attempt's writable layers; see `container`
+//!   ownership/          cached layers that give an image to a user; see `container::ownership`
+//!   mounted-images/     the socket of `container::mount_cache`
 //!   ranks/j3.a1.r0/
 //!     lock              held by the shim for its life
 //!     prepare.json      agent -> shim: what to run (mode 0600: holds the job's secret)
@@ -152,6 +154,9 @@ pub(crate) struct Prepare {
     pub(crate) mount_source: String,
     #[serde(default)]
     pub(crate) imports: Imports,
+    /// `limits.writable_layer` in bytes, if it is set.
+    #[serde(default)]
+    pub(crate) layer_bytes: Option<u64>,
     /// These four are as in `JobSpec` and `PrepareRank`.
     #[serde(default)]
     pub(crate) ports: Vec<String>,

@@ -35,6 +35,7 @@ mod checks;
 mod cleaner;
 mod config;
 mod container;
+mod disk_image;
 mod error;
 mod files;
 mod gpu;

@@ -315,6 +315,7 @@ pub(crate) struct Ranks {
     numa_binding: bool,
     mount_source: String,
     imports: Imports,
+    layer_bytes: Option<u64>,
     cores: u32,
 }
 
@@ -367,6 +368,7 @@ impl Ranks {
             numa_binding: config.limits.numa_binding,
             mount_source: config.mount_source.clone(),
             imports: Imports::of(config),
+            layer_bytes: config.limits.writable_layer.map(|size| size.0),
             cores: cgroup::cores(),
         };
         let entries = fs::read_dir(&root).map_err(AgentError::state(format!("list {}", root.display())))?;
@@ -615,6 +617,7 @@ impl Ranks {
             container: spec.container,
             mount_source: self.mount_source.clone(),
             imports: self.imports.clone(),
+            layer_bytes: self.layer_bytes,
             ports: spec.ports,
             idle_timeout_ms: spec.idle_timeout_ms,
             snapshot: spec.snapshot,

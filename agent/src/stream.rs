@@ -58,6 +58,8 @@ pub(crate) async fn attach(
     let (up, reports) = mpsc::channel::<wire::AgentReport>(64);
     ranks.new_stream();
     let gpus = ranks.refresh_gpus();
+    let no_containers = crate::container::unsupported_reason();
+    let unwritable = no_containers.is_none().then(crate::container::unwritable_reason).flatten();
     let hello = wire::AgentHello {
         node_id: config.node_id.0,
         host: host.name.clone(),
@@ -74,9 +76,13 @@ pub(crate) async fn attach(
         spine: config.place.spine.clone(),
         leaf: config.place.leaf.clone(),
         can_suspend: true,
-        can_run_images: crate::container::is_supported(),
+        can_run_images: no_containers.is_none(),
+        has_entrypoints: true,
         has_sessions: true,
-        unavailable: Default::default(),
+        unavailable: [("containers", no_containers), ("writable-images", unwritable)]
+            .into_iter()
+            .filter_map(|(feature, cause)| Some((feature.to_owned(), cause?)))
+            .collect(),
         tmp_bytes: ranks.tmp.capacity(),
         last_job_id: ranks.last_job(),
     };

@@ -11,12 +11,13 @@
 
 use crate::cgroup;
 use crate::config::JobLimits;
+use crate::disk_image::{self, Space, run};
 use crate::worker::Task;
 use firefly_types::ByteSize;
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::fs::{FallocateFlags, fallocate};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use std::collections::BTreeSet;
-use std::ffi::{CString, OsStr};
+use std::ffi::CString;
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
@@ -24,8 +25,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// The last 1/n of the disk is never given to jobs.
-const RESERVED_DIVISOR: u64 = 10;
 /// File system overhead: at most 1/32 of the image, plus a fixed amount.
 const OVERHEAD_DIVISOR: u64 = 32;
 const OVERHEAD_BYTES: u64 = 8 << 20;
@@ -46,7 +45,6 @@ pub(crate) struct Tmp {
 struct Disk {
     dir: PathBuf,
     capacity: u64,
-    mkfs: PathBuf,
 }
 
 impl Tmp {
@@ -159,12 +157,8 @@ fn unsupported_reason(state_dir: &Path) -> Option<&'static str> {
 
 impl Disk {
     fn open(state_dir: &Path, limits: &JobLimits) -> Result<Self, String> {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let dirs = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
-        let mkfs = dirs.map(|dir| dir.join("mkfs.ext4")).find(|file| file.is_file());
-        let mkfs = mkfs.ok_or("mkfs.ext4 is not installed")?;
-        if !Path::new("/dev/loop-control").exists() {
-            return Err("loop devices are not available".into());
+        if let Some(reason) = disk_image::unsupported_reason() {
+            return Err(reason.into());
         }
         let dir = match &limits.tmp_dir {
             // Other agents may use the same directory.
@@ -173,20 +167,18 @@ impl Disk {
         };
         let made = dir.and_then(|dir| {
             DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
-            let disk = statvfs(&dir)?;
-            Ok((dir, disk.f_blocks * disk.f_frsize))
+            let bytes = Space::of(&dir)?.total;
+            Ok((dir, bytes))
         });
         let (dir, bytes) = made.map_err(|e| e.to_string())?;
         let capacity =
             limits.tmp_capacity.map_or(bytes / 2 / CAPACITY_UNIT * CAPACITY_UNIT, |capacity| capacity.0);
-        Ok(Self { dir, capacity, mkfs })
+        Ok(Self { dir, capacity })
     }
 
     fn make(&self, attempt: &str, mount_point: &Path, size: ByteSize) -> io::Result<()> {
         let bytes = size.0.saturating_add(size.0 / OVERHEAD_DIVISOR + OVERHEAD_BYTES);
-        let disk = statvfs(&self.dir)?;
-        let left =
-            (disk.f_bavail * disk.f_frsize).saturating_sub(disk.f_blocks * disk.f_frsize / RESERVED_DIVISOR);
+        let left = Space::of(&self.dir)?.spare();
         if left < bytes {
             let left = ByteSize(left);
             return Err(io::Error::new(
@@ -201,10 +193,7 @@ impl Disk {
         let file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&path)?;
         fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
         drop(file);
-        // No journal or table initialisation: the data need not survive a crash, and the image is
-        // already zeroed.
-        let options = ["-q", "-F", "-m", "0", "-O", "^has_journal", "-E", "lazy_itable_init=1,nodiscard"];
-        run(Command::new(&self.mkfs).args(options).arg(&path))?;
+        disk_image::format(&path, &[])?;
         run(Command::new("mount")
             .args(["-o", "loop,nosuid,nodev,noatime,noinit_itable"])
             .args([&*path, mount_point]))?;
@@ -229,18 +218,4 @@ fn is_mounted(mount_point: &Path) -> bool {
 pub(crate) fn names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
-}
-
-/// Runs a system program. The error contains the first line of its standard error.
-fn run(command: &mut Command) -> io::Result<()> {
-    let output = command.output()?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let name = Path::new(command.get_program()).file_name().map(OsStr::to_string_lossy).unwrap_or_default();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(format!(
-        "{name}: {}",
-        stderr.lines().next().unwrap_or("failed without an error message")
-    )))
 }

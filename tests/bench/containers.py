@@ -145,7 +145,8 @@ def measure(ff: str, mount: Path, work: Path, repeats: int) -> dict[str, list[fl
         samples.setdefault(name, []).append(value)
 
     add("unpacked image, GB", int(run("du", "-sb", tree).split()[0]) / 1e9)
-    job = [ff, "run", "-w", "/", "-e", "OMP_NUM_THREADS=1"]
+    # Each node has its own mount of the image.
+    job = [ff, "run", "--on", "n1", "-w", "/", "-e", "OMP_NUM_THREADS=1"]
     inside = [*job, "--image=bench"]
     python = [f"PYTHONHOME={tree}/usr", f"{tree}/usr/bin/python3"]
     with registry(work) as reference:
@@ -163,11 +164,13 @@ def measure(ff: str, mount: Path, work: Path, repeats: int) -> dict[str, list[fl
             add("  to podman", ours / peer)
 
     drop_caches()
-    shell = run(ff, "job", "submit", "-w", "/", "--image=bench", "sleep", "3600").strip()
+    shell = run(ff, "job", "submit", "--on", "n1", "-w", "/", "--image=bench", "sleep", "3600").strip()
     while json.loads(run(ff, "--json", "job", "status", shell))["state"] != "running":
         time.sleep(0.05)
+    # The image has stayed mounted since the earlier jobs.
+    before = loop_bytes(image["digest"])
     add("first import torch, s", number(run(ff, "job", "exec", shell, "--", "python3", "-c", IMPORT)))
-    add("  share of the image file read", loop_bytes(image["digest"]) / image["bytes"])
+    add("  share of the image file read", (loop_bytes(image["digest"]) - before) / image["bytes"])
     add("first import torch from the local disk, s", number(run("env", *python, "-c", IMPORT)))
     for _ in range(2 * repeats):
         ours = number(run(ff, "job", "exec", shell, "--", "python3", "-c", IMPORT))
@@ -178,7 +181,11 @@ def measure(ff: str, mount: Path, work: Path, repeats: int) -> dict[str, list[fl
     data = mount / "container-bench"
     run("dd", "if=/dev/urandom", f"of={data}", "bs=4M", "count=256", "conv=fsync")
     for round_number in range(4 * repeats):
-        add("import torch in a new job, s", number(run(*inside, "--", "python3", "-c", IMPORT)))
+        # The earlier jobs have ended, and the files of both sides are in the page cache.
+        local = number(run(*job, "--", "env", *python, "-c", IMPORT))
+        ours = number(run(*inside, "--", "python3", "-c", IMPORT))
+        add("import torch in a new job, s", ours)
+        add("  time to local", ours / local)
         for name, options, arguments in (("all-reduce", ["-r2"], [ALL_REDUCE]), ("read", [], [READ, str(data)])):
             commands = [[*job, *options, "--", "env", *python], [*inside, *options, "--", "python3"]]
             order = (0, 1) if round_number % 2 else (1, 0)

@@ -4,7 +4,10 @@ use super::Context;
 use super::syscalls::{as_user, restrict};
 use crate::sys::Credentials;
 use rustix::fs::{CWD, FileType, Mode, OFlags, fstat, mkdirat, openat};
-use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, OpenTreeFlags, fsconfig_create,
+    fsconfig_set_string, fsmount, fsopen, move_mount, open_tree,
+};
 use scheduler_job::Mount;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -22,15 +25,19 @@ impl Bind {
     /// Copies the source, if `user` can reach it. This process must be in a private copy of the host's namespace.
     pub(super) fn open(mount: &Mount, user: Option<&Credentials>) -> Result<Self, String> {
         let open = || {
-            let source = as_user(user, || Ok(openat(CWD, &mount.source, PATH, Mode::empty())?))?;
-            let flags = OpenTreeFlags::OPEN_TREE_CLONE
-                | OpenTreeFlags::OPEN_TREE_CLOEXEC
-                | OpenTreeFlags::AT_RECURSIVE
-                | OpenTreeFlags::AT_EMPTY_PATH;
-            let tree = open_tree(&source, "", flags)?;
-            if mount.read_only {
-                restrict(tree.as_fd(), libc::MOUNT_ATTR_RDONLY, true)?;
-            }
+            let tree =
+                if mount.source == Path::new(Mount::TMPFS) { tmpfs(mount, user) } else { copy(mount, user) }?;
+            let has = |option: &str| mount.options.iter().any(|own| own == option);
+            let flags = [
+                (mount.read_only, libc::MOUNT_ATTR_RDONLY),
+                (has("nodev"), libc::MOUNT_ATTR_NODEV),
+                (has("noexec"), libc::MOUNT_ATTR_NOEXEC),
+            ];
+            restrict(
+                tree.as_fd(),
+                flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum(),
+                true,
+            )?;
             io::Result::Ok(tree)
         };
         let tree = open().context(format_args!("mount {} from this node", mount.source.display()))?;
@@ -47,6 +54,29 @@ impl Bind {
         };
         attach().context(format_args!("mount at {} in the container", self.target.display()))
     }
+}
+
+fn copy(mount: &Mount, user: Option<&Credentials>) -> io::Result<OwnedFd> {
+    let source = as_user(user, || Ok(openat(CWD, &mount.source, PATH, Mode::empty())?))?;
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE
+        | OpenTreeFlags::OPEN_TREE_CLOEXEC
+        | OpenTreeFlags::AT_RECURSIVE
+        | OpenTreeFlags::AT_EMPTY_PATH;
+    Ok(open_tree(&source, "", flags)?)
+}
+
+/// An empty file system that belongs to the user. Its content counts towards the job's memory.
+fn tmpfs(mount: &Mount, user: Option<&Credentials>) -> io::Result<OwnedFd> {
+    let context = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    for (key, id) in user.iter().flat_map(|user| [("uid", user.uid), ("gid", user.gid)]) {
+        fsconfig_set_string(&context, key, id.to_string())?;
+    }
+    for (key, value) in mount.options.iter().filter_map(|option| option.split_once('=')) {
+        fsconfig_set_string(&context, key, value)?;
+    }
+    fsconfig_create(&context)?;
+    let flags = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
+    Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, flags)?)
 }
 
 /// Opens a path in the container, and creates the parts that are missing.

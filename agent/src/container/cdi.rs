@@ -4,11 +4,16 @@
 //! GPUs it can open.
 
 use super::Context;
+use scheduler_job::program::is_at_least;
 use serde::Deserialize;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::process::Command;
 
 /// The standard directories. The first has priority.
 const DIRECTORIES: [&str; 2] = ["/var/run/cdi", "/etc/cdi"];
+/// With older releases of the NVIDIA Container Toolkit, an image can take over the hooks (CVE-2025-23266).
+const MIN_TOOLKIT_VERSION: &str = "1.17.8";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -49,6 +54,23 @@ pub(super) struct Hook {
     pub(super) env: Vec<String>,
 }
 
+impl Edits {
+    /// Fails if the hooks, which run as root, are known to be unsafe on an image that a user has made.
+    pub(super) fn check_hooks(&self) -> Result<(), String> {
+        let is_toolkit = |path: &&str| path.ends_with("/nvidia-ctk") || path.ends_with("/nvidia-cdi-hook");
+        for path in self.hooks.iter().map(|hook| &*hook.path).filter(is_toolkit).collect::<BTreeSet<_>>() {
+            let output = Command::new(path).arg("--version").output().context(format_args!("run {path}"))?;
+            if !is_at_least(&String::from_utf8_lossy(&output.stdout), MIN_TOOLKIT_VERSION) {
+                return Err(format!(
+                    "this node's NVIDIA Container Toolkit is not safe for an image that a user has imported: upgrade it \
+                     to {MIN_TOOLKIT_VERSION} or newer"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
 /// The edits of the node's GPU specification, if it has one.
 pub(super) fn gpu_edits() -> Result<Option<Edits>, String> {
     for directory in DIRECTORIES {
@@ -70,4 +92,25 @@ pub(super) fn gpu_edits() -> Result<Option<Edits>, String> {
         }
     }
     Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_toolkit_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("nvidia-cdi-hook").display().to_string();
+        let edits: Edits =
+            serde_saphyr::from_str(&format!("hooks: [{{hookName: a, path: {path}}}]")).unwrap();
+        for (version, is_safe) in [("1.17.7", false), ("1.18.0", true)] {
+            // Another process writes it, because a descriptor that other tests' children inherit would keep it busy.
+            let script = format!(
+                "printf '#!/bin/sh\\necho NVIDIA CDI Hook version {version}' > {path}; chmod +x {path}"
+            );
+            assert!(Command::new("sh").args(["-c", &script]).status().unwrap().success());
+            assert_eq!(edits.check_hooks().is_ok(), is_safe);
+        }
+    }
 }

@@ -4,118 +4,80 @@
 //! them through `/proc`, and records itself as a holder of the base, where the helpers of other ranks find it.
 
 use super::binds::{self, Bind};
-use super::layer::{self, Account};
-use super::{Context, Namespace, cdi, layers_dir, runtime, syscalls};
+use super::environment::{Environment, Variables};
+use super::layer::{self, Account, Layer};
+use super::volume::Volume;
+use super::{Context, cdi, imports, layers_dir, runtime, syscalls};
 use crate::files::{self, Prepare};
 use crate::key::Key;
 use crate::state_file;
 use crate::sys::{self, Credentials, Process};
 use crate::user;
 use firefly_proto::scheduler::Container;
+use firefly_types::ByteSize;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, openat};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use scheduler_job::program::program;
 use scheduler_job::store::{Manifest, Store, normalise};
 use scheduler_job::{Mount, mount_points};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::os::unix::fs::DirBuilderExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{ChildStdin, ChildStdout, Stdio};
 
 /// Holds the request. Other users could read an argument.
-const REQUEST_VARIABLE: &str = "FIREFLY_CONTAINER_REQUEST";
+pub(super) const REQUEST_VARIABLE: &str = "FIREFLY_CONTAINER_REQUEST";
+const DEFAULT_LAYER_BYTES: u64 = 128 << 30;
 
 #[derive(Serialize, Deserialize)]
-struct Request {
-    rank_dir: PathBuf,
-    container: Container,
+pub(super) struct Request {
+    pub(super) rank_dir: PathBuf,
+    pub(super) container: Option<Container>,
     /// The job's working directory on this node.
-    directory: String,
+    pub(super) directory: String,
+    /// The job's variables that name paths.
+    pub(super) paths: Variables,
 }
 
-#[derive(Serialize, Deserialize)]
-struct Reply {
-    /// The directory of the base, and the helper's descriptors of both namespaces.
-    base_dir: PathBuf,
-    base: RawFd,
-    namespace: RawFd,
-    directory: String,
-    env: BTreeMap<String, String>,
+impl Request {
+    fn state_dir(&self) -> &Path {
+        self.rank_dir.ancestors().nth(2).unwrap_or(&self.rank_dir)
+    }
+
+    fn attempt_dir(&self, prepare: &Prepare) -> PathBuf {
+        let key = Key { job: prepare.job, epoch: prepare.epoch, rank: prepare.rank };
+        layers_dir(self.state_dir()).join(key.attempt())
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Reply {
+    /// The directory of the base, and the helper's descriptors of both namespaces and of a directory on the volume.
+    pub(super) base_dir: PathBuf,
+    pub(super) base: RawFd,
+    pub(super) namespace: RawFd,
+    pub(super) root: RawFd,
+    pub(super) layer: Layer,
+    pub(super) is_container: bool,
+    pub(super) directory: String,
+    pub(super) entrypoint: Vec<String>,
+    pub(super) environment: Environment,
 }
 
 /// A descriptor of another process.
 #[derive(Serialize, Deserialize)]
-struct Holder {
-    process: Process,
-    fd: RawFd,
+pub(super) struct Holder {
+    pub(super) process: Process,
+    pub(super) fd: RawFd,
 }
 
 impl Holder {
-    fn open(&self) -> io::Result<File> {
+    pub(super) fn open(&self) -> io::Result<File> {
         let file = File::open(format!("/proc/{}/fd/{}", self.process.pid, self.fd))?;
         // Checked afterwards, because the process id may have been reused.
         if sys::exists(self.process) { Ok(file) } else { Err(io::ErrorKind::NotFound.into()) }
-    }
-}
-
-/// The shim's side of a helper.
-pub(crate) struct Pending {
-    helper: Process,
-    _input: Option<ChildStdin>,
-    pub(crate) output: ChildStdout,
-    received: Vec<u8>,
-}
-
-impl Pending {
-    pub(crate) fn start(rank_dir: &Path, container: &Container, directory: &str) -> Result<Self, String> {
-        if !rustix::process::geteuid().is_root() {
-            return Err("the agent of this node does not run as root".into());
-        }
-        let request =
-            Request { rank_dir: rank_dir.into(), container: container.clone(), directory: directory.into() };
-        let mut command = program(false);
-        command
-            .args(["shim", "--container"])
-            .env_clear()
-            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-        command.env(REQUEST_VARIABLE, serde_json::to_string(&request).context("encode the request")?);
-        // SAFETY: the function makes only async-signal-safe system calls.
-        unsafe { command.pre_exec(|| sys::become_rank(None, c"/")) };
-        #[allow(clippy::zombie_processes, reason = "the shim reaps all of its children")]
-        let child =
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("start the helper")?;
-        let helper = sys::identify(child.id().cast_signed());
-        let output = child.stdout.ok_or("the helper has no output")?;
-        sys::set_nonblocking(&output).context("start the helper")?;
-        Ok(Self { helper, _input: child.stdin, output, received: Vec::new() })
-    }
-
-    /// The container, once the helper has replied. `bases` keeps the base namespaces open for the rank's lifetime.
-    pub(crate) fn poll(&mut self, bases: &mut BTreeMap<PathBuf, File>) -> Option<Result<Namespace, String>> {
-        let is_closed = self.output.read_to_end(&mut self.received).is_ok();
-        (is_closed || self.received.ends_with(b"\n")).then(|| {
-            let reply: Result<Reply, String> = serde_json::from_slice(&self.received)
-                .map_err(|_| "the helper has exited; see the rank's shim.log")?;
-            self.adopt(reply?, bases).context("take over the container")
-        })
-    }
-
-    fn adopt(&self, reply: Reply, bases: &mut BTreeMap<PathBuf, File>) -> io::Result<Namespace> {
-        let open = |fd| Holder { process: self.helper, fd }.open();
-        if let Entry::Vacant(entry) = bases.entry(reply.base_dir) {
-            let (base, process) = (open(reply.base)?, sys::identify(std::process::id().cast_signed()));
-            let record = serde_json::to_vec(&Holder { process, fd: base.as_raw_fd() })?;
-            state_file::replace(&entry.key().join(format!("holder.{}", process.pid)), &record, 0o600, false)?;
-            entry.insert(base);
-        }
-        Ok(Namespace { file: open(reply.namespace)?, directory: reply.directory, env: reply.env })
     }
 }
 
@@ -132,39 +94,77 @@ pub(crate) fn helper_main() -> ! {
 }
 
 /// Returns the reply, and the files that must stay open until the shim has read it.
-fn build(request: &Request) -> Result<(Reply, [File; 3]), String> {
-    let Request { rank_dir, container, .. } = request;
-    let prepare: Prepare = state_file::read(&rank_dir.join("prepare.json"))
+fn build(request: &Request) -> Result<(Reply, Vec<File>), String> {
+    let prepare: Prepare = state_file::read(&request.rank_dir.join("prepare.json"))
         .context("read prepare.json")?
         .ok_or("the rank has ended")?;
-    let user = user::credentials(&prepare)?;
+    syscalls::unshare_mounts().context("create a mount namespace")?;
+    match &request.container {
+        Some(container) => build_container(request, container, &prepare),
+        None => build_scratch(request, &prepare),
+    }
+}
+
+fn build_scratch(request: &Request, prepare: &Prepare) -> Result<(Reply, Vec<File>), String> {
+    let base_dir = request.attempt_dir(prepare).join(format!("import.{}", std::process::id()));
+    let lock = lock(&base_dir).context(format_args!("lock {}", base_dir.display()))?;
+    let (attempts_dir, limit) = (layers_dir(request.state_dir()), prepare.imports.scratch_limit());
+    let volume = Some(Volume::create(&base_dir, &attempts_dir, limit, imports::SCRATCH.as_ref())?);
+    let namespace = File::open("/proc/self/ns/mnt").context("open the mount namespace")?;
+    let root = File::open(imports::SCRATCH).context("open the scratch directory")?;
+    let reply = Reply {
+        base_dir,
+        base: namespace.as_raw_fd(),
+        namespace: namespace.as_raw_fd(),
+        root: root.as_raw_fd(),
+        layer: Layer { volume, warning: None },
+        ..Reply::default()
+    };
+    Ok((reply, vec![namespace, root, lock]))
+}
+
+fn build_container(
+    request: &Request,
+    container: &Container,
+    prepare: &Prepare,
+) -> Result<(Reply, Vec<File>), String> {
+    let user = user::credentials(prepare)?;
     let user = user.as_ref();
     let home = sys::home_of(user.map_or(0, |user| user.uid)).unwrap_or_else(|| "/".into());
     let own_process = File::open("/proc/self").context("open /proc")?;
-    syscalls::unshare_mounts().context("create a mount namespace")?;
     // Before anything else is mounted, so that the copies contain only the host's mounts.
-    let binds = open_binds(request, &prepare, user, &home)?;
+    let binds = open_binds(request, container, prepare, user, &home)?;
 
-    let base_dir = base_dir(request, &prepare);
+    let base_dir = request.attempt_dir(prepare).join(base_name(container));
     let lock = lock(&base_dir).context(format_args!("lock {}", base_dir.display()))?;
     let name = if prepare.user.is_empty() { "root" } else { &prepare.user };
     let base = match find_base(&base_dir) {
         Some(base) => base,
         None => {
-            create_base(&base_dir, container, &prepare, &Account { credentials: user, name, home: &home })?
+            let account = Account { credentials: user, name, home: &home };
+            create_base(&base_dir, request.state_dir(), container, prepare, &account)?
         }
     };
     let manifest: Manifest =
         state_file::read(&base_dir.join("manifest.json")).context("read the manifest")?.unwrap_or_default();
+    let layer =
+        state_file::read(&base_dir.join("layer.json")).context("read layer.json")?.unwrap_or_default();
+    let entrypoint = match manifest.entrypoint(&container.image) {
+        Err(cause) if container.entrypoint => return Err(cause),
+        words => words.unwrap_or_default().to_vec(),
+    };
 
     // From here on, the user controls all paths. No program or library may be loaded.
     move_into_link_name_space(base.as_fd(), Some(LinkNameSpaceType::Mount)).context("enter the container")?;
+    let root = File::open("/").context("open the container's root")?;
     syscalls::unshare_mounts().context("create a mount namespace")?;
     binds.iter().try_for_each(|bind| bind.attach(user))?;
     // Programs cope with a missing home directory.
     let _ = binds::create(home.as_ref(), true, user);
+    // As with Docker, no layer needs to contain it. If it is needed, the next step reports a failure.
+    let _ = binds::create(&Path::new("/").join(&manifest.workdir), true, user);
     let directory = match container.workdir.as_str() {
-        "" if request.directory.is_empty() => home,
+        "" if request.directory.is_empty() => home.clone(),
         "" => request.directory.clone(),
         workdir => Path::new("/")
             .join(&manifest.workdir)
@@ -188,23 +188,28 @@ fn build(request: &Request) -> Result<(Reply, [File; 3]), String> {
         base_dir,
         base: base.as_raw_fd(),
         namespace: namespace.as_raw_fd(),
+        root: root.as_raw_fd(),
+        layer,
+        is_container: true,
         directory,
-        env: manifest.env,
+        entrypoint,
+        environment: Environment::inspect(manifest.env, &request.paths, &home, user),
     };
-    Ok((reply, [base, namespace, lock]))
+    Ok((reply, vec![base, namespace, root, lock]))
 }
 
 /// The bind mounts, each before those inside it.
 fn open_binds(
     request: &Request,
+    container: &Container,
     prepare: &Prepare,
     user: Option<&Credentials>,
     home: &str,
 ) -> Result<Vec<Bind>, String> {
-    let Request { rank_dir, container, directory } = request;
-    let same = |path: &Path| Mount { source: path.into(), target: path.into(), read_only: false };
+    let Request { rank_dir, directory, .. } = request;
+    let same = |path: &Path| Mount { source: path.into(), target: path.into(), ..Mount::default() };
     let tmp = Mount { source: prepare.tmp.clone().unwrap_or_else(|| "/tmp".into()), ..same("/tmp".as_ref()) };
-    let mut binds = vec![Bind::open(&tmp, None)?, Bind::open(&same(&files::of_user(rank_dir)), None)?];
+    let mut binds = vec![Bind::open(&tmp, None)?];
     // What the user cannot reach on the host is missing in the container too.
     let optional = mount_points(&prepare.mount_source).into_iter().chain(["/etc/firefly".into()]);
     binds.extend(optional.filter_map(|path| Bind::open(&same(&path), user).ok()));
@@ -215,20 +220,23 @@ fn open_binds(
     for mount in
         directories.map(|path| Ok(same(path))).chain(container.mounts.iter().map(|text| text.parse()))
     {
-        binds.push(Bind::open(&mount?, user)?);
+        match mount? {
+            mount if mount.source == Path::new(Mount::UMOUNT) => {
+                binds.retain(|bind| !bind.target.starts_with(&mount.target));
+            }
+            mount => binds.push(Bind::open(&mount, user)?),
+        }
     }
+    binds.push(Bind::open(&same(&files::of_user(rank_dir)), None)?);
     binds.sort_by_key(|bind| bind.target.components().count());
     Ok(binds)
 }
 
-/// The directory of the base that the attempt's ranks and steps share if they have the same name or image.
-fn base_dir(request: &Request, prepare: &Prepare) -> PathBuf {
-    let Container { name, image, .. } = &request.container;
+/// The name of the base that the attempt's ranks and steps share if they have the same name or image.
+fn base_name(Container { name, image, .. }: &Container) -> String {
     let mut hasher = DefaultHasher::new();
     if name.is_empty() { (false, normalise(image)) } else { (true, name.clone()) }.hash(&mut hasher);
-    let attempt = Key { job: prepare.job, epoch: prepare.epoch, rank: prepare.rank }.attempt();
-    let state_dir = request.rank_dir.ancestors().nth(2).unwrap_or(&request.rank_dir);
-    layers_dir(state_dir).join(attempt).join(format!("{:016x}", hasher.finish()))
+    format!("{:016x}", hasher.finish())
 }
 
 fn lock(base_dir: &Path) -> io::Result<File> {
@@ -245,6 +253,7 @@ fn find_base(base_dir: &Path) -> Option<File> {
 
 fn create_base(
     base_dir: &Path,
+    state_dir: &Path,
     container: &Container,
     prepare: &Prepare,
     account: &Account<'_>,
@@ -266,17 +275,30 @@ fn create_base(
             .into());
     }
     let gpu = gpu.unwrap_or_default();
+    if !manifest.owner.is_empty() {
+        gpu.check_hooks()?;
+    }
     let variables = gpu.env.iter().filter_map(|variable| variable.split_once('='));
     manifest.env.extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
     // A layer cannot be mounted twice, and that of an earlier helper may still be in use.
-    let layer = base_dir.join(format!("layer.{}", std::process::id()));
-    fs::create_dir(&layer)
-        .and_then(|()| std::env::set_current_dir(&layer))
+    let dir = base_dir.join(format!("layer.{}", std::process::id()));
+    fs::create_dir(&dir)
+        .and_then(|()| std::env::set_current_dir(&dir))
         .context("create the writable layer")?;
-    layer::mount_root(&store.open_image(&digest)?, account.credentials)?;
+    layer::mount_image(&store, &digest, state_dir)?;
+    let limit = ByteSize(prepare.layer_bytes.unwrap_or(DEFAULT_LAYER_BYTES));
+    let volume = Some(Volume::create(&dir, &layers_dir(state_dir), limit, layer::VOLUME.as_ref())?);
+    let version = format!("{}-{}", digest.digits(), manifest.imported_unix_ms);
+    let warning = layer::mount_root(account.credentials, state_dir, &version)?;
     layer::populate(account).context("write to the writable layer")?;
-    let record = serde_json::to_vec(&manifest).context("encode the manifest")?;
-    state_file::replace(&base_dir.join("manifest.json"), &record, 0o600, false)
-        .context("write the manifest")?;
+    let records = [
+        ("manifest.json", serde_json::to_vec(&manifest)),
+        ("layer.json", serde_json::to_vec(&Layer { volume, warning })),
+    ];
+    for (name, record) in records {
+        let record = record.context(format_args!("encode {name}"))?;
+        state_file::replace(&base_dir.join(name), &record, 0o600, false)
+            .context(format_args!("write {name}"))?;
+    }
     runtime::create(&gpu)
 }

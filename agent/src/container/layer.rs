@@ -1,19 +1,28 @@
 //! A container's root file system: the image, the writable layer, and the files that Firefly adds.
 
-use super::{Context, syscalls};
+use super::mount_cache::{self, Image};
+use super::volume::Volume;
+use super::{Context, ownership, syscalls};
 use crate::sys::Credentials;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
-use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags, mount, move_mount, open_tree};
+use rustix::mount::{
+    MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount, move_mount, open_tree, unmount,
+};
 use scheduler_job::program::{COMMANDS, LIBRARIES, LOADER, PROGRAM, SLURM_COMMANDS};
 use scheduler_job::remove_tree;
+use scheduler_job::store::{Digest, Store};
+use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::AsFd;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 /// The mount point of the root file system, relative to the layer's directory.
 pub(super) const ROOT: &str = "root";
+/// The mount point of the writable layer's volume.
+pub(super) const VOLUME: &str = "volume";
+const FLAGS: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
 const MAX_ACCOUNT_FILE_BYTES: u64 = 1 << 20;
 
 /// The job's user, as the container's `/etc/passwd` shows it.
@@ -23,26 +32,60 @@ pub(super) struct Account<'a> {
     pub(super) home: &'a str,
 }
 
-/// Mounts the root file system in the current directory. Relative paths need no quoting in the overlay's options.
-pub(super) fn mount_root(image: &File, user: Option<&Credentials>) -> Result<(), String> {
-    ["image", "upper", "work", ROOT]
+/// The record of a base's writable layer, for each shim that uses it.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Layer {
+    pub(super) volume: Option<Volume>,
+    /// A line for the job's log.
+    pub(super) warning: Option<String>,
+}
+
+/// Mounts an image at `image` in the current directory. Jobs share its page cache if they mount the same device.
+pub(super) fn mount_image(store: &Store, digest: &Digest, state_dir: &Path) -> Result<(), String> {
+    let file = store.open_image(digest)?;
+    let (_device, device) = syscalls::attach_loop(&file, false).context("attach a loop device")?;
+    let mount_at_image = |device: &str| mount(device, "image", "squashfs", FLAGS | MountFlags::RDONLY, None);
+    let mount_shared = || {
+        fs::create_dir("image")?;
+        mount_at_image(&device)?;
+        let (path, metadata) = (store.image_path(digest), file.metadata()?);
+        let own = Image { path, identity: (metadata.dev(), metadata.ino()), device };
+        let shared = mount_cache::exchange(state_dir, &own, &File::open("image")?);
+        if let Some((shared, _root)) = shared.ok().filter(|(shared, _)| shared.device != own.device) {
+            unmount("image", UnmountFlags::DETACH)?;
+            mount_at_image(&shared.device)?;
+        }
+        io::Result::Ok(())
+    };
+    mount_shared().context("mount the image as squashfs")
+}
+
+/// Mounts the root file system from `image` and the volume. Relative paths need no quoting in the overlay's options.
+/// Returns a warning if the image's files cannot be given to the user. `version` identifies the image's file.
+pub(super) fn mount_root(
+    user: Option<&Credentials>,
+    state_dir: &Path,
+    version: &str,
+) -> Result<Option<String>, String> {
+    ["volume/upper", "volume/work", ROOT]
         .iter()
         .try_for_each(fs::create_dir)
         .context("create the writable layer")?;
-    let (_device, path) = syscalls::attach_loop(image).context("attach a loop device")?;
-    let flags = MountFlags::NOSUID | MountFlags::NODEV;
-    mount(path, "image", "squashfs", flags | MountFlags::RDONLY, None)
-        .context("mount the image as squashfs")?;
+    let mut warning = None;
     if let Some(user) = user.filter(|user| user.uid != 0) {
-        std::os::unix::fs::chown("upper", Some(user.uid), Some(user.gid))
+        std::os::unix::fs::chown("volume/upper", Some(user.uid), Some(user.gid))
             .context("create the writable layer")?;
-        // Kernels before 5.19 cannot do this. The user can then write only where the image lets everybody.
-        if give_image_to(user).is_ok() && mount_overlay("mapped", flags).is_ok() {
-            return Ok(());
-        }
+        let given = give_image_to(user).and_then(|()| mount_overlay("lowerdir=mapped")).or_else(|_| {
+            ownership::mount_layer(&state_dir.join("ownership"), version, user)?;
+            mount_overlay(&format!("lowerdir={}:image,metacopy=on", ownership::LAYER))
+        });
+        let Err(error) = given else { return Ok(None) };
+        warning = Some(format!(
+            "ff: warning: the image is not writable on this node, because its files cannot be given to your user: \
+             {error}. You can write only where the image lets everybody."
+        ));
     }
-    mount_overlay("image", flags)
-        .context("mount the writable layer; the agent's data_dir must be on a local disk")
+    mount_overlay("lowerdir=image").context("mount the writable layer").map(|()| warning)
 }
 
 fn give_image_to(user: &Credentials) -> io::Result<()> {
@@ -52,10 +95,12 @@ fn give_image_to(user: &Credentials) -> io::Result<()> {
     Ok(move_mount(&tree, "", CWD, "mapped", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
 
-fn mount_overlay(lower: &str, flags: MountFlags) -> io::Result<()> {
-    // Without `volatile`, the last unmount would sync the whole disk.
-    let options = std::ffi::CString::new(format!("lowerdir={lower},upperdir=upper,workdir=work,volatile"))?;
-    Ok(mount("firefly-container", ROOT, "overlay", flags, Some(options.as_c_str()))?)
+fn mount_overlay(lower: &str) -> io::Result<()> {
+    // Without `volatile`, the last unmount would sync the volume. A work directory can then be used only once.
+    remove_tree("volume/work/work".as_ref())?;
+    let options =
+        std::ffi::CString::new(format!("{lower},upperdir=volume/upper,workdir=volume/work,volatile"))?;
+    Ok(mount("firefly-container", ROOT, "overlay", FLAGS, Some(options.as_c_str()))?)
 }
 
 /// Adds the mount points, the user's account, name resolution and Firefly's commands. Nothing runs in the container

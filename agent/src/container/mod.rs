@@ -2,67 +2,86 @@
 //!
 //! ```text
 //! image on fs3 -> loop device -> squashfs --+-> overlay -> OCI runtime -> base namespace
-//!                 writable layer on disk ---+                                  | copy, add the bind mounts
+//!              writable layer on a volume --+                                  | copy, add the bind mounts
 //!                                                                       namespace of a rank or step
 //! ```
 //!
 //! A helper process of the shim ([`helper_main`]) builds the namespaces as root. The ranks of an attempt on one node
 //! share the base. The shim holds them open and starts commands in them. No mount is visible on the host, so
-//! everything but the writable layer vanishes with the last process.
+//! everything but the volume's file vanishes with the last process.
 
+mod bases;
 mod binds;
 mod cdi;
+mod environment;
 mod helper;
 mod imports;
 mod layer;
+mod mount_cache;
+mod ownership;
+mod pending;
 mod runtime;
+mod support;
 mod syscalls;
+mod volume;
 
-pub(crate) use helper::{Pending, helper_main};
+pub(crate) use bases::Bases;
+pub(crate) use helper::helper_main;
+pub(crate) use mount_cache::keep_images_mounted;
+pub(crate) use pending::Pending;
+pub(crate) use support::{unsupported_reason, unwritable_reason};
 
 use crate::cleaner;
 use crate::tmp::names;
+use environment::{Environment, Variables};
 use firefly_proto::scheduler::Container;
-use scheduler_job::program::COMMANDS;
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-
-const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+use std::process::Command;
 
 /// A container that commands can be started in.
 pub(crate) struct Namespace {
     pub(crate) file: File,
     pub(crate) directory: String,
-    /// The variables of the image and of the GPU driver.
-    env: BTreeMap<String, String>,
+    /// The image's entrypoint, whether or not the job uses it.
+    entrypoint: Vec<String>,
+    environment: Environment,
 }
 
 impl Namespace {
-    /// Adds the image's variables to a job's. As with pyxis, the image overrides a Slurm job, which brings the
-    /// submitter's whole environment.
-    pub(crate) fn add_variables(
-        &self,
-        env: &mut BTreeMap<String, String>,
-        container: &Container,
-        is_slurm: bool,
-    ) {
-        let mut image = self.env.clone();
-        image.entry("PATH".into()).or_insert_with(|| DEFAULT_PATH.into());
-        for (name, value) in image {
-            let is_kept = env.contains_key(&name) && (!is_slurm || container.keep_env.contains(&name));
-            if !is_kept {
-                env.insert(name, value);
-            }
-        }
+    /// Turns a job's variables into those of its commands in the container.
+    pub(crate) fn add_variables(&self, env: &mut Variables, container: &Container, is_slurm: bool) {
+        self.environment.apply(env, container, is_slurm);
         env.insert("PWD".into(), self.directory.clone());
-        env.entry("PATH".into()).and_modify(|path| *path += &format!(":{COMMANDS}"));
     }
-}
 
-/// Whether this node can run containers.
-pub(crate) fn is_supported() -> bool {
-    rustix::process::geteuid().is_root() && runtime::find().is_some()
+    /// The words that precede a command.
+    pub(crate) fn prefix(&self, container: &Container) -> &[String] {
+        if container.entrypoint { &self.entrypoint } else { &[] }
+    }
+
+    /// Passes a command that has only its arguments so far to the entrypoint, if the job asks for that.
+    pub(crate) fn wrap(&self, command: Command, container: &Container) -> Command {
+        let Some((program, arguments)) = self.prefix(container).split_first() else { return command };
+        let mut wrapped = Command::new(program);
+        wrapped.args(arguments).arg(command.get_program()).args(command.get_args());
+        wrapped
+    }
+
+    /// The message for a command that cannot be started.
+    pub(crate) fn start_error(&self, program: &str, container: &Container, error: &std::io::Error) -> String {
+        let image = &container.image;
+        match self.entrypoint.first() {
+            Some(entrypoint) if container.entrypoint => {
+                format!("cannot run the entrypoint {entrypoint:?} in the image {image}: {error}")
+            }
+            Some(_) => format!(
+                "cannot run {program:?} in the image {image}: {error}; to pass it to the image's entrypoint, add \
+                 --entrypoint, or --container-entrypoint with Slurm commands"
+            ),
+            None => format!("cannot run {program:?} in the image {image}: {error}"),
+        }
+    }
 }
 
 fn layers_dir(state_dir: &Path) -> PathBuf {
@@ -83,25 +102,5 @@ trait Context<T> {
 impl<T, E: std::fmt::Display> Context<T> for Result<T, E> {
     fn context(self, operation: impl std::fmt::Display) -> Result<T, String> {
         self.map_err(|error| format!("cannot {operation}: {error}"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_image_overrides_only_the_variables_of_slurm_jobs() {
-        let map = |value: &str| ["A", "B", "PATH"].map(|name| (name.to_owned(), value.to_owned())).into();
-        let namespace =
-            Namespace { file: tempfile::tempfile().unwrap(), directory: "/".into(), env: map("image") };
-        let container = Container { keep_env: vec!["B".into()], ..Container::default() };
-        let values = |is_slurm| {
-            let mut env = map("job");
-            namespace.add_variables(&mut env, &container, is_slurm);
-            env.into_values().collect::<Vec<_>>()
-        };
-        assert_eq!(values(false), ["job", "job", "job:/.firefly/bin", "/"]);
-        assert_eq!(values(true), ["image", "job", "image:/.firefly/bin", "/"]);
     }
 }

@@ -4,6 +4,7 @@
 //! exactly as it does on the host. So they keep their cgroup, parent, signals and secrets.
 
 use super::{Context, cdi, layer, syscalls};
+use crate::disk_image::find_program;
 use rustix::mount::{UnmountFlags, unmount};
 use scheduler_job::program::{LIBRARIES, LOADER, PROGRAM};
 use serde_json::{Value, json};
@@ -13,12 +14,7 @@ use std::process::{Command, Stdio};
 
 /// The installed runtime. crun is preferred, because it is faster.
 pub(super) fn find() -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let directories = || std::env::split_paths(&path).chain(["/usr/sbin".into()]);
-    ["crun", "runc"]
-        .iter()
-        .flat_map(|name| directories().map(move |dir| dir.join(name)))
-        .find(|file| file.is_file())
+    ["crun", "runc"].into_iter().find_map(find_program)
 }
 
 fn bind(source: &str, target: &str, options: &[&str]) -> Value {
@@ -74,21 +70,31 @@ pub(super) fn create(gpu: &cdi::Edits) -> Result<File, String> {
     }
     let (name, state) = (format!("firefly-{}", std::process::id()), std::path::absolute("runtime"));
     let state = state.context("locate the layer")?;
-    let run = |arguments: &[&str]| {
+    let run = |arguments: &[&str], after_name: &[&str]| {
         // A file, because the container's first process would keep a pipe open.
         let log = File::create("runtime.log").context("create runtime.log")?;
         let mut command = Command::new(&runtime);
         command.arg("--root").arg(&state).args(is_crun.then_some("--cgroup-manager=disabled"));
-        command.args(arguments).arg(&name).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        command
+            .args(arguments)
+            .arg(&name)
+            .args(after_name)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log);
         if command.status().context(format_args!("run {}", runtime.display()))?.success() {
             return Ok(());
         }
         let log = fs::read_to_string("runtime.log").unwrap_or_default();
         Err(format!("{} {} has failed: {}", runtime.display(), arguments[0], log.trim().replace('\n', "; ")))
     };
-    run(&["create", "--no-new-keyring", "--pid-file", "pid"])?;
+    run(&["create", "--no-new-keyring", "--pid-file", "pid"], &[])?;
     let namespace =
         fs::read_to_string("pid").and_then(|pid| File::open(format!("/proc/{}/ns/mnt", pid.trim())));
-    run(&["delete", "--force"])?;
+    if is_crun {
+        // crun's `delete` kills only through a cgroup or a PID namespace, and this container has neither.
+        run(&["kill"], &["KILL"])?;
+    }
+    run(&["delete", "--force"], &[])?;
     namespace.context("open the container's mount namespace")
 }

@@ -37,16 +37,16 @@ pub(super) fn unshare_mounts() -> io::Result<()> {
     Ok(mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?)
 }
 
-/// Attaches a read-only loop device, which detaches itself when it is neither open nor mounted. Returns it and its path.
-pub(super) fn attach_loop(image: &File) -> io::Result<(File, String)> {
+/// Attaches a loop device, which detaches itself when it is neither open nor mounted. Returns it and its path.
+pub(super) fn attach_loop(image: &File, is_writable: bool) -> io::Result<(File, String)> {
     let control = File::open("/dev/loop-control")?;
-    let flags = LO_FLAGS_READ_ONLY | LO_FLAGS_AUTOCLEAR;
+    let flags = LO_FLAGS_AUTOCLEAR | if is_writable { 0 } else { LO_FLAGS_READ_ONLY };
     let config = LoopConfig { fd: image.as_raw_fd(), before_flags: [0; 14], flags, after_flags: [0; 30] };
     for _ in 0..MAX_LOOP_ATTEMPTS {
         // SAFETY: the request has no argument.
         let number = check(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE) })?;
         let path = format!("/dev/loop{number}");
-        let device = File::open(&path)?;
+        let device = File::options().read(true).write(is_writable).open(&path)?;
         // SAFETY: the kernel reads `config`, which has the layout that the request expects.
         match check(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE, &raw const config) }) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
@@ -71,19 +71,24 @@ pub(super) fn restrict(mount: BorrowedFd<'_>, attr_set: u64, is_recursive: bool)
     set_attributes(mount, &attributes, if is_recursive { libc::AT_RECURSIVE } else { 0 })
 }
 
-/// Shows root's files on a detached mount as the user's.
-pub(super) fn map_root_to(mount: BorrowedFd<'_>, user: &Credentials) -> io::Result<()> {
-    // The kernel takes the mapping from a user namespace, and only a process can create one.
+/// A user namespace that maps root to these IDs.
+pub(super) fn user_namespace(uid: u32, gid: u32) -> io::Result<File> {
+    // Only a process can create one.
     let mut command = Command::new("cat");
     // SAFETY: a system call on a constant.
     unsafe { command.pre_exec(|| check(libc::unshare(libc::CLONE_NEWUSER)).map(drop)) };
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
     let process = format!("/proc/{}", child.id());
-    let namespace = std::fs::write(format!("{process}/uid_map"), format!("0 {} 1", user.uid))
-        .and_then(|()| std::fs::write(format!("{process}/gid_map"), format!("0 {} 1", user.gid)))
+    let namespace = std::fs::write(format!("{process}/uid_map"), format!("0 {uid} 1"))
+        .and_then(|()| std::fs::write(format!("{process}/gid_map"), format!("0 {gid} 1")))
         .and_then(|()| File::open(format!("{process}/ns/user")));
     child.wait()?;
-    let namespace = namespace?;
+    namespace
+}
+
+/// Shows root's files on a detached mount as the user's.
+pub(super) fn map_root_to(mount: BorrowedFd<'_>, user: &Credentials) -> io::Result<()> {
+    let namespace = user_namespace(user.uid, user.gid)?;
     let userns_fd = u64::from(namespace.as_raw_fd().cast_unsigned());
     set_attributes(
         mount,

@@ -49,7 +49,10 @@ pub(crate) fn environment(prepare: &Prepare, start: &Start, dir: &Path) -> BTree
         std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".into()),
     );
     for name in ["LANG", "LC_ALL", "TZ"] {
-        if let Ok(value) = std::env::var(name) {
+        // An image may lack the node's locale.
+        if let Ok(value) = std::env::var(name)
+            && (prepare.container.is_none() || name == "TZ")
+        {
             env.insert(name.to_owned(), value);
         }
     }
@@ -203,6 +206,10 @@ pub(super) fn spawn(
         command.args(arguments);
         command
     };
+    let container = namespace.zip(prepare.container.as_ref());
+    if let Some((namespace, container)) = container {
+        command = namespace.wrap(command, container);
+    }
     command.env_clear().envs(&env);
     let no_terminal = |e: std::io::Error| fail(126, format!("cannot open a terminal: {e}"));
     let uid = credentials.as_ref().map(|who| who.uid);
@@ -224,8 +231,8 @@ pub(super) fn spawn(
     }
     let process = spawn::start(command, |e| {
         let code = if e.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 };
-        if let Some(container) = &prepare.container {
-            return fail(code, format!("cannot run {program:?} in the image {}: {e}", container.image));
+        if let Some((namespace, container)) = container {
+            return fail(code, namespace.start_error(program, container, &e));
         }
         if code == 127 && !Path::new(directory).exists() {
             return fail(code, format!("the working directory {directory} does not exist on this node"));

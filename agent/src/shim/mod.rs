@@ -241,6 +241,7 @@ impl Shim {
             self.check_lease();
             self.warn();
             self.streams.pump();
+            self.check_layers(false);
             self.pass_input_on();
             self.listen(false);
             self.meter.iter_mut().for_each(IoMeter::sample);
@@ -276,6 +277,7 @@ impl Shim {
             exit = children::reap(self.status.process)?.or(exit);
             if let Some(exit) = exit.filter(|_| !self.waits_for_descendants()) {
                 self.kill_all();
+                self.check_layers(true);
                 let deadline = self.flush_deadline();
                 self.streams.drain(deadline);
                 // Its last words may have come after we last listened.
@@ -316,7 +318,12 @@ impl Shim {
             }
             self.paths = None;
             if let Some(container) = &self.prepare.container {
-                let started = Pending::start(&self.dir, container, &self.prepare.working_directory);
+                let started = Pending::start(
+                    &self.dir,
+                    Some(container),
+                    &self.prepare.working_directory,
+                    &self.prepare.env,
+                );
                 self.building = Some(started.map_err(no_container)?);
             }
         }
@@ -331,6 +338,11 @@ impl Shim {
             (self.building, self.namespace) = (None, Some(namespace));
         }
         Ok(())
+    }
+
+    /// Keeps the containers' writable layers within the node's disk, and reports their warnings.
+    fn check_layers(&mut self, is_last: bool) {
+        self.sessions.bases.check(is_last).iter().for_each(|warning| self.streams.announce(warning));
     }
 
     fn check_idle(&mut self) {

@@ -5,14 +5,13 @@
 //! connection (`crate::steps::session`). Only root and the job's user can connect.
 
 use super::launch;
-use crate::container::{Namespace, Pending};
+use crate::container::{Bases, Namespace, Pending};
 use crate::files::{self, Prepare};
 use crate::sys::{self, Process};
 use scheduler_job::program::program;
 use scheduler_job::steps::session_client::{Entry, SESSION, SOCKET, acceptance, refusal, with_socket_path};
 use scheduler_job::variables::VISIBLE_DEVICES;
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -44,8 +43,7 @@ pub(super) struct Sessions {
     started: Vec<Process>,
     has_started_one: bool,
     image_server: Option<Process>,
-    /// The base namespaces of the rank's containers, by directory.
-    pub(super) bases: BTreeMap<PathBuf, File>,
+    pub(super) bases: Bases,
 }
 
 impl Sessions {
@@ -119,43 +117,51 @@ impl Sessions {
         env: &BTreeMap<String, String>,
         own: Option<&Namespace>,
     ) -> Result<Option<Process>, String> {
-        let no_container = |cause| format!("cannot start the container: {cause}");
-        if let Some((Entry { container: Some(container), env, .. }, helper)) = &mut client.building {
-            let Some(namespace) = helper.poll(&mut self.bases).transpose().map_err(no_container)? else {
-                return Ok(None);
+        let failed = |entry: &Entry, cause: &dyn std::fmt::Display| match entry.changes_images {
+            true => format!("cannot change images: {cause}"),
+            false => format!("cannot start the container: {cause}"),
+        };
+        if let Some((entry, helper)) = &mut client.building {
+            let built = helper.poll(&mut self.bases).transpose().map_err(|cause| failed(entry, &cause))?;
+            let Some(namespace) = built else { return Ok(None) };
+            let Some(container) = &mut entry.container else {
+                let served = self.serve_images(&client.stream, prepare, namespace);
+                return served.map(Some).map_err(|cause| failed(entry, &cause));
             };
             container.keep_env.push(VISIBLE_DEVICES.into());
-            namespace.add_variables(env, container, true);
-            return spawn(&client.stream, prepare, env, Some(&namespace)).map(Some);
+            namespace.add_variables(&mut entry.env, container, true);
+            return spawn(&client.stream, prepare, &entry.env, Some(&namespace), namespace.prefix(container))
+                .map(Some);
         }
-        let Some(entry) = client.read_entry()? else { return Ok(None) };
+        let Some(mut entry) = client.read_entry()? else { return Ok(None) };
         if entry.changes_images {
-            return self
-                .serve_images(&client.stream, prepare)
-                .map(Some)
-                .map_err(|e| format!("cannot change images: {e}"));
-        }
-        let Some(container) = &entry.container else {
+            prepare.imports.check_allowed().map_err(|cause| failed(&entry, &cause))?;
+            entry.container = None;
+        } else if entry.container.is_none() {
             let env = env.clone().into_iter().chain(entry.env).collect();
-            return spawn(&client.stream, prepare, &env, own).map(Some);
-        };
-        if self.bases.len() > MAX_CONTAINERS {
-            return Err(no_container(format!(
-                "the job has exceeded the limit of {MAX_CONTAINERS} on this node"
-            )));
+            return spawn(&client.stream, prepare, &env, own, &[]).map(Some);
+        }
+        if self.bases.count() > MAX_CONTAINERS {
+            let cause = format!("the job has exceeded the limit of {MAX_CONTAINERS} on this node");
+            return Err(failed(&entry, &cause));
         }
         let helper =
-            Pending::start(&self.rank_dir, container, &prepare.working_directory).map_err(no_container)?;
+            Pending::start(&self.rank_dir, entry.container.as_ref(), &prepare.working_directory, &entry.env)
+                .map_err(|cause| failed(&entry, &cause))?;
         client.building = Some((entry, helper));
         Ok(None)
     }
 
-    fn serve_images(&mut self, mut stream: &UnixStream, prepare: &Prepare) -> io::Result<Process> {
-        // Each has scratch files outside the job's limits.
+    fn serve_images(
+        &mut self,
+        mut stream: &UnixStream,
+        prepare: &Prepare,
+        scratch: Namespace,
+    ) -> io::Result<Process> {
         if self.image_server.is_some_and(sys::exists) {
             return Err(io::Error::other("this job is already changing one"));
         }
-        let mut command = prepare.imports.command(prepare, stream)?;
+        let mut command = prepare.imports.command(prepare, stream, scratch)?;
         stream.write_all(&acceptance())?;
         stream.set_nonblocking(false)?;
         let started = command.spawn();
@@ -186,10 +192,11 @@ fn spawn(
     prepare: &Prepare,
     env: &BTreeMap<String, String>,
     namespace: Option<&Namespace>,
+    entrypoint: &[String],
 ) -> Result<Process, String> {
     let failed = |error: io::Error| format!("cannot start a process in the job: {error}");
     let mut command = program(namespace.is_some());
-    command.args(["steps", SESSION]).env_clear().envs(env);
+    command.args(["steps", SESSION]).args(entrypoint).env_clear().envs(env);
     command
         .stdin(OwnedFd::from(stream.try_clone().map_err(failed)?))
         .stdout(Stdio::null())

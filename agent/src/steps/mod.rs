@@ -54,7 +54,7 @@ pub fn steps_main(script: Vec<OsString>) -> ! {
         let code = runtime.block_on(async {
             match script.first().map(|first| first.to_str()) {
                 None => host::wait_for_steps(JobContext::from_env()?).await,
-                Some(Some(SESSION)) => session::serve().await,
+                Some(Some(SESSION)) => session::serve(&script[1..]).await,
                 Some(Some(CONTAINER)) => {
                     let ended = session_client::run_in_container(&script[1..]).await?;
                     ended.signal.into_iter().for_each(crate::sys::end_by);

@@ -6,6 +6,7 @@ use super::{NUMA_BINDING, ssh};
 use scheduler_job::steps::wire::{self, Frame, Message, Run};
 use scheduler_job::steps::{MIN_GRACE, Settings, environment};
 use scheduler_job::variables::{PORT_PREFIX, SETTINGS};
+use std::ffi::OsString;
 use std::io;
 use std::os::fd::AsFd;
 use tokio::net::{TcpStream, UnixStream};
@@ -13,12 +14,13 @@ use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-pub(super) async fn serve() -> io::Result<i32> {
+/// A command is passed to `entrypoint`, unless that is empty.
+pub(super) async fn serve(entrypoint: &[OsString]) -> io::Result<i32> {
     let mut stream = UnixStream::from_std(io::stdin().as_fd().try_clone_to_owned()?.into())?;
     wire::write(&mut stream, &Message::Ready.into()).await?;
     let Some(Frame::Message(request)) = wire::read(&mut stream).await? else { return Ok(0) };
     let cause = match *request {
-        Message::Run(run) => return execute(&run, stream).await.map(|()| 0),
+        Message::Run(run) => return execute(&run, entrypoint, stream).await.map(|()| 0),
         Message::Connect(port) => match connect(&port).await {
             Ok(mut server) => {
                 wire::write(&mut stream, &Message::Ready.into()).await?;
@@ -45,9 +47,10 @@ pub(super) fn shell() -> String {
     preferred.unwrap_or_else(|| "/bin/sh".into())
 }
 
-async fn execute(run: &Run, stream: UnixStream) -> io::Result<()> {
-    let mut command = Command::new(run.command.first().cloned().unwrap_or_else(shell));
-    command.args(run.command.iter().skip(1));
+async fn execute(run: &Run, entrypoint: &[OsString], stream: UnixStream) -> io::Result<()> {
+    let mut words = entrypoint.iter().cloned().chain(run.command.iter().map(OsString::from));
+    let mut command = Command::new(words.next().unwrap_or_else(|| shell().into()));
+    command.args(words);
     // In a batch job, `srun` starts steps as it does in the script.
     let commands = std::env::var("FIREFLY_STATUS").map(|status| environment::commands(&status));
     if let (Ok(commands), Ok(path)) = (commands, std::env::var("PATH"))

@@ -7,6 +7,7 @@ use firefly_context::{Usage, caller};
 use firefly_proto::scheduler::{Container, Dependency, JobSpec};
 use firefly_types::{ByteSize, JobId};
 use scheduler_core::Numbers;
+use scheduler_job::variables::is_host_setting;
 use scheduler_job::{Mount, variables};
 use std::collections::{BTreeSet, HashMap};
 use std::str::FromStr;
@@ -61,19 +62,9 @@ const KEPT_BACK: [&str; 23] = [
     firefly_control::JOB_SCHEDULER,
 ];
 
-/// The passed variables that describe software on the submitting machine, which an image replaces.
-const HOST_PATHS: [&str; 10] = [
-    "PATH",
-    "LD_LIBRARY_PATH",
-    "PYTHONPATH",
-    "PYTHONHOME",
-    "VIRTUAL_ENV",
-    "CONDA_PREFIX",
-    "CONDA_DEFAULT_ENV",
-    "CUDA_HOME",
-    "CUDA_PATH",
-    "CUDA_VERSION",
-];
+/// The passed variables that describe software on the submitting machine, which an image replaces. So do those of
+/// [`is_host_setting`].
+const HOST_PATHS: [&str; 5] = ["PATH", "LD_LIBRARY_PATH", "CUDA_HOME", "CUDA_PATH", "CUDA_VERSION"];
 
 /// The priority of who says nothing.
 const NORMAL: i32 = 10;
@@ -298,9 +289,13 @@ pub struct SpecArgs {
     /// Run in this container image, as listed by `ff image ls`
     ///
     /// The container has the cluster's mounts, /tmp and the working directory. The job gets the image's variables
-    /// instead of your PATH, LD_LIBRARY_PATH and Python environment. See docs/containers.md.
+    /// instead of your PATH, LD_LIBRARY_PATH, locale and Python environment. See docs/containers.md.
     #[arg(long, value_name = "NAME", help_heading = "Environment")]
     pub image: Option<String>,
+
+    /// Pass the command to the image's ENTRYPOINT, as `docker run` does. NVIDIA's images set up CUDA there
+    #[arg(long, help_heading = "Environment")]
+    pub entrypoint: bool,
 
     /// Mount a file or directory of the node in the container. May be repeated
     #[arg(long, value_name = "SOURCE[:TARGET[:ro]]", help_heading = "Environment")]
@@ -519,7 +514,7 @@ impl SpecArgs {
         Ok(spec)
     }
 
-    /// Applies `--image` and `--mount`. A file's other options for the container stay.
+    /// Applies `--image`, `--entrypoint` and `--mount`. A file's other options for the container stay.
     fn apply_container(&self, spec: &mut JobSpec) -> Result<()> {
         if let Some(image) = &self.image {
             let rest = spec.container.take().unwrap_or_default();
@@ -527,11 +522,13 @@ impl SpecArgs {
         }
         match &mut spec.container {
             Some(container) => {
+                container.entrypoint |= self.entrypoint;
                 container.mounts.extend(self.mount.iter().map(Mount::to_string));
                 if spec.slurm {
                     container.keep_env.extend(self.named_variables()?.into_iter().map(|(name, _)| name));
                 }
             }
+            None if self.entrypoint => return Err(Usage("--entrypoint requires --image".into()).into()),
             None if !self.mount.is_empty() => return Err(Usage("--mount requires --image".into()).into()),
             None => {}
         }
@@ -565,7 +562,7 @@ impl SpecArgs {
             .filter(|(name, _)| is_passed(name))
             .collect();
         if has_image {
-            env.retain(|name, _| !HOST_PATHS.contains(&name.as_str()));
+            env.retain(|name, _| !HOST_PATHS.contains(&name.as_str()) && !is_host_setting(name));
         }
         env.extend(self.named_variables()?);
         let array = self.array.clone().unwrap_or_default();

@@ -150,6 +150,17 @@ fn needs_current_scheduler(spec: &JobSpec) -> bool {
     has_new_dependency || has_new_feature || spec.tasks > 0 || !spec.secret_env.is_empty()
 }
 
+/// The refusal of [`entrypoint_probe`] by release 0.3.0. Later releases mention the entrypoint.
+const NO_DIGEST_0_3_0: &str = "image has no digest: submit";
+
+/// If the job needs its image's entrypoint, an invalid copy whose refusal shows whether the scheduler knows that field.
+fn entrypoint_probe(request: &SubmitRequest) -> Option<SubmitRequest> {
+    request.spec.as_ref()?.container.as_ref().filter(|container| container.entrypoint)?;
+    let mut probe = request.clone();
+    probe.spec.as_mut()?.container.as_mut()?.digest.clear();
+    Some(probe)
+}
+
 /// Prints a reply's warnings, and returns its job.
 fn accepted(reply: &SubmitReply) -> JobId {
     reply.warnings.iter().for_each(|warning| eprintln!("ff: {warning}"));
@@ -221,6 +232,14 @@ async fn send(context: &Context, spec: JobSpec) -> Result<JobId> {
                  secret variables, uneven task counts or this kind of dependency; upgrade it, or leave those out"
             );
         }
+    }
+    if let Some(probe) = entrypoint_probe(&request)
+        && scheduler.check_job(probe).await.is_err_and(|status| status.message().contains(NO_DIGEST_0_3_0))
+    {
+        anyhow::bail!(
+            "cannot submit the job: the scheduler runs release 0.3.0, which would ignore the image's entrypoint; \
+             upgrade it, or start the command with the entrypoint's path"
+        );
     }
     let started = Instant::now();
     let mut tries = 0;

@@ -20,7 +20,7 @@ pub(crate) fn script(cluster: &Cluster, dir: &Path, script: &str) -> Ran {
 }
 
 /// Hides programs in this test's mount namespace.
-fn hide(programs: &str) {
+pub(crate) fn hide(programs: &str) {
     sh("/".as_ref(), &format!("for name in {programs}; do mount --bind /dev/null $(type -P $name); done"))
         .ok();
 }
@@ -49,6 +49,10 @@ fn check_isolation() {
          /usr/sbin:/usr/bin:/sbin:/bin:/.firefly/bin\n1\n";
     assert_eq!(run(&[], program).ok(), expected);
     assert_eq!(std::fs::read_to_string(mount.join("on-the-mount")).unwrap(), "written\n");
+    // The runtime's first process would stay a child of the shim, and outlive it if the shim is killed.
+    let others = "has_root() { for pid in $(cat /proc/$PPID/task/$PPID/children); do
+        grep -sq '^Uid:.0' /proc/$pid/status && return; done; false; }; while has_root; do sleep 0.05; done";
+    run(&["--time-limit", "30s"], others).ok();
 
     // The ranks of a node share the writable layer, and the next job does not see it.
     run(&["-r", "2"], "echo new > /version; touch /bin/rank$RANK; until [ -e /bin/rank0 -a -e /bin/rank1 ]; do sleep 0.05; done").ok();
@@ -163,6 +167,57 @@ srun -n1 --container-image=other true 2>&1 | grep -o 'no image other'
         ff job submit -f job.toml --name file >/dev/null; ff job wait file >/dev/null; ff job logs file"),
         "1\n"
     );
+}
+
+#[test]
+fn a_container_gets_its_entrypoint_and_the_settings_of_pyxis_but_not_those_of_the_host() {
+    if !is_supported() {
+        return;
+    }
+    let ((cluster, mount), tree) = (mounted_cluster(), Tree::new("1", &[]));
+    sh(
+        tree.dir(),
+        r#"printf '#!/bin/sh\nexport ENTRY=$1; shift; exec "$@"' > root/entry; chmod +x root/entry"#,
+    )
+    .ok();
+    let oci = tree.to_oci();
+    let config = "--config.entrypoint /entry --config.entrypoint used --config.workingdir /in/no/layer";
+    sh(tree.dir(), &format!("umoci config --image oci:1 {config}")).ok();
+    cluster.ff(&["image", "import", &oci, "train"]).ok();
+    let run = |text: &str| script(&cluster, &mount, text);
+    let show = "sh -c 'echo ${ENTRY-unused}'";
+    assert_eq!(run(&format!("ff run --image train --entrypoint -- {show}")).ok(), "used\n");
+    run("ff run --image train -- --version").fails(127, "add --entrypoint");
+    let file = "image = 'train'\nentrypoint = true\ncommand = ['sh', '-c', 'echo $ENTRY']";
+    std::fs::write(mount.join("job.toml"), file).unwrap();
+    let submit =
+        "ff job submit -f job.toml --name file >/dev/null; ff job wait file >/dev/null; ff job logs file";
+    assert_eq!(run(submit).ok(), "used\n");
+    let batch =
+        "ff sbatch -Q --wait -o out --container-image=train --container-entrypoint --wrap 'echo $ENTRY'";
+    assert_eq!(run(&format!("{batch}; cat out")).ok(), "used\n");
+
+    let steps = format!(
+        r#"#!/bin/bash
+export PYXIS_CONTAINER_IMAGE=train LANG=en_US.UTF-8 LC_TIME=C PYTHONHOME=/a PYTHONPATH=/b TMPDIR=/var/tmp HOME=$PWD
+srun --container-name=c:create {show}
+PYXIS_CONTAINER_ENTRYPOINT=1 srun --container-name=c:exec {show}
+srun --container-name=other:exec true 2>&1 | grep -o 'no container'
+srun --export=ALL,PYTHONPATH sh -c 'echo $PWD $LANG $LC_TIME $PYTHONHOME $PYTHONPATH $TMPDIR $PYTHONNOUSERSITE'
+srun --container-mounts=tmpfs:/fast:size=1m+noexec,umount:/tmp,umount:$PWD sh -c 'grep -c "fast.*noexec.*size=1024k" /proc/mounts; ls $HOME/job.toml' 2>/dev/null
+"#
+    );
+    std::fs::write(mount.join("steps.sh"), steps).unwrap();
+    let expected = "unused\nused\nno container\n/in/no/layer /b 1\n1\n";
+    assert_eq!(run("ff sbatch -Q --wait -o out steps.sh || true; cat out").ok(), expected);
+    let native = "LANG=en_US.UTF-8 LC_ALL=C ff run --image train -e LC_ALL -- sh -c 'echo $LANG $LC_ALL'";
+    assert_eq!(run(native).ok(), "C\n");
+
+    // The record as release 0.3.0 has written it.
+    run(r#"sed -i 's/"entrypoint":[^]]*],//' .firefly/images/*.json"#).ok();
+    run("ff run --image train --entrypoint true").fails(1, "`ff image import` for it again");
+    cluster.ff(&["image", "import", &oci, "train"]).ok();
+    assert_eq!(run(&format!("ff run --image train --entrypoint -- {show}")).ok(), "used\n");
 }
 
 #[test]

@@ -117,11 +117,13 @@ pub(super) struct JobFile {
     /// `true` for a new snapshot, or the path of an existing one.
     #[serde(default, skip_serializing_if = "is_default")]
     snapshot: Option<OrText<bool>>,
-    // These two are short for keys of `container`.
+    // These three are short for keys of `container`.
     #[serde(default, skip_serializing)]
     image: Option<String>,
     #[serde(default, skip_serializing, alias = "mount")]
     mounts: Vec<String>,
+    #[serde(default, skip_serializing)]
+    entrypoint: bool,
     // These keys take units, and replace the keys that end in `_ms` and `_bytes`.
     #[serde(default, skip_serializing, deserialize_with = "values::parsed")]
     memory: Option<ByteSize>,
@@ -272,6 +274,7 @@ impl From<JobSpec> for JobFile {
             snapshot: (!spec.snapshot.is_empty()).then_some(OrText::Text(spec.snapshot)),
             image: None,
             mounts: Vec::new(),
+            entrypoint: false,
             container: spec.container,
             env: spec.env.into_iter().filter(|(name, _)| name != STATE_VARIABLE).collect(),
         }
@@ -295,6 +298,9 @@ impl JobFile {
             }
             None => self.container,
         };
+        if self.entrypoint {
+            container.as_mut().ok_or("`entrypoint` requires `image`")?.entrypoint = true;
+        }
         for mount in &self.mounts {
             let mount = mount.parse::<scheduler_job::Mount>()?.to_string();
             container.as_mut().ok_or("`mounts` requires `image`")?.mounts.push(mount);

@@ -11,8 +11,9 @@ use super::signals::Warning;
 use super::times;
 use anyhow::Result;
 use firefly_context::Usage;
-use firefly_proto::scheduler::{JobSpec, Node};
+use firefly_proto::scheduler::{Container, JobSpec, Node};
 use scheduler_client::{Given, Nodes, clock};
+use scheduler_job::variables::is_host_setting;
 use std::collections::BTreeSet;
 
 /// Options common to `sbatch` and `srun`, on the command line and in `#SBATCH` lines.
@@ -142,7 +143,7 @@ pub(super) struct JobOptions {
     #[arg(short = 'u', long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "")]
     unbuffered: Option<String>,
     #[command(flatten)]
-    pub(super) containers: ContainerOptions,
+    containers: ContainerOptions,
     #[command(flatten)]
     pub(super) clusters: Clusters,
     #[command(flatten)]
@@ -228,7 +229,7 @@ impl JobOptions {
         spec.append = self.open_mode.as_deref() == Some("append");
         spec.exclusive = self.exclusive.is_some();
         spec.hold = self.hold;
-        spec.container = self.containers.container(false)?;
+        spec.container = self.container(false)?;
         let escaped_dir = spec.working_directory.replace('%', "%%");
         let file = |name: &str| {
             if name.starts_with('/') { name.to_owned() } else { format!("{escaped_dir}/{name}") }
@@ -238,11 +239,21 @@ impl JobOptions {
         Ok(())
     }
 
+    /// The container of a job or a step. A host setting that `--export` names is meant to enter it.
+    pub(super) fn container(&self, is_step: bool) -> Result<Option<Container>> {
+        let names = self.export.split(',').filter_map(|item| item.split('=').next());
+        let mut container = self.containers.container(is_step)?;
+        if let Some(container) = &mut container {
+            container.keep_env.extend(names.filter(|name| is_host_setting(name)).map(str::to_owned));
+        }
+        Ok(container)
+    }
+
     /// Reports the options that have no effect.
     pub(super) fn warn(&self, tool: &str) {
         let mut ignored = self.ignored.clone();
         ignored.0.extend(self.qos.as_ref().map(|_| "qos"));
-        ignored.0.extend(self.containers.container_remap_root.then_some("container-remap-root"));
+        ignored.0.extend(self.containers.remaps_root().then_some("container-remap-root"));
         ignored.warn(tool);
         self.clusters.warn(tool);
     }

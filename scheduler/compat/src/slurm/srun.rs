@@ -112,7 +112,7 @@ pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
             ("cpus_per_task", "cpus-per-task"),
         ];
         // The memory of a step in a container is not measured.
-        let has_container = options.containers.container(true)?.is_some();
+        let has_container = options.container(true)?.is_some();
         let is_ignored = |id: &str| !is_step || (has_container && id.starts_with("mem"));
         let unsupported = JOB_ONLY.iter().chain(limits.iter().filter(|(id, _)| is_ignored(id)));
         options
@@ -247,7 +247,7 @@ fn step(args: &Srun, is_remote: bool) -> Result<Step> {
         let size = scheduler_client::terminal();
         (size.rows, size.columns)
     };
-    let command = match options.containers.container(true)? {
+    let command = match options.container(true)? {
         Some(container) => session_client::in_container(&container, args.command.clone()),
         None => args.command.clone(),
     };
