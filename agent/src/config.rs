@@ -28,6 +28,18 @@ pub struct JobLimits {
     /// Maximum number of processes and threads per job on the node. Default: half of the kernel's
     /// limit.
     pub processes: Option<u32>,
+    /// Memory that jobs together must leave to the machine's services. The scheduler offers only the
+    /// rest. Default: 1/16 of the memory, between 512 MiB and 16 GiB, and at most half.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reserved_memory: Option<ByteSize>,
+    /// Number of processes and threads that jobs together must leave to the machine's services.
+    /// Default: a quarter of the kernel's limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reserved_processes: Option<u32>,
+    /// Share of the CPU time that the machine's services get when they compete with jobs, from 1 to
+    /// 99. Jobs get all that the services do not use. Default: 50.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reserved_cpu_percent: Option<u32>,
     /// Size of the private `/tmp` for jobs that do not request one. It is in memory, counts towards
     /// the job's memory limit, and is deleted when the job ends. Default: these jobs share the
     /// node's `/tmp`.
@@ -65,6 +77,9 @@ impl Default for JobLimits {
             cgroups: true,
             numa_binding: true,
             processes: None,
+            reserved_memory: None,
+            reserved_processes: None,
+            reserved_cpu_percent: None,
             tmp: None,
             tmp_capacity: None,
             tmp_dir: None,

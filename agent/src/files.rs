@@ -133,6 +133,11 @@ pub(crate) struct Prepare {
     /// Holds its processes to the job's part of the node. `None`: they use what they like.
     #[serde(default)]
     pub(crate) cell: Option<RankCgroup>,
+    #[serde(default)]
+    pub(crate) process_limits: ProcessLimits,
+    /// Lines for the job's log about features that it needs and the node lacks.
+    #[serde(default)]
+    pub(crate) warnings: Vec<String>,
     /// What it finds at `/tmp`. `None`: the node's.
     #[serde(default)]
     pub(crate) tmp: Option<PathBuf>,
@@ -166,6 +171,18 @@ pub(crate) struct Prepare {
     pub(crate) snapshot: String,
     #[serde(default)]
     pub(crate) submitted_unix_ms: u64,
+}
+
+/// The limits of a rank that need no cgroup. 0 leaves each as it is.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ProcessLimits {
+    /// See `crate::oom`.
+    pub(crate) oom_score: u16,
+    /// `RLIMIT_NPROC`, which covers all jobs of the user.
+    pub(crate) max_user_processes: u64,
+    /// The job's memory request, if no cgroup enforces it; see `shim::memory_watch`.
+    pub(crate) watched_memory_bytes: u64,
 }
 
 impl Prepare {

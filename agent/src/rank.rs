@@ -1,10 +1,12 @@
 //! The ranks of this node, as the agent sees them: folders, shims and what was said about them.
 
-use crate::cgroup::{self, JobCgroups, RankCgroup};
+use crate::cgroup::{self, RankCgroup};
 use crate::check_result::CheckResult;
 use crate::checks::HealthReporter;
 use crate::config::AgentConfig;
+use crate::enforcer::{Confinement, Enforcer};
 use crate::error::AgentError;
+use crate::features::Feature;
 use crate::files::{self, Imports, Phase, Prepare, Said, Start, State, Status, Stop, Suspend, mkfifo};
 use crate::gpu::{EXPECTED_VARIABLE, GpuTracker, of_rank, positions};
 use crate::key::Key;
@@ -307,8 +309,7 @@ pub(crate) struct Ranks {
     traces: Queue,
     signals: Queue,
     pub(crate) pulse: Arc<AgentStatus>,
-    /// `None`: jobs are not held to their part of the node.
-    groups: Option<JobCgroups>,
+    pub(crate) enforcer: Enforcer,
     pub(crate) checks: HealthReporter,
     pub(crate) tmp: Tmp,
     gpus: GpuTracker,
@@ -333,17 +334,11 @@ impl Ranks {
             .map_err(AgentError::state("read ended.json"))?
             .unwrap_or_default();
         let pulse = Arc::<AgentStatus>::default();
-        let (tmp, missing) = Tmp::open(state_dir, &config.limits);
+        let (tmp, missing) = Tmp::open(state_dir, &config.limits, &pulse.unavailable);
         if let Some(reason) = missing {
             pulse.checks.set("tmp", CheckResult::warning(reason), sys::unix_ms());
         }
-        let groups = config.limits.cgroups.then(|| JobCgroups::open(state_dir, &config.limits)).transpose();
-        let groups = groups.unwrap_or_else(|reason| {
-            let told = format!("job resource limits are not enforced: {reason}");
-            tracing::warn!("{told}");
-            pulse.checks.set("cgroups", CheckResult::warning(told), sys::unix_ms());
-            None
-        });
+        let enforcer = Enforcer::open(state_dir, &config.limits, pulse.clone());
         let dir = state_dir.to_owned();
         let queue = |name| Queue::start(name, WORKER_TIMEOUT).map_err(AgentError::state("start a worker"));
         let mut ranks = Self {
@@ -361,7 +356,7 @@ impl Ranks {
             traces: queue("traces")?,
             signals: queue("signals")?,
             pulse,
-            groups,
+            enforcer,
             checks: HealthReporter::new(config.checks.clone()),
             tmp,
             gpus: GpuTracker::open(state_dir, config),
@@ -383,10 +378,7 @@ impl Ranks {
         }
         cleaner::resume(Path::new(files::OUTSIDE), "");
         ranks.sweep_tmp();
-        if let Some(groups) = &ranks.groups {
-            let key = |job: &str, rank: &str| Key::parse(&format!("{job}.{rank}"));
-            groups.sweep(|job, rank| key(job, rank).is_some_and(|key| ranks.map.contains_key(&key)));
-        }
+        ranks.enforcer.sweep(|key| ranks.map.contains_key(&key));
         Ok(ranks)
     }
 
@@ -451,6 +443,7 @@ impl Ranks {
     /// Updates the GPU inventory, and returns the number and the type of its devices.
     pub(crate) fn refresh_gpus(&mut self) -> (u32, String) {
         self.gpus.refresh(&self.pulse.gpus, &self.pulse.checks, self.any_runs());
+        self.pulse.unavailable.set(Feature::GpuIsolation, self.gpus.isolation_obstacle());
         self.gpus.summary()
     }
 
@@ -533,24 +526,8 @@ impl Ranks {
 
     fn create(&self, key: Key, order: wire::PrepareRank, schedulers: &[String]) -> Result<Rank, CreateError> {
         let gpus = self.gpus.assign(order.gpus, order.part.is_some()).map_err(io::Error::other)?;
-        let held = self.groups.as_ref().map(|groups| groups.create_for_rank(key, &order)).transpose();
-        let mut cell = held.unwrap_or_else(|e| {
-            tracing::warn!(
-                rank = %key,
-                error = %e,
-                "cannot create the rank's cgroups; its resource limits are not enforced"
-            );
-            None
-        });
-        if let (Some(groups), Some(cell), false) = (&self.groups, &mut cell, gpus.denied_minors.is_empty()) {
-            let result = match groups.deny_gpus(cell, key, &gpus.denied_minors) {
-                Ok(()) => CheckResult::ok(),
-                Err(e) => CheckResult::warning(format!(
-                    "jobs can open other jobs' GPUs: cannot set device rules: {e}"
-                )),
-            };
-            self.pulse.checks.set("gpu-isolation", result, sys::unix_ms());
-        }
+        let Confinement { cgroup, process, warnings } =
+            self.enforcer.confine(key, &order, &gpus.denied_minors);
         let mut spec = order.spec.unwrap_or_default();
         if spec.validates {
             spec.env.insert(EXPECTED_VARIABLE.into(), self.gpus.expected().to_string());
@@ -609,7 +586,9 @@ impl Ranks {
             append: spec.append,
             boot: sys::boot_id(),
             terminal: spec.terminal.filter(|_| key.rank == 0).map(|t| (t.rows, t.columns)),
-            cell,
+            cell: cgroup,
+            process_limits: process,
+            warnings,
             tmp,
             tasks: spec.tasks,
             exclusive_cores: if spec.exclusive { self.cores } else { 0 },

@@ -1,6 +1,7 @@
 //! The agent's status, shared with the metrics and health endpoints.
 
 use crate::check_result::CheckResults;
+use crate::features::Unavailable;
 use crate::gpu::{Driver, Gpus};
 use firefly_metrics::{Readiness, Registration, names};
 use std::sync::Arc;
@@ -23,6 +24,7 @@ pub(crate) struct AgentStatus {
     pub(crate) gpus: Gpus,
     /// The health check results.
     pub(crate) checks: CheckResults,
+    pub(crate) unavailable: Unavailable,
 }
 
 impl AgentStatus {

@@ -1,6 +1,7 @@
 //! One life of the connection to the scheduler.
 
 use crate::config::AgentConfig;
+use crate::features::Feature;
 use crate::heartbeat::{Event, Heartbeat, SEND_TIMEOUT, send};
 use crate::rank::Ranks;
 use crate::{logs, sys, tunnel};
@@ -24,7 +25,6 @@ const LOOK: Duration = Duration::from_millis(200);
 pub(crate) struct Host {
     pub(crate) name: String,
     pub(crate) cores: u32,
-    pub(crate) memory_bytes: u64,
     pub(crate) incarnation: u64,
 }
 
@@ -32,13 +32,8 @@ impl Host {
     pub(crate) fn find_out() -> Self {
         let name = firefly_types::procfs::host_name().unwrap_or_default();
         let cores = std::thread::available_parallelism().map_or(1, |n| u32::try_from(n.get()).unwrap_or(1));
-        let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-        let kib: u64 = meminfo
-            .lines()
-            .find_map(|l| l.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse().ok())
-            .unwrap_or(0);
         let incarnation = u64::try_from(sys::boottime().as_nanos()).unwrap_or(0);
-        Self { name, cores, memory_bytes: kib * 1024, incarnation }
+        Self { name, cores, incarnation }
     }
 }
 
@@ -59,13 +54,17 @@ pub(crate) async fn attach(
     ranks.new_stream();
     let gpus = ranks.refresh_gpus();
     let no_containers = crate::container::unsupported_reason();
-    let unwritable = no_containers.is_none().then(crate::container::unwritable_reason).flatten();
+    let can_run_images = no_containers.is_none();
+    let unwritable = can_run_images.then(crate::container::unwritable_reason).flatten();
+    ranks.pulse.unavailable.set(Feature::Containers, no_containers);
+    ranks.pulse.unavailable.set(Feature::WritableImages, unwritable);
+    let unavailable = ranks.pulse.unavailable.by_name();
     let hello = wire::AgentHello {
         node_id: config.node_id.0,
         host: host.name.clone(),
         address: config.address.clone(),
         cores: host.cores,
-        memory_bytes: host.memory_bytes,
+        memory_bytes: ranks.enforcer.memory_bytes(),
         gpus: gpus.0,
         gpu_type: gpus.1.clone(),
         incarnation: host.incarnation,
@@ -76,13 +75,10 @@ pub(crate) async fn attach(
         spine: config.place.spine.clone(),
         leaf: config.place.leaf.clone(),
         can_suspend: true,
-        can_run_images: no_containers.is_none(),
+        can_run_images,
         has_entrypoints: true,
         has_sessions: true,
-        unavailable: [("containers", no_containers), ("writable-images", unwritable)]
-            .into_iter()
-            .filter_map(|(feature, cause)| Some((feature.to_owned(), cause?)))
-            .collect(),
+        unavailable: unavailable.clone().into_iter().collect(),
         tmp_bytes: ranks.tmp.capacity(),
         last_job_id: ranks.last_job(),
     };
@@ -124,6 +120,9 @@ pub(crate) async fn attach(
             _ = look.tick() => {
                 if ranks.refresh_gpus() != gpus {
                     return Err("the node's GPUs have changed, so the agent registers again".into());
+                }
+                if ranks.pulse.unavailable.by_name() != unavailable {
+                    return Err("the node's features have changed, so the agent registers again".into());
                 }
                 look_around(&up, ranks).await?;
             }

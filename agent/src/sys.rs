@@ -30,13 +30,6 @@ pub(crate) fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }
 
-/// Half as many processes and threads as the kernel allows on this machine.
-pub(crate) fn half_of_all_processes() -> u32 {
-    let read =
-        |name| std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?.trim().parse::<u32>().ok();
-    ["pid_max", "threads-max"].into_iter().filter_map(read).min().map_or(0, |all| all / 2)
-}
-
 /// Takes the exclusive lock of `path`, or `None` if somebody holds it.
 pub(crate) fn lock(path: &Path) -> io::Result<Option<File>> {
     let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
@@ -156,6 +149,8 @@ pub(crate) fn become_rank(credentials: Option<&Credentials>, directory: &std::ff
     fn check(result: libc::c_int) -> io::Result<()> {
         if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
+    // No work for a job may inherit the agent's protection from the OOM killer.
+    crate::oom::raise_own_score(1);
     // SAFETY: plain system calls on this process; every pointer is to a live local or to memory
     // borrowed for the call. All of them are async-signal-safe.
     unsafe {

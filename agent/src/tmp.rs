@@ -12,6 +12,7 @@
 use crate::cgroup;
 use crate::config::JobLimits;
 use crate::disk_image::{self, Space, run};
+use crate::features::{Feature, Unavailable};
 use crate::worker::Task;
 use firefly_types::ByteSize;
 use rustix::fs::{FallocateFlags, fallocate};
@@ -49,20 +50,30 @@ struct Disk {
 
 impl Tmp {
     /// Also returns a warning if part of the configuration cannot be applied.
-    pub(crate) fn open(state_dir: &Path, limits: &JobLimits) -> (Self, Option<String>) {
+    pub(crate) fn open(
+        state_dir: &Path,
+        limits: &JobLimits,
+        unavailable: &Unavailable,
+    ) -> (Self, Option<String>) {
         let mounts_dir = state_dir.join("tmp");
         let (wants_disk, wants_any) = (
             limits.tmp_capacity.is_some_and(|capacity| capacity.0 > 0),
             limits.tmp.is_some() || limits.tmp_dir.is_some(),
         );
         if let Some(why) = unsupported_reason(state_dir) {
+            unavailable.set(Feature::PrivateTmp, Some(why.into()));
             let warning = (wants_disk || wants_any).then(|| format!("jobs share the node's /tmp: {why}"));
             return (Self { mounts_dir, default_size: None, disk: None }, warning);
         }
         let (disk, warning) = match Disk::open(state_dir, limits) {
-            Ok(disk) => (Some(disk), None),
+            Ok(disk) => {
+                let why = "`limits.tmp_capacity` is 0, which is also its default on a disk below 2 GiB";
+                unavailable.set(Feature::PrivateTmp, (disk.capacity == 0).then(|| why.into()));
+                (Some(disk), None)
+            }
             Err(why) => {
                 let warning = format!("private /tmp directories (--tmp) are unavailable: {why}");
+                unavailable.set(Feature::PrivateTmp, Some(why));
                 (None, (wants_disk || limits.tmp_dir.is_some()).then_some(warning))
             }
         };
@@ -149,7 +160,7 @@ fn remove(paths: &Paths) {
 /// The reason why this node supports no private `/tmp`, if there is one.
 fn unsupported_reason(state_dir: &Path) -> Option<&'static str> {
     if !rustix::process::geteuid().is_root() {
-        return Some("the agent must run as root to mount a private one");
+        return Some("the agent does not run as root");
     }
     // A private `/tmp` would hide the ranks' status files.
     state_dir.starts_with("/tmp").then_some("the agent's state directory is under /tmp")

@@ -66,6 +66,15 @@ pub fn wait_gone(record: &ProcessRecord, within: Duration) -> bool {
     true
 }
 
+/// Makes the kernel kill this service only after jobs and other programs. It needs `CAP_SYS_RESOURCE`, and does nothing
+/// without. A score that the unit or a job has set stays.
+pub fn protect_from_oom_killer() {
+    const SCORE: &str = "/proc/self/oom_score_adj";
+    if std::fs::read_to_string(SCORE).is_ok_and(|score| score.trim() == "0") {
+        let _ = std::fs::write(SCORE, "-900");
+    }
+}
+
 /// Raises the soft limit on open files, which is 1,024 in a shell. Each mount uses three descriptors in a storage
 /// server, and each ring two in a mount.
 pub fn raise_descriptor_limit() {

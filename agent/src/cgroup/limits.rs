@@ -12,6 +12,15 @@ pub(crate) enum Version {
     Two,
 }
 
+impl Version {
+    pub(crate) fn memory_limit_file(self) -> &'static str {
+        match self {
+            Self::One => "memory.limit_in_bytes",
+            Self::Two => "memory.max",
+        }
+    }
+}
+
 /// A job's resource limits on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -34,16 +43,17 @@ pub(crate) struct Setting {
     pub(crate) is_optional: bool,
 }
 
+impl Setting {
+    pub(crate) fn new(controller: &'static str, file: &'static str, value: u64) -> Self {
+        Self { controller, file, value: value.to_string(), is_optional: false }
+    }
+}
+
 impl Limits {
     /// The settings that enforce these limits. See cgroup-v1 and cgroup-v2 in the kernel's
     /// Documentation/admin-guide.
     pub(crate) fn settings(&self, version: Version) -> Vec<Setting> {
-        let set = |controller, file, value: u64| Setting {
-            controller,
-            file,
-            value: value.to_string(),
-            is_optional: false,
-        };
+        let set = Setting::new;
         let cores = u64::from(self.cores.max(1));
         let mut settings = vec![match version {
             Version::One => set("cpu", "cpu.shares", (cores * 1024).min(262_144)),
@@ -55,23 +65,28 @@ impl Limits {
         }
         if self.memory_bytes > 0 {
             // Swap is disabled, because a swapping job is slow for no reason that its user can see.
-            let (memory, swap, swapped) = match version {
-                Version::One => ("memory.limit_in_bytes", "memory.memsw.limit_in_bytes", self.memory_bytes),
-                Version::Two => ("memory.max", "memory.swap.max", 0),
+            let (swap, swapped) = match version {
+                Version::One => ("memory.memsw.limit_in_bytes", self.memory_bytes),
+                Version::Two => ("memory.swap.max", 0),
             };
-            settings.push(set("memory", memory, self.memory_bytes));
+            settings.push(set("memory", version.memory_limit_file(), self.memory_bytes));
             settings.push(Setting { is_optional: true, ..set("memory", swap, swapped) });
         }
         settings
     }
 
     /// The message for a job whose processes were OOM-killed after using `used` bytes.
-    pub(crate) fn out_of_memory(&self, used: u64) -> String {
+    pub(crate) fn out_of_memory(&self, used: u64, has_reached_limit: bool) -> String {
         let used = ByteSize(used);
         match self.memory_bytes {
             0 => format!(
                 "out of memory: the node ran out of memory; the job used {used} and has no \
                  memory limit"
+            ),
+            requested if !has_reached_limit => format!(
+                "out of memory: the node ran out of memory, although the job used only {used} of the {} that it \
+                 requested; check the node's /dev/shm and its processes outside jobs",
+                ByteSize(requested)
             ),
             requested => {
                 format!(
@@ -129,13 +144,14 @@ mod tests {
     #[test]
     fn oom_message_has_usage_and_limit() {
         let limits = Limits { memory_bytes: 64 << 20, ..Limits::default() };
-        let reason = limits.out_of_memory(63 << 20);
+        let reason = limits.out_of_memory(63 << 20, true);
         assert_eq!(
             reason,
             "out of memory: the job used 63MiB on this node and requested 64MiB; request more \
              with --memory"
         );
-        assert!(Limits::default().out_of_memory(1).contains("no memory limit"));
+        assert!(Limits::default().out_of_memory(1, false).contains("no memory limit"));
+        assert!(limits.out_of_memory(1 << 20, false).contains("used only 1MiB of the 64MiB"));
         assert_eq!(number("oom 3\noom_kill 2\n", "oom_kill"), Some(2));
         assert_eq!(number("oom_kill x\noom_kill", "oom_kill"), None);
     }

@@ -3,7 +3,7 @@
 //! ```text
 //! the agent's cgroup/
 //!   firefly-agent/    the processes that were in the agent's cgroup; only with cgroup v2
-//!   firefly-…/        all jobs of this agent; named after its state directory
+//!   firefly-…/        the limits of all jobs together; named after the agent's state directory
 //!     j3.a1/          the job's limits on this node
 //!       r0/           the processes of one rank
 //! ```
@@ -15,14 +15,18 @@ mod devices;
 mod layout;
 mod leaf;
 mod limits;
+mod pool;
 
 use crate::config::JobLimits;
+use crate::features::Feature;
 use crate::key::Key;
 use crate::sys;
 use firefly_proto::scheduler as wire;
 use layout::OwnCgroups;
 use limits::{Limits, Setting, Version, number};
+pub(crate) use pool::{Machine, Pool, kernel_processes};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
@@ -37,7 +41,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUIRED_CONTROLLERS: [&str; 2] = ["memory", "pids"];
 
 /// The cgroups of all jobs of one agent.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct JobCgroups {
     version: Version,
     /// For each hierarchy: its controllers and the parent directory of all jobs.
@@ -45,8 +49,9 @@ pub(crate) struct JobCgroups {
     /// The parent directory of all jobs under the v1 devices controller. Only ranks with device
     /// rules join it.
     devices: Option<PathBuf>,
-    /// Limit per job.
-    max_processes: u32,
+    pool: Pool,
+    /// The optional features that do not work, with the cause.
+    missing: BTreeMap<Feature, String>,
 }
 
 impl JobCgroups {
@@ -58,10 +63,44 @@ impl JobCgroups {
         let name = name(state_dir).map_err(|e| e.to_string())?;
         let devices = own.by_controller.get("devices").map(|own| own.join(&name));
         let (version, trees) = trees(own, &name)?;
-        let max_processes = limits.processes.unwrap_or_else(sys::half_of_all_processes);
-        let groups = Self { version, trees, devices, max_processes };
-        groups.probe().map_err(|e| format!("the agent cannot use cgroups: {e}"))?;
+        let parents = Vec::from_iter(trees.iter().filter_map(|(_, jobs)| Some(jobs.parent()?.to_owned())));
+        let pool = Pool::new(Machine::read(&parents), limits);
+        let mut groups = Self { version, trees, devices, pool, missing: BTreeMap::new() };
+        let has_cpu =
+            groups.trees.iter().any(|(controllers, _)| controllers.iter().any(|name| name == "cpu"));
+        let no_cpu = match has_cpu {
+            // It cannot be enabled while real-time processes are outside the root cgroup, for example.
+            true => groups.probe().err().map(|e| format!("cannot use the cgroup controller cpu: {e}")),
+            false => Some("the cgroup controller cpu is not available".into()),
+        };
+        if let Some(cause) = no_cpu {
+            groups.trees.iter_mut().for_each(|(controllers, _)| controllers.retain(|name| name != "cpu"));
+            groups.trees.retain(|(controllers, _)| !controllers.is_empty());
+            groups.probe().map_err(|e| format!("the agent cannot use cgroups: {e}"))?;
+            groups.missing.insert(Feature::CpuLimit, cause);
+        }
+        if let Err(e) = groups.probe_device_filter() {
+            groups.missing.insert(Feature::DeviceFilter, format!("cannot set device rules: {e}"));
+        }
         Ok(groups)
+    }
+
+    pub(crate) fn pool(&self) -> Pool {
+        self.pool
+    }
+
+    /// The reason why a feature does not work with these cgroups, if there is one.
+    pub(crate) fn missing(&self, feature: Feature) -> Option<String> {
+        self.missing.get(&feature).cloned()
+    }
+
+    fn probe_device_filter(&self) -> io::Result<()> {
+        // No job has the number 0.
+        let key = Key { job: 0, epoch: 0, rank: 0 };
+        let mut cgroup = self.create(&key.attempt(), "r0", Limits::default())?;
+        let outcome = self.deny_gpus(&mut cgroup, key, &[0]);
+        cgroup.remove();
+        outcome
     }
 
     /// Checks that a process can join a cgroup with limits, then removes that cgroup.
@@ -95,7 +134,7 @@ impl JobCgroups {
         let limits = Limits {
             memory_bytes: order.part.map_or(0, |part| part.memory_bytes),
             cores: order.part.map_or_else(cores, |part| part.cores.max(order.local_world_size)),
-            processes: self.max_processes,
+            processes: self.pool.processes_per_job,
         };
         self.create(&key.attempt(), &format!("r{}", key.rank), limits)
     }
@@ -141,11 +180,7 @@ impl JobCgroups {
         if self.version == Version::Two {
             for above in [jobs.parent().unwrap_or(jobs), jobs] {
                 for name in ["memory", "pids", "cpu"].into_iter().filter(|name| has(name)) {
-                    let enabled = leaf::enable_controller(above, name);
-                    // The cpu controller cannot be enabled while real-time processes exist.
-                    if name != "cpu" {
-                        enabled?;
-                    }
+                    leaf::enable_controller(above, name)?;
                 }
             }
         }
@@ -153,13 +188,12 @@ impl JobCgroups {
         if fs::read_to_string(&hierarchy).is_ok_and(|text| text.trim() == "0") {
             write(&hierarchy, "1")?;
         }
-        // All jobs together get the CPU weight of one process per core, as they would without
-        // cgroups.
-        let all = Limits { cores: cores(), ..Limits::default() };
+        let used_bytes = first_number(jobs, &["memory.current", "memory.usage_in_bytes"]).unwrap_or(0);
         let job = jobs.join(job);
         create_dir(&job)?;
-        for (dir, limits) in [(jobs, &all), (&job, &limits)] {
-            for setting in limits.settings(self.version).iter().filter(|setting| has(setting.controller)) {
+        let (all, own) = (self.pool.settings(self.version, used_bytes), limits.settings(self.version));
+        for (dir, settings) in [(jobs, all), (&job, own)] {
+            for setting in settings.iter().filter(|setting| has(setting.controller)) {
                 apply(dir, setting)?;
             }
         }
@@ -225,8 +259,11 @@ impl RankCgroup {
             let events = read(rank.join("memory.oom_control")).or_else(|| read(job.join("memory.events")))?;
             number(&events, "oom_kill").filter(|count| *count > 0)?;
             let used = ["memory.max_usage_in_bytes", "memory.peak", "memory.current"];
-            let used = used.iter().find_map(|name| read(job.join(name))?.trim().parse().ok());
-            Some(self.limits.out_of_memory(used.unwrap_or(0)))
+            let used = first_number(job, &used).unwrap_or(0);
+            // Only v2 counts how often the job's own limit was the cause.
+            let is_near_limit = used >= self.limits.memory_bytes / 10 * 9;
+            let has_reached_limit = number(&events, "oom").map_or(is_near_limit, |count| count > 0);
+            Some(self.limits.out_of_memory(used, has_reached_limit))
         })
     }
 
@@ -265,12 +302,13 @@ pub(crate) fn enter(procs_files: &[File]) -> io::Result<()> {
 fn trees(own: OwnCgroups, name: &str) -> Result<(Version, Vec<(Vec<String>, PathBuf)>), String> {
     if let Some((top, own)) = own.unified {
         let own = leaf::original(&own);
-        let has = fs::read_to_string(own.join("cgroup.controllers")).unwrap_or_default();
+        // systemd cannot restart a service whose own cgroup has children with limits.
+        let is_service = own.extension().is_some_and(|kind| kind == "service");
+        let above = if is_service { &top } else { own };
+        // A service's own cgroup lacks controllers that the root has, usually cpu.
+        let has = fs::read_to_string(above.join("cgroup.controllers")).unwrap_or_default();
         let has: Vec<String> = has.split_whitespace().map(str::to_owned).collect();
         if REQUIRED_CONTROLLERS.iter().all(|needed| has.iter().any(|name| name == needed)) {
-            // systemd cannot restart a service whose own cgroup has children with limits.
-            let is_service = own.extension().is_some_and(|kind| kind == "service");
-            let above = if is_service { &top } else { own };
             return Ok((Version::Two, vec![(has, above.join(name))]));
         }
     }
@@ -282,6 +320,17 @@ fn trees(own: OwnCgroups, name: &str) -> Result<(Version, Vec<(Vec<String>, Path
     let trees =
         own.by_controller.into_iter().filter(|(name, _)| ["cpu", "memory", "pids"].contains(&name.as_str()));
     Ok((Version::One, trees.map(|(controller, own)| (vec![controller], own.join(name))).collect()))
+}
+
+/// The agent's own cgroup in each hierarchy.
+pub(crate) fn own_dirs() -> Vec<PathBuf> {
+    let own = OwnCgroups::read().unwrap_or_default();
+    own.unified.map(|(_, dir)| dir).into_iter().chain(own.by_controller.into_values()).collect()
+}
+
+/// The number in the first of these files that has one.
+fn first_number(dir: &Path, files: &[&str]) -> Option<u64> {
+    files.iter().find_map(|file| fs::read_to_string(dir.join(file)).ok()?.trim().parse().ok())
 }
 
 /// The number of cores that the agent may use.
@@ -345,7 +394,8 @@ mod tests {
             ..OwnCgroups::default()
         };
         let (version, trees) = trees(unified(&own), "firefly").unwrap();
-        let groups = JobCgroups { version, trees, devices: None, max_processes: 0 };
+        let groups =
+            JobCgroups { version, trees, devices: None, pool: Pool::default(), missing: BTreeMap::new() };
         let cgroup =
             groups.create("j1.a1", "r0", Limits { memory_bytes: 4096, cores: 2, processes: 7 }).unwrap();
         assert_eq!(cgroup.dirs, [job.join("r0")]);
@@ -376,7 +426,9 @@ mod tests {
         };
         assert!(trees().unwrap_err().contains("memory"), "no controller is available");
         fs::write(own.join("cgroup.controllers"), "memory pids").unwrap();
-        assert_eq!(trees().unwrap().1[0].1, dir.path().join("x"));
+        fs::write(dir.path().join("cgroup.controllers"), "cpu memory pids").unwrap();
+        let controllers = ["cpu", "memory", "pids"].map(str::to_owned).to_vec();
+        assert_eq!(trees().unwrap().1, [(controllers, dir.path().join("x"))]);
     }
 
     #[test]

@@ -55,6 +55,7 @@ impl Imports {
         unsafe {
             command.pre_exec(move || {
                 cgroup::enter(&procs_files)?;
+                crate::oom::raise_own_score(crate::oom::MAX_SCORE);
                 move_into_link_name_space(scratch.file.as_fd(), Some(LinkNameSpaceType::Mount))?;
                 rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
                 sys::become_rank(None, c"/")

@@ -31,6 +31,8 @@ pub(crate) struct Gpu {
     pub(crate) name: String,
     /// The recovery action that the driver requests, such as `Reset`.
     pub(crate) recovery_action: Option<String>,
+    /// The reason why `/dev/nvidia-uvm` is missing, without which CUDA cannot use the GPU.
+    pub(crate) missing_uvm: Option<String>,
     /// The N of `/dev/nvidiaN`, which need not equal `index`.
     pub(crate) minor: Option<u32>,
     pub(crate) numa_node: Option<u32>,
@@ -62,20 +64,29 @@ pub(crate) enum Survey {
 pub(crate) struct Driver {
     /// The `nvidia-smi` program.
     pub(crate) program: PathBuf,
+    /// The `nvidia-modprobe` program.
+    pub(crate) modprobe: PathBuf,
     /// The directory that contains `dev`, `proc` and `sys`.
     pub(crate) root: PathBuf,
 }
 
 impl Driver {
     pub(crate) fn new(root: PathBuf) -> Self {
-        Self { program: "nvidia-smi".into(), root }
+        Self { program: "nvidia-smi".into(), modprobe: "nvidia-modprobe".into(), root }
     }
 
     /// Queries all GPUs. Blocks for as long as the driver does.
     pub(crate) fn survey(&self) -> Survey {
         match self.list() {
             Ok(gpus) => Survey::Listed(gpus),
-            Err(None) => Survey::DeviceFiles(self.device_files()),
+            Err(None) => {
+                let count = self.device_files();
+                if count > 0 {
+                    // Not checked, because these files alone do not prove that the node runs CUDA.
+                    let _ = self.create_uvm();
+                }
+                Survey::DeviceFiles(count)
+            }
             Err(Some(reason)) => self.failure(reason),
         }
     }
@@ -111,7 +122,26 @@ impl Driver {
             gpu.numa_node =
                 read(format!("sys/bus/pci/devices/{}/numa_node", gpu.address)).trim().parse().ok();
         }
+        // Without minors this is not NVIDIA's kernel driver. WSL, for example, has no such device.
+        if gpus.iter().any(|gpu| gpu.minor.is_some())
+            && let Err(cause) = self.create_uvm()
+        {
+            gpus.iter_mut().for_each(|gpu| gpu.missing_uvm = Some(cause.clone()));
+        }
         Ok(gpus)
+    }
+
+    /// Creates `/dev/nvidia-uvm` unless it exists. CUDA would do so through a setuid program, which jobs cannot use.
+    fn create_uvm(&self) -> Result<(), String> {
+        let device = self.root.join("dev/nvidia-uvm");
+        if device.exists() {
+            return Ok(());
+        }
+        match Command::new(&self.modprobe).args(["-u", "-c", "0"]).stdin(Stdio::null()).output() {
+            _ if device.exists() => Ok(()),
+            Ok(output) => Err(format!("`nvidia-modprobe -u -c 0` did not create it ({})", output.status)),
+            Err(e) => Err(format!("cannot run nvidia-modprobe: {e}")),
+        }
     }
 
     fn query(&self, fields: &str) -> Result<String, Option<String>> {
@@ -213,6 +243,18 @@ mod tests {
             (&gpus[0].recovery_action, gpus[1].recovery_action.as_deref()),
             (&None, Some("Drain and Reset"))
         );
+    }
+
+    #[test]
+    fn the_uvm_device_is_created_or_the_check_fails() {
+        let node = MockNode::new(1);
+        let health = |driver: Driver| crate::gpu::inventory::health(&driver.survey(), 1).evidence;
+        let without_program = || Driver { modprobe: "/no/nvidia-modprobe".into(), ..node.driver() };
+        let evidence = health(without_program());
+        assert!(evidence.contains("/dev/nvidia-uvm is missing: cannot run nvidia-modprobe"), "{evidence}");
+        assert!(health(Driver { modprobe: "false".into(), ..node.driver() }).contains("did not create it"));
+        assert_eq!(health(node.driver()), "");
+        assert_eq!(health(without_program()), "", "the device exists now");
     }
 
     #[test]

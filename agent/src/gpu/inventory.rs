@@ -131,6 +131,12 @@ pub(crate) fn health(survey: &Survey, expected: u32) -> CheckResult {
             "found {found} of {expected} GPUs; check `nvidia-smi` and the kernel log"
         )),
         Survey::Listed(gpus) => {
+            if let Some(cause) = gpus.iter().find_map(|gpu| gpu.missing_uvm.as_ref()) {
+                return CheckResult::critical(format!(
+                    "CUDA cannot start, because /dev/nvidia-uvm is missing: {cause}; install nvidia-modprobe and \
+                     the kernel module nvidia-uvm"
+                ));
+            }
             let pending = gpus.iter().filter_map(|gpu| {
                 let action = gpu.recovery_action.as_ref()?;
                 let evidence = format!("the driver requests recovery of GPU {}: {action}", gpu.index);

@@ -16,7 +16,12 @@ impl MockNode {
     }
 
     pub(crate) fn driver(&self) -> Driver {
-        Driver { program: self.0.path().join("bin/nvidia-smi"), root: self.0.path().into() }
+        let program = |name| self.0.path().join("bin").join(name);
+        Driver {
+            program: program("nvidia-smi"),
+            modprobe: program("nvidia-modprobe"),
+            root: self.0.path().into(),
+        }
     }
 
     pub(crate) fn write(&self, path: &str, text: &str) {

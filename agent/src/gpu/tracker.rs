@@ -54,6 +54,13 @@ impl GpuTracker {
         self.inventory.summary()
     }
 
+    /// The reason why the device filter cannot separate jobs that have GPUs, if there is one.
+    pub(crate) fn isolation_obstacle(&self) -> Option<String> {
+        let cause =
+            "the GPUs' device numbers are unknown; the agent needs nvidia-smi and /proc/driver/nvidia";
+        self.inventory.devices.iter().any(|device| device.minor.is_none()).then(|| cause.into())
+    }
+
     /// See [`Inventory::assign`].
     pub(crate) fn assign(&self, mask: u64, is_shared: bool) -> Result<Assignment, String> {
         self.inventory.assign(mask, is_shared)

@@ -10,7 +10,8 @@ use crate::container::Namespace;
 use crate::files::{self, Prepare, Start};
 use crate::gpu::numa::Binding;
 use crate::secrets::Secrets;
-use crate::{memory_checkpoints, sys, user};
+use crate::{memory_checkpoints, oom, sys, user};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use scheduler_job::BatchCommand;
 use scheduler_job::steps::Settings;
@@ -281,11 +282,19 @@ pub(super) fn confine(
     let tmp = tmp.transpose().map_err(|_| "the name of the job's /tmp contains a NUL")?;
     let namespace = namespace.map(|namespace| namespace.file.try_clone()).transpose();
     let namespace = namespace.map_err(|e| format!("cannot enter the container: {e}"))?;
+    let files::ProcessLimits { oom_score, max_user_processes, .. } = prepare.process_limits;
     let binding = gpus::numa_node(prepare).and_then(|(node, min_cpus)| Binding::new(node, min_cpus));
     // SAFETY: all make only async-signal-safe system calls, on memory prepared before the fork.
     unsafe {
         command.pre_exec(move || {
             cgroup::enter(&procs_files)?;
+            oom::raise_own_score(oom_score);
+            if max_user_processes > 0 {
+                setrlimit(
+                    Resource::Nproc,
+                    Rlimit { current: Some(max_user_processes), ..getrlimit(Resource::Nproc) },
+                )?;
+            }
             binding.iter().for_each(Binding::apply);
             if let Some(namespace) = &namespace {
                 move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;

@@ -10,6 +10,7 @@ mod idle;
 pub(crate) mod input;
 mod job_paths;
 mod launch;
+mod memory_watch;
 mod meter;
 mod output;
 mod output_file;
@@ -416,6 +417,10 @@ impl Shim {
         if let Some(warning) = code::change_warning(&self.prepare) {
             self.streams.log(&warning);
         }
+        if self.prepare.local_rank == 0 {
+            self.prepare.warnings.iter().for_each(|warning| self.streams.announce(warning));
+        }
+        memory_watch::start(&self.prepare, &self.dir);
         match launch::spawn(&self.prepare, &self.secrets, start, &self.dir, self.namespace.as_ref()) {
             Ok(child) => {
                 self.env = child.env;

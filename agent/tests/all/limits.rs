@@ -80,6 +80,57 @@ async fn a_detached_daemon_ends_with_its_job_even_if_the_shim_was_killed() {
     until("the daemon is gone", async || (!alive(daemon)).then_some(())).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jobs_without_limits_leave_the_reserve_and_spare_a_job_within_its_request() {
+    // An agent without a reserve reports the machine's memory.
+    let Some(first) = cluster(r#"{"limits": {"reserved_memory": "0"}}"#).await else { return };
+    let total = first.node().await.unwrap().memory_bytes;
+    drop(first);
+    let settings = format!(r#"{{"limits": {{"reserved_memory": "{}MiB"}}}}"#, (total >> 20) - 96);
+    let Some(cluster) = cluster(&settings).await else { return };
+    assert_eq!(cluster.node().await.unwrap().memory_bytes, 96 << 20);
+    let hold = script(1, 1, "dd if=/dev/zero bs=48M count=1 | sleep 1000");
+    let modest = wire::JobSpec { memory_per_node_bytes: 64 << 20, ..hold };
+    let modest = cluster.submit(modest).await;
+    let pid = cluster.wait(modest, "it runs", running).await.attempts[0].ranks[0].pid;
+    until("it has its memory", async || (resident_mib(pid) >= 48).then_some(())).await;
+    // The first worker that is killed ends the job.
+    let workers = "for n in $(seq 40); do (dd if=/dev/zero of=/dev/null bs=4M || kill $$) & done; wait";
+    let greedy = cluster.submit(script(1, 1, workers)).await;
+    let reason = cluster.wait_state(greedy, JobState::Failed).await.reason;
+    assert!(reason.contains("the node ran out of memory"), "{reason}");
+    assert!(resident_mib(pid) >= 48, "the job within its request was killed");
+}
+
+/// The memory of a process's children.
+fn resident_mib(pid: u32) -> u64 {
+    let read = |path: String| std::fs::read_to_string(path).unwrap_or_default();
+    let kib = |child: &str| {
+        let status = read(format!("/proc/{child}/status"));
+        status.split_once("VmRSS:")?.1.split_whitespace().next()?.parse::<u64>().ok()
+    };
+    read(format!("/proc/{pid}/task/{pid}/children")).split_whitespace().filter_map(kib).sum::<u64>() >> 10
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_cgroups_jobs_are_warned_and_lose_their_oom_score_beyond_their_request() {
+    let cluster = Cluster::with_settings(4, |_| r#"{"limits": {"cgroups": false}}"#.into()).await;
+    let cause = "the agent's configuration has `cgroups = false`";
+    let unavailable = cluster.node().await.unwrap().unavailable;
+    for feature in ["memory-limit", "cpu-limit", "process-limit", "device-filter"] {
+        assert_eq!(unavailable[feature], cause);
+    }
+    let unlimited = cluster.submit(script(1, 1, "cat /proc/self/oom_score_adj")).await;
+    assert_eq!(cluster.lines(unlimited).await, ["0: 1000"]);
+    // Each rank stays below the request, but the two together exceed it.
+    let text = "score() { cat /proc/self/oom_score_adj; }
+                [ $RANK = 1 ] || [ $(score) = 1000 ] || echo protected
+                { head -c 20M /dev/zero; until [ $(score) = 1000 ]; do sleep 0.1; done; } | tail > /dev/null";
+    let job = cluster.submit(wire::JobSpec { memory_per_node_bytes: 32 << 20, ..script(1, 2, text) }).await;
+    let warning = format!("0: ff: warning: unavailable on this node: memory-limit, process-limit: {cause}");
+    assert_eq!(cluster.lines(job).await, [warning.as_str(), "0: protected"]);
+}
+
 /// A file system of its own. The agent reserves a tenth of its disk, which the machine's disk may not have free.
 struct ScratchDisk(tempfile::TempDir);
 

@@ -13,6 +13,7 @@ use firefly_proto::scheduler::{
 use firefly_types::clock::unix_ms;
 use firefly_types::{ByteSize, JobId, NodeId};
 use scheduler_client::Span;
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -189,7 +190,26 @@ async fn steer(command: Steer, global: &Global) -> Result<()> {
         ]);
     }
     println!("{shown}");
+    unavailable_features(&nodes).iter().for_each(|line| println!("{line}"));
     Ok(())
+}
+
+/// One line for each cause, so that equal nodes share their lines.
+fn unavailable_features(nodes: &[Node]) -> Vec<String> {
+    let mut nodes_by_finding = BTreeMap::<String, Vec<String>>::new();
+    for node in nodes {
+        let mut features_by_cause = BTreeMap::<&str, Vec<&str>>::new();
+        for (feature, cause) in BTreeMap::from_iter(&node.unavailable) {
+            features_by_cause.entry(cause).or_default().push(feature);
+        }
+        for (cause, features) in features_by_cause {
+            let finding = format!("{}: {cause}", features.join(", "));
+            nodes_by_finding.entry(finding).or_default().push(NodeId(node.node_id).to_string());
+        }
+    }
+    let line =
+        |(finding, nodes): (String, Vec<String>)| format!("unavailable on {}: {finding}", nodes.join(" "));
+    nodes_by_finding.into_iter().map(line).collect()
 }
 
 async fn maintenance(
@@ -297,6 +317,7 @@ fn to_json(node: &Node) -> serde_json::Value {
         "jobs": node.jobs,
         "silent_ms": node.silent_ms,
         "reason": node.reason,
+        "unavailable": BTreeMap::from_iter(&node.unavailable),
         "checks": node.checks.iter().map(|check| serde_json::json!({
             "check": check.name,
             "state": check.state,
@@ -304,4 +325,28 @@ fn to_json(node: &Node) -> serde_json::Value {
             "since_unix_ms": check.since_unix_ms,
         })).collect::<Vec<_>>(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unavailable_features_are_grouped_by_cause() {
+        let node = |node_id, features: &[(&str, &str)]| Node {
+            node_id,
+            unavailable: features.iter().map(|(name, cause)| ((*name).into(), (*cause).into())).collect(),
+            ..Node::default()
+        };
+        let limits = [("memory-limit", "no cgroups"), ("cpu-limit", "no cgroups")];
+        let nodes = [node(1, &limits), node(2, &[]), node(3, &limits), node(4, &[("containers", "no crun")])];
+        assert_eq!(
+            unavailable_features(&nodes),
+            [
+                "unavailable on n4: containers: no crun",
+                "unavailable on n1 n3: cpu-limit, memory-limit: no cgroups"
+            ]
+        );
+        assert_eq!(to_json(&nodes[3])["unavailable"], serde_json::json!({ "containers": "no crun" }));
+    }
 }

@@ -75,6 +75,7 @@ async fn await_manager(context: &Context) -> Result<()> {
 
 async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
     firefly_context::process::raise_descriptor_limit();
+    firefly_context::process::protect_from_oom_killer();
     let context = global.open()?.for_files().await?;
     context.open_network()?;
     await_manager(&context).await?;

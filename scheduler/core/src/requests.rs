@@ -184,7 +184,7 @@ impl Core {
     }
 
     /// Refuses what too few nodes have, in the words of whoever asks.
-    fn large_enough(&self, spec: &JobSpec) -> Result<(), Refusal> {
+    pub(crate) fn large_enough(&self, spec: &JobSpec) -> Result<(), Refusal> {
         let wanted = spec.request();
         let kinds = || self.census.kinds(&spec.group);
         let large: usize = kinds().filter(|(has, _)| wanted.fits(has)).map(|(_, n)| n).sum();
@@ -195,7 +195,7 @@ impl Core {
         let (mib, tmp) = (|a: &Amount| a.memory_bytes >> 20, |a: &Amount| a.tmp_bytes >> 20);
         if wanted.tmp_bytes > 0 && kinds().all(|(has, _)| has.tmp_bytes == 0) {
             let what = "no node supports a private /tmp: it requires an agent running as root, loop \
-                 devices and mkfs.ext4";
+                 devices and mkfs.ext4; `ff node ls` shows the cause";
             return Err(Refusal::NoSuchNode(what.into()));
         }
         let wishes: [(u64, u64, &str); 5] = [
@@ -217,7 +217,13 @@ impl Core {
                 counted(spec.nodes, "node")
             )
         } else {
-            beyond.join("; ") + &self.larger_groups(spec)
+            let reserve = match mib(&wanted) > most(mib) {
+                true => {
+                    "; nodes reserve some memory for their services (`reserved_memory` in `[agent.limits]`)"
+                }
+                false => "",
+            };
+            beyond.join("; ") + reserve + &self.larger_groups(spec)
         }))
     }
 

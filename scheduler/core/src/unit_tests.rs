@@ -441,6 +441,18 @@ fn room_for_a_tmp_is_shared_out_like_the_rest_of_a_node() {
 }
 
 #[test]
+fn a_queued_job_is_told_that_nodes_now_reserve_memory() {
+    let mut b = Bench::with(Policy::default(), &[]);
+    let info = |mib: u64| NodeInfo { slots: 1, cores: 1, memory_bytes: mib << 20, ..NodeInfo::default() };
+    b.join(1, info(4096), Vec::new());
+    b.submit_spec(spec(1, 1, 0, 0));
+    let queued = b.submit_spec(JobSpec { memory_per_node_bytes: 4096 << 20, ..spec(1, 1, 0, 0) });
+    b.join(1, info(3584), Vec::new());
+    let why = b.core.why(queued, b.now).join("\n");
+    assert!(why.contains("the maximum is 3584; nodes reserve some memory"), "{why}");
+}
+
+#[test]
 fn a_job_does_not_start_before_its_time_and_keeps_no_other_back() {
     let mut b = Bench::new(&[2]);
     let later = b.submit_spec(JobSpec { begin_unix_ms: b.now.unix_ms + 3_000, ..spec(1, 1, 0, 0) });

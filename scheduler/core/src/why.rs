@@ -428,6 +428,13 @@ impl Core {
             "it cannot start on the nodes that are ready now: it needs {missing} more with at \
              least {what}{zone}"
         ));
+        // Nodes can shrink after the submission, for example when an upgrade reserves memory.
+        if each.memory_bytes > 0
+            && self.census.nodes(&job.spec.group) >= job.spec.nodes as usize
+            && let Err(refusal) = self.large_enough(&job.spec)
+        {
+            lines.push(refusal.to_string());
+        }
         (Binding::TooFewNodes, Change::MoreNodes(missing), None)
     }
 

@@ -36,6 +36,9 @@ const TICK: Duration = Duration::from_millis(250);
 /// What each node's checks have found last. Its agent tells it again.
 pub(crate) type Checks = HashMap<NodeId, Vec<wire::Check>>;
 
+/// The features that each node lacks, with the cause. They are not stored, because each registration repeats them.
+pub(crate) type Unavailable = HashMap<NodeId, Vec<(String, String)>>;
+
 /// Orders on their way to one node.
 pub(crate) type Orders = mpsc::Sender<Result<wire::AgentOrder, tonic::Status>>;
 
@@ -48,6 +51,7 @@ pub(crate) struct View<'a> {
     pub(crate) stalls: &'a Stalls,
     pub(crate) uses: &'a LiveUsage,
     pub(crate) checks: &'a Checks,
+    pub(crate) unavailable: &'a Unavailable,
     pub(crate) audit: &'a Audit,
     pub(crate) spec_storage: SpecStorage,
     pub(crate) now: Now,
@@ -78,6 +82,8 @@ pub(crate) enum Command {
     Report(Session, RankReport, Said),
     /// What a rank uses now.
     Used(wire::RankReport),
+    /// The features that a node lacks.
+    Unavailable(NodeId, Vec<(String, String)>),
     /// What the checks of a node have found.
     Checks(Session, Vec<wire::Check>),
     /// Something for a node, if it is connected.
@@ -172,6 +178,7 @@ pub(crate) struct State {
     pub(crate) stalls: Stalls,
     pub(crate) uses: LiveUsage,
     pub(crate) checks: Checks,
+    pub(crate) unavailable: Unavailable,
     pub(crate) events: EventLog,
     pub(crate) logs: Arc<JobLogs>,
     pub(crate) secret: ClusterSecret,
@@ -399,6 +406,7 @@ impl Actor {
                     self.state.uses.set(report);
                 }
             }
+            Command::Unavailable(node, features) => _ = self.state.unavailable.insert(node, features),
             Command::Checks(session, checks) => {
                 if self.is_current(&session) {
                     self.checked(session.node, &checks, facts, effects);
@@ -548,6 +556,7 @@ impl Actor {
             stalls: &self.state.stalls,
             uses: &self.state.uses,
             checks: &self.state.checks,
+            unavailable: &self.state.unavailable,
             audit: &self.state.audit,
             spec_storage: self.state.journal.spec_storage(),
             now: now(),

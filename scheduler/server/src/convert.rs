@@ -413,7 +413,7 @@ pub(crate) fn node_state(node: &Node) -> &'static str {
     }
 }
 
-pub(crate) fn node_to(node: &Node, View { core, now, checks, .. }: View<'_>) -> wire::Node {
+pub(crate) fn node_to(node: &Node, View { core, now, checks, unavailable, .. }: View<'_>) -> wire::Node {
     let jobs: Vec<u64> = node.jobs().map(|job| job.0).collect();
     let info = &node.record.info;
     let window = core
@@ -442,7 +442,7 @@ pub(crate) fn node_to(node: &Node, View { core, now, checks, .. }: View<'_>) -> 
         gpus_used: info.gpus.saturating_sub(node.free().gpus),
         cores_used: info.cores.saturating_sub(node.free().cores),
         memory_used_bytes: info.memory_bytes.saturating_sub(node.free().memory_bytes),
-        unavailable: Default::default(),
+        unavailable: unavailable.get(&node.record.id).into_iter().flatten().cloned().collect(),
         checks: checks
             .get(&node.record.id)
             .into_iter()
@@ -471,6 +471,11 @@ pub(crate) fn info_from(hello: &wire::AgentHello) -> NodeInfo {
         has_entrypoints: hello.has_entrypoints,
         has_sessions: hello.has_sessions,
     }
+}
+
+/// The features that a node lacks, each with the cause.
+pub(crate) fn unavailable_from(hello: &wire::AgentHello) -> Vec<(String, String)> {
+    hello.unavailable.iter().map(|(feature, cause)| (name(feature), name(cause))).collect()
 }
 
 /// Checks of a node. Their texts come from kernels and plug-ins.

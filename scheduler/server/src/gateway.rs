@@ -112,6 +112,7 @@ impl AgentGateway for Gateway {
             let ack = log_ack(rank.job_id, rank.epoch, rank.rank, offset);
             orders.try_send(Ok(ack)).map_err(|_| convert::status(ErrorKind::TooLarge, "too many ranks"))?;
         }
+        self.actor.send(Command::Unavailable(session.node, convert::unavailable_from(&hello))).await?;
         let inventory = hello.running.into_iter().filter_map(convert::report_from).collect();
         let (last, orders_too) = (JobId(hello.last_job_id), orders.clone());
         let attach = Command::Attach { session: session.clone(), info, inventory, last, orders: orders_too };

@@ -108,6 +108,7 @@ pub async fn serve_on(
         stalls: Stalls::default(),
         uses: LiveUsage::default(),
         checks: crate::actor::Checks::new(),
+        unavailable: crate::actor::Unavailable::new(),
         events,
         logs: logs.clone(),
         secret: config.secret.clone(),

@@ -19,6 +19,11 @@ case "$1" in
 esac
 "#;
 
+const NVIDIA_MODPROBE: &str = r#"#!/bin/sh
+cd "$(dirname "$0")/.."
+[ "$*" = "-u -c 0" ] && mkdir -p dev && touch dev/nvidia-uvm
+"#;
+
 /// Replaces a file under `root` atomically, because an agent may be reading it.
 pub(crate) fn write(root: &Path, path: &str, text: &str) {
     let (path, temporary) = (root.join(path), root.join("mock.new"));
@@ -40,12 +45,13 @@ pub(crate) fn rows(gpus: &[u32]) -> String {
 
 /// Creates `count` GPUs. GPU N is on NUMA node N, and the device minors are in reverse order.
 pub(crate) fn install(root: &Path, count: u32) {
-    write(root, "bin/source", NVIDIA_SMI);
-    // A file that this process had open for writing may fail to run with ETXTBSY while other tests
-    // fork.
-    let copied =
-        Command::new("install").args(["source", "nvidia-smi"]).current_dir(root.join("bin")).status();
-    assert!(copied.unwrap().success());
+    for (name, script) in [("nvidia-smi", NVIDIA_SMI), ("nvidia-modprobe", NVIDIA_MODPROBE)] {
+        write(root, "bin/source", script);
+        // A file that this process had open for writing may fail to run with ETXTBSY while other tests
+        // fork.
+        let copied = Command::new("install").args(["source", name]).current_dir(root.join("bin")).status();
+        assert!(copied.unwrap().success());
+    }
     write(root, "rows", &rows(&(0..count).collect::<Vec<_>>()));
     for gpu in 0..count {
         let (address, minor) = (format!("0000:a{gpu}:00.0"), count - 1 - gpu);
