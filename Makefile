@@ -172,6 +172,11 @@ systemd-test: release ## The Debian package and its units under a real systemd; 
 	@deploy/setup.sh deb systemd
 	tests/systemd/run.sh $(FF)
 
+.PHONY: vm-test
+vm-test: release ## Containers and limits on Debian's kernel with systemd, in a virtual machine; needs root
+	@deploy/setup.sh deb rdma vm
+	tests/systemd/run-vm.sh $(FF) $(ARGS)
+
 .PHONY: slurm-test
 slurm-test: torch release ## The same scripts and commands on real Slurm and on Firefly, compared; needs root
 	@deploy/setup.sh slurm
@@ -205,7 +210,7 @@ test-oldest-torch: setup-build ## The Python tests on the oldest supported torch
 	tests/oldest-torch.sh
 
 .PHONY: test-all
-test-all: book test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test slurm-test clients-test kill-matrix torch-suite ## The long runs too
+test-all: book test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test vm-test slurm-test clients-test kill-matrix torch-suite ## The long runs too
 
 .PHONY: bench-client
 bench-client: setup-build ## Everyday work on the mount, and many library clients

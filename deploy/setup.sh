@@ -18,6 +18,7 @@
 #   deploy/setup.sh rdma     what the virtual machines of tests/rdma-vm need   (half a minute)
 #   deploy/setup.sh kubernetes  Kubernetes, containerd and network plugins, in .cache (a minute)
 #   deploy/setup.sh systemd  a minimal Debian with systemd, in .cache          (a minute)
+#   deploy/setup.sh vm       Debian's kernel and a system disk, in .cache; after rdma (two minutes)
 #   deploy/setup.sh slurm    Debian's Slurm and MariaDB, unpacked in .cache    (seconds)
 #   deploy/setup.sh clients  submitit, Lightning, Snakemake, Ray, ..., in .cache (two minutes)
 set -euo pipefail
@@ -66,6 +67,16 @@ unpack() {
         for package in *.deb; do dpkg-deb -x "$package" . && rm "$package"; done
         touch complete
     )
+}
+
+# debian_root FILE PACKAGES: a tar file of a minimal Debian with systemd and more packages, separated by commas.
+debian_root() {
+    say "building a minimal Debian in $1"
+    mkdir -p "$(dirname "$1")"
+    # The machine's own release, because the package and systemd-nspawn use its libraries.
+    mmdebstrap --quiet --variant=apt --include="systemd,libpam-systemd,dbus,adduser,procps,$2" \
+        "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$1.partial.tar"
+    mv "$1.partial.tar" "$1"
 }
 
 find_conda() { command -v micromamba || command -v mamba || command -v conda; }
@@ -200,13 +211,22 @@ for part in "$@"; do
             need python3 python3
             need mmdebstrap mmdebstrap
             install_missing
-            if [ ! -e .cache/systemd/root.tar ]; then
-                say "building a minimal Debian in .cache/systemd"
-                mkdir -p .cache/systemd
-                # The machine's own release, because the package and systemd-nspawn use its libraries.
-                mmdebstrap --quiet --variant=apt --include=systemd,systemd-container,libpam-systemd,dbus,adduser,procps \
-                    "$(. /etc/os-release && echo "$VERSION_CODENAME")" .cache/systemd/partial.tar
-                mv .cache/systemd/partial.tar .cache/systemd/root.tar
+            [ -e .cache/systemd/root.tar ] || debian_root .cache/systemd/root.tar systemd-container
+            ;;
+        vm)
+            need python3 python3
+            need mmdebstrap mmdebstrap
+            need mkfs.ext4 e2fsprogs
+            install_missing
+            tests/rdma-vm/fetch-kernel.sh linux-image-amd64 .cache/vm/kernel
+            packages=kmod,e2fsprogs,crun,skopeo,umoci,squashfs-tools
+            if [ "$(cat .cache/vm/packages 2>/dev/null)" != "$packages" ]; then
+                debian_root .cache/vm/root.tar "$packages"
+                rm -rf .cache/vm/{root,root.img} && mkdir .cache/vm/root
+                tar -C .cache/vm/root -xf .cache/vm/root.tar
+                mkfs.ext4 -q -d .cache/vm/root .cache/vm/root.img 8G
+                rm -r .cache/vm/{root,root.tar}
+                echo "$packages" > .cache/vm/packages
             fi
             ;;
         slurm)

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# mkinitrd.sh KERNEL_TREE INIT OUT.gz: busybox, the RDMA user space and the modules in load order.
+# mkinitrd.sh KERNEL_TREE INIT OUT.gz [MODULES]: busybox, the RDMA user space and the modules in load order.
 set -euo pipefail
 kernel=$1 init=$2 out=$3
+modules=${4:-crc32_generic crc32c_generic virtio_pci virtio_net 9p 9pnet_virtio fuse loop ext4 quota_v2 veth dummy sch_netem rdma_rxe ib_uverbs}
 version=$(ls "$kernel/lib/modules")
 tree=$(mktemp -d)
 # Users other than root go through it, too.
@@ -46,7 +47,7 @@ mkdir -p "$tree/etc/libibverbs.d" && cp /etc/libibverbs.d/rxe.driver "$tree/etc/
 # crc32_generic first: rxe asks the crypto interface for "crc32" and nobody in here would load it.
 n=0
 : >"$tree/mod/order"
-for module in crc32_generic crc32c_generic virtio_pci virtio_net 9p 9pnet_virtio fuse loop ext4 quota_v2 veth dummy sch_netem rdma_rxe ib_uverbs; do
+for module in $modules; do
     modprobe -d "$kernel" -S "$version" --show-depends "$module" 2>/dev/null | while read -r verb path _; do
         # A module that is built in prints "builtin NAME".
         if [ "$verb" = insmod ]; then echo "$path"; fi

@@ -85,28 +85,10 @@ install_packages() {
 }
 
 # --- kernel: unpacked, never installed ----------------------------------------------------------
-apt=(apt-get -q -o DPkg::Lock::Timeout=300 -o Acquire::Retries=2 -o Acquire::http::Timeout=30)
 kernel=$work/kernel
-fetch_kernel() {
-    [ ! -e "$kernel/complete" ] || return 0
-    rm -rf "$kernel" && mkdir -p "$kernel/deb"
-    local meta=linux-image-6.12-amd64 image
-    find_image() { apt-cache depends "$meta" 2>/dev/null | awk '/Depends: linux-image/ {print $2; exit}'; }
-    image=$(find_image)
-    [ -n "$image" ] || { "${apt[@]}" update >>"$work/apt.log" 2>&1 || true; image=$(find_image); }
-    [ -n "$image" ] || not_tested "the package archive has no $meta (see $work/apt.log)"
-    say "fetching $image"
-    # The list of packages may be older than what the archive still keeps.
-    (cd "$kernel/deb" && { "${apt[@]}" download "$image" ||
-        { "${apt[@]}" update && "${apt[@]}" download "$(find_image)"; }; }) >>"$work/apt.log" 2>&1 || not_tested "cannot fetch $image (see $work/apt.log)"
-    dpkg -x "$kernel"/deb/*.deb "$kernel"
-    rm -rf "$kernel/deb"
-    depmod -b "$kernel" "$(ls "$kernel/lib/modules")"
-    touch "$kernel/complete"
-}
-
 install_packages
-fetch_kernel
+"$here/fetch-kernel.sh" linux-image-6.12-amd64 "$kernel" >>"$work/apt.log" 2>&1 ||
+    not_tested "cannot fetch linux-image-6.12-amd64 (see $work/apt.log)"
 version=$(ls "$kernel/lib/modules")
 initrd=$work/initrd-$version.gz
 if [ ! -e "$initrd" ] || [ "$here/mkinitrd.sh" -nt "$initrd" ] || [ "$here/init" -nt "$initrd" ]; then
