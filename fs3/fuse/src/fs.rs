@@ -2,13 +2,13 @@
 //! `names` and `io` implement them.
 
 use crate::caller::Caller;
-use crate::handles::{Dir, Files, Handles};
-use crate::io::Place;
+use crate::handles::{Dir, Files, Handles, Opened};
+use crate::io::{Place, answer_open};
 use crate::kernel::{
-    CopyRange, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, KernelConfig, Lock, LockOwner,
-    Notifier, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyGetLk, ReplyIoctl, ReplyLseek, ReplyOpen, ReplySetLk, ReplyStatfs,
-    ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoCtl, KernelConfig, Notifier, Operation,
+    Read, ReadDir, ReplyAttr, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
+    ReplyGetLk, ReplyIoctl, ReplyLseek, ReplyOpen, ReplySetLk, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
+    SetAttr, TimeOrNow, Write, WriteFlags, forgotten,
 };
 use crate::known::Known;
 use crate::locks::FileLocks;
@@ -18,13 +18,12 @@ use crate::resizes::Resizes;
 use crate::ring_listener::Rings;
 use crate::stale_retry::StaleRetries;
 use firefly_types::key::KeyUsers;
-use fs3_client::{Fs3, OpenMode};
+use fs3_client::{CallingThread, Fs3, InodeKind, NewNode, OpenMode};
 use fs3ring::layout::Address;
 use futures::future::BoxFuture;
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -135,7 +134,7 @@ impl Core {
         self.runtime.spawn(self.counted(Box::pin(operation)));
     }
 
-    /// Counts the operation as running until it ends.
+    /// Counts the operation as running until it ends. It keeps the current caller.
     fn counted(self: &Arc<Self>, operation: BoxFuture<'static, ()>) -> impl Future<Output = ()> + use<> {
         struct Running(Arc<Core>);
         impl Drop for Running {
@@ -145,10 +144,10 @@ impl Core {
         }
         self.running.fetch_add(1, Ordering::AcqRel);
         let running = Running(self.clone());
-        async move {
+        CallingThread::current().run(async move {
             let _running = running;
             operation.await;
-        }
+        })
     }
 
     /// As [`Core::run`], for what takes little time until it is answered or asks a server: begun here, so that no other thread
@@ -196,22 +195,8 @@ pub(crate) fn open_mode(flags: i32) -> OpenMode {
     }
 }
 
-/// Every request that changes something names its caller, so that the loss of a deferred change stops the right programs.
-fn caller_thread(request: &Request) -> fs3_client::CallingThread {
-    fs3_client::CallingThread(request.pid())
-}
-
-/// The file system as the kernel's requests call it.
-pub(crate) struct MountFs(pub(crate) Arc<Core>);
-
-impl MountFs {
-    fn core(&self) -> Arc<Core> {
-        self.0.clone()
-    }
-}
-
-impl Filesystem for MountFs {
-    fn init(&mut self, config: &mut KernelConfig) -> io::Result<()> {
+impl Filesystem for Core {
+    fn init(&self, config: &mut KernelConfig) -> io::Result<()> {
         let wanted = [
             // One request fewer for each open with O_TRUNC, and no moment between.
             InitFlags::FUSE_ATOMIC_O_TRUNC,
@@ -232,8 +217,8 @@ impl Filesystem for MountFs {
             }
         }
         let maps_direct = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
-        self.0.maps_direct.store(maps_direct, Ordering::Relaxed);
-        if self.0.locks.is_cluster_wide()
+        self.maps_direct.store(maps_direct, Ordering::Relaxed);
+        if self.locks.is_cluster_wide()
             && let Err(missing) =
                 config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS)
         {
@@ -245,9 +230,9 @@ impl Filesystem for MountFs {
         // Without leases nobody would say that another node has changed a list.
         let mut lists = InitFlags::FUSE_DONT_MASK;
         // This flag implies `default_permissions`. Without it, the kernel passes ACLs through.
-        lists.set(InitFlags::FUSE_POSIX_ACL, !self.0.fs.has_fixed_user());
-        let has_lists = self.0.locks.is_cluster_wide() && config.add_capabilities(lists).is_ok();
-        self.0.has_lists.store(has_lists, Ordering::Relaxed);
+        lists.set(InitFlags::FUSE_POSIX_ACL, !self.fs.has_fixed_user());
+        let has_lists = self.locks.is_cluster_wide() && config.add_capabilities(lists).is_ok();
+        self.has_lists.store(has_lists, Ordering::Relaxed);
         config.set_max_write(MOST_IO);
         config.set_max_readahead(MOST_IO);
         config.set_max_background(BACKGROUND);
@@ -255,239 +240,300 @@ impl Filesystem for MountFs {
     }
 
     fn fixed_owner(&self) -> Option<(u32, u32)> {
-        match self.0.fs.grant()?.users {
+        match self.fs.grant()?.users {
             KeyUsers::One { uid, gid, .. } => Some((uid, gid)),
             KeyUsers::All | KeyUsers::SquashRoot => None,
         }
     }
 
-    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let (core, thread, name) = (self.core(), request.pid(), name.as_bytes().to_vec());
-        self.0.run_here(async move { core.lookup(thread, parent.0, &name, reply).await });
+    fn handle(self: Arc<Self>, request: &Request, operation: Operation<'_>) {
+        // The loss of a deferred change fences the session of its caller.
+        if let Err(errno) = CallingThread(request.pid()).call(|| self.dispatch(request, operation)) {
+            ReplyEmpty::to(request).error(errno);
+        }
     }
 
-    fn on_directory_alias(&self, request: &Request, ino: INodeNo, reply: ReplyEmpty) {
-        let (core, thread) = (self.core(), request.pid());
-        self.0.run(async move {
-            core.rename_races.wait_for_invalidation(thread, ino.0).await;
-            reply.error(core.stale_retries.alias_used(thread));
-        });
+    fn abandon(self: Arc<Self>, fh: FileHandle, is_directory: bool) {
+        if is_directory {
+            self.dirs.remove(fh.0);
+        } else if let Some(file) = self.files.remove(fh.0) {
+            self.clone().run_here(async move { self.release(fh, &file, None).await });
+        }
+    }
+}
+
+/// The real inode, if the operation uses the entries of a directory alias. The kernel must look that up again.
+fn aliased_directory(request: &Request, operation: &Operation<'_>) -> Option<INodeNo> {
+    let own = request.node().unalias();
+    match operation {
+        Operation::Link { node: other, .. } | Operation::Rename { parent: other, .. } => {
+            other.unalias().or(own)
+        }
+        Operation::Lookup { .. }
+        | Operation::SymLink { .. }
+        | Operation::MkNod { .. }
+        | Operation::MkDir { .. }
+        | Operation::Unlink { .. }
+        | Operation::RmDir { .. }
+        | Operation::Create { .. }
+        | Operation::OpenDir => own,
+        _ => None,
+    }
+}
+
+impl Core {
+    /// Starts an operation. After an error, no reply has been sent.
+    fn dispatch(self: &Arc<Self>, request: &Request, operation: Operation<'_>) -> Result<(), Errno> {
+        let (core, caller) = (self.clone(), Caller::of(request));
+        if let Some(directory) = aliased_directory(request, &operation) {
+            let reply = ReplyEmpty::to(request);
+            self.run(async move {
+                core.rename_races.wait_for_invalidation(caller.thread(), directory.0).await;
+                reply.error(core.stale_retries.alias_used(caller.thread()));
+            });
+            return Ok(());
+        }
+        // Other operations on an alias act on the real inode, without kernel caching: see `Request::is_alias`.
+        let ino @ INodeNo(id) = request.node().unalias().unwrap_or(request.node());
+        let owned = |name: &OsStr| name.as_bytes().to_vec();
+        let file = |fh: FileHandle| self.files.get(fh.0).ok_or(Errno::EBADF);
+        let dir = |fh: FileHandle| self.dirs.get(fh.0).ok_or(Errno::EBADF);
+        let make = |core: Arc<Self>, name, umask, node| {
+            let (caller, name, reply) = (caller.with_umask(umask), owned(name), ReplyEntry::to(request));
+            self.run_here(async move { core.make(caller, id, &name, node, reply).await });
+        };
+        match operation {
+            Operation::Lookup { name } => {
+                let (name, reply) = (owned(name), ReplyEntry::to(request));
+                self.run_here(async move { core.lookup(caller.thread(), id, &name, reply).await });
+            }
+            Operation::Forget { lookups } => self.forget(request.node(), lookups),
+            Operation::BatchForget { nodes } => {
+                forgotten(nodes).for_each(|(node, lookups)| self.forget(node, lookups));
+            }
+            Operation::GetAttr { fh } => {
+                let reply = ReplyAttr::to(request);
+                self.run_here(async move { core.getattr(caller, id, fh.map(|fh| fh.0), reply).await });
+            }
+            Operation::SetAttr(change) => {
+                let (change, reply) = (self.attribute_change(request, change), ReplyAttr::to(request));
+                self.run_here(async move { core.setattr(caller, id, change, reply).await });
+            }
+            Operation::Access { rights } => {
+                let reply = ReplyEmpty::to(request);
+                self.run_here(async move { answer_open(core.check_access(caller, id, rights).await, reply) });
+            }
+            Operation::ReadLink => {
+                let reply = ReplyData::to(request);
+                self.run_here(async move { core.readlink(id, reply).await });
+            }
+            Operation::SymLink { name, target } => {
+                make(
+                    core,
+                    name,
+                    0,
+                    NewNode { kind: InodeKind::Symlink, mode: 0o777, symlink: owned(target), rdev: 0 },
+                );
+            }
+            Operation::MkNod { name, mode, umask, rdev } => {
+                let kind = crate::attr::kind_of_mode(mode).ok_or(Errno::EINVAL)?;
+                make(core, name, umask, NewNode { kind, mode: mode & 0o7777, symlink: Vec::new(), rdev });
+            }
+            Operation::MkDir { name, mode, umask } => {
+                let node = NewNode { kind: InodeKind::Directory, mode: mode & 0o7777, ..Default::default() };
+                make(core, name, umask, node);
+            }
+            Operation::Unlink { name } | Operation::RmDir { name } => {
+                let is_directory = matches!(operation, Operation::RmDir { .. });
+                let (name, reply) = (owned(name), ReplyEmpty::to(request));
+                self.run_here(async move { core.unlink(caller, id, &name, is_directory, reply).await });
+            }
+            Operation::Rename { name, parent, newname, flags } => {
+                let (from, to, reply) = (owned(name), owned(newname), ReplyEmpty::to(request));
+                self.run_here(async move {
+                    core.rename(caller, (id, &from), (parent.0, &to), flags.bits(), reply).await;
+                });
+            }
+            Operation::Link { node, name } => {
+                let (name, reply) = (owned(name), ReplyEntry::to(request));
+                self.run_here(async move { core.link(caller, node.0, id, &name, reply).await });
+            }
+            Operation::Open { flags } => {
+                let reply = ReplyOpen::to(self.clone(), request, false);
+                self.run_here(async move { core.open(caller, id, flags.0, reply).await });
+            }
+            Operation::Create { name, mode, umask, flags } => {
+                let (caller, name) = (caller.with_umask(umask), owned(name));
+                let reply = ReplyOpen::to(self.clone(), request, false);
+                self.run_here(
+                    async move { core.create(caller, id, &name, mode & 0o7777, flags.0, reply).await },
+                );
+            }
+            Operation::Read(Read { fh, offset, size, flags }) => {
+                let (file, reply) = (file(fh)?, ReplyData::to(request));
+                self.run_here(async move {
+                    if !core.locks_are_valid(id, fh.0).await {
+                        return reply.error(Errno::EIO);
+                    }
+                    core.read(&file, offset, size, flags.0 & libc::O_DIRECT != 0, reply).await;
+                });
+            }
+            Operation::Write(write) => {
+                self.start_write(caller, id, file(write.fh)?, write, ReplyWrite::to(request))
+            }
+            Operation::Flush { fh, owner } => {
+                let (file, reply) = (file(fh)?, ReplyEmpty::to(request));
+                self.run_here(async move { core.flush(&file, owner, reply).await });
+            }
+            Operation::Release(fh) => {
+                let (file, reply) = (self.files.remove(fh.0).ok_or(Errno::EBADF)?, ReplyEmpty::to(request));
+                self.run_here(async move { core.release(fh, &file, Some(reply)).await });
+            }
+            Operation::FSync { fh, datasync } => {
+                let (file, reply) = (file(fh)?, ReplyEmpty::to(request));
+                self.run(async move {
+                    let synced = if datasync { file.fdatasync().await } else { file.fsync().await };
+                    answer_open(synced, reply);
+                });
+            }
+            Operation::OpenDir if self.checks_permissions() => {
+                let reply = ReplyOpen::to(self.clone(), request, true);
+                self.run_here(async move {
+                    match core.check_access(caller, id, libc::R_OK as u8).await {
+                        Ok(()) => core.open_directory(id, reply),
+                        Err(error) => reply.error(crate::attr::inode_errno(&error)),
+                    }
+                });
+            }
+            Operation::OpenDir => self.open_directory(id, ReplyOpen::to(core, request, true)),
+            Operation::ReadDir(ReadDir { fh, offset, size }) => {
+                let (dir, reply) = (dir(fh)?, ReplyDirectory::to(request, size));
+                self.run_here(async move { core.readdir(&dir, offset, reply).await });
+            }
+            Operation::ReadDirPlus(ReadDir { fh, offset, size }) => {
+                let (dir, reply) = (dir(fh)?, ReplyDirectoryPlus::to(request, size));
+                self.run_here(async move { core.readdirplus(&dir, offset, reply).await });
+            }
+            Operation::ReleaseDir(fh) => {
+                self.dirs.remove(fh.0);
+                ReplyEmpty::to(request).ok();
+            }
+            Operation::FSyncDir => {
+                let reply = ReplyEmpty::to(request);
+                self.run(async move { answer_open(core.fs.sync_directories().await, reply) });
+            }
+            Operation::StatFs => {
+                let reply = ReplyStatfs::to(request);
+                self.run(async move { core.statfs(id, reply).await });
+            }
+            Operation::SetXAttr { name, value, flags } => {
+                let (name, value, reply) = (owned(name), value.to_vec(), ReplyEmpty::to(request));
+                self.run(async move { core.setxattr(caller, id, &name, &value, flags as u32, reply).await });
+            }
+            // The kernel asks before many writes and permission checks, so this must not need the server.
+            Operation::GetXAttr { name, .. } if self.has_no_xattr(id, name.as_bytes()) => {
+                return Err(Errno::ENODATA);
+            }
+            Operation::GetXAttr { name, size } => {
+                let (name, reply) = (owned(name), ReplyXattr::to(request));
+                self.run(async move { core.getxattr(caller, id, &name, size, reply).await });
+            }
+            Operation::ListXAttr { size } => {
+                let reply = ReplyXattr::to(request);
+                self.run(async move { core.listxattr(caller, id, size, reply).await });
+            }
+            Operation::RemoveXAttr { name } => {
+                let (name, reply) = (owned(name), ReplyEmpty::to(request));
+                self.run(async move { core.removexattr(caller, id, &name, reply).await });
+            }
+            Operation::GetLk(lock) => {
+                let reply = ReplyGetLk::to(request);
+                self.run(async move { core.getlk(ino, lock, reply).await });
+            }
+            Operation::SetLk { fh, lock, wait } => {
+                let (reply, request) = (ReplySetLk::to(request), request.clone());
+                self.run(async move { core.setlk(request, ino, fh, lock, wait, reply).await });
+            }
+            Operation::FAllocate { fh, offset, length, mode } => {
+                let (file, reply) = (file(fh)?, ReplyEmpty::to(request));
+                self.run(async move { core.fallocate(caller, id, &file, offset, length, mode, reply).await });
+            }
+            Operation::Lseek { fh, offset, whence } => {
+                let (file, reply) = (file(fh)?, ReplyLseek::to(request));
+                self.run(async move { crate::io::lseek(&file, offset, whence, reply).await });
+            }
+            Operation::CopyFileRange(range) => {
+                let (from, to) = (file(range.from)?, file(range.to)?);
+                if range.offset != range.offset_to || range.ino.unalias().is_some() {
+                    return Err(Errno::EOPNOTSUPP);
+                }
+                let reply = ReplyWrite::to(request);
+                self.run(async move {
+                    if !core.locks_are_valid(range.ino.0, range.to.0).await {
+                        return reply.error(Errno::EIO);
+                    }
+                    core.copy_range(&from, &to, range, reply).await;
+                });
+            }
+            Operation::IoCtl(IoCtl { fh, command, data }) => {
+                let reply = ReplyIoctl::to(request);
+                match self.door.get().filter(|_| command == crate::handover::ADDRESS_IOCTL) {
+                    Some(door) => reply.data(&door.encode()),
+                    None => match self.ring_ioctl(fh, command, data) {
+                        Ok(output) => reply.data(&output),
+                        Err(errno) => reply.error(errno),
+                    },
+                }
+            }
+            Operation::Destroy => ReplyEmpty::to(request).ok(),
+            // The session handles these.
+            Operation::Init(_) | Operation::Interrupt { .. } => return Err(Errno::EINVAL),
+            Operation::Other { opcode } => {
+                tracing::debug!(opcode, "unsupported FUSE operation");
+                return Err(Errno::ENOSYS);
+            }
+        }
+        Ok(())
     }
 
-    // Lookups are not counted: inode numbers are the cluster's own and are never reused, and where the kernel forgets only some
-    // of them, which is rare, a file is read once more.
-    fn forget(&self, _request: &Request, ino: INodeNo, _nlookup: u64) {
-        self.0.known.pages.forget(ino.0);
+    // Lookups of files are not counted. If the kernel forgets only some of them, which is rare, the file is read once more.
+    fn forget(&self, node: INodeNo, _lookups: u64) {
+        self.known.pages.forget(node.unalias().unwrap_or(node).0);
     }
 
-    fn getattr(&self, request: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
-        let (core, caller) = (self.core(), Caller::of(request));
-        self.0.run_here(async move { core.getattr(caller, ino.0, fh.map(|fh| fh.0), reply).await });
-    }
-
-    fn setattr(
-        &self,
-        request: &Request,
-        ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        fh: Option<FileHandle>,
-        reply: ReplyAttr,
-    ) {
+    fn attribute_change(&self, request: &Request, change: SetAttr) -> fs3_client::SetAttr {
         let time = |time| match time {
             TimeOrNow::Now => fs3_client::SetTime::Now,
             TimeOrNow::SpecificTime(at) => fs3_client::SetTime::At(crate::attr::wire_time(at)),
         };
-        let change = fs3_client::SetAttr {
-            mode: mode.map(|mode| mode & 0o7777),
+        let (uid, gid) = request.stored_owner(change.uid, change.gid);
+        fs3_client::SetAttr {
+            mode: change.mode.map(|mode| mode & 0o7777),
             uid,
             gid,
-            length: size,
-            atime: atime.map(time),
-            mtime: mtime.map(time),
-            opened: fh.and_then(|fh| self.0.files.get(fh.0)).is_some_and(|file| file.writable()),
-        };
-        let (core, caller) = (self.core(), Caller::of(request));
-        self.0.run_here(
-            caller_thread(request).run(async move { core.setattr(caller, ino.0, change, reply).await }),
-        );
+            length: change.size,
+            atime: change.atime.map(time),
+            mtime: change.mtime.map(time),
+            opened: change.fh.and_then(|fh| self.files.get(fh.0)).is_some_and(|file| file.writable()),
+        }
     }
 
-    fn access(&self, request: &Request, ino: INodeNo, rights: u8, reply: ReplyEmpty) {
-        let (core, caller) = (self.core(), Caller::of(request));
-        self.0.run_here(async move {
-            match core.check_access(caller, ino.0, rights).await {
-                Ok(()) => reply.ok(),
-                Err(errno) => reply.error(errno),
-            }
-        });
+    fn open_directory(&self, id: u64, reply: ReplyOpen) {
+        let dir = Dir { id, listed: tokio::sync::Mutex::default() };
+        reply.opened(FileHandle(self.dirs.add(dir)), FopenFlags::empty());
     }
 
-    fn readlink(&self, _request: &Request, ino: INodeNo, reply: ReplyData) {
-        let core = self.core();
-        self.0.run_here(async move { core.readlink(ino.0, reply).await });
-    }
-
-    fn mknod(
-        &self,
-        request: &Request,
-        parent: INodeNo,
-        name: &OsStr,
-        mode: u32,
-        umask: u32,
-        rdev: u32,
-        reply: ReplyEntry,
-    ) {
-        let Some(kind) = crate::attr::kind_of_mode(mode) else { return reply.error(Errno::EINVAL) };
-        let node = fs3_client::NewNode { kind, mode: mode & 0o7777, symlink: Vec::new(), rdev };
-        let (core, caller, name) =
-            (self.core(), Caller::of(request).with_umask(umask), name.as_bytes().to_vec());
-        self.0.run_here(
-            caller_thread(request).run(async move { core.make(caller, parent.0, &name, node, reply).await }),
-        );
-    }
-
-    fn mkdir(
-        &self,
-        request: &Request,
-        parent: INodeNo,
-        name: &OsStr,
-        mode: u32,
-        umask: u32,
-        reply: ReplyEntry,
-    ) {
-        let kind = fs3_client::InodeKind::Directory;
-        let node = fs3_client::NewNode { kind, mode: mode & 0o7777, ..Default::default() };
-        let (core, caller, name) =
-            (self.core(), Caller::of(request).with_umask(umask), name.as_bytes().to_vec());
-        self.0.run_here(
-            caller_thread(request).run(async move { core.make(caller, parent.0, &name, node, reply).await }),
-        );
-    }
-
-    fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (core, caller, name) = (self.core(), Caller::of(request), name.as_bytes().to_vec());
-        self.0.run_here(
-            caller_thread(request)
-                .run(async move { core.unlink(caller, parent.0, &name, false, reply).await }),
-        );
-    }
-
-    fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (core, caller, name) = (self.core(), Caller::of(request), name.as_bytes().to_vec());
-        self.0.run_here(
-            caller_thread(request)
-                .run(async move { core.unlink(caller, parent.0, &name, true, reply).await }),
-        );
-    }
-
-    fn symlink(
-        &self,
-        request: &Request,
-        parent: INodeNo,
-        link_name: &OsStr,
-        target: &Path,
-        reply: ReplyEntry,
-    ) {
-        let symlink = target.as_os_str().as_bytes().to_vec();
-        let kind = fs3_client::InodeKind::Symlink;
-        let node = fs3_client::NewNode { kind, mode: 0o777, symlink, rdev: 0 };
-        let (core, caller, name) = (self.core(), Caller::of(request), link_name.as_bytes().to_vec());
-        self.0.run_here(
-            caller_thread(request).run(async move { core.make(caller, parent.0, &name, node, reply).await }),
-        );
-    }
-
-    fn rename(
-        &self,
-        request: &Request,
-        parent: INodeNo,
-        name: &OsStr,
-        newparent: INodeNo,
-        newname: &OsStr,
-        flags: RenameFlags,
-        reply: ReplyEmpty,
-    ) {
-        let (core, caller) = (self.core(), Caller::of(request));
-        let (from, to) = (name.as_bytes().to_vec(), newname.as_bytes().to_vec());
-        self.0.run_here(caller_thread(request).run(async move {
-            core.rename(caller, (parent.0, &from), (newparent.0, &to), flags.bits(), reply).await;
-        }));
-    }
-
-    fn link(&self, request: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
-        let (core, caller, name) = (self.core(), Caller::of(request), newname.as_bytes().to_vec());
-        self.0.run_here(
-            caller_thread(request)
-                .run(async move { core.link(caller, ino.0, newparent.0, &name, reply).await }),
-        );
-    }
-
-    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let (core, caller) = (self.core(), Caller::of(request));
-        self.0.run_here(
-            caller_thread(request).run(async move { core.open(caller, ino.0, flags.0, reply).await }),
-        );
-    }
-
-    fn create(
-        &self,
-        request: &Request,
-        parent: INodeNo,
-        name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
-        reply: ReplyCreate,
-    ) {
-        let (core, caller, name) =
-            (self.core(), Caller::of(request).with_umask(umask), name.as_bytes().to_vec());
-        self.0.run_here(
-            caller_thread(request)
-                .run(async move { core.create(caller, parent.0, &name, mode & 0o7777, flags, reply).await }),
-        );
-    }
-
-    fn read(
-        &self,
-        _request: &Request,
-        ino: INodeNo,
-        fh: FileHandle,
-        offset: u64,
-        size: u32,
-        flags: OpenFlags,
-        _lock_owner: Option<LockOwner>,
-        reply: ReplyData,
-    ) {
-        let Some(file) = self.0.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-        let direct = flags.0 & libc::O_DIRECT != 0;
-        let core = self.core();
-        self.0.run_here(async move {
-            if !core.locks_are_valid(ino.0, fh.0).await {
-                return reply.error(Errno::EIO);
-            }
-            core.read(&file, offset, size, direct, reply).await;
-        });
-    }
-
-    fn write(
-        &self,
-        request: &Request,
-        ino: INodeNo,
-        fh: FileHandle,
-        offset: u64,
-        data: &[u8],
-        write_flags: WriteFlags,
-        flags: OpenFlags,
-        _lock_owner: Option<LockOwner>,
+    /// Buffers the write on this thread if it need not wait.
+    fn start_write(
+        self: &Arc<Self>,
+        caller: Caller,
+        id: u64,
+        file: Arc<Opened>,
+        write: Write<'_>,
         reply: ReplyWrite,
     ) {
-        let Some(file) = self.0.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-        self.0.known.pages.extended(ino.0, offset.saturating_add(data.len() as u64));
+        let Write { fh, offset, write_flags, flags, data } = write;
+        self.known.pages.extended(id, offset.saturating_add(data.len() as u64));
         // Pages of shared mappings come with whatever handle the kernel found.
         let from_mapping = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let flags = if from_mapping { 0 } else { flags.0 };
@@ -497,241 +543,25 @@ impl Filesystem for MountFs {
         let durability = crate::io::durability(flags);
         // The kernel's offset is the end that it knows of; the file's may have moved.
         let append = flags & libc::O_APPEND != 0;
-        let caller = Caller::of(request);
         let buffered = !kill
             && !caller.is_alias()
             && durability == fs3_client::Durability::Buffered
-            && self.0.locks.unconfirmed_session(ino.0, fh.0).is_none();
+            && self.locks.unconfirmed_session(id, fh.0).is_none();
         if buffered {
-            let _writing = self.0.changing(ino.0);
-            let write = || if append { file.try_append(data) } else { file.try_write_at(offset, data) };
-            match caller_thread(request).call(write) {
+            let _writing = self.changing(id);
+            match if append { file.try_append(data) } else { file.try_write_at(offset, data) } {
                 Some(Ok(())) => return reply.written(data.len() as u32),
                 Some(Err(error)) => return reply.error(crate::attr::errno(&error)),
                 None => {}
             }
         }
-        let (core, data) = (self.core(), data.to_vec());
+        let (core, data) = (self.clone(), data.to_vec());
         let place = if append { Place::End } else { Place::At(offset) };
-        self.0.run(caller_thread(request).run(async move {
-            if !core.locks_are_valid(ino.0, fh.0).await {
+        self.run(async move {
+            if !core.locks_are_valid(id, fh.0).await {
                 return reply.error(Errno::EIO);
             }
-            core.write(caller, ino.0, &file, place, &data, durability, kill, reply).await;
-        }));
-    }
-
-    fn flush(&self, _request: &Request, _ino: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
-        let Some(file) = self.0.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-        let core = self.core();
-        self.0.run_here(async move { core.flush(&file, owner, reply).await });
-    }
-
-    fn release(
-        &self,
-        _request: &Request,
-        _ino: INodeNo,
-        fh: FileHandle,
-        _flags: OpenFlags,
-        _lock_owner: Option<LockOwner>,
-        _flush: bool,
-        reply: ReplyEmpty,
-    ) {
-        let Some(file) = self.0.files.remove(fh.0) else { return reply.error(Errno::EBADF) };
-        let core = self.core();
-        self.0.run_here(async move { core.release(fh, &file, reply).await });
-    }
-
-    fn fsync(&self, _request: &Request, _ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
-        let Some(file) = self.0.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-        self.0.run(async move {
-            let synced = if datasync { file.fdatasync().await } else { file.fsync().await };
-            crate::io::answer_open(synced, reply);
+            core.write(caller, id, &file, place, &data, durability, kill, reply).await;
         });
-    }
-
-    fn opendir(&self, request: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
-        let (core, caller) = (self.core(), Caller::of(request));
-        self.0.run_here(async move {
-            if core.checks_permissions()
-                && let Err(errno) = core.check_access(caller, ino.0, libc::R_OK as u8).await
-            {
-                return reply.error(errno);
-            }
-            let dir = Dir { id: ino.0, listed: tokio::sync::Mutex::default() };
-            reply.opened(FileHandle(core.dirs.add(dir)), FopenFlags::empty());
-        });
-    }
-
-    fn readdir(&self, _request: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
-        let Some(dir) = self.0.dirs.get(fh.0) else { return reply.error(Errno::EBADF) };
-        let core = self.core();
-        self.0.run_here(async move { core.readdir(&dir, offset, reply).await });
-    }
-
-    fn readdirplus(
-        &self,
-        _request: &Request,
-        _ino: INodeNo,
-        fh: FileHandle,
-        offset: u64,
-        reply: ReplyDirectoryPlus,
-    ) {
-        let Some(dir) = self.0.dirs.get(fh.0) else { return reply.error(Errno::EBADF) };
-        let core = self.core();
-        self.0.run_here(async move { core.readdirplus(&dir, offset, reply).await });
-    }
-
-    fn releasedir(
-        &self,
-        _request: &Request,
-        _ino: INodeNo,
-        fh: FileHandle,
-        _flags: OpenFlags,
-        reply: ReplyEmpty,
-    ) {
-        self.0.dirs.remove(fh.0);
-        reply.ok();
-    }
-
-    fn fsyncdir(
-        &self,
-        request: &Request,
-        _ino: INodeNo,
-        _fh: FileHandle,
-        _datasync: bool,
-        reply: ReplyEmpty,
-    ) {
-        let core = self.core();
-        self.0.run(
-            caller_thread(request)
-                .run(async move { crate::io::answer_open(core.fs.sync_directories().await, reply) }),
-        );
-    }
-
-    fn statfs(&self, _request: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        let core = self.core();
-        self.0.run(async move { core.statfs(ino.0, reply).await });
-    }
-
-    fn setxattr(
-        &self,
-        request: &Request,
-        ino: INodeNo,
-        name: &OsStr,
-        value: &[u8],
-        flags: i32,
-        reply: ReplyEmpty,
-    ) {
-        let (core, caller) = (self.core(), Caller::of(request));
-        let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
-        self.0.run(
-            caller_thread(request)
-                .run(async move { core.setxattr(caller, ino.0, &name, &value, flags as u32, reply).await }),
-        );
-    }
-
-    fn getxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        if self.0.has_no_xattr(ino.0, name.as_bytes()) {
-            // Asked for before many a write or look: answered without asking the server.
-            return reply.error(Errno::ENODATA);
-        }
-        let (core, caller, name) = (self.core(), Caller::of(request), name.as_bytes().to_vec());
-        self.0.run(async move { core.getxattr(caller, ino.0, &name, size, reply).await });
-    }
-
-    fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let (core, caller) = (self.core(), Caller::of(request));
-        self.0.run(async move { core.listxattr(caller, ino.0, size, reply).await });
-    }
-
-    fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (core, caller, name) = (self.core(), Caller::of(request), name.as_bytes().to_vec());
-        self.0.run(
-            caller_thread(request).run(async move { core.removexattr(caller, ino.0, &name, reply).await }),
-        );
-    }
-
-    fn getlk(&self, _request: &Request, ino: INodeNo, _fh: FileHandle, lock: Lock, reply: ReplyGetLk) {
-        let core = self.core();
-        self.0.run(async move { core.getlk(ino, lock, reply).await });
-    }
-
-    fn setlk(
-        &self,
-        request: &Request,
-        ino: INodeNo,
-        fh: FileHandle,
-        lock: Lock,
-        wait: bool,
-        reply: ReplySetLk,
-    ) {
-        let (core, request) = (self.core(), request.clone());
-        self.0.run(async move { core.setlk(request, ino, fh, lock, wait, reply).await });
-    }
-
-    fn fallocate(
-        &self,
-        request: &Request,
-        ino: INodeNo,
-        fh: FileHandle,
-        offset: u64,
-        length: u64,
-        mode: i32,
-        reply: ReplyEmpty,
-    ) {
-        let Some(file) = self.0.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-        let (core, caller) = (self.core(), Caller::of(request));
-        self.0.run(
-            caller_thread(request)
-                .run(async move { core.fallocate(caller, ino.0, &file, offset, length, mode, reply).await }),
-        );
-    }
-
-    fn ioctl(
-        &self,
-        _request: &Request,
-        fh: Option<FileHandle>,
-        command: u32,
-        data: &[u8],
-        reply: ReplyIoctl,
-    ) {
-        let answer = match self.0.door.get() {
-            Some(door) if command == crate::handover::ADDRESS_IOCTL => Ok(door.encode().to_vec()),
-            _ => self.0.ring_ioctl(fh, command, data),
-        };
-        match answer {
-            Ok(answer) => reply.data(&answer),
-            Err(errno) => reply.error(errno),
-        }
-    }
-
-    fn lseek(
-        &self,
-        _request: &Request,
-        _ino: INodeNo,
-        fh: FileHandle,
-        offset: i64,
-        whence: i32,
-        reply: ReplyLseek,
-    ) {
-        let Some(file) = self.0.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-        self.0.run(async move { crate::io::lseek(&file, offset, whence, reply).await });
-    }
-
-    fn copy_file_range(&self, request: &Request, range: CopyRange, reply: ReplyWrite) {
-        let (Some(from), Some(to)) = (self.0.files.get(range.from.0), self.0.files.get(range.to.0)) else {
-            return reply.error(Errno::EBADF);
-        };
-        if range.offset != range.offset_to || range.ino.unalias().is_some() {
-            return reply.error(Errno::EOPNOTSUPP);
-        }
-        let core = self.core();
-        self.0.run(caller_thread(request).run(async move {
-            if !core.locks_are_valid(range.ino.0, range.to.0).await {
-                return reply.error(Errno::EIO);
-            }
-            core.copy_range(&from, &to, range, reply).await;
-        }));
     }
 }

@@ -5,8 +5,8 @@ use crate::caller::Caller;
 use crate::fs::{Core, open_mode};
 use crate::handles::Opened;
 use crate::kernel::{
-    CopyRange, Errno, FileAttr, FileHandle, FopenFlags, Generation, LockOwner, ReplyCreate, ReplyData,
-    ReplyEmpty, ReplyLseek, ReplyOpen, ReplyWrite,
+    CopyRange, Errno, FileAttr, FileHandle, FopenFlags, LockOwner, ReplyData, ReplyEmpty, ReplyLseek,
+    ReplyOpen, ReplyWrite,
 };
 use crate::known::{Name, hash};
 use crate::stale_retry::Intent;
@@ -157,7 +157,7 @@ impl Core {
         name: &[u8],
         mode: u32,
         flags: i32,
-        reply: ReplyCreate,
+        reply: ReplyOpen,
     ) {
         let (exclusive, asked, who) =
             (flags & libc::O_EXCL != 0, self.fs.asking(), caller.credentials(&self.fs));
@@ -169,7 +169,7 @@ impl Core {
                 let handle = FileHandle(self.files.add(Opened::new(file, flags)));
                 // The kernel takes one time for both.
                 let created = |attr: &FileAttr, attr_ttl: &Duration, entry_ttl: &Duration| {
-                    reply.created(attr_ttl.min(entry_ttl), attr, Generation(0), handle, answer);
+                    reply.created(attr_ttl.min(entry_ttl), attr, handle, answer);
                 };
                 self.reply_new_entry(&inode, Name { parent, name }, asked, created).await;
             }
@@ -188,11 +188,11 @@ impl Core {
     }
 
     /// Close of the last one.
-    pub(crate) async fn release(&self, handle: FileHandle, file: &File, reply: ReplyEmpty) {
+    pub(crate) async fn release(&self, handle: FileHandle, file: &File, reply: Option<ReplyEmpty>) {
         // Others may wait for the locks that end with it.
         self.release_file_locks(file.inode_id(), handle.0).await;
         // The kernel ignores the result, and its other background requests would queue behind this one.
-        reply.ok();
+        reply.into_iter().for_each(ReplyEmpty::ok);
         if let Err(error) = file.close().await {
             tracing::debug!(inode = file.inode_id(), %error, "cannot close the file");
         }

@@ -1,6 +1,6 @@
 //! Mounting, and unmounting without losing what programs wrote.
 
-use crate::fs::{Core, MountFs};
+use crate::fs::Core;
 use crate::handover::{HandoverListener, hand_over};
 use crate::kernel::{MountConfig, Session, Simulated, SimulatedKernel};
 use firefly_metrics::Registration;
@@ -162,7 +162,7 @@ pub fn mount(fs: Arc<Fs3>, mountpoint: &Path, options: MountOptions) -> Result<M
     crate::coherence::connect(&core);
     let door = core.open_doors(None);
     let ready = |notifier| core.set_notifier(notifier);
-    let session = Session::mount(MountFs(core.clone()), &path, &config, threads, ready);
+    let session = Session::mount(core.clone(), &path, &config, threads, ready);
     let session = session.inspect_err(|_| core.rings.stop()).map_err(kernel)?;
     Ok(Mounted::new(core, session, door))
 }
@@ -196,7 +196,7 @@ impl SimulatedMount {
         let core = Arc::new(Core::new(fs, tokio::runtime::Handle::current(), options, true));
         crate::coherence::connect(&core);
         let ready = |notifier| core.set_notifier(notifier);
-        Ok(Self(Simulated::begin(MountFs(core.clone()), kernel, request, ready)?))
+        Ok(Self(Simulated::begin(core.clone(), kernel, request, ready)?))
     }
 
     /// Takes a request as if it had been read from /dev/fuse.

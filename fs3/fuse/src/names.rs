@@ -155,12 +155,9 @@ impl Core {
         if self.fs.has_fixed_user() { self.fs.effective(Credentials::ROOT) } else { Credentials::ROOT }
     }
 
-    pub(crate) async fn check_access(&self, caller: Caller, id: u64, rights: u8) -> Result<(), Errno> {
-        let inode = self.fs.getattr(id).await.map_err(|error| inode_errno(&error))?;
-        self.fs
-            .check_access(&caller.credentials(&self.fs), &inode, rights)
-            .await
-            .map_err(|error| errno(&error))
+    pub(crate) async fn check_access(&self, caller: Caller, id: u64, rights: u8) -> Result<(), FsError> {
+        let inode = self.fs.getattr(id).await?;
+        self.fs.check_access(&caller.credentials(&self.fs), &inode, rights).await
     }
 
     pub(crate) async fn lookup(&self, thread: u32, parent: u64, name: &[u8], reply: ReplyEntry) {

@@ -8,6 +8,7 @@
 use crate::fs::Core;
 use crate::kernel::{Errno, FileHandle};
 use crate::ring::Ring;
+use fs3_client::CallingThread;
 use fs3ring::layout::{Address, Admission, Hello, Layout, Secret, Welcome, ioctls};
 use fs3ring::memory::Shared;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
@@ -227,7 +228,7 @@ async fn serve(core: Arc<Core>, mut stream: UnixStream, limits: Limits) {
     if let Err(error) = send(&ring.stream, Welcome { errno: 0, ring: secret }, Some(memory)) {
         return tracing::debug!(%error, "the program disconnected before its ring was set up");
     }
-    ring.serve(&core).await;
+    CallingThread(peer.pid().unwrap_or(0) as u32).run(ring.serve(&core)).await;
 }
 
 /// Unregisters a ring when dropped.

@@ -24,6 +24,11 @@ tokio::task_local! {
 pub struct CallingThread(pub u32);
 
 impl CallingThread {
+    /// The caller of the running operation. 0: unknown.
+    pub fn current() -> Self {
+        Self(THREAD.try_with(|thread| *thread).unwrap_or(0))
+    }
+
     /// Runs an operation on behalf of the thread.
     pub fn run<F: Future>(self, operation: F) -> TaskLocalFuture<u32, F> {
         THREAD.scope(self.0, operation)
@@ -33,6 +38,12 @@ impl CallingThread {
     pub fn call<T>(self, operation: impl FnOnce() -> T) -> T {
         THREAD.sync_scope(self.0, operation)
     }
+}
+
+/// 0: the thread is unknown or has exited.
+fn session_of(thread: i32) -> i32 {
+    // SAFETY: it only takes a number.
+    if thread > 0 { unsafe { libc::getsid(thread) }.max(0) } else { 0 }
 }
 
 /// What a fence stops.
@@ -50,9 +61,7 @@ pub(crate) enum Fenced {
 
 impl Fenced {
     pub(crate) fn caller() -> Self {
-        let thread = THREAD.try_with(|thread| *thread as i32).ok().filter(|thread| *thread > 0);
-        // SAFETY: it only takes a number.
-        Self::Session(thread.map_or(0, |thread| unsafe { libc::getsid(thread) }.max(0)))
+        Self::Session(session_of(CallingThread::current().0 as i32))
     }
 }
 

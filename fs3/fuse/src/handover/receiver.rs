@@ -2,7 +2,7 @@
 
 use super::state::State;
 use super::wire::{self, ADDRESS_IOCTL, CONFIRM, Reply, Verdict, invalid};
-use crate::fs::{Core, MountFs};
+use crate::fs::Core;
 use crate::kernel::Session;
 use crate::mount::{MountOptions, Mounted};
 use fs3_client::Fs3;
@@ -104,8 +104,7 @@ pub async fn take_over(fs: &Fs3, path: &Path, options: MountOptions) -> Result<M
     let core = Arc::new(Core::new(client.fs(), tokio::runtime::Handle::current(), options, has_locks));
     crate::coherence::connect(&core);
     let ready = |notifier| core.set_notifier(notifier);
-    let Some(session) = Session::inherit(MountFs(core.clone()), path, state.session, descriptors, ready)?
-    else {
+    let Some(session) = Session::inherit(core.clone(), path, state.session, descriptors, ready)? else {
         return Err(TakeOverError::Impossible(
             "the new executable needs different FUSE settings than the mount has".into(),
         ));

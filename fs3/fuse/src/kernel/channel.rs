@@ -5,7 +5,7 @@ use super::encode::Message;
 use super::id_map::IdMap;
 use super::pending::{CallStart, PendingRequests, Suspect};
 use super::signals::{self, ThreadState};
-use super::types::Errno;
+use super::types::{Errno, INodeNo};
 use super::uring::Replies;
 use firefly_metrics::Calls;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -358,6 +358,16 @@ pub(crate) struct Request {
 }
 
 impl Request {
+    /// The inode of the operation, or an alias of it.
+    pub(crate) fn node(&self) -> INodeNo {
+        self.header.node
+    }
+
+    /// The stored form of an owner that the caller names.
+    pub(crate) fn stored_owner(&self, uid: Option<u32>, gid: Option<u32>) -> (Option<u32>, Option<u32>) {
+        (uid.map(|uid| self.ids.uid(uid)), gid.map(|gid| self.ids.gid(gid)))
+    }
+
     pub(crate) fn uid(&self) -> u32 {
         self.header.uid
     }

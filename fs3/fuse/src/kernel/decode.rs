@@ -39,9 +39,6 @@ mod set {
 }
 
 const GETATTR_FH: u32 = 1 << 0;
-const READ_LOCKOWNER: u32 = 1 << 1;
-const RELEASE_FLUSH: u32 = 1 << 0;
-const RELEASE_FLOCK_UNLOCK: u32 = 1 << 1;
 const FSYNC_FDATASYNC: u32 = 1 << 0;
 const LK_FLOCK: u32 = 1 << 0;
 const IOCTL_DIR: u32 = 1 << 4;
@@ -83,7 +80,6 @@ pub(crate) struct Read {
     pub(crate) fh: FileHandle,
     pub(crate) offset: u64,
     pub(crate) size: u32,
-    pub(crate) owner: Option<LockOwner>,
     pub(crate) flags: OpenFlags,
 }
 
@@ -92,7 +88,6 @@ pub(crate) struct Write<'a> {
     pub(crate) fh: FileHandle,
     pub(crate) offset: u64,
     pub(crate) write_flags: WriteFlags,
-    pub(crate) owner: Option<LockOwner>,
     pub(crate) flags: OpenFlags,
     pub(crate) data: &'a [u8],
 }
@@ -118,14 +113,6 @@ pub(crate) struct IoCtl<'a> {
     pub(crate) fh: Option<FileHandle>,
     pub(crate) command: u32,
     pub(crate) data: &'a [u8],
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Release {
-    pub(crate) fh: FileHandle,
-    pub(crate) flags: OpenFlags,
-    pub(crate) flock_owner: Option<LockOwner>,
-    pub(crate) flush: bool,
 }
 
 /// `fuse_init_in`: the kernel's version and capabilities.
@@ -196,26 +183,24 @@ pub(crate) enum Operation<'a> {
     },
     Read(Read),
     Write(Write<'a>),
+    /// One close(2). The kernel sends no unlock request for the fcntl(2) locks of `owner` on the file.
     Flush {
         fh: FileHandle,
         owner: LockOwner,
     },
-    Release(Release),
+    /// The last close of an open file. The kernel sends no unlock request for its flock(2) lock.
+    Release(FileHandle),
     FSync {
         fh: FileHandle,
         datasync: bool,
     },
-    OpenDir {
-        flags: OpenFlags,
-    },
+    OpenDir,
     ReadDir(ReadDir),
     ReadDirPlus(ReadDir),
-    ReleaseDir(Release),
-    FSyncDir {
-        fh: FileHandle,
-        datasync: bool,
-    },
+    ReleaseDir(FileHandle),
+    FSyncDir,
     StatFs,
+    /// Sent only on a mount without `default_permissions`. `rights` are the bits of access(2).
     Access {
         rights: u8,
     },
@@ -234,10 +219,9 @@ pub(crate) enum Operation<'a> {
     RemoveXAttr {
         name: &'a OsStr,
     },
-    GetLk {
-        fh: FileHandle,
-        lock: Lock,
-    },
+    /// Lock requests arrive only with `FUSE_POSIX_LOCKS` or `FUSE_FLOCK_LOCKS`. Otherwise locks are local.
+    GetLk(Lock),
+    /// After a signal, the reply is EINTR. The kernel repeats the request if the handler has `SA_RESTART`.
     SetLk {
         fh: FileHandle,
         lock: Lock,
@@ -254,6 +238,7 @@ pub(crate) enum Operation<'a> {
         offset: i64,
         whence: i32,
     },
+    /// After EOPNOTSUPP, the kernel falls back to reads and writes.
     CopyFileRange(CopyRange),
     Init(Init),
     Destroy,
@@ -261,7 +246,7 @@ pub(crate) enum Operation<'a> {
     Interrupt {
         unique: u64,
     },
-    /// ioctl(2).
+    /// Python's `open()` sends one for every file, to check for a terminal.
     IoCtl(IoCtl<'a>),
     /// An unsupported operation.
     Other {
@@ -349,9 +334,8 @@ impl<'a> Fields<'a> {
     /// File and directory reads have the same layout.
     fn read(&mut self) -> Result<Read, Malformed> {
         let (fh, offset, size) = (self.handle()?, self.u64()?, self.u32()?);
-        let (read_flags, owner, flags) = (self.u32()?, self.owner()?, self.open_flags()?);
-        let owner = (read_flags & READ_LOCKOWNER != 0).then_some(owner);
-        Ok(Read { fh, offset, size, owner, flags })
+        let (_read_flags, _owner, flags) = (self.u32()?, self.owner()?, self.open_flags()?);
+        Ok(Read { fh, offset, size, flags })
     }
 
     fn read_dir(&mut self) -> Result<ReadDir, Malformed> {
@@ -368,21 +352,9 @@ impl<'a> Fields<'a> {
     fn write(&mut self) -> Result<Write<'a>, Malformed> {
         let (fh, offset, size) = (self.handle()?, self.u64()?, self.u32()?);
         let write_flags = WriteFlags::from_bits_retain(self.u32()?);
-        let (owner, flags) = (self.owner()?, self.open_flags()?);
+        let (_owner, flags) = (self.owner()?, self.open_flags()?);
         self.u32()?;
-        let owner = write_flags.contains(WriteFlags::FUSE_WRITE_LOCKOWNER).then_some(owner);
-        Ok(Write { fh, offset, write_flags, owner, flags, data: self.bytes(size as usize)? })
-    }
-
-    fn release(&mut self) -> Result<Release, Malformed> {
-        let (fh, flags, release_flags, owner) =
-            (self.handle()?, self.open_flags()?, self.u32()?, self.owner()?);
-        Ok(Release {
-            fh,
-            flags,
-            flock_owner: (release_flags & RELEASE_FLOCK_UNLOCK != 0).then_some(owner),
-            flush: release_flags & RELEASE_FLUSH != 0,
-        })
+        Ok(Write { fh, offset, write_flags, flags, data: self.bytes(size as usize)? })
     }
 
     fn lock(&mut self) -> Result<(FileHandle, Lock), Malformed> {
@@ -462,7 +434,7 @@ pub(crate) fn operation(opcode: u32, body: &[u8]) -> Result<Operation<'_>, Malfo
         code::WRITE => Operation::Write(f.write()?),
         17 => Operation::StatFs,
         34 => Operation::Access { rights: (f.u32()? & 0o7) as u8 },
-        code::RELEASE => Operation::Release(f.release()?),
+        code::RELEASE => Operation::Release(f.handle()?),
         code::FSYNC => Operation::FSync { fh: f.handle()?, datasync: f.u32()? & FSYNC_FDATASYNC != 0 },
         21 => {
             let (size, flags) = (f.u32()?, f.u32()? as i32);
@@ -481,14 +453,11 @@ pub(crate) fn operation(opcode: u32, body: &[u8]) -> Result<Operation<'_>, Malfo
             Operation::Flush { fh, owner: f.owner()? }
         }
         26 => Operation::Init(f.init()?),
-        27 => Operation::OpenDir { flags: f.open_flags()? },
+        27 => Operation::OpenDir,
         28 => Operation::ReadDir(f.read_dir()?),
-        29 => Operation::ReleaseDir(f.release()?),
-        30 => Operation::FSyncDir { fh: f.handle()?, datasync: f.u32()? & FSYNC_FDATASYNC != 0 },
-        code::GETLK => {
-            let (fh, lock) = f.lock()?;
-            Operation::GetLk { fh, lock }
-        }
+        29 => Operation::ReleaseDir(f.handle()?),
+        30 => Operation::FSyncDir,
+        code::GETLK => Operation::GetLk(f.lock()?.1),
         code::SETLK | code::SETLKW => {
             let (fh, lock) = f.lock()?;
             Operation::SetLk { fh, lock, wait: opcode == code::SETLKW }

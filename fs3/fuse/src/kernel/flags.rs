@@ -47,7 +47,6 @@ bitflags! {
     pub(crate) struct WriteFlags: u32 {
         /// From the page cache: the handle is any that was open for writing.
         const FUSE_WRITE_CACHE = 1 << 0;
-        const FUSE_WRITE_LOCKOWNER = 1 << 1;
         const FUSE_WRITE_KILL_SUIDGID = 1 << 2;
     }
 

@@ -1,7 +1,7 @@
 //! The user-space side of the kernel's FUSE protocol (`include/uapi/linux/fuse.h`).
 //!
 //! The threads of a [`Session`] read requests from /dev/fuse, each from its own descriptor, or from
-//! per-CPU io_uring queues (`uring`). `decode` parses a request and `dispatch` calls the
+//! per-CPU io_uring queues (`uring`). `decode` parses a request for the
 //! [`Filesystem`], which replies at once or later from any thread.
 //!
 //! The kernel lets no program exit before its request is answered. So the request of a killed
@@ -9,7 +9,6 @@
 
 mod channel;
 mod decode;
-mod dispatch;
 mod encode;
 mod filesystem;
 mod flags;
@@ -32,20 +31,20 @@ mod tests;
 
 pub use channel::SimulatedKernel;
 pub(crate) use channel::{RING_READ, RING_WRITE, Request};
-pub(crate) use decode::CopyRange;
+pub(crate) use decode::{CopyRange, IoCtl, Operation, Read, ReadDir, SetAttr, Write, forgotten};
 pub(crate) use filesystem::Filesystem;
-pub(crate) use flags::{FopenFlags, InitFlags, RenameFlags, WriteFlags};
+pub(crate) use flags::{FopenFlags, InitFlags, WriteFlags};
 pub(crate) use init::KernelConfig;
 pub(crate) use mounting::MountConfig;
 pub(crate) use notify::Notifier;
 pub(crate) use reply::{
-    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
-    ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr,
+    ReplyAttr, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek,
+    ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr,
 };
 pub(crate) use reply::{ReplyGetLk, ReplySetLk};
 pub(crate) use session::{Paused, Session, SessionState, Simulated};
 pub(crate) use types::{
-    Errno, FileAttr, FileHandle, FileType, Generation, INodeNo, LockOwner, OpenFlags, TimeOrNow, Timestamp,
+    Errno, FileAttr, FileHandle, FileType, Generation, INodeNo, LockOwner, TimeOrNow, Timestamp,
 };
 pub(crate) use types::{Lock, LockKind};
 pub(crate) use uring::try_queues;

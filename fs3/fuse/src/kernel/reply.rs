@@ -5,7 +5,7 @@ use super::encode::{Entries, Message};
 use super::filesystem::Filesystem;
 use super::flags::FopenFlags;
 use super::id_map::IdMap;
-use super::types::{Errno, FileAttr, FileHandle, FileType, Generation, INodeNo, Lock, OpenFlags};
+use super::types::{Errno, FileAttr, FileHandle, FileType, Generation, INodeNo, Lock};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use std::time::Duration;
 /// The right to reply to one request.
 struct Responder {
     unique: u64,
-    /// `None`: already used, or there is no request.
+    /// `None`: already used.
     channel: Option<Arc<Channel>>,
     /// Applies to the attributes in the reply.
     ids: IdMap,
@@ -88,11 +88,6 @@ replies! {
 }
 
 impl ReplyEmpty {
-    /// A reply that goes nowhere, for an operation that the kernel did not request.
-    fn detached() -> Self {
-        Self(Responder { unique: 0, channel: None, ids: IdMap::default() })
-    }
-
     pub(crate) fn ok(mut self) {
         self.0.send(Message::new(), &[]);
     }
@@ -203,81 +198,32 @@ impl ReplyLseek {
     }
 }
 
-/// The state needed to close a new handle if its program has died, because the kernel then never
-/// learns the handle.
-struct OpenCleanup {
-    fs: Arc<dyn Filesystem>,
-    request: Request,
-    flags: OpenFlags,
-    directory: bool,
-}
-
-impl OpenCleanup {
-    fn close(&self, ino: INodeNo, fh: FileHandle) {
-        let reply = ReplyEmpty::detached();
-        if self.directory {
-            self.fs.releasedir(&self.request, ino, fh, self.flags, reply);
-        } else {
-            self.fs.release(&self.request, ino, fh, self.flags, None, false, reply);
-        }
-    }
-}
-
-/// A file or directory was opened.
+/// A file or directory was opened, and perhaps created.
 pub(crate) struct ReplyOpen {
     responder: Responder,
-    cleanup: OpenCleanup,
-    ino: INodeNo,
+    fs: Arc<dyn Filesystem>,
+    is_directory: bool,
 }
 
 impl ReplyOpen {
-    pub(crate) fn to(
-        fs: &Arc<dyn Filesystem>,
-        request: &Request,
-        ino: INodeNo,
-        flags: OpenFlags,
-        directory: bool,
-    ) -> Self {
-        let cleanup = OpenCleanup { fs: fs.clone(), request: request.clone(), flags, directory };
-        Self { responder: Responder::to(request), cleanup, ino }
+    pub(crate) fn to(fs: Arc<dyn Filesystem>, request: &Request, is_directory: bool) -> Self {
+        Self { responder: Responder::to(request), fs, is_directory }
     }
 
-    pub(crate) fn opened(mut self, fh: FileHandle, flags: FopenFlags) {
-        if !self.responder.send(Message::new().opened(fh, flags), &[]) {
-            self.cleanup.close(self.ino, fh);
+    fn send(mut self, message: Message, fh: FileHandle, flags: FopenFlags) {
+        if !self.responder.send(message.opened(fh, flags), &[]) {
+            self.fs.abandon(fh, self.is_directory);
         }
     }
 
-    pub(crate) fn error(mut self, errno: Errno) {
-        self.responder.error(errno);
-    }
-}
-
-/// A file was created and opened.
-pub(crate) struct ReplyCreate {
-    responder: Responder,
-    cleanup: OpenCleanup,
-}
-
-impl ReplyCreate {
-    pub(crate) fn to(fs: &Arc<dyn Filesystem>, request: &Request, flags: OpenFlags) -> Self {
-        let cleanup = OpenCleanup { fs: fs.clone(), request: request.clone(), flags, directory: false };
-        Self { responder: Responder::to(request), cleanup }
+    pub(crate) fn opened(self, fh: FileHandle, flags: FopenFlags) {
+        self.send(Message::new(), fh, flags);
     }
 
-    pub(crate) fn created(
-        mut self,
-        ttl: &Duration,
-        attr: &FileAttr,
-        generation: Generation,
-        fh: FileHandle,
-        flags: FopenFlags,
-    ) {
-        let attr = &self.responder.ids.attr(attr);
-        let message = Message::new().entry(attr.ino, generation.0, ttl, ttl, attr).opened(fh, flags);
-        if !self.responder.send(message, &[]) {
-            self.cleanup.close(attr.ino, fh);
-        }
+    /// The reply to [`Operation::Create`](super::Operation::Create).
+    pub(crate) fn created(self, ttl: &Duration, attr: &FileAttr, fh: FileHandle, flags: FopenFlags) {
+        let entry = Message::new().entry(attr.ino, 0, ttl, ttl, &self.responder.ids.attr(attr));
+        self.send(entry, fh, flags);
     }
 
     pub(crate) fn error(mut self, errno: Errno) {

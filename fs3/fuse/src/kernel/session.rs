@@ -6,7 +6,6 @@ pub(crate) use handover::{Paused, SessionState};
 
 use super::channel::{Channel, Connection, Request, SimulatedKernel, TICK};
 use super::decode::{self, Operation};
-use super::dispatch::dispatch;
 use super::filesystem::Filesystem;
 use super::flags::InitFlags;
 use super::id_map::IdMap;
@@ -46,7 +45,7 @@ impl Session {
     /// Mounts `fs` at `path` and serves it with `threads` threads. `ready` receives the notifier
     /// before the first request. The mount is served from the moment it is visible.
     pub(crate) fn mount(
-        mut fs: impl Filesystem,
+        fs: Arc<dyn Filesystem>,
         path: &Path,
         config: &MountConfig,
         threads: usize,
@@ -60,11 +59,10 @@ impl Session {
         }
         let mut buffer = vec![0; HEAD_BYTES];
         let request = first.read(&mut buffer, || ())?.ok_or_else(|| kernel_error("aborted the mount"))?;
-        let (negotiated, queues) = handshake(&mut fs, &first, request, config.io_uring)?;
+        let (negotiated, queues) = handshake(&*fs, &first, request, config.io_uring)?;
         let device_count = channels.len();
         channels.extend(queues.iter().map(|queue| Arc::new(first.of_queue(queue.replies()))));
         ready(Notifier::new(first, negotiated.features()));
-        let fs: Arc<dyn Filesystem> = Arc::new(fs);
         let connection = Arc::new(Connection(channels));
         let failure = Arc::new(OnceLock::new());
         for (queue, channel) in queues.into_iter().zip(&connection.0[device_count..]) {
@@ -131,15 +129,15 @@ pub(crate) struct Simulated {
 impl Simulated {
     /// As [`Session::mount`], with the kernel's first request.
     pub(crate) fn begin(
-        mut fs: impl Filesystem,
+        fs: Arc<dyn Filesystem>,
         kernel: SimulatedKernel,
         request: &[u8],
         ready: impl FnOnce(Notifier),
     ) -> io::Result<Self> {
         let channel = Arc::new(Channel::simulated(kernel)?);
-        let (negotiated, _) = handshake(&mut fs, &channel, request, false)?;
+        let (negotiated, _) = handshake(&*fs, &channel, request, false)?;
         ready(Notifier::new(channel.clone(), negotiated.features()));
-        Ok(Self { fs: Arc::new(fs), connection: Connection(vec![channel]) })
+        Ok(Self { fs, connection: Connection(vec![channel]) })
     }
 
     /// Handles a request as if it had been read from /dev/fuse.
@@ -154,7 +152,7 @@ fn kernel_error(why: &str) -> io::Error {
 
 /// Replies to `FUSE_INIT` with the settings of `fs`. The caller must serve all returned queues.
 fn handshake(
-    fs: &mut impl Filesystem,
+    fs: &dyn Filesystem,
     channel: &Arc<Channel>,
     request: &[u8],
     io_uring: bool,
@@ -254,7 +252,7 @@ fn accept(fs: &Arc<dyn Filesystem>, connection: &Connection, channel: &Arc<Chann
     }
     let request = Request { ids: IdMap::new(fs.fixed_owner(), &header), header, channel: channel.clone() };
     match operation {
-        Ok(operation) => dispatch(fs, &request, operation),
+        Ok(operation) => fs.clone().handle(&request, operation),
         Err(error) => {
             tracing::error!(%error, opcode, "cannot decode a FUSE request; replying with EIO");
             ReplyEmpty::to(&request).error(Errno::EIO);

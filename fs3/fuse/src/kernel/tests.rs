@@ -57,12 +57,48 @@ fn attributes(ino: INodeNo) -> FileAttr {
 }
 
 impl Filesystem for SlowFs {
-    fn init(&mut self, config: &mut KernelConfig) -> io::Result<()> {
+    fn init(&self, config: &mut KernelConfig) -> io::Result<()> {
         config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS).unwrap();
         Ok(())
     }
 
-    fn lookup(&self, _: &Request, _: INodeNo, name: &OsStr, reply: ReplyEntry) {
+    fn handle(self: Arc<Self>, request: &Request, operation: Operation<'_>) {
+        let (ino, held) = (request.node(), || self.held.lock().unwrap());
+        match (operation, ino.0) {
+            (Operation::Lookup { name }, _) => self.lookup(name, ReplyEntry::to(request)),
+            (Operation::Forget { .. } | Operation::BatchForget { .. }, _) => {}
+            (Operation::GetAttr { .. }, _) => ReplyAttr::to(request).attr(&(60 * SECOND), &attributes(ino)),
+            (Operation::Open { .. }, OPEN) => held().opens.push(ReplyOpen::to(self.clone(), request, false)),
+            (Operation::Open { .. }, _) => ReplyOpen::to(self.clone(), request, false)
+                .opened(FileHandle(ino.0), FopenFlags::FOPEN_DIRECT_IO),
+            (Operation::Read(Read { offset: 0, .. }), READ) => held().data.push(ReplyData::to(request)),
+            (Operation::Read(Read { offset: 0, .. }), _) => ReplyData::to(request).data(b"hello"),
+            (Operation::Read(_), _) => ReplyData::to(request).data(b""),
+            (Operation::Flush { .. }, CLOSE) => held().closes.push(ReplyEmpty::to(request)),
+            (Operation::Flush { .. }, _) => ReplyEmpty::to(request).ok(),
+            (Operation::Release(fh), _) => {
+                held().released.push(fh.0);
+                ReplyEmpty::to(request).ok();
+            }
+            (Operation::GetLk(lock), _) => {
+                let conflict = Lock { kind: LockKind::Write, start: 3, end: 7, pid: 0, ..lock };
+                ReplyGetLk::to(request).conflict(Some(&conflict));
+            }
+            (Operation::SetLk { lock, wait, .. }, _) => {
+                self.setlk(request, lock, wait, ReplySetLk::to(request))
+            }
+            (Operation::IoCtl(_), _) => ReplyEmpty::to(request).error(Errno::ENOTTY),
+            _ => ReplyEmpty::to(request).error(Errno::ENOSYS),
+        }
+    }
+
+    fn abandon(self: Arc<Self>, fh: FileHandle, _: bool) {
+        self.held.lock().unwrap().released.push(fh.0);
+    }
+}
+
+impl SlowFs {
+    fn lookup(&self, name: &OsStr, reply: ReplyEntry) {
         if name == "stall" {
             self.held.lock().unwrap().stalls = true;
             while self.held.lock().unwrap().stalls {
@@ -78,62 +114,8 @@ impl Filesystem for SlowFs {
         }
     }
 
-    fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        reply.attr(&(60 * SECOND), &attributes(ino));
-    }
-
-    fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        match ino.0 {
-            OPEN => self.held.lock().unwrap().opens.push(reply),
-            _ => reply.opened(FileHandle(ino.0), FopenFlags::FOPEN_DIRECT_IO),
-        }
-    }
-
-    fn read(
-        &self,
-        _: &Request,
-        ino: INodeNo,
-        _: FileHandle,
-        offset: u64,
-        _: u32,
-        _: OpenFlags,
-        _: Option<LockOwner>,
-        reply: ReplyData,
-    ) {
-        match (ino.0, offset) {
-            (READ, 0) => self.held.lock().unwrap().data.push(reply),
-            (_, 0) => reply.data(b"hello"),
-            _ => reply.data(b""),
-        }
-    }
-
-    fn flush(&self, _: &Request, ino: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        match ino.0 {
-            CLOSE => self.held.lock().unwrap().closes.push(reply),
-            _ => reply.ok(),
-        }
-    }
-
-    fn release(
-        &self,
-        _: &Request,
-        _: INodeNo,
-        fh: FileHandle,
-        _: OpenFlags,
-        _: Option<LockOwner>,
-        _: bool,
-        reply: ReplyEmpty,
-    ) {
-        self.held.lock().unwrap().released.push(fh.0);
-        reply.ok();
-    }
-
-    fn getlk(&self, _: &Request, _: INodeNo, _: FileHandle, lock: Lock, reply: ReplyGetLk) {
-        reply.conflict(Some(&Lock { kind: LockKind::Write, start: 3, end: 7, pid: 0, ..lock }));
-    }
-
     /// A blocking request is never granted.
-    fn setlk(&self, request: &Request, _: INodeNo, _: FileHandle, lock: Lock, wait: bool, reply: ReplySetLk) {
+    fn setlk(&self, request: &Request, lock: Lock, wait: bool, reply: ReplySetLk) {
         self.held.lock().unwrap().locks.push((lock, wait));
         if !wait || lock.kind == LockKind::Unlock {
             assert!(reply.ok());
@@ -172,7 +154,7 @@ impl TestMount {
         let dir = tempfile::tempdir().unwrap();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let held = Arc::new(Mutex::new(HeldReplies::default()));
-        let fs = SlowFs { held: held.clone(), runtime: runtime.handle().clone() };
+        let fs = Arc::new(SlowFs { held: held.clone(), runtime: runtime.handle().clone() });
         let config = MountConfig {
             // End-to-end tests recognise this prefix, and drop the copy in their mount namespace.
             source: "fs3-slow".into(),

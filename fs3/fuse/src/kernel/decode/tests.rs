@@ -101,26 +101,17 @@ fn golden() -> Vec<(Vec<u8>, Operation<'static>)> {
             Operation::Create { name: OsStr::new(""), mode: 0o644, umask: 0o22, flags: OpenFlags(0o101) },
         ),
         (
-            request(16, &[&words(&[3, 0, 4096, 0, 5, 3, 8, 0, 1, 0]), b"bytes"]),
+            request(16, &[&words(&[3, 0, 4096, 0, 5, 1, 8, 0, 1, 0]), b"bytes"]),
             Operation::Write(Write {
                 fh,
                 offset: 4096,
-                write_flags: WriteFlags::FUSE_WRITE_CACHE | WriteFlags::FUSE_WRITE_LOCKOWNER,
-                owner: Some(LockOwner(8)),
+                write_flags: WriteFlags::FUSE_WRITE_CACHE,
                 flags: OpenFlags(1),
                 data: b"bytes",
             }),
         ),
         (request(25, &[&words(&[3, 0, 0, 0, 8, 0])]), Operation::Flush { fh, owner: LockOwner(8) }),
-        (
-            request(18, &[&words(&[3, 0, 2, 2, 8, 0])]),
-            Operation::Release(Release {
-                fh,
-                flags: OpenFlags(2),
-                flock_owner: Some(LockOwner(8)),
-                flush: false,
-            }),
-        ),
+        (request(18, &[&words(&[3, 0, 2, 2, 8, 0])]), Operation::Release(fh)),
         (
             request(21, &[&words(&[5, 1]), b"name\0value"]),
             Operation::SetXAttr { name, value: b"value", flags: 1 },

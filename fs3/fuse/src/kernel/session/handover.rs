@@ -71,7 +71,7 @@ impl Session {
     /// As [`Session::mount`], for another process's mount. `None`: `fs` needs different settings,
     /// and `FUSE_INIT` cannot be repeated.
     pub(crate) fn inherit(
-        mut fs: impl Filesystem,
+        fs: Arc<dyn Filesystem>,
         path: &Path,
         state: SessionState,
         devices: Vec<OwnedFd>,
@@ -94,7 +94,7 @@ impl Session {
         }
         let connection = Arc::new(Connection(Channel::inherited(devices)));
         ready(Notifier::new(connection.0[0].clone(), negotiated.features()));
-        let (fs, pause): (Arc<dyn Filesystem>, Arc<Pause>) = (Arc::new(fs), Arc::default());
+        let pause = Arc::<Pause>::default();
         pause.set(true);
         let readers = start_readers(&fs, &connection, connection.0.len(), &negotiated, &pause)?;
         let (device, failure) = (Device(state.device_major, state.device_minor), Arc::default());
@@ -164,20 +164,27 @@ impl Inherited {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kernel::{FileHandle, INodeNo, Lock, ReplySetLk, Request};
+    use crate::kernel::{FileHandle, Operation, ReplySetLk, Request};
     use std::io::Read;
     use std::os::unix::net::UnixStream;
     use std::sync::Mutex;
     use std::time::Duration;
 
     /// Holds back the replies to lock requests.
-    #[derive(Clone, Default)]
-    struct BlockedLocks(Arc<Mutex<Vec<ReplySetLk>>>);
+    #[derive(Default)]
+    struct BlockedLocks(Mutex<Vec<ReplySetLk>>);
 
     impl Filesystem for BlockedLocks {
-        fn setlk(&self, _: &Request, _: INodeNo, _: FileHandle, _: Lock, _: bool, reply: ReplySetLk) {
-            self.0.lock().unwrap().push(reply);
+        fn init(&self, _: &mut KernelConfig) -> io::Result<()> {
+            Ok(())
         }
+
+        fn handle(self: Arc<Self>, request: &Request, operation: Operation<'_>) {
+            assert!(matches!(operation, Operation::SetLk { wait: true, .. }));
+            self.0.lock().unwrap().push(ReplySetLk::to(request));
+        }
+
+        fn abandon(self: Arc<Self>, _: FileHandle, _: bool) {}
     }
 
     fn request(opcode: u32) -> Vec<u8> {
@@ -201,12 +208,12 @@ mod tests {
         let mut state = state();
         change(&mut state);
         let devices = (0..devices).map(|_| std::fs::File::open("/dev/null").unwrap().into()).collect();
-        Ok(Session::inherit(BlockedLocks::default(), Path::new("/"), state, devices, drop)?.is_some())
+        Ok(Session::inherit(Arc::<BlockedLocks>::default(), Path::new("/"), state, devices, drop)?.is_some())
     }
 
     #[test]
     fn only_the_new_process_answers_a_blocked_request() {
-        let ((device, mut kernel), fs) = (UnixStream::pair().unwrap(), BlockedLocks::default());
+        let ((device, mut kernel), fs) = (UnixStream::pair().unwrap(), Arc::<BlockedLocks>::default());
         let inherited = Session::inherit(fs.clone(), Path::new("/"), state(), vec![device.into()], drop);
         let session = inherited.unwrap().unwrap().begin();
         // Let the reader block in read(2).
