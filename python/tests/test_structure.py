@@ -24,7 +24,7 @@ MAX_CYCLE_MODULES = {
     "fs3/chunks": 4,
     "fs3/client": 4,
     "fs3/csi": 4,
-    "fs3/fuse": 12,
+    "fs3/fuse": 9,
     "fs3/meta": 5,
     "fs3/mgmtd": 15,
     "fs3/storage": 15,

@@ -120,25 +120,23 @@ impl Fs3 {
         let (mut path, mut at) = (String::new(), id);
         while at != ROOT {
             let parent = self.getattr(at).await?.parent;
-            let (mut name, mut cursor) = (None, Vec::new());
-            while name.is_none() {
-                let page = self.readdir(who, parent, &cursor, PAGE, false).await?;
-                name = page.entries.iter().find(|entry| entry.inode_id == at).map(|entry| entry.name.clone());
-                match page.entries.last() {
-                    Some(last) if !page.end => cursor = last.cursor.clone(),
-                    _ if name.is_some() => {}
-                    _ => {
-                        return Err(FsError::invalid(
-                            ErrorKind::NotFound,
-                            format!("inode {id} no longer has a path"),
-                        ));
-                    }
-                }
-            }
-            path = format!("/{}{path}", String::from_utf8_lossy(&name.unwrap_or_default()));
+            path = format!("/{}{path}", String::from_utf8_lossy(&self.name_in(who, parent, at).await?));
             at = parent;
         }
         Ok(if path.is_empty() { "/".into() } else { path })
+    }
+
+    /// Searches a directory for a name of the inode. A directory stores its parent, but not its name.
+    pub async fn name_in(&self, who: &Credentials, parent: u64, id: u64) -> Result<Vec<u8>, FsError> {
+        let mut cursor = Vec::new();
+        loop {
+            let mut page = self.readdir(who, parent, &cursor, PAGE, false).await?;
+            if let Some(entry) = page.entries.iter().find(|entry| entry.inode_id == id) {
+                return Ok(entry.name.clone());
+            }
+            let gone = || FsError::invalid(ErrorKind::NotFound, format!("inode {id} no longer has a path"));
+            cursor = page.entries.pop().filter(|_| !page.end).ok_or_else(gone)?.cursor;
+        }
     }
 
     /// All entries of a directory, with attributes.

@@ -4,7 +4,7 @@
 use crate::fs::Core;
 use crate::kernel::{FileAttr, INodeNo, Notifier};
 use crate::known::{Changing, Name};
-use crate::page_cache::Purpose;
+use crate::page_cache::{Purpose, REPLY_DELIVERY_TIMEOUT};
 use fs3_client::{Cache, Inode, RequestStamp};
 use futures::future::BoxFuture;
 use std::ffi::OsStr;
@@ -15,9 +15,6 @@ use tokio::time::Instant;
 
 /// Longest wait for a busy directory, if the kernel can invalidate all entries instead.
 const ENTRY_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(20);
-
-/// Longest wait for a thread that has been sent a reply and has not run since.
-pub(crate) const REPLY_DELIVERY_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The kernel's caches for one mount.
 pub(crate) struct KernelCache(pub(crate) Weak<Core>);
@@ -39,10 +36,16 @@ impl Cache for KernelCache {
             // unless the kernel is too old for the alternative.
             let task_core = core.clone();
             let mut invalidation = tokio::spawn(async move {
-                for fs3_client::Name { parent, name } in names {
-                    task_core.invalidate_entry(parent, name).await;
+                for fs3_client::Name { parent, name } in &names {
+                    task_core.invalidate_entry(*parent, name.clone()).await;
                 }
                 task_core.rename_races.end_invalidation(inode);
+                if task_core.locations.entry(inode).is_some() {
+                    task_core.clone().run(async move {
+                        let name = Name { parent: names[0].parent, name: &names[0].name };
+                        task_core.locations.follow(&task_core.fs, inode, name).await;
+                    });
+                }
             });
             if tokio::time::timeout(ENTRY_INVALIDATION_TIMEOUT, &mut invalidation).await.is_err()
                 && !core.invalidate_all_entries()
@@ -68,6 +71,9 @@ impl Core {
         let needs_refresh = self.known.pages.should_refresh(inode, purpose);
         if needs_refresh {
             self.refresh_pages(inode).await;
+        }
+        if let Some(name) = name {
+            self.locations.record_lookup(inode, name);
         }
         let leases = self.fs.leases();
         let remaining = leases.remaining(inode, sent);
@@ -107,7 +113,7 @@ impl Core {
         self.known.told(inode);
         let is_changing = self.known.is_changing(inode.inode_id);
         let is_outdated = self.known.pages.replied(inode, is_changing);
-        if is_changing || is_outdated {
+        if is_changing || is_outdated || self.locations.is_misplaced(inode) {
             return Duration::ZERO;
         }
         crate::attr::attr_ttl(inode, self.options.attr_ttl.min(remaining))

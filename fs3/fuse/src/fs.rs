@@ -11,6 +11,7 @@ use crate::kernel::{
     SetAttr, TimeOrNow, Write, WriteFlags, forgotten,
 };
 use crate::known::Known;
+use crate::locations::Locations;
 use crate::locks::FileLocks;
 use crate::mount::MountOptions;
 use crate::rename_race::RenameRaces;
@@ -44,6 +45,7 @@ pub(crate) struct Core {
     pub(crate) files: Files,
     pub(crate) dirs: Handles<Dir>,
     pub(crate) known: Known,
+    pub(crate) locations: Locations,
     pub(crate) locks: FileLocks,
     pub(crate) rename_races: RenameRaces,
     pub(crate) resizes: Resizes,
@@ -74,6 +76,7 @@ impl Core {
             files: Files::default(),
             dirs: Handles::default(),
             known: Known::default(),
+            locations: Locations::default(),
             rename_races: RenameRaces::default(),
             resizes: Resizes::default(),
             stale_retries: StaleRetries::default(),
@@ -497,7 +500,8 @@ impl Core {
     }
 
     // Lookups of files are not counted. If the kernel forgets only some of them, which is rare, the file is read once more.
-    fn forget(&self, node: INodeNo, _lookups: u64) {
+    fn forget(&self, node: INodeNo, lookups: u64) {
+        self.locations.forget(node.0, lookups);
         self.known.pages.forget(node.unalias().unwrap_or(node).0);
     }
 

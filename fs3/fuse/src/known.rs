@@ -101,7 +101,7 @@ pub(crate) struct KnownState {
     #[prost(message, repeated, tag = "4")]
     names: Vec<Believed>,
     #[prost(message, optional, boxed, tag = "5")]
-    directory: Option<Box<Inode>>,
+    pub(crate) directory: Option<Box<Inode>>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

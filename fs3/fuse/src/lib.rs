@@ -26,6 +26,7 @@ mod handover;
 mod io;
 mod kernel;
 mod known;
+mod locations;
 mod locks;
 mod metrics;
 mod mount;

@@ -215,6 +215,7 @@ pub struct Mounted {
 
 impl Mounted {
     pub(crate) fn new(core: Arc<Core>, session: Session, door: Option<HandoverListener>) -> Self {
+        core.locations.set_mount_point(session.mount_point());
         let offers = crate::metrics::offer(&core, session.path());
         Self { core, session: Some(session), door, _offers: offers }
     }

@@ -209,6 +209,13 @@ impl Core {
         if self.resizes.wait(id).await {
             found = self.fs.getattr(id).await;
         }
+        if let Ok(dir) = &found
+            && !caller.is_alias()
+            && self.locations.is_misplaced(dir)
+            && !self.locations.relocate(&self.fs, dir).await
+        {
+            return reply.error(Errno::ESTALE);
+        }
         let result = match (found, handle.and_then(|h| self.files.get(h))) {
             // The server has forgotten a file that is removed; who has it open may still ask.
             (Err(error), Some(file)) if error.kind() == ErrorKind::NotFound => {
@@ -304,6 +311,8 @@ impl Core {
         self.changed_names(caller);
         match renamed {
             Ok(()) => {
+                let [from, to] = [from, to].map(|(parent, name)| Name { parent, name });
+                self.locations.record_rename(from, to, flags & libc::RENAME_EXCHANGE != 0);
                 self.stale_retries.finished(caller.thread());
                 reply.ok();
             }
@@ -395,12 +404,17 @@ impl Core {
                     let left = leases.remaining(&inode, fetched.asked);
                     let name = Name { parent: dir.id, name: name.as_bytes() };
                     self.known.named(inode.inode_id, name, left.min(self.options.entry_ttl));
+                    self.locations.record_lookup(&inode, name);
                     (attr(&inode), self.attr_ttl(&inode, left))
                 }
                 // Of "." and ".." the kernel takes name and number only.
                 _ => {
                     let kind = entry.map_or(InodeKind::Directory.into(), |e| e.kind);
-                    (attr(&Inode { inode_id: id, kind, ..Inode::default() }), Duration::ZERO)
+                    let inode = Inode { inode_id: id, kind, ..Inode::default() };
+                    if entry.is_some() {
+                        self.locations.record_lookup(&inode, Name { parent: dir.id, name: name.as_bytes() });
+                    }
+                    (attr(&inode), Duration::ZERO)
                 }
             };
             let life = entry.and_then(|entry| entry.inode.as_ref()).map_or(Generation(0), generation);

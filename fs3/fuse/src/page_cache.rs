@@ -7,13 +7,16 @@
 //! A refresh makes the kernel discard the reply that follows. No notification can lower the size or set
 //! permissions, so a reply with such a change is sent without a refresh and without a TTL.
 
-use crate::coherence::REPLY_DELIVERY_TIMEOUT;
 use crate::known::Seen;
 use firefly_types::lock;
 use fs3_client::Inode;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tokio::time::Instant;
+
+/// Longest wait for a thread that has been sent a reply and has not run since.
+pub(crate) const REPLY_DELIVERY_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A smaller table is not worth shrinking.
 const MIN_CAPACITY: usize = 1 << 17;

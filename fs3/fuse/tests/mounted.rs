@@ -1,6 +1,7 @@
 //! Programs on a mount of a real cluster, compared with the same programs on the local disk.
 
 mod handover;
+mod moves;
 mod ring;
 
 use firefly_net::Identity;

@@ -111,6 +111,7 @@ impl OpenState {
         }
         core.locks.inherit(&self.held_locks, &client.lock_session());
         let paused = Instant::now() - monotonic().saturating_sub(Duration::from_nanos(self.paused));
+        self.known.iter().flat_map(|known| &known.directory).for_each(|dir| core.locations.inherit(dir));
         core.known.inherit(self.known, paused);
         core.stale_retries.inherit(&self.stale_retries, paused);
         core.rename_races.inherit(self.rename_races);

@@ -35,7 +35,7 @@ pub(crate) use decode::{CopyRange, IoCtl, Operation, Read, ReadDir, SetAttr, Wri
 pub(crate) use filesystem::Filesystem;
 pub(crate) use flags::{FopenFlags, InitFlags, WriteFlags};
 pub(crate) use init::KernelConfig;
-pub(crate) use mounting::MountConfig;
+pub(crate) use mounting::{MountConfig, MountPoint};
 pub(crate) use notify::Notifier;
 pub(crate) use reply::{
     ReplyAttr, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek,

@@ -3,12 +3,12 @@
 use super::channel::Channel;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, statx};
 use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, UnmountFlags, fsconfig_create,
-    fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, move_mount, unmount,
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, fsconfig_create,
+    fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, move_mount, open_tree, unmount,
 };
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Mount options for the kernel.
 #[derive(Clone, Debug)]
@@ -44,6 +44,47 @@ impl Device {
     /// readers wait for each request in turn.
     pub(crate) fn read_ahead(self, kibibytes: u32) -> io::Result<()> {
         std::fs::write(format!("/sys/class/bdi/{}:{}/read_ahead_kb", self.0, self.1), kibibytes.to_string())
+    }
+}
+
+/// A mount as this process's own system calls reach it. It holds no descriptor, which would keep the mount busy.
+#[derive(Clone, Debug)]
+pub(crate) struct MountPoint {
+    pub(super) path: PathBuf,
+    pub(super) device: Device,
+}
+
+impl MountPoint {
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Makes the kernel look up the directory with these path components. That sends requests to this process.
+    pub(crate) async fn look_up(&self, names: Vec<Vec<u8>>) -> io::Result<()> {
+        let this = self.clone();
+        // A new thread, because it gives up the process's descriptors.
+        let thread =
+            move || std::thread::Builder::new().spawn(move || this.walk(&names))?.join().expect("no panic");
+        tokio::task::spawn_blocking(thread).await?
+    }
+
+    fn walk(&self, names: &[Vec<u8>]) -> io::Result<()> {
+        // If the process is killed, this thread waits for its reply until /dev/fuse is closed. So it must not hold that.
+        // SAFETY: it closes only copies in a new table, and this thread uses none of them.
+        if unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
+        // The clone lacks the mounts below this one, which could hide the path.
+        let mut dir =
+            open_tree(CWD, &self.path, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
+        if Device::of(&dir)? != self.device {
+            return Err(io::Error::other("the mount was detached or replaced"));
+        }
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        for name in names {
+            dir = rustix::fs::openat(&dir, &name[..], flags, Mode::empty())?;
+        }
+        Ok(())
     }
 }
 

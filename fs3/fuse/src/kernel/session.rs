@@ -10,7 +10,7 @@ use super::filesystem::Filesystem;
 use super::flags::InitFlags;
 use super::id_map::IdMap;
 use super::init::KernelConfig;
-use super::mounting::{self, Device, MountConfig};
+use super::mounting::{self, Device, MountConfig, MountPoint};
 use super::notify::Notifier;
 use super::pause::Pause;
 use super::pending::CallStart;
@@ -93,6 +93,10 @@ impl Session {
     /// The mount point.
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    pub(crate) fn mount_point(&self) -> MountPoint {
+        MountPoint { path: self.path.clone(), device: self.device }
     }
 
     /// Whether the file system is unmounted and unused, or has failed.
