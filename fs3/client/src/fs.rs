@@ -525,6 +525,13 @@ impl Fs3 {
         self.delegations().fence().sync()
     }
 
+    /// As [`Fs3::sync_directories`], but a loss stays to be reported, and changes stay refused.
+    pub async fn check_committed(&self) -> Result<(), FsError> {
+        self.delegations().flush().await?;
+        self.shared.finish_background_flushes(None).await?;
+        self.delegations().fence().unsynced()
+    }
+
     /// Removes a directory with everything in it, in one step as far as its name goes; the room comes back later. Returns how
     /// many names it had.
     pub async fn remove_tree(&self, who: &Credentials, parent: u64, name: &[u8]) -> Result<u64, FsError> {

@@ -6,6 +6,7 @@
 //! still polls the metadata server and renews its locks, which both processes may do at once.
 //! Recalls wait on the server for the process that continues.
 
+use crate::delegation::fence::FenceState;
 use crate::hold::Hold;
 use crate::lanes::LaneState;
 use crate::locks::LocksState;
@@ -37,6 +38,9 @@ pub struct ClientState {
     /// Inodes that may be leased. A new metadata leader asks for them.
     #[prost(uint64, repeated, tag = "6")]
     leased: Vec<u64>,
+    /// Release 0.3.0 has none.
+    #[prost(message, optional, tag = "7")]
+    fence: Option<FenceState>,
 }
 
 /// An open file that is fully flushed.
@@ -102,6 +106,7 @@ impl Fs3 {
             update_lanes: shared.io.lanes.state()?,
             locks: shared.locks.export()?,
             leased: shared.leases.all_held(),
+            fence: Some(shared.meta.delegations.fence().export()),
         };
         Some(Quiesced { state, gate, stop: shared.stop.clone() })
     }
@@ -127,6 +132,7 @@ impl Fs3 {
         shared.io.lanes.continue_from(&state.update_lanes)?;
         shared.locks.continue_from(&state.locks)?;
         shared.leases.inherit(&state.leased);
+        shared.meta.delegations.fence().inherit(state.fence.clone().unwrap_or_default());
         shared.meta.cache.set_limit(self.shared.meta.cache.limit());
         Ok(Successor { fs: Arc::new(Self { shared }), gate })
     }

@@ -209,6 +209,7 @@ impl Shared {
             let read = shared.clone();
             shared.runtime.spawn(async move { read.atimes.flush(&read.meta).await });
             shared.meta.delegations.return_idle(IDLE_TIMEOUT);
+            shared.meta.delegations.fence().prune();
             for inode in shared.all_open() {
                 inode.state().blocks.expire();
                 if inode.has_dirty() {

@@ -9,6 +9,7 @@ use fs3_client::{Cache, Inode, RequestStamp};
 use futures::future::BoxFuture;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -20,6 +21,10 @@ const ENTRY_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(20);
 pub(crate) struct KernelCache(pub(crate) Weak<Core>);
 
 impl Cache for KernelCache {
+    fn path(&self, directory: u64) -> Option<PathBuf> {
+        self.0.upgrade()?.locations.path(directory)
+    }
+
     fn invalidate<'a>(&'a self, inode: u64, names: &'a [fs3_client::Name]) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let Some(core) = self.0.upgrade() else { return };

@@ -38,6 +38,10 @@ const LIST: &[u8] = b"system.posix_acl_";
 /// the mount, not to the file system: each mount answers with its own.
 const STATS_XATTR: &[u8] = b"user.firefly.stats";
 
+/// Reading this attribute of the root directory commits the deferred changes. Its value is empty, or the error. In this
+/// namespace the kernel checks no mode, for which it would need the cluster.
+const COMMIT_XATTR: &[u8] = b"trusted.firefly.commit";
+
 fn stats_json(stats: &fs3_client::ClientStats, kernel: Option<&Notifier>) -> String {
     let operation = |(name, spread, [failed, received, sent]): (&str, Histogram, [u64; 3])| {
         format!(
@@ -481,6 +485,10 @@ impl Core {
     pub(crate) async fn getxattr(&self, caller: Caller, id: u64, name: &[u8], size: u32, reply: ReplyXattr) {
         if id == fs3_client::ROOT && name == STATS_XATTR {
             return reply_bytes(stats_json(&self.fs.stats(), self.notifier()).as_bytes(), size, reply);
+        }
+        if id == fs3_client::ROOT && name == COMMIT_XATTR {
+            let error = self.fs.check_committed().await.err().map(|error| error.to_string());
+            return reply_bytes(error.unwrap_or_default().as_bytes(), size, reply);
         }
         match self.fs.getxattr(&caller.credentials(&self.fs), id, name).await {
             Ok(value) => reply_bytes(&value, size, reply),

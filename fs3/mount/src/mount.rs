@@ -313,6 +313,30 @@ pub fn stats(mountpoint: &Path) -> Result<MountStats> {
     serde_json::from_slice(&value[..length]).context("the mount returned malformed statistics")
 }
 
+/// Reading this attribute of a mount's root commits its deferred changes. The value is empty, or the error.
+const COMMIT_XATTR: &str = "trusted.firefly.commit";
+
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Commits the mount's deferred changes. Fails if it has lost one that no `fsync` of a directory has reported.
+pub fn commit(mountpoint: &Path) -> Result<()> {
+    let (path, (sender, receiver)) = (mountpoint.to_owned(), std::sync::mpsc::channel());
+    // A mount that hangs must not keep the caller from unmounting it.
+    std::thread::spawn(move || {
+        let mut value = vec![0u8; 64 << 10];
+        // A dead mount and one of an older release have nothing to report.
+        let length = rustix::fs::getxattr(&path, COMMIT_XATTR, &mut value).unwrap_or(0);
+        sender.send(String::from_utf8_lossy(&value[..length]).into_owned())
+    });
+    match receiver.recv_timeout(COMMIT_TIMEOUT) {
+        Ok(error) if error.is_empty() => Ok(()),
+        Ok(error) => bail!(error),
+        Err(_) => bail!(
+            "the mount did not commit its last changes within {COMMIT_TIMEOUT:?}; check its log for lost changes"
+        ),
+    }
+}
+
 /// How long a mount may take to publish what it holds, once its cluster is to be stopped.
 const PUBLISHING: Duration = Duration::from_secs(45);
 

@@ -1,7 +1,7 @@
 //! `ff fs remount`, `umount` and `stats`.
 
 use super::print;
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use firefly_console::table::table;
 use firefly_context::{Global, StateDir};
 use firefly_types::ByteSize;
@@ -50,17 +50,17 @@ pub(super) fn umount(dir: &Path, global: &Global) -> Result<()> {
     if !fs3_mount::mounts()?.iter().any(|m| m.mountpoint == dir) {
         bail!("{} is not an fs3 mount: `ff fs stats` lists the mounts", dir.display());
     }
+    let committed = fs3_mount::commit(&dir);
     let in_use = fs3_mount::unmount(&dir)?;
     if global.json {
-        return print(&json!({ "unmounted": dir, "users": in_use }));
-    }
-    if !in_use.is_empty() {
+        print(&json!({ "unmounted": dir, "users": in_use }))?;
+    } else if !in_use.is_empty() {
         println!(
             "unmounted, but still used by {}: the mount exits when they close their files",
             users::named(&in_use)
         );
     }
-    Ok(())
+    committed.with_context(|| format!("{} was unmounted, but not all its changes are durable", dir.display()))
 }
 
 /// The mounts of this cluster on this machine.

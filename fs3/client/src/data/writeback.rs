@@ -57,7 +57,7 @@ impl OpenInode {
     /// Orders a write behind the deferred changes so far. It fails behind a lost one.
     pub(crate) fn order_write(&self, state: &mut State) -> Result<(), FsError> {
         let (delegations, is_new) = (&self.shared.meta.delegations, state.lifecycle.is_pending());
-        delegations.fence().check(|| [])?;
+        delegations.fence().check_write()?;
         // Otherwise files that are written in parallel could never carry their data in their creates.
         state.barrier =
             if is_new { delegations.journal().end_of_names() } else { delegations.journal().end() };

@@ -9,12 +9,12 @@
 use super::Delegations;
 use super::directories::{Directories, Held, Intent};
 use super::fence::Fenced;
-use super::journal::{describe_creation, step};
+use super::journal::{Summary, step};
 use super::new_file::{NewFile, PendingCreate};
 use crate::cache::Slot;
 use crate::cache::changes::Edit;
 use crate::capacity::reservations::{Resource, Scope};
-use crate::request::{NewNode, is_plain_name, rename_request, shown};
+use crate::request::{NewNode, is_plain_name, rename_request};
 use crate::{Credentials, clock};
 use firefly_proto::meta::{
     BatchStep, Inode, InodeKind, Layout, NewFileRequest, NumbersTicket, UnlinkRequest,
@@ -215,7 +215,7 @@ impl Delegations {
             ..self.new_file_request(&edit, who, (name, node.mode), held, (id, session, ticket))
         };
         let request = step(method::NEW_FILE, &request, held.session, edit.time);
-        self.append(edit, request, describe_creation(parent, name));
+        self.append(edit, request, Summary::Create(name.to_vec()));
         Some(Inode { lease_ms: LEASE.as_millis() as u32, ..attr })
     }
 
@@ -254,7 +254,7 @@ impl Delegations {
         let caller = Some(self.connection.step_caller(who));
         let request = UnlinkRequest { caller, parent, name: name.to_vec(), directory };
         let request = step(method::UNLINK, &request, held.session, edit.time);
-        self.append(edit, request, format!("the removal of {:?} from directory {parent}", shown(name)));
+        self.append(edit, request, Summary::Remove(name.to_vec()));
         // A file that is removed while it has a session takes one more transaction.
         self.deferred_closes.expedite_for(id);
         Some(())
@@ -292,8 +292,7 @@ impl Delegations {
             new_session: new_held.session,
             ..step(method::RENAME, &request, held.session, edit.time)
         };
-        let what = format!("the rename of {:?} to {:?} in directory {parent}", shown(name), shown(new_name));
-        self.append(edit, request, what);
+        self.append(edit, request, Summary::Rename(name.to_vec(), new_name.to_vec()));
         Some(())
     }
 }

@@ -6,7 +6,7 @@
 
 use super::Delegations;
 use super::deferred::PERMISSION_BITS;
-use super::journal::step;
+use super::journal::{Summary, step};
 use super::new_file::{NewFile, PendingCreate};
 use crate::Credentials;
 use crate::cache::changes::Edit;
@@ -65,7 +65,7 @@ impl Delegations {
         let change = self.apply(who, &mut edit.dir, change, edit.time)?;
         let request = setattr_request(self.connection.step_caller(who), id, &change);
         let (request, attr) = (step(method::SET_ATTR, &request, held.session, edit.time), edit.dir.clone());
-        self.append(edit, request, format!("the attributes of directory {id}"));
+        self.append(edit, request, Summary::SetAttr(id));
         Some(self.cache.attributes(id).unwrap_or(Inode { lease_ms: 0, ..attr }))
     }
 
@@ -88,7 +88,7 @@ impl Delegations {
             edit.set_file(attr.clone());
             let request = setattr_request(self.connection.step_caller(who), id, &change);
             let request = BatchStep { directory, ..step(method::SET_ATTR, &request, session, edit.time) };
-            self.append(edit, request, format!("the attributes of inode {id}"));
+            self.append(edit, request, Summary::SetAttr(id));
             Some(attr)
         };
         match open {

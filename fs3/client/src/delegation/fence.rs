@@ -4,8 +4,10 @@
 //! a loss makes changes fail for a while. The program then runs into an error, and so do its cleanup handlers.
 
 use crate::{FsError, clock};
+use firefly_proto::meta::Name;
 use firefly_types::{ErrorKind, Nanos, lock};
 use std::collections::HashMap;
+use std::fs::DirEntry;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -46,6 +48,13 @@ fn session_of(thread: i32) -> i32 {
     if thread > 0 { unsafe { libc::getsid(thread) }.max(0) } else { 0 }
 }
 
+/// Whether the session has a process. Until it has none, its ID is not reused.
+fn session_exists(id: i32) -> bool {
+    let is_member =
+        |entry: DirEntry| entry.file_name().to_string_lossy().parse().is_ok_and(|pid| session_of(pid) == id);
+    session_of(id) == id || std::fs::read_dir("/proc").ok().is_none_or(|all| all.flatten().any(is_member))
+}
+
 /// What a fence stops.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Fenced {
@@ -69,6 +78,8 @@ impl Fenced {
 pub(crate) struct Fence {
     /// Saves the lock while there are no entries.
     is_raised: AtomicBool,
+    /// The node or a session is fenced. A directory can stay fenced for ever, which must not slow writes down.
+    stops_writes: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -80,7 +91,33 @@ struct State {
     loss: String,
     /// The first loss that no sync has reported, with the names that were to be created.
     unsynced: Option<String>,
-    lost_names: Vec<Fenced>,
+    lost_names: Vec<Name>,
+}
+
+/// The fence in the state of a handover.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct FenceState {
+    #[prost(message, repeated, tag = "1")]
+    entries: Vec<EntryState>,
+    #[prost(string, tag = "2")]
+    loss: String,
+    #[prost(string, optional, tag = "3")]
+    unsynced: Option<String>,
+    #[prost(message, repeated, tag = "4")]
+    lost_names: Vec<Name>,
+}
+
+/// A [`Fenced`], and its end. Without a session or a directory, it is the node.
+#[derive(Clone, PartialEq, prost::Message)]
+struct EntryState {
+    #[prost(int32, optional, tag = "1")]
+    session: Option<i32>,
+    #[prost(uint64, optional, tag = "2")]
+    directory: Option<u64>,
+    #[prost(bytes, optional, tag = "3")]
+    name: Option<Vec<u8>>,
+    #[prost(uint32, optional, tag = "4")]
+    remaining_ms: Option<u32>,
 }
 
 fn error(loss: &str) -> FsError {
@@ -88,6 +125,12 @@ fn error(loss: &str) -> FsError {
 }
 
 impl Fence {
+    fn update_flags(&self, entries: &HashMap<Fenced, Option<Nanos>>) {
+        self.is_raised.store(!entries.is_empty(), Ordering::Release);
+        let stops_writes = entries.keys().any(|entry| matches!(entry, Fenced::Node | Fenced::Session(_)));
+        self.stops_writes.store(stops_writes, Ordering::Release);
+    }
+
     /// Records a loss. Without entries, only the next sync reports it.
     pub(crate) fn raise(&self, loss: String, entries: Vec<Fenced>) {
         tracing::error!("{}", error(&loss));
@@ -99,13 +142,18 @@ impl Fence {
         (state.loss, state.lost_names) = (loss, Vec::new());
         for entry in entries {
             match entry {
-                Fenced::Name(..) => state.lost_names.push(entry),
+                Fenced::Name(parent, name) => state.lost_names.push(Name { parent, name }),
                 // Programs that have lost nothing must not meet it hours later.
                 Fenced::Node => drop(state.entries.insert(entry, Some(until))),
                 _ => drop(state.entries.insert(entry, None)),
             }
         }
-        self.is_raised.store(true, Ordering::Release);
+        self.update_flags(&state.entries);
+    }
+
+    /// Fails if the caller may not write to a file.
+    pub(crate) fn check_write(&self) -> Result<(), FsError> {
+        if self.stops_writes.load(Ordering::Acquire) { self.check(|| []) } else { Ok(()) }
     }
 
     /// Fails if the caller may not make a change that affects these directories and names.
@@ -118,12 +166,10 @@ impl Fence {
         }
         let (mut state, now, mut is_refused) = (lock(&self.state), clock::now(), false);
         for entry in [Fenced::Node, Fenced::caller()].into_iter().chain(affected()) {
-            match state.entries.get_mut(&entry).map(|until| *until.get_or_insert(now.after(FENCE_TIME))) {
-                Some(until) if now < until => is_refused = true,
-                _ => drop(state.entries.remove(&entry)),
-            }
+            let until =
+                state.entries.get_mut(&entry).map(|until| *until.get_or_insert(now.after(FENCE_TIME)));
+            is_refused |= until.is_some_and(|until| now < until);
         }
-        self.is_raised.store(!state.entries.is_empty(), Ordering::Release);
         if is_refused { Err(error(&state.loss)) } else { Ok(()) }
     }
 
@@ -147,8 +193,115 @@ impl Fence {
             return Ok(());
         };
         entries.retain(|entry, _| matches!(entry, Fenced::Session(_)));
-        entries.extend(lost_names.iter().map(|name| (name.clone(), Some(until))));
-        self.is_raised.store(!entries.is_empty(), Ordering::Release);
+        let names = lost_names.iter().map(|lost| Fenced::Name(lost.parent, lost.name.clone()));
+        entries.extend(names.map(|name| (name, Some(until))));
+        self.update_flags(entries);
         Err(error(&loss))
+    }
+
+    /// The error of the next [`Fence::sync`] by any caller.
+    pub(crate) fn unsynced(&self) -> Result<(), FsError> {
+        lock(&self.state).unsynced.as_deref().map(error).map_or(Ok(()), Err)
+    }
+
+    /// Drops the entries that have expired, and those of sessions that have ended. Call it periodically.
+    pub(crate) fn prune(&self) {
+        if !self.is_raised.load(Ordering::Acquire) {
+            return;
+        }
+        let session = |entry: &Fenced| if let Fenced::Session(id @ 1..) = entry { Some(*id) } else { None };
+        let mut ended: Vec<i32> = lock(&self.state).entries.keys().filter_map(session).collect();
+        // Without the lock, because this may list all processes.
+        ended.retain(|id| !session_exists(*id));
+        let (entries, now) = (&mut lock(&self.state).entries, clock::now());
+        entries.retain(|entry, until| {
+            until.is_none_or(|until| now < until) && session(entry).is_none_or(|id| !ended.contains(&id))
+        });
+        self.update_flags(entries);
+    }
+
+    pub(crate) fn export(&self) -> FenceState {
+        let (State { entries, loss, unsynced, lost_names }, now) = (&*lock(&self.state), clock::now());
+        let export = |(entry, until): (&Fenced, &Option<Nanos>)| {
+            let (session, directory, name) = match entry.clone() {
+                Fenced::Node => (None, None, None),
+                Fenced::Session(id) => (Some(id), None, None),
+                Fenced::Directory(dir) => (None, Some(dir), None),
+                Fenced::Name(dir, name) => (None, Some(dir), Some(name)),
+            };
+            let remaining_ms = until.map(|until| until.since(now).as_millis() as u32);
+            EntryState { session, directory, name, remaining_ms }
+        };
+        let entries = entries.iter().map(export).collect();
+        FenceState { entries, loss: loss.clone(), unsynced: unsynced.clone(), lost_names: lost_names.clone() }
+    }
+
+    pub(crate) fn inherit(&self, FenceState { entries, loss, unsynced, lost_names }: FenceState) {
+        let restore = |EntryState { session, directory, name, remaining_ms }| {
+            let entry = match (directory, name) {
+                (Some(dir), Some(name)) => Fenced::Name(dir, name),
+                (Some(dir), None) => Fenced::Directory(dir),
+                (None, _) => session.map_or(Fenced::Node, Fenced::Session),
+            };
+            (entry, remaining_ms.map(|ms| clock::now().after(Duration::from_millis(ms.into()))))
+        };
+        let mut state = lock(&self.state);
+        *state = State { entries: entries.into_iter().map(restore).collect(), loss, unsynced, lost_names };
+        self.update_flags(&state.entries);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::process::{Command, Stdio};
+
+    fn entries(fence: &Fence) -> Vec<Fenced> {
+        fence.prune();
+        lock(&fence.state).entries.keys().cloned().collect()
+    }
+
+    #[test]
+    fn a_session_stays_fenced_until_its_last_process_exits() {
+        // The leader exits at once, and leaves a process that ends with its input.
+        let mut command = Command::new("setsid");
+        let mut leader =
+            command.args(["sh", "-c", "exec 3<&0; cat <&3 &"]).stdin(Stdio::piped()).spawn().unwrap();
+        let input = leader.stdin.take();
+        leader.wait().unwrap();
+        let (fence, session) = (Fence::default(), Fenced::Session(leader.id() as i32));
+        fence.raise("loss".into(), vec![session.clone()]);
+        assert!(entries(&fence) == [session]);
+        drop(input);
+        assert!((0..2000).any(|_| {
+            std::thread::sleep(Duration::from_millis(10));
+            entries(&fence).is_empty()
+        }));
+    }
+
+    #[test]
+    fn an_unused_directory_keeps_its_report_but_leaves_the_write_path() {
+        let fence = Fence::default();
+        fence.raise("loss".into(), vec![Fenced::Node, Fenced::Directory(7)]);
+        assert!(fence.check_write().is_err());
+        lock(&fence.state).entries.insert(Fenced::Node, Some(Nanos::ZERO));
+        assert!(entries(&fence) == [Fenced::Directory(7)] && !fence.stops_writes.load(Ordering::Acquire));
+        assert!(fence.report(7).is_err());
+    }
+
+    #[test]
+    fn a_handover_keeps_every_kind_of_entry() {
+        let hand_over = |old: Fence| {
+            let new = Fence::default();
+            new.inherit(old.export());
+            new
+        };
+        let (fence, name) = (Fence::default(), || Fenced::Name(7, b"lock".to_vec()));
+        fence.raise("loss".into(), vec![Fenced::Node, Fenced::Session(5), Fenced::Directory(7), name()]);
+        let fence = hand_over(fence);
+        assert!(fence.check_write().is_err() && fence.report(7).is_err() && fence.sync().is_err());
+        let fence = hand_over(fence);
+        assert!(fence.check_write().is_ok() && fence.check(|| [name()]).is_err());
+        assert_eq!(lock(&fence.state).entries[&Fenced::Session(5)], None);
     }
 }

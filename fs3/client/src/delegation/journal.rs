@@ -9,6 +9,7 @@
 use super::Delegations;
 use super::fence::Fenced;
 use crate::cache::changes::{Edit, Pinned};
+use crate::lease::Leases;
 use crate::request::shown;
 use crate::stats::add;
 use crate::{Credentials, FsError, clock};
@@ -52,14 +53,27 @@ struct Step {
     pinned: Arc<Pinned>,
     /// The session of the program that has made the change.
     caller: Fenced,
+    summary: Summary,
     kind: StepKind,
+}
+
+/// A step's effect, for the fence and the report after a loss.
+pub(super) enum Summary {
+    Create(Vec<u8>),
+    Remove(Vec<u8>),
+    Rename(Vec<u8>, Vec<u8>),
+    SetAttr(u64),
 }
 
 enum StepKind {
     /// A file's create, under a delegation. It can be amended until it is sent.
-    File { request: Box<NewFileRequest>, delegation: u64, phase: Phase, created: Option<Created> },
-    /// Any other request, with a description for the report of a failure.
-    Other(BatchStep, String),
+    File {
+        request: Box<NewFileRequest>,
+        delegation: u64,
+        phase: Phase,
+        created: Option<Created>,
+    },
+    Other(BatchStep),
 }
 
 /// What a create and all later steps wait for.
@@ -78,14 +92,14 @@ impl Step {
             StepKind::File { request, delegation, .. } => {
                 step(method::NEW_FILE, &**request, *delegation, request.made.unwrap_or_default())
             }
-            StepKind::Other(request, _) => request.clone(),
+            StepKind::Other(request) => request.clone(),
         }
     }
 
     fn bytes(&self) -> usize {
         match &self.kind {
             StepKind::File { request, .. } => request.encoded_len(),
-            StepKind::Other(request, _) => request.request.len(),
+            StepKind::Other(request) => request.request.len(),
         }
     }
 
@@ -93,18 +107,30 @@ impl Step {
         if let StepKind::File { phase, .. } = self.kind { phase } else { Phase::Ready }
     }
 
-    fn describe(&self) -> String {
-        match &self.kind {
-            StepKind::File { request, .. } => describe_creation(request.parent, &request.name),
-            StepKind::Other(_, what) => what.clone(),
+    /// The directory of the entry or, for a rename, of its source.
+    fn directory(&self) -> u64 {
+        self.pinned.directories().last().copied().unwrap_or_default()
+    }
+
+    fn describe(&self, leases: &Leases) -> String {
+        let what = match &self.summary {
+            Summary::Create(name) => format!("the creation of {:?}", shown(name)),
+            Summary::Remove(name) => format!("the removal of {:?}", shown(name)),
+            Summary::Rename(from, to) => format!("the rename of {:?} to {:?}", shown(from), shown(to)),
+            Summary::SetAttr(id) => format!("the attributes of inode {id}"),
+        };
+        match leases.cached_path(self.directory()) {
+            Some(path) => format!("{what} in {path:?}"),
+            None => format!("{what} in the directory with inode {}", self.directory()),
         }
     }
 
     /// What the loss of this step fences.
     fn fenced(&self) -> impl Iterator<Item = Fenced> {
-        let step = Some(self.request()).filter(|step| step.method == u32::from(method::NEW_FILE));
-        let create = step.and_then(|step| NewFileRequest::decode(&step.request[..]).ok());
-        let name = create.map(|create| Fenced::Name(create.parent, create.name));
+        let name = match &self.summary {
+            Summary::Create(name) => Some(Fenced::Name(self.directory(), name.clone())),
+            _ => None,
+        };
         self.pinned
             .directories()
             .iter()
@@ -134,10 +160,6 @@ pub(super) fn step(method: u16, request: &impl Message, session: u64, time: Time
         time: Some(time),
         ..BatchStep::default()
     }
-}
-
-pub(super) fn describe_creation(parent: u64, name: &[u8]) -> String {
-    format!("the creation of {:?} in directory {parent}", shown(name))
 }
 
 /// A create that has got its attributes and inline data. It is sent once this is dropped.
@@ -243,8 +265,8 @@ impl Journal {
     }
 
     /// Returns the step's position. The caller holds the lock of the delegations.
-    fn add(&self, pinned: Arc<Pinned>, kind: StepKind) -> (MutexGuard<'_, Queue>, u64) {
-        let step = Step { pinned, caller: Fenced::caller(), kind };
+    fn add(&self, pinned: Arc<Pinned>, summary: Summary, kind: StepKind) -> (MutexGuard<'_, Queue>, u64) {
+        let step = Step { pinned, caller: Fenced::caller(), summary, kind };
         let mut queue = lock(&self.queue);
         queue.steps.push_back(step);
         (queue, self.added.fetch_add(1, Ordering::AcqRel))
@@ -252,8 +274,9 @@ impl Journal {
 
     /// Adds the create of a file that is open.
     pub(super) fn push_create(&self, request: NewFileRequest, delegation: u64, pinned: Arc<Pinned>) {
+        let summary = Summary::Create(request.name.clone());
         let (request, phase) = (Box::new(request), Phase::Open(clock::now()));
-        drop(self.add(pinned, StepKind::File { request, delegation, phase, created: None }));
+        drop(self.add(pinned, summary, StepKind::File { request, delegation, phase, created: None }));
     }
 
     /// Changes a create. `None`: it has been sent.
@@ -329,8 +352,9 @@ impl Journal {
 
 impl Delegations {
     /// Adds an operation other than a file's create.
-    pub(super) fn append(self: &Arc<Self>, edit: Edit<'_>, request: BatchStep, what: String) {
-        let (mut queue, position) = self.journal.add(Arc::new(edit.finish()), StepKind::Other(request, what));
+    pub(super) fn append(self: &Arc<Self>, edit: Edit<'_>, request: BatchStep, summary: Summary) {
+        let (mut queue, position) =
+            self.journal.add(Arc::new(edit.finish()), summary, StepKind::Other(request));
         self.journal.added_names.store(position + 1, Ordering::Release);
         self.last_used.store(clock::now().0, Ordering::Relaxed);
         if queue.start_sending(position + 1) {
@@ -444,7 +468,8 @@ impl Delegations {
         add(&self.connection.stats.lost_changes, steps.len() as u64);
         let cause =
             if let FsError::Remote { error, .. } = error { error.to_string() } else { error.to_string() };
-        let loss = format!("cannot commit {}: {cause} (lost changes: {})", steps[0].describe(), steps.len());
+        let what = steps[0].describe(&self.leases);
+        let loss = format!("cannot commit {what}: {cause} (lost changes: {})", steps.len());
         // Another node has proceeded without this one. Any program here may rely on a lock that it does not have.
         let node = (error.kind() == ErrorKind::PermissionDenied).then_some(Fenced::Node);
         self.fence.raise(loss.clone(), steps.iter().flat_map(Step::fenced).chain(node).collect());

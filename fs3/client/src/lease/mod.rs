@@ -16,6 +16,7 @@ use firefly_types::{Nanos, lock};
 use fs3_core::leases::LEASE;
 use futures::future::BoxFuture;
 use std::collections::{HashMap, HashSet};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
@@ -34,6 +35,11 @@ pub trait Cache: Send + Sync + 'static {
     /// Invalidates `inode` and the directory entries `names`. Returns when they are no longer in
     /// use.
     fn invalidate<'a>(&'a self, inode: u64, names: &'a [Name]) -> BoxFuture<'a, ()>;
+
+    /// The path under which programs know a directory, for messages. It must not call the client.
+    fn path(&self, _directory: u64) -> Option<PathBuf> {
+        None
+    }
 }
 
 /// The time at which a request was sent. Its reply carries a lease only if the inode was not
@@ -224,6 +230,11 @@ impl Leases {
     pub(crate) fn set_cache(&self, cache: Arc<dyn Cache>) {
         // Set once, by the owner of this client.
         let _ = self.cache.set(cache);
+    }
+
+    /// As [`Cache::path`].
+    pub(crate) fn cached_path(&self, directory: u64) -> Option<PathBuf> {
+        self.cache.get()?.path(directory)
     }
 
     /// Passes a recall on to the cache above this client.

@@ -144,6 +144,9 @@ mod tests {
         let known =
             field(4, &[&[8, 9], &attributes, &[24, 1], &field(4, &[&[8, 4, 16, 5]]), &field(5, &[&[8, 9]])]);
         let unanswered = field(8, &[&[8, 1], &field(2, &[b"\x02"])]);
+        let fenced = field(1, &[&[8, 1, 16, 2], &field(3, &[b"\x03"]), &[32, 4]]);
+        let fence =
+            field(7, &[&fenced, &field(2, &[b"last"]), &field(3, &[b"first"]), &field(4, &[&[8, 5]])]);
         let open: [&[u8]; 7] = [
             &field(1, &[&[8, 1], &file, &[24, 1, 32, 1]]),
             &field(2, &[&[8, 1, 16, 2], &listed]),
@@ -163,7 +166,7 @@ mod tests {
         [
             field(1, &[b"fs3:a"]),
             field(2, &[&[8, 7, 16, 44, 24, 3, 32, 4], &field(5, &[b"\x05"]), &[48, 6, 56, 7], &unanswered]),
-            field(3, &[&[8, 1, 16, 2], &lane(3), &lane(4), &locks, &field(6, &[&[6, 7]])]),
+            field(3, &[&[8, 1, 16, 2], &lane(3), &lane(4), &locks, &field(6, &[&[6, 7]]), &fence]),
             field(4, &[b"\x04"]),
             field(5, &open),
         ]
@@ -179,7 +182,9 @@ mod tests {
             "major: 7, minor: 44, max_readahead: 3, flags: 4, answer: [5], device_major: 6, device_minor: 7",
             "channel: 1, request: [2]",
             "client_id: 1, epoch: 2, meta_lanes: [LaneState { channel: 1, sequence: 3, rests: true }]",
-            "session: 3, joins: 4, last_session: 5, lapse_ms: 6 }, leased: [6, 7] }, rings: [4]",
+            "session: 3, joins: 4, last_session: 5, lapse_ms: 6 }, leased: [6, 7], fence: ",
+            "session: Some(1), directory: Some(2), name: Some([3]), remaining_ms: Some(4)",
+            "loss: \"last\", unsynced: Some(\"first\"), lost_names: [Name { parent: 5, name: [] }] }) }, rings: [4]",
             "session: 2, writes: true, failure: Some(Failure { kind: 7, message: \"why\", is_reported: true })",
             "handle: 1, inode: 2, listed: ListedState { first: 1",
             "before: [3], begun: [Begun { first: 4, cursor: [5] }], end: true, parent: 6",

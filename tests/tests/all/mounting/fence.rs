@@ -36,12 +36,29 @@ fn a_program_whose_lock_file_is_lost_changes_nothing_while_others_continue() {
             .success()
     });
 
+    let umount_copy = || {
+        let copy = cluster.dir().join("copy");
+        fs::create_dir_all(&copy).unwrap();
+        run("mount", &["--bind", holder.to_str().unwrap()], &copy);
+        let ran = cluster.ff(&["fs", "umount", copy.to_str().unwrap()]);
+        assert!(!is_mounted(&copy));
+        ran
+    };
+    let printed = cluster.ff(&["fs", "remount", holder.to_str().unwrap()]).ok();
+    assert!(printed.contains("was handed over"), "{printed}");
+    umount_copy().fails(1, &format!(" in {:?}: ", holder.join(lock.parent().unwrap())));
+
+    let mut ring = fs3ring::Ring::open(&data, 1, 4096).unwrap();
+    ring.write(ring.add(&data).unwrap(), 0, 0, 1, 0).unwrap();
+    ring.wait(1, None).unwrap();
+    assert_eq!(ring.take().unwrap().result, -i64::from(libc::EIO));
     let errno = |result: std::io::Result<()>| result.unwrap_err().raw_os_error();
     assert_eq!(errno(fs::create_dir(holder.join("done"))), Some(libc::EIO));
     assert_eq!(errno(data.write_all(b"under the lock")), Some(libc::EIO));
     assert_eq!(errno(File::open(&holder).unwrap().sync_all()), Some(libc::EIO));
     assert_eq!(errno(fs::remove_file(holder.join(&lock))), Some(libc::EIO), "it is the other node's lock");
     fs::create_dir(holder.join("after the sync")).unwrap();
+    umount_copy().ok();
     assert!(other.join(&lock).exists() && !other.join("done").exists());
     assert_eq!(fs::read(other.join("data")).unwrap(), b"");
 }
