@@ -19,6 +19,11 @@ pub(crate) fn now() -> Nanos {
     Nanos::ZERO.after(start.elapsed().max(boottime().since(booted)))
 }
 
+/// A form of the time that can be compared.
+pub(crate) fn sort_key(time: &Time) -> fs3_core::access::Time {
+    (time.seconds, time.nanos)
+}
+
 /// The time for file timestamps.
 pub(crate) fn wall_time() -> Time {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -253,7 +253,7 @@ impl MetaCache {
 
 /// Clocks differ, and a directory's times must not go backwards.
 fn time_of_change(dir: &Inode, now: Time) -> Time {
-    std::cmp::max_by_key(dir.ctime.unwrap_or_default(), now, |time| (time.seconds, time.nanos))
+    std::cmp::max_by_key(dir.ctime.unwrap_or_default(), now, clock::sort_key)
 }
 
 /// A deferred change in one or two directories. The cache is locked meanwhile.

@@ -3,7 +3,7 @@
 use crate::cache::changes::Scope;
 use crate::metaio::MetaIo;
 use crate::{Credentials, clock};
-use firefly_proto::meta::{AccessedReply, AccessedRequest, Inode, Time};
+use firefly_proto::meta::{AccessedReply, AccessedRequest, Inode};
 use firefly_proto::methods::meta as method;
 use firefly_types::lock;
 use fs3_core::access::is_due;
@@ -22,8 +22,9 @@ pub(crate) struct PendingAtimes(Mutex<HashSet<u64>>);
 impl PendingAtimes {
     /// Records a read of the file, if its atime is due for an update.
     pub(crate) fn record(&self, attr: &Inode) {
-        let time = |time: Option<Time>| time.map_or((0, 0), |time| (time.seconds, time.nanos));
-        if is_due(time(attr.atime), time(attr.mtime), time(attr.ctime), time(Some(clock::wall_time()))) {
+        let [atime, mtime, ctime] =
+            [attr.atime, attr.mtime, attr.ctime].map(|time| clock::sort_key(&time.unwrap_or_default()));
+        if is_due(atime, mtime, ctime, clock::sort_key(&clock::wall_time())) {
             let mut files = lock(&self.0);
             if files.len() < MAX_PENDING {
                 files.insert(attr.inode_id);

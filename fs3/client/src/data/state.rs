@@ -361,7 +361,7 @@ impl State {
 
     pub(crate) fn ctime(&self) -> Option<Time> {
         let times = self.attr.ctime.into_iter().chain(self.dirty_mtime.and(self.write_time));
-        times.max_by_key(|time| (time.seconds, time.nanos))
+        times.max_by_key(clock::sort_key)
     }
 
     /// The time of a change. It is after the last one, even if this node's clock is behind.
@@ -369,7 +369,7 @@ impl State {
         let Time { seconds, nanos } = self.ctime().unwrap_or_default();
         let next =
             Time { seconds: seconds + i64::from(nanos == 999_999_999), nanos: (nanos + 1) % 1_000_000_000 };
-        std::cmp::max_by_key(next, clock::wall_time(), |time| (time.seconds, time.nanos))
+        std::cmp::max_by_key(next, clock::wall_time(), clock::sort_key)
     }
 
     /// Records a write from `start` to `end`.

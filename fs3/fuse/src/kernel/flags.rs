@@ -24,7 +24,6 @@ bitflags! {
         const FUSE_POSIX_ACL = 1 << 20;
         const FUSE_MAX_PAGES = 1 << 22;
         const FUSE_CACHE_SYMLINKS = 1 << 23;
-        const FUSE_EXPLICIT_INVAL_DATA = 1 << 25;
         const FUSE_HANDLE_KILLPRIV_V2 = 1 << 28;
         /// The flags from bit 32 on are valid.
         const FUSE_INIT_EXT = 1 << 30;
@@ -38,7 +37,6 @@ bitflags! {
     pub(crate) struct FopenFlags: u32 {
         const FOPEN_DIRECT_IO = 1 << 0;
         const FOPEN_KEEP_CACHE = 1 << 1;
-        const FOPEN_CACHE_DIR = 1 << 3;
         const FOPEN_PARALLEL_DIRECT_WRITES = 1 << 6;
     }
 

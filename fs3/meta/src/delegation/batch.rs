@@ -92,13 +92,13 @@ pub(crate) fn run<'a>(
     ids: &[StepIds],
     layout: &ClusterLayout,
 ) -> Result<BatchReply, MetaError> {
-    let mut files = Vec::new();
+    let (standing, mut files) = (op.claim.standing(), Vec::new());
     for (step, ids) in batch.0.iter().zip(ids) {
         (op.cred, op.tick, op.ctime) = (&step.cred, ids.tick, step.time);
         access::check_change(op, &step.change)?;
         match &step.change {
             Change::Create(new @ create::New { born: Some(born), .. }) => {
-                delegation::need(op, new.parent, step.session)?;
+                delegation::need(op, standing, new.parent, step.session)?;
                 let fresh = Fresh { inode: born.inode, data: ids.data, session: born.session };
                 let created = create::create(op, new, fresh, layout)?.inode;
                 // Clients of 0.3.0 name no delegation, and send new files out of order.
@@ -112,27 +112,27 @@ pub(crate) fn run<'a>(
                 }
             }
             Change::Unlink { parent, name, directory } => {
-                delegation::need(op, *parent, step.session)?;
-                delegation::need_unseen(op, (*parent, name), step.time)?;
+                delegation::need(op, standing, *parent, step.session)?;
+                delegation::need_unseen(op, standing, (*parent, name), step.time)?;
                 if let Some(entry) = op.entry(*parent, name)?.filter(|_| *directory) {
-                    delegation::need(op, entry.inode, 0)?;
+                    delegation::need(op, standing, entry.inode, 0)?;
                 }
                 if *directory { link::rmdir(op, *parent, name) } else { link::unlink(op, *parent, name) }?;
                 op.touch_directory_at(*parent, step.time);
             }
             Change::Rename(wanted) => {
-                delegation::need(op, wanted.parent, step.session)?;
+                delegation::need(op, standing, wanted.parent, step.session)?;
                 if wanted.new_parent != wanted.parent {
-                    delegation::need(op, wanted.new_parent, step.new_session)?;
+                    delegation::need(op, standing, wanted.new_parent, step.new_session)?;
                 }
-                delegation::need_unseen(op, (wanted.parent, &wanted.name), step.time)?;
-                delegation::need_unseen(op, (wanted.new_parent, &wanted.new_name), step.time)?;
+                delegation::need_unseen(op, standing, (wanted.parent, &wanted.name), step.time)?;
+                delegation::need_unseen(op, standing, (wanted.new_parent, &wanted.new_name), step.time)?;
                 rename::rename(op, wanted)?;
                 op.touch_directory_at(wanted.parent, step.time);
                 op.touch_directory_at(wanted.new_parent, step.time);
             }
             Change::SetAttr { inode, change } if change.length.is_none() => {
-                delegation::need(op, step.directory.unwrap_or(*inode), step.session)?;
+                delegation::need(op, standing, step.directory.unwrap_or(*inode), step.session)?;
                 attr::set(op, *inode, change)?;
             }
             _ => return Err(unsupported()),

@@ -84,12 +84,12 @@ pub(crate) fn mark_unvisited(reply: &mut HoldNamesReply, is_unvisited: &impl Fn(
 }
 
 /// Fails unless the client still has this delegation of the directory, or any if `session` is 0.
-pub(crate) fn need(op: &mut Op<'_>, dir: InodeId, session: u64) -> Result<(), MetaError> {
+pub(crate) fn need(op: &mut Op<'_>, standing: Standing, dir: InodeId, session: u64) -> Result<(), MetaError> {
     let holder = match session {
         0 => op.sessions(dir)?.pop().map(|(_, session)| session),
         _ => op.session(dir, session)?,
     };
-    if holder.is_some_and(|holder| holder.client == op.client) && op.claim.standing() != Standing::Fenced {
+    if holder.is_some_and(|holder| holder.client == op.client) && standing != Standing::Fenced {
         return Ok(());
     }
     // The removal of a directory ends its delegation too.
@@ -101,10 +101,11 @@ pub(crate) fn need(op: &mut Op<'_>, dir: InodeId, session: u64) -> Result<(), Me
 /// through a descriptor or another hard link, so the delegation does not show that.
 pub(crate) fn need_unseen(
     op: &mut Op<'_>,
+    standing: Standing,
     (dir, name): (InodeId, &[u8]),
     time: Stamp,
 ) -> Result<(), MetaError> {
-    if op.claim.standing() == Standing::Current {
+    if standing == Standing::Current {
         return Ok(());
     }
     let Some(entry) = op.entry(dir, name)? else { return Ok(()) };
@@ -126,7 +127,7 @@ fn refuse(op: &Op<'_>) -> MetaError {
 pub(crate) fn remove(op: &mut Op<'_>, request: &RemoveNamesRequest) -> Result<RemoveNamesReply, MetaError> {
     let parent = InodeId(request.parent);
     let dir = op.directory(parent)?;
-    need(op, parent, request.session)?;
+    need(op, op.claim.standing(), parent, request.session)?;
     op.cred.need(&dir, Right::Execute)?;
     op.cred.need(&dir, Right::Write)?;
     let mut removed = 0;

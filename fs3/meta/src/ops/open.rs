@@ -102,8 +102,8 @@ impl Written {
     pub(crate) fn from_close(request: CloseRequest) -> Result<Self, MetaError> {
         let CloseRequest { length, mtime, truncate_version, tail, made_holes, small, filled, .. } = request;
         let holes = HoleReport::from_wire(made_holes, filled, None)?;
-        let ctime = request.ctime.map(Stamp::from_wire).transpose()?;
-        Self { length, ctime, truncates: truncate_version, tail, holes, ..Self::default() }.with(mtime, small)
+        Self { length, truncates: truncate_version, tail, holes, ..Self::default() }
+            .with([mtime, request.ctime], small)
     }
 
     /// Looks at a request.
@@ -111,12 +111,13 @@ impl Written {
         let SyncRequest { length, mtime, truncate_version, tail, made_holes, small, filled, punched, .. } =
             request;
         let holes = HoleReport::from_wire(made_holes, filled, punched)?;
-        let ctime = request.ctime.map(Stamp::from_wire).transpose()?;
-        Self { length, ctime, truncates: truncate_version, tail, holes, ..Self::default() }.with(mtime, small)
+        Self { length, truncates: truncate_version, tail, holes, ..Self::default() }
+            .with([mtime, request.ctime], small)
     }
 
-    fn with(mut self, mtime: Option<wire::Time>, small: Option<wire::Small>) -> Result<Self, MetaError> {
-        self.mtime = mtime.map(Stamp::from_wire).transpose()?;
+    fn with(mut self, times: [Option<wire::Time>; 2], small: Option<wire::Small>) -> Result<Self, MetaError> {
+        let [mtime, ctime] = times.map(|time| time.map(Stamp::from_wire).transpose());
+        (self.mtime, self.ctime) = (mtime?, ctime?);
         self.small = small.map(inline::check).transpose()?;
         if let Some(small) = &self.small {
             self.length = Some(small.data.len() as u64);
