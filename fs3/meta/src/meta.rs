@@ -204,8 +204,8 @@ impl Meta {
         if Locks::serves(number) {
             let authorize = || {
                 let Some(key) = key else { return Ok(()) };
-                let (caller, files) = access::lock_targets(key, number, head)?;
-                self.txns.inspect(&caller, |op| files.into_iter().try_for_each(|id| op.need_reach(id)))
+                let (caller, locks) = access::lock_targets(key, number, head)?;
+                self.txns.inspect(&caller, |op| locks.iter().try_for_each(|lock| op.need_lock_rights(lock)))
             };
             return self.locks.handle(number, head, authorize).await;
         }

@@ -19,7 +19,7 @@ use crate::op::{Op, ROOT};
 use crate::ops::acl::AclKind;
 use crate::ops::create::Born;
 use crate::ops::{names, xattr};
-use crate::perm::Right;
+use crate::perm::{Right, without_set_id};
 use crate::scan::Scan;
 use crate::schema::{DentryRecord, InodeRecord, Kind, keys};
 use firefly_proto::meta as wire;
@@ -33,6 +33,11 @@ use std::sync::Arc;
 /// Whether the key's requests must be traced. A key for the whole tree and all users reaches everything anyway.
 pub(crate) fn is_confined(grant: &KeyGrant) -> bool {
     grant.root != ROOT || matches!(grant.users, KeyUsers::One { .. })
+}
+
+/// Whether a move or a change of mode can take a file away from the key.
+pub(crate) fn is_restricted(grant: &KeyGrant) -> bool {
+    is_confined(grant) || matches!(grant.users, KeyUsers::SquashRoot)
 }
 
 fn administration() -> MetaError {
@@ -164,6 +169,36 @@ impl<'a> Op<'a> {
             }
         };
         all.into_iter().filter(|_| read || write).map(ticket).collect()
+    }
+
+    /// Refuses a lock on a file that the key has not opened and may not open. As in Linux, an exclusive range lock needs
+    /// the right to write. A file that does not exist passes, because its create may be deferred.
+    pub(crate) fn need_lock_rights(&mut self, lock: &wire::FileLock) -> Result<(), MetaError> {
+        let id = InodeId(lock.inode_id);
+        self.need_reach(id)?;
+        let Some(inode) = if_exists(self.stored(id))? else { return Ok(()) };
+        let (read, write) = self.data_rights(&inode);
+        let read = read || self.claim.was_opened_by(self.client, id);
+        if write || read && (lock.whole || lock.mode() == wire::LockMode::Shared) {
+            return Ok(());
+        }
+        Err(MetaError::Access { inode: id, uid: self.cred.uid, wanted: "lock it" })
+    }
+
+    /// The rule of Linux's `fs.protected_hardlinks`. A link would keep another user's file reachable, and on their quota.
+    pub(crate) fn need_link_rights(&self, inode: &InodeRecord) -> Result<(), MetaError> {
+        let (Some(_), user) = (self.grant(), self.cred.widest()) else { return Ok(()) };
+        let is_plain = inode.kind == Kind::File && without_set_id(inode.kind, inode.mode) == inode.mode;
+        if is_plain && user.has(inode, Right::Read) && user.has(inode, Right::Write) {
+            return Ok(());
+        }
+        user.need_owner(inode, "create a hard link to another user's protected file")
+    }
+
+    /// Whether the key may get the directory's delegation, whose holder can make all other clients wait.
+    pub(crate) fn may_hold(&self, dir: &InodeRecord) -> bool {
+        let user = self.cred.widest();
+        user.owns(dir) || user.has(dir, Right::Write)
     }
 
     /// Refuses a key that may not change the file's data.
@@ -338,34 +373,37 @@ pub(crate) fn check_caching(op: &mut Op<'_>, caching: &mut Caching) -> Result<()
     }
 }
 
-/// Records files that the caller has open without a session, so that they stay within its reach.
+/// Records files that the caller has open without a session, so that it can still reach and lock them.
 pub(crate) fn note_brief_opens(op: &mut Op<'_>, ids: &[u64]) -> Result<(), MetaError> {
     for id in ids.iter().copied().map(InodeId) {
         // A directory above the key's, or an unused number, must not become reachable.
-        if op.stored(id).is_ok_and(|inode| inode.kind == Kind::File) && op.reaches(id)? {
+        if op.stored(id).is_ok_and(|inode| inode.kind == Kind::File && op.data_rights(&inode).0)
+            && op.reaches(id)?
+        {
             op.claim.note_opened(id);
         }
     }
     Ok(())
 }
 
-/// The caller of a request to the lock service, and the files that its key must reach.
+/// The caller of a request to the lock service, and the locks that it takes or queries.
 pub(crate) fn lock_targets(
     key: &Arc<VerifiedKey>,
     number: u16,
     head: &[u8],
-) -> Result<(Caller, Vec<InodeId>), MetaError> {
-    let (caller, locks) = match number {
+) -> Result<(Caller, Vec<wire::FileLock>), MetaError> {
+    let (caller, mut locks) = match number {
         lock_method::LOCK => decode(head)
             .map(|r: wire::LockRequest| (r.caller, Vec::from_iter(r.lock.filter(|_| !r.cancel))))?,
-        lock_method::FIND => {
-            decode(head).map(|r: wire::LockFindRequest| (r.caller, Vec::from_iter(r.lock)))?
-        }
+        // A query needs only a descriptor, whatever its mode.
+        lock_method::FIND => decode(head).map(|r: wire::LockFindRequest| {
+            (r.caller, Vec::from_iter(r.lock.map(|lock| wire::FileLock { whole: true, ..lock })))
+        })?,
         lock_method::CLAIM => decode(head).map(|r: wire::LockClaimRequest| (r.caller, r.locks))?,
         // Every request has its caller in field 1.
         _ => decode(head).map(|r: wire::NumbersRequest| (r.caller, Vec::new()))?,
     };
     // Without a mode, a request unlocks.
-    let locks = locks.iter().filter(|lock| lock.mode() != wire::LockMode::Unspecified);
-    Ok((Caller::from_wire(caller, Some(key))?, locks.map(|lock| InodeId(lock.inode_id)).collect()))
+    locks.retain(|lock| lock.mode() != wire::LockMode::Unspecified);
+    Ok((Caller::from_wire(caller, Some(key))?, locks))
 }

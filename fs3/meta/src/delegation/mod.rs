@@ -39,7 +39,10 @@ pub(crate) fn open(
     session: u64,
     cluster: &ClusterLayout,
 ) -> Result<HoldNamesReply, MetaError> {
-    op.directory(id)?;
+    let dir = op.directory(id)?;
+    if !op.may_hold(&dir) {
+        return Err(MetaError::Access { inode: id, uid: op.cred.uid, wanted: "change its entries" });
+    }
     op.settle_names(id)?;
     let dir = op.inode(id)?;
     // Other clients must stop caching the directory's times.
@@ -66,7 +69,7 @@ pub(crate) fn open_unused(
     let mut granted = Vec::new();
     for (id, session) in dirs {
         let client = op.client;
-        if op.directory(id).is_ok()
+        if op.directory(id).is_ok_and(|dir| op.may_hold(&dir))
             && op.reaches(id)?
             && !op.claim.has_other_holders(id)
             && op.sessions(id)?.iter().all(|(_, session)| session.client == client)

@@ -1,5 +1,5 @@
-//! Files that clients with confined keys have open without a session. Such a client may still open a session after
-//! the file and its directory were deleted.
+//! Files that clients with restricted keys have open without a session. Such a client may still open a session after
+//! the file and its directory were deleted, or its mode was changed.
 
 use crate::readers::BRIEF;
 use firefly_types::{ClientId, InodeId, Nanos, lock};

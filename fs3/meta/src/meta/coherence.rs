@@ -1,7 +1,7 @@
 //! Requests about a client's grants: polls, acknowledgements of recalls, preallocated ids, reservations and holds.
 
 use super::Meta;
-use crate::access::{self, is_confined};
+use crate::access::{self, is_restricted};
 use crate::caller::Caller;
 use crate::door::Caching;
 use crate::error::MetaError;
@@ -81,9 +81,9 @@ impl Meta {
         })
     }
 
-    /// Records files that a client with a confined key has open without a session.
+    /// Records files that a client with a restricted key has open without a session.
     pub(super) fn note_brief_opens(&self, caller: &Caller, ids: &[u64]) -> Result<(), MetaError> {
-        if !caller.cred.grant().is_some_and(is_confined) {
+        if !caller.cred.grant().is_some_and(is_restricted) {
             return Ok(());
         }
         self.txns.inspect(caller, |op| access::note_brief_opens(op, ids))

@@ -214,6 +214,7 @@ pub(crate) fn accessed(op: &mut Op<'_>, ids: &[u64]) -> Result<(), MetaError> {
         // Many nodes read a data set at once.
         if access::is_due(time(inode.atime), time(inode.mtime), time(inode.ctime), time(op.now))
             && op.reaches(id)?
+            && op.data_rights(&inode).0
         {
             inode.atime = op.now;
             op.claim.touch(id);

@@ -26,6 +26,7 @@ pub(crate) fn link(
     if inode.kind == Kind::Directory {
         return Err(MetaError::Permission { uid: op.cred.uid, wanted: "create a hard link to a directory" });
     }
+    op.need_link_rights(&inode)?;
     // Of files only those that never had a name know a directory. Others were removed, and are only held open.
     if inode.nlink == 0 && std::mem::take(&mut inode.parent) == InodeId(0) {
         return Err(MetaError::NoInode(id));

@@ -32,9 +32,11 @@ fn allowed(op: &mut Op<'_>, request: &OpenRequest) -> Result<InodeRecord, MetaEr
     if request.write || request.truncate {
         op.cred.need(&inode, Right::Write)?;
     }
+    // A descriptor that was opened without a session gets one, whatever the mode is by now.
+    let is_open = || !request.brief && op.claim.was_opened_by(op.client, inode.id);
     if request.execute {
         op.cred.need(&inode, Right::Execute)?;
-    } else if request.read || !request.write {
+    } else if request.read || (!request.write && !is_open()) {
         op.cred.need(&inode, Right::Read)?;
     }
     Ok(inode)

@@ -245,6 +245,98 @@ async fn a_user_key_has_only_that_users_rights_and_tickets() {
     }
 }
 
+/// Whether the key is allowed to take, query and reclaim the lock.
+async fn may_lock(
+    server: &Keyed,
+    client: &mut Client,
+    inode_id: u64,
+    whole: bool,
+    mode: LockMode,
+) -> [bool; 3] {
+    let lock = Some(FileLock { inode_id, whole, mode: mode.into(), ..Default::default() });
+    let take = LockRequest { caller: client.next(), lock, ..Default::default() };
+    let query = LockFindRequest { caller: client.same(), lock, ..Default::default() };
+    let claim = LockClaimRequest { caller: client.same(), locks: Vec::from_iter(lock), ..Default::default() };
+    [
+        server.handle(locks::LOCK, &take.encode_to_vec()).await,
+        server.handle(locks::FIND, &query.encode_to_vec()).await,
+        server.handle(locks::CLAIM, &claim.encode_to_vec()).await,
+    ]
+    .map(|result| !is_denied(&result))
+}
+
+#[tokio::test]
+async fn reaching_a_file_does_not_allow_locks_links_or_delegations() {
+    for users in [user(5), KeyUsers::SquashRoot] {
+        let (_, meta) = in_memory().await;
+        let mut admin = Client::root();
+        let Place { dir, file } = place(&meta, &mut admin, ROOT, b"roots").await;
+        let (server, mut client) = keyed(&meta, ROOT, users, false);
+        client.lookup(&server, dir, b"f").await.unwrap();
+        for (mode, read, write) in [(0o600, false, false), (0o644, true, false), (0o666, true, true)] {
+            chmod(&meta, &mut admin, file, (0, mode)).await;
+            if !read {
+                // Neither a refused open nor a claim to have opened the file gives any right.
+                let open =
+                    OpenRequest { caller: client.same(), inode_id: file, brief: true, ..Default::default() };
+                assert!(is_denied(&server.handle(method::OPEN, &open.encode_to_vec()).await));
+                let claim = RecalledRequest { caller: client.same(), open: vec![file], ..Default::default() };
+                server.handle(method::RECALLED, &claim.encode_to_vec()).await.unwrap();
+            }
+            assert_eq!(may_lock(&server, &mut client, file, true, LockMode::Exclusive).await, [read; 3]);
+            assert_eq!(may_lock(&server, &mut client, file, false, LockMode::Shared).await, [read; 3]);
+            assert_eq!(
+                may_lock(&server, &mut client, file, false, LockMode::Exclusive).await,
+                [write, read, write]
+            );
+
+            let before = admin.getattr(&meta, file).await.unwrap().atime;
+            let accessed = AccessedRequest { caller: client.next(), inode_ids: vec![file] };
+            server.handle(method::ACCESSED, &accessed.encode_to_vec()).await.unwrap();
+            assert_eq!(admin.getattr(&meta, file).await.unwrap().atime != before, read);
+        }
+        for (mode, may_link) in [(0o600, false), (0o644, false), (0o4666, false), (0o666, true)] {
+            chmod(&meta, &mut admin, file, (0, mode)).await;
+            let link =
+                LinkRequest { caller: client.next(), inode_id: file, parent: ROOT, name: b"link".to_vec() };
+            let refusal =
+                server.handle(method::LINK, &link.encode_to_vec()).await.err().map(|error| error.kind());
+            assert_eq!(refusal, (!may_link).then_some(ErrorKind::PermissionDenied), "{mode:o}");
+        }
+        for (mode, may_hold) in [(0o755, false), (0o777, true)] {
+            chmod(&meta, &mut admin, dir, (0, mode)).await;
+            let hold = HoldNamesRequest { caller: client.next(), inode_id: ROOT, prefetch: vec![dir] };
+            let reply: HoldNamesReply = call(&server, method::HOLD_NAMES, &hold).await.unwrap();
+            assert_eq!(reply.prefetched.len(), usize::from(may_hold));
+            let hold = HoldNamesRequest { caller: client.next(), inode_id: dir, prefetch: Vec::new() };
+            assert_eq!(is_denied(&server.handle(method::HOLD_NAMES, &hold.encode_to_vec()).await), !may_hold);
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_open_file_can_be_locked_after_its_mode_has_changed() {
+    for (users, brief) in [(user(5), true), (KeyUsers::SquashRoot, true), (user(5), false)] {
+        let (_, meta) = in_memory().await;
+        let mut admin = Client::root();
+        let Place { dir, file } = place(&meta, &mut admin, ROOT, b"roots").await;
+        let (server, mut client) = keyed(&meta, ROOT, users, false);
+        client.lookup(&server, dir, b"f").await.unwrap();
+        let open =
+            |caller, read, brief| OpenRequest { caller, inode_id: file, read, brief, ..Default::default() };
+        call::<_, OpenReply>(&server, method::OPEN, &open(client.next(), true, brief)).await.unwrap();
+        chmod(&meta, &mut admin, file, (0, 0o600)).await;
+        assert_eq!(may_lock(&server, &mut client, file, true, LockMode::Exclusive).await, [true; 3]);
+        assert!(is_denied(
+            &call::<_, OpenReply>(&server, method::OPEN, &open(client.next(), true, true)).await
+        ));
+        if brief {
+            // The descriptor gets its session, which outlasts the server's memory of the open.
+            call::<_, OpenReply>(&server, method::OPEN, &open(client.next(), false, false)).await.unwrap();
+        }
+    }
+}
+
 #[tokio::test]
 async fn inline_data_need_the_right_to_read() {
     let (_, meta) = in_memory().await;
