@@ -433,7 +433,8 @@ async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<
         if writes {
             inode.have_small().await?;
         }
-        let (news, asked) = (inode.unpublished(), inode.shared.leases.stamp());
+        let news = inode.state().dirty_attrs();
+        let asked = inode.shared.leases.stamp();
         if !inode.shared.leases.is_disabled() && (!writes || news.is_empty()) {
             inode.shared.meta.deferred_closes.add(inode.id, session);
             break;

@@ -348,7 +348,7 @@ impl OpenInode {
                 state.commits.0 += 1;
                 (state.lifecycle.pending().cloned(), state.commits.0)
             };
-            let news = self.unpublished();
+            let news = self.state().dirty_attrs();
             if let Some(pending) = pending {
                 self.finish_create(&pending, news, may_stage).await?;
                 continue;
@@ -496,23 +496,6 @@ impl OpenInode {
         }
     }
 
-    /// What is unpublished now, for a close that publishes it on its way.
-    pub(crate) fn unpublished(&self) -> DirtyAttrs {
-        let state = self.state();
-        DirtyAttrs {
-            small: state.dirty_inline(),
-            length: state.committable_length(),
-            mtime: state.dirty_mtime,
-            ctime: state.ctime(),
-            truncate_version: state.attr.truncate_version,
-            tail: state.has_stale_tail,
-            filled: state.unrecorded(),
-            filled_serial: state.filled.is_dirty().then(|| state.filled.serial()),
-            serial: state.dirty_serial,
-            truncate_epoch: state.truncate_epoch,
-        }
-    }
-
     /// The meta server has answered `news` with `attr`. False: it has not taken the length, which still counts and is to
     /// be published again.
     pub(crate) fn published(
@@ -542,23 +525,7 @@ impl OpenInode {
                 return Ok(false);
             }
         }
-        if news.small.is_some() && state.dirty_serial == news.serial {
-            let sent = state.drop_unsent();
-            self.shared.budget.give(sent);
-        }
-        // What waits beyond that length takes the time along: a length alone would count as a change of that moment.
-        if state.dirty_serial == news.serial && state.length() <= attr.length {
-            state.dirty_mtime = None;
-        }
-        state.has_stale_tail &= !news.tail;
-        state.filled.acknowledge(news.filled_serial.unwrap_or(0));
-        // Our own publication changes nothing that read-ahead holds.
-        if attr.version >= state.attr.version {
-            state.set_attr(attr);
-            if let Some(small) = &news.small {
-                state.set_committed_inline(attr.version, small.clone());
-            }
-        }
+        self.shared.budget.give(state.mark_committed(attr, news));
         drop(state);
         if attr.lease_ms > 0 {
             self.believe(attr, asked, ReplyKind::Stat);
@@ -584,11 +551,7 @@ impl OpenInode {
     /// Flushes data, then publishes what a reader needs to find them.
     pub(crate) async fn flush_content(&self) -> Result<(), FsError> {
         let waits = self.flush_data().await;
-        let is_known = {
-            let state = self.state();
-            let is_recorded = !state.has_stale_tail && !state.filled.has_unreported_chunk();
-            state.is_on_chains() && state.length() <= state.attr.length && is_recorded
-        };
+        let is_known = self.state().has_committed_extent();
         if waits || !is_known { self.flush().await } else { Ok(()) }
     }
 }
@@ -599,7 +562,7 @@ impl Drop for OpenInode {
         if let Some(pending) = state.lifecycle.pending() {
             self.shared.meta.delegations.abandon_create(self.id, pending);
         }
-        let lost: usize = state.chunks.values().map(|c| c.dirty.bytes()).sum();
+        let lost = state.drop_unsent();
         if lost > 0 {
             tracing::error!(inode = self.id, bytes = lost, "discarded buffered writes that were not flushed");
             self.shared.budget.give(lost);

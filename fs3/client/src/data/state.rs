@@ -40,15 +40,15 @@ pub(crate) struct State {
     pub(crate) tickets: TicketHolder,
     pub(crate) lifecycle: Lifecycle,
     /// The journal's steps before this position must commit before the file's writes, which may depend on them.
-    pub(crate) barrier: u64,
+    pub(super) barrier: u64,
     /// The committed inline data, and their inode version.
     inline_data: Option<(u64, Arc<[u8]>)>,
     /// Writes go to the chains, even if none of them is committed yet.
     pub(crate) goes_to_chains: bool,
     /// The end of the data on storage, if it is past the committed size.
-    pub(crate) stored_end: Option<u64>,
+    stored_end: Option<u64>,
     /// A size that the file had at a moment whose writes are all durable.
-    pub(crate) durable_length: u64,
+    durable_length: u64,
     /// The first and the last size from which the file grew by a hole, through a write or an
     /// extension. The file never had a size inside such a hole.
     holes: Option<(u64, u64)>,
@@ -56,30 +56,30 @@ pub(crate) struct State {
     /// has seen the error and writes again.
     pub(crate) failed_from: Option<u64>,
     /// Storage may have bytes past the committed size that are not part of the file.
-    pub(crate) has_stale_tail: bool,
+    has_stale_tail: bool,
     /// A modification time that is not committed yet.
-    pub(crate) dirty_mtime: Option<Time>,
+    pub(super) dirty_mtime: Option<Time>,
     /// The change time of the last write. It is committed along with `dirty_mtime`.
     write_time: Option<Time>,
     /// Incremented when the dirty attributes change, to detect a change during a commit.
-    pub(crate) dirty_serial: u64,
+    pub(super) dirty_serial: u64,
     /// The number of commits started, and the number of the last successful one.
     pub(crate) commits: (u64, u64),
     /// Incremented when the file is truncated or replaced. Writes from an earlier epoch do not
     /// affect the size.
     pub(crate) truncate_epoch: u64,
-    pub(crate) chunks: BTreeMap<u32, ChunkBuffer>,
+    pub(super) chunks: BTreeMap<u32, ChunkBuffer>,
     /// The last background write error and the error count, so that each handle reports each error
     /// once.
     pub(crate) error: Option<(u64, FsError)>,
     pub(crate) blocks: Blocks,
     pub(crate) reads: ActiveReads,
     /// When a write last extended the file past the size that this client knew.
-    pub(crate) grown: Nanos,
+    grown: Nanos,
     /// The chunk after the last copy-on-write range, and how many chunks were copied ahead.
     copied: (u32, u32),
     /// The size up to which quota is reserved, if a quota limits the file.
-    pub(crate) reserved_length: u64,
+    pub(super) reserved_length: u64,
 }
 
 /// A snapshot of the file's uncommitted attributes and inline data.
@@ -115,7 +115,7 @@ impl DirtyAttrs {
 }
 
 #[derive(Default)]
-pub(crate) struct ChunkBuffer {
+pub(super) struct ChunkBuffer {
     pub(crate) dirty: Extents,
     pub(crate) inflight: Option<Arc<Extents>>,
     pub(crate) started: u64,
@@ -216,13 +216,8 @@ impl State {
         }
     }
 
-    /// Records the inline data that were committed as `version`.
-    pub(crate) fn set_committed_inline(&mut self, version: u64, small: Arc<[u8]>) {
-        self.inline_data = Some((version, small));
-    }
-
     /// The complete inline data, if they have uncommitted writes.
-    pub(crate) fn dirty_inline(&self) -> Option<Arc<[u8]>> {
+    fn dirty_inline(&self) -> Option<Arc<[u8]>> {
         if !self.may_be_inline() || !self.has_unsent() {
             return None;
         }
@@ -236,6 +231,48 @@ impl State {
             }
         }
         Some(content.into())
+    }
+
+    /// A snapshot for a commit.
+    pub(crate) fn dirty_attrs(&self) -> DirtyAttrs {
+        DirtyAttrs {
+            small: self.dirty_inline(),
+            length: self.committable_length(),
+            mtime: self.dirty_mtime,
+            ctime: self.ctime(),
+            truncate_version: self.attr.truncate_version,
+            tail: self.has_stale_tail,
+            filled: self.unrecorded(),
+            filled_serial: self.filled.is_dirty().then(|| self.filled.serial()),
+            serial: self.dirty_serial,
+            truncate_epoch: self.truncate_epoch,
+        }
+    }
+
+    /// Records that the server has committed `sent` and replied with `attr`. Returns the size of the freed buffers.
+    pub(crate) fn mark_committed(&mut self, attr: &Inode, sent: &DirtyAttrs) -> usize {
+        let is_unchanged = self.dirty_serial == sent.serial;
+        let freed = if is_unchanged && sent.small.is_some() { self.drop_unsent() } else { 0 };
+        // The time stays dirty along with an uncommitted size, because a size alone would count as a modification.
+        if is_unchanged && self.length() <= attr.length {
+            self.dirty_mtime = None;
+        }
+        self.has_stale_tail &= !sent.tail;
+        self.filled.acknowledge(sent.filled_serial.unwrap_or(0));
+        // This client's own commit changes nothing that read-ahead holds.
+        if attr.version >= self.attr.version {
+            self.set_attr(attr);
+            if let Some(small) = &sent.small {
+                self.inline_data = Some((attr.version, small.clone()));
+            }
+        }
+        freed
+    }
+
+    /// Whether the server knows all that a reader needs to find the data on the chains.
+    pub(crate) fn has_committed_extent(&self) -> bool {
+        let is_recorded = !self.has_stale_tail && !self.filled.has_unreported_chunk();
+        self.is_on_chains() && self.length() <= self.attr.length && is_recorded
     }
 
     /// Whether the write buffer has dirty data.
