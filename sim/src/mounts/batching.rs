@@ -54,6 +54,28 @@ fn a_file_on_the_chains_takes_one_commit() {
 }
 
 #[test]
+fn a_delayed_writer_takes_one_commit_unless_a_later_file_waits() {
+    for (is_relaxed, staged) in [(true, 2), (false, 1)] {
+        with_slots(None, async |setup| {
+            let (_, slow) = setup.a.create(ADMIN, ROOT, b"slow", 0o644, true, WRITE).await.unwrap();
+            let (_, fast) = setup.a.create(ADMIN, ROOT, b"fast", 0o644, true, WRITE).await.unwrap();
+            fast.write_at(0, b"fast", Durability::Buffered).await.unwrap();
+            fast.start_flush().await.unwrap();
+            sleep(SECOND / 50).await;
+            if !is_relaxed {
+                let began = Instant::now();
+                fast.fsync().await.unwrap();
+                assert!(began.elapsed() < SECOND / 20, "{:?}", began.elapsed());
+            }
+            slow.write_at(0, b"slow", Durability::Buffered).await.unwrap();
+            slow.close().await.unwrap();
+            assert_eq!(get(&setup.b, ADMIN, "/slow").await.unwrap(), b"slow");
+            assert_eq!(setup.count(STAGED), staged);
+        });
+    }
+}
+
+#[test]
 fn a_write_during_the_commit_of_staged_data_is_kept() {
     with_slots(None, async |setup| {
         let (_, file) = setup.a.create(ADMIN, ROOT, b"file", 0o644, true, WRITE).await.unwrap();

@@ -199,7 +199,7 @@ const FIRST_SEEDS: &[(&str, u64)] = &[
     ("SharedLock", 20),
     ("FullHole", 10),
     ("LostMove", 57),
-    ("LostName", 12),
+    ("LostName", 16),
     ("EndlessRenewal", 16),
     ("SilentOwnChange", 34),
     ("ReorderedBatch", 17),

@@ -33,8 +33,11 @@ const MAX_BATCH_BYTES: usize = 256 << 10;
 /// How long operations accumulate, unless a caller is waiting for them.
 const BATCH_DELAY: Duration = Duration::from_millis(4);
 
-/// Age at which a new file that is still open is committed without its contents, if later steps wait for it.
+/// Age at which a new file that is still open is committed without its contents, if a caller waits for later steps.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(4);
+
+/// The same if nobody waits. A busy node often does not run a writer for 4 ms, and its file would take a second commit.
+const UNHURRIED_CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Delay before a batch is repeated after its retries have ended.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -198,7 +201,7 @@ pub(crate) struct Journal {
     /// Callers that wait for a commit.
     waiters: AtomicUsize,
     wakeup: Notify,
-    /// A create has become ready.
+    /// A create has become ready, or a caller has begun to wait.
     ready: Notify,
     progress: Notify,
 }
@@ -300,6 +303,7 @@ impl Journal {
     pub(crate) fn hurry(&self) -> Hurry<'_> {
         self.waiters.fetch_add(1, Ordering::AcqRel);
         self.wakeup.notify_waiters();
+        self.ready.notify_waiters();
         Hurry(self)
     }
 
@@ -415,10 +419,10 @@ impl Delegations {
             let first = lock(&journal.queue).steps.front().map(Step::phase);
             match first {
                 Some(Phase::Open(since)) if !is_committing => {
-                    is_committing =
-                        tokio::time::timeout(since.after(CLOSE_TIMEOUT).since(clock::now()), ready)
-                            .await
-                            .is_err();
+                    let is_awaited = journal.waiters.load(Ordering::Acquire) > 0;
+                    let deadline =
+                        since.after(if is_awaited { CLOSE_TIMEOUT } else { UNHURRIED_CLOSE_TIMEOUT });
+                    is_committing = tokio::time::timeout(deadline.since(clock::now()), ready).await.is_err();
                     if is_committing {
                         let due = lock(&journal.queue).due;
                         self.commit_creates(due).map(|commits| self.connection.runtime.spawn(commits));
