@@ -431,7 +431,7 @@ impl Shim {
                 self.command = Some(child.process);
                 self.warning = self.prepare.warning.map(TimeWarning::start);
                 (self.ear, self.meter) = (Some(child.ear), child.meter);
-                self.streams.connect(child.output, &self.prepare)?;
+                self.streams.connect(child.output, &self.prepare, &self.env)?;
                 let terminal = self.prepare.terminal.is_some();
                 self.feed =
                     child.input.map(|fd| input::InputForwarder::new(&self.dir, fd, terminal)).transpose()?;
@@ -565,9 +565,7 @@ impl Shim {
             Some(error) if detail.is_empty() => error,
             _ => detail,
         };
-        let mut masked = std::mem::take(&mut self.status.detail).into_bytes();
-        self.secrets.mask(&mut masked);
-        self.status.detail = String::from_utf8_lossy(&masked).into_owned();
+        self.status.detail = self.streams.mask(&self.status.detail);
         self.status.detail.truncate(self.status.detail.floor_char_boundary(MAX_DETAIL_BYTES));
         // A full copy-on-write disk refuses even the reserved space, so try for a while. If it stays in vain the
         // agent finds the lock free and says so itself.

@@ -3,6 +3,7 @@
 use super::output_file::OutputFile;
 use crate::spool::{Line, MOST_LINE_BYTES};
 use crate::sys;
+use scheduler_job::Masker;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
@@ -20,6 +21,7 @@ pub(crate) struct Pipe {
     partial: Vec<u8>,
     since: Instant,
     copy: Option<OutputFile>,
+    masker: Masker,
     /// It is a terminal: somebody reads along, and every byte matters.
     raw: bool,
     /// The log must reproduce the bytes exactly, because `srun` may be part of a pipeline.
@@ -28,7 +30,12 @@ pub(crate) struct Pipe {
 
 impl Pipe {
     /// `copy`: also gets all of it.
-    pub(crate) fn new(fd: OwnedFd, stderr: bool, copy: Option<OutputFile>) -> io::Result<Self> {
+    pub(crate) fn new(
+        fd: OwnedFd,
+        stderr: bool,
+        copy: Option<OutputFile>,
+        masker: Masker,
+    ) -> io::Result<Self> {
         sys::set_nonblocking(&fd)?;
         Ok(Self {
             file: fd.into(),
@@ -36,6 +43,7 @@ impl Pipe {
             partial: Vec::new(),
             since: Instant::now(),
             copy,
+            masker,
             raw: false,
             exact: false,
         })
@@ -46,8 +54,8 @@ impl Pipe {
     }
 
     /// The other end of a rank's terminal.
-    pub(crate) fn terminal(fd: OwnedFd, copy: Option<OutputFile>) -> io::Result<Self> {
-        Ok(Self { raw: true, ..Self::new(fd, false, copy)? })
+    pub(crate) fn terminal(fd: OwnedFd, copy: Option<OutputFile>, masker: Masker) -> io::Result<Self> {
+        Ok(Self { raw: true, ..Self::new(fd, false, copy, masker)? })
     }
 
     pub(crate) fn file(&self) -> &File {
@@ -66,33 +74,18 @@ impl Pipe {
         while taken < READ_BYTES && self.is_ready() {
             match self.file.read(&mut buffer) {
                 Ok(0) => {
-                    self.flush(lines);
+                    self.finish(lines);
                     return false;
                 }
                 Ok(n) => {
                     taken += n;
-                    if let Some(copy) = &self.copy {
-                        copy.write(&buffer[..n]);
-                    }
-                    if self.raw {
-                        let piece = |bytes: &[u8]| Line {
-                            stderr: false,
-                            raw: true,
-                            unix_ms: sys::unix_ms(),
-                            bytes: bytes.to_vec(),
-                        };
-                        lines.extend(buffer[..n].chunks(MOST_LINE_BYTES).map(piece));
-                    } else if self.exact {
-                        let pieces = buffer[..n].split_inclusive(|byte| *byte == b'\n');
-                        lines.extend(pieces.flat_map(|piece| piece.chunks(MOST_LINE_BYTES)).map(exact_line));
-                    } else {
-                        self.take(&buffer[..n], lines);
-                    }
+                    let masked = self.masker.push(&buffer[..n]);
+                    self.pass_on(&masked, lines);
                 }
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
                 Err(_) => {
-                    self.flush(lines);
+                    self.finish(lines);
                     return false;
                 }
             }
@@ -101,6 +94,34 @@ impl Pipe {
             self.flush(lines);
         }
         true
+    }
+
+    /// Writes masked output to the file and the log.
+    fn pass_on(&mut self, bytes: &[u8], lines: &mut Vec<Line>) {
+        if let Some(copy) = &self.copy {
+            copy.write(bytes);
+        }
+        if self.raw {
+            let piece = |bytes: &[u8]| Line {
+                stderr: false,
+                raw: true,
+                unix_ms: sys::unix_ms(),
+                bytes: bytes.to_vec(),
+            };
+            lines.extend(bytes.chunks(MOST_LINE_BYTES).map(piece));
+        } else if self.exact {
+            let pieces = bytes.split_inclusive(|byte| *byte == b'\n');
+            lines.extend(pieces.flat_map(|piece| piece.chunks(MOST_LINE_BYTES)).map(exact_line));
+        } else {
+            self.take(bytes, lines);
+        }
+    }
+
+    /// Passes on the withheld output and the unfinished line, at the end of the output.
+    pub(crate) fn finish(&mut self, lines: &mut Vec<Line>) {
+        let withheld = self.masker.finish();
+        self.pass_on(&withheld, lines);
+        self.flush(lines);
     }
 
     fn take(&mut self, bytes: &[u8], lines: &mut Vec<Line>) {
@@ -132,7 +153,7 @@ impl Pipe {
     }
 
     /// Gives out an unfinished line.
-    pub(crate) fn flush(&mut self, lines: &mut Vec<Line>) {
+    fn flush(&mut self, lines: &mut Vec<Line>) {
         if !self.partial.is_empty() {
             emit(&mut self.partial, self.stderr, false, lines);
             self.since = Instant::now();
@@ -184,7 +205,7 @@ mod tests {
 
     fn lines_of(writes: &[&[u8]]) -> Vec<String> {
         let (read, write) = rustix::pipe::pipe().unwrap();
-        let mut pipe = Pipe::new(read, false, None).unwrap();
+        let mut pipe = Pipe::new(read, false, None, Masker::for_text(&[].into())).unwrap();
         let mut write = File::from(write);
         let mut lines = Vec::new();
         for bytes in writes {

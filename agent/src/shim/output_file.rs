@@ -1,4 +1,4 @@
-//! The job's output file (`--output`), which receives the ranks' unmodified output in addition to
+//! The job's output file (`--output`), which receives the ranks' masked output in addition to
 //! the job log.
 //! A separate thread with the user's rights writes the file, so that a hung file system cannot block the shim.
 

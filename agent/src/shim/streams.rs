@@ -3,9 +3,10 @@
 use super::output::{Pipe, now_lines};
 use super::output_file::OutputFile;
 use crate::files::Prepare;
-use crate::secrets::Secrets;
-use crate::spool::{Line, Writer};
+use crate::spool::Writer;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use scheduler_job::Masker;
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -27,13 +28,14 @@ pub(super) struct Streams {
     /// Both are for standard output and standard error.
     pipes: [Option<Pipe>; 2],
     files: [Option<OutputFile>; 2],
-    secrets: Secrets,
+    /// Each stream and each message starts with a copy of it.
+    masker: Masker,
 }
 
 impl Streams {
     pub(super) fn new(rank_dir: &Path, prepare: &Prepare) -> Self {
         let log = Writer::new(rank_dir).shared_by(prepare.local_world_size);
-        Self { log, pipes: [None, None], files: [None, None], secrets: Secrets::of_shim() }
+        Self { log, pipes: [None, None], files: [None, None], masker: Masker::for_text(&BTreeMap::new()) }
     }
 
     /// Makes `file` the file of standard output, of standard error, or of both.
@@ -43,15 +45,23 @@ impl Streams {
         }
     }
 
-    pub(super) fn connect(&mut self, output: Output, prepare: &Prepare) -> io::Result<()> {
+    /// `env` is the command's environment, whose secrets are masked from now on.
+    pub(super) fn connect(
+        &mut self,
+        output: Output,
+        prepare: &Prepare,
+        env: &BTreeMap<String, String>,
+    ) -> io::Result<()> {
+        self.masker = Masker::for_text(env);
         let [out, err] = self.files.clone();
         self.pipes = match output {
             Output::Pipes(stdout, stderr) => {
                 let is_single_srun = prepare.slurm && !prepare.batch && prepare.world_size == 1;
-                let stderr = stderr.map(|stderr| Pipe::new(stderr, true, err)).transpose()?;
-                [Some(Pipe::new(stdout, false, out)?.exact(is_single_srun)), stderr]
+                let stderr =
+                    stderr.map(|stderr| Pipe::new(stderr, true, err, self.masker.clone())).transpose()?;
+                [Some(Pipe::new(stdout, false, out, self.masker.clone())?.exact(is_single_srun)), stderr]
             }
-            Output::Terminal(ours) => [Some(Pipe::terminal(ours, out)?), None],
+            Output::Terminal(ours) => [Some(Pipe::terminal(ours, out, self.masker.clone())?), None],
         };
         Ok(())
     }
@@ -65,14 +75,18 @@ impl Streams {
         self.log.end()
     }
 
+    pub(super) fn mask(&self, message: &str) -> String {
+        self.masker.clone().mask(message)
+    }
+
     /// Adds a message of Firefly's to the job's log.
     pub(super) fn log(&mut self, message: &str) {
-        self.append(now_lines(message, true));
+        self.log.append(&now_lines(&self.mask(message), true));
     }
 
     /// Adds a message to the job's error file, if it has one.
     pub(super) fn write_to_error_file(&self, message: &str) {
-        self.files[1].iter().for_each(|file| file.write(format!("{message}\n").as_bytes()));
+        self.files[1].iter().for_each(|file| file.write((self.mask(message) + "\n").as_bytes()));
     }
 
     /// Adds a message to both.
@@ -87,7 +101,7 @@ impl Streams {
         for slot in &mut self.pipes {
             slot.take_if(|pipe| !pipe.read(&mut lines));
         }
-        self.append(lines);
+        self.log.append(&lines);
         self.log_file_errors();
     }
 
@@ -101,8 +115,8 @@ impl Streams {
             self.pump();
         }
         let mut lines = Vec::new();
-        self.pipes.iter_mut().flatten().for_each(|pipe| pipe.flush(&mut lines));
-        self.append(lines);
+        self.pipes.iter_mut().flatten().for_each(|pipe| pipe.finish(&mut lines));
+        self.log.append(&lines);
     }
 
     /// Waits until the files have all output, at most until `deadline`.
@@ -116,10 +130,5 @@ impl Streams {
     fn log_file_errors(&mut self) {
         let errors: Vec<_> = self.files.iter().flatten().filter_map(OutputFile::take_error).collect();
         errors.iter().for_each(|error| self.log(error));
-    }
-
-    fn append(&mut self, mut lines: Vec<Line>) {
-        lines.iter_mut().for_each(|line| self.secrets.mask(&mut line.bytes));
-        self.log.append(&lines);
     }
 }

@@ -6,6 +6,7 @@ use crate::shim::error_in;
 use crate::sys;
 use rustix::process::{Pid, Signal, test_kill_process_group};
 use scheduler_job::steps::wire::{self, Ended, Frame, Message, Run};
+use scheduler_job::{Masker, variables};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
@@ -47,6 +48,10 @@ pub(super) async fn run_command(
         }
         let _ = to.shutdown().await;
     });
+    // The client may write the output to a file, and may not know the values.
+    let env = variables::of_process();
+    let text = Masker::for_text(&env);
+    let maskers = [if run.has_output_file { text.clone() } else { Masker::for_data(&env) }, text.clone()];
     let ended = match command.and_then(|command| spawn(command, run)) {
         Ok((mut child, terminal)) => {
             let (orders, inbox) = mpsc::channel(8);
@@ -60,7 +65,7 @@ pub(super) async fn run_command(
             });
             let leader = child.id().filter(|_| run.reports_memory);
             let meter = leader.map(|leader| tokio::spawn(report_memory(leader, frames.clone())));
-            let ended = supervise(&mut child, terminal, inbox, &frames, ending, grace).await;
+            let ended = supervise(&mut child, terminal, inbox, &frames, maskers, ending, grace).await;
             meter.iter().for_each(tokio::task::JoinHandle::abort);
             listener.abort();
             Ended {
@@ -70,6 +75,7 @@ pub(super) async fn run_command(
         }
         Err((code, detail)) => Ended { code, signal: None, detail },
     };
+    let ended = Ended { detail: text.mask(&ended.detail), ..ended };
     let _ = frames.send(Message::Ended(ended).into()).await;
     drop(frames);
     let _ = sender.await;
@@ -140,6 +146,7 @@ async fn supervise(
     terminal: Option<Terminal>,
     mut orders: mpsc::Receiver<Frame>,
     frames: &mpsc::Sender<Frame>,
+    [output_masker, error_masker]: [Masker; 2],
     mut ending: watch::Receiver<bool>,
     grace: Duration,
 ) -> Ended {
@@ -147,17 +154,17 @@ async fn supervise(
     let (over, is_over) = watch::channel(false);
     let mut output = JoinSet::new();
     if let Some(pipe) = child.stdout.take() {
-        output.spawn(pump(pipe, frames.clone(), Frame::Output, is_over.clone()));
+        output.spawn(pump(pipe, output_masker.clone(), frames.clone(), Frame::Output, is_over.clone()));
     }
     if let Some(pipe) = child.stderr.take() {
-        output.spawn(pump(pipe, frames.clone(), Frame::Errors, is_over.clone()));
+        output.spawn(pump(pipe, error_masker, frames.clone(), Frame::Errors, is_over.clone()));
     }
     // Bounded by `srun`, which limits unacknowledged input.
     let (sender, bytes) = mpsc::unbounded_channel();
     let mut input = Some(sender);
     let (feed, terminal) = match terminal {
         Some(terminal) => {
-            output.spawn(pump(terminal.output, frames.clone(), Frame::Output, is_over));
+            output.spawn(pump(terminal.output, output_masker, frames.clone(), Frame::Output, is_over));
             (Some(tokio::spawn(feed(terminal.input, bytes, frames.clone()))), Some(terminal.control))
         }
         None => (child.stdin.take().map(|pipe| tokio::spawn(feed(pipe, bytes, frames.clone()))), None),
@@ -245,6 +252,7 @@ async fn supervise(
 /// because a background process may keep the pipe open.
 async fn pump(
     mut pipe: impl AsyncRead + Unpin,
+    mut masker: Masker,
     frames: mpsc::Sender<Frame>,
     frame: fn(Vec<u8>) -> Frame,
     mut over: watch::Receiver<bool>,
@@ -260,7 +268,8 @@ async fn pump(
             n = pipe.read(&mut buffer) => n.unwrap_or(0),
             () = quiet => 0,
         };
-        if n == 0 || frames.send(frame(buffer[..n].to_vec())).await.is_err() {
+        let bytes = if n == 0 { masker.finish() } else { masker.push(&buffer[..n]) };
+        if (!bytes.is_empty() && frames.send(frame(bytes)).await.is_err()) || n == 0 {
             return;
         }
     }

@@ -2,6 +2,7 @@
 
 use super::command::{Failure, bind_to_numa_node, run_command};
 use super::{NUMA_BINDING, gpus};
+use scheduler_job::steps::handshake::{self, Stream};
 use scheduler_job::steps::session_client::{self, CONTAINER};
 use scheduler_job::steps::wire::{self, Frame, Message, Run};
 use scheduler_job::steps::{JobContext, environment};
@@ -9,7 +10,6 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -54,11 +54,11 @@ async fn offer(
     context: &Arc<JobContext>,
     end: &Arc<watch::Sender<bool>>,
     running: &Arc<watch::Sender<usize>>,
-) -> io::Result<Option<TcpStream>> {
+) -> io::Result<Option<Stream>> {
     let mut last_contact = Instant::now();
     loop {
         let next = async {
-            let mut stream = wire::connect(&context.hub, &context.secret).await?;
+            let mut stream = handshake::connect(&context.hub, &context.secret).await?;
             wire::write(&mut stream, &Message::Offer(context.settings.rank).into()).await?;
             // No timeout, because the script may wait any time between steps. A broken connection
             // is reopened.

@@ -5,6 +5,7 @@ use super::gpus::{Placement, job_gpus};
 use super::host;
 use crate::shim::port;
 use firefly_types::lock;
+use scheduler_job::steps::handshake::{self, Stream};
 use scheduler_job::steps::wire::{self, Frame, Granted, Message, StepInfo};
 use scheduler_job::steps::{JobContext, NAME_VARIABLES, Want, environment};
 use scheduler_job::variables::INPUT_FILE;
@@ -15,7 +16,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -44,8 +45,8 @@ struct State {
     /// The running steps, and the way to signal each.
     running: BTreeMap<u64, (StepInfo, mpsc::Sender<i32>)>,
     /// The idle hosts, and the `srun` connections that wait for a host.
-    hosts: BTreeMap<u32, TcpStream>,
-    waiters: BTreeMap<u32, Vec<oneshot::Sender<TcpStream>>>,
+    hosts: BTreeMap<u32, Stream>,
+    waiters: BTreeMap<u32, Vec<oneshot::Sender<Stream>>>,
     /// The source address of each host.
     addresses: BTreeMap<u32, String>,
     /// Whether the script has ended, the hosts notified of that, and the hosts that have finished.
@@ -168,16 +169,14 @@ async fn listen(hub: &str) -> io::Result<TcpListener> {
 
 async fn serve(hub: Arc<Hub>, listener: TcpListener) {
     loop {
-        let Ok((mut stream, from)) = listener.accept().await else {
+        let Ok((stream, from)) = listener.accept().await else {
             // Too many open files, for example.
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
         let hub = hub.clone();
         tokio::spawn(async move {
-            if wire::accept(&mut stream, &hub.context.secret).await.is_err() {
-                return;
-            }
+            let Ok(mut stream) = handshake::accept(stream, &hub.context.secret).await else { return };
             let Ok(Some(Frame::Message(message))) = wire::read(&mut stream).await else { return };
             match *message {
                 Message::Offer(rank) => hub.handle_offer(rank, from.ip().to_string(), stream).await,
@@ -210,7 +209,7 @@ async fn serve(hub: Arc<Hub>, listener: TcpListener) {
 
 impl Hub {
     /// Handles a host that is ready for another command.
-    async fn handle_offer(&self, rank: u32, address: String, mut stream: TcpStream) {
+    async fn handle_offer(&self, rank: u32, address: String, mut stream: Stream) {
         {
             let mut state = lock(&self.state);
             if !state.over {
@@ -239,7 +238,7 @@ impl Hub {
     }
 
     /// Replies with the running steps, after sending one of them a signal.
-    async fn send_steps(&self, mut stream: TcpStream, signal: Option<(u64, i32)>) {
+    async fn send_steps(&self, mut stream: Stream, signal: Option<(u64, i32)>) {
         let (steps, target) = {
             let running = &lock(&self.state).running;
             let target = signal.and_then(|(step, signal)| Some((running.get(&step)?.1.clone(), signal)));
@@ -253,7 +252,7 @@ impl Hub {
     }
 
     /// Waits for an idle connection of the host `rank`.
-    async fn host(&self, rank: u32) -> Option<TcpStream> {
+    async fn host(&self, rank: u32) -> Option<Stream> {
         let waiting = {
             let mut state = lock(&self.state);
             if let Some(host) = state.hosts.remove(&rank) {
@@ -267,7 +266,7 @@ impl Hub {
     }
 
     /// Allocates ranks to a step, and waits until the step ends.
-    async fn handle_request(&self, step: u64, want: Want, mut stream: TcpStream) -> io::Result<()> {
+    async fn handle_request(&self, step: u64, want: Want, mut stream: Stream) -> io::Result<()> {
         let (sender, mut granted) = oneshot::channel();
         let name = want.name.clone();
         let refused = {

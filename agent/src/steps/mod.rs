@@ -9,7 +9,7 @@
 //!
 //! The shims run the hub and the hosts ([`steps_main`]) as the job's user, in place of the job's
 //! command. Each host registers with the hub. `srun` ([`crate::BatchJob::run`]) requests free ranks from the hub
-//! and then talks to their hosts. Every connection is authenticated with the job's secret.
+//! and then talks to their hosts. Every connection is authenticated and encrypted with the job's secret.
 //!
 //! * When an `srun` exits for any reason, its command is terminated on all ranks.
 //! * When the script ends, all hosts exit with code 0, so the script determines the job's result.

@@ -258,7 +258,7 @@ pub struct SpecArgs {
     #[arg(short = 'e', long = "env", value_name = "NAME[=VALUE]")]
     pub env: Vec<String>,
 
-    /// Pass on this variable as a secret: it is stored encrypted, never shown, and masked in the job log. May be repeated
+    /// Pass on this variable as a secret: it is stored encrypted, never shown, and masked in the job log and in output files. May be repeated
     ///
     /// Variables listed in FIREFLY_SECRET_ENV, separated by commas, are always treated in this way.
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = secret_name)]

@@ -4,6 +4,7 @@
 //! job steps and sessions. Both sides may run different releases, so everything that is sent or stored stays compatible.
 
 mod bind_mount;
+mod masking;
 mod mounts;
 mod output_names;
 pub mod program;
@@ -16,6 +17,7 @@ mod tree;
 pub mod variables;
 
 pub use bind_mount::Mount;
+pub use masking::Masker;
 pub use mounts::mount_points;
 pub use output_names::{OutputNames, OutputSource};
 pub use script::BatchCommand;

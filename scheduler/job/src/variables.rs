@@ -1,5 +1,11 @@
 //! The names of the environment variables that both a job's submitter and its agent use.
 
+use std::collections::BTreeMap;
+
+/// The variable that holds the secret with which a job's processes authenticate each other.
+pub const JOB_SECRET: &str = "FIREFLY_JOB_SECRET";
+/// The variables that may hold credentials for the cluster: the job's secret, its token, and a user token.
+pub(crate) const CREDENTIALS: [&str; 3] = [JOB_SECRET, "FIREFLY_JOB_TOKEN", "FIREFLY_TOKEN"];
 /// The variable that tells a job the source of the cluster's file system in the mount table.
 pub const MOUNT_SOURCE: &str = "FIREFLY_MOUNT_SOURCE";
 /// Lists the variables that are secret, separated by commas. Jobs get it too, so that the jobs that they submit keep
@@ -50,4 +56,11 @@ const HOST_SETTINGS: [&str; 9] = [
 /// Whether a variable of the submitter enters a container only if an option names it.
 pub fn is_host_setting(name: &str) -> bool {
     HOST_SETTINGS.contains(&name) || name.starts_with("LC_")
+}
+
+/// This process's environment, without variables that are not UTF-8.
+pub fn of_process() -> BTreeMap<String, String> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
 }

@@ -13,7 +13,7 @@ use scheduler_client::{
     ALLOCATION, FollowOptions, Raw, RemoteJob, follow_to_end, has_input_to_forward, is_own, with_input,
 };
 use scheduler_job::TaskLayout;
-use scheduler_job::steps::{BatchJob, Step, Want, session_client};
+use scheduler_job::steps::{BatchJob, Step, Want, run_with_files, session_client};
 use scheduler_job::variables::{OPEN_MODE, STEPS};
 use std::collections::HashMap;
 use std::os::fd::AsRawFd;
@@ -146,7 +146,7 @@ pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
     match (remote, task) {
         (Some(job), _) => run_step(&args, &RemoteJob::open(&global.open()?, &job).await?.job, true).await,
         (None, _) if is_step => run_step(&args, &BatchJob::enclosing()?, false).await,
-        (None, Some((task, tasks))) => replace_task(&args, task, tasks),
+        (None, Some((task, tasks))) => replace_task(&args, task, tasks).await,
         (None, None) => run_job(args, &global.open()?).await,
     }
 }
@@ -293,8 +293,9 @@ fn memory_limit(options: &JobOptions, cores_per_task: Option<u64>) -> Result<Opt
         .then(|| (per_node.saturating_mul(1 << 20), per_task.saturating_mul(1 << 20))))
 }
 
-/// Runs `srun` in a task of a job without a batch script, by replacing this process with the command.
-fn replace_task(args: &Srun, task: u32, job_tasks: u32) -> Result<ExitCode> {
+/// Runs `srun` in a task of a job without a batch script, by replacing this process with the command. Only
+/// output files keep this process alive, because they must be masked.
+async fn replace_task(args: &Srun, task: u32, job_tasks: u32) -> Result<ExitCode> {
     let tasks = args.options.ntasks.unwrap_or(job_tasks);
     if tasks > job_tasks {
         return Err(Usage(format!("cannot run {tasks} tasks: the job has only {job_tasks}")).into());
@@ -312,11 +313,9 @@ fn replace_task(args: &Srun, task: u32, job_tasks: u32) -> Result<ExitCode> {
         let path = scheduler_job::steps::output_name(pattern, task, node, "");
         step.open(&path).map(Some).with_context(|| format!("cannot write to {}", path.display()))
     };
-    if let Some(output) = file(&step.output)? {
-        command.stderr(output.try_clone()?).stdout(output);
-    }
-    if let Some(errors) = file(&step.error)? {
-        command.stderr(errors);
-    }
-    Err(command.exec()).with_context(|| format!("cannot run {program}"))
+    let code = match (file(&step.output)?, file(&step.error)?) {
+        (None, None) => Err(command.exec()),
+        (output, errors) => run_with_files(command, output, errors).await,
+    };
+    Ok(ExitCode::from(u8::try_from(code.with_context(|| format!("cannot run {program}"))?).unwrap_or(1)))
 }

@@ -1,7 +1,7 @@
 //! A running batch job, as `srun`, `squeue` and `scancel` see it.
 
 use super::wire::{self, Frame, Message, StepInfo};
-use super::{JobContext, Settings, Step, client};
+use super::{JobContext, Settings, Step, client, handshake};
 use crate::variables::HOSTS;
 use firefly_types::ClusterSecret;
 use std::io;
@@ -43,7 +43,7 @@ impl BatchJob {
     }
 
     async fn request(&self, request: Message) -> io::Result<Vec<StepInfo>> {
-        let mut hub = wire::connect(&self.0.hub, &self.0.secret).await?;
+        let mut hub = handshake::connect(&self.0.hub, &self.0.secret).await?;
         wire::write(&mut hub, &request.into()).await?;
         if let Some(Frame::Message(reply)) = wire::read(&mut hub).await?
             && let Message::Steps(steps) = *reply

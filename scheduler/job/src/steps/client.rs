@@ -2,7 +2,7 @@
 //! forwards input, output and signals as if the command ran locally.
 
 use super::wire::{self, Ended, Frame, Granted, Message, Run};
-use super::{JobContext, Want, environment};
+use super::{JobContext, Want, environment, handshake};
 use crate::output_names::{OutputNames, OutputSource};
 use crate::terminal::read_input;
 use crate::variables::STEP_ID;
@@ -78,7 +78,7 @@ pub(super) async fn run_step(mut context: JobContext, mut step: Step) -> io::Res
         step.want.overlap = true;
     }
     // This connection closes however `srun` exits, which releases the ranks for other steps.
-    let mut hub = wire::connect(&context.hub, &context.secret).await.map_err(|e| {
+    let mut hub = handshake::connect(&context.hub, &context.secret).await.map_err(|e| {
         io::Error::new(e.kind(), format!("cannot connect to the job's batch script at {}: {e}", context.hub))
     })?;
     wire::write(&mut hub, &Message::Ask(step.want.clone()).into()).await?;
@@ -147,6 +147,7 @@ async fn follow(
         reports_memory: step.memory_limit.is_some(),
         terminal: None,
         inherits_job_env: step.inherits_job_env,
+        has_output_file: step.output.is_some(),
     };
     for (task, rank) in granted.ranks.iter().enumerate() {
         let (sender, outbox) = mpsc::unbounded_channel();
@@ -325,13 +326,13 @@ async fn relay(
 ) {
     let task = run.task as usize;
     let begin = async {
-        let mut stream = wire::connect(&context.hub, &context.secret).await?;
+        let mut stream = handshake::connect(&context.hub, &context.secret).await?;
         wire::write(&mut stream, &Message::Take(rank).into()).await?;
         wire::write(&mut stream, &Message::Run(run).into()).await?;
         Ok::<_, io::Error>(stream)
     };
     if let Ok(stream) = begin.await {
-        let (mut from, mut to) = stream.into_split();
+        let (mut from, mut to) = tokio::io::split(stream);
         let writer = tokio::spawn(async move {
             while let Some(frame) = orders.recv().await {
                 if wire::write(&mut to, &frame).await.is_err() {

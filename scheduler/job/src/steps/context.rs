@@ -1,7 +1,7 @@
 //! The description of a batch job in the environment of its processes.
 
 use crate::tasks::TaskLayout;
-use crate::variables::{HOSTS, SETTINGS, STEPS};
+use crate::variables::{self, HOSTS, JOB_SECRET, SETTINGS, STEPS};
 use firefly_types::ClusterSecret;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -36,9 +36,7 @@ pub struct JobContext {
 impl JobContext {
     /// Fails outside a batch job.
     pub fn from_env() -> io::Result<Self> {
-        let own: BTreeMap<String, String> = std::env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-            .collect();
+        let own = variables::of_process();
         let text = |name: &str| {
             own.get(name).cloned().ok_or_else(|| {
                 io::Error::other(format!("{name} is not set: this command must run inside a batch job"))
@@ -49,7 +47,7 @@ impl JobContext {
         let settings = settings
             .map_err(|e| io::Error::other(format!("{SETTINGS} is damaged: {e}")))?
             .unwrap_or_default();
-        let secret = ClusterSecret::from_hex(&text("FIREFLY_JOB_SECRET")?)
+        let secret = ClusterSecret::from_hex(&text(JOB_SECRET)?)
             .ok_or_else(|| io::Error::other("FIREFLY_JOB_SECRET is not a valid secret"))?;
         Ok(Self { settings, hub: text(STEPS)?, secret, own })
     }

@@ -4,7 +4,7 @@
 
 use super::wire::{Granted, Run};
 use crate::tasks::{RENDEZVOUS_VARIABLES, per_node_list, select_torch_variables};
-use crate::variables::{DEFAULTS, GPU_NUMA_NODES, STEP_ID, STEPS, VISIBLE_DEVICES};
+use crate::variables::{DEFAULTS, GPU_NUMA_NODES, JOB_SECRET, STEP_ID, STEPS, VISIBLE_DEVICES};
 use std::collections::BTreeMap;
 
 /// Variables that each rank keeps from its own environment.
@@ -14,7 +14,7 @@ const PER_RANK: [&str; 12] = [
     "FIREFLY_STATUS",
     "FIREFLY_CONTROL",
     firefly_types::trace::DIR_VARIABLE,
-    "FIREFLY_JOB_SECRET",
+    JOB_SECRET,
     "FIREFLY_EPOCH",
     "TORCHELASTIC_ERROR_FILE",
     "SLURM_GPUS_ON_NODE",

@@ -14,8 +14,10 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::Command;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
+
+pub use super::wire::Connection;
 
 /// The name of a shim's socket in its rank's `control` directory.
 pub const SOCKET: &str = "session";
@@ -50,11 +52,6 @@ pub fn refusal(cause: String) -> Vec<u8> {
 pub fn acceptance() -> Vec<u8> {
     wire::encode(&Message::Ready.into()).unwrap_or_default()
 }
-
-/// A connection to a shim.
-pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection for T {}
 
 fn closed() -> io::Error {
     io::Error::other(
@@ -193,9 +190,8 @@ pub fn command(words: &[String]) -> Command {
 pub async fn run_in_container(arguments: &[OsString]) -> io::Result<Ended> {
     let mut words = arguments.iter().map(|word| word.to_string_lossy().into_owned());
     let container = serde_json::from_str(&words.next().unwrap_or_default())?;
-    let env = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let entry = Entry { container: Some(container), env: env.collect(), changes_images: false };
+    let entry =
+        Entry { container: Some(container), env: crate::variables::of_process(), changes_images: false };
     let control = Path::new(entry.env.get("FIREFLY_CONTROL").map_or("", String::as_str));
     let stream =
         with_socket_path(control, |path| std::os::unix::net::UnixStream::connect(path)).map_err(|e| {

@@ -1,22 +1,20 @@
 //! The TCP protocol between `srun`, the hub and the hosts.
-//! Both sides first prove that they hold the job's secret, using nonces from both. Each frame then
-//! has a type byte, a length (u32, little endian) and a payload. The types are `j` for JSON
-//! ([`Message`]), `0` for input, `1` for output and `2` for errors.
+//! After the [handshake](super::handshake), each frame has a type byte, a length (u32, little endian) and a payload.
+//! The types are `j` for JSON ([`Message`]), `0` for input, `1` for output and `2` for errors.
 
 use super::request::Want;
-use firefly_types::ClusterSecret;
-use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
-use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 /// The maximum frame size, far above that of a command with its environment.
 const MAX_FRAME_BYTES: u32 = 8 << 20;
-/// A peer must authenticate within this time.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A connection to a hub or a shim.
+pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection for T {}
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -116,6 +114,9 @@ pub struct Run {
     /// The job's variables are added to `env`, because `srun` runs outside the job.
     #[serde(default)]
     pub inherits_job_env: bool,
+    /// Standard output goes to a file, so the job's secret variables are masked in it.
+    #[serde(default)]
+    pub has_output_file: bool,
 }
 
 /// A command's exit status.
@@ -143,7 +144,9 @@ impl From<Message> for Frame {
 }
 
 pub async fn write(to: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
-    to.write_all(&encode(frame)?).await
+    to.write_all(&encode(frame)?).await?;
+    // TLS keeps what the socket cannot take at once.
+    to.flush().await
 }
 
 pub fn encode(frame: &Frame) -> io::Result<Vec<u8>> {
@@ -187,93 +190,4 @@ pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Fram
         b'2' => Frame::Errors(bytes),
         other => return Err(io::Error::other(format!("step protocol error: unknown frame type {other}"))),
     }))
-}
-
-/// Connects to the hub, with mutual authentication.
-pub async fn connect(hub: &str, secret: &ClusterSecret) -> io::Result<TcpStream> {
-    let handshake = async {
-        let mut stream = TcpStream::connect(hub).await?;
-        set_up(&stream)?;
-        let mine = nonce();
-        let mut theirs = [0; 32];
-        stream.read_exact(&mut theirs).await?;
-        stream.write_all(&mine).await?;
-        stream.write_all(&secret.prove(&[b"step client", &theirs, &mine])).await?;
-        let mut proof = [0; 32];
-        stream.read_exact(&mut proof).await?;
-        if secret.verify(&[b"step hub", &theirs, &mine], &proof) {
-            Ok(stream)
-        } else {
-            Err(io::Error::other(
-                "authentication failed: the program at this address does not hold the job's \
-                 secret",
-            ))
-        }
-    };
-    tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
-        .await
-        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
-}
-
-/// The hub's side of the handshake.
-pub async fn accept(stream: &mut TcpStream, secret: &ClusterSecret) -> io::Result<()> {
-    let handshake = async {
-        set_up(stream)?;
-        let mine = nonce();
-        let (mut theirs, mut proof) = ([0; 32], [0; 32]);
-        stream.write_all(&mine).await?;
-        stream.read_exact(&mut theirs).await?;
-        stream.read_exact(&mut proof).await?;
-        if !secret.verify(&[b"step client", &mine, &theirs], &proof) {
-            return Err(io::Error::other("authentication failed: the peer does not hold the job's secret"));
-        }
-        stream.write_all(&secret.prove(&[b"step hub", &mine, &theirs])).await
-    };
-    tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
-        .await
-        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
-}
-
-/// Enables keepalive, because hosts may be idle for days and firewalls drop idle connections.
-fn set_up(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, Duration::from_secs(60))?;
-    sockopt::set_tcp_keepintvl(stream, Duration::from_secs(10))?;
-    Ok(())
-}
-
-/// A 32-byte nonce.
-fn nonce() -> [u8; 32] {
-    ClusterSecret::generate().prove(&[b"nonce"])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tokio::net::TcpListener;
-
-    #[tokio::test]
-    async fn only_peers_with_the_job_secret_are_accepted() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let hub = listener.local_addr().unwrap().to_string();
-        let (ours, other) = (ClusterSecret::generate(), ClusterSecret::generate());
-        for (theirs, known) in [(&ours, true), (&other, false)] {
-            let (client, server) = tokio::join!(connect(&hub, theirs), async {
-                let mut stream = listener.accept().await.unwrap().0;
-                accept(&mut stream, &ours).await.map(|()| stream)
-            });
-            assert_eq!((client.is_ok(), server.is_ok()), (known, known));
-            if let (Ok(mut client), Ok(mut server)) = (client, server) {
-                for frame in [Message::Over.into(), Frame::Output(b"a\n".to_vec()), Message::Take(3).into()] {
-                    write(&mut client, &frame).await.unwrap();
-                    assert_eq!(read(&mut server).await.unwrap(), Some(frame));
-                }
-                client.write_all(b"1\xff\xff\xff\xff").await.unwrap();
-                assert!(read(&mut server).await.is_err(), "too long");
-                drop(client);
-                assert_eq!(read(&mut server).await.unwrap(), None);
-            }
-        }
-    }
 }
