@@ -8,9 +8,9 @@
 //! kernel allows one holder per network namespace and frees it when the holder dies, however that
 //! happens. Until the rank starts, the shim also keeps the port itself bound.
 
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, socket_with};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, socket_with, sockopt};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4, SocketAddrV6};
 use std::os::fd::OwnedFd;
 
 /// First port of the range.
@@ -21,7 +21,8 @@ const COUNT: u16 = 12_000;
 /// A port that no other job of this machine gets.
 pub(crate) struct Claim {
     port: u16,
-    socket: Option<OwnedFd>,
+    /// One for each address family.
+    sockets: Vec<OwnedFd>,
     _name: OwnedFd,
     /// The port before it.
     before: Option<Box<Claim>>,
@@ -34,7 +35,7 @@ impl Claim {
 
     /// Leaves the port to the rank; the claim on its number stays.
     pub(crate) fn release_socket(&mut self) {
-        self.socket = None;
+        self.sockets.clear();
         if let Some(before) = &mut self.before {
             before.release_socket();
         }
@@ -66,7 +67,19 @@ fn try_claim(port: u16) -> Option<Claim> {
     // It must not listen: early clients retry after a refusal, but not after a connection that is reset.
     let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None).ok()?;
     bind(&socket, &SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, port)).ok()?;
-    Some(Claim { port, socket: Some(socket), _name: name, before: None })
+    let ipv6 = match bind_ipv6(port) {
+        Err(rustix::io::Errno::ADDRINUSE) => return None,
+        // Any other failure means that the node has no IPv6.
+        result => result.ok(),
+    };
+    Some(Claim { port, sockets: [socket].into_iter().chain(ipv6).collect(), _name: name, before: None })
+}
+
+fn bind_ipv6(port: u16) -> rustix::io::Result<OwnedFd> {
+    let socket = socket_with(AddressFamily::INET6, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    sockopt::set_ipv6_v6only(&socket, true)?;
+    bind(&socket, &SocketAddrV6::new(Ipv6Addr::UNSPECIFIED, port, 0, 0))?;
+    Ok(socket)
 }
 
 #[cfg(test)]
@@ -82,6 +95,14 @@ mod tests {
         assert_eq!(TcpListener::bind(address).unwrap_err().kind(), io::ErrorKind::AddrInUse);
         reserved.release_socket();
         TcpListener::bind(address).unwrap();
+    }
+
+    #[test]
+    fn a_port_with_an_ipv6_listener_is_not_free() {
+        let Ok(listener) = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)) else {
+            return firefly_types::testing::skip("this machine has no IPv6");
+        };
+        assert!(try_claim(listener.local_addr().unwrap().port()).is_none());
     }
 
     #[test]

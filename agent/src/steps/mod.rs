@@ -20,6 +20,7 @@ mod command;
 mod gpus;
 mod host;
 mod hub;
+mod listener;
 mod memory;
 mod session;
 mod ssh;

@@ -2,7 +2,7 @@
 //! user, environment, limits and container, and with the connection as its standard input.
 
 use super::command::{bind_to_numa_node, run_command};
-use super::{NUMA_BINDING, ssh};
+use super::{NUMA_BINDING, listener, ssh};
 use scheduler_job::steps::wire::{self, Frame, Message, Run};
 use scheduler_job::steps::{MIN_GRACE, Settings, environment};
 use scheduler_job::variables::{PORT_PREFIX, SETTINGS};
@@ -82,11 +82,8 @@ async fn connect(port: &str) -> Result<TcpStream, String> {
     let number: u16 = named.as_deref().unwrap_or(port).parse().map_err(|_| {
         format!("the job has no port {port:?}: give a number, or a name from the job's --port option")
     })?;
-    let addresses: [std::net::SocketAddr; 2] =
-        [(std::net::Ipv6Addr::LOCALHOST, number).into(), (std::net::Ipv4Addr::LOCALHOST, number).into()];
-    let server = TcpStream::connect(&addresses[..]).await;
-    let server =
-        server.map_err(|e| format!("cannot connect to port {number} in the job: {e}; is its server up?"))?;
+    let server = listener::connect(number).await;
+    let server = server.map_err(|e| format!("cannot connect to port {number} in the job: {e}"))?;
     // Only latency suffers if this fails.
     let _ = server.set_nodelay(true);
     Ok(server)

@@ -116,6 +116,32 @@ while True:
 }
 
 #[test]
+fn a_forward_reaches_only_the_jobs_own_listener() {
+    let cluster = Cluster::start();
+    // Rank 1 listens on IPv4, and its server has lost the job's environment.
+    let server = "import socket, sys
+server = socket.create_server((sys.argv[1], int(sys.argv[2])), family=socket.getaddrinfo(sys.argv[1], 0)[0][0])
+print('port', server.getsockname()[1], flush=True)
+while True:
+    with server.accept()[0] as client:
+        client.sendall(sys.argv[1].encode())";
+    let program = r#"[ $RANK = 0 ] || env -i "$(command -v python3)" -c "$0" 127.0.0.1 0; sleep 600"#;
+    cluster.ff(&["job", "submit", "-r", "2", "sh", "-c", program, server]).ok();
+    let log = await_log(&cluster, "j1", "port ");
+    let port = log.split("port ").nth(1).unwrap().lines().next().unwrap();
+    cluster.ff(&["job", "submit", "python3", "-c", server, "::1", port]).ok();
+    cluster.ff(&["job", "submit", "sleep", "600"]).ok();
+    await_log(&cluster, "j2", "port ");
+    for (job, expected) in [("j1", "127.0.0.1"), ("j2", "::1"), ("j3", "")] {
+        await_running(&cluster, job);
+        let (forward, mut reply) = (forward(&cluster, job, port), String::new());
+        TcpStream::connect(&forward.address).unwrap().read_to_string(&mut reply).unwrap();
+        assert_eq!(reply, expected, "{job}");
+    }
+    cluster.ff(&["job", "stop", "--wait", "j1", "j2", "j3"]).ok();
+}
+
+#[test]
 fn an_idle_job_is_ended() {
     let cluster = Cluster::start();
     cluster.ff(&["run", "--idle-timeout", "1s", "sleep", "600"]).fails(143, "without activity");
