@@ -43,6 +43,7 @@ pub async fn run(args: &AuditArgs, global: &Global) -> Result<()> {
             match act.token {
                 0 => "cluster secret".into(),
                 u32::MAX => "job token".into(),
+                id if id == u32::MAX - 1 => "node key".into(),
                 id => format!("token {id}"),
             },
             act.from.clone(),

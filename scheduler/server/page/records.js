@@ -2,6 +2,9 @@
 
 import { ago, ask, bar, choices, count, el, searchField, jobLink, query, table } from "./parts.js";
 
+// The credentials that have a fixed token ID in the audit log.
+const CREDENTIALS = { 0: "the cluster secret", 4294967294: "a node key", 4294967295: "a job token" };
+
 const BY = /** @type {const} */ ([["user", "user"], ["group", "node group"], ["job", "job"], ["day", "day"]]);
 const DAYS = /** @type {const} */ ([[1, "today"], [7, "7 days"], [30, "30 days"], [365, "1 year"]]);
 const HOUR = 3_600_000;
@@ -52,7 +55,7 @@ export const audit = {
     const about = asked.get("about") ?? "";
     const to = (/** @type {any} */ act) => (/^j\d/.test(act.to) ? jobLink(act.to) : act.to);
     const who = (/** @type {any} */ act) => [act.user || "cluster member", " ",
-      el("span", { class: "quiet" }, act.token ? `with token ${act.token}` : "with the cluster secret")];
+      el("span", { class: "quiet" }, `with ${CREDENTIALS[act.token] ?? `token ${act.token}`}`)];
     const oldest = acts.at(-1)?.number;
     return [
       el("h1", {}, "Audit log"),

@@ -1,6 +1,7 @@
 //! The agents' door.
 
 use crate::actor::{Command, Handle, Session};
+use crate::auth::review_node;
 use crate::convert;
 use crate::input::Inputs;
 use crate::logs::JobLogs;
@@ -89,6 +90,9 @@ impl AgentGateway for Gateway {
             return Err(convert::status(ErrorKind::PermissionDenied, message));
         }
         self.is_alone(&hello).await?;
+        if let Some((key, _)) = &key {
+            review_node(&self.actor, key.id, NodeId(hello.node_id), convert::info_from(&hello)).await?;
+        }
         let session = Session {
             node: NodeId(hello.node_id),
             number: self.sessions.fetch_add(1, Ordering::Relaxed),

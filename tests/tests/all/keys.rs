@@ -225,6 +225,16 @@ fn tokens_and_node_keys_work_over_tls_and_after_a_restart() {
     cluster.ff(&["job", "stop", "--wait", job.trim()]).ok();
     ff_in(&node, &["fs", "ls", "/other"]).ok();
     ff_in(&node, &["node", "cordon", "n1"]).fails(1, "requires the cluster's secret");
+    assert!(cluster.ff(&["audit", "n1"]).ok().matches("cordon").count() == 0, "the node is unchanged");
+    for group in ["other", ""] {
+        cluster.configure("agent-1", |config| config.agent.as_mut().unwrap().group = group.into());
+        cluster.local.kill_role("agent-1").unwrap();
+        cluster.up();
+        eventually("the node is cordoned", || cluster.ff(&["node", "ls"]).ok().contains("changed its group"));
+        cluster.ff(&["node", "uncordon", "n1"]).ok();
+    }
+    assert!(cluster.ff(&["audit", "n1"]).ok().contains("node key"));
+    eventually("the node is ready", || is_up() == 1);
     let before = is_up();
     cluster.ff(&["fs", "key", "revoke", "n1"]).ok();
     eventually("the agent is disconnected", || is_up() == before - 1);

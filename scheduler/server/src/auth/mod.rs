@@ -4,7 +4,7 @@
 //! request ──▶ gate: authenticates a cluster member (secret) or a user (token)
 //!               │   and checks the role's permissions (`rights`)
 //!               ▼
-//!             service: limits access to the caller's jobs (`Caller::sees`)
+//!             service: limits access to the caller's jobs (`Caller::check`)
 //!               ▼
 //!             actor ── stores tokens and audit entries in the journal, like jobs
 //! ```
@@ -18,6 +18,7 @@ mod caller;
 mod gate;
 mod job_tokens;
 mod keys;
+mod node_keys;
 mod rights;
 mod tokens;
 
@@ -26,6 +27,7 @@ pub(crate) use caller::Caller;
 pub(crate) use gate::{Gate, Guard, allowed, sender};
 pub(crate) use job_tokens::{JobTokens, job_token};
 pub(crate) use keys::Keys;
+pub(crate) use node_keys::review_node;
 pub(crate) use rights::Role;
 #[cfg(test)]
 pub(crate) use rights::{may, tests::rpcs};
