@@ -40,7 +40,7 @@ pub enum TokenCommand {
         #[arg(short = 'a', long)]
         all: bool,
     },
-    /// Revoke tokens immediately, with the web sessions that they opened
+    /// Revoke tokens immediately, with their web sessions and the tokens of the jobs that they submitted
     Revoke {
         /// Token IDs, as shown by `ff token ls`
         #[arg(required = true, value_name = "ID")]
@@ -148,6 +148,12 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
                 let token = scheduler.revoke_token(RevokeTokenRequest { id }).await;
                 revoked.push(token.map_err(|s| sentence(&s))?.into_inner());
             }
+            // An administrator who revokes their own token can no longer list the others.
+            if let Ok(reply) = scheduler.list_tokens(ListTokensRequest { all: false }).await {
+                for warning in revoked.iter().filter_map(|token| survivors(token, &reply.get_ref().tokens)) {
+                    eprintln!("ff: {warning}");
+                }
+            }
             revoked
         }
     };
@@ -172,6 +178,21 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
     }
     println!("{shown}");
     Ok(())
+}
+
+/// A warning about the active tokens that a revoked admin token may have created. They are not revoked with it, because
+/// a lab's users must keep their access when its administrator leaves.
+fn survivors(revoked: &Token, active: &[Token]) -> Option<String> {
+    let is_created = |token: &&Token| token.made_by == revoked.user && token.id > revoked.id;
+    let ids: Vec<String> = active.iter().filter(is_created).map(|token| token.id.to_string()).collect();
+    (revoked.role() == Role::Admin && !ids.is_empty()).then(|| {
+        format!(
+            "the tokens that {} created stay active: {}. If token {} was stolen, revoke them too",
+            revoked.user,
+            ids.join(" "),
+            revoked.id
+        )
+    })
 }
 
 fn role_name(token: &Token) -> &'static str {

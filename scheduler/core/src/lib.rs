@@ -229,7 +229,7 @@ pub use quota::Quota;
 pub use replay::{Difference, Entry, LOG_VERSION, Outcome, Replay, Start};
 pub use retention::SKIPPED;
 pub use spec::{
-    After, Dependency, JobSpec, LAST_SIGNAL, NOTIFY_EVENTS, RESERVED, SLURM_SETTABLE, is_mail_address,
+    After, Dependency, JobSpec, LAST_SIGNAL, NOTIFY_EVENTS, Origin, RESERVED, SLURM_SETTABLE, is_mail_address,
 };
 pub use text::counted;
 pub use update::JobUpdate;

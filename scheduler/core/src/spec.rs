@@ -227,6 +227,21 @@ pub struct JobSpec {
     /// The snapshot of the working directory in which the job runs, as a path from the root of fs3.
     #[serde(skip_serializing_if = "is_default")]
     pub snapshot: String,
+    /// The credentials with which it was submitted. The daemon sets it; release 0.3.0 did not.
+    #[serde(skip_serializing_if = "is_default")]
+    pub origin: Option<Origin>,
+}
+
+/// The credentials with which a job was submitted, which limit its own token.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Origin {
+    /// The ID of the user token behind the submission. 0 means the cluster secret.
+    #[serde(skip_serializing_if = "is_default")]
+    pub token: u32,
+    /// The job whose token submitted it, followed by that job's submitters.
+    #[serde(skip_serializing_if = "is_default")]
+    pub jobs: Vec<JobId>,
 }
 
 /// Leaves unused options out of stored records, which earlier releases must be able to read.

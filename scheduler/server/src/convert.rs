@@ -131,7 +131,7 @@ pub(crate) fn spec_from(spec: wire::JobSpec) -> JobSpec {
     let terminal = spec.terminal.map(|t| (t.rows, t.columns));
     let container = spec.container.map(|from| Box::new(container!(scheduler_core::Container, from)));
     let (command, env) = (spec.command, spec.env.into_iter().collect());
-    wishes!(JobSpec, spec, { command, env, after, terminal, container, hint_ms: spec.expected_ms, encrypted_env: BTreeMap::new() })
+    wishes!(JobSpec, spec, { command, env, after, terminal, container, hint_ms: spec.expected_ms, encrypted_env: BTreeMap::new(), origin: None })
 }
 
 /// What it names by `job` is found by whoever knows the jobs.

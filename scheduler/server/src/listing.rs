@@ -98,7 +98,7 @@ impl Listing {
                 Some(array) => array_to(*array, jobs, view, detail, &mut reasons),
                 None => Some(listed_to(first, view, detail, &mut reasons)),
             };
-            let Some(mut job) = job.map(|job| redact(job, &self.caller)) else { continue };
+            let Some(mut job) = job.map(|job| redact(job, &self.caller, view.core)) else { continue };
             job.spec.take_if(|_| detail == Detail::Owner);
             job.spec.iter_mut().filter(|_| brief).for_each(|spec| spec.env.clear());
             bytes += job.encoded_len();

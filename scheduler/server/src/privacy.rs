@@ -2,18 +2,25 @@
 
 use crate::auth::Caller;
 use firefly_proto::scheduler as wire;
+use firefly_types::JobId;
+use scheduler_core::Core;
 
 /// Stands for the variables that a reply leaves out. Its value is the job's id. A submission that contains it gets
 /// those variables back, so that a job that is submitted again never silently lacks them.
 pub(crate) const HIDDEN_ENV: &str = "FIREFLY_HIDDEN_ENV";
 
 /// Removes from a job what the caller may not see.
-pub(crate) fn redact(mut job: wire::Job, caller: &Caller) -> wire::Job {
+pub(crate) fn redact(mut job: wire::Job, caller: &Caller, core: &Core) -> wire::Job {
     let Some(spec) = &mut job.spec else { return job };
     if !caller.sees(&spec.user) {
         return public_fields(job);
     }
-    let is_owner = caller.owns(&spec.user);
+    let is_in_scope = caller.reaches(JobId(job.job_id), core);
+    if !is_in_scope {
+        // Scripts and arguments often contain passwords.
+        spec.command.truncate(1);
+    }
+    let is_owner = is_in_scope && caller.owns(&spec.user);
     if !is_owner {
         spec.env.clear();
     }

@@ -26,6 +26,7 @@ fn running_attempt<'a>(core: &'a Core, id: JobId, caller: &Caller) -> Result<(&'
     if !caller.owns(&job.spec.user) {
         return Err(refuse(ErrorKind::PermissionDenied, "permission denied: it belongs to another user"));
     }
+    caller.check(job)?;
     if !job.spec.batch {
         return Err(refuse(ErrorKind::Unsupported, "only jobs from `sbatch` and `salloc` have steps"));
     }

@@ -19,8 +19,16 @@ impl Selection {
     /// `12_[0-7]`. The caller must have access to the job.
     pub(crate) fn find(core: &Core, wanted: &str, caller: &Caller) -> Result<Self, Status> {
         let found = Self::any(core, wanted, caller)?;
-        // The jobs of an array have one owner.
+        // The jobs of an array have one owner and one origin.
         found.jobs().first().and_then(|id| core.job(*id)).map_or(Ok(()), |job| caller.check(job))?;
+        Ok(found)
+    }
+
+    /// As [`Selection::find`], to report a job's state or to depend on it. A job token may do that with all of its
+    /// owner's jobs.
+    pub(crate) fn find_for_status(core: &Core, wanted: &str, caller: &Caller) -> Result<Self, Status> {
+        let found = Self::any(core, wanted, caller)?;
+        found.jobs().first().and_then(|id| core.job(*id)).map_or(Ok(()), |job| caller.check_user(job))?;
         Ok(found)
     }
 

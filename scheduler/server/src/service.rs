@@ -62,11 +62,20 @@ impl Service {
         self.actor.query(move |view| Selection::find(view.core, &wanted, &caller)).await?
     }
 
+    async fn select_for_status(&self, wanted: String, caller: &Caller) -> Result<Selection, Status> {
+        let caller = caller.clone();
+        self.actor.query(move |view| Selection::find_for_status(view.core, &wanted, &caller)).await?
+    }
+
     /// The jobs as one, with everything that is known of them.
     async fn shown(&self, selected: Selection, caller: &Caller) -> Result<Response<wire::Job>, Status> {
-        let look = move |view: View<'_>| selected_to(&selected, view, Detail::Ranks, &mut Reasons::default());
+        let caller = caller.clone();
+        let look = move |view: View<'_>| {
+            selected_to(&selected, view, Detail::Ranks, &mut Reasons::default())
+                .map(|job| redact(job, &caller, view.core))
+        };
         let job = self.actor.query(look).await?;
-        job.map(|job| Response::new(redact(job, caller)))
+        job.map(Response::new)
             .ok_or_else(|| convert::status(ErrorKind::NotFound, "the job is no longer kept"))
     }
 
@@ -317,7 +326,7 @@ impl Scheduler for Service {
 
     async fn get_job(&self, request: Request<wire::GetJobRequest>) -> Result<Response<wire::Job>, Status> {
         let caller = Caller::of(&request)?;
-        let selected = self.select(request.into_inner().job, &caller).await?;
+        let selected = self.select_for_status(request.into_inner().job, &caller).await?;
         self.shown(selected, &caller).await
     }
 
@@ -330,7 +339,7 @@ impl Scheduler for Service {
         let caller = Caller::of(&request)?;
         let wire::WatchJobRequest { job, known_version } = request.into_inner();
         // By id from here on: a newer job of the name must not take its place.
-        let selected = self.select(job, &caller).await?;
+        let selected = self.select_for_status(job, &caller).await?;
         let gate = self.gate.clone();
         let (flow, stream) = mpsc::channel(4);
         let (actor, stop) = (self.actor.clone(), self.stop.clone());
@@ -340,20 +349,21 @@ impl Scheduler for Service {
             let watch = async {
                 loop {
                     changed.mark_unchanged();
-                    let wanted = selected.clone();
+                    let (wanted, caller) = (selected.clone(), caller.clone());
                     let look = move |view: View<'_>| {
                         let jobs = || wanted.jobs().iter().filter_map(|id| view.core.job(*id));
                         let version = jobs().fold(0, |sum: u64, j| sum.wrapping_add(j.version));
                         let job = (version != known)
                             .then(|| selected_to(&wanted, view, Detail::Ranks, &mut Reasons::default()))
-                            .flatten();
+                            .flatten()
+                            .map(|job| redact(job, &caller, view.core));
                         (jobs().all(|j| j.state.is_final()), job)
                     };
                     match actor.query(look).await {
                         Ok((over, job)) => {
                             if let Some(job) = job {
                                 known = job.version;
-                                if flow.send(Ok(redact(job, &caller))).await.is_err() {
+                                if flow.send(Ok(job)).await.is_err() {
                                     return;
                                 }
                             }
@@ -474,7 +484,7 @@ impl Scheduler for Service {
         let caller = Caller::of(&request)?;
         let wanted = request.into_inner().job;
         let look = move |view: View<'_>| {
-            Selection::find(view.core, &wanted, &caller).map(|selected| {
+            Selection::find_for_status(view.core, &wanted, &caller).map(|selected| {
                 let (id, explanation) = arrays::explain(&selected, view)?;
                 let mut reply = convert::why_to(explanation);
                 let job = view.core.job(id)?;
@@ -583,11 +593,12 @@ impl Scheduler for Service {
         let reason = request.into_inner().reason;
         let act = caller.act("take the site down", "site", &reason);
         self.answered(Event::Close { reason }, act).await?;
-        let look = |view: View<'_>| {
+        let look = move |view: View<'_>| {
             let mut reasons = Reasons::default();
             let mut of = |states: &[JobState]| -> Vec<wire::Job> {
                 let jobs = view.core.jobs().filter(|j| states.contains(&j.state));
-                jobs.map(|j| listed_to(j, view, Detail::Brief, &mut reasons)).collect()
+                jobs.map(|j| redact(listed_to(j, view, Detail::Brief, &mut reasons), &caller, view.core))
+                    .collect()
             };
             let (ended, saved) = (of(&[JobState::Stopping]), of(&[JobState::Starting, JobState::Suspending]));
             let waits = |j: &&Job| matches!(j.state, JobState::Pending | JobState::Held);
@@ -726,7 +737,7 @@ impl Scheduler for Service {
         let look = move |view: View<'_>| {
             let only = match request.job.as_str() {
                 "" => None,
-                wanted => Some(Selection::find(view.core, wanted, &caller)?),
+                wanted => Some(Selection::find_for_status(view.core, wanted, &caller)?),
             };
             Ok::<_, Status>(convert::accounts_to(&request, only.as_ref().map(Selection::jobs), view))
         };

@@ -35,7 +35,7 @@ impl Submission {
         check_priority(wanted.priority, caller, core.policy())?;
         let after = dependencies(core, std::mem::take(&mut wanted.after), caller)?;
         let mut secret_names = std::mem::take(&mut wanted.secret_env);
-        let mut spec = JobSpec { after, ..convert::spec_from(wanted) };
+        let mut spec = JobSpec { after, origin: Some(caller.origin(core)), ..convert::spec_from(wanted) };
         if let Some(original) = spec.env.remove(HIDDEN_ENV) {
             secret_names.extend(restore_environment(&mut spec, &original, caller, core, secret)?);
         }
@@ -93,6 +93,7 @@ fn restore_environment(
             format!("permission denied: {} belongs to another user, who must run it again", job.label());
         return Err(status(ErrorKind::PermissionDenied, what));
     }
+    caller.check(job)?;
     // The owner has seen these, and may have removed some on purpose.
     if !caller.owns(&job.spec.user) {
         for (name, value) in &job.spec.env {
@@ -129,7 +130,8 @@ pub(crate) fn dependencies(
     for named in after {
         let wanted = if named.job.is_empty() { named.job_id.to_string() } else { named.job.clone() };
         all.extend(
-            Selection::find(core, &wanted, caller)?.dependencies(core, &convert::dependency_from(named)),
+            Selection::find_for_status(core, &wanted, caller)?
+                .dependencies(core, &convert::dependency_from(named)),
         );
     }
     Ok(all)

@@ -11,6 +11,7 @@ mod coding;
 mod container_layers;
 mod containers;
 mod control;
+mod credentials;
 mod csi;
 mod disks;
 mod durability;

@@ -1,10 +1,11 @@
 //! The identity and permissions of a request's sender.
 
+use super::job_scope::JobScope;
 use super::tokens::LOGIN_LINK_LIFETIME;
 use super::{AuditEntry, Kind, New, Role, Token, TokenRequest};
 use crate::convert::status;
-use firefly_types::ErrorKind;
-use scheduler_core::{Core, Job};
+use firefly_types::{ErrorKind, JobId};
+use scheduler_core::{Core, Job, Origin};
 use std::sync::Arc;
 use tonic::{Request, Status};
 
@@ -17,9 +18,16 @@ pub(crate) struct Caller {
     pub(crate) token: Option<Arc<Token>>,
     /// The client's IP address.
     pub(crate) from: String,
+    /// With a job token: its scope, and the ID of the user token on which it rests.
+    pub(super) job: Option<(JobScope, u32)>,
 }
 
 impl Caller {
+    /// The holder of a user token or a web session.
+    pub(crate) fn with_token(token: Arc<Token>, from: String) -> Self {
+        Self { user: token.user.clone(), token: Some(token), from, job: None }
+    }
+
     /// The sender of a request. Fails if the request bypassed authentication.
     pub(crate) fn of<T>(request: &Request<T>) -> Result<Self, Status> {
         let caller = request.extensions().get::<Self>().cloned();
@@ -56,8 +64,36 @@ impl Caller {
         }
     }
 
-    /// Rejects access to another user's job.
+    /// Whether a job or array is within the scope of the caller's job token. Other callers have no such limit.
+    pub(crate) fn reaches(&self, job: JobId, core: &Core) -> bool {
+        // An array has the ID of its first job, which may have been removed.
+        self.job.is_none_or(|(scope, _)| core.members(job).next().is_some_and(|job| scope.reaches(job)))
+    }
+
+    /// Rejects access to another user's job, and to a job outside the scope of a job token.
     pub(crate) fn check(&self, job: &Job) -> Result<(), Status> {
+        self.check_user(job)?;
+        let Some((scope, _)) = self.job.filter(|(scope, _)| !scope.reaches(job)) else { return Ok(()) };
+        let what = format!(
+            "permission denied: the token of {} covers only that job, its array and the jobs that it submits; \
+             use a user token for {}",
+            scope.job,
+            job.label()
+        );
+        Err(status(ErrorKind::PermissionDenied, what))
+    }
+
+    /// The origin of a job that this caller submits.
+    pub(crate) fn origin(&self, core: &Core) -> Origin {
+        if let Some((scope, token)) = self.job {
+            return scope.origin(token, core);
+        }
+        let id = |token: &Token| if token.kind == Kind::Person { token.id } else { token.opened_by };
+        Origin { token: self.token.as_deref().map_or(0, id), jobs: Vec::new() }
+    }
+
+    /// Rejects access to another user's job.
+    pub(crate) fn check_user(&self, job: &Job) -> Result<(), Status> {
         if self.sees(&job.spec.user) {
             return Ok(());
         }
@@ -124,7 +160,7 @@ impl Caller {
     /// A cluster member without a user name.
     #[cfg(test)]
     pub(crate) fn member() -> Self {
-        Self { user: String::new(), token: None, from: String::new() }
+        Self { user: String::new(), token: None, from: String::new(), job: None }
     }
 
     /// A user with a token, for tests.
@@ -143,6 +179,6 @@ impl Caller {
             revoked_unix_ms: 0,
             opened_by: 0,
         };
-        Self { user: user.into(), token: Some(Arc::new(token)), from: String::new() }
+        Self::with_token(Arc::new(token), String::new())
     }
 }

@@ -20,7 +20,7 @@ use tonic::codegen::http::{Extensions, Request, Response};
 use tonic::metadata::MetadataMap;
 use tower::{Layer, Service};
 
-/// How often a stream checks that the attempt behind its job token still runs.
+/// How often a stream checks that its job token is still valid.
 const JOB_TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Verifies the cluster secret and user tokens.
@@ -61,10 +61,12 @@ impl Gate {
         &self.secret
     }
 
-    fn job_token(&self, attempt: &str) -> Result<Arc<Token>, Status> {
+    fn job_caller(&self, attempt: &str, from: String) -> Result<Caller, Status> {
         let ended =
             || status(ErrorKind::Unauthenticated, "this job token has expired: its attempt has ended");
-        self.jobs.find(attempt).ok_or_else(ended)
+        let (token, scope) = self.jobs.find(attempt).ok_or_else(ended)?;
+        let user_token = scope.user_token(&token.user, &self.people(), now())?;
+        Ok(Caller { job: Some((scope, user_token)), ..Caller::with_token(token, from) })
     }
 
     pub(crate) fn keys(&self) -> Result<&Arc<Keys>, Status> {
@@ -101,24 +103,23 @@ impl Gate {
     /// Authenticates a request and checks that its sender may call `path`.
     fn admit(&self, headers: &mut MetadataMap, path: &str, from: String) -> Result<Caller, Status> {
         let presented = token_of(headers).filter(|token| token.starts_with(USER_TOKEN_PREFIX));
-        let find = |presented| match JobTokens::verify(presented, &self.secret) {
-            Some(attempt) => self.job_token(&attempt),
-            None => self.token(presented),
-        };
-        let Some(token) = presented.map(find).transpose()? else {
+        let Some(presented) = presented else {
             self.members.check(headers)?;
             let user = headers.get(USER_HEADER).and_then(|user| user.to_str().ok()).unwrap_or_default();
-            return Ok(Caller { user: user.to_owned(), token: None, from });
+            return Ok(Caller { user: user.to_owned(), token: None, from, job: None });
+        };
+        let caller = match JobTokens::verify(presented, &self.secret) {
+            Some(attempt) => self.job_caller(&attempt, from)?,
+            None => Caller::with_token(self.token(presented)?, from),
         };
         // Session tokens and login links are not valid for gRPC.
-        if matches!(token.kind, Kind::Entry | Kind::Login) {
+        if caller.token.as_ref().is_some_and(|token| matches!(token.kind, Kind::Entry | Kind::Login)) {
             return Err(status(ErrorKind::Unauthenticated, "this token is only valid for the web UI"));
         }
-        if token.kind == Kind::Job && NOT_FOR_JOBS.contains(&path) {
+        if caller.job.is_some() && NOT_FOR_JOBS.contains(&path) {
             let what = "permission denied: a job token covers only jobs; use the mount, or a user token";
             return Err(status(ErrorKind::PermissionDenied, what));
         }
-        let caller = Caller { user: token.user.clone(), token: Some(token), from };
         allowed(caller.role(), path)?;
         self.passed.add_to(headers);
         Ok(caller)
@@ -130,7 +131,7 @@ impl Gate {
         let Some(token) = &caller.token else { return std::future::pending().await };
         if token.kind == Kind::Job {
             loop {
-                match self.job_token(&token.hash) {
+                match self.job_caller(&token.hash, String::new()) {
                     Ok(_) => tokio::time::sleep(JOB_TOKEN_CHECK_INTERVAL).await,
                     Err(ended) => return ended,
                 }

@@ -1,7 +1,9 @@
 //! Job tokens, with which a running job acts for its owner.
 //!
-//! A token names an attempt and carries a MAC, so nothing is stored. It is valid until that attempt has ended.
+//! A token names an attempt and carries a MAC, so nothing is stored. It is valid until that attempt has ended, within
+//! the limits of its [`JobScope`].
 
+use super::job_scope::JobScope;
 use super::{Kind, Role, Token};
 use firefly_control::USER_TOKEN_PREFIX;
 use firefly_types::secret::{from_hex, to_hex};
@@ -16,7 +18,9 @@ const DOMAIN: &[u8] = b"firefly job token v1";
 
 /// The owners of the attempts that have not ended.
 #[derive(Clone, Default)]
-pub(crate) struct JobTokens(Arc<Mutex<HashMap<JobId, Arc<Token>>>>);
+pub(crate) struct JobTokens(Arc<Mutex<HashMap<JobId, JobToken>>>);
+
+type JobToken = (Arc<Token>, JobScope);
 
 /// The bytes that identify a job's attempt. The submission time separates jobs that share an id after a restore.
 fn attempt_id(job: &Job) -> Vec<u8> {
@@ -56,7 +60,7 @@ impl JobTokens {
             revoked_unix_ms: 0,
             opened_by: 0,
         };
-        lock(&self.0).insert(job.id, Arc::new(token));
+        lock(&self.0).insert(job.id, (Arc::new(token), JobScope::of(job)));
     }
 
     /// The attempt that a presented token proves, as in [`Token::hash`]. `None` if it is not a job token.
@@ -67,8 +71,8 @@ impl JobTokens {
     }
 
     /// The token of an attempt that has not ended.
-    pub(crate) fn find(&self, attempt: &str) -> Option<Arc<Token>> {
+    pub(crate) fn find(&self, attempt: &str) -> Option<JobToken> {
         let job = JobId(u64::from_str_radix(attempt.get(..16)?, 16).ok()?);
-        lock(&self.0).get(&job).filter(|token| token.hash == attempt).cloned()
+        lock(&self.0).get(&job).filter(|(token, _)| token.hash == attempt).cloned()
     }
 }

@@ -16,6 +16,7 @@
 mod audit;
 mod caller;
 mod gate;
+mod job_scope;
 mod job_tokens;
 mod keys;
 mod node_keys;

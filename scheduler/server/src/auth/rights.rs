@@ -109,9 +109,12 @@ pub(super) const NODE_METHODS: [&str; 3] = [
     "/firefly.store.v1.Directory/ListServers",
 ];
 
-/// The calls that a job token does not permit, because their results would outlive the job.
-pub(super) const NOT_FOR_JOBS: [&str; 2] =
-    ["/firefly.scheduler.v1.Scheduler/OpenPage", "/firefly.scheduler.v1.Scheduler/GetFileKey"];
+/// The calls that a job token does not permit, because their results would outlive the job or exceed its scope.
+pub(super) const NOT_FOR_JOBS: [&str; 3] = [
+    "/firefly.scheduler.v1.Scheduler/OpenPage",
+    "/firefly.scheduler.v1.Scheduler/GetFileKey",
+    "/firefly.scheduler.v1.Scheduler/Audit",
+];
 
 /// The reason for denying a call, or `None` if it is allowed. `path` is "/package.Service/Method".
 /// `role` is `None` for a cluster member.

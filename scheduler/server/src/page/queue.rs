@@ -56,7 +56,7 @@ pub(super) fn all(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Value
             None => Selection::One(array),
         };
         selected_to(&selected, view, Detail::Brief, &mut reasons)
-            .map(|job| row(&redact(job, caller), view.now.unix_ms))
+            .map(|job| row(&redact(job, caller, view.core), view.now.unix_ms))
     };
     let (mut groups, mut queued) = (Vec::new(), HashSet::new());
     for (name, pool) in view.core.overview() {

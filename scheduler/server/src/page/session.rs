@@ -149,7 +149,7 @@ impl FromRequestParts<Page> for WebSession {
         if token.kind != Kind::Login {
             return Err(ApiError(status(ErrorKind::Unauthenticated, "log in first")));
         }
-        let caller = Caller { user: token.user.clone(), token: Some(token), from: sender(&parts.extensions) };
+        let caller = Caller::with_token(token, sender(&parts.extensions));
         Ok(Self { site, caller })
     }
 }
@@ -175,7 +175,7 @@ pub(super) async fn log_in(State(page): State<Page>, request: Request) -> Result
     let LoginBody { token: presented } = body(sent).await?;
     let presented = presented.trim();
     let token = site.gate.token(presented)?;
-    let caller = Caller { user: token.user.clone(), token: Some(token), from: sender(&parts.extensions) };
+    let caller = Caller::with_token(token, sender(&parts.extensions));
     let login = fresh();
     let token_request = TokenRequest::LogIn {
         presented: site.gate.hash(presented),

@@ -1,0 +1,160 @@
+//! The limits of a job token: the jobs that it reaches, and the user token that keeps it valid. This module does no I/O.
+
+use super::tokens::{Kind, Refused, Token, Tokens};
+use firefly_types::{ErrorKind, JobId};
+use scheduler_core::{Core, Job, Origin};
+
+/// Limits a job's record if a long chain of its submitters is still running.
+const MAX_SUBMITTERS: usize = 64;
+
+/// The job whose token a caller has presented.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct JobScope {
+    pub(crate) job: JobId,
+    /// The first job of its array, or the job itself.
+    array: JobId,
+    submitted_unix_ms: u64,
+    /// As in [`Origin::token`]. `None` for a job that release 0.3.0 has stored.
+    token: Option<u32>,
+}
+
+impl JobScope {
+    pub(crate) fn of(job: &Job) -> Self {
+        let token = job.spec.origin.as_ref().map(|origin| origin.token);
+        Self { job: job.id, array: job.array_or_id(), submitted_unix_ms: job.submitted_unix_ms, token }
+    }
+
+    /// Whether the token may change, enter or read the output of one of its owner's jobs.
+    pub(crate) fn reaches(&self, job: &Job) -> bool {
+        job.array_or_id() == self.array
+            || match &job.spec.origin {
+                Some(origin) => origin.jobs.contains(&self.job),
+                // Release 0.3.0 did not record submitters, and a workflow must keep its jobs across the upgrade.
+                None => self.token.is_none(),
+            }
+    }
+
+    /// The origin of a job that this job submits. `token` is the result of [`JobScope::user_token`].
+    pub(crate) fn origin(&self, token: u32, core: &Core) -> Origin {
+        let earlier = core.job(self.job).and_then(|job| job.spec.origin.as_ref()).map(|origin| &origin.jobs);
+        // Jobs that have ended have no token, so a chain of successors does not grow.
+        let is_unfinished = |id: &JobId| core.job(*id).is_some_and(|job| !job.state.is_final());
+        let earlier = earlier.into_iter().flatten().copied().filter(is_unfinished);
+        Origin { token, jobs: [self.job].into_iter().chain(earlier).take(MAX_SUBMITTERS).collect() }
+    }
+
+    /// The ID of the user token on which the job's access rests now. 0 means the cluster secret.
+    pub(crate) fn user_token(&self, owner: &str, tokens: &Tokens, unix_ms: u64) -> Result<u32, Refused> {
+        let own: Vec<&Token> =
+            tokens.tokens().filter(|t| t.kind == Kind::Person && t.user == owner).map(|t| &**t).collect();
+        let was_used = |token: &&&Token| match self.token {
+            Some(id) => token.id == id,
+            None => token.made_unix_ms <= self.submitted_unix_ms && token.is_alive(self.submitted_unix_ms),
+        };
+        let used: Vec<_> = own.iter().filter(was_used).collect();
+        if self.token.map_or(used.is_empty(), |id| id == 0) {
+            return Ok(0);
+        }
+        let refused =
+            |cause| Refused(ErrorKind::Unauthenticated, format!("this job token has ended: {cause}"));
+        // A revoked token may have been stolen, so its jobs never regain access. An expired one can be renewed.
+        let Some(first) = used.iter().find(|token| token.revoked_unix_ms == 0) else {
+            return Err(refused("the user token that submitted the job was revoked; submit the job again"));
+        };
+        let current = own.iter().find(|token| token.id >= first.id && token.is_alive(unix_ms));
+        current.map(|token| token.id).ok_or_else(|| {
+            refused("the user token that submitted the job has expired; ask an administrator for a new one")
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{New, Role, TokenRequest};
+    use super::*;
+    use firefly_types::Nanos;
+    use scheduler_core::{Event, JobSpec, Now, Policy};
+    use std::time::Duration;
+
+    const NOW: Now = Now { mono: Nanos(1), unix_ms: 10 };
+
+    fn submit(core: &mut Core, origin: Option<Origin>, array: u32) {
+        let command = vec!["x".into()];
+        let spec = JobSpec { command, nodes: 1, ranks_per_node: 1, array, origin, ..JobSpec::default() };
+        core.step(Event::Submit { spec, key: String::new() }, NOW);
+    }
+
+    fn scope(core: &Core, job: u64) -> JobScope {
+        JobScope::of(core.job(JobId(job)).unwrap())
+    }
+
+    fn submit_from(core: &mut Core, job: u64) {
+        submit(core, Some(scope(core, job).origin(0, core)), 0);
+    }
+
+    #[test]
+    fn a_token_reaches_its_array_and_its_descendants() {
+        let mut core = Core::new(Policy::default());
+        submit(&mut core, Some(Origin::default()), 2);
+        submit_from(&mut core, 1);
+        submit_from(&mut core, 3);
+        core.step(Event::Stop { job: JobId(3), reason: String::new() }, NOW);
+        submit_from(&mut core, 4);
+        submit(&mut core, Some(Origin::default()), 0);
+        // Jobs 7 and 8 are from release 0.3.0.
+        submit(&mut core, None, 0);
+        submit(&mut core, None, 0);
+        submit_from(&mut core, 8);
+        assert_eq!(core.job(JobId(5)).unwrap().spec.origin.as_ref().unwrap().jobs, [JobId(4), JobId(1)]);
+
+        let stored = serde_json::to_string(&core.records()).unwrap();
+        let core = Core::restore(Policy::default(), serde_json::from_str::<Vec<_>>(&stored).unwrap(), NOW);
+        let reached = |job| -> Vec<u64> {
+            core.jobs().filter(|other| scope(&core, job).reaches(other)).map(|other| other.id.0).collect()
+        };
+        assert_eq!(reached(1), [1, 2, 3, 4, 5]);
+        assert_eq!(reached(2), [1, 2]);
+        assert_eq!(reached(4), [4, 5]);
+        assert_eq!(reached(6), [6]);
+        assert_eq!(reached(8), [7, 8, 9]);
+        assert_eq!(reached(9), [9]);
+    }
+
+    #[test]
+    fn access_ends_with_the_submitting_token_unless_that_is_renewed() {
+        let mut tokens = Tokens::default();
+        let create = |tokens: &mut Tokens, user: &str, from: u64, until: u64| {
+            let new = New {
+                kind: Kind::Person,
+                user: user.into(),
+                role: Role::User,
+                runs_as: None,
+                hash: format!("{user}{until}"),
+                made_by: String::new(),
+                lasts: Duration::from_millis(until - from),
+                opened_by: 0,
+            };
+            tokens.step(TokenRequest::Create(new), from).unwrap();
+        };
+        let access = |tokens: &Tokens, owner, token, at| {
+            let scope = JobScope { job: JobId(1), array: JobId(1), submitted_unix_ms: 10, token };
+            scope.user_token(owner, tokens, at).map_err(|refused| refused.1)
+        };
+        create(&mut tokens, "ann", 0, 1_000);
+        create(&mut tokens, "ann", 0, 100);
+        create(&mut tokens, "bob", 0, 1_000);
+        assert_eq!(access(&tokens, "ann", Some(2), 99), Ok(2));
+        assert!(access(&tokens, "ann", Some(2), 100).unwrap_err().contains("expired"));
+        create(&mut tokens, "ann", 150, 300);
+        assert_eq!(access(&tokens, "ann", Some(2), 200), Ok(4));
+        tokens.step(TokenRequest::Revoke(1), 200).unwrap();
+        assert!(access(&tokens, "ann", Some(1), 200).unwrap_err().contains("revoked"));
+        assert_eq!(access(&tokens, "ann", Some(0), 5_000), Ok(0));
+
+        // A job of release 0.3.0 rests on any token that its owner had at the time.
+        assert_eq!(access(&tokens, "bob", None, 200), Ok(3));
+        tokens.step(TokenRequest::Revoke(3), 200).unwrap();
+        assert!(access(&tokens, "bob", None, 200).is_err());
+        assert_eq!(access(&tokens, "root", None, 200), Ok(0));
+    }
+}
