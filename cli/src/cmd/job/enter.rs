@@ -17,6 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 const EXIT_NO_SESSION: u8 = 255;
 /// The end of the host names that stand for jobs.
 const SSH_SUFFIX: &str = ".ff";
+const SSH_CONFIG_FILE: &str = "firefly.conf";
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// Run a command or a shell in a running job of yours
@@ -41,7 +42,7 @@ pub struct ExecArgs {
 /// Forward a port on this machine to a port in a running job of yours, until Ctrl-C
 ///
 /// The port listens on the loopback address, where every user of this machine can connect. It keeps working when the
-/// job restarts.
+/// job restarts. Only a server that belongs to the job gets the connections.
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  ff job forward j3 jupyter --local 8888\n  ff job forward j3 6006")]
 pub struct ForwardArgs {
@@ -59,7 +60,8 @@ pub struct ForwardArgs {
 
 /// Connect ssh, scp, rsync or VS Code to a running job of yours, as their ProxyCommand
 ///
-/// Run `ff job ssh --config JOB >> ~/.ssh/config` once. Then `ssh j3.ff` enters rank 0 of j3, and `ssh j3.r5.ff` rank 5.
+/// Run `ff job ssh --config > ~/.ssh/firefly.conf` once, and make `Include firefly.conf` the first line of ~/.ssh/config.
+/// Then `ssh j3.ff` enters rank 0 of j3, and `ssh j3.r5.ff` rank 5.
 /// The job's image, or its node if it has none, needs the package openssh-server.
 #[derive(clap::Args, Clone, Debug)]
 pub struct SshArgs {
@@ -166,12 +168,47 @@ async fn print_ssh_config(context: &Context, job: Option<&str>, key: &std::path:
     };
     let (ff, state) = (quoted(&std::env::current_exe()?), quoted(&context.state));
     // Each connection has a new host key. The scheduler has already authenticated the job.
-    println!(
+    let entry = format!(
         "Host *{SSH_SUFFIX}\n    User {user}\n    ProxyCommand {ff} --state {state} job ssh %h\n    IdentityFile \"{}\"\n    \
          IdentitiesOnly yes\n    StrictHostKeyChecking no\n    UserKnownHostsFile /dev/null\n    LogLevel ERROR",
         key.display()
     );
+    println!("{entry}");
+    let existing = std::fs::read_to_string(key.with_file_name("config")).unwrap_or_default();
+    let overridden = overridden_options(&existing, &entry);
+    if !overridden.is_empty() && !existing.contains(SSH_CONFIG_FILE) {
+        eprintln!(
+            "ff: ~/.ssh/config already sets {} for these hosts, and ssh uses the first value. Do not append this \
+             entry: save it as ~/.ssh/{SSH_CONFIG_FILE}, and make `Include {SSH_CONFIG_FILE}` the first line of \
+             ~/.ssh/config",
+            overridden.join(", ")
+        );
+    }
     Ok(())
+}
+
+/// The options of `entry` that have no effect if it follows the configuration `existing`.
+fn overridden_options(existing: &str, entry: &str) -> Vec<&'static str> {
+    let effective = |configuration: &str| {
+        let mut ssh = Command::new("ssh");
+        ssh.args(["-G", "-F", "/dev/stdin", &format!("j1{SSH_SUFFIX}")]);
+        let mut ssh = ssh.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
+        writeln!(ssh.stdin.take()?, "{configuration}").ok()?;
+        let output = ssh.wait_with_output().ok().filter(|output| output.status.success())?;
+        String::from_utf8(output.stdout).ok()
+    };
+    let Some((alone, appended)) = effective(entry).zip(effective(&format!("{existing}\n{entry}"))) else {
+        return Vec::new();
+    };
+    let differs = |option: &&str| {
+        let is_option =
+            |line: &&str| line.split(' ').next().is_some_and(|name| name.eq_ignore_ascii_case(option));
+        alone.lines().find(is_option) != appended.lines().find(is_option)
+    };
+    ["User", "ProxyCommand", "StrictHostKeyChecking", "UserKnownHostsFile"]
+        .into_iter()
+        .filter(differs)
+        .collect()
 }
 
 pub(super) async fn ssh(context: &Context, args: SshArgs, global: &Global) -> Result<()> {
@@ -204,6 +241,16 @@ pub(super) async fn ssh(context: &Context, args: SshArgs, global: &Global) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn earlier_ssh_options_are_reported_only_if_they_override_the_entry() {
+        if Command::new("ssh").arg("-V").output().is_err() {
+            return firefly_types::testing::skip("ssh is not installed");
+        }
+        let overridden = |existing| overridden_options(existing, "Host *.ff\n User ann\n ProxyCommand ff");
+        assert_eq!(overridden("Host *\n User laptop\n ProxyJump gateway"), ["User", "ProxyCommand"]);
+        assert!(overridden("Host other\n User laptop\nHost *\n User ann\n Compression yes").is_empty());
+    }
 
     #[test]
     fn a_host_name_selects_a_job_and_a_rank() {
