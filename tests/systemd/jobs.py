@@ -179,6 +179,13 @@ def the_image_is_writable(vm: VirtualMachine) -> None:
     assert ff(vm, "bob", "run --image test:1", "cd /opt/app; ls obsolete; cat config").split() == ["obsolete", "old"]
 
 
+def a_full_writable_layer_leaves_space_on_the_disk(vm: VirtualMachine) -> None:
+    import_image(vm)
+    fill = "while fallocate -l 128M /file$((n += 1)); do sleep 0.3; done 2>/dev/null; stat -fc '%a %b' /tmp"
+    free, total = map(int, ff(vm, "ann", "run --image test:1", fill).split())
+    assert 0.3 < free / total < 0.7, (free, total)
+
+
 def exec_enters_the_container_and_the_limits_of_a_job(vm: VirtualMachine) -> None:
     import_image(vm)
     options = "--image test:1 --mount /home/ann --memory 100MiB"
@@ -262,6 +269,7 @@ TESTS = [
     a_job_uses_the_mount_as_its_user,
     a_container_runs_as_its_user_with_the_mount,
     the_image_is_writable,
+    a_full_writable_layer_leaves_space_on_the_disk,
     exec_enters_the_container_and_the_limits_of_a_job,
     cpu_time_follows_the_requested_cores,
     a_job_is_held_to_its_memory,
