@@ -504,6 +504,14 @@ impl Actor {
 
     fn effect(&mut self, effect: Effect) {
         match effect {
+            // Stopping a large array would create a log file for each of its jobs, only to repeat the job's reason.
+            Effect::Decision(Decision::Note { job, .. })
+                if self
+                    .state
+                    .core
+                    .job(job)
+                    .is_none_or(|job| job.attempts.is_empty() && job.spec.array as usize > MIN_BULK_JOBS) => {
+            }
             Effect::Decision(Decision::Note { job, epoch, text }) => {
                 self.state.logs.note(job, epoch, &text);
                 // What happens to a job that stands still happens because of that.

@@ -15,9 +15,6 @@ use scheduler_core::Numbers;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-/// The maximum number of array indices per request, so that the list stays within the limit of `Numbers`.
-const MAX_INDICES_PER_REQUEST: usize = 90;
-
 /// Cancel or signal the jobs that match all filters; without job IDs or --user, only your own
 #[derive(Parser, Debug)]
 #[command(name = "scancel")]
@@ -128,11 +125,7 @@ pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> 
             }
         }
         for (array, numbers) in arrays {
-            selected.extend(
-                numbers
-                    .chunks(MAX_INDICES_PER_REQUEST)
-                    .map(|some| (array, named(array, Some(&some.iter().copied().collect())))),
-            );
+            selected.extend(index_lists(&numbers).iter().map(|some| (array, named(array, Some(some)))));
         }
         selected.sort_by_key(|(id, _)| std::cmp::Reverse(*id));
     } else {
@@ -172,4 +165,14 @@ async fn signal_step(context: &Context, job: &str, step: u64, signal: Option<u32
 /// The name of a job, an array or a part of an array in a request.
 fn named(id: u64, numbers: Option<&Numbers>) -> String {
     format!("{}{}", JobId(id), numbers.map(|numbers| format!("[{numbers}]")).unwrap_or_default())
+}
+
+/// Splits array indices into lists that are short enough for a request. Each request visits the whole array.
+fn index_lists(indices: &[u32]) -> Vec<Numbers> {
+    let all: Numbers = indices.iter().copied().collect();
+    if indices.len() < 2 || all.to_string().parse::<Numbers>().is_ok() {
+        return vec![all];
+    }
+    let (first, second) = indices.split_at(indices.len() / 2);
+    [index_lists(first), index_lists(second)].concat()
 }

@@ -129,7 +129,7 @@ struct Scheduler {
     client: SchedulerClient<Authenticated>,
     running: Running,
     stop: CancellationToken,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Scheduler {
@@ -142,7 +142,7 @@ impl Scheduler {
         config.shares_specs.store(true, Ordering::Relaxed);
         let running = serve(config, stop.clone()).await.unwrap();
         let client = Link::open(&running.addr.to_string(), &secret).unwrap().scheduler();
-        Self { client, running, stop, _dir: dir }
+        Self { client, running, stop, dir }
     }
 
     async fn submit(&mut self, spec: wire::JobSpec) -> Result<u64, tonic::Status> {
@@ -269,5 +269,9 @@ async fn a_listing_is_complete_across_pages_and_repeats_no_specification() {
     // Clients of 0.3.0 get everything at once, if they could receive it.
     assert_eq!(ids(s.client.list_jobs(summary).await.unwrap().into_inner().jobs), expected);
     assert!(s.client.list_jobs(brief).await.unwrap_err().message().contains("upgrade `ff`"));
+
+    // Jobs of a large array that never started get no log files.
+    s.client.stop_job(wire::StopJobRequest { job: array.to_string(), reason: String::new() }).await.unwrap();
+    assert_eq!(std::fs::read_dir(s.dir.path().join("logs")).unwrap().count(), 0);
     s.end().await;
 }
