@@ -124,9 +124,12 @@ impl Core {
         for user in std::mem::take(&mut self.finished.to_check) {
             // The newest entry stays, however large it is.
             while let Some(theirs) = self.finished.users.get(&user)
-                && (theirs.size.jobs > max_jobs || self.jobs.footprint_of(&user).bytes > max_bytes)
+                && let are_too_many = theirs.size.jobs > max_jobs
+                && (are_too_many || self.jobs.footprint_of(&user).bytes > max_bytes)
                 && theirs.by_end.len() > 1
                 && let Some(oldest) = theirs.by_end.iter().find(|(_, id)| !self.is_held(*id)).copied()
+                // Size alone never removes a job before its end is recorded and its notifications are sent.
+                && (are_too_many || !self.any_member(oldest.1, |job| out.dirty_jobs.contains(&job.id)))
             {
                 self.remove_finished(oldest, out);
             }
