@@ -60,6 +60,10 @@ fn policy(variant: u64) -> Policy {
         )]
         .into();
     }
+    if variant % 16 == 15 {
+        // About four jobs, so that size evicts finished jobs long before their number does.
+        policy.max_job_bytes_per_user = 10_000;
+    }
     match variant / 8 % 10 {
         0 => policy.backfill = Backfill::Unreserved,
         1 => policy.backfill = Backfill::Easy,
