@@ -1,297 +1,46 @@
 //! The ranks of this node, as the agent sees them: folders, shims and what was said about them.
 
-use crate::cgroup::{self, RankCgroup};
+mod creation;
+mod orders;
+mod state;
+
+use crate::cgroup;
 use crate::check_result::CheckResult;
 use crate::checks::HealthReporter;
 use crate::config::AgentConfig;
 use crate::enforcer::{Confinement, Enforcer};
 use crate::error::AgentError;
 use crate::features::Feature;
-use crate::files::{self, Imports, Phase, Prepare, Said, Start, State, Status, Stop, Suspend, mkfifo};
-use crate::gpu::{EXPECTED_VARIABLE, GpuTracker, of_rank, positions};
+use crate::files::{self, Imports, Prepare, State, Status};
+use crate::gpu::{EXPECTED_VARIABLE, GpuTracker};
 use crate::key::Key;
 use crate::lease::Lease;
-use crate::memory_checkpoints::{self, MemoryCheckpoints};
+use crate::memory_checkpoints::MemoryCheckpoints;
 use crate::secrets::Secrets;
-use crate::shim::input;
 use crate::status::AgentStatus;
 use crate::tmp::Tmp;
 use crate::trace::{self, Clock};
-use crate::worker::{Periodic, Progress, Queue, Task};
-use crate::{cleaner, processes, shared_memory, signals, spool, stall, state_file, sys, user};
+use crate::worker::{Progress, Queue, Task};
+use crate::{cleaner, processes, shared_memory, signals, spool, state_file, sys};
+use creation::{CreateError, never_ran};
 use firefly_control::{JOB_SCHEDULER, JOB_TOKEN};
 use firefly_proto::scheduler as wire;
 use firefly_types::{ByteSize, NodeId};
-use rustix::process::Signal;
+use state::Rank;
 use std::collections::BTreeMap;
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs;
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// A shim that has not said anything for so long after its start has failed.
-const SHIM_START: Duration = Duration::from_secs(20);
-/// What a shim gets beyond the rank's grace before the agent ends both.
-const SHIM_STOP: Duration = Duration::from_secs(15);
 /// A forgotten rank waits so long for the rest of its log to be taken.
 const LOG_PATIENCE: Duration = Duration::from_secs(30);
-/// It is looked this often what ranks use.
-const USED: Duration = Duration::from_secs(10);
-/// Input that waits for a rank to read it.
-const MOST_INPUT: u64 = 1 << 20;
-/// Status pages are looked at this often.
-const PAGES: Duration = Duration::from_secs(2);
-/// A rank without a shim is reported as ended after this time, even if killing its processes blocks.
-const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const WORKER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The files of a rank that must change on a full disk too.
-const RESERVED_FILES: [&str; 5] = ["status.json", "said.json", "start.json", "stop.json", "time_left.json"];
 /// Jobs of which it is remembered which attempts are over here.
 const ENDED_KEPT: usize = 10_000;
-
-/// What there is to tell of a rank.
-type News = (Status, Said, Option<wire::Stall>);
-
-/// One rank.
-pub(crate) struct Rank {
-    pub(crate) key: Key,
-    pub(crate) dir: PathBuf,
-    /// `None` until the shim has said something.
-    pub(crate) status: Option<Status>,
-    /// What its user code has said.
-    said: Said,
-    /// The collective that does not move.
-    stall: Option<wire::Stall>,
-    /// As last reported on this stream.
-    told: Option<News>,
-    born: Instant,
-    stop_by: Option<Instant>,
-    forgotten: Option<Instant>,
-    /// Whether the scheduler has said from where it wants the log.
-    pub(crate) log_wanted: bool,
-    pub(crate) log_sent: u64,
-    pub(crate) log_acked: u64,
-    /// The scheduler waits to hear that there is room for more input.
-    input_owed: bool,
-    most_memory_bytes: u64,
-    /// The UUIDs or indices of the GPUs whose use is reported for this rank.
-    gpus: Vec<String>,
-    cell: Option<RankCgroup>,
-    batch: bool,
-    /// Of the last signal that a person sent it.
-    signal_key: u64,
-    stall_check: Periodic<Option<wire::Stall>>,
-    usage: Periodic<wire::Used>,
-    forced_end: Option<ForcedEnd>,
-}
-
-/// The end of a rank whose shim is gone or stuck.
-struct ForcedEnd {
-    killing: Task<()>,
-    detail: &'static str,
-    /// Keeps a late shim from starting.
-    _lock: Option<fs::File>,
-}
-
-impl Rank {
-    fn new(key: Key, dir: PathBuf, status: Option<Status>, prepare: Option<&Prepare>) -> Self {
-        Self {
-            key,
-            dir,
-            status,
-            said: Said::default(),
-            stall: None,
-            told: None,
-            born: Instant::now(),
-            stop_by: None,
-            forgotten: None,
-            log_wanted: false,
-            log_sent: 0,
-            log_acked: 0,
-            input_owed: false,
-            most_memory_bytes: 0,
-            gpus: prepare.map_or_else(Vec::new, |p| {
-                let own = of_rank(p.gpus, p.local_rank, p.local_world_size);
-                let all = positions(p.gpus).zip(p.gpu_ids().unwrap_or_default());
-                all.filter(|(position, _)| own >> position & 1 == 1).map(|(_, id)| id).collect()
-            }),
-            cell: prepare.and_then(|p| p.cell.clone()),
-            batch: prepare.is_some_and(|p| p.batch),
-            signal_key: 0,
-            stall_check: Periodic::new(PAGES),
-            usage: Periodic::new(USED),
-            forced_end: None,
-        }
-    }
-
-    fn is_over(&self) -> bool {
-        self.status.as_ref().is_some_and(|s| s.state == State::Exited)
-    }
-
-    fn report(&self) -> Option<wire::RankReport> {
-        let status = self.status.as_ref()?;
-        let state = match status.state {
-            State::Prepared => "prepared",
-            State::Running => "running",
-            State::Exited => "exited",
-        };
-        Some(wire::RankReport {
-            job_id: self.key.job,
-            epoch: self.key.epoch,
-            rank: self.key.rank,
-            state: state.into(),
-            exit_code: status.exit_code,
-            signal: status.signal,
-            pid: status.process.map_or(0, |p| u32::try_from(p.pid).unwrap_or(0)),
-            detail: status.detail.clone(),
-            master_port: status.master_port.into(),
-            log_end: status.log_end,
-            step: self.said.step,
-            saved_step: self.said.saved.as_ref().map(|(step, _)| *step),
-            saved_path: self.said.saved.as_ref().map(|(_, path)| path.clone()).unwrap_or_default(),
-            suspend: match self.said.suspend {
-                Phase::None => String::new(),
-                Phase::Received => "received".into(),
-                Phase::Saved => "saved".into(),
-            },
-            leaves: self.said.leaves,
-            stall: self.stall.clone().filter(|_| !self.is_over()),
-            node_failed: status.interrupted,
-            out_of_memory: status.out_of_memory,
-            used: (status.most_memory_bytes > 0).then_some(wire::Used {
-                cpu_ms: status.cpu_ms,
-                memory_bytes: 0,
-                most_memory_bytes: status.most_memory_bytes,
-                ..Default::default()
-            }),
-        })
-    }
-
-    /// What there is to tell now.
-    fn news(&self) -> Option<News> {
-        self.status.clone().map(|status| (status, self.said.clone(), self.stall.clone()))
-    }
-
-    /// Keeps what the rank is to read, each byte once. Returns whether there was room.
-    fn take_input(&self, order: &wire::InputRank) -> io::Result<bool> {
-        if let Some(size) = &order.terminal {
-            let text = format!("{} {}", size.rows, size.columns);
-            state_file::replace(&self.dir.join(input::SIZE), text.as_bytes(), 0o600, false)?;
-        }
-        let path = self.dir.join(input::DATA);
-        let mut file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
-        let here = file.metadata()?.len();
-        let known = usize::try_from(here.saturating_sub(order.offset)).unwrap_or(usize::MAX);
-        let new = order.data.get(known..).unwrap_or_default();
-        if order.offset > here || (!new.is_empty() && !self.has_room(here)) {
-            return Ok(false);
-        }
-        file.write_all(new)?;
-        if order.end {
-            let end = (here + new.len() as u64).to_string();
-            state_file::replace(&self.dir.join(input::END), end.as_bytes(), 0o600, false)?;
-        }
-        files::ring(&self.dir.join("ctl"));
-        Ok(true)
-    }
-
-    /// Whether the program has read enough of its input for more to come.
-    fn has_room(&self, here: u64) -> bool {
-        let read = fs::read_to_string(self.dir.join(input::READ)).ok().and_then(|n| n.trim().parse().ok());
-        here.saturating_sub(read.unwrap_or(0)) < MOST_INPUT
-    }
-
-    fn input_taken(&self) -> wire::InputTaken {
-        let taken = fs::metadata(self.dir.join(input::DATA)).map_or(0, |m| m.len());
-        wire::InputTaken { job_id: self.key.job, epoch: self.key.epoch, rank: self.key.rank, taken }
-    }
-
-    /// Kills its processes, and its shim if that still holds the lock.
-    fn force_end(&mut self, lock: Option<fs::File>) {
-        // These two steps need no thread, in case that the machine has run out of process IDs.
-        self.status.iter().for_each(|status| sys::signal(status.shim, Signal::KILL));
-        self.cell.iter().for_each(|cell| _ = cell.kill());
-        let (dir, cell, has_reported) = (self.dir.clone(), self.cell.clone(), self.status.is_some());
-        let killing = Task::start(KILL_TIMEOUT, move |worker| {
-            if !has_reported {
-                processes::kill_shim(worker, &dir);
-            }
-            cell.iter().for_each(RankCgroup::remove);
-            processes::kill_rank(worker, &dir);
-        });
-        let detail = match has_reported {
-            true => "its shim was killed",
-            false => "its shim did not start (see shim.log in the rank's directory on the node)",
-        };
-        self.forced_end = Some(ForcedEnd { killing, detail, _lock: lock });
-    }
-
-    /// The end of a rank that its shim cannot tell. It is reported even if it cannot be stored.
-    fn bury(&mut self, detail: &str) -> io::Result<()> {
-        let status = self.status.get_or_insert_default();
-        status.state = State::Exited;
-        (status.exit_code, status.signal) = (None, None);
-        status.detail = detail.into();
-        status.log_end = spool::end(&self.dir).unwrap_or(0);
-        state_file::write(&self.dir.join("status.json"), status, 0o600)
-    }
-
-    /// Reads what the shim has written. Returns whether the rank has ended.
-    fn read_status(&mut self) -> bool {
-        let read = state_file::read(&self.dir.join("status.json")).and_then(|status: Option<Status>| {
-            self.status = status.or(self.status.take());
-            // After the status: what is said last is written before the end.
-            state_file::read(&self.dir.join("said.json"))
-        });
-        match read {
-            Ok(said) => self.said = said.unwrap_or_default(),
-            Err(error) => tracing::warn!(rank = %self.key, %error, "cannot read the rank's status"),
-        }
-        self.is_over()
-    }
-
-    fn refresh(&mut self) -> io::Result<()> {
-        if self.is_over() || self.read_status() {
-            (self.stall, self.forced_end) = (None, None);
-            return Ok(());
-        }
-        if let Some(end) = &self.forced_end {
-            let detail = end.detail;
-            return if matches!(end.killing.poll(), Progress::Running) { Ok(()) } else { self.bury(detail) };
-        }
-        if self.stop_by.is_some_and(|by| Instant::now() > by) {
-            // A shim that is blocked in the kernel keeps its lock, so the end does not wait for that.
-            self.force_end(None);
-        } else if self.status.is_some() || self.born.elapsed() > SHIM_START {
-            // A shim takes its lock before its first word: before that, looking at the lock could take it
-            // away from it. It may have ended properly just now.
-            if let Some(lock) = sys::lock(&self.dir.join("lock"))?
-                && !self.read_status()
-            {
-                self.force_end(Some(lock));
-            }
-        }
-        if let Some((process, shim)) = self.processes() {
-            let known = self.stall.clone();
-            if let Some(stall) =
-                self.stall_check.poll(move |worker| stall::look(worker, process, shim, known))
-            {
-                self.stall = stall;
-            }
-        }
-        Ok(())
-    }
-
-    /// Its first process and its shim, while it runs.
-    fn processes(&self) -> Option<(sys::Process, sys::Process)> {
-        let status = self.status.as_ref().filter(|status| status.state == State::Running)?;
-        Some((status.process?, status.shim))
-    }
-}
 
 /// All ranks of this node.
 pub(crate) struct Ranks {
@@ -401,6 +150,8 @@ impl Ranks {
             return Ok(());
         }
         tracing::info!(rank = %key, "adopted");
+        // An agent of 0.3.0 has reserved nothing.
+        state_file::reserve(&dir.join("stop.json"));
         self.shadows.attempt_started(key.job);
         self.map.insert(key, Rank::new(key, dir, status, prepare.as_ref()));
         Ok(())
@@ -419,7 +170,7 @@ impl Ranks {
         self.clock.invalidate();
         self.checks.reset();
         for rank in self.map.values_mut() {
-            rank.told = None;
+            rank.reported = None;
             rank.log_wanted = false;
         }
     }
@@ -452,7 +203,7 @@ impl Ranks {
         self.refresh();
         let mut all = Vec::new();
         for rank in self.map.values_mut() {
-            rank.told = rank.news();
+            rank.reported = rank.current();
             all.extend(rank.report());
         }
         all
@@ -469,9 +220,9 @@ impl Ranks {
         self.refresh();
         let mut changed = Vec::new();
         for rank in self.map.values_mut() {
-            let news = rank.news();
-            if rank.told != news {
-                rank.told = news;
+            let news = rank.current();
+            if rank.reported != news {
+                rank.reported = news;
                 changed.extend(rank.report());
             }
         }
@@ -602,61 +353,12 @@ impl Ranks {
             snapshot: spec.snapshot,
             submitted_unix_ms: order.submitted_unix_ms,
         };
-        let root = self.state_dir.join("ranks");
-        let (dir, making) = (root.join(key.to_string()), root.join(format!("{key}.new")));
-        if making.exists() {
-            files::remove_rank(&making);
-        }
-        files::passage(&making)?;
-        state_file::write(&making.join("prepare.json"), &prepare, 0o600)?;
-        mkfifo(&making.join("ctl"))?;
-        RESERVED_FILES.iter().for_each(|name| state_file::reserve(&making.join(name)));
-        if let Err(e) = files::let_in(&making, &dir) {
-            // It runs all the same; `firefly.job` tells its user.
-            tracing::warn!(
-                rank = %key,
-                error = %e,
-                "cannot create the rank's control directory; it will not receive preemption requests"
-            );
-        }
-        let control = files::of_user(&making).join("control");
-        files::passage(&control)?;
-        // The shim gives it to the rank's user.
-        mkfifo(&control.join("say"))?;
-        state_file::reserve(&control.join("suspend"));
-        if let Err(e) = memory_checkpoints::create(&self.state_dir, key.job, user::ids(&prepare)) {
-            tracing::warn!(rank = %key, error = %e, "cannot create the job's directory in /dev/shm");
-        }
-        fs::rename(&making, &dir)?;
-        fs::File::open(&root)?.sync_all()?;
+        let dir = creation::create_dir(&self.state_dir, key, &prepare)?;
         // The shim gets the job's secret variables in its environment.
         let invalid_secrets = &[io::ErrorKind::InvalidInput, io::ErrorKind::ArgumentListTooLong];
-        self.spawn(&dir, &secrets).map_err(CreateError::of_job_if(invalid_secrets))?;
+        creation::spawn_shim(&self.state_dir, &self.shim_command, &dir, &secrets)
+            .map_err(CreateError::of_job_if(invalid_secrets))?;
         Ok(Rank::new(key, dir, None, Some(&prepare)))
-    }
-
-    fn spawn(&self, dir: &Path, secrets: &Secrets) -> io::Result<()> {
-        let log = OpenOptions::new().create(true).append(true).mode(0o600).open(dir.join("shim.log"))?;
-        let (program, arguments) = match self.shim_command.split_first() {
-            Some((program, arguments)) => (PathBuf::from(program), arguments.to_vec()),
-            // This very program, also when its file was replaced or removed since it was started.
-            None => (PathBuf::from("/proc/self/exe"), vec!["shim".to_owned()]),
-        };
-        let mut command = tokio::process::Command::new(&program);
-        command.arg0("ff").args(arguments).arg("--dir").arg(dir).envs(secrets.for_shim());
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        // A folder that stays, whatever happens to the agent's own.
-        command.current_dir("/").kill_on_drop(false);
-        let mut child = command.spawn().map_err(|e| {
-            io::Error::new(e.kind(), format!("cannot start the shim {}: {e}", program.display()))
-        })?;
-        let wake = self.state_dir.join("wake");
-        tokio::spawn(async move {
-            // As long as we are its parent we reap it; its end is news.
-            let _ = child.wait().await;
-            files::ring(&wake);
-        });
-        Ok(())
     }
 
     pub(crate) fn start(&mut self, order: &wire::StartRank) {
@@ -665,19 +367,7 @@ impl Ranks {
             tracing::warn!(rank = %key, "cannot start the rank: it is not on this node");
             return;
         };
-        let start = Start {
-            master_address: order.master_address.clone(),
-            master_port: u16::try_from(order.master_port).unwrap_or(0),
-            hosts: order.hosts.clone(),
-        };
-        let path = rank.dir.join("start.json");
-        if !path.exists()
-            && let Err(e) = state_file::write(&path, &start, 0o600)
-        {
-            // The scheduler sees that it does not start and ends the attempt in the end.
-            tracing::error!(rank = %key, error = %e, "cannot release the rank's start barrier");
-        }
-        files::ring(&rank.dir.join("ctl"));
+        rank.start(order);
     }
 
     /// Asks a rank to save and exit. The order may come again after an outage: the first one counts.
@@ -687,21 +377,8 @@ impl Ranks {
         let Some(rank) = self.map.get(&key) else {
             return Some(never_ran(key, format!("the rank is not on n{}", self.node_id.0)));
         };
-        let flag = files::of_user(&rank.dir).join("control").join("suspend");
-        if rank.is_over() || flag.exists() {
-            return rank.report().filter(|_| rank.is_over());
-        }
-        let grace_ms = u64::from(order.grace_ms);
-        let suspend = Suspend {
-            reason: order.reason.clone(),
-            grace_ms,
-            deadline_unix_ms: sys::unix_ms().saturating_add(grace_ms),
-        };
-        if let Err(e) = state_file::write(&flag, &suspend, 0o644) {
-            // The scheduler ends the attempt when the grace is over.
-            tracing::error!(rank = %key, error = %e, "cannot send the preemption request to the rank");
-        }
-        None
+        rank.suspend(order);
+        rank.report().filter(|_| rank.is_over())
     }
 
     pub(crate) fn set_time_left(&self, order: &wire::SetTimeLeft) {
@@ -754,22 +431,7 @@ impl Ranks {
 
     /// The new measurements of what the running ranks use.
     pub(crate) fn used(&mut self) -> Vec<wire::RankReport> {
-        let gpus = &self.pulse.gpus;
-        let report = |rank: &mut Rank| {
-            let (_, shim) = rank.processes()?;
-            let used = rank.usage.poll(move |worker| processes::usage(worker, shim))?;
-            rank.most_memory_bytes = rank.most_memory_bytes.max(used.memory_bytes);
-            let gpu = gpus.used(&rank.gpus);
-            let used = wire::Used {
-                most_memory_bytes: rank.most_memory_bytes,
-                gpu_percent: gpu.map(|(percent, _)| percent),
-                gpu_memory_bytes: gpu.map_or(0, |(_, bytes)| bytes),
-                ..used
-            };
-            let Key { job, epoch, rank } = rank.key;
-            Some(wire::RankReport { job_id: job, epoch, rank, used: Some(used), ..Default::default() })
-        };
-        self.map.values_mut().filter_map(report).collect()
+        self.map.values_mut().filter_map(|rank| rank.take_usage(&self.pulse.gpus)).collect()
     }
 
     /// Ranks that have room for more input now.
@@ -777,7 +439,7 @@ impl Ranks {
         let mut told = Vec::new();
         for rank in self.map.values_mut().filter(|r| r.input_owed) {
             let taken = rank.input_taken();
-            if rank.has_room(taken.taken) {
+            if rank.accepts_input(taken.taken) {
                 rank.input_owed = false;
                 told.push(taken);
             }
@@ -791,18 +453,7 @@ impl Ranks {
         let Some(rank) = self.map.get_mut(&key) else {
             return Some(never_ran(key, format!("the rank is not on n{}", self.node_id.0)));
         };
-        let grace = Duration::from_millis(order.grace_ms.into());
-        let deadline = Instant::now() + grace + SHIM_STOP;
-        rank.stop_by = Some(rank.stop_by.map_or(deadline, |earlier| earlier.min(deadline)));
-        let stop = Stop { grace_ms: order.grace_ms.into(), cause: order.cause.clone() };
-        if let Err(e) = state_file::write(&rank.dir.join("stop.json"), &stop, 0o600) {
-            tracing::error!(
-                rank = %key,
-                error = %e,
-                "cannot send the stop request to the shim; it will be killed"
-            );
-        }
-        files::ring(&rank.dir.join("ctl"));
+        rank.stop(order);
         rank.report().filter(|_| rank.is_over())
     }
 
@@ -891,46 +542,5 @@ impl Ranks {
         let is_known = |attempt: &str| self.map.keys().any(|key| key.attempt() == attempt);
         self.tmp.sweep(is_known);
         crate::container::sweep(&self.state_dir, is_known);
-    }
-}
-
-/// Why a rank could not be created.
-struct CreateError {
-    cause: io::Error,
-    /// The job has caused it, so the node must not be cordoned.
-    is_of_job: bool,
-}
-
-impl From<io::Error> for CreateError {
-    fn from(cause: io::Error) -> Self {
-        Self { cause, is_of_job: false }
-    }
-}
-
-impl CreateError {
-    fn of_job_if(kinds: &[io::ErrorKind]) -> impl FnOnce(io::Error) -> Self {
-        move |cause| Self { is_of_job: kinds.contains(&cause.kind()), cause }
-    }
-
-    /// The scheduler charges an exit code to the job, and an end without one to the node.
-    fn report(&self, key: Key, node: NodeId, state_dir: &Path) -> wire::RankReport {
-        let detail = format!("{node} cannot prepare the rank in {}: {}", state_dir.display(), self.cause);
-        wire::RankReport {
-            node_failed: !self.is_of_job,
-            exit_code: self.is_of_job.then_some(126),
-            ..never_ran(key, detail)
-        }
-    }
-}
-
-/// A rank that has never been here.
-fn never_ran(key: Key, detail: String) -> wire::RankReport {
-    wire::RankReport {
-        job_id: key.job,
-        epoch: key.epoch,
-        rank: key.rank,
-        state: "exited".into(),
-        detail,
-        ..wire::RankReport::default()
     }
 }

@@ -44,8 +44,10 @@ PURE_CRATES = ("fs3/core", "scheduler/core")
 IMPURE_LIBRARIES = {"tokio", "rand", "libc", "rustix", "socket2"}
 
 # The agent's main loop, and the calls that it must leave to a worker because a job controls how long they take.
-AGENT_MAIN_LOOP = ("agent.rs", "stream.rs", "heartbeat.rs", "logs.rs", "rank.rs", "ranks/*.rs")
-WORKER_CALLS = r"descendants|used_below|io_counters|kill_matching|signals::send|of_process|lanes|remove_tree\w*|thread::sleep"
+AGENT_MAIN_LOOP = ("agent.rs", "stream.rs", "heartbeat.rs", "logs.rs", "rank.rs", "rank/*.rs")
+WORKER_CALLS = (
+    r"descendants|used_below|io_counters|kill_matching|signals::send|of_process|lanes|remove_tree\w*|thread::sleep"
+)
 
 # Paths that the manual names, and that only exist after a build or a test run.
 GENERATED_PATHS = ("target", ".cache", ".venv", ".git", "tests/fuzz/corpus")

@@ -239,6 +239,14 @@ impl Drop for Cluster {
             }
             std::thread::sleep(Duration::from_millis(50));
         }
+        // A killed agent leaves its files in /run and /dev/shm to its successor.
+        for agent in (1..=4).map(|node| self.agent_dir(node)) {
+            let ranks = std::fs::read_dir(agent.join("ranks")).into_iter().flatten().flatten();
+            let links = ranks
+                .map(|rank| rank.path().join("outside"))
+                .chain(["lease", "memory"].map(|name| agent.join(name)));
+            links.flat_map(std::fs::read_link).for_each(|target| drop(scheduler_job::remove_tree(&target)));
+        }
     }
 }
 
