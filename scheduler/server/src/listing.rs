@@ -88,7 +88,9 @@ impl Listing {
             }
             // A full specification can name its job, in `FIREFLY_HIDDEN_ENV`.
             let is_brief = brief || !self.caller.sees(&first.spec.user);
-            let is_repeated = last_spec.replace(first.spec.address()) == Some(first.spec.address());
+            // A job token sees less of an equal specification outside its scope.
+            let shown_spec = (first.spec.address(), self.caller.reaches(first.id, view.core));
+            let is_repeated = last_spec.replace(shown_spec) == Some(shown_spec);
             let detail = match is_brief {
                 true if page_start.is_some() && is_repeated => Detail::Owner,
                 true => Detail::Brief,
