@@ -4,7 +4,7 @@
 //! [`crate::Kv::is_short`] first and refuses while little is left. If others fill the disk all the same,
 //! the log continues in the space of a reserve file.
 
-use firefly_types::left::{Left, left};
+use firefly_types::left::{Left, left, root_reserve};
 use firefly_types::lock;
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::File;
@@ -50,7 +50,11 @@ impl Room {
 
     /// Whether the disk has too little space for additions.
     pub(crate) fn is_short(&self) -> bool {
-        self.left().is_some_and(|disk| disk.free < SHORT.min(disk.total / 16))
+        self.left().is_some_and(|disk| {
+            // A job that fills a shared disk must not stop the whole cluster's metadata.
+            let missing = SHORT.min(disk.total / 16).saturating_sub(disk.free);
+            missing > 0 && root_reserve(&self.dir) < missing
+        })
     }
 
     /// Whether the disk has space for data that could be stored elsewhere.

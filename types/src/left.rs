@@ -1,8 +1,9 @@
 //! The disk space available to this process. statfs(2) does not reflect its user and group quotas.
 
-use rustix::fs::fstatvfs;
+use rustix::fs::{fstatvfs, statfs, statvfs};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::path::Path;
 
 /// The size of a file system, limited by this process's quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +29,25 @@ pub fn left(file: impl AsFd) -> io::Result<Left> {
         }
     }
     Ok(left)
+}
+
+/// The free bytes that this process can use beyond [`left`], because ext4 reserves them for root. Jobs that fill the
+/// disk cannot take them. 0 for other users and other file systems.
+pub fn root_reserve(dir: &Path) -> u64 {
+    /// ext4 keeps 2 % of its blocks, and at most this many, from root too.
+    const MAX_INTERNAL_BLOCKS: u64 = 4096;
+    // Root in a user namespace is an ordinary user to the file system.
+    let maps_all_ids =
+        || std::fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| map.contains("4294967295"));
+    let is_ext4 = || statfs(dir).is_ok_and(|disk| disk.f_type == libc::EXT4_SUPER_MAGIC);
+    if !(rustix::process::geteuid().is_root() && is_ext4() && maps_all_ids()) {
+        return 0;
+    }
+    statvfs(dir).map_or(0, |disk| {
+        // Rounded up, because `f_blocks` omits the file system's overhead.
+        let internal = MAX_INTERNAL_BLOCKS.min(disk.f_blocks / 32);
+        disk.f_bfree.saturating_sub(disk.f_bavail + internal).saturating_mul(disk.f_frsize)
+    })
 }
 
 /// The hard limit and the usage of a user or group, in bytes. `None` if there is no limit.

@@ -103,7 +103,7 @@ impl HealthChecker {
                 "disk",
                 free.map_or_else(
                     |e| CheckResult::unknown(e.to_string()),
-                    |free| readings::disk(free, &self.settings),
+                    |(free, reserve)| readings::disk(free, reserve, &self.settings),
                 ),
             );
         }
@@ -282,13 +282,14 @@ impl Probes {
     }
 }
 
-/// The free bytes on the file system of `folder`. `None` if it is read-only.
-fn free(directory: &Path) -> io::Result<Option<u64>> {
+/// The free bytes on the file system of `directory`, which are `None` if it is read-only, and root's reserve there.
+fn free(directory: &Path) -> io::Result<(Option<u64>, u64)> {
+    let reserve = firefly_types::left::root_reserve(directory);
     let directory = File::open(directory)?;
     if rustix::fs::fstatvfs(&directory)?.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY) {
-        return Ok(None);
+        return Ok((None, 0));
     }
-    Ok(Some(firefly_types::left::left(directory)?.free))
+    Ok((Some(firefly_types::left::left(directory)?.free), reserve))
 }
 
 fn number(path: &Path) -> Option<u64> {
@@ -371,7 +372,7 @@ mod tests {
         write("net/eth0/speed", "-1\n");
         write("net/veth1/carrier", "1\n");
         assert_eq!(links(&dir.path().join("net")), BTreeMap::from([("eth0".to_owned(), Some(0))]));
-        assert!(free(dir.path()).unwrap().is_some());
+        assert!(free(dir.path()).unwrap().0.is_some());
     }
 
     #[tokio::test]

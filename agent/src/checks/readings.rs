@@ -20,11 +20,12 @@ pub(crate) fn memory(corrected: u64, uncorrected: u64, settings: &CheckSettings)
 }
 
 /// Checks the free space on the disk that holds job output. `None` means that it is read-only.
-pub(crate) fn disk(free: Option<u64>, settings: &CheckSettings) -> CheckResult {
+/// Only the agent can use `root_reserve`, so a job that fills a shared disk does not cordon the node.
+pub(crate) fn disk(free: Option<u64>, root_reserve: u64, settings: &CheckSettings) -> CheckResult {
     let min = settings.min_free_space.0;
     match free {
         None => CheckResult::critical("the disk of the agent's state directory is read-only"),
-        Some(free) if free < min => CheckResult::critical(format!(
+        Some(free) if free.saturating_add(root_reserve) < min => CheckResult::critical(format!(
             "out of disk space: {} free in the agent's state directory",
             ByteSize(free)
         )),
@@ -143,7 +144,8 @@ mod tests {
         assert_eq!(memory(0, 1, &settings()).state, State::Critical);
         let min = settings().min_free_space.0;
         let states =
-            [Some(min * 16), Some(min), Some(min - 1), None].map(|free| disk(free, &settings()).state);
+            [Some(min * 16), Some(min), Some(min - 1), None].map(|free| disk(free, 0, &settings()).state);
+        assert_eq!(disk(Some(0), min, &settings()).state, State::Warning);
         assert_eq!(states, [State::Ok, State::Warning, State::Critical, State::Critical]);
     }
 

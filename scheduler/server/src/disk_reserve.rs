@@ -22,7 +22,8 @@ pub(crate) fn check(dir: &Path, priority: Priority) -> io::Result<()> {
         Priority::Bulk => reserve,
         Priority::Notice => reserve / 2,
     };
-    if stats.f_bavail.saturating_mul(stats.f_frsize) < needed {
+    let missing = needed.saturating_sub(stats.f_bavail.saturating_mul(stats.f_frsize));
+    if missing > 0 && firefly_types::left::root_reserve(dir) < missing {
         return Err(io::Error::new(io::ErrorKind::StorageFull, "the scheduler's disk is full"));
     }
     Ok(())
