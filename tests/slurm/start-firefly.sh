@@ -7,5 +7,7 @@ ff init /etc/firefly --data data 192.0.2.10=manager,meta,storage,scheduler 192.0
 mkdir node1 node2
 ff serve --config /etc/firefly/192.0.2.10.toml 2>login.log &
 for n in 1 2; do
+    # Slurm's nodes offer all of their memory.
+    printf '[agent.limits]\nreserved_memory = "0"\n' >>"/etc/firefly/192.0.2.$n.toml"
     (cd "node$n" && on_node "$n" ff serve --config "/etc/firefly/192.0.2.$n.toml" 2>"../agent-$n.log") &
 done
