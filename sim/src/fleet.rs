@@ -350,7 +350,12 @@ impl Fleet {
                 location: Some(disk.location.clone()),
                 health: DiskHealth {
                     path: format!("/mnt/d{}", node.0),
-                    space: Some(DiskSpace { file_system: node.0.into(), used, allocated: used, free }),
+                    space: Some(DiskSpace {
+                        file_system_id: node.0.into(),
+                        used_bytes: used,
+                        allocated_bytes: used,
+                        free_bytes: free,
+                    }),
                     failure: if disk.has_failed { "an I/O error".into() } else { String::new() },
                     busy: self.totals.elapsed,
                     work_bytes: disk.work_bytes,

@@ -30,11 +30,11 @@ impl ManagerState {
             self.nodes.iter().filter(|(_, node)| node.is_usable()).filter_map(|(id, _)| self.space(*id))
         {
             let shared = all
-                .entry(space.file_system)
-                .or_insert(FileSystem { size: space.free, ..FileSystem::default() });
+                .entry(space.file_system_id)
+                .or_insert(FileSystem { size: space.free_bytes, ..FileSystem::default() });
             shared.disks += 1;
-            shared.used = shared.used.saturating_add(space.used);
-            shared.size = shared.size.saturating_add(space.allocated.max(space.used));
+            shared.used = shared.used.saturating_add(space.used_bytes);
+            shared.size = shared.size.saturating_add(space.allocated_bytes.max(space.used_bytes));
         }
         all
     }
@@ -43,7 +43,7 @@ impl ManagerState {
     pub(crate) fn find_low_space(&mut self, work: &mut Work) {
         let file_systems = self.file_systems();
         let file_system = |node: NodeId| {
-            self.space(node).map(|space| space.file_system).filter(|id| file_systems.contains_key(id))
+            self.space(node).map(|space| space.file_system_id).filter(|id| file_systems.contains_key(id))
         };
         let mut targets: BTreeMap<u64, f64> = BTreeMap::new();
         self.owners

@@ -1,7 +1,6 @@
 //! Why a manager cannot start or go on.
 
 use firefly_store::StoreError;
-use firefly_types::ErrorKind;
 
 /// What stops a manager. Errors of single requests are `WireError`s instead.
 #[derive(Debug, thiserror::Error)]
@@ -33,17 +32,4 @@ pub enum MgmtdError {
     /// The gRPC server failed.
     #[error("manager gRPC: {0}")]
     Serve(String),
-}
-
-impl MgmtdError {
-    /// The small public kind.
-    pub fn kind(&self) -> ErrorKind {
-        match self {
-            Self::Config(_) | Self::Placement(_) => ErrorKind::InvalidArgument,
-            Self::Mismatch(_) => ErrorKind::AlreadyExists,
-            Self::Store(e) => e.kind(),
-            Self::Corrupt(_) => ErrorKind::Corrupt,
-            Self::Listen { .. } | Self::Serve(_) => ErrorKind::Unavailable,
-        }
-    }
 }

@@ -12,6 +12,9 @@ use fs3_core::target::{Resync, Watermarks};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+// These are plain data, so a second type would only repeat their messages.
+pub use firefly_proto::mgmtd::{DiskSpace, Location, ScrubProgress};
+
 /// What a node does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
@@ -52,27 +55,6 @@ pub struct TargetStatus {
     pub has_blocked_writes: bool,
     /// Updates that it has forwarded since it was opened, and their time on the network.
     pub forwards: (u64, Duration),
-}
-
-/// The failure domains of a disk. An empty rack or zone is not configured.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Location {
-    pub host: String,
-    pub rack: String,
-    pub zone: String,
-}
-
-/// The space of a data directory, in bytes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct DiskSpace {
-    /// Several data directories may share a file system.
-    pub file_system: u64,
-    /// What its targets store.
-    pub used: u64,
-    /// What its targets have allocated, including `used`.
-    pub allocated: u64,
-    /// What targets may still allocate on the file system.
-    pub free: u64,
 }
 
 /// The condition of a disk, as its server sees it. Servers before 0.3.0 report none of it.
@@ -121,25 +103,6 @@ pub struct UnknownTarget {
     pub chain: Option<ChainId>,
     /// That chain's erasure-coding group and scheme.
     pub coding: Option<(u32, Scheme)>,
-}
-
-/// One target's part of a scrub.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct ScrubProgress {
-    /// Which pass; zero if none has begun here.
-    pub pass: u64,
-    /// All has been checked.
-    pub done: bool,
-    /// Chunks that were checked.
-    pub chunks_checked: u64,
-    /// Of so many.
-    pub chunks_total: u64,
-    /// Bytes that were checked.
-    pub bytes_checked: u64,
-    /// Blocks put right from another replica.
-    pub blocks_repaired: u64,
-    /// Chunks with blocks that no replica could put right.
-    pub chunks_bad: u64,
 }
 
 /// A node says that it lives. Validated: ids and incarnation are not zero, the address parses.

@@ -11,8 +11,7 @@ use crate::keys::KeyEntry;
 use crate::moves::{Cause, Move};
 use crate::progress::{Progress, Replicas};
 use crate::sessions::Session;
-use crate::state::{ChainEntry, ManagerState, NodeEntry, Tables, Tasks};
-use firefly_proto::mgmtd::KeyInfo;
+use crate::state::{ChainEntry, ManagerState, NodeEntry, Tables};
 use firefly_store::{Kv, Txn, transact};
 use firefly_types::{
     AttemptEpoch, ChainId, ChainVersion, ClientId, ClusterId, Incarnation, JobId, NodeId, RoutingVersion,
@@ -22,6 +21,8 @@ use fs3_core::chain::{Chain, Member, PublicState};
 use fs3_core::coding::Scheme;
 use fs3_core::format;
 use prost::Message;
+use prost::bytes::Buf;
+use std::fmt::Display;
 use std::time::{Duration, UNIX_EPOCH};
 
 #[derive(Clone, PartialEq, Message)]
@@ -187,24 +188,6 @@ struct EndedRecord {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct TasksRecord {
-    #[prost(bool, tag = "1")]
-    rebalancing: bool,
-    #[prost(uint64, tag = "2")]
-    rebalance_moves: u64,
-    #[prost(uint64, tag = "3")]
-    scrub_pass: u64,
-    #[prost(bool, tag = "4")]
-    scrubbing: bool,
-    #[prost(uint64, tag = "5")]
-    scrub_rate: u64,
-    #[prost(bool, tag = "6")]
-    is_founding: bool,
-    #[prost(uint32, tag = "7")]
-    raised_from: u32,
-}
-
-#[derive(Clone, PartialEq, Message)]
 struct SessionRecord {
     #[prost(uint64, tag = "1")]
     epoch: u64,
@@ -230,8 +213,7 @@ async fn skip_at(kv: &dyn Kv, now: Duration) -> Result<(), MgmtdError> {
     transact(kv, |txn| {
         let counters = counters(txn)?;
         for (id, bytes) in under(txn, CHAIN)? {
-            let mut chain = ChainRecord::decode(bytes.as_slice())
-                .map_err(|e| MgmtdError::Corrupt(format!("cannot decode a chain: {e}")))?;
+            let mut chain = decode::<ChainRecord>("cannot decode a chain", &bytes)?;
             chain.doubt(counters.as_ref().map_or(0, |counters| counters.next_target));
             txn.put(&key(CHAIN, &id), &chain.encode_to_vec());
         }
@@ -420,34 +402,6 @@ impl NodeRecord {
     }
 }
 
-impl TasksRecord {
-    fn new(tasks: &Tasks) -> Self {
-        let Tasks {
-            rebalancing,
-            rebalance_moves,
-            scrub_pass,
-            scrubbing,
-            scrub_rate,
-            is_founding,
-            raised_from,
-        } = *tasks;
-        Self { rebalancing, rebalance_moves, scrub_pass, scrubbing, scrub_rate, is_founding, raised_from }
-    }
-
-    fn entry(self) -> Tasks {
-        let Self {
-            rebalancing,
-            rebalance_moves,
-            scrub_pass,
-            scrubbing,
-            scrub_rate,
-            is_founding,
-            raised_from,
-        } = self;
-        Tasks { rebalancing, rebalance_moves, scrub_pass, scrubbing, scrub_rate, is_founding, raised_from }
-    }
-}
-
 impl SessionRecord {
     fn new(session: &Session) -> Self {
         let (job, attempt) = session.job.map_or((0, 0), |(job, attempt)| (job.0, attempt.0));
@@ -480,25 +434,14 @@ pub fn write(state: &ManagerState, writes: &[Write], txn: &mut Txn) -> Result<()
                 }
             }
             Write::Node(id) => {
-                let key = key(NODE, &id.0.to_be_bytes());
-                match state.nodes.get(id) {
-                    Some(node) => txn.put(&key, &NodeRecord::new(node).encode_to_vec()),
-                    None => txn.delete(&key),
-                }
+                set(txn, NODE, &id.0.to_be_bytes(), state.nodes.get(id).map(NodeRecord::new));
             }
             Write::Grave(target) => {
-                let key = key(GRAVE, &target.0.to_be_bytes());
-                match state.graves.get(target) {
-                    Some((node, _)) => txn.put(&key, &GraveRecord { node: node.0 }.encode_to_vec()),
-                    None => txn.delete(&key),
-                }
+                let record = state.graves.get(target).map(|(node, _)| GraveRecord { node: node.0 });
+                set(txn, GRAVE, &target.0.to_be_bytes(), record);
             }
             Write::Key(id) => {
-                let key = key(ACCESS_KEY, &id.to_be_bytes());
-                match state.keys.get(id) {
-                    Some(entry) => txn.put(&key, &entry.to_wire().encode_to_vec()),
-                    None => txn.delete(&key),
-                }
+                set(txn, ACCESS_KEY, &id.to_be_bytes(), state.keys.get(id).map(KeyEntry::to_wire));
             }
             Write::Cluster => {
                 if let Some(found) = cluster_record(txn)? {
@@ -513,30 +456,30 @@ pub fn write(state: &ManagerState, writes: &[Write], txn: &mut Txn) -> Result<()
                     txn.put(CLUSTER, &record.encode_to_vec());
                 }
             }
-            Write::Tasks => txn.put(TASKS, &TasksRecord::new(&state.tasks).encode_to_vec()),
+            Write::Tasks => txn.put(TASKS, &state.tasks.encode_to_vec()),
             Write::Session(client) => {
-                let key = key(SESSION, &client.0.to_be_bytes());
-                match state.sessions.get(*client) {
-                    Some(session) => txn.put(&key, &SessionRecord::new(session).encode_to_vec()),
-                    None => txn.delete(&key),
-                }
+                let record = state.sessions.get(*client).map(SessionRecord::new);
+                set(txn, SESSION, &client.0.to_be_bytes(), record);
             }
             Write::Ended(client) => {
-                let key = key(ENDED, &client.0.to_be_bytes());
-                match state.sessions.ended().later.get(client) {
-                    Some(epoch) => txn.put(&key, &EndedRecord { epoch: epoch.0 }.encode_to_vec()),
-                    None => txn.delete(&key),
-                }
+                let epoch = state.sessions.ended().later.get(client);
+                set(txn, ENDED, &client.0.to_be_bytes(), epoch.map(|epoch| EndedRecord { epoch: epoch.0 }));
             }
         }
     }
     Ok(())
 }
 
+/// Stores the record, or deletes its key if there is none.
+fn set(txn: &mut Txn, prefix: &[u8], id: &[u8], record: Option<impl Message>) {
+    match record {
+        Some(record) => txn.put(&key(prefix, id), &record.encode_to_vec()),
+        None => txn.delete(&key(prefix, id)),
+    }
+}
+
 fn cluster_record(txn: &mut Txn) -> Result<Option<ClusterRecord>, MgmtdError> {
-    let Some(bytes) = txn.get(CLUSTER)? else { return Ok(None) };
-    let record = ClusterRecord::decode(bytes.as_slice());
-    record.map(Some).map_err(|e| MgmtdError::Corrupt(format!("cluster record: {e}")))
+    txn.get(CLUSTER)?.map(|bytes| decode("cluster record", &bytes)).transpose()
 }
 
 fn put_chain(txn: &mut Txn, id: ChainId, entry: &ChainEntry, node_of: impl Fn(TargetId) -> NodeId) {
@@ -584,7 +527,7 @@ pub async fn load_or_create(
                 next_target: tables.next_target,
             };
             txn.put(COUNTERS, &counters.encode_to_vec());
-            txn.put(TASKS, &TasksRecord::new(&tables.tasks).encode_to_vec());
+            txn.put(TASKS, &tables.tasks.encode_to_vec());
             for (id, entry) in &tables.chains {
                 put_chain(&mut txn, *id, entry, |t| {
                     tables.owners.get(&t).map_or(NodeId(0), |(node, _)| *node)
@@ -623,16 +566,11 @@ async fn apply_replication(
     // Followers learn the factor with the next version.
     tables.routing_version.0 += 1;
     let counters = counters(&mut txn)?.unwrap_or_default();
-    txn.put(
-        COUNTERS,
-        &CountersRecord { routing_version: tables.routing_version.0, ..counters }.encode_to_vec(),
-    );
-    txn.put(
-        CLUSTER,
-        &ClusterRecord { replication: configured, configured_replication: configured, ..found }
-            .encode_to_vec(),
-    );
-    txn.put(TASKS, &TasksRecord::new(&tables.tasks).encode_to_vec());
+    let counters = CountersRecord { routing_version: tables.routing_version.0, ..counters };
+    let cluster = ClusterRecord { replication: configured, configured_replication: configured, ..found };
+    txn.put(COUNTERS, &counters.encode_to_vec());
+    txn.put(CLUSTER, &cluster.encode_to_vec());
+    txn.put(TASKS, &tables.tasks.encode_to_vec());
     txn.commit().await?;
     Ok(())
 }
@@ -672,9 +610,7 @@ fn check_fit(
 }
 
 fn counters(txn: &mut Txn) -> Result<Option<CountersRecord>, MgmtdError> {
-    let Some(bytes) = txn.get(COUNTERS)? else { return Ok(None) };
-    let record = CountersRecord::decode(bytes.as_slice());
-    record.map(Some).map_err(|e| MgmtdError::Corrupt(format!("counters: {e}")))
+    txn.get(COUNTERS)?.map(|bytes| decode("counters", &bytes)).transpose()
 }
 
 fn load(txn: &mut Txn) -> Result<Tables, MgmtdError> {
@@ -688,31 +624,20 @@ fn load(txn: &mut Txn) -> Result<Tables, MgmtdError> {
         ..Tables::default()
     };
     if let Some(tasks) = txn.get(TASKS)? {
-        let record = TasksRecord::decode(tasks.as_slice()).map_err(|e| corrupt(format!("tasks: {e}")))?;
-        tables.tasks = record.entry();
+        tables.tasks = decode("tasks", &tasks)?;
     }
     for (_, bytes) in under(txn, ACCESS_KEY)? {
-        let record = KeyInfo::decode(bytes.as_slice()).map_err(|e| corrupt(format!("an access key: {e}")))?;
-        let entry = KeyEntry::from_wire(record).map_err(|e| corrupt(e.message))?;
+        let entry = KeyEntry::from_wire(decode("an access key", &bytes)?).map_err(|e| corrupt(e.message))?;
         tables.keys.insert(entry.grant.id, entry);
     }
     for (id, bytes) in under(txn, GRAVE)? {
-        let target = TargetId(
-            number(&id)
-                .and_then(|n| u32::try_from(n).ok())
-                .ok_or_else(|| corrupt("invalid key of a retired target".into()))?,
-        );
-        let record = GraveRecord::decode(bytes.as_slice())
-            .map_err(|e| corrupt(format!("retired target {target}: {e}")))?;
+        let target = TargetId(id_in(&id, "key of a retired target")?);
+        let record: GraveRecord = decode(format_args!("retired target {target}"), &bytes)?;
         tables.graves.insert(target, NodeId(record.node));
     }
     for (id, bytes) in under(txn, CHAIN)? {
-        let chain = ChainId(
-            number(&id)
-                .and_then(|n| u32::try_from(n).ok())
-                .ok_or_else(|| corrupt("invalid chain key".into()))?,
-        );
-        let record = ChainRecord::decode(bytes.as_slice()).map_err(|e| corrupt(format!("{chain}: {e}")))?;
+        let chain = ChainId(id_in(&id, "chain key")?);
+        let record: ChainRecord = decode(chain, &bytes)?;
         let entry = record.entry(chain).map_err(|e| corrupt(format!("{chain}: {e}")))?;
         for (target, node) in record.preferred.iter().zip(&record.nodes) {
             if tables.owners.insert(TargetId(*target), (NodeId(*node), chain)).is_some() {
@@ -722,24 +647,17 @@ fn load(txn: &mut Txn) -> Result<Tables, MgmtdError> {
         tables.chains.insert(chain, entry);
     }
     for (id, bytes) in under(txn, NODE)? {
-        let node = NodeId(
-            number(&id)
-                .and_then(|n| u32::try_from(n).ok())
-                .ok_or_else(|| corrupt("invalid node key".into()))?,
-        );
-        let record = NodeRecord::decode(bytes.as_slice()).map_err(|e| corrupt(format!("{node}: {e}")))?;
+        let node = NodeId(id_in(&id, "node key")?);
+        let record: NodeRecord = decode(node, &bytes)?;
         tables.nodes.insert(node, record.entry().map_err(|e| corrupt(format!("{node}: {e}")))?);
     }
     for (id, bytes) in under(txn, SESSION)? {
-        let client = ClientId(number(&id).ok_or_else(|| corrupt("invalid session key".into()))?);
-        let record =
-            SessionRecord::decode(bytes.as_slice()).map_err(|e| corrupt(format!("{client}: {e}")))?;
-        tables.sessions.insert(client, record.entry());
+        let client = ClientId(id_in(&id, "session key")?);
+        tables.sessions.insert(client, decode::<SessionRecord>(client, &bytes)?.entry());
     }
     for (id, bytes) in under(txn, ENDED)? {
-        let client = ClientId(number(&id).ok_or_else(|| corrupt("invalid key of an ended session".into()))?);
-        let record = EndedRecord::decode(bytes.as_slice())
-            .map_err(|e| corrupt(format!("ended session of {client}: {e}")))?;
+        let client = ClientId(id_in(&id, "key of an ended session")?);
+        let record: EndedRecord = decode(format_args!("ended session of {client}"), &bytes)?;
         tables.ended.later.insert(client, SessionEpoch(record.epoch));
     }
     Ok(tables)
@@ -750,17 +668,20 @@ fn under(txn: &mut Txn, prefix: &[u8]) -> Result<firefly_store::Pairs, MgmtdErro
     Ok(pairs.into_iter().map(|(k, v)| (k[prefix.len()..].to_vec(), v)).collect())
 }
 
-fn number(bytes: &[u8]) -> Option<u64> {
-    match bytes.len() {
-        4 => Some(u32::from_be_bytes(bytes.try_into().ok()?).into()),
-        8 => Some(u64::from_be_bytes(bytes.try_into().ok()?)),
-        _ => None,
-    }
+fn decode<M: Message + Default>(name: impl Display, bytes: &[u8]) -> Result<M, MgmtdError> {
+    M::decode(bytes).map_err(|error| MgmtdError::Corrupt(format!("{name}: {error}")))
+}
+
+/// The big-endian ID that follows the prefix of a key.
+fn id_in<T: TryFrom<u64>>(mut suffix: &[u8], name: &str) -> Result<T, MgmtdError> {
+    let number = matches!(suffix.len(), 4 | 8).then(|| suffix.get_uint(suffix.len()));
+    number.and_then(|n| n.try_into().ok()).ok_or_else(|| MgmtdError::Corrupt(format!("invalid {name}")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::Tasks;
     use proptest::prelude::*;
 
     fn hex(bytes: &[u8]) -> String {
@@ -819,17 +740,17 @@ mod tests {
         assert_eq!(hex(&counters.encode_to_vec()), "0809100818072006");
         assert_eq!(hex(&GraveRecord { node: 4 }.encode_to_vec()), "0804");
         assert_eq!(hex(&EndedRecord { epoch: 4 }.encode_to_vec()), "0804");
-        let tasks = TasksRecord {
+        let tasks = Tasks {
             rebalancing: true,
             rebalance_moves: 2,
             scrub_pass: 3,
             scrubbing: true,
             scrub_rate: 4,
-            ..TasksRecord::default()
+            ..Tasks::default()
         };
         assert_eq!(hex(&tasks.encode_to_vec()), "08011002180320012804");
         assert_eq!(
-            hex(&TasksRecord { is_founding: true, raised_from: 2, ..TasksRecord::default() }.encode_to_vec()),
+            hex(&Tasks { is_founding: true, raised_from: 2, ..Tasks::default() }.encode_to_vec()),
             "30013802"
         );
         let session = SessionRecord { epoch: 5, description: "me".into(), job: 6, attempt: 7 };

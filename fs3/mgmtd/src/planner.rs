@@ -112,7 +112,7 @@ impl Planner {
             if state.plant == Some(Plant::ShareHosts) {
                 domains = [disks.len(); 3];
             }
-            let file_system = state.space(*id).and_then(|space| file_systems.get(&space.file_system));
+            let file_system = state.space(*id).and_then(|space| file_systems.get(&space.file_system_id));
             let reports = state.contacts.get(id).into_iter().flat_map(|contact| contact.targets.values());
             let free = reports
                 .filter(|s| s.capacity_bytes > 0)
@@ -241,19 +241,19 @@ impl Planner {
     }
 
     /// For each disk, how many chains and groups it has in common with `others`.
-    pub(crate) fn meetings(&self, others: &[usize]) -> BTreeMap<usize, usize> {
-        let mut meetings = BTreeMap::new();
+    pub(crate) fn meetings(&self, others: &[usize]) -> Vec<usize> {
+        let mut meetings = vec![0; self.disks.len()];
         for target in others.iter().flat_map(|disk| &self.disks[*disk].targets) {
             let members =
                 self.replicas.get(target).into_iter().flat_map(|replica| &self.sets[replica.set].members);
-            members.for_each(|disk| *meetings.entry(*disk).or_default() += 1);
+            members.for_each(|disk| meetings[*disk] += 1);
         }
         meetings
     }
 
     /// How many chains and groups the replica's peers have in common with `disk`.
     pub(crate) fn meetings_on(&self, replica: Replica, disk: usize) -> usize {
-        self.meetings(&self.others(replica)).get(&disk).copied().unwrap_or(0)
+        self.meetings(&self.others(replica))[disk]
     }
 
     /// Why `disk` cannot hold another replica of the same chain, failure domains aside.
@@ -293,7 +293,7 @@ impl Planner {
             let load = if bytes > 0 { disk.fill(bytes) } else { disk.density(1) }.to_bits();
             let rank = (sharing, if is_urgent { disk.incoming } else { 0 }, load);
             if best.is_none_or(|(best, _, _)| rank <= best) {
-                let candidate = (rank, meetings.get(&at).copied().unwrap_or(0), at);
+                let candidate = (rank, meetings[at], at);
                 best = Some(best.map_or(candidate, |best| candidate.min(best)));
             }
         }

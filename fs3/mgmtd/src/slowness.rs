@@ -89,7 +89,7 @@ impl ManagerState {
             }
         }
         self.slowness.disks = counters;
-        let file_system = |id: NodeId| self.space(id).map(|space| space.file_system);
+        let file_system = |id: NodeId| self.space(id).map(|space| space.file_system_id);
         let judge = |(id, rate, is_busy): (NodeId, f64, bool)| {
             let is_peer = |other: NodeId| {
                 other != id && (file_system(id).is_none() || file_system(other) != file_system(id))

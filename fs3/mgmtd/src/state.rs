@@ -82,26 +82,35 @@ pub struct NodeEntry {
 }
 
 /// What operators have ordered and takes long.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+///
+/// It is stored as it is, so its tags must never change.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Tasks {
     /// Targets are being spread evenly over the nodes.
+    #[prost(bool, tag = "1")]
     pub rebalancing: bool,
     /// Moves that the rebalancing has begun since it was ordered.
+    #[prost(uint64, tag = "2")]
     pub rebalance_moves: u64,
     /// The newest scrub; zero if there was none.
+    #[prost(uint64, tag = "3")]
     pub scrub_pass: u64,
     /// It goes on.
+    #[prost(bool, tag = "4")]
     pub scrubbing: bool,
     /// Bytes per second and node.
+    #[prost(uint64, tag = "5")]
     pub scrub_rate: u64,
     /// The first chains have not been fitted to the hosts and disk sizes yet.
+    #[prost(bool, tag = "6")]
     pub is_founding: bool,
     /// The replication factor that all chains have while a higher one is being reached; otherwise zero.
+    #[prost(uint32, tag = "7")]
     pub raised_from: u32,
 }
 
 /// What is not durable of a node.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Contact {
     /// The newest start of its process; differs from the published one until the chains have
     /// taken it in.
@@ -128,20 +137,7 @@ pub(crate) struct Contact {
 
 impl Contact {
     fn new(incarnation: Incarnation, fence: RoutingVersion, now: Nanos) -> Self {
-        Self {
-            incarnation,
-            heard: now,
-            grace: Duration::ZERO,
-            pauses: 0,
-            targets: BTreeMap::new(),
-            fence,
-            acts_on: RoutingVersion(0),
-            format: 0,
-            disk: None,
-            unknown: Vec::new(),
-            health: DiskHealth::default(),
-            granted: now,
-        }
+        Self { incarnation, heard: now, fence, granted: now, ..Self::default() }
     }
 }
 

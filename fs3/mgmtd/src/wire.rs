@@ -2,8 +2,7 @@
 //! table is built here.
 
 use crate::event::{
-    DiskHealth, DiskReport, DiskSpace, Event, Heartbeat, Location, Order, Role, ScrubProgress, TargetAge,
-    TargetStatus, UnknownTarget,
+    DiskHealth, DiskReport, Event, Heartbeat, Location, Order, Role, TargetAge, TargetStatus, UnknownTarget,
 };
 use crate::faults::FaultKind;
 use crate::moves::Cause;
@@ -81,7 +80,7 @@ pub(crate) fn heartbeat(request: pb::HeartbeatRequest) -> Result<Event, WireErro
             capacity_bytes: report.capacity_bytes,
             reason: cut(&report.reason, MAX_REASON).to_owned(),
             is_volatile: report.is_volatile,
-            scrub: report.scrub.map(scrub).unwrap_or_default(),
+            scrub: report.scrub.unwrap_or_default(),
             resync: report.resync.map(resync).unwrap_or_default(),
             is_full: report.is_full,
             stalled_by: (report.stalled_by != 0).then_some(TargetId(report.stalled_by)),
@@ -114,24 +113,20 @@ pub(crate) fn heartbeat(request: pb::HeartbeatRequest) -> Result<Event, WireErro
     }))
 }
 
-fn location(pb::Location { host, rack, zone }: pb::Location) -> Result<Location, WireError> {
-    if host.is_empty() || [&host, &rack, &zone].iter().any(|name| name.len() > MAX_DOMAIN_NAME) {
+fn location(location: Location) -> Result<Location, WireError> {
+    let Location { host, rack, zone } = &location;
+    if host.is_empty() || [host, rack, zone].iter().any(|name| name.len() > MAX_DOMAIN_NAME) {
         return Err(invalid(format!(
             "a disk's location needs a host, and names of at most {MAX_DOMAIN_NAME} bytes"
         )));
     }
-    Ok(Location { host, rack, zone })
+    Ok(location)
 }
 
 fn health(report: pb::DiskHealth) -> DiskHealth {
     DiskHealth {
         path: cut(&report.path, MAX_REASON).to_owned(),
-        space: report.space.map(|space| DiskSpace {
-            file_system: space.file_system_id,
-            used: space.used_bytes,
-            allocated: space.allocated_bytes,
-            free: space.free_bytes,
-        }),
+        space: report.space,
         failure: cut(&report.failure, 2 * MAX_REASON).to_owned(),
         busy: Duration::from_micros(report.busy_us),
         work_bytes: report.work_bytes,
@@ -201,32 +196,6 @@ pub(crate) fn recovery_report(state: &ManagerState) -> pb::RecoveryReport {
         unknown_targets: unknown.take(crate::MAX_TARGETS as usize).collect(),
         down_chains: down.collect(),
     }
-}
-
-fn scrub(progress: pb::ScrubProgress) -> ScrubProgress {
-    let pb::ScrubProgress {
-        pass,
-        done,
-        chunks_checked,
-        chunks_total,
-        bytes_checked,
-        blocks_repaired,
-        chunks_bad,
-    } = progress;
-    ScrubProgress { pass, done, chunks_checked, chunks_total, bytes_checked, blocks_repaired, chunks_bad }
-}
-
-fn scrub_info(progress: &ScrubProgress) -> pb::ScrubProgress {
-    let ScrubProgress {
-        pass,
-        done,
-        chunks_checked,
-        chunks_total,
-        bytes_checked,
-        blocks_repaired,
-        chunks_bad,
-    } = *progress;
-    pb::ScrubProgress { pass, done, chunks_checked, chunks_total, bytes_checked, blocks_repaired, chunks_bad }
 }
 
 fn resync(progress: pb::ResyncProgress) -> Resync {
@@ -326,8 +295,7 @@ pub(crate) fn report(request: &mut pb::HeartbeatRequest) -> pb::ServerReport {
 
 /// At most `most` bytes of `text`, whole characters.
 fn cut(text: &str, most: usize) -> &str {
-    let end = (0..=most.min(text.len())).rev().find(|&i| text.is_char_boundary(i)).unwrap_or(0);
-    &text[..end]
+    &text[..text.floor_char_boundary(most)]
 }
 
 fn public(state: PublicState) -> pb::PublicState {
@@ -356,18 +324,9 @@ pub fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTable {
         draining: node.draining,
         format_version: state.contacts.get(id).map_or(0, |contact| contact.format),
         data_dir_id: node.disk.as_ref().map_or(0, |disk| disk.id),
-        location: node.location.clone().map(|Location { host, rack, zone }| pb::Location {
-            host,
-            rack,
-            zone,
-        }),
+        location: node.location.clone(),
         path: state.contacts.get(id).map(|contact| contact.health.path.clone()).unwrap_or_default(),
-        space: state.space(*id).map(|space| pb::DiskSpace {
-            file_system_id: space.file_system,
-            used_bytes: space.used,
-            allocated_bytes: space.allocated,
-            free_bytes: space.free,
-        }),
+        space: state.space(*id),
         fault: node.fault.as_ref().map(|fault| pb::DiskFault {
             kind: match fault.kind {
                 FaultKind::Failed => pb::FaultKind::Failed,
@@ -404,7 +363,7 @@ pub fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTable {
             },
             is_volatile: status.is_some_and(|s| s.is_volatile),
             retiring: moving(*chain).is_some_and(|m| m.retiring && m.from == *id),
-            scrub: status.map(|s| scrub_info(&s.scrub)).filter(|s| s.pass > 0),
+            scrub: status.map(|s| s.scrub).filter(|s| s.pass > 0),
             resync: status.filter(|s| s.resync != Resync::default()).map(|s| resync_info(&s.resync)),
             disk_id: status.map_or(0, |s| s.disk.0),
             disk_free_bytes: status.map_or(0, |s| s.disk.1),
