@@ -20,6 +20,7 @@
 //! is trusted to deliver what members send; end-to-end checksums are the file system's affair.
 
 use crate::error::HandshakeError;
+use bytes::Buf;
 use firefly_types::key::{KeyGrant, MAX_GRANT_BYTES, VerifiedKey};
 use firefly_types::{ClusterId, ClusterSecret};
 use std::sync::Arc;
@@ -153,28 +154,6 @@ fn proof_parts<'a>(role: &'a [u8], transcript: &'a [u8]) -> [&'a [u8]; 3] {
     [LABEL, role, transcript]
 }
 
-/// Cuts fixed fields from a message whose length was checked.
-struct Fields<'a>(&'a [u8]);
-
-impl<'a> Fields<'a> {
-    fn take(&mut self, n: usize) -> &'a [u8] {
-        let (head, rest) = self.0.split_at(n.min(self.0.len()));
-        self.0 = rest;
-        head
-    }
-
-    fn array<const N: usize>(&mut self) -> [u8; N] {
-        let mut out = [0; N];
-        let bytes = self.take(N);
-        out[..bytes.len()].copy_from_slice(bytes);
-        out
-    }
-
-    fn u16(&mut self) -> u16 {
-        u16::from_le_bytes(self.array())
-    }
-}
-
 /// The side that dialled.
 pub(crate) struct Initiator {
     terms: Terms,
@@ -201,11 +180,7 @@ impl Initiator {
         message.extend_from_slice(&(terms.grant().len() as u16).to_le_bytes());
         message.extend_from_slice(&terms.cluster.0.to_le_bytes());
         message.extend_from_slice(&nonce);
-        let mut cut = name.len().min(NAME_MAX);
-        while !name.is_char_boundary(cut) {
-            cut -= 1;
-        }
-        let name = name.as_bytes()[..cut].to_vec();
+        let name = name.as_bytes()[..name.floor_char_boundary(NAME_MAX)].to_vec();
         let me = Initiator { terms, name, hello, transcript: message.clone(), version: 0, proven: false };
         (me, message)
     }
@@ -242,13 +217,12 @@ impl Initiator {
     }
 
     fn challenge(&mut self, message: &[u8]) -> Advance {
-        let mut fields = Fields(message);
-        if fields.take(MAGIC.len()) != MAGIC {
+        let Some(mut fields) = message.strip_prefix(&MAGIC) else {
             return Advance::fail(Vec::new(), HandshakeError::NotFirefly);
-        }
-        let status = Status::from_code(fields.u16());
-        let server = (fields.u16(), fields.u16());
-        self.version = fields.u16();
+        };
+        let status = Status::from_code(fields.get_u16_le());
+        let server = (fields.get_u16_le(), fields.get_u16_le());
+        self.version = fields.get_u16_le();
         if status != Status::Ok {
             return Advance::fail(Vec::new(), self.refused(status, server));
         }
@@ -274,12 +248,12 @@ impl Initiator {
     }
 
     fn verdict(&mut self, message: &[u8]) -> Advance {
-        let mut fields = Fields(message);
-        let status = Status::from_code(fields.u16());
+        let mut fields = message;
+        let status = Status::from_code(fields.get_u16_le());
         if status != Status::Ok {
             return Advance::fail(Vec::new(), self.refused(status, (0, 0)));
         }
-        if !self.terms.secret.verify(&proof_parts(b"server", &self.transcript), fields.take(32)) {
+        if !self.terms.secret.verify(&proof_parts(b"server", &self.transcript), fields) {
             return Advance::fail(Vec::new(), HandshakeError::WrongSecret);
         }
         let agreed = Agreed { version: self.version, name: String::new(), hello: self.hello, key: None };
@@ -348,15 +322,14 @@ impl Responder {
     }
 
     fn hello(&mut self, message: &[u8]) -> Advance {
-        let mut fields = Fields(message);
-        if fields.take(MAGIC.len()) != MAGIC {
+        let Some(mut fields) = message.strip_prefix(&MAGIC) else {
             // Say nothing to what is not of our kind.
             return Advance::fail(Vec::new(), HandshakeError::NotFirefly);
-        }
-        let (client_min, client_max) = (fields.u16(), fields.u16());
-        let purpose = fields.u16();
-        self.grant_bytes = fields.u16().into();
-        let cluster = ClusterId(u128::from_le_bytes(fields.array()));
+        };
+        let (client_min, client_max) = (fields.get_u16_le(), fields.get_u16_le());
+        let purpose = fields.get_u16_le();
+        self.grant_bytes = fields.get_u16_le().into();
+        let cluster = ClusterId(fields.get_u128_le());
         let (server_min, server_max) = self.terms.versions;
         self.version = client_max.min(server_max);
         let refuse = |me: &Self, status, error| Advance::fail(me.challenge(status), error);
@@ -390,16 +363,16 @@ impl Responder {
     }
 
     fn proof(&mut self, message: &[u8]) -> Advance {
-        let mut fields = Fields(message);
-        self.transcript.extend_from_slice(&message[..message.len() - 32]);
+        let (signed, mac) = message.split_at(message.len() - 32);
+        self.transcript.extend_from_slice(signed);
+        let (grant, mut fields) = signed.split_at(self.grant_bytes);
         // A grant that does not decode is checked as a member's proof, which its sender cannot give.
-        let grant = KeyGrant::decode(fields.take(self.grant_bytes));
+        let grant = KeyGrant::decode(grant);
         let secret =
             grant.as_ref().map_or_else(|| self.terms.secret.clone(), |g| self.terms.secret.key_secret(g));
-        let name_len = usize::from(fields.u16());
-        let name = fields.take(NAME_MAX);
-        let hello = fields.array();
-        let mac = fields.take(32);
+        let name_len = usize::from(fields.get_u16_le());
+        let (name, hello) = fields.split_at(NAME_MAX);
+        let hello = hello.try_into().expect("`feed` has checked the length");
         let verdict = |status: Status, mac: [u8; 32]| {
             let mut out = (status as u16).to_le_bytes().to_vec();
             out.extend_from_slice(&mac);

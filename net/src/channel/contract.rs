@@ -2,6 +2,7 @@
 //! drive them: by `poll` alone.
 
 use super::*;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Generous: a test that waits for it has failed.
@@ -112,12 +113,12 @@ impl Rank {
         for completion in done {
             match completion {
                 Completion::Sent { token } => {
-                    pop_if(&mut self.sources, |(n, _)| *n == token);
+                    self.sources.pop_front_if(|(n, _)| *n == token);
                     assert_eq!(self.posted.pop_front().unwrap().0, token, "sends complete in order");
                     self.sent += 1;
                 }
                 Completion::Received { token } => {
-                    pop_if(&mut self.held, |(n, _)| *n == token);
+                    self.held.pop_front_if(|(n, _)| *n == token);
                     let (n, memory) = self.landing.pop_front().unwrap();
                     assert_eq!(n, token, "receives complete in order");
                     self.received.push(memory);

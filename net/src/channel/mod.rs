@@ -35,8 +35,6 @@ pub use region::Region;
 use crate::error::{HandshakeError, LinkError};
 use crate::fabric::{Fabric, FabricError};
 use crate::verbs::topology::Location;
-use firefly_types::ErrorKind;
-use std::collections::VecDeque;
 use std::io;
 use std::os::fd::RawFd;
 use std::path::Path;
@@ -134,21 +132,6 @@ pub enum ChannelError {
 }
 
 impl ChannelError {
-    /// The small public kind.
-    pub fn kind(&self) -> ErrorKind {
-        match self {
-            ChannelError::Closed { .. } | ChannelError::Device { .. } => ErrorKind::Disconnected,
-            ChannelError::Protocol(_) | ChannelError::Misuse(_) | ChannelError::Options(_) => {
-                ErrorKind::InvalidArgument
-            }
-            ChannelError::Deadline(_) => ErrorKind::Timeout,
-            ChannelError::Unreachable { .. } | ChannelError::NoRdma { .. } => ErrorKind::Unavailable,
-            ChannelError::Refused(_) => ErrorKind::Unauthenticated,
-            ChannelError::NotEncrypted => ErrorKind::Unsupported,
-            ChannelError::Listener(_) => ErrorKind::Internal,
-        }
-    }
-
     fn closed(what: &str, e: &io::Error) -> ChannelError {
         ChannelError::Closed { reason: format!("{what}: {e}") }
     }
@@ -326,11 +309,6 @@ pub trait Channel: Send {
     fn why_not_rdma(&self) -> Option<&str> {
         None
     }
-}
-
-/// The first element, if there is one of which `is` holds.
-fn pop_if<T>(queue: &mut VecDeque<T>, is: impl FnOnce(&T) -> bool) -> Option<T> {
-    if queue.front().is_some_and(is) { queue.pop_front() } else { None }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 
 use super::tcp::TcpChannel;
 use super::wire::{Place, WireHeader};
-use super::{Channel, ChannelCounters, ChannelError, Completion, HEADER_BYTES, Incoming, pop_if};
+use super::{Channel, ChannelCounters, ChannelError, Completion, HEADER_BYTES, Incoming};
 use std::collections::VecDeque;
 use std::net::TcpStream;
 use std::os::fd::RawFd;
@@ -60,7 +60,7 @@ impl Order {
     }
 
     fn take_done(&mut self) -> Option<u64> {
-        let done = pop_if(&mut self.pending, |p| p.parts == 0)?;
+        let done = self.pending.pop_front_if(|p| p.parts == 0)?;
         self.first += 1;
         Some(done.token)
     }

@@ -66,9 +66,7 @@ impl WireHeader {
         if wire[5..8] != [0; 3] {
             return broken("reserved bytes of a message are not zero".into());
         }
-        let mut len = [0; 8];
-        len.copy_from_slice(&wire[8..16]);
-        let len = u64::from_le_bytes(len);
+        let len = u64::from_le_bytes(wire.as_chunks().0[1]);
         if len > MAX_LEN {
             return broken(format!("a message of {len} bytes (limit {MAX_LEN})"));
         }

@@ -12,7 +12,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
@@ -82,7 +82,7 @@ pub(crate) fn split(
     // The halves share the stream behind a lock; the pulse looks at the socket without it.
     let socket = stream.get_ref().0.as_fd().try_clone_to_owned()?;
     let (read, write) = tokio::io::split(stream);
-    Ok(tcp::link(TlsRead { stream: read, socket }, TlsWrite(write), Memory::None, options))
+    Ok(tcp::link(TlsRead { stream: read, socket }, write, Memory::None, options))
 }
 
 pub(crate) struct TlsRead {
@@ -106,33 +106,7 @@ impl ReadHalf for TlsRead {
     }
 }
 
-pub(crate) struct TlsWrite(tokio::io::WriteHalf<TlsStream<TcpStream>>);
-
-impl AsyncWrite for TlsWrite {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, buf)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(cx, bufs)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
-    }
-}
+pub(crate) type TlsWrite = tokio::io::WriteHalf<TlsStream<TcpStream>>;
 
 impl WriteHalf for TlsWrite {
     const NAME: &'static str = "tls";

@@ -98,11 +98,9 @@ impl Header {
             5 => FrameKind::Grant,
             other => return broken(format!("frame kind {other}")),
         };
-        let mut call = [0; 8];
-        call.copy_from_slice(&bytes[8..16]);
         let header = Header {
             kind,
-            call: u64::from_le_bytes(call),
+            call: u64::from_le_bytes(bytes.as_chunks().0[1]),
             method: u16::from_le_bytes([bytes[24], bytes[25]]),
             head_len: u32_at(4),
             payload_len: u32_at(16),

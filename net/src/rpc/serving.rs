@@ -518,8 +518,7 @@ impl Answer {
     fn refuse(self, error: WireError, now: bool) {
         self.count(Some(error.kind), 0);
         let mut message = error.message;
-        let cut = (0..=MAX_MESSAGE).rev().find(|n| message.is_char_boundary(*n)).unwrap_or(0);
-        message.truncate(cut);
+        message.truncate(message.floor_char_boundary(MAX_MESSAGE));
         let header = Header {
             kind: FrameKind::Error,
             head_len: message.len() as u32,

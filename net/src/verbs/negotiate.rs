@@ -155,7 +155,7 @@ impl Frame {
 }
 
 pub(crate) fn put_text(out: &mut Vec<u8>, text: &str, max: usize) {
-    let cut = (0..=text.len().min(max)).rev().find(|n| text.is_char_boundary(*n)).unwrap_or(0);
+    let cut = text.floor_char_boundary(max);
     out.extend_from_slice(&(cut as u16).to_le_bytes());
     out.extend_from_slice(&text.as_bytes()[..cut]);
 }

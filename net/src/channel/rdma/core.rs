@@ -23,7 +23,7 @@
 //! it sends and end the channel, no more.
 
 use super::super::wire::{MAX_LEN, Place, WIRE_HEADER, WireHeader};
-use super::super::{ChannelError, Completion, HEADER_BYTES, Incoming, pop_if};
+use super::super::{ChannelError, Completion, HEADER_BYTES, Incoming};
 use super::credit::{Credit, Inward, Outward};
 use super::note::{NOTE_BYTES, Note};
 use std::collections::VecDeque;
@@ -340,7 +340,7 @@ impl Core {
         (ptr, len): (*mut u8, usize),
         key: Option<u32>,
     ) -> Result<(), ChannelError> {
-        let Some(head) = pop_if(&mut self.heads, |h| h.incoming.len == len) else {
+        let Some(head) = self.heads.pop_front_if(|h| h.incoming.len == len) else {
             return Err(ChannelError::Misuse(match self.heads.front() {
                 None => "post_recv without a peeked message",
                 Some(_) => "post_recv with a length other than that of the peeked message",
@@ -379,7 +379,7 @@ impl Core {
     /// Reports what is done, in the order posted; whether anything was.
     pub(super) fn take_completions(&mut self, out: &mut Vec<Completion>) -> bool {
         let before = out.len();
-        while let Some(send) = pop_if(&mut self.sends, |s| matches!(s.stage, Stage::Done)) {
+        while let Some(send) = self.sends.pop_front_if(|s| matches!(s.stage, Stage::Done)) {
             self.first_send += 1;
             out.push(Completion::Sent { token: send.token });
         }
@@ -390,7 +390,7 @@ impl Core {
         {
             self.recvs.swap(0, at);
         }
-        while let Some(recv) = pop_if(&mut self.recvs, |r| r.landing == Landing::Done) {
+        while let Some(recv) = self.recvs.pop_front_if(|r| r.landing == Landing::Done) {
             self.first_recv += 1;
             out.push(Completion::Received { token: recv.token });
         }
@@ -424,7 +424,7 @@ impl Core {
 
     /// Work `id`, and with it all before it, is done: the device no longer reads its memory.
     pub(super) fn completed(&mut self, id: u64) {
-        while let Some(flight) = pop_if(&mut self.flights, |f| f.id <= id) {
+        while let Some(flight) = self.flights.pop_front_if(|f| f.id <= id) {
             self.stage_done += flight.stage as u64;
         }
         for send in &mut self.sends {

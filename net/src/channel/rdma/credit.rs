@@ -47,6 +47,7 @@ impl Credit {
 }
 
 /// What this side has sent and the peer has given back.
+#[derive(Default)]
 pub(super) struct Outward {
     ring: u64,
     receives: u64,
@@ -61,15 +62,7 @@ pub(super) struct Outward {
 
 impl Outward {
     pub(super) fn new(ring: usize, receives: usize) -> Outward {
-        Outward {
-            ring: ring as u64,
-            receives: receives as u64,
-            head: 0,
-            read: 0,
-            units: 0,
-            pieces: 0,
-            taken: 0,
-        }
+        Outward { ring: ring as u64, receives: receives as u64, ..Self::default() }
     }
 
     /// Bytes of the peer's ring.
@@ -130,6 +123,7 @@ impl Outward {
 }
 
 /// What has come in and this side has told the peer about.
+#[derive(Default)]
 pub(super) struct Inward {
     ring: u64,
     receives: u64,
@@ -143,15 +137,7 @@ pub(super) struct Inward {
 
 impl Inward {
     pub(super) fn new(ring: usize, receives: usize) -> Inward {
-        Inward {
-            ring: ring as u64,
-            receives: receives as u64,
-            head: 0,
-            tail: 0,
-            pieces: 0,
-            told_units: 0,
-            told_pieces: 0,
-        }
+        Inward { ring: ring as u64, receives: receives as u64, ..Self::default() }
     }
 
     /// Bytes in the ring that are not read.
