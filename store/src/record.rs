@@ -71,10 +71,7 @@ impl TxnRecord {
         if bytes.len() > MAX_TXN_BYTES || take(&mut bytes, 1)?[0] != RECORD_VERSION {
             return None;
         }
-        let mut record = TxnRecord {
-            read_version: u64::from_le_bytes(take(&mut bytes, 8)?.try_into().ok()?),
-            ..Default::default()
-        };
+        let mut record = TxnRecord { read_version: take_u64(&mut bytes)?, ..Default::default() };
         let (keys, ranges, writes) = (take_u32(&mut bytes)?, take_u32(&mut bytes)?, take_u32(&mut bytes)?);
         if keys.checked_add(ranges)?.checked_add(writes)? > MAX_TXN_OPS {
             return None;
@@ -105,15 +102,13 @@ impl TxnRecord {
     }
 }
 
-fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
     out.extend_from_slice(bytes);
 }
 
 pub(crate) fn take<'a>(bytes: &mut &'a [u8], n: usize) -> Option<&'a [u8]> {
-    let (head, rest) = bytes.split_at_checked(n)?;
-    *bytes = rest;
-    Some(head)
+    bytes.split_off(..n)
 }
 
 pub(crate) fn take_u32(bytes: &mut &[u8]) -> Option<usize> {

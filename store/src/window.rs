@@ -5,7 +5,7 @@
 //! format. A checkpoint stores the window beside the data, because entries after the checkpoint
 //! are judged again, against writes before it, when the log is replayed.
 
-use crate::record::{TxnRecord, take, take_bytes, take_u32, take_u64};
+use crate::record::{TxnRecord, put_bytes, take, take_bytes, take_u32, take_u64};
 use crate::{MAX_KEY_BYTES, MAX_TXN_OPS};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -95,8 +95,7 @@ impl Window {
             out.extend_from_slice(&index.to_le_bytes());
             out.extend_from_slice(&(keys.len() as u32).to_le_bytes());
             for key in keys {
-                out.extend_from_slice(&(key.len() as u32).to_le_bytes());
-                out.extend_from_slice(key);
+                put_bytes(&mut out, key);
             }
         }
         out

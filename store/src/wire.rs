@@ -2,7 +2,7 @@
 
 use crate::machine::Position;
 use crate::members::{MAX_ADDRESS_BYTES, Members};
-use crate::record::{take, take_bytes, take_u32, take_u64};
+use crate::record::{put_bytes, take, take_bytes, take_u32, take_u64};
 use crate::snapshot::SnapshotHead;
 use crate::txn::Pairs;
 use crate::window::Window;
@@ -36,10 +36,7 @@ impl Said {
     pub(crate) fn encode(&self, sender: (u64, &str)) -> Vec<u8> {
         let mut out = vec![VERSION, 0];
         out.extend_from_slice(&sender.0.to_le_bytes());
-        let mut put = |bytes: &[u8]| {
-            out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
-            out.extend_from_slice(bytes);
-        };
+        let mut put = |bytes: &[u8]| put_bytes(&mut out, bytes);
         put(sender.1.as_bytes());
         let kind = match self {
             Said::Message(message) => {

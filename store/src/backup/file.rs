@@ -1,5 +1,6 @@
 //! The bytes of one file of a backup. `docs/formats.md`, section "store backup", is the specification.
 
+use crate::record::put_bytes;
 use crate::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use std::io::{self, Read};
 
@@ -34,17 +35,12 @@ impl Writer {
         self.0.len() - HEAD_BYTES
     }
 
-    fn add_text(&mut self, bytes: &[u8]) {
-        self.0.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
-        self.0.extend_from_slice(bytes);
-    }
-
     /// `None` removes the key.
     pub(super) fn put(&mut self, key: &[u8], value: Option<&[u8]>) {
         self.0.push(if value.is_some() { PUT } else { REMOVE });
-        self.add_text(key);
+        put_bytes(&mut self.0, key);
         if let Some(value) = value {
-            self.add_text(value);
+            put_bytes(&mut self.0, value);
         }
     }
 

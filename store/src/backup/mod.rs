@@ -35,7 +35,7 @@ pub(crate) use keeper::{Keeper, Source};
 pub use location::BackupPlace;
 pub use restore::Backup;
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use firefly_types::clock::unix_ms as now;
 
 /// The name of a file: `RUN-NUMBER.backup`, or `RUN-NUMBER.part`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,11 +78,6 @@ impl OriginName {
         let name = Self { run: run.parse().ok()?, origin: u32::from_str_radix(origin, 16).ok()? };
         (name.text() == text).then_some(name)
     }
-}
-
-/// Milliseconds since 1970.
-fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
 #[cfg(test)]

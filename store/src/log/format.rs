@@ -6,6 +6,7 @@
 //! not check out is the unacknowledged end of the log *unless a valid frame follows it*, because
 //! that one proves that the first had been synced.
 
+use crate::record::take;
 use raft::eraftpb::{Entry, EntryType, HardState};
 
 pub(crate) const SEGMENT_MAGIC: [u8; 8] = *b"FFSTLOG1";
@@ -215,12 +216,6 @@ fn parse_records(mut bytes: &[u8], count: u32) -> Option<Vec<Record>> {
         }
     }
     bytes.is_empty().then_some(records)
-}
-
-fn take<'a>(bytes: &mut &'a [u8], n: usize) -> Option<&'a [u8]> {
-    let (head, rest) = bytes.split_at_checked(n)?;
-    *bytes = rest;
-    Some(head)
 }
 
 fn le32(bytes: &[u8], at: usize) -> u32 {
