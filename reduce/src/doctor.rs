@@ -3,7 +3,7 @@
 
 use crate::environment::interface_of;
 use crate::{Communicator, ReduceError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 /// How much to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,8 +116,7 @@ fn rounds(size: u32) -> u32 {
 }
 
 fn now_ns() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
+    i64::try_from(firefly_types::clock::unix_ns()).unwrap_or(i64::MAX)
 }
 
 const PING: u32 = 0x646f_6300;
@@ -186,10 +185,10 @@ fn median(values: &mut [f64]) -> f64 {
 
 /// Where this process is.
 fn place(group: &Communicator) -> String {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let host = firefly_types::procfs::host_name().unwrap_or_default();
     let address = group.address();
     let interface = interface_of(address).unwrap_or_else(|| "an unknown interface".into());
-    format!("{}, {interface} {address}", host.trim())
+    format!("{host}, {interface} {address}")
 }
 
 /// Longest reason that is passed on.
@@ -204,21 +203,14 @@ fn encode(numbers: [f64; 5], transport: &str, why: &str) -> [u8; RECORD] {
     }
     let transport = &transport.as_bytes()[..transport.len().min(8)];
     out[40..40 + transport.len()].copy_from_slice(transport);
-    let mut end = why.len().min(WHY);
-    while !why.is_char_boundary(end) {
-        end -= 1;
-    }
+    let end = why.floor_char_boundary(WHY);
     out[48..50].copy_from_slice(&(end as u16).to_le_bytes());
     out[50..50 + end].copy_from_slice(&why.as_bytes()[..end]);
     out
 }
 
 fn decode(a: u32, b: u32, record: &[u8]) -> Pair {
-    let number = |i: usize| {
-        let mut bytes = [0; 8];
-        bytes.copy_from_slice(&record[8 * i..][..8]);
-        f64::from_le_bytes(bytes)
-    };
+    let number = |i: usize| f64::from_le_bytes(record.as_chunks().0[i]);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end_matches('\0').to_owned();
     let len = usize::from(u16::from_le_bytes([record[48], record[49]])).min(WHY);
     let why = text(&record[50..50 + len]);

@@ -8,7 +8,6 @@ use crate::ReduceError;
 use serde_json::json;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Whether the file that is there is ours.
 static WRITTEN: AtomicBool = AtomicBool::new(false);
@@ -23,7 +22,7 @@ pub(crate) fn report(us: &str, error: &ReduceError) {
     if path.exists() {
         return; // the first cause counts
     }
-    let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
+    let seconds = firefly_types::clock::unix_ms() / 1000;
     match write(&path, us, error, seconds) {
         Ok(()) => WRITTEN.store(true, Ordering::Relaxed),
         Err(e) => tracing::warn!(path = %path.display(), error = %e, "cannot write the error file"),

@@ -192,13 +192,8 @@ fn serve(address: SocketAddr, secret: &ClusterSecret) -> Result<(), StoreError> 
 
 /// Serves one client until it closes.
 fn attend(mut stream: TcpStream, store: &MemoryStore, secret: &ClusterSecret) -> std::io::Result<()> {
-    let guard = fork::guard(stream.as_fd());
-    let result = talk(&mut stream, store, secret);
-    drop(guard);
-    result
-}
-
-fn talk(stream: &mut TcpStream, store: &MemoryStore, secret: &ClusterSecret) -> std::io::Result<()> {
+    // A local is dropped before a parameter, so the guard ends while the descriptor is still open.
+    let _guard = fork::guard(stream.as_fd());
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(HANDSHAKE))?;
     let mine: [u8; NONCE_BYTES] = rand::random();

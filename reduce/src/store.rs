@@ -1,8 +1,9 @@
 //! What ranks meet through before they are connected: a key-value store that all of them see.
 
+use firefly_types::lock;
 use std::collections::HashMap;
 use std::sync::{Condvar, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Why a store did not answer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -44,7 +45,7 @@ const MOST_ENTRIES: usize = 1 << 20;
 
 impl Store for MemoryStore {
     fn set(&self, key: &str, value: &[u8]) -> Result<(), StoreError> {
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = lock(&self.entries);
         if entries.len() >= MOST_ENTRIES && !entries.contains_key(key) {
             return Err(StoreError::Failed(format!("it is full ({MOST_ENTRIES} entries)")));
         }
@@ -54,17 +55,9 @@ impl Store for MemoryStore {
     }
 
     fn get(&self, key: &str, timeout: Duration) -> Result<Vec<u8>, StoreError> {
-        let until = Instant::now() + timeout;
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        loop {
-            if let Some(value) = entries.get(key) {
-                return Ok(value.clone());
-            }
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Err(StoreError::Timeout { key: key.to_owned(), waited: timeout });
-            }
-            entries = self.published.wait_timeout(entries, left).unwrap_or_else(PoisonError::into_inner).0;
-        }
+        let waited =
+            self.published.wait_timeout_while(lock(&self.entries), timeout, |all| !all.contains_key(key));
+        let (entries, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        entries.get(key).cloned().ok_or_else(|| StoreError::Timeout { key: key.to_owned(), waited: timeout })
     }
 }

@@ -126,6 +126,7 @@ impl Peer {
 }
 
 /// All links of this rank and what is under way on them.
+#[derive(Default)]
 pub(crate) struct Wire {
     rank: u32,
     group: u32,
@@ -222,29 +223,7 @@ impl Wire {
         let awake = there().map(|(rank, _)| rank).collect();
         let asks_kernel = there().any(|(_, peer)| !peer.local && peer.link.number().is_none());
         let numbers = there().filter_map(|(rank, peer)| Some((peer.link.number()?, rank))).collect();
-        Self {
-            rank,
-            group,
-            peers,
-            awake,
-            common: None,
-            common_roused: false,
-            asks_kernel,
-            numbers,
-            news: Vec::new(),
-            in_flight: HashMap::new(),
-            checksums: false,
-            expected: HashMap::new(),
-            next_token: 0,
-            next_send_id: 0,
-            question: 0,
-            issued: VecDeque::new(),
-            posted_p2p: VecDeque::new(),
-            unexpected_p2p: VecDeque::new(),
-            events: Vec::new(),
-            completions: Vec::new(),
-            notice: None,
-        }
+        Self { rank, group, peers, awake, asks_kernel, numbers, ..Self::default() }
     }
 
     /// Records what this rank issued as `sequence`; an error if a peer has said something else.
