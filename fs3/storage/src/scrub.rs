@@ -115,22 +115,15 @@ pub(crate) async fn run(node: Arc<Node>, stop: CancellationToken) {
     let mut orders = node.scrub_orders();
     loop {
         let order = *orders.borrow_and_update();
-        if order.active {
-            let pass = async {
-                while step(&node, order).await {}
-                // All that serve now are done; others may come to serve before the pass ends.
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            };
-            tokio::select! {
-                () = stop.cancelled() => return,
-                changed = orders.changed() => if changed.is_err() { return },
-                () = pass => {}
-            }
-        } else {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                changed = orders.changed() => if changed.is_err() { return },
-            }
+        let pass = async {
+            while step(&node, order).await {}
+            // All that serve now are done; others may come to serve before the pass ends.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        };
+        tokio::select! {
+            () = stop.cancelled() => return,
+            changed = orders.changed() => if changed.is_err() { return },
+            () = pass, if order.active => {}
         }
     }
 }

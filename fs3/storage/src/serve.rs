@@ -8,7 +8,7 @@ use crate::tasks::Tasks;
 use firefly_control::{AddressError, Link, follow_routing};
 use firefly_net::{Identity, ServerOptions, Traffic};
 use firefly_proto::mgmtd::{Location, RoutingTable};
-use firefly_types::{ErrorKind, NodeId};
+use firefly_types::NodeId;
 use futures::future::BoxFuture;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -57,16 +57,6 @@ pub enum ServeError {
     /// The manager's address is not one.
     #[error("invalid manager address: {0}")]
     Manager(#[from] AddressError),
-}
-
-impl ServeError {
-    /// The small public kind.
-    pub fn kind(&self) -> ErrorKind {
-        match self {
-            Self::Listen { .. } | Self::DataDir { .. } => ErrorKind::Unavailable,
-            Self::Manager(_) => ErrorKind::InvalidArgument,
-        }
-    }
 }
 
 /// A node that serves.

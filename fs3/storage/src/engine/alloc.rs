@@ -35,9 +35,11 @@ pub(super) const WORD: u32 = 64;
 const LOOSE_PAGES: usize = 32;
 
 /// Held by a read for as long as it may touch blocks.
+#[derive(Default)]
 pub(super) struct ReadEpoch;
 
 /// A bitmap with a bit set for every used block.
+#[derive(Default)]
 pub(super) struct Allocator {
     bits: Vec<u64>,
     blocks: u32,
@@ -58,19 +60,7 @@ pub(super) struct Allocator {
 
 impl Allocator {
     pub(super) fn new(blocks: u32) -> Self {
-        let mut new = Self {
-            bits: Vec::new(),
-            blocks: 0,
-            used: 0,
-            free: Vec::new(),
-            cursor: 0,
-            retired: VecDeque::new(),
-            epoch: Arc::new(ReadEpoch),
-            dirty: BTreeSet::new(),
-            away: Vec::new(),
-            away_words: 0,
-            loose: BTreeSet::new(),
-        };
+        let mut new = Self::default();
         new.grow(blocks);
         new
     }

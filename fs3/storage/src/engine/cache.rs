@@ -18,6 +18,7 @@ struct Slot {
 
 /// Second chance: a hand goes round and drops what was not asked for since its last visit. Good
 /// enough against scans, and a hit costs one flag.
+#[derive(Default)]
 pub(super) struct LeafCache {
     slots: HashMap<LeafKey, Slot>,
     hand: VecDeque<LeafKey>,

@@ -138,6 +138,7 @@ fn apply(leaf: &mut Leaf, change: &Change, from: u32, to: u32, version: u64) {
 }
 
 /// Everything that a target holds.
+#[derive(Default)]
 pub(super) struct State {
     pub(super) index: Index,
     pub(super) dirty: BTreeMap<LeafKey, DirtyLeaf>,
@@ -166,21 +167,11 @@ pub(super) struct State {
 impl State {
     pub(super) fn new(alloc: Allocator, cache_bytes: usize) -> Self {
         Self {
-            index: Index::default(),
-            dirty: BTreeMap::new(),
-            dirty_bytes: 0,
-            writing: HashMap::new(),
             cache: LeafCache::new(cache_bytes),
-            pending: BTreeMap::new(),
-            pending_leaves: 0,
-            records: Records::default(),
-            version_floor: 0,
             bitmap: vec![None; alloc.pages() as usize],
             file_blocks: alloc.blocks(),
-            unpunched: None,
             alloc,
-            later: Vec::new(),
-            root: Vec::new(),
+            ..Self::default()
         }
     }
 
