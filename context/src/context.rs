@@ -28,7 +28,7 @@ pub struct Global {
 }
 
 /// How to reach a cluster; `ff up` writes it as `cluster.toml` into the state folder.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, Default)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterDescription {
     /// Cluster ID: 32 hexadecimal digits.

@@ -9,8 +9,6 @@
 use crate::context::{ACCESS_HINT, ClusterDescription, Context, open_to_all};
 use anyhow::{Context as _, Result, bail};
 use firefly_control::{JOB_SCHEDULER, JOB_TOKEN};
-use firefly_endpoint::MetricsSettings;
-use firefly_net::NetOptions;
 use firefly_types::ClusterSecret;
 use std::path::Path;
 
@@ -73,16 +71,7 @@ fn with_token(
     }
     let description = state.join("cluster.toml");
     let cluster = match scheduler {
-        Some(scheduler) => ClusterDescription {
-            cluster_id: String::new(),
-            manager: String::new(),
-            scheduler,
-            etcd: None,
-            net: NetOptions::default(),
-            metrics: MetricsSettings::default(),
-            copy: String::new(),
-            snapshot_code: false,
-        },
+        Some(scheduler) => ClusterDescription { scheduler, ..Default::default() },
         None if description.exists() => firefly_types::config::load(&description)?,
         None => bail!(
             "cannot locate the scheduler: set {SCHEDULER_VARIABLE} to its HOST:PORT, or copy the cluster's \

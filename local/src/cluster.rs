@@ -7,9 +7,7 @@ use crate::ports::Ports;
 use anyhow::{Context as _, Result, bail};
 use firefly_context::process::{ProcessRecord, SUPERVISOR, detached, signal, start_ticks, wait_gone};
 use firefly_context::{ClusterDescription, StateDir};
-use firefly_endpoint::MetricsSettings;
 use firefly_group::MemberSettings;
-use firefly_net::NetOptions;
 use firefly_node::NodeConfig;
 use firefly_types::{ClusterId, ClusterSecret, NodeId};
 use fs3_mgmtd::MgmtdSettings;
@@ -179,16 +177,7 @@ impl LocalCluster {
         for (name, config) in &configs {
             fs::write(self.config_path(name), toml::to_string_pretty(config)?)?;
         }
-        let description = ClusterDescription {
-            cluster_id,
-            manager,
-            scheduler,
-            etcd: None,
-            net: NetOptions::default(),
-            metrics: MetricsSettings::default(),
-            copy: String::new(),
-            snapshot_code: false,
-        };
+        let description = ClusterDescription { cluster_id, manager, scheduler, ..Default::default() };
         self.record_location()?;
         // Last: its presence says that the layout is complete.
         fs::write(self.state().join("cluster.toml"), toml::to_string_pretty(&description)?)?;

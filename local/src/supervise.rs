@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -131,8 +131,8 @@ pub async fn run(cluster: &LocalCluster) -> Result<()> {
                 Ok((_, child)) => {
                     children.extend(child.map(|child| (name.clone(), child)));
                     let count = cluster.restarts(&name).count + 1;
-                    let time = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
-                    let restarts = Restarts { count, reason, unix_seconds: time };
+                    let restarts =
+                        Restarts { count, reason, unix_seconds: firefly_types::clock::unix_ms() / 1000 };
                     // On a full disk the restart goes unrecorded, which must not stop the supervisor.
                     let _ = std::fs::write(cluster.restarts_path(&name), serde_json::to_vec(&restarts)?);
                 }

@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// One node's configuration: the cluster's identity, and a section for each of its roles.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, Default)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
     /// Cluster ID: 32 hexadecimal digits, the same on every node.
@@ -240,20 +240,7 @@ pub struct AgentSection {
 impl NodeConfig {
     /// A node without roles.
     pub fn new(cluster_id: &str, secret_file: &Path) -> Self {
-        Self {
-            cluster_id: cluster_id.to_owned(),
-            secret_file: secret_file.to_owned(),
-            net: NetOptions::default(),
-            backup: None,
-            backup_credentials_file: None,
-            metrics: MetricsSettings::default(),
-            etcd: None,
-            manager: None,
-            meta: None,
-            storage: None,
-            scheduler: None,
-            agent: None,
-        }
+        Self { cluster_id: cluster_id.to_owned(), secret_file: secret_file.to_owned(), ..Self::default() }
     }
 
     /// The root of all backups. Several clusters may share it.

@@ -21,7 +21,7 @@ pub(crate) type RoleTask = futures::future::BoxFuture<'static, Result<()>>;
 /// A control plane role's identity, as seen by other members and by clients.
 #[derive(Clone)]
 pub(crate) struct ControlRole {
-    role: &'static str,
+    pub(crate) role: &'static str,
     pub(crate) member: Option<MemberSettings>,
     /// The address at which the role serves while it is the leader.
     server: String,

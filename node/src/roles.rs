@@ -38,8 +38,18 @@ impl Node {
         Identity { cluster: self.cluster, secret: self.secret.clone(), name }
     }
 
-    fn backup(&self, role: &str) -> Option<BackupPlace> {
-        self.backups.as_ref().map(|all| NodeConfig::backup_in(all, self.cluster, role))
+    /// Opens the role's store in `dir`, with the role's own part of the backup location.
+    async fn open_store(
+        &self,
+        role: &ControlRole,
+        data_dir: &Path,
+        dir: &Path,
+        files: Option<&Path>,
+        options: StoreOptions,
+    ) -> Result<Arc<Store>> {
+        let backup = self.backups.as_ref().map(|all| NodeConfig::backup_in(all, self.cluster, role.role));
+        let options = store_options(data_dir, dir, role.member.as_ref(), backup, options).await?;
+        role.open(dir, files, options, &self.stop).await
     }
 
     /// Sets `flag` once the cluster has the format `version`.
@@ -68,15 +78,7 @@ impl Node {
             settings: section.settings,
         };
         let dir = config.data_dir.clone();
-        let options = store_options(
-            &config.data_dir,
-            &dir,
-            role.member.as_ref(),
-            self.backup("manager"),
-            StoreOptions::default(),
-        )
-        .await?;
-        let store = role.open(&dir, None, options, &self.stop).await?;
+        let store = self.open_store(&role, &dir, &dir, None, StoreOptions::default()).await?;
         let mut settings = watch::channel(config.settings.clone()).1;
         if let Some(site) = &self.site {
             let (current, status) = site::watch_manager_settings(site, &dir, config.settings.clone());
@@ -112,16 +114,8 @@ impl Node {
             identity: self.identity(format!("meta n{}", section.node_id)),
             settings: section.settings,
         };
-        let dir = config.data_dir.clone();
-        let options = store_options(
-            &config.data_dir,
-            &dir,
-            role.member.as_ref(),
-            self.backup("meta"),
-            config.settings.store(),
-        )
-        .await?;
-        let store = role.open(&dir, None, options, &self.stop).await?;
+        let dir = &config.data_dir;
+        let store = self.open_store(&role, dir, dir, None, config.settings.store()).await?;
         if let Some(site) = &self.site {
             role.register_in_etcd(site, &store, watch::channel(String::new()).1, &self.stop);
         }
@@ -188,16 +182,9 @@ impl Node {
         config.log_bytes_per_job = section.log_per_job.map_or(config.log_bytes_per_job, |size| size.0);
         config.log_bytes_per_user = section.log_per_user.map_or(config.log_bytes_per_user, |size| size.0);
         let dir = config.data_dir.join("store");
-        let options = store_options(
-            &config.data_dir,
-            &dir,
-            role.member.as_ref(),
-            self.backup("scheduler"),
-            StoreOptions::default(),
-        )
-        .await?;
         let logs = config.data_dir.join("logs");
-        let store = role.open(&dir, Some(&logs), options, &self.stop).await?;
+        let store =
+            self.open_store(&role, &config.data_dir, &dir, Some(&logs), StoreOptions::default()).await?;
         if let Some(site) = &self.site {
             config.policy_over = Some(config.data_dir.join(site::CACHE_FILE));
             role.register_in_etcd(

@@ -4,10 +4,8 @@ mod disks;
 
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{ClusterDescription, Global, Usage};
-use firefly_endpoint::MetricsSettings;
 use firefly_group::MemberSettings;
 use firefly_local::{DEFAULT_PORT_BASE, META_NODES_APART, either, write_private};
-use firefly_net::NetOptions;
 use firefly_node::NodeConfig;
 use firefly_store::BackupPlace;
 use firefly_types::{ClusterId, ClusterSecret, NodeId};
@@ -126,11 +124,7 @@ pub fn run(args: &InitArgs, global: &Global) -> Result<()> {
         cluster_id: configurations[0].1.cluster_id.clone(),
         manager: at(|config| config.manager.as_ref().map(|m| m.listen)),
         scheduler: at(|config| config.scheduler.as_ref().map(|s| s.listen)),
-        etcd: None,
-        net: NetOptions::default(),
-        metrics: MetricsSettings::default(),
-        copy: String::new(),
-        snapshot_code: false,
+        ..Default::default()
     };
     write(&dir.join("cluster.toml"), &description)?;
     let mut next_steps = vec![format!("ff --state {} status --wait", dir.display())];
@@ -440,11 +434,7 @@ mod tests {
             cluster_id: first[0].1.cluster_id.clone(),
             manager: "10.0.0.1:7500".into(),
             scheduler: "10.0.0.1:7501".into(),
-            etcd: None,
-            net: NetOptions::default(),
-            metrics: MetricsSettings::default(),
-            copy: String::new(),
-            snapshot_code: false,
+            ..Default::default()
         };
         let more = |line: &str| {
             let line = Line::try_parse_from(["init", "--add", "dir"].into_iter().chain(line.split(' ')));
