@@ -22,7 +22,7 @@ pub trait Transport: Send + Sync + 'static {
 
 struct Network {
     servers: Client,
-    manager: Arc<Link>,
+    manager: Arc<dyn Manager>,
 }
 
 /// The network transport. It connects lazily, so the manager may start later.
@@ -31,10 +31,12 @@ pub fn connect(options: &ClientOptions) -> Result<Arc<dyn Transport>, FsError> {
     let manager = Link::open(address, &identity.secret).map_err(|error| {
         FsError::invalid(ErrorKind::InvalidArgument, format!("invalid manager address: {error}"))
     })?;
-    Ok(Arc::new(Network {
-        servers: Client::of(identity.clone(), Traffic::Storage),
-        manager: Arc::new(manager),
-    }))
+    Ok(over(Client::of(identity.clone(), Traffic::Storage), Arc::new(manager)))
+}
+
+/// The network transport over the caller's own connections.
+pub fn over(servers: Client, manager: Arc<dyn Manager>) -> Arc<dyn Transport> {
+    Arc::new(Network { servers, manager })
 }
 
 impl Transport for Network {

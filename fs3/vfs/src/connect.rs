@@ -3,14 +3,11 @@
 use crate::{Error, Result, Vfs};
 use anyhow::Context as _;
 use firefly_context::{Context, Global};
-use firefly_control::Manager;
-use firefly_net::{BufPool, Call, CallError, Client, Fabric, NetOptions, Response, Traffic};
-use fs3_client::transport::{self, Transport};
+use firefly_net::{Client, Fabric, NetOptions, Traffic, Transport};
+use fs3_client::transport;
 use fs3_client::{ClientOptions, Credentials, Fs3};
-use futures::future::BoxFuture;
 use rustix::io::Errno;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -61,7 +58,12 @@ impl Vfs {
         let options = ClientOptions::new(context.cluster.manager.clone(), context.identity(name)?);
         let mut network = transport::connect(&options)?;
         if owner.is_err_and(|owner| owner != process) {
-            network = Arc::new(TcpTransport::new(&options, &fabric, network.manager())?);
+            // A forked child must not use the RDMA devices of its parent.
+            let tcp = NetOptions { transport: Transport::Tcp, ..fabric.options().clone() };
+            let (fabric, traffic) = (Fabric::open(tcp)?, Traffic::Storage);
+            let settings = firefly_net::ClientOptions { fabric, traffic, ..Default::default() };
+            network =
+                transport::over(Client::with_options(options.identity.clone(), settings), network.manager());
         }
         Ok((context, Self::new(Fs3::connect_through(network, options).await?, process_credentials()?)))
     }
@@ -71,34 +73,5 @@ impl Vfs {
     pub fn for_process(&self, with_umask: bool) -> Result<Self> {
         let umask = if with_umask { process_umask().unwrap_or(DEFAULT_UMASK) } else { 0 };
         Ok(Self::new(self.client.clone(), Credentials { umask, ..process_credentials()? }))
-    }
-}
-
-/// The transport of a forked child, which cannot use the RDMA devices that its parent opened.
-struct TcpTransport {
-    servers: Client,
-    manager: Arc<dyn Manager>,
-}
-
-impl TcpTransport {
-    fn new(options: &ClientOptions, inherited: &Fabric, manager: Arc<dyn Manager>) -> anyhow::Result<Self> {
-        let tcp = NetOptions { transport: firefly_net::Transport::Tcp, ..inherited.options().clone() };
-        let (fabric, traffic) = (Fabric::open(tcp)?, Traffic::Storage);
-        let settings = firefly_net::ClientOptions { fabric, traffic, ..Default::default() };
-        Ok(Self { servers: Client::with_options(options.identity.clone(), settings), manager })
-    }
-}
-
-impl Transport for TcpTransport {
-    fn call<'a>(&'a self, peer: &'a str, call: Call) -> BoxFuture<'a, Result<Response, CallError>> {
-        Box::pin(self.servers.call(peer, call))
-    }
-
-    fn pool(&self) -> &BufPool {
-        self.servers.pool()
-    }
-
-    fn manager(&self) -> Arc<dyn Manager> {
-        self.manager.clone()
     }
 }
