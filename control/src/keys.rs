@@ -5,7 +5,6 @@ use firefly_proto::mgmtd::{KeyInfo, ListKeysRequest, RoutingTable};
 use firefly_tls::ServerKey;
 use firefly_types::key::KeyGrant;
 use firefly_types::{ClusterSecret, ErrorKind, WireError};
-use std::time::{SystemTime, UNIX_EPOCH};
 use tonic::Status;
 
 /// The key for `grant`, as its holder uses it.
@@ -15,7 +14,7 @@ pub fn issue_key(cluster_secret: &ClusterSecret, grant: KeyGrant) -> ClusterSecr
 
 /// The clock by which keys expire.
 pub fn unix_seconds() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+    firefly_types::clock::unix_ms() / 1000
 }
 
 /// Fails unless `table` lists the key and it has not expired.

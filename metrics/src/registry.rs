@@ -13,6 +13,7 @@ pub type PendingSamples = Pin<Box<dyn Future<Output = Vec<Sample>> + Send>>;
 type Collector = Arc<dyn Fn() -> PendingSamples + Send + Sync>;
 type ReadinessCheck = Arc<dyn Fn() -> Readiness + Send + Sync>;
 
+#[derive(Clone)]
 enum Entry {
     Samples(Collector),
     Readiness(&'static str, ReadinessCheck),
@@ -40,6 +41,11 @@ impl Drop for Registration {
     }
 }
 
+/// A copy, so that no callback runs under the lock.
+fn entries() -> Vec<(u64, Entry)> {
+    lock(&REGISTRY).clone()
+}
+
 fn add(entry: Entry) -> Registration {
     let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
     lock(&REGISTRY).push((number, entry));
@@ -55,15 +61,11 @@ pub fn register_collector<F: Future<Output = Vec<Sample>> + Send + 'static>(
 
 /// Starts all collectors. The caller awaits them together, with a timeout.
 pub fn collect() -> Vec<PendingSamples> {
-    let collectors: Vec<Collector> = {
-        let entries = lock(&REGISTRY);
-        let collectors = entries.iter().filter_map(|(_, entry)| match entry {
-            Entry::Samples(callback) => Some(callback.clone()),
-            Entry::Readiness(..) => None,
-        });
-        collectors.collect()
+    let collect = |(_, entry)| match entry {
+        Entry::Samples(callback) => Some(callback()),
+        Entry::Readiness(..) => None,
     };
-    collectors.iter().map(|callback| callback()).collect()
+    entries().into_iter().filter_map(collect).collect()
 }
 
 /// The readiness of a role.
@@ -107,15 +109,11 @@ pub fn register_readiness(
 
 /// The readiness of all roles of this process.
 pub fn readiness() -> Vec<(&'static str, Readiness)> {
-    let checks: Vec<(&'static str, ReadinessCheck)> = {
-        let entries = lock(&REGISTRY);
-        let checks = entries.iter().filter_map(|(_, entry)| match entry {
-            Entry::Readiness(role, callback) => Some((*role, callback.clone())),
-            Entry::Samples(_) => None,
-        });
-        checks.collect()
+    let check = |(_, entry)| match entry {
+        Entry::Readiness(role, callback) => Some((role, callback())),
+        Entry::Samples(_) => None,
     };
-    checks.into_iter().map(|(role, callback)| (role, callback())).collect()
+    entries().into_iter().filter_map(check).collect()
 }
 
 #[cfg(test)]

@@ -104,10 +104,7 @@ impl RankStatus {
             put(&mut page, 84 + 4 * i, &rank.to_le_bytes());
         }
         for (text, (from, to)) in [&self.group, &self.operation, &self.failure].into_iter().zip(TEXTS) {
-            let mut len = text.len().min(to - from - 2);
-            while !text.is_char_boundary(len) {
-                len -= 1;
-            }
+            let len = text.floor_char_boundary(to - from - 2);
             put(&mut page, from, &(len as u16).to_le_bytes());
             put(&mut page, from + 2, &text.as_bytes()[..len]);
         }

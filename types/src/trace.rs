@@ -139,7 +139,7 @@ impl Drop for Recorder {
 
 /// Copies a name into a field, truncated at a character boundary.
 fn put(field: &mut [u8], name: &str) {
-    let end = (0..=field.len()).rev().find(|end| name.is_char_boundary(*end)).unwrap_or(0);
+    let end = name.floor_char_boundary(field.len());
     field[..end].copy_from_slice(&name.as_bytes()[..end]);
 }
 

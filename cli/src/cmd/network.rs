@@ -1,12 +1,13 @@
 //! The network as `ff status` shows it: what this machine has to reach the data servers by, how it
 //! reaches each of them, what each says about its own peers, and why something is not RDMA.
 
+use super::fs::cluster::role_name;
 use anyhow::Result;
 use firefly_console::table::table;
 use firefly_context::Context;
 use firefly_net::rpc::{NetInfo, PeerInfo};
 use firefly_net::{Client, ClientOptions, FabricReport, RailReport};
-use firefly_proto::mgmtd::{NodeInfo, NodeRole};
+use firefly_proto::mgmtd::NodeInfo;
 use futures::StreamExt;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -81,13 +82,8 @@ pub async fn look(context: &Context, nodes: &[NodeInfo]) -> Result<Network> {
                 Some(Err(error)) => (None, Some(error.to_string())),
                 None => (None, None),
             };
-            let role = match node.role() {
-                NodeRole::Storage => "storage",
-                NodeRole::Meta => "meta",
-                NodeRole::Unspecified => "unknown",
-            };
             ServerNetwork {
-                name: format!("{role} n{}", node.node_id),
+                name: format!("{} n{}", role_name(node.role()), node.node_id),
                 from_here: there.as_ref().and_then(|_| peers.get(&node.address).cloned()),
                 address: node.address,
                 alive: node.alive,

@@ -409,12 +409,10 @@ fn generate(args: &GenArgs) -> Result<()> {
 fn replay_log(args: &ReplayLogArgs, json: bool) -> Result<()> {
     let policy = args.policy.as_deref().map(site).transpose()?;
     let (file, name) = open(&args.log)?;
-    let mut shown = 0;
     let mut out = Out;
     let mut differences = Vec::new();
     let replayed = scheduler_sim::replay_log(file, &name, policy, &mut |difference| {
-        if shown < args.limit {
-            shown += 1;
+        if differences.len() < args.limit {
             differences.push(difference.clone());
         }
     })?;
@@ -446,8 +444,9 @@ fn replay_log(args: &ReplayLogArgs, json: bool) -> Result<()> {
             }
         }
     }
-    if replayed.different > shown as u64 {
-        writeln!(out, "… and {} more steps", replayed.different - shown as u64)?;
+    let shown = differences.len() as u64;
+    if replayed.different > shown {
+        writeln!(out, "… and {} more steps", replayed.different - shown)?;
     }
     if replayed.torn {
         writeln!(out, "the last line is incomplete and was skipped")?;

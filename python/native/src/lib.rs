@@ -42,7 +42,7 @@ impl Text {
     /// `at` is valid for writing `bytes` bytes, with exclusive access.
     unsafe fn set(self, text: &str) {
         let Some(capacity) = self.bytes.checked_sub(1) else { return };
-        let length = (0..=capacity.min(text.len())).rev().find(|&at| text.is_char_boundary(at)).unwrap_or(0);
+        let length = text.floor_char_boundary(capacity);
         // SAFETY: the caller's promise.
         let to = unsafe { slice::from_raw_parts_mut(self.at.cast::<u8>(), length + 1) };
         to[..length].copy_from_slice(&text.as_bytes()[..length]);

@@ -248,7 +248,7 @@ fn local_name(state: LocalState) -> &'static str {
     }
 }
 
-pub(super) fn role_name(role: NodeRole) -> &'static str {
+pub(crate) fn role_name(role: NodeRole) -> &'static str {
     match role {
         NodeRole::Storage => "storage",
         NodeRole::Meta => "meta",

@@ -1,7 +1,7 @@
 //! `ff fs`: the file system without and with a mount, and the servers behind it.
 
 mod bench;
-mod cluster;
+pub(crate) mod cluster;
 mod coding;
 mod copying;
 mod disks;
