@@ -570,8 +570,9 @@ fn groups_agree_and_lose_nothing() {
 
 #[test]
 fn injected_bugs_are_found() {
-    for bug in [Bug::EarlyVote, Bug::LongLease, Bug::ForgottenMembers] {
-        let found = (100..500).find_map(|seed| {
+    // Each search first tries a seed that is known to find its bug.
+    for (bug, known) in [(Bug::EarlyVote, 107), (Bug::LongLease, 121), (Bug::ForgottenMembers, 131)] {
+        let found = [known].into_iter().chain(100..500).find_map(|seed| {
             Simulation::new(seed, Scenario::Plain, bug).run().err().map(|error| (seed, error))
         });
         let (seed, error) = found.unwrap_or_else(|| panic!("{bug:?} is not found"));

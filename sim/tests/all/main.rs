@@ -8,4 +8,5 @@ mod mounts;
 mod posix;
 mod posix_random;
 mod recovery;
+mod seeds;
 mod world;

@@ -1,10 +1,10 @@
 //! Seeded runs of the mount simulator, in which all nodes must see one coherent file system.
 
 use crate::deterministic::on_own_thread;
+use crate::seeds::run_on_all_cores;
 use crate::world::{first, variable};
 use firefly_sim::mounts::{BUGS, Bug, Options, Outcome, PAUSE_BUGS, run};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 /// States that a run over many seeds must have visited.
 const REACHED: &[&str] = &[
@@ -45,28 +45,7 @@ pub(crate) fn search(
     options: Options,
     is_found: impl Fn(&Outcome) -> bool + Sync,
 ) -> Vec<(u64, Outcome)> {
-    let threads = std::thread::available_parallelism().map_or(1, |n| n.get());
-    let (next, end) = (AtomicU64::new(seeds.start), AtomicU64::new(seeds.end));
-    let work = || {
-        let mut mine = Vec::new();
-        loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= end.load(Ordering::Relaxed) {
-                return mine;
-            }
-            let outcome = simulate(Options { seed, ..options });
-            if is_found(&outcome) {
-                end.fetch_min(seed, Ordering::Relaxed);
-            }
-            mine.push((seed, outcome));
-        }
-    };
-    let mut all: Vec<(u64, Outcome)> = std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
-        workers.into_iter().flat_map(|w| w.join().unwrap()).collect()
-    });
-    all.sort_by_key(|(seed, _)| *seed);
-    all
+    run_on_all_cores(seeds, |seed| simulate(Options { seed, ..options }), is_found)
 }
 
 /// More on demand: make sim SEEDS=10000 FROM=500
@@ -205,6 +184,8 @@ const FIRST_SEEDS: &[(&str, u64)] = &[
     ("ReorderedBatch", 17),
     ("LateCommit", 22),
     ("InPlace", 14),
+    // Seed 2 finds it too, but the checker needs a hundred times longer for that history.
+    ("LostCopy", 73),
     ("SoleHolder", 314),
 ];
 

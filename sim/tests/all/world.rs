@@ -1,9 +1,9 @@
 //! Seeded worlds: all of them keep the promises, and every injected bug is found.
 
+use crate::seeds::run_on_all_cores;
 use firefly_sim::{BUGS, Bug, Options, Outcome, run};
 use firefly_types::{ChunkId, DataId, Generation};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 /// States that a run over many seeds must have visited.
 const REACHED: &[&str] = &[
@@ -102,28 +102,8 @@ pub(crate) fn variable(name: &str) -> Option<u64> {
 /// Runs seeds on all cores; outcomes in order of seed. With a bug, no new ones are begun once it is
 /// found.
 fn run_all(seeds: std::ops::Range<u64>, bug: Option<Bug>) -> Vec<(u64, Outcome)> {
-    let threads = std::thread::available_parallelism().map_or(1, |n| n.get());
-    let (next, end) = (AtomicU64::new(seeds.start), AtomicU64::new(seeds.end));
-    let work = || {
-        let mut mine = Vec::new();
-        loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= end.load(Ordering::Relaxed) {
-                return mine;
-            }
-            let outcome = run(Options { bug, ..Options::seed(seed) });
-            if bug.is_some() && outcome.violation.is_some() {
-                end.fetch_min(seed, Ordering::Relaxed);
-            }
-            mine.push((seed, outcome));
-        }
-    };
-    let mut all: Vec<(u64, Outcome)> = std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
-        workers.into_iter().flat_map(|w| w.join().unwrap()).collect()
-    });
-    all.sort_by_key(|(seed, _)| *seed);
-    all
+    let is_found = |outcome: &Outcome| bug.is_some() && outcome.violation.is_some();
+    run_on_all_cores(seeds, |seed| run(Options { bug, ..Options::seed(seed) }), is_found)
 }
 
 /// More on demand: make sim SEEDS=10000 FROM=500
@@ -207,14 +187,18 @@ pub(crate) fn first(bug: &str, late: &[(&str, u64)]) -> u64 {
 }
 
 const LATE: &[(&str, u64)] = &[
-    ("Target(ServeHandedOver)", 141),
+    ("Target(ServeHandedOver)", 160),
+    ("Target(FillOmitsPending)", 10),
+    ("Target(ForgetRemovals)", 17),
+    ("Target(RemoveUnrecorded)", 5),
     ("Target(AnswerUnrecorded)", 37),
     ("Manager(KeepFull)", 106),
-    ("Manager(TrustFence)", 40),
+    ("Manager(TrustFence)", 47),
     ("Manager(IgnorePeers)", 38),
     ("Manager(KeepStandbys)", 29),
     ("Manager(IgnorePosition)", 107),
-    ("TrustBlocks", 264),
+    ("TrustBlocks", 274),
+    ("TrustBatches", 4),
 ];
 
 /// Prints which invariant detects each bug; docs/simulation.md lists them.

@@ -26,7 +26,7 @@ const RARE_SEED: u64 = 405;
 type Outcome = (u64, Result<(u64, Seen), String>);
 
 /// Runs seeds on all cores; outcomes in order of seed.
-fn run_all(seeds: std::ops::Range<u64>, planted: Option<Planted>) -> Vec<Outcome> {
+fn run_all(seeds: std::ops::Range<u64>) -> Vec<Outcome> {
     let threads = std::thread::available_parallelism().map_or(1, |n| n.get());
     let next = std::sync::atomic::AtomicU64::new(seeds.start);
     let mut all: Vec<Outcome> = std::thread::scope(|scope| {
@@ -39,7 +39,7 @@ fn run_all(seeds: std::ops::Range<u64>, planted: Option<Planted>) -> Vec<Outcome
                         if seed >= seeds.end {
                             return mine;
                         }
-                        mine.push((seed, World::new(seed, planted).run(STEPS)));
+                        mine.push((seed, World::new(seed, None).run(STEPS)));
                     }
                 })
             })
@@ -53,8 +53,8 @@ fn run_all(seeds: std::ops::Range<u64>, planted: Option<Planted>) -> Vec<Outcome
 #[test]
 fn no_history_breaks_a_promise() {
     let (mut reached, mut count) = (Seen::new(), 0);
-    let rare = std::env::var("FIREFLY_SEED").is_err().then(|| run_all(RARE_SEED..RARE_SEED + 1, None));
-    for (seed, outcome) in run_all(seeds(), None).into_iter().chain(rare.into_iter().flatten()) {
+    let rare = std::env::var("FIREFLY_SEED").is_err().then(|| run_all(RARE_SEED..RARE_SEED + 1));
+    for (seed, outcome) in run_all(seeds()).into_iter().chain(rare.into_iter().flatten()) {
         let (_, seen) = outcome.unwrap_or_else(|e| panic!("FIREFLY_SEED={seed} replays it: {e}"));
         for (what, n) in seen {
             *reached.entry(what).or_default() += n;
@@ -119,6 +119,10 @@ fn no_history_breaks_a_promise() {
     }
 }
 
+/// Seeds that find the rarest bugs. The search tries them first.
+const KNOWN_SEEDS: [(Planted, u64); 3] =
+    [(Planted::ElasticUnbounded, 69), (Planted::StaleEpochAccepted, 19), (Planted::RequeueKeepsTimeUsed, 71)];
+
 #[test]
 fn every_planted_bug_is_found() {
     let bugs = [
@@ -150,10 +154,10 @@ fn every_planted_bug_is_found() {
     ];
     let mut unnoticed = Vec::new();
     for bug in bugs {
-        let found = (0..60).find_map(|round| {
-            let outcomes = run_all(round * 8..(round + 1) * 8, Some(bug));
-            outcomes.into_iter().find_map(|(seed, o)| o.err().map(|what| (seed, what)))
-        });
+        // One seed at a time, because the first seed finds most bugs.
+        let known = KNOWN_SEEDS.iter().filter(|(known, _)| *known == bug).map(|(_, seed)| *seed);
+        let found =
+            known.chain(0..480).find_map(|seed| Some((seed, World::new(seed, Some(bug)).run(STEPS).err()?)));
         match found {
             Some((seed, what)) => {
                 let what: String = what.chars().take(150).collect();
