@@ -5,7 +5,7 @@ Without a C++ compiler, the package is built without the ffreduce backend.
 Environment:
     FIREFLY_LIB_DIR   directory that holds libffreduce.so, and libffcheckpoint.so for firefly.checkpoint,
                       fs3:// and packed samples; without it cargo builds them
-    FIREFLY_PROFILE   cargo profile for that build: "release" (default) or "dev"
+    FIREFLY_PROFILE   cargo profile for that build: "release" (default), or "dev", which also leaves C++ unoptimised
     CARGO_TARGET_DIR  as usual for cargo
     CXX               the C++ compiler
 """
@@ -27,6 +27,7 @@ from setuptools.command.sdist import sdist
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
 CXX = os.environ.get("CXX", "c++")
+PROFILE = os.environ.get("FIREFLY_PROFILE", "release")
 
 
 def can_compile() -> bool:
@@ -108,8 +109,7 @@ def find_libraries() -> list[Path]:
     names = " and ".join(LIBRARIES.values())
     if not (ROOT / "Cargo.toml").is_file():
         sys.exit(f"firefly: a source archive does not include {names}; set FIREFLY_LIB_DIR to their directory")
-    profile = os.environ.get("FIREFLY_PROFILE", "release")
-    command = ["cargo", "build", "--profile", profile, *PACKAGES, "--message-format=json-render-diagnostics"]
+    command = ["cargo", "build", "--profile", PROFILE, *PACKAGES, "--message-format=json-render-diagnostics"]
     if shutil.which("cargo") is None:
         sys.exit(f"firefly: cannot build {names}: cargo is not installed; install it, or set FIREFLY_LIB_DIR")
     built = subprocess.run(command, check=False, cwd=ROOT, stdout=subprocess.PIPE, text=True)
@@ -144,7 +144,8 @@ class BuildShim(build_ext):
         root = Path(torch["root"])
         command = [
             CXX,
-            *["-shared", "-fPIC", "-std=c++20", "-O2", "-g0", "-Wall", "-Wno-sign-compare"],
+            *["-shared", "-fPIC", "-std=c++20", "-g0", "-Wall", "-Wno-sign-compare"],
+            "-O0" if PROFILE == "dev" else "-O2",
             # The Python headers and torch's are not ours to warn about.
             *[f"-isystem{root / 'include'}", f"-isystem{root / 'include/torch/csrc/api/include'}"],
             *[f"-isystem{sysconfig.get_path('include')}", f"-I{HEADERS}"],

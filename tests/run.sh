@@ -24,8 +24,8 @@ downloads() {
 python_package() {
     # The distribution's former name. Its files would mix with the new ones.
     .venv/bin/python -m pip uninstall --quiet --quiet --yes firefly
-    FIREFLY_LIB_DIR="$PWD/target/debug" .venv/bin/python -m pip install --quiet --disable-pip-version-check \
-        --no-build-isolation --no-deps ./python
+    FIREFLY_PROFILE=dev FIREFLY_LIB_DIR="$PWD/target/debug" .venv/bin/python -m pip install --quiet \
+        --disable-pip-version-check --no-build-isolation --no-deps ./python
 }
 
 # Records the test binaries in a file, so that nextest can run them while cargo holds its lock for the next build.
@@ -56,6 +56,12 @@ at_idle_priority() {
     "$@"
 }
 
+# glibc returns large buffers to the kernel at once, so tests of storage and collectives pay for their page faults again
+# and again. End-to-end tests keep that default, because they check how much memory servers use.
+retaining_memory() {
+    GLIBC_TUNABLES=glibc.malloc.mmap_threshold=$((32 << 20)):glibc.malloc.trim_threshold=$((256 << 20)) "$@"
+}
+
 part "system packages" deploy/setup.sh build test
 require "system packages"
 beside "downloads, once" downloads
@@ -74,7 +80,7 @@ join "Python tests"
 join "lint and build the rest"
 require "lint and build the rest"
 beside "simulations" at_idle_priority run_tests all simulation
-part "unit and integration tests" run_tests all unit
+part "unit and integration tests" retaining_memory run_tests all unit
 join "simulations"
 
 why_not=.cache/servers/why-not
