@@ -10,8 +10,8 @@
 
 use crate::kernel::MountPoint;
 use crate::known::Name;
-use firefly_types::lock;
-use fs3_client::{Credentials, Fs3, Inode, InodeKind, ROOT};
+use firefly_types::{ErrorKind, lock};
+use fs3_client::{Credentials, Fs3, FsError, Inode, InodeKind, ROOT};
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::io::ErrorKind::{NotFound, StaleNetworkFileHandle};
@@ -150,25 +150,28 @@ impl Locations {
 
     /// Makes the kernel move the directory's entry to its current place. False: `..` may still be wrong.
     pub(crate) async fn relocate(&self, fs: &Fs3, dir: &Inode) -> bool {
-        let (id, mut parent) = (dir.inode_id, dir.parent);
+        let (id, Some(mount_point)) = (dir.inode_id, self.mount_point.get()) else { return true };
         for _ in 0..MAX_ATTEMPTS {
-            let lookup = match (self.mount_point.get(), self.current_path(fs, id).await) {
-                (Some(mount_point), Some((current_parent, names))) => {
-                    parent = current_parent;
-                    timeout(LOOKUP_TIMEOUT, mount_point.look_up(names)).await
+            match self.current_path(fs, id).await {
+                Ok((parent, names)) => match timeout(LOOKUP_TIMEOUT, mount_point.look_up(names)).await {
+                    Ok(Ok(())) if self.confirm(id, parent) => return true,
+                    Ok(Err(error)) if !matches!(error.kind(), StaleNetworkFileHandle | NotFound) => {
+                        tracing::debug!(inode = id, %error, "cannot look up the new path of a moved directory");
+                        // A program's lookup may have moved the entry, and nothing can check that.
+                        return self.confirm(id, parent);
+                    }
+                    Ok(_) => {}
+                    Err(_) => return false,
+                },
+                // It has moved again, or was removed. A removed directory keeps its last parent.
+                Err(error) if error.kind() == ErrorKind::NotFound => {
+                    if fs.getattr(id).await.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+                        return true;
+                    }
                 }
-                // A program's lookup may have moved the entry, and nothing can check that.
-                _ => return self.confirm(id, parent),
-            };
-            match lookup {
-                Ok(Ok(())) if self.confirm(id, parent) => return true,
-                Ok(Err(error)) if !matches!(error.kind(), StaleNetworkFileHandle | NotFound) => {
-                    tracing::debug!(inode = id, %error, "cannot look up the new path of a moved directory");
-                    return self.confirm(id, parent);
-                }
-                Ok(_) => sleep(RETRY_DELAY).await,
-                Err(_) => break,
+                Err(_) => return self.confirm(id, dir.parent),
             }
+            sleep(RETRY_DELAY).await;
         }
         false
     }
@@ -198,19 +201,19 @@ impl Locations {
         })
     }
 
-    /// The directory's parent on the server, and the names from the root down. `None`: they cannot be read.
-    async fn current_path(&self, fs: &Fs3, mut id: u64) -> Option<(u64, Vec<Vec<u8>>)> {
+    /// The directory's parent on the server, and the names from the root down.
+    async fn current_path(&self, fs: &Fs3, mut id: u64) -> Result<(u64, Vec<Vec<u8>>), FsError> {
         let (mut first_parent, mut names) = (None, Vec::new());
         while id != ROOT && names.len() < MAX_DEPTH {
-            let parent = fs.getattr(id).await.ok()?.parent;
+            let parent = fs.getattr(id).await?.parent;
             names.push(match self.entry(id) {
                 Some((_, name)) if has_name(fs, id, Name { parent, name: &name }).await => name,
-                _ => fs.name_in(&Credentials::ROOT, parent, id).await.ok()?,
+                _ => fs.name_in(&Credentials::ROOT, parent, id).await?,
             });
             (first_parent, id) = (first_parent.or(Some(parent)), parent);
         }
         names.reverse();
-        Some((first_parent?, names))
+        Ok((first_parent.unwrap_or(ROOT), names))
     }
 }
 

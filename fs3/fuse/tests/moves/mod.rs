@@ -57,6 +57,19 @@ async fn dot_dot_follows_a_move_on_another_node() {
     rename(&there, "c", "work/c");
     assert_eq!(read_at(&work, "c/../../a/cfg").unwrap(), "a");
 
+    // A move while the mount searches for the new name is no error.
+    std::thread::scope(|scope| {
+        let mover = scope.spawn(|| {
+            for _ in 0..20 {
+                rename(&there, "work", "b/work");
+                rename(&there, "b/work", "work");
+            }
+        });
+        while !mover.is_finished() {
+            work.metadata().unwrap();
+        }
+    });
+
     // A detached mount cannot reach itself. Its own moves need no lookup, and other nodes' moves cause an error.
     let root = File::open(&here).unwrap();
     rustix::mount::unmount(&here, rustix::mount::UnmountFlags::DETACH).unwrap();
