@@ -1,6 +1,7 @@
 //! End-to-end tests of the whole product. They form one binary, because each further binary costs another
 //! link step.
 
+mod accidents;
 mod acls;
 mod arrays;
 mod backup;
