@@ -108,8 +108,8 @@ fn build(request: &Request) -> Result<(Reply, Vec<File>), String> {
 fn build_scratch(request: &Request, prepare: &Prepare) -> Result<(Reply, Vec<File>), String> {
     let base_dir = request.attempt_dir(prepare).join(format!("import.{}", std::process::id()));
     let lock = lock(&base_dir).context(format_args!("lock {}", base_dir.display()))?;
-    let (attempts_dir, limit) = (layers_dir(request.state_dir()), prepare.imports.scratch_limit());
-    let volume = Some(Volume::create(&base_dir, &attempts_dir, limit, imports::SCRATCH.as_ref())?);
+    let (state_dir, limit) = (request.state_dir(), prepare.imports.scratch_limit());
+    let volume = Some(Volume::create(&base_dir, state_dir, prepare.uid, limit, imports::SCRATCH.as_ref())?);
     let namespace = File::open("/proc/self/ns/mnt").context("open the mount namespace")?;
     let root = File::open(imports::SCRATCH).context("open the scratch directory")?;
     let reply = Reply {
@@ -287,7 +287,7 @@ fn create_base(
         .context("create the writable layer")?;
     layer::mount_image(&store, &digest, state_dir)?;
     let limit = ByteSize(prepare.layer_bytes.unwrap_or(DEFAULT_LAYER_BYTES));
-    let volume = Some(Volume::create(&dir, &layers_dir(state_dir), limit, layer::VOLUME.as_ref())?);
+    let volume = Some(Volume::create(&dir, state_dir, prepare.uid, limit, layer::VOLUME.as_ref())?);
     let version = format!("{}-{}", digest.digits(), manifest.imported_unix_ms);
     let warning = layer::mount_root(account.credentials, state_dir, &version)?;
     layer::populate(account).context("write to the writable layer")?;

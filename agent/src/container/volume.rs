@@ -4,7 +4,7 @@
 //! the limits together exceed the disk. Its shims therefore keep setting an allowance: the part of the free blocks that
 //! ext4 may use. If no shim runs, the allowance stays as it is.
 
-use super::{Context, syscalls};
+use super::{Context, layers_dir, syscalls};
 use crate::disk_image::{self, Space};
 use firefly_types::ByteSize;
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
@@ -12,13 +12,17 @@ use rustix::mount::{MountFlags, mount};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 /// The sparse file, in the volume's directory.
 const IMAGE: &str = "volume.ext4";
 /// A file beside it that reserves disk space for the blocks that ext4 has handed out, but not written yet.
 const RESERVATION: &str = "reservation";
+/// In the agent's state directory. It has a directory for each user, with a link to each of their volumes.
+const OWNERS: &str = "volume-owners";
+/// Reduces the allowance of a small volume whose user already holds more than is free.
+const LARGE_USER_DIVISOR: u64 = 16;
 const BLOCK_BYTES: u64 = 4096;
 const MIN_BYTES: u64 = 8 << 20;
 /// ext4 needs a few blocks of its own to complete writes that it has accepted.
@@ -32,6 +36,8 @@ pub(super) struct Volume {
     dir: PathBuf,
     /// The directory that has an entry for each attempt with volumes.
     attempts_dir: PathBuf,
+    /// The directory with the links to all volumes of the same user.
+    owner_dir: PathBuf,
     /// The name of the loop device.
     device: String,
     /// The configured limit.
@@ -42,7 +48,8 @@ impl Volume {
     /// Creates a volume whose files are in `dir`, and mounts it. It is unmounted with this mount namespace.
     pub(super) fn create(
         dir: &Path,
-        attempts_dir: &Path,
+        state_dir: &Path,
+        uid: u32,
         limit: ByteSize,
         mount_point: &Path,
     ) -> Result<Self, String> {
@@ -57,21 +64,40 @@ impl Volume {
             // With `discard`, deleting a file frees its space on the node's disk.
             mount(&path, mount_point, "ext4", flags, c"discard,noinit_itable")?;
             let device = path.trim_start_matches("/dev/").to_owned();
-            let volume = Self { dir: dir.into(), attempts_dir: attempts_dir.into(), device, limit };
+            let owner_dir = state_dir.join(OWNERS).join(uid.to_string());
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&owner_dir)?;
+            symlink(dir, owner_dir.join(format!("{:x}", crate::sys::boottime().as_nanos())))?;
+            let volume =
+                Self { dir: dir.into(), attempts_dir: layers_dir(state_dir), owner_dir, device, limit };
             Limiter::new(volume.clone(), File::open(mount_point)?)?.adjust(1)?;
             io::Result::Ok(volume)
         };
         create().context(format_args!("create a file system in {}", dir.display()))
     }
+
+    /// The disk space of all volumes of this one's user.
+    fn owners_bytes(&self) -> u64 {
+        let bytes = |link: PathBuf| {
+            // The link of a deleted volume dangles.
+            if link.try_exists().is_ok_and(|exists| !exists) {
+                let _ = fs::remove_file(&link);
+            }
+            let files = [IMAGE, RESERVATION].into_iter().filter_map(|name| link.join(name).metadata().ok());
+            files.map(|file| file.blocks() * 512).sum::<u64>()
+        };
+        fs::read_dir(&self.owner_dir).into_iter().flatten().flatten().map(|entry| bytes(entry.path())).sum()
+    }
 }
 
-/// The bytes that a volume may add to those that it uses, if `count` volumes share the disk.
+/// The bytes that a volume may add to those that it uses, if `count` volumes share the disk. All volumes of its user
+/// have `owned` bytes.
 ///
-/// All allowances together are at most half of the free space. A volume also stays smaller than the spare space that it
-/// leaves, so the large ones stop first. Only small ones may use the services' reserve.
-fn allowance(used: u64, disk: Space, count: u64) -> u64 {
-    let shares = 2 * count.max(1);
-    (disk.spare().saturating_sub(used) / shares).max((disk.free / (2 * shares)).saturating_sub(used))
+/// All allowances together are at most half of the free space. A user's volumes also stay smaller than the spare space
+/// that they leave, so the largest user stops first. Only small volumes may use the services' reserve.
+fn allowance(used: u64, owned: u64, disk: Space, count: u64) -> u64 {
+    let (shares, owned) = (2 * count.max(1), owned.max(used));
+    let small = disk.free / (2 * shares) / if owned - used > disk.free { LARGE_USER_DIVISOR } else { 1 };
+    (disk.spare().saturating_sub(owned) / shares).max(small.saturating_sub(used))
 }
 
 /// A shim's control of a volume.
@@ -98,7 +124,8 @@ impl Limiter {
         let unwritten = used.saturating_sub(written);
         let unreserved = if self.reserve(unwritten).is_ok() { 0 } else { unwritten };
         let attempts = fs::read_dir(&self.volume.attempts_dir)?.count() as u64;
-        let bytes = allowance(used.max(written), Space::of(&self.volume.dir)?, attempts * siblings);
+        let (owned, disk) = (self.volume.owners_bytes(), Space::of(&self.volume.dir)?);
+        let bytes = allowance(used.max(written), owned, disk, attempts * siblings);
         let blocks = bytes.saturating_sub(unreserved) / BLOCK_BYTES;
         // Unlike the blocks that are reserved for root, these also bind overlayfs, which writes with root's rights.
         let path = format!("/sys/fs/ext4/{}/reserved_clusters", self.volume.device);
@@ -145,7 +172,7 @@ mod tests {
         for _ in 0..1000 {
             let before = disk;
             for index in 0..volumes.len() {
-                let more = allowance(volumes[index], before, volumes.len() as u64);
+                let more = allowance(volumes[index], 0, before, volumes.len() as u64);
                 volumes[index] += more;
                 disk.free -= more;
             }
@@ -156,7 +183,7 @@ mod tests {
     #[test]
     fn volumes_that_fill_up_leave_space_for_the_services_and_for_a_new_one() {
         let empty = Space { total: 1000 * GIB, free: 1000 * GIB };
-        assert_eq!(allowance(0, empty, 1), 450 * GIB);
+        assert_eq!(allowance(0, 0, empty, 1), 450 * GIB);
         for count in [1, 2, 64] {
             let together = fill(&mut vec![0; count], empty);
             let (mut volumes, mut in_turn) = (Vec::new(), empty);
@@ -166,14 +193,30 @@ mod tests {
             }
             for disk in [together, in_turn] {
                 assert!(disk.free > 50 * GIB, "{count}: {disk:?}");
-                assert!(allowance(0, disk, count as u64 + 1) > GIB / 8, "{count}: {disk:?}");
+                assert!(allowance(0, 0, disk, count as u64 + 1) > GIB / 8, "{count}: {disk:?}");
             }
         }
     }
 
     #[test]
+    fn many_volumes_of_one_user_take_little_more_than_one() {
+        let free_after = |counts_user: bool| {
+            let (mut disk, mut owned) = (Space { total: 1000 * GIB, free: 1000 * GIB }, 0);
+            for count in 1..=100 {
+                let mut used = 0;
+                for _ in 0..2000 {
+                    let more = allowance(used, if counts_user { owned } else { 0 }, disk, count);
+                    (used, owned, disk.free) = (used + more, owned + more, disk.free - more);
+                }
+            }
+            disk.free
+        };
+        assert!(free_after(true) > 400 * GIB && free_after(false) < 100 * GIB);
+    }
+
+    #[test]
     fn a_small_volume_works_on_a_disk_that_is_nearly_full() {
         let disk = Space { total: 1000 * GIB, free: 40 * GIB };
-        assert_eq!((allowance(0, disk, 1), allowance(10 * GIB, disk, 1)), (10 * GIB, 0));
+        assert_eq!((allowance(0, 0, disk, 1), allowance(10 * GIB, 0, disk, 1)), (10 * GIB, 0));
     }
 }
