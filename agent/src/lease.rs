@@ -22,7 +22,7 @@ pub(crate) struct Lease {
 impl Lease {
     pub(crate) fn open(state_dir: &Path) -> io::Result<Self> {
         let on_disk = state_dir.join(FILE);
-        state_file::reserve(&on_disk);
+        let _ = state_file::reserve(&on_disk);
         let in_memory =
             rustix::process::geteuid().is_root().then(|| move_to_memory(state_dir).ok()).flatten();
         let mut preferred = in_memory.clone();

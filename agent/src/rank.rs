@@ -66,6 +66,8 @@ pub(crate) struct Ranks {
     mount_source: String,
     imports: Imports,
     layer_bytes: Option<u64>,
+    /// Whether the health check `disk` is enabled.
+    checks_disk: bool,
     cores: u32,
 }
 
@@ -113,6 +115,7 @@ impl Ranks {
             mount_source: config.mount_source.clone(),
             imports: Imports::of(config),
             layer_bytes: config.limits.writable_layer.map(|size| size.0),
+            checks_disk: !config.checks.disabled.iter().any(|name| name == "disk"),
             cores: cgroup::cores(),
         };
         let entries = fs::read_dir(&root).map_err(AgentError::state(format!("list {}", root.display())))?;
@@ -151,7 +154,7 @@ impl Ranks {
         }
         tracing::info!(rank = %key, "adopted");
         // An agent of 0.3.0 has reserved nothing.
-        state_file::reserve(&dir.join("stop.json"));
+        let _ = state_file::reserve(&dir.join("stop.json"));
         self.shadows.attempt_started(key.job);
         self.map.insert(key, Rank::new(key, dir, status, prepare.as_ref()));
         Ok(())
@@ -270,7 +273,13 @@ impl Ranks {
                 files::remove_rank(&self.state_dir.join("ranks").join(format!("{key}.new")));
                 files::remove_rank(&self.state_dir.join("ranks").join(key.to_string()));
                 self.sweep_tmp();
-                Some(failure.report(key, self.node_id, &self.state_dir))
+                let mut report = failure.report(key, self.node_id, &self.state_dir);
+                if failure.is_full_disk() && self.checks_disk {
+                    // Unlike a cordon, the check ends by itself once there is space.
+                    self.pulse.checks.set("disk", CheckResult::critical(&report.detail), sys::unix_ms());
+                    report.node_failed = false;
+                }
+                Some(report)
             }
         }
     }

@@ -23,17 +23,13 @@ pub(crate) fn write<T: Serialize>(path: &Path, value: &T, mode: u32) -> io::Resu
 }
 
 /// Allocates the disk space for later changes of `path`. Its readers must ignore trailing spaces.
-pub(crate) fn reserve(path: &Path) {
+pub(crate) fn reserve(path: &Path) -> io::Result<()> {
     for suffix in SPARES {
-        let spare = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(beside(path, suffix));
-        // If the disk is full already, the next change reports it.
-        let _ = spare.and_then(|mut spare| spare.write_all(&[b' '; SPARE_BYTES]));
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(false).mode(0o600);
+        options.open(beside(path, suffix))?.write_all(&[b' '; SPARE_BYTES])?;
     }
+    Ok(())
 }
 
 /// Replaces the content of `path` in one step.
@@ -104,7 +100,7 @@ mod tests {
         let path = dir.path().join("state");
         fs::create_dir(beside(&path, ".new")).unwrap();
         write(&path, &1, 0o600).expect_err("there is no spare");
-        reserve(&path);
+        reserve(&path).unwrap();
         for value in [1_000_000, 20_000, 300, 4] {
             write(&path, &value, 0o600).unwrap();
             assert_eq!(read(&path).unwrap(), Some(value));

@@ -25,7 +25,8 @@ pub(super) fn create_dir(state_dir: &Path, key: Key, prepare: &Prepare) -> io::R
     files::passage(&making)?;
     state_file::write(&making.join("prepare.json"), prepare, 0o600)?;
     mkfifo(&making.join("ctl"))?;
-    RESERVED_FILES.iter().for_each(|name| state_file::reserve(&making.join(name)));
+    // Without them, the rank could not be started on a disk that is full now.
+    RESERVED_FILES.iter().try_for_each(|name| state_file::reserve(&making.join(name)))?;
     if let Err(e) = files::let_in(&making, &dir) {
         // The rank runs anyway, and `firefly.job` warns its user.
         tracing::warn!(
@@ -38,7 +39,7 @@ pub(super) fn create_dir(state_dir: &Path, key: Key, prepare: &Prepare) -> io::R
     files::passage(&control)?;
     // The shim gives it to the rank's user.
     mkfifo(&control.join("say"))?;
-    state_file::reserve(&control.join("suspend"));
+    state_file::reserve(&control.join("suspend"))?;
     if let Err(e) = memory_checkpoints::create(state_dir, key.job, user::ids(prepare)) {
         tracing::warn!(rank = %key, error = %e, "cannot create the job's directory in /dev/shm");
     }
@@ -92,6 +93,10 @@ impl From<io::Error> for CreateError {
 impl CreateError {
     pub(super) fn of_job_if(kinds: &[io::ErrorKind]) -> impl FnOnce(io::Error) -> Self {
         move |cause| Self { is_of_job: kinds.contains(&cause.kind()), cause }
+    }
+
+    pub(super) fn is_full_disk(&self) -> bool {
+        !self.is_of_job && self.cause.kind() == io::ErrorKind::StorageFull
     }
 
     /// The scheduler charges an exit code to the job, and an end without one to the node.

@@ -236,7 +236,10 @@ pub(super) fn spawn(
             return fail(code, namespace.start_error(program, container, &e));
         }
         if code == 127 && !Path::new(directory).exists() {
-            return fail(code, format!("the working directory {directory} does not exist on this node"));
+            let is_hidden = prepare.tmp.is_some() && Path::new(directory).starts_with("/tmp");
+            let cause =
+                if is_hidden { "is hidden by the job's private /tmp" } else { "does not exist on this node" };
+            return fail(code, format!("the working directory {directory} {cause}"));
         }
         fail(code, format!("cannot run {program:?} in {directory}: {e}"))
     })?;

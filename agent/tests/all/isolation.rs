@@ -107,6 +107,34 @@ async fn on_a_full_disk_the_lease_is_renewed_and_jobs_stop_and_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_meets_a_full_disk_starts_once_there_is_space() {
+    if !has_private_mounts() {
+        return;
+    }
+    let mut disk = None;
+    let mut cluster = Cluster::with_settings(1, |dir| {
+        disk = Some(Mount::new(dir.join("agent1"), "tmpfs", "size=2m"));
+        r#"{"checks": {"min_free_space": "4KiB"}}"#.to_owned()
+    })
+    .await;
+    let filler = cluster.agent_dir(1).join("filler");
+    // The rest has space for the rank's order, but not for its reserved files.
+    fs::write(&filler, vec![1; 2 << 20]).unwrap_err();
+    let length = filler.metadata().unwrap().len();
+    fs::File::options().write(true).open(&filler).unwrap().set_len(length - (12 << 10)).unwrap();
+    let job = cluster.submit(script(1, 1, "true")).await;
+    let node =
+        until("the node is cordoned", async || cluster.node().await.filter(|n| n.state == "cordoned")).await;
+    assert!(node.reason.starts_with("the check disk failed"), "{node:?}");
+    fs::remove_file(filler).unwrap();
+    // A new agent runs its checks at once.
+    cluster.kill_agent(1);
+    cluster.start_agent(1, 1, None);
+    cluster.wait_state(job, JobState::Succeeded).await;
+    drop((cluster, disk));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jobs_with_blocking_paths_fail_or_stop_and_the_node_stays_ready() {
     if !has_private_mounts() {
         return;
