@@ -75,6 +75,19 @@ pub fn protect_from_oom_killer() {
     }
 }
 
+/// Periodically returns freed memory to the kernel. glibc would keep the peak that one user's burst has caused.
+pub fn release_freed_memory() {
+    #[cfg(target_env = "gnu")]
+    // Without a thread, the process only keeps more memory.
+    let _ = std::thread::Builder::new().name("trim".into()).spawn(|| {
+        loop {
+            std::thread::sleep(Duration::from_secs(30));
+            // SAFETY: malloc_trim takes no pointers, and locks each arena.
+            unsafe { libc::malloc_trim(0) };
+        }
+    });
+}
+
 /// Raises the soft limit on open files, which is 1,024 in a shell. Each mount uses three descriptors in a storage
 /// server, and each ring two in a mount.
 pub fn raise_descriptor_limit() {

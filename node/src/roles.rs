@@ -183,8 +183,9 @@ impl Node {
         config.log_bytes_per_user = section.log_per_user.map_or(config.log_bytes_per_user, |size| size.0);
         let dir = config.data_dir.join("store");
         let logs = config.data_dir.join("logs");
-        let store =
-            self.open_store(&role, &config.data_dir, &dir, Some(&logs), StoreOptions::default()).await?;
+        // The scheduler has its jobs in memory, so a large cache would only keep copies after they are gone.
+        let options = StoreOptions { cache_bytes: 16 << 20, ..StoreOptions::default() };
+        let store = self.open_store(&role, &config.data_dir, &dir, Some(&logs), options).await?;
         if let Some(site) = &self.site {
             config.policy_over = Some(config.data_dir.join(site::CACHE_FILE));
             role.register_in_etcd(

@@ -38,6 +38,7 @@ pub async fn run(args: &ServeArgs) -> Result<()> {
     let config: NodeConfig = firefly_types::config::load(&args.config)?;
     raise_descriptor_limit();
     firefly_context::process::protect_from_oom_killer();
+    firefly_context::process::release_freed_memory();
     let stop = CancellationToken::new();
     let signalled = crate::stop::on_signal(args.ready_file.clone(), stop.clone())?;
     let metrics = args.ready_file.as_deref().map(firefly_context::metrics_beside);

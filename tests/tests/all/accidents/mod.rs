@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 const DAEMONS: [&str; 2] = ["scheduler", "agent-1"];
-/// The allocator keeps some freed memory, and the scheduler keeps finished jobs.
+/// The journal's cache and the allocator keep some memory.
 const MAX_MEMORY_GROWTH_KIB: u64 = 64 << 10;
 const MAX_EXTRA_WAIT: Duration = Duration::from_secs(10);
 
@@ -52,6 +52,10 @@ impl Site {
             let agent = config.agent.as_mut().unwrap();
             (agent.data_dir, agent.slots) = (node.path().join("agent"), Some(16));
             agent.limits.tmp_capacity = Some(ByteSize(u64::from(sizes.disk_mib) << 18));
+        });
+        // Retained jobs would count as memory that was not returned.
+        cluster.configure("scheduler", |config| {
+            config.scheduler.as_mut().unwrap().policy.max_finished_jobs = 1_000
         });
         cluster.up();
         eventually("every chain serves", || cluster.is_whole());
