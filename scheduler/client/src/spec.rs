@@ -35,9 +35,10 @@ const PASSED: [&str; 15] = [
 ];
 const PASSED_PREFIXES: [&str; 5] = ["FIREFLY_", "TORCH_", "NCCL_", "OMP_", "CUDA_"];
 /// Of those, what belongs to this command and not to the job: the launcher sets some itself.
-const KEPT_BACK: [&str; 23] = [
+const KEPT_BACK: [&str; 24] = [
     variables::MOUNT_SOURCE,
     "FIREFLY_SUBMIT_DIR",
+    "FIREFLY_GIT_COMMIT",
     // It names GPUs of the submitting machine.
     variables::VISIBLE_DEVICES,
     firefly_context::STATE_VARIABLE,

@@ -8,7 +8,7 @@
 use crate::links::{self, Target};
 use crate::worktree::{Worktree, commit};
 use crate::{SNAPSHOTS, create_layout, has_cluster_secret, list_jobs, optional};
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use firefly_context::Context;
 use firefly_proto::scheduler::{GetJobRequest, JobSpec, ListJobsRequest};
 use firefly_proto::status::from_status;
@@ -62,6 +62,11 @@ impl Snapshot {
         }
         let source = PathBuf::from(&spec.working_directory);
         let failed = || format!("cannot take a snapshot of {}", source.display());
+        ensure!(
+            !context.cluster.cluster_id.is_empty(),
+            "{}: that needs cluster.toml and a user token, which a job's token cannot replace; pass --no-snapshot",
+            failed()
+        );
         let tree = Worktree::list(&source).await.with_context(failed)?;
         let fs = Vfs::connect(Some(&context.state), "ff run").await.with_context(failed)?;
         let path = Path::new(SNAPSHOTS).join(format!("{:016x}", rand::random::<u64>()));

@@ -83,6 +83,9 @@ impl Source {
             return Self::of_registry(options, scratch).await;
         };
         let path = std::path::absolute(path)?;
+        // The tools read the source several times, and opening a FIFO would block.
+        let is_special = path.metadata().is_ok_and(|source| !source.is_file() && !source.is_dir());
+        ensure!(!is_special, "it is a pipe or a device: save the image to a file first");
         if magic(&path)? == SQUASHFS_MAGIC {
             ensure!(tag.is_none(), "a squashfs file has no tags: give only its path");
             return Self::of_squashfs(path, options, scratch).await;

@@ -17,8 +17,8 @@ const MAX_SHOWN_BYTES: usize = 8;
 const CREDENTIAL_DIGITS: usize = 64;
 /// Pieces of this length are masked too, because programs wrap and truncate long lines.
 const PIECE_DIGITS: usize = 16;
-/// The characters that get a backslash from Python, JSON and `export -p`.
-const ESCAPED: [&str; 4] = ["\\", "\\'", "\\\"", "\\\"$`"];
+/// The characters that get a backslash from Python, JSON, `export -p` and `printf %q`.
+const ESCAPED: [&str; 5] = ["\\", "\\'", "\\\"", "\\\"$`", "\\'\"$` !&()*,;<>?[]^{|}"];
 
 /// A filter for one stream of output. It finds values that are split across writes.
 #[derive(Clone)]
@@ -136,11 +136,19 @@ fn credentials(env: &BTreeMap<String, String>) -> impl Iterator<Item = Vec<u8>> 
 
 /// A line of a value as it is, and as dumps of the environment quote it.
 fn quoted_forms(line: &str) -> impl Iterator<Item = Vec<u8>> {
-    let escape = |special: &str| {
+    let escape = |special: &str| -> String {
         line.chars().flat_map(|c| special.contains(c).then_some('\\').into_iter().chain([c])).collect()
     };
     let traced = line.replace('\'', r"'\''");
-    ESCAPED.map(escape).into_iter().chain([traced, line.to_owned()]).map(String::into_bytes)
+    // Python's JSON has only ASCII.
+    let ascii = escape("\\\"")
+        .encode_utf16()
+        .map(|unit| match u8::try_from(unit) {
+            Ok(byte) if byte.is_ascii() => char::from(byte).to_string(),
+            _ => format!("\\u{unit:04x}"),
+        })
+        .collect();
+    ESCAPED.map(escape).into_iter().chain([traced, ascii, line.to_owned()]).map(String::into_bytes)
 }
 
 #[cfg(test)]
@@ -201,6 +209,8 @@ mod tests {
         ] {
             assert_eq!(masker.clone().mask(dump), masked);
         }
+        let masker = Masker::for_text(&env(&[("A", "pass&wört 1")]));
+        assert_eq!(masker.mask(r#"pass\&wört\ 1 "pass&w\u00f6rt 1""#), r#"*** "***""#);
     }
 
     #[test]

@@ -9,6 +9,9 @@ use scheduler_core::Core;
 /// those variables back, so that a job that is submitted again never silently lacks them.
 pub(crate) const HIDDEN_ENV: &str = "FIREFLY_HIDDEN_ENV";
 
+/// Stands for the arguments, so that a shortened command cannot be taken for the whole.
+const HIDDEN_ARGUMENTS: &str = "[arguments hidden from this job's token]";
+
 /// Removes from a job what the caller may not see.
 pub(crate) fn redact(mut job: wire::Job, caller: &Caller, core: &Core) -> wire::Job {
     let Some(spec) = &mut job.spec else { return job };
@@ -18,7 +21,9 @@ pub(crate) fn redact(mut job: wire::Job, caller: &Caller, core: &Core) -> wire::
     let is_in_scope = caller.reaches(JobId(job.job_id), core);
     if !is_in_scope {
         // Scripts and arguments often contain passwords.
-        spec.command.truncate(1);
+        if spec.command.len() > 1 {
+            spec.command.splice(1.., [HIDDEN_ARGUMENTS.to_owned()]);
+        }
     }
     let is_owner = is_in_scope && caller.owns(&spec.user);
     if !is_owner {

@@ -52,6 +52,8 @@ fn a_job_runs_the_code_of_its_submission() {
     }
     let print_commit = "ff run --snapshot printenv FIREFLY_GIT_COMMIT";
     assert_eq!(script(&cluster, &mount.join("a"), print_commit).ok(), format!("{}-dirty\n", commit.trim()));
+    script(&cluster, &mount, "FIREFLY_GIT_COMMIT=parent ff run printenv FIREFLY_GIT_COMMIT")
+        .fails(1, "code 1");
     script(&cluster, cluster.dir(), "git init -q d; chown nobody d; cd d; ff run --snapshot true")
         .fails(1, "ownership");
 

@@ -126,8 +126,8 @@ pub(super) async fn batch_script(words: &[&str], global: &Global) -> Result<()> 
     let id = words.first().ok_or_else(|| Usage("`scontrol write batch_script` needs a job ID".into()))?;
     let reply = global.open()?.scheduler().await?.get_job(GetJobRequest { job: (*id).to_owned() }).await;
     let spec = reply.map_err(|s| sentence(&s))?.into_inner().spec.unwrap_or_default();
-    let script =
-        BatchCommand::from_command(&spec.command).with_context(|| format!("job {id} has no batch script"))?;
+    let script = BatchCommand::from_command(&spec.command)
+        .with_context(|| format!("job {id} has no batch script that you may read"))?;
     match words.get(1).map_or_else(|| format!("slurm-{id}.sh"), |path| (*path).to_owned()).as_str() {
         "-" => print!("{}", script.text),
         path => {
