@@ -22,6 +22,8 @@ use tempfile::TempDir;
 const DAEMONS: [&str; 2] = ["scheduler", "agent-1"];
 /// The journal's cache and the allocator keep some memory.
 const MAX_MEMORY_GROWTH_KIB: u64 = 64 << 10;
+/// Fragmentation keeps at most this part of the peak, too.
+const PEAK_DIVISOR: u64 = 8;
 const MAX_EXTRA_WAIT: Duration = Duration::from_secs(10);
 
 /// A cluster with one node, whose agent has a small disk of its own.
@@ -90,10 +92,10 @@ impl Site {
         DAEMONS.map(|name| self.cluster.local.running(name).expect(name).pid)
     }
 
-    fn memory_kib(&self) -> [u64; 2] {
+    fn memory_kib(&self, field: &str) -> [u64; 2] {
         self.pids().map(|pid| {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-            let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+            let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
             line.trim_end_matches("kB").trim().parse().unwrap()
         })
     }
@@ -131,7 +133,7 @@ fn survive(sizes: &Sizes) -> (Duration, &'static str) {
     let site = Site::start(sizes);
     let training = site.start_job(&site.worker, &["--", "sh", "-c", "until [ -e end ]; do sleep 1; done"]);
     let usual = site.work().min(site.work());
-    let (pids, memory) = (site.pids(), site.memory_kib());
+    let (pids, memory) = (site.pids(), site.memory_kib("RssAnon:"));
     let (is_done, rounds, current) = (AtomicBool::new(false), AtomicU64::new(0), Mutex::new(""));
     let longest = std::thread::scope(|scope| {
         let worker = scope.spawn(|| {
@@ -149,7 +151,7 @@ fn survive(sizes: &Sizes) -> (Duration, &'static str) {
             *current.lock().unwrap() = name;
             let started = Instant::now();
             mistake(&site, sizes);
-            eprintln!("{name}: {:.1?}, memory {:?} KiB", started.elapsed(), site.memory_kib());
+            eprintln!("{name}: {:.1?}, memory {:?} KiB", started.elapsed(), site.memory_kib("RssAnon:"));
             // The cleanup after a mistake belongs to it.
             let round = rounds.load(Ordering::Relaxed);
             eventually("the other user's job ends", || {
@@ -164,9 +166,11 @@ fn survive(sizes: &Sizes) -> (Duration, &'static str) {
     fs::write(site.shared.join("end"), "").unwrap();
     site.as_worker(&["job", "wait", &training]).ok();
     assert_eq!(status(&site.cluster, &training)["attempts"].as_array().unwrap().len(), 1);
+    let peak = site.memory_kib("VmHWM:");
+    eprintln!("longest delay: {longest:.1?}; memory before: {memory:?} KiB, peak: {peak:?} KiB");
     eventually("the daemons return their memory", || {
-        let (before, now) = observe((memory, site.memory_kib()));
-        now.iter().zip(before).all(|(now, before)| *now < before + MAX_MEMORY_GROWTH_KIB)
+        let now = observe(site.memory_kib("RssAnon:"));
+        (0..DAEMONS.len()).all(|n| now[n] < memory[n] + MAX_MEMORY_GROWTH_KIB + peak[n] / PEAK_DIVISOR)
     });
     eventually("the node's disk is free again", || {
         let used = sh(site.node.path(), "df --output=iused . | tail -1").ok();
@@ -188,7 +192,6 @@ fn one_users_mistakes_do_not_end_another_users_jobs() {
 fn slow_one_users_large_mistakes_do_not_delay_another_users_jobs() {
     if is_supported() {
         let (delay, mistake) = survive(&Sizes::LARGE);
-        eprintln!("longest delay: {delay:.1?}, during: {mistake}");
         assert!(delay < MAX_EXTRA_WAIT, "{mistake} delayed a job by {delay:?}");
     }
 }
