@@ -191,9 +191,12 @@ class Output(io.RawIOBase):
 
     def _outdate_older_outputs(self) -> None:
         """A writer that the program has forgotten must not replace this file when it is freed."""
+        if self.appends:
+            return
         for other in list(_outputs):
-            if (other._state, other.path) == (self._state, self.path) and other._serial < self._serial:
-                other._is_outdated = not self.appends and not other.appends
+            is_same_file = (other._state, other.path) == (self._state, self.path)
+            if is_same_file and other._serial < self._serial and not other.appends:
+                other._is_outdated = True
 
     def discard(self) -> None:
         try:

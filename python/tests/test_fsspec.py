@@ -467,6 +467,17 @@ def test_a_forgotten_writer_does_not_replace_newer_contents(fs, root):
     assert fs.cat(f"{root}/file") == b"new" and names(fs, root) == ["file"]
 
 
+def test_a_forgotten_writer_stays_outdated_after_an_append(fs, root):
+    forgotten = fs.open(f"{root}/file", "wb")
+    forgotten.write(b"old")
+    fs.pipe(f"{root}/file", b"new")
+    with fs.open(f"{root}/file", "ab") as file:
+        file.write(b"er")
+    del forgotten
+    gc.collect()
+    assert fs.cat(f"{root}/file") == b"newer"
+
+
 def test_other_files_survive_a_missing_key_and_colliding_moves(fs, root):
     mapper = fs.get_mapper(root)
     mapper.setitems({"run1": b"1", "a/x": b"a", "b/x": b"b"})
