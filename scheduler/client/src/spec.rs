@@ -38,7 +38,7 @@ const PASSED_PREFIXES: [&str; 5] = ["FIREFLY_", "TORCH_", "NCCL_", "OMP_", "CUDA
 const KEPT_BACK: [&str; 24] = [
     variables::MOUNT_SOURCE,
     "FIREFLY_SUBMIT_DIR",
-    "FIREFLY_GIT_COMMIT",
+    scheduler_files::COMMIT_VARIABLE,
     // It names GPUs of the submitting machine.
     variables::VISIBLE_DEVICES,
     firefly_context::STATE_VARIABLE,

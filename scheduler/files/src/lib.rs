@@ -26,7 +26,7 @@ pub use delegation::{PreparedImport, request_removal, serve};
 pub use images::{Image, Images, has_images, image_name, resolve};
 pub use options::ImportOptions;
 pub use removal::Removal;
-pub use snapshot::{NEW_SNAPSHOT, Snapshot};
+pub use snapshot::{COMMIT_VARIABLE, NEW_SNAPSHOT, Snapshot};
 pub use worktree::is_in_repository;
 
 use anyhow::{Context as _, Result, ensure};

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 pub const NEW_SNAPSHOT: &str = "new";
 
 /// The variable with the commit of the job's snapshot, which has no `.git`.
-const COMMIT_VARIABLE: &str = "FIREFLY_GIT_COMMIT";
+pub const COMMIT_VARIABLE: &str = "FIREFLY_GIT_COMMIT";
 
 const MAX_CLONES_IN_FLIGHT: usize = 32;
 /// Python's cache belongs to the code beside it.
