@@ -21,9 +21,9 @@ pub struct Disk {
     pub zone: String,
     /// Its data directory; empty for servers before 0.3.0.
     pub path: String,
-    /// `up`, `draining`, `down`, `failed` or `slow`.
+    /// `up`, `draining`, `down`, `unreachable`, `failed` or `slow`.
     pub state: &'static str,
-    /// Why it has failed or is slow.
+    /// Why it is unreachable, has failed or is slow.
     pub reason: String,
     /// The number of its targets.
     pub targets: usize,
@@ -48,7 +48,8 @@ impl Disk {
             state: match fault.kind() {
                 FaultKind::Failed => "failed",
                 FaultKind::Slow => "slow",
-                FaultKind::Unspecified if !node.alive => "down",
+                FaultKind::Unspecified | FaultKind::Unreachable if !node.alive => "down",
+                FaultKind::Unreachable => "unreachable",
                 FaultKind::Unspecified if node.draining => "draining",
                 FaultKind::Unspecified => "up",
             },

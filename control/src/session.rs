@@ -104,7 +104,11 @@ impl Session {
                 // After an expiry, all servers reject this client until it has a new epoch.
                 () = ended(self.epoch()) => {}
             }
-            let request = RenewSessionRequest { client_id: self.client_id, session_epoch: self.epoch() };
+            let request = RenewSessionRequest {
+                client_id: self.client_id,
+                session_epoch: self.epoch(),
+                probes: Vec::new(),
+            };
             match self.manager.renew_session(request).await {
                 Ok(reply) => lease = self::lease(reply.lease_ms),
                 // A stale or unknown session cannot be renewed, so open its next epoch. This also happens

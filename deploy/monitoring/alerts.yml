@@ -59,7 +59,7 @@ groups:
           summary: "A disk at {{ $labels.instance }} is full: writes that need more space are rejected"
           runbook: docs/troubleshooting.md#disk-full
       - alert: FireflyDiskOutOfService
-        expr: firefly_fs_disk_info{state=~"failed|slow"} == 1
+        expr: firefly_fs_disk_info{state=~"unreachable|failed|slow"} == 1
         for: 1m
         labels: { severity: warning }
         annotations:

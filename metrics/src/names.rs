@@ -76,7 +76,7 @@ metrics! {
         SPACE_USED Gauge "firefly_fs_used_bytes" ["node"] "Bytes stored in the targets of a storage server"
         SPACE_ALL Gauge "firefly_fs_capacity_bytes" ["node"] "Capacity of the targets of a storage server"
         SPACE_FREE Gauge "firefly_fs_free_bytes" ["node"] "Bytes that a disk can still store"
-        DISK_INFO Gauge "firefly_fs_disk_info" ["node" "host" "rack" "zone" "path" "state"] "A disk and its state: up, draining, down, failed or slow; always 1"
+        DISK_INFO Gauge "firefly_fs_disk_info" ["node" "host" "rack" "zone" "path" "state"] "A disk and its state: up, draining, down, unreachable, failed or slow; always 1"
         MISPLACED Gauge "firefly_misplaced_chains" [] "Chains and erasure-coding groups that share a host, rack or zone needlessly"
         ROUTING_SENT Counter "firefly_routing_sent_bytes_total" [] "Bytes of routing tables and their differences that the manager has sent"
     }
@@ -90,6 +90,7 @@ metrics! {
         FILLED Counter "firefly_target_filled_bytes_total" ["target"] "Bytes resynced to the target since it came back online"
         DISK_BUSY Counter "firefly_disk_busy_seconds_total" ["node"] "Time during which a disk had requests in flight"
         DISK_WINDOW Gauge "firefly_disk_write_window_bytes" ["node"] "Bytes that clients may have in flight to a disk; it shrinks under overload"
+        PROBE_UNANSWERED Gauge "firefly_storage_probe_unanswered_seconds" ["peer"] "For how long another storage server has not answered this one's probes"
         TASKS Counter "firefly_storage_tasks_total" ["kind"] "Tasks done for the metadata server: copy, encode or rebuild"
     }
     /// Scheduler (leader only)

@@ -59,7 +59,7 @@ pub static META: [&str; 0x35] = [
 ];
 
 /// Of chunks.
-pub static STORAGE: [&str; 0x13] = [
+pub static STORAGE: [&str; 0x14] = [
     "",
     "read",
     "update",
@@ -79,6 +79,7 @@ pub static STORAGE: [&str; 0x13] = [
     "progress",
     "copy",
     "stripe",
+    "probe",
 ];
 
 /// What managers answer by gRPC.
@@ -228,6 +229,7 @@ pub mod storage {
     pub const PROGRESS: u16 = 0x0210;
     pub const COPY: u16 = 0x0211;
     pub const STRIPE: u16 = 0x0212;
+    pub const PROBE: u16 = 0x0213;
 }
 
 #[cfg(test)]
@@ -255,11 +257,11 @@ mod tests {
             assert_eq!(meta_name(number), name);
         }
         for (number, name) in
-            [(storage::READ, "read"), (storage::LIST_CHUNKS, "list_chunks"), (storage::STRIPE, "stripe")]
+            [(storage::READ, "read"), (storage::LIST_CHUNKS, "list_chunks"), (storage::PROBE, "probe")]
         {
             assert_eq!(STORAGE[usize::from(number & 0xff)], name);
         }
-        assert_eq!(usize::from(storage::STRIPE & 0xff) + 1, STORAGE.len());
+        assert_eq!(usize::from(storage::PROBE & 0xff) + 1, STORAGE.len());
     }
 
     #[test]

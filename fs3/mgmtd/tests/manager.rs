@@ -234,7 +234,10 @@ async fn a_restart_keeps_tables_ids_and_epochs() {
         (version, chains) = (table.version, table.chains);
 
         if let Some((client_id, session_epoch)) = session {
-            watcher.renew_session(RenewSessionRequest { client_id, session_epoch }).await.unwrap();
+            watcher
+                .renew_session(RenewSessionRequest { client_id, session_epoch, probes: Vec::new() })
+                .await
+                .unwrap();
         }
         let opened = watcher.open_session(OpenSessionRequest::default()).await.unwrap().into_inner();
         assert_eq!(opened.cluster_id, ClusterId(1).to_string());
@@ -296,7 +299,7 @@ async fn strangers_and_nonsense_are_refused() {
     assert_eq!(kind(member.heartbeat(bad).await), ErrorKind::Unsupported);
     member.heartbeat(good).await.unwrap();
 
-    let no_session = RenewSessionRequest { client_id: 1, session_epoch: 1 };
+    let no_session = RenewSessionRequest { client_id: 1, session_epoch: 1, probes: Vec::new() };
     assert_eq!(from_status(&member.renew_session(no_session).await.unwrap_err()).kind, ErrorKind::Stale);
     let zero = RenewSessionRequest::default();
     assert_eq!(from_status(&member.renew_session(zero).await.unwrap_err()).kind, ErrorKind::InvalidArgument);
