@@ -7,8 +7,8 @@
 //! * an identifier of one sort can never be passed where another is wanted;
 //! * a secret never appears in `Debug` or `Display` output;
 //! * nothing in this crate reads a clock, a socket or the file system, except [`account`], [`clock`], [`config`] and
-//!   [`secret`], which load one named file, [`left`], which asks how full a disk is, [`listen`], [`rank_status`], which
-//!   reads pages of processes, and [`trace`], which keeps what they did.
+//!   [`secret`], which load one named file, [`left`], which asks how full a disk is, [`listen`], [`interfaces`],
+//!   [`machine`], [`rank_status`], which reads pages of processes, and [`trace`], which keeps what they did.
 
 pub mod account;
 pub mod backoff;
@@ -17,9 +17,11 @@ pub mod config;
 pub mod error;
 pub mod fuzzing;
 pub mod ids;
+pub mod interfaces;
 pub mod key;
 pub mod left;
 pub mod listen;
+pub mod machine;
 pub mod procfs;
 pub mod rank_status;
 pub mod secret;
