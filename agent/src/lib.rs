@@ -49,6 +49,7 @@ mod memory_checkpoints;
 mod oom;
 mod processes;
 mod rank;
+pub mod requirements;
 mod secrets;
 mod shared_memory;
 mod shim;

@@ -322,6 +322,12 @@ fn trees(own: OwnCgroups, name: &str) -> Result<(Version, Vec<(Vec<String>, Path
     Ok((Version::One, trees.map(|(controller, own)| (vec![controller], own.join(name))).collect()))
 }
 
+/// The reason why this machine's cgroups cannot enforce limits, if it is visible without creating one.
+pub(crate) fn unsupported_reason() -> Option<String> {
+    let own = OwnCgroups::read().map_err(|e| format!("cannot read the cgroups from /proc: {e}"));
+    own.and_then(|own| trees(own, "")).err()
+}
+
 /// The agent's own cgroup in each hierarchy.
 pub(crate) fn own_dirs() -> Vec<PathBuf> {
     let own = OwnCgroups::read().unwrap_or_default();

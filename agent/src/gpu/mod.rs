@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 pub(crate) use tracker::GpuTracker;
 pub(crate) use validate::EXPECTED_VARIABLE;
-pub use validate::validate_gpus;
+pub use validate::{gpu_fault, validate_gpus};
 
 /// Older readings are not reported.
 const MAX_READING_AGE: Duration = Duration::from_secs(150);

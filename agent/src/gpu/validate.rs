@@ -22,6 +22,22 @@ pub fn validate_gpus(expected: Option<u32>) -> Result<Option<String>, String> {
     validate(Driver::new("/".into()), "libcuda.so.1".into(), expected.unwrap_or(0), visible.as_deref())
 }
 
+/// The fault for which the agent would cordon this machine, if the GPU driver reports one within `timeout`.
+pub fn gpu_fault(timeout: Duration) -> Option<String> {
+    // `true` takes the place of nvidia-modprobe, which would create a device file.
+    let driver = Driver { modprobe: "true".into(), ..Driver::new("/".into()) };
+    let mut survey = within(timeout, move || driver.survey())?;
+    if let Survey::Listed(gpus) = &mut survey {
+        let cause = || "nvidia-modprobe is not installed".to_owned();
+        let can_create = crate::disk_image::find_program("nvidia-modprobe").is_some();
+        for gpu in gpus {
+            gpu.missing_uvm = (gpu.missing_uvm.is_some() && !can_create).then(cause);
+        }
+    }
+    let result = health(&survey, 0);
+    (result.state == State::Critical).then_some(result.evidence)
+}
+
 fn validate(
     driver: Driver,
     library: String,
