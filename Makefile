@@ -7,8 +7,15 @@ SHELL := /bin/bash
 # Without its byte code, each process that imports torch would compile it anew: 9.5 instead of 3.8 s.
 unexport PYTHONDONTWRITEBYTECODE
 
-FF := target/release/ff
-DIST := target/dist
+# A directory with ff and the C libraries. Packages and the tests of packages then use those, and build none.
+BINARIES ?=
+FF := $(or $(BINARIES),target/release)/ff
+DIST := $(or $(BINARIES),target/dist)
+BUILD_RELEASE := $(if $(BINARIES),,release)
+BUILD_DIST := $(if $(BINARIES),,dist)
+PACKAGES := target/package
+# For wheels: pairs of a Python and a torch version. torch 2.15 has dropped Python 3.10.
+WHEELS ?= $(filter-out 3.10/2.15 3.10/2.16,$(foreach python,3.10 3.11 3.12 3.13,$(addprefix $(python)/,2.12 2.13 2.14 2.15 2.16)))
 # The libraries that `make python` installs.
 LIB_DIR := target/release
 PYTHON := .venv/bin/python
@@ -45,35 +52,66 @@ native: setup-build release digits ## The same in under a minute, with a built-i
 	$(FF) quickstart --native $(ARGS)
 
 .PHONY: install
-install: dist ## Install ff and its man pages and completion under /usr/local
-	install -D --strip $(DIST)/ff /usr/local/bin/ff
-	ln -sf /usr/local/bin/ff /sbin/mount.fs3
-	install -D -m 644 -t /etc/systemd/system deploy/systemd/*.service
-	install -D -t /usr/local/lib/systemd/system-generators deploy/systemd/firefly-generator
-	install -D -m 644 deploy/systemd/logind.conf /usr/local/lib/systemd/logind.conf.d/firefly.conf
-	$(DIST)/ff man /usr/local/share/man/man1
-	install -D -m 644 -t /usr/local/share/man/man8 deploy/mount.fs3.8
-	install -d /usr/local/share/bash-completion/completions
-	$(DIST)/ff completion bash > /usr/local/share/bash-completion/completions/ff
+install: $(BUILD_DIST) ## Install ff under /usr/local, with its services, man pages and completion
+	work=$$(mktemp -d); trap 'rm -rf "$$work"' EXIT; \
+		deploy/archive/stage.sh $(DIST)/ff "$$work/firefly"; "$$work/firefly/install.sh"
+
+.PHONY: uninstall
+uninstall: ## Remove what `make install` has installed
+	@deploy/archive/uninstall.sh
 
 ## ---- packages, written to target/package ----
 
+.PHONY: packages
+packages: $(BUILD_DIST) ## All packages of a release, checked, with checksums
+	rm -rf $(PACKAGES)
+	$(MAKE) --no-print-directory BINARIES=$(DIST) deb archive image wheels
+	$(MAKE) --no-print-directory check-packages
+	$(MAKE) --no-print-directory checksums
+
 .PHONY: deb
-deb: dist ## A Debian package: ff, services, man pages
+deb: $(BUILD_DIST) ## A Debian package: ff, services, man pages
 	@deploy/setup.sh deb
-	deploy/debian/build.sh $(DIST)/ff target/package
+	deploy/debian/build.sh $(DIST)/ff $(PACKAGES)
+
+.PHONY: archive
+archive: $(BUILD_DIST) ## An archive with the same content and an installer, for other distributions
+	deploy/archive/build.sh $(DIST)/ff $(PACKAGES)
 
 .PHONY: image
-image: dist ## A container image of ff, for podman, docker and containerd
-	python3 deploy/image/build.py $(DIST)/ff target/package/firefly-image.tar
+image: $(BUILD_DIST) ## A container image of ff, for podman, docker and containerd
+	python3 deploy/image/build.py $(DIST)/ff $(PACKAGES)/firefly-image.tar
 
 .PHONY: wheel
-wheel: torch dist ## A wheel of the Python package for the torch in .venv; installing it needs no compiler
+wheel: torch $(BUILD_DIST) ## A wheel of the Python package for the torch in .venv; installing it needs no compiler
 	@# Modules that are gone would still be packed.
 	@[ ! -d python/build ] || find python/build -name '*.py' -delete
-	FIREFLY_LIB_DIR=$(CURDIR)/$(DIST) $(PYTHON) -m pip wheel --quiet --disable-pip-version-check \
-		--no-build-isolation --no-deps --wheel-dir target/package ./python
-	@ls target/package/firefly_cluster-*.whl
+	FIREFLY_LIB_DIR=$(abspath $(DIST)) $(PYTHON) -m pip wheel --quiet --disable-pip-version-check \
+		--no-build-isolation --no-deps --wheel-dir $(PACKAGES) ./python
+	@ls $(PACKAGES)/firefly_cluster-*.whl
+
+.PHONY: wheels
+wheels: $(BUILD_DIST) ## Wheels for all supported versions of Python and torch, or for some: WHEELS=3.12/2.16
+	deploy/release/wheels.sh $(DIST) $(PACKAGES) $(WHEELS)
+
+.PHONY: check-packages
+check-packages: ## Check that the packages work on glibc 2.34 and on Ubuntu 22.04
+	@deploy/setup.sh old-runtime
+	shopt -s nullglob; python3 deploy/release/portability.py .cache/old-runtime $(PACKAGES)/*.{deb,tar.gz,whl}
+
+.PHONY: checksums
+checksums: ## Write SHA256SUMS for the packages
+	cd $(PACKAGES) && sha256sum firefly* | tee SHA256SUMS
+
+.PHONY: check-tag
+check-tag: ## Check that a tag names this version: make check-tag TAG=v0.4.0
+	@version=$$(sed -n 's/^version = "\(.*\)"$$/\1/p' Cargo.toml); [ "$${TAG:-}" = "v$$version" ] || \
+		{ echo "cannot release '$${TAG:-}': Cargo.toml has version $$version, so the tag must be v$$version" >&2; exit 1; }
+
+.PHONY: lint-release
+lint-release: ## actionlint and shellcheck on the release workflow and its scripts
+	@deploy/setup.sh actionlint
+	PATH=$(CURDIR)/.cache/actionlint/bin:$$PATH; actionlint .github/workflows/*.yml; shellcheck deploy/{archive,release}/*.sh
 
 ## ---- build ----
 
@@ -163,17 +201,17 @@ rdma: setup-build ## fs3 and collectives over real verbs, in virtual machines wi
 	tests/rdma-vm/run.sh
 
 .PHONY: kubernetes-test
-kubernetes-test: release ## The image, the manifests and the CSI driver under a real kubelet; needs root
+kubernetes-test: $(BUILD_RELEASE) ## The image, the manifests and the CSI driver under a real kubelet; needs root
 	@deploy/setup.sh kubernetes
 	tests/kubernetes/run.sh $(FF)
 
 .PHONY: systemd-test
-systemd-test: release ## The Debian package and its units under a real systemd; needs root
+systemd-test: $(BUILD_RELEASE) ## The Debian package and its units under a real systemd; needs root
 	@deploy/setup.sh deb systemd
 	tests/systemd/run.sh $(FF)
 
 .PHONY: vm-test
-vm-test: release ## Containers and limits on Debian's kernel with systemd, in a virtual machine; needs root
+vm-test: $(BUILD_RELEASE) ## Containers and limits on Debian's kernel with systemd, in a virtual machine; needs root
 	@deploy/setup.sh deb rdma vm
 	tests/systemd/run-vm.sh $(FF) $(ARGS)
 
@@ -210,7 +248,7 @@ test-oldest-torch: setup-build ## The Python tests on the oldest supported torch
 	tests/oldest-torch.sh
 
 .PHONY: test-all
-test-all: book test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test vm-test slurm-test clients-test kill-matrix torch-suite ## The long runs too
+test-all: book lint-release test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test vm-test slurm-test clients-test kill-matrix torch-suite ## The long runs too
 
 .PHONY: bench-client
 bench-client: setup-build ## Everyday work on the mount, and many library clients

@@ -9,6 +9,10 @@
 #   deploy/setup.sh fuzz     cargo-fuzz, and a C++ compiler for libFuzzer      (a minute)
 #   deploy/setup.sh book     mdBook, in .cache                                 (seconds with conda)
 #   deploy/setup.sh deb      what makes a Debian package                       (seconds)
+#   deploy/setup.sh wheels   GCC 11, which compiles the wheels of a release    (seconds)
+#   deploy/setup.sh python-3.12  that Python, in .cache                        (seconds)
+#   deploy/setup.sh old-runtime  glibc 2.34 and the libraries of GCC 11, in .cache (seconds)
+#   deploy/setup.sh actionlint  actionlint and shellcheck, in .cache           (seconds)
 #   deploy/setup.sh digits   pip, which fetches the digits                     (seconds)
 #   deploy/setup.sh bench    fio, iperf3, tc, Open MPI, podman                 (a minute)
 #   deploy/setup.sh servers  an S3 server, rclone and etcd, in .cache          (half a minute)
@@ -81,6 +85,16 @@ debian_root() {
 
 find_conda() { command -v micromamba || command -v mamba || command -v conda; }
 
+# from_conda NAME PACKAGE...: installs packages from conda-forge in .cache/NAME.
+from_conda() {
+    [ ! -e ".cache/$1/complete" ] || return 0
+    conda=$(find_conda) || die "cannot fetch $2 from conda-forge: install micromamba, mamba or conda"
+    say "fetching ${*:2} into .cache/$1"
+    rm -rf ".cache/$1"
+    "$conda" create -y -q -p "$PWD/.cache/$1" --override-channels -c conda-forge "${@:2}" >/dev/null
+    touch ".cache/$1/complete"
+}
+
 python_for_venv() {
     for candidate in python3 python3.11; do
         if command -v "$candidate" >/dev/null 2>&1 && "$candidate" -c 'import venv, ensurepip' 2>/dev/null; then
@@ -129,6 +143,17 @@ for part in "$@"; do
             need dh debhelper
             install_missing
             ;;
+        wheels)
+            need g++-11 g++-11
+            install_missing
+            ;;
+        python-3.*) from_conda "$part" "python=${part#python-}" ;;
+        old-runtime)
+            need objdump binutils
+            install_missing
+            from_conda old-runtime sysroot_linux-64=2.34 libgcc-ng=11.2 libstdcxx-ng=11.2
+            ;;
+        actionlint) from_conda actionlint actionlint shellcheck ;;
         digits)
             python3 -m pip --version >/dev/null 2>&1 || missing+=(python3-pip)
             install_missing
@@ -210,8 +235,13 @@ for part in "$@"; do
             need ip iproute2
             need python3 python3
             need mmdebstrap mmdebstrap
+            need mkfs.ext4 e2fsprogs
             install_missing
-            [ -e .cache/systemd/root.tar ] || debian_root .cache/systemd/root.tar systemd-container
+            packages=systemd-container,iproute2,ufw,python3,libfaketime
+            if [ "$(cat .cache/systemd/packages 2>/dev/null)" != "$packages" ]; then
+                debian_root .cache/systemd/root.tar "$packages"
+                echo "$packages" > .cache/systemd/packages
+            fi
             ;;
         vm)
             need python3 python3

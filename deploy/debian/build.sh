@@ -28,5 +28,5 @@ command -v dh > /dev/null || { echo "debhelper is missing: deploy/setup.sh deb i
 # Nothing is compiled, so build dependencies are not checked.
 (cd "$tree" && dpkg-buildpackage --build=binary --unsigned-changes --no-check-builddeps) > "$output/log" 2>&1 ||
     { cat "$output/log" >&2; exit 1; }
-rm -r "$tree"
+rm -r "$tree" "$output/log" "$output"/firefly_"$version"_*.{buildinfo,changes}
 ls "$output"/firefly_"$version"_*.deb

@@ -5,7 +5,7 @@
 # read-only, and /run, /var/lib and /var/log are empty. Everything that the command started ends with it.
 set -euo pipefail
 
-MAX_SECONDS=900
+MAX_SECONDS=${MAX_SECONDS:-900}
 
 if [ "$1" = --inside ]; then
     shift

@@ -9,6 +9,9 @@ work=$(mktemp -d)
 trap 'rm -rf --one-file-system "$work"' EXIT
 mkdir "$work/root"
 tar -C "$work/root" -xf .cache/systemd/root.tar
+# It keeps the journal across reboots.
+mkdir -p "$work/root/var/log/journal"
 package=$(FIREFLY_PACKING=-Znone deploy/debian/build.sh "$ff" "$work/package")
 mv "$package" "$work/root/root/firefly.deb"
+mv "$(deploy/archive/build.sh "$ff" "$work/package")" "$work/root/root/firefly.tar.gz"
 tests/systemd/isolate.sh /usr/bin/python3 tests/systemd/units.py "$work/root"

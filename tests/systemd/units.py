@@ -1,19 +1,15 @@
-"""The Debian package and its units on a machine booted by systemd-nspawn. run.sh prepares the root directory."""
+"""The Debian package, the archive and their units on a machine booted by systemd-nspawn. run.sh prepares the root directory."""
 
-import os
-import platform
-import resource
-import subprocess
 import sys
 from pathlib import Path
 
-from harness import TIMEOUT_SECONDS, attempt, eventually, run, run_tests
+from harness import eventually, run_tests
+from nspawn import Machine
 
 NODE = "firefly@127.0.0.1.service"
 MOUNT_POINT = "/my data"
 MOUNT_UNIT = r"'my\x20data.mount'"
 FSTAB = rf"/etc/firefly /my\040data fs3 _netdev,nofail,x-systemd.mount-timeout=0,x-systemd.after={NODE} 0 0"
-BOOTED = ("running", "degraded")
 
 # Like a trainer, it needs time and the file system to save a checkpoint after SIGTERM.
 JOB = """\
@@ -32,70 +28,9 @@ manager = "127.0.0.1:7400"
 """
 
 
-class Machine:
-    def __init__(self, root: Path) -> None:
-        self.root = root
-        self.console = root.parent / "console.log"
-        # It keeps the journal across reboots.
-        (root / "var/log/journal").mkdir(exist_ok=True)
-        self.boot()
-
-    def boot(self) -> None:
-        # Raising a limit needs a capability that root may lack.
-        limits = {"NOFILE": resource.RLIMIT_NOFILE, "MEMLOCK": resource.RLIMIT_MEMLOCK}
-        hard_limits = {name: resource.getrlimit(limit)[1] for name, limit in limits.items()}
-        command = [
-            *[f"{self.root}/usr/bin/systemd-nspawn", "--quiet", "--boot", f"--directory={self.root}"],
-            *["--register=no", "--keep-unit", "--resolv-conf=off", "--timezone=off", "--link-journal=no"],
-            *["--console=passive", "--bind=/dev/fuse", "--capability=CAP_IPC_LOCK"],
-            "--system-call-filter=io_uring_setup io_uring_enter io_uring_register",
-            *[f"--rlimit={name}={'infinity' if value < 0 else value}" for name, value in hard_limits.items()],
-        ]
-        environment = {
-            "LD_LIBRARY_PATH": f"{self.root}/usr/lib/{platform.machine()}-linux-gnu/systemd",
-            # With cgroup v1, systemd in a container does not notice that a unit's processes have exited.
-            "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1",
-        }
-        with open(self.console, "wb") as console:
-            self.nspawn = subprocess.Popen(
-                command, env=os.environ | environment, stdin=subprocess.DEVNULL, stdout=console, stderr=console
-            )
-        eventually("systemd runs", self.find_init)
-        eventually("the machine has booted", lambda: self.output("systemctl is-system-running") in BOOTED)
-
-    def find_init(self) -> bool:
-        assert self.nspawn.poll() is None, f"systemd-nspawn has exited:\n{self.console.read_text()}"
-        for status in Path("/proc").glob("[0-9]*/status"):
-            try:
-                lines = status.read_text().splitlines()
-            except OSError:
-                continue
-            if "Name:\tsystemd" in lines and f"PPid:\t{self.nspawn.pid}" in lines:
-                self.init = status.parent.name
-                return True
-        return False
-
-    def power_off(self) -> None:
-        # The command may be killed before it returns.
-        self.succeeds("systemctl poweroff")
-        self.nspawn.wait(2 * TIMEOUT_SECONDS)
-
-    def shell(self, script: str) -> list[str]:
-        clean = ["env", "-i", "PATH=/usr/sbin:/usr/bin", "HOME=/root"]
-        return ["nsenter", "--all", f"--target={self.init}", *clean, "sh", "-ec", script]
-
-    def run(self, script: str, stdin: str = "") -> str:
-        return run(*self.shell(script), stdin=stdin)
-
-    def output(self, script: str) -> str:
-        return attempt(*self.shell(script)).stdout.strip()
-
-    def succeeds(self, script: str) -> bool:
-        return attempt(*self.shell(script)).returncode == 0
-
-    def job_starts(self) -> list[str]:
-        """The process ID of each attempt of the job."""
-        return self.output(f"cat '{MOUNT_POINT}/starts'").split()
+def job_starts(machine: Machine) -> list[str]:
+    """The process ID of each attempt of the job."""
+    return machine.output(f"cat '{MOUNT_POINT}/starts'").split()
 
 
 def the_package_installs_and_starts_a_cluster(machine: Machine) -> None:
@@ -129,11 +64,11 @@ def mounting_waits_for_a_busy_manager(machine: Machine) -> None:
 def a_job_survives_a_package_upgrade(machine: Machine) -> None:
     machine.run("cat > /root/job.sh", stdin=JOB)
     machine.run(f"cd '{MOUNT_POINT}'; ff job submit --name trainer --grace 30 -- sh /root/job.sh")
-    eventually("the job runs", machine.job_starts)
+    eventually("the job runs", lambda: job_starts(machine))
     node_process = machine.run(f"systemctl show --value -p MainPID {NODE}")
     machine.run("dpkg -i /root/firefly.deb; ff status --wait; ff fs remount; sha256sum -c /root/checksum")
     assert machine.run(f"systemctl show --value -p MainPID {NODE}") != node_process, "the node was not restarted"
-    [rank] = machine.job_starts()
+    [rank] = job_starts(machine)
     machine.run(f"kill -0 {rank}; test ! -e '{MOUNT_POINT}/checkpoint'; systemctl is-active {MOUNT_UNIT}")
 
 
@@ -165,8 +100,8 @@ def a_shutdown_stops_jobs_before_mounts_and_servers(machine: Machine) -> None:
 
 def a_reboot_restores_the_mount_and_the_job(machine: Machine) -> None:
     machine.run(f"ff status --wait; systemctl is-active {MOUNT_UNIT}; sha256sum -c /root/checksum")
-    eventually("the job runs again", lambda: len(machine.job_starts()) > 1)
-    assert len(machine.job_starts()) == 2, "the job was restarted during the shutdown"
+    eventually("the job runs again", lambda: len(job_starts(machine)) > 1)
+    assert len(job_starts(machine)) == 2, "the job was restarted during the shutdown"
     assert "firefly" not in machine.run("systemctl --failed --no-legend")
 
 
@@ -191,8 +126,7 @@ def a_sandboxed_server_starts_after_the_rdma_driver(machine: Machine) -> None:
         assert "modprobe@ib_uverbs.service" in units, units
 
 
-def a_purge_stops_everything_and_keeps_the_data(machine: Machine) -> None:
-    machine.run("dpkg --purge firefly")
+def assert_is_removed(machine: Machine) -> None:
     machine.run(f"umount '{MOUNT_POINT}'")
     assert machine.run("systemctl list-units --no-legend 'firefly*'") == ""
     eventually("all processes have exited", lambda: not machine.succeeds("pgrep -x 'ff|exe'"))
@@ -200,8 +134,26 @@ def a_purge_stops_everything_and_keeps_the_data(machine: Machine) -> None:
     machine.run("test -s /etc/firefly/secret; test -d /var/lib/firefly/meta")
 
 
+def a_purge_stops_everything_and_keeps_the_data(machine: Machine) -> None:
+    machine.run("dpkg --purge firefly")
+    assert_is_removed(machine)
+
+
+def the_archive_takes_over_the_cluster_and_is_removed_again(machine: Machine) -> None:
+    install = "/root/firefly-*-linux-*/install.sh"
+    machine.run(f"tar -C /root -xf /root/firefly.tar.gz; {install}")
+    machine.run(f"systemctl enable --now {NODE} firefly-server@second; ff status --wait; systemctl start {MOUNT_UNIT}")
+    assert MOUNT_UNIT.strip("'") in machine.run("cat /run/systemd/generator/firefly-jobs.service.d/mounts.conf")
+    node_process = machine.run(f"systemctl show --value -p MainPID {NODE}")
+    machine.run(f"{install}; ff status --wait; sha256sum -c /root/checksum")
+    assert machine.run(f"systemctl show --value -p MainPID {NODE}") != node_process, "the node was not restarted"
+    machine.run("/usr/local/lib/firefly/uninstall.sh")
+    assert_is_removed(machine)
+
+
 def main() -> None:
     machine = Machine(Path(sys.argv[1]))
+    machine.boot()
     tests = [
         the_package_installs_and_starts_a_cluster,
         fstab_mounts_the_file_system,
@@ -213,6 +165,7 @@ def main() -> None:
         a_sandboxed_server_leaves_the_files_of_root_alone,
         a_sandboxed_server_starts_after_the_rdma_driver,
         a_purge_stops_everything_and_keeps_the_data,
+        the_archive_takes_over_the_cluster_and_is_removed_again,
     ]
     run_tests(machine, tests, lambda: machine.output("journalctl --lines=30 --output=cat"))
 
