@@ -9,8 +9,8 @@ use firefly_control::Link;
 use firefly_proto::mgmtd::manager_client::ManagerClient;
 use firefly_proto::mgmtd::operator_client::OperatorClient;
 use firefly_proto::mgmtd::{GetRoutingRequest, RoutingTable};
-use firefly_proto::scheduler::GetFileKeyRequest;
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
+use firefly_proto::scheduler::{GetCallerRequest, GetFileKeyRequest};
 use firefly_types::ClusterSecret;
 
 /// The fs3 manager, for operators.
@@ -35,17 +35,38 @@ impl Context {
             .with_context(|| format!("cannot reach the {what}: is the cluster up? Check with `ff status`"))
     }
 
+    /// Asks the scheduler for the file system, if a user with a token knows of none. It may have been added since the
+    /// login.
+    pub async fn discover_files(&mut self) -> Result<()> {
+        if self.has_token && !self.cluster.has_file_system() {
+            let reply = self.scheduler().await?.get_caller(GetCallerRequest {}).await;
+            if let Some(info) = reply.map_err(|status| sentence(&status))?.into_inner().cluster {
+                self.cluster.update(info);
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the cluster has no fs3.
+    pub fn require_file_system(&self) -> Result<()> {
+        anyhow::ensure!(self.cluster.has_file_system(), missing("fs3 file system"));
+        Ok(())
+    }
+
     /// The context for access to files. A user token is exchanged for an access key of that user.
     pub async fn for_files(mut self) -> Result<Self> {
-        if !self.has_token || self.secret.grant().is_some() {
-            return Ok(self);
-        }
-        if self.cluster.manager.is_empty() && self.cluster.etcd.is_none() {
+        self.discover_files().await?;
+        // A scheduler of 0.3.0 does not describe its cluster.
+        if self.cluster.cluster_id.is_empty() {
             anyhow::bail!(
                 "cannot locate the file system: copy the cluster's cluster.toml to {}, and unset {}",
                 self.state.display(),
                 crate::token::SCHEDULER_VARIABLE
             );
+        }
+        self.require_file_system()?;
+        if !self.has_token || self.secret.grant().is_some() {
+            return Ok(self);
         }
         let reply = self.scheduler().await?.get_file_key(GetFileKeyRequest {}).await;
         let key =
@@ -58,6 +79,7 @@ impl Context {
     /// The fs3 manager, for any of its services.
     pub async fn manager_link(&self) -> Result<Link> {
         self.require_secret()?;
+        anyhow::ensure!(self.cluster.has_manager(), missing("fs3 file system"));
         self.link("fs3 manager", &self.cluster.manager).await
     }
 
@@ -68,6 +90,7 @@ impl Context {
         let job =
             has_only_key.then(|| crate::token::open_as_job(&self.state, self.json)).transpose()?.flatten();
         let context = job.as_ref().unwrap_or(self);
+        anyhow::ensure!(context.cluster.has_scheduler(), missing("scheduler"));
         context.link("scheduler", &context.cluster.scheduler).await
     }
 
@@ -85,6 +108,11 @@ impl Context {
     pub async fn scheduler(&self) -> Result<SchedulerClient<Authenticated>> {
         Ok(self.scheduler_link().await?.scheduler())
     }
+}
+
+/// The error for a command that needs a part which the cluster lacks.
+fn missing(part: &str) -> String {
+    format!("this cluster has no {part}, according to its cluster.toml: to add one, see docs/adoption.md")
 }
 
 /// The sentence of a gRPC error, without the transport's decoration.

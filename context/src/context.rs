@@ -5,6 +5,7 @@ use anyhow::{Context as _, Result, bail};
 use firefly_endpoint::MetricsSettings;
 use firefly_etcd::EtcdSettings;
 use firefly_net::{Fabric, NetOptions};
+use firefly_proto::scheduler::ClusterInfo;
 use firefly_types::{ClusterId, ClusterSecret};
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
@@ -33,12 +34,21 @@ pub struct Global {
 pub struct ClusterDescription {
     /// Cluster ID: 32 hexadecimal digits.
     pub cluster_id: String,
-    /// Comma-separated gRPC addresses ("host:port") of the managers. Default: discovered through `[etcd]`.
+    /// Comma-separated gRPC addresses ("host:port") of the managers; "" if the cluster has none. Default:
+    /// discovered through `[etcd]` if that is set, otherwise none.
     #[serde(default = "etcd::any_manager")]
     pub manager: String,
-    /// Comma-separated gRPC addresses of the schedulers. Default: discovered through `[etcd]`.
+    /// Comma-separated gRPC addresses of the schedulers; "" if the cluster has none. Default: discovered
+    /// through `[etcd]` if that is set, otherwise none.
     #[serde(default = "etcd::any_scheduler")]
     pub scheduler: String,
+    /// The cluster has a manager, but no metadata or storage servers. Default: false.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub without_fs3: bool,
+    /// The directory for images and code snapshots in a cluster without fs3, as in the nodes' configuration.
+    /// Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared_dir: Option<PathBuf>,
     /// An etcd cluster in which to discover servers whose addresses are not set. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub etcd: Option<EtcdSettings>,
@@ -59,6 +69,33 @@ pub struct ClusterDescription {
 }
 
 impl ClusterDescription {
+    fn names(&self, addresses: &str, placeholder: &str) -> bool {
+        !addresses.is_empty() && (addresses != placeholder || self.etcd.is_some())
+    }
+
+    /// Whether the cluster has a scheduler.
+    pub fn has_scheduler(&self) -> bool {
+        self.names(&self.scheduler, firefly_control::SCHEDULER)
+    }
+
+    /// Whether the cluster has a manager. That may run without a file system.
+    pub fn has_manager(&self) -> bool {
+        self.names(&self.manager, firefly_control::MANAGER)
+    }
+
+    /// Whether the cluster has fs3.
+    pub fn has_file_system(&self) -> bool {
+        self.has_manager() && !self.without_fs3
+    }
+
+    /// Takes over what the scheduler reports about its cluster.
+    pub fn update(&mut self, info: ClusterInfo) {
+        (self.cluster_id, self.manager) = (info.cluster_id, info.managers.join(","));
+        self.without_fs3 = info.without_fs3;
+        self.shared_dir = Some(info.shared_dir).filter(|dir| !dir.is_empty()).map(PathBuf::from);
+        self.net.tls |= info.tls;
+    }
+
     /// What mounts of this cluster call themselves in the table of mounts.
     pub fn mount_source(&self) -> String {
         let mark = if self.copy.is_empty() { "" } else { "-" };
@@ -117,12 +154,11 @@ impl Global {
     pub fn open(&self) -> Result<Context> {
         let own = self.state_dir()?;
         let machines = Path::new(MACHINE_STATE);
-        let is_own = self.state.is_some()
-            || own.join("cluster.toml").exists()
-            || !machines.join("cluster.toml").exists();
-        let state = if is_own { &own } else { machines };
+        let has_own_cluster = own.join("cluster.toml").exists() || !machines.join("cluster.toml").exists();
+        let has_own_token = own.join("token").exists();
+        let state = if self.state.is_some() || has_own_cluster || has_own_token { &own } else { machines };
         // Where addresses are learnt by the machine's servers, who may not write there still reads them.
-        firefly_control::set_address_cache(if state == machines {
+        firefly_control::set_address_cache(if state == machines || (has_own_token && !has_own_cluster) {
             MACHINE_DATA.into()
         } else {
             state.to_owned()
@@ -170,13 +206,21 @@ impl Context {
         match description.try_exists() {
             Ok(true) => {}
             Ok(false) => {
-                bail!("no cluster in {}: start one with `ff up`, or point --state at one", state.display())
+                bail!(
+                    "no cluster in {}: start one with `ff up`, or point --state at one; for a remote cluster, run `ff login`",
+                    state.display()
+                )
             }
             Err(error) => bail!("cannot read {}: {error}; {ACCESS_HINT}", description.display()),
         }
         let cluster: ClusterDescription = firefly_types::config::load(&description)?;
-        let site =
-            etcd::open(cluster.etcd.as_ref(), &cluster.cluster_id, [&cluster.manager, &cluster.scheduler]);
+        if !cluster.has_manager() && !cluster.has_scheduler() {
+            bail!(
+                "{} names no `manager`, no `scheduler` and no [etcd]: copy the cluster's cluster.toml there",
+                description.display()
+            );
+        }
+        let site = etcd::open(cluster.etcd.as_ref(), &cluster.cluster_id, []);
         if site.with_context(|| description.display().to_string())?.is_some() {
             // Servers that are not named must be known while etcd is away.
             firefly_control::set_address_cache(state.to_owned());

@@ -1,12 +1,12 @@
 //! Token authentication, for users without the cluster secret on any machine that reaches the scheduler.
 //!
 //! The token comes from `FIREFLY_TOKEN`, or from the file `token` in a state directory that has no `secret`.
-//! The scheduler's address comes from `FIREFLY_SCHEDULER` or the directory's `cluster.toml`. A token is never
-//! an argument, because every user of a machine can see arguments.
+//! The scheduler's address comes from `FIREFLY_SCHEDULER` or from `cluster.toml`: the directory's, or else the
+//! machine's. A token is never an argument, because every user of a machine can see arguments.
 //!
 //! In a job, commands without other credentials use the job's token.
 
-use crate::context::{ACCESS_HINT, ClusterDescription, Context, open_to_all};
+use crate::context::{ACCESS_HINT, ClusterDescription, Context, MACHINE_STATE, open_to_all};
 use anyhow::{Context as _, Result, bail};
 use firefly_control::{JOB_SCHEDULER, JOB_TOKEN};
 use firefly_types::ClusterSecret;
@@ -69,12 +69,13 @@ fn with_token(
     if !firefly_control::use_token(token) {
         bail!("invalid user token in {source}: a token starts with fft_; create one with `ff token create`");
     }
-    let description = state.join("cluster.toml");
-    let cluster = match scheduler {
-        Some(scheduler) => ClusterDescription { scheduler, ..Default::default() },
-        None if description.exists() => firefly_types::config::load(&description)?,
-        None => bail!(
-            "cannot locate the scheduler: set {SCHEDULER_VARIABLE} to its HOST:PORT, or copy the cluster's \
+    let description = [state, MACHINE_STATE.as_ref()].map(|dir| dir.join("cluster.toml"));
+    let description = description.into_iter().find(|path| path.exists());
+    let cluster = match (scheduler, description) {
+        (Some(scheduler), _) => ClusterDescription { scheduler, ..Default::default() },
+        (None, Some(description)) => firefly_types::config::load(&description)?,
+        (None, None) => bail!(
+            "cannot locate the scheduler: run `ff login`, set {SCHEDULER_VARIABLE} to its HOST:PORT, or copy the cluster's \
              cluster.toml to {}; {ACCESS_HINT}",
             state.display()
         ),

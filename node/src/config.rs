@@ -40,6 +40,10 @@ pub struct NodeConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "backup_keys", alias = "backup_credentials_file")]
     pub backup_credentials_file: Option<PathBuf>,
+    /// An existing directory that all nodes mount at this path, for example from NFS. It holds images and code snapshots
+    /// in a cluster without fs3. Keep it after adding fs3, so that they stay usable. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared_dir: Option<PathBuf>,
     /// Settings of the endpoint for metrics and health checks.
     #[serde(default, skip_serializing_if = "is_default")]
     pub metrics: MetricsSettings,
@@ -302,7 +306,8 @@ impl NodeConfig {
         self
     }
 
-    /// Adds a scheduler for a cluster of `nodes` compute nodes.
+    /// Adds a scheduler for a cluster of `nodes` compute nodes. With 0, the cluster has as many as have joined. An
+    /// empty `manager` means none.
     pub fn with_scheduler(mut self, dir: &Path, listen: SocketAddr, nodes: u32, manager: &str) -> Self {
         // With a known size, the scheduler rejects jobs that can never fit instead of queueing them.
         let all = GroupPolicy { nodes, standbys: 0 };
@@ -313,7 +318,7 @@ impl NodeConfig {
             web_listen: None,
             web_cert_file: None,
             web_key_file: None,
-            manager: Some(manager.to_owned()),
+            manager: Some(manager.to_owned()).filter(|manager| !manager.is_empty()),
             policy: Policy { groups: [(String::new(), all)].into(), ..Policy::default() },
             event_log: None,
             log_per_job: None,

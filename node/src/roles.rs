@@ -10,8 +10,9 @@ use anyhow::Result;
 use firefly_context::SOURCE_PREFIX;
 use firefly_control::{Directory, Link, follow_routing};
 use firefly_etcd::Site;
-use firefly_net::Identity;
+use firefly_net::{Fabric, Identity};
 use firefly_proto::mgmtd::RoutingTable;
+use firefly_proto::scheduler::ClusterInfo;
 use firefly_store::{BackupPlace, Store, StoreOptions};
 use firefly_types::{ClusterId, ClusterSecret, NodeId};
 use fs3_core::format;
@@ -28,6 +29,7 @@ pub(crate) struct Node {
     pub(crate) secret: ClusterSecret,
     /// The directory of the secret's file.
     pub(crate) cluster_dir: std::path::PathBuf,
+    pub(crate) shared_dir: Option<std::path::PathBuf>,
     pub(crate) site: Option<Site>,
     pub(crate) backups: Option<BackupPlace>,
     pub(crate) stop: CancellationToken,
@@ -176,6 +178,12 @@ impl Node {
             self.flag_format(manager, format::FOURTH, config.shares_specs.clone())?;
         }
         config.files = section.manager;
+        config.cluster = Some(ClusterInfo {
+            cluster_id: self.cluster.to_string(),
+            shared_dir: self.shared_dir.as_ref().map(|dir| dir.display().to_string()).unwrap_or_default(),
+            tls: Fabric::shared().options().tls,
+            ..ClusterInfo::default()
+        });
         config.policy = section.policy;
         config.policy_file = Some(file.to_owned());
         config.event_log_bytes = section.event_log.map_or(config.event_log_bytes, |size| size.0);

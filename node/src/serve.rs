@@ -117,7 +117,15 @@ async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Res
     let backups = config.all_backups();
     Fabric::install(config.net).map_err(anyhow::Error::msg)?;
     let cluster_dir = std::path::absolute(config.secret_file.with_file_name("."))?;
-    let node = Node { cluster, secret, cluster_dir, site, backups, stop: stop.clone() };
+    let node = Node {
+        cluster,
+        secret,
+        cluster_dir,
+        shared_dir: config.shared_dir,
+        site,
+        backups,
+        stop: stop.clone(),
+    };
     let mut endings: Vec<RoleTask> = Vec::new();
     if let Some(section) = config.manager {
         endings.push(node.manager(section).await?);

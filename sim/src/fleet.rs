@@ -82,6 +82,8 @@ pub struct Fleet {
     pub has_writers: bool,
     pub totals: Totals,
     manager: ManagerState,
+    settings: MgmtdSettings,
+    plant: Option<Plant>,
     history: History,
     sessions: Vec<(ClientId, SessionEpoch)>,
     /// By chain id.
@@ -95,6 +97,13 @@ pub struct Fleet {
 impl Fleet {
     /// Founds a cluster, whose disks get the node ids from 1 on.
     pub fn new(disks: Vec<Disk>, adjust: impl FnOnce(&mut MgmtdSettings), plant: Option<Plant>) -> Self {
+        let mut fleet = Self::start(disks, adjust, plant);
+        fleet.settle();
+        fleet
+    }
+
+    /// As [`Fleet::new`], before the first heartbeat.
+    pub fn start(disks: Vec<Disk>, adjust: impl FnOnce(&mut MgmtdSettings), plant: Option<Plant>) -> Self {
         let disks: BTreeMap<NodeId, Disk> = (1..).map(NodeId).zip(disks).collect();
         let mut settings = MgmtdSettings::new(disks.keys().copied().collect());
         settings.timing.heartbeat_ms = ROUND.as_millis() as u32;
@@ -102,11 +111,13 @@ impl Fleet {
         adjust(&mut settings);
         settings.check().expect("the model's settings are valid");
         let tables = bootstrap::first_tables(&settings).expect("chains can be placed");
-        let mut manager = ManagerState::new(settings, tables, Nanos(1));
+        let mut manager = ManagerState::new(settings.clone(), tables, Nanos(1));
         manager.plant(plant);
-        let mut fleet = Self {
+        Self {
             history: History::new(Arc::new(routing_table(&manager, Nanos(1)))),
             manager,
+            settings,
+            plant,
             disks,
             has_writers: false,
             totals: Totals::default(),
@@ -115,9 +126,17 @@ impl Fleet {
             partial: HashMap::new(),
             synced: HashMap::new(),
             forwards: HashMap::new(),
-        };
-        fleet.settle();
-        fleet
+        }
+    }
+
+    /// Replaces the manager by one that knows only the durable tables.
+    pub fn fail_over(&mut self) {
+        let mut tables = self.manager.tables();
+        if self.plant == Some(Plant::ForgetJoiningDisks) {
+            tables.nodes.values_mut().for_each(|node| node.is_joining = false);
+        }
+        self.manager = ManagerState::new(self.settings.clone(), tables, self.now());
+        self.manager.plant(self.plant);
     }
 
     /// The published routing table.

@@ -3,7 +3,7 @@
 use crate::MgmtdError;
 use crate::config::MgmtdSettings;
 use crate::event::Role;
-use crate::state::{ChainEntry, NodeEntry, Tables, Tasks};
+use crate::state::{ChainEntry, NodeEntry, Tables};
 use firefly_types::{ChainId, RoutingVersion, TargetId};
 use fs3_core::placement;
 
@@ -11,20 +11,25 @@ use fs3_core::placement;
 /// of chain c are (c−1)·k+1 to c·k, head first.
 pub fn first_tables(settings: &MgmtdSettings) -> Result<Tables, MgmtdError> {
     let k = settings.effective_replication();
-    let placed =
-        placement::place(&settings.storage_nodes, k as usize, settings.effective_chains_per_node() as usize)?;
-    let traffic = placement::recovery_traffic(&placed.chains);
-    tracing::info!(chains = placed.chains.len(), %traffic, "placed the chains; `traffic` is the copying needed after the loss of a node");
     let mut tables = Tables {
         format: fs3_core::format::NEWEST,
         routing_version: RoutingVersion(1),
         next_client: 1,
         next_epoch: 1,
-        next_target: placed.chains.len() as u32 * k + 1,
+        next_target: 1,
         replication: k,
-        tasks: Tasks { is_founding: true, ..Tasks::default() },
         ..Tables::default()
     };
+    if settings.grows() {
+        tables.tasks.raises_replication = settings.replication.is_none();
+        return Ok(tables);
+    }
+    let placed =
+        placement::place(&settings.storage_nodes, k as usize, settings.effective_chains_per_node() as usize)?;
+    let traffic = placement::recovery_traffic(&placed.chains);
+    tracing::info!(chains = placed.chains.len(), %traffic, "placed the chains; `traffic` is the copying needed after the loss of a node");
+    tables.next_target += placed.chains.len() as u32 * k;
+    tables.tasks.is_founding = true;
     for node in &settings.storage_nodes {
         tables.nodes.insert(*node, NodeEntry::new(Role::Storage));
     }

@@ -28,9 +28,11 @@ pub struct MgmtdConfig {
 pub struct MgmtdSettings {
     /// Ids of the storage nodes that the cluster is created with. Chains are placed on them at the first
     /// start, and a later change of this list is rejected. Use `ff fs node add` and `ff fs node remove` on a
-    /// running cluster.
+    /// running cluster. With an empty list, the file system grows by itself: each added disk gets its share of
+    /// the chains and data.
     pub storage_nodes: Vec<NodeId>,
-    /// Replicas of each chunk (targets per chain). Default 2, or 1 on a single node. Raising it takes effect
+    /// Replicas of each chunk (targets per chain). Default 2, or 1 on a single node; a file system that grows goes
+    /// from 1 to 2 with its second disk. Raising it takes effect
     /// when the manager restarts. `ff fs replication` raises or lowers it at any time.
     #[serde(default)]
     pub replication: Option<u32>,
@@ -51,8 +53,8 @@ pub struct MgmtdSettings {
     /// with it. With false, they wait for the end of the resync.
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
     pub write_during_resync: bool,
-    /// Move data without a command: fit a new cluster's chains to its hosts and disk sizes, and relieve a disk that is
-    /// over 80 % full while others have space. Default true.
+    /// Move data without a command: fit a new cluster's chains to its hosts and disk sizes, include disks that join
+    /// late or join a file system that grows, and relieve a disk that is over 80 % full while others have space. Default true.
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
     pub auto_rebalance: bool,
     /// Number of targets that a node receives at a time during a move, rebuild or rebalance. Default 1, to
@@ -96,9 +98,14 @@ impl MgmtdSettings {
         }
     }
 
-    /// Replicas of each chunk.
+    /// Whether the file system starts without disks, and grows as they are added.
+    pub fn grows(&self) -> bool {
+        self.storage_nodes.is_empty()
+    }
+
+    /// Replicas of each chunk at the first start.
     pub fn effective_replication(&self) -> u32 {
-        self.replication.unwrap_or_else(|| 2.min(self.storage_nodes.len() as u32))
+        self.replication.unwrap_or_else(|| self.storage_nodes.len().clamp(1, 2) as u32)
     }
 
     /// Serving replicas that a write needs.
@@ -120,6 +127,13 @@ impl MgmtdSettings {
     /// Refuses what cannot work.
     pub fn check(&self) -> Result<(), MgmtdError> {
         let (k, least) = (self.effective_replication(), self.effective_min_write_replicas());
+        let k = if self.grows() { self.replication.unwrap_or(crate::growth::DEFAULT_REPLICATION) } else { k };
+        if self.grows() && !(1..=placement::MAX_REPLICAS).contains(&(k as usize)) {
+            return Err(MgmtdError::Config(format!(
+                "replication is {k}; choose 1 to {}",
+                placement::MAX_REPLICAS
+            )));
+        }
         if least == 0 || least > k {
             return Err(MgmtdError::Config(format!(
                 "min_write_replicas is {least}; choose a value from 1 to the replication factor, {k}"

@@ -28,6 +28,7 @@
 //! Background work (`workers`): healthy chains are rotated to their preferred order, lost targets are rebuilt, and
 //! operators' orders are carried out. `planner` chooses the disks, and `moves` replaces one target by another. Chains
 //! for erasure-coded data have their own rules (`coding`). Failed and slow disks are taken out of service (`faults`).
+//! A cluster that starts without disks grows by itself (`growth`).
 
 mod adoption;
 pub mod bootstrap;
@@ -44,6 +45,7 @@ mod error;
 mod event;
 mod faults;
 mod full;
+mod growth;
 mod history;
 mod keys;
 mod metrics;

@@ -50,12 +50,10 @@ impl ManagerState {
                 work.writes.insert(Write::Tasks);
                 if !start {
                     self.tasks.rebalancing = false;
+                    self.end_growth(work);
                     return Ok("rebalancing is stopped; moves in progress will finish".into());
                 }
-                if !self.tasks.rebalancing {
-                    (self.tasks.rebalancing, self.tasks.rebalance_moves) = (true, 0);
-                }
-                self.first_moved_target = TargetId(self.next_target);
+                self.start_rebalance(work);
                 self.planned_moves = Planner::new(self).rebalance(self.first_moved_target).len();
                 Ok(format!("{} targets to move; `ff fs workers` shows the progress", self.planned_moves))
             }
@@ -131,11 +129,15 @@ impl ManagerState {
                 format!("the cluster is limited to {MAX_NODES} storage nodes"),
             );
         }
-        self.nodes.insert(id, NodeEntry::new(Role::Storage));
+        let is_joining = self.settings.grows();
+        self.nodes.insert(id, NodeEntry { is_joining, ..NodeEntry::new(Role::Storage) });
         work.writes.insert(Write::Node(id));
         work.publishes = true;
         work.note(format!("{id} was added"));
-        Ok(format!("{id} can now join; `ff fs rebalance` moves targets to it"))
+        Ok(match is_joining && self.settings.auto_rebalance {
+            true => format!("{id} can now join, and then gets its share of the data"),
+            false => format!("{id} can now join; `ff fs rebalance` moves targets to it"),
+        })
     }
 
     fn remove_node(&mut self, id: NodeId, work: &mut Work) -> Result<String, WireError> {

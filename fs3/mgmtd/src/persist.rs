@@ -173,6 +173,8 @@ struct NodeRecord {
     fault: u32,
     #[prost(string, tag = "13")]
     fault_reason: String,
+    #[prost(bool, tag = "20")]
+    is_joining: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -375,6 +377,7 @@ impl NodeRecord {
             incarnation: node.incarnation.0,
             retired: node.retired.iter().map(|i| i.0).collect(),
             draining: node.draining,
+            is_joining: node.is_joining,
             disk_id: node.disk.as_ref().map_or(0, |disk| disk.id),
             mount_point: node.disk.as_ref().map(|disk| disk.mount_point.clone()).unwrap_or_default(),
         }
@@ -396,6 +399,7 @@ impl NodeRecord {
             incarnation: Incarnation(self.incarnation),
             retired: self.retired.into_iter().map(Incarnation).collect(),
             draining: self.draining,
+            is_joining: self.is_joining,
             disk: (self.disk_id != 0)
                 .then_some(DiskEntry { id: self.disk_id, mount_point: self.mount_point }),
         })
@@ -753,6 +757,8 @@ mod tests {
             hex(&Tasks { is_founding: true, raised_from: 2, ..Tasks::default() }.encode_to_vec()),
             "30013802"
         );
+        assert_eq!(hex(&Tasks { raises_replication: true, ..Tasks::default() }.encode_to_vec()), "a00101");
+        assert_eq!(hex(&NodeRecord { is_joining: true, ..NodeRecord::default() }.encode_to_vec()), "a00101");
         let session = SessionRecord { epoch: 5, description: "me".into(), job: 6, attempt: 7 };
         assert_eq!(hex(&session.encode_to_vec()), "080512026d6518062007");
         let cluster = ClusterRecord {

@@ -14,7 +14,7 @@ use crate::state::{ManagerState, Plant};
 use firefly_control::disks::unavoidable_sharing;
 use firefly_types::{ChainId, NodeId, TargetId};
 use fs3_core::chain::PublicState;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A target with fewer bytes counts as empty.
 const MIN_TARGET_BYTES: u64 = 256 << 10;
@@ -36,6 +36,7 @@ pub(crate) struct Disk {
     pub(crate) bytes: u64,
     /// Its targets that are not serving yet.
     pub(crate) incoming: usize,
+    pub(crate) incoming_bytes: u64,
     /// Bytes that a new target may use, if known.
     free: Option<u64>,
 }
@@ -126,6 +127,7 @@ impl Planner {
                 targets: Vec::new(),
                 bytes: 0,
                 incoming: 0,
+                incoming_bytes: 0,
                 free: free.max().or(file_system.map(|shared| shared.size - shared.used)),
             });
         }
@@ -183,6 +185,7 @@ impl Planner {
                 if !matches!(member.state, PublicState::Serving | PublicState::LastSrv) {
                     let copied = state.target_status(member.target).map_or(0, |status| status.used_bytes);
                     disk.incoming += 1;
+                    disk.incoming_bytes = disk.incoming_bytes.saturating_add(used_bytes);
                     disk.free = disk.free.map(|free| free.saturating_sub(used_bytes - copied));
                 }
             }
@@ -200,6 +203,11 @@ impl Planner {
     /// The number of hosts, including those that are down.
     pub(crate) fn hosts(&self) -> usize {
         self.hosts
+    }
+
+    /// The number of hosts with a usable disk.
+    pub(crate) fn usable_hosts(&self) -> usize {
+        self.usable().map(|(_, disk)| disk.domains[0]).collect::<BTreeSet<_>>().len()
     }
 
     pub(crate) fn is_movable(&self, replica: Replica) -> bool {
@@ -355,6 +363,7 @@ impl Planner {
         disk.targets.push(target);
         disk.bytes = disk.bytes.saturating_add(replica.bytes);
         disk.incoming += 1;
+        disk.incoming_bytes = disk.incoming_bytes.saturating_add(replica.used_bytes);
         disk.free = disk.free.map(|free| free.saturating_sub(replica.used_bytes));
     }
 

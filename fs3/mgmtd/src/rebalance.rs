@@ -8,10 +8,11 @@
 //! 4. Add chains until every disk has enough targets.
 //! 5. Spread the heads, which copies nothing.
 //!
-//! The manager runs one by itself when a new cluster has reported its hosts and sizes. It also relieves disks that are
-//! about to fill while others have space.
+//! The manager runs one by itself when a new cluster has reported its hosts and sizes, and for disks that join
+//! ([`crate::growth`]). It also relieves disks that are about to fill while others have space.
 
 use crate::event::Write;
+use crate::growth::DEFAULT_REPLICATION;
 use crate::moves::Cause;
 use crate::planner::{Disk, Planner, Replica};
 use crate::state::{ChainEntry, ManagerState, Work};
@@ -37,6 +38,8 @@ const TARGETS_PER_DISK: usize = 24;
 const MIN_BYTES_PER_TARGET: f64 = (128 << 20) as f64;
 /// Targets per disk if the disks are small or of unknown size.
 const MIN_TARGETS_PER_DISK: usize = 3;
+/// Chains of a file system that grows, if its disks are large enough.
+const MIN_GROWING_CHAINS: usize = 24;
 
 type Plan = Vec<(TargetId, NodeId)>;
 
@@ -154,6 +157,15 @@ impl Planner {
 }
 
 impl ManagerState {
+    /// Starts a rebalance, or lets the running one move every target again.
+    pub(crate) fn start_rebalance(&mut self, work: &mut Work) {
+        if !self.tasks.rebalancing {
+            (self.tasks.rebalancing, self.tasks.rebalance_moves) = (true, 0);
+            work.writes.insert(Write::Tasks);
+        }
+        self.first_moved_target = TargetId(self.next_target);
+    }
+
     /// Starts the planned moves that their receivers have capacity for.
     fn start_planned(&mut self, plan: Plan, planner: &mut Planner, work: &mut Work) {
         for (target, node) in plan {
@@ -166,9 +178,10 @@ impl ManagerState {
         }
     }
 
-    /// The number of replicated targets that the cluster should have.
-    fn wanted_targets(&self, planner: &Planner) -> usize {
-        let (disks, replication) = (planner.usable().count().max(1), self.replication as usize);
+    /// The number of replicated chains that the cluster should have.
+    fn wanted_chains(&self, planner: &Planner) -> usize {
+        let replication = if self.awaits_second_replica() { DEFAULT_REPLICATION } else { self.replication };
+        let (disks, replication) = (planner.usable().count().max(1), replication as usize);
         let least = MIN_TARGETS_PER_DISK.min(default_chains_per_node(disks, replication) * replication);
         let per_disk = match self.settings.chains_per_node {
             Some(chains) => chains as usize * replication,
@@ -179,15 +192,20 @@ impl ManagerState {
             }
             None => least,
         };
-        disks * per_disk
+        let chains = disks * per_disk / replication;
+        if !self.settings.grows() || self.settings.chains_per_node.is_some() {
+            return chains;
+        }
+        // A chain cannot be split, so the first disk needs enough of them to share its data with later disks.
+        let size: f64 = self.file_systems().values().map(|shared| shared.size as f64).sum();
+        chains.max(((size / MIN_BYTES_PER_TARGET) as usize / replication).clamp(1, MIN_GROWING_CHAINS))
     }
 
     /// Adds chains, and erasure-coding groups, for disks that have joined. Returns whether it did.
     fn grow(&mut self, planner: &mut Planner, work: &mut Work) -> bool {
         let (before, replication) = (self.chains.len(), self.replication as usize);
         let replicated = self.chains.values().filter(|entry| entry.coding.is_none()).count();
-        for _ in replicated..(self.wanted_targets(planner) / replication).min(replicated + MAX_PLANNED_MOVES)
-        {
+        for _ in replicated..self.wanted_chains(planner).min(replicated + MAX_PLANNED_MOVES) {
             let first = TargetId(self.next_target);
             let fits = self.owners.len() + replication <= crate::MAX_PLANNED_TARGETS;
             let Some(nodes) = fits.then(|| planner.place(replication, first)).flatten() else { break };
@@ -253,7 +271,10 @@ impl ManagerState {
         let plan = Planner::new(self).rebalance(self.first_moved_target);
         self.planned_moves = plan.len();
         self.start_planned(plan, planner, work);
-        let is_waiting = self.planned_moves > 0 || self.moves_of(Cause::Rebalance) > 0;
+        // The plan omits chains with any move in progress, and nobody repeats the rebalance for a joining disk.
+        let is_waiting = self.planned_moves > 0
+            || self.moves_of(Cause::Rebalance) > 0
+            || (self.growth.is_active() && !self.moving.is_empty());
         // A new chain that cannot start because its disks have died does not hold up the rebalance.
         let is_starting =
             self.now < self.bootstraps_until && self.chains.values().any(|entry| entry.chain.is_new());
@@ -267,10 +288,12 @@ impl ManagerState {
     /// Fits the first chains of a cluster to its hosts and disk sizes, which were unknown when they were placed. Each
     /// step begins in the decision that ends the last one, so the cluster does not look healthy in between.
     pub(crate) fn found(&mut self, work: &mut Work) {
-        if !self.tasks.is_founding
-            || !self.moving.is_empty()
-            || self.chains.values().any(|entry| entry.chain.is_new())
-        {
+        if !self.tasks.is_founding {
+            return;
+        }
+        let is_busy = !self.moving.is_empty() || self.chains.values().any(|entry| entry.chain.is_new());
+        let has_late_disks = (!is_busy || self.now >= self.bootstraps_until) && self.mark_late_disks(work);
+        if is_busy {
             return;
         }
         // Servers with earlier data, or without a location, are left as they are until an operator rebalances them.
@@ -279,7 +302,14 @@ impl ManagerState {
         let mut planner = Planner::new(self);
         let is_uneven =
             planner.has_sizes || planner.replicas.values().any(|replica| planner.is_misplaced(*replica));
-        if self.settings.auto_rebalance && is_uneven && !has_data && !self.rebalance(&mut planner, work) {
+        // New chains would have all their replicas on the hosts that are here. The rebalance for the late disks adds them.
+        let lacks_hosts = has_late_disks && planner.hosts() < self.replication as usize;
+        if self.settings.auto_rebalance
+            && is_uneven
+            && !has_data
+            && !lacks_hosts
+            && !self.rebalance(&mut planner, work)
+        {
             return;
         }
         if self.tasks.rebalance_moves > 0 || planner.has_sizes {
@@ -308,7 +338,7 @@ impl Worker<ManagerState> for Rebalance {
         let planner = Planner::new(state);
         let counts = || planner.usable().map(|(_, disk)| disk.targets.len());
         let (least, most) = (counts().min().unwrap_or(0), counts().max().unwrap_or(0));
-        if !state.tasks.rebalancing && in_progress == 0 {
+        if !state.tasks.rebalancing && in_progress == 0 && state.joining_disks().is_empty() {
             return Status::idle(format!("nodes hold {least} to {most} targets"));
         }
         let (begun, copying) = (state.tasks.rebalance_moves, state.copying(Cause::Rebalance));
@@ -328,8 +358,12 @@ impl ManagerWorker for Rebalance {
         if state.tasks.is_founding && !state.moving.is_empty() {
             return;
         }
-        if state.tasks.rebalancing && state.rebalance(planner, work) {
+        if state.holds_rebalance(planner) {
+            // The replicas that are added meanwhile may move too.
+            state.first_moved_target = TargetId(state.next_target);
+        } else if state.tasks.rebalancing && state.rebalance(planner, work) {
             state.tasks.rebalancing = false;
+            state.end_growth(work);
             work.writes.insert(Write::Tasks);
             work.note(format!("rebalanced: {} targets were moved", state.tasks.rebalance_moves));
         } else if !state.tasks.rebalancing

@@ -50,6 +50,7 @@ impl crate::Tasks {
 
     /// Records that the factor has changed from `old` to `new`.
     pub(crate) fn change_replication(&mut self, old: u32, new: u32) {
+        self.raises_replication = false;
         let complete = if self.raised_from == 0 { old } else { self.raised_from };
         self.raised_from = if new > complete { complete } else { 0 };
     }
@@ -91,6 +92,13 @@ impl ManagerState {
         self.chains.iter().filter(move |(_, entry)| is_mismatched(entry)).map(|(id, entry)| (*id, entry))
     }
 
+    /// One member of each chain that lacks replicas.
+    pub(crate) fn short_chains(&self) -> impl Iterator<Item = TargetId> {
+        let entries = self.mismatched_chains().map(|(_, entry)| entry);
+        let short = entries.filter(|entry| entry.chain.members.len() < self.replication as usize);
+        short.filter_map(|entry| entry.preferred.first().copied())
+    }
+
     /// Asks the least useful of a chain's serving replicas to stop. That is a move whose new target is already there.
     fn retire_surplus(&mut self, id: ChainId, planner: &mut Planner, work: &mut Work) {
         let Some(entry) = self.chains.get_mut(&id) else { return };
@@ -130,9 +138,7 @@ impl Worker<ManagerState> for Replicate {
             return Status::idle(format!("every chain has {factor} replicas"));
         }
         let planner = Planner::new(state);
-        let mut short =
-            state.mismatched_chains().filter(|(_, entry)| entry.chain.members.len() < factor as usize);
-        match short.find_map(|(_, entry)| planner.addition(*entry.preferred.first()?).err()) {
+        match state.short_chains().find_map(|member| planner.addition(member).err()) {
             Some(detail) => Status { activity: Activity::Blocked, done: 0, total, detail },
             None => {
                 let detail = format!("{total} chains are waiting to get {factor} replicas");

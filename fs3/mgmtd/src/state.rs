@@ -10,6 +10,7 @@ use crate::event::{
 };
 use crate::faults::Fault;
 use crate::full::note_full;
+use crate::growth::Growth;
 use crate::keys::KeyEntry;
 use crate::moves::Move;
 use crate::progress::Replicas;
@@ -79,6 +80,8 @@ pub struct NodeEntry {
     pub location: Option<Location>,
     /// Why that disk is out of service.
     pub fault: Option<Fault>,
+    /// That disk still waits for the rebalance that gives it its share.
+    pub is_joining: bool,
 }
 
 /// What operators have ordered and takes long.
@@ -107,6 +110,9 @@ pub struct Tasks {
     /// The replication factor that all chains have while a higher one is being reached; otherwise zero.
     #[prost(uint32, tag = "7")]
     pub raised_from: u32,
+    /// The cluster started empty, and nobody has chosen a replication factor. It rises to 2 with the second disk.
+    #[prost(bool, tag = "20")]
+    pub raises_replication: bool,
 }
 
 /// What is not durable of a node.
@@ -201,6 +207,8 @@ pub enum Plant {
     EvictLeased,
     /// Placement treats every disk as a host of its own.
     ShareHosts,
+    /// A new manager does not know which disks still wait for their rebalance.
+    ForgetJoiningDisks,
 }
 
 /// The manager as a value.
@@ -254,6 +262,7 @@ pub struct ManagerState {
     /// Disks that new files avoid.
     pub(crate) low_space: BTreeSet<NodeId>,
     pub(crate) slowness: Slowness,
+    pub(crate) growth: Growth,
     /// Moves that the rebalance still plans.
     pub(crate) planned_moves: usize,
     /// The first target that was created after the rebalance began, or after this manager started.
@@ -326,6 +335,7 @@ impl ManagerState {
             evicted: BTreeSet::new(),
             low_space: BTreeSet::new(),
             slowness: Slowness::default(),
+            growth: Growth::default(),
             planned_moves: 0,
             first_moved_target: TargetId(tables.next_target),
             sweeps_at: now,
@@ -822,6 +832,7 @@ impl NodeEntry {
             disk: None,
             location: None,
             fault: None,
+            is_joining: false,
         }
     }
 

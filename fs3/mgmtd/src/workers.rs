@@ -39,6 +39,7 @@ impl ManagerState {
         self.find_low_space(work);
         let mut planner = Planner::new(self);
         self.evict(&planner);
+        self.follow_growth(&planner, work);
         for worker in WORKERS {
             worker.work(self, &mut planner, work);
         }
@@ -51,9 +52,9 @@ impl ManagerState {
 
     /// Whether the node may receive another target now.
     pub(crate) fn has_intake(&self, planner: &Planner, node: NodeId) -> bool {
-        planner
-            .index(node)
-            .is_some_and(|at| planner.disks[at].incoming < self.settings.moves_per_node as usize)
+        planner.index(node).map(|at| &planner.disks[at]).is_some_and(|disk| {
+            disk.incoming < self.settings.moves_per_node as usize || self.growth.has_intake(disk)
+        })
     }
 
     pub(crate) fn moves_of(&self, cause: Cause) -> usize {

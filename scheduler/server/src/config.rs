@@ -1,6 +1,7 @@
 //! The daemon's configuration.
 
 use crate::page::Page;
+use firefly_proto::scheduler::ClusterInfo;
 use firefly_types::ClusterSecret;
 use scheduler_core::Policy;
 use serde::Deserialize;
@@ -38,6 +39,8 @@ pub struct SchedulerConfig {
     pub page: Option<Page>,
     /// Addresses of the fs3 managers whose file system the page shows. Default: none.
     pub files: Option<String>,
+    /// What users learn about the cluster when they log in. The scheduler adds what it knows of fs3.
+    pub cluster: Option<ClusterInfo>,
     /// Set once the upgrade to 0.4.0 is finalised. From then on, the specification of an array is stored once.
     pub shares_specs: Arc<AtomicBool>,
 }
@@ -57,6 +60,7 @@ impl SchedulerConfig {
             event_log_bytes: 1 << 30,
             page: None,
             files: None,
+            cluster: None,
             shares_specs: Arc::default(),
         }
     }

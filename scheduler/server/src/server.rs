@@ -130,6 +130,7 @@ pub async fn serve_on(
         numbering: tokio::sync::Mutex::default(),
         gate: gate.clone(),
         page: config.page.clone(),
+        cluster: config.cluster.clone(),
         stop: stop.clone(),
     });
     let limits = Limits { actor: handle.clone(), streams: Streams::default() };

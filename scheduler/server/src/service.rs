@@ -51,6 +51,7 @@ pub(crate) struct Service {
     pub(crate) numbering: tokio::sync::Mutex<()>,
     pub(crate) gate: Gate,
     pub(crate) page: Option<Page>,
+    pub(crate) cluster: Option<wire::ClusterInfo>,
     pub(crate) stop: CancellationToken,
 }
 
@@ -313,7 +314,13 @@ impl Scheduler for Service {
         &self,
         request: Request<wire::GetCallerRequest>,
     ) -> Result<Response<wire::GetCallerReply>, Status> {
-        Ok(Response::new(wire::GetCallerReply { user: Caller::of(&request)?.user }))
+        let caller = Caller::of(&request)?;
+        let mut cluster = self.cluster.clone();
+        if let (Some(cluster), Ok(keys)) = (&mut cluster, self.gate.keys()) {
+            keys.describe_files(cluster);
+        }
+        let expires_unix_ms = caller.token.map_or(0, |token| token.expires_unix_ms);
+        Ok(Response::new(wire::GetCallerReply { user: caller.user, cluster, expires_unix_ms }))
     }
 
     async fn list_jobs(

@@ -3,6 +3,7 @@
 
 mod deterministic;
 mod fleet;
+mod growth;
 mod library;
 mod mounts;
 mod posix;

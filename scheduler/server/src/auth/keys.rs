@@ -4,6 +4,7 @@ use super::{Token, Tokens};
 use crate::convert::status;
 use firefly_control::{Link, check_key, follow_routing, list_keys};
 use firefly_proto::mgmtd::{KeyInfo, RevokeKeyRequest, RoutingTable};
+use firefly_proto::scheduler::ClusterInfo;
 use firefly_proto::status::to_status;
 use firefly_types::key::{KeyGrant, KeyUsers, MAX_KEY_GROUPS};
 use firefly_types::{ClusterSecret, ErrorKind, InodeId, account};
@@ -23,7 +24,7 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(600);
 /// The connection to the fs3 manager, which keeps the keys.
 pub(crate) struct Keys {
     manager: Link,
-    /// Only its version and keys.
+    /// Only its version, its keys and its first node.
     table: watch::Receiver<RoutingTable>,
 }
 
@@ -45,8 +46,9 @@ impl Keys {
         stop: &CancellationToken,
     ) -> Arc<Self> {
         let (sender, table) = watch::channel(RoutingTable::default());
-        let publish = move |RoutingTable { version, key_ids, .. }| {
-            sender.send_replace(RoutingTable { version, key_ids, ..RoutingTable::default() });
+        let publish = move |RoutingTable { version, key_ids, mut nodes, .. }| {
+            nodes.truncate(1);
+            sender.send_replace(RoutingTable { version, key_ids, nodes, ..RoutingTable::default() });
             std::future::ready(())
         };
         tokio::spawn(follow_routing(
@@ -58,6 +60,13 @@ impl Keys {
         let keys = Arc::new(Self { manager, table });
         tokio::spawn(stop.clone().run_until_cancelled_owned(keys.clone().reconcile(tokens)));
         keys
+    }
+
+    /// Adds the managers' addresses, and whether they have a file system.
+    pub(crate) fn describe_files(&self, cluster: &mut ClusterInfo) {
+        let table = self.table.borrow();
+        cluster.managers = self.manager.addresses();
+        cluster.without_fs3 = table.version > 0 && table.nodes.is_empty();
     }
 
     /// Fails unless the key is valid.

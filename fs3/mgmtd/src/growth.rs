@@ -1,0 +1,118 @@
+//! Growth without a command: the work that follows when a disk joins.
+//!
+//! A disk is *joining* if it was added to a cluster that started empty, or if it missed the start of any other cluster.
+//! The mark is durable, and stays until a rebalance has included the disk. So the work continues after a failover, and
+//! after a restart of the disk's server.
+//!
+//! Missing replicas are added first. The rebalance then creates chains, separates replicas and evens out the data.
+
+use crate::event::{Role, Write};
+use crate::planner::{Disk, Planner};
+use crate::state::{ManagerState, Work};
+use firefly_types::{Incarnation, NodeId};
+use std::collections::BTreeSet;
+
+/// The replication factor that a growing cluster reaches by itself.
+pub(crate) const DEFAULT_REPLICATION: u32 = 2;
+/// A move takes several heartbeats however small its target is. So during growth, a disk receives up to this many
+/// targets at a time, while they hold fewer bytes than this in all.
+const MAX_SMALL_MOVES: (usize, u64) = (32, 256 << 20);
+
+/// The part of the growth that a new manager finds out again.
+#[derive(Debug, Default)]
+pub(crate) struct Growth {
+    /// The joining disks that the running rebalance includes.
+    disks: BTreeSet<NodeId>,
+    /// One of them has just appeared. The other disks of its server are about to follow.
+    has_arrival: bool,
+}
+
+impl Growth {
+    pub(crate) fn is_active(&self) -> bool {
+        !self.disks.is_empty()
+    }
+
+    /// Whether the disk may receive another target beyond `moves_per_node`.
+    pub(crate) fn has_intake(&self, disk: &Disk) -> bool {
+        self.is_active() && disk.incoming < MAX_SMALL_MOVES.0 && disk.incoming_bytes < MAX_SMALL_MOVES.1
+    }
+}
+
+impl ManagerState {
+    /// Marks the disks that have never reported as joining. Returns whether there are any.
+    pub(crate) fn mark_late_disks(&mut self, work: &mut Work) -> bool {
+        let mut has_late = false;
+        for (id, node) in &mut self.nodes {
+            if node.role == Role::Storage && node.incarnation == Incarnation(0) {
+                has_late = true;
+                if !std::mem::replace(&mut node.is_joining, true) {
+                    work.writes.insert(Write::Node(*id));
+                }
+            }
+        }
+        has_late
+    }
+
+    /// The joining disks that a rebalance can include now. It would skip chains that are down, so it waits for them.
+    pub(crate) fn joining_disks(&self) -> BTreeSet<NodeId> {
+        let joining = self.nodes.iter().filter(|(_, node)| node.is_joining && node.is_usable());
+        let mut disks: BTreeSet<NodeId> =
+            joining.map(|(id, _)| *id).filter(|id| self.space(*id).is_some()).collect();
+        let is_down =
+            |entry: &crate::ChainEntry| entry.coding.is_none() && entry.is_down() && !entry.chain.is_new();
+        if !disks.is_empty() && self.chains.values().any(is_down) {
+            disks.clear();
+        }
+        disks
+    }
+
+    /// Whether the replication factor is 1 only because the cluster has had no place for a second replica.
+    pub(crate) fn awaits_second_replica(&self) -> bool {
+        self.tasks.raises_replication
+            && self.settings.replication.is_none()
+            && self.replication < DEFAULT_REPLICATION
+    }
+
+    /// Raises the replication factor, and starts a rebalance for disks that have appeared.
+    pub(crate) fn follow_growth(&mut self, planner: &Planner, work: &mut Work) {
+        if self.tasks.is_founding {
+            return;
+        }
+        if self.awaits_second_replica() && (planner.usable_hosts() > 1 || self.file_systems().len() > 1) {
+            // After a refusal, the next round tries again.
+            let _ = self.set_replication(DEFAULT_REPLICATION, work);
+        }
+        let disks = self.joining_disks();
+        let arrivals: BTreeSet<NodeId> = disks.difference(&self.growth.disks).copied().collect();
+        self.growth = Growth { disks, has_arrival: !arrivals.is_empty() };
+        if arrivals.is_empty() {
+            return;
+        }
+        if self.settings.auto_rebalance || self.chains.is_empty() {
+            // Moves to these disks have failed because their server was down.
+            self.failed_moves.retain(|(_, node), _| !arrivals.contains(node));
+            self.start_rebalance(work);
+        } else {
+            self.end_growth(work);
+        }
+    }
+
+    /// Whether the rebalance must wait. If it moved a chain's only replica to a new host, the data would be copied twice.
+    pub(crate) fn holds_rebalance(&self, planner: &Planner) -> bool {
+        let adds_replicas = || {
+            planner.usable().any(|(_, disk)| disk.incoming > 0)
+                || self.short_chains().any(|member| planner.addition(member).is_ok())
+        };
+        self.growth.has_arrival || (self.growth.is_active() && self.tasks.raised_from != 0 && adds_replicas())
+    }
+
+    /// Records that the disks of the running rebalance have joined.
+    pub(crate) fn end_growth(&mut self, work: &mut Work) {
+        for id in std::mem::take(&mut self.growth).disks {
+            if let Some(node) = self.nodes.get_mut(&id) {
+                node.is_joining = false;
+                work.writes.insert(Write::Node(id));
+            }
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! A file system that starts empty and grows, and one whose servers start late, on the model of `fleet`.
+
+use firefly_control::disks::Domain;
+use firefly_sim::fleet::{Disk, Fleet};
+use fs3_mgmtd::{Order, Plant};
+use rand::{RngExt, SeedableRng};
+
+const GB: u64 = 1_000_000_000;
+
+fn join(fleet: &mut Fleet, host: usize, disks: usize) {
+    (0..disks).for_each(|_| fleet.add(Disk::new(host, 0, 100 * GB)));
+}
+
+/// Runs until the routing table has stayed the same for longer than any of the manager's waits.
+fn finish(fleet: &mut Fleet) {
+    let mut quiet = 0;
+    while quiet < 10 {
+        let before = fleet.table().targets.iter().map(|target| target.target_id).collect::<Vec<_>>();
+        fleet.round();
+        let is_same = fleet.table().targets.iter().map(|target| target.target_id).eq(before);
+        quiet = if is_same && fleet.run_until(Fleet::is_whole).is_zero() { quiet + 1 } else { 0 };
+    }
+}
+
+/// Whether every chain has two replicas on different hosts, and no disk lacks its share of the data.
+fn is_balanced(fleet: &Fleet, bytes: u64) -> bool {
+    let share = 2 * bytes / fleet.disks.len() as u64;
+    fleet.table().replication == 2
+        && fleet.redundancy().survives == Some(Domain::Host)
+        && fleet.used().values().all(|used| used.abs_diff(share) <= share / 4)
+}
+
+#[test]
+fn one_disk_is_usable_and_later_hosts_get_replicas_and_their_share() {
+    let mut fleet = Fleet::new(Vec::new(), |_| (), None);
+    assert!(fleet.table().chains.is_empty());
+    join(&mut fleet, 0, 1);
+    finish(&mut fleet);
+    assert_eq!((fleet.table().replication, fleet.table().min_write_replicas), (1, 1));
+    assert!(fleet.write(48 * GB));
+
+    join(&mut fleet, 1, 1);
+    fleet.run_until(|fleet| fleet.table().replication == 2);
+    assert_eq!(fleet.table().min_write_replicas, 1, "writes continue while the replicas are added");
+    finish(&mut fleet);
+    assert!(is_balanced(&fleet, 48 * GB));
+    assert_eq!(fleet.table().min_write_replicas, 2);
+    assert_eq!(fleet.totals.copied_bytes, 48 * GB, "each byte is copied once");
+
+    join(&mut fleet, 2, 1);
+    finish(&mut fleet);
+    assert!(is_balanced(&fleet, 48 * GB), "{:?}", fleet.used());
+    let fixed = Fleet::new((0..3).map(|host| Disk::new(host, 0, 100 * GB)).collect(), |_| (), None);
+    assert_eq!(fleet.table().chains.len(), fixed.table().chains.len());
+}
+
+#[test]
+fn an_operator_s_replication_factor_wins() {
+    let mut ordered = Fleet::new(Vec::new(), |_| (), None);
+    join(&mut ordered, 0, 1);
+    ordered.order(Order::SetReplication(1)).unwrap();
+    ordered.fail_over();
+    (1..3).for_each(|host| join(&mut ordered, host, 1));
+    finish(&mut ordered);
+    assert_eq!(ordered.table().replication, 1);
+
+    let mut configured = Fleet::new(Vec::new(), |settings| settings.replication = Some(3), None);
+    (0..2).for_each(|host| join(&mut configured, host, 1));
+    finish(&mut configured);
+    assert!(configured.table().chains.is_empty(), "no data get fewer replicas than the operator wants");
+    join(&mut configured, 2, 1);
+    finish(&mut configured);
+    assert!(configured.write(GB) && configured.used().values().all(|used| *used > 0));
+    assert_eq!(configured.table().replication, 3);
+}
+
+#[test]
+fn a_cluster_with_a_list_of_disks_waits_for_the_operator() {
+    let mut fleet = Fleet::new(vec![Disk::new(0, 0, 100 * GB)], |_| (), None);
+    join(&mut fleet, 1, 1);
+    finish(&mut fleet);
+    assert_eq!(fleet.table().replication, 1);
+    assert!(fleet.table().targets.iter().all(|target| target.node_id == 1));
+}
+
+/// Three hosts join while the manager fails over and hosts restart. Returns whether the cluster ends up balanced.
+fn grows_through_faults(seed: u64, plant: Option<Plant>) -> bool {
+    let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
+    let mut fleet = Fleet::new(Vec::new(), |_| (), plant);
+    let disks = rng.random_range(1..=2);
+    join(&mut fleet, 0, disks);
+    finish(&mut fleet);
+    assert!(fleet.write(48 * GB));
+    for host in 1..3 {
+        join(&mut fleet, host, disks);
+        for _ in 0..rng.random_range(1..5) {
+            let victim = format!("h{}", rng.random_range(0..=2 * host));
+            if rng.random_bool(0.5) {
+                fleet.fail_over();
+            }
+            for is_up in [false, true] {
+                let of_host = fleet.disks.values_mut().filter(|disk| disk.location.host == victim);
+                of_host.for_each(|disk| disk.is_up = is_up);
+                (0..rng.random_range(0..8)).for_each(|_| fleet.round());
+            }
+        }
+    }
+    finish(&mut fleet);
+    is_balanced(&fleet, 48 * GB)
+}
+
+#[test]
+fn growth_survives_failovers_and_restarts() {
+    let seeds = std::env::var("SEEDS").map_or(8, |seeds| seeds.parse().unwrap());
+    for seed in 0..seeds {
+        assert!(grows_through_faults(seed, None), "seed {seed}");
+    }
+    assert!((0..8).any(|seed| !grows_through_faults(seed, Some(Plant::ForgetJoiningDisks))));
+}
+
+#[test]
+fn servers_that_start_very_late_get_their_share_of_the_first_chains() {
+    for (disks_per_host, early_hosts) in [(1, 1), (2, 1), (2, 2), (4, 2)] {
+        let disk = |nth| {
+            let mut disk = Disk::new(nth / disks_per_host, 0, 4 * GB);
+            disk.is_up = nth / disks_per_host < early_hosts;
+            disk
+        };
+        let mut fleet = Fleet::start((0..3 * disks_per_host).map(disk).collect(), |_| (), None);
+        (0..60).for_each(|_| fleet.round());
+        fleet.fail_over();
+        fleet.disks.values_mut().for_each(|disk| disk.is_up = true);
+        finish(&mut fleet);
+        assert!(fleet.write(2 * GB));
+        assert!(is_balanced(&fleet, 2 * GB), "{disks_per_host} {early_hosts}: {:?}", fleet.used());
+    }
+}
