@@ -2,8 +2,9 @@
 
 use crate::auth::CheckToken;
 use firefly_proto::store::directory_server::{Directory as Service, DirectoryServer};
-use firefly_proto::store::{ListServersReply, ListServersRequest, Server};
+use firefly_proto::store::{Founding, ListServersReply, ListServersRequest, ReportFoundingReply, Server};
 use firefly_types::ClusterSecret;
+use firefly_types::key::KeyGrant;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use tonic::service::interceptor::InterceptedService;
@@ -13,6 +14,19 @@ use tonic::{Request, Response, Status};
 pub trait Directory: Send + Sync + 'static {
     /// All servers, if this one is the leader. An unknown address is empty.
     fn servers(&self) -> BoxFuture<'_, Result<Vec<Server>, Status>>;
+
+    /// The founding of the role's store.
+    fn founding(&self) -> Option<Founding> {
+        None
+    }
+
+    /// Takes in that a holder of the cluster secret knows another founding.
+    fn report_founding(&self, _known: Founding) {}
+
+    /// The address of this server's group service; empty if the role is not replicated.
+    fn member_address(&self) -> String {
+        String::new()
+    }
 }
 
 /// A server that is not replicated.
@@ -39,6 +53,18 @@ impl Service for DirectoryHandler {
         &self,
         _: Request<ListServersRequest>,
     ) -> Result<Response<ListServersReply>, Status> {
-        Ok(Response::new(ListServersReply { servers: self.0.servers().await? }))
+        let (founding, member_address) = (self.0.founding(), self.0.member_address());
+        Ok(Response::new(ListServersReply { servers: self.0.servers().await?, founding, member_address }))
+    }
+
+    async fn report_founding(
+        &self,
+        request: Request<Founding>,
+    ) -> Result<Response<ReportFoundingReply>, Status> {
+        if request.extensions().get::<KeyGrant>().is_some() {
+            return Err(Status::permission_denied("reporting a founding requires the cluster's secret"));
+        }
+        self.0.report_founding(request.into_inner());
+        Ok(Response::new(ReportFoundingReply {}))
     }
 }

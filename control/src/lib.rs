@@ -17,6 +17,7 @@ pub mod delta;
 mod directory;
 pub mod disks;
 mod finder;
+mod founding;
 mod health;
 mod heartbeat;
 mod job_list;
@@ -44,6 +45,7 @@ pub use auth::{
 };
 pub use directory::{Directory, DirectoryService, directory};
 pub use finder::{Finder, MANAGER, SCHEDULER, set_finder};
+pub use founding::is_founding_known;
 pub use health::ChainHealth;
 pub use heartbeat::heartbeats;
 pub use job_list::{list_jobs, visit_jobs};

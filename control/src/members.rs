@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
 
 /// The directory in which this process saves learned addresses.
-static CACHE_DIR: OnceLock<PathBuf> = OnceLock::new();
+pub(crate) static CACHE_DIR: OnceLock<PathBuf> = OnceLock::new();
 
 /// Saves learned addresses in `cache_dir` for the next start, because the configured servers may be gone by
 /// then.
@@ -108,7 +108,7 @@ fn read_line(line: &str) -> Option<(u64, String)> {
     Some((id.parse().ok()?, parse_address(address)?.to_owned()))
 }
 
-fn write(path: &Path, text: &str) -> io::Result<()> {
+pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
     // Several links of several processes may write it at once.
     static WRITES: AtomicU64 = AtomicU64::new(0);
     let write = WRITES.fetch_add(1, Ordering::Relaxed);

@@ -116,7 +116,15 @@ async fn probe(at: SocketAddr, caller: &Caller) -> Result<Leader, Unreachable> {
         },
         is_refusal: status.code() == Code::Unauthenticated,
     })?;
-    Ok((caller.dial.to(at).await?, reply.into_inner().servers))
+    let reply = reply.into_inner();
+    if let Some(offered) = &reply.founding
+        && let Err((known, why)) = crate::founding::admit(offered)
+    {
+        // The server then stops, so that machines which never knew the earlier store do not use it either.
+        let _ = directory.report_founding(known).await;
+        return Err(why.into());
+    }
+    Ok((caller.dial.to(at).await?, reply.servers))
 }
 
 #[cfg(test)]

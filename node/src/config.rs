@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod compatibility_tests;
 
+use crate::role::Role;
 use firefly_agent::{CheckSettings, JobLimits};
 use firefly_context::{etcd, is_default};
 use firefly_endpoint::MetricsSettings;
@@ -371,6 +372,16 @@ impl NodeConfig {
         let manager = self.manager.as_ref().and_then(|s| s.member.as_ref());
         let meta = self.meta.as_ref().and_then(|s| s.member.as_ref());
         manager.into_iter().chain(meta).chain(self.scheduler.as_ref().and_then(|s| s.member.as_ref()))
+    }
+
+    /// Each control plane role, with its store's directory and, if it is replicated, its member ID.
+    pub fn stores(&self) -> impl Iterator<Item = (Role, PathBuf, Option<u64>)> + use<> {
+        let id = |member: &Option<MemberSettings>| member.as_ref().map(|member| member.id);
+        let manager = self.manager.as_ref().map(|s| (Role::Manager, s.data_dir.clone(), id(&s.member)));
+        let meta = self.meta.as_ref().map(|s| (Role::Meta, s.data_dir.clone(), id(&s.member)));
+        let scheduler =
+            self.scheduler.as_ref().map(|s| (Role::Scheduler, s.data_dir.join("store"), id(&s.member)));
+        [manager, meta, scheduler].into_iter().flatten()
     }
 
     /// The data directories of the roles.

@@ -2,27 +2,25 @@
 //! jobs, and reuses identifiers that other servers still know.
 
 use anyhow::{Context as _, Result, bail};
-use firefly_group::MemberSettings;
-use firefly_store::{Backup, BackupPlace, StoreOptions};
+use firefly_store::{Backup, BackupPlace};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// Adds the backup to a store's options. Refuses an empty `dir` unless the location is known to hold no backup of it.
-/// The store's directory `dir` is the role's `data_dir`, or is inside it.
-pub(crate) async fn store_options(
-    data_dir: &Path,
-    dir: &Path,
-    member: Option<&MemberSettings>,
-    backup: Option<BackupPlace>,
-    options: StoreOptions,
-) -> Result<StoreOptions> {
-    // Other members get their data from the group.
-    if let Some(location) = backup.clone().filter(|_| member.is_none_or(|member| member.id == 1)) {
-        let (dir, marker) = (dir.to_owned(), marker(data_dir));
-        tokio::task::spawn_blocking(move || check(&dir, &marker, &location)).await??;
+/// The check of one role's directory against its backup.
+pub(crate) struct BackupCheck(Option<(PathBuf, PathBuf, BackupPlace)>);
+
+impl BackupCheck {
+    /// The store's directory `dir` is the role's `data_dir`, or is inside it.
+    pub(crate) fn new(data_dir: &Path, dir: &Path, backup: Option<&BackupPlace>) -> Self {
+        Self(backup.map(|location| (dir.to_owned(), marker(data_dir), location.clone())))
     }
-    Ok(StoreOptions { backup, ..options })
+
+    /// Refuses an empty directory unless the location is known to hold no backup of it.
+    pub(crate) async fn run(&self) -> Result<()> {
+        let Some((dir, marker, location)) = self.0.clone() else { return Ok(()) };
+        tokio::task::spawn_blocking(move || check(&dir, &marker, &location)).await?
+    }
 }
 
 /// Names the backup directory that the role has used. It is outside `data_dir`, so that it often survives its loss.

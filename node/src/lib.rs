@@ -4,7 +4,9 @@ mod claim;
 mod config;
 mod control_role;
 mod empty_start;
+mod founding;
 pub mod members;
+mod role;
 mod roles;
 pub mod serve;
 mod site;
@@ -13,3 +15,4 @@ mod storage;
 
 pub use config::{DiskSection, NodeConfig};
 pub use empty_start::create_backup_directory;
+pub use founding::{found, order_founding};

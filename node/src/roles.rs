@@ -3,8 +3,7 @@
 use crate::config::{
     AgentSection, ManagerSection, MetaSection, NodeConfig, SchedulerSection, StorageSection,
 };
-use crate::control_role::{ControlRole, RoleTask, serve_while_leader};
-use crate::empty_start::store_options;
+use crate::control_role::{ControlRole, RoleTask, StartRole, StoreConfig, Term};
 use crate::site;
 use anyhow::Result;
 use firefly_context::SOURCE_PREFIX;
@@ -40,18 +39,11 @@ impl Node {
         Identity { cluster: self.cluster, secret: self.secret.clone(), name }
     }
 
-    /// Opens the role's store in `dir`, with the role's own part of the backup location.
-    async fn open_store(
-        &self,
-        role: &ControlRole,
-        data_dir: &Path,
-        dir: &Path,
-        files: Option<&Path>,
-        options: StoreOptions,
-    ) -> Result<Arc<Store>> {
+    /// The store of a role that keeps it in `data_dir`, with the role's own part of the backup location.
+    fn store(&self, role: &ControlRole, data_dir: &Path, options: StoreOptions) -> StoreConfig {
         let backup = self.backups.as_ref().map(|all| NodeConfig::backup_in(all, self.cluster, role.role));
-        let options = store_options(data_dir, dir, role.member.as_ref(), backup, options).await?;
-        role.open(dir, files, options, &self.stop).await
+        let options = StoreOptions { backup, ..options };
+        StoreConfig { data_dir: data_dir.to_owned(), dir: data_dir.to_owned(), files: None, options }
     }
 
     /// Sets `flag` once the cluster has the format `version`.
@@ -79,29 +71,21 @@ impl Node {
             identity: self.identity("manager".into()),
             settings: section.settings,
         };
-        let dir = config.data_dir.clone();
-        let store = self.open_store(&role, &dir, &dir, None, StoreOptions::default()).await?;
-        let mut settings = watch::channel(config.settings.clone()).1;
-        if let Some(site) = &self.site {
-            let (current, status) = site::watch_manager_settings(site, &dir, config.settings.clone());
-            settings = current;
-            role.register_in_etcd(site, &store, status, &self.stop);
-        }
-        let discovery = role.clone();
-        let start = move |store, stop| {
-            let directory = discovery.directory(&store);
-            manage(store, config.clone(), directory, settings.clone(), stop)
-        };
-        Ok(match role.member {
-            None => start(store, self.stop.clone()).await?,
-            Some(_) => {
-                let serve = move |store, stop| {
-                    let managing = start(store, stop);
-                    async move { managing.await?.await }
-                };
-                serve_while_leader(store, None, &role, &self.stop, serve)
-            }
-        })
+        let (store, site) = (self.store(&role, &config.data_dir, StoreOptions::default()), self.site.clone());
+        let prepare =
+            move |role: &ControlRole, store: &Arc<Store>, closing: &CancellationToken| -> StartRole {
+                let (config, mut settings) = (config.clone(), watch::channel(config.settings.clone()).1);
+                if let Some(site) = &site {
+                    let (current, status) =
+                        site::watch_manager_settings(site, &config.data_dir, config.settings.clone());
+                    settings = current;
+                    role.register_in_etcd(site, store, status, closing);
+                }
+                Box::new(move |Term { store, stop, directory }| {
+                    Box::pin(manage(store, config.clone(), directory, settings.clone(), stop))
+                })
+            };
+        role.run(store, &self.stop, prepare).await
     }
 
     pub(crate) async fn meta(&self, section: MetaSection) -> Result<RoleTask> {
@@ -116,26 +100,23 @@ impl Node {
             identity: self.identity(format!("meta n{}", section.node_id)),
             settings: section.settings,
         };
-        let dir = &config.data_dir;
-        let store = self.open_store(&role, dir, dir, None, config.settings.store()).await?;
-        if let Some(site) = &self.site {
-            role.register_in_etcd(site, &store, watch::channel(String::new()).1, &self.stop);
-        }
-        Ok(match role.member {
-            None => {
-                let chunks = fs3_meta::cluster_chunks(&config);
-                let running = fs3_meta::serve_on(store, config, chunks, self.stop.clone()).await?;
-                Box::pin(async move { Ok(running.stopped().await?) })
-            }
-            Some(_) => {
-                let serve = move |store, stop| {
-                    let chunks = fs3_meta::cluster_chunks(&config);
-                    let running = fs3_meta::serve_on(store, config.clone(), chunks, stop);
-                    async move { Ok(running.await?.stopped().await?) }
-                };
-                serve_while_leader(store, None, &role, &self.stop, serve)
-            }
-        })
+        let (store, site) = (self.store(&role, &config.data_dir, config.settings.store()), self.site.clone());
+        let prepare =
+            move |role: &ControlRole, store: &Arc<Store>, closing: &CancellationToken| -> StartRole {
+                if let Some(site) = &site {
+                    role.register_in_etcd(site, store, watch::channel(String::new()).1, closing);
+                }
+                let config = config.clone();
+                Box::new(move |Term { store, stop, .. }| {
+                    let running =
+                        fs3_meta::serve_on(store, config.clone(), fs3_meta::cluster_chunks(&config), stop);
+                    Box::pin(async move {
+                        let running = running.await?;
+                        Ok(Box::pin(async move { Ok(running.stopped().await?) }) as RoleTask)
+                    })
+                })
+            };
+        role.run(store, &self.stop, prepare).await
     }
 
     /// `file` is the configuration file, from which the server reloads its disks.
@@ -189,47 +170,42 @@ impl Node {
         config.event_log_bytes = section.event_log.map_or(config.event_log_bytes, |size| size.0);
         config.log_bytes_per_job = section.log_per_job.map_or(config.log_bytes_per_job, |size| size.0);
         config.log_bytes_per_user = section.log_per_user.map_or(config.log_bytes_per_user, |size| size.0);
-        let dir = config.data_dir.join("store");
-        let logs = config.data_dir.join("logs");
+        config.policy_over = self.site.as_ref().map(|_| config.data_dir.join(site::CACHE_FILE));
         // The scheduler has its jobs in memory, so a large cache would only keep copies after they are gone.
         let options = StoreOptions { cache_bytes: 16 << 20, ..StoreOptions::default() };
-        let store = self.open_store(&role, &config.data_dir, &dir, Some(&logs), options).await?;
-        if let Some(site) = &self.site {
-            config.policy_over = Some(config.data_dir.join(site::CACHE_FILE));
-            role.register_in_etcd(
-                site,
-                &store,
-                site::watch_policy(site, &config, store.leading()),
-                &self.stop,
-            );
-        }
-        if let Some(page) = config.page.as_ref().filter(|_| role.member.is_some()) {
-            page.follow(&store, self.secret.clone(), self.stop.clone());
-        }
-        let discovery = role.clone();
-        let start = move |store, stop| {
-            let directory = discovery.directory(&store);
-            scheduler_server::serve_on(store, site::with_policy(&config), directory, stop)
+        let store = StoreConfig {
+            dir: config.data_dir.join("store"),
+            files: Some(config.data_dir.join("logs")),
+            ..self.store(&role, &config.data_dir, options)
         };
-        Ok(match role.member {
-            None => {
-                let running = start(store, self.stop.clone()).await?;
-                Box::pin(async move {
-                    running.wait().await;
-                    Ok(())
+        let site = self.site.clone();
+        let prepare =
+            move |role: &ControlRole, store: &Arc<Store>, closing: &CancellationToken| -> StartRole {
+                if let Some(site) = &site {
+                    role.register_in_etcd(
+                        site,
+                        store,
+                        site::watch_policy(site, &config, store.leading()),
+                        closing,
+                    );
+                }
+                if let Some(page) = config.page.as_ref().filter(|_| role.member.is_some()) {
+                    page.follow(store, config.secret.clone(), closing.clone());
+                }
+                let config = config.clone();
+                Box::new(move |Term { store, stop, directory }| {
+                    let running =
+                        scheduler_server::serve_on(store, site::with_policy(&config), directory, stop);
+                    Box::pin(async move {
+                        let running = running.await?;
+                        Ok(Box::pin(async move {
+                            running.wait().await;
+                            Ok(())
+                        }) as RoleTask)
+                    })
                 })
-            }
-            Some(_) => {
-                let serve = move |store, stop| {
-                    let running = start(store, stop);
-                    async move {
-                        running.await?.wait().await;
-                        Ok(())
-                    }
-                };
-                serve_while_leader(store, Some(logs), &role, &self.stop, serve)
-            }
-        })
+            };
+        role.run(store, &self.stop, prepare).await
     }
 
     pub(crate) async fn agent(&self, section: AgentSection) -> Result<RoleTask> {

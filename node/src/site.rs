@@ -137,6 +137,8 @@ async fn watch_overrides(
                 }
             }
             () = tokio::time::sleep(RETRY_INTERVAL), if needs_apply => {}
+            // The role's store has closed.
+            () = status.closed() => return,
         }
         if needs_apply {
             apply_error = apply().await.err();

@@ -2,7 +2,8 @@
 
 use crate::StoreError;
 use crate::disk_work::{Done, Job, Reply, Worker};
-use crate::group::{Action, Group, MemberStatus, TICK, Ticket};
+use crate::group::{Action, Group, TICK, Ticket};
+use crate::health::MemberStatus;
 use crate::peers::Membership;
 use crate::snapshot::{RaftSnapshot, SnapshotHead};
 use crate::store::Shared;
@@ -44,6 +45,8 @@ pub(crate) enum Command {
     Change(ConfChangeType, u64, String, Reply),
     GiveWay(u64, Reply),
     Status(oneshot::Sender<Vec<MemberStatus>>),
+    /// Any other call of the group.
+    Call(Box<dyn FnOnce(&mut Group) + Send>),
     Stop,
 }
 
@@ -129,7 +132,7 @@ impl Driver {
                 self.group.tick(now());
                 tick_at = Instant::now() + TICK;
                 let waits = self.group.waits_for_disk();
-                if waits > 0 && waits.is_multiple_of(SLOW_DISK) && self.group.hand_over() {
+                if waits > 0 && waits.is_multiple_of(SLOW_DISK) && self.group.leave_slow_disk() {
                     tracing::warn!("the store's disk is slow: transferring leadership to another member");
                 }
             }
@@ -169,12 +172,7 @@ impl Driver {
                 // It would overtake the snapshot and be rejected, and the leader would send another snapshot.
                 Command::Receive(message, _)
                     if self.incoming_snapshots > 0 && message.get_msg_type() == MessageType::MsgAppend => {}
-                Command::Receive(message, sender) => {
-                    if self.group.is_stranger(sender.0) {
-                        self.shared.stranger.send_replace(Some(sender.1.clone()));
-                    }
-                    self.group.receive(message, sender)?;
-                }
+                Command::Receive(message, sender) => self.group.receive(message, sender)?,
                 Command::Done(done) => {
                     for done in done? {
                         self.done(done, actions)?;
@@ -196,6 +194,7 @@ impl Driver {
                     let _ = reply.send(Ok(()));
                 }
                 Command::Status(reply) => _ = reply.send(self.group.status()),
+                Command::Call(call) => call(&mut self.group),
                 Command::Stop => {
                     stops = true;
                     break;

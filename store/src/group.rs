@@ -2,6 +2,7 @@
 //! is to be done comes out ([`Action`]). The store's thread drives it, and so does the simulation in `tests`.
 
 use crate::StoreError;
+use crate::health::{Decisions, Health, MemberStatus, Probe};
 use crate::machine::{Applied, Outcomes, Position};
 use crate::members::{Introduction, MAX_MEMBERS, Members};
 use crate::retention::{Retention, acquired_index};
@@ -85,25 +86,6 @@ struct Unsaved {
     messages: Vec<Message>,
 }
 
-/// How far another member is.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberStatus {
-    /// Its number.
-    pub id: u64,
-    /// Where it answers the others; empty for a store that has been alone.
-    pub address: String,
-    /// It has a say. A member that is being added has none until it has caught up.
-    pub votes: bool,
-    /// It leads.
-    pub leads: bool,
-    /// Entries that it lacks; `None` where only the leader knows.
-    pub lacks: Option<u64>,
-    /// The leader has heard it lately.
-    pub answers: Option<bool>,
-    /// It has acknowledged something to this leader.
-    pub has_answered: bool,
-}
-
 /// Committed entries that are not applied yet. Only who leads is asked for data; the others apply what has come every tick,
 /// and have their disk for the log meanwhile.
 #[derive(Default)]
@@ -155,7 +137,10 @@ pub(crate) struct Group {
     ticks: usize,
     /// Where members answer that this one has not been told of: it is new itself.
     heard: BTreeMap<u64, String>,
-    /// In which tick each member was heard last.
+    /// Verified new addresses that the log does not have yet.
+    moved: BTreeMap<u64, String>,
+    pub(crate) health: Health,
+    /// In which tick each member last answered. Its own requests do not show that it receives anything.
     heard_at: BTreeMap<u64, usize>,
     /// In which tick something was last said of who is at an address and does not belong there.
     complained: BTreeMap<String, usize>,
@@ -202,6 +187,8 @@ impl Group {
             lease: Nanos(0),
             ticks: 0,
             heard,
+            moved: BTreeMap::new(),
+            health: Health::new(id),
             heard_at: BTreeMap::new(),
             complained: BTreeMap::new(),
             checkpoints,
@@ -242,7 +229,48 @@ impl Group {
     }
 
     pub(crate) fn address(&self, id: u64) -> Option<&str> {
-        self.members.addresses.get(&id).or(self.heard.get(&id)).map(String::as_str)
+        self.moved.get(&id).or(self.members.addresses.get(&id)).or(self.heard.get(&id)).map(String::as_str)
+    }
+
+    /// The members and addresses to probe next.
+    pub(crate) fn probe_targets(&mut self, own_address: &str) -> Vec<(u64, String)> {
+        let members = self.status();
+        self.health.targets(&members, own_address)
+    }
+
+    /// Member `id` of group `of`, which advertises `address`, has probed this one.
+    pub(crate) fn probed_by(&mut self, id: u64, of: u64, address: &str) {
+        if !self.is_stranger(of) {
+            let known = self.address(id).unwrap_or_default().to_owned();
+            self.health.called(id, address, &known);
+        }
+    }
+
+    /// Takes in a round of probes: follows members that have moved, and hands over to a sounder member.
+    pub(crate) fn observe(&mut self, probes: Vec<Probe>, is_disk_full: bool) {
+        let members = self.status();
+        let Decisions { moves, successor } =
+            self.health.observe(self.group(), &members, probes, is_disk_full);
+        for (id, address) in moves {
+            tracing::info!(id, address, "a member of the group has a new address");
+            self.moved.insert(id, address);
+        }
+        if let Some(to) = successor.filter(|_| self.leads() && !self.is_handing_over()) {
+            tracing::warn!(
+                to,
+                is_disk_full,
+                "transferring leadership to a member with a better disk or network"
+            );
+            return self.give_way(to);
+        }
+        self.moved.retain(|id, address| self.members.addresses.get(id) != Some(address));
+        if let Some((member, address)) =
+            members.iter().find_map(|m| Some((m, self.moved.get(&m.id)?.clone())))
+        {
+            let kind = if member.votes { ConfChangeType::AddNode } else { ConfChangeType::AddLearnerNode };
+            // Refused on a follower, and during another change. The next round tries again.
+            let _ = self.change(kind, member.id, address);
+        }
     }
 
     /// Wants to lead at once.
@@ -295,12 +323,26 @@ impl Group {
             }
             return Ok(());
         }
+        // Members before 0.4.0 announce a new address only in this way.
+        self.health.hint(message.from, &address);
         if !self.members.addresses.contains_key(&message.from) && self.heard.len() < 2 * MAX_MEMBERS {
             self.heard.insert(message.from, address);
         }
-        self.heard_at.insert(message.from, self.ticks);
+        if matches!(
+            message.get_msg_type(),
+            MessageType::MsgAppendResponse
+                | MessageType::MsgHeartbeatResponse
+                | MessageType::MsgRequestVoteResponse
+                | MessageType::MsgRequestPreVoteResponse
+        ) {
+            self.heard_at.insert(message.from, self.ticks);
+        }
         let is_vote =
             matches!(message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
+        // Every voter has acknowledged an entry, so one with an empty log has lost its data and would vote for anybody.
+        if is_vote && self.raft.raft.raft_log.last_index() == 0 {
+            return Ok(());
+        }
         // Before it was started this member may have heard a leader, who counts on its silence; not so one that hands over.
         if is_vote && self.ticks < ELECTION && message.context != CAMPAIGN_TRANSFER {
             return Ok(());
@@ -326,7 +368,7 @@ impl Group {
     }
 
     /// Whether who says that it is of group `of` is of another one. A new member has not heard yet which group it is in.
-    pub(crate) fn is_stranger(&self, of: u64) -> bool {
+    fn is_stranger(&self, of: u64) -> bool {
         of != self.members.group && ![of, self.members.group].contains(&0)
     }
 
@@ -394,14 +436,25 @@ impl Group {
         self.raft.transfer_leader(to);
     }
 
-    /// The member that lacks least shall lead, if this one does and another can.
+    /// Transfers the leadership to the soundest member that responds. False if there is none.
     pub(crate) fn hand_over(&mut self) -> bool {
+        self.hand_over_to(|_| true)
+    }
+
+    /// As [`Group::hand_over`], because a write is slow. Another member's fault may be worse than that.
+    pub(crate) fn leave_slow_disk(&mut self) -> bool {
+        self.health.note_slow_disk();
+        self.hand_over_to(|member| member.problem().is_none())
+    }
+
+    fn hand_over_to(&mut self, is_fit: fn(&MemberStatus) -> bool) -> bool {
         if !self.leads() || self.is_handing_over() {
             return false;
         }
-        let others =
-            self.status().into_iter().filter(|m| m.id != self.id && m.votes && m.answers == Some(true));
-        let Some(next) = others.min_by_key(|m| m.lacks) else { return false };
+        let others = self.status().into_iter().filter(|m| m.id != self.id && m.votes && m.responds);
+        let Some(next) = others.filter(is_fit).min_by_key(|m| (m.problem().is_some(), m.lacks)) else {
+            return false;
+        };
         self.give_way(next.id);
         true
     }
@@ -445,13 +498,19 @@ impl Group {
         let last = raft.raft_log.last_index();
         let status = |id: &u64, votes| {
             let progress = raft.prs().get(*id).filter(|_| raft.state == StateRole::Leader);
+            let (responds, link) = (*id == self.id || self.is_heard(*id), self.health.link(*id));
             MemberStatus {
                 id: *id,
                 address: self.address(*id).unwrap_or_default().to_owned(),
                 votes,
                 leads: raft.leader_id == *id,
                 lacks: progress.map(|p| last - p.matched.min(last)),
-                answers: progress.map(|_| *id == self.id || self.is_heard(*id)),
+                answers: progress.map(|_| responds && !link.is_bad()),
+                responds,
+                link,
+                disk: self.health.disk(*id),
+                // It is a round old, and a member that responds has its store again.
+                notice: if responds { String::new() } else { self.health.notice(*id) },
                 has_answered: progress.is_some_and(|p| p.matched > 0),
             }
         };
@@ -656,6 +715,7 @@ impl Group {
         self.raft.mut_store().members = self.members.state.clone();
         if let Some(who) = Introduction::decode(&context) {
             self.members.group = who.group;
+            self.moved.remove(&who.id);
             match who.address.is_empty() {
                 true => drop(self.members.addresses.remove(&who.id)),
                 false => drop(self.members.addresses.insert(who.id, who.address)),

@@ -33,16 +33,20 @@ mod data;
 mod disk_work;
 mod driver;
 mod error;
+pub mod founding;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod group;
 #[cfg(test)]
 mod group_sim;
+mod health;
 mod kv;
 mod ledger;
 mod log;
 pub mod lossy;
 mod machine;
+#[cfg(test)]
+mod machine_sim;
 mod mem;
 mod members;
 mod peers;
@@ -60,13 +64,14 @@ mod writes;
 
 pub use backup::{Backup, BackupPlace, BackupStatus};
 pub use error::StoreError;
-pub use group::MemberStatus;
+pub use health::{DiskState, Link, MemberStatus, Probe, Report};
 pub use kv::{Kv, transact};
 pub use log::disk::{Disk, DiskFile, RealDisk};
 pub use mem::MemKv;
 pub use peers::{Membership, Peers};
 pub use store::{Store, StoreOptions, StoreStats};
 pub use txn::{Pairs, Txn};
+pub use wire::sender_address;
 
 /// Longest key, bytes: names are at most 255, so this leaves room for prefixes.
 pub const MAX_KEY_BYTES: usize = 4096;

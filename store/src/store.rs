@@ -4,7 +4,8 @@ use crate::backup::{BackupPlace, BackupStatus, Keeper, Source};
 use crate::data::Data;
 use crate::disk_work::Worker;
 use crate::driver::{Command, Driver, MAX_BATCH, MAX_BATCH_BYTES, now};
-use crate::group::{Group, MemberStatus};
+use crate::group::Group;
+use crate::health::{MemberStatus, Probe};
 use crate::ledger::Ledger;
 use crate::log::disk::{Disk, RealDisk};
 use crate::machine::Founding;
@@ -88,8 +89,6 @@ pub(crate) struct Shared {
     pub(crate) leader: AtomicU64,
     /// The id of this member's group; 0 until a new member has heard it.
     pub(crate) group: AtomicU64,
-    /// Where a member of another group is that has this store for one of its own.
-    pub(crate) stranger: watch::Sender<Option<String>>,
     /// Why the thread ended, if an error ended it.
     failure: watch::Sender<Option<StoreError>>,
 }
@@ -150,7 +149,7 @@ fn real_disk(dir: &Path) -> Result<Arc<dyn Disk>, StoreError> {
 }
 
 /// What a member begins with that opens an empty folder: the first one is a group already, others wait for theirs.
-fn founding(member: u64) -> Founding {
+pub(crate) fn founding(member: u64) -> Founding {
     let store_id = rand::random();
     let members = if member == FIRST { Members::alone(store_id) } else { Members::default() };
     Founding { store_id, member, members }
@@ -185,7 +184,8 @@ impl Store {
         Self::start(real_disk(dir)?, options, None, founding)
     }
 
-    /// Opens a member of a group of several, or makes one that [`Store::add`] can take in.
+    /// Opens a member of a group of several, or makes one that [`Store::add`] can take in. In an empty directory, member 1
+    /// founds a group: [`crate::founding`] decides when it may.
     pub fn open_member(
         dir: &Path,
         options: StoreOptions,
@@ -304,8 +304,14 @@ impl Store {
     /// Resolves when this member does not lead any more. Does not keep the store open.
     pub fn deposed(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut leads = self.queue.shared.leads.subscribe();
-        // A store that is closed does not lead either.
-        async move { _ = leads.wait_for(|leads| !*leads).await }
+        let is_leader = *leads.borrow_and_update();
+        async move {
+            if is_leader {
+                // Any change counts: a task that runs late may find this member leading again, after another one has.
+                // A store that is closed does not lead either.
+                let _ = leads.changed().await;
+            }
+        }
     }
 
     /// Whether this member leads its group, as that changes. Does not keep the store open.
@@ -316,16 +322,6 @@ impl Store {
     /// Whether this member leads its group.
     pub fn leads(&self) -> bool {
         *self.queue.shared.leads.borrow()
-    }
-
-    /// Resolves when a member of another group has this store for one of its own; returns where that is.
-    pub async fn claimed(&self) -> String {
-        let mut stranger = self.queue.shared.stranger.subscribe();
-        let heard = stranger.wait_for(Option::is_some).await.ok().and_then(|address| address.clone());
-        match heard {
-            Some(address) => address,
-            None => std::future::pending().await,
-        }
     }
 
     /// Takes in what another member's [`crate::Peers`] have carried here.
@@ -404,6 +400,40 @@ impl Store {
     /// Has another member lead, if it is up to date and answers.
     pub async fn give_way(&self, to: u64) -> Result<(), StoreError> {
         self.ask(|reply| Command::GiveWay(to, reply)).await?
+    }
+
+    /// Transfers the leadership to the soundest other member. False if none responds.
+    pub async fn hand_over(&self) -> Result<bool, StoreError> {
+        self.call(Group::hand_over).await
+    }
+
+    /// The ID of this member's group; 0 until a new member has learned it.
+    pub fn group(&self) -> u64 {
+        self.queue.shared.group.load(Ordering::Acquire)
+    }
+
+    /// The members and addresses to probe. Probe them about once a second, and pass the outcomes to [`Store::observe`].
+    pub async fn probe_targets(&self) -> Result<Vec<(u64, String)>, StoreError> {
+        let own = self.membership.as_ref().map(|own| own.address.clone()).unwrap_or_default();
+        self.call(move |group| group.probe_targets(&own)).await
+    }
+
+    /// Takes in a round of probes. The store then follows members that have moved, and hands over to a sounder one.
+    pub async fn observe(&self, probes: Vec<Probe>) -> Result<(), StoreError> {
+        let is_disk_full = self.is_short();
+        self.call(move |group| group.observe(probes, is_disk_full)).await
+    }
+
+    /// Notes a probe from member `id` of group `of`, which advertises `address`.
+    pub async fn probed_by(&self, id: u64, of: u64, address: String) -> Result<(), StoreError> {
+        self.call(move |group| group.probed_by(id, of, &address)).await
+    }
+
+    async fn call<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&mut Group) -> T + Send + 'static,
+    ) -> Result<T, StoreError> {
+        self.ask(|reply| Command::Call(Box::new(move |group| _ = reply.send(call(group))))).await
     }
 
     async fn change(&self, kind: ConfChangeType, id: u64, address: &str) -> Result<(), StoreError> {

@@ -97,6 +97,11 @@ impl Said {
     }
 }
 
+/// The address of the member that has sent these bytes through [`crate::Peers`].
+pub fn sender_address(bytes: &[u8]) -> Option<String> {
+    Said::decode(bytes).map(|((_, address), _)| address)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -70,8 +70,8 @@ async fn group(dir: &Path) -> Vec<Arc<Store>> {
         let listen = ([127, 0, 0, 1], port).into();
         let member = MemberSettings { id, listen, advertise: None };
         let dir = dir.join(format!("store{id}"));
-        let opened = firefly_group::open(&dir, None, StoreOptions::default(), &member, "", &secret, &stop);
-        stores.push(opened.await.expect("a member"));
+        let host = firefly_group::Host::bind("meta", &dir, None, &member, "", &secret, &stop).await;
+        stores.push(host.expect("a port").open(StoreOptions::default()).await.expect("a member"));
     }
     stores[0].led().await;
     for (id, port) in (2..).zip(&ports[1..]) {

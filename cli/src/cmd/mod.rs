@@ -7,6 +7,7 @@ pub mod csi;
 pub mod dashboard;
 pub mod doctor;
 pub mod down;
+mod found;
 pub mod fs;
 pub mod image;
 pub mod init;

@@ -1,11 +1,10 @@
 //! `ff store recover`: recovery from a loss of quorum, with a single surviving member.
 
 use anyhow::{Context as _, Result, bail};
-use firefly_group::MemberSettings;
 use firefly_node::NodeConfig;
 use firefly_node::members::Role;
 use firefly_store::{Store, StoreOptions};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 /// Advances the counters of a store that may have lost its newest commits, because other servers may still
@@ -20,18 +19,9 @@ pub(super) async fn skip_lost_ids(role: Role, store: Arc<Store>) -> Result<()> {
     Ok(tokio::task::spawn_blocking(move || drop(store)).await?)
 }
 
-/// Each control plane role in a configuration, with its store directory and, if replicated, its member ID.
-pub(super) fn stores(config: NodeConfig) -> impl Iterator<Item = (Role, PathBuf, Option<u64>)> {
-    let id = |member: Option<MemberSettings>| member.map(|member| member.id);
-    let manager = config.manager.map(|s| (Role::Manager, s.data_dir, id(s.member)));
-    let meta = config.meta.map(|s| (Role::Meta, s.data_dir, id(s.member)));
-    let scheduler = config.scheduler.map(|s| (Role::Scheduler, s.data_dir.join("store"), id(s.member)));
-    [manager, meta, scheduler].into_iter().flatten()
-}
-
 /// Makes each member on this machine the only member of its role.
 pub(super) async fn run(file: &Path, yes: bool) -> Result<()> {
-    let stores = stores(firefly_types::config::load(file)?);
+    let stores = firefly_types::config::load::<NodeConfig>(file)?.stores();
     let members: Vec<_> = stores.filter_map(|(role, dir, id)| Some((role, dir, id?))).collect();
     if members.is_empty() {
         bail!(

@@ -1,6 +1,6 @@
 //! `ff store restore`: restoration of lost control plane roles from their backups.
 
-use super::recover::{skip_lost_ids, stores};
+use super::recover::skip_lost_ids;
 use crate::date::moment;
 use anyhow::{Context as _, Result, bail};
 use firefly_context::Global;
@@ -39,7 +39,7 @@ fn configured_stores(
         let backup = all.clone().map(|all| (all.clone(), NodeConfig::backup_in(&all, cluster, role.name())));
         RoleStore { role, dir: base.join(dir), member: member.unwrap_or(1), cluster, backup }
     };
-    Ok(stores(config).map(store).collect())
+    Ok(config.stores().map(store).collect())
 }
 
 /// The stores to restore: the first member of each role. The other members replicate from it.
@@ -105,6 +105,8 @@ impl RoleStore {
             _ => {}
         }
         backup.restore(&staging_dir, self.member).await?;
+        // Machines that have met an empty replacement meanwhile must accept the restored store.
+        firefly_node::order_founding(&staging_dir, None)?;
         skip_lost_ids(self.role, Store::open_alone(&staging_dir, StoreOptions::default(), self.member)?).await
     }
 
@@ -141,6 +143,7 @@ pub(super) async fn run(
                 store.dir.display()
             );
         }
+        super::found::refuse_second_group(store.role, global).await?;
         let (store, backup) = tokio::task::spawn_blocking(move || {
             let backup = store.find(skip_damaged);
             (store, backup)

@@ -4,12 +4,15 @@ use super::backups::{self, RoleBackup};
 use anyhow::{Result, bail};
 use firefly_console::table::table;
 use firefly_context::{Context, Global, routing, sentence};
-use firefly_node::members::{LEADER_TIMEOUT, Members, Role, complete, need_finished};
-use firefly_proto::store::{AddMemberRequest, GiveWayRequest, RemoveMemberRequest};
+use firefly_node::members::{GroupHealth, LEADER_TIMEOUT, Members, Role, complete};
+use firefly_proto::store::{GiveWayRequest, Member, MemberDisk, MemberLink, RemoveMemberRequest};
 use firefly_store::BackupPlace;
 use serde_json::json;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// How long `ff store status` waits for an election.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Members of the control plane. Each role can run on several machines: the leader serves requests, and a
 /// follower takes over if it fails.
@@ -17,8 +20,7 @@ use std::time::Duration;
 pub enum StoreCommand {
     /// List the members with their leader, replication lag and backup age
     Status {
-        /// Addresses of existing members (`member.listen`) [default: from the configurations in the state
-        /// directory]
+        /// Addresses of existing members (`member.listen`) [default: found through the state directory]
         #[arg(long = "members", alias = "at", value_name = "HOST:PORT,...", requires = "role")]
         addresses: Option<String>,
         /// Control plane role [default: all]
@@ -28,6 +30,9 @@ pub enum StoreCommand {
     ///
     /// Start the member first, with an empty data directory and `member.id` set to ID. Without arguments,
     /// adds every member that is configured in the state directory and has not joined yet.
+    ///
+    /// In a new cluster, this also founds the group. It does so only if every known member responds and has
+    /// no data.
     Add {
         /// Control plane role
         #[arg(requires = "address")]
@@ -36,10 +41,23 @@ pub enum StoreCommand {
         id: Option<u64>,
         /// Address at which the other members reach its `member.listen`
         address: Option<String>,
-        /// Addresses of existing members (`member.listen`) [default: from the configurations in the state
-        /// directory]
+        /// Addresses of existing members (`member.listen`) [default: found through the state directory]
         #[arg(long = "members", alias = "at", value_name = "HOST:PORT,...")]
         addresses: Option<String>,
+    },
+    /// Declare this machine's control plane to be the cluster's, and start it empty if it has no data
+    ///
+    /// Use this for a new group that `ff store add` cannot found, or to give up data that are lost and have no
+    /// backup. Run it in the roles' working directory. The roles may be running.
+    Found {
+        /// Configuration file of this machine
+        #[arg(value_name = "FILE")]
+        config: PathBuf,
+        /// Control plane role [default: all in the file]
+        role: Option<Role>,
+        /// Confirm that any earlier data of these roles on other machines are given up
+        #[arg(long)]
+        yes: bool,
     },
     /// Permanently remove a member
     Remove {
@@ -47,8 +65,7 @@ pub enum StoreCommand {
         role: Role,
         /// Member ID
         id: u64,
-        /// Addresses of existing members (`member.listen`) [default: from the configurations in the state
-        /// directory]
+        /// Addresses of existing members (`member.listen`) [default: found through the state directory]
         #[arg(long = "members", alias = "at", value_name = "HOST:PORT,...")]
         addresses: Option<String>,
     },
@@ -87,8 +104,7 @@ pub enum StoreCommand {
         role: Role,
         /// Member ID
         id: u64,
-        /// Addresses of existing members (`member.listen`) [default: from the configurations in the state
-        /// directory]
+        /// Addresses of existing members (`member.listen`) [default: found through the state directory]
         #[arg(long = "members", alias = "at", value_name = "HOST:PORT,...")]
         addresses: Option<String>,
     },
@@ -102,9 +118,12 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
     if let StoreCommand::Restore { config, from, skip_damaged } = &command {
         return super::restore::run(config.as_deref(), from.as_ref(), *skip_damaged, global).await;
     }
+    if let StoreCommand::Found { config, role, yes } = &command {
+        return super::found::run(config, *role, *yes, global).await;
+    }
     let context = global.open()?;
     match command {
-        StoreCommand::Recover { .. } | StoreCommand::Restore { .. } => {
+        StoreCommand::Recover { .. } | StoreCommand::Restore { .. } | StoreCommand::Found { .. } => {
             unreachable!("handled above: they need no running cluster")
         }
         StoreCommand::Status { addresses, role } => {
@@ -115,13 +134,7 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
             let (Some(role), Some(id), Some(address)) = (role, id, address) else {
                 return complete(&context).await;
             };
-            let (mut leader, known) = Members::new(&context, role, addresses.as_deref())?.leader().await?;
-            if known.members.len() == 1 {
-                need_finished(&context, "a replicated control plane").await?;
-            }
-            let request = AddMemberRequest { id, address };
-            leader.add_member(request).await.map_err(|s| sentence(&s))?;
-            Ok(())
+            Members::new(&context, role, addresses.as_deref())?.add(id, &address).await
         }
         StoreCommand::Remove { role, id, addresses } => {
             let (mut leader, _) = Members::new(&context, role, addresses.as_deref())?.leader().await?;
@@ -156,54 +169,73 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
     }
 }
 
+/// A member's state as a JSON value and as a label. Scripts match on the former, so only the table has the standard terms.
+fn state(member: &Member, group: &GroupHealth) -> (&'static str, &'static str) {
+    let is_down = member.answers == Some(false);
+    match member.link() {
+        _ if member.leads => ("leads", "leader"),
+        _ if group.waiting.contains(member) => ("waits", "waiting"),
+        _ if member.disk() == MemberDisk::Failed => ("does not answer", "failed"),
+        MemberLink::SmallPacketsOnly => ("does not answer", "small packets only"),
+        MemberLink::SendsOnly | MemberLink::ReceivesOnly => ("does not answer", "one-way link"),
+        _ if is_down => ("does not answer", "unreachable"),
+        _ if !member.votes => ("is being added", "joining"),
+        _ => ("stands by", "follower"),
+    }
+}
+
+/// The state of a group, after an election if one can succeed.
+async fn settled(members: Members<'_>) -> Option<GroupHealth> {
+    let began = Instant::now();
+    loop {
+        let group = members.health().await?;
+        let is_unfounded = group.members.is_empty() && !group.waiting.is_empty();
+        if group.leader.is_some() || is_unfounded || began.elapsed() > ELECTION_TIMEOUT {
+            return Some(group);
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
 async fn status(context: &Context, roles: &[Role], addresses: Option<&str>, json: bool) -> Result<()> {
+    let members =
+        roles.iter().map(|role| Members::new(context, *role, addresses)).collect::<Result<Vec<_>>>()?;
+    let groups = futures::future::join_all(members.into_iter().map(settled)).await;
     // Members must be listed even if the manager is down.
     let routing = async { routing(&mut context.manager().await?).await };
     let nodes = routing.await.map(|table| table.nodes).unwrap_or_default();
     let backups = backups::query_all(context, &nodes).await;
-    let (mut rows, mut list) = (Vec::new(), Vec::new());
-    for role in roles {
-        let members = Members::new(context, *role, addresses)?;
-        let backup = backups.iter().find(|backup| backup.role == role.name());
+    let (mut rows, mut list, mut problems, mut leaderless) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    for (role, group) in roles.iter().zip(groups) {
+        let name = role.name();
+        let backup = backups.iter().find(|backup| backup.role == name);
         let backup_text = || backup.map_or_else(|| "none".to_owned(), RoleBackup::describe);
-        if members.addresses.is_empty() {
-            list.push(json!({ "role": role.name(), "state": "stands alone", "backup": backup }));
-            let state = "not replicated".to_owned();
-            rows.push([
-                role.name().to_owned(),
-                String::new(),
-                String::new(),
-                state,
-                String::new(),
-                backup_text(),
-            ]);
+        let Some(group) = group else {
+            list.push(json!({ "role": name, "state": "stands alone", "backup": backup }));
+            rows.push([name, "", "", "not replicated", "", &backup_text()].map(str::to_owned));
             continue;
-        }
-        let mut known = members.leader().await?.1.members;
-        known.sort_by_key(|member| member.id);
-        for member in known {
-            // Scripts match on the JSON values, so only the table has the standard terms.
-            let (state, label) = match (member.leads, member.votes, member.answers) {
-                (true, ..) => ("leads", "leader"),
-                (_, _, Some(false)) => ("does not answer", "unreachable"),
-                (_, false, _) => ("is being added", "joining"),
-                _ => ("stands by", "follower"),
-            };
-            let lacks = member.lacks.unwrap_or_default();
+        };
+        leaderless.extend(group.leader.is_none().then_some(name));
+        for member in group.members.iter().chain(&group.waiting) {
+            let ((state, label), lacks) = (state(member, &group), member.lacks.unwrap_or_default());
             // Only the leader writes the backup.
             let own = backup.filter(|_| member.leads);
+            let problem = Some(&member.problem).filter(|problem| !problem.is_empty());
+            let word = |name: &str, prefix| name.trim_start_matches(prefix).to_lowercase();
             list.push(json!({
-                "role": role.name(), "id": member.id, "address": member.address, "state": state, "lacks": lacks,
-                "backup": own,
+                "role": name, "id": member.id, "address": member.address, "state": state, "lacks": lacks,
+                "backup": own, "link": word(member.link().as_str_name(), "MEMBER_LINK_"),
+                "disk": word(member.disk().as_str_name(), "MEMBER_DISK_"), "problem": problem,
             }));
             rows.push([
-                role.name().to_owned(),
+                name.to_owned(),
                 member.id.to_string(),
-                member.address,
+                member.address.clone(),
                 label.to_owned(),
-                lacks.to_string(),
+                member.lacks.map(|lacks| lacks.to_string()).unwrap_or_default(),
                 if member.leads { backup_text() } else { String::new() },
             ]);
+            problems.extend(problem.map(|problem| format!("{name} member {}: {problem}", member.id)));
         }
     }
     if json {
@@ -212,6 +244,10 @@ async fn status(context: &Context, roles: &[Role], addresses: Option<&str>, json
         let mut shown = table(&["role", "member", "address", "state", "lag", "backup"]);
         rows.into_iter().for_each(|row| shown.add_row(row));
         println!("{shown}");
+        problems.iter().for_each(|problem| println!("{problem}"));
+    }
+    if !leaderless.is_empty() {
+        bail!("the {} has no leader: a majority of its members must be running", leaderless.join(", the "));
     }
     Ok(())
 }

@@ -1,33 +1,37 @@
 //! A server's store as a member of a Raft group.
 
-use crate::files;
-use crate::links::{Links, MAX_MESSAGE_BYTES};
+use crate::links::{Links, MAX_MESSAGE_BYTES, client};
+use crate::{files, probes};
 use firefly_control::{CheckToken, accept_connections};
 use firefly_proto::status::to_status;
 use firefly_proto::store::group_server::{Group, GroupServer};
 use firefly_proto::store::{
-    AddMemberReply, AddMemberRequest, DeliverReply, GiveWayReply, GiveWayRequest, ListFilesReply,
-    ListFilesRequest, ListMembersReply, ListMembersRequest, Member, ReadFileReply, ReadFileRequest,
-    RemoveMemberReply, RemoveMemberRequest, Said, TalkReply,
+    AddMemberReply, AddMemberRequest, DeliverReply, FoundReply, FoundRequest, GiveWayReply, GiveWayRequest,
+    ListFilesReply, ListFilesRequest, ListMembersReply, ListMembersRequest, MemberDisk, ProbeReply,
+    ProbeRequest, ReadFileReply, ReadFileRequest, RemoveMemberReply, RemoveMemberRequest, Said, TalkReply,
 };
-use firefly_store::{Membership, Store, StoreError, StoreOptions};
-use firefly_types::ClusterSecret;
+use firefly_store::{Membership, Store, StoreError, StoreOptions, sender_address};
+use firefly_types::{ClusterSecret, lock};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::net::TcpListener;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status, Streaming};
+
+/// Timeout for asking a member that could not be added for the reason.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Membership in a replicated control plane role, for high availability.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberSettings {
-    /// Id of this member. The first member, which holds the initial data, is 1; `ff store add` adds the
-    /// others.
+    /// Id of this member. Member 1 founds the group, and `ff store add` adds the others. IDs are never
+    /// reused.
     pub id: u64,
     /// Address for Raft traffic from the other members. Only the leader serves requests on the role's own
     /// address.
@@ -37,111 +41,192 @@ pub struct MemberSettings {
     pub advertise: Option<String>,
 }
 
-/// A failure to open a replicated store.
+/// A failure to start a member.
 #[derive(Debug, thiserror::Error)]
 pub enum GroupError {
-    /// The store cannot be opened.
-    #[error("cannot open the store {0}: {1}")]
-    Store(String, StoreError),
-    /// The first member has lost its data, but its group still exists.
-    #[error(
-        "{0} is empty, but {1} lists this server as member 1 of its group: remove the member there (`ff \
-         store remove`), give this server a new `member.id`, start it, and add it (`ff store add`)"
-    )]
-    Lost(String, String),
     /// The Raft address cannot be bound.
-    #[error("cannot listen on {0}: {1}; is another server running there?")]
+    #[error("cannot listen on {0}: {1}; {advice}", advice = listen_advice(.1))]
     Listen(SocketAddr, std::io::Error),
 }
 
-/// Opens the store in `dir` as a member of a group, and serves the other members until `stop` fires. `files`
-/// is the directory of the auxiliary files. `server` is the address at which the role serves while this
-/// member is the leader.
-pub async fn open(
-    dir: &Path,
-    files: Option<&Path>,
-    options: StoreOptions,
-    group: &MemberSettings,
-    server: &str,
-    secret: &ClusterSecret,
-    stop: &CancellationToken,
-) -> Result<Arc<Store>, GroupError> {
-    let MemberSettings { id, listen, advertise } = group.clone();
-    let is_new = !dir.join("state.redb").exists();
-    let is_bootstrap = std::fs::remove_file(dir.join(BOOTSTRAP_FILE)).is_ok();
-    let listener = TcpListener::bind(listen)
-        .await
-        .and_then(firefly_types::listen::with_max_backlog)
-        .map_err(|error| GroupError::Listen(listen, error))?;
-    let address = match advertise {
-        Some(address) => address,
-        None => listener.local_addr().map_err(|error| GroupError::Listen(listen, error))?.to_string(),
-    };
-    let membership = Membership { id, address: address.clone(), peers: Arc::new(Links::new(secret)) };
-    let directory = dir.to_owned();
-    let opened =
-        tokio::task::spawn_blocking(move || Store::open_member(&directory, options, membership)).await;
-    let opened = opened.unwrap_or_else(|error| Err(StoreError::Failed(error.to_string())));
-    let store = opened.map_err(|error| GroupError::Store(dir.display().to_string(), error))?;
-    // A weak reference lets a stopping server close its store despite open connections.
-    let service = GroupServer::new(Service {
-        id,
-        server: server.to_owned(),
-        store: Arc::downgrade(&store),
-        files: files.map(Path::to_owned),
-    });
-    let service = InterceptedService::new(
-        service.max_decoding_message_size(MAX_MESSAGE_BYTES),
-        CheckToken::new(secret),
-    );
-    let server = tonic::transport::Server::builder()
-        .http2_keepalive_interval(Some(Duration::from_secs(10)))
-        .add_service(service);
-    let incoming = accept_connections(listener, secret);
-    let server = firefly_control::serve_until_stopped(incoming, stop.clone(), |connections, signal| {
-        server.serve_with_incoming_shutdown(connections, signal)
-    });
-    tokio::spawn(async move {
-        if let Err(error) = server.await {
-            tracing::error!(%error, "the Raft listener of the store has failed");
-        }
-    });
-    tracing::info!(id, address, "the store is a member of a Raft group");
-    if id == 1 && is_new && !is_bootstrap {
-        // With an empty directory, the first member creates a new group. If it has only lost its data, there
-        // would be two groups, and clients of this one would see an empty cluster.
-        tokio::select! {
-            by = store.claimed() => {
-                // Closing writes to the directory, which must be empty at the next start too.
-                tokio::task::spawn_blocking(move || drop(store)).await.ok();
-                let removed = std::fs::remove_dir_all(dir);
-                removed.unwrap_or_else(|error| tracing::error!(%error, "cannot empty {}", dir.display()));
-                return Err(GroupError::Lost(dir.display().to_string(), by));
+fn listen_advice(error: &std::io::Error) -> &'static str {
+    match error.kind() {
+        std::io::ErrorKind::AddrInUse => "is another server running there?",
+        _ => "correct `member.listen`",
+    }
+}
+
+/// The recipient of the outcome of an order to found a group.
+pub(crate) type Order = oneshot::Sender<Result<(), String>>;
+
+/// Whether `dir` holds a store.
+pub fn has_store(dir: &Path) -> bool {
+    dir.join("state.redb").exists()
+}
+
+/// A member's server. It outlives the store, so that a member without data or with a failed disk can say so.
+pub struct Host {
+    pub(crate) role: &'static str,
+    pub(crate) id: u64,
+    pub(crate) address: String,
+    pub(crate) dir: PathBuf,
+    pub(crate) secret: ClusterSecret,
+    server: String,
+    files: Option<PathBuf>,
+    /// A weak reference lets a stopping server close its store despite open connections.
+    store: Mutex<Weak<Store>>,
+    problem: Mutex<String>,
+    /// The address of the last member whose message found no open store.
+    pub(crate) contact: watch::Sender<String>,
+    order: mpsc::Sender<Order>,
+    pub(crate) orders: tokio::sync::Mutex<mpsc::Receiver<Order>>,
+}
+
+impl Host {
+    /// Serves the other members until `stop` fires. `dir` is the store's directory, and `files` that of the auxiliary
+    /// files. `server` is the address at which the role serves while this member is the leader.
+    pub async fn bind(
+        role: &'static str,
+        dir: &Path,
+        files: Option<&Path>,
+        group: &MemberSettings,
+        server: &str,
+        secret: &ClusterSecret,
+        stop: &CancellationToken,
+    ) -> Result<Arc<Self>, GroupError> {
+        let MemberSettings { id, listen, advertise } = group.clone();
+        let listener = TcpListener::bind(listen)
+            .await
+            .and_then(firefly_types::listen::with_max_backlog)
+            .map_err(|error| GroupError::Listen(listen, error))?;
+        let address = match advertise {
+            Some(address) => address,
+            None => listener.local_addr().map_err(|error| GroupError::Listen(listen, error))?.to_string(),
+        };
+        let (order, orders) = mpsc::channel(1);
+        let host = Arc::new(Self {
+            role,
+            id,
+            address,
+            dir: dir.to_owned(),
+            secret: secret.clone(),
+            server: server.to_owned(),
+            files: files.map(Path::to_owned),
+            store: Mutex::default(),
+            problem: Mutex::default(),
+            contact: watch::Sender::default(),
+            order,
+            orders: orders.into(),
+        });
+        let service = InterceptedService::new(
+            GroupServer::from_arc(host.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES),
+            CheckToken::new(secret),
+        );
+        let server = tonic::transport::Server::builder()
+            .http2_keepalive_interval(Some(Duration::from_secs(10)))
+            .add_service(service);
+        let incoming = accept_connections(listener, secret);
+        let server = firefly_control::serve_until_stopped(incoming, stop.clone(), |connections, signal| {
+            server.serve_with_incoming_shutdown(connections, signal)
+        });
+        tokio::spawn(async move {
+            if let Err(error) = server.await {
+                tracing::error!(%error, "the Raft listener of the store has failed");
             }
-            () = tokio::time::sleep(CONTACT_TIMEOUT) => {}
+        });
+        Ok(host)
+    }
+
+    /// Opens the store. It is created if it is missing, so wait for [`Host::admitted`] first.
+    pub async fn open(&self, options: StoreOptions) -> Result<Arc<Store>, StoreError> {
+        let (id, address, dir) = (self.id, self.address.clone(), self.dir.clone());
+        let membership =
+            Membership { id, address: address.clone(), peers: Arc::new(Links::new(&self.secret)) };
+        let opened = tokio::task::spawn_blocking(move || Store::open_member(&dir, options, membership)).await;
+        let store = opened.unwrap_or_else(|error| Err(StoreError::Failed(error.to_string())))?;
+        tracing::info!(role = self.role, id, address, "the store is a member of a Raft group");
+        *lock(&self.store) = Arc::downgrade(&store);
+        lock(&self.problem).clear();
+        tokio::spawn(probes::run(Arc::downgrade(&store), id, address, self.secret.clone()));
+        Ok(store)
+    }
+
+    /// The address at which the other members reach this one.
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Why this member takes no part in its group; empty if it does.
+    pub fn problem(&self) -> String {
+        lock(&self.problem).clone()
+    }
+
+    /// Reports why this member takes no part in its group, until its store is next opened.
+    pub fn set_problem(&self, problem: String) {
+        let mut known = lock(&self.problem);
+        if *known != problem {
+            tracing::warn!("{} member {}: {problem}", self.role, self.id);
+            *known = problem;
         }
     }
-    Ok(store)
-}
 
-/// The marker file that permits a new group in an empty directory. It is lost with the directory, so data
-/// loss is not mistaken for a first start.
-pub const BOOTSTRAP_FILE: &str = "founds";
-
-/// A running member contacts all others within this time, with or without a leader.
-const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
-
-#[derive(Clone)]
-struct Service {
-    id: u64,
-    server: String,
-    store: Weak<Store>,
-    files: Option<PathBuf>,
-}
-
-impl Service {
     fn store(&self) -> Result<Arc<Store>, Status> {
-        self.store.upgrade().ok_or_else(|| status(StoreError::Closed))
+        let store = lock(&self.store).upgrade();
+        store.ok_or_else(|| match self.problem().as_str() {
+            "" => status(StoreError::Closed),
+            problem => Status::unavailable(format!("{} member {}: {problem}", self.role, self.id)),
+        })
+    }
+
+    async fn view(&self) -> ListMembersReply {
+        let mut view = ListMembersReply {
+            own_id: self.id,
+            own_server: self.server.clone(),
+            role: self.role.to_owned(),
+            own_address: self.address.clone(),
+            problem: self.problem(),
+            ..ListMembersReply::default()
+        };
+        if let Ok(store) = self.store()
+            && let Ok(members) = store.members().await
+        {
+            view.members = members.into_iter().map(probes::describe).collect();
+            if let Some(own) = view.members.iter_mut().find(|member| member.id == self.id) {
+                view.own_disk = own.disk;
+                // A group that has never grown has not recorded it.
+                if own.address.is_empty() {
+                    own.address.clone_from(&self.address);
+                }
+            }
+            view.group = store.group();
+            // Before 0.4.0, a member created its store before it was added.
+            view.is_empty = view.group == 0 && view.members.is_empty();
+        } else if !has_store(&self.dir) {
+            view.is_empty = true;
+        } else if !view.problem.is_empty() {
+            view.set_own_disk(MemberDisk::Failed);
+        }
+        view
+    }
+
+    /// Adds a member. A failure includes the member's own explanation.
+    async fn add(&self, id: u64, address: &str) -> Result<(), Status> {
+        let store = self.store()?;
+        let Err(error) = store.add(id, address).await else { return Ok(()) };
+        let ask =
+            async { client(address, &self.secret).ok()?.list_members(ListMembersRequest {}).await.ok() };
+        let view = tokio::time::timeout(REQUEST_TIMEOUT, ask).await.ok().flatten().map(Response::into_inner);
+        match view.filter(|view| view.own_id == id && matches!(error, StoreError::Member(_))) {
+            Some(view) if !view.problem.is_empty() => Err(status(StoreError::Member(format!(
+                "cannot add member {id} at {address}: {}",
+                view.problem
+            )))),
+            // It creates its store only when it is added, which takes long on a busy disk.
+            Some(view) if view.group == 0 || view.group == store.group() => {
+                store.add(id, address).await.map_err(status)
+            }
+            _ => Err(status(error)),
+        }
     }
 }
 
@@ -150,11 +235,14 @@ fn status(error: StoreError) -> Status {
 }
 
 #[tonic::async_trait]
-impl Group for Service {
+impl Group for Host {
     async fn talk(&self, request: Request<Streaming<Said>>) -> Result<Response<TalkReply>, Status> {
         let mut messages = request.into_inner();
         while let Some(Said { bytes }) = messages.message().await? {
-            self.store()?.receive(&bytes).await.map_err(status)?;
+            match self.store() {
+                Ok(store) => store.receive(&bytes).await.map_err(status)?,
+                Err(_) => _ = sender_address(&bytes).map(|address| self.contact.send_replace(address)),
+            }
         }
         Ok(Response::new(TalkReply {}))
     }
@@ -168,17 +256,26 @@ impl Group for Service {
         &self,
         _: Request<ListMembersRequest>,
     ) -> Result<Response<ListMembersReply>, Status> {
-        let members = self.store()?.members().await.map_err(status)?.into_iter();
-        let member = |m: firefly_store::MemberStatus| Member {
-            id: m.id,
-            address: m.address,
-            votes: m.votes,
-            leads: m.leads,
-            lacks: m.lacks,
-            answers: m.answers,
-        };
-        let (own_id, own_server) = (self.id, self.server.clone());
-        Ok(Response::new(ListMembersReply { members: members.map(member).collect(), own_id, own_server }))
+        Ok(Response::new(self.view().await))
+    }
+
+    async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<ProbeReply>, Status> {
+        let ProbeRequest { caller_id, caller_group, caller_address, padding } = request.into_inner();
+        if let Ok(store) = self.store() {
+            // The view reports a store that has failed.
+            let _ = store.probed_by(caller_id, caller_group, caller_address).await;
+        }
+        Ok(Response::new(ProbeReply { view: Some(self.view().await), padding }))
+    }
+
+    async fn found(&self, _: Request<FoundRequest>) -> Result<Response<FoundReply>, Status> {
+        if !has_store(&self.dir) {
+            let (order, outcome) = oneshot::channel();
+            let busy = || Status::unavailable("another founding is in progress: repeat the command");
+            self.order.try_send(order).map_err(|_| busy())?;
+            outcome.await.map_err(|_| busy())?.map_err(Status::failed_precondition)?;
+        }
+        Ok(Response::new(FoundReply {}))
     }
 
     async fn add_member(
@@ -186,7 +283,7 @@ impl Group for Service {
         request: Request<AddMemberRequest>,
     ) -> Result<Response<AddMemberReply>, Status> {
         let AddMemberRequest { id, address } = request.into_inner();
-        self.store()?.add(id, &address).await.map_err(status)?;
+        self.add(id, &address).await?;
         Ok(Response::new(AddMemberReply {}))
     }
 
@@ -218,38 +315,106 @@ impl Group for Service {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::BOOTSTRAP_FILE;
+    use firefly_store::Kv;
 
-    fn member(id: u64) -> MemberSettings {
-        let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        MemberSettings { id, listen: free.local_addr().unwrap(), advertise: None }
+    /// A member that opens its store when it is admitted.
+    struct Running {
+        host: Arc<Host>,
+        store: watch::Receiver<Option<Arc<Store>>>,
+        stop: CancellationToken,
     }
+
+    fn secret() -> ClusterSecret {
+        ClusterSecret::from_bytes([7; 32])
+    }
+
+    async fn until(mut is_so: impl AsyncFnMut() -> bool) {
+        let wait = async {
+            while !is_so().await {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), wait).await.expect("in time");
+    }
+
+    impl Running {
+        async fn start(root: &Path, id: u64, listen: &str) -> Self {
+            let settings = MemberSettings { id, listen: listen.parse().unwrap(), advertise: None };
+            let (dir, stop, secret) = (root.join(id.to_string()), CancellationToken::new(), secret());
+            let host = loop {
+                match Host::bind("meta", &dir, None, &settings, "", &secret, &stop).await {
+                    Ok(host) => break host,
+                    // The previous server is still stopping.
+                    Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
+                }
+            };
+            let (opened, store) = watch::channel(None);
+            let member = host.clone();
+            tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
+                member.admitted(async || Ok(())).await;
+                loop {
+                    match member.open(StoreOptions::default()).await {
+                        Err(StoreError::InUse(_)) => tokio::time::sleep(Duration::from_millis(50)).await,
+                        store => break opened.send_replace(Some(store.unwrap())),
+                    }
+                }
+            }));
+            Self { host, store, stop }
+        }
+
+        async fn store(&mut self) -> Arc<Store> {
+            self.store.wait_for(Option::is_some).await.unwrap().clone().unwrap()
+        }
+
+        /// Returns its address.
+        async fn stop(mut self) -> String {
+            let store = Arc::downgrade(&self.store().await);
+            self.stop.cancel();
+            tokio::task::spawn_blocking(move || drop(self.store)).await.unwrap();
+            until(async || store.strong_count() == 0).await;
+            self.host.address.clone()
+        }
+    }
+
+    async fn pair(root: &Path) -> (Running, Running) {
+        std::fs::create_dir(root.join("1")).unwrap();
+        std::fs::write(root.join("1").join(BOOTSTRAP_FILE), "").unwrap();
+        let (mut one, two) = (Running::start(root, 1, ANY).await, Running::start(root, 2, ANY).await);
+        one.store().await;
+        one.host.add(2, &two.host.address).await.unwrap();
+        (one, two)
+    }
+
+    const ANY: &str = "127.0.0.1:0";
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_first_member_that_has_lost_its_data_does_not_start_a_new_group() {
-        let scratch = tempfile::tempdir().unwrap();
-        let (dir, secret) = (scratch.path().join("1"), ClusterSecret::generate());
-        let (one, two, stop) = (member(1), member(2), CancellationToken::new());
-        let start = async |group: &MemberSettings, stop: &CancellationToken| {
-            let dir = scratch.path().join(group.id.to_string());
-            open(&dir, None, StoreOptions::default(), group, "", &secret, stop).await
-        };
-        std::fs::create_dir(&dir).unwrap();
-        std::fs::write(dir.join(BOOTSTRAP_FILE), "").unwrap();
-        let (first, second) =
-            (start(&one, &stop).await.unwrap(), start(&two, &CancellationToken::new()).await.unwrap());
-        first.add(2, &two.listen.to_string()).await.unwrap();
-        stop.cancel();
-        tokio::task::spawn_blocking(move || drop(first)).await.unwrap();
-        std::fs::remove_dir_all(&dir).unwrap();
-        let lost = loop {
-            match start(&one, &CancellationToken::new()).await {
-                // The previous server is still stopping.
-                Err(GroupError::Listen(..)) => tokio::time::sleep(Duration::from_millis(50)).await,
-                other => break other.map(|_| "it has made a group of its own"),
-            }
-        };
-        assert!(matches!(lost, Err(GroupError::Lost(..))), "{lost:?}");
-        assert!(!dir.exists(), "the next start must find out, too");
-        drop(second);
+        let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (one, _two) = pair(old.path()).await;
+        let one = Running::start(new.path(), 1, &one.stop().await).await;
+        until(async || one.host.problem().contains("ff store remove meta 1")).await;
+        let refused = one.host.found(Request::new(FoundRequest {})).await.unwrap_err();
+        assert!(refused.message().contains("ff store remove"), "{refused:?}");
+        assert!(!new.path().join("1").exists(), "the next start must find out, too");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_member_that_returns_at_another_address_restores_the_quorum() {
+        let root = tempfile::tempdir().unwrap();
+        let (one, mut two) = pair(root.path()).await;
+        until(async || two.host.view().await.members.iter().filter(|member| member.votes).count() == 2).await;
+        one.stop().await;
+        let mut one = Running::start(root.path(), 1, "127.0.0.2:0").await;
+        let stores = [one.store().await, two.store().await];
+        until(async || {
+            let Some(leader) = stores.iter().find(|store| store.leads()) else { return false };
+            let members = leader.members().await.unwrap();
+            let is_moved = members.iter().any(|member| member.address == one.host.address);
+            is_moved
+                && members.iter().all(|member| member.problem().is_none())
+                && leader.assured().await.is_ok()
+        })
+        .await;
     }
 }

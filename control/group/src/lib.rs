@@ -2,15 +2,18 @@
 //! only on the leader, so clients find it by trying all addresses ([`firefly_control::Link`]). The leader
 //! tells them these addresses ([`Servers`]).
 
+mod admission;
 mod backup;
 mod files;
 mod group;
 mod leadership;
 mod links;
+mod probes;
 mod servers;
 
+pub use admission::BOOTSTRAP_FILE;
 pub use backup::{backup_reply, backups};
-pub use group::{BOOTSTRAP_FILE, GroupError, MemberSettings, open};
+pub use group::{GroupError, Host, MemberSettings, has_store};
 pub use leadership::serve_while_leader;
 pub use links::{Member, client};
 pub use servers::Servers;

@@ -264,7 +264,7 @@ async fn start(
         tokio::select! {
             () = ends.cancelled() => {}
             error = stopped => {
-                tracing::error!(%error, "the metadata server is exiting because its store has stopped");
+                tracing::error!(%error, "the metadata server is stopping because its store has stopped");
                 let _ = why.set(error);
                 ends.cancel();
             }

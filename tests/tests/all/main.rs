@@ -19,6 +19,7 @@ mod durability;
 mod etcd;
 mod faults;
 mod file_locks;
+mod founding;
 mod fsck;
 mod image_sources;
 mod images;

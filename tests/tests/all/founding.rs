@@ -1,0 +1,140 @@
+//! Control plane machines of `ff init` that lose their data, or whose store fails.
+
+use firefly_tests::machine::{Machine, run};
+use firefly_tests::netns::Lab;
+use firefly_tests::{Ran, eventually, ff, ran};
+use serde_json::Value;
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+/// Machines on loopback addresses, in a network namespace that has the default ports to itself.
+struct Site {
+    machines: Vec<Machine>,
+    dir: tempfile::TempDir,
+}
+
+fn address(machine: usize) -> String {
+    format!("127.0.0.{}", machine + 1)
+}
+
+impl Site {
+    fn start(roles: &[&str]) -> Self {
+        let mut site = Self { machines: Vec::new(), dir: tempfile::tempdir().unwrap() };
+        let mut init = Command::new(ff());
+        init.arg("init").arg(site.state());
+        init.args(roles.iter().enumerate().map(|(machine, roles)| format!("{}={roles}", address(machine))));
+        ran(init).ok();
+        for machine in 0..roles.len() {
+            site.machines.push(Machine::start(&address(machine), &site.state(), &site.root(machine), &ff()));
+        }
+        site
+    }
+
+    fn state(&self) -> PathBuf {
+        self.dir.path().join("cluster")
+    }
+
+    fn root(&self, machine: usize) -> PathBuf {
+        self.dir.path().join(address(machine))
+    }
+
+    fn data(&self, machine: usize) -> PathBuf {
+        self.root(machine).join("var/lib/firefly")
+    }
+
+    fn ff(&self, args: &[&str]) -> Ran {
+        run(&ff(), &self.state(), args)
+    }
+
+    /// Runs a command on a machine that has only `cluster.toml` and the secret, and has never used the cluster.
+    fn ff_elsewhere(&self, args: &[&str]) -> Ran {
+        let state = tempfile::tempdir().unwrap();
+        for file in ["cluster.toml", "secret"] {
+            fs::copy(self.state().join(file), state.path().join(file)).unwrap();
+        }
+        run(&ff(), state.path(), args)
+    }
+
+    fn reinstall(&mut self, machine: usize) {
+        self.machines[machine].crash();
+        fs::remove_dir_all(self.data(machine)).unwrap();
+        fs::remove_file(self.root(machine).join("log")).unwrap();
+        self.machines[machine].boot();
+    }
+
+    fn await_log(&self, machine: usize, text: &str) {
+        eventually(text, || fs::read_to_string(self.root(machine).join("log")).unwrap().contains(text));
+    }
+
+    fn meta_member(&self, id: u64) -> Value {
+        let printed = self.ff_elsewhere(&["--json", "store", "status", "meta"]).out;
+        let members: Vec<Value> = serde_json::from_str(&printed).unwrap_or_default();
+        members.into_iter().find(|member| member["id"] == id).unwrap_or_default()
+    }
+}
+
+const CONTROL: &str = "manager,meta,scheduler";
+
+#[test]
+fn a_group_is_founded_once_and_a_failed_member_restarts_in_place() {
+    let Some(_lab) = Lab::enter(&[]) else { return };
+    let mut site = Site::start(&[CONTROL, CONTROL, &format!("{CONTROL},storage")]);
+    site.ff(&["store", "add"]).ok();
+    site.ff(&["status", "--wait"]).ok();
+
+    // Each membership change writes a checkpoint, which needs a new file in the log's directory.
+    let (log, hidden) = (site.data(2).join("meta/log"), site.data(2).join("meta/hidden"));
+    fs::rename(&log, &hidden).unwrap();
+    fs::write(&log, "").unwrap();
+    eventually("the member has failed", || {
+        site.ff(&["store", "add", "meta", "2", "127.0.0.2:7406"]);
+        site.meta_member(3)["disk"] == "failed"
+    });
+    site.ff(&["status", "--wait"]).ok();
+    fs::remove_file(&log).unwrap();
+    fs::rename(&hidden, &log).unwrap();
+    eventually("the member is back", || site.meta_member(3)["disk"] == "ok");
+
+    // After a power cut, only the reinstalled machine is up.
+    site.machines.iter_mut().for_each(Machine::crash);
+    site.reinstall(0);
+    eventually("it waits", || site.meta_member(1)["state"] == "waits");
+    let mut add = Command::new(ff());
+    let mut add = add.arg("--state").arg(site.state()).args(["store", "add"]).spawn().unwrap();
+    assert_eq!(site.meta_member(1)["state"], "waits");
+    site.machines[1..].iter_mut().for_each(Machine::boot);
+    assert!(add.wait().unwrap().success());
+    site.await_log(0, "ff store remove meta 1");
+    let config = site.machines[0].config();
+    site.ff(&["store", "found", config.to_str().unwrap(), "--yes"]).fails(1, "its group is running");
+    site.ff_elsewhere(&["store", "remove", "meta", "1"]).ok();
+    for store in ["manager", "meta", "scheduler/store"] {
+        assert!(!site.data(0).join(store).exists(), "{store}");
+    }
+}
+
+#[test]
+fn an_unreplicated_control_plane_that_starts_empty_again_stops_until_it_is_confirmed() {
+    let Some(_lab) = Lab::enter(&[]) else { return };
+    let mut site = Site::start(&[CONTROL, "storage,agent"]);
+    site.ff(&["status", "--wait"]).ok();
+    eventually("the agent has joined", || site.ff(&["status"]).out.contains("compute nodes: 1 of 1 ready"));
+
+    // The other machine's memory survives its own restart.
+    site.machines[1].crash();
+    site.reinstall(0);
+    site.machines[1].boot();
+    site.await_log(0, "used an earlier manager");
+    site.await_log(0, "used an earlier scheduler");
+    site.machines.iter_mut().for_each(Machine::crash);
+    fs::remove_file(site.root(0).join("log")).unwrap();
+    site.machines[0].boot();
+    site.await_log(0, "used an earlier scheduler");
+    site.ff_elsewhere(&["job", "ls"]).fails(1, "cannot reach the scheduler");
+
+    let config = site.machines[0].config();
+    site.ff(&["store", "found", config.to_str().unwrap(), "scheduler", "--yes"]).ok();
+    site.machines[1].boot();
+    eventually("the agent has joined again", || site.ff(&["node", "ls"]).out.contains("ready"));
+}
