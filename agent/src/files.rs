@@ -20,7 +20,7 @@
 //!     time_left.json    agent -> shim: the attempt's new time limit in milliseconds
 //!     status.json       shim -> agent
 //!     ctl               fifo: agent -> shim
-//!     said.json         shim -> agent: what user code has said of its progress; not synced
+//!     said.json         shim -> agent: what user code has said of its progress
 //!     input.*, input    what the rank reads; see `shim::input`
 //!     log.<offset>      output; see `spool`
 //!     *.spare*          disk space for changes on a full disk; see `state_file`
@@ -141,6 +141,9 @@ pub(crate) struct Prepare {
     /// What it finds at `/tmp`. `None`: the node's.
     #[serde(default)]
     pub(crate) tmp: Option<PathBuf>,
+    /// The empty image that the attempt's first shim formats and mounts at `tmp`.
+    #[serde(default)]
+    pub(crate) tmp_image: Option<PathBuf>,
     #[serde(default)]
     pub(crate) warning: Option<Warning>,
     /// The number of tasks, if some ranks run none.

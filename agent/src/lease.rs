@@ -55,7 +55,7 @@ impl Lease {
 }
 
 fn write(path: &Path, at: Duration) -> io::Result<()> {
-    state_file::replace(path, at.as_nanos().to_string().as_bytes(), 0o600, false)
+    state_file::replace(path, at.as_nanos().to_string().as_bytes(), 0o600)
 }
 
 fn move_to_memory(state_dir: &Path) -> io::Result<PathBuf> {

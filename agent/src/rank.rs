@@ -25,20 +25,22 @@ use crate::{cleaner, processes, shared_memory, signals, spool, state_file, sys};
 use creation::{CreateError, never_ran};
 use firefly_control::{JOB_SCHEDULER, JOB_TOKEN};
 use firefly_proto::scheduler as wire;
-use firefly_types::{ByteSize, NodeId};
+use firefly_types::{ByteSize, NodeId, lock};
 use state::Rank;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// A forgotten rank waits so long for the rest of its log to be taken.
 const LOG_PATIENCE: Duration = Duration::from_secs(30);
 const WORKER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The next agent completes the removals that take longer.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Jobs of which it is remembered which attempts are over here.
 const ENDED_KEPT: usize = 10_000;
 
@@ -48,7 +50,8 @@ pub(crate) struct Ranks {
     node_id: NodeId,
     shim_command: Vec<String>,
     pub(crate) map: BTreeMap<Key, Rank>,
-    ended: BTreeMap<u64, u32>,
+    /// The newest attempt of each job that has ended here.
+    ended: Arc<Mutex<BTreeMap<u64, u32>>>,
     shadows: MemoryCheckpoints,
     /// The scheduler's.
     pub(crate) clock: Clock,
@@ -56,6 +59,8 @@ pub(crate) struct Ranks {
     /// The search for what earlier agents have left in shared memory.
     leftovers: Option<Task<Vec<String>>>,
     traces: Queue,
+    /// Saves `ended`, and then removes the directories of those ranks.
+    removals: Queue,
     signals: Queue,
     pub(crate) pulse: Arc<AgentStatus>,
     pub(crate) enforcer: Enforcer,
@@ -97,7 +102,7 @@ impl Ranks {
             node_id: config.node_id,
             shim_command: config.shim_command.clone(),
             map: BTreeMap::new(),
-            ended,
+            ended: Arc::new(Mutex::new(ended)),
             shadows: MemoryCheckpoints::new(state_dir),
             clock: Clock::default(),
             lease: Lease::open(state_dir).map_err(AgentError::state("open the lease"))?,
@@ -105,6 +110,7 @@ impl Ranks {
                 shared_memory::leftovers(worker, &dir)
             })),
             traces: queue("traces")?,
+            removals: queue("removals")?,
             signals: queue("signals")?,
             pulse,
             enforcer,
@@ -135,7 +141,7 @@ impl Ranks {
     }
 
     fn adopt(&mut self, key: Key, dir: PathBuf) -> io::Result<()> {
-        let status: Option<Status> = state_file::read(&dir.join("status.json"))?;
+        let status: Option<Status> = read_unless_torn(&dir.join("status.json"))?;
         if status.is_none()
             && let Some(_lock) = sys::lock(&dir.join("lock"))?
         {
@@ -145,8 +151,12 @@ impl Ranks {
             return Ok(());
         }
         let is_over = status.as_ref().is_some_and(|s| s.state == State::Exited);
-        let prepare: Option<Prepare> = state_file::read(&dir.join("prepare.json"))?;
-        if !is_over && prepare.as_ref().is_some_and(|p| !p.boot.is_empty() && p.boot != sys::boot_id()) {
+        let prepare: Option<Prepare> = read_unless_torn(&dir.join("prepare.json"))?;
+        let is_of_earlier_boot = match &prepare {
+            Some(prepare) => !prepare.boot.is_empty() && prepare.boot != sys::boot_id(),
+            None => sys::lock(&dir.join("lock"))?.is_some(),
+        };
+        if !is_over && is_of_earlier_boot {
             // It went down with the machine. A rank that the node does not know is the node's fault, not the job's.
             tracing::info!(rank = %key, "the rank was lost in a reboot");
             files::remove_rank(&dir);
@@ -162,6 +172,7 @@ impl Ranks {
 
     /// Removes the agent's files outside its state directory, unless ranks need them.
     pub(crate) fn close(self) {
+        self.removals.flush(CLOSE_TIMEOUT);
         if !self.any_runs() {
             self.lease.remove();
             shared_memory::release(&self.state_dir);
@@ -215,7 +226,7 @@ impl Ranks {
     /// The newest that has been here, as far as that is remembered; 0: none.
     pub(crate) fn last_job(&self) -> u64 {
         let here = self.map.keys().map(|key| key.job);
-        here.chain(self.ended.keys().copied()).max().unwrap_or(0)
+        here.chain(lock(&self.ended).keys().copied()).max().unwrap_or(0)
     }
 
     /// What has changed since it was last told.
@@ -242,7 +253,7 @@ impl Ranks {
         if let Some(rank) = self.map.get(&key) {
             return rank.report();
         }
-        if self.ended.get(&key.job).is_some_and(|ended| *ended >= key.epoch) {
+        if lock(&self.ended).get(&key.job).is_some_and(|ended| *ended >= key.epoch) {
             return Some(never_ran(
                 key,
                 format!("attempt {} has already ended on n{}", key.epoch, self.node_id.0),
@@ -349,7 +360,8 @@ impl Ranks {
             cell: cgroup,
             process_limits: process,
             warnings,
-            tmp,
+            tmp: tmp.mount_point,
+            tmp_image: tmp.file,
             tasks: spec.tasks,
             exclusive_cores: if spec.exclusive { self.cores } else { 0 },
             secret_names: spec.secret_env,
@@ -507,16 +519,29 @@ impl Ranks {
         if gone.is_empty() {
             return;
         }
+        let mut all_ended = lock(&self.ended);
         for key in &gone {
-            let ended = self.ended.entry(key.job).or_default();
+            let ended = all_ended.entry(key.job).or_default();
             *ended = (*ended).max(key.epoch);
         }
-        while self.ended.len() > ENDED_KEPT {
-            self.ended.pop_first();
+        while all_ended.len() > ENDED_KEPT {
+            all_ended.pop_first();
         }
-        // First the memory that it is over, then its files. On a full disk they go anyway, which frees space.
-        if let Err(e) = state_file::write(&self.state_dir.join("ended.json"), &self.ended, 0o600) {
-            tracing::warn!(error = %e, "cannot save the list of ended attempts to ended.json");
+        drop(all_ended);
+        let dirs: Vec<PathBuf> = gone.iter().filter_map(|key| Some(self.map.remove(key)?.dir)).collect();
+        let (path, ended) = (self.state_dir.join("ended.json"), self.ended.clone());
+        let is_queued = self.removals.push(move |_| {
+            let ended = lock(&ended).clone();
+            // First the memory that it is over, then its files. On a full disk they go anyway, which frees space.
+            if let Err(e) = state_file::write_durably(&path, &ended, 0o600) {
+                tracing::warn!(error = %e, "cannot save the list of ended attempts to ended.json");
+            }
+            dirs.iter().for_each(|dir| files::remove_rank(dir));
+        });
+        if !is_queued {
+            tracing::warn!(
+                "cannot remove ended ranks: the disk does not respond; the next agent removes them"
+            );
         }
         for key in gone {
             let (state_dir, clock) = (self.state_dir.clone(), self.clock);
@@ -527,9 +552,6 @@ impl Ranks {
             });
             if !is_queued {
                 shared_memory::discard(&self.state_dir, &key.to_string());
-            }
-            if let Some(rank) = self.map.remove(&key) {
-                files::remove_rank(&rank.dir);
             }
         }
         self.sweep_tmp();
@@ -551,5 +573,13 @@ impl Ranks {
         let is_known = |attempt: &str| self.map.keys().any(|key| key.attempt() == attempt);
         self.tmp.sweep(is_known);
         crate::container::sweep(&self.state_dir, is_known);
+    }
+}
+
+/// A rank's files are not synced, so a power cut can leave them empty or incomplete.
+fn read_unless_torn<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    match state_file::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(None),
+        read => read,
     }
 }

@@ -1,5 +1,8 @@
 //! The agent's and the shims' small state files. Each is replaced as a whole.
 //!
+//! A sync can wait for everything that any job has written to the disk, so it never lies on the path of a rank's start
+//! or end. Ranks do not survive a reboot, and a reader must expect that a power cut has left their files empty.
+//!
 //! A file that must change even on a full disk has spare files ([`reserve`]), which are overwritten and swapped in.
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -16,10 +19,14 @@ const SPARE_BYTES: usize = 4096;
 /// The second takes the place of the first when that becomes the file.
 const SPARES: [&str; 2] = [".spare", ".spare2"];
 
-/// Replaces `path` by `value`, durably. `mode` is that of a new file.
+/// Replaces `path` by `value`. `mode` is that of a new file.
 pub(crate) fn write<T: Serialize>(path: &Path, value: &T, mode: u32) -> io::Result<()> {
-    let bytes = serde_json::to_vec(value).map_err(io::Error::other)?;
-    replace(path, &bytes, mode, true)
+    replace(path, &serde_json::to_vec(value).map_err(io::Error::other)?, mode)
+}
+
+/// Like [`write`], and the result survives a power cut. Not for the agent's main loop.
+pub(crate) fn write_durably<T: Serialize>(path: &Path, value: &T, mode: u32) -> io::Result<()> {
+    replace_and_sync(path, &serde_json::to_vec(value).map_err(io::Error::other)?, mode, true)
 }
 
 /// Allocates the disk space for later changes of `path`. Its readers must ignore trailing spaces.
@@ -33,7 +40,11 @@ pub(crate) fn reserve(path: &Path) -> io::Result<()> {
 }
 
 /// Replaces the content of `path` in one step.
-pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32, durable: bool) -> io::Result<()> {
+pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    replace_and_sync(path, bytes, mode, false)
+}
+
+fn replace_and_sync(path: &Path, bytes: &[u8], mode: u32, durable: bool) -> io::Result<()> {
     replace_with_new_file(path, bytes, mode, durable)
         .or_else(|error| replace_with_spare(path, bytes, mode).map_err(|_| error))
 }

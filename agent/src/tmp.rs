@@ -4,6 +4,8 @@
 //! in full, so other jobs can neither take its space nor suffer when it fills up. If the site sets a
 //! default size, jobs without a request get a tmpfs.
 //!
+//! The agent only allocates an image. A shim formats and mounts it, because both wait for the disk.
+//!
 //! ```text
 //! data_dir/tmp/j3.a1             the mount that the ranks bind to `/tmp`
 //! tmp_dir/firefly-…/j3.a1        its image, if it is on disk
@@ -85,34 +87,29 @@ impl Tmp {
         self.disk.as_ref().map_or(0, |disk| disk.capacity)
     }
 
-    /// Creates an attempt's `/tmp` unless it exists. Returns `None` if the attempt uses the node's.
-    pub(crate) fn make(&self, attempt: &str, requested: ByteSize) -> io::Result<Option<PathBuf>> {
+    /// Creates an attempt's `/tmp` unless it exists.
+    pub(crate) fn make(&self, attempt: &str, requested: ByteSize) -> io::Result<Paths> {
         let mount_point = self.mounts_dir.join(attempt);
-        if is_mounted(&mount_point) {
-            return Ok(Some(mount_point));
-        }
         let make = || match (requested.0, self.default_size, &self.disk) {
-            (0, None, _) => Ok(None),
+            (0, None, _) => Ok(Paths { mount_point: None, file: None }),
             (0, Some(size), _) => {
-                self.create_mount_point(&mount_point)?;
-                in_memory(&mount_point, size).map(Some)
+                if !is_mounted(&mount_point) {
+                    self.create_mount_point(&mount_point)?;
+                    in_memory(&mount_point, size)?;
+                }
+                Ok(Paths { mount_point: Some(mount_point.clone()), file: None })
             }
             (_, _, Some(disk)) => {
                 self.create_mount_point(&mount_point)?;
-                disk.make(attempt, &mount_point, requested).map(Some)
+                disk.allocate(attempt, requested)?;
+                Ok(self.paths(attempt))
             }
             (_, _, None) => Err(io::Error::other("this node does not support private /tmp directories")),
         };
-        match make() {
-            Ok(made) => Ok(made.map(|()| mount_point)),
-            Err(error) => {
-                remove(&self.paths(attempt));
-                Err(io::Error::new(
-                    error.kind(),
-                    format!("cannot create a private /tmp of {requested}: {error}"),
-                ))
-            }
-        }
+        make().map_err(|error| {
+            remove(&self.paths(attempt));
+            io::Error::new(error.kind(), format!("cannot create a private /tmp of {requested}: {error}"))
+        })
     }
 
     /// The mount itself is open to all, as `/tmp` must be. So only root may pass through its parent.
@@ -134,25 +131,46 @@ impl Tmp {
 
     fn paths(&self, attempt: &str) -> Paths {
         let file = self.disk.as_ref().map(|disk| disk.dir.join(attempt));
-        Paths { mount_point: self.mounts_dir.join(attempt), file }
+        Paths { mount_point: Some(self.mounts_dir.join(attempt)), file }
     }
 }
 
-struct Paths {
-    mount_point: PathBuf,
-    file: Option<PathBuf>,
+/// The parts of an attempt's `/tmp`.
+pub(crate) struct Paths {
+    /// `None` if the attempt uses the node's `/tmp`.
+    pub(crate) mount_point: Option<PathBuf>,
+    /// The image, for [`mount_image`].
+    pub(crate) file: Option<PathBuf>,
+}
+
+/// Formats and mounts an attempt's image, unless another of its shims has done so.
+pub(crate) fn mount_image(image: &Path, mount_point: &Path) -> io::Result<()> {
+    let mount = || {
+        let lock = fs::File::open(image)?;
+        lock.lock()?;
+        if !is_mounted(mount_point) {
+            disk_image::format(image, &[])?;
+            let options = "loop,nosuid,nodev,noatime,noinit_itable";
+            run(Command::new("mount").args(["-o", options]).args([image, mount_point]))?;
+        }
+        // Programs expect an empty directory.
+        let _ = fs::remove_dir(mount_point.join("lost+found"));
+        fs::set_permissions(mount_point, Permissions::from_mode(0o1777))
+    };
+    mount().map_err(|error| io::Error::new(error.kind(), format!("cannot create a private /tmp: {error}")))
 }
 
 fn remove(paths: &Paths) {
+    let Some(mount_point) = &paths.mount_point else { return };
     // The image's disk space is freed once it is unmounted.
     let file = paths.file.as_ref().map_or(Ok(()), fs::remove_file);
     // After a reboot it is not mounted.
-    let _ = unmount(&paths.mount_point, UnmountFlags::DETACH);
-    for outcome in [file, fs::remove_dir(&paths.mount_point)] {
+    let _ = unmount(mount_point, UnmountFlags::DETACH);
+    for outcome in [file, fs::remove_dir(mount_point)] {
         if let Err(error) = outcome
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(directory = %paths.mount_point.display(), %error, "cannot remove a job's private /tmp");
+            tracing::warn!(directory = %mount_point.display(), %error, "cannot remove a job's private /tmp");
         }
     }
 }
@@ -187,7 +205,12 @@ impl Disk {
         Ok(Self { dir, capacity })
     }
 
-    fn make(&self, attempt: &str, mount_point: &Path, size: ByteSize) -> io::Result<()> {
+    fn allocate(&self, attempt: &str, size: ByteSize) -> io::Result<()> {
+        let path = self.dir.join(attempt);
+        // Each rank of the attempt comes here.
+        if path.exists() {
+            return Ok(());
+        }
         let bytes = size.0.saturating_add(size.0 / OVERHEAD_DIVISOR + OVERHEAD_BYTES);
         let left = Space::of(&self.dir)?.spare();
         if left < bytes {
@@ -200,17 +223,8 @@ impl Disk {
                 ),
             ));
         }
-        let path = self.dir.join(attempt);
-        let file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&path)?;
-        fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
-        drop(file);
-        disk_image::format(&path, &[])?;
-        run(Command::new("mount")
-            .args(["-o", "loop,nosuid,nodev,noatime,noinit_itable"])
-            .args([&*path, mount_point]))?;
-        // Programs expect an empty directory.
-        fs::remove_dir(mount_point.join("lost+found"))?;
-        fs::set_permissions(mount_point, Permissions::from_mode(0o1777))
+        let file = OpenOptions::new().create_new(true).write(true).mode(0o600).open(&path)?;
+        Ok(fallocate(&file, FallocateFlags::empty(), 0, bytes)?)
     }
 }
 

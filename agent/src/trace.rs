@@ -173,7 +173,7 @@ fn write(state_dir: &Path, key: Key, trace: &wire::RankTrace) -> io::Result<()> 
         .mode(0o700)
         .create(&saved_dir)
         .and_then(|()| evict_oldest(&saved_dir, MAX_SAVED_BYTES.saturating_sub(bytes.len() as u64)))
-        .and_then(|()| crate::state_file::replace(&saved_dir.join(key.to_string()), &bytes, 0o600, false))
+        .and_then(|()| crate::state_file::replace(&saved_dir.join(key.to_string()), &bytes, 0o600))
 }
 
 /// Removes the oldest files of `folder` until the rest fit in the limit.

@@ -110,6 +110,13 @@ impl Queue {
     pub(crate) fn push(&self, work: impl FnOnce(&Worker) + Send + 'static) -> bool {
         self.0.try_send(Box::new(work)).is_ok()
     }
+
+    /// Waits for the work that has been submitted, but no longer than `timeout`.
+    pub(crate) fn flush(&self, timeout: Duration) {
+        let (reached, wait) = mpsc::channel::<()>();
+        self.push(move |_| drop(reached));
+        let _ = wait.recv_timeout(timeout);
+    }
 }
 
 #[cfg(test)]

@@ -139,7 +139,8 @@ impl HealthChecker {
             }
         }
         if is_changed
-            && let Err(e) = state_file::write(&self.state_dir.join("kernel.json"), &self.findings, 0o600)
+            && let Err(e) =
+                state_file::write_durably(&self.state_dir.join("kernel.json"), &self.findings, 0o600)
         {
             tracing::warn!(error = %e, "cannot save the kernel log findings to kernel.json");
         }

@@ -297,8 +297,7 @@ fn create_base(
     ];
     for (name, record) in records {
         let record = record.context(format_args!("encode {name}"))?;
-        state_file::replace(&base_dir.join(name), &record, 0o600, false)
-            .context(format_args!("write {name}"))?;
+        state_file::replace(&base_dir.join(name), &record, 0o600).context(format_args!("write {name}"))?;
     }
     runtime::create(&gpu)
 }

@@ -73,7 +73,7 @@ impl Pending {
         if let Entry::Vacant(entry) = bases.by_dir.entry(reply.base_dir) {
             let (base, process) = (open(reply.base)?, sys::identify(std::process::id().cast_signed()));
             let record = serde_json::to_vec(&Holder { process, fd: base.as_raw_fd() })?;
-            state_file::replace(&entry.key().join(format!("holder.{}", process.pid)), &record, 0o600, false)?;
+            state_file::replace(&entry.key().join(format!("holder.{}", process.pid)), &record, 0o600)?;
             let limiter =
                 reply.layer.volume.map(|volume| Limiter::new(volume, open(reply.root)?)).transpose()?;
             entry.insert(Base { _namespace: base, limiter, reports_full: reply.is_container });

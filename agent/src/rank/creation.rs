@@ -44,7 +44,6 @@ pub(super) fn create_dir(state_dir: &Path, key: Key, prepare: &Prepare) -> io::R
         tracing::warn!(rank = %key, error = %e, "cannot create the job's directory in /dev/shm");
     }
     fs::rename(&making, &dir)?;
-    fs::File::open(&root)?.sync_all()?;
     Ok(dir)
 }
 

@@ -67,7 +67,7 @@ impl Rank {
     pub(super) fn take_input(&self, order: &wire::InputRank) -> io::Result<bool> {
         if let Some(size) = &order.terminal {
             let text = format!("{} {}", size.rows, size.columns);
-            state_file::replace(&self.dir.join(input::SIZE), text.as_bytes(), 0o600, false)?;
+            state_file::replace(&self.dir.join(input::SIZE), text.as_bytes(), 0o600)?;
         }
         let path = self.dir.join(input::DATA);
         let mut file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
@@ -80,7 +80,7 @@ impl Rank {
         file.write_all(new)?;
         if order.end {
             let end = (here + new.len() as u64).to_string();
-            state_file::replace(&self.dir.join(input::END), end.as_bytes(), 0o600, false)?;
+            state_file::replace(&self.dir.join(input::END), end.as_bytes(), 0o600)?;
         }
         files::ring(&self.dir.join("ctl"));
         Ok(true)

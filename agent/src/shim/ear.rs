@@ -140,7 +140,7 @@ impl Ear {
         }
         // Not synced: a machine that goes down takes the rank along.
         let bytes = serde_json::to_vec(&self.said).map_err(io::Error::other)?;
-        state_file::replace(&self.dir.join("said.json"), &bytes, 0o600, false)?;
+        state_file::replace(&self.dir.join("said.json"), &bytes, 0o600)?;
         self.written.clone_from(&self.said);
         self.written_at = Some(Instant::now());
         Ok(true)

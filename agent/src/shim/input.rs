@@ -100,7 +100,7 @@ impl InputForwarder {
                 let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
                 let _ = rustix::fs::fallocate(data, flags, before, self.at - before);
             }
-            crate::state_file::replace(&self.dir.join(READ), self.at.to_string().as_bytes(), 0o600, false)?;
+            crate::state_file::replace(&self.dir.join(READ), self.at.to_string().as_bytes(), 0o600)?;
         }
         if !closed && end.is_some_and(|end| self.at >= end) {
             if self.terminal {

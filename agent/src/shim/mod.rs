@@ -219,6 +219,9 @@ impl Shim {
                 .insert(format!("{PORT_PREFIX}{}", name.to_uppercase()), claim.port().to_string());
             self.claims.push(claim);
         }
+        if let Some((mount_point, image)) = self.prepare.tmp.as_ref().zip(self.prepare.tmp_image.as_ref()) {
+            crate::tmp::mount_image(image, mount_point)?;
+        }
         if let Err(message) = self.begin_preparation() {
             self.fail(126, message);
             return Ok(());
@@ -571,10 +574,18 @@ impl Shim {
         // agent finds the lock free and says so itself.
         for _ in 0..50 {
             match self.publish() {
-                Ok(()) => return,
+                Ok(()) => return self.sync_status(),
                 Err(e) => firefly_types::eprintln!("cannot record the rank's exit status: {e}"),
             }
             std::thread::sleep(Duration::from_millis(200));
+        }
+    }
+
+    /// Keeps the exit status for after a power cut, in case that the scheduler cannot be reached now. The agent does
+    /// not wait for this, and may already have removed the directory.
+    fn sync_status(&self) {
+        for name in ["status.json", ".", ".."] {
+            let _ = File::open(self.dir.join(name)).and_then(|file| file.sync_all());
         }
     }
 }

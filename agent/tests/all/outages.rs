@@ -285,6 +285,33 @@ async fn a_restart_of_the_machine_is_no_failure_of_the_job() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn files_that_a_power_cut_has_emptied_do_not_stop_the_agent() {
+    let mut cluster = Cluster::start(quick(), &[2]).await;
+    let go = cluster.dir.path().join("go");
+    let mut jobs = Vec::new();
+    for name in ["status.json", "prepare.json"] {
+        let job = cluster.submit(waits_for(&go, 1)).await;
+        cluster.wait(job, "the rank runs", running).await;
+        jobs.push((job, name));
+    }
+    cluster.kill_agent(1);
+    for (job, name) in &jobs {
+        let dir = cluster.rank_dir(1, &format!("j{job}.a1.r0"));
+        let status = std::fs::read_to_string(dir.join("status.json")).unwrap();
+        let status: serde_json::Value = serde_json::from_str(&status).unwrap();
+        kill(u32::try_from(status["shim"]["pid"].as_u64().unwrap()).unwrap());
+        // The shim is gone once its lock is free.
+        std::fs::File::open(dir.join("lock")).unwrap().lock().unwrap();
+        std::fs::write(dir.join(name), "").unwrap();
+    }
+    std::fs::write(&go, "").unwrap();
+    cluster.start_agent(1, 2, None);
+    for (job, name) in jobs {
+        assert_eq!(cluster.wait_state(job, JobState::Succeeded).await.epoch, 2, "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_agent_with_the_number_of_one_that_lives_is_refused() {
     let mut cluster = Cluster::start(quick(), &[1]).await;
     let go = cluster.dir.path().join("go");
