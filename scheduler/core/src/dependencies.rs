@@ -43,6 +43,15 @@ pub(crate) struct TargetCache {
     first_failures: Vec<(Dependency, Option<JobId>)>,
 }
 
+/// New dependencies for the jobs of one array, checked once. They name only older jobs, so updating one job of the
+/// array changes nothing that the next one needs.
+pub(crate) struct NewDependencies {
+    key: (JobId, Vec<Dependency>, bool),
+    pub(crate) check: Result<(), Refusal>,
+    pub(crate) partners: CorrespondingJobs,
+    pub(crate) cache: TargetCache,
+}
+
 fn cached<T: Copy>(cache: &mut Vec<(Dependency, T)>, dependency: &Dependency, find: impl FnOnce() -> T) -> T {
     if let Some((_, known)) = cache.iter().find(|(key, _)| key == dependency) {
         return *known;
@@ -57,6 +66,21 @@ impl Core {
     pub(crate) fn corresponding_jobs(&self, after: &[Dependency]) -> CorrespondingJobs {
         let jobs = after.iter().filter(|d| d.corresponding && !d.only).flat_map(|d| self.members(d.job));
         CorrespondingJobs(jobs.filter_map(|job| Some((job.array?, job.id))).collect())
+    }
+
+    /// Takes the result for the previous job of the step, if that belongs to the same `array`.
+    pub(crate) fn new_dependencies(
+        &mut self,
+        array: JobId,
+        (after, any): &(Vec<Dependency>, bool),
+        out: &mut Out,
+    ) -> NewDependencies {
+        let key = (array, after.clone(), *any);
+        out.new_dependencies.take().filter(|known| known.key == key).unwrap_or_else(|| {
+            reached!(self, "checked new dependencies");
+            let (check, partners) = (self.check_dependencies(after, *any), self.corresponding_jobs(after));
+            NewDependencies { key, check, partners, cache: TargetCache::default() }
+        })
     }
 
     /// Refuses dependencies on unknown jobs, and dependencies that can never be satisfied.
@@ -125,8 +149,6 @@ impl Core {
         }
     }
 
-    /// Whether the change of `other` can decide a dependency of job `id` on `named`. This check keeps the work for an
-    /// array linear in its size.
     /// Whether the failure of `member` decides no dependency on its array: this step has reviewed another failure, and
     /// a job of the array has yet to start.
     fn is_redundant_failure(&self, array: JobId, member: JobId, out: &mut Out) -> bool {
@@ -137,6 +159,8 @@ impl Core {
             && self.any_member(array, |job| start_time(job).is_none())
     }
 
+    /// Whether the change of `other` can decide a dependency of job `id` on `named`. This check keeps the work for an
+    /// array linear in its size.
     fn may_be_decided(&self, id: JobId, named: JobId, other: JobId, cache: &mut TargetCache) -> bool {
         let (Some(job), Some(changed)) = (self.jobs.get(&id), self.jobs.get(&other)) else { return false };
         job.waits_for.iter().filter(|d| d.job == named && (!d.only || d.job == other)).any(|d| match changed
@@ -300,6 +324,25 @@ mod tests {
             assert!(b.core.members(second).all(|job| job.state == state && job.waits_for.is_empty()));
             assert!(b.core.reached["reviewed dependents"] <= 3 * 50);
         }
+    }
+
+    #[test]
+    fn new_dependencies_of_an_array_are_checked_once_unless_another_event_comes_between() {
+        let mut b = Bench::with(Policy::default(), &[]);
+        let [first, second] = [(); 2].map(|()| b.submit_spec(JobSpec { array: 50, ..after(Vec::new()) }));
+        let update = |index, dependency| {
+            let update =
+                crate::JobUpdate { dependencies: Some((vec![dependency], false)), ..Default::default() };
+            Event::Update { job: JobId(second.0 + index), update: Box::new(update) }
+        };
+        let all = Dependency::on(first, After::Success);
+        b.step(Event::Each((0..50).map(|n| update(n, Dependency { corresponding: true, ..all })).collect()));
+        assert!(b.core.members(second).map(|job| job.waits_for[0].job.0).eq(first.0..second.0));
+        assert_eq!(b.core.reached["checked new dependencies"], 1);
+
+        let stop = Event::Stop { job: JobId(first.0 + 9), reason: String::new() };
+        b.step(Event::Each(vec![update(0, all), stop, update(1, all)]));
+        assert_eq!(b.core.jobs.get(&JobId(second.0 + 1)).unwrap().waits_for[0].job, JobId(first.0 + 1));
     }
 
     #[test]

@@ -171,6 +171,8 @@ pub(crate) struct Out {
     pub(crate) removed: Vec<JobId>,
     /// The arrays whose dependents have been reviewed for a failure.
     pub(crate) failed_arrays: BTreeSet<JobId>,
+    /// Shared by consecutive updates.
+    pub(crate) new_dependencies: Option<crate::dependencies::NewDependencies>,
     pub(crate) records: Vec<Record>,
     pub(crate) notes: Vec<(JobId, AttemptEpoch, String)>,
     pub(crate) orders: Vec<(NodeId, Order)>,
@@ -360,6 +362,7 @@ impl Core {
             Event::Each(events) => {
                 let mut answer = None;
                 for event in events {
+                    out.new_dependencies.take_if(|_| !matches!(event, Event::Update { .. }));
                     self.take(event, now, out);
                     let accepted = !matches!(answer, None | Some(Answer::Refused(_)));
                     answer = answer.filter(|_| accepted).or(out.answer.take());

@@ -1,5 +1,6 @@
 //! Requeuing a job, and changing its specification after submission.
 
+use crate::dependencies::NewDependencies;
 use crate::event::{Answer, Now, Refusal};
 use crate::job::{EndCause, JobState, Stage};
 use crate::machine::{Core, Out, planted, reached};
@@ -111,7 +112,22 @@ impl Core {
     }
 
     pub(crate) fn update(&mut self, id: JobId, update: JobUpdate, now: Now, out: &mut Out) {
-        let spec = match self.updated_spec(id, &update, now) {
+        let array = self.jobs.get(&id).map_or(id, |job| job.array_or_id());
+        let mut new = update.dependencies.as_ref().map(|wanted| self.new_dependencies(array, wanted, out));
+        self.apply_update(id, &update, new.as_mut(), now, out);
+        out.new_dependencies = new;
+    }
+
+    fn apply_update(
+        &mut self,
+        id: JobId,
+        update: &JobUpdate,
+        new: Option<&mut NewDependencies>,
+        now: Now,
+        out: &mut Out,
+    ) {
+        let check = new.as_ref().map_or(Ok(()), |new| new.check.clone());
+        let spec = match self.updated_spec(id, update, check, now) {
             Ok(spec) => spec,
             Err(refusal) => return out.refuse(refusal),
         };
@@ -129,9 +145,9 @@ impl Core {
         job.version += 1;
         self.jobs.set_spec(id, spec);
         out.dirty_jobs.insert(id);
-        if let Some((after, _)) = &update.dependencies {
-            self.set_dependencies(id, self.corresponding_jobs(after).resolve(after, index));
-            if self.review_dependencies(id, None, &mut Default::default(), now, out) {
+        if let Some(((after, _), new)) = update.dependencies.as_ref().zip(new) {
+            self.set_dependencies(id, new.partners.resolve(after, index));
+            if self.review_dependencies(id, None, &mut new.cache, now, out) {
                 self.review_dependents(id, now, out);
             }
         }
@@ -143,7 +159,13 @@ impl Core {
         out.answer = Some(Answer::Job(id));
     }
 
-    fn updated_spec(&self, id: JobId, update: &JobUpdate, now: Now) -> Result<JobSpec, Refusal> {
+    fn updated_spec(
+        &self,
+        id: JobId,
+        update: &JobUpdate,
+        dependency_check: Result<(), Refusal>,
+        now: Now,
+    ) -> Result<JobSpec, Refusal> {
         let job = self.jobs.get(&id).ok_or(Refusal::NoJob(id))?;
         let refuse = |why: &str| Err(Refusal::NotNow(format!("cannot update {}: {why}", job.label())));
         if job.state.is_final() {
@@ -155,11 +177,11 @@ impl Core {
         }
         let spec = update.applied_to(&job.spec);
         spec.validate()?;
-        if let Some((after, any)) = &update.dependencies {
+        if let Some((after, _)) = &update.dependencies {
             if after.iter().any(|d| d.job >= job.array_or_id()) {
                 return refuse("a job can depend only on older jobs");
             }
-            self.check_dependencies(after, *any)?;
+            dependency_check?;
         }
         let Some(attempt) = job.attempt().filter(|_| !is_waiting && update.time_limit_ms.is_some()) else {
             return Ok(spec);
