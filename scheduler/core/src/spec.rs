@@ -17,7 +17,7 @@ pub(crate) const MOST_RANKS_PER_NODE: u32 = 1_024;
 /// Most ranks of one job: bounds the record that a job keeps.
 pub(crate) const MOST_RANKS: u32 = 8_192;
 /// Bytes of command, environment and working directory together: they are part of the job's record.
-pub(crate) const MOST_TEXT_BYTES: usize = 64 << 10;
+pub(crate) const MOST_TEXT_BYTES: usize = 256 << 10;
 /// Longest time between SIGTERM and SIGKILL, and for a save when suspended: one hour.
 pub(crate) const MOST_GRACE_MS: u32 = 3_600_000;
 /// Most jobs of one array: each is a job of its own, and all are recorded in one step.

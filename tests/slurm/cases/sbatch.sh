@@ -222,6 +222,9 @@ outcome
 #### script-of-200-kilobytes
 { seq -f '# padding %040g' 4000; echo 'echo end'; } | batch
 
+#### script-of-400-kilobytes
+{ seq -f '# padding %040g' 8000; echo 'echo end'; } | batch
+
 #### script-background-process
 batch <<<'sleep 300 & echo $! >pid'
 await "! kill -0 $(cat pid) 2>/dev/null"

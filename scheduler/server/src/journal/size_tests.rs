@@ -134,7 +134,7 @@ async fn the_record_of_the_largest_job_fits_into_a_transaction() {
     }
     let labels = [(String::new(), text(16 << 10))].into();
     let spec = JobSpec {
-        command: vec![text(64 << 10)],
+        command: vec![text(256 << 10)],
         labels,
         nodes: 8,
         ranks_per_node: 1_024,
