@@ -7,6 +7,7 @@ use crate::journal::{Checkpoint, Fact, Journal};
 use crate::logs::JobLogs;
 use crate::metrics::Counts;
 use crate::notify::Notifier;
+use crate::shares::wait_for_turn;
 use crate::signals;
 use crate::stalls::Stalls;
 use crate::usage::LiveUsage;
@@ -128,6 +129,7 @@ impl Handle {
             }
             _ => false,
         };
+        let _share = wait_for_turn().await;
         let _turn = if is_bulk { Some(self.bulk_turn.lock().await) } else { None };
         let (reply, answer) = oneshot::channel();
         self.send(Command::Event(event, act, reply)).await?;
@@ -151,6 +153,7 @@ impl Handle {
         &self,
         look: impl FnOnce(View<'_>) -> T + Send + 'static,
     ) -> Result<T, tonic::Status> {
+        let _share = wait_for_turn().await;
         let (reply, answer) = oneshot::channel();
         let look = move |view: View<'_>| {
             // Whoever asked may have gone.

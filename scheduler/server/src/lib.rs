@@ -46,6 +46,7 @@ mod secrets;
 mod select;
 mod server;
 mod service;
+mod shares;
 mod signals;
 mod stalls;
 mod submission;

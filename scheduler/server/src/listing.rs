@@ -10,8 +10,8 @@ use crate::waiting::Reasons;
 use firefly_proto::scheduler as wire;
 use firefly_types::{ErrorKind, JobId};
 use prost::Message;
-use scheduler_core::{Core, Job};
-use std::collections::BTreeSet;
+use scheduler_core::{Core, Job, JobState};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tonic::Status;
 
@@ -78,13 +78,20 @@ impl Listing {
             false => jobs.into_iter().map(|job| (None, vec![job])).collect(),
         };
         let (mut page, mut last_spec, mut bytes) = (Vec::new(), None, 0);
-        let mut reasons = Reasons::default();
+        let (mut reasons, mut merged) = (Reasons::default(), BTreeMap::<_, usize>::new());
         // An array is shown whole, or not at all.
         for (array, jobs) in entries.iter().filter(|(_, jobs)| jobs.iter().any(is_recent)) {
             let first = jobs[0];
             if page.len() >= MAX_PAGE_JOBS || bytes >= MAX_PAGE_BYTES {
                 next_page_start = Some(first.id.0);
                 break;
+            }
+            let merge_key = self.merge_key(first, view.core).filter(|_| array.is_none());
+            if let Some((position, (_, index))) = merge_key.and_then(|key| merged.get(&key)).zip(first.array)
+            {
+                let entry: &mut wire::Job = &mut page[*position];
+                entry.merged_indices.push(index);
+                continue;
             }
             // A full specification can name its job, in `FIREFLY_HIDDEN_ENV`.
             let is_brief = brief || !self.caller.sees(&first.spec.user);
@@ -104,12 +111,20 @@ impl Listing {
             job.spec.take_if(|_| detail == Detail::Owner);
             job.spec.iter_mut().filter(|_| brief).for_each(|spec| spec.env.clear());
             bytes += job.encoded_len();
+            merged.extend(merge_key.map(|key| (key, page.len())));
             page.push(job);
         }
         if expected_starts && !arrays {
             add_expected_starts(&mut page, view);
         }
         wire::ListJobsReply { jobs: page, next_page_start }
+    }
+
+    /// Equal for the jobs that may share an entry.
+    fn merge_key(&self, job: &Job, core: &Core) -> Option<impl Ord + Copy + use<>> {
+        let is_waiting = matches!(job.state, JobState::Pending | JobState::Held) && job.attempts.is_empty();
+        let (array, _) = job.array.filter(|_| self.request.merge_waiting && is_waiting)?;
+        Some((array, job.state == JobState::Held, job.spec.address(), self.caller.reaches(job.id, core)))
     }
 
     /// The matching jobs from `start` on, and the id at which the search stopped early.

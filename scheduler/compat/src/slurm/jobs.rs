@@ -96,9 +96,10 @@ pub(super) struct JobRow {
 }
 
 impl JobRow {
-    pub(super) fn new(job: Job, spec: Arc<JobSpec>, names: &Names) -> Self {
+    pub(super) fn new(mut job: Job, spec: Arc<JobSpec>, names: &Names) -> Self {
         let hosts = node_ids(&job).into_iter().map(|node| names.of(node)).collect();
-        Self { spec, numbers: job.array_index.into_iter().collect(), hosts, job }
+        let numbers = job.array_index.into_iter().chain(std::mem::take(&mut job.merged_indices)).collect();
+        Self { spec, numbers, hosts, job }
     }
 
     /// `12`; in an array `12_3` or `12_[4-99%8]`.
@@ -322,6 +323,8 @@ pub(super) struct Filter {
     pub(super) ended: bool,
     /// Requests the forecast, which costs the scheduler time.
     pub(super) expected_starts: bool,
+    /// The result is for [`group_pending`], so one row may stand for many waiting jobs of an array.
+    pub(super) merge_waiting: bool,
 }
 
 impl Filter {
@@ -342,6 +345,7 @@ impl Filter {
             job_ids,
             expected_starts: self.expected_starts,
             page_start: None,
+            merge_waiting: self.merge_waiting && self.ids.is_empty(),
         };
         let mut jobs = Vec::new();
         let collect = |job, spec: &Arc<JobSpec>| jobs.push((job, spec.clone()));

@@ -211,6 +211,7 @@ pub(super) async fn sacct(args: Sacct, global: &Global) -> Result<ExitCode> {
         || !args.jobs.is_empty()
         || rustix::process::getuid().is_root();
     let filter = Filter {
+        merge_waiting: false,
         ids: args.jobs.clone(),
         users: args.user.clone(),
         own: !others,

@@ -202,6 +202,7 @@ pub(super) async fn squeue(args: Squeue, global: &Global) -> Result<ExitCode> {
         partitions: args.partition,
         hosts: args.nodelist,
         ended: !args.states.is_empty(),
+        merge_waiting: !args.array,
         expected_starts: columns.fields().any(|field| field.code == 'S'),
         states: if args.start && args.states.is_empty() { vec![State(Some("PD"))] } else { args.states },
     };

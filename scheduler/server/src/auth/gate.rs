@@ -3,6 +3,7 @@
 use super::rights::{NODE_METHODS, NOT_FOR_JOBS, may};
 use super::{Caller, JobTokens, Keys, Kind, Refused, Role, Token, Tokens, hash_of};
 use crate::convert::status;
+use crate::shares::{Share, Shares};
 use firefly_control::{
     AddToken, CheckToken, Sender, USER_HEADER, USER_TOKEN_PREFIX, split_token, token_of, with_server_key,
 };
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::task::futures::TaskLocalFuture;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Extensions, Request, Response};
@@ -34,6 +36,7 @@ pub(crate) struct Gate {
     jobs: JobTokens,
     /// `None` in a cluster without a file system.
     keys: Option<Arc<Keys>>,
+    shares: Shares,
 }
 
 fn now() -> u64 {
@@ -54,7 +57,7 @@ impl Gate {
         keys: Option<Arc<Keys>>,
     ) -> Self {
         let (members, passed) = (CheckToken::new(secret), AddToken::member(secret));
-        Self { secret: secret.clone(), members, passed, people, jobs, keys }
+        Self { secret: secret.clone(), members, passed, people, jobs, keys, shares: Shares::default() }
     }
 
     pub(crate) fn secret(&self) -> &ClusterSecret {
@@ -192,7 +195,7 @@ pub(crate) struct Guarded<S> {
 impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>> for Guarded<S> {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Either<Ready<Result<Response<Body>, S::Error>>, S::Future>;
+    type Future = Either<Ready<Result<Response<Body>, S::Error>>, TaskLocalFuture<Share, S::Future>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
@@ -213,7 +216,10 @@ impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>
         });
         *request.headers_mut() = headers.into_headers();
         match admitted {
-            Ok(()) => Either::Right(self.inner.call(request)),
+            Ok(()) => {
+                let user = request.extensions().get::<Caller>().map(|caller| caller.user.clone());
+                Either::Right(self.gate.shares.charge(&user.unwrap_or_default(), self.inner.call(request)))
+            }
             Err(status) => Either::Left(ready(Ok(status.into_http()))),
         }
     }

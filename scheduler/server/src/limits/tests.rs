@@ -266,6 +266,10 @@ async fn a_listing_is_complete_across_pages_and_repeats_no_specification() {
     assert_eq!(ids(list_jobs(&mut s.client, summary.clone(), |_| true).await.unwrap()), expected);
     let some = wire::ListJobsRequest { job_ids: vec![last + 1, 1, last, 1], ..brief.clone() };
     assert_eq!(ids(list_jobs(&mut s.client, some, |_| true).await.unwrap()), [1, last, last + 1]);
+    let merged = wire::ListJobsRequest { merge_waiting: true, job_ids: vec![array, last], ..brief.clone() };
+    let merged = list_jobs(&mut s.client, merged, |_| true).await.unwrap();
+    let indices: Vec<_> = merged.into_iter().map(|job| (job.job_id, job.merged_indices)).collect();
+    assert_eq!(indices, [(array, (1..1_100).collect()), (last, vec![1])]);
     // Clients of 0.3.0 get everything at once, if they could receive it.
     assert_eq!(ids(s.client.list_jobs(summary).await.unwrap().into_inner().jobs), expected);
     assert!(s.client.list_jobs(brief).await.unwrap_err().message().contains("upgrade `ff`"));

@@ -100,15 +100,12 @@ impl Site {
         })
     }
 
-    /// Runs a short job and looks at the queue and the node. Returns how long the job took.
+    /// Runs a short job and looks at the queue and the node. Returns how long that took.
     fn work(&self) -> Duration {
         let started = Instant::now();
         assert_eq!(self.as_worker(&["run", "--", "echo", "done"]).ok(), "done\n");
-        let duration = started.elapsed();
         self.as_worker(&["squeue"]).ok();
-        if started.elapsed() - duration > MAX_EXTRA_WAIT {
-            eprintln!("squeue took {:.1?}", started.elapsed() - duration);
-        }
+        let duration = started.elapsed();
         let nodes: Value = serde_json::from_str(&self.as_worker(&["--json", "node", "ls"]).ok()).unwrap();
         assert_eq!(nodes[0]["state"], "ready", "{nodes}");
         duration
