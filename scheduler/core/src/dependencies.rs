@@ -68,15 +68,15 @@ impl Core {
         CorrespondingJobs(jobs.filter_map(|job| Some((job.array?, job.id))).collect())
     }
 
-    /// Takes the result for the previous job of the step, if that belongs to the same `array`.
+    /// Reuses `previous` if it is about the same array and dependencies.
     pub(crate) fn new_dependencies(
         &mut self,
         array: JobId,
         (after, any): &(Vec<Dependency>, bool),
-        out: &mut Out,
+        previous: Option<NewDependencies>,
     ) -> NewDependencies {
         let key = (array, after.clone(), *any);
-        out.new_dependencies.take().filter(|known| known.key == key).unwrap_or_else(|| {
+        previous.filter(|known| known.key == key).unwrap_or_else(|| {
             reached!(self, "checked new dependencies");
             let (check, partners) = (self.check_dependencies(after, *any), self.corresponding_jobs(after));
             NewDependencies { key, check, partners, cache: TargetCache::default() }

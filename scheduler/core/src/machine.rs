@@ -171,8 +171,6 @@ pub(crate) struct Out {
     pub(crate) removed: Vec<JobId>,
     /// The arrays whose dependents have been reviewed for a failure.
     pub(crate) failed_arrays: BTreeSet<JobId>,
-    /// Shared by consecutive updates.
-    pub(crate) new_dependencies: Option<crate::dependencies::NewDependencies>,
     pub(crate) records: Vec<Record>,
     pub(crate) notes: Vec<(JobId, AttemptEpoch, String)>,
     pub(crate) orders: Vec<(NodeId, Order)>,
@@ -333,7 +331,7 @@ impl Core {
             Event::Hold { job, reason } => self.hold(job, reason, now, out),
             Event::Resume { job } => self.resume(job, now, out),
             Event::Requeue { job, reason, hold } => self.requeue(job, reason, hold, now, out),
-            Event::Update { job, update } => self.update(job, *update, now, out),
+            Event::Update { job, update } => self.update(job, *update, &mut None, now, out),
             Event::SetPriority { job, priority } => self.reorder(job, now, out, |j| j.priority = priority),
             Event::SetUserRank { job, rank } => self.set_user_rank(job, rank, now, out),
             Event::Cordon { node, cordon, reason } => self.cordon(node, cordon, reason, now, out),
@@ -360,10 +358,14 @@ impl Core {
             Event::Close { reason } => self.close(&reason, now, out),
             Event::Configure(policy) => self.configure(*policy, now, out),
             Event::Each(events) => {
-                let mut answer = None;
+                let (mut answer, mut checked) = (None, None);
                 for event in events {
-                    out.new_dependencies.take_if(|_| !matches!(event, Event::Update { .. }));
-                    self.take(event, now, out);
+                    if let Event::Update { job, update } = event {
+                        self.update(job, *update, &mut checked, now, out);
+                    } else {
+                        checked = None;
+                        self.take(event, now, out);
+                    }
                     let accepted = !matches!(answer, None | Some(Answer::Refused(_)));
                     answer = answer.filter(|_| accepted).or(out.answer.take());
                 }

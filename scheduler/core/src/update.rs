@@ -111,23 +111,19 @@ impl Core {
         self.enqueue(id, now, out);
     }
 
-    pub(crate) fn update(&mut self, id: JobId, update: JobUpdate, now: Now, out: &mut Out) {
-        let array = self.jobs.get(&id).map_or(id, |job| job.array_or_id());
-        let mut new = update.dependencies.as_ref().map(|wanted| self.new_dependencies(array, wanted, out));
-        self.apply_update(id, &update, new.as_mut(), now, out);
-        out.new_dependencies = new;
-    }
-
-    fn apply_update(
+    /// `new` carries the checked dependencies from one update to the next, if no other event comes between them.
+    pub(crate) fn update(
         &mut self,
         id: JobId,
-        update: &JobUpdate,
-        new: Option<&mut NewDependencies>,
+        update: JobUpdate,
+        new: &mut Option<NewDependencies>,
         now: Now,
         out: &mut Out,
     ) {
+        let array = self.jobs.get(&id).map_or(id, |job| job.array_or_id());
+        *new = update.dependencies.as_ref().map(|wanted| self.new_dependencies(array, wanted, new.take()));
         let check = new.as_ref().map_or(Ok(()), |new| new.check.clone());
-        let spec = match self.updated_spec(id, update, check, now) {
+        let spec = match self.updated_spec(id, &update, check, now) {
             Ok(spec) => spec,
             Err(refusal) => return out.refuse(refusal),
         };
@@ -145,7 +141,7 @@ impl Core {
         job.version += 1;
         self.jobs.set_spec(id, spec);
         out.dirty_jobs.insert(id);
-        if let Some(((after, _), new)) = update.dependencies.as_ref().zip(new) {
+        if let Some(((after, _), new)) = update.dependencies.as_ref().zip(new.as_mut()) {
             self.set_dependencies(id, new.partners.resolve(after, index));
             if self.review_dependencies(id, None, &mut new.cache, now, out) {
                 self.review_dependents(id, now, out);
