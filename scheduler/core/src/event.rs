@@ -3,10 +3,10 @@
 use crate::amount::Usage;
 use crate::faults::{Fault, Maintenance};
 use crate::job::{Exit, Job};
+use crate::job_update::JobUpdate;
 use crate::node::{NodeInfo, NodeRecord};
 use crate::policy::Policy;
 use crate::spec::JobSpec;
-use crate::update::JobUpdate;
 use firefly_types::{AttemptEpoch, ErrorKind, JobId, Nanos, NodeId, Rank};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

@@ -45,7 +45,7 @@
 //! | `claim` | what those behind it may ask for |
 //! | `preempt`, `suspend` | who gives way, and how |
 //! | `dependencies` | when a job that waits for others may start |
-//! | `update` | requeuing a job, and changing its specification |
+//! | `update`, `job_update` | requeuing a job, and changing its specification |
 //! | `admission` | how many jobs one user may have, and of what size |
 //! | `retention` | how long finished jobs are remembered |
 //! | `restart`, `faults` | what follows from an end, whom to blame, when to stop trying |
@@ -152,6 +152,7 @@ mod gpu_type;
 mod health;
 mod invariants;
 mod job;
+mod job_update;
 mod jobs;
 mod machine;
 mod node;
@@ -217,6 +218,7 @@ pub use job::{
     Attempt, EndCause, Exit, Job, JobState, Opportunistic, RankSlot, RankState, Seat, Stage, Suspend,
     signal_name,
 };
+pub use job_update::JobUpdate;
 pub use jobs::SharedSpec;
 pub use machine::Core;
 pub use node::{Node, NodeInfo, NodeRecord, NodeState, Place};
@@ -232,5 +234,4 @@ pub use spec::{
     After, Dependency, JobSpec, LAST_SIGNAL, NOTIFY_EVENTS, Origin, RESERVED, SLURM_SETTABLE, is_mail_address,
 };
 pub use text::counted;
-pub use update::JobUpdate;
 pub use why::{Binding, Change, Explanation};
