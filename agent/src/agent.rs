@@ -62,7 +62,7 @@ pub async fn serve(config: AgentConfig, stop: CancellationToken) -> Result<Runni
         .open_receiver(&wake)
         .map_err(AgentError::state("open the wake FIFO"))?;
     let mut ranks = Ranks::open(&dir, &config)?;
-    let host = Host::find_out();
+    let host = Host::find_out(&config);
     let pulse = ranks.pulse.clone();
     let (first_query, gpus_queried) = oneshot::channel();
     let interval = Duration::from_millis(config.checks.interval_ms.max(100));

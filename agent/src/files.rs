@@ -61,6 +61,9 @@ pub(crate) struct Prepare {
     pub(crate) local_world_size: u32,
     pub(crate) node_rank: u32,
     pub(crate) node_id: u32,
+    /// The address at which other nodes reach this one.
+    #[serde(default)]
+    pub(crate) address: String,
     pub(crate) nodes: u32,
     pub(crate) restart_count: u32,
     pub(crate) max_restarts: u32,

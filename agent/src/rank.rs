@@ -48,6 +48,7 @@ const ENDED_KEPT: usize = 10_000;
 pub(crate) struct Ranks {
     state_dir: PathBuf,
     node_id: NodeId,
+    address: String,
     shim_command: Vec<String>,
     pub(crate) map: BTreeMap<Key, Rank>,
     /// The newest attempt of each job that has ended here.
@@ -100,6 +101,7 @@ impl Ranks {
         let mut ranks = Self {
             state_dir: state_dir.to_owned(),
             node_id: config.node_id,
+            address: config.address.clone(),
             shim_command: config.shim_command.clone(),
             map: BTreeMap::new(),
             ended: Arc::new(Mutex::new(ended)),
@@ -323,6 +325,7 @@ impl Ranks {
             local_world_size: order.local_world_size,
             node_rank: order.node_rank,
             node_id: self.node_id.0,
+            address: self.address.clone(),
             nodes: spec.nodes,
             restart_count: order.restart_count,
             max_restarts: spec.max_restarts,

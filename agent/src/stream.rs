@@ -9,6 +9,7 @@ use firefly_control::Link;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::agent_order::Order;
 use firefly_proto::scheduler::agent_report::Report;
+use firefly_types::machine::MachineIdentity;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
@@ -26,14 +27,18 @@ pub(crate) struct Host {
     pub(crate) name: String,
     pub(crate) cores: u32,
     pub(crate) incarnation: u64,
+    machine: String,
 }
 
 impl Host {
-    pub(crate) fn find_out() -> Self {
+    pub(crate) fn find_out(config: &AgentConfig) -> Self {
         let name = firefly_types::procfs::host_name().unwrap_or_default();
         let cores = std::thread::available_parallelism().map_or(1, |n| u32::try_from(n.get()).unwrap_or(1));
         let incarnation = u64::try_from(sys::boottime().as_nanos()).unwrap_or(0);
-        Self { name, cores, incarnation }
+        // A single-machine cluster moves with its state directory.
+        let is_local = config.address.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
+        let machine = (!is_local).then(|| MachineIdentity::for_directory(&config.state_dir).to_string());
+        Self { name, cores, incarnation, machine: machine.unwrap_or_default() }
     }
 }
 
@@ -81,6 +86,7 @@ pub(crate) async fn attach(
         unavailable: unavailable.clone().into_iter().collect(),
         tmp_bytes: ranks.tmp.capacity(),
         last_job_id: ranks.last_job(),
+        machine: host.machine.clone(),
     };
     send(&up, Report::Hello(hello)).await?;
     let call = tokio::time::timeout(SEND_TIMEOUT, client.attach(ReceiverStream::new(reports)));

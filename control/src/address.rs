@@ -1,6 +1,21 @@
 //! Addresses in configurations and heartbeats: `host:port`, with an IP address or a host name.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+
+/// Debian and Ubuntu map the machine's own name to this address.
+pub const OWN_NAME_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
+
+/// The addresses at which a server that is configured as `host:port` may listen. This machine's own name stands for
+/// all of its addresses.
+pub(crate) async fn resolve(address: &str) -> std::io::Result<Vec<SocketAddr>> {
+    let mut found: Vec<SocketAddr> = tokio::net::lookup_host(address).await?.collect();
+    let own = found.iter().find(|at| at.ip() == OWN_NAME_ADDRESS && address.parse::<SocketAddr>().is_err());
+    if let Some(port) = own.map(SocketAddr::port) {
+        let own = firefly_types::interfaces::addresses()?.into_iter().filter(|own| !own.ip.is_loopback());
+        found.extend(own.map(|own| SocketAddr::new(own.ip, port)));
+    }
+    Ok(found)
+}
 
 /// The `host:port` in `host:port` or `http://host:port`.
 pub fn parse_address(text: &str) -> Option<&str> {

@@ -28,7 +28,8 @@ pub async fn heartbeats<T>(
     loop {
         let (workers, counters) = (report.workers(), report.counters());
         let (request, sent) = build();
-        let request = HeartbeatRequest { workers, counters, ..request };
+        let request =
+            HeartbeatRequest { workers, counters, unix_ms: firefly_types::clock::unix_ms(), ..request };
         let mut client = manager.manager();
         let call =
             manager.within(timeout, request, move |request| async move { client.heartbeat(request).await });

@@ -24,8 +24,10 @@ mod job_list;
 mod keys;
 mod link;
 mod manager;
+mod manager_clock;
 mod members;
 pub mod process;
+mod redirects;
 mod report;
 mod retry;
 mod routing;
@@ -38,7 +40,7 @@ pub mod times;
 pub mod tunnel;
 mod wire;
 
-pub use address::{host_of, is_any, own_address, parse_address};
+pub use address::{OWN_NAME_ADDRESS, host_of, is_any, own_address, parse_address};
 pub use auth::{
     AddToken, CheckToken, USER_HEADER, USER_TOKEN_PREFIX, set_acting_user, split_token, token_of, use_token,
     with_server_key,
@@ -52,7 +54,9 @@ pub use job_list::{list_jobs, visit_jobs};
 pub use keys::{check_key, issue_key, list_keys, unix_seconds};
 pub use link::{Authenticated, Link};
 pub use manager::{Answer, Manager};
-pub use members::{AddressError, set_address_cache};
+pub use manager_clock::{manager_clock_offset_ms, reply_with_time};
+pub use members::{AddressError, known_addresses, set_address_cache};
+pub use redirects::set_redirect;
 pub use report::{Activity, Counter, REQUEST_COUNTERS, Report, Status, Worker, blocked, worker_info};
 pub use retry::RetryChannel;
 pub use routing::{follow_routing, with_retries};

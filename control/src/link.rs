@@ -65,7 +65,7 @@ impl Search {
     }
 
     async fn find(&self) -> Result<Wire, Unreachable> {
-        let known = self.members.all();
+        let known = self.members.candidates();
         let mut found = self.search_among(known.clone()).await;
         if found.is_err()
             && let Some(discovery) = self.members.discovery
@@ -93,7 +93,7 @@ impl Search {
     /// Whether the leader has changed since the last connection. If so, the next connection goes to the new
     /// leader.
     async fn has_new_leader(&self) -> bool {
-        let known = self.members.all();
+        let known = self.members.candidates();
         // A single server has no successor.
         if known.len() > 1
             && let Ok((stream, _)) = search(known, &self.caller, ELECTION).await

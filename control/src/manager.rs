@@ -37,7 +37,10 @@ impl Link {
         send: impl FnOnce(Request<Q>) -> F,
     ) -> Result<T, WireError> {
         let error = match tokio::time::timeout(limit, send(Request::new(request_message))).await {
-            Ok(Ok(answer)) => return Ok(answer.into_inner()),
+            Ok(Ok(answer)) => {
+                crate::manager_clock::observe(&answer);
+                return Ok(answer.into_inner());
+            }
             Ok(Err(status)) => from_status(&status),
             Err(_) => {
                 let servers = self.addresses().join(" or ");

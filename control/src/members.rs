@@ -2,6 +2,7 @@
 
 use crate::address::{is_any, parse_address};
 use crate::finder::Discovery;
+use crate::redirects::redirect;
 use firefly_proto::store::Server;
 use firefly_types::lock;
 use std::collections::BTreeMap;
@@ -20,6 +21,14 @@ pub fn set_address_cache(cache_dir: PathBuf) {
     let _ = CACHE_DIR.set(cache_dir);
 }
 
+/// The configuration directory of a machine, whose redirects apply to all users.
+const MACHINE_DIR: &str = "/etc/firefly";
+
+/// The `configured` addresses of a role's servers, and those that this machine has learned.
+pub fn known_addresses(configured: &str) -> Vec<String> {
+    Members::new(configured).map(|members| members.all()).unwrap_or_default()
+}
+
 /// An invalid address in a configuration.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0:?} is not a valid address: expected HOST:PORT, or a comma-separated list of them")]
@@ -35,6 +44,8 @@ pub(crate) struct Members {
     learned: Mutex<BTreeMap<u64, String>>,
     /// The file that saves them for the next start.
     cache_file: Option<PathBuf>,
+    /// The addresses to which the configured ones were redirected at the last search.
+    redirected: Mutex<Vec<String>>,
 }
 
 impl Members {
@@ -61,13 +72,23 @@ impl Members {
         let learned =
             cache_file.as_ref().and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default();
         let learned = Mutex::new(learned.lines().filter_map(read_line).collect());
-        Ok(Self { configured, discovery, learned, cache_file })
+        Ok(Self { configured, discovery, learned, cache_file, redirected: Mutex::default() })
+    }
+
+    /// All addresses, after reading the redirects again.
+    pub(crate) fn candidates(&self) -> Vec<String> {
+        let dirs =
+            self.cache_file.as_deref().and_then(Path::parent).into_iter().chain([Path::new(MACHINE_DIR)]);
+        let redirected =
+            dirs.flat_map(|dir| self.configured.iter().filter_map(|address| redirect(dir, address)));
+        *lock(&self.redirected) = redirected.collect();
+        self.all()
     }
 
     /// All addresses.
     pub(crate) fn all(&self) -> Vec<String> {
         let mut all = self.configured.clone();
-        for address in lock(&self.learned).values() {
+        for address in lock(&self.learned).values().chain(lock(&self.redirected).iter()) {
             if !all.contains(address) {
                 all.push(address.clone());
             }
@@ -112,7 +133,7 @@ pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
     // Several links of several processes may write it at once.
     static WRITES: AtomicU64 = AtomicU64::new(0);
     let write = WRITES.fetch_add(1, Ordering::Relaxed);
-    let new = path.with_extension(format!("{}-{write}.new", std::process::id()));
+    let new = path.with_added_extension(format!("{}-{write}.new", std::process::id()));
     std::fs::write(&new, text)?;
     std::fs::rename(&new, path)
 }
@@ -146,6 +167,16 @@ mod tests {
             ["one:1", "later:7400"],
             "damaged"
         );
+    }
+
+    #[test]
+    fn a_redirect_adds_an_address_for_running_processes() {
+        let dir = tempfile::tempdir().unwrap();
+        let members = Members::remembered("one:1,[fd00::2]:2", Some(dir.path())).unwrap();
+        crate::set_redirect(dir.path(), "fd00::2", "fd00::9".parse().ok()).unwrap();
+        assert_eq!(members.candidates(), ["one:1", "[fd00::2]:2", "[fd00::9]:2"]);
+        crate::set_redirect(dir.path(), "fd00::2", None).unwrap();
+        assert_eq!(members.candidates(), ["one:1", "[fd00::2]:2"]);
     }
 
     #[test]

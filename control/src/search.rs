@@ -3,6 +3,7 @@
 //! An open port proves little. The server behind it may be stopped, may be partitioned from the others, or
 //! may belong to another cluster that has taken over the address.
 
+use crate::address::resolve;
 use crate::auth::AddToken;
 use crate::times::{HANDSHAKE_TIMEOUT, RETRY_INTERVAL};
 use crate::wire::{Dial, Wire};
@@ -13,7 +14,6 @@ use hyper_util::rt::TokioIo;
 use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
-use tokio::net::lookup_host;
 use tokio::task::JoinSet;
 use tonic::Code;
 use tonic::transport::{Endpoint, Uri};
@@ -87,11 +87,12 @@ async fn retry_dial(address: String, caller: Caller, until: Instant) -> Result<L
 
 async fn dial(address: &str, caller: &Caller) -> Result<Leader, Unreachable> {
     // Resolve each time: a restarted container has a new address under the same name.
-    let found = lookup_host(address).await.map_err(|error| error.to_string())?;
-    let mut why = "the host name resolves to no address".to_owned().into();
+    let found = resolve(address).await.map_err(|error| error.to_string())?;
+    let mut why = Unreachable::from("the host name resolves to no address".to_owned());
     for at in found {
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, probe(at, caller)).await {
             Ok(Ok(found)) => return Ok(found),
+            _ if why.is_refusal => {}
             Ok(Err(error)) => why = error,
             Err(_) => why = format!("no response within {} s", HANDSHAKE_TIMEOUT.as_secs()).into(),
         }

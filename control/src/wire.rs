@@ -15,7 +15,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::rustls::{self, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::either::Either;
@@ -97,7 +97,7 @@ impl Dial {
     /// Connects to one of the addresses to which a name resolves.
     pub async fn to_host(&self, address: &str) -> Result<Wire, Unreachable> {
         let mut last = "the host name resolves to no address".to_owned().into();
-        for at in lookup_host(address).await? {
+        for at in crate::address::resolve(address).await? {
             match self.to(at).await {
                 Ok(wire) => return Ok(wire),
                 Err(error) => last = error,

@@ -1,6 +1,7 @@
 //! Errors on gRPC: a [`WireError`] as a `tonic::Status` and back, without losing its kind.
 
 use firefly_types::{ErrorKind, WireError};
+use std::error::Error;
 use tonic::{Code, Status};
 
 /// Carries the exact kind beside gRPC's coarser code.
@@ -39,6 +40,19 @@ pub fn to_status(error: &WireError) -> Status {
 /// From a gRPC status, ours or the transport's own.
 pub fn from_status(status: &Status) -> WireError {
     let exact = status.metadata().get(KIND_HEADER).and_then(|v| v.to_str().ok()?.parse().ok());
+    // Only the transport's own errors have a cause.
+    let causes = || std::iter::successors(status.source(), |error| Error::source(*error));
+    let cause = causes().last().map(ToString::to_string);
+    let message = match &cause {
+        Some(cause) if !status.message().contains(cause) => format!("{}: {cause}", status.message()),
+        _ => status.message().to_owned(),
+    };
+    let is_timeout = causes().any(<dyn Error>::is::<tonic::TimeoutExpired>);
+    if status.code() == Code::Cancelled && cause.is_some() && !is_timeout {
+        let why =
+            "the connection closed before the server replied; the server may be overloaded or restarting";
+        return WireError::new(ErrorKind::Unavailable, format!("{why} ({message})"));
+    }
     let kind = match exact {
         Some(code) => ErrorKind::from_code(code),
         None => match status.code() {
@@ -57,12 +71,22 @@ pub fn from_status(status: &Status) -> WireError {
             _ => ErrorKind::Internal,
         },
     };
-    WireError::new(kind, status.message())
+    WireError::new(kind, message)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_closed_connection_is_named_and_retried() {
+        let mut status = Status::cancelled("operation was canceled");
+        assert_eq!(from_status(&status).kind, ErrorKind::Cancelled);
+        status.set_source(std::sync::Arc::new(std::io::Error::other("connection closed")));
+        let error = from_status(&status);
+        assert!(error.kind.is_retryable() && error.message.contains("the connection closed"), "{error}");
+        assert!(error.message.ends_with("(operation was canceled: connection closed)"), "{error}");
+    }
 
     #[test]
     fn the_kind_survives_the_trip() {

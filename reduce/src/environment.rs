@@ -2,8 +2,7 @@
 //! trainers that were written for those set theirs.
 
 use crate::ReduceError;
-use std::ffi::CStr;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 /// One address of one interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,8 +20,11 @@ pub fn bind_address_from_env() -> Result<Option<String>, ReduceError> {
     if let Some(address) = set("FIREFLY_BIND_ADDR") {
         return Ok(Some(address));
     }
+    // An agent's default for one library must not hide the user's choice for the other.
+    let defaults = set("FIREFLY_NETWORK_DEFAULTS").unwrap_or_default();
+    let is_default = |name: &str, value: &str| defaults.split(' ').any(|it| it == format!("{name}={value}"));
     for name in ["FIREFLY_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME"] {
-        let Some(given) = set(name) else { continue };
+        let Some(given) = set(name).filter(|given| !is_default(name, given)) else { continue };
         // Gloo takes whole names.
         let pattern = if name == "GLOO_SOCKET_IFNAME" { format!("={given}") } else { given.clone() };
         let addresses = addresses()?;
@@ -95,46 +97,8 @@ fn choose<'a>(pattern: &str, addresses: impl Iterator<Item = &'a Address>) -> Op
 
 /// All addresses of this machine, IPv4 before IPv6 of the same interface, link-local ones left out.
 fn addresses() -> Result<Vec<Address>, ReduceError> {
-    let mut list: *mut libc::ifaddrs = std::ptr::null_mut();
-    // SAFETY: the list is written by the call and freed below.
-    if unsafe { libc::getifaddrs(&raw mut list) } != 0 {
-        return Err(ReduceError::system("getifaddrs", std::io::Error::last_os_error()));
-    }
-    let mut found = Vec::new();
-    let mut next = list;
-    while !next.is_null() {
-        // SAFETY: an entry of the list that getifaddrs made.
-        let entry = unsafe { &*next };
-        next = entry.ifa_next;
-        if entry.ifa_addr.is_null() {
-            continue;
-        }
-        // SAFETY: every socket address begins with its family.
-        let family = i32::from(unsafe { (*entry.ifa_addr).sa_family });
-        let ip = match family {
-            libc::AF_INET => {
-                // SAFETY: the family says that it is one of these.
-                let address = unsafe { *entry.ifa_addr.cast::<libc::sockaddr_in>() };
-                IpAddr::V4(Ipv4Addr::from(u32::from_be(address.sin_addr.s_addr)))
-            }
-            libc::AF_INET6 => {
-                // SAFETY: as above.
-                let address = unsafe { *entry.ifa_addr.cast::<libc::sockaddr_in6>() };
-                IpAddr::V6(Ipv6Addr::from(address.sin6_addr.s6_addr))
-            }
-            _ => continue,
-        };
-        if matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local()) {
-            continue; // needs a scope to be reached
-        }
-        // SAFETY: a C string that lives as long as the list.
-        let interface = unsafe { CStr::from_ptr(entry.ifa_name) }.to_string_lossy().into_owned();
-        found.push(Address { interface, ip, up: entry.ifa_flags & libc::IFF_UP as u32 != 0 });
-    }
-    // SAFETY: made by getifaddrs, freed once, not used after.
-    unsafe { libc::freeifaddrs(list) };
-    found.sort_by_key(|a| a.ip.is_ipv6());
-    Ok(found)
+    let all = firefly_types::interfaces::addresses().map_err(|e| ReduceError::system("getifaddrs", e))?;
+    Ok(all.into_iter().map(|a| Address { interface: a.interface, ip: a.ip, up: a.is_up }).collect())
 }
 
 #[cfg(test)]

@@ -34,7 +34,13 @@ pub(crate) struct Image {
 
 /// The label of an empty disk.
 pub(crate) fn new_label(id: u64) -> DiskReport {
-    DiskReport { id, mount_point: MOUNT_POINT.into(), has_targets: false, starts: Vec::new() }
+    DiskReport {
+        id,
+        mount_point: MOUNT_POINT.into(),
+        has_targets: false,
+        starts: Vec::new(),
+        machine: Default::default(),
+    }
 }
 
 #[derive(Clone, Copy, Debug)]

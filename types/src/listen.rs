@@ -11,6 +11,15 @@ pub fn with_max_backlog<L: AsFd>(listener: L) -> io::Result<L> {
     Ok(listener)
 }
 
+/// The next step after a failure to listen, to follow the error in a message.
+pub fn advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::AddrInUse => "is another server running there?",
+        io::ErrorKind::AddrNotAvailable => "this machine does not have that address",
+        _ => "check `listen` in the configuration",
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, TcpStream};

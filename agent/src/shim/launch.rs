@@ -169,6 +169,7 @@ pub(super) fn spawn(
     }
     let mut env = environment(prepare, start, &theirs);
     env.extend(secrets.0.clone());
+    super::network::set_variables(prepare, &mut env);
     if !prepare.secret_names.is_empty() {
         env.insert(SECRET_NAMES.to_owned(), prepare.secret_names.join(","));
     }

@@ -12,6 +12,7 @@ mod job_paths;
 mod launch;
 mod memory_watch;
 mod meter;
+mod network;
 mod output;
 mod output_file;
 mod path_helper;

@@ -45,15 +45,8 @@ pub struct MemberSettings {
 #[derive(Debug, thiserror::Error)]
 pub enum GroupError {
     /// The Raft address cannot be bound.
-    #[error("cannot listen on {0}: {1}; {advice}", advice = listen_advice(.1))]
+    #[error("cannot listen on {0}: {1}; {advice}", advice = firefly_types::listen::advice(.1))]
     Listen(SocketAddr, std::io::Error),
-}
-
-fn listen_advice(error: &std::io::Error) -> &'static str {
-    match error.kind() {
-        std::io::ErrorKind::AddrInUse => "is another server running there?",
-        _ => "correct `member.listen`",
-    }
 }
 
 /// The recipient of the outcome of an order to found a group.

@@ -195,7 +195,8 @@ pub async fn open_session(
     stop: CancellationToken,
 ) -> Result<Arc<Session>, FsError> {
     let opened = Session::open(manager, description, attempt).await;
-    let session = opened.map_err(|error| FsError::Remote { what: "session".into(), error })?;
+    let session = opened
+        .map_err(|error| FsError::Remote { what: "opening a session with the manager".into(), error })?;
     keep_session(session.clone(), routing.clone(), stop);
     Ok(session)
 }

@@ -160,7 +160,7 @@ impl Clients {
             let _running = self.quotas.begin();
             let mut discounts = self.quotas.lock_discounts().await;
             let (closed, taken, effects) = transact(self.txns.kv(), |tx| {
-                let mut op = frame.op(tx, self.txns.clock().tick());
+                let mut op = frame.change(tx, self.txns.clock());
                 let mut closed = Vec::new();
                 for (key, value) in &page {
                     let session = keys::client_session_id(key)?;

@@ -33,7 +33,10 @@ pub(crate) struct Op<'a> {
     pub(crate) cred: &'a Cred,
     pub(crate) client: ClientId,
     pub(crate) epoch: u64,
+    /// The time for files.
     pub(crate) now: Stamp,
+    /// Its first tick as a time, for expiries. That is ahead of `now` after the clock has been set back.
+    pub(crate) began: Stamp,
     /// The change time of the inodes that it modifies. For a deferred change, programs have already seen it.
     pub(crate) ctime: Stamp,
     /// Other clients may have something in their memory.
@@ -94,6 +97,7 @@ impl<'a> Op<'a> {
             told_small: None,
             spare_data: DataId(0),
             now: stamp(tick),
+            began: stamp(tick),
             ctime: stamp(tick),
             tick,
             leaving,

@@ -132,7 +132,7 @@ pub enum ServeError {
         source: StoreError,
     },
     /// The address cannot be listened on.
-    #[error("cannot listen on {addr}: {source}; is another server running there?")]
+    #[error("cannot listen on {addr}: {source}; {}", firefly_types::listen::advice(source))]
     Listen {
         /// Which address.
         addr: SocketAddr,

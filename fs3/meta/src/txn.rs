@@ -4,7 +4,7 @@ use crate::caller::Caller;
 use crate::capacity::quotas::{Quotas, Taken};
 use crate::capacity::space::DiskSpace;
 use crate::chunk_store::ChunkRemover;
-use crate::clock::Clock;
+use crate::clock::{Clock, stamp};
 use crate::error::MetaError;
 use crate::gate;
 use crate::lease::holds::Holds;
@@ -48,6 +48,13 @@ impl Frame<'_> {
     /// The operation for one attempt. Read-only operations have the tick 0.
     pub(crate) fn op<'a>(&'a mut self, tx: &'a mut Txn, tick: u64) -> Op<'a> {
         Op::new(tx, self.cred, self.epoch, tick, &mut self.leaving, &mut self.claim, self.quotas)
+    }
+
+    /// The operation for one attempt of a change.
+    pub(crate) fn change<'a>(&'a mut self, tx: &'a mut Txn, clock: &dyn Clock) -> Op<'a> {
+        let tick = clock.tick();
+        let now = stamp(clock.file_time(tick));
+        Op { now, ctime: now, ..self.op(tx, tick) }
     }
 }
 
@@ -126,7 +133,7 @@ impl Transactor {
         let mut frame = self.frame(cred, SERVER, 0);
         loop {
             let done = transact(self.kv(), |tx| {
-                let mut op = frame.op(tx, self.clock.tick());
+                let mut op = frame.change(tx, &*self.clock);
                 let done = step(&mut op)?;
                 op.claim.check()?;
                 let effects = Effects::from(op);

@@ -3,6 +3,7 @@
 use crate::event::{DiskReport, Event, Order, UnknownTarget};
 use crate::state::{ManagerState, Plant};
 use crate::state_tests::Bench;
+use firefly_types::machine::MachineIdentity;
 use firefly_types::{ChainId, ClientId, ErrorKind, Incarnation, NodeId, SessionEpoch, TargetId, WireError};
 use fs3_core::chain::PublicState::{self, LastSrv, Offline, Serving, Syncing, Waiting};
 use fs3_core::coding::Scheme;
@@ -51,7 +52,13 @@ impl Lab {
     }
 
     fn empty(id: u64, mount_point: &str) -> Server {
-        let disk = DiskReport { id, mount_point: mount_point.into(), has_targets: false, starts: Vec::new() };
+        let disk = DiskReport {
+            id,
+            mount_point: mount_point.into(),
+            has_targets: false,
+            starts: Vec::new(),
+            machine: MachineIdentity::named("gpu"),
+        };
         Server {
             disk,
             position: 1,
@@ -273,6 +280,66 @@ fn a_directory_that_is_not_the_mounted_disk_needs_the_operator() {
 
     lab.start(3, Server { disk: DiskReport { has_targets: true, ..original.disk.clone() }, ..original });
     assert!(lab.beat(3).unwrap_err().message.contains("an earlier disk"));
+}
+
+fn on_machine(mut server: Server, machine: MachineIdentity) -> Server {
+    server.disk.machine = machine;
+    server
+}
+
+fn refusals(lab: &Lab) -> Vec<String> {
+    let report = crate::wire::recovery_report(&lab.bench.state);
+    report.refused_disks.into_iter().map(|disk| disk.problem).collect()
+}
+
+#[test]
+fn a_copy_on_another_machine_is_refused_and_named_whether_or_not_the_original_runs() {
+    for is_clone in [false, true] {
+        let mut lab = Lab::new(2);
+        let original = lab.servers[&3].clone();
+        let copy = if is_clone { original.clone() } else { Lab::empty(30, "/data") };
+        let copy = on_machine(copy, MachineIdentity::named("copy"));
+        let known = lab.bench.state.tables().nodes[&NodeId(3)].clone();
+        lab.start(3, copy.clone());
+        assert!(lab.beat(3).unwrap_err().message.starts_with("copy at "));
+        assert_eq!(lab.order(Order::AcceptDisk(NodeId(3))), Err(ErrorKind::NotFound), "the original runs");
+        lab.servers.insert(3, original.clone());
+        lab.beat(3).unwrap();
+        assert!(refusals(&lab)[0].contains("refused as disk n3"));
+
+        lab.stop(3);
+        lab.restart_manager();
+        lab.start(3, copy);
+        lab.run(6000);
+        assert_eq!(lab.chain(), [(T2, Serving), (T1, Offline)]);
+        assert_eq!(lab.bench.state.tables().nodes[&NodeId(3)].disk, known.disk);
+        assert_eq!(refusals(&lab).len(), 1);
+
+        lab.start(3, original);
+        lab.beat(3).unwrap();
+        lab.run(11_000);
+        assert_eq!(refusals(&lab), [""; 0], "the copy has stopped");
+    }
+}
+
+#[test]
+fn an_operator_moves_a_disk_to_another_machine_with_either_command() {
+    for is_takeover in [false, true] {
+        let mut lab = Lab::new(2);
+        let (original, new) = (lab.servers[&3].clone(), MachineIdentity::named("new"));
+        lab.stop(3);
+        lab.start(3, on_machine(original.clone(), new.clone()));
+        lab.beat(3).unwrap_err();
+        match is_takeover {
+            true => lab.start(3, on_machine(original.clone(), new.take_over(1))),
+            false => lab.order(Order::AcceptDisk(NodeId(3))).unwrap(),
+        }
+        lab.beat(3).unwrap();
+        assert_eq!(refusals(&lab), [""; 0]);
+        lab.stop(3);
+        lab.start(3, original);
+        assert!(lab.beat(3).unwrap_err().message.contains("another machine, new at"));
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use crate::keys::{KeyEntry, KeyRequest};
 use firefly_types::key::KeyGrant;
+use firefly_types::machine::MachineIdentity;
 use firefly_types::{
     AttemptEpoch, ChainId, ChainVersion, ClientId, Incarnation, JobId, Nanos, NodeId, RoutingVersion,
     SessionEpoch, TargetId, WireError,
@@ -93,6 +94,8 @@ pub struct DiskReport {
     pub has_targets: bool,
     /// Recent starts that have opened targets in it, oldest first; none is zero.
     pub starts: Vec<Incarnation>,
+    /// The machine that it is in.
+    pub machine: MachineIdentity,
 }
 
 /// A target directory that the routing table does not list.

@@ -156,6 +156,7 @@ impl ManagerState {
         self.nodes.remove(&id);
         self.contacts.remove(&id);
         self.refused_disks.remove(&id);
+        self.refused_copies.remove(&id);
         work.writes.insert(Write::Node(id));
         let left: Vec<TargetId> =
             self.graves.iter().filter(|(_, (n, _))| *n == id).map(|(t, _)| *t).collect();

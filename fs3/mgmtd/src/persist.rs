@@ -13,6 +13,7 @@ use crate::progress::{Progress, Replicas};
 use crate::sessions::Session;
 use crate::state::{ChainEntry, ManagerState, NodeEntry, Tables};
 use firefly_store::{Kv, Txn, transact};
+use firefly_types::machine::MachineIdentity;
 use firefly_types::{
     AttemptEpoch, ChainId, ChainVersion, ClientId, ClusterId, Incarnation, JobId, NodeId, RoutingVersion,
     SessionEpoch, TargetId,
@@ -175,6 +176,9 @@ struct NodeRecord {
     fault_reason: String,
     #[prost(bool, tag = "20")]
     is_joining: bool,
+    /// The machine of the data directory, as text.
+    #[prost(string, tag = "14")]
+    machine: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -380,6 +384,7 @@ impl NodeRecord {
             is_joining: node.is_joining,
             disk_id: node.disk.as_ref().map_or(0, |disk| disk.id),
             mount_point: node.disk.as_ref().map(|disk| disk.mount_point.clone()).unwrap_or_default(),
+            machine: node.disk.as_ref().map(|disk| disk.machine.to_string()).unwrap_or_default(),
         }
     }
 
@@ -400,8 +405,11 @@ impl NodeRecord {
             retired: self.retired.into_iter().map(Incarnation).collect(),
             draining: self.draining,
             is_joining: self.is_joining,
-            disk: (self.disk_id != 0)
-                .then_some(DiskEntry { id: self.disk_id, mount_point: self.mount_point }),
+            disk: (self.disk_id != 0).then_some(DiskEntry {
+                id: self.disk_id,
+                mount_point: self.mount_point,
+                machine: MachineIdentity::parse(&self.machine),
+            }),
         })
     }
 }
@@ -789,12 +797,15 @@ mod tests {
         assert!(hex(&record.encode_to_vec()).ends_with(&end.replace(' ', "")));
         assert_eq!(record.entry(ChainId(7)), Ok(entry));
 
-        let disk = Some(DiskEntry { id: 9, mount_point: "/d".into() });
-        let node = NodeEntry { disk, ..NodeEntry::new(Role::Storage) };
+        let disk = Some(DiskEntry { id: 9, mount_point: "/d".into(), machine: MachineIdentity::default() });
+        let mut node = NodeEntry { disk, ..NodeEntry::new(Role::Storage) };
         assert_eq!(
             hex(&NodeRecord::new(&node).encode_to_vec()),
             "0801 390900000000000000 42022f64".replace(' ', "")
         );
+        assert_eq!(NodeRecord::new(&node).entry().as_ref(), Ok(&node));
+        node.disk.as_mut().unwrap().machine = MachineIdentity::parse("system=1");
+        assert!(hex(&NodeRecord::new(&node).encode_to_vec()).ends_with("720873797374656d3d31"));
         assert_eq!(NodeRecord::new(&node).entry(), Ok(node));
     }
 

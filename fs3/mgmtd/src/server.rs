@@ -203,7 +203,7 @@ enum Message {
 }
 
 /// What servers have said of themselves with their last heartbeats, for people, and when.
-type Reports = Arc<Mutex<BTreeMap<NodeId, (Instant, pb::ServerReport)>>>;
+type Reports = Arc<Mutex<BTreeMap<NodeId, (Instant, pb::ServerReport, Option<i64>)>>>;
 
 /// Processes that run on this machine and whose end can therefore be seen.
 type Neighbours = Arc<Mutex<BTreeMap<(NodeId, Incarnation), pb::ProcessIdentity>>>;
@@ -523,11 +523,14 @@ impl Manager for Service {
         let process = request.process.take();
         let report = wire::report(&mut request);
         let key = (NodeId(request.node_id), Incarnation(request.incarnation));
+        let clock_offset_ms = i64::try_from(request.unix_ms).ok().filter(|theirs| *theirs != 0);
+        let clock_offset_ms =
+            clock_offset_ms.map(|theirs| theirs.saturating_sub_unsigned(firefly_types::clock::unix_ms()));
         let reply = self.step(wire::heartbeat(request)).await?;
         if let Some(process) = process.filter(process::is_here) {
             lock(&self.neighbours).entry(key).or_insert(process);
         }
-        lock(&self.reports).insert(key.0, (Instant::now(), report));
+        lock(&self.reports).insert(key.0, (Instant::now(), report, clock_offset_ms));
         match reply {
             Reply::Lease { routing_version, lease, full, aside, format } => {
                 Ok(Response::new(pb::HeartbeatReply {
@@ -563,12 +566,14 @@ impl Manager for Service {
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
         let key = self.key_of(&request, request.get_ref().client_id)?;
         match self.step(wire::open_session(request.into_inner(), key)).await? {
-            Reply::Session { client, epoch, .. } => Ok(Response::new(pb::OpenSessionReply {
-                client_id: client.0,
-                session_epoch: epoch.0,
-                lease_ms: self.session_ms,
-                cluster_id: self.cluster.clone(),
-            })),
+            Reply::Session { client, epoch, .. } => {
+                Ok(firefly_control::reply_with_time(pb::OpenSessionReply {
+                    client_id: client.0,
+                    session_epoch: epoch.0,
+                    lease_ms: self.session_ms,
+                    cluster_id: self.cluster.clone(),
+                }))
+            }
             other => Err(unexpected(&other)),
         }
     }
@@ -581,7 +586,7 @@ impl Manager for Service {
         let request = request.into_inner();
         let event = wire::session(request.client_id, request.session_epoch);
         self.step(event.map(|(client, epoch)| Event::RenewSession { client, epoch })).await?;
-        Ok(Response::new(pb::RenewSessionReply { lease_ms: self.session_ms }))
+        Ok(firefly_control::reply_with_time(pb::RenewSessionReply { lease_ms: self.session_ms }))
     }
 
     async fn close_session(
@@ -642,7 +647,12 @@ impl Operator for Service {
         &self,
         _: Request<pb::GetRecoveryRequest>,
     ) -> Result<Response<pb::RecoveryReport>, Status> {
-        self.ask(Message::Recovery).await.map(Response::new)
+        let mut report = self.ask(Message::Recovery).await?;
+        let reports = lock(&self.reports);
+        let running = reports.iter().filter(|(_, (heard, ..))| heard.elapsed() < SILENT);
+        report.clock_offsets_ms =
+            running.filter_map(|(node, (.., offset))| Some((node.0, (*offset)?))).collect();
+        Ok(Response::new(report))
     }
 
     async fn list_workers(
@@ -651,8 +661,8 @@ impl Operator for Service {
     ) -> Result<Response<pb::ListWorkersReply>, Status> {
         let workers = self.ask(Message::Workers).await?;
         let mut reports = lock(&self.reports);
-        reports.retain(|_, (heard, _)| heard.elapsed() < SILENT);
-        let servers = reports.values().map(|(_, report)| report.clone()).collect();
+        reports.retain(|_, (heard, ..)| heard.elapsed() < SILENT);
+        let servers = reports.values().map(|(_, report, _)| report.clone()).collect();
         Ok(Response::new(pb::ListWorkersReply { workers, servers }))
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::coding::Coding;
 use crate::config::{MgmtdSettings, Timing};
-use crate::disks::{DiskEntry, RefusedDisk};
+use crate::disks::{DiskEntry, RefusedCopy, RefusedDisk};
 use crate::event::{
     Decisions, DiskHealth, DiskReport, Event, Fence, Heartbeat, Location, Reply, Role, TargetStatus,
     UnknownTarget, Write,
@@ -250,6 +250,8 @@ pub struct ManagerState {
     pub(crate) failed_moves: BTreeMap<(ChainId, NodeId), Nanos>,
     /// Data directories that servers offer and the manager refuses.
     pub(crate) refused_disks: BTreeMap<NodeId, RefusedDisk>,
+    /// Servers on other machines than their disks'.
+    pub(crate) refused_copies: BTreeMap<NodeId, RefusedCopy>,
     /// Chains whose log positions have advanced since they were stored, and when they are stored next.
     pub(crate) unstored_progress: BTreeSet<ChainId>,
     pub(crate) stores_progress_at: Nanos,
@@ -323,6 +325,7 @@ impl ManagerState {
             taken_back: BTreeMap::new(),
             failed_moves: BTreeMap::new(),
             refused_disks: BTreeMap::new(),
+            refused_copies: BTreeMap::new(),
             unstored_progress: BTreeSet::new(),
             stores_progress_at: now,
             unchecked_standbys: tables
@@ -531,6 +534,7 @@ impl ManagerState {
                 format!("{id} runs a release that cannot read this cluster's formats: upgrade it"),
             );
         }
+        self.refuse_copy(&beat, work)?;
         // What was taken out may still be spoken of by a node that has not read so.
         let graves = &self.graves;
         beat.targets.retain(|t, _| graves.get(t).is_none_or(|(node, _)| *node != id));
@@ -565,7 +569,7 @@ impl ManagerState {
                 return refuse(
                     ErrorKind::AlreadyExists,
                     format!(
-                        "{id} is already running at {}: give the server at {} its own node_id",
+                        "{id} is already running at {}: give the server at {} its own node_id, unless it has just moved",
                         node.address, beat.address
                     ),
                 );

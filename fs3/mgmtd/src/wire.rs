@@ -11,6 +11,7 @@ use firefly_control::disks::MAX_DOMAIN_NAME;
 use firefly_control::{is_any, parse_address};
 use firefly_proto::mgmtd as pb;
 use firefly_types::key::KeyGrant;
+use firefly_types::machine::MachineIdentity;
 use firefly_types::{
     AttemptEpoch, ChainId, ChainVersion, ClientId, ErrorKind, Incarnation, JobId, Nanos, NodeId,
     RoutingVersion, SessionEpoch, TargetId, WireError,
@@ -144,6 +145,7 @@ fn disk(report: pb::DiskReport) -> Result<DiskReport, WireError> {
         mount_point: cut(&report.mount_point, MAX_DESCRIPTION).to_owned(),
         has_targets: report.has_targets,
         starts: report.starts.into_iter().map(Incarnation).collect(),
+        machine: MachineIdentity::parse(&report.machine),
     })
 }
 
@@ -167,9 +169,10 @@ fn watermarks(marks: pb::Watermarks) -> Watermarks {
 
 /// What needs an operator's attention.
 pub(crate) fn recovery_report(state: &ManagerState) -> pb::RecoveryReport {
-    let refused = state.refused_disks.iter();
+    let refused = state.refused_disks.iter().map(|(node, disk)| (*node, &disk.problem));
+    let refused = refused.chain(state.copy_problems());
     let refused =
-        refused.map(|(node, disk)| pb::RefusedDisk { node_id: node.0, problem: disk.problem.clone() });
+        refused.map(|(node, problem)| pb::RefusedDisk { node_id: node.0, problem: problem.clone() });
     let unknown = state.unknown_targets().map(|(node, found)| pb::UnknownTarget {
         target_id: found.target.0,
         node_id: node.0,
@@ -195,6 +198,7 @@ pub(crate) fn recovery_report(state: &ManagerState) -> pb::RecoveryReport {
         refused_disks: refused.collect(),
         unknown_targets: unknown.take(crate::MAX_TARGETS as usize).collect(),
         down_chains: down.collect(),
+        ..Default::default()
     }
 }
 

@@ -2,6 +2,7 @@
 //! `docs/formats.md`, section "fs3 data directory", specifies both.
 
 use firefly_proto::mgmtd as pb;
+use firefly_types::machine::MachineIdentity;
 use firefly_types::{ClusterId, NodeId, TargetId};
 use std::fs::{self, File, OpenOptions};
 use std::hash::{BuildHasher, RandomState};
@@ -65,6 +66,8 @@ pub(crate) struct DataDir {
     label: DiskLabel,
     mount_point: String,
     had_targets: bool,
+    /// The identity of the machine, as text.
+    machine: String,
 }
 
 impl DataDir {
@@ -98,7 +101,8 @@ impl DataDir {
                 label
             }
         };
-        Ok(Self { path: path.to_owned(), label, mount_point: mount_point(path)?, had_targets })
+        let machine = MachineIdentity::for_directory(path).to_string();
+        Ok(Self { path: path.to_owned(), label, mount_point: mount_point(path)?, had_targets, machine })
     }
 
     pub(crate) fn id(&self) -> u64 {
@@ -135,6 +139,7 @@ impl DataDir {
             mount_point: self.mount_point.clone(),
             has_targets: self.had_targets,
             starts: self.label.starts.clone(),
+            machine: self.machine.clone(),
         }
     }
 }

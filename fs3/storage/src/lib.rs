@@ -45,4 +45,5 @@ pub mod wire;
 
 pub use access::check_ticket;
 pub use disks::DiskConfig;
+pub use manager::detect_host;
 pub use serve::{Running, ServeError, StorageConfig, serve, serve_disks};

@@ -25,7 +25,7 @@ pub(crate) async fn heartbeats(node: Arc<Node>, listen: SocketAddr, manager: Lin
             location.host = detect_host(listen, advertise, manager.addresses()).unwrap_or_default();
         }
         let (routing_version, targets) = node.reports();
-        let request = HeartbeatRequest {
+        let mut request = HeartbeatRequest {
             node_id: node.disk.node_id.0,
             role: NodeRole::Storage.into(),
             incarnation: node.incarnation,
@@ -41,6 +41,10 @@ pub(crate) async fn heartbeats(node: Arc<Node>, listen: SocketAddr, manager: Lin
             unknown_targets: node.unknown_targets(),
             ..HeartbeatRequest::default()
         };
+        // A single-machine cluster moves with its state directory.
+        if let Some(disk) = request.disk.as_mut().filter(|_| listen.ip().is_loopback()) {
+            disk.machine.clear();
+        }
         // The lease runs from here, not from the answer: the manager may count from no later.
         (request, now())
     };
@@ -58,7 +62,7 @@ pub(crate) async fn heartbeats(node: Arc<Node>, listen: SocketAddr, manager: Lin
 
 /// Names the machine by its address towards the managers. That is the same for all its servers, whichever interfaces
 /// they listen on. Behind address translation only the advertised address tells machines apart.
-fn detect_host(listen: SocketAddr, advertise: Option<&str>, mut managers: Vec<String>) -> Option<String> {
+pub fn detect_host(listen: SocketAddr, advertise: Option<&str>, mut managers: Vec<String>) -> Option<String> {
     managers.sort();
     let any = SocketAddr::new(
         if listen.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() },

@@ -41,7 +41,7 @@ pub struct StorageConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// The address cannot be bound.
-    #[error("cannot listen on {addr}: {source}; is another server running there?")]
+    #[error("cannot listen on {addr}: {source}; {}", firefly_types::listen::advice(source))]
     Listen {
         /// Which address.
         addr: SocketAddr,

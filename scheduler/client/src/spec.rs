@@ -776,6 +776,7 @@ pub fn is_own(name: &str) -> bool {
     KEPT_BACK.contains(&name)
         || variables::STEP_VARIABLES.contains(&name)
         || scheduler_core::RESERVED.contains(&name)
+        || scheduler_job::network_defaults::is_default(name)
         || name.starts_with(variables::PORT_PREFIX)
         || name.starts_with("SLURM_")
         || name == "SLURMD_NODENAME"

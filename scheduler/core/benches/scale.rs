@@ -54,6 +54,7 @@ fn info(id: u32, nodes: u32) -> NodeInfo {
         slots: GPUS,
         memory_bytes: 1 << 40,
         tmp_bytes: 1 << 40,
+        machine: String::new(),
         gpus: GPUS,
         gpu_type: String::new(),
         group: if id < nodes / 5 { "b" } else { "a" }.into(),

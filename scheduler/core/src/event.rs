@@ -257,7 +257,7 @@ pub enum Record {
     /// A job's whole state replaces the one before.
     Job(Box<Job>),
     /// A node's.
-    Node(NodeRecord),
+    Node(Box<NodeRecord>),
     /// The node is no longer known.
     RemoveNode(NodeId),
     /// The job is no longer kept.

@@ -242,7 +242,7 @@ impl Core {
             let AccountKey { day, user, group } = key.clone();
             Record::Account(AccountRecord { day, user, group, used: *used })
         });
-        jobs.chain(self.nodes.values().map(|n| Record::Node(n.record.clone())))
+        jobs.chain(self.nodes.values().map(|n| Record::Node(Box::new(n.record.clone()))))
             .chain(accounts)
             .chain(self.windows.values().map(|w| Record::Maintenance(w.clone())))
             .chain((self.numbered > JobId(0)).then_some(Record::Numbered(self.numbered)))
@@ -408,7 +408,9 @@ impl Core {
     fn collect(&mut self, out: Out) -> Vec<Decision> {
         let mut decisions = Vec::new();
         for id in &out.dirty_nodes {
-            decisions.extend(self.nodes.get(id).map(|n| Decision::Persist(Record::Node(n.record.clone()))));
+            decisions.extend(
+                self.nodes.get(id).map(|n| Decision::Persist(Record::Node(Box::new(n.record.clone())))),
+            );
         }
         for id in &out.dirty_jobs {
             self.unsaved.remove(id);

@@ -59,6 +59,9 @@ pub struct NodeInfo {
     /// Whether its agent supports sessions, ports, idle timeouts and snapshots.
     #[serde(default, skip_serializing_if = "crate::spec::is_default")]
     pub has_sessions: bool,
+    /// The identity of its machine, as text. Empty if it is unknown.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub machine: String,
 }
 
 impl NodeInfo {

@@ -591,7 +591,7 @@ impl Core {
                     self.unable.insert(node.id);
                 }
                 self.census.add(&node.info);
-                if let Some(old) = self.nodes.insert(node.id, crate::Node::new(node, now.mono)) {
+                if let Some(old) = self.nodes.insert(node.id, crate::Node::new(*node, now.mono)) {
                     self.census.remove(&old.record.info);
                 }
             }

@@ -5,6 +5,7 @@ use crate::convert::{self, Said, SaidPhase};
 use crate::events::EventLog;
 use crate::journal::{Checkpoint, Fact, Journal};
 use crate::logs::JobLogs;
+use crate::machines::RefusedCopies;
 use crate::metrics::Counts;
 use crate::notify::Notifier;
 use crate::shares::wait_for_turn;
@@ -53,6 +54,7 @@ pub(crate) struct View<'a> {
     pub(crate) uses: &'a LiveUsage,
     pub(crate) checks: &'a Checks,
     pub(crate) unavailable: &'a Unavailable,
+    pub(crate) refused_copies: &'a RefusedCopies,
     pub(crate) audit: &'a Audit,
     pub(crate) spec_storage: SpecStorage,
     pub(crate) now: Now,
@@ -85,6 +87,8 @@ pub(crate) enum Command {
     Used(wire::RankReport),
     /// The features that a node lacks.
     Unavailable(NodeId, Vec<(String, String)>),
+    /// Why an agent is refused under a node's ID; `None` once it is accepted.
+    RefusedCopy(NodeId, Option<String>),
     /// What the checks of a node have found.
     Checks(Session, Vec<wire::Check>),
     /// Something for a node, if it is connected.
@@ -182,6 +186,7 @@ pub(crate) struct State {
     pub(crate) uses: LiveUsage,
     pub(crate) checks: Checks,
     pub(crate) unavailable: Unavailable,
+    pub(crate) refused_copies: RefusedCopies,
     pub(crate) events: EventLog,
     pub(crate) logs: Arc<JobLogs>,
     pub(crate) secret: ClusterSecret,
@@ -410,6 +415,7 @@ impl Actor {
                 }
             }
             Command::Unavailable(node, features) => _ = self.state.unavailable.insert(node, features),
+            Command::RefusedCopy(node, problem) => self.state.refused_copies.set(node, problem, now().mono),
             Command::Checks(session, checks) => {
                 if self.is_current(&session) {
                     self.checked(session.node, &checks, facts, effects);
@@ -568,6 +574,7 @@ impl Actor {
             uses: &self.state.uses,
             checks: &self.state.checks,
             unavailable: &self.state.unavailable,
+            refused_copies: &self.state.refused_copies,
             audit: &self.state.audit,
             spec_storage: self.state.journal.spec_storage(),
             now: now(),

@@ -414,7 +414,10 @@ pub(crate) fn node_state(node: &Node) -> &'static str {
     }
 }
 
-pub(crate) fn node_to(node: &Node, View { core, now, checks, unavailable, .. }: View<'_>) -> wire::Node {
+pub(crate) fn node_to(
+    node: &Node,
+    View { core, now, checks, unavailable, refused_copies, .. }: View<'_>,
+) -> wire::Node {
     let jobs: Vec<u64> = node.jobs().map(|job| job.0).collect();
     let info = &node.record.info;
     let window = core
@@ -443,6 +446,7 @@ pub(crate) fn node_to(node: &Node, View { core, now, checks, unavailable, .. }: 
         gpus_used: info.gpus.saturating_sub(node.free().gpus),
         cores_used: info.cores.saturating_sub(node.free().cores),
         memory_used_bytes: info.memory_bytes.saturating_sub(node.free().memory_bytes),
+        refused_copy: refused_copies.problem(node.record.id, now.mono).cloned().unwrap_or_default(),
         unavailable: unavailable.get(&node.record.id).into_iter().flatten().cloned().collect(),
         checks: checks
             .get(&node.record.id)
@@ -471,6 +475,7 @@ pub(crate) fn info_from(hello: &wire::AgentHello) -> NodeInfo {
         can_run_images: hello.can_run_images,
         has_entrypoints: hello.has_entrypoints,
         has_sessions: hello.has_sessions,
+        machine: hello.machine.clone(),
     }
 }
 

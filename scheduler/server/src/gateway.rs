@@ -89,9 +89,11 @@ impl AgentGateway for Gateway {
                 format!("key {} is not for {}: use that node's own key", key.id, NodeId(hello.node_id));
             return Err(convert::status(ErrorKind::PermissionDenied, message));
         }
+        let info =
+            crate::machines::admit(&self.actor, NodeId(hello.node_id), convert::info_from(&hello)).await?;
         self.is_alone(&hello).await?;
         if let Some((key, _)) = &key {
-            review_node(&self.actor, key.id, NodeId(hello.node_id), convert::info_from(&hello)).await?;
+            review_node(&self.actor, key.id, NodeId(hello.node_id), info.clone()).await?;
         }
         let session = Session {
             node: NodeId(hello.node_id),
@@ -108,7 +110,6 @@ impl AgentGateway for Gateway {
         };
         lock(&self.agents).insert(session.node, agent);
         let (orders, stream) = mpsc::channel(MOST_ORDERS);
-        let info = convert::info_from(&hello);
         tracing::info!(node = %session.node, host = hello.host, ranks = hello.running.len(), "agent connected");
         // From where each known rank's log is wanted.
         for rank in &hello.running {

@@ -37,6 +37,7 @@ mod journal;
 mod limits;
 mod listing;
 mod logs;
+mod machines;
 mod metrics;
 mod notify;
 mod page;

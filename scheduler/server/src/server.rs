@@ -109,6 +109,7 @@ pub async fn serve_on(
         uses: LiveUsage::default(),
         checks: crate::actor::Checks::new(),
         unavailable: crate::actor::Unavailable::new(),
+        refused_copies: Default::default(),
         events,
         logs: logs.clone(),
         secret: config.secret.clone(),

@@ -51,6 +51,7 @@ impl Machine {
             has_entrypoints: true,
             has_sessions: true,
             tmp_bytes: 0,
+            machine: String::new(),
         }
     }
 }

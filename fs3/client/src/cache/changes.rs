@@ -237,7 +237,7 @@ impl MetaCache {
     pub(crate) fn edit(&self, who: &Credentials, dir: u64, rights: u32) -> Option<Edit<'_>> {
         let (mut state, now) = (lock(&self.0), clock::now());
         let attr = state.directory(who, dir, rights, now)?.attr.clone()?;
-        let time = time_of_change(&attr, clock::wall_time());
+        let time = time_of_change(&attr, clock::wall_time())?;
         Some(Edit {
             cache: self,
             state,
@@ -251,9 +251,11 @@ impl MetaCache {
     }
 }
 
-/// Clocks differ, and a directory's times must not go backwards.
-fn time_of_change(dir: &Inode, now: Time) -> Time {
-    std::cmp::max_by_key(dir.ctime.unwrap_or_default(), now, clock::sort_key)
+/// Clocks differ, and a directory's times must not go backwards. If they are far ahead, one of two clocks is wrong. The
+/// change is not deferred then, so that the server's clock decides.
+fn time_of_change(dir: &Inode, now: Time) -> Option<Time> {
+    let last = dir.ctime.unwrap_or_default();
+    (!clock::is_far_ahead(&last, &now)).then(|| std::cmp::max_by_key(last, now, clock::sort_key))
 }
 
 /// A deferred change in one or two directories. The cache is locked meanwhile.
@@ -347,7 +349,7 @@ impl Edit<'_> {
     pub(crate) fn add_directory(&mut self, who: &Credentials, id: u64) -> Option<()> {
         let rights = Credentials::WRITE | Credentials::EXECUTE;
         let dir = self.state.directory(who, id, rights, self.now)?.attr.clone()?;
-        self.time = time_of_change(&dir, self.time);
+        self.time = time_of_change(&dir, self.time)?;
         self.other_dir = Some(std::mem::replace(&mut self.dir, dir));
         Some(())
     }

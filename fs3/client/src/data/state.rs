@@ -397,16 +397,21 @@ impl State {
     }
 
     pub(crate) fn ctime(&self) -> Option<Time> {
-        let times = self.attr.ctime.into_iter().chain(self.dirty_mtime.and(self.write_time));
-        times.max_by_key(clock::sort_key)
+        let written = self.dirty_mtime.and(self.write_time);
+        // A write corrects a time in the future.
+        let is_corrected = |stored: &Time| written.is_some_and(|at| clock::is_far_ahead(stored, &at));
+        self.attr
+            .ctime
+            .filter(|stored| !is_corrected(stored))
+            .into_iter()
+            .chain(written)
+            .max_by_key(clock::sort_key)
     }
 
-    /// The time of a change. It is after the last one, even if this node's clock is behind.
+    /// The time of a change.
     pub(crate) fn next_ctime(&self) -> Time {
-        let Time { seconds, nanos } = self.ctime().unwrap_or_default();
-        let next =
-            Time { seconds: seconds + i64::from(nanos == 999_999_999), nanos: (nanos + 1) % 1_000_000_000 };
-        std::cmp::max_by_key(next, clock::wall_time(), clock::sort_key)
+        let offset_ms = firefly_control::manager_clock_offset_ms();
+        clock::time_after(self.ctime().unwrap_or_default(), clock::wall_time(), offset_ms)
     }
 
     /// Records a write from `start` to `end`.

@@ -120,7 +120,8 @@ impl Coder {
     ) -> Result<(), MetaError> {
         let stored = self.txns.kv().begin().get(&keys::inode(id))?;
         let inode = stored.map(|stored| InodeRecord::decode(id, &stored)).transpose()?;
-        let is_recent = |inode: &InodeRecord| !is_idle(inode, stamp(self.txns.clock().tick()), idle);
+        let clock = self.txns.clock();
+        let is_recent = |inode: &InodeRecord| !is_idle(inode, stamp(clock.file_time(clock.tick())), idle);
         if inode.is_some_and(|inode| inode.kind == Kind::File && is_recent(&inode)) {
             pass.waiting += 1;
             return Ok(());

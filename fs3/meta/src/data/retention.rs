@@ -127,7 +127,8 @@ impl Retention {
 
     fn backup_lags(&self, by: Duration) -> bool {
         let known = |tick| if tick == 0 { self.started } else { tick };
-        self.backup_tick().is_some_and(|tick| self.clock.tick().saturating_sub(known(tick)) > nanos(by))
+        let now = self.clock.file_time(self.clock.tick());
+        self.backup_tick().is_some_and(|tick| now.saturating_sub(known(tick)) > nanos(by))
     }
 
     pub(crate) fn cutoffs(&self, min_age: Duration) -> Cutoffs {

@@ -28,7 +28,7 @@ pub(crate) fn allocate(
         let ticket = op.cred.key.as_ref().map(|key| key.ticket(Permit::Write(data)));
         let ticket = ticket.map(|write| DataTicket { data_id: data.0, read: 0, write });
         slots.push(StagingSlot { data_id: data.0, chain_id: layout.chains[0], ticket });
-        op.tx.put(&keys::staging_slot(data, op.client), &GarbageRecord { since: op.now, layout }.encode());
+        op.tx.put(&keys::staging_slot(data, op.client), &GarbageRecord { since: op.began, layout }.encode());
     }
     Ok(StagingSlotsReply { slots })
 }
@@ -81,7 +81,7 @@ pub(crate) fn expire_page(op: &mut Op<'_>) -> Result<bool, MetaError> {
     for (key, value) in op.tx.snapshot_range(&from, &to, PAGE)? {
         let slot = GarbageRecord::decode(&value)?;
         // After a clock jump in either direction, an early expiry only makes a client write again.
-        if op.now.seconds.abs_diff(slot.since.seconds) < STAGING_TIMEOUT.as_secs() {
+        if op.began.seconds.abs_diff(slot.since.seconds) < STAGING_TIMEOUT.as_secs() {
             break;
         }
         // This read conflicts with a create that takes the slot.

@@ -209,7 +209,7 @@ impl Meta {
                 if strict && change.adds() && self.kv.is_short() {
                     return Err(MetaError::NoRoom);
                 }
-                let mut op = frame.op(tx, self.clock.tick());
+                let mut op = frame.change(tx, &*self.clock);
                 let answer = self.execute(&mut op, caller, change, inputs)?;
                 effects = op.into();
                 let taken =

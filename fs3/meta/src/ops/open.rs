@@ -16,6 +16,9 @@ use crate::schema::{InodeRecord, Kind, SmallRecord, Stamp};
 use firefly_proto::meta::{self as wire, CloseRequest, OpenReply, OpenRequest, Opened, SyncRequest};
 use firefly_types::InodeId;
 
+/// Less than the limit of clients, so that a change time that a client has shown is stored.
+const MAX_CLOCK_SKEW_SECONDS: i64 = 5;
+
 /// The file that is being opened, if the caller may open it so.
 fn allowed(op: &mut Op<'_>, request: &OpenRequest) -> Result<InodeRecord, MetaError> {
     let inode = op.inode(InodeId(request.inode_id))?;
@@ -239,8 +242,10 @@ fn publish(op: &mut Op<'_>, inode: &mut InodeRecord, written: &Written, known: u
         inode.mtime = mtime;
     }
     written.holes.apply(op, inode, old_length, is_current)?;
-    // A time before the stored one means that another client has changed the file meanwhile.
-    inode.ctime = written.ctime.filter(|ctime| *ctime >= inode.ctime).unwrap_or(op.now);
+    // A time before the stored one means that another client has changed the file meanwhile, unless the stored one
+    // comes from a clock that was ahead.
+    let was_ahead = inode.ctime.seconds > op.now.seconds.saturating_add(MAX_CLOCK_SKEW_SECONDS);
+    inode.ctime = written.ctime.filter(|ctime| *ctime >= inode.ctime || was_ahead).unwrap_or(op.now);
     if !op.cred.is_root() {
         inode.mode = without_set_id(inode.kind, inode.mode);
     }

@@ -26,7 +26,7 @@ pub(crate) fn condemn(op: &mut Op<'_>, data: Data, layout: FileLayout) -> Result
     if is_coded(data) {
         op.tx.delete(&keys::coded(data.0));
     }
-    let record = GarbageRecord { since: op.now, layout };
+    let record = GarbageRecord { since: op.began, layout };
     op.tx.put(&keys::garbage(data.0, data.1), &record.encode());
     op.made_garbage = true;
     Ok(true)

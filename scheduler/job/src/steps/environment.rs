@@ -3,6 +3,7 @@
 //! numbers and counts of torchrun and Slurm refer to the step.
 
 use super::wire::{Granted, Run};
+use crate::network_defaults::{self, RENDEZVOUS_OPTIONS};
 use crate::tasks::{RENDEZVOUS_VARIABLES, per_node_list, select_torch_variables};
 use crate::variables::{DEFAULTS, GPU_NUMA_NODES, JOB_SECRET, STEP_ID, STEPS, VISIBLE_DEVICES};
 use std::collections::BTreeMap;
@@ -49,6 +50,7 @@ pub(super) fn sent(
     if let Some(status) = env.get("FIREFLY_STATUS").cloned() {
         in_path(&mut env, &commands(&status), COMMANDS);
     }
+    network_defaults::remove(&mut env);
     // In a nested step, the defaults are those of the enclosing task.
     let enclosing: Option<BTreeMap<String, String>> =
         env.remove(DEFAULTS).and_then(|text| serde_json::from_str(&text).ok());
@@ -72,9 +74,13 @@ pub fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<String, St
         true => overridable().all(|other| other != name),
         false => name.starts_with("SLURM_") && !name.starts_with("SLURM_GPU"),
     };
-    for (name, value) in own.iter().filter(|(name, _)| is_inherited(name)) {
-        env.entry(name.clone()).or_insert_with(|| value.clone());
+    let mut inherited = own.clone();
+    network_defaults::remove(&mut inherited);
+    for (name, value) in inherited.into_iter().filter(|(name, _)| is_inherited(name)) {
+        env.entry(name).or_insert(value);
     }
+    let applies = |(name, _): &(&str, &str)| *name != RENDEZVOUS_OPTIONS || run.task == 0;
+    network_defaults::add(&mut env, network_defaults::listed(own).filter(applies));
     if let Some(status) = own.get("FIREFLY_STATUS") {
         in_path(&mut env, COMMANDS, &commands(status));
     }

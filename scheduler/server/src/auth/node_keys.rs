@@ -100,7 +100,8 @@ mod tests {
             );
         }
         assert_eq!(judge(&core, NodeId(1), &info("a", "lab", 1)), Verdict::Accept);
-        for changed in [info("a", "lab", 8), info("renamed", "lab", 1)] {
+        let moved = NodeInfo { address: "10.0.0.9".into(), ..info("a", "lab", 1) };
+        for changed in [info("a", "lab", 8), info("renamed", "lab", 1), moved] {
             assert!(matches!(judge(&core, NodeId(1), &changed), Verdict::Audit(_)), "{changed:?}");
         }
         core.step(Event::Cordon { node: NodeId(1), cordon: true, reason: "fan".into() }, now);

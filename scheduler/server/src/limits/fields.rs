@@ -129,6 +129,7 @@ limits! {
         leaf: LABEL,
         gpu_type: LABEL,
         unavailable: First(64, REASON),
+        machine: PATH,
     }
     RankReport [drop_oversized_checkpoint] {
         state: LABEL,
