@@ -6,8 +6,8 @@ mod compatibility;
 mod reference;
 
 use crate::cmd::{
-    audit, csi, dashboard, down, fs, image, init, job, node, reduce, run, sim, status, store, token, up,
-    upgrade,
+    audit, csi, dashboard, down, fs, image, init, job, machine, node, reduce, run, sim, status, store, token,
+    up, upgrade,
 };
 use clap::{Parser, Subcommand};
 use firefly_context::Global;
@@ -41,6 +41,8 @@ pub enum Command {
     Status(status::StatusArgs),
     Init(init::InitArgs),
     Serve(serve::ServeArgs),
+    #[command(subcommand)]
+    Machine(machine::MachineCommand),
     Quickstart(quickstart::QuickstartArgs),
     /// Mount the file system, copy files and manage storage
     #[command(subcommand)]

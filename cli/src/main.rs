@@ -3,8 +3,8 @@
 use clap::{CommandFactory, Parser};
 use firefly_cli::args::{Cli, Command};
 use firefly_cli::cmd::{
-    audit, csi, dashboard, down, fs, image, init, job, node, reduce, run, sim, status, store, token, up,
-    upgrade,
+    audit, csi, dashboard, down, fs, image, init, job, machine, node, reduce, run, sim, status, store, token,
+    up, upgrade,
 };
 use firefly_console::out;
 use firefly_context::{Global, Usage};
@@ -149,6 +149,7 @@ async fn run_async(command: Command, global: &Global) -> anyhow::Result<ExitCode
         Command::Status(args) => status::run(&args, global).await?,
         Command::Init(args) => init::run(&args, global)?,
         Command::Serve(args) => serve::run(&args).await?,
+        Command::Machine(command) => machine::run(command, global)?,
         Command::Supervise => supervise::run(&LocalCluster::at(&global.state_dir()?)).await?,
         Command::Quickstart(args) => quickstart::run(&args, global).await?,
         Command::Fs(command) => fs::run(command, global).await?,

@@ -244,7 +244,7 @@ impl LocalCluster {
 
     /// A role's configuration. Its paths are relative to the state folder, in which the role runs.
     pub fn configuration(&self, name: &str) -> Result<NodeConfig> {
-        Ok(firefly_types::config::load(&self.config_path(name))?)
+        NodeConfig::load(&self.config_path(name))
     }
 
     /// Starts one role's process, if it does not run. `ff` is the binary to run.

@@ -2,6 +2,7 @@
 
 #[cfg(test)]
 mod compatibility_tests;
+mod hosts;
 
 use crate::role::Role;
 use firefly_agent::{CheckSettings, JobLimits};
@@ -16,6 +17,7 @@ use fs3_meta::MetaSettings;
 use fs3_mgmtd::MgmtdSettings;
 use scheduler_server::{GroupPolicy, Policy};
 use serde::{Deserialize, Serialize, Serializer};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -52,6 +54,10 @@ pub struct NodeConfig {
     /// etcd is not used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub etcd: Option<EtcdSettings>,
+    /// Host names or IP addresses of other machines of the cluster. If this machine's name resolves to a loopback address,
+    /// its roles use the network that leads to them. Default: only the managers and schedulers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub peers: Vec<String>,
     /// Runs the fs3 manager on this node.
     pub manager: Option<ManagerSection>,
     /// Runs a metadata server on this node.
@@ -62,6 +68,9 @@ pub struct NodeConfig {
     pub scheduler: Option<SchedulerSection>,
     /// Runs an agent on this node, which makes it a compute node.
     pub agent: Option<AgentSection>,
+    /// The host name in each listen address that has one, by port.
+    #[serde(skip)]
+    pub(crate) listen_names: BTreeMap<u16, String>,
 }
 
 /// The fs3 manager.
@@ -70,7 +79,7 @@ pub struct NodeConfig {
 pub struct ManagerSection {
     /// Directory in which the manager stores the chain tables.
     pub data_dir: PathBuf,
-    /// Address on which the server accepts gRPC connections.
+    /// Address (`host:port`) on which the server accepts gRPC connections.
     pub listen: SocketAddr,
     /// Address (`host:port`) that other nodes connect to, if it differs from `listen`, for example in a container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -90,7 +99,7 @@ pub struct MetaSection {
     pub data_dir: PathBuf,
     /// Node ID of the server, unique among all metadata and storage servers.
     pub node_id: u32,
-    /// Address on which the server accepts requests from clients and other servers.
+    /// Address (`host:port`) on which the server accepts requests from clients and other servers.
     pub listen: SocketAddr,
     /// Comma-separated gRPC addresses (`host:port`) of the managers. One is enough, because it reports the others.
     /// Default: discover them through `[etcd]`.
@@ -112,7 +121,7 @@ pub struct StorageSection {
     pub data_dir: Option<PathBuf>,
     /// Node ID of that disk, unique among all disks and metadata servers.
     pub node_id: Option<u32>,
-    /// Address on which the server accepts requests from clients and other servers.
+    /// Address (`host:port`) on which the server accepts requests from clients and other servers.
     pub listen: SocketAddr,
     /// Address (`host:port`) that other nodes connect to, if it differs from `listen`, for example in a container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -124,7 +133,7 @@ pub struct StorageSection {
     /// Maximum size of each target. Default: limited only by the disk.
     pub capacity: Option<ByteSize>,
     /// Name of the machine. Replicas never share a host if the cluster has enough hosts. Default: the environment
-    /// variable `FIREFLY_HOST`, else the host in `advertise`, else the machine's address towards the manager.
+    /// variable `FIREFLY_HOST`, else the host in `advertise`, else the machine's first address towards the manager.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub host: String,
     /// Rack of the machine. Replicas share a rack only if they must. Default: none.
@@ -164,7 +173,7 @@ fn serialize_changed_values<S: Serializer>(policy: &Policy, serializer: S) -> Re
 pub struct SchedulerSection {
     /// Directory in which the scheduler stores jobs and their logs.
     pub data_dir: PathBuf,
-    /// Address on which the server accepts gRPC connections.
+    /// Address (`host:port`) on which the server accepts gRPC connections.
     pub listen: SocketAddr,
     /// Address (`host:port`) that other nodes connect to, if it differs from `listen`, for example in a container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -217,7 +226,7 @@ pub struct AgentSection {
     /// Default: discover them through `[etcd]`.
     #[serde(default = "etcd::any_scheduler")]
     pub scheduler: String,
-    /// Address (without a port) at which ranks on other nodes reach this node's ranks.
+    /// IP address or host name at which ranks on other nodes reach this node's ranks.
     pub address: String,
     /// Maximum number of ranks on the node. Default: one per core.
     pub slots: Option<u32>,

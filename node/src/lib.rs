@@ -1,11 +1,14 @@
 //! The node daemon (`ff serve`): a node's configuration, and the startup and shutdown of the roles that it names.
 
+mod address;
 mod claim;
 mod config;
 mod control_role;
 mod empty_start;
 mod founding;
+mod identity;
 pub mod members;
+mod restart;
 mod role;
 mod roles;
 pub mod serve;
@@ -13,6 +16,8 @@ mod site;
 mod stop;
 mod storage;
 
+pub use address::follow_address;
 pub use config::{DiskSection, NodeConfig};
 pub use empty_start::create_backup_directory;
 pub use founding::{found, order_founding};
+pub use identity::accept_machine;

@@ -290,13 +290,13 @@ fn configured(state: &Path, role: Role) -> Result<Vec<(u64, String)>> {
         if !is_toml || !std::fs::read_to_string(&path).is_ok_and(|text| text.contains("secret_file")) {
             continue;
         }
-        let config: NodeConfig = firefly_types::config::load(&path)?;
+        let config = NodeConfig::load(&path)?;
         let member = match role {
-            Role::Manager => config.manager.and_then(|section| section.member),
-            Role::Meta => config.meta.and_then(|section| section.member),
-            Role::Scheduler => config.scheduler.and_then(|section| section.member),
+            Role::Manager => config.manager.as_ref().and_then(|section| section.member.clone()),
+            Role::Meta => config.meta.as_ref().and_then(|section| section.member.clone()),
+            Role::Scheduler => config.scheduler.as_ref().and_then(|section| section.member.clone()),
         };
-        members.extend(member.map(|m| (m.id, m.advertise.unwrap_or_else(|| m.listen.to_string()))));
+        members.extend(member.map(|m| (m.id, m.advertise.unwrap_or_else(|| config.endpoint(m.listen)))));
     }
     members.sort();
     Ok(members)

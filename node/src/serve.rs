@@ -3,6 +3,7 @@
 use crate::config::NodeConfig;
 use crate::control_role::RoleTask;
 use crate::roles::Node;
+use crate::{address, identity, restart};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::etcd;
 use firefly_context::process::raise_descriptor_limit;
@@ -10,11 +11,16 @@ use firefly_control::{Link, Manager};
 use firefly_endpoint::Endpoint;
 use firefly_net::Fabric;
 use firefly_proto::mgmtd::{CloseSessionRequest, OpenSessionRequest};
+use firefly_types::machine::MachineIdentity;
 use firefly_types::{ClusterId, ClusterSecret};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+
+/// How long a restart waits for the roles to stop. They may be waiting for peers that the old address cannot reach, and
+/// every role recovers from a crash.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Run the roles of one node, as a configuration file describes them
 ///
@@ -35,15 +41,61 @@ pub struct ServeArgs {
 
 /// Runs `ff serve`.
 pub async fn run(args: &ServeArgs) -> Result<()> {
-    let config: NodeConfig = firefly_types::config::load(&args.config)?;
+    let written = NodeConfig::load(&args.config)?;
+    restart::reap_inherited_children();
     raise_descriptor_limit();
     firefly_context::process::protect_from_oom_killer();
     firefly_context::process::release_freed_memory();
     let stop = CancellationToken::new();
     let signalled = crate::stop::on_signal(args.ready_file.clone(), stop.clone())?;
+    firefly_control::set_address_cache(written.state_dir().to_owned());
+    let accepted = identity::accepted(&written);
+    let Some(addresses) = stop.run_until_cancelled(address::at_start(&written)).await else { return Ok(()) };
+    let addresses = addresses?;
+    let config = for_this_machine(written.clone(), &addresses)?;
+    let is_networked = address::is_networked(&config);
+    let roles = run_roles(config, args, &stop, &signalled);
+    tokio::pin!(roles);
+    let cause = tokio::select! {
+        ended = &mut roles => return ended,
+        () = address::changed(&written, &addresses), if is_networked => "this machine's address has changed",
+        () = accepted, if is_networked => "an operator has accepted this machine",
+    };
+    tracing::warn!("restarting, because {cause}");
+    stop.cancel();
+    let _ = tokio::time::timeout(RESTART_TIMEOUT, roles).await;
+    if signalled.is_cancelled() {
+        return Ok(());
+    }
+    Err(restart::execute_again()).context("cannot restart")
+}
+
+/// The configuration with this machine's present addresses, and without the roles that belong to another machine.
+fn for_this_machine(mut config: NodeConfig, addresses: &address::Addresses) -> Result<NodeConfig> {
+    addresses.apply(&mut config);
+    addresses.keep_storage_host(&mut config);
+    let refusal = identity::remove_copied_roles(&mut config, &MachineIdentity::local(), addresses);
+    for (former, present) in addresses.moves() {
+        eprintln!("ff: this machine no longer has the address {former}, and uses {present} instead");
+    }
+    match refusal {
+        Some(refusal) if config.data_dirs().next().is_none() => bail!("{refusal}"),
+        Some(refusal) => eprintln!("ff: {refusal}"),
+        None => {}
+    }
+    Ok(config)
+}
+
+/// Starts the roles, and returns when they have ended.
+async fn run_roles(
+    config: NodeConfig,
+    args: &ServeArgs,
+    stop: &CancellationToken,
+    signalled: &CancellationToken,
+) -> Result<()> {
     let metrics = args.ready_file.as_deref().map(firefly_context::metrics_beside);
     let endpoint = Endpoint::open(&config.metrics, metrics).await?;
-    let endings = start(config, &std::path::absolute(&args.config)?, &stop).await?;
+    let endings = start(config, &std::path::absolute(&args.config)?, stop).await?;
     endpoint.mark_started();
     if let Some(path) = args.ready_file.as_ref().filter(|_| !signalled.is_cancelled()) {
         std::fs::write(path, "").with_context(|| format!("cannot write {}", path.display()))?;
@@ -109,9 +161,6 @@ async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Res
     }
     if let Some(warning) = firefly_context::open_to_all(&config.secret_file) {
         tracing::warn!("{warning}");
-    }
-    if let Some(folder) = config.data_dirs().next().and_then(Path::parent) {
-        firefly_control::set_address_cache(folder.to_owned());
     }
     let site = etcd::open(config.etcd.as_ref(), &config.cluster_id, config.upstream_addresses())?;
     let backups = config.all_backups();

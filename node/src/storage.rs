@@ -68,7 +68,7 @@ impl StorageSection {
 }
 
 fn load(file: &Path) -> Result<Vec<DiskConfig>> {
-    let config: NodeConfig = firefly_types::config::load(file)?;
+    let config = NodeConfig::load(file)?;
     config.storage.context("it has no [storage] section")?.checked_disks()
 }
 

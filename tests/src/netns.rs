@@ -98,6 +98,12 @@ impl Lab {
         assert!(done.expect("nsenter runs").status.success(), "{command}");
     }
 
+    /// Replaces a server's address, as a DHCP client does.
+    pub fn readdress(&self, server: u32, address: &str) {
+        self.inside(server, &format!("addr flush dev s{server}"));
+        self.inside(server, &format!("addr add {address}/24 dev s{server}"));
+    }
+
     /// From now on two servers do not reach each other, while everybody else reaches both.
     pub fn part(&self, [one, other]: [u32; 2]) {
         self.inside(one, &format!("route add blackhole {}", Self::address(other)));

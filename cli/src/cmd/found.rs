@@ -21,7 +21,7 @@ pub(super) async fn refuse_second_group(role: Role, global: &Global) -> Result<(
 }
 
 pub(super) async fn run(file: &Path, only: Option<Role>, yes: bool, global: &Global) -> Result<()> {
-    let stores = firefly_types::config::load::<NodeConfig>(file)?.stores();
+    let stores = NodeConfig::load(file)?.stores();
     let stores: Vec<_> = stores.filter(|(role, ..)| only.is_none_or(|only| only == *role)).collect();
     if stores.is_empty() {
         bail!(

@@ -1,18 +1,20 @@
 //! `ff init`: configuration files for a multi-machine cluster.
 
 mod disks;
+mod host;
+
+pub use host::Host;
 
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{ClusterDescription, Global, Usage};
 use firefly_group::MemberSettings;
-use firefly_local::{DEFAULT_PORT_BASE, META_NODES_APART, either, write_private};
+use firefly_local::{DEFAULT_PORT_BASE, META_NODES_APART, write_private};
 use firefly_node::NodeConfig;
 use firefly_store::BackupPlace;
 use firefly_types::{ClusterId, ClusterSecret, NodeId};
 use fs3_mgmtd::MgmtdSettings;
-use serde::Serialize;
 use serde_json::json;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -24,7 +26,7 @@ use std::str::FromStr;
 pub struct InitArgs {
     /// Output directory, created if it does not exist
     pub dir: PathBuf,
-    /// IP addresses at which the machines reach each other, optionally with roles:
+    /// Host names or IP addresses at which the machines reach each other, optionally with roles:
     /// `10.0.0.1=manager,meta,scheduler`
     ///
     /// The roles are manager, meta, storage, scheduler and agent. By default, the first machine runs the
@@ -74,7 +76,7 @@ pub enum MachineRole {
 /// A machine argument: `ADDRESS[=ROLES]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Machine {
-    address: IpAddr,
+    address: Host,
     roles: Option<Vec<MachineRole>>,
 }
 
@@ -84,12 +86,7 @@ impl FromStr for Machine {
     fn from_str(text: &str) -> Result<Self, String> {
         let (address, roles) =
             text.split_once('=').map_or((text, None), |(address, roles)| (address, Some(roles)));
-        let address: IpAddr = address.parse().map_err(|_| {
-            format!("invalid IP address {address:?}: use the address at which other machines reach this one")
-        })?;
-        if address.is_unspecified() {
-            return Err(format!("other machines cannot reach {address}: use a specific IP address"));
-        }
+        let address: Host = address.parse()?;
         let role = |name: &str| <MachineRole as clap::ValueEnum>::from_str(name.trim(), true);
         let roles = roles.map(|roles| roles.split(',').map(role).collect::<Result<Vec<_>, _>>()).transpose();
         Ok(Self {
@@ -101,7 +98,7 @@ impl FromStr for Machine {
 }
 
 /// The configuration directory on each machine.
-const CONFIG_DIR: &str = "/etc/firefly";
+pub(super) const CONFIG_DIR: &str = "/etc/firefly";
 
 /// Runs `ff init`.
 pub fn run(args: &InitArgs, global: &Global) -> Result<()> {
@@ -118,7 +115,9 @@ pub fn run(args: &InitArgs, global: &Global) -> Result<()> {
         .with_context(|| format!("cannot write {}", dir.join("secret").display()))?;
     write_configurations(dir, &configurations)?;
     let at = |listen_address: fn(&NodeConfig) -> Option<SocketAddr>| {
-        either(&configurations.iter().filter_map(|(_, config)| listen_address(config)).collect::<Vec<_>>())
+        let servers =
+            configurations.iter().filter_map(|(_, config)| Some(config.endpoint(listen_address(config)?)));
+        servers.collect::<Vec<_>>().join(",")
     };
     let description = ClusterDescription {
         cluster_id: configurations[0].1.cluster_id.clone(),
@@ -126,7 +125,7 @@ pub fn run(args: &InitArgs, global: &Global) -> Result<()> {
         scheduler: at(|config| config.scheduler.as_ref().map(|s| s.listen)),
         ..Default::default()
     };
-    write(&dir.join("cluster.toml"), &description)?;
+    write(&dir.join("cluster.toml"), &toml::to_string_pretty(&description)?)?;
     let mut next_steps = vec![format!("ff --state {} status --wait", dir.display())];
     if configurations.iter().any(|(_, config)| config.members().next().is_some()) {
         next_steps.insert(0, format!("ff --state {} store add", dir.display()));
@@ -135,27 +134,26 @@ pub fn run(args: &InitArgs, global: &Global) -> Result<()> {
     Ok(())
 }
 
-fn write(path: &Path, what: &impl Serialize) -> Result<()> {
-    std::fs::write(path, toml::to_string_pretty(what)?)
-        .with_context(|| format!("cannot write {}", path.display()))
+fn write(path: &Path, text: &str) -> Result<()> {
+    std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
-fn write_configurations(dir: &Path, configurations: &[(IpAddr, NodeConfig)]) -> Result<()> {
+fn write_configurations(dir: &Path, configurations: &[(Host, NodeConfig)]) -> Result<()> {
     configurations
         .iter()
-        .try_for_each(|(address, config)| write(&dir.join(format!("{address}.toml")), config))
+        .try_for_each(|(address, config)| write(&dir.join(format!("{address}.toml")), &config.to_toml()?))
 }
 
 /// Prints what was written and the next steps.
 fn print_next_steps(
     dir: &Path,
     description: &ClusterDescription,
-    configurations: &[(IpAddr, NodeConfig)],
+    configurations: &[(Host, NodeConfig)],
     next_steps: &[String],
     json: bool,
 ) {
     if json {
-        let machines: Vec<_> = configurations.iter().map(|(address, _)| address).collect();
+        let machines: Vec<_> = configurations.iter().map(|(address, _)| address.to_string()).collect();
         println!("{}", json!({ "cluster_id": description.cluster_id, "machines": machines }));
         return;
     }
@@ -184,7 +182,7 @@ fn add(args: &InitArgs, global: &Global) -> Result<()> {
         let path = entry?.path();
         let name = path.file_stem().and_then(|name| name.to_str()).unwrap_or_default();
         if let (Ok(address), Some("toml")) = (name.parse(), path.extension().and_then(|end| end.to_str())) {
-            known.push((address, firefly_types::config::load(&path)?));
+            known.push((address, NodeConfig::load(&path)?));
         }
     }
     let added = generate_additional(args, &description, &known)?;
@@ -204,13 +202,14 @@ fn add(args: &InitArgs, global: &Global) -> Result<()> {
 fn generate_additional(
     args: &InitArgs,
     description: &ClusterDescription,
-    known: &[(IpAddr, NodeConfig)],
-) -> Result<Vec<(IpAddr, NodeConfig)>> {
+    known: &[(Host, NodeConfig)],
+) -> Result<Vec<(Host, NodeConfig)>> {
     use MachineRole::{Agent, Storage};
     let usage = |text: String| anyhow::Error::new(Usage(text));
     let (manager, scheduler) = (&description.manager, &description.scheduler);
     let first = manager.split(',').next().unwrap_or_default();
-    let first: SocketAddr = first.parse().context("invalid manager address in cluster.toml")?;
+    let port = first.rsplit(':').next().unwrap_or_default();
+    let port: u16 = port.parse().context("invalid manager address in cluster.toml")?;
     let configs = || known.iter().map(|(_, config)| config);
     let mut server = configs()
         .flat_map(|c| &c.storage)
@@ -219,7 +218,7 @@ fn generate_additional(
         .max()
         .unwrap_or(META_NODE);
     let mut agent = configs().filter_map(|c| Some(c.agent.as_ref()?.node_id)).max().unwrap_or(0);
-    let mut added: Vec<(IpAddr, NodeConfig)> = Vec::new();
+    let mut added: Vec<(Host, NodeConfig)> = Vec::new();
     for Machine { address, roles } in &args.machines {
         if known.iter().chain(&added).any(|(other, _)| other == address) {
             return Err(usage(format!("{address} is already in the cluster")));
@@ -233,20 +232,23 @@ fn generate_additional(
         }
         let mut config = NodeConfig::new(&description.cluster_id, &Path::new(CONFIG_DIR).join("secret"));
         if roles.contains(&Storage) {
-            let disks = args.storage.number(*address, &args.data, &mut server);
+            let disks = args.storage.number(address, &args.data, &mut server);
             // The same offset from the manager's port as on the initial machines.
-            let listen = SocketAddr::new(*address, first.port().saturating_add(3));
-            config = args.storage.add_server(config, &disks, listen, manager);
+            let listen = address.listen(port.saturating_add(3));
+            config = args.storage.add_server(config, &disks, address, listen, manager);
         }
         if roles.contains(&Agent) {
             agent += 1;
             config =
                 config.with_agent(&args.data.join("agent"), agent, scheduler, &address.to_string(), None);
         }
-        added.push((*address, config));
+        if let Host::Name(name) = address {
+            config.listen_on_name(name);
+        }
+        added.push((address.clone(), config));
     }
     let servers = added.iter().filter(|(_, config)| config.storage.is_some());
-    args.storage.check(&servers.map(|(address, _)| *address).collect::<Vec<_>>())?;
+    args.storage.check(&servers.map(|(address, _)| address).collect::<Vec<_>>())?;
     Ok(added)
 }
 
@@ -255,8 +257,11 @@ const META_NODE: u32 = 2;
 /// The offset from a role's port to the port on which its members communicate.
 const MEMBER_PORT_OFFSET: u16 = 4;
 
+/// Other machines that the configuration of a named machine lists.
+const MAX_PEERS: usize = 3;
+
 /// One configuration for each machine.
-fn generate(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
+fn generate(args: &InitArgs) -> Result<Vec<(Host, NodeConfig)>> {
     use MachineRole::{Agent, Manager, Meta, Scheduler, Storage};
     let usage = |text: String| anyhow::Error::new(Usage(text));
     let worker_roles = [Storage, Agent];
@@ -264,13 +269,13 @@ fn generate(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
     if args.control > args.machines.len() {
         return Err(usage(format!("--control {0} needs at least {0} machines", args.control)));
     }
-    let machines: Vec<(IpAddr, &[MachineRole])> = args
+    let machines: Vec<(&Host, &[MachineRole])> = args
         .machines
         .iter()
         .enumerate()
         .map(|(i, machine)| {
             let default: &[MachineRole] = if i < args.control { &first } else { &worker_roles };
-            (machine.address, machine.roles.as_deref().unwrap_or(default))
+            (&machine.address, machine.roles.as_deref().unwrap_or(default))
         })
         .collect();
     for (i, (address, _)) in machines.iter().enumerate() {
@@ -298,13 +303,13 @@ fn generate(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
         Storage | Agent => args.port_base + 3,
     };
     let all = |role: MachineRole| {
-        either(&machines_with(role).map(|address| SocketAddr::new(address, port(role))).collect::<Vec<_>>())
+        machines_with(role).map(|address| address.endpoint(port(role))).collect::<Vec<_>>().join(",")
     };
     let (manager, scheduler) = (all(Manager), all(Scheduler));
     // The members of a replicated role need a port for Raft.
-    let member = |role: MachineRole, address: &IpAddr| {
-        let id = machines_with(role).position(|it| it == *address)? as u64 + 1;
-        let listen = SocketAddr::new(*address, port(role) + MEMBER_PORT_OFFSET);
+    let member = |role: MachineRole, address: &Host| {
+        let id = machines_with(role).position(|it| it == address)? as u64 + 1;
+        let listen = address.listen(port(role) + MEMBER_PORT_OFFSET);
         (machines_with(role).count() > 1).then_some(MemberSettings { id, listen, advertise: None })
     };
 
@@ -339,7 +344,7 @@ fn generate(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
     let mut next_agent = 0;
     let configurations = machines.iter().map(|(address, roles)| {
         let mut config = NodeConfig::new(&cluster_id, &secret);
-        let at = |role| SocketAddr::new(*address, port(role));
+        let at = |role| address.listen(port(role));
         config.backup = args
             .backup
             .clone()
@@ -355,7 +360,7 @@ fn generate(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
             config.meta.as_mut().expect("just added").member = member;
         }
         if let Some((_, disks)) = servers.iter().find(|(storage, _)| storage == address) {
-            config = args.storage.add_server(config, disks, at(Storage), &manager);
+            config = args.storage.add_server(config, disks, address, at(Storage), &manager);
         }
         if roles.contains(&Scheduler) {
             config = config.with_scheduler(&args.data.join("scheduler"), at(Scheduler), agents, &manager);
@@ -371,7 +376,15 @@ fn generate(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
                 None,
             );
         }
-        (*address, config)
+        if let Host::Name(name) = address {
+            config.listen_on_name(name);
+            // The others find the cluster's network by the route to the control plane.
+            if roles.contains(&Manager) || roles.contains(&Scheduler) {
+                let others = machines.iter().filter(|(other, _)| other != address);
+                config.peers = others.take(MAX_PEERS).map(|(other, _)| other.to_string()).collect();
+            }
+        }
+        ((*address).clone(), config)
     });
     Ok(configurations.collect())
 }
@@ -387,7 +400,7 @@ mod tests {
         args: InitArgs,
     }
 
-    fn generated(line: &str) -> Result<Vec<(IpAddr, NodeConfig)>, String> {
+    fn generated(line: &str) -> Result<Vec<(Host, NodeConfig)>, String> {
         let words = ["init", "dir"].into_iter().chain(line.split(' '));
         let line = Line::try_parse_from(words).map_err(|error| error.to_string())?;
         generate(&line.args).map_err(|error| error.to_string())
@@ -406,6 +419,25 @@ mod tests {
         );
         let explicit = generated("10.0.0.1=manager,meta,scheduler 10.0.0.2=Storage").unwrap();
         assert!(explicit[0].1.storage.is_none() && explicit[1].1.agent.is_none());
+    }
+
+    #[test]
+    fn host_names_are_written_as_they_are_given() {
+        let configs =
+            generated("gpu1 gpu2.lab 10.0.0.3 --control 3 --rack r=gpu1 --disks gpu2.lab=/a").unwrap();
+        let [first, _, third] = [0, 1, 2].map(|nth| configs[nth].1.to_toml().unwrap());
+        for line in [
+            r#"listen = "gpu1:7400""#,
+            r#"listen = "gpu1:7404""#,
+            r#"manager = "gpu1:7400,gpu2.lab:7400,10.0.0.3:7400""#,
+            r#"host = "gpu1""#,
+            r#"rack = "r""#,
+            r#"address = "gpu1""#,
+        ] {
+            assert!(first.contains(line), "{line}: {first}");
+        }
+        assert_eq!(configs[0].1.peers, ["gpu2.lab", "10.0.0.3"]);
+        assert!(!first.contains("\"0.0.0.0") && !third.contains("peers"));
     }
 
     #[test]
@@ -476,7 +508,9 @@ mod tests {
     #[test]
     fn invalid_layouts_are_rejected() {
         for (line, why) in [
-            ("node1", "IP address"),
+            ("10.0.0.256", "IP address"),
+            ("node1:7400", "host name"),
+            ("cluster", "cannot be named"),
             ("0.0.0.0", "cannot reach"),
             ("10.0.0.1=boss", "boss"),
             ("10.0.0.1 10.0.0.1", "twice"),

@@ -21,7 +21,7 @@ pub(super) async fn skip_lost_ids(role: Role, store: Arc<Store>) -> Result<()> {
 
 /// Makes each member on this machine the only member of its role.
 pub(super) async fn run(file: &Path, yes: bool) -> Result<()> {
-    let stores = firefly_types::config::load::<NodeConfig>(file)?.stores();
+    let stores = NodeConfig::load(file)?.stores();
     let members: Vec<_> = stores.filter_map(|(role, dir, id)| Some((role, dir, id?))).collect();
     if members.is_empty() {
         bail!(

@@ -49,7 +49,7 @@ fn stores_to_restore(
     global: &Global,
 ) -> Result<Vec<RoleStore>> {
     let mut places = match file {
-        Some(file) => configured_stores(firefly_types::config::load(file)?, Path::new(""), from)?,
+        Some(file) => configured_stores(NodeConfig::load(file)?, Path::new(""), from)?,
         None => {
             let cluster = LocalCluster::at(&global.state_dir()?);
             let mut all = Vec::new();

@@ -3,6 +3,7 @@
 
 mod accidents;
 mod acls;
+mod addresses;
 mod arrays;
 mod backup;
 mod bucket;

@@ -1,10 +1,11 @@
 //! The disks, racks and zones in the arguments of `ff init`.
 
+use super::Host;
 use anyhow::Result;
 use firefly_context::Usage;
 use firefly_local::META_NODES_APART;
 use firefly_node::{DiskSection, NodeConfig};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// The storage hardware of the machines.
@@ -13,22 +14,18 @@ pub(super) struct DiskArgs {
     /// Mount points of the disks of every storage server, separated by commas. With `ADDRESS=`, of that machine only. May
     /// be repeated [default: one disk, `storage` in the data directory]
     #[arg(long, value_name = "[ADDRESS=]DIRS", value_parser = parse_disks)]
-    disks: Vec<(Option<IpAddr>, Vec<PathBuf>)>,
+    disks: Vec<(Option<Host>, Vec<PathBuf>)>,
     /// A rack and its machines: `r1=10.0.0.1,10.0.0.2`. Replicas avoid sharing a rack. May be repeated
     #[arg(long, value_name = "NAME=ADDRESSES", value_parser = parse_domain)]
-    rack: Vec<(String, Vec<IpAddr>)>,
+    rack: Vec<(String, Vec<Host>)>,
     /// A zone and its machines, as for --rack. A zone is a group of racks that can fail together
     #[arg(long, value_name = "NAME=ADDRESSES", value_parser = parse_domain)]
-    zone: Vec<(String, Vec<IpAddr>)>,
+    zone: Vec<(String, Vec<Host>)>,
 }
 
-fn parse_address(text: &str) -> Result<IpAddr, String> {
-    text.trim().parse().map_err(|_| format!("invalid IP address {text:?}"))
-}
-
-fn parse_disks(text: &str) -> Result<(Option<IpAddr>, Vec<PathBuf>), String> {
+fn parse_disks(text: &str) -> Result<(Option<Host>, Vec<PathBuf>), String> {
     let (address, dirs) = match text.split_once('=').filter(|_| !text.starts_with('/')) {
-        Some((address, dirs)) => (Some(parse_address(address)?), dirs),
+        Some((address, dirs)) => (Some(address.parse()?), dirs),
         None => (None, text),
     };
     let dirs: Vec<PathBuf> = dirs.split(',').map(|dir| dir.trim().into()).collect();
@@ -40,28 +37,28 @@ fn parse_disks(text: &str) -> Result<(Option<IpAddr>, Vec<PathBuf>), String> {
     }
 }
 
-fn parse_domain(text: &str) -> Result<(String, Vec<IpAddr>), String> {
+fn parse_domain(text: &str) -> Result<(String, Vec<Host>), String> {
     let (name, addresses) =
         text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("expected NAME=ADDRESS,ADDRESS")?;
-    Ok((name.to_owned(), addresses.split(',').map(parse_address).collect::<Result<_, _>>()?))
+    Ok((name.to_owned(), addresses.split(',').map(str::parse).collect::<Result<_, _>>()?))
 }
 
 impl DiskArgs {
     /// Refuses arguments about other machines than `servers`, and arguments that contradict each other.
-    pub(super) fn check(&self, servers: &[IpAddr]) -> Result<()> {
-        let members = |domains: &[(String, Vec<IpAddr>)]| {
-            domains.iter().flat_map(|(_, all)| all).copied().map(Some).collect()
+    pub(super) fn check(&self, servers: &[&Host]) -> Result<()> {
+        let members = |domains: &[(String, Vec<Host>)]| {
+            domains.iter().flat_map(|(_, all)| all).cloned().map(Some).collect()
         };
-        let disks: Vec<Option<IpAddr>> = self.disks.iter().map(|(address, _)| *address).collect();
+        let disks: Vec<Option<Host>> = self.disks.iter().map(|(address, _)| address.clone()).collect();
         for (flag, named) in
             [("--disks", disks), ("--rack", members(&self.rack)), ("--zone", members(&self.zone))]
         {
             for (nth, address) in named.iter().enumerate() {
                 let problem = match address {
-                    Some(address) if !servers.contains(address) => {
+                    Some(address) if !servers.contains(&address) => {
                         format!("names {address}, which is no storage server here")
                     }
-                    Some(address) if named[..nth].contains(&Some(*address)) => {
+                    Some(address) if named[..nth].contains(&Some(address.clone())) => {
                         format!("names {address} twice")
                     }
                     None if named[..nth].contains(&None) => {
@@ -76,8 +73,9 @@ impl DiskArgs {
     }
 
     /// The machine's disks. They get the next node IDs after `last`, which is advanced.
-    pub(super) fn number(&self, machine: IpAddr, data: &Path, last: &mut u32) -> Vec<DiskSection> {
-        let listed = |wanted: Option<IpAddr>| self.disks.iter().find(|(address, _)| *address == wanted);
+    pub(super) fn number(&self, machine: &Host, data: &Path, last: &mut u32) -> Vec<DiskSection> {
+        let listed =
+            |wanted: Option<&Host>| self.disks.iter().find(|(address, _)| address.as_ref() == wanted);
         let dirs = listed(Some(machine))
             .or(listed(None))
             .map_or(vec![data.join("storage")], |(_, dirs)| dirs.clone());
@@ -94,6 +92,7 @@ impl DiskArgs {
         &self,
         config: NodeConfig,
         disks: &[DiskSection],
+        machine: &Host,
         listen: SocketAddr,
         manager: &str,
     ) -> NodeConfig {
@@ -102,15 +101,15 @@ impl DiskArgs {
         if !self.disks.is_empty() {
             (section.node_id, section.data_dir, section.disks) = (None, None, disks.to_vec());
         }
-        let name = |domains: &[(String, Vec<IpAddr>)]| {
+        let name = |domains: &[(String, Vec<Host>)]| {
             domains
                 .iter()
-                .find(|(_, all)| all.contains(&listen.ip()))
+                .find(|(_, all)| all.contains(machine))
                 .map(|(name, _)| name.clone())
                 .unwrap_or_default()
         };
         (section.host, section.rack, section.zone) =
-            (listen.ip().to_string(), name(&self.rack), name(&self.zone));
+            (machine.to_string(), name(&self.rack), name(&self.zone));
         config
     }
 }
