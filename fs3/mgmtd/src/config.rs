@@ -9,6 +9,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// The replication factor that a growing cluster reaches by itself.
+pub(crate) const DEFAULT_REPLICATION: u32 = 2;
+
 /// Everything that [`crate::serve`] needs.
 #[derive(Clone, Debug)]
 pub struct MgmtdConfig {
@@ -127,7 +130,7 @@ impl MgmtdSettings {
     /// Refuses what cannot work.
     pub fn check(&self) -> Result<(), MgmtdError> {
         let (k, least) = (self.effective_replication(), self.effective_min_write_replicas());
-        let k = if self.grows() { self.replication.unwrap_or(crate::growth::DEFAULT_REPLICATION) } else { k };
+        let k = if self.grows() { self.replication.unwrap_or(DEFAULT_REPLICATION) } else { k };
         if self.grows() && !(1..=placement::MAX_REPLICAS).contains(&(k as usize)) {
             return Err(MgmtdError::Config(format!(
                 "replication is {k}; choose 1 to {}",

@@ -6,39 +6,28 @@
 //!
 //! Missing replicas are added first. The rebalance then creates chains, separates replicas and evens out the data.
 
+use crate::config::DEFAULT_REPLICATION;
 use crate::event::{Role, Write};
 use crate::planner::{Disk, Planner};
 use crate::state::{ManagerState, Work};
 use firefly_types::{Incarnation, NodeId};
 use std::collections::BTreeSet;
 
-/// The replication factor that a growing cluster reaches by itself.
-pub(crate) const DEFAULT_REPLICATION: u32 = 2;
 /// A move takes several heartbeats however small its target is. So during growth, a disk receives up to this many
 /// targets at a time, while they hold fewer bytes than this in all.
 const MAX_SMALL_MOVES: (usize, u64) = (32, 256 << 20);
 
-/// The part of the growth that a new manager finds out again.
-#[derive(Debug, Default)]
-pub(crate) struct Growth {
-    /// The joining disks that the running rebalance includes.
-    disks: BTreeSet<NodeId>,
-    /// One of them has just appeared. The other disks of its server are about to follow.
-    has_arrival: bool,
-}
-
-impl Growth {
-    pub(crate) fn is_active(&self) -> bool {
-        !self.disks.is_empty()
+impl ManagerState {
+    /// Whether a rebalance is running for disks that have joined.
+    pub(crate) fn is_growing(&self) -> bool {
+        !self.included_disks.is_empty()
     }
 
     /// Whether the disk may receive another target beyond `moves_per_node`.
-    pub(crate) fn has_intake(&self, disk: &Disk) -> bool {
-        self.is_active() && disk.incoming < MAX_SMALL_MOVES.0 && disk.incoming_bytes < MAX_SMALL_MOVES.1
+    pub(crate) fn has_growth_intake(&self, disk: &Disk) -> bool {
+        self.is_growing() && disk.incoming < MAX_SMALL_MOVES.0 && disk.incoming_bytes < MAX_SMALL_MOVES.1
     }
-}
 
-impl ManagerState {
     /// Marks the disks that have never reported as joining. Returns whether there are any.
     pub(crate) fn mark_late_disks(&mut self, work: &mut Work) -> bool {
         let mut has_late = false;
@@ -83,8 +72,8 @@ impl ManagerState {
             let _ = self.set_replication(DEFAULT_REPLICATION, work);
         }
         let disks = self.joining_disks();
-        let arrivals: BTreeSet<NodeId> = disks.difference(&self.growth.disks).copied().collect();
-        self.growth = Growth { disks, has_arrival: !arrivals.is_empty() };
+        let arrivals: BTreeSet<NodeId> = disks.difference(&self.included_disks).copied().collect();
+        (self.included_disks, self.has_arrival) = (disks, !arrivals.is_empty());
         if arrivals.is_empty() {
             return;
         }
@@ -103,12 +92,12 @@ impl ManagerState {
             planner.usable().any(|(_, disk)| disk.incoming > 0)
                 || self.short_chains().any(|member| planner.addition(member).is_ok())
         };
-        self.growth.has_arrival || (self.growth.is_active() && self.tasks.raised_from != 0 && adds_replicas())
+        self.has_arrival || (self.is_growing() && self.tasks.raised_from != 0 && adds_replicas())
     }
 
     /// Records that the disks of the running rebalance have joined.
     pub(crate) fn end_growth(&mut self, work: &mut Work) {
-        for id in std::mem::take(&mut self.growth).disks {
+        for id in std::mem::take(&mut self.included_disks) {
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.is_joining = false;
                 work.writes.insert(Write::Node(id));

@@ -11,8 +11,8 @@
 //! The manager runs one by itself when a new cluster has reported its hosts and sizes, and for disks that join
 //! ([`crate::growth`]). It also relieves disks that are about to fill while others have space.
 
+use crate::config::DEFAULT_REPLICATION;
 use crate::event::Write;
-use crate::growth::DEFAULT_REPLICATION;
 use crate::moves::Cause;
 use crate::planner::{Disk, Planner, Replica};
 use crate::state::{ChainEntry, ManagerState, Work};
@@ -274,7 +274,7 @@ impl ManagerState {
         // The plan omits chains with any move in progress, and nobody repeats the rebalance for a joining disk.
         let is_waiting = self.planned_moves > 0
             || self.moves_of(Cause::Rebalance) > 0
-            || (self.growth.is_active() && !self.moving.is_empty());
+            || (self.is_growing() && !self.moving.is_empty());
         // A new chain that cannot start because its disks have died does not hold up the rebalance.
         let is_starting =
             self.now < self.bootstraps_until && self.chains.values().any(|entry| entry.chain.is_new());

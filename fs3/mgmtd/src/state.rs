@@ -10,7 +10,6 @@ use crate::event::{
 };
 use crate::faults::Fault;
 use crate::full::note_full;
-use crate::growth::Growth;
 use crate::keys::KeyEntry;
 use crate::moves::Move;
 use crate::progress::Replicas;
@@ -264,7 +263,10 @@ pub struct ManagerState {
     /// Disks that new files avoid.
     pub(crate) low_space: BTreeSet<NodeId>,
     pub(crate) slowness: Slowness,
-    pub(crate) growth: Growth,
+    /// The joining disks that the running rebalance includes.
+    pub(crate) included_disks: BTreeSet<NodeId>,
+    /// One of them has just appeared. The other disks of its server are about to follow.
+    pub(crate) has_arrival: bool,
     /// Moves that the rebalance still plans.
     pub(crate) planned_moves: usize,
     /// The first target that was created after the rebalance began, or after this manager started.
@@ -338,7 +340,8 @@ impl ManagerState {
             evicted: BTreeSet::new(),
             low_space: BTreeSet::new(),
             slowness: Slowness::default(),
-            growth: Growth::default(),
+            included_disks: BTreeSet::new(),
+            has_arrival: false,
             planned_moves: 0,
             first_moved_target: TargetId(tables.next_target),
             sweeps_at: now,

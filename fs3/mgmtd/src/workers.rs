@@ -53,7 +53,7 @@ impl ManagerState {
     /// Whether the node may receive another target now.
     pub(crate) fn has_intake(&self, planner: &Planner, node: NodeId) -> bool {
         planner.index(node).map(|at| &planner.disks[at]).is_some_and(|disk| {
-            disk.incoming < self.settings.moves_per_node as usize || self.growth.has_intake(disk)
+            disk.incoming < self.settings.moves_per_node as usize || self.has_growth_intake(disk)
         })
     }
 

@@ -6,9 +6,13 @@ use fs3_mgmtd::{Order, Plant};
 use rand::{RngExt, SeedableRng};
 
 const GB: u64 = 1_000_000_000;
+/// Small disks have few targets, which keeps the planning short.
+const DISK_SIZE: u64 = 4 * GB;
+/// This divides evenly among the chains of one disk.
+const DATA: u64 = 1_400_000_000;
 
 fn join(fleet: &mut Fleet, host: usize, disks: usize) {
-    (0..disks).for_each(|_| fleet.add(Disk::new(host, 0, 100 * GB)));
+    (0..disks).for_each(|_| fleet.add(Disk::new(host, 0, DISK_SIZE)));
 }
 
 /// Runs until the routing table has stayed the same for longer than any of the manager's waits.
@@ -37,20 +41,20 @@ fn one_disk_is_usable_and_later_hosts_get_replicas_and_their_share() {
     join(&mut fleet, 0, 1);
     finish(&mut fleet);
     assert_eq!((fleet.table().replication, fleet.table().min_write_replicas), (1, 1));
-    assert!(fleet.write(48 * GB));
+    assert!(fleet.write(DATA));
 
     join(&mut fleet, 1, 1);
     fleet.run_until(|fleet| fleet.table().replication == 2);
     assert_eq!(fleet.table().min_write_replicas, 1, "writes continue while the replicas are added");
     finish(&mut fleet);
-    assert!(is_balanced(&fleet, 48 * GB));
+    assert!(is_balanced(&fleet, DATA));
     assert_eq!(fleet.table().min_write_replicas, 2);
-    assert_eq!(fleet.totals.copied_bytes, 48 * GB, "each byte is copied once");
+    assert_eq!(fleet.totals.copied_bytes, DATA, "each byte is copied once");
 
     join(&mut fleet, 2, 1);
     finish(&mut fleet);
-    assert!(is_balanced(&fleet, 48 * GB), "{:?}", fleet.used());
-    let fixed = Fleet::new((0..3).map(|host| Disk::new(host, 0, 100 * GB)).collect(), |_| (), None);
+    assert!(is_balanced(&fleet, DATA), "{:?}", fleet.used());
+    let fixed = Fleet::new((0..3).map(|host| Disk::new(host, 0, DISK_SIZE)).collect(), |_| (), None);
     assert_eq!(fleet.table().chains.len(), fixed.table().chains.len());
 }
 
@@ -76,7 +80,7 @@ fn an_operator_s_replication_factor_wins() {
 
 #[test]
 fn a_cluster_with_a_list_of_disks_waits_for_the_operator() {
-    let mut fleet = Fleet::new(vec![Disk::new(0, 0, 100 * GB)], |_| (), None);
+    let mut fleet = Fleet::new(vec![Disk::new(0, 0, DISK_SIZE)], |_| (), None);
     join(&mut fleet, 1, 1);
     finish(&mut fleet);
     assert_eq!(fleet.table().replication, 1);
@@ -90,7 +94,7 @@ fn grows_through_faults(seed: u64, plant: Option<Plant>) -> bool {
     let disks = rng.random_range(1..=2);
     join(&mut fleet, 0, disks);
     finish(&mut fleet);
-    assert!(fleet.write(48 * GB));
+    assert!(fleet.write(DATA));
     for host in 1..3 {
         join(&mut fleet, host, disks);
         for _ in 0..rng.random_range(1..5) {
@@ -106,23 +110,30 @@ fn grows_through_faults(seed: u64, plant: Option<Plant>) -> bool {
         }
     }
     finish(&mut fleet);
-    is_balanced(&fleet, 48 * GB)
+    is_balanced(&fleet, DATA)
 }
 
 #[test]
 fn growth_survives_failovers_and_restarts() {
-    let seeds = std::env::var("SEEDS").map_or(8, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds {
+    for seed in 0..8 {
         assert!(grows_through_faults(seed, None), "seed {seed}");
     }
     assert!((0..8).any(|seed| !grows_through_faults(seed, Some(Plant::ForgetJoiningDisks))));
 }
 
 #[test]
+#[ignore = "many seeds"]
+fn slow_growth_survives_more_failovers_and_restarts() {
+    for seed in 8..100 {
+        assert!(grows_through_faults(seed, None), "seed {seed}");
+    }
+}
+
+#[test]
 fn servers_that_start_very_late_get_their_share_of_the_first_chains() {
     for (disks_per_host, early_hosts) in [(1, 1), (2, 1), (2, 2), (4, 2)] {
-        let disk = |nth| {
-            let mut disk = Disk::new(nth / disks_per_host, 0, 4 * GB);
+        let disk = |nth: usize| {
+            let mut disk = Disk::new(nth / disks_per_host, 0, DISK_SIZE);
             disk.is_up = nth / disks_per_host < early_hosts;
             disk
         };
@@ -131,7 +142,7 @@ fn servers_that_start_very_late_get_their_share_of_the_first_chains() {
         fleet.fail_over();
         fleet.disks.values_mut().for_each(|disk| disk.is_up = true);
         finish(&mut fleet);
-        assert!(fleet.write(2 * GB));
-        assert!(is_balanced(&fleet, 2 * GB), "{disks_per_host} {early_hosts}: {:?}", fleet.used());
+        assert!(fleet.write(DATA));
+        assert!(is_balanced(&fleet, DATA), "{disks_per_host} {early_hosts}: {:?}", fleet.used());
     }
 }
