@@ -173,6 +173,8 @@ pub struct AgentConfig {
     pub checks: CheckSettings,
     /// What mounts of the cluster's file system are called in the table of mounts; empty: it is not known.
     pub mount_source: String,
+    /// The directory with images and code snapshots outside fs3.
+    pub shared_dir: Option<PathBuf>,
     /// The directory with this node's `secret` and `cluster.toml`, for imports of images. Empty: there is none.
     pub cluster_dir: PathBuf,
     /// Where the machine mounts that file system when it starts. An agent without ranks takes none before these are there.
@@ -197,6 +199,7 @@ impl AgentConfig {
             limits: JobLimits::default(),
             checks: CheckSettings::default(),
             mount_source: String::new(),
+            shared_dir: None,
             cluster_dir: PathBuf::new(),
             boot_mounts: Vec::new(),
             gpu_root: "/".into(),

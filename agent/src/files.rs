@@ -163,6 +163,9 @@ pub(crate) struct Prepare {
     /// The source of the cluster's file system in the mount table.
     #[serde(default)]
     pub(crate) mount_source: String,
+    /// The directory with images and code snapshots outside fs3.
+    #[serde(default)]
+    pub(crate) shared_dir: Option<PathBuf>,
     #[serde(default)]
     pub(crate) imports: Imports,
     /// `limits.writable_layer` in bytes, if it is set.

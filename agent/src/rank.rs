@@ -70,6 +70,7 @@ pub(crate) struct Ranks {
     gpus: GpuTracker,
     numa_binding: bool,
     mount_source: String,
+    shared_dir: Option<PathBuf>,
     imports: Imports,
     layer_bytes: Option<u64>,
     /// Whether the health check `disk` is enabled.
@@ -121,6 +122,7 @@ impl Ranks {
             gpus: GpuTracker::open(state_dir, config),
             numa_binding: config.limits.numa_binding,
             mount_source: config.mount_source.clone(),
+            shared_dir: config.shared_dir.clone(),
             imports: Imports::of(config),
             layer_bytes: config.limits.writable_layer.map(|size| size.0),
             checks_disk: !config.checks.disabled.iter().any(|name| name == "disk"),
@@ -370,6 +372,7 @@ impl Ranks {
             secret_names: spec.secret_env,
             container: spec.container,
             mount_source: self.mount_source.clone(),
+            shared_dir: self.shared_dir.clone(),
             imports: self.imports.clone(),
             layer_bytes: self.layer_bytes,
             ports: spec.ports,

@@ -211,7 +211,8 @@ fn open_binds(
     let tmp = Mount { source: prepare.tmp.clone().unwrap_or_else(|| "/tmp".into()), ..same("/tmp".as_ref()) };
     let mut binds = vec![Bind::open(&tmp, None)?];
     // What the user cannot reach on the host is missing in the container too.
-    let optional = mount_points(&prepare.mount_source).into_iter().chain(["/etc/firefly".into()]);
+    let optional = mount_points(&prepare.mount_source).into_iter().chain(prepare.shared_dir.clone());
+    let optional = optional.chain(["/etc/firefly".into()]);
     binds.extend(optional.filter_map(|path| Bind::open(&same(&path), user).ok()));
     let directories =
         [container.mount_home.then_some(home), container.workdir.is_empty().then_some(directory)];
@@ -261,8 +262,9 @@ fn create_base(
     if container.image.is_empty() {
         return Err(format!("no container {:?} is on this node: add --container-image", container.name));
     }
-    let store = Store::find(mount_points(&prepare.mount_source)).ok_or(
-        "this node has no mount of the cluster's file system with images: mount its root with `ff fs mount`",
+    let store = Store::find(mount_points(&prepare.mount_source), prepare.shared_dir.as_deref()).ok_or(
+        "this node has no mount of the cluster's file system with images: mount its root with `ff fs mount`, or set \
+         `shared_dir`",
     )?;
     let name =
         if container.digest.is_empty() { normalise(&container.image) } else { container.digest.clone() };

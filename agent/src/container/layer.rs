@@ -42,13 +42,13 @@ pub(super) struct Layer {
 
 /// Mounts an image at `image` in the current directory. Jobs share its page cache if they mount the same device.
 pub(super) fn mount_image(store: &Store, digest: &Digest, state_dir: &Path) -> Result<(), String> {
-    let file = store.open_image(digest)?;
+    let (file, path) = store.open_image(digest)?;
     let (_device, device) = syscalls::attach_loop(&file, false).context("attach a loop device")?;
     let mount_at_image = |device: &str| mount(device, "image", "squashfs", FLAGS | MountFlags::RDONLY, None);
     let mount_shared = || {
         fs::create_dir("image")?;
         mount_at_image(&device)?;
-        let (path, metadata) = (store.image_path(digest), file.metadata()?);
+        let metadata = file.metadata()?;
         let own = Image { path, identity: (metadata.dev(), metadata.ino()), device };
         let shared = mount_cache::exchange(state_dir, &own, &File::open("image")?);
         if let Some((shared, _root)) = shared.ok().filter(|(shared, _)| shared.device != own.device) {

@@ -143,7 +143,8 @@ fn requests(prepare: &Prepare) -> VecDeque<(Purpose, Request)> {
         requests.push_back((Purpose::Output(targets), Request::Output { path, truncate_within }));
     }
     if !prepare.snapshot.is_empty() {
-        let paths = mount_points(&prepare.mount_source).into_iter().map(|root| root.join(&prepare.snapshot));
+        let roots = mount_points(&prepare.mount_source).into_iter().chain(prepare.shared_dir.clone());
+        let paths = roots.map(|root| root.join(&prepare.snapshot));
         requests.push_back((Purpose::Snapshot, Request::Find(paths.collect())));
     }
     if let Some(dir) = prepare.env.get(STATE) {

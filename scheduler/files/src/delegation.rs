@@ -139,7 +139,7 @@ pub async fn serve(context: Result<Context>, user: &str, quota: ByteSize) {
         let mut line = String::new();
         std::io::stdin().lock().take(MAX_REQUEST_BYTES).read_line(&mut line)?;
         let request = serde_json::from_str(&line).context("invalid request")?;
-        let images = Images::open_as_root(&context.context("the node has no access to fs3")?).await?;
+        let images = Images::open_as_root(&context.context("the node has no access to the images")?).await?;
         let done = match request {
             Request::Import { name, digest, max_bytes } => {
                 import(&images, user, &name, &digest, max_bytes, quota).await.map(Reply::Imported)

@@ -3,15 +3,14 @@
 use crate::convert::to_squashfs;
 use crate::scratch::{Scratch, interruptible};
 use crate::source::Source;
-use crate::{Image, Images, ImportOptions, create_layout, optional};
+use crate::{Image, Images, ImportOptions, optional};
 use anyhow::{Context as _, Result};
 use firefly_types::ByteSize;
-use fs3_vfs::Replace;
-use fs3_vfs::copy::{self, Progress, Request};
+use fs3_vfs::copy::Progress;
 use scheduler_job::store::{Digest, IMAGES, Manifest, NAMES, name_path};
 use std::path::{Path, PathBuf};
 
-/// The extension of the directory on fs3 that an upload goes to.
+/// The extension of the directory that an upload goes to.
 const UPLOAD: &str = "upload";
 
 impl Images {
@@ -28,7 +27,7 @@ impl Images {
         self.tidy_after(imported).await.with_context(|| format!("cannot import {}", options.source))
     }
 
-    /// Runs an import, and then removes what it and killed ones have left on fs3.
+    /// Runs an import, and then removes what it and killed ones have left.
     pub(crate) async fn tidy_after(&self, import: impl Future<Output = Result<Image>>) -> Result<Image> {
         let (imported, swept) = (interruptible(import).await, self.remove_incomplete().await);
         imported.and_then(|image| swept.map(|()| image))
@@ -45,7 +44,7 @@ impl Images {
         progress: Progress<'_>,
     ) -> Result<Image> {
         let name_file = name_path(&name).map_err(anyhow::Error::msg)?;
-        create_layout(&self.fs, &[IMAGES, NAMES]).await?;
+        self.storage.create_layout(&[IMAGES, NAMES]).await?;
         if !self.lock(digest, false).await? {
             eprintln!("ff: waiting for another import of this image");
             self.lock(digest, true).await?;
@@ -67,13 +66,23 @@ impl Images {
             }
         };
         self.publish(digest, &name_file, digest.to_string().as_bytes()).await?;
+        // A machine that mounts only the shared directory would still find the old image under this name.
+        if let Some(earlier) = &self.earlier
+            && let Err(error) = optional(earlier.remove_file(&name_file).await)
+        {
+            eprintln!("ff: warning: {error}; machines without fs3 still find the old image under this name");
+        }
         Ok(Image { digest: digest.clone(), names: vec![name], manifest })
     }
 
-    /// The manifest of an image whose file is in the store.
+    /// The manifest of an image that is complete in the place of new images.
     pub(crate) async fn stored(&self, digest: &Digest) -> Result<Option<Manifest>> {
-        let has_file = optional(self.fs.metadata(digest.path("squashfs")).await)?.is_some();
-        Ok(self.manifest(digest).await?.filter(|_| has_file))
+        let is_complete = self.has(digest, "squashfs").await? && self.has(digest, "json").await?;
+        Ok(self.manifest(digest).await?.filter(|_| is_complete))
+    }
+
+    async fn has(&self, digest: &Digest, extension: &str) -> Result<bool> {
+        Ok(optional(self.storage.attributes(digest.path(extension)).await)?.is_some())
     }
 
     async fn upload(
@@ -84,41 +93,37 @@ impl Images {
         progress: Progress<'_>,
     ) -> Result<()> {
         let uploaded = digest.path(UPLOAD).join("image");
-        self.fs.create_dir_all(digest.path(UPLOAD), 0o700).await?;
-        copy::put(
-            &self.fs,
-            &Request { paths: vec![(file.into(), uploaded.clone())], resume: false },
-            progress,
-        )
-        .await?;
+        self.storage.create_dir_all(digest.path(UPLOAD), 0o700).await?;
+        // A killed import may have left a part of the file.
+        optional(self.storage.remove_file(&uploaded).await)?;
+        self.storage.put(vec![(file.into(), uploaded.clone())], progress).await?;
         // Nodes with a key that squashes root must be able to read it.
-        self.fs.set_mode(&uploaded, 0o444).await?;
-        self.fs.rename(&uploaded, digest.path("squashfs"), Replace::Yes).await?;
+        self.storage.set_mode(&uploaded, 0o444).await?;
+        self.storage.rename(&uploaded, &digest.path("squashfs")).await?;
         self.publish(digest, &digest.path("json"), &serde_json::to_vec(manifest)?).await
     }
 
     /// Creates or replaces a small file, which is never writable by others.
     async fn publish(&self, digest: &Digest, path: &Path, contents: &[u8]) -> Result<()> {
         let staged = digest.path(UPLOAD).join("record");
-        self.fs.create_dir_all(digest.path(UPLOAD), 0o700).await?;
+        self.storage.create_dir_all(digest.path(UPLOAD), 0o700).await?;
         // An interrupted import may have left a read-only file.
-        optional(self.fs.remove_file(&staged).await)?;
-        self.fs.write(&staged, contents).await?;
-        self.fs.set_mode(&staged, 0o444).await?;
-        self.fs.rename(&staged, path, Replace::Yes).await?;
-        Ok(self.fs.client().sync_directories().await?)
+        optional(self.storage.remove_file(&staged).await)?;
+        self.storage.write(&staged, contents).await?;
+        self.storage.set_mode(&staged, 0o444).await?;
+        Ok(self.storage.rename(&staged, path).await?)
     }
 
     async fn remove_incomplete(&self) -> Result<()> {
-        for file in self.file_names(IMAGES).await? {
-            if let Some((digits, UPLOAD)) = file.split_once('.')
+        for (file, _) in optional(self.storage.read_dir(IMAGES).await)?.unwrap_or_default() {
+            if let Some((digits, UPLOAD)) = file.to_string_lossy().split_once('.')
                 && let Some(digest) = Digest::from_digits(digits)
                 && self.lock(&digest, false).await?
             {
-                if self.manifest(&digest).await?.is_none() {
-                    optional(self.fs.remove_file(digest.path("squashfs")).await)?;
+                if !self.has(&digest, "json").await? {
+                    optional(self.storage.remove_file(digest.path("squashfs")).await)?;
                 }
-                optional(self.fs.remove_all(digest.path(UPLOAD)).await)?;
+                optional(self.storage.remove_all(digest.path(UPLOAD)).await)?;
             }
         }
         Ok(())

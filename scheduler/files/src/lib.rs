@@ -1,4 +1,4 @@
-//! The files that jobs run from: container images and code snapshots, in `/.firefly` on fs3.
+//! The files that jobs run from: container images and code snapshots, in `/.firefly` on fs3 or in a shared directory.
 
 // The standard macros panic on a closed pipe.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -6,8 +6,10 @@
 #[macro_use]
 extern crate firefly_console;
 
+mod attributes;
 mod convert;
 mod delegation;
+mod directory;
 mod download;
 mod enroot;
 mod images;
@@ -19,6 +21,7 @@ mod removal;
 mod scratch;
 mod snapshot;
 mod source;
+mod storage;
 mod tools;
 mod worktree;
 
@@ -29,17 +32,13 @@ pub use removal::Removal;
 pub use snapshot::{COMMIT_VARIABLE, NEW_SNAPSHOT, Snapshot};
 pub use worktree::is_in_repository;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use firefly_context::Context;
 use firefly_proto::scheduler::{GetCallerRequest, Job, ListJobsRequest};
-use fs3_client::Credentials;
-use fs3_vfs::Vfs;
 use std::io::ErrorKind;
 
-const SNAPSHOTS: &str = ".firefly/snapshots";
-
 /// `None` if the path does not exist.
-fn optional<T>(result: fs3_vfs::Result<T>) -> Result<Option<T>> {
+fn optional<T>(result: std::io::Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         other => Ok(Some(other?)),
@@ -51,25 +50,11 @@ pub fn has_cluster_secret(context: &Context) -> bool {
     !context.has_token && context.secret.grant().is_none()
 }
 
-fn as_root(fs: &Vfs) -> Vfs {
-    Vfs::new(fs.client().clone(), Credentials::ROOT)
-}
-
-/// Creates the directory of snapshots, and `more` beside it. This requires the cluster secret.
-async fn create_layout(fs: &Vfs, more: &[&str]) -> Result<()> {
-    let fs = as_root(fs);
-    for (path, mode) in
-        [(".firefly", 0o755), (SNAPSHOTS, 0o1777)].into_iter().chain(more.iter().map(|path| (*path, 0o755)))
-    {
-        fs.create_dir_all(path, mode).await?;
-        let found = fs.symlink_metadata(path).await?;
-        ensure!(
-            found.uid == 0,
-            "/{path} on fs3 belongs to uid {}, but must belong to root: remove it",
-            found.uid
-        );
-    }
-    Ok(())
+/// The context with the current place of the cluster's files.
+async fn discovered(context: &Context) -> Result<Context> {
+    let mut context = context.clone();
+    context.discover_files().await?;
+    Ok(context)
 }
 
 /// The user to whom this command's jobs belong.

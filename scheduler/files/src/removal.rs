@@ -1,5 +1,6 @@
 //! The removal of names and images from the store.
 
+use crate::images::lock_in;
 use crate::{Image, Images, image_name, list_jobs, optional};
 use anyhow::{Result, anyhow, bail, ensure};
 use firefly_context::Context;
@@ -66,7 +67,11 @@ impl Images {
     /// Plans a removal, and locks its image.
     pub async fn begin_removal(&self, wanted: &str, user: Option<&str>) -> Result<Removal> {
         let first = Removal::plan(&self.list().await?, wanted, user)?;
-        self.lock(&first.digest, true).await?;
+        for storage in self.storages() {
+            if optional(storage.attributes(first.digest.path("json")).await)?.is_some() {
+                lock_in(storage, &first.digest, true).await?;
+            }
+        }
         // An import may have added or moved a name in the meantime.
         let removal = Removal::plan(&self.list().await?, wanted, user)?;
         ensure!(removal.digest == first.digest, "the image {wanted} has just been replaced: try again");
@@ -75,13 +80,21 @@ impl Images {
 
     /// Carries out a removal from [`Images::begin_removal`].
     pub async fn remove(&self, removal: &Removal) -> Result<()> {
+        let mut paths = Vec::new();
         for name in &removal.names {
-            self.fs.remove_file(name_path(name).map_err(|error| anyhow!(error))?).await?;
+            paths.push(name_path(name).map_err(|error| anyhow!(error))?);
         }
         if removal.removes_image {
-            // After an interruption here, the image is still listed, and can be removed again.
-            optional(self.fs.remove_file(removal.digest.path("squashfs")).await)?;
-            self.fs.remove_file(removal.digest.path("json")).await?;
+            // After an interruption between them, the image is still listed, and can be removed again.
+            paths.extend(["squashfs", "json"].map(|extension| removal.digest.path(extension)));
+        }
+        // In the other order, a failure would uncover an older image of the same name.
+        for storage in self.storages().rev() {
+            for path in &paths {
+                if optional(storage.attributes(path).await)?.is_some() {
+                    storage.remove_file(path).await?;
+                }
+            }
         }
         Ok(())
     }

@@ -5,18 +5,21 @@
 //! /.firefly/snapshots/ID.json    the job's id, and the identity of each copied file
 //! ```
 
+use crate::attributes::Attributes;
 use crate::links::{self, Target};
+use crate::storage::Storage;
 use crate::worktree::{Worktree, commit};
-use crate::{SNAPSHOTS, create_layout, has_cluster_secret, list_jobs, optional};
+use crate::{discovered, has_cluster_secret, list_jobs, optional};
 use anyhow::{Context as _, Result, bail, ensure};
 use firefly_context::Context;
 use firefly_proto::scheduler::{GetJobRequest, JobSpec, ListJobsRequest};
 use firefly_proto::status::from_status;
 use firefly_types::{ByteSize, ErrorKind, JobId};
-use fs3_vfs::copy::{self, Request};
-use fs3_vfs::{FileKind, Metadata, Vfs};
+use fs3_vfs::Vfs;
 use futures::{StreamExt, TryStreamExt, stream};
 use scheduler_job::mount_points;
+use scheduler_job::shared_dir::is_shared;
+use scheduler_job::store::SNAPSHOTS;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -35,7 +38,7 @@ const BYTECODE: &str = "__pycache__";
 /// A file's inode, size and modification time.
 type Identity = (u64, u64, i128);
 
-fn identity(file: &Metadata) -> Identity {
+fn identity(file: &Attributes) -> Identity {
     (file.inode, file.size, file.mtime_ns)
 }
 
@@ -47,7 +50,9 @@ struct Record {
 
 /// A snapshot whose job is being submitted.
 pub struct Snapshot {
-    fs: Vfs,
+    storage: Storage,
+    /// The shared directory with the snapshots from before fs3 was added.
+    earlier: Option<Storage>,
     path: PathBuf,
     files: BTreeSet<Identity>,
     summary: String,
@@ -68,10 +73,11 @@ impl Snapshot {
             failed()
         );
         let tree = Worktree::list(&source).await.with_context(failed)?;
-        let fs = Vfs::connect(Some(&context.state), "ff run").await.with_context(failed)?;
+        let context = &discovered(context).await.with_context(failed)?;
+        let (storage, earlier) = Storage::open(context, "ff run").await.with_context(failed)?;
         let path = Path::new(SNAPSHOTS).join(format!("{:016x}", rand::random::<u64>()));
         let summary = format!("files: {}, size: {}", tree.files.len(), ByteSize(tree.bytes));
-        let mut snapshot = Self { fs, path, files: BTreeSet::new(), summary };
+        let mut snapshot = Self { storage, earlier, path, files: BTreeSet::new(), summary };
         if let Err(error) = snapshot.fill(context, &source, &tree).await {
             snapshot.discard().await;
             return Err(error.context(failed()));
@@ -87,29 +93,38 @@ impl Snapshot {
     }
 
     async fn fill(&mut self, context: &Context, source: &Path, tree: &Worktree) -> Result<()> {
-        let (fs, path) = (&self.fs, &self.path);
-        match optional(fs.metadata(SNAPSHOTS).await)? {
+        let (fs, path) = (&self.storage, &self.path);
+        match optional(fs.attributes(SNAPSHOTS).await)? {
             Some(_) => {}
-            None if has_cluster_secret(context) => create_layout(fs, &[]).await?,
+            None if has_cluster_secret(context) => fs.create_layout(&[]).await.with_context(|| {
+                format!("cannot create {} (docs/code-snapshots.md)", fs.describe(SNAPSHOTS))
+            })?,
             None => bail!(
-                "/{SNAPSHOTS} does not exist on fs3: ask an administrator to create it (docs/code-snapshots.md)"
+                "{} does not exist: ask an administrator to create it (docs/code-snapshots.md)",
+                fs.describe(SNAPSHOTS)
             ),
         }
         let source = &source.canonicalize()?;
-        let (mount, original) = locate_on_fs3(fs, context, source).await.unzip();
-        let links = self.links(source, mount.as_deref(), tree)?;
-        fs.client().defer_changes();
+        let (mut mount, mut original) = (None, None);
+        if let Storage::Fs3(fs) = fs {
+            (mount, original) = locate_on_fs3(fs, context, source).await.unzip();
+            fs.client().defer_changes();
+        }
+        let shared_dir = context.cluster.shared_dir.as_deref();
+        let is_on_nodes = |path: &Path| shared_dir.is_some_and(|dir| is_shared(path, dir));
+        let links_ignored = mount.is_some() || is_on_nodes(source);
+        let links = self.links(source, mount.as_deref(), links_ignored, &is_on_nodes, tree)?;
         fs.create_dir(path, 0o700).await?;
-        let emptied = tree.emptied.iter().filter(|name| mount.is_none() && !name.ends_with(BYTECODE));
+        let emptied = tree.emptied.iter().filter(|name| !links_ignored && !name.ends_with(BYTECODE));
         let names = tree.files.iter().chain(links.iter().map(|(name, _)| *name));
         let dirs = tree.dirs.iter().chain(emptied).map(PathBuf::as_path);
         for dir in dirs.chain(names.filter_map(|name| name.parent())).collect::<BTreeSet<_>>() {
             fs.create_dir_all(path.join(dir), 0o755).await?;
         }
         for (name, target) in links {
-            fs.symlink(target, path.join(name)).await?;
+            fs.symlink(&target, &path.join(name)).await?;
         }
-        if let Some(original) = &original {
+        if let (Some(original), Storage::Fs3(fs)) = (&original, fs) {
             let clones = stream::iter(&tree.files).map(async |name| {
                 let (from, to) = (original.join(name), path.join(name));
                 fs.copy_file(&from, &to).await?;
@@ -118,18 +133,21 @@ impl Snapshot {
             clones.buffer_unordered(MAX_CLONES_IN_FLIGHT).try_collect::<()>().await?;
         } else {
             let paths = tree.files.iter().map(|name| (source.join(name), path.join(name))).collect();
-            copy::put(fs, &Request { paths, resume: false }, &|_, _| {}).await?;
+            fs.put(paths, &|_, _| {}).await?;
         }
-        fs.client().sync_directories().await?;
+        fs.sync().await?;
         self.files = walk(fs, path).await?.iter().map(|(_, file)| identity(file)).collect();
         Ok(())
     }
 
-    /// The name and the text of each link. `mount` is the mount of fs3 that has the working directory.
+    /// The name and the text of each link. `mount` is the mount of fs3 that has the working directory. With
+    /// `links_ignored`, the nodes can reach the ignored files. `is_on_nodes` says which other paths they have.
     fn links<'a>(
         &self,
         source: &Path,
         mount: Option<&Path>,
+        links_ignored: bool,
+        is_on_nodes: &dyn Fn(&Path) -> bool,
         tree: &'a Worktree,
     ) -> Result<Vec<(&'a PathBuf, PathBuf)>> {
         // Nodes may mount fs3 elsewhere than this machine does.
@@ -141,9 +159,9 @@ impl Snapshot {
         let ignored = tree.ignored.iter().filter(|name| !name.ends_with(BYTECODE));
         let mut found = Vec::new();
         let mut copied: Vec<&PathBuf> = tree.links.iter().collect();
-        match mount {
-            Some(_) => found.extend(ignored.map(|name| (name, to_original(name, source.join(name))))),
-            None => copied.extend(ignored.filter(|name| source.join(name).is_symlink())),
+        match links_ignored {
+            true => found.extend(ignored.map(|name| (name, to_original(name, source.join(name))))),
+            false => copied.extend(ignored.filter(|name| source.join(name).is_symlink())),
         }
         let mut local = Vec::new();
         for name in copied {
@@ -153,7 +171,7 @@ impl Snapshot {
                 Target::Copy(path) => links::relative(name, &path),
                 Target::Outside(path) => {
                     let text = to_original(name, path);
-                    local.extend(text.is_absolute().then(|| (name, text.clone())));
+                    local.extend((text.is_absolute() && !is_on_nodes(&text)).then(|| (name, text.clone())));
                     text
                 }
             };
@@ -172,24 +190,24 @@ impl Snapshot {
     /// Removes the snapshot of a job that was not submitted.
     pub async fn discard(self) {
         // The submission's error matters more.
-        let _ = self.fs.remove_all(&self.path).await;
-        let _ = self.fs.shutdown().await;
+        let _ = self.storage.remove_all(&self.path).await;
+        let _ = self.storage.close().await;
     }
 
     /// Keeps the snapshot of a job that may exist.
     pub async fn leave(self) {
-        eprintln!("ff: if the job does not exist, remove its snapshot /{} on fs3", self.path.display());
+        eprintln!("ff: if the job does not exist, remove its snapshot {}", self.storage.describe(&self.path));
         // The submission's error matters more.
-        let _ = self.fs.shutdown().await;
+        let _ = self.storage.close().await;
     }
 
     /// Records the snapshot's job, and removes the user's snapshots whose jobs are no longer kept.
     pub async fn keep(self, context: &Context, job: JobId, user: &str) {
-        let Self { fs, path, files, summary } = self;
+        let Self { storage: fs, earlier, path, files, summary } = self;
         let mounts = mount_points(&context.cluster.mount_source());
         let place = match mounts.iter().map(|mount| mount.join(&path)).find(|path| path.is_dir()) {
             Some(mounted) => mounted.display().to_string(),
-            None => format!("/{} on fs3", path.display()),
+            None => fs.describe(&path),
         };
         eprintln!(
             "ff: {job} runs in a snapshot ({summary}); files that it writes to relative paths go to {place}"
@@ -197,9 +215,13 @@ impl Snapshot {
         let tidy = async {
             fs.write(path.with_extension("json"), &serde_json::to_vec(&Record { job: job.0, files })?)
                 .await?;
-            remove_expired(&fs, context, user, fs.metadata(&path).await?.uid).await
+            let uid = fs.attributes(&path).await?.uid;
+            for storage in std::iter::once(&fs).chain(&earlier) {
+                remove_expired(storage, context, user, uid).await?;
+            }
+            anyhow::Ok(())
         };
-        if let Err(error) = tidy.await.and(fs.shutdown().await.map_err(Into::into)) {
+        if let Err(error) = tidy.await.and(fs.close().await) {
             eprintln!("ff: cannot remove old snapshots: {error:#}");
         }
     }
@@ -231,21 +253,21 @@ fn make_relative(spec: &mut JobSpec, source: &Path, tree: &Worktree) {
 }
 
 /// Everything below a directory, each directory before its contents.
-async fn walk(fs: &Vfs, root: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
+async fn walk(fs: &Storage, root: &Path) -> Result<Vec<(PathBuf, Attributes)>> {
     let (mut found, mut dirs) = (Vec::new(), vec![root.to_owned()]);
     while let Some(dir) = dirs.pop() {
-        for entry in fs.read_dir(&dir).await? {
-            let path = dir.join(entry.name);
-            dirs.extend((entry.metadata.kind == FileKind::Directory).then(|| path.clone()));
-            found.push((path, entry.metadata));
+        for (name, attributes) in fs.read_dir(&dir).await? {
+            let path = dir.join(name);
+            dirs.extend(attributes.is_dir.then(|| path.clone()));
+            found.push((path, attributes));
         }
     }
     Ok(found)
 }
 
-async fn remove_expired(fs: &Vfs, context: &Context, user: &str, uid: u32) -> Result<()> {
+async fn remove_expired(fs: &Storage, context: &Context, user: &str, uid: u32) -> Result<()> {
     // Listed before the jobs, so that the job of each record has been submitted by then.
-    let entries = fs.read_dir(SNAPSHOTS).await?;
+    let Some(entries) = optional(fs.read_dir(SNAPSHOTS).await)? else { return Ok(()) };
     let request =
         ListJobsRequest { all: true, own: true, arrays: true, user: user.into(), ..Default::default() };
     let jobs = list_jobs(context, request).await?;
@@ -253,8 +275,8 @@ async fn remove_expired(fs: &Vfs, context: &Context, user: &str, uid: u32) -> Re
     let used: BTreeSet<PathBuf> =
         jobs.into_iter().filter_map(|job| Some(job.spec?.snapshot.into())).collect();
     let mut scheduler = context.scheduler().await?;
-    for entry in entries.into_iter().filter(|entry| entry.metadata.uid == uid) {
-        let path = Path::new(SNAPSHOTS).join(entry.name);
+    for (name, _) in entries.into_iter().filter(|(_, entry)| entry.uid == uid) {
+        let path = Path::new(SNAPSHOTS).join(name);
         let dir = path.with_extension("");
         if path.extension().is_none_or(|extension| extension != "json") || used.contains(&dir) {
             continue;
@@ -272,10 +294,10 @@ async fn remove_expired(fs: &Vfs, context: &Context, user: &str, uid: u32) -> Re
 }
 
 /// Removes the copied files of a snapshot. Files that the job has written or changed stay.
-async fn remove_copies(fs: &Vfs, dir: &Path, copied: &BTreeSet<Identity>) -> Result<()> {
-    let Some(root) = optional(fs.symlink_metadata(dir).await)? else { return Ok(()) };
+async fn remove_copies(fs: &Storage, dir: &Path, copied: &BTreeSet<Identity>) -> Result<()> {
+    let Some(root) = optional(fs.attributes(dir).await)? else { return Ok(()) };
     for (path, file) in walk(fs, dir).await?.into_iter().rev().chain([(dir.to_owned(), root)]) {
-        if file.kind == FileKind::Directory {
+        if file.is_dir {
             // This fails for a directory with results.
             let _ = fs.remove_dir(&path).await;
         } else if copied.contains(&identity(&file))

@@ -10,6 +10,7 @@ pub mod network_defaults;
 mod output_names;
 pub mod program;
 mod script;
+pub mod shared_dir;
 pub mod steps;
 pub mod store;
 pub mod tasks;

@@ -1,4 +1,4 @@
-//! The layout of the image store on fs3, and access to it through a mount.
+//! The layout of the image store on fs3 or in a shared directory, and access to it through a mount.
 //!
 //! ```text
 //! /.firefly/images/
@@ -7,6 +7,7 @@
 //!   names/NAME          the digest that a name stands for
 //! ```
 
+pub use crate::shared_dir::{IMAGES, NAMES, SNAPSHOTS, check_shared_dir};
 use rustix::fs::{Mode, OFlags, openat};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -14,11 +15,6 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-
-/// The store, from the root of fs3.
-pub const IMAGES: &str = ".firefly/images";
-/// The directory of names.
-pub const NAMES: &str = ".firefly/images/names";
 
 const DIGEST_PREFIX: &str = "sha256:";
 const MAX_FILE_NAME_BYTES: usize = 255;
@@ -169,56 +165,75 @@ fn open_trusted(root: &Path, path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// The store on a mount.
-pub struct Store(PathBuf);
+/// The store as this machine has it mounted. It has two roots if fs3 was added to a cluster with a shared directory.
+/// The first root that has a file provides it.
+pub struct Store {
+    mount: Option<PathBuf>,
+    shared_dir: Option<PathBuf>,
+}
 
 impl Store {
-    /// The store on the first of these mounts that has one. A mount of a subdirectory has none.
-    pub fn find(mount_points: Vec<PathBuf>) -> Option<Self> {
-        mount_points
+    /// The store on the first of these mounts that has one, and in the shared directory. A mount of a subdirectory has
+    /// none.
+    pub fn find(mount_points: Vec<PathBuf>, shared_dir: Option<&Path>) -> Option<Self> {
+        let mount = mount_points
             .into_iter()
-            .find(|root| root.join(IMAGES).is_dir() && open_trusted(root, ".firefly".as_ref()).is_ok())
-            .map(Self)
+            .find(|root| root.join(IMAGES).is_dir() && open_trusted(root, ".firefly".as_ref()).is_ok());
+        (mount.is_some() || shared_dir.is_some())
+            .then(|| Self { mount, shared_dir: shared_dir.map(Path::to_owned) })
     }
 
-    fn open(&self, path: &Path, image: &str) -> Result<File, String> {
-        open_trusted(&self.0, path).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => unknown(image),
-            _ => format!("cannot open {}: {error}", self.0.join(path).display()),
-        })
+    /// Whether it includes the images on fs3.
+    pub fn has_mount(&self) -> bool {
+        self.mount.is_some()
     }
 
-    fn read(&self, path: &Path, image: &str) -> Result<String, String> {
-        io::read_to_string(self.open(path, image)?.take(MAX_MANIFEST_BYTES))
-            .map_err(|error| format!("cannot read {}: {error}", self.0.join(path).display()))
+    /// The file and its full path, or `None` if no root has it.
+    fn open(&self, path: &Path) -> Result<Option<(File, PathBuf)>, String> {
+        for root in self.mount.iter().chain(&self.shared_dir) {
+            // The shared directory is only touched if it is needed, because its server may be gone.
+            if Some(root) == self.shared_dir.as_ref() {
+                match check_shared_dir(root) {
+                    Err(_) if self.has_mount() && !root.exists() => break,
+                    checked => checked?,
+                }
+            }
+            match open_trusted(root, path) {
+                Ok(file) => return Ok(Some((file, root.join(path)))),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(format!("cannot open {}: {error}", root.join(path).display())),
+            }
+        }
+        Ok(None)
+    }
+
+    fn read(&self, path: &Path) -> Result<Option<String>, String> {
+        let Some((file, path)) = self.open(path)? else { return Ok(None) };
+        let text = io::read_to_string(file.take(MAX_MANIFEST_BYTES));
+        text.map(Some).map_err(|error| format!("cannot read {}: {error}", path.display()))
     }
 
     /// The image that a normalised name or a digest stands for. The user's own names come first.
     pub fn resolve(&self, name: &str, user: &str) -> Result<(Digest, Manifest), String> {
-        let damaged = || damaged(name);
-        // After any other error, the shared name could stand for another image than the user means.
-        let is_absent = |path: &PathBuf| {
-            self.0.join(path).symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-        };
-        let own = name_path(&personal(user, name)).ok().filter(|path| !is_absent(path));
         let digest = match Digest::parse(name) {
             Some(digest) => digest,
-            None => Digest::parse(&self.read(&own.map_or_else(|| name_path(name), Ok)?, name)?)
-                .ok_or_else(damaged)?,
+            None => {
+                // After an error, the shared name could stand for another image than the user means.
+                let own = name_path(&personal(user, name)).map_or(Ok(None), |path| self.read(&path))?;
+                let text = match own {
+                    Some(text) => text,
+                    None => self.read(&name_path(name)?)?.ok_or_else(|| unknown(name))?,
+                };
+                Digest::parse(&text).ok_or_else(|| damaged(name))?
+            }
         };
-        let manifest =
-            serde_json::from_str(&self.read(&digest.path("json"), name)?).map_err(|_| damaged())?;
-        Ok((digest, manifest))
+        let record = self.read(&digest.path("json"))?.ok_or_else(|| unknown(name))?;
+        Ok((digest, serde_json::from_str(&record).map_err(|_| damaged(name))?))
     }
 
-    /// The path of an image's file system.
-    pub fn image_path(&self, digest: &Digest) -> PathBuf {
-        self.0.join(digest.path("squashfs"))
-    }
-
-    /// Opens an image's file system.
-    pub fn open_image(&self, digest: &Digest) -> Result<File, String> {
-        self.open(&digest.path("squashfs"), &digest.to_string())
+    /// Opens an image's file system, and returns its path too.
+    pub fn open_image(&self, digest: &Digest) -> Result<(File, PathBuf), String> {
+        self.open(&digest.path("squashfs"))?.ok_or_else(|| unknown(&digest.to_string()))
     }
 }
 
