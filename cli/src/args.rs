@@ -6,8 +6,8 @@ mod compatibility;
 mod reference;
 
 use crate::cmd::{
-    audit, csi, dashboard, down, fs, image, init, job, machine, node, reduce, run, sim, status, store, token,
-    up, upgrade,
+    audit, csi, dashboard, down, fs, image, init, job, login, machine, node, reduce, run, sim, status, store,
+    token, up, upgrade,
 };
 use clap::{Parser, Subcommand};
 use firefly_context::Global;
@@ -69,6 +69,9 @@ pub enum Command {
     /// Create, list and revoke user access tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
+    Login(login::LoginArgs),
+    /// Remove the token and the cluster's addresses that `ff login` has saved
+    Logout,
     Audit(audit::AuditArgs),
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),

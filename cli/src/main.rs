@@ -3,8 +3,8 @@
 use clap::{CommandFactory, Parser};
 use firefly_cli::args::{Cli, Command};
 use firefly_cli::cmd::{
-    audit, csi, dashboard, down, fs, image, init, job, machine, node, reduce, run, sim, status, store, token,
-    up, upgrade,
+    audit, csi, dashboard, down, fs, image, init, job, login, machine, node, reduce, run, sim, status, store,
+    token, up, upgrade,
 };
 use firefly_console::out;
 use firefly_context::{Global, Usage};
@@ -161,6 +161,8 @@ async fn run_async(command: Command, global: &Global) -> anyhow::Result<ExitCode
         Command::Csi(args) => csi::run(args, global).await?,
         Command::Dashboard(args) => dashboard::run(&args, global).await?,
         Command::Token(command) => token::run(command, global).await?,
+        Command::Login(args) => login::login(&args, global).await?,
+        Command::Logout => login::logout(global)?,
         Command::Audit(args) => audit::run(&args, global).await?,
         Command::Upgrade(command) => upgrade::run(command, global).await?,
         Command::Sim(command) => sim::run(command, global).await?,

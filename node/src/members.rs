@@ -304,7 +304,10 @@ fn configured(state: &Path, role: Role) -> Result<Vec<(u64, String)>> {
 
 /// Fails for a feature that release 0.1.0 lacks, while a rollback to it is possible.
 pub async fn need_finished(context: &Context, what: &str) -> Result<()> {
-    if routing(&mut context.manager().await?).await?.format_version < format::SECOND {
+    // Only the manager records a format, and release 0.1.0 cannot run without one.
+    if context.cluster.has_manager()
+        && routing(&mut context.manager().await?).await?.format_version < format::SECOND
+    {
         bail!(
             "cannot use {what} until the upgrade is finalised: run `ff upgrade finish` (no rollback after \
              that)"

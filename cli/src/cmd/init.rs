@@ -2,8 +2,10 @@
 
 mod disks;
 mod host;
+mod parts;
 
 pub use host::Host;
+pub use parts::Part;
 
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{ClusterDescription, Global, Usage};
@@ -35,7 +37,7 @@ pub struct InitArgs {
     pub machines: Vec<Machine>,
     /// First port to listen on. The roles use four consecutive ports, or seven with a replicated control
     /// plane
-    #[arg(long, default_value_t = DEFAULT_PORT_BASE, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=65529))]
+    #[arg(long, default_value_t = DEFAULT_PORT_BASE, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_PORT_BASE)))]
     pub port_base: u16,
     /// Run the control plane (manager, metadata server and scheduler) on the first N machines: 1, or 3 or 5
     /// for high availability
@@ -44,8 +46,15 @@ pub struct InitArgs {
     /// Replicas of each chunk [default: 2, or 1 with a single storage server]
     #[arg(long, value_name = "K", value_parser = clap::value_parser!(u32).range(1..=8))]
     pub replication: Option<u32>,
-    /// Add the machines to the existing cluster in DIR
-    #[arg(long, conflicts_with_all = ["port_base", "replication", "control"])]
+    /// Give the machines only the roles of this part. See docs/adoption.md
+    #[arg(long, value_enum, value_name = "PART")]
+    pub only: Option<Part>,
+    /// In a cluster without fs3: a directory that all machines share, for example on NFS, for images and code snapshots
+    #[arg(long, value_name = "DIR", conflicts_with = "add")]
+    pub shared_dir: Option<PathBuf>,
+    /// Add the machines to the existing cluster in DIR. With --only, or with roles of a part that the cluster lacks, add
+    /// that part
+    #[arg(long, conflicts_with = "port_base")]
     pub add: bool,
     /// Continuously back up the control plane to a directory, preferably on another machine, or to
     /// s3://BUCKET/PREFIX. The backup lags by about a second at most. Restore it with `ff store restore`
@@ -97,6 +106,9 @@ impl FromStr for Machine {
     }
 }
 
+/// The highest first port that leaves space for the others.
+const MAX_PORT_BASE: u16 = 65529;
+
 /// The configuration directory on each machine.
 pub(super) const CONFIG_DIR: &str = "/etc/firefly";
 
@@ -114,25 +126,48 @@ pub fn run(args: &InitArgs, global: &Global) -> Result<()> {
     write_private(&dir.join("secret"), &format!("{}\n", ClusterSecret::generate().to_hex()))
         .with_context(|| format!("cannot write {}", dir.join("secret").display()))?;
     write_configurations(dir, &configurations)?;
+    let description = describe(&configurations);
+    write(&dir.join("cluster.toml"), &toml::to_string_pretty(&description)?)?;
+    print_next_steps(
+        dir,
+        &description,
+        &configurations,
+        &start_steps(dir, &configurations),
+        START,
+        global.json,
+    );
+    Ok(())
+}
+
+/// The `cluster.toml` of these machines.
+fn describe(configurations: &[(Host, NodeConfig)]) -> ClusterDescription {
     let at = |listen_address: fn(&NodeConfig) -> Option<SocketAddr>| {
         let servers =
             configurations.iter().filter_map(|(_, config)| Some(config.endpoint(listen_address(config)?)));
         servers.collect::<Vec<_>>().join(",")
     };
-    let description = ClusterDescription {
+    ClusterDescription {
         cluster_id: configurations[0].1.cluster_id.clone(),
         manager: at(|config| config.manager.as_ref().map(|m| m.listen)),
         scheduler: at(|config| config.scheduler.as_ref().map(|s| s.listen)),
+        shared_dir: configurations[0].1.shared_dir.clone(),
         ..Default::default()
-    };
-    write(&dir.join("cluster.toml"), &toml::to_string_pretty(&description)?)?;
-    let mut next_steps = vec![format!("ff --state {} status --wait", dir.display())];
-    if configurations.iter().any(|(_, config)| config.members().next().is_some()) {
-        next_steps.insert(0, format!("ff --state {} store add", dir.display()));
     }
-    print_next_steps(dir, &description, &configurations, &next_steps, global.json);
-    Ok(())
 }
+
+/// The commands that follow the first start of these roles.
+fn start_steps(dir: &Path, configurations: &[(Host, NodeConfig)]) -> Vec<String> {
+    let mut steps = vec![format!("ff --state {} status --wait", dir.display())];
+    if configurations.iter().any(|(_, config)| config.members().next().is_some()) {
+        steps.insert(0, format!("ff --state {} store add", dir.display()));
+    }
+    steps
+}
+
+/// The commands that start a new machine, and that apply a changed configuration.
+const START: &str = "systemctl enable --now firefly@node";
+const RESTART: &str =
+    "'systemctl enable firefly@node; systemctl restart firefly@node'    # one at a time; jobs continue";
 
 fn write(path: &Path, text: &str) -> Result<()> {
     std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
@@ -150,6 +185,7 @@ fn print_next_steps(
     description: &ClusterDescription,
     configurations: &[(Host, NodeConfig)],
     next_steps: &[String],
+    start: &str,
     json: bool,
 ) {
     if json {
@@ -168,7 +204,7 @@ fn print_next_steps(
     {
         println!("  ssh MACHINE install -d -m 700 {}    # after mounting its file system", backup.display());
     }
-    println!("  ssh MACHINE systemctl enable --now firefly@node\n");
+    println!("  ssh MACHINE {start}\n");
     println!("then:\n");
     next_steps.iter().for_each(|line| println!("  {line}"));
 }
@@ -176,7 +212,7 @@ fn print_next_steps(
 /// Writes the configurations of machines that join a cluster.
 fn add(args: &InitArgs, global: &Global) -> Result<()> {
     let dir = &args.dir;
-    let description: ClusterDescription = firefly_types::config::load(&dir.join("cluster.toml"))?;
+    let mut description: ClusterDescription = firefly_types::config::load(&dir.join("cluster.toml"))?;
     let mut known = Vec::new();
     for entry in std::fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))? {
         let path = entry?.path();
@@ -185,16 +221,27 @@ fn add(args: &InitArgs, global: &Global) -> Result<()> {
             known.push((address, NodeConfig::load(&path)?));
         }
     }
+    if let Some(part) = parts::missing(args, &description) {
+        let args = InitArgs { only: Some(part), port_base: parts::port_base(&description)?, ..args.clone() };
+        let added = generate(&args)?;
+        let next_steps = start_steps(dir, &added);
+        parts::merge(&mut description, &mut known, added);
+        write_configurations(dir, &known)?;
+        // Last, so that the command can be repeated after an interruption.
+        write(&dir.join("cluster.toml"), &toml::to_string_pretty(&description)?)?;
+        print_next_steps(dir, &description, &known, &next_steps, RESTART, global.json);
+        return Ok(());
+    }
     let added = generate_additional(args, &description, &known)?;
     write_configurations(dir, &added)?;
     let servers = added.iter().filter_map(|(_, config)| config.storage.as_ref());
     let disks = servers.flat_map(|server| server.all_disks());
-    let join = disks.map(|(node, _)| format!("ff --state {} fs node add {node}", dir.display()));
+    let join = disks.map(|(node, _)| format!("ff --state {} fs disk add {node}", dir.display()));
     let mut next_steps: Vec<String> = join.collect();
     if !next_steps.is_empty() {
         next_steps.push(format!("ff --state {} fs rebalance", dir.display()));
     }
-    print_next_steps(dir, &description, &added, &next_steps, global.json);
+    print_next_steps(dir, &description, &added, &next_steps, START, global.json);
     Ok(())
 }
 
@@ -206,10 +253,16 @@ fn generate_additional(
 ) -> Result<Vec<(Host, NodeConfig)>> {
     use MachineRole::{Agent, Storage};
     let usage = |text: String| anyhow::Error::new(Usage(text));
+    parts::check_roles(args)?;
     let (manager, scheduler) = (&description.manager, &description.scheduler);
-    let first = manager.split(',').next().unwrap_or_default();
-    let port = first.rsplit(':').next().unwrap_or_default();
-    let port: u16 = port.parse().context("invalid manager address in cluster.toml")?;
+    if args.control != 1 || args.replication.is_some() {
+        return Err(usage(
+            "with --add, --control and --replication only apply to a part that the cluster lacks".into(),
+        ));
+    }
+    let port = parts::port_base(description)?;
+    let mut default = parts::default_roles(false, args.only);
+    default.retain(|role| Part::of(*role).is_in(description));
     let configs = || known.iter().map(|(_, config)| config);
     let mut server = configs()
         .flat_map(|c| &c.storage)
@@ -223,7 +276,7 @@ fn generate_additional(
         if known.iter().chain(&added).any(|(other, _)| other == address) {
             return Err(usage(format!("{address} is already in the cluster")));
         }
-        let roles = roles.as_deref().unwrap_or(&[Storage, Agent]);
+        let roles = roles.as_deref().unwrap_or(&default);
         if !roles.iter().all(|role| [Storage, Agent].contains(role)) {
             return Err(usage(format!(
                 "cannot add {address}: --add supports only the storage and agent roles; see \
@@ -231,6 +284,7 @@ fn generate_additional(
             )));
         }
         let mut config = NodeConfig::new(&description.cluster_id, &Path::new(CONFIG_DIR).join("secret"));
+        config.shared_dir.clone_from(&description.shared_dir);
         if roles.contains(&Storage) {
             let disks = args.storage.number(address, &args.data, &mut server);
             // The same offset from the manager's port as on the initial machines.
@@ -264,18 +318,17 @@ const MAX_PEERS: usize = 3;
 fn generate(args: &InitArgs) -> Result<Vec<(Host, NodeConfig)>> {
     use MachineRole::{Agent, Manager, Meta, Scheduler, Storage};
     let usage = |text: String| anyhow::Error::new(Usage(text));
-    let worker_roles = [Storage, Agent];
-    let first = [Manager, Meta, Scheduler, Storage, Agent];
+    parts::check_roles(args)?;
     if args.control > args.machines.len() {
         return Err(usage(format!("--control {0} needs at least {0} machines", args.control)));
     }
+    let defaults = [false, true].map(|has_control_plane| parts::default_roles(has_control_plane, args.only));
     let machines: Vec<(&Host, &[MachineRole])> = args
         .machines
         .iter()
         .enumerate()
         .map(|(i, machine)| {
-            let default: &[MachineRole] = if i < args.control { &first } else { &worker_roles };
-            (&machine.address, machine.roles.as_deref().unwrap_or(default))
+            (&machine.address, machine.roles.as_deref().unwrap_or(&defaults[usize::from(i < args.control)]))
         })
         .collect();
     for (i, (address, _)) in machines.iter().enumerate() {
@@ -285,8 +338,11 @@ fn generate(args: &InitArgs) -> Result<Vec<(Host, NodeConfig)>> {
     }
     let machines_with =
         |role: MachineRole| machines.iter().filter(move |(_, roles)| roles.contains(&role)).map(|(a, _)| *a);
+    let has = |part| machines.iter().flat_map(|(_, roles)| *roles).any(|role| Part::of(*role) == part);
+    parts::check_shared_dir(args, has(Part::Fs3))?;
     for (role, name) in [(Manager, "manager"), (Meta, "metadata server"), (Scheduler, "scheduler")] {
         match machines_with(role).count() {
+            0 if !has(Part::of(role)) => {}
             0 => return Err(usage(format!("no machine runs the {name}: assign it with ADDRESS=ROLES"))),
             1 | 3 | 5 => {}
             n => {
@@ -320,14 +376,14 @@ fn generate(args: &InitArgs) -> Result<Vec<(Host, NodeConfig)>> {
         .collect();
     let node_ids: Vec<NodeId> =
         servers.iter().flat_map(|(_, disks)| disks).map(|disk| NodeId(disk.node_id)).collect();
-    if node_ids.is_empty() {
+    if node_ids.is_empty() && (has(Part::Fs3) || args.replication.is_some() || args.storage.has_disks()) {
         return Err(usage("no machine is a storage server: assign the role with ADDRESS=storage".into()));
     }
     let mut settings = MgmtdSettings::new(node_ids.clone());
     settings.replication = args.replication;
     // Only a single machine keeps several replicas on its own disks.
     let domains = if servers.len() == 1 { node_ids.len() } else { servers.len() };
-    if settings.effective_replication() as usize > domains {
+    if has(Part::Fs3) && settings.effective_replication() as usize > domains {
         let replicas = settings.effective_replication();
         return Err(usage(format!(
             "{replicas} replicas need as many storage servers, but the cluster has {}: lower --replication or \
@@ -344,6 +400,7 @@ fn generate(args: &InitArgs) -> Result<Vec<(Host, NodeConfig)>> {
     let mut next_agent = 0;
     let configurations = machines.iter().map(|(address, roles)| {
         let mut config = NodeConfig::new(&cluster_id, &secret);
+        config.shared_dir.clone_from(&args.shared_dir);
         let at = |role| address.listen(port(role));
         config.backup = args
             .backup
@@ -400,7 +457,7 @@ mod tests {
         args: InitArgs,
     }
 
-    fn generated(line: &str) -> Result<Vec<(Host, NodeConfig)>, String> {
+    pub(super) fn generated(line: &str) -> Result<Vec<(Host, NodeConfig)>, String> {
         let words = ["init", "dir"].into_iter().chain(line.split(' '));
         let line = Line::try_parse_from(words).map_err(|error| error.to_string())?;
         generate(&line.args).map_err(|error| error.to_string())

@@ -12,6 +12,7 @@ pub mod fs;
 pub mod image;
 pub mod init;
 pub mod job;
+pub mod login;
 pub mod machine;
 pub mod network;
 pub mod node;

@@ -122,12 +122,21 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
         return super::found::run(config, *role, *yes, global).await;
     }
     let context = global.open()?;
+    if let StoreCommand::Status { role: Some(role), .. }
+    | StoreCommand::Add { role: Some(role), .. }
+    | StoreCommand::Remove { role, .. }
+    | StoreCommand::TransferLeader { role, .. } = command
+        && !has_role(&context, role)
+    {
+        bail!("this cluster has no {} role: to add one, see docs/adoption.md", role.name());
+    }
     match command {
         StoreCommand::Recover { .. } | StoreCommand::Restore { .. } | StoreCommand::Found { .. } => {
             unreachable!("handled above: they need no running cluster")
         }
         StoreCommand::Status { addresses, role } => {
-            let roles = role.map_or(Role::ALL.to_vec(), |role| vec![role]);
+            let mut roles = role.map_or(Role::ALL.to_vec(), |role| vec![role]);
+            roles.retain(|role| has_role(&context, *role));
             status(&context, &roles, addresses.as_deref(), global.json).await
         }
         StoreCommand::Add { role, id, address, addresses } => {
@@ -167,6 +176,16 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
             }
         }
     }
+}
+
+/// Whether the cluster has the role. A user with only a token may not know.
+fn has_role(context: &Context, role: Role) -> bool {
+    context.has_token
+        || match role {
+            Role::Manager => context.cluster.has_manager(),
+            Role::Meta => context.cluster.has_file_system(),
+            Role::Scheduler => context.cluster.has_scheduler(),
+        }
 }
 
 /// A member's state as a JSON value and as a label. Scripts match on the former, so only the table has the standard terms.

@@ -20,7 +20,8 @@ pub enum TokenCommand {
     /// The token is shown only once and is not stored. Jobs submitted with it always belong to its user.
     /// Example: `ff token create ann > token`.
     ///
-    /// To use it, set FIREFLY_TOKEN to the token and FIREFLY_SCHEDULER to the scheduler's HOST:PORT.
+    /// The user runs the `ff login` command that is printed with it. Programs can instead set FIREFLY_TOKEN to the token
+    /// and FIREFLY_SCHEDULER to the scheduler's HOST:PORT.
     Create {
         /// User name on the compute nodes
         name: String,
@@ -100,7 +101,8 @@ impl FromStr for Ids {
 /// Runs `ff token …`.
 pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
     let context = global.open()?;
-    let mut scheduler = context.scheduler().await?;
+    let link = context.scheduler_link().await?;
+    let mut scheduler = link.scheduler();
     let tokens = match command {
         TokenCommand::Create { name, role, expires, uid } => {
             let Ids(uid, gid) = uid.or_else(|| Ids::of(&name)).with_context(|| {
@@ -122,9 +124,11 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
             };
             let created = scheduler.create_token(request).await.map_err(|s| sentence(&s))?.into_inner();
             let token = created.token.context("the scheduler sent no token")?;
+            let login = super::login::command(link.addresses());
             if global.json {
                 let mut line = to_json(&token);
                 line["token"] = created.secret.into();
+                line["login_command"] = login.into();
                 println!("{line}");
             } else {
                 println!("{}", created.secret);
@@ -134,6 +138,10 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
                     token.user,
                     role_name(&token),
                     moment(token.expires_unix_ms)
+                );
+                eprintln!(
+                    "ff: give {} the token and this command, which asks for it:\n  {login}",
+                    token.user
                 );
             }
             return Ok(());

@@ -30,9 +30,23 @@ fn old_servers(table: &RoutingTable) -> Vec<String> {
     nodes.map(|node| format!("n{}", node.node_id)).collect()
 }
 
+/// Only the manager records a format. Without one, the scheduler stores nothing that the previous release would misread.
+fn report_without_manager(command: &UpgradeCommand, json: bool) {
+    let message = "this cluster has no fs3 manager, so there is nothing to finalise; its scheduler keeps the formats of 0.3.0";
+    match command {
+        _ if !json => println!("{message}"),
+        UpgradeCommand::Status => println!("{}", json!({ "may_go_back": true, "old_servers": [] })),
+        UpgradeCommand::Finish => println!("{}", json!({ "message": message })),
+    }
+}
+
 /// Runs `ff upgrade`.
 pub async fn run(command: UpgradeCommand, global: &Global) -> Result<()> {
     let context = global.open()?;
+    if !context.cluster.has_manager() && !context.cluster.cluster_id.is_empty() {
+        report_without_manager(&command, global.json);
+        return Ok(());
+    }
     match command {
         UpgradeCommand::Status => {
             let table = routing(&mut context.manager().await?).await?;

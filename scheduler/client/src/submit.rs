@@ -9,7 +9,7 @@ use firefly_proto::scheduler::{
     GetJobRequest, Job, JobSpec, JobState, LogsRequest, SubmitReply, SubmitRequest,
 };
 use firefly_types::text::visible;
-use firefly_types::{Backoff, ErrorKind, JobId};
+use firefly_types::{Backoff, ErrorKind, JobId, NodeId};
 use scheduler_files::{NEW_SNAPSHOT, Snapshot};
 use scheduler_job::TaskLayout;
 use scheduler_job::variables::SECRET_NAMES;
@@ -133,6 +133,12 @@ fn request(context: &Context, mut spec: JobSpec) -> SubmitRequest {
     // Jobs that this job submits go to the same cluster.
     if !context.has_token {
         spec.env.entry(STATE_VARIABLE.to_owned()).or_insert(context.state.display().to_string());
+    }
+    // The scheduler knows node 2 only as n2.
+    for name in spec.only_nodes.iter_mut().chain(&mut spec.without_nodes) {
+        if let Ok(id) = name.parse::<u32>() {
+            *name = NodeId(id).to_string();
+        }
     }
     let listed = std::env::var(SECRET_NAMES).unwrap_or_default();
     let listed = listed.split(',').map(str::trim).filter(|name| spec.env.contains_key(*name));

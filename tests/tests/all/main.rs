@@ -4,6 +4,7 @@
 mod accidents;
 mod acls;
 mod addresses;
+mod adoption;
 mod arrays;
 mod backup;
 mod bucket;

@@ -44,6 +44,10 @@ fn parse_domain(text: &str) -> Result<(String, Vec<Host>), String> {
 }
 
 impl DiskArgs {
+    pub(super) fn has_disks(&self) -> bool {
+        !self.disks.is_empty()
+    }
+
     /// Refuses arguments about other machines than `servers`, and arguments that contradict each other.
     pub(super) fn check(&self, servers: &[&Host]) -> Result<()> {
         let members = |domains: &[(String, Vec<Host>)]| {
