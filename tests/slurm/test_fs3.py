@@ -36,7 +36,7 @@ setpriv --reuid nobody --regid nogroup --clear-groups sbatch --wait -N 2 -o node
 cat node2/work/log
 
 # A job keeps writing while the scheduler is added.
-sbatch --wait -w node2 --wrap 'n=0; until [ -e end ]; do echo $((n += 1)) | dd of=node2/work/count oflag=append \
+sbatch --wait -w node2 --wrap 'n=0; until [ -e end ]; do n=$((n + 1)); echo $n | dd of=node2/work/count oflag=append \
     conv=notrunc,fsync status=none || exit; sleep 0.1; done' >&2 &
 job=$!
 until [ -s node1/work/count ]; do sleep 0.1; done

@@ -166,7 +166,7 @@ fn a_user_with_a_token_works_remotely_and_across_a_failover() {
     user(&["job", "stop", roots.trim()]).fails(1, "belongs to another user");
     user(&["node", "cordon", "n1"]).fails(1, "the operator role");
     user(&["token", "ls"]).fails(1, "the admin role");
-    user(&["fs", "ls", "/"]).fails(1, "copy the cluster's cluster.toml");
+    user(&["fs", "ls", "/"]).ok();
     user(&["status"]).fails(1, "requires the cluster secret");
     with_token(&cluster, home.path(), "hush", &["job", "ls"]).fails(1, "invalid user token");
     with_token(&cluster, home.path(), "fft_00", &["job", "ls"]).fails(1, "this token is invalid");
