@@ -127,9 +127,11 @@ fn find(config: &NodeConfig, present: &[InterfaceAddress]) -> Result<Addresses, 
         // The kernel also accepts addresses of no interface, for example with `ip_nonlocal_bind`.
         let bindable = literal.filter(|ip| UdpSocket::bind((*ip, 0)).is_ok());
         let is_local = bindable.is_some_and(|ip| present.iter().any(|address| address.ip == ip));
+        // An advertised address that the machine never had may be that of a NAT gateway.
+        let is_agents = config.agent.as_ref().is_some_and(|agent| agent.address == host);
+        let is_foreign = literal.is_some() && !is_required && !is_agents;
         let chosen = match &last {
-            // Without a listener, an address that the machine never had may be that of a NAT gateway.
-            None if !is_local && (bindable.is_some() || (literal.is_some() && !is_required)) => bindable,
+            None if !is_local && (bindable.is_some() || is_foreign) => bindable,
             _ => facts.choose().or(bindable),
         };
         match chosen {
