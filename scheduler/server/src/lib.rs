@@ -42,6 +42,7 @@ mod metrics;
 mod notify;
 mod page;
 mod privacy;
+mod refused_copies;
 mod relay;
 mod secrets;
 mod select;

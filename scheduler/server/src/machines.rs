@@ -4,35 +4,9 @@
 use crate::actor::{Command, Handle, View};
 use crate::convert;
 use firefly_types::machine::MachineIdentity;
-use firefly_types::{ErrorKind, Nanos, NodeId};
+use firefly_types::{ErrorKind, NodeId};
 use scheduler_core::NodeInfo;
-use std::collections::HashMap;
-use std::time::Duration;
 use tonic::Status;
-
-/// A copy that has not tried to register for this long is no longer reported.
-const COPY_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The last refusal for each node ID. They are not stored, because a refused agent retries.
-#[derive(Default)]
-pub(crate) struct RefusedCopies(HashMap<NodeId, (String, Nanos)>);
-
-impl RefusedCopies {
-    pub(crate) fn set(&mut self, node: NodeId, problem: Option<String>, now: Nanos) {
-        let Some(problem) = problem else {
-            self.0.remove(&node);
-            return;
-        };
-        if self.problem(node, now).is_none() {
-            tracing::warn!("{problem}");
-        }
-        self.0.insert(node, (problem, now));
-    }
-
-    pub(crate) fn problem(&self, node: NodeId, now: Nanos) -> Option<&String> {
-        self.0.get(&node).filter(|(_, heard)| now.since(*heard) < COPY_TIMEOUT).map(|(problem, _)| problem)
-    }
-}
 
 /// The identity to record for the node, or the reason to refuse the agent.
 fn judge(id: NodeId, known: &NodeInfo, offered: &NodeInfo) -> Result<MachineIdentity, String> {
