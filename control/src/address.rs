@@ -17,6 +17,9 @@ pub(crate) async fn resolve(address: &str) -> std::io::Result<Vec<SocketAddr>> {
     Ok(found)
 }
 
+/// The offset from a role's port to the port on which its members communicate, in generated configurations.
+pub const MEMBER_PORT_OFFSET: u16 = 4;
+
 /// The `host:port` in `host:port` or `http://host:port`.
 pub fn parse_address(text: &str) -> Option<&str> {
     let address = text.trim();

@@ -40,7 +40,7 @@ pub mod times;
 pub mod tunnel;
 mod wire;
 
-pub use address::{OWN_NAME_ADDRESS, host_of, is_any, own_address, parse_address};
+pub use address::{MEMBER_PORT_OFFSET, OWN_NAME_ADDRESS, host_of, is_any, own_address, parse_address};
 pub use auth::{
     AddToken, CheckToken, USER_HEADER, USER_TOKEN_PREFIX, set_acting_user, split_token, token_of, use_token,
     with_server_key,

@@ -3,12 +3,13 @@
 //! An open port proves little. The server behind it may be stopped, may be partitioned from the others, or
 //! may belong to another cluster that has taken over the address.
 
-use crate::address::resolve;
+use crate::address::{MEMBER_PORT_OFFSET, host_of, resolve};
 use crate::auth::AddToken;
 use crate::times::{HANDSHAKE_TIMEOUT, RETRY_INTERVAL};
 use crate::wire::{Dial, Wire};
 use firefly_proto::store::directory_client::DirectoryClient;
-use firefly_proto::store::{ListServersRequest, Server};
+use firefly_proto::store::group_client::GroupClient;
+use firefly_proto::store::{ListMembersRequest, ListServersRequest, Server};
 use firefly_types::ClusterSecret;
 use hyper_util::rt::TokioIo;
 use std::io;
@@ -16,7 +17,10 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tonic::Code;
-use tonic::transport::{Endpoint, Uri};
+use tonic::transport::{Channel, Endpoint, Uri};
+
+/// How long a search runs before it asks the followers for their leader, and the pause between two such requests.
+const REFERRAL_DELAY: Duration = Duration::from_millis(250);
 
 /// The reason why no leader was found.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -57,8 +61,13 @@ pub(crate) async fn search(
 ) -> Result<Leader, Unreachable> {
     let until = Instant::now() + timeout;
     let mut tries = JoinSet::new();
-    for address in addresses {
-        tries.spawn(retry_dial(address, caller.clone(), until));
+    // The members of a single-machine cluster never move.
+    let may_move = addresses.iter().any(|address| host_of(address) != host_of(&addresses[0]));
+    for address in &addresses {
+        tries.spawn(retry_dial(address.clone(), caller.clone(), until));
+        if may_move {
+            tries.spawn(follow_referral(address.clone(), addresses.clone(), caller.clone(), until));
+        }
     }
     let (mut refusal, mut reasons) = (None, Vec::new());
     while let Some(tried) = tries.join_next().await {
@@ -69,6 +78,7 @@ pub(crate) async fn search(
             Err(error) => reasons.push(error.to_string()),
         }
     }
+    reasons.retain(|reason| !reason.is_empty());
     reasons.sort();
     Err(refusal.unwrap_or_else(|| reasons.join("; ").into()))
 }
@@ -83,6 +93,52 @@ async fn retry_dial(address: String, caller: Caller, until: Instant) -> Result<L
             ended => return ended,
         }
     }
+}
+
+/// Connects to a leader that is at none of the `known` addresses, if the member on the machine of `address` names one.
+/// Only leaders list the servers, so a member that leads as soon as it has moved could not be found otherwise.
+async fn follow_referral(
+    address: String,
+    known: Vec<String>,
+    caller: Caller,
+    until: Instant,
+) -> Result<Leader, Unreachable> {
+    loop {
+        tokio::time::sleep(REFERRAL_DELAY).await;
+        let leader = tokio::time::timeout(HANDSHAKE_TIMEOUT, referral(&address, &caller)).await;
+        if let Some(leader) = leader.ok().flatten().filter(|leader| !known.contains(leader))
+            && let Ok(found) = dial(&leader, &caller).await
+        {
+            return Ok(found);
+        }
+        if Instant::now() + REFERRAL_DELAY >= until {
+            // The attempt on `address` itself has the reason.
+            return Err(String::new().into());
+        }
+    }
+}
+
+/// The leader's address according to the member of the server at `address`, given the ports of generated configurations.
+async fn referral(address: &str, caller: &Caller) -> Option<String> {
+    let (host, port) = address.rsplit_once(':')?;
+    let member = format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(MEMBER_PORT_OFFSET)?);
+    let channel = channel_on(caller.dial.to_host(&member).await.ok()?).await.ok()?;
+    let mut group = GroupClient::with_interceptor(channel, caller.token.clone());
+    let view = group.list_members(ListMembersRequest {}).await.ok()?.into_inner();
+    let is_same_role = view.own_server.rsplit(':').next() == Some(port);
+    let leader = view.members.into_iter().find(|member| member.leads && is_same_role)?;
+    Some(format!("{}:{port}", leader.address.rsplit_once(':')?.0))
+}
+
+/// A channel that uses only this connection.
+async fn channel_on(stream: Wire) -> Result<Channel, Unreachable> {
+    let mut stream = Some(stream);
+    let once = tower::service_fn(move |_: Uri| {
+        std::future::ready(stream.take().map(TokioIo::new).ok_or(io::ErrorKind::NotConnected))
+    });
+    let once = tower::ServiceExt::map_err(once, io::Error::from);
+    let channel = Endpoint::from_static("http://firefly").connect_with_connector(once).await;
+    Ok(channel.map_err(|error| error.to_string())?)
 }
 
 async fn dial(address: &str, caller: &Caller) -> Result<Leader, Unreachable> {
@@ -102,13 +158,7 @@ async fn dial(address: &str, caller: &Caller) -> Result<Leader, Unreachable> {
 
 async fn probe(at: SocketAddr, caller: &Caller) -> Result<Leader, Unreachable> {
     // The probe consumes its connection, so the caller gets a second one.
-    let mut stream = Some(caller.dial.to(at).await?);
-    let once = tower::service_fn(move |_: Uri| {
-        std::future::ready(stream.take().map(TokioIo::new).ok_or(io::ErrorKind::NotConnected))
-    });
-    let once = tower::ServiceExt::map_err(once, io::Error::from);
-    let channel = Endpoint::from_static("http://firefly").connect_with_connector(once).await;
-    let channel = channel.map_err(|error| error.to_string())?;
+    let channel = channel_on(caller.dial.to(at).await?).await?;
     let mut directory = DirectoryClient::with_interceptor(channel, caller.token.clone());
     let reply = directory.list_servers(ListServersRequest {}).await.map_err(|status| Unreachable {
         why: match status.code() {

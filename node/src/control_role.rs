@@ -286,10 +286,9 @@ impl Runner {
             if record.is_some_and(|record| record.is_superseded) {
                 self.set_problem(format!(
                     "it has started empty, but other machines have used an earlier {} of this cluster, so it does not \
-                     serve. Stop it, move {} away, and put the earlier data back or run `ff store restore`. To give \
-                     those data up, run `ff store found`",
-                    self.role.role,
-                    self.config.data_dir.display()
+                     serve. Stop this node, move its control plane's data directories away, and run `ff store \
+                     restore`; see docs/high-availability.md, \"Reinstalled machines\"",
+                    self.role.role
                 ));
                 self.started.cancel();
                 stop.run_until_cancelled(ordered).await;

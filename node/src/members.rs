@@ -4,6 +4,7 @@
 mod forming;
 
 pub use crate::role::Role;
+pub use firefly_control::MEMBER_PORT_OFFSET;
 pub use forming::complete;
 
 use crate::config::NodeConfig;
@@ -30,8 +31,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to search for the leader.
 pub const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The offset from a role's port to the port on which its members communicate, in generated configurations.
-pub const MEMBER_PORT_OFFSET: u16 = 4;
 /// The offset from the manager's port to the metadata server's, in generated configurations.
 const META_PORT_OFFSET: u16 = 2;
 

@@ -8,8 +8,10 @@ use firefly_node::{NodeConfig, order_founding};
 use std::path::Path;
 
 /// Fails if the role's group has a leader. A cluster that cannot be reached from here is no obstacle.
-pub(super) async fn refuse_second_group(role: Role, global: &Global) -> Result<()> {
-    let Ok(context) = global.open() else { return Ok(()) };
+pub(super) async fn refuse_second_group(role: Role, cluster: &str, global: &Global) -> Result<()> {
+    let Some(context) = global.open().ok().filter(|it| it.cluster.cluster_id == cluster) else {
+        return Ok(());
+    };
     if let Some(leader) = health(&context, role).await.ok().flatten().and_then(|group| group.leader) {
         bail!(
             "cannot start a second {name}: its group is running, with member {leader} as the leader. Add this machine to \
@@ -21,8 +23,8 @@ pub(super) async fn refuse_second_group(role: Role, global: &Global) -> Result<(
 }
 
 pub(super) async fn run(file: &Path, only: Option<Role>, yes: bool, global: &Global) -> Result<()> {
-    let stores = NodeConfig::load(file)?.stores();
-    let stores: Vec<_> = stores.filter(|(role, ..)| only.is_none_or(|only| only == *role)).collect();
+    let config = NodeConfig::load(file)?;
+    let stores: Vec<_> = config.stores().filter(|(role, ..)| only.is_none_or(|only| only == *role)).collect();
     if stores.is_empty() {
         bail!(
             "cannot found: {} configures no {}",
@@ -38,7 +40,7 @@ pub(super) async fn run(file: &Path, only: Option<Role>, yes: bool, global: &Glo
         );
     }
     for (role, ..) in stores.iter().filter(|(_, dir, _)| !has_store(dir)) {
-        refuse_second_group(*role, global).await?;
+        refuse_second_group(*role, &config.cluster_id, global).await?;
     }
     for (role, dir, member) in stores {
         let name = role.name();

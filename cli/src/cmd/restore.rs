@@ -143,7 +143,7 @@ pub(super) async fn run(
                 store.dir.display()
             );
         }
-        super::found::refuse_second_group(store.role, global).await?;
+        super::found::refuse_second_group(store.role, &store.cluster.to_string(), global).await?;
         let (store, backup) = tokio::task::spawn_blocking(move || {
             let backup = store.find(skip_damaged);
             (store, backup)

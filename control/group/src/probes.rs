@@ -15,9 +15,9 @@ use tonic::Code;
 
 /// The interval between rounds, and the timeout of a probe.
 const ROUND: Duration = Duration::from_secs(1);
-/// The first exceeds a standard frame, the second a jumbo frame. Virtual links forward the second unsplit, whatever
-/// their MTU.
-const PADDING_BYTES: [usize; 2] = [4 << 10, 12 << 10];
+/// A nearly full standard frame, more than that, and more than a jumbo frame. The largest would do on hardware, but virtual
+/// links forward runs of frames unsplit, whatever their MTU, and drop only single frames.
+const PADDING_BYTES: [usize; 3] = [1300, 4 << 10, 12 << 10];
 /// Rounds after which a connection is replaced. A firewall that refuses new connections keeps old ones.
 const MAX_CONNECTION_ROUNDS: u32 = 4;
 
@@ -109,9 +109,11 @@ async fn probe(
     let connection = connection.filter(|(_, age)| *age < MAX_CONNECTION_ROUNDS);
     let large = async {
         let (mut member, age) = connection.or_else(|| Some((client(&address, secret).ok()?, 0)))?;
-        ask(&mut member, caller, PADDING_BYTES[0]).await?;
-        let view = ask(&mut member, caller, PADDING_BYTES[1]).await?;
-        Some((view, (member, age + 1)))
+        let mut view = None;
+        for padding_bytes in PADDING_BYTES {
+            view = Some(ask(&mut member, caller, padding_bytes).await?);
+        }
+        Some((view?, (member, age + 1)))
     };
     // On a connection of its own, because a lost packet blocks everything behind it.
     let small = async {

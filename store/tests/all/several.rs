@@ -370,6 +370,20 @@ async fn a_leader_whose_disk_is_stuck_has_another_lead() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_late_observer_learns_that_another_member_has_led_meanwhile() {
+    let group = Group::new(2).await;
+    let (first, store) = group.leader().await;
+    let deposed = store.deposed();
+    for next in [3 - first, first] {
+        while group.leader().await.0 != next {
+            group.leader().await.1.give_way(next).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+    tokio::time::timeout(Duration::from_secs(5), deposed).await.expect("its state is stale");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_leader_that_is_closed_hands_over() {
     // Without a handover no group can answer this soon, so one quick group proves it. A busy machine may slow others.
     const BEFORE_ELECTION_TIMEOUT: Duration = Duration::from_millis(450);

@@ -83,6 +83,14 @@ fn a_group_is_founded_once_and_a_failed_member_restarts_in_place() {
     site.ff(&["store", "add"]).ok();
     site.ff(&["status", "--wait"]).ok();
 
+    // A client that knows only followers, as after the leader has moved.
+    let description = site.state().join("cluster.toml");
+    let complete = fs::read_to_string(&description).unwrap();
+    fs::write(&description, complete.replace("127.0.0.1:7401,", "")).unwrap();
+    site.ff(&["store", "transfer-leader", "scheduler", "1"]).ok();
+    site.ff_elsewhere(&["job", "ls"]).ok();
+    fs::write(&description, complete).unwrap();
+
     // Each membership change writes a checkpoint, which needs a new file in the log's directory.
     let (log, hidden) = (site.data(2).join("meta/log"), site.data(2).join("meta/hidden"));
     fs::rename(&log, &hidden).unwrap();
