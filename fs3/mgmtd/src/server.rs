@@ -252,7 +252,7 @@ impl Owner {
     ) -> Result<(), MgmtdError> {
         let served = self.serve(&mut inbox, &stop).await;
         if let Err(error) = &served {
-            tracing::error!(%error, "the manager is stopping: it cannot persist its state");
+            tracing::warn!(%error, "the manager is stopping, because its store has refused a change");
             stop.cancel();
         }
         served
