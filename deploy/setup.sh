@@ -9,6 +9,7 @@
 #   deploy/setup.sh fuzz     cargo-fuzz, and a C++ compiler for libFuzzer      (a minute)
 #   deploy/setup.sh book     mdBook, in .cache                                 (seconds with conda)
 #   deploy/setup.sh deb      what makes a Debian package                       (seconds)
+#   deploy/setup.sh faults   nftables and libfaketime                          (seconds)
 #   deploy/setup.sh wheels   GCC 11, which compiles the wheels of a release    (seconds)
 #   deploy/setup.sh python-3.12  that Python, in .cache                        (seconds)
 #   deploy/setup.sh old-runtime  glibc 2.34 and the libraries of GCC 11, in .cache (seconds)
@@ -138,6 +139,11 @@ for part in "$@"; do
                     cargo install --quiet --debug --locked --root .cache/book mdbook
                 fi
             fi
+            ;;
+        faults)
+            need nft nftables
+            need faketime faketime
+            install_missing
             ;;
         deb)
             need dh debhelper

@@ -1,8 +1,12 @@
 //! The agent's requirements of a machine, checked without an agent and without changing the machine.
 
 use crate::features::Feature;
+use crate::shim::port::{Claim, claim};
 use crate::{cgroup, container, gpu};
+use firefly_types::listen::with_max_backlog;
 use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, TcpListener};
 
 pub use gpu::gpu_fault;
 
@@ -20,4 +24,24 @@ pub fn unavailable_features() -> BTreeMap<String, String> {
         (Feature::WritableImages, unwritable),
     ];
     causes.into_iter().filter_map(|(feature, cause)| Some((feature.name().to_owned(), cause?))).collect()
+}
+
+/// A listener on a port from the range of jobs, for a test of firewalls. No job gets the port meanwhile.
+pub struct JobPort {
+    _listener: TcpListener,
+    claim: Claim,
+}
+
+impl JobPort {
+    /// The kernel completes connections, although nothing accepts them.
+    pub fn listen(ip: IpAddr) -> io::Result<Self> {
+        // The search starts elsewhere each time, so that a rule for part of the range is found eventually.
+        let mut claim = claim(firefly_types::clock::unix_ms(), 0, false)?;
+        claim.release_socket();
+        Ok(Self { _listener: with_max_backlog(TcpListener::bind((ip, claim.port()))?)?, claim })
+    }
+
+    pub fn port(&self) -> u16 {
+        self.claim.port()
+    }
 }

@@ -6,8 +6,8 @@ mod compatibility;
 mod reference;
 
 use crate::cmd::{
-    audit, csi, dashboard, down, fs, image, init, job, login, machine, node, reduce, run, sim, status, store,
-    token, up, upgrade,
+    audit, csi, dashboard, diagnose, down, fs, image, init, job, login, machine, node, reduce, run, sim,
+    status, store, token, up, upgrade,
 };
 use clap::{Parser, Subcommand};
 use firefly_context::Global;
@@ -39,6 +39,7 @@ pub enum Command {
     Up(up::UpArgs),
     Down(down::DownArgs),
     Status(status::StatusArgs),
+    Doctor(diagnose::DiagnoseArgs),
     Init(init::InitArgs),
     Serve(serve::ServeArgs),
     #[command(subcommand)]

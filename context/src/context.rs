@@ -122,10 +122,10 @@ pub struct Context {
 pub const STATE_VARIABLE: &str = firefly_types::STATE;
 
 /// Where a machine's administrator puts `cluster.toml` and `secret`, for commands without a folder of their own.
-pub(crate) const MACHINE_STATE: &str = "/etc/firefly";
+pub const MACHINE_STATE: &str = "/etc/firefly";
 
 /// Where the roles of such a machine have their data.
-pub(crate) const MACHINE_DATA: &str = "/var/lib/firefly";
+pub const MACHINE_DATA: &str = "/var/lib/firefly";
 
 impl Global {
     /// Takes the state folder from the environment where none was given. The parser would name it in every usage line.

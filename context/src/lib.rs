@@ -16,8 +16,8 @@ mod token;
 
 pub use connect::{Authenticated, Operator, routing, sentence};
 pub use context::{
-    ClusterDescription, Context, Global, SOURCE_PREFIX, STATE_VARIABLE, Usage, caller, is_default,
-    open_to_all,
+    ClusterDescription, Context, Global, MACHINE_DATA, MACHINE_STATE, SOURCE_PREFIX, STATE_VARIABLE, Usage,
+    caller, is_default, open_to_all,
 };
 pub use firefly_control::{list_jobs, visit_jobs};
 pub use state::{Origin, StateDir, metrics_beside};

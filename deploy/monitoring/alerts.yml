@@ -140,6 +140,13 @@ groups:
         annotations:
           summary: "{{ $value }} compute nodes are not responding"
           runbook: docs/troubleshooting.md#compute-nodes-lost-or-idle
+      - alert: FireflyClockWrong
+        expr: firefly_node_check{check="clock"} >= 2
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from the scheduler's"
+          runbook: docs/troubleshooting.md#clock-wrong
       - alert: FireflyGpusIdle
         expr: sum(firefly_gpus{use="free"}) > 0 and on () firefly_job_longest_wait_seconds > 3600
         for: 1h

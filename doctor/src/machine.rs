@@ -4,6 +4,9 @@ mod compute;
 mod mounts;
 mod system;
 
+pub use compute::node_findings;
+pub(crate) use mounts::{missing_mount, mount_points};
+
 use crate::finding::Finding;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;

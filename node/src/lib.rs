@@ -6,6 +6,7 @@ mod config;
 mod control_role;
 mod empty_start;
 mod founding;
+pub mod health;
 mod identity;
 pub mod members;
 mod restart;

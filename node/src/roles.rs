@@ -31,6 +31,7 @@ pub(crate) struct Node {
     pub(crate) shared_dir: Option<std::path::PathBuf>,
     pub(crate) site: Option<Site>,
     pub(crate) backups: Option<BackupPlace>,
+    pub(crate) health: scheduler_server::HealthSource,
     pub(crate) stop: CancellationToken,
 }
 
@@ -155,6 +156,7 @@ impl Node {
         };
         config.page =
             scheduler_server::Page::open(section.web_listen, listen, certificate, self.stop.clone()).await;
+        config.page.iter().for_each(|page| page.set_health(self.health.clone()));
         if let Some(manager) = &section.manager {
             self.flag_format(manager, format::FOURTH, config.shares_specs.clone())?;
         }

@@ -2,6 +2,7 @@
 
 use crate::config::NodeConfig;
 use crate::control_role::RoleTask;
+use crate::health;
 use crate::roles::Node;
 use crate::{address, identity, restart};
 use anyhow::{Context as _, Result, bail};
@@ -9,7 +10,7 @@ use firefly_context::etcd;
 use firefly_context::process::raise_descriptor_limit;
 use firefly_control::{Link, Manager};
 use firefly_endpoint::Endpoint;
-use firefly_net::Fabric;
+use firefly_net::{Fabric, Identity};
 use firefly_proto::mgmtd::{CloseSessionRequest, OpenSessionRequest};
 use firefly_types::machine::MachineIdentity;
 use firefly_types::{ClusterId, ClusterSecret};
@@ -164,9 +165,14 @@ async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Res
     }
     let site = etcd::open(config.etcd.as_ref(), &config.cluster_id, config.upstream_addresses())?;
     let backups = config.all_backups();
-    Fabric::install(config.net).map_err(anyhow::Error::msg)?;
+    Fabric::install(config.net.clone()).map_err(anyhow::Error::msg)?;
     let cluster_dir = std::path::absolute(config.secret_file.with_file_name("."))?;
+    // Before the roles, whose start may wait for the fault that `ff doctor` is to find.
+    let identity = Identity { cluster, secret: secret.clone(), name: "ff doctor".to_owned() };
+    health::serve(&config, file, identity, stop);
+    let health = health::for_web_ui(config.clone(), cluster_dir.clone(), secret.clone());
     let node = Node {
+        health,
         cluster,
         secret,
         cluster_dir,

@@ -1,10 +1,9 @@
 //! The commands, one file each.
 
-mod attention;
 pub mod audit;
-pub mod backups;
 pub mod csi;
 pub mod dashboard;
+pub mod diagnose;
 pub mod doctor;
 pub mod down;
 mod found;
@@ -26,6 +25,7 @@ mod restore;
 pub mod run;
 pub mod sim;
 pub mod status;
+mod status_report;
 pub mod store;
 pub mod token;
 pub mod up;

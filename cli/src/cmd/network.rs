@@ -1,146 +1,51 @@
 //! The network as `ff status` shows it: what this machine has to reach the data servers by, how it
 //! reaches each of them, what each says about its own peers, and why something is not RDMA.
 
-use super::fs::cluster::role_name;
-use anyhow::Result;
 use firefly_console::table::table;
-use firefly_context::Context;
+use firefly_doctor::status::network::{MYSELF, Network, ServerNetwork};
 use firefly_net::rpc::{NetInfo, PeerInfo};
-use firefly_net::{Client, ClientOptions, FabricReport, RailReport};
-use firefly_proto::mgmtd::NodeInfo;
-use futures::StreamExt;
+use firefly_net::{FabricReport, RailReport};
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-/// Time for a server to say something about its network; one that is asked has just sent a
-/// heartbeat.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// Our name on the servers' side.
-const MYSELF: &str = "ff status";
-/// Servers asked at one time.
-const AT_ONCE: usize = 64;
-
-/// The network, seen from here.
-#[derive(Clone, Debug, serde::Serialize)]
-pub struct Network {
-    /// What commands and mounts on this machine reach servers by.
-    pub here: FabricReport,
-    /// The servers of file data and names, in the order of their numbers.
-    pub servers: Vec<ServerNetwork>,
+/// For people.
+pub fn print(network: &Network) {
+    println!("{}", here_in_words(&network.here));
+    let mut shown = table(&["server", "address", "from here", "connections"]);
+    // Of several meta servers only the one that leads speaks to the manager: `ff store status` tells of the others.
+    let is_meta = |server: &ServerNetwork| server.name.starts_with("meta");
+    let one_leads = network.servers.iter().any(|server| is_meta(server) && server.alive);
+    let servers = network.servers.iter().filter(|server| server.alive || !(one_leads && is_meta(server)));
+    for server in servers.clone() {
+        shown.add_row([
+            server.name.clone(),
+            server.address.clone(),
+            server.from_here.as_ref().map_or("-".into(), way_in_words),
+            server.there.as_ref().map_or("-".into(), connections_in_words),
+        ]);
+    }
+    println!("{shown}");
+    for server in servers {
+        if let Some(note) = note(network, server) {
+            println!("{}: {note}", server.name);
+        }
+    }
 }
 
-/// One server.
-#[derive(Clone, Debug, serde::Serialize)]
-pub struct ServerNetwork {
-    /// Such as "storage n3".
-    pub name: String,
-    /// "ip:port".
-    pub address: String,
-    /// Whether the manager hears of it.
-    pub alive: bool,
-    /// How this machine has just reached it; nothing if it did not.
-    pub from_here: Option<PeerInfo>,
-    /// What it says about its network and its peers.
-    pub there: Option<NetInfo>,
-    /// Why it did not answer.
-    pub error: Option<String>,
-}
-
-/// Asks every server that lives.
-///
-/// # Errors
-/// This machine's options for the network cannot be followed.
-pub async fn look(context: &Context, nodes: &[NodeInfo]) -> Result<Network> {
-    let fabric = context.open_network()?;
-    let options = ClientOptions {
-        pool_bytes: 1 << 20,
-        connect_time: ANSWER_WITHIN,
-        fabric: fabric.clone(),
-        ..ClientOptions::default()
+/// What is worth saying about a server beyond what is said about this machine already.
+fn note(network: &Network, server: &ServerNetwork) -> Option<String> {
+    if !server.alive {
+        return Some("the manager receives no heartbeat from it".into());
+    }
+    if server.error.is_some() {
+        return server.error.clone();
+    }
+    let here = network.here.why_not.as_deref();
+    let told = |why: Option<&str>, place: &str| {
+        why.filter(|why| Some(*why) != here).map(|why| format!("no RDMA {place}: {why}"))
     };
-    let client = Client::with_options(context.identity(MYSELF)?, options);
-    let mut nodes = nodes.to_vec();
-    nodes.sort_by_key(|node| node.node_id);
-    let ask = |node: NodeInfo| {
-        let client = client.clone();
-        async move {
-            let answer = match node.alive {
-                true => Some(client.info(&node.address, ANSWER_WITHIN).await),
-                false => None,
-            };
-            (node, answer)
-        }
-    };
-    let answers: Vec<_> = futures::stream::iter(nodes).map(ask).buffered(AT_ONCE).collect().await;
-    let peers: BTreeMap<String, PeerInfo> =
-        client.peers().into_iter().map(|peer| (peer.address.clone(), peer)).collect();
-    let servers = answers
-        .into_iter()
-        .map(|(node, answer)| {
-            let (there, error) = match answer {
-                Some(Ok(info)) => (Some(info), None),
-                Some(Err(error)) => (None, Some(error.to_string())),
-                None => (None, None),
-            };
-            ServerNetwork {
-                name: format!("{} n{}", role_name(node.role()), node.node_id),
-                from_here: there.as_ref().and_then(|_| peers.get(&node.address).cloned()),
-                address: node.address,
-                alive: node.alive,
-                there,
-                error,
-            }
-        })
-        .collect();
-    Ok(Network { here: fabric.report(), servers })
-}
-
-impl Network {
-    /// Servers that live and do not answer this machine.
-    pub fn unreachable(&self) -> Vec<&ServerNetwork> {
-        self.servers.iter().filter(|server| server.error.is_some()).collect()
-    }
-
-    /// For people.
-    pub fn print(&self) {
-        println!("{}", here_in_words(&self.here));
-        let mut shown = table(&["server", "address", "from here", "connections"]);
-        // Of several meta servers only the one that leads speaks to the manager: `ff store status` tells of the others.
-        let is_meta = |server: &ServerNetwork| server.name.starts_with("meta");
-        let one_leads = self.servers.iter().any(|server| is_meta(server) && server.alive);
-        let servers = self.servers.iter().filter(|server| server.alive || !(one_leads && is_meta(server)));
-        for server in servers.clone() {
-            shown.add_row([
-                server.name.clone(),
-                server.address.clone(),
-                server.from_here.as_ref().map_or("-".into(), way_in_words),
-                server.there.as_ref().map_or("-".into(), connections_in_words),
-            ]);
-        }
-        println!("{shown}");
-        for server in servers {
-            if let Some(note) = self.note(server) {
-                println!("{}: {note}", server.name);
-            }
-        }
-    }
-
-    /// What is worth saying about a server beyond what is said about this machine already.
-    fn note(&self, server: &ServerNetwork) -> Option<String> {
-        if !server.alive {
-            return Some("the manager receives no heartbeat from it".into());
-        }
-        if server.error.is_some() {
-            return server.error.clone();
-        }
-        let here = self.here.why_not.as_deref();
-        let told = |why: Option<&str>, place: &str| {
-            why.filter(|why| Some(*why) != here).map(|why| format!("no RDMA {place}: {why}"))
-        };
-        let there = server.there.as_ref().and_then(|info| info.fabric.why_not.as_deref());
-        let from_here = server.from_here.as_ref().and_then(|peer| peer.why_not_rdma.as_deref());
-        told(there, "there").or_else(|| told(from_here, "from here"))
-    }
+    let there = server.there.as_ref().and_then(|info| info.fabric.why_not.as_deref());
+    let from_here = server.from_here.as_ref().and_then(|peer| peer.why_not_rdma.as_deref());
+    told(there, "there").or_else(|| told(from_here, "from here"))
 }
 
 fn here_in_words(here: &FabricReport) -> String {
@@ -236,24 +141,24 @@ mod tests {
         let absent = "libibverbs.so.1 is not installed";
         let network = Network { here: without_rdma(absent), servers: Vec::new() };
         assert_eq!(here_in_words(&network.here), format!("transport: auto; no RDMA here: {absent}"));
-        assert_eq!(network.note(&server(Some(absent), Some(absent))), None);
-        assert_eq!(network.note(&server(Some(absent), None)), None);
+        assert_eq!(note(&network, &server(Some(absent), Some(absent))), None);
+        assert_eq!(note(&network, &server(Some(absent), None)), None);
         assert_eq!(
-            network.note(&server(Some(absent), Some("no RDMA device"))).unwrap(),
+            note(&network, &server(Some(absent), Some("no RDMA device"))).unwrap(),
             "no RDMA there: no RDMA device"
         );
         let rdma = FabricReport { why_not: None, ..without_rdma("") };
         let network = Network { here: rdma, servers: Vec::new() };
         assert_eq!(
-            network.note(&server(Some("rxe0: no path"), None)).unwrap(),
+            note(&network, &server(Some("rxe0: no path"), None)).unwrap(),
             "no RDMA from here: rxe0: no path"
         );
         let mut dead = server(None, None);
         dead.alive = false;
-        assert_eq!(network.note(&dead).unwrap(), "the manager receives no heartbeat from it");
+        assert_eq!(note(&network, &dead).unwrap(), "the manager receives no heartbeat from it");
         let mut mute = server(None, None);
         mute.error = Some("no answer".into());
-        assert_eq!(network.note(&mute).unwrap(), "no answer");
+        assert_eq!(note(&network, &mute).unwrap(), "no answer");
     }
 
     #[test]

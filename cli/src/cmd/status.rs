@@ -1,24 +1,18 @@
 //! `ff status`: what runs, whether the data is whole, and by what the servers are reached.
 
-use crate::cmd::fs::recovery;
 use crate::cmd::plural::plural;
-use crate::cmd::{attention, backups, network};
-use anyhow::Result;
-use firefly_console::table::table;
+use crate::cmd::status_report::Status;
+use anyhow::{Result, bail};
 use firefly_context::{Context, Global, routing};
 use firefly_control::ChainHealth;
-use firefly_control::disks::{Redundancy, disks};
-use firefly_local::LocalCluster;
-use firefly_local::supervise::Restarts;
-use firefly_proto::mgmtd::ListWorkersRequest;
-use firefly_proto::scheduler::ListNodesRequest;
+use firefly_doctor::status::network;
 use std::time::{Duration, Instant};
 
-/// Show the health of the cluster: processes, replicas, network and backups
+/// Show the health of the cluster: control plane, replicas, network, clocks and backups
 ///
+/// Lists everything that needs attention, and says what the next failure would cost. `ff doctor` finds the causes.
 /// For each storage and metadata server, shows the transport from this machine (RDMA or TCP, and why RDMA is
-/// unavailable) and the transports of its own connections. Also shows the age of the backup, if one is
-/// configured.
+/// unavailable) and the transports of its own connections.
 ///
 /// Exits with code 1 if a role is not running, a chain has no serving replica, a disk is rejected, has failed or
 /// is slow, or a running server is unreachable.
@@ -27,8 +21,8 @@ pub struct StatusArgs {
     /// First wait until all replicas are serving, for example between the steps of a rolling restart
     #[arg(short = 'w', long)]
     wait: bool,
-    /// Also exit with code 1 if anything else needs attention, such as a missing replica, a disk that is down or over
-    /// 90 % full, replicas on one host, a blocked worker, or a compute node that is not ready
+    /// Also exit with code 1 if anything else needs attention, such as a control plane member, a clock, a backup, a
+    /// missing replica, a disk that is down or over 90 % full, or a compute node that is not ready
     #[arg(long)]
     check: bool,
 }
@@ -60,7 +54,7 @@ async fn await_whole(context: &Context) {
                         Ok(h) => {
                             eprintln!("ff: waiting for replicas of {}", plural(h.degraded + h.down, "chain"))
                         }
-                        Err(error) => eprintln!("ff: {error:#}; retrying"),
+                        Err(error) => eprintln!("ff: waiting for the manager: {}", error.root_cause()),
                     }
                 }
             }
@@ -81,177 +75,39 @@ async fn await_answers(context: &Context) {
     }
 }
 
+/// Without a file system, there are no replicas to wait for.
+async fn await_scheduler(context: &Context) {
+    let mut has_said = false;
+    while let Err(error) = context.scheduler_link().await {
+        if !std::mem::replace(&mut has_said, true) {
+            eprintln!("ff: waiting for the scheduler: {}", error.root_cause());
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
 /// Runs `ff status`.
 pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
     let context = global.open()?;
     context.require_secret()?;
-    if args.wait {
+    if args.wait && context.cluster.has_file_system() {
         await_whole(&context).await;
         await_answers(&context).await;
+    } else if args.wait && context.cluster.has_scheduler() {
+        await_scheduler(&context).await;
     }
-    let cluster = LocalCluster::at(&context.state);
-    let roles = cluster.roles()?;
-    let processes: Vec<_> = roles.iter().map(|name| (name.clone(), cluster.running(name))).collect();
-
-    let routing = match context.manager().await {
-        Ok(mut manager) => Ok(firefly_context::routing(&mut manager).await?),
-        Err(error) => Err(error),
-    };
-    let nodes = match context.scheduler().await {
-        Ok(mut scheduler) => Ok(scheduler
-            .list_nodes(ListNodesRequest {})
-            .await
-            .map_err(|s| firefly_context::sentence(&s))?
-            .into_inner()
-            .nodes),
-        Err(error) => Err(error),
-    };
-    let health = routing.as_ref().ok().map(ChainHealth::of);
-    let network = match &routing {
-        Ok(routing) => Some(network::look(&context, &routing.nodes).await),
-        Err(_) => None,
-    };
-
-    let recovery = match &routing {
-        Ok(_) => Some(recovery::report(&context).await?),
-        Err(_) => None,
-    };
-
-    let known = routing.as_ref().map_or(&[][..], |routing| &routing.nodes[..]);
-    let backups = backups::query_all(&context, known).await;
-
-    let mut problems = Vec::new();
-    if let Ok(routing) = &routing {
-        let workers = context.operator().await?.list_workers(ListWorkersRequest {}).await;
-        problems =
-            attention::problems(routing, &workers.map_err(|s| firefly_context::sentence(&s))?.into_inner());
-    }
-    if recovery.as_ref().is_some_and(|report| !report.unknown_targets.is_empty()) {
-        problems.push("servers hold targets that the manager does not know: run `ff fs fsck`".into());
-    }
-    match nodes.as_ref().map(|nodes| nodes.iter().filter(|node| node.state != "ready").count()) {
-        Ok(0) => {}
-        Ok(count) => problems.push(format!("{} not ready: see `ff node ls`", plural(count, "compute node"))),
-        Err(_) => problems.push("the scheduler does not respond: start it".into()),
-    }
-
-    let outdated = cluster.outdated();
-    let metrics = |name: &String| firefly_endpoint::discovered_address(&cluster.metrics_of(name));
+    let status = Status::of(&context).await?;
     if global.json {
-        let value = serde_json::json!({
-            "cluster_id": context.cluster.cluster_id,
-            "processes": processes.iter().map(|(name, record)| serde_json::json!({
-                "name": name,
-                "running": record.is_some(),
-                "pid": record.as_ref().map(|r| r.pid),
-                "address": record.as_ref().map(|r| r.address.clone()),
-                "restarts": cluster.restarts(name),
-                "outdated": outdated.contains(name),
-                "metrics": metrics(name),
-            })).collect::<Vec<_>>(),
-            "chains": health,
-            "disks": routing.as_ref().ok().map(disks),
-            "redundancy": routing.as_ref().ok().map(Redundancy::of),
-            "problems": problems,
-            "recovery": recovery.as_ref().map(recovery::to_json),
-            "backups": backups,
-            "network": network.as_ref().and_then(|n| n.as_ref().ok()),
-            "agents": nodes.as_ref().ok().map(|nodes| nodes.iter().map(|n| serde_json::json!({
-                "node_id": n.node_id, "host": n.host, "state": n.state,
-            })).collect::<Vec<_>>()),
-        });
-        println!("{}", serde_json::to_string_pretty(&value)?);
+        println!("{}", serde_json::to_string_pretty(&status.to_json())?);
     } else {
-        let mut shown = table(&["role", "state", "pid", "address"]);
-        for (name, record) in &processes {
-            match record {
-                Some(r) => shown.add_row([name.clone(), "up".into(), r.pid.to_string(), r.address.clone()]),
-                None => shown.add_row([name.clone(), "DOWN".into(), String::new(), String::new()]),
-            };
-        }
-        if !processes.is_empty() {
-            println!("{shown}");
-        }
-        for (name, _) in &processes {
-            let Restarts { count, reason, unix_seconds } = cluster.restarts(name);
-            if count > 0 {
-                let times = if count == 1 { "once".into() } else { format!("{count} times") };
-                let ago = firefly_control::unix_seconds().saturating_sub(unix_seconds);
-                println!("{name} was restarted {times}, most recently {ago} s ago: {reason}");
-            }
-        }
-        if let [first, others @ ..] = outdated.as_slice() {
-            let others =
-                if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-            println!(
-                "{first}{others}: running a different binary than this `ff`; switch to this one with \
-                 `ff up --restart`"
-            );
-        }
-        match (&health, &routing) {
-            (Some(h), Ok(routing)) => println!(
-                "chains: {} healthy, {} degraded, {} down (replication {})",
-                h.whole, h.degraded, h.down, routing.replication
-            ),
-            (_, Err(error)) => println!("chains: unknown: {error:#}"),
-            _ => {}
-        }
-        routing.iter().for_each(|routing| println!("{}", attention::summary(routing)));
-        recovery.iter().flat_map(recovery::describe).for_each(|line| println!("{line}"));
-        match &network {
-            Some(Ok(network)) => network.print(),
-            Some(Err(error)) => println!("network: {error:#}"),
-            None => {}
-        }
-        match &nodes {
-            Ok(nodes) => {
-                let ready = nodes.iter().filter(|n| n.state == "ready").count();
-                println!("compute nodes: {ready} of {} ready", nodes.len());
-            }
-            Err(error) => println!("compute nodes: unknown: {error:#}"),
-        }
-        backups::print(&backups);
-        if let Some(address) = roles.iter().find_map(metrics) {
-            let folder = cluster.metrics();
-            println!(
-                "metrics: http://{address}/metrics; all endpoints are listed in {}/*.json",
-                folder.display()
-            );
-        }
-        problems.iter().for_each(|problem| println!("attention: {problem}"));
+        status.print();
     }
-    let broken = processes.iter().any(|(_, record)| record.is_none()) || health.is_none_or(|h| h.down > 0);
-    if broken && processes.is_empty() {
-        anyhow::bail!("the cluster is unhealthy: `ff fs target ls` shows which replicas are down");
-    }
-    if broken {
-        anyhow::bail!(
-            "the cluster is unhealthy: run `ff up` to start the stopped roles; logs are in {}",
-            cluster.logs().display()
-        );
-    }
-    if let Some(disk) = recovery.iter().flat_map(|report| &report.refused_disks).next() {
-        anyhow::bail!("{}", disk.problem);
-    }
-    if let Some(fault) = routing.iter().flat_map(attention::faults).next() {
-        anyhow::bail!("{fault}");
+    let problems = &status.verdict.problems;
+    if let Some(failure) = problems.iter().find(|problem| problem.is_failure) {
+        bail!("the cluster is unhealthy: {failure}");
     }
     if let Some(problem) = problems.first().filter(|_| args.check) {
-        anyhow::bail!("the cluster needs attention: {problem}");
-    }
-    if let Some(network) = network.transpose()?
-        && let [first, others @ ..] = network.unreachable().as_slice()
-    {
-        anyhow::bail!(
-            "cannot reach {}{} from this machine: {}",
-            first.name,
-            if others.is_empty() {
-                String::new()
-            } else {
-                format!(" and {}", plural(others.len(), "other server"))
-            },
-            first.error.as_deref().unwrap_or_default()
-        );
+        bail!("the cluster needs attention: {problem}");
     }
     Ok(())
 }

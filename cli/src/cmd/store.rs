@@ -1,9 +1,9 @@
 //! `ff store`: membership and leadership of the control plane.
 
-use super::backups::{self, RoleBackup};
 use anyhow::{Result, bail};
 use firefly_console::table::table;
 use firefly_context::{Context, Global, routing, sentence};
+use firefly_doctor::status::backups::{self, RoleBackup};
 use firefly_node::members::{GroupHealth, LEADER_TIMEOUT, Members, Role, complete};
 use firefly_proto::store::{GiveWayRequest, Member, MemberDisk, MemberLink, RemoveMemberRequest};
 use firefly_store::BackupPlace;

@@ -3,6 +3,7 @@
 use super::{CHECK_TIMEOUT, Plan};
 use crate::finding::Finding;
 use firefly_agent::requirements::{gpu_fault, unavailable_features};
+use firefly_proto::scheduler::{Check, Node};
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -20,10 +21,21 @@ pub(super) fn features(plan: &Plan) -> Vec<Finding> {
     feature_findings(&unavailable_features())
 }
 
+/// The problems that a running agent has reported to the scheduler.
+pub fn node_findings(node: &Node) -> Vec<Finding> {
+    // `ff doctor` has its own checks of these.
+    let checks =
+        node.checks.iter().filter(|check| !["cgroups", "clock", "disk"].contains(&check.name.as_str()));
+    let finding = |check: &Check| {
+        let finding = if check.state == "critical" { Finding::error } else { Finding::warning };
+        let fix = "remove the cause, then `ff node validate NODE`; see docs/nodes.md";
+        finding("agent", format!("the health check `{}` reports: {}", check.name, check.evidence), fix)
+    };
+    checks.map(finding).chain(feature_findings(&node.unavailable)).collect()
+}
+
 /// One finding for each cause in an agent's list of unavailable features.
-pub(crate) fn feature_findings<'a>(
-    unavailable: impl IntoIterator<Item = (&'a String, &'a String)>,
-) -> Vec<Finding> {
+fn feature_findings<'a>(unavailable: impl IntoIterator<Item = (&'a String, &'a String)>) -> Vec<Finding> {
     let mut by_cause = BTreeMap::<&str, Vec<&str>>::new();
     unavailable.into_iter().for_each(|(feature, cause)| by_cause.entry(cause).or_default().push(feature));
     let finding = |(cause, mut features): (&str, Vec<&str>)| {

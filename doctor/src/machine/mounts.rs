@@ -3,6 +3,7 @@
 use super::Plan;
 use crate::finding::Finding;
 use firefly_mountinfo::MountEntry;
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
 pub(super) fn check(plan: &Plan) -> Vec<Finding> {
@@ -16,6 +17,28 @@ pub(super) fn check(plan: &Plan) -> Vec<Finding> {
     let planned = plan.mount_point.iter().filter(|dir| !at_boot.contains(dir));
     findings.extend(planned.filter_map(|dir| obstacle(&table, dir)));
     findings
+}
+
+/// Where the file system is mounted, or is to be mounted at boot.
+pub(crate) fn mount_points(plan: &Plan) -> Vec<PathBuf> {
+    let Some(source) = &plan.mount_source else { return Vec::new() };
+    let table = firefly_mountinfo::read().unwrap_or_default();
+    // Reading /etc/fstab resolves its paths, which blocks on a mount that hangs.
+    Some(mounted(&table, source))
+        .filter(|all| !all.is_empty())
+        .unwrap_or_else(|| fs3_mount::mounts_at_boot(source))
+}
+
+/// The problem of a compute node that lacks the mount which the others have at `dir`.
+pub(crate) fn missing_mount(dir: &Path) -> Finding {
+    stray_files(dir).unwrap_or_else(|| {
+        let dir = dir.display();
+        Finding::warning(
+            "mount",
+            format!("the file system is not mounted at {dir}, as it is on other compute nodes"),
+            format!("`mkdir -p {dir} && {} && mount {dir}`", fstab_command(&dir)),
+        )
+    })
 }
 
 /// The mount points of the whole file system `source`.
@@ -44,13 +67,16 @@ fn compare(mounted: &[PathBuf], at_boot: &[PathBuf], runs_jobs: bool) -> Vec<Fin
         findings.push(Finding::warning(
             "mount",
             format!("{dir} is not mounted at boot by /etc/fstab, so jobs would write to the bare directory"),
-            format!("`echo '/etc/firefly {dir} fs3 {FSTAB_OPTIONS} 0 0' >> /etc/fstab`"),
+            format!("`{}`", fstab_command(&dir)),
         ));
     }
     findings
 }
 
-const FSTAB_OPTIONS: &str = "_netdev,nofail,x-systemd.mount-timeout=0,x-systemd.after=firefly@node.service";
+fn fstab_command(dir: &impl Display) -> String {
+    let options = "_netdev,nofail,x-systemd.mount-timeout=0,x-systemd.after=firefly@node.service";
+    format!("echo '/etc/firefly {dir} fs3 {options} 0 0' >> /etc/fstab")
+}
 
 /// What would prevent a new mount at `dir`.
 fn obstacle(table: &[MountEntry], dir: &Path) -> Option<Finding> {

@@ -1,6 +1,6 @@
 // The file system page: disk space, replication health and I/O rates.
 
-import { ask, bar, bytes, count, counted, duration, el, jobLink, state, table } from "./parts.js";
+import { ask, attention, bar, bytes, count, counted, duration, el, jobLink, state, table } from "./parts.js";
 
 /** The counters of the previous poll. @type {{ at: number, counts: Map<string, number[]> }} */
 let before = { at: 0, counts: new Map() };
@@ -28,29 +28,34 @@ const speed = (rate) => (rate >= 1 ? `${bytes(rate)}/s` : "");
 /**
  * @param {{ whole: number, degraded: number, down: number }} chains
  * @param {boolean} isRedundant Whether all data survive the loss of a disk.
+ * @param {boolean} isClear Whether the cluster has been checked, and the page shows no warning.
  */
-function health({ whole, degraded, down }, isRedundant) {
+function health({ whole, degraded, down }, isRedundant, isClear) {
   if (down > 0) return el("p", {}, state("failed", `${count(down)} of ${count(whole + degraded + down)} chains are unavailable`), " Their storage servers are offline. Run `ff fs target ls` to list them.");
   if (degraded > 0) return el("p", {}, state("suspending", `${count(degraded)} of ${count(whole + degraded)} chains are degraded`), " All data is readable, and the missing replicas are being rebuilt.");
   if (!isRedundant) return el("p", {}, state("suspending", "no redundancy"), " All data is readable, but some of it is stored on only one disk.");
-  return el("p", {}, state("succeeded", "healthy: all data is fully replicated"));
+  return isClear && el("p", {}, state("succeeded", "healthy: all data is fully replicated"));
 }
 
 /** @type {import("./app.js").Page} */
 export const files = {
   title: "Files",
   every: 2000,
-  load: ({ signal }) => ask("/api/files", { signal }),
-  show: ({ volume: summary, jobs }) => {
+  load: async ({ signal }) => Object.assign({}, ...await Promise.all([ask("/api/files", { signal }), ask("/api/health", { signal })])),
+  show: ({ volume: summary, jobs, problems }) => {
     if (!summary) return [el("h1", {}, "Files"), el("p", {}, "No file system is configured. Set ", el("code", {}, "manager"), " in the scheduler's configuration.")];
     const all = summary.used + summary.free;
     const percent = all ? Math.round((100 * summary.used) / all) : 0;
     const rate = rates(summary.servers.map((/** @type {any} */ server) => [server.node, server.counts]));
+    // These figures are newer than the problems.
+    const isClear = problems?.length === 0 && summary.blocked.length === 0 && summary.redundancy.misplaced === 0 &&
+      summary.disks.every((/** @type {any} */ disk) => ["up", "draining"].includes(disk.state) && !disk.low_on_space);
     return [
       el("h1", {}, "Files"),
       el("p", {}, el("strong", {}, `${bytes(summary.used)} used, ${bytes(summary.free)} free`), " ", el("span", { class: "quiet" }, `${percent} % full, ${counted(summary.copies, "replica")}`)),
       bar(`${percent} % full`, [["runs", summary.used], ["free", summary.free]]),
-      health(summary.chains, Boolean(summary.redundancy.survives)),
+      health(summary.chains, Boolean(summary.redundancy.survives), isClear),
+      attention(problems),
       el("p", {}, summary.redundancy.survives ? `The data survive the loss of any one ${summary.redundancy.survives}.` : "Some data would not survive the loss of one disk.",
         summary.redundancy.misplaced > 0 && ` Replicas share a host, rack or zone needlessly in ${counted(summary.redundancy.misplaced, "chain")}. Run \`ff fs rebalance\`.`),
       summary.blocked.length > 0 && el("ul", { class: "because" }, summary.blocked.map((/** @type {string} */ line) => el("li", {}, line))),

@@ -1,6 +1,6 @@
 // The cluster overview.
 
-import { ago, ask, bar, count, counted, duration, el, jobLink, state, svg, table, withJobLinks } from "./parts.js";
+import { ago, ask, attention, bar, count, counted, duration, el, jobLink, state, svg, table, withJobLinks } from "./parts.js";
 
 /** The usage categories of a node group, in the API's order. */
 const PARTS = /** @type {const} */ ([
@@ -36,7 +36,7 @@ function poolOf(pool) {
 export const overview = {
   title: "Overview",
   every: 3000,
-  load: ({ signal }) => ask("/api/overview", { signal }),
+  load: async ({ signal }) => Object.assign({}, ...await Promise.all([ask("/api/overview", { signal }), ask("/api/health", { signal })])),
   show: (site) => {
     const tile = (/** @type {string} */ address, /** @type {number} */ number, /** @type {string} */ what) =>
       el("li", {}, el("a", { href: address }, el("strong", {}, count(number)), what));
@@ -44,6 +44,7 @@ export const overview = {
       ...site.failed.map((/** @type {any} */ job) => ({ ...job, kind: "failed" }))];
     return [
       el("h1", {}, "Overview"),
+      attention(site.problems),
       el("ul", { class: "tiles" },
         tile("/jobs?state=running", site.jobs.running, "running"),
         tile("/queue", site.jobs.waiting, "waiting"),

@@ -433,3 +433,13 @@ export function showDialog(title, what, verb, kind = "ends") {
  * @param {string} verb
  */
 export const confirmAction = async (title, what, verb) => (await showDialog(title, el("p", {}, what), verb))?.reason ?? null;
+
+/**
+ * The problems that `ff status --check` reports, if there are any.
+ * @param {string[] | null} problems Null while they are being checked.
+ */
+export function attention(problems) {
+  if (!problems?.length) return false;
+  return el("section", {}, el("p", {}, state("suspending", "the cluster needs attention")),
+    el("ul", { class: "because" }, problems.map((line) => el("li", {}, line))));
+}

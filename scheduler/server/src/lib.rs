@@ -62,6 +62,6 @@ pub use convert::once_more;
 pub use error::SchedulerError;
 pub use journal::skip_numbers;
 pub use notify::WEBHOOK;
-pub use page::{Certificate, Page};
+pub use page::{Certificate, HealthSource, Page};
 pub use scheduler_core::{GroupPolicy, Policy};
 pub use server::{Running, serve, serve_on};

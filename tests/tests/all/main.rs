@@ -17,6 +17,7 @@ mod control;
 mod credentials;
 mod csi;
 mod disks;
+mod doctor;
 mod durability;
 mod etcd;
 mod faults;

@@ -91,7 +91,7 @@ pub(super) async fn fsck(action: OrphanAction, global: &Global) -> Result<()> {
         OrphanAction::List | OrphanAction::Salvage => Some(fsck_report::check(client, who, global).await?),
         OrphanAction::Delete | OrphanAction::Confirm => None,
     };
-    let recovery = recovery::report(&context).await?;
+    let recovery = firefly_doctor::status::recovery(&context.manager_link().await?).await?;
     let (orphans, odd) = match &report {
         Some(report) => (report.orphans.clone(), report.odd),
         None => client.orphans(who).await?,

@@ -2,25 +2,15 @@
 
 use super::{connect, print};
 use anyhow::{Context as _, Result, bail};
-use firefly_context::{Context, Global, routing, sentence};
+use firefly_context::{Global, routing, sentence};
+use firefly_doctor::status::recovery;
 use firefly_proto::mgmtd::administer_request::Order;
-use firefly_proto::mgmtd::{
-    AdministerRequest, DownChain, GetRecoveryRequest, PromoteTarget, RecoveryReport, RoutingTable,
-};
+use firefly_proto::mgmtd::{AdministerRequest, DownChain, PromoteTarget, RecoveryReport, RoutingTable};
 use firefly_types::ChainId;
 use serde_json::{Value, json};
 
 /// Unknown targets that `ff status` lists by name; `--json` has all.
 const MAX_LISTED: usize = 10;
-
-/// The problems that need an operator's attention. Managers of release 0.2.0 report none.
-pub(crate) async fn report(context: &Context) -> Result<RecoveryReport> {
-    match context.operator().await?.get_recovery(GetRecoveryRequest {}).await {
-        Ok(reply) => Ok(reply.into_inner()),
-        Err(status) if status.code() == tonic::Code::Unimplemented => Ok(RecoveryReport::default()),
-        Err(status) => Err(sentence(&status)),
-    }
-}
 
 fn nonzero(id: u32) -> Option<u32> {
     (id != 0).then_some(id)
@@ -47,9 +37,9 @@ pub(crate) fn to_json(report: &RecoveryReport) -> Value {
     })
 }
 
-/// The report for `ff status`: a line per problem.
+/// The report for `ff status`: the details that its list of problems omits.
 pub(crate) fn describe(report: &RecoveryReport) -> Vec<String> {
-    let mut lines: Vec<String> = report.refused_disks.iter().map(|disk| disk.problem.clone()).collect();
+    let mut lines = Vec::new();
     let unknown = &report.unknown_targets;
     if !unknown.is_empty() {
         let names = unknown
@@ -118,7 +108,7 @@ fn plan(
 pub(super) async fn promote(chains: &[u32], target: Option<u32>, yes: bool, global: &Global) -> Result<()> {
     let context = global.open()?;
     let table = routing(&mut context.manager().await?).await?;
-    let plan = plan(&report(&context).await?, &table, chains, target)?;
+    let plan = plan(&recovery(&context.manager_link().await?).await?, &table, chains, target)?;
     let say = |line: &str| {
         if !global.json {
             println!("{line}");

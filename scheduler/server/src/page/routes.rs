@@ -38,6 +38,7 @@ pub(super) fn all(page: Page) -> Router {
         .route("/api/jobs/{job}/trace", get(trace))
         .route("/api/jobs/{job}/{action}", post(job_action))
         .route("/api/queue", get(queue))
+        .route("/api/health", get(health))
         .route("/api/files", get(files))
         .route("/api/nodes", get(nodes))
         .route("/api/nodes/{node}/{action}", post(node_action))
@@ -248,6 +249,11 @@ async fn nodes(session: WebSession, query: RawQuery) -> Answer {
     session.may("ListNodes")?;
     let (wanted, caller) = (ListFilter::of(&Query::of(query)), session.caller.clone());
     found(&session.site.actor.query(move |view| nodes::nodes(view, &wanted, &caller)).await?)
+}
+
+async fn health(State(page): State<Page>, session: WebSession) -> Answer {
+    session.may("ListNodes")?;
+    found(&json!({ "problems": page.problems() }))
 }
 
 async fn files(session: WebSession) -> Answer {

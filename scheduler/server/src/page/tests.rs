@@ -282,6 +282,7 @@ async fn the_web_ui_requires_a_login_and_its_own_origin() {
     for path in [
         "/api/me",
         "/api/overview",
+        "/api/health",
         "/api/jobs",
         "/api/jobs/j1",
         "/api/jobs/j1/output",

@@ -1,6 +1,6 @@
 //! The age and health of control plane backups, for `ff status` and `ff store status`.
 
-use anyhow::Result;
+use super::network::MYSELF;
 use bytes::Bytes;
 use firefly_context::Context;
 use firefly_control::Link;
@@ -45,6 +45,12 @@ impl RoleBackup {
         self.age_ms.map_or(self.why.is_some(), is_old)
     }
 
+    /// Whether it is stale or failing. The full copy at a role's start is neither, until the backup is too old.
+    pub(super) fn needs_attention(&self) -> bool {
+        let is_failing = self.why.as_ref().is_some_and(|why| !why.starts_with("a full copy is in progress"));
+        is_failing || self.age_ms.is_some_and(is_old)
+    }
+
     /// The age as text, with the reason if the backup is unhealthy.
     pub fn describe(&self) -> String {
         let age = match self.age_ms.map(|ms| ms / 1000) {
@@ -61,12 +67,22 @@ impl RoleBackup {
     }
 }
 
-async fn query_grpc(link: Result<Link>) -> Option<GetBackupReply> {
-    let mut server = BackupsClient::new(link.ok()?.authenticated());
-    Some(server.get_backup(GetBackupRequest {}).await.ok()?.into_inner())
+/// A role's reply: its backup, or `None` if it has none.
+pub(super) type Reply = (&'static str, Option<RoleBackup>);
+
+fn reply(role: &'static str, reply: GetBackupReply) -> Reply {
+    (role, reply.backup.map(|backup| RoleBackup::new(role, backup)))
 }
 
-async fn query_meta(context: &Context, nodes: &[NodeInfo]) -> Option<GetBackupReply> {
+/// Asks the manager or the scheduler. `None` if it does not reply.
+pub(super) async fn query_role(role: &'static str, link: Option<&Link>) -> Option<Reply> {
+    let mut server = BackupsClient::new(link?.authenticated());
+    let answer = tokio::time::timeout(REQUEST_TIMEOUT, server.get_backup(GetBackupRequest {})).await;
+    Some(reply(role, answer.ok()?.ok()?.into_inner()))
+}
+
+/// Asks the live metadata server among `nodes`. `None` if it does not reply.
+pub(super) async fn query_meta(context: &Context, nodes: &[NodeInfo]) -> Option<Reply> {
     let node = nodes.iter().find(|node| node.role() == NodeRole::Meta && node.alive)?;
     // It may be open already.
     let _ = context.open_network();
@@ -76,38 +92,22 @@ async fn query_meta(context: &Context, nodes: &[NodeInfo]) -> Option<GetBackupRe
         fabric: Fabric::shared(),
         ..ClientOptions::default()
     };
-    let client = Client::with_options(context.identity("ff status").ok()?, options);
+    let client = Client::with_options(context.identity(MYSELF).ok()?, options);
     let call =
         Call { method: GET_BACKUP, head: Bytes::new(), send: None, recv: None, timeout: REQUEST_TIMEOUT };
-    GetBackupReply::decode(client.call(&node.address, call).await.ok()?.head).ok()
+    Some(reply("meta", GetBackupReply::decode(client.call(&node.address, call).await.ok()?.head).ok()?))
 }
 
 /// Queries every role. `nodes` comes from the routing table. Omits roles that have no backup or do not reply.
 pub async fn query_all(context: &Context, nodes: &[NodeInfo]) -> Vec<RoleBackup> {
     let queries = async {
         tokio::join!(
-            async { query_grpc(context.manager_link().await).await },
+            async { query_role("manager", context.manager_link().await.as_ref().ok()).await },
             query_meta(context, nodes),
-            async { query_grpc(context.scheduler_link().await).await }
+            async { query_role("scheduler", context.scheduler_link().await.as_ref().ok()).await }
         )
     };
     let (manager, meta, scheduler) =
         tokio::time::timeout(2 * REQUEST_TIMEOUT, queries).await.unwrap_or_default();
-    let known = [("manager", manager), ("meta", meta), ("scheduler", scheduler)].into_iter();
-    known.filter_map(|(role, reply)| Some(RoleBackup::new(role, reply?.backup?))).collect()
-}
-
-/// Prints one line if all backups are healthy, else one line per unhealthy backup.
-pub fn print(backups: &[RoleBackup]) {
-    let unhealthy: Vec<&RoleBackup> =
-        backups.iter().filter(|backup| backup.lags() || backup.why.is_some()).collect();
-    for backup in &unhealthy {
-        let state = if backup.lags() { "LAGS" } else { "UNHEALTHY" };
-        println!("BACKUP {state}: {}, in {}: {}", backup.role, backup.place, backup.describe());
-    }
-    if let ([first, others @ ..], []) = (backups, unhealthy.as_slice()) {
-        let oldest = others.iter().fold(first, |a, b| if b.age_ms > a.age_ms { b } else { a });
-        let roles: Vec<&str> = backups.iter().map(|backup| backup.role).collect();
-        println!("backup: {} ({})", oldest.describe(), roles.join(", "));
-    }
+    [manager, meta, scheduler].into_iter().filter_map(|reply| reply?.1).collect()
 }

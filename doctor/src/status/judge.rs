@@ -1,0 +1,402 @@
+//! The problems that follow from the facts. This module does no I/O.
+
+use super::facts::{Facts, Group, ManagerFacts, Membership, Part, Reach};
+use super::next_failure::next_failure;
+use crate::words::{clock_offset, list, plural, role_name};
+use firefly_control::disks::{Disk, Redundancy, disks};
+use firefly_control::{ChainHealth, host_of};
+use firefly_proto::mgmtd::{NodeRole, RoutingTable, WorkerState};
+use firefly_proto::scheduler::Node;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+/// A disk needs attention when this much of it is used.
+const MAX_FILL: f64 = 0.9;
+/// A member that lacks more log entries could not take over at once.
+const MAX_MEMBER_LAG: u64 = 100_000;
+/// A server's clock offset includes the delay of its heartbeat.
+const MAX_SERVER_CLOCK_SKEW_MS: u64 = 3000;
+/// The smallest group that survives the loss of a member.
+const MIN_REDUNDANT_MEMBERS: usize = 3;
+
+/// Something that needs attention.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Problem {
+    pub what: String,
+    /// The next step. Empty if `what` is a server's message that includes it.
+    pub step: String,
+    /// Whether `ff status` fails even without `--check`.
+    pub is_failure: bool,
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let separator = if self.step.is_empty() { "" } else { "; " };
+        write!(f, "{}{separator}{}", self.what, self.step)
+    }
+}
+
+fn attention(what: impl Into<String>, step: impl Into<String>) -> Problem {
+    Problem { what: what.into(), step: step.into(), is_failure: false }
+}
+
+fn failure(what: impl Into<String>, step: impl Into<String>) -> Problem {
+    Problem { is_failure: true, ..attention(what, step) }
+}
+
+/// The conclusions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Verdict {
+    /// Causes come before their effects. The cluster is healthy if there is none.
+    pub problems: Vec<Problem>,
+    /// What the loss of one more machine or disk would cost.
+    pub next_failure: Vec<String>,
+}
+
+/// Judges the cluster.
+pub fn judge(facts: &Facts) -> Verdict {
+    let mut problems = control_plane(facts);
+    problems.extend(
+        facts
+            .manager
+            .up()
+            .filter(|_| facts.has_file_system)
+            .into_iter()
+            .flat_map(|manager| file_system(facts, manager)),
+    );
+    problems.extend(compute_nodes(facts.compute_nodes()));
+    problems.extend(clocks(facts));
+    problems.extend(facts.backups.iter().filter(|backup| backup.needs_attention()).map(|backup| {
+        let state = if backup.lags() { "stale" } else { "failing" };
+        let what = format!("the backup of the {} is {state}: {}", role_name(backup.role), backup.describe());
+        attention(what, "see docs/troubleshooting.md#backup-unhealthy")
+    }));
+    Verdict { problems, next_failure: next_failure(facts) }
+}
+
+fn control_plane(facts: &Facts) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let causes = [
+        ("manager", down(&facts.manager), &facts.manager_addresses[..]),
+        ("meta", None, &[]),
+        ("scheduler", down(&facts.scheduler), &facts.scheduler_addresses[..]),
+    ];
+    for (role, cause, addresses) in causes {
+        let group = facts.groups.iter().find(|group| group.role == role);
+        let outage = group.and_then(no_quorum).or_else(|| Some(no_reply(facts, role, cause?, addresses)));
+        // Jobs and files keep working without a scheduler.
+        problems.extend(
+            outage.map(|problem| Problem { is_failure: role == "manager" && cause.is_some(), ..problem }),
+        );
+        match group.map(|group| &group.membership) {
+            Some(Membership::Unknown(why)) if cause.is_none() => {
+                let what = format!("cannot check the members of the {}: {why}", role_name(role));
+                problems.push(attention(what, "run `ff doctor`"));
+            }
+            _ => {}
+        }
+    }
+    problems.extend(members(facts));
+    problems.extend(membership(facts));
+    problems
+}
+
+fn down<T>(part: &Part<T>) -> Option<&str> {
+    if let Part::Down(cause) = part { Some(cause) } else { None }
+}
+
+fn no_quorum(group: &Group) -> Option<Problem> {
+    let Membership::Known { leader: None, .. } = group.membership else { return None };
+    let (name, active, voters) = (role_name(group.role), group.active_voters().count(), group.voters());
+    Some(if voters == 0 {
+        attention(
+            format!("the {name} has no leader: its reachable members are empty, and wait to be added"),
+            "start the machines that have its data, or see docs/backup-and-restore.md",
+        )
+    } else if active < group.quorum() {
+        attention(
+            format!(
+                "the {name} has no quorum: {active} of {voters} members are available, and it needs {}",
+                group.quorum()
+            ),
+            "bring the other members back; `ff doctor` shows why they are missing, and `ff store recover` replaces \
+             a majority that is lost for good",
+        )
+    } else {
+        attention(
+            format!("the {name} has no leader, although a majority of its members is running"),
+            "run `ff doctor`",
+        )
+    })
+}
+
+fn no_reply(facts: &Facts, role: &str, cause: &str, addresses: &[String]) -> Problem {
+    let reached = |wanted: Reach| addresses.iter().any(|address| facts.reach.get(address) == Some(&wanted));
+    let has_members =
+        facts.groups.iter().any(|group| group.role == role && group.active_voters().count() > 0);
+    let step = if has_members {
+        "its members are running, so check the path from this machine with `ff doctor`"
+    } else if reached(Reach::Open) {
+        "it accepts connections, so check its log, and run `ff doctor`"
+    } else if reached(Reach::Refused) && !reached(Reach::Silent) {
+        "start it"
+    } else {
+        "its machine is off, or a firewall blocks the port: run `ff doctor`"
+    };
+    attention(format!("the {} does not respond: {cause}", role_name(role)), step)
+}
+
+fn has_no_registry(facts: &Facts) -> bool {
+    facts.registry.is_empty() && down(&facts.manager).is_none()
+}
+
+fn members(facts: &Facts) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for group in &facts.groups {
+        // Standbys are normal in a cluster with a registry, and so is any waiting while that cannot be asked.
+        let is_unexpected = group.members().is_empty() || has_no_registry(facts);
+        for member in group.members().iter().chain(group.waiting.iter().filter(|_| is_unexpected)) {
+            let who = format!("{} member {} on {}", group.role, member.id, facts.machine(&member.address));
+            let lag = member.lacks.unwrap_or(0);
+            problems.push(if !member.problem.is_empty() {
+                attention(format!("{who}: {}", member.problem), "")
+            } else if member.answers == Some(false) {
+                attention(format!("{who} does not answer its leader"), "run `ff doctor`")
+            } else if !member.votes {
+                let step = format!(
+                    "if this lasts, repeat `ff store add {} {} {}`",
+                    group.role, member.id, member.address
+                );
+                attention(format!("{who} is still joining, and does not vote"), step)
+            } else if lag > MAX_MEMBER_LAG {
+                attention(
+                    format!("{who} lags by {lag} log entries"),
+                    "check its disk and network with `ff doctor`",
+                )
+            } else {
+                continue;
+            });
+        }
+    }
+    problems
+}
+
+/// Groups that are configured to survive a failure, and lack the members for it.
+fn membership(facts: &Facts) -> Option<Problem> {
+    let configured = facts.manager_addresses.len().max(facts.scheduler_addresses.len());
+    let small =
+        facts.groups.iter().filter(|group| (1..MIN_REDUNDANT_MEMBERS).contains(&group.members().len()));
+    let small: Vec<String> =
+        small.map(|group| format!("{} has {}", group.role, group.members().len())).collect();
+    // The registry adds members by itself, and `cluster.toml` then lists standbys too.
+    (!small.is_empty() && configured >= MIN_REDUNDANT_MEMBERS && has_no_registry(facts)).then(|| {
+        attention(
+            format!("cluster.toml names {configured} control plane members, but {}", list(&small)),
+            "new and reinstalled members wait for `ff store add`; remove others from cluster.toml",
+        )
+    })
+}
+
+fn disk_name(disk: &Disk) -> String {
+    let place: Vec<&str> =
+        [&disk.host, &disk.path].into_iter().filter(|part| !part.is_empty()).map(String::as_str).collect();
+    if place.is_empty() {
+        format!("disk n{}", disk.node)
+    } else {
+        format!("disk n{} ({})", disk.node, place.join(":"))
+    }
+}
+
+fn disk(facts: &Facts, table: &RoutingTable, disk: &Disk) -> Option<Problem> {
+    let (name, reason) = (disk_name(disk), &disk.reason);
+    Some(match disk.state {
+        "failed" => failure(format!("{name} has failed: {reason}"), "replace it"),
+        "slow" => failure(
+            format!("{name} is out of service: {reason}"),
+            format!("fix that, then run `ff fs disk resume n{}`", disk.node),
+        ),
+        "unreachable" => failure(
+            format!("{name} is excluded as unreachable: {reason}"),
+            "fix the network, which `ff doctor` examines; the disk then returns by itself",
+        ),
+        "down" => {
+            let server = table.nodes.iter().find(|node| node.node_id == disk.node);
+            let (why, step) = match server.and_then(|server| facts.reach.get(&server.address)) {
+                Some(Reach::Refused) => ("", "start its server, or drain and remove the disk"),
+                Some(Reach::Open) => (
+                    ": its server is running, but sends the manager no heartbeat for it",
+                    "a firewall may block the manager's port: run `ff doctor`, and read the server's log",
+                ),
+                Some(Reach::Silent) => (
+                    ": its machine is off, has another address, or is behind a firewall",
+                    "run `ff doctor`; if the machine is gone, drain and remove the disk",
+                ),
+                None => (
+                    ": the manager has no heartbeat from it",
+                    "its server is stopped, or a firewall blocks the manager's port: run `ff doctor` on its machine",
+                ),
+            };
+            attention(format!("{name} is down{why}"), step)
+        }
+        _ => {
+            let fill = disk.fill().filter(|fill| *fill > MAX_FILL)?;
+            attention(format!("{name} is {:.0} % full", fill * 100.0), "add disks, or delete files")
+        }
+    })
+}
+
+fn file_system(facts: &Facts, manager: &ManagerFacts) -> Vec<Problem> {
+    let ManagerFacts { routing: table, workers, recovery } = manager;
+    let mut problems: Vec<_> = recovery.refused_disks.iter().map(|disk| failure(&disk.problem, "")).collect();
+    let is_explained = |disk: &Disk| {
+        disk.state == "down" && recovery.refused_disks.iter().any(|refused| refused.node_id == disk.node)
+    };
+    let all_disks = disks(table);
+    problems
+        .extend(all_disks.iter().filter(|one| !is_explained(one)).filter_map(|one| disk(facts, table, one)));
+    problems.extend(unreachable_servers(facts));
+    let has_quorum = facts.groups.iter().all(|group| group.role != "meta" || no_quorum(group).is_none());
+    if has_quorum && !table.nodes.iter().any(|node| node.role() == NodeRole::Meta && node.alive) {
+        let step = "start one; if it is running, `ff doctor` shows what blocks it";
+        problems
+            .push(attention("no metadata server is running, or the manager has no heartbeat from it", step));
+    }
+    let ChainHealth { whole, degraded, down } = ChainHealth::of(table);
+    if down > 0 {
+        let what = format!("no replica is serving in {}", plural(down, "chain"));
+        problems.push(failure(what, "`ff fs target ls` shows which replicas are down"));
+    }
+    if degraded > 0 {
+        problems.push(attention(
+            format!("replicas are missing in {}", plural(degraded, "chain")),
+            "see `ff fs chain ls`",
+        ));
+    }
+    if whole + degraded + down == 0 {
+        problems.push(attention(
+            "the file system has no chains yet, so it cannot store data",
+            "see `ff fs disk ls`",
+        ));
+    }
+    let misplaced = Redundancy::of(table).misplaced;
+    if misplaced > 0 {
+        let what =
+            format!("replicas share a host, rack or zone needlessly in {}", plural(misplaced, "chain"));
+        problems.push(attention(what, "run `ff fs rebalance`"));
+    }
+    let damaged: u64 = table.targets.iter().filter_map(|target| Some(target.scrub?.chunks_bad)).sum();
+    if damaged > 0 {
+        let what = format!("the last scrub could not repair {}", plural(damaged, "chunk"));
+        problems.push(attention(what, "run `ff fs fsck`"));
+    }
+    if !recovery.unknown_targets.is_empty() {
+        problems.push(attention("servers hold targets that the manager does not know", "run `ff fs fsck`"));
+    }
+    let all = workers.servers.iter().flat_map(|server| &server.workers).chain(&workers.workers);
+    // Rotation waits for every resync, which is no problem of its own.
+    let blocked = all.filter(|worker| worker.state() == WorkerState::Blocked && worker.name != "rotate");
+    problems.extend(blocked.map(|worker| {
+        attention(format!("the {} worker is blocked: {}", worker.name, worker.detail), "see `ff fs workers`")
+    }));
+    problems
+}
+
+fn unreachable_servers(facts: &Facts) -> Option<Problem> {
+    if let Part::Down(cause) = &facts.network {
+        return Some(failure(cause, ""));
+    }
+    let unreachable = facts.network.up()?.unreachable();
+    let (first, others) = unreachable.split_first()?;
+    let others = match others.len() {
+        0 => String::new(),
+        count => format!(" and {}", plural(count, "other server")),
+    };
+    let (name, error) = (&first.name, first.error.as_deref().unwrap_or_default());
+    // Its heartbeats have answered that question.
+    let error = error.trim_end_matches("; is the server running there?");
+    Some(failure(
+        format!("cannot reach {name}{others} from this machine: {error}"),
+        format!(
+            "{} sends heartbeats, so a firewall or the network may block it: run `ff doctor`",
+            facts.machine(&first.address)
+        ),
+    ))
+}
+
+fn node_name(node: &Node) -> String {
+    format!("n{} ({})", node.node_id, node.host)
+}
+
+fn compute_nodes(nodes: &[Node]) -> Vec<Problem> {
+    let copied = nodes.iter().filter(|node| !node.refused_copy.is_empty());
+    let mut problems: Vec<_> = copied.map(|node| attention(&node.refused_copy, "")).collect();
+    let describe = |node: &Node| {
+        let separator = if node.reason.is_empty() { "" } else { ": " };
+        format!("{} is {}{separator}{}", node_name(node), node.state, node.reason)
+    };
+    let unready: Vec<String> = nodes.iter().filter(|node| node.state != "ready").map(describe).collect();
+    if !unready.is_empty() {
+        let what = format!("{} not ready: {}", plural(unready.len(), "compute node"), list(&unready));
+        problems.push(attention(what, "see `ff node ls`"));
+    }
+    problems
+}
+
+/// The machine of a role's leader, in parentheses.
+fn leader_place(facts: &Facts, role: &str, addresses: &[String]) -> String {
+    let mut members = facts.groups.iter().filter(|group| group.role == role).flat_map(Group::members);
+    let leader = members.find(|member| member.leads).map(|member| &member.address);
+    let address = leader.or(addresses.first().filter(|_| addresses.len() == 1));
+    address.map(|address| format!(" on {}", facts.machine(address))).unwrap_or_default()
+}
+
+fn clocks(facts: &Facts) -> Vec<Problem> {
+    const STEP: &str = "run `timedatectl set-ntp true` on the machine with the wrong time";
+    // By machine: its clock minus the manager's.
+    let mut offsets = BTreeMap::<&str, (&str, i64)>::new();
+    for server in facts.servers().iter().filter(|server| server.alive) {
+        let offset =
+            facts.manager.up().and_then(|manager| manager.recovery.clock_offsets_ms.get(&server.node_id));
+        offsets.extend(offset.map(|offset| (host_of(&server.address), (server.address.as_str(), *offset))));
+    }
+    let is_wrong = |offset: i64| offset.unsigned_abs() > MAX_SERVER_CLOCK_SKEW_MS;
+    let wrong: Vec<(&str, i64)> = offsets.values().copied().filter(|(_, offset)| is_wrong(*offset)).collect();
+    let manager = leader_place(facts, "manager", &facts.manager_addresses);
+    let mut problems = Vec::new();
+    // If most machines agree with each other, the reference is the one that is wrong.
+    let agree = wrong.iter().all(|(_, offset)| !is_wrong(offset.saturating_sub(wrong[0].1) / 2));
+    if wrong.len() > 1 && wrong.len() * 2 > offsets.len() && agree {
+        let offset = clock_offset(wrong[0].1.saturating_neg());
+        problems.push(attention(
+            format!("the clock of the manager{manager} is {offset} the other machines"),
+            STEP,
+        ));
+    } else {
+        problems.extend(wrong.iter().map(|(address, offset)| {
+            let (machine, offset) = (facts.machine(address), clock_offset(*offset));
+            attention(format!("the clock of {machine} is {offset} that of the manager{manager}"), STEP)
+        }));
+    }
+
+    let has_warning =
+        |node: &&Node| node.checks.iter().any(|check| check.name == "clock" && check.state != "ok");
+    let live = facts.compute_nodes().iter().filter(|node| node.state != "lost");
+    // If one of its servers is off by as much, the machine or the reference has been named above.
+    let is_named = |node: &&Node| !wrong.is_empty() && offsets.contains_key(node.address.as_str());
+    let skewed: BTreeSet<String> =
+        live.clone().filter(has_warning).filter(|node| !is_named(node)).map(node_name).collect();
+    let scheduler = leader_place(facts, "scheduler", &facts.scheduler_addresses);
+    if skewed.len() > 1 && skewed.len() * 2 > live.count() {
+        problems.push(attention(
+            format!("the clock of the scheduler{scheduler} differs from most compute nodes"),
+            STEP,
+        ));
+    } else if !skewed.is_empty() {
+        let nodes = list(&Vec::from_iter(skewed));
+        problems.push(attention(
+            format!("the clock of {nodes} differs from that of the scheduler{scheduler}"),
+            STEP,
+        ));
+    }
+    problems
+}

@@ -1,0 +1,75 @@
+//! The cost of losing one more machine or disk.
+
+use super::facts::{Facts, Group, Membership};
+use crate::words::{list, plural, role_name};
+use firefly_control::disks::{Domain, Redundancy};
+use firefly_proto::mgmtd::NodeRole;
+use std::collections::BTreeSet;
+
+pub(super) fn next_failure(facts: &Facts) -> Vec<String> {
+    // The roles for each consequence, which are usually all three.
+    let mut consequences: Vec<((String, String), Vec<&str>)> = Vec::new();
+    for group in &facts.groups {
+        let Some(consequence) = consequence(facts, group) else { continue };
+        match consequences.iter_mut().find(|(known, _)| *known == consequence) {
+            Some((_, roles)) => roles.push(role_name(group.role)),
+            None => consequences.push((consequence, vec![role_name(group.role)])),
+        }
+    }
+    let line = |((before, after), roles): ((String, String), Vec<&str>)| {
+        format!("{before} the {}{after}", list(&roles))
+    };
+    let mut lines: Vec<String> = consequences.into_iter().map(line).collect();
+    let table = facts.routing().filter(|table| !table.chains.is_empty());
+    lines.extend(table.map(|table| match Redundancy::of(table).survives {
+        None => "losing one disk can lose file data".to_owned(),
+        Some(Domain::Disk) => "losing one machine can make file data unavailable, or lose them".to_owned(),
+        Some(domain) => format!("losing any one {} leaves all file data readable", domain.name()),
+    }));
+    lines
+}
+
+/// The words before and after the role's name. `None` if the role is down already, or its members are unknown.
+fn consequence(facts: &Facts, group: &Group) -> Option<(String, String)> {
+    let machines = |addresses: Vec<&String>| {
+        let names: BTreeSet<String> = addresses.into_iter().map(|address| facts.machine(address)).collect();
+        Vec::from_iter(names).join(" or ")
+    };
+    let (voters, needed) = (group.voters(), group.quorum());
+    let active: Vec<&String> = match (&group.membership, group.role) {
+        (Membership::Unknown(_) | Membership::Known { leader: None, .. }, _) => return None,
+        (Membership::Known { .. }, _) => group.active_voters().map(|member| &member.address).collect(),
+        (_, "manager") => facts.manager.up().map(|_| facts.manager_addresses.iter().collect())?,
+        (_, "scheduler") => facts.scheduler.up().map(|_| facts.scheduler_addresses.iter().collect())?,
+        _ => {
+            let server =
+                facts.servers().iter().find(|server| server.role() == NodeRole::Meta && server.alive)?;
+            vec![&server.address]
+        }
+    };
+    if voters <= 1 {
+        let has_backup = facts.backups.iter().any(|backup| backup.role == group.role && !backup.lags());
+        let disk =
+            if has_backup { "needs `ff store restore`" } else { "loses their state, which has no backup" };
+        let machine = Some(machines(active)).filter(|name| !name.is_empty()).unwrap_or("one machine".into());
+        return Some((
+            format!("losing {machine} stops"),
+            format!(" (not replicated); losing its disk {disk}"),
+        ));
+    }
+    Some(match active.len().saturating_sub(needed) {
+        0 if voters == 2 => (
+            format!("losing {} stops", machines(active)),
+            " (2 members need each other); add a third".to_owned(),
+        ),
+        0 => (format!("losing {} stops", machines(active)), " (no quorum)".to_owned()),
+        spare => {
+            let even = if voters.is_multiple_of(2) {
+                format!("; {} members would tolerate as many", voters - 1)
+            } else {
+                String::new()
+            };
+            (format!("losing any {} of {voters} does not stop", plural(spare, "member")), even)
+        }
+    })
+}
