@@ -27,6 +27,7 @@ impl World {
         }
         let delay = self.micros(15_000, 160_000);
         self.at(delay, Happens::Fault);
+        self.later_partial_fault();
         let node = self.rng.random_range(0..self.nodes.len());
         let is_fragile = !self.damaged.is_empty();
         let happened = match self.rng.random_range(0..25) {
@@ -212,6 +213,7 @@ impl World {
         let serving: Vec<TargetId> = entry.chain.in_state(PublicState::Serving).collect();
         self.damaged.is_empty()
             && !self.has_hardware_changes()
+            && !self.has_failing_probes()
             && self.manager.state.is_some()
             && self.manager.dies.is_none()
             && self.manager.away_until <= self.now

@@ -366,6 +366,7 @@ impl Fleet {
                 refilled: Vec::new(),
                 disk: None,
                 unknown: Vec::new(),
+                probes: Vec::new(),
                 location: Some(disk.location.clone()),
                 health: DiskHealth {
                     path: format!("/mnt/d{}", node.0),

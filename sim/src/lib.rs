@@ -35,6 +35,7 @@ mod manager;
 pub mod mounts;
 mod network;
 mod node;
+mod partial;
 pub mod pauses;
 pub mod posix;
 mod truth;

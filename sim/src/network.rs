@@ -6,6 +6,7 @@ use crate::world::{Happens, World};
 use firefly_types::{ChainVersion, ChunkId, ErrorKind, Nanos, TargetId, WireError};
 use fs3_core::target::{Action, Answer, Context, Event, Handle, Meta};
 use rand::RngExt;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 use std::rc::Rc;
@@ -30,6 +31,17 @@ pub(crate) enum Body {
     },
     /// Several reads of one node's targets, each answered for itself.
     ReadMany { context: Context, reads: Vec<Part> },
+}
+
+impl Body {
+    fn has_payload(&self) -> bool {
+        let Self::Step(event) = self else { return false };
+        match event(0) {
+            Event::Update { update, .. } => update.payload.is_some(),
+            Event::Forward { forward, .. } => forward.update.payload.is_some(),
+            _ => false,
+        }
+    }
 }
 
 /// One of several reads that travel together.
@@ -190,8 +202,39 @@ pub(crate) struct Cut {
     pub(crate) until: Nanos,
 }
 
+/// A fault of one server's network that spares its heartbeats.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum PartialKind {
+    /// Nobody can connect to the server.
+    Address,
+    /// The server can connect to nobody.
+    OneWay,
+    /// Only small messages reach the server or leave it.
+    Mtu,
+    /// The server cannot connect to this one.
+    Pair(usize),
+    /// No client can connect to the server.
+    Clients,
+    /// The probes of one client host do not reach the server.
+    OneClient,
+}
+
+#[derive(Default)]
+pub(crate) struct PartialFaults {
+    /// The current fault, its server and its end.
+    pub(crate) fault: Option<(PartialKind, usize, Nanos)>,
+    /// The first fault has not been checked yet.
+    pub(crate) is_first: bool,
+    /// The servers that were out during the first fault.
+    pub(crate) taken_out: BTreeSet<usize>,
+    /// Since when the probes of a sender to a server have been unanswered.
+    pub(crate) unanswered: BTreeMap<(String, usize), Nanos>,
+    /// Until then, the manager may still act on a failed probe.
+    pub(crate) settles_at: Nanos,
+}
+
 impl World {
-    fn is_cut(&self, from: End, to: End) -> bool {
+    pub(crate) fn is_cut(&self, from: End, to: End) -> bool {
         let fits = |cut: Option<End>, end: End| cut.map_or(end != End::Manager, |e| e == end);
         self.cuts.iter().any(|c| c.until > self.now && fits(c.from, from) && fits(c.to, to))
     }
@@ -221,6 +264,9 @@ impl World {
 
     /// Sends a request to the node that holds the target, as `sender` knows it.
     pub(crate) fn request(&mut self, sender: End, from: Caller, to: TargetId, node: usize, body: &Body) {
+        if self.drops(sender, node, || body.has_payload()) {
+            return;
+        }
         let incarnation = self.nodes[node].incarnation;
         for delay in self.transit(sender, End::Node(node)) {
             self.at(delay, Happens::Request { to, node, incarnation, from, body: body.clone() });
@@ -233,6 +279,9 @@ impl World {
             Caller::Client { .. } | Caller::Library { .. } => End::Clients,
             Caller::Batch { batch, place } => return self.gather(node, batch, place, result),
         };
+        if self.drops(end, node, || matches!(result, Ok(Said::Content { .. } | Said::Many(_)))) {
+            return;
+        }
         for delay in self.transit(End::Node(node), end) {
             self.at(delay, Happens::Response { to, result: result.clone() });
         }

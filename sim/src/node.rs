@@ -224,11 +224,15 @@ impl World {
         }
         me.beat += 1;
         let (next, incarnation, sent) = (me.beat, me.incarnation, me.clock(self.now));
+        let address = me.id.to_string();
+        let probes = self.probes(&address, End::Node(node));
+        let me = &mut self.nodes[node];
         let heartbeat = Heartbeat {
             node: me.id,
             role: Role::Storage,
             incarnation: Incarnation(incarnation),
-            address: me.id.to_string(),
+            address,
+            probes,
             targets: me.reports(sent),
             routing_version: me.core.version(),
             format: fs3_core::format::NEWEST,

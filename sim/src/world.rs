@@ -6,7 +6,7 @@ use crate::content::{CHUNKS, chunk};
 use crate::disk::{ReadJob, not_open};
 use crate::disk_life::{DiskEvent, DiskLife};
 use crate::manager::{Manager, Reader};
-use crate::network::{Body, Caller, Cut, End, Said};
+use crate::network::{Body, Caller, Cut, End, PartialFaults, Said};
 use crate::node::{Node, Place};
 use crate::truth::{Truth, Violation};
 use firefly_types::{
@@ -162,6 +162,8 @@ pub(crate) enum Happens {
         attempt: u64,
     },
     Fault,
+    PartialFault,
+    PartialFaultCheck,
     DiskLife(DiskEvent),
     Operator,
     Restart {
@@ -191,6 +193,7 @@ pub(crate) struct World {
     pub(crate) clients: Vec<Client>,
     pub(crate) truth: Truth,
     pub(crate) cuts: Vec<Cut>,
+    pub(crate) partial: PartialFaults,
     /// Targets whose disks have lost or damaged something.
     pub(crate) damaged: BTreeSet<TargetId>,
     pub(crate) disk_life: DiskLife,
@@ -296,6 +299,7 @@ fn live(options: Options) -> Outcome {
         clients: (0..CLIENTS).map(Client::new).collect(),
         truth: Truth::default(),
         cuts: Vec::new(),
+        partial: PartialFaults::default(),
         damaged: BTreeSet::new(),
         disk_life: DiskLife::default(),
         full: BTreeMap::new(),
@@ -388,11 +392,12 @@ impl World {
             self.at(delay, Happens::Act { client });
         }
         self.at(Duration::ZERO, Happens::ManagerTick { life: 0 });
-        self.at(Duration::from_millis(150), Happens::Fault);
-        self.at(Duration::from_millis(200), Happens::Operator);
+        let quiet = self.plan_first_partial_fault();
+        self.at(quiet + Duration::from_millis(150), Happens::Fault);
+        self.at(quiet + Duration::from_millis(200), Happens::Operator);
         // The other seeds keep every chunk checked to the end.
         if self.options.seed % 3 == 2 {
-            self.at(Duration::from_millis(100), Happens::DiskLife(DiskEvent::Fault));
+            self.at(quiet + Duration::from_millis(100), Happens::DiskLife(DiskEvent::Fault));
         }
     }
 
@@ -540,6 +545,7 @@ impl World {
                 if self.manager.life == life && self.decide(fs3_mgmtd::Event::Tick).is_some() {
                     let tick = self.manager.settings.timing.tick();
                     self.at(tick, Happens::ManagerTick { life });
+                    self.partial_fault_tick();
                 }
             }
             Happens::ManagerStarts => self.manager_starts(),
@@ -547,6 +553,8 @@ impl World {
             Happens::Again { client, attempt } => self.again(client, attempt),
             Happens::AttemptTimeout { client, attempt } => self.attempt_timeout(client, attempt),
             Happens::Fault => self.fault(),
+            Happens::PartialFault => self.first_partial_fault(),
+            Happens::PartialFaultCheck => self.check_partial_fault(),
             Happens::DiskLife(event) => self.disk_event(event),
             Happens::Operator => self.operate(),
             Happens::Restart { node } => self.restart(node),

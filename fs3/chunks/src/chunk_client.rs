@@ -6,7 +6,7 @@ use crate::discard::RemovedFiles;
 use crate::options::ClientOptions;
 use crate::routing::{RoutingCache, open_session};
 use crate::stats::{ClientStats, Stats};
-use crate::transport;
+use crate::{transport, witness};
 use firefly_control::Session;
 use firefly_net::Identity;
 use firefly_proto::mgmtd::CloseSessionRequest;
@@ -85,7 +85,10 @@ impl ChunkClient {
         let stats = Arc::new(Stats::default());
         let routing = RoutingCache::start(net.manager(), stats.clone(), stop.clone()).await?;
         let session =
-            open_session(net.manager(), &routing, &options.description, options.attempt, stop).await?;
+            open_session(net.manager(), &routing, &options.description, options.attempt, stop.clone())
+                .await?;
+        // With only two storage servers, the metadata leader's probes can tell which of them is faulty.
+        witness::spawn(&*net, &routing, &session, options.attempt.1 == Self::LEADER_JOB, &stop);
         let io = ChunkIo::new(&options, net, routing, session.clone(), stats.clone());
         Ok(Self { io, session, stats, _stop: guard })
     }

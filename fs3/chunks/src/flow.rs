@@ -121,7 +121,11 @@ impl ChunkIo {
                 AdmitState::Unspecified if is_large && self.stats.writes.load(Relaxed) > written => {
                     retry.progressed()
                 }
-                _ => return Err(no_progress(attempt)),
+                _ => {
+                    // The head answers this small request, but the payload may be lost on the network.
+                    self.net().prober().inspect(|prober| prober.suspect(attempt.address));
+                    return Err(no_progress(attempt));
+                }
             }
         }
     }

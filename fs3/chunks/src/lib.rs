@@ -5,7 +5,7 @@
 //! * Every update carries an exactly-once number that its retries repeat, so a failover neither repeats nor loses it.
 //! * Data with a wrong checksum are never returned. Another replica is asked instead.
 //!
-//! Layers, lower ones first: [`transport`], [`attempt`], [`lanes`], [`retry`], [`routing`] → [`chunkio`] with `flow` and `hedge`
+//! Layers, lower ones first: [`probes`], [`transport`], [`attempt`], [`lanes`], [`retry`], [`routing`] → [`chunkio`] with `flow` and `hedge`
 //! (one request with its retries) → `batch`, [`coding`], `discard`, [`extent_map`] → `chunk_client`, `tasks`.
 
 pub mod attempt;
@@ -22,12 +22,15 @@ pub mod lanes;
 mod latency;
 pub mod options;
 pub mod parallel;
+pub mod probe_ring;
+pub mod probes;
 pub mod retry;
 pub mod routing;
 pub mod stats;
 mod tasks;
 pub mod tickets;
 pub mod transport;
+pub mod witness;
 
 pub use chunk_client::ChunkClient;
 pub use discard::RemovedFiles;

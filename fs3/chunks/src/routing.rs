@@ -156,6 +156,16 @@ impl RoutingCache {
         let _ = tokio::time::timeout(most, newest.wait_for(|r| r.version() > version)).await;
     }
 
+    /// Passes the newest table and each later one to `take`, until the client is closed.
+    pub(crate) async fn for_each(&self, take: impl Fn(&RoutingTable)) {
+        let mut newest = self.newest.clone();
+        newest.mark_changed();
+        while newest.changed().await.is_ok() {
+            let routing = newest.borrow_and_update().clone();
+            take(routing.table());
+        }
+    }
+
     /// Waits until this session of the client is one whose requests are refused.
     pub(crate) async fn session_ended(&self, client: u64, epoch: u64) {
         let mut newest = self.newest.clone();

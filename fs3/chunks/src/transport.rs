@@ -1,6 +1,7 @@
 //! The transport between a client and the cluster. The simulator substitutes its own, and all
 //! layers above are unchanged.
 
+use crate::probes::Prober;
 use crate::{ClientOptions, FsError};
 use firefly_control::{Link, Manager};
 use firefly_net::{BufPool, Call, CallError, Client, Response, Traffic};
@@ -18,11 +19,17 @@ pub trait Transport: Send + Sync + 'static {
 
     /// The manager.
     fn manager(&self) -> Arc<dyn Manager>;
+
+    /// The probes of the servers, if this transport sends any.
+    fn prober(&self) -> Option<&Arc<Prober>> {
+        None
+    }
 }
 
 struct Network {
     servers: Client,
     manager: Arc<dyn Manager>,
+    prober: Option<Arc<Prober>>,
 }
 
 /// The network transport. It connects lazily, so the manager may start later.
@@ -31,17 +38,22 @@ pub fn connect(options: &ClientOptions) -> Result<Arc<dyn Transport>, FsError> {
     let manager = Link::open(address, &identity.secret).map_err(|error| {
         FsError::invalid(ErrorKind::InvalidArgument, format!("invalid manager address: {error}"))
     })?;
-    Ok(over(Client::of(identity.clone(), Traffic::Storage), Arc::new(manager)))
+    let servers = Client::of(identity.clone(), Traffic::Storage);
+    let prober = Some(Arc::new(Prober::new(identity.clone(), servers.clone())));
+    Ok(Arc::new(Network { servers, manager: Arc::new(manager), prober }))
 }
 
 /// The network transport over the caller's own connections.
 pub fn over(servers: Client, manager: Arc<dyn Manager>) -> Arc<dyn Transport> {
-    Arc::new(Network { servers, manager })
+    Arc::new(Network { servers, manager, prober: None })
 }
 
 impl Transport for Network {
     fn call<'a>(&'a self, peer: &'a str, call: Call) -> BoxFuture<'a, Result<Response, CallError>> {
-        Box::pin(self.servers.call(peer, call))
+        match &self.prober {
+            Some(prober) => Box::pin(prober.call(peer, call)),
+            None => Box::pin(self.servers.call(peer, call)),
+        }
     }
 
     fn pool(&self) -> &BufPool {
@@ -50,6 +62,10 @@ impl Transport for Network {
 
     fn manager(&self) -> Arc<dyn Manager> {
         self.manager.clone()
+    }
+
+    fn prober(&self) -> Option<&Arc<Prober>> {
+        self.prober.as_ref()
     }
 }
 

@@ -89,6 +89,7 @@ impl Fs3 {
         }
         let every = options.publish_every;
         guard.disarm();
+        fs3_chunks::witness::spawn(&*net, &routing, &session, false, &stop);
         let shared = Shared::new(options, net, routing, session, stats, stop.clone());
         let received = watch::begin(&shared).await?;
         tokio::spawn(watch::run(Arc::downgrade(&shared), received, shared.listens.clone()));

@@ -208,6 +208,13 @@ impl Successor {
         drop(ManuallyDrop::into_inner(self.gate));
         let shared = self.fs.shared.clone();
         keep_session(shared.session.clone(), shared.io.routing().clone(), shared.stop.clone());
+        fs3_chunks::witness::spawn(
+            shared.io.net(),
+            shared.io.routing(),
+            &shared.session,
+            false,
+            &shared.stop,
+        );
         shared.locks.keep_inherited();
         let (weak, every) = (Arc::downgrade(&shared), shared.options.publish_every);
         tokio::spawn(Shared::publish_periodically(weak.clone(), every, shared.stop.clone()));

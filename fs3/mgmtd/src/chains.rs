@@ -103,9 +103,9 @@ impl ManagerState {
     /// What counts as known about a target now.
     pub(crate) fn report(&self, target: TargetId) -> Report {
         let is_locked_out = || self.owners.get(&target).is_some_and(|(node, _)| self.is_locked_out(*node));
-        let status = self
-            .current_status(target)
-            .filter(|_| self.disqualification(target).is_none() && !is_locked_out());
+        let status = self.current_status(target).filter(|_| {
+            self.disqualification(target).is_none() && !is_locked_out() && !self.is_excluded(target)
+        });
         status.map_or(Report::SILENT, |status| Report { local: status.local, synced_at: status.synced_at })
     }
 

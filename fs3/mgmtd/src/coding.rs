@@ -220,7 +220,7 @@ impl ManagerState {
         self.chains.iter().filter(|(_, entry)| entry.is_lost()).filter_map(move |(id, entry)| {
             let target = entry.chain.members.first()?.target;
             let is_overdue = self.now.since(*self.out_since.get(&target)?) >= after;
-            Some((*id, target, is_overdue || self.fault_of(target).is_some()))
+            Some((*id, target, is_overdue || self.must_move(target)))
         })
     }
 

@@ -1,6 +1,7 @@
 //! What happens to a manager and what it decides: the vocabulary of [`crate::ManagerState`].
 
 use crate::keys::{KeyEntry, KeyRequest};
+use crate::probe_log::ClientOrigin;
 use firefly_types::key::KeyGrant;
 use firefly_types::machine::MachineIdentity;
 use firefly_types::{
@@ -14,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 // These are plain data, so a second type would only repeat their messages.
-pub use firefly_proto::mgmtd::{DiskSpace, Location, ScrubProgress};
+pub use firefly_proto::mgmtd::{DiskSpace, Location, ProbeReport, ScrubProgress};
 
 /// What a node does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -134,6 +135,8 @@ pub struct Heartbeat {
     pub location: Option<Location>,
     /// The condition of that disk.
     pub health: DiskHealth,
+    /// Its server's probes of other servers; none from servers before 0.4.0.
+    pub probes: Vec<ProbeReport>,
 }
 
 /// What happens to a manager.
@@ -177,6 +180,13 @@ pub enum Event {
         client: ClientId,
         /// Which session of it.
         epoch: SessionEpoch,
+    },
+    /// A client reports its probes of storage servers.
+    ClientProbes {
+        /// Which client.
+        client: ClientId,
+        origin: ClientOrigin,
+        probes: Vec<ProbeReport>,
     },
     /// The metadata server is about to let others write the files of an unresponsive client.
     RevokeSession {

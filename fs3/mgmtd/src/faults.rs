@@ -18,6 +18,8 @@ pub enum FaultKind {
     Failed = 1,
     /// It or its network link is far slower than the others. This ends by a command, or with a new disk.
     Slow = 2,
+    /// Other machines cannot exchange data with its server. Its targets are not moved away: see `reachability`.
+    Unreachable = 3,
 }
 
 /// The fault of a disk.
@@ -36,6 +38,16 @@ impl ManagerState {
     /// The fault of the target's disk.
     pub(crate) fn fault_of(&self, target: TargetId) -> Option<FaultKind> {
         self.fault(self.owners.get(&target)?.0)
+    }
+
+    /// Whether the disk's targets are moved away at once. A network fault is usually repaired sooner than they are copied.
+    pub(crate) fn needs_evacuation(&self, node: NodeId) -> bool {
+        matches!(self.fault(node), Some(FaultKind::Failed | FaultKind::Slow))
+    }
+
+    /// As [`Self::needs_evacuation`], for the target's disk.
+    pub(crate) fn must_move(&self, target: TargetId) -> bool {
+        self.owners.get(&target).is_some_and(|(node, _)| self.needs_evacuation(*node))
     }
 
     pub(crate) fn set_fault(&mut self, id: NodeId, fault: Option<Fault>, work: &mut Work) {
@@ -71,6 +83,9 @@ impl ManagerState {
                 self.set_fault(id, None, work);
                 return Ok(format!("{id} is back in service; `ff fs rebalance` moves targets to it"));
             }
+            Some(Fault { kind: FaultKind::Unreachable, reason }) => {
+                format!("its server is unreachable: {reason}; repair the network, and it returns by itself")
+            }
             Some(Fault { reason, .. }) => {
                 format!("it has failed ({reason}); repair or replace it, and it returns by itself")
             }
@@ -81,15 +96,21 @@ impl ManagerState {
 
     /// Whether the disk is evicted, and can no longer serve under an earlier lease.
     pub(crate) fn is_locked_out(&self, id: NodeId) -> bool {
-        let has_expired =
-            || self.contacts.get(&id).is_some_and(|c| self.now.since(c.granted) > self.timing.dead_after());
-        self.evicted.contains(&id) && (has_expired() || self.plant == Some(Plant::EvictLeased))
+        self.evicted.contains(&id) && self.has_lease_expired(id)
+    }
+
+    pub(crate) fn has_lease_expired(&self, id: NodeId) -> bool {
+        self.contacts.get(&id).is_some_and(|c| self.now.since(c.granted) > self.timing.dead_after())
+            || self.plant == Some(Plant::EvictLeased)
     }
 
     /// Decides which disks with faults are evicted now.
     pub(crate) fn evict(&mut self, planner: &Planner) {
-        let faulty =
-            self.nodes.keys().filter_map(|id| Some((self.fault(*id)?, !self.evicted.contains(id), *id)));
+        let faulty = self
+            .nodes
+            .keys()
+            .filter(|id| self.needs_evacuation(**id))
+            .filter_map(|id| Some((self.fault(*id)?, !self.evicted.contains(id), *id)));
         let mut evicted = BTreeSet::new();
         // Of two disks with the last replicas of a chain, the worse one is evicted, and that choice is kept.
         for (kind, _, id) in faulty.collect::<BTreeSet<_>>() {

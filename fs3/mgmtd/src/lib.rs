@@ -27,10 +27,12 @@
 //!
 //! Background work (`workers`): healthy chains are rotated to their preferred order, lost targets are rebuilt, and
 //! operators' orders are carried out. `planner` chooses the disks, and `moves` replaces one target by another. Chains
-//! for erasure-coded data have their own rules (`coding`). Failed and slow disks are taken out of service (`faults`).
+//! for erasure-coded data have their own rules (`coding`). Failed and slow disks are taken out of service (`faults`), and
+//! so are unreachable servers (`reachability`).
 //! A cluster that starts without disks grows by itself (`growth`).
 
 mod adoption;
+mod blame;
 pub mod bootstrap;
 mod capacity;
 mod chains;
@@ -55,7 +57,11 @@ mod ops_tests;
 mod orders;
 pub mod persist;
 mod planner;
+mod probe_log;
 mod progress;
+mod reachability;
+#[cfg(test)]
+mod reachability_tests;
 mod rebalance;
 mod recovery;
 mod replication;
@@ -74,13 +80,14 @@ pub use config::{MgmtdConfig, MgmtdSettings, Timing};
 pub use disks::DiskEntry;
 pub use error::MgmtdError;
 pub use event::{
-    Decisions, DiskHealth, DiskReport, DiskSpace, Event, Fence, Heartbeat, Location, Order, Reply, Role,
-    ScrubProgress, TargetAge, TargetStatus, UnknownTarget, Write,
+    Decisions, DiskHealth, DiskReport, DiskSpace, Event, Fence, Heartbeat, Location, Order, ProbeReport,
+    Reply, Role, ScrubProgress, TargetAge, TargetStatus, UnknownTarget, Write,
 };
 pub use faults::{Fault, FaultKind};
 pub use history::History;
 pub use keys::{KeyEntry, KeyRequest, MAX_KEYS};
 pub use moves::{Cause, Move};
+pub use probe_log::ClientOrigin;
 pub use progress::{Progress, Replicas};
 pub use recovery::Survivor;
 pub use server::{Running, serve, serve_on};

@@ -389,7 +389,9 @@ impl NodeRecord {
     }
 
     fn entry(self) -> Result<NodeEntry, String> {
-        let fault = [FaultKind::Failed, FaultKind::Slow].into_iter().find(|kind| *kind as u32 == self.fault);
+        let fault = [FaultKind::Failed, FaultKind::Slow, FaultKind::Unreachable]
+            .into_iter()
+            .find(|kind| *kind as u32 == self.fault);
         let Self { host, rack, zone, .. } = self;
         Ok(NodeEntry {
             location: (!host.is_empty()).then_some(Location { host, rack, zone }),

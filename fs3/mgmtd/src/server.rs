@@ -7,10 +7,12 @@
 use crate::event::{Event, Fence, Reply, Write};
 use crate::history::History;
 use crate::keys::{KeyEntry, KeyRequest};
+use crate::probe_log::ClientOrigin;
 use crate::state::ManagerState;
 use crate::{MgmtdConfig, MgmtdError, bootstrap, metrics, persist, wire};
 use firefly_control::{
-    CheckToken, Directory, Timed, check_key, cluster_space, directory, issue_key, process, unix_seconds,
+    CheckToken, Directory, Sender, Timed, check_key, cluster_space, directory, issue_key, process,
+    unix_seconds,
 };
 use firefly_metrics::names;
 use firefly_proto::methods::MANAGER;
@@ -51,6 +53,8 @@ const FRESH: Duration = Duration::from_millis(50);
 const MAX_BATCH: usize = 256;
 /// How long the space of the cluster is cached.
 const SPACE_TTL: Duration = Duration::from_millis(200);
+/// With its headers, a TCP segment of this size fits into the smallest MTU of IPv6.
+const MAX_SEGMENT_BYTES: u32 = 1200;
 
 /// A manager that runs.
 pub struct Running {
@@ -92,6 +96,7 @@ pub async fn serve_on(
     let listener = tokio::net::TcpListener::bind(listen)
         .await
         .and_then(firefly_types::listen::with_max_backlog)
+        .and_then(with_small_segments)
         .map_err(|source| MgmtdError::Listen { addr: listen, source })?;
     let addr = listener.local_addr().map_err(|source| MgmtdError::Listen { addr: listen, source })?;
 
@@ -177,6 +182,18 @@ pub async fn serve_on(
     });
     tracing::info!(%addr, "the manager is listening");
     Ok(Running { addr, task })
+}
+
+/// Limits the packets of all connections, in both directions, to a size that every network carries. A machine with an MTU
+/// fault then still sends heartbeats and receives routing tables, and the manager can tell its fault from a crash.
+fn with_small_segments(listener: tokio::net::TcpListener) -> std::io::Result<tokio::net::TcpListener> {
+    if !listener.local_addr()?.ip().is_loopback()
+        // Sandboxed kernels lack the option.
+        && let Err(error) = socket2::SockRef::from(&listener).set_tcp_mss(MAX_SEGMENT_BYTES)
+    {
+        tracing::debug!(%error, "cannot limit the segment size of the manager's connections");
+    }
+    Ok(listener)
 }
 
 /// Monotonic, from the start of the process. It need not count suspend: on this side, a clock that
@@ -582,10 +599,16 @@ impl Manager for Service {
         &self,
         request: Request<pb::RenewSessionRequest>,
     ) -> Result<Response<pb::RenewSessionReply>, Status> {
-        self.key_of(&request, request.get_ref().client_id)?;
+        let key = self.key_of(&request, request.get_ref().client_id)?.map(|key| key.id);
+        let sender = request.extensions().get::<Sender>().and_then(|sender| sender.address);
         let request = request.into_inner();
         let event = wire::session(request.client_id, request.session_epoch);
         self.step(event.map(|(client, epoch)| Event::RenewSession { client, epoch })).await?;
+        if let Some(sender) = sender.filter(|_| !request.probes.is_empty()) {
+            let origin = ClientOrigin { ip: sender.ip().to_canonical().to_string(), key };
+            let (client, probes) = (ClientId(request.client_id), wire::probes(request.probes));
+            self.step(Ok(Event::ClientProbes { client, origin, probes })).await?;
+        }
         Ok(firefly_control::reply_with_time(pb::RenewSessionReply { lease_ms: self.session_ms }))
     }
 

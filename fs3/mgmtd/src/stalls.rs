@@ -2,8 +2,9 @@
 //! them is broken. One of the two is asked to stand aside, as in `full`: it stops serving, says so, and the
 //! chain goes on as after any failure.
 //!
-//! It is the one that does not serve yet; else the one that has such trouble with more servers than the other; of
-//! equals the later in the chain, since clients reach the one before.
+//! It is the one that does not serve yet; else the one whose server `reachability` blames. If it blames neither, the
+//! successor's disk hangs, or the servers are older than 0.4.0 and send no probes. Then it is the one with stalls
+//! with more servers, and of equals the successor.
 
 use crate::event::TargetStatus;
 use crate::state::ManagerState;
@@ -45,7 +46,9 @@ impl ManagerState {
             let chain = self.owners.get(&target).and_then(|(_, chain)| self.chain(*chain));
             chain.and_then(|chain| chain.state_of(target)) == Some(PublicState::Serving)
         };
-        let goes = pairs.iter().map(|[from, to]| match serves(to.0) && troubles(from.1) > troubles(to.1) {
+        let is_blamed = |node: NodeId| self.reachability.blamed.contains(&self.nodes[&node].address);
+        let suspicion = |node: NodeId| (is_blamed(node), troubles(node));
+        let goes = pairs.iter().map(|[from, to]| match serves(to.0) && suspicion(from.1) > suspicion(to.1) {
             true => from,
             false => to,
         });

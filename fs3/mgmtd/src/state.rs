@@ -12,6 +12,7 @@ use crate::faults::Fault;
 use crate::full::note_full;
 use crate::keys::KeyEntry;
 use crate::moves::Move;
+use crate::probe_log::{ProbeLog, Reachability};
 use crate::progress::Replicas;
 use crate::sessions::{Session, Sessions};
 use crate::slowness::Slowness;
@@ -138,6 +139,7 @@ pub(crate) struct Contact {
     pub(crate) health: DiskHealth,
     /// When it last got a lease, or may have got one from an earlier manager.
     pub(crate) granted: Nanos,
+    pub(crate) probes: ProbeLog,
 }
 
 impl Contact {
@@ -208,6 +210,14 @@ pub enum Plant {
     ShareHosts,
     /// A new manager does not know which disks still wait for their rebalance.
     ForgetJoiningDisks,
+    /// No server is taken out as unreachable.
+    IgnoreProbes,
+    /// Every server that does not answer a probe is blamed, and never the sender.
+    BlameAccused,
+    /// The report of one client takes a server out.
+    TrustOneClient,
+    /// An unreachable server returns although its probes still fail.
+    ReturnUnprobed,
 }
 
 /// The manager as a value.
@@ -263,6 +273,7 @@ pub struct ManagerState {
     /// Disks that new files avoid.
     pub(crate) low_space: BTreeSet<NodeId>,
     pub(crate) slowness: Slowness,
+    pub(crate) reachability: Reachability,
     /// The joining disks that the running rebalance includes.
     pub(crate) included_disks: BTreeSet<NodeId>,
     /// One of them has just appeared. The other disks of its server are about to follow.
@@ -340,6 +351,7 @@ impl ManagerState {
             evicted: BTreeSet::new(),
             low_space: BTreeSet::new(),
             slowness: Slowness::default(),
+            reachability: Reachability::default(),
             included_disks: BTreeSet::new(),
             has_arrival: false,
             planned_moves: 0,
@@ -409,7 +421,8 @@ impl ManagerState {
         self.now = now;
         self.drop_overtaken_standbys(&mut work);
         let is_tick = event == Event::Tick;
-        let is_frequent = matches!(event, Event::Heartbeat(_) | Event::RenewSession { .. });
+        let is_frequent =
+            matches!(event, Event::Heartbeat(_) | Event::RenewSession { .. } | Event::ClientProbes { .. });
         let reply = match event {
             Event::Tick => Ok(Reply::Done),
             Event::Order(order) => self.order(order, &mut work).map(Reply::Accepted),
@@ -446,6 +459,10 @@ impl ManagerState {
                 .sessions
                 .renew(client, epoch, now)
                 .map(|()| Reply::Session { client, epoch, fence: None }),
+            Event::ClientProbes { client, origin, probes } => {
+                self.record_client_probes(client, origin, probes);
+                Ok(Reply::Done)
+            }
             Event::RevokeSession { client } => {
                 if self.sessions.end(client).is_some() {
                     work.note(format!(
@@ -589,6 +606,7 @@ impl ManagerState {
             }
             contact.incarnation = beat.incarnation;
             contact.targets.clear();
+            contact.probes = ProbeLog::default();
         }
         // A node has removed its dead when it acts on the table that names them.
         let removed = |(_, (node, since)): &(&TargetId, &(NodeId, RoutingVersion))| {
@@ -611,6 +629,7 @@ impl ManagerState {
         }
         contact.unknown = beat.unknown;
         contact.health = beat.health;
+        contact.probes.record(beat.probes, now, self.timing.dead_after());
         (contact.grace, contact.pauses) = (Duration::ZERO, 0);
         if node.address != beat.address || node.location != beat.location {
             (node.address, node.location) = (beat.address, beat.location);
@@ -783,7 +802,7 @@ impl ManagerState {
     /// which it last lost a target: else it could serve by the table before.
     fn may_serve(&self, id: NodeId) -> bool {
         match (self.nodes.get(&id), self.contacts.get(&id)) {
-            (Some(node), Some(contact)) if !self.evicted.contains(&id) => {
+            (Some(node), Some(contact)) if !self.evicted.contains(&id) && !self.has_leaving_target(id) => {
                 node.alive && node.incarnation == contact.incarnation && contact.acts_on >= contact.fence
             }
             _ => false,

@@ -81,6 +81,7 @@ impl Bench {
             unknown: Vec::new(),
             location: None,
             health: Default::default(),
+            probes: Vec::new(),
         }
     }
 

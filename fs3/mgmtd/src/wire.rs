@@ -26,6 +26,8 @@ use std::time::Duration;
 const MAX_TOLD: usize = 100;
 /// Targets in one heartbeat at most.
 const MAX_TARGETS: usize = 4096;
+/// Probe results in one report.
+const MAX_PROBES: usize = 64;
 /// Longest description of a client, bytes.
 const MAX_DESCRIPTION: usize = 1024;
 /// Starts that the label of a data directory may list.
@@ -111,7 +113,17 @@ pub(crate) fn heartbeat(request: pb::HeartbeatRequest) -> Result<Event, WireErro
         unknown: request.unknown_targets.iter().take(MAX_TARGETS).filter_map(unknown_target).collect(),
         location: request.location.map(location).transpose()?,
         health: request.health.map(health).unwrap_or_default(),
+        probes: probes(request.probes),
     }))
+}
+
+/// The reports within their limits. Those of failing probes are kept first.
+pub(crate) fn probes(mut reports: Vec<pb::ProbeReport>) -> Vec<pb::ProbeReport> {
+    reports.retain(|report| report.address.len() <= MAX_DOMAIN_NAME + ":65535".len());
+    reports.sort_by_key(|report| std::cmp::Reverse(report.unanswered_ms));
+    reports.truncate(MAX_PROBES);
+    reports.shrink_to_fit();
+    reports
 }
 
 fn location(location: Location) -> Result<Location, WireError> {
@@ -335,6 +347,7 @@ pub fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTable {
             kind: match fault.kind {
                 FaultKind::Failed => pb::FaultKind::Failed,
                 FaultKind::Slow => pb::FaultKind::Slow,
+                FaultKind::Unreachable => pb::FaultKind::Unreachable,
             } as i32,
             reason: fault.reason.clone(),
         }),
@@ -363,6 +376,10 @@ pub fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTable {
             capacity_bytes: status.map_or(0, |s| s.capacity_bytes),
             reason: match (status.map_or("", |s| &s.reason), defect) {
                 ("", Some(defect)) => defect.describe().to_owned(),
+                ("", None) if state.is_excluded(*id) => {
+                    "its server cannot exchange data with its neighbours or clients: see `ff fs disk ls`"
+                        .to_owned()
+                }
                 (reason, _) => reason.to_owned(),
             },
             is_volatile: status.is_some_and(|s| s.is_volatile),

@@ -3,6 +3,7 @@
 
 use crate::coding::Refill;
 use crate::event::Write;
+use crate::faults::FaultKind;
 use crate::moves::Cause;
 use crate::planner::Planner;
 use crate::rebalance::Rebalance;
@@ -36,6 +37,7 @@ impl ManagerState {
         self.recover_chains(work);
         self.trim_chains(work);
         self.find_slow_disks(work);
+        self.judge_reachability(work);
         self.find_low_space(work);
         let mut planner = Planner::new(self);
         self.evict(&planner);
@@ -159,19 +161,21 @@ impl Rebuild {
             })
         };
         let out = state.out_since.iter().filter(|(t, _)| serves(t));
-        let is_due = |t: TargetId, out: Duration| {
-            out >= after || state.fault_of(t).is_some() || Self::blocks_writers(state, t)
-        };
+        let is_due =
+            |t: TargetId, out: Duration| out >= after || state.must_move(t) || Self::blocks_writers(state, t);
         out.map(|(t, since)| (*t, is_due(*t, state.now.since(*since)))).collect()
     }
 
-    /// Whether writers have been waiting for the target for `early_rebuild_ms`.
+    /// Whether writers have been waiting for the target for `early_rebuild_ms`. If its server is unreachable, they also
+    /// waited while that was detected.
     fn blocks_writers(state: &ManagerState, target: TargetId) -> bool {
         let (Some((_, id)), Some(since)) = (state.owners.get(&target), state.out_since.get(&target)) else {
             return false;
         };
         let head = state.chain(*id).and_then(|chain| chain.in_state(PublicState::Serving).next());
-        state.now.since(*since) >= crate::config::ms(state.timing.early_rebuild_ms)
+        let is_unreachable = state.fault_of(target) == Some(FaultKind::Unreachable);
+        let detection = if is_unreachable { 2 * state.timing.lease() } else { Duration::ZERO };
+        state.now.since(*since) + detection >= crate::config::ms(state.timing.early_rebuild_ms)
             && state.format >= format::THIRD
             && !state.is_writable(*id)
             && head
@@ -248,7 +252,7 @@ impl Drain {
     fn left(state: &ManagerState) -> Vec<TargetId> {
         // A disk with a fault serves the chains that need it, until they have been copied. Its other targets are rebuilt.
         let is_needed = |node: &NodeId, target: TargetId| {
-            state.fault(*node).is_some()
+            state.needs_evacuation(*node)
                 && !state.evicted.contains(node)
                 && state.state_of(target) == Some(PublicState::Serving)
         };

@@ -20,7 +20,7 @@ pub(crate) fn check(server: &Server, request: &Request) -> Result<(), WireError>
 /// Refuses a request unless a valid key may make it, with the ticket that it carries.
 pub fn check_ticket(key: &VerifiedKey, number: u16, head: &[u8]) -> Result<(), WireError> {
     match number {
-        method::PROGRESS => Ok(()),
+        method::PROGRESS | method::PROBE => Ok(()),
         method::READ => {
             let read: pb::ReadRequest = wire::decode(head)?;
             check_read(key, read.context.as_ref(), &read)

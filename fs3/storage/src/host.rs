@@ -9,6 +9,7 @@ use crate::wire::{self, Address};
 use firefly_net::{Buf, BufPool, Call, Client, Landing, Payload, Said};
 use firefly_proto::{methods::storage as method, storage as pb};
 use firefly_types::{Backoff, ChainId, ChainVersion, ChunkId, ErrorKind, TargetId, WireError, lock};
+use fs3_chunks::probes::Prober;
 use fs3_core::node;
 use fs3_core::target::{
     Action, Answer, Context, Event, Forward, Handle, Meta, Resync, Target, Update, UpdateStatus, WriteError,
@@ -48,6 +49,8 @@ pub(crate) trait Surroundings: Send + Sync + 'static {
     fn address(&self, target: TargetId) -> Option<String>;
     /// To call other nodes with.
     fn client(&self) -> &Client;
+    /// Probes the servers that do not answer calls.
+    fn prober(&self) -> &Prober;
     /// Measures the disk.
     fn meter(&self) -> &Arc<Meter>;
     /// The manager should hear of this soon.
@@ -537,8 +540,9 @@ impl<D: Disk + 'static> Host<D> {
             let call = Call { method, head: head.into(), send, recv: None, timeout };
             let answer = tokio::select! {
                 biased;
-                answer = around.client().call(&peer, call) => answer,
+                answer = around.prober().call(&peer, call) => answer,
                 () = until_stalled(around.client(), &peer, to), if timeout > FORWARD_TIMEOUT => {
+                    around.prober().suspect(&peer);
                     return Err(WireError::new(ErrorKind::Timeout, format!("target {to} makes no progress")));
                 }
             };

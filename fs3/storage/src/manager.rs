@@ -39,6 +39,7 @@ pub(crate) async fn heartbeats(node: Arc<Node>, listen: SocketAddr, manager: Lin
             // After the targets: the label lists this start before any target is open.
             disk: node.disk_report(),
             unknown_targets: node.unknown_targets(),
+            probes: node.shared.prober.update(address.as_deref()),
             ..HeartbeatRequest::default()
         };
         // A single-machine cluster moves with its state directory.

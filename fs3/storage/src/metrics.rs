@@ -50,6 +50,9 @@ fn readiness(server: &Server) -> Readiness {
 
 fn samples(service: &StorageService) -> Vec<Sample> {
     let mut samples: Vec<Sample> = service.tasks.samples().into();
+    for probe in service.server.shared.prober.reports() {
+        samples.push(names::PROBE_UNANSWERED.is(&[&probe.address], f64::from(probe.unanswered_ms) / 1e3));
+    }
     let disks = service.server.disks();
     // The disks' event counters have no label for the disk, so they are added up.
     for sample in disks.iter().flat_map(|disk| disk.report.samples("storage")) {

@@ -16,6 +16,7 @@ use firefly_control::Report;
 use firefly_net::Client;
 use firefly_proto::mgmtd as pb;
 use firefly_types::{ChainId, ChainVersion, ErrorKind, Nanos, RoutingVersion, TargetId, WireError, lock};
+use fs3_chunks::probes::Prober;
 use fs3_core::chain::{LocalState, PublicState};
 use fs3_core::node::{Action, Closed, Event, Member, OpenError, Table};
 use fs3_core::target::{
@@ -76,6 +77,10 @@ impl Surroundings for Node {
 
     fn client(&self) -> &Client {
         &self.shared.client
+    }
+
+    fn prober(&self) -> &Prober {
+        &self.shared.prober
     }
 
     fn meter(&self) -> &Arc<Meter> {

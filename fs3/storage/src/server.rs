@@ -8,6 +8,7 @@ use firefly_net::{BufPool, Client, Traffic};
 use firefly_proto::methods::STORAGE;
 use firefly_proto::mgmtd::{Location, RoutingTable};
 use firefly_types::{ErrorKind, NodeId, TargetId, WireError};
+use fs3_chunks::probes::Prober;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -23,6 +24,7 @@ pub(crate) struct Shared {
     /// An empty host is detected.
     pub(crate) location: Location,
     pub(crate) client: Client,
+    pub(crate) prober: Prober,
     pub(crate) pool: BufPool,
     pub(crate) calls: Arc<Calls>,
     pub(crate) tables: watch::Sender<Arc<RoutingTable>>,
@@ -49,6 +51,7 @@ impl Shared {
         });
         let routes = routes.collect();
         *self.routes.write().unwrap_or_else(PoisonError::into_inner) = routes;
+        self.prober.set_table(&table);
         self.tables.send_replace(Arc::new(table));
     }
 
@@ -69,8 +72,10 @@ pub(crate) struct Server {
 impl Server {
     pub(crate) fn new(config: StorageConfig, location: Location, disks: usize) -> Self {
         let pool_bytes = POOL_BYTES.0 + POOL_BYTES.1 * disks.saturating_sub(1);
+        let client = Client::of(config.identity.clone(), Traffic::Storage);
         let shared = Shared {
-            client: Client::of(config.identity.clone(), Traffic::Storage),
+            prober: Prober::new(config.identity.clone(), client.clone()),
+            client,
             config,
             location,
             pool: BufPool::new(pool_bytes),

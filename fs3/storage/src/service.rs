@@ -101,6 +101,7 @@ impl Service for StorageService {
                 method::LIST_CHUNKS => listing::handle(&self.server, &request),
                 method::ADMIT => admission::admit(&self.server, &request).await,
                 method::PROGRESS => admission::progress(&self.server, &request),
+                method::PROBE => Ok(Reply::head(request.head.to_vec())),
                 // Boxed, because these futures are large and every read would carry them.
                 method::COPY => Box::pin(self.tasks.copy(&self.server, &request)).await,
                 method::STRIPE => Box::pin(self.tasks.stripe(&self.server, &request)).await,
