@@ -114,6 +114,28 @@ impl Lab {
         self.inside(one, &format!("route del blackhole {}", Self::address(other)));
     }
 
+    /// Gives all interfaces jumbo frames. Senders segment their packets, because a bridge forwards a batch of segments
+    /// whatever its MTU is.
+    pub fn use_jumbo_frames(&self) {
+        ip("link set hub mtu 9000");
+        for (server, _) in &self.servers {
+            self.set_port_mtu(*server, 9000);
+            self.inside(*server, &format!("link set s{server} mtu 9000 gso_max_segs 1"));
+        }
+        ip("link set hub gso_max_segs 1");
+    }
+
+    /// Sets the MTU of the server's switch port. Larger packets vanish, and nobody is told.
+    pub fn set_port_mtu(&self, server: u32, mtu: u32) {
+        ip(&format!("link set p{server} mtu {mtu}"));
+    }
+
+    /// Drops what the server sends from this TCP port, or ends that. It still receives there, and connects to others.
+    pub fn mute_port(&self, server: u32, port: u16, is_muted: bool) {
+        let verb = if is_muted { "add" } else { "del" };
+        self.inside(server, &format!("rule {verb} ipproto tcp sport {port} blackhole"));
+    }
+
     /// From now on nothing reaches the server or comes from it, and nobody is told.
     pub fn cut(&self, server: u32) {
         ip(&format!("link set p{server} nomaster"));

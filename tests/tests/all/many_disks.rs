@@ -14,6 +14,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 const DISK_BYTES: u64 = 256 * MIB;
 /// Enough chunks to use many chains.
@@ -36,12 +37,15 @@ struct Site {
     /// In the order of their node IDs, from 3.
     disks: Vec<Disk>,
     dir: tempfile::TempDir,
-    _lab: Lab,
+    lab: Lab,
 }
 
 impl Site {
     fn start() -> Option<Self> {
-        let lab = Lab::enter(&[2, 3])?;
+        Lab::enter(&[2, 3]).map(Self::start_in)
+    }
+
+    fn start_in(lab: Lab) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let addresses = [HUB.to_owned(), Lab::address(2), Lab::address(3)];
         let mut init = Command::new(ff());
@@ -72,12 +76,12 @@ impl Site {
             Machine::start(address, &generated, &dir.path().join(address), program)
         };
         let machines = addresses.iter().zip(&programs).map(start).collect();
-        let mut site = Self { mount: None, machines, disks, dir, _lab: lab };
+        let mut site = Self { mount: None, machines, disks, dir, lab };
         assert_eq!(site.disks.len(), 12);
         site.ff(&["status", "--wait"]).ok();
         site.await_health();
         site.mount = Some(MountProcess::start(&ff(), &generated, &site.path("")).unwrap());
-        Some(site)
+        site
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -114,8 +118,8 @@ impl Site {
     }
 }
 
-/// Runs `work` while a thread overwrites and verifies blocks all over a file.
-fn while_writing(file: &Path, work: impl FnOnce()) {
+/// Runs `work` while a thread overwrites and verifies blocks all over a file. Returns the time of the longest write.
+fn while_writing(file: &Path, work: impl FnOnce()) -> Duration {
     struct Stop<'a>(&'a AtomicBool);
     impl Drop for Stop<'_> {
         fn drop(&mut self) {
@@ -125,13 +129,16 @@ fn while_writing(file: &Path, work: impl FnOnce()) {
     let is_done = AtomicBool::new(false);
     let file = File::options().read(true).write(true).create_new(true).open(file).unwrap();
     let offset = |round: u64| round % 16 * MIB;
+    let mut longest = Duration::ZERO;
     let rounds = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let mut round = 0u64;
             while round < 16 || !is_done.load(Relaxed) {
+                let began = Instant::now();
                 file.write_all_at(&round.to_le_bytes().repeat(4096), offset(round)).unwrap();
                 file.sync_data().unwrap();
-                std::thread::sleep(std::time::Duration::from_millis(20));
+                longest = longest.max(began.elapsed());
+                std::thread::sleep(Duration::from_millis(20));
                 round += 1;
             }
             round
@@ -148,6 +155,7 @@ fn while_writing(file: &Path, work: impl FnOnce()) {
         file.read_exact_at(&mut block, offset(round)).unwrap();
         assert!(block == round.to_le_bytes().repeat(4096), "round {round}");
     }
+    longest
 }
 
 #[test]
@@ -287,4 +295,49 @@ fn slow_writers_that_outrun_the_servers_wait_and_send_their_data_once() {
     let ratio = links.map(sent).iter().sum::<f64>() / stored;
     assert!(ratio < 1.3, "{ratio} times the stored bytes were sent");
     (0..WRITERS).for_each(|nth| site.check(&format!("shard{nth}"), nth));
+}
+
+/// Prints the pauses that docs/disk-faults.md states.
+#[test]
+#[ignore = "slow"]
+fn slow_a_machine_with_an_mtu_fault_or_a_one_way_link_leaves_its_chains_and_returns() {
+    let Some(lab) = Lab::enter(&[2, 3]) else { return };
+    lab.use_jumbo_frames();
+    let site = Site::start_in(lab);
+    site.write("file", 1);
+    let nodes: Vec<Value> = serde_json::from_str(&site.ff(&["--json", "fs", "node", "ls"]).ok()).unwrap();
+    let address = &nodes.iter().find(|node| node["role"] == "storage").unwrap()["address"];
+    let storage_port = address.as_str().unwrap().parse::<std::net::SocketAddr>().unwrap().port();
+    let faults: [(u32, &str, &dyn Fn(bool)); 2] = [
+        (3, "MTU", &|is_on| site.lab.set_port_mtu(3, if is_on { 1500 } else { 9000 })),
+        (2, "cannot connect to", &|is_on| site.lab.mute_port(2, storage_port, is_on)),
+    ];
+    for (machine, reason, set_fault) in faults {
+        let is_faulty = |disk: &Value| disk["host"] == Lab::address(machine);
+        let file = site.path(&format!("busy{machine}"));
+        let pause = while_writing(&file, || {
+            eventually("the writer has used all of its chains", || {
+                fs::metadata(&file).unwrap().len() > 15 * MIB
+            });
+            set_fault(true);
+            let began = Instant::now();
+            site.check("file", 1);
+            println!("{reason}: reading the file took {:?}", began.elapsed());
+            site.write(&format!("new{machine}"), 2);
+            eventually("only the faulty machine is out", || {
+                let is_out = |disk: &Value| {
+                    disk["state"] == "unreachable" && disk["reason"].as_str().unwrap().contains(reason)
+                };
+                observe(site.listed_disks())
+                    .iter()
+                    .all(|disk| if is_faulty(disk) { is_out(disk) } else { disk["state"] == "up" })
+            });
+        });
+        println!("{reason}: the longest write took {pause:?}");
+        assert_ne!(site.ff(&["status", "--check"]).code, 0);
+        set_fault(false);
+        eventually("it returns", || observe(site.listed_disks()).iter().all(|disk| disk["state"] == "up"));
+        site.await_health();
+        site.check(&format!("new{machine}"), 2);
+    }
 }
