@@ -56,7 +56,7 @@ fn the_scheduler_works_on_a_shared_directory_and_gets_fs3_later() {
     site.admin(&format!("chmod 777 shared; {init}")).fails(2, "is writable by users");
     site.admin(&format!("chmod 755 shared; {init}")).ok();
     let machine = site.start("127.0.0.1");
-    eventually("the node is ready", || site.admin("ff run --on 1 true").code == 0);
+    eventually("the node is ready", || site.admin("ff status --check && ff run --on 1 true").code == 0);
     for command in ["fs ls /", "fs disk ls", "fs key ls", "fs fsck"] {
         site.admin(&format!("ff {command}")).fails(1, "this cluster has no fs3");
     }
