@@ -312,8 +312,6 @@ fn unreachable_servers(facts: &Facts) -> Option<Problem> {
         count => format!(" and {}", plural(count, "other server")),
     };
     let (name, error) = (&first.name, first.error.as_deref().unwrap_or_default());
-    // Its heartbeats have answered that question.
-    let error = error.trim_end_matches("; is the server running there?");
     Some(failure(
         format!("cannot reach {name}{others} from this machine: {error}"),
         format!(

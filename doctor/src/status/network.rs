@@ -75,7 +75,10 @@ pub async fn look(context: &Context, nodes: &[NodeInfo]) -> Result<Network> {
         .map(|(node, answer)| {
             let (there, error) = match answer {
                 Some(Ok(info)) => (Some(info), None),
-                Some(Err(error)) => (None, Some(error.to_string())),
+                // Its heartbeats have answered that question.
+                Some(Err(error)) => {
+                    (None, Some(error.to_string().replace("; is the server running there?", "")))
+                }
                 None => (None, None),
             };
             ServerNetwork {

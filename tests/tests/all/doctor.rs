@@ -35,7 +35,8 @@ fn a_local_cluster_is_healthy_and_its_bundle_has_no_secret() {
     let key = created(&["fs", "key", "create", "reader"], "ffk_");
     let mut job = Command::new(ff());
     job.env("FIREFLY_STATE", state).env("IN_A_JOB", "PLANTED-environment").current_dir(cluster.dir());
-    job.env("FIREFLY_WEBHOOK", "http://127.0.0.1:1/PLANTED-webhook").args(["run", "--notify", "end", "env"]);
+    job.env("FIREFLY_WEBHOOK", "http://127.0.0.1:1/PLANTED-webhook");
+    job.args(["run", "--env", "IN_A_JOB", "--notify", "end", "env"]);
     assert!(ran(job).ok().contains("PLANTED-environment"));
     let s3 = cluster.dir().join("s3");
     fs::write(&s3, "[default]\naws_access_key_id = PLANTED-id\naws_secret_access_key = PLANTED/s3+key\n")
@@ -216,7 +217,7 @@ fn slow_each_fault_is_blamed_on_its_machine() {
 
     site.sh(4, &block("7403"));
     site.expect("ports", 4, &["7403 (storage)", "ufw allow 7403/tcp"]);
-    assert!(!site.expect_status("gpu4").contains("start its server"));
+    assert!(!site.expect_status("firewall").contains("start its server"));
     site.sh(4, "nft flush ruleset");
 
     fs::write(site.file(4, "clock"), "+8h\n").unwrap();
