@@ -1,7 +1,7 @@
 //! Compiles the contracts with protoc (Debian package `protobuf-compiler`).
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let files = ["fs3_mgmtd", "fs3_meta", "fs3_locks", "fs3_storage", "scheduler", "store"]
+    let files = ["cluster", "fs3_mgmtd", "fs3_meta", "fs3_locks", "fs3_storage", "scheduler", "store"]
         .map(|name| format!("proto/firefly/{name}.proto"));
     // A container is also part of job files, and of what agents tell their shims.
     let serde = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default, deny_unknown_fields)]";

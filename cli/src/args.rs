@@ -6,8 +6,8 @@ mod compatibility;
 mod reference;
 
 use crate::cmd::{
-    audit, csi, dashboard, diagnose, down, fs, image, init, job, login, machine, node, reduce, run, sim,
-    status, store, token, up, upgrade,
+    audit, cluster, csi, dashboard, diagnose, down, fs, image, init, job, login, machine, node, reduce, run,
+    sim, status, store, token, up, upgrade,
 };
 use clap::{Parser, Subcommand};
 use firefly_context::Global;
@@ -40,6 +40,9 @@ pub enum Command {
     Down(down::DownArgs),
     Status(status::StatusArgs),
     Doctor(diagnose::DiagnoseArgs),
+    /// Create a cluster, and add or remove its machines
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
     Init(init::InitArgs),
     Serve(serve::ServeArgs),
     #[command(subcommand)]
@@ -143,6 +146,7 @@ impl Command {
                     | JobCommand::Acct { .. }
                     | JobCommand::Top { .. }
             ),
+            Self::Cluster(command) => matches!(command, cluster::ClusterCommand::Ls),
             Self::Image(command) => matches!(command, image::ImageCommand::Ls),
             Self::Node(command) => matches!(command, node::NodeCommand::Steer(node::Steer::Ls)),
             Self::Store(command) => matches!(command, store::StoreCommand::Status { .. }),

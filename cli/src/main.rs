@@ -3,8 +3,8 @@
 use clap::{CommandFactory, Parser};
 use firefly_cli::args::{Cli, Command};
 use firefly_cli::cmd::{
-    audit, csi, dashboard, diagnose, down, fs, image, init, job, login, machine, node, reduce, run, sim,
-    status, store, token, up, upgrade,
+    audit, cluster, csi, dashboard, diagnose, down, fs, image, init, job, login, machine, node, reduce, run,
+    sim, status, store, token, up, upgrade,
 };
 use firefly_console::out;
 use firefly_context::{Global, Usage};
@@ -148,6 +148,7 @@ async fn run_async(command: Command, global: &Global) -> anyhow::Result<ExitCode
         Command::Down(args) => down::run(&args, global).await?,
         Command::Status(args) => status::run(&args, global).await?,
         Command::Doctor(args) => diagnose::run(&args, global).await?,
+        Command::Cluster(command) => cluster::run(command, global).await?,
         Command::Init(args) => init::run(&args, global)?,
         Command::Serve(args) => serve::run(&args).await?,
         Command::Machine(command) => machine::run(command, global)?,

@@ -7,6 +7,7 @@
 use crate::auth::server_key;
 use crate::search::Unreachable;
 use crate::times::{HANDSHAKE_TIMEOUT, RETRY_INTERVAL};
+use firefly_tls::ServerKey;
 use firefly_types::ClusterSecret;
 use futures::stream::{self, FuturesUnordered, Stream, StreamExt};
 use std::io;
@@ -72,6 +73,11 @@ impl Dial {
     /// A connector for the cluster with this secret, or for the cluster of this process's user token.
     pub fn new(secret: &ClusterSecret) -> Self {
         Self(Arc::new(firefly_tls::guest(server_key(secret))).into())
+    }
+
+    /// A connector for the cluster whose servers have this key.
+    pub fn with_key(key: ServerKey) -> Self {
+        Self(Arc::new(firefly_tls::guest(Some(key))).into())
     }
 
     /// Connects.

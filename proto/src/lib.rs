@@ -14,6 +14,11 @@ pub mod mgmtd {
     tonic::include_proto!("firefly.fs3.mgmtd.v1");
 }
 
+/// Registry of machines.
+pub mod cluster {
+    tonic::include_proto!("firefly.cluster.v1");
+}
+
 /// Namespace of fs3.
 pub mod meta {
     tonic::include_proto!("firefly.fs3.meta.v1");

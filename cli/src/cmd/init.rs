@@ -9,9 +9,9 @@ pub use parts::Part;
 
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{ClusterDescription, Global, Usage};
-use firefly_group::MemberSettings;
-use firefly_local::{DEFAULT_PORT_BASE, META_NODES_APART, write_private};
-use firefly_node::NodeConfig;
+use firefly_local::{DEFAULT_PORT_BASE, write_private};
+use firefly_node::{CONFIG_DIR, MachinePlan, NodeConfig};
+use firefly_registry::layout::{FIRST_META_NODE, Role};
 use firefly_store::BackupPlace;
 use firefly_types::{ClusterId, ClusterSecret, NodeId};
 use fs3_mgmtd::MgmtdSettings;
@@ -108,9 +108,6 @@ impl FromStr for Machine {
 
 /// The highest first port that leaves space for the others.
 const MAX_PORT_BASE: u16 = 65529;
-
-/// The configuration directory on each machine.
-pub(super) const CONFIG_DIR: &str = "/etc/firefly";
 
 /// Runs `ff init`.
 pub fn run(args: &InitArgs, global: &Global) -> Result<()> {
@@ -269,7 +266,7 @@ fn generate_additional(
         .flat_map(|s| s.all_disks())
         .map(|(node, _)| node)
         .max()
-        .unwrap_or(META_NODE);
+        .unwrap_or(FIRST_META_NODE);
     let mut agent = configs().filter_map(|c| Some(c.agent.as_ref()?.node_id)).max().unwrap_or(0);
     let mut added: Vec<(Host, NodeConfig)> = Vec::new();
     for Machine { address, roles } in &args.machines {
@@ -283,19 +280,31 @@ fn generate_additional(
                  docs/high-availability.md for control plane members"
             )));
         }
-        let mut config = NodeConfig::new(&description.cluster_id, &Path::new(CONFIG_DIR).join("secret"));
+        let disks = if roles.contains(&Storage) {
+            args.storage.number(address, &args.data, &mut server)
+        } else {
+            Vec::new()
+        };
+        agent += u32::from(roles.contains(&Agent));
+        let host = address.to_string();
+        let plan = MachinePlan {
+            cluster_id: &description.cluster_id,
+            address: address.listen(port).ip(),
+            host: &host,
+            port_base: port,
+            data_dir: &args.data,
+            managers: manager,
+            schedulers: scheduler,
+            backup: None,
+            manager: None,
+            meta: None,
+            scheduler: None,
+            disks: &disks,
+            agent: roles.contains(&Agent).then_some((agent, host.as_str())),
+        };
+        let mut config = plan.config();
         config.shared_dir.clone_from(&description.shared_dir);
-        if roles.contains(&Storage) {
-            let disks = args.storage.number(address, &args.data, &mut server);
-            // The same offset from the manager's port as on the initial machines.
-            let listen = address.listen(port.saturating_add(3));
-            config = args.storage.add_server(config, &disks, address, listen, manager);
-        }
-        if roles.contains(&Agent) {
-            agent += 1;
-            config =
-                config.with_agent(&args.data.join("agent"), agent, scheduler, &address.to_string(), None);
-        }
+        args.storage.set_domains(&mut config, address);
         if let Host::Name(name) = address {
             config.listen_on_name(name);
         }
@@ -305,11 +314,6 @@ fn generate_additional(
     args.storage.check(&servers.map(|(address, _)| address).collect::<Vec<_>>())?;
     Ok(added)
 }
-
-/// The metadata server's node ID, as with `ff up`. Storage servers take the following IDs.
-const META_NODE: u32 = 2;
-/// The offset from a role's port to the port on which its members communicate.
-const MEMBER_PORT_OFFSET: u16 = 4;
 
 /// Other machines that the configuration of a named machine lists.
 const MAX_PEERS: usize = 3;
@@ -352,25 +356,19 @@ fn generate(args: &InitArgs) -> Result<Vec<(Host, NodeConfig)>> {
             }
         }
     }
-    let port = |role: MachineRole| match role {
-        Manager => args.port_base,
-        Scheduler => args.port_base + 1,
-        Meta => args.port_base + 2,
-        Storage | Agent => args.port_base + 3,
+    let all = |role: MachineRole, port: u16| {
+        machines_with(role).map(|address| address.endpoint(port)).collect::<Vec<_>>().join(",")
     };
-    let all = |role: MachineRole| {
-        machines_with(role).map(|address| address.endpoint(port(role))).collect::<Vec<_>>().join(",")
-    };
-    let (manager, scheduler) = (all(Manager), all(Scheduler));
-    // The members of a replicated role need a port for Raft.
+    let manager = all(Manager, Role::Manager.port(args.port_base));
+    let scheduler = all(Scheduler, Role::Scheduler.port(args.port_base));
+    // If the machine has the role: its member ID, unless it is the only one.
     let member = |role: MachineRole, address: &Host| {
         let id = machines_with(role).position(|it| it == address)? as u64 + 1;
-        let listen = address.listen(port(role) + MEMBER_PORT_OFFSET);
-        (machines_with(role).count() > 1).then_some(MemberSettings { id, listen, advertise: None })
+        Some((machines_with(role).count() > 1).then_some(id))
     };
 
     args.storage.check(&machines_with(Storage).collect::<Vec<_>>())?;
-    let mut last = META_NODE;
+    let mut last = FIRST_META_NODE;
     let servers: Vec<_> = machines_with(Storage)
         .map(|address| (address, args.storage.number(address, &args.data, &mut last)))
         .collect();
@@ -394,45 +392,31 @@ fn generate(args: &InitArgs) -> Result<Vec<(Host, NodeConfig)>> {
     settings.check().map_err(|error| usage(error.to_string()))?;
 
     let cluster_id = ClusterId(rand::random()).to_string();
-    let secret = Path::new(CONFIG_DIR).join("secret");
     let agents = machines.iter().filter(|(_, roles)| roles.contains(&Agent)).count();
     let agents = u32::try_from(agents).unwrap_or(u32::MAX);
     let mut next_agent = 0;
     let configurations = machines.iter().map(|(address, roles)| {
-        let mut config = NodeConfig::new(&cluster_id, &secret);
+        next_agent += u32::from(roles.contains(&Agent));
+        let host = address.to_string();
+        let disks = servers.iter().find(|(storage, _)| storage == address).map(|(_, disks)| disks.as_slice());
+        let plan = MachinePlan {
+            cluster_id: &cluster_id,
+            address: address.listen(args.port_base).ip(),
+            host: &host,
+            port_base: args.port_base,
+            data_dir: &args.data,
+            managers: &manager,
+            schedulers: &scheduler,
+            backup: args.backup.as_ref(),
+            manager: member(Manager, address).map(|id| (settings.clone(), id)),
+            meta: member(Meta, address),
+            scheduler: member(Scheduler, address).map(|id| (agents, id)),
+            disks: disks.unwrap_or_default(),
+            agent: roles.contains(&Agent).then_some((next_agent, host.as_str())),
+        };
+        let mut config = plan.config();
         config.shared_dir.clone_from(&args.shared_dir);
-        let at = |role| address.listen(port(role));
-        config.backup = args
-            .backup
-            .clone()
-            .filter(|_| [Manager, Meta, Scheduler].iter().any(|role| roles.contains(role)));
-        if roles.contains(&Manager) {
-            config = config.with_manager(&args.data.join("manager"), at(Manager), settings.clone());
-            config.manager.as_mut().expect("just added").member = member(Manager, address);
-        }
-        if roles.contains(&Meta) {
-            let member = member(Meta, address);
-            let node = META_NODE + META_NODES_APART * member.as_ref().map_or(0, |m| m.id as u32 - 1);
-            config = config.with_meta(&args.data.join("meta"), node, at(Meta), &manager);
-            config.meta.as_mut().expect("just added").member = member;
-        }
-        if let Some((_, disks)) = servers.iter().find(|(storage, _)| storage == address) {
-            config = args.storage.add_server(config, disks, address, at(Storage), &manager);
-        }
-        if roles.contains(&Scheduler) {
-            config = config.with_scheduler(&args.data.join("scheduler"), at(Scheduler), agents, &manager);
-            config.scheduler.as_mut().expect("just added").member = member(Scheduler, address);
-        }
-        if roles.contains(&Agent) {
-            next_agent += 1;
-            config = config.with_agent(
-                &args.data.join("agent"),
-                next_agent,
-                &scheduler,
-                &address.to_string(),
-                None,
-            );
-        }
+        args.storage.set_domains(&mut config, address);
         if let Host::Name(name) = address {
             config.listen_on_name(name);
             // The others find the cluster's network by the route to the control plane.

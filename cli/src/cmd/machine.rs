@@ -41,7 +41,7 @@ pub fn run(command: MachineCommand, global: &Global) -> Result<()> {
             format!("this machine now owns the roles and disks in {}", config.display())
         }
         MachineCommand::Redirect { old, new } => {
-            let dir = global.state.clone().unwrap_or_else(|| super::init::CONFIG_DIR.into());
+            let dir = global.state.clone().unwrap_or_else(|| firefly_node::CONFIG_DIR.into());
             firefly_control::set_redirect(&dir, &old.to_string(), Some(new)).with_context(|| {
                 format!("cannot save the address in {}; run this command as root", dir.display())
             })?;

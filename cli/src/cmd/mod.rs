@@ -1,6 +1,7 @@
 //! The commands, one file each.
 
 pub mod audit;
+pub mod cluster;
 pub mod csi;
 pub mod dashboard;
 pub mod diagnose;

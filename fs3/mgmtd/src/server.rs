@@ -153,6 +153,7 @@ pub async fn serve_on(
             samples
         }
     });
+    let registry = firefly_registry::service(&store, service.clone(), &identity.secret);
     let operator = OperatorServer::with_interceptor(service.clone(), CheckToken::new(&identity.secret));
     let service = ManagerServer::with_interceptor(service, CheckToken::accepting_keys(&identity.secret));
     let backups = firefly_group::backups(&store, &identity.secret);
@@ -166,6 +167,7 @@ pub async fn serve_on(
             .layer(timed)
             .add_service(service)
             .add_service(operator)
+            .add_service(registry)
             .add_service(backups)
             .add_service(servers);
         let server = firefly_control::serve_until_stopped(incoming, stop.clone(), |connections, signal| {

@@ -144,6 +144,25 @@ impl DataDir {
     }
 }
 
+/// The cluster and node that a data directory belongs to, if it has a label. Changes nothing.
+pub fn read_label(dir: &Path) -> io::Result<Option<(ClusterId, NodeId)>> {
+    match fs::read(dir.join(DISK_FILE)).map(|bytes| DiskLabel::decode(&bytes)) {
+        Ok(Some(label)) => Ok(Some((label.cluster, label.node))),
+        Ok(None) => {
+            Err(io::Error::other(format!("its file `{DISK_FILE}` is not a label that this release can read")))
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether a storage server uses this name in a data directory.
+pub fn is_own_entry(name: &str) -> bool {
+    let name = name.trim_end_matches(".new").trim_end_matches(".scrub");
+    let is_target = name.strip_prefix('t').is_some_and(|id| id.parse::<u32>().is_ok());
+    is_target || [DISK_FILE, "incarnation", "probe", "takeover"].contains(&name)
+}
+
 fn create(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = dir.join(format!("{name}.new"));
     let mut file = File::create(&temporary)?;

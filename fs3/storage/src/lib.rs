@@ -45,5 +45,6 @@ pub mod wire;
 
 pub use access::check_ticket;
 pub use disks::DiskConfig;
+pub use labels::{is_own_entry, read_label};
 pub use manager::detect_host;
 pub use serve::{Running, ServeError, StorageConfig, serve, serve_disks};

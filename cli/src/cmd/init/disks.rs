@@ -3,9 +3,8 @@
 use super::Host;
 use anyhow::Result;
 use firefly_context::Usage;
-use firefly_local::META_NODES_APART;
 use firefly_node::{DiskSection, NodeConfig};
-use std::net::SocketAddr;
+use firefly_registry::layout::next_disk_node;
 use std::path::{Path, PathBuf};
 
 /// The storage hardware of the machines.
@@ -84,27 +83,15 @@ impl DiskArgs {
             .or(listed(None))
             .map_or(vec![data.join("storage")], |(_, dirs)| dirs.clone());
         let disk = |data_dir| {
-            // Every member of the metadata server's group has an ID of its own.
-            *last += if (*last + 1) % META_NODES_APART == super::META_NODE { 2 } else { 1 };
+            *last = next_disk_node(*last);
             DiskSection { node_id: *last, data_dir }
         };
         dirs.into_iter().map(disk).collect()
     }
 
-    /// Adds a storage server with these disks to a machine's configuration.
-    pub(super) fn add_server(
-        &self,
-        config: NodeConfig,
-        disks: &[DiskSection],
-        machine: &Host,
-        listen: SocketAddr,
-        manager: &str,
-    ) -> NodeConfig {
-        let mut config = config.with_storage(&disks[0].data_dir, disks[0].node_id, listen, manager);
-        let section = config.storage.as_mut().expect("just added");
-        if !self.disks.is_empty() {
-            (section.node_id, section.data_dir, section.disks) = (None, None, disks.to_vec());
-        }
+    /// Sets the rack and zone of the machine's storage server, if it has one.
+    pub(super) fn set_domains(&self, config: &mut NodeConfig, machine: &Host) {
+        let Some(section) = &mut config.storage else { return };
         let name = |domains: &[(String, Vec<Host>)]| {
             domains
                 .iter()
@@ -112,8 +99,6 @@ impl DiskArgs {
                 .map(|(name, _)| name.clone())
                 .unwrap_or_default()
         };
-        (section.host, section.rack, section.zone) =
-            (machine.to_string(), name(&self.rack), name(&self.zone));
-        config
+        (section.rack, section.zone) = (name(&self.rack), name(&self.zone));
     }
 }

@@ -1,0 +1,148 @@
+//! `ff cluster create`.
+
+use crate::configuration::Configuration;
+use crate::files::{self, SECRET, config_path};
+use crate::journal::{Journal, Phase};
+use crate::options::{self, DEFAULT_MOUNT_POINT, DEFAULT_PORT_BASE, MachineArgs, Part};
+use crate::report::Report;
+use crate::{disks, invite, mount, setup};
+use anyhow::{Context as _, Result};
+use firefly_context::{ClusterDescription, Context, Global};
+use firefly_node::CONFIG_DIR;
+use firefly_proto::cluster::{CreateRequest, Settings};
+use firefly_registry::{JoinToken, Registry};
+use firefly_store::BackupPlace;
+use firefly_types::secret::{from_hex, to_hex};
+use firefly_types::{ClusterId, ClusterSecret};
+use prost::Message;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
+
+/// Create a cluster on this machine, and print the command that joins others to it
+///
+/// Run it as root. It checks the machine, writes /etc/firefly, starts the service and mounts the file system. If it is
+/// interrupted, repeat it.
+#[derive(clap::Args, Clone, Debug)]
+pub struct CreateArgs {
+    #[command(flatten)]
+    machine: MachineArgs,
+    /// Mount point of the file system on every machine
+    #[arg(long, default_value = DEFAULT_MOUNT_POINT, value_name = "DIR", value_parser = mount::parse_mount_point)]
+    mount: String,
+    /// Run only this part. `ff cluster enable` adds the other one later
+    #[arg(long, value_name = "PART")]
+    only: Option<Part>,
+    /// Existing directory that all machines share, for example by NFS, to keep images and code snapshots in
+    #[arg(long, value_name = "DIR")]
+    shared_dir: Option<PathBuf>,
+    /// Continuously back up the control plane to a directory that all machines share, or to s3://BUCKET/PREFIX
+    #[arg(long, value_name = "LOCATION")]
+    backup: Option<BackupPlace>,
+    /// First of the seven consecutive ports that the roles listen on
+    #[arg(long, default_value_t = DEFAULT_PORT_BASE, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=65400))]
+    port_base: u16,
+    /// Number of further machines that can use the join command within its hour. 0 prints none
+    #[arg(long, default_value_t = 2, value_name = "N")]
+    machines: u32,
+}
+
+/// Runs `ff cluster create`.
+pub async fn create(args: &CreateArgs, global: &Global) -> Result<Report> {
+    files::require_root(global)?;
+    let _lock = files::lock(args.machine.dry_run)?;
+    let journal = match Journal::load_for_setup()?.filter(|journal| !journal.is_blank()) {
+        Some(journal) if journal.create_request.is_none() => return Err(journal.belongs_elsewhere()),
+        Some(journal) if journal.phase == Phase::Configured => {
+            setup::check_repeat(&journal, &args.machine)?;
+            if args.machine.dry_run {
+                return Ok(Report::dry_run(vec![
+                    "start what is not running, and print a new join command".into(),
+                ]));
+            }
+            journal
+        }
+        unfinished => {
+            let (mut journal, secret, configuration) = prepare(args, unfinished)?;
+            if args.machine.dry_run {
+                let first =
+                    format!("create a cluster on {} ({})", journal.name, configuration.machine.address);
+                return Ok(Report::dry_run([vec![first], setup::describe(&configuration)].concat()));
+            }
+            journal.save()?;
+            setup::install(&configuration, &secret.to_text())?;
+            configuration.found_groups(true)?;
+            journal.enter(Phase::Configured)?;
+            journal
+        }
+    };
+    let request = journal.create_request.as_deref().and_then(|hex| from_hex(hex, hex.len()));
+    let request = CreateRequest::decode(&*request.unwrap_or_default()).context("machine.toml is damaged")?;
+    let mut client = setup::start()?;
+    client.call(async |mut registry| registry.create(request.clone()).await).await?;
+    let mut report = setup::activate(&mut client, journal.id, global).await?;
+    if args.machines > 0 {
+        report.line("");
+        report.append(
+            invite::invite(
+                &Context::open(Path::new(CONFIG_DIR), false)?,
+                args.machines,
+                TOKEN_LIFETIME,
+                false,
+            )
+            .await?,
+        );
+    }
+    Ok(report)
+}
+
+/// Decides everything and checks the machine. An `unfinished` attempt has fixed the cluster's ID and secret.
+fn prepare(
+    args: &CreateArgs,
+    unfinished: Option<Journal>,
+) -> Result<(Journal, ClusterSecret, Configuration)> {
+    let (mut journal, secret) = match unfinished {
+        Some(journal) => (journal, ClusterSecret::load(&config_path(SECRET))?),
+        None => {
+            disks::check_data_dir(None)?;
+            let secret = ClusterSecret::generate();
+            let mut journal = Journal::new(JoinToken::generate(&secret).server_key.to_string());
+            journal.cluster_id = ClusterId(rand::random()).to_string();
+            (journal, secret)
+        }
+    };
+    let parts = options::parts(args.only);
+    let mut candidate = args.machine.candidate(&journal, options::detect_address)?;
+    let uses_default = args.machine.disks.is_empty() && parts.file_system;
+    let dirs = if uses_default { vec![disks::default_disk()] } else { args.machine.disks.clone() };
+    candidate.disks = disks::inspect(&dirs, &journal.cluster_id)?;
+    let description = ClusterDescription {
+        cluster_id: journal.cluster_id.clone(),
+        shared_dir: args.shared_dir.as_deref().map(std::path::absolute).transpose()?,
+        ..ClusterDescription::default()
+    };
+    let backup = match args.backup.clone() {
+        Some(BackupPlace::Folder(dir)) => Some(BackupPlace::Folder(std::path::absolute(dir)?)),
+        other => other,
+    };
+    let settings = Settings {
+        description: toml::to_string(&description)?,
+        port_base: args.port_base.into(),
+        mount_point: args.mount.clone(),
+        backup: backup.map(|backup| backup.to_string()).unwrap_or_default(),
+        parts: Some(parts),
+        ..Settings::default()
+    };
+    let admission =
+        Registry::default().create(&settings, &candidate).map_err(|error| anyhow::anyhow!(error.message))?;
+    let configuration = Configuration::new(&admission)?;
+    setup::check(&configuration, None)?;
+    if uses_default {
+        disks::advise();
+    }
+    (journal.name, journal.id) = (candidate.name.clone(), configuration.machine.id);
+    let request = CreateRequest { settings: Some(settings), candidate: Some(candidate) };
+    journal.create_request = Some(to_hex(&request.encode_to_vec()));
+    Ok((journal, secret, configuration))
+}

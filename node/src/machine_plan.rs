@@ -1,0 +1,79 @@
+//! The configuration of one machine of a cluster, as `ff init` and `ff cluster` generate it.
+
+use crate::config::{DiskSection, NodeConfig};
+use firefly_group::MemberSettings;
+use firefly_registry::layout::{Role, STORAGE_PORT_OFFSET, meta_node};
+use firefly_store::BackupPlace;
+use fs3_mgmtd::MgmtdSettings;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+/// The directory of a machine's configuration, `cluster.toml` and secret.
+pub const CONFIG_DIR: &str = "/etc/firefly";
+
+/// What a machine runs. A control plane role has a member ID if it is replicated.
+pub struct MachinePlan<'a> {
+    pub cluster_id: &'a str,
+    pub address: IpAddr,
+    /// The machine's name as a failure domain, which must outlast its address.
+    pub host: &'a str,
+    pub port_base: u16,
+    pub data_dir: &'a Path,
+    /// The addresses of the cluster's managers and schedulers, separated by commas.
+    pub managers: &'a str,
+    pub schedulers: &'a str,
+    pub backup: Option<&'a BackupPlace>,
+    pub manager: Option<(MgmtdSettings, Option<u64>)>,
+    pub meta: Option<Option<u64>>,
+    /// With the number of compute nodes, or 0 if it can change.
+    pub scheduler: Option<(u32, Option<u64>)>,
+    pub disks: &'a [DiskSection],
+    /// The agent's node ID, and the host name or address at which its ranks are reached.
+    pub agent: Option<(u32, &'a str)>,
+}
+
+impl MachinePlan<'_> {
+    pub fn config(self) -> NodeConfig {
+        let Self { address, port_base, managers, .. } = self;
+        let at = |port| SocketAddr::new(address, port);
+        let dir = |name| self.data_dir.join(name);
+        let member = |role: Role, id: Option<u64>| {
+            Some(MemberSettings { id: id?, listen: at(role.member_port(port_base)), advertise: None })
+        };
+        let mut config = NodeConfig::new(self.cluster_id, &Path::new(CONFIG_DIR).join("secret"));
+        if self.manager.is_some() || self.meta.is_some() || self.scheduler.is_some() {
+            config.backup = self.backup.cloned();
+        }
+        if let Some((settings, id)) = self.manager {
+            config = config.with_manager(&dir("manager"), at(Role::Manager.port(port_base)), settings);
+            config.manager.as_mut().expect("just added").member = member(Role::Manager, id);
+        }
+        if let Some(id) = self.meta {
+            let node = meta_node(id.unwrap_or(1));
+            config = config.with_meta(&dir("meta"), node, at(Role::Meta.port(port_base)), managers);
+            config.meta.as_mut().expect("just added").member = member(Role::Meta, id);
+        }
+        if let Some(first) = self.disks.first() {
+            let listen = at(port_base.saturating_add(STORAGE_PORT_OFFSET));
+            config = config.with_storage(&first.data_dir, first.node_id, listen, managers);
+            let section = config.storage.as_mut().expect("just added");
+            section.host = self.host.to_owned();
+            if self.disks.len() > 1 || first.data_dir != dir("storage") {
+                (section.node_id, section.data_dir, section.disks) = (None, None, self.disks.to_vec());
+            }
+        }
+        if let Some((nodes, id)) = self.scheduler {
+            config = config.with_scheduler(
+                &dir("scheduler"),
+                at(Role::Scheduler.port(port_base)),
+                nodes,
+                managers,
+            );
+            config.scheduler.as_mut().expect("just added").member = member(Role::Scheduler, id);
+        }
+        if let Some((id, reached_at)) = self.agent {
+            config = config.with_agent(&dir("agent"), id, self.schedulers, reached_at, None);
+        }
+        config
+    }
+}
