@@ -5,6 +5,7 @@
 //! `make test` does, and by hand `cargo build -p firefly-cli`.
 
 pub mod history;
+pub mod host;
 pub mod images;
 pub mod isolation;
 pub mod load;

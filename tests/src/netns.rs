@@ -86,7 +86,8 @@ impl Lab {
         format!("10.77.0.{server}")
     }
 
-    fn namespace(&self, server: u32) -> PathBuf {
+    /// The file of a server's network namespace.
+    pub fn namespace(&self, server: u32) -> PathBuf {
         let (_, holder) = self.servers.iter().find(|(s, _)| *s == server).expect("a server of this lab");
         format!("/proc/{}/ns/net", holder.id()).into()
     }

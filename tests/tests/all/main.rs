@@ -27,6 +27,7 @@ mod fsck;
 mod image_sources;
 mod images;
 mod jobs;
+mod joining;
 mod keys;
 mod limits;
 mod many_disks;
