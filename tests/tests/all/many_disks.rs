@@ -308,7 +308,8 @@ fn slow_a_machine_with_an_mtu_fault_or_a_one_way_link_leaves_its_chains_and_retu
     let nodes: Vec<Value> = serde_json::from_str(&site.ff(&["--json", "fs", "node", "ls"]).ok()).unwrap();
     let address = &nodes.iter().find(|node| node["role"] == "storage").unwrap()["address"];
     let storage_port = address.as_str().unwrap().parse::<std::net::SocketAddr>().unwrap().port();
-    let faults: [(u32, &str, &dyn Fn(bool)); 2] = [
+    type Switch<'a> = &'a dyn Fn(bool);
+    let faults: [(u32, &str, Switch); 2] = [
         (3, "MTU", &|is_on| site.lab.set_port_mtu(3, if is_on { 1500 } else { 9000 })),
         (2, "cannot connect to", &|is_on| site.lab.mute_port(2, storage_port, is_on)),
     ];
