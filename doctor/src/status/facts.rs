@@ -102,6 +102,8 @@ pub struct Facts {
     pub reach: BTreeMap<String, Reach>,
     /// The names by address of the machines that have joined with `ff cluster`.
     pub registry: BTreeMap<String, String>,
+    /// Whether the manager has failed to say which those are.
+    pub is_registry_unknown: bool,
 }
 
 impl Facts {

@@ -5,6 +5,8 @@ use super::{backups, network};
 use anyhow::{Context as _, Result};
 use firefly_context::{Context, routing, sentence};
 use firefly_control::Link;
+use firefly_proto::cluster::registry_client::RegistryClient;
+use firefly_proto::cluster::{ListRequest, MachineState};
 use firefly_proto::mgmtd::{GetRecoveryRequest, ListWorkersRequest, NodeRole, RecoveryReport};
 use firefly_proto::scheduler::{ListNodesRequest, Node};
 use futures::future::join_all;
@@ -16,6 +18,8 @@ use tokio::time::timeout;
 
 /// The longest wait for a role, which includes an election.
 const ROLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The registry waits up to 3 s for the scheduler.
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest wait for a connection to a server that seems to be down.
 const REACH_TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -36,14 +40,15 @@ pub async fn gather(context: &Context, groups: impl Future<Output = Vec<Group>>)
         let servers = servers.unwrap_or_default();
         let down = servers.iter().filter(|server| !server.alive && server.role() == NodeRole::Storage);
         let down = down.map(|server| &server.address);
-        let (network, own, meta, reach) = tokio::join!(
+        let (network, own, meta, registry, reach) = tokio::join!(
             network,
             backups::query_role("manager", link.as_ref()),
             backups::query_meta(context, servers),
+            registry(link.as_ref()),
             reach(down.chain(facts.manager_addresses.iter().filter(|_| link.is_none())))
         );
         let addresses = present_addresses(&facts.manager_addresses, link.as_ref()).await;
-        (manager, addresses, network, [own, meta], reach)
+        (manager, addresses, network, [own, meta], reach, registry)
     };
     let of_scheduler = async {
         let (link, nodes) = ask(cluster.has_scheduler(), context.scheduler_link(), compute_nodes).await;
@@ -52,9 +57,11 @@ pub async fn gather(context: &Context, groups: impl Future<Output = Vec<Group>>)
         (nodes, present_addresses(&facts.scheduler_addresses, link.as_ref()).await, backup, reach)
     };
     let (of_manager, of_scheduler, groups) = tokio::join!(of_manager, of_scheduler, groups);
-    let (backups, backup, reach);
+    let (backups, backup, reach, registry);
     (facts.scheduler, facts.scheduler_addresses, backup, reach) = of_scheduler;
-    (facts.manager, facts.manager_addresses, facts.network, backups, facts.reach) = of_manager;
+    (facts.manager, facts.manager_addresses, facts.network, backups, facts.reach, registry) = of_manager;
+    facts.is_registry_unknown = cluster.has_manager() && registry.is_none();
+    facts.registry = registry.unwrap_or_default();
     for (role, backup) in backups.into_iter().chain([backup]).flatten() {
         match backup {
             Some(backup) => facts.backups.push(backup),
@@ -110,6 +117,18 @@ pub async fn recovery(manager: &Link) -> Result<RecoveryReport> {
 
 async fn compute_nodes(link: Link) -> Result<Vec<Node>> {
     Ok(link.scheduler().list_nodes(ListNodesRequest {}).await.map_err(|s| sentence(&s))?.into_inner().nodes)
+}
+
+/// The machines' names by address. Empty for a cluster that was not made with `ff cluster`, and `None` without a reply.
+async fn registry(manager: Option<&Link>) -> Option<BTreeMap<String, String>> {
+    let mut client = RegistryClient::new(manager?.authenticated());
+    let machines = match timeout(REGISTRY_TIMEOUT, client.list(ListRequest {})).await.ok()? {
+        Ok(reply) => reply.into_inner().machines,
+        Err(status) if status.code() == tonic::Code::Unimplemented => Vec::new(),
+        Err(_) => return None,
+    };
+    let present = machines.into_iter().filter(|machine| machine.state() != MachineState::Replaced);
+    Some(present.map(|machine| (machine.address, machine.name)).collect())
 }
 
 async fn reach(addresses: impl Iterator<Item = &String>) -> BTreeMap<String, Reach> {

@@ -147,7 +147,7 @@ fn no_reply(facts: &Facts, role: &str, cause: &str, addresses: &[String]) -> Pro
 }
 
 fn has_no_registry(facts: &Facts) -> bool {
-    facts.registry.is_empty() && down(&facts.manager).is_none()
+    facts.registry.is_empty() && !facts.is_registry_unknown
 }
 
 fn members(facts: &Facts) -> Vec<Problem> {
