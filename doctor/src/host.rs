@@ -12,6 +12,8 @@ use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -67,9 +69,7 @@ impl Host {
             addresses: interfaces.iter().map(|interface| interface.ip).collect(),
             interface: own.map(|own| own.interface.clone()).unwrap_or_default(),
             subnet: own.map(|own| subnet(own.ip, own.prefix)).unwrap_or_default(),
-            mtu: own
-                .and_then(|own| read(format!("/sys/class/net/{}/mtu", own.interface)).parse().ok())
-                .unwrap_or(0),
+            mtu: own.and_then(|own| mtu(&own.interface)).unwrap_or(0),
             own_name,
             runs_jobs: self.plan.agent,
             is_member: self.ports.iter().any(|port| port.kind == PortKind::Member),
@@ -126,6 +126,20 @@ pub(crate) fn system() -> String {
     format!("{} {}", read("/proc/sys/kernel/random/boot_id"), network.display())
 }
 
+/// Asks the kernel directly, because `/sys` may show the interfaces of another network namespace.
+fn mtu(interface: &str) -> Option<u32> {
+    let socket = UnixDatagram::unbound().ok()?;
+    // SAFETY: zeros are a valid ifreq, and its name stays terminated. The call fills in the MTU.
+    unsafe {
+        let mut request: libc::ifreq = std::mem::zeroed();
+        for (slot, byte) in request.ifr_name[..libc::IFNAMSIZ - 1].iter_mut().zip(interface.bytes()) {
+            *slot = byte as libc::c_char;
+        }
+        let result = libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFMTU, &raw mut request);
+        u32::try_from(request.ifr_ifru.ifru_mtu).ok().filter(|_| result == 0)
+    }
+}
+
 fn subnet(ip: IpAddr, prefix: u32) -> String {
     let network: IpAddr = match ip {
         IpAddr::V4(ip) => Ipv4Addr::from(ip.to_bits() & !u32::MAX.checked_shr(prefix).unwrap_or(0)).into(),
@@ -175,6 +189,12 @@ mod tests {
         let passwd =
             "root:x:0:0::/root:/bin/sh\nana:x:1001:100::/home/ana:/bin/sh\n+::::::\nnobody:x:65534:1\n\n";
         assert_eq!(people(passwd), BTreeMap::from([("ana".to_owned(), 1001)]));
+    }
+
+    #[test]
+    fn only_an_existing_interface_has_an_mtu() {
+        assert!(mtu("lo").is_some_and(|bytes| bytes >= 1280));
+        assert_eq!(mtu("no-such-interface-name"), None);
     }
 
     #[test]
