@@ -206,9 +206,15 @@ kubernetes-test: $(BUILD_RELEASE) ## The image, the manifests and the CSI driver
 	tests/kubernetes/run.sh $(FF)
 
 .PHONY: systemd-test
-systemd-test: $(BUILD_RELEASE) ## The Debian package and its units under a real systemd; needs root
+systemd-test: $(BUILD_RELEASE) ## The packages, their units and docs/lab-setup.md under a real systemd; needs root
 	@deploy/setup.sh deb systemd
-	tests/systemd/run.sh $(FF)
+	tests/systemd/run.sh $(FF) units
+	tests/systemd/run.sh $(FF) lab_setup
+
+.PHONY: mishap-test
+mishap-test: $(BUILD_RELEASE) ## A lab's cluster under load, through its mishaps; needs root: make mishap-test ARGS=mtu_fault
+	@deploy/setup.sh deb systemd
+	tests/systemd/run.sh $(FF) mishaps $(ARGS)
 
 .PHONY: vm-test
 vm-test: $(BUILD_RELEASE) ## Containers and limits on Debian's kernel with systemd, in a virtual machine; needs root
@@ -248,7 +254,7 @@ test-oldest-torch: setup-build ## The Python tests on the oldest supported torch
 	tests/oldest-torch.sh
 
 .PHONY: test-all
-test-all: book lint-release test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test vm-test slurm-test clients-test kill-matrix torch-suite ## The long runs too
+test-all: book lint-release test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test mishap-test vm-test slurm-test clients-test kill-matrix torch-suite ## The long runs too
 
 .PHONY: bench-client
 bench-client: setup-build ## Everyday work on the mount, and many library clients

@@ -55,6 +55,8 @@ while IFS=: read -r _ controllers path; do
     cgroup=$mountpoint$path/firefly-test-$$
     mkdir "$cgroup"
     cgroups+=("$cgroup")
+    # By default, all its machines together would get the CPU share of one process.
+    [ ! -e "$cgroup/cpu.shares" ] || echo 4096 > "$cgroup/cpu.shares"
     if [[ $controllers == *cpuset* ]]; then
         for file in cpuset.cpus cpuset.mems; do cat "$cgroup/../$file" > "$cgroup/$file"; done
     fi

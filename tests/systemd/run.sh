@@ -1,8 +1,13 @@
 #!/usr/bin/env bash
-# Tests the Debian package under a real systemd, in a container: tests/systemd/run.sh target/release/ff
-# It needs root and `deploy/setup.sh deb systemd`.
+# Tests the packages under a real systemd, in containers. It needs root and `deploy/setup.sh deb systemd`.
+#
+#   tests/systemd/run.sh target/release/ff units                 the package and the archive on one machine
+#   tests/systemd/run.sh target/release/ff lab_setup             docs/lab-setup.md, on three machines and a laptop
+#   tests/systemd/run.sh target/release/ff mishaps [NAME...]     the same cluster under load, through mishaps
 set -euo pipefail
 ff=$(realpath "$1")
+suite=$2
+shift 2
 cd "$(dirname "$0")/../.."
 
 work=$(mktemp -d)
@@ -12,6 +17,10 @@ tar -C "$work/root" -xf .cache/systemd/root.tar
 # It keeps the journal across reboots.
 mkdir -p "$work/root/var/log/journal"
 package=$(FIREFLY_PACKING=-Znone deploy/debian/build.sh "$ff" "$work/package")
-mv "$package" "$work/root/root/firefly.deb"
-mv "$(deploy/archive/build.sh "$ff" "$work/package")" "$work/root/root/firefly.tar.gz"
-tests/systemd/isolate.sh /usr/bin/python3 tests/systemd/units.py "$work/root"
+if [ "$suite" = units ]; then
+    mv "$package" "$work/root/root/firefly.deb"
+    mv "$(deploy/archive/build.sh "$ff" "$work/package")" "$work/root/root/firefly.tar.gz"
+    tests/systemd/isolate.sh /usr/bin/python3 tests/systemd/units.py "$work/root"
+else
+    MAX_SECONDS=3600 tests/systemd/isolate.sh /usr/bin/python3 "tests/systemd/$suite.py" "$work/root" "$package" "$@"
+fi

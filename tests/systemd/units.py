@@ -1,4 +1,4 @@
-"""The Debian package, the archive and their units on a machine booted by systemd-nspawn. run.sh prepares the root directory."""
+"""The packages and their units on a machine booted by systemd-nspawn. run.sh prepares the root directory."""
 
 import sys
 from pathlib import Path
