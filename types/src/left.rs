@@ -1,6 +1,6 @@
 //! The disk space available to this process. statfs(2) does not reflect its user and group quotas.
 
-use rustix::fs::{fstatvfs, statfs, statvfs};
+use rustix::fs::{fstatvfs, major, minor, stat, statfs, statvfs};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::Path;
@@ -34,7 +34,7 @@ pub fn left(file: impl AsFd) -> io::Result<Left> {
 /// The free bytes that this process can use beyond [`left`], because ext4 reserves them for root. Jobs that fill the
 /// disk cannot take them. 0 for other users and other file systems.
 pub fn root_reserve(dir: &Path) -> u64 {
-    /// ext4 keeps 2 % of its blocks, and at most this many, from root too.
+    /// The limit of [`internal_blocks`] in older kernels, which keep 2 % of a smaller disk.
     const MAX_INTERNAL_BLOCKS: u64 = 4096;
     // Root in a user namespace is an ordinary user to the file system.
     let maps_all_ids =
@@ -44,10 +44,18 @@ pub fn root_reserve(dir: &Path) -> u64 {
         return 0;
     }
     statvfs(dir).map_or(0, |disk| {
-        // Rounded up, because `f_blocks` omits the file system's overhead.
-        let internal = MAX_INTERNAL_BLOCKS.min(disk.f_blocks / 32);
+        // The estimate is rounded up, because `f_blocks` omits the file system's overhead.
+        let internal = internal_blocks(dir).unwrap_or(MAX_INTERNAL_BLOCKS.min(disk.f_blocks / 32));
         disk.f_bfree.saturating_sub(disk.f_bavail + internal).saturating_mul(disk.f_frsize)
     })
+}
+
+/// The blocks that ext4 keeps from root too. Their number depends on the kernel's version.
+fn internal_blocks(dir: &Path) -> Option<u64> {
+    let device = stat(dir).ok()?.st_dev;
+    let link = std::fs::read_link(format!("/sys/dev/block/{}:{}", major(device), minor(device))).ok()?;
+    let setting = Path::new("/sys/fs/ext4").join(link.file_name()?).join("reserved_clusters");
+    std::fs::read_to_string(setting).ok()?.trim().parse().ok()
 }
 
 /// The hard limit and the usage of a user or group, in bytes. `None` if there is no limit.
