@@ -160,11 +160,20 @@ impl Client {
         }
     }
 
-    /// Repeats a step until nothing is awaited, and reports long waits.
+    /// Repeats a step until nothing is awaited.
     pub(crate) async fn complete<F: Future<Output = Result<Response<Progress>, Status>>>(
         &mut self,
         step: impl Fn(RegistryClient<Authenticated>) -> F,
     ) -> Result<()> {
+        self.advance(Duration::MAX, step).await.map(drop)
+    }
+
+    /// Repeats a step, and reports long waits. Returns what is awaited if data or jobs still move after `drain_timeout`.
+    pub(crate) async fn advance<F: Future<Output = Result<Response<Progress>, Status>>>(
+        &mut self,
+        drain_timeout: Duration,
+        step: impl Fn(RegistryClient<Authenticated>) -> F,
+    ) -> Result<Option<String>> {
         let started = Instant::now();
         let (mut awaited, mut changed, mut reported, mut last_report) =
             (String::new(), started, String::new(), started);
@@ -172,7 +181,10 @@ impl Client {
             let progress = self.call(&step).await?;
             self.managers = progress.managers;
             if progress.awaited.is_empty() {
-                return Ok(());
+                return Ok(None);
+            }
+            if progress.is_draining && started.elapsed() > drain_timeout {
+                return Ok(Some(progress.awaited));
             }
             (self.watchdog)()?;
             if progress.awaited != awaited {

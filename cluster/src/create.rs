@@ -71,7 +71,7 @@ pub async fn create(args: &CreateArgs, global: &Global) -> Result<Report> {
                 return Ok(Report::dry_run([vec![first], setup::describe(&configuration)].concat()));
             }
             journal.save()?;
-            setup::install(&configuration, &secret.to_text())?;
+            setup::install(&journal, &configuration, &secret.to_text())?;
             configuration.found_groups(true)?;
             journal.enter(Phase::Configured)?;
             journal

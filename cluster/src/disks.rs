@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 /// The roles' directories in the data directory.
 const ROLE_DIRS: [&str; 4] = ["manager", "meta", "scheduler", "agent"];
 /// The prefixes of the files in which the node and commands save what they have learned.
-const STATE_FILES: [&str; 6] = ["servers-", "founding-", "address-", "redirect-", "host-n", "accepted"];
+const STATE_FILES: [&str; 7] =
+    [crate::journal::MARKER, "servers-", "founding-", "address-", "redirect-", "host-n", "accepted"];
 /// The prefix of a directory with data that was set aside.
 const SET_ASIDE: &str = "former-";
 const LOST_AND_FOUND: &str = "lost+found";
@@ -104,14 +105,12 @@ pub(crate) fn advise() {
     );
 }
 
-/// Whether earlier roles have left data. Fails if so, unless it is of the cluster `replaceable`.
-pub(crate) fn check_data_dir(replaceable: Option<&str>) -> Result<bool> {
-    let mut has_data = false;
+/// Fails if earlier roles have left data, unless it is of the cluster `replaceable`.
+pub(crate) fn check_data_dir(replaceable: Option<&str>) -> Result<()> {
     for dir in ROLE_DIRS.map(|role| Path::new(DATA_DIR).join(role)) {
         if files::names_in(&dir)?.is_empty() {
             continue;
         }
-        has_data = true;
         let owner = files::read(&dir.join("cluster"))?.map(|owner| owner.trim().to_owned());
         if replaceable.is_none_or(|ours| owner.as_ref().is_some_and(|owner| owner != ours)) {
             bail!(
@@ -122,7 +121,7 @@ pub(crate) fn check_data_dir(replaceable: Option<&str>) -> Result<bool> {
             );
         }
     }
-    Ok(has_data)
+    Ok(())
 }
 
 pub(crate) fn is_state_file(name: &str) -> bool {
@@ -144,7 +143,7 @@ pub(crate) fn clear_disk(dir: &Path, keeps_data: bool) -> Result<Option<PathBuf>
 }
 
 /// Deletes the entries of `dir` that `is_own` selects, or moves them into a new directory there, which it returns.
-fn clear(dir: &Path, is_own: impl Fn(&str) -> bool, keeps_data: bool) -> Result<Option<PathBuf>> {
+pub(crate) fn clear(dir: &Path, is_own: impl Fn(&str) -> bool, keeps_data: bool) -> Result<Option<PathBuf>> {
     let names: Vec<String> = files::names_in(dir)?.into_iter().filter(|name| is_own(name)).collect();
     if names.is_empty() {
         return Ok(None);

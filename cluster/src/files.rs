@@ -39,7 +39,12 @@ pub(crate) fn lock(dry_run: bool) -> Result<Option<File>> {
     }
     create_public_dir(Path::new(CONFIG_DIR))?;
     let dir = File::open(CONFIG_DIR).with_context(|| format!("cannot open {CONFIG_DIR}"))?;
-    match dir.try_lock() {
+    let locked = dir.try_lock().or_else(|_| {
+        // The node takes the lock for a moment when it updates cluster.toml.
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        dir.try_lock()
+    });
+    match locked {
         Ok(()) => Ok(Some(dir)),
         Err(TryLockError::WouldBlock) => {
             bail!("another `ff cluster` command is running on this machine: wait until it has ended")

@@ -2,18 +2,24 @@
 
 use crate::client::Guest;
 use crate::configuration::Configuration;
-use crate::journal::{Journal, Phase};
+use crate::files::{DESCRIPTION, NODE, SECRET, config_path};
+use crate::journal::{self, Journal, Phase};
 use crate::options::{DEFAULT_PORT_BASE, MachineArgs};
 use crate::report::Report;
 use crate::service::TOKEN_VARIABLE;
-use crate::{disks, files, setup};
+use crate::{disks, files, mount, service, setup};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Global, Usage};
 use firefly_control::parse_address;
+use firefly_node::CONFIG_DIR;
 use firefly_proto::cluster::{Candidate, JoinRequest, RemoveMode, RemoveRequest};
 use firefly_registry::JoinToken;
 use firefly_types::interfaces::source_towards;
 use std::io::IsTerminal;
+use std::time::Duration;
+
+/// How long to wait for the data and jobs of a replaced machine, which can take hours.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Add this machine to a cluster
 ///
@@ -73,6 +79,15 @@ pub async fn join(args: &JoinArgs, global: &Global) -> Result<Report> {
         Some(journal) if !journal.is_blank() => return Err(journal.belongs_elsewhere()),
         _ => Journal::new(server_key),
     };
+    if args.replace.is_some() && journal.has_lost_data()? {
+        if args.machine.dry_run {
+            let steps =
+                [format!("stop the node, and set {CONFIG_DIR} aside"), format!("replace {}", journal.name)];
+            return Ok(Report::dry_run(steps.into()));
+        }
+        retire_configuration(args, &token).await?;
+        journal = Journal::new(journal.server_key);
+    }
     if journal.phase == Phase::Configuring {
         if let Some(dry_run) = enroll(args, token, &mut journal).await? {
             return Ok(dry_run);
@@ -86,11 +101,31 @@ pub async fn join(args: &JoinArgs, global: &Global) -> Result<Report> {
     }
     let mut client = setup::start()?;
     client.managers.clone_from(&args.managers);
-    let report = setup::activate(&mut client, journal.id, global).await?;
+    let mut report = setup::activate(&mut client, journal.id, global).await?;
     let request = RemoveRequest { id: journal.id, mode: RemoveMode::Predecessor.into(), dry_run: false };
-    let removed = client.complete(async |mut registry| registry.remove(request).await).await;
-    removed.context("this machine has joined, but the one that it replaces is not removed yet")?;
+    let removed =
+        client.advance(PREDECESSOR_TIMEOUT, async |mut registry| registry.remove(request).await).await;
+    if let Some(awaited) =
+        removed.context("this machine has joined, but the one that it replaces is not removed yet")?
+    {
+        report.line(format!("The replaced machine still waits for {awaited}."));
+        report.line(format!("Run `ff cluster remove {}` to finish its removal.", journal.name));
+    }
     Ok(report)
+}
+
+/// Stops the roles of an earlier installation's configuration, and sets its files aside.
+async fn retire_configuration(args: &JoinArgs, token: &JoinToken) -> Result<()> {
+    // Nothing is touched unless the rest of the cluster is there.
+    Guest::connect(args.managers.clone(), token.clone()).await?;
+    mount::uninstall(false)?;
+    service::stop()?;
+    let is_own = |name: &str| [NODE, DESCRIPTION, SECRET].contains(&name) || disks::is_state_file(name);
+    if let Some(aside) = disks::clear(CONFIG_DIR.as_ref(), is_own, true)? {
+        eprintln!("ff: the earlier installation's configuration was moved to {}", aside.display());
+    }
+    // The journal is last, so that a repeat finds it.
+    files::remove(&config_path(journal::FILE))
 }
 
 /// Checks the machine, registers it and writes its configuration. A dry run returns its report instead.
@@ -128,8 +163,10 @@ async fn enroll(args: &JoinArgs, token: JoinToken, journal: &mut Journal) -> Res
         (_, false) => args.machine.disks.clone(),
     };
     candidate.disks = disks::inspect(&dirs, &description.cluster_id)?;
-    let has_old_data =
-        journal.is_blank() && disks::check_data_dir(candidate.replaces.then_some(&description.cluster_id))?;
+    let is_blank = journal.is_blank();
+    if is_blank {
+        disks::check_data_dir(candidate.replaces.then_some(&description.cluster_id))?;
+    }
     let planned = Configuration::new(&guest.join(request(&candidate, true)).await?)?;
     setup::check(&planned, None)?;
     if uses_default {
@@ -149,10 +186,13 @@ async fn enroll(args: &JoinArgs, token: JoinToken, journal: &mut Journal) -> Res
     journal.save()?;
     let admission = guest.join(request(&candidate, false)).await?;
     let configuration = Configuration::new(&admission)?;
-    if has_old_data && let Some(aside) = disks::clear_data_dir(true)? {
-        eprintln!("ff: the replaced machine's control plane data was moved to {}", aside.display());
+    if is_blank
+        && candidate.replaces
+        && let Some(aside) = disks::clear_data_dir(true)?
+    {
+        eprintln!("ff: the replaced machine's state was moved to {}", aside.display());
     }
-    setup::install(&configuration, &admission.credential)?;
+    setup::install(journal, &configuration, &admission.credential)?;
     if configuration.machine.disks.iter().any(|disk| disk.is_inherited) {
         firefly_node::accept_machine(&configuration.node)?;
     }

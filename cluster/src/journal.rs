@@ -8,7 +8,9 @@ use firefly_types::secret::{from_hex, to_hex};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-pub(crate) const FILE: &str = "machine.toml";
+pub(crate) const FILE: &str = firefly_node::JOURNAL_FILE;
+/// A file in the data directory.
+pub(crate) const MARKER: &str = "joined";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -122,6 +124,21 @@ impl Journal {
             );
         }
         Ok(())
+    }
+
+    /// The content of the marker, which ties the data directory to this journal.
+    fn marker(&self) -> String {
+        format!("{:.16}\n", self.claim)
+    }
+
+    pub(crate) fn mark_data_dir(&self) -> Result<()> {
+        files::write(&Path::new(files::DATA_DIR).join(MARKER), &self.marker(), 0o600)
+    }
+
+    /// Whether the configuration has outlived its data, for example because it was restored after a reinstallation.
+    pub(crate) fn has_lost_data(&self) -> Result<bool> {
+        let marker = files::read(&Path::new(files::DATA_DIR).join(MARKER))?;
+        Ok(self.phase == Phase::Configured && marker != Some(self.marker()))
     }
 
     /// Whether only the journal was written, so that the machine is still free.

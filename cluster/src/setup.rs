@@ -72,15 +72,23 @@ pub(crate) fn describe(configuration: &Configuration) -> Vec<String> {
 }
 
 /// Writes the credential and the configuration. The credential is first: without it, nothing else was written.
-pub(crate) fn install(configuration: &Configuration, credential: &str) -> Result<()> {
+pub(crate) fn install(journal: &Journal, configuration: &Configuration, credential: &str) -> Result<()> {
     files::write(&config_path(SECRET), &format!("{credential}\n"), 0o600)?;
     files::create_public_dir(Path::new(DATA_DIR))?;
+    journal.mark_data_dir()?;
     configuration.write()?;
     configuration.mount_point.as_deref().map_or(Ok(()), mount::install)
 }
 
 /// Fails if a repeated command asks for something else than the machine has.
 pub(crate) fn check_repeat(journal: &Journal, args: &MachineArgs) -> Result<()> {
+    if journal.has_lost_data()? {
+        bail!(
+            "{CONFIG_DIR} belongs to an earlier installation of {}, whose data in {DATA_DIR} is gone: get a join command \
+             with `ff cluster invite` on another machine, and run it here with --replace",
+            journal.name
+        );
+    }
     let node = NodeConfig::load(&config_path(NODE))?;
     let disks: Vec<&Path> =
         node.storage.iter().flat_map(|storage| storage.all_disks()).map(|(_, dir)| dir).collect();

@@ -4,6 +4,7 @@ mod address;
 mod claim;
 mod config;
 mod control_role;
+mod description;
 mod empty_start;
 mod founding;
 pub mod health;
@@ -20,6 +21,7 @@ mod storage;
 
 pub use address::follow_address;
 pub use config::{DiskSection, NodeConfig};
+pub use description::JOURNAL_FILE;
 pub use empty_start::create_backup_directory;
 pub use founding::{found, order_founding};
 pub use identity::accept_machine;

@@ -170,6 +170,7 @@ async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Res
     // Before the roles, whose start may wait for the fault that `ff doctor` is to find.
     let identity = Identity { cluster, secret: secret.clone(), name: "ff doctor".to_owned() };
     health::serve(&config, file, identity, stop);
+    tokio::spawn(crate::description::follow_members(cluster_dir.clone(), secret.clone()));
     let health = health::for_web_ui(config.clone(), cluster_dir.clone(), secret.clone());
     let node = Node {
         health,

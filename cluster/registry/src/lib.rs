@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //!
-//! * No machine, disk or member ID is allocated twice.
+//! * No ID is allocated twice. A replacement inherits those of disks, and on the same hardware the machine's.
 //! * A token admits no more machines than it was issued for, and a compute-only token never yields the cluster secret.
 //! * Only the process that registered a machine can fetch its credential again, and only until it has joined.
 //! * Only a machine with the cluster secret becomes a member, and only a member that the registry added is removed.

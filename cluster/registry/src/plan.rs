@@ -192,7 +192,8 @@ mod tests {
     #[test]
     fn disks_leave_only_if_their_data_can_move() {
         check_departure(&table(), "a", &[1]).unwrap();
-        let faults: [(fn(&mut RoutingTable), &str); 5] = [
+        type Fault = fn(&mut RoutingTable);
+        let faults: [(Fault, &str); 5] = [
             (|table| table.nodes[2].draining = true, "ff fs replication 1"),
             (|table| table.nodes.iter_mut().for_each(|node| node.alive = false), "no other machine"),
             (|table| table.chains[0].states.fill(PublicState::Lastsrv.into()), "no serving replica"),

@@ -130,7 +130,11 @@ impl Registry {
     /// The oldest remaining machine that `id` has replaced.
     pub(crate) fn predecessor(&self, id: u32) -> Result<Option<&Machine>, WireError> {
         let name = &self.machine(id)?.name;
-        Ok(self.0.machines.iter().find(|old| old.name == *name && old.id < id))
+        Ok(self
+            .0
+            .machines
+            .iter()
+            .find(|old| old.name == *name && old.id != id && old.state() == MachineState::Replaced))
     }
 
     /// The addresses at which a role may serve: those of its members first, then of `own`, then of the standbys.
@@ -324,6 +328,8 @@ impl Registry {
             return refuse(ErrorKind::Conflict, format!("{other} has the address {address}: pass --address"));
         }
         let namesake = current().find(|other| other.name == *name).cloned();
+        let reinstalled = namesake.as_ref().filter(|old| is_same_machine(&old.identity, &candidate.identity));
+        let reinstalled = reinstalled.map(|old| self.position(old.id)).transpose()?;
         let previous_disks = match (namesake, candidate.replaces) {
             (None, false) => Vec::new(),
             (None, true) => {
@@ -370,6 +376,11 @@ impl Registry {
             );
         }
         let at = self.register(candidate, observed);
+        // On the same hardware no earlier rank can be running, and an agent with the same ID tells the scheduler so.
+        if let Some(old) = reinstalled {
+            let machines = &mut self.0.machines;
+            (machines[old].id, machines[at].id) = (machines[at].id, machines[old].id);
+        }
         self.add_parts(at, parts)?;
         Ok((at, previous_disks))
     }

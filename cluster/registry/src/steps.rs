@@ -21,6 +21,7 @@ use firefly_proto::scheduler::{
 use firefly_proto::status::to_status;
 use firefly_store::{Kv, MAX_VALUE_BYTES, Store, StoreError, transact};
 use firefly_types::key::{KeyGrant, KeyUsers};
+use firefly_types::secret::to_hex;
 use firefly_types::{ClusterSecret, ErrorKind, InodeId, JobId, NodeId, WireError};
 use futures::future::join_all;
 use prost::Message;
@@ -73,8 +74,9 @@ fn ignoring<T>(code: Code, result: Result<T, Status>) -> Result<(), Status> {
     result.map(drop).or_else(|status| if status.code() == code { Ok(()) } else { Err(status) })
 }
 
+/// A reinstalled machine keeps its name and ID, but must get another key.
 fn key_name(machine: &Machine) -> String {
-    format!("machine-{}-{:.40}", machine.id, machine.name)
+    format!("machine-{:.40}-{:.8}", machine.name, to_hex(&machine.claim_hash))
 }
 
 impl Cluster {

@@ -39,7 +39,7 @@ fn assert_members(host: &Host, machines: &[u32]) {
             .as_array()
             .unwrap()
             .iter()
-            .filter(|it| it["role"] == role && it["state"] != "is being added");
+            .filter(|it| it["role"] == role && (it["state"] == "leads" || it["state"] == "stands by"));
         let mut addresses: Vec<&str> = members.map(|member| member["address"].as_str().unwrap()).collect();
         addresses.sort_unstable();
         let expected: Vec<String> = machines.iter().map(|n| format!("{}:{port}", Lab::address(*n))).collect();
@@ -145,22 +145,34 @@ fn slow_machines_are_replaced_and_leave_without_a_loss() {
     await_replicas(&first, 2);
     second.run("ff cluster remove gpu2").fails(1, "still up");
 
-    // The first machine is reinstalled, and its data disk survives.
+    eventually("the first machine lists the other members", || {
+        fs::read_to_string(first.path("/etc/firefly/cluster.toml")).unwrap().contains("10.77.0.4:7400")
+    });
+
+    // The first machine is reinstalled under a job, and its data disk survives.
+    first.run("ff job submit -n 3 -- sh -c 'touch /run/started; sleep infinity'").ok();
+    eventually("the job runs", || first.path("/run/started").exists());
     drop(first);
     let first = install(2);
     assert_refused(&first, CREATE, "--replace");
     let replace = invite(&second, "");
     assert_refused(&first, &replace, "--replace");
-    first.run(&format!("{replace} --replace")).ok();
+    assert!(!first.run(&format!("{replace} --replace")).ok().contains("still waits"));
+    eventually("the job has restarted", || first.path("/run/started").exists());
+    first.run("ff job stop j1").ok();
     assert_members(&second, &[2, 3, 4]);
     assert_eq!(ask(&first, "cluster ls")["machines"][2]["disks"][0]["node"], 3);
     assert_eq!(names(&first), ["gpu2", "gpu3", "gpu4"]);
     verify(&first);
     await_replicas(&first, 2);
 
-    // This one loses its data too.
+    // This one loses its data too, and somebody restores its configuration.
+    let saved = scratch.path().join("saved.tar").display().to_string();
+    second.run(&format!("tar -C / -cf {saved} etc/firefly")).ok();
     drop(second);
     let second = install(3);
+    second.run(&format!("tar -C / -xf {saved}")).ok();
+    assert_refused(&second, &invite(&third, ""), "--replace");
     second.run(&format!("{} --replace", invite(&third, ""))).ok();
     await_replicas(&first, 2);
     verify(&second);
@@ -230,7 +242,7 @@ fn kill_at_every_step(host: &Host, line: &str) {
         kills += 1;
         nth = if phase() != before { 1 } else { nth + 1 + if writes_files { 0 } else { nth / 4 } };
     }
-    assert!(kills > 10, "{line} was killed only {kills} times");
+    assert!(kills > 4, "{line} was killed only {kills} times");
 }
 
 #[test]

@@ -184,6 +184,23 @@ fn a_replacement_inherits_disks_but_no_other_id() {
 }
 
 #[test]
+fn a_reinstalled_machine_keeps_its_compute_node() {
+    let mut registry = cluster(1);
+    let identity = MachineIdentity::named("board").to_string();
+    let before = Candidate { identity, ..candidate(2) };
+    join(&mut registry, "t", &before).unwrap();
+    let after = Candidate { claim: vec![9; 16], replaces: true, ..before };
+    assert_refused(
+        join(&mut registry, "t", &Candidate { name: "new".into(), ..after.clone() }),
+        "registered as gpu2",
+    );
+    let machine = join(&mut registry, "t", &after).unwrap();
+    assert_eq!((machine.id, machine.member_ids.unwrap().manager), (2, 3));
+    let old = registry.predecessor(2).unwrap().unwrap();
+    assert_eq!((old.id, old.member_ids.unwrap().manager), (3, 2));
+}
+
+#[test]
 fn a_part_is_founded_once_and_only_by_a_member() {
     let mut registry = created(Parts { scheduler: true, file_system: false });
     invite(&mut registry, "t", 9, false);
