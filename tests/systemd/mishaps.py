@@ -211,11 +211,11 @@ def reinstalled_machine(cluster: Cluster) -> None:
         first.run("base64 -d | tar -C /etc -x; systemctl enable --now firefly@node", stdin=configuration)
         cluster.expect_progress(sound)
         cluster.expect_diagnosis(sound[0], first, "empty|reinstall|lost its")
-        # A second control plane would show an empty cluster. The first machine's old files name no other member.
+        # A second control plane would show an empty cluster.
         for machine in cluster.machines:
-            for command, expected in (("fs ls /", "files"), ("job ls", "trainer")):
-                output = machine.output(f"ff {command} 2>&1")
-                assert expected in output or (machine is first and "cannot reach" in output), output
+            for command, expected in (("ff fs ls /", "files"), ("ff job ls", "trainer")):
+                if expected not in (output := machine.output(f"{command} 2>&1")):
+                    cluster.problems.append(f"`{command}` on {machine.name} lacks {expected}: {output}")
         cluster.operator.follow("Replace a reinstalled machine")
         cluster.workload.start_writer(first)
 
