@@ -83,7 +83,6 @@ def the_firewall_has_dropped_nothing_and_is_effective(operator: Operator) -> Non
 def the_first_machine_reboots(operator: Operator) -> None:
     first, laptop = operator.lab.machines["gpu1"], operator.lab.machines["laptop"]
     first.power_off()
-    # The login has named only the machine that is now off.
     assert "hello from gpu" in laptop.run("ff run --workdir /mnt/fs3/ann -- sh hello.sh", "ann")
     first.power_on()
     eventually("the file system is mounted", lambda: first.succeeds("systemctl is-active mnt-fs3.mount"))
