@@ -6,7 +6,7 @@ use crate::journal::{Journal, Phase};
 use crate::options::{self, DEFAULT_MOUNT_POINT, DEFAULT_PORT_BASE, MachineArgs, Part};
 use crate::report::Report;
 use crate::{disks, invite, mount, setup};
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use firefly_context::{ClusterDescription, Context, Global};
 use firefly_node::CONFIG_DIR;
 use firefly_proto::cluster::{CreateRequest, Settings};
@@ -55,6 +55,7 @@ pub async fn create(args: &CreateArgs, global: &Global) -> Result<Report> {
     let journal = match Journal::load_for_setup()?.filter(|journal| !journal.is_blank()) {
         Some(journal) if journal.create_request.is_none() => return Err(journal.belongs_elsewhere()),
         Some(journal) if journal.phase == Phase::Configured => {
+            check_settings(args, &stored_request(&journal)?.settings.unwrap_or_default())?;
             setup::check_repeat(&journal, &args.machine)?;
             if args.machine.dry_run {
                 return Ok(Report::dry_run(vec![
@@ -77,8 +78,7 @@ pub async fn create(args: &CreateArgs, global: &Global) -> Result<Report> {
             journal
         }
     };
-    let request = journal.create_request.as_deref().and_then(|hex| from_hex(hex, hex.len()));
-    let request = CreateRequest::decode(&*request.unwrap_or_default()).context("machine.toml is damaged")?;
+    let request = stored_request(&journal)?;
     let mut client = setup::start()?;
     client.call(async |mut registry| registry.create(request.clone()).await).await?;
     let mut report = setup::activate(&mut client, journal.id, global).await?;
@@ -95,6 +95,38 @@ pub async fn create(args: &CreateArgs, global: &Global) -> Result<Report> {
         );
     }
     Ok(report)
+}
+
+fn stored_request(journal: &Journal) -> Result<CreateRequest> {
+    let request = journal.create_request.as_deref().and_then(|hex| from_hex(hex, hex.len()));
+    CreateRequest::decode(&*request.unwrap_or_default()).context("machine.toml is damaged")
+}
+
+fn backup_location(args: &CreateArgs) -> Result<String> {
+    Ok(match &args.backup {
+        Some(BackupPlace::Folder(dir)) => BackupPlace::Folder(std::path::absolute(dir)?).to_string(),
+        other => other.as_ref().map(BackupPlace::to_string).unwrap_or_default(),
+    })
+}
+
+/// Fails if a repeated command has an option that the cluster was not created with, because it would have no effect.
+fn check_settings(args: &CreateArgs, stored: &Settings) -> Result<()> {
+    let description: ClusterDescription = toml::from_str(&stored.description)?;
+    let shared_dir = args.shared_dir.as_deref().map(std::path::absolute).transpose()?;
+    let differences = [
+        (args.backup.is_some() && backup_location(args)? != stored.backup, "--backup"),
+        (args.mount != DEFAULT_MOUNT_POINT && args.mount != stored.mount_point, "--mount"),
+        (args.only.is_some() && Some(options::parts(args.only)) != stored.parts, "--only"),
+        (args.port_base != DEFAULT_PORT_BASE && u32::from(args.port_base) != stored.port_base, "--port-base"),
+        (shared_dir.is_some() && shared_dir != description.shared_dir, "--shared-dir"),
+    ];
+    if let Some((_, option)) = differences.iter().find(|(differs, _)| *differs) {
+        bail!(
+            "cannot apply {option}: this cluster exists already. Edit the files in {CONFIG_DIR} on each machine \
+             (docs/configuration.md), or start again with `ff cluster leave --force`"
+        );
+    }
+    Ok(())
 }
 
 /// Decides everything and checks the machine. An `unfinished` attempt has fixed the cluster's ID and secret.
@@ -122,15 +154,11 @@ fn prepare(
         shared_dir: args.shared_dir.as_deref().map(std::path::absolute).transpose()?,
         ..ClusterDescription::default()
     };
-    let backup = match args.backup.clone() {
-        Some(BackupPlace::Folder(dir)) => Some(BackupPlace::Folder(std::path::absolute(dir)?)),
-        other => other,
-    };
     let settings = Settings {
         description: toml::to_string(&description)?,
         port_base: args.port_base.into(),
         mount_point: args.mount.clone(),
-        backup: backup.map(|backup| backup.to_string()).unwrap_or_default(),
+        backup: backup_location(args)?,
         parts: Some(parts),
         ..Settings::default()
     };

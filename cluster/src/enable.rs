@@ -64,6 +64,9 @@ pub async fn enable(args: &EnableArgs, global: &Global) -> Result<Report> {
     let planned = ask(&request).await?;
     planned.extend(&text)?;
     setup::check(&planned, Some(&running))?;
+    if uses_default {
+        disks::advise();
+    }
     if args.dry_run {
         let steps = setup::describe(&planned).into_iter().skip(1);
         return Ok(Report::dry_run(

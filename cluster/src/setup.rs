@@ -107,7 +107,8 @@ pub(crate) fn check_repeat(journal: &Journal, args: &MachineArgs) -> Result<()> 
         );
     }
     eprintln!(
-        "ff: this machine belongs to cluster {} already, so its configuration stays as it is",
+        "ff: this machine belongs to cluster {} already, so its configuration stays as it is; to change its \
+         role, run `ff cluster leave` and join again",
         journal.cluster_id
     );
     Ok(())

@@ -1,6 +1,7 @@
 //! The checks of one machine. They only read.
 
 mod compute;
+mod disks;
 mod mounts;
 mod system;
 
@@ -40,10 +41,11 @@ pub struct Plan {
 type Check = fn(&Plan) -> Vec<Finding>;
 
 /// Each check, with what it examines.
-const CHECKS: [(&str, &str, Check); 6] = [
+const CHECKS: [(&str, &str, Check); 7] = [
     ("address", "the addresses", system::addresses),
     ("kernel", "the kernel", system::kernel),
     ("disk-space", "the data directories", system::disk_space),
+    ("disks", "the disks", disks::check),
     ("mount", "the mount points", mounts::check),
     ("features", "cgroups and container tools", compute::features),
     ("gpu", "the GPUs", compute::gpus),

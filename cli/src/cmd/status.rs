@@ -90,6 +90,12 @@ async fn await_scheduler(context: &Context) {
 pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
     let context = global.open()?;
     context.require_secret()?;
+    if context.secret.grant().is_some() {
+        anyhow::bail!(
+            "cannot check the cluster: this machine has only an access key; run `ff status` on a machine that has the \
+             cluster secret, or check this one with `ff doctor`"
+        );
+    }
     if args.wait && context.cluster.has_file_system() {
         await_whole(&context).await;
         await_answers(&context).await;

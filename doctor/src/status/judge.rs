@@ -159,7 +159,14 @@ fn members(facts: &Facts) -> Vec<Problem> {
             let who = format!("{} member {} on {}", group.role, member.id, facts.machine(&member.address));
             let lag = member.lacks.unwrap_or(0);
             problems.push(if !member.problem.is_empty() {
-                attention(format!("{who}: {}", member.problem), "")
+                let names_store_commands = member.problem.contains("`ff store remove");
+                let step = facts.registry.get(host_of(&member.address)).filter(|_| names_store_commands).map(|name| {
+                    format!(
+                        "this machine has joined with `ff cluster`, so replace it with `ff cluster join --replace`, or run \
+                         `ff cluster remove {name}`, instead of `ff store`"
+                    )
+                });
+                attention(format!("{who}: {}", member.problem), step.unwrap_or_default())
             } else if member.answers == Some(false) {
                 attention(format!("{who} does not answer its leader"), "run `ff doctor`")
             } else if !member.votes {
@@ -236,6 +243,13 @@ fn disk(facts: &Facts, table: &RoutingTable, disk: &Disk) -> Option<Problem> {
                     "its server is stopped, or a firewall blocks the manager's port: run `ff doctor` on its machine",
                 ),
             };
+            let joined = facts.registry.values().find(|machine| **machine == disk.host);
+            let step = joined.map_or_else(
+                || step.to_owned(),
+                |machine| {
+                    step.replace("drain and remove the disk", &format!("run `ff cluster remove {machine}`"))
+                },
+            );
             attention(format!("{name} is down{why}"), step)
         }
         _ => {
@@ -335,7 +349,15 @@ fn compute_nodes(nodes: &[Node]) -> Vec<Problem> {
     let unready: Vec<String> = nodes.iter().filter(|node| node.state != "ready").map(describe).collect();
     if !unready.is_empty() {
         let what = format!("{} not ready: {}", plural(unready.len(), "compute node"), list(&unready));
-        problems.push(attention(what, "see `ff node ls`"));
+        let step = match nodes.iter().find(|node| node.state == "lost") {
+            Some(lost) => format!(
+                "see `ff node ls`; a node that runs may be waiting for its mount, and `ff node remove {}` forgets one that \
+                 has left",
+                lost.node_id
+            ),
+            None => "see `ff node ls`".to_owned(),
+        };
+        problems.push(attention(what, step));
     }
     problems
 }
