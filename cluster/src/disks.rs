@@ -88,8 +88,9 @@ pub(crate) fn advise() {
             files::names_in(&mount.mountpoint)
                 .is_ok_and(|names| names.iter().all(|name| name == LOST_AND_FOUND))
         };
-        let is_system =
-            ["/boot", "/home", "/tmp", "/var", "/usr"].iter().any(|dir| mount.mountpoint.starts_with(dir));
+        let is_system = ["/boot", "/home", "/run", "/tmp", "/var", "/usr"]
+            .iter()
+            .any(|dir| mount.mountpoint.starts_with(dir));
         ["ext4", "xfs"].contains(&mount.fs_type.as_str()) && !is_system && is_empty()
     };
     let mounts = firefly_mountinfo::read().unwrap_or_default();

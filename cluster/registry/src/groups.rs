@@ -96,9 +96,15 @@ impl Group {
         if goal.wanted.is_empty() && goal.retired.is_empty() {
             return Ok(None);
         }
-        let election =
-            || Ok(Some(format!("a leader of the {role}: a majority of its members must be running")));
-        let Some((address, mut view)) = self.leader(registry, secret).await else { return election() };
+        let Some((address, mut view)) = self.leader(registry, secret).await else {
+            // A member that wins an election while it is being removed leads, unlisted, until its machine stops.
+            let mut staying =
+                self.views.values().filter(|view| goal.wanted.contains(&view.own_id)).peekable();
+            let is_reached =
+                staying.peek().is_some() && staying.all(|view| next_change(&view.members, &goal).is_none());
+            let awaited = format!("a leader of the {role}: a majority of its members must be running");
+            return Ok((goal.retired.is_empty() || !is_reached).then_some(awaited));
+        };
         let mut leader =
             firefly_group::client(&address, secret).map_err(|error| Status::internal(error.to_string()))?;
         let machine = |id| {
