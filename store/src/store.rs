@@ -89,6 +89,8 @@ pub(crate) struct Shared {
     pub(crate) leader: AtomicU64,
     /// The id of this member's group; 0 until a new member has heard it.
     pub(crate) group: AtomicU64,
+    /// Consecutive rounds of probes in which this member's disk was full.
+    full_rounds: AtomicU64,
     /// Why the thread ended, if an error ended it.
     failure: watch::Sender<Option<StoreError>>,
 }
@@ -420,7 +422,8 @@ impl Store {
 
     /// Takes in a round of probes. The store then follows members that have moved, and hands over to a sounder one.
     pub async fn observe(&self, probes: Vec<Probe>) -> Result<(), StoreError> {
-        let is_disk_full = self.is_short();
+        let (is_disk_full, rounds) = (self.disk.is_short(), &self.queue.shared.full_rounds);
+        rounds.store(if is_disk_full { rounds.load(Ordering::Relaxed) + 1 } else { 0 }, Ordering::Relaxed);
         self.call(move |group| group.observe(probes, is_disk_full)).await
     }
 
@@ -494,7 +497,7 @@ impl Store {
             names::SYNCS.histogram(&[role], self.queue.shared.syncs.snapshot()),
             names::COMMITS.counts(&[role], stats.committed),
             names::CONFLICTS.counts(&[role], stats.conflicts),
-            names::STORE_FULL.counts(&[role], self.is_short().into()),
+            names::STORE_FULL.counts(&[role], self.disk.is_short().into()),
         ];
         if self.membership.is_some() {
             samples.push(names::LEADS.counts(&[role], self.leads().into()));
@@ -552,7 +555,12 @@ impl Kv for Store {
     }
 
     fn is_short(&self) -> bool {
-        self.disk.is_short()
+        /// A leader with a full disk hands over within this many rounds, if another member has space. Its reserve takes
+        /// the additions meanwhile, so that clients get no error.
+        const HANDOVER_ROUNDS: u64 = 5;
+        let shared = &self.queue.shared;
+        let is_alone = self.membership.is_none() || shared.lease.load(Ordering::Acquire) == u64::MAX;
+        self.disk.is_short() && (is_alone || shared.full_rounds.load(Ordering::Relaxed) > HANDOVER_ROUNDS)
     }
 
     fn has_plenty(&self) -> bool {
