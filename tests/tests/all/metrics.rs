@@ -3,7 +3,7 @@
 
 use firefly_endpoint::discovered_address;
 use firefly_local::Shape;
-use firefly_metrics::names::{ALL, BACKUP_AGE};
+use firefly_metrics::names::{ALL, BACKUP_AGE, PROBE_UNANSWERED};
 use firefly_tests::{Cluster, eventually, observe, project};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -116,8 +116,8 @@ fn every_process_exports_the_documented_metrics_and_no_user_data() {
         assert_eq!(get(address, "/metrics/x", "*/*").0, 404);
     }
     let missing = known.iter().filter(|name| !exported.contains(**name) && !name.starts_with("DCGM"));
-    // There is no backup here.
-    assert_eq!(missing.collect::<Vec<_>>(), [&BACKUP_AGE.name]);
+    // There is no backup here, and no other host to probe.
+    assert_eq!(missing.collect::<Vec<_>>(), [&BACKUP_AGE.name, &PROBE_UNANSWERED.name]);
     let managers: Vec<&str> =
         ["manager", "manager-2", "manager-3"].map(|name| readiness[name].trim()).to_vec();
     assert_eq!(managers.iter().filter(|printed| **printed == "manager: leads").count(), 1, "{managers:?}");
