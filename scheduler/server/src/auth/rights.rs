@@ -98,8 +98,8 @@ const RIGHTS: &[(&str, &[(&str, Right)])] = &[
     ),
     ("firefly.scheduler.v1.AgentGateway", &[("Attach", Members), ("Tunnel", Members)]),
     ("firefly.store.v1.Backups", &[("GetBackup", Members)]),
-    // Every client needs this to find the leader.
-    ("firefly.store.v1.Directory", &[("ListServers", AtLeast(User))]),
+    // Every client lists the servers to find the leader.
+    ("firefly.store.v1.Directory", &[("ListServers", AtLeast(User)), ("ReportFounding", Members)]),
 ];
 
 /// The calls that a node's access key permits.
@@ -187,7 +187,7 @@ pub(crate) mod tests {
             let paths = rpcs().into_iter().filter(|path| may(Some(role), path).is_some());
             paths.map(|path| path.rsplit('/').next().unwrap().to_owned()).collect()
         };
-        let admin = ["Attach", "Tunnel", "GetBackup"];
+        let admin = ["Attach", "Tunnel", "GetBackup", "ReportFounding"];
         let operator = ["Close", "Policy", "CreateToken", "ListTokens", "RevokeToken"];
         let user = ["CordonNode", "RemoveNode", "Maintain", "CancelMaintenance"];
         let sorted = |lists: &[&[&str]]| {
