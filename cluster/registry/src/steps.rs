@@ -156,7 +156,9 @@ impl Cluster {
         // Jobs of any user, including root, must find the same files as on the other machines.
         let (node, users) = (Some(NodeId(machine.id)), KeyUsers::All);
         let grant = KeyGrant { id: 0, root: ROOT_INODE, expires_unix_s: 0, read_only: false, node, users };
-        let key = KeyInfo { name: key_name(machine), path: "/".into(), grant: grant.encode() };
+        // An admission omits the claim's hash, which the name needs.
+        let name = key_name(self.read().await?.machine(machine.id).map_err(status)?);
+        let key = KeyInfo { name, path: "/".into(), grant: grant.encode() };
         Ok(self.manager.create_key(Request::new(key)).await?.into_inner().secret)
     }
 
