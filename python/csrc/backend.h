@@ -676,7 +676,8 @@ class FireflyBackend : public c10d::Backend {
       TORCH_CHECK_NOT_IMPLEMENTED(
           !guard.isStreamCapturing(guard.getStream(device)), "ffreduce ", calls[0].name,
           ": cannot be captured into a graph, because the CPU's part would not be replayed; keep collectives out "
-          "of the captured region, or use NCCL for this group");
+          "of the captured region, turn CUDA graphs off (torchtitan: --training.disable_cuda_graphs), or use NCCL "
+          "for this group");
       usedDevice_ = device.index();
     }
     std::vector<Cut> cuts;

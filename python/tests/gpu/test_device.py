@@ -267,6 +267,7 @@ def test_what_cannot_work_says_what_to_do():
 
     captured, mixed, meta = on_device(2, body)[0]
     assert captured[0] == "NotImplementedError" and "captured into a graph" in captured[1] and "NCCL" in captured[1]
+    assert "--training.disable_cuda_graphs" in captured[1]
     assert mixed[0] == "ValueError" and "cuda:0" in mixed[1] and "cpu" in mixed[1]
     assert meta[0] == "ValueError" and "got one on meta" in meta[1]
 
