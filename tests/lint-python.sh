@@ -3,7 +3,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-mapfile -t files < <(find deploy python tests -name build -prune -o -name '*.py' -print | grep -vxFf tests/python-lint-exempt.txt | sort)
+mapfile -t files < <(find agent deploy python tests -name build -prune -o -type f -name '*.py' -print | grep -vxFf tests/python-lint-exempt.txt | sort)
 mapfile -t sources < <(printf '%s\n' "${files[@]}" | grep -vE '^(python/tests|tests/tests|tests/data)/')
 
 code=0

@@ -1,13 +1,16 @@
 """Events of this process for its job's timeline (`ff job trace`), in the format of `types/src/trace.rs`.
 
 Nothing is written outside a job. This module needs neither torch nor the rest of the package.
+The probe in `agent/probe` includes it, so it must run on Python 3.8.
 """
+
+from __future__ import annotations
 
 import os
 import struct
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import count
 
 __all__ = ["Curve", "Track"]
@@ -31,6 +34,7 @@ class Track:
 
     def __init__(self, name: str) -> None:
         self._name, self._pid, self._file, self._count = name, 0, -1, 0
+        self._path = ""
 
     def ended(self, name: str, begin: int, size: int = 0) -> None:
         """Records an event that started at `begin` (from `now()`), moved `size` bytes and ends now."""
@@ -39,6 +43,14 @@ class Track:
     def sample(self, number: float) -> None:
         """Records the current value of a metric."""
         self._write(now(), 0, struct.pack("<d", number), "")
+
+    def discard(self) -> None:
+        """Removes the events that this process has recorded."""
+        if self._pid == os.getpid() and self._file >= 0:
+            file, self._file = self._file, -1
+            with suppress(OSError):
+                os.close(file)
+                os.unlink(self._path)
 
     def _write(self, begin: int, duration: int, size: bytes, name: str) -> None:
         if self._pid != os.getpid():
@@ -67,7 +79,7 @@ class Track:
         folder = os.environ.get("FIREFLY_TRACE")
         if not folder:
             return
-        path = os.path.join(folder, f"{self._pid}.p{next(_numbers)}")
+        path = self._path = os.path.join(folder, f"{self._pid}.p{next(_numbers)}")
         try:
             self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             os.pwrite(self._file, _HEADER.pack(_MAGIC, self._pid, _truncate(self._name, 48)), 0)
@@ -95,6 +107,10 @@ class Curve:
         if at - self._last >= (at - self._first) // 200:
             self._track.sample(self._sum / self._count)
             self._last, self._sum, self._count = at, 0.0, 0
+
+    def discard(self) -> None:
+        """Removes the metric."""
+        self._track.discard()
 
 
 def _remove_stale(folder: str) -> None:

@@ -15,6 +15,7 @@ import rust_source
 ROOT = Path(__file__).resolve().parents[2]
 TEST_CRATES = {"sim", "scheduler/sim", "tests"}
 OTHER_SOURCES = (
+    "agent/probe/**/*.py",
     "python/setup.py",
     "python/firefly*/**/*.py",
     "python/csrc/*",
@@ -30,7 +31,7 @@ def sources(root: Path) -> Iterator[tuple[Path, str]]:
             yield file, rust_source.without_tests(file.read_text(encoding="utf-8"))
     for pattern in OTHER_SOURCES:
         for file in sorted(root.glob(pattern)):
-            if "examples" not in file.relative_to(root).parts:
+            if "examples" not in file.relative_to(root).parts and not file.is_symlink():
                 yield file, file.read_text(encoding="utf-8")
 
 

@@ -1,0 +1,404 @@
+"""The functions of torch and of trainers that the probe observes, and what their calls mean."""
+
+from __future__ import annotations
+
+import io
+import sys
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from .patching import FAILED, Hook, wrap
+from .probe import probe
+from .trainer import CHECKPOINT, COLLECTIVE, COMPILATION, DATA, NO_PHASE, RESTORE, Trainer
+
+if TYPE_CHECKING:
+    Args = tuple[Any, ...]
+    Keywords = dict[str, Any]
+
+
+class Progress(Hook):
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        trainer.note_progress()
+
+
+class Phase(Hook):
+    """A call that is one phase. Its success is progress."""
+
+    def __init__(self, phase: int) -> None:
+        self._phase = phase
+
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        return trainer.enter(self._phase)
+
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        if result is not FAILED:
+            trainer.note_progress()
+        trainer.leave(token)
+
+
+class Batch(Hook):
+    """A batch that a prefetching thread takes is progress, but not a wait."""
+
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        return (trainer.begin_batch(),)
+
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        if result is not FAILED:
+            trainer.note_progress()
+        trainer.leave(token[0])
+
+
+# Steps
+
+
+class NewOptimizer(Hook):
+    """Wraps `step` of the optimizer's class. torch's own step hooks would be traced into compiled code."""
+
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        kind = type(args[0])
+        if result is not FAILED and not hasattr(kind.step, "is_firefly_probe"):
+            step = wrap(kind.step, Update())
+            # Programs use this attribute to bypass torch's wrapper.
+            step.__wrapped__ = getattr(kind.step, "__wrapped__", kind.step)
+            kind.step = step
+        trainer.note_new_optimizer()
+
+
+class Update(Hook):
+    """An optimizer's step. Only the outermost counts, because an optimizer may call others."""
+
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        if trainer.optimizer_depth or not args or trainer.phase == COMPILATION:
+            return None
+        if not trainer.backward_depth:
+            trainer.note_computation()
+        if not trainer.workload:
+            self.inspect(trainer, args[0])
+        trainer.optimizer_depth = 1
+        return True
+
+    def inspect(self, trainer: Trainer, optimizer: Any) -> None:
+        trainer.inspect_optimizer(optimizer)
+
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        trainer.optimizer_depth = 0
+        if result is not FAILED:
+            trainer.note_update(args[0])
+
+
+class DeepSpeedUpdate(Update):
+    """ZeRO calls the optimizer once per group of parameters, and not at all after an overflow."""
+
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        scale = getattr(args[0].optimizer, "loss_scale", 1) if args[0].fp16_enabled() else None
+        if isinstance(scale, (int, float)) and scale > 0:
+            trainer.sample.loss_scale, trainer.sample.is_scaled = scale, True
+        return super().begin(trainer, args, kwargs) and (args[0].skipped_steps,)
+
+    def inspect(self, trainer: Trainer, optimizer: Any) -> None:
+        trainer.resumed_step = _count(optimizer.global_steps)
+        trainer.inspect_optimizer(optimizer.optimizer)
+
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        trainer.optimizer_depth = 0
+        if result is not FAILED:
+            trainer.note_update(args[0], is_skipped=args[0].skipped_steps > token[0])
+
+
+class StateInitialization(Hook):
+    """torch.distributed.checkpoint creates an optimizer's state with a step that changes no parameter."""
+
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        depth, trainer.optimizer_depth = trainer.optimizer_depth, 1
+        return depth
+
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        trainer.optimizer_depth = token
+
+
+class ScaledUpdate(Hook):
+    """A GradScaler does not call the optimizer after an overflow."""
+
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        return None if trainer.optimizer_depth or len(args) < 2 else trainer.updates
+
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        if result is not FAILED and trainer.updates == token:
+            trainer.note_computation()
+            if not trainer.workload:
+                trainer.inspect_optimizer(args[1])
+            # Accelerate's wrapper must have the identity of the optimizer that it calls in other steps.
+            trainer.note_update(getattr(args[1], "optimizer", args[1]), is_skipped=True)
+
+
+class ScaledLoss(Hook):
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        if len(args) > 1 and args[0].is_enabled():
+            trainer.add_loss(args[1])
+            trainer.sample.is_scaled = True
+
+
+class GradientNorm(Hook):
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        trainer.sample.norm = trainer.read(result)
+
+
+class Reduction(Hook):
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        trainer.is_reducing = True
+
+
+class Backward(Hook):
+    """A backward pass, and DDP's wait at its end.
+
+    DDP waits in C++, in a callback that it queues when the last gradient is ready. Callbacks run in order. So one that
+    is queued at the start of the pass runs after all computation and before that wait.
+    """
+
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        if trainer.phase == COMPILATION or not kwargs.get("accumulate_grad") or not args:
+            return None
+        if not trainer.backward_depth:
+            trainer.note_computation()
+            if not trainer.sample.is_scaled:
+                for root in args[0]:
+                    trainer.add_loss(root)
+        # With reentrant activation checkpointing, the last gradient may be in a nested pass.
+        wait = _ReducerWait(trainer, args[0]) if trainer.is_reducing and not _has_compiled_autograd() else False
+        trainer.backward_depth += 1
+        return wait
+
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        trainer.backward_depth -= 1
+        if token:
+            token.end()
+        if not trainer.backward_depth and result is not FAILED:
+            trainer.end_backward()
+
+
+class _ReducerWait:
+    def __init__(self, trainer: Trainer, roots: Any) -> None:
+        self._trainer = trainer
+        self._previous: int | None = None
+        self._handle = None
+        for root in roots:
+            if isinstance(root, torch.Tensor) and (node := root.grad_fn):
+                self._handle = node.register_prehook(self._queue)
+                break
+
+    def _queue(self, gradients: Any) -> None:
+        torch.autograd.Variable._execution_engine.queue_callback(self._begin)
+
+    def _begin(self) -> None:
+        try:
+            self._previous = self._trainer.enter(COLLECTIVE)
+        except Exception as error:  # noqa: BLE001 - the backward pass must continue
+            probe.fail(error)
+
+    def end(self) -> None:
+        self._trainer.leave(self._previous)
+        if self._handle:
+            self._handle.remove()
+
+
+def _has_compiled_autograd() -> bool:
+    """It would trace the probe's hook into its graph."""
+    return bool(getattr(sys.modules.get("torch._dynamo.compiled_autograd"), "compiled_autograd_enabled", False))
+
+
+class Evaluation(Hook):
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        if args and isinstance(args[0], torch.nn.Module):
+            trainer.begin_evaluation(args[0])
+
+
+class DeepSpeedEvaluation(Hook):
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        trainer.begin_evaluation(args[0].module)
+
+
+class CompilationStart(Hook):
+    """The compiler's list of callbacks is not used, because `torch.compiler.reset` clears it."""
+
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        trainer.compilations.append(trainer.enter(COMPILATION))
+
+
+class CompilationEnd(Hook):
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        if trainer.compilations:
+            trainer.note_progress()
+            trainer.leave(trainer.compilations.pop())
+
+
+# Collectives
+
+
+class DefaultGroup(Hook):
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        if result is not FAILED and args and args[0] is not None:
+            trainer.note_group(args[0].rank(), args[0].size())
+
+
+class Collective(Phase):
+    """A backend may complete a synchronous collective within the call, and return nothing to wait for."""
+
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        device = trainer.device
+        if device and not device.has_side_collectives and trainer.is_training_thread():
+            device.has_side_collectives = not device.is_on_training_stream()
+        return None if getattr(kwargs.get("opts", args[-1]), "asyncOp", False) else trainer.enter(COLLECTIVE)
+
+
+class Message(Hook):
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        trainer.note_message(args[0].rank())
+
+
+class StreamWait(Phase):
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        device = trainer.device
+        if device and device.has_side_collectives and args[0] == device.stream:
+            return trainer.enter(COLLECTIVE)
+        return None
+
+
+# Checkpoints
+
+
+def _is_in_memory(file: Any) -> bool:
+    """Tensors are pickled through `torch.save` and `torch.load` with such a buffer."""
+    return isinstance(file, io.BytesIO)
+
+
+class Save(Hook):
+    """A checkpoint that is complete when the call returns. A background thread may write it."""
+
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        previous = trainer.enter(CHECKPOINT)
+        # Within another phase, the file is a part of a checkpoint, or a cache of the compiler.
+        if previous is None and trainer.is_training_thread():
+            return None
+        return previous, trainer.steps
+
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        trainer.leave(token[0])
+        if result is not FAILED:
+            trainer.note_checkpoint(token[1])
+
+
+class TorchSave(Save):
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        # A data set may cache its samples in files.
+        if trainer.phase == DATA or _is_in_memory(args[1] if len(args) > 1 else kwargs.get("f")):
+            return None
+        return super().begin(trainer, args, kwargs)
+
+
+class Restore(Phase):
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        trainer.has_restored = True
+        return trainer.enter(RESTORE)
+
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        super().end(trainer, token, args, result)
+        trainer.note_setup()
+
+
+class FileLoad(Restore):
+    """Once training has begun, a program loads files of tensors as data."""
+
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        if trainer.phase != NO_PHASE or not trainer.is_training_thread() or (args and _is_in_memory(args[0])):
+            return None
+        return trainer.enter(DATA) if trainer.steps else super().begin(trainer, args, kwargs)
+
+
+class TransformersStart(Hook):
+    """A trainer's own step number includes skipped steps, and exists for every optimizer."""
+
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        if not trainer.steps and len(args) > 2:
+            trainer.resumed_step = _count(getattr(args[2], "global_step", None))
+
+
+class LightningRestore(Hook):
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        if not trainer.steps:
+            trainer.resumed_step = _count(getattr(getattr(args[0], "trainer", None), "global_step", None))
+
+
+class ChildProcess(Hook):
+    """`multiprocessing` runs neither the excepthook nor exit handlers."""
+
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        error = sys.exc_info()[1] if result is FAILED else None
+        # torch's `spawn` catches the exception, and exits.
+        probe.record_failure(error.__context__ if isinstance(error, SystemExit) and error.code else error)
+        probe.finish()
+
+
+def _count(value: Any) -> int | None:
+    return value if isinstance(value, int) and 0 <= value < sys.maxsize else None
+
+
+_COLLECTIVES = (
+    *("allreduce", "allreduce_coalesced", "reduce", "broadcast", "barrier", "monitored_barrier", "_end_coalescing"),
+    *("allgather", "allgather_coalesced", "allgather_into_tensor_coalesced", "_allgather_base", "all_gather_single"),
+    *("all_gather_single_coalesced", "gather", "gather_into_tensor", "gather_single", "scatter", "reduce_scatter"),
+    *("_reduce_scatter_base", "reduce_scatter_single", "reduce_scatter_single_coalesced"),
+    *("reduce_scatter_tensor_coalesced", "alltoall", "alltoall_base", "all_to_all_single"),
+)
+_WAIT, _SAVE, _RESTORE = Phase(COLLECTIVE), Save(), Restore(RESTORE)
+_SERIALIZATION: dict[str, Hook] = {"save": TorchSave(), "load": FileLoad(RESTORE)}
+
+# Internal functions are preferred: programs and the compiler compare public ones by identity, and import them early.
+HOOKS: dict[str, dict[str, Hook]] = {
+    "torch": _SERIALIZATION,
+    "torch.serialization": _SERIALIZATION,
+    "torch.autograd": {"_engine_run_backward": Backward()},
+    "torch.optim.optimizer": {"Optimizer._patch_step_function": NewOptimizer(), "Optimizer.load_state_dict": _RESTORE},
+    "torch.amp.grad_scaler": {"GradScaler.scale": ScaledLoss(), "GradScaler._maybe_opt_step": ScaledUpdate()},
+    "torch.nn.utils": {"clip_grad_norm_": GradientNorm()},
+    "torch.nn.utils.clip_grad": {"clip_grad_norm_": GradientNorm()},
+    "torch.nn.modules.module": {"Module.eval": Evaluation()},
+    "torch.utils.data.dataloader": {"DataLoader.__iter__": Batch(), "_BaseDataLoaderIter.__next__": Batch()},
+    "torch.cuda.streams": {"Stream.wait_event": StreamWait(COLLECTIVE)},
+    "torch.cuda.graphs": {"CUDAGraph.replay": Progress()},
+    "torch._dynamo.callback": {
+        "CompilationCallbackHandler.run_start_callbacks": CompilationStart(),
+        "CompilationCallbackHandler.run_end_callbacks": CompilationEnd(),
+    },
+    "torch.distributed": {
+        **{f"ProcessGroup.{name}": Collective(COLLECTIVE) for name in _COLLECTIVES},
+        **{f"ProcessGroup.{name}": Message() for name in ("send", "recv")},
+        "Work.wait": _WAIT,
+        "Reducer.prepare_for_backward": Reduction(),
+        "_broadcast_coalesced": _WAIT,
+    },
+    "torch.distributed.distributed_c10d": {"_update_default_pg": DefaultGroup()},
+    "torch.distributed._functional_collectives": {
+        "AsyncCollectiveTensor.trigger_wait": _WAIT,
+        "AsyncCollectiveTensor.wait": _WAIT,
+    },
+    "torch.distributed.checkpoint.state_dict": {"_init_optim_state": StateInitialization()},
+    "torch.distributed.checkpoint.state_dict_saver": {"_save_state_dict": _SAVE, "async_save": Phase(CHECKPOINT)},
+    "torch.distributed.checkpoint.state_dict_loader": {"_load_state_dict": _RESTORE},
+    "multiprocessing.process": {"BaseProcess.run": ChildProcess()},
+    "safetensors.torch": {"save_file": _SAVE, "load_file": FileLoad(RESTORE)},
+    "firefly.checkpoint.checkpoints": {"Checkpoints.save": Phase(CHECKPOINT), "Checkpoints.load": _RESTORE},
+    "transformers.trainer": {"Trainer._save_checkpoint": _SAVE},
+    "transformers.trainer_callback": {"CallbackHandler.on_train_begin": TransformersStart()},
+    "deepspeed.runtime.engine": {
+        "DeepSpeedEngine._take_model_step": DeepSpeedUpdate(),
+        "DeepSpeedEngine.eval": DeepSpeedEvaluation(),
+        "DeepSpeedEngine.save_checkpoint": _SAVE,
+        "DeepSpeedEngine.load_checkpoint": _RESTORE,
+    },
+}
+for _package in ("lightning.pytorch", "pytorch_lightning"):
+    HOOKS[f"{_package}.trainer.trainer"] = {"Trainer.save_checkpoint": _SAVE}
+    HOOKS[f"{_package}.trainer.connectors.checkpoint_connector"] = {
+        "_CheckpointConnector.restore_loops": LightningRestore()
+    }

@@ -1,0 +1,1 @@
+../../../python/firefly/_trace.py

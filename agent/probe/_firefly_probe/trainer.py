@@ -1,0 +1,373 @@
+"""The accounting of a process's steps and time. The hooks report events to it."""
+
+from __future__ import annotations
+
+import os
+import sys
+import weakref
+from binascii import crc32
+from collections.abc import Callable
+from math import isfinite
+from threading import get_ident, main_thread
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from .clocks import ThreadClock, gc_total, now
+from .sample import Sample
+from .status import HAS_EXITED, IS_DEVICE_TIMED, IS_PIPELINED, UNKNOWN, StatusFile
+from .timeline import Timeline
+
+if TYPE_CHECKING:
+    from .device import DeviceTimer
+
+# The values of `Phase` in the gRPC messages.
+NO_PHASE, DATA, CHECKPOINT, COMPILATION, COLLECTIVE, EVALUATION, RESTORE = range(7)
+# A phase interrupts only one of lower priority. For example, a barrier in a checkpoint is checkpoint time.
+_PRIORITY = {NO_PHASE: 0, DATA: 1, COLLECTIVE: 2, CHECKPOINT: 3, COMPILATION: 3, RESTORE: 3}
+_EVENT_NAMES = {DATA: "data loading", CHECKPOINT: "checkpoint", COMPILATION: "compilation", RESTORE: "restore"}
+# Shorter events would only displace the others from the track.
+_MIN_EVENT_NS = 1_000_000
+_MAX_LOSSES = 1024
+
+
+class Trainer:
+    """The state of one process. Only the training thread's time is counted."""
+
+    def __init__(self, on_training: Callable[[Trainer], None]) -> None:
+        """`on_training` is called at the first sign of training, and sets `file`."""
+        self._on_training = on_training
+        self.file: StatusFile | None = None
+        self.is_training = False
+        self.thread = main_thread().ident
+        self.rank, self.world_size, self.flags = _launcher_rank(), 1, 0
+        self.steps = self.skipped_steps = self.workload = self.last_progress = 0
+        self.updates = 0
+        self.compilations: list[int | None] = []
+        self.resumed_step: int | None = None
+        self.has_restored = False
+        self.phase = self._published_phase = NO_PHASE
+        self.backward_depth = self.optimizer_depth = 0
+        # DDP will wait for its gradients at the end of the next backward pass.
+        self.is_reducing = False
+        self.device: DeviceTimer | None = None
+        self.sample = Sample()
+        self._stage = -1
+        self._non_finite_step = UNKNOWN
+        self._first_step = self._last_step = self._checkpoint_steps = self._checkpoint_end = 0
+        self._totals, self._gc_total = [0] * 7, 0
+        self._updated: set[int] = set()
+        self._is_step_due = self._has_waited = self._has_computed = False
+        self._evaluated: weakref.ref[Any] | None = None
+        self._trained_in_eval_mode = 0
+        self._thread_clock: ThreadClock | None = None
+        self._timeline = Timeline()
+        self._phase_start, self._phase_gc = now(), gc_total[0]
+        # Nanoseconds of the current step, in each phase and in garbage collection.
+        self._step_start, self._spent, self._gc = self._phase_start, [0] * 7, 0
+
+    # Progress and phases
+
+    def note_training(self) -> None:
+        if not self.is_training:
+            self.is_training = True
+            self._on_training(self)
+
+    def note_progress(self) -> None:
+        self.last_progress = now()
+
+    def note_setup(self) -> None:
+        """The first step starts at the last batch request or set-up event before the first backward pass."""
+        if not self._has_computed and self.phase == NO_PHASE:
+            self._begin_step(self._switch(NO_PHASE))
+
+    def note_group(self, rank: int, size: int) -> None:
+        self.rank, self.world_size = rank, size
+        self.note_training()
+        self.note_setup()
+        self.publish()
+
+    def note_message(self, group_rank: int) -> None:
+        """Sends and receives during the first step indicate a pipeline."""
+        if not self.steps:
+            self._stage = group_rank
+
+    def is_training_thread(self) -> bool:
+        """On a GPU, autograd's threads run the backward pass while the training thread waits."""
+        return get_ident() == self.thread or (self.backward_depth > 0 and torch._C._current_graph_task_id() >= 0)
+
+    def enter(self, phase: int) -> int | None:
+        """Starts a phase. Returns the argument for `leave`."""
+        previous = self.phase
+        if _PRIORITY[phase] <= _PRIORITY[previous] or not self.is_training_thread():
+            return None
+        self._switch(phase)
+        if phase != COLLECTIVE:
+            self.publish()
+        elif self.device and self._evaluated is None:
+            self.device.begin_wait()
+        return previous
+
+    def leave(self, previous: int | None) -> None:
+        if previous is None:
+            return
+        phase, start = self.phase, self._phase_start
+        end = self._switch(previous)
+        if phase == COLLECTIVE:
+            self._has_waited = True
+            if self.device:
+                self.device.end_wait()
+        elif end - start >= _MIN_EVENT_NS and self.is_training and phase != NO_PHASE:
+            self._timeline.add_phase(_EVENT_NAMES[phase], start)
+        # Collectives are too frequent to publish each. The monitor publishes a long one, which must not stay visible.
+        if phase != COLLECTIVE or self._published_phase == COLLECTIVE:
+            self.publish()
+
+    def _switch(self, phase: int) -> int:
+        time, gc = now(), gc_total[0]
+        elapsed, collection = time - self._phase_start, gc - self._phase_gc
+        if _PRIORITY[self.phase] < 3:
+            self._spent[self.phase] += max(0, elapsed - collection)
+            self._gc += collection
+        else:
+            self._spent[self.phase] += elapsed
+            if self._has_computed:
+                self._totals[self.phase] += elapsed
+        self.phase, self._phase_start, self._phase_gc = phase, time, gc
+        return time
+
+    def begin_batch(self) -> int | None:
+        self.note_training()
+        if get_ident() == self.thread:
+            self.note_setup()
+            if self._evaluated is not None and not self._is_evaluating():
+                self._end_evaluation()
+        return self.enter(DATA)
+
+    def note_checkpoint(self, steps: int) -> None:
+        """Records the completion of a checkpoint that began after `steps` steps."""
+        self.note_progress()
+        if steps:
+            self._checkpoint_steps, self._checkpoint_end = steps, self.last_progress
+            self.publish()
+
+    # Evaluation
+
+    def begin_evaluation(self, module: Any) -> None:
+        """Evaluation lasts while a trainable module is in evaluation mode. Hooking `train()` would cost each step."""
+        if not self.steps or self._evaluated is not None or self.phase != NO_PHASE or get_ident() != self.thread:
+            return
+        if id(module) != self._trained_in_eval_mode and any(
+            p.requires_grad for p in torch.nn.Module.parameters(module)
+        ):
+            self._evaluation_start = self._switch(NO_PHASE)
+            self._before_evaluation = self._spent[:], self._gc
+            self._evaluated = weakref.ref(module)
+            self.publish()
+
+    def _is_evaluating(self) -> bool:
+        reference = self._evaluated
+        module = reference() if reference else None
+        return module is not None and not module.training
+
+    def _end_evaluation(self) -> None:
+        """Everything since the start of the evaluation belongs to it, except checkpoints and compilation."""
+        self._switch(self.phase)
+        spent, gc = self._before_evaluation
+        elapsed, self._gc, self._evaluated = self._gc - gc, gc, None
+        for phase in (NO_PHASE, DATA, COLLECTIVE):
+            elapsed += self._spent[phase] - spent[phase]
+            self._spent[phase] = spent[phase]
+        self._spent[EVALUATION] += elapsed
+        self._totals[EVALUATION] += elapsed
+        self._timeline.add_phase("evaluation", self._evaluation_start)
+        self.publish()
+
+    # Steps
+
+    def note_computation(self) -> None:
+        """The calling thread has begun a backward pass or an update, so it is the training thread."""
+        if get_ident() != self.thread or self._thread_clock is None:
+            if self._thread_clock:
+                self._thread_clock.close()
+            self.thread, self._thread_clock = get_ident(), ThreadClock()
+        if not self._has_computed:
+            self._has_computed, self._first_step = True, self._step_start
+            self._totals[COMPILATION] = self._spent[COMPILATION]
+            self.note_training()
+        if self._evaluated is not None:
+            if self._is_evaluating():
+                self._trained_in_eval_mode, self._evaluated = id(self._evaluated()), None
+            else:
+                self._end_evaluation()
+
+    def end_backward(self) -> None:
+        self.is_reducing = False
+        self.last_progress = now()
+        if self._is_step_due:
+            self._end_step()
+
+    def add_loss(self, loss: Any) -> None:
+        if len(self.sample.losses) < _MAX_LOSSES and (value := self.read(loss)) is not None:
+            self.sample.losses.append(value)
+
+    def read(self, tensor: Any) -> Any:
+        """The value of a scalar, if reading it neither waits for a device nor runs the program's own code."""
+        if type(tensor) is not torch.Tensor or torch._C._len_torch_dispatch_stack():
+            return None
+        with torch._C.DisableTorchFunction():
+            if (
+                tensor.dim()
+                or not tensor.is_floating_point()
+                or torch._C._functorch.is_functorch_wrapped_tensor(tensor)
+            ):
+                return None
+            if tensor.is_cpu:
+                return tensor.tolist()
+            return self._device_timer(tensor).copy(tensor) if tensor.is_cuda else None
+
+    def _device_timer(self, tensor: Any) -> DeviceTimer:
+        if self.device is None:
+            from . import device, patching
+
+            patching.hide_from_compiler(device)
+            self.device = device.DeviceTimer(tensor.device.index)
+            self.flags |= IS_DEVICE_TIMED
+        return self.device
+
+    def note_new_optimizer(self) -> None:
+        self._updated.clear()
+        self.note_setup()
+
+    def inspect_optimizer(self, optimizer: Any) -> None:
+        """Learns the workload and the resumed step. It is called before the first update."""
+        groups = getattr(optimizer, "param_groups", ())
+        parameters = [parameter for group in groups for parameter in group["params"]]
+        # Sharded optimizers hold flat pieces, whose sizes differ between ranks that do the same work.
+        self.workload = crc32(repr([tuple(p.shape) for p in parameters if p.dim() > 1]).encode()) + 1
+        if parameters and parameters[0].is_cuda:
+            self._device_timer(parameters[0])
+        if self.resumed_step is None:
+            self.resumed_step = _saved_step(optimizer) if self.has_restored else 0
+
+    def note_update(self, optimizer: Any, is_skipped: bool = False) -> None:
+        """The optimizers of a program share a step. The next step begins when one of them updates again."""
+        self.updates += 1
+        if id(optimizer) in self._updated:
+            self._updated.clear()
+        is_new_step = not self._updated
+        self._updated.add(id(optimizer))
+        if is_new_step:
+            self.skipped_steps += is_skipped
+            if self.backward_depth:
+                self._is_step_due = True
+            else:
+                self._end_step()
+
+    def _begin_step(self, time: int) -> None:
+        self._step_start, self._spent, self._gc, self._has_waited = time, [0] * 7, 0, False
+        if not self.steps:
+            self._stage = -1
+
+    def _end_step(self) -> None:
+        end = self._last_step = self.last_progress = self._switch(self.phase)
+        start, spent, sample = self._step_start, self._spent, self.sample
+        self.sample, self._is_step_due = Sample(), False
+        if not self.steps and self._stage >= 0:
+            self.flags |= IS_PIPELINED
+            self.workload += (self._stage + 1) << 33
+        sample.number = self.steps = self.steps + 1
+        sample.total, sample.data, sample.gc = end - start, spent[DATA], self._gc
+        sample.other = spent[CHECKPOINT] + spent[COMPILATION] + spent[EVALUATION] + spent[RESTORE]
+        # Without any visible wait, the collectives are in compiled code or in a CUDA graph.
+        if self._has_waited or self.world_size == 1:
+            sample.wait = spent[COLLECTIVE]
+        if self._thread_clock:
+            sample.cpu, sample.run_queue = self._thread_clock.lap()
+        self._totals[DATA] += sample.data
+        self._gc_total += sample.gc
+        self._begin_step(end)
+        self._timeline.add_step((self.resumed_step or 0) + self.steps, start)
+        for complete in self.device.end_step(sample) if self.device else (sample,):
+            self._report(complete)
+        self.publish()
+
+    def _report(self, sample: Sample) -> None:
+        loss = sum(map(float, sample.losses)) / sample.loss_scale if sample.losses else None
+        norm = None if sample.norm is None else float(sample.norm)
+        if norm is not None and sample.is_scaled and not isfinite(norm):
+            norm = None
+        if not (isfinite(loss or 0) and isfinite(norm or 0)):
+            self._non_finite_step = min(self._non_finite_step, sample.number)
+        if self.file:
+            self.file.write_sample(
+                sample.number,
+                sample.total // 1000,
+                UNKNOWN if sample.wait is None else sample.wait // 1000,
+                sample.data // 1000,
+                sample.gc // 1000,
+                sample.other // 1000,
+                UNKNOWN if sample.run_queue is None else sample.run_queue // 1000,
+                sample.cpu // 1000,
+            )
+        # An agent reads a limited number of tracks per rank. Only the last stage of a pipeline has the loss.
+        if self.rank == 0 or (self.flags & IS_PIPELINED and self.rank == self.world_size - 1):
+            self._timeline.add_values(sample, loss, norm)
+
+    def finish(self) -> None:
+        if self._evaluated is not None:
+            self._end_evaluation()
+        self.flags |= HAS_EXITED
+        self.publish()
+
+    def publish(self) -> None:
+        file, totals = self.file, self._totals
+        if file is None:
+            return
+        with file.lock:
+            phase, since = self.phase, self._phase_start
+            self._published_phase = phase
+            if self._evaluated is not None and phase == NO_PHASE and self._is_evaluating():
+                phase, since = EVALUATION, self._evaluation_start
+            file.write_state(
+                self.steps,
+                self.skipped_steps,
+                UNKNOWN if self.resumed_step is None else self.resumed_step,
+                self._first_step,
+                self._last_step,
+                self.last_progress,
+                phase,
+                since,
+                totals[DATA] // 1000,
+                self._gc_total // 1000,
+                totals[CHECKPOINT] // 1000,
+                totals[COMPILATION] // 1000,
+                totals[EVALUATION] // 1000,
+                self._checkpoint_steps,
+                self._checkpoint_end,
+                self._non_finite_step,
+                self.workload,
+                self.rank,
+                self.world_size,
+                self.flags,
+            )
+
+
+def _launcher_rank() -> int:
+    rank = os.environ.get("RANK") or os.environ.get("SLURM_PROCID") or ""
+    return int(rank) if rank.isdecimal() and len(rank) < 10 else 0
+
+
+def _saved_step(optimizer: Any) -> int | None:
+    """The step count in a restored optimizer. Fused optimizers of other libraries keep it in their groups."""
+    states = getattr(optimizer, "state", None)
+    for state in (*(states.values() if isinstance(states, dict) else ()), *getattr(optimizer, "param_groups", ())):
+        step = state.get("step") if isinstance(state, dict) else None
+        if type(step) is torch.Tensor and step.numel() == 1:
+            if step.is_meta or (step.is_cuda and torch.cuda.is_current_stream_capturing()):
+                return None
+            # This is the probe's only wait for a device, once per process. Its copy is not part of any result.
+            step = step.item()
+        if isinstance(step, (int, float)) and 0 <= step < sys.maxsize:
+            return int(step)
+    return None
