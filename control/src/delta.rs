@@ -20,7 +20,8 @@ impl Entry for NodeInfo {
     }
 
     fn differs(&self, old: &Self) -> bool {
-        Self { silent_ms: old.silent_ms, space: old.space, ..self.clone() } != *old
+        let Self { silent_ms, space, is_unconfirmed, .. } = *old;
+        Self { silent_ms, space, is_unconfirmed, ..self.clone() } != *old
     }
 }
 

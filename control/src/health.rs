@@ -1,6 +1,6 @@
 //! The health of the file system's chains.
 
-use firefly_proto::mgmtd::{ChainInfo, PublicState, RoutingTable};
+use firefly_proto::mgmtd::{ChainInfo, NodeRole, PublicState, RoutingTable};
 use std::collections::BTreeMap;
 
 /// Numbers of chains by health.
@@ -12,6 +12,9 @@ pub struct ChainHealth {
     pub degraded: usize,
     /// No replica is serving.
     pub down: usize,
+    /// The manager has just started, and the numbers may be those from before.
+    #[serde(skip)]
+    pub is_provisional: bool,
 }
 
 impl ChainHealth {
@@ -26,7 +29,8 @@ impl ChainHealth {
         };
         let mut lost = BTreeMap::<u32, u32>::new();
         table.chains.iter().filter_map(lacks).for_each(|(group, _)| *lost.entry(group).or_default() += 1);
-        let mut health = Self::default();
+        let is_provisional = table.nodes.iter().any(|n| n.is_unconfirmed && n.role() == NodeRole::Storage);
+        let mut health = Self { is_provisional, ..Self::default() };
         for chain in &table.chains {
             // Its data can be reconstructed from the rest of its group.
             if lacks(chain).is_some_and(|(group, parity)| lost[&group] <= parity) {
@@ -46,8 +50,8 @@ impl ChainHealth {
         health
     }
 
-    /// Whether every chain is fully replicated.
+    /// Whether every chain is known to be fully replicated.
     pub fn is_whole(&self) -> bool {
-        self.degraded == 0 && self.down == 0 && self.whole > 0
+        self.degraded == 0 && self.down == 0 && self.whole > 0 && !self.is_provisional
     }
 }

@@ -51,6 +51,9 @@ async fn await_whole(context: &Context) {
                 if !has_said && started.elapsed() > 2 * STEADY {
                     has_said = true;
                     match other {
+                        Ok(h) if h.is_provisional => {
+                            eprintln!("ff: waiting for the manager to hear from all storage servers")
+                        }
                         Ok(h) => {
                             eprintln!("ff: waiting for replicas of {}", plural(h.degraded + h.down, "chain"))
                         }

@@ -94,7 +94,7 @@ impl Status {
         println!("control plane: {}", roles.join(", "));
         match (&facts.manager, facts.routing()) {
             (Part::Up(manager), Some(routing)) => {
-                let ChainHealth { whole, degraded, down } = ChainHealth::of(routing);
+                let ChainHealth { whole, degraded, down, .. } = ChainHealth::of(routing);
                 let replication = routing.replication;
                 println!(
                     "chains: {whole} healthy, {degraded} degraded, {down} down (replication {replication})"

@@ -275,7 +275,7 @@ fn file_system(facts: &Facts, manager: &ManagerFacts) -> Vec<Problem> {
         problems
             .push(attention("no metadata server is running, or the manager has no heartbeat from it", step));
     }
-    let ChainHealth { whole, degraded, down } = ChainHealth::of(table);
+    let ChainHealth { whole, degraded, down, .. } = ChainHealth::of(table);
     if down > 0 {
         let what = format!("no replica is serving in {}", plural(down, "chain"));
         problems.push(failure(what, "`ff fs target ls` shows which replicas are down"));

@@ -19,7 +19,7 @@ pub(crate) fn samples(table: &RoutingTable, workers: &[WorkerInfo]) -> Vec<Sampl
         workers.iter().map(|worker| firefly_control::blocked("manager", worker)).collect();
 
     // Zero counts are reported too, so that an alert sees them rise.
-    let ChainHealth { whole, degraded, down } = ChainHealth::of(table);
+    let ChainHealth { whole, degraded, down, .. } = ChainHealth::of(table);
     for (health, count) in [("whole", whole), ("degraded", degraded), ("down", down)] {
         samples.push(names::CHAINS.counts(&[health], count as u64));
     }

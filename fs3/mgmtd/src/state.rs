@@ -122,6 +122,8 @@ pub(crate) struct Contact {
     /// taken it in.
     pub(crate) incarnation: Incarnation,
     pub(crate) heard: Nanos,
+    /// False while `heard` is only the manager's start.
+    has_heartbeat: bool,
     /// Grace given since then for the manager's own pauses, and how many those were.
     grace: Duration,
     pauses: u32,
@@ -145,6 +147,11 @@ pub(crate) struct Contact {
 impl Contact {
     fn new(incarnation: Incarnation, fence: RoutingVersion, now: Nanos) -> Self {
         Self { incarnation, heard: now, fence, granted: now, ..Self::default() }
+    }
+
+    /// Whether the published state of the node is more than an earlier manager's knowledge.
+    pub(crate) fn confirms(&self, node: &NodeEntry) -> bool {
+        !node.alive || (self.has_heartbeat && self.incarnation == node.incarnation)
     }
 }
 
@@ -619,7 +626,7 @@ impl ManagerState {
             work.publishes = true;
         }
         let refilled = std::mem::take(&mut beat.refilled);
-        contact.heard = now;
+        (contact.heard, contact.has_heartbeat) = (now, true);
         contact.acts_on = beat.routing_version;
         contact.format = beat.format;
         // A heartbeat from before the label listed this start may arrive after a later one.

@@ -297,6 +297,22 @@ fn a_restarted_manager_renews_at_once_and_changes_nothing_before_it_has_settled(
 }
 
 #[test]
+fn a_restarted_manager_marks_the_nodes_whose_states_may_be_outdated() {
+    let unconfirmed = |bench: &Bench| -> Vec<u32> {
+        let nodes = crate::wire::routing_table(&bench.state, bench.now).nodes;
+        nodes.iter().filter(|node| node.is_unconfirmed).map(|node| node.node_id).collect()
+    };
+    let mut bench = Bench::running();
+    assert_eq!(unconfirmed(&bench), [0; 0]);
+    bench.state = ManagerState::new(bench.settings.clone(), bench.state.tables(), bench.now);
+    bench.run(2800, &[(3, 1), (4, 9)]);
+    assert_eq!(bench.states(1), [PublicState::Serving; 2]);
+    assert_eq!(unconfirmed(&bench), [4, 5], "n4 has restarted, and n5 is silent");
+    bench.run(1900, &[(3, 1), (4, 9)]);
+    assert_eq!(unconfirmed(&bench), [0; 0]);
+}
+
+#[test]
 fn a_new_manager_says_at_once_which_meta_server_leads_now() {
     let mut bench = Bench::running();
     bench.state = ManagerState::new(bench.settings.clone(), bench.state.tables(), bench.now);

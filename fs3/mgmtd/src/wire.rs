@@ -352,6 +352,7 @@ pub fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTable {
             reason: fault.reason.clone(),
         }),
         is_low_on_space: state.low_space.contains(id),
+        is_unconfirmed: state.contacts.get(id).is_some_and(|contact| !contact.confirms(node)),
     });
     let moving = |chain| state.chains.get(&chain).and_then(|entry| entry.moving);
     let targets = state.owners.iter().map(|(id, (node, chain))| {
