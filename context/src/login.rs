@@ -40,7 +40,8 @@ pub async fn log_in(state: &Path, schedulers: &str, token: &str) -> Result<GetCa
     // The token takes the place of this secret.
     let link = firefly_control::Link::connect(schedulers, &ClusterSecret::generate(), true).await?;
     let link =
-        link.context("no scheduler of the token's cluster answers; check the address and the firewall")?;
+        link.context("the token's cluster has no leading scheduler there; give all addresses that `ff token create` has printed, and \
+         check the firewall")?;
     let reply = link.scheduler().get_caller(GetCallerRequest {}).await.map_err(|status| sentence(&status))?;
     let info = reply.get_ref().cluster.clone();
     let info = info.context(

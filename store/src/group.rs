@@ -30,6 +30,8 @@ const LEASE: Duration = Duration::from_millis(400);
 /// Bytes of committed entries that a member which does not lead gathers at most before it applies them.
 const GATHERS: usize = 1 << 20;
 
+/// Ticks after which a write is stuck, and not merely slow: five seconds.
+const STUCK_DISK: usize = 100;
 /// Ticks between two complaints about the same address: five minutes.
 const COMPLAINS: usize = 6000;
 
@@ -282,6 +284,7 @@ impl Group {
     pub(crate) fn tick(&mut self, now: Nanos) {
         self.ticks += 1;
         self.raft.tick();
+        self.step_down_if_removed();
         self.later.is_due = true;
         if self.ticks.is_multiple_of(HEARTBEAT) {
             self.ask_for_lease(now);
@@ -438,25 +441,33 @@ impl Group {
 
     /// Transfers the leadership to the soundest member that responds. False if there is none.
     pub(crate) fn hand_over(&mut self) -> bool {
-        self.hand_over_to(|_| true)
+        self.successor(|_| true).map(|to| self.give_way(to)).is_some()
     }
 
     /// As [`Group::hand_over`], because a write is slow. Another member's fault may be worse than that.
     pub(crate) fn leave_slow_disk(&mut self) -> bool {
         self.health.note_slow_disk();
-        self.hand_over_to(|member| member.problem().is_none())
+        let is_stuck = self.waits_for_disk() >= STUCK_DISK;
+        let successor = self.successor(|member| member.problem().is_none());
+        successor.filter(|_| self.health.begin_handover(is_stuck)).map(|to| self.give_way(to)).is_some()
     }
 
-    fn hand_over_to(&mut self, is_fit: fn(&MemberStatus) -> bool) -> bool {
+    fn successor(&self, is_fit: fn(&MemberStatus) -> bool) -> Option<u64> {
         if !self.leads() || self.is_handing_over() {
-            return false;
+            return None;
         }
         let others = self.status().into_iter().filter(|m| m.id != self.id && m.votes && m.responds);
-        let Some(next) = others.filter(is_fit).min_by_key(|m| (m.problem().is_some(), m.lacks)) else {
-            return false;
-        };
-        self.give_way(next.id);
-        true
+        others.filter(is_fit).min_by_key(|m| (m.problem().is_some(), m.lacks)).map(|m| m.id)
+    }
+
+    /// A member can win an election while it is being removed. Raft lets it lead on, although it can commit nothing.
+    fn step_down_if_removed(&mut self) {
+        let raft = &self.raft.raft;
+        let is_removed = raft.state == StateRole::Leader && !self.members.state.voters.contains(&self.id);
+        if is_removed && !self.is_handing_over() && !self.hand_over() {
+            self.lease = Nanos(0);
+            self.raft.raft.become_follower(self.raft.raft.term, raft::INVALID_ID);
+        }
     }
 
     /// `MsgTimeoutNow` permits one election, for the next term, that ignores leases. The message or that election's vote

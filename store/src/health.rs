@@ -9,8 +9,11 @@ use std::net::SocketAddr;
 const MAX_MISSES: u32 = 3;
 /// Consecutive rounds with a better member after which the leader hands over.
 const HANDOVER_ROUNDS: u32 = 2;
-/// Rounds between two attempts to hand over. A failed attempt costs an election.
-const HANDOVER_PAUSE_ROUNDS: u64 = 10;
+/// Rounds between a member's consecutive attempts to hand over. Each attempt interrupts writes. Overload looks like a fault
+/// of whichever member leads, so the pauses grow.
+const HANDOVER_PAUSE_ROUNDS: [u64; 3] = [10, 60, 300];
+/// Rounds after the end of a pause until the pauses start again from the shortest.
+const HANDOVER_MEMORY_ROUNDS: u64 = 60;
 /// Rounds for which a disk counts as slow after a slow write.
 const SLOW_DISK_ROUNDS: u64 = 10;
 /// Alternative addresses that are remembered for each member.
@@ -155,6 +158,8 @@ pub(crate) enum HealthBug {
     MoveWhileLive,
     /// A leader with a fault hands over to a member that is no better.
     HandOverToAnybody,
+    /// The pause between handovers does not grow.
+    NoBackoff,
 }
 
 #[derive(Default)]
@@ -166,7 +171,8 @@ pub(crate) struct Health {
     slow_until: u64,
     /// Consecutive rounds in which another member would have been a better leader.
     outranked: u32,
-    no_handover_until: u64,
+    /// The round of its last attempt to hand over, and the index of the pause that follows it.
+    last_handover: Option<(u64, usize)>,
     #[cfg(test)]
     pub(crate) bug: Option<HealthBug>,
 }
@@ -344,11 +350,26 @@ impl Health {
         let candidates = members.iter().filter(|m| leads && m.id != self.own && m.votes && m.responds);
         let best = candidates.filter_map(better).min();
         self.outranked = if best.is_some() { self.outranked + 1 } else { 0 };
-        if self.outranked < HANDOVER_ROUNDS || self.round < self.no_handover_until {
-            return None;
+        best.filter(|_| self.outranked >= HANDOVER_ROUNDS && self.begin_handover(own.1)).map(|(.., id)| id)
+    }
+
+    /// Records an attempt to hand over, unless the last one is too recent. A fault that overload cannot imitate
+    /// (`is_certain`) waits only for the shortest pause.
+    pub(crate) fn begin_handover(&mut self, is_certain: bool) -> bool {
+        #[cfg(test)]
+        let is_certain = is_certain || self.bug == Some(HealthBug::NoBackoff);
+        let mut next = 0;
+        if let Some((round, index)) = self.last_handover {
+            let (elapsed, pause) = (self.round - round, HANDOVER_PAUSE_ROUNDS[index]);
+            if elapsed < if is_certain { HANDOVER_PAUSE_ROUNDS[0] } else { pause } {
+                return false;
+            }
+            if elapsed < pause + HANDOVER_MEMORY_ROUNDS {
+                next = (index + 1).min(HANDOVER_PAUSE_ROUNDS.len() - 1);
+            }
         }
-        self.no_handover_until = self.round + HANDOVER_PAUSE_ROUNDS;
-        best.map(|(.., id)| id)
+        self.last_handover = Some((self.round, next));
+        true
     }
 
     pub(crate) fn link(&self, id: u64) -> Link {

@@ -565,6 +565,38 @@ fn a_copy_does_not_take_the_address_of_a_live_member() {
 }
 
 #[test]
+fn handovers_become_rare_if_the_fault_follows_the_leader() {
+    let handovers = |bug| {
+        let mut world = World::new(0, bug);
+        world.settle().unwrap();
+        let terms = world.terms.len();
+        for _ in 0..70 {
+            let leader = world.leader();
+            for (index, machine) in world.machines.iter_mut().enumerate() {
+                machine.fault = if Some(index) == leader { Fault::SmallPacketsOnly } else { Fault::None };
+            }
+            world.round().unwrap();
+        }
+        world.terms.len() - terms
+    };
+    assert!((2..=2 * MEMBERS).contains(&handovers(Bug::None)));
+    assert!(handovers(Bug::InHealth(HealthBug::NoBackoff)) > 2 * MEMBERS, "the injected bug is not found");
+}
+
+#[test]
+fn a_removed_leader_steps_down() {
+    let mut world = World::new(0, Bug::None);
+    world.settle().unwrap();
+    let removed = world.leader().unwrap();
+    let id = world.machines[removed].id;
+    world.group(removed).unwrap().change(ConfChangeType::RemoveNode, id, String::new()).unwrap();
+    (0..2).try_for_each(|_| world.round()).unwrap();
+    let leader = world.leader().unwrap();
+    assert_ne!(leader, removed);
+    assert_eq!(world.status(leader).len(), MEMBERS - 1);
+}
+
+#[test]
 fn a_faulty_leader_hands_over_once_and_only_to_a_better_member() {
     use Fault::{FullDisk, NoNewConnections, None, SmallPacketsOnly};
     for (faults, handovers, link) in [

@@ -97,13 +97,7 @@ impl Group {
             return Ok(None);
         }
         let Some((address, mut view)) = self.leader(registry, secret).await else {
-            // A member that wins an election while it is being removed leads, unlisted, until its machine stops.
-            let mut staying =
-                self.views.values().filter(|view| goal.wanted.contains(&view.own_id)).peekable();
-            let is_reached =
-                staying.peek().is_some() && staying.all(|view| next_change(&view.members, &goal).is_none());
-            let awaited = format!("a leader of the {role}: a majority of its members must be running");
-            return Ok((goal.retired.is_empty() || !is_reached).then_some(awaited));
+            return Ok(Some(format!("a leader of the {role}: a majority of its members must be running")));
         };
         let mut leader =
             firefly_group::client(&address, secret).map_err(|error| Status::internal(error.to_string()))?;

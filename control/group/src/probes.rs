@@ -9,12 +9,13 @@ use firefly_types::ClusterSecret;
 use futures::future::join_all;
 use std::collections::HashMap;
 use std::sync::Weak;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::time::{MissedTickBehavior, timeout};
 use tonic::Code;
 
 /// The interval between rounds, and the timeout of a probe.
 const ROUND: Duration = Duration::from_secs(1);
+const MAX_TIMER_DELAY: Duration = Duration::from_millis(250);
 /// A nearly full standard frame, more than that, and more than a jumbo frame. The largest would do on hardware, but virtual
 /// links forward runs of frames unsplit, whatever their MTU, and drop only single frames.
 const PADDING_BYTES: [usize; 3] = [1300, 4 << 10, 12 << 10];
@@ -91,10 +92,15 @@ pub(crate) async fn run(store: Weak<Store>, id: u64, address: String, secret: Cl
                 probe(target, connection, &caller, &secret)
             })
             .collect();
+        let started = Instant::now();
         let (probes, connections): (Vec<Probe>, Vec<_>) = join_all(probes).await.into_iter().unzip();
         let kept = probes.iter().zip(connections);
         sound = kept.filter_map(|(probe, kept)| Some(((probe.id, probe.address.clone()), kept?))).collect();
-        store.upgrade()?.observe(probes).await.ok()?;
+        // This process had no CPU time, so its timeouts say nothing about the links.
+        let was_starved = started.elapsed() > ROUND + MAX_TIMER_DELAY;
+        if !was_starved {
+            store.upgrade()?.observe(probes).await.ok()?;
+        }
     }
 }
 
