@@ -3,12 +3,13 @@
 use crate::configuration::Configuration;
 use crate::files::{self, SECRET, config_path};
 use crate::journal::{Journal, Phase};
-use crate::options::{self, DEFAULT_MOUNT_POINT, DEFAULT_PORT_BASE, MachineArgs, Part};
+use crate::options::{self, DEFAULT_MOUNT_POINT, MachineArgs, Part};
 use crate::report::Report;
 use crate::{disks, invite, mount, setup};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{ClusterDescription, Context, Global};
 use firefly_node::CONFIG_DIR;
+use firefly_node::DEFAULT_PORT_BASE;
 use firefly_proto::cluster::{CreateRequest, Settings};
 use firefly_registry::{JoinToken, Registry};
 use firefly_store::BackupPlace;

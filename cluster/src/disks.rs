@@ -11,8 +11,8 @@ const ROLE_DIRS: [&str; 4] = ["manager", "meta", "scheduler", "agent"];
 /// The prefixes of the files in which the node and commands save what they have learned.
 const STATE_FILES: [&str; 7] =
     [crate::journal::MARKER, "servers-", "founding-", "address-", "redirect-", "host-n", "accepted"];
-/// The prefix of a directory with data that was set aside.
-const SET_ASIDE: &str = "former-";
+/// The prefix of a directory with data of a former membership.
+const FORMER_DATA_PREFIX: &str = "former-";
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// The disk of a machine that names none.
@@ -149,7 +149,8 @@ pub(crate) fn clear(dir: &Path, is_own: impl Fn(&str) -> bool, keeps_data: bool)
     if names.is_empty() {
         return Ok(None);
     }
-    let unused = (1..).map(|number| dir.join(format!("{SET_ASIDE}{number}"))).find(|path| !path.exists());
+    let unused =
+        (1..).map(|number| dir.join(format!("{FORMER_DATA_PREFIX}{number}"))).find(|path| !path.exists());
     let aside = unused.context("no directory name is left")?;
     let create =
         std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700).create(&aside);

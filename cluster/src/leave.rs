@@ -17,7 +17,7 @@ use firefly_proto::cluster::{Machine, RemoveMode, RemoveRequest};
 /// repeat it.
 #[derive(clap::Args, Clone, Debug)]
 pub struct LeaveArgs {
-    /// Clear this machine without asking the cluster. Its data is set aside, not deleted. Use this on the last machine, on
+    /// Clear this machine without asking the cluster. Its data is moved to a subdirectory, not deleted. Use this on the last machine, on
     /// a copy of a machine, or if the cluster is gone
     #[arg(long)]
     force: bool,
@@ -79,7 +79,7 @@ pub async fn leave(args: &LeaveArgs, global: &Global) -> Result<Report> {
         {
             steps.push(format!("move the jobs, data and memberships of {name} to the other machines"));
         }
-        let data = if steps.is_empty() { "set aside" } else { "delete" };
+        let data = if steps.is_empty() { "keep" } else { "delete" };
         steps.push("unmount fs3, remove it from /etc/fstab, and stop the node".into());
         steps.push(format!("{data} this machine's data, and remove its configuration from {CONFIG_DIR}"));
         return Ok(Report::dry_run(steps));
@@ -129,7 +129,7 @@ pub async fn leave(args: &LeaveArgs, global: &Global) -> Result<Report> {
     ));
     if !kept.is_empty() {
         report.line(format!(
-            "Its data was set aside in {}. Delete it when you no longer need it.",
+            "Its data was moved to {}. Delete it when you no longer need it.",
             kept.join(" and ")
         ));
     }
@@ -137,7 +137,7 @@ pub async fn leave(args: &LeaveArgs, global: &Global) -> Result<Report> {
         report.line(format!("If `ff cluster ls` on another machine shows {name} as down, run `ff cluster remove {name}` there."));
     }
     report.field("left", name);
-    report.field("set_aside", kept);
+    report.field("moved_data", kept);
     Ok(report)
 }
 

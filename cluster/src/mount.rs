@@ -4,6 +4,7 @@ use crate::files;
 use crate::service::{has_systemd, systemctl};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::StateDir;
+use firefly_mountinfo::fstab::{Entry, FS3_OPTIONS, PATH as FSTAB, entry};
 use firefly_node::CONFIG_DIR;
 use fs3_mount::MountProcess;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
@@ -12,8 +13,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-const FSTAB: &str = "/etc/fstab";
-const OPTIONS: &str = "_netdev,nofail,x-systemd.mount-timeout=0,x-systemd.after=firefly@node.service";
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -28,31 +27,28 @@ pub(crate) fn parse_mount_point(text: &str) -> Result<String, String> {
     Err("expected an absolute path of letters, digits and -_.".into())
 }
 
-/// The source and mount point of an fstab line, and whether it is this machine's cluster.
-fn entry(line: &str) -> Option<(&str, PathBuf, bool)> {
-    let mut fields = line.split_whitespace();
-    let (source, dir, kind) =
-        (fields.next().filter(|source| !source.starts_with('#'))?, fields.next()?, fields.next()?);
-    let is_ours = kind == "fs3" && Path::new(source) == Path::new(CONFIG_DIR);
-    Some((source, firefly_mountinfo::unescape(dir.as_bytes()).into(), is_ours))
+/// Whether the entry mounts this machine's cluster.
+fn is_ours(entry: &Entry) -> bool {
+    entry.kind == "fs3" && entry.source == Path::new(CONFIG_DIR)
 }
 
 /// `fstab` with a line for `dir`, or `None` if it has one.
 fn with_entry(fstab: &str, dir: &Path) -> Result<Option<String>> {
-    match fstab.lines().filter_map(entry).find(|(_, other, _)| other == dir) {
-        Some((_, _, true)) => Ok(None),
-        Some((source, ..)) => {
+    match fstab.lines().filter_map(entry).find(|entry| entry.mountpoint == dir) {
+        Some(entry) if is_ours(&entry) => Ok(None),
+        Some(entry) => {
+            let source = entry.source.display();
             bail!("cannot mount fs3 on {}: {FSTAB} mounts {source} there; change that line", dir.display())
         }
         None => {
             let separator = if fstab.is_empty() || fstab.ends_with('\n') { "" } else { "\n" };
-            Ok(Some(format!("{fstab}{separator}{CONFIG_DIR}  {}  fs3  {OPTIONS}  0  0\n", dir.display())))
+            Ok(Some(format!("{fstab}{separator}{CONFIG_DIR}  {}  fs3  {FS3_OPTIONS}  0  0\n", dir.display())))
         }
     }
 }
 
 fn without_entries(fstab: &str) -> String {
-    fstab.split_inclusive('\n').filter(|line| entry(line).is_none_or(|(_, _, is_ours)| !is_ours)).collect()
+    fstab.split_inclusive('\n').filter(|line| entry(line).is_none_or(|entry| !is_ours(&entry))).collect()
 }
 
 fn read_fstab() -> Result<String> {
@@ -99,12 +95,7 @@ pub(crate) fn install(dir: &Path) -> Result<()> {
 
 /// The mount points in fstab.
 pub(crate) fn installed() -> Result<Vec<PathBuf>> {
-    Ok(read_fstab()?
-        .lines()
-        .filter_map(entry)
-        .filter(|(_, _, is_ours)| *is_ours)
-        .map(|(_, dir, _)| dir)
-        .collect())
+    Ok(read_fstab()?.lines().filter_map(entry).filter(is_ours).map(|entry| entry.mountpoint).collect())
 }
 
 /// Mounts the file system unless it is mounted.

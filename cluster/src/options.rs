@@ -7,7 +7,6 @@ use firefly_types::interfaces::{self, InterfaceAddress};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-pub(crate) const DEFAULT_PORT_BASE: u16 = 7400;
 pub(crate) const DEFAULT_MOUNT_POINT: &str = "/mnt/fs3";
 
 /// Bridges for containers and virtual machines, which have the same address on every machine.

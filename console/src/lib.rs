@@ -4,7 +4,10 @@
 //! on a closed pipe.
 
 pub mod out;
+mod plural;
 pub mod table;
+
+pub use plural::plural;
 
 // For the expansion of `eprintln!`.
 #[doc(hidden)]

@@ -207,7 +207,8 @@ impl Context {
             Ok(true) => {}
             Ok(false) => {
                 bail!(
-                    "no cluster in {}: start one with `ff up`, or point --state at one; for a remote cluster, run `ff login`",
+                    "no cluster in {}: start one with `ff up` or `ff cluster create`, or point --state at one; for a remote \
+                     cluster, run `ff login`",
                     state.display()
                 )
             }

@@ -14,12 +14,6 @@ pub(crate) fn list(items: &[impl Display]) -> String {
     }
 }
 
-/// `1 chain`, `2 chains`.
-pub(crate) fn plural(count: impl Display, noun: &str) -> String {
-    let count = count.to_string();
-    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
-}
-
 /// A control plane role in a sentence.
 pub(crate) fn role_name(role: &str) -> &str {
     if role == "meta" { "metadata server" } else { role }

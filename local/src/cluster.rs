@@ -19,11 +19,10 @@ use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::{Duration, Instant};
 
+pub use firefly_node::{DEFAULT_PORT_BASE, META_NODES_APART};
+
 /// How long a role may take to end by itself.
 pub const STOP_GRACE: Duration = Duration::from_secs(10);
-
-/// First of the ports that `ff up` uses unless told otherwise.
-pub const DEFAULT_PORT_BASE: u16 = 7400;
 
 /// How long a role may take from its start to its first answer. Generous, because the machine may
 /// be busy with a build; only a role that never comes up runs into it.
@@ -32,8 +31,6 @@ const READY_WITHIN: Duration = Duration::from_secs(60);
 /// Node numbers of the roles on one machine.
 const META_NODE: u32 = 2;
 const FIRST_STORAGE_NODE: u32 = 3;
-/// Between the numbers of several meta servers: nobody has as many storage servers on one machine.
-pub const META_NODES_APART: u32 = 1000;
 
 /// The name of a role of which there are several: the first is called as if it were alone.
 pub(crate) fn member_name(role: &str, i: usize) -> String {

@@ -23,6 +23,7 @@ pub use address::follow_address;
 pub use config::{DiskSection, NodeConfig};
 pub use description::JOURNAL_FILE;
 pub use empty_start::create_backup_directory;
+pub use firefly_registry::layout::{DEFAULT_PORT_BASE, META_NODES_APART};
 pub use founding::{found, order_founding};
 pub use identity::accept_machine;
 pub use machine_plan::{CONFIG_DIR, MachinePlan};

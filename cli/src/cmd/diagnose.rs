@@ -1,8 +1,8 @@
 //! `ff doctor`: the checks of every machine and of the paths between them, and the file for a bug report.
 
-use crate::cmd::plural::plural;
 use crate::cmd::status_report::Status;
 use anyhow::{Context as _, Result, bail};
+use firefly_console::plural;
 use firefly_context::{Context, Global, MACHINE_DATA, MACHINE_STATE};
 use firefly_doctor::status::{Facts, Problem};
 use firefly_doctor::{Finding, Host, MAX_RUN_TIME, Machine, Plan, Severity, Survey, diagnose, node_findings};

@@ -1,7 +1,7 @@
 //! `ff down`: shutdown of a local cluster and its jobs.
 
-use crate::cmd::plural::plural;
 use anyhow::Result;
+use firefly_console::plural;
 use firefly_context::Global;
 use firefly_local::{Closed, LocalCluster, STOP_GRACE, close_jobs};
 use firefly_proto::scheduler::Job;

@@ -17,7 +17,6 @@ pub mod machine;
 pub mod network;
 pub mod node;
 pub mod perf;
-mod plural;
 mod progress;
 pub mod ranks;
 mod recover;

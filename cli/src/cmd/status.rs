@@ -1,8 +1,8 @@
 //! `ff status`: what runs, whether the data is whole, and by what the servers are reached.
 
-use crate::cmd::plural::plural;
 use crate::cmd::status_report::Status;
 use anyhow::{Result, bail};
+use firefly_console::plural;
 use firefly_context::{Context, Global, routing};
 use firefly_control::ChainHealth;
 use firefly_doctor::status::network;

@@ -2,8 +2,8 @@
 
 use crate::cmd::fs::recovery;
 use crate::cmd::network;
-use crate::cmd::plural::plural;
 use anyhow::Result;
+use firefly_console::plural;
 use firefly_console::table::table;
 use firefly_context::Context;
 use firefly_context::process::ProcessRecord;

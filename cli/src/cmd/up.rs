@@ -1,7 +1,7 @@
 //! `ff up`: a cluster on this machine.
 
-use crate::cmd::plural::plural;
 use anyhow::{Context as _, Result, bail};
+use firefly_console::plural;
 use firefly_context::process::SUPERVISOR;
 use firefly_context::{Global, Origin, routing, sentence};
 use firefly_control::ChainHealth;

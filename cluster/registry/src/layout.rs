@@ -3,6 +3,8 @@
 use firefly_control::MEMBER_PORT_OFFSET;
 use firefly_proto::cluster::MemberIds;
 
+/// The first of a cluster's ports, unless another is chosen.
+pub const DEFAULT_PORT_BASE: u16 = 7400;
 /// The offset of the storage server's port from the first port.
 pub const STORAGE_PORT_OFFSET: u16 = 3;
 /// The node ID of the first metadata server. Disks take the following IDs.

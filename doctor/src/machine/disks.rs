@@ -2,19 +2,18 @@
 
 use super::Plan;
 use crate::finding::Finding;
-use firefly_mountinfo::{MountEntry, unescape};
+use firefly_mountinfo::{MountEntry, fstab};
 use std::path::{Path, PathBuf};
 
 pub(super) fn check(plan: &Plan) -> Vec<Finding> {
     let table = firefly_mountinfo::read().unwrap_or_default();
-    let listed = mount_points(&std::fs::read_to_string("/etc/fstab").unwrap_or_default());
+    let listed = mount_points(&std::fs::read_to_string(fstab::PATH).unwrap_or_default());
     let real = |dir: &PathBuf| dir.canonicalize().unwrap_or_else(|_| dir.clone());
     plan.disks.iter().filter_map(|dir| problem(&real(dir), &table, &listed)).collect()
 }
 
-fn mount_points(fstab: &str) -> Vec<PathBuf> {
-    let entries = fstab.lines().filter(|line| !line.trim_start().starts_with('#'));
-    entries.filter_map(|line| Some(unescape(line.split_whitespace().nth(1)?.as_bytes()).into())).collect()
+fn mount_points(text: &str) -> Vec<PathBuf> {
+    text.lines().filter_map(fstab::entry).map(|entry| entry.mountpoint).collect()
 }
 
 /// `listed` has the mount points of `/etc/fstab`.

@@ -74,7 +74,7 @@ fn compare(mounted: &[PathBuf], at_boot: &[PathBuf], runs_jobs: bool) -> Vec<Fin
 }
 
 fn fstab_command(dir: &impl Display) -> String {
-    let options = "_netdev,nofail,x-systemd.mount-timeout=0,x-systemd.after=firefly@node.service";
+    let options = firefly_mountinfo::fstab::FS3_OPTIONS;
     format!("echo '/etc/firefly {dir} fs3 {options} 0 0' >> /etc/fstab")
 }
 

@@ -2,7 +2,8 @@
 
 use super::facts::{Facts, Group, ManagerFacts, Membership, Part, Reach};
 use super::next_failure::next_failure;
-use crate::words::{clock_offset, list, plural, role_name};
+use crate::words::{clock_offset, list, role_name};
+use firefly_console::plural;
 use firefly_control::disks::{Disk, Redundancy, disks};
 use firefly_control::{ChainHealth, host_of};
 use firefly_proto::mgmtd::{NodeRole, RoutingTable, WorkerState};

@@ -1,7 +1,8 @@
 //! The cost of losing one more machine or disk.
 
 use super::facts::{Facts, Group, Membership};
-use crate::words::{list, plural, role_name};
+use crate::words::{list, role_name};
+use firefly_console::plural;
 use firefly_control::disks::{Domain, Redundancy};
 use firefly_proto::mgmtd::NodeRole;
 use std::collections::BTreeSet;

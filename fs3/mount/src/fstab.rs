@@ -1,11 +1,12 @@
 //! The fs3 entries of `/etc/fstab`.
 
 use firefly_context::ClusterDescription;
+use firefly_mountinfo::fstab;
 use std::path::{Path, PathBuf};
 
 /// The mount points at which this machine mounts the file system `source` at boot.
 pub fn mounts_at_boot(source: &str) -> Vec<PathBuf> {
-    let text = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
+    let text = std::fs::read_to_string(fstab::PATH).unwrap_or_default();
     let is_ours = |state: &Path| {
         let cluster = firefly_types::config::load::<ClusterDescription>(&state.join("cluster.toml"));
         cluster.is_ok_and(|cluster| cluster.mount_source() == source)
@@ -17,13 +18,10 @@ pub fn mounts_at_boot(source: &str) -> Vec<PathBuf> {
 
 /// The state directory and mount point of each fs3 entry that is mounted at boot.
 fn at_boot(text: &str) -> impl Iterator<Item = (PathBuf, PathBuf)> {
-    let path = |field: &str| PathBuf::from(firefly_mountinfo::unescape(field.as_bytes()));
-    text.lines().filter(|line| !line.trim_start().starts_with('#')).filter_map(move |line| {
-        let mut fields = line.split_whitespace();
-        let (state, mountpoint, kind) = (fields.next()?, fields.next()?, fields.next()?);
-        let mut options = fields.next().unwrap_or_default().split(',');
-        let on_demand = options.any(|option| ["noauto", "x-systemd.automount"].contains(&option));
-        (kind == "fs3" && !on_demand).then(|| (path(state), path(mountpoint)))
+    text.lines().filter_map(fstab::entry).filter_map(|entry| {
+        let on_demand =
+            entry.options.split(',').any(|option| ["noauto", "x-systemd.automount"].contains(&option));
+        (entry.kind == "fs3" && !on_demand).then_some((entry.source, entry.mountpoint))
     })
 }
 

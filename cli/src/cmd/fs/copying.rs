@@ -1,9 +1,9 @@
 //! `ff fs cat` and `clone`.
 
 use super::{connect, print};
-use crate::cmd::plural::plural;
 use anyhow::{Result, bail};
 use firefly_console::out::Out;
+use firefly_console::plural;
 use firefly_context::{Global, Usage};
 use firefly_types::ByteSize;
 use fs3_client::Cloned;

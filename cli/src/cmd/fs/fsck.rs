@@ -1,8 +1,8 @@
 //! `ff fs fsck` and `gc`.
 
 use super::{fsck_report, print, recovery};
-use crate::cmd::plural::plural;
 use anyhow::{Result, bail};
+use firefly_console::plural;
 use firefly_console::table::table;
 use firefly_context::Global;
 use firefly_types::ByteSize;

@@ -1,9 +1,9 @@
 //! `ff fs put` and `get`.
 
 use super::{connect, print};
-use crate::cmd::plural::plural;
 use crate::cmd::progress::progress_bar;
 use anyhow::{Context as _, Result, bail};
+use firefly_console::plural;
 use firefly_context::{Global, Usage};
 use firefly_types::ByteSize;
 use fs3_vfs::copy::{self, Request, Summary};

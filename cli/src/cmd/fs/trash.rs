@@ -3,9 +3,9 @@
 use super::looking::kind_name;
 use super::tree::{Dir, describe_changes, set_xattr, walk};
 use super::{connect, print, say};
-use crate::cmd::plural::plural;
 use crate::date::moment;
 use anyhow::{Context as _, Result, bail};
+use firefly_console::plural;
 use firefly_console::table::table;
 use firefly_context::Global;
 use firefly_proto::meta::KeptName;

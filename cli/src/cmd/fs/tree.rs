@@ -1,7 +1,7 @@
 //! Concurrent traversal of directory trees, and recursive changes of extended attributes.
 
-use crate::cmd::plural::plural;
 use anyhow::{Context as _, Result, bail};
+use firefly_console::plural;
 use firefly_types::ErrorKind;
 use fs3_client::path::join;
 use fs3_client::{FsError, InodeKind};

@@ -2,8 +2,8 @@
 
 use super::print;
 use super::threads::join;
-use crate::cmd::plural::plural;
 use anyhow::{Context as _, Result};
+use firefly_console::plural;
 use firefly_context::Global;
 use firefly_types::{ByteSize, lock};
 use serde_json::json;

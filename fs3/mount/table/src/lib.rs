@@ -2,6 +2,8 @@
 //!
 //! The table is parsed as bytes, because any user with FUSE can add a path that is not UTF-8.
 
+pub mod fstab;
+
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStringExt;

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 /// `1 file`, `2 files`, `2 entries`. A final `y` must follow a consonant.
-pub(crate) fn plural(count: impl Display, noun: &str) -> String {
+pub fn plural(count: impl Display, noun: &str) -> String {
     match (count.to_string().as_str(), noun.strip_suffix('y')) {
         ("1", _) => format!("1 {noun}"),
         (count, Some(stem)) => format!("{count} {stem}ies"),
