@@ -87,6 +87,7 @@ pub(crate) async fn attach(
         tmp_bytes: ranks.tmp.capacity(),
         last_job_id: ranks.last_job(),
         machine: host.machine.clone(),
+        has_stacks: Default::default(),
     };
     send(&up, Report::Hello(hello)).await?;
     let call = tokio::time::timeout(SEND_TIMEOUT, client.attach(ReceiverStream::new(reports)));
@@ -164,6 +165,7 @@ fn execute(
         }
         // The heartbeat task takes these.
         Order::Pong(_) => {}
+        Order::Stacks(_) => {}
     }
     None
 }

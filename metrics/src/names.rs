@@ -102,6 +102,9 @@ metrics! {
         NODES Gauge "firefly_nodes" ["state"] "Compute nodes: ready, lost, cordoned"
         GPUS Gauge "firefly_gpus" ["group" "use"] "GPUs by use: runs (running a rank), turns (a job is starting, checkpointing or stopping), kept (reserved for the next job), free, aside (on cordoned nodes), lost"
         SLOTS Gauge "firefly_slots" ["group" "use"] "Rank slots by use, with the same values as for GPUs"
+        GOODPUT Counter "firefly_job_time_seconds_total" ["resource" "part"] "Allocated gpu or slot time by part: productive, startup, repeated, checkpoint, data, hang, straggler, and unknown, which grows when an attempt ends"
+        INCIDENTS Counter "firefly_job_incidents_total" ["kind"] "Incidents in jobs: hang, straggler, crash, idle-gpus or non-finite"
+        SLOW_NODES Gauge "firefly_slow_nodes" [] "Nodes that were the slow one in several jobs"
         LOGS_KEPT Gauge "firefly_job_logs_bytes" [] "Size of the stored job logs"
         LOGS_CAME Counter "firefly_job_logs_received_bytes_total" [] "Job log bytes received from the nodes"
     }

@@ -98,7 +98,7 @@ pub static MANAGER: [&str; 11] = [
 ];
 
 /// What schedulers answer by gRPC.
-pub static SCHEDULER: [&str; 38] = [
+pub static SCHEDULER: [&str; 40] = [
     "Submit",
     "CheckJob",
     "RequeueJob",
@@ -120,6 +120,7 @@ pub static SCHEDULER: [&str; 38] = [
     "Logs",
     "Close",
     "Trace",
+    "Stacks",
     "Input",
     "ListNodes",
     "CordonNode",
@@ -129,6 +130,7 @@ pub static SCHEDULER: [&str; 38] = [
     "CancelMaintenance",
     "Policy",
     "Accounts",
+    "Losses",
     "CreateToken",
     "ListTokens",
     "RevokeToken",

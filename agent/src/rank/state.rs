@@ -134,6 +134,8 @@ impl Rank {
                 most_memory_bytes: status.most_memory_bytes,
                 ..Default::default()
             }),
+            preempt_signal: Default::default(),
+            uses_control: Default::default(),
         })
     }
 

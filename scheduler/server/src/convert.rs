@@ -180,7 +180,7 @@ fn spec_to(spec: &JobSpec, core: &Core, detail: Detail) -> wire::JobSpec {
     let terminal = spec.terminal.map(|(rows, columns)| wire::Terminal { rows, columns });
     let secret_env = spec.encrypted_env.keys().cloned().collect();
     let container = spec.container.clone().map(|from| container!(wire::Container, from));
-    wishes!(wire::JobSpec, spec, { command, env, after, terminal, container, secret_env, expected_ms: spec.hint_ms })
+    wishes!(wire::JobSpec, spec, { command, env, after, terminal, container, secret_env, expected_ms: spec.hint_ms, ..Default::default() })
 }
 
 pub(crate) fn state_to(state: JobState) -> wire::JobState {
@@ -228,6 +228,7 @@ fn attempt_to(job: JobId, attempt: &Attempt, all_ranks: bool, uses: &LiveUsage) 
                     ..Default::default()
                 })
                 .or_else(|| uses.of(job, attempt.epoch.0, slot.rank.0)),
+            progress: Default::default(),
         }
     });
     wire::Attempt {
@@ -245,7 +246,9 @@ fn attempt_to(job: JobId, attempt: &Attempt, all_ranks: bool, uses: &LiveUsage) 
             reason: s.reason.clone(),
             received: s.received,
             saved_step: s.saved,
+            signal: Default::default(),
         }),
+        goodput: Default::default(),
     }
 }
 
@@ -309,6 +312,8 @@ pub(crate) fn listed_to(job: &Job, view: View<'_>, detail: Detail, reasons: &mut
         array_index: job.array.map(|(_, number)| number),
         parts: Vec::new(),
         exit_code: exit_code(job),
+        goodput: Default::default(),
+        incidents: Default::default(),
     }
 }
 
@@ -354,6 +359,7 @@ pub(crate) fn why_to(explanation: Explanation) -> wire::WhyReply {
         binding: binding.into(),
         change: Some(change),
         latest_ms: explanation.latest.map(|l| u64::try_from(l.as_millis()).unwrap_or(u64::MAX)),
+        incidents: Default::default(),
     }
 }
 
@@ -398,6 +404,8 @@ pub(crate) fn accounts_to(
         core_ms: used.core_ms,
         slot_ms: used.slot_ms,
         node_ms: used.node_ms,
+        goodput: Default::default(),
+        gpu_goodput: Default::default(),
     };
     sums.into_iter().map(account).collect()
 }
@@ -455,6 +463,7 @@ pub(crate) fn node_to(
             .filter(|c| c.state != "ok")
             .cloned()
             .collect(),
+        slow_evidence: Default::default(),
     }
 }
 
@@ -582,6 +591,7 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
                 time_left_ms: job.unused_limit_ms(),
                 submitted_unix_ms: job.submitted_unix_ms,
                 job_token: job_token(job, secret).unwrap_or_default(),
+                probe: Default::default(),
             })
         }
         Order::Start { master, master_port, .. } => Wire::Start(wire::StartRank {
@@ -595,7 +605,14 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
         Order::Suspend { grace, .. } => {
             let suspend = core.job(job)?.attempt().and_then(|a| a.suspend.as_ref());
             let reason = suspend.map(|s| s.reason.clone()).unwrap_or_default();
-            Wire::Suspend(wire::SuspendRank { job_id, epoch, rank, grace_ms: millis(grace), reason })
+            Wire::Suspend(wire::SuspendRank {
+                job_id,
+                epoch,
+                rank,
+                grace_ms: millis(grace),
+                reason,
+                may_signal: Default::default(),
+            })
         }
         Order::Stop { grace, .. } => {
             let attempt = core.job(job).and_then(Job::attempt).filter(|a| a.epoch.0 == epoch);

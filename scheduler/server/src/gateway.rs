@@ -245,6 +245,7 @@ impl Serve {
                 Some(Report::Ping(ping)) => {
                     self.actor.send(Command::Ping(self.session.clone(), ping.sequence)).await?;
                 }
+                Some(Report::Activities(_) | Report::Stacks(_)) => {}
                 Some(Report::Used(report)) => self.actor.send(Command::Used(report)).await?,
                 Some(Report::Checks(checks)) => {
                     let checks = convert::checks_from(checks);

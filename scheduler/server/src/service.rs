@@ -539,6 +539,16 @@ impl Scheduler for Service {
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
+    type StacksStream = Flow<wire::RankStacks>;
+
+    async fn stacks(&self, _: Request<wire::StacksRequest>) -> Result<Response<Self::StacksStream>, Status> {
+        Err(Status::unimplemented("stacks"))
+    }
+
+    async fn losses(&self, _: Request<wire::LossesRequest>) -> Result<Response<wire::LossesReply>, Status> {
+        Err(Status::unimplemented("losses"))
+    }
+
     type TraceStream = Flow<wire::RankTrace>;
 
     async fn trace(

@@ -369,6 +369,12 @@ impl JobFile {
             uid: 0,
             gid: 0,
             user: String::new(),
+            no_probe: Default::default(),
+            on_hang: Default::default(),
+            hang_timeout_ms: Default::default(),
+            on_idle_gpus: Default::default(),
+            idle_gpus_timeout_ms: Default::default(),
+            preempt_signal: Default::default(),
         };
         self.nodes.apply(&mut spec);
         match self.array {

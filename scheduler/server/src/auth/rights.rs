@@ -77,6 +77,8 @@ const RIGHTS: &[(&str, &[(&str, Right)])] = &[
             ("WhyJob", AtLeast(User)),
             ("Logs", AtLeast(User)),
             ("Trace", AtLeast(User)),
+            ("Stacks", AtLeast(User)),
+            ("Losses", AtLeast(User)),
             ("Input", AtLeast(User)),
             ("Accounts", AtLeast(User)),
             ("Audit", AtLeast(User)),

@@ -157,7 +157,7 @@ impl Limited for Report {
             Self::Log(log) => log.limit(),
             Self::Trace(trace) => trace.limit(),
             Self::Checks(checks) => checks.limit(),
-            Self::Ping(_) | Self::Input(_) => Ok(()),
+            Self::Ping(_) | Self::Input(_) | Self::Activities(_) | Self::Stacks(_) => Ok(()),
         }
     }
 }

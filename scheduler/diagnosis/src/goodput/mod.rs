@@ -1,0 +1,1 @@
+//! The split of a job's allocated time into productive time and losses.
