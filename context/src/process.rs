@@ -88,6 +88,16 @@ pub fn release_freed_memory() {
     });
 }
 
+/// Limits the free memory at the end of each thread's heap, which `malloc_trim` does not reach. glibc raises that limit to
+/// twice the largest block that was ever freed, and a large queue has blocks of tens of megabytes.
+pub fn limit_heap_slack() {
+    #[cfg(target_env = "gnu")]
+    for parameter in [libc::M_TRIM_THRESHOLD, libc::M_MMAP_THRESHOLD] {
+        // SAFETY: mallopt takes no pointers. The value is above the size of fs3's buffers.
+        unsafe { libc::mallopt(parameter, 8 << 20) };
+    }
+}
+
 /// Raises the soft limit on open files, which is 1,024 in a shell. Each mount uses three descriptors in a storage
 /// server, and each ring two in a mount.
 pub fn raise_descriptor_limit() {

@@ -47,6 +47,9 @@ pub async fn run(args: &ServeArgs) -> Result<()> {
     raise_descriptor_limit();
     firefly_context::process::protect_from_oom_killer();
     firefly_context::process::release_freed_memory();
+    if written.scheduler.is_some() {
+        firefly_context::process::limit_heap_slack();
+    }
     let stop = CancellationToken::new();
     let signalled = crate::stop::on_signal(args.ready_file.clone(), stop.clone())?;
     firefly_control::set_address_cache(written.state_dir().to_owned());
