@@ -21,10 +21,12 @@
 //!     status.json       shim -> agent
 //!     ctl               fifo: agent -> shim
 //!     said.json         shim -> agent: what user code has said of its progress
+//!     step_times.json   shim -> agent: the times of those steps; see `observe::StepTimes`
 //!     input.*, input    what the rank reads; see `shim::input`
 //!     log.<offset>      output; see `spool`
 //!     *.spare*          disk space for changes on a full disk; see `state_file`
-//!     outside           under root, a link to the directory in /run that holds the two below
+//!     outside           under root, a link to the directory in /run that holds the three below
+//!     firefly-probe/    the probe's sources; see `observe::delivery`
 //!     status/           FIREFLY_STATUS of the rank; see `shim::status_dir`
 //!       slurm_script    the batch script
 //!     control/          FIREFLY_CONTROL of the rank: the door between user code and scheduler
@@ -180,6 +182,9 @@ pub(crate) struct Prepare {
     pub(crate) snapshot: String,
     #[serde(default)]
     pub(crate) submitted_unix_ms: u64,
+    /// Its Python processes get the probe.
+    #[serde(default)]
+    pub(crate) probe: bool,
 }
 
 /// The limits of a rank that need no cgroup. 0 leaves each as it is.
@@ -323,6 +328,9 @@ pub(crate) struct Status {
     /// The kernel killed one of its processes for lack of memory.
     #[serde(default)]
     pub(crate) out_of_memory: bool,
+    /// When the shim noticed the exit, since boot. 0: unknown.
+    #[serde(default)]
+    pub(crate) exit_boot_ns: u64,
 }
 
 /// Holds root's lease and the directories that its ranks use. Every user can reach it, and it needs no disk space.

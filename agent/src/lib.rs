@@ -46,6 +46,7 @@ mod key;
 mod lease;
 mod logs;
 mod memory_checkpoints;
+mod observe;
 mod oom;
 mod processes;
 mod rank;
@@ -73,6 +74,7 @@ pub use agent::{Running, serve};
 pub use config::{AgentConfig, CheckSettings, JobLimits, Place};
 pub use error::AgentError;
 pub use gpu::validate_gpus;
+pub use observe::fuzzing;
 pub use shim::shim_main;
 pub use steps::steps_main;
 

@@ -1,6 +1,6 @@
 //! The agent's access to a rank's processes. A job decides how many there are, and reading `/proc` can block on them.
 
-use crate::shim::io_counters;
+use crate::observe::io_counters;
 use crate::sys::{self, Process};
 use crate::worker::Worker;
 use crate::{files, signals};
@@ -12,8 +12,10 @@ use std::path::Path;
 pub(crate) fn usage(_: &Worker, shim: Process) -> wire::Used {
     let processes = sys::descendants(shim.pid.cast_unsigned());
     let (cpu_ms, memory_bytes) = sys::used_below(shim.pid.cast_unsigned(), &processes);
-    let [read_bytes, written_bytes] =
-        io_counters(processes).fold([0, 0], |[read, written], (_, [r, w])| [read + r, written + w]);
+    let [read_bytes, written_bytes] = processes
+        .into_iter()
+        .filter_map(io_counters)
+        .fold([0, 0], |[read, written], [r, w]| [read + r, written + w]);
     let seen_unix_ms = sys::unix_ms();
     wire::Used { cpu_ms, memory_bytes, read_bytes, written_bytes, seen_unix_ms, ..wire::Used::default() }
 }

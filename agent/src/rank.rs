@@ -16,6 +16,7 @@ use crate::gpu::{EXPECTED_VARIABLE, GpuTracker};
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::memory_checkpoints::MemoryCheckpoints;
+use crate::observe::{self, Observer, Rounds, Target, stacks};
 use crate::secrets::Secrets;
 use crate::status::AgentStatus;
 use crate::tmp::Tmp;
@@ -59,6 +60,7 @@ pub(crate) struct Ranks {
     pub(crate) lease: Lease,
     /// The search for what earlier agents have left in shared memory.
     leftovers: Option<Task<Vec<String>>>,
+    rounds: Rounds,
     traces: Queue,
     /// Saves `ended`, and then removes the directories of those ranks.
     removals: Queue,
@@ -112,6 +114,7 @@ impl Ranks {
             leftovers: Some(Task::start(WORKER_TIMEOUT, move |worker| {
                 shared_memory::leftovers(worker, &dir)
             })),
+            rounds: Rounds::new(),
             traces: queue("traces")?,
             removals: queue("removals")?,
             signals: queue("signals")?,
@@ -235,9 +238,8 @@ impl Ranks {
 
     /// What has changed since it was last told.
     pub(crate) fn changes(&mut self) -> Vec<wire::RankReport> {
-        self.refresh();
         let mut changed = Vec::new();
-        for rank in self.map.values_mut() {
+        for rank in self.map.values_mut().filter(|rank| !rank.awaits_final_sample()) {
             let news = rank.current();
             if rank.reported != news {
                 rank.reported = news;
@@ -379,13 +381,16 @@ impl Ranks {
             idle_timeout_ms: spec.idle_timeout_ms,
             snapshot: spec.snapshot,
             submitted_unix_ms: order.submitted_unix_ms,
+            probe: order.probe,
         };
         let dir = creation::create_dir(&self.state_dir, key, &prepare)?;
         // The shim gets the job's secret variables in its environment.
         let invalid_secrets = &[io::ErrorKind::InvalidInput, io::ErrorKind::ArgumentListTooLong];
         creation::spawn_shim(&self.state_dir, &self.shim_command, &dir, &secrets)
             .map_err(CreateError::of_job_if(invalid_secrets))?;
-        Ok(Rank::new(key, dir, None, Some(&prepare)))
+        let mut rank = Rank::new(key, dir, None, Some(&prepare));
+        rank.observer = Observer::new(Some(secrets.masker(&prepare)));
+        Ok(rank)
     }
 
     pub(crate) fn start(&mut self, order: &wire::StartRank) {
@@ -405,7 +410,7 @@ impl Ranks {
             return Some(never_ran(key, format!("the rank is not on n{}", self.node_id.0)));
         };
         rank.suspend(order);
-        rank.report().filter(|_| rank.is_over())
+        rank.end_report()
     }
 
     pub(crate) fn set_time_left(&self, order: &wire::SetTimeLeft) {
@@ -456,6 +461,29 @@ impl Ranks {
         self.traces.push(move |worker| reply(trace::report(worker, &state_dir, &order, &clock)));
     }
 
+    /// Reads a rank's stacks in the background.
+    pub(crate) fn stacks(
+        &self,
+        order: wire::StacksRank,
+        reply: impl FnOnce(wire::RankStacks) + Send + 'static,
+    ) {
+        let key = Key { job: order.job_id, epoch: order.epoch, rank: order.rank };
+        match self.map.get(&key).and_then(|rank| Some((rank, rank.status.clone()?))) {
+            Some((rank, status)) if status.state == State::Running => {
+                rank.observer.read_stacks(Target { key, dir: rank.dir.clone(), status }, order, reply);
+            }
+            _ => reply(stacks::refusal(&order, "it is not running")),
+        }
+    }
+
+    /// The new samples of the ranks' activity.
+    pub(crate) fn activities(&mut self) -> Vec<wire::Activities> {
+        let turn = self.rounds.turn();
+        let samples =
+            self.map.values_mut().filter_map(|rank| rank.take_activity(turn, self.clock, &self.pulse.gpus));
+        observe::messages(samples.collect())
+    }
+
     /// The new measurements of what the running ranks use.
     pub(crate) fn used(&mut self) -> Vec<wire::RankReport> {
         self.map.values_mut().filter_map(|rank| rank.take_usage(&self.pulse.gpus)).collect()
@@ -481,7 +509,7 @@ impl Ranks {
             return Some(never_ran(key, format!("the rank is not on n{}", self.node_id.0)));
         };
         rank.stop(order);
-        rank.report().filter(|_| rank.is_over())
+        rank.end_report()
     }
 
     pub(crate) fn forget(&mut self, order: &wire::ForgetRank) {

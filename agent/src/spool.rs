@@ -203,6 +203,16 @@ fn decode(bytes: &[u8], most: usize, lines: &mut Vec<Line>) -> usize {
     at
 }
 
+/// The last `count` lines of the last two segments.
+pub(crate) fn tail(dir: &Path, count: usize) -> io::Result<Vec<Line>> {
+    let (segments, mut lines) = (segments(dir)?, Vec::new());
+    for (_, path) in &segments[segments.len().saturating_sub(2)..] {
+        // The main loop may have trimmed it meanwhile.
+        decode(&fs::read(path).unwrap_or_default(), usize::MAX, &mut lines);
+    }
+    Ok(lines.split_off(lines.len().saturating_sub(count)))
+}
+
 /// Position after everything that is there.
 pub(crate) fn end(dir: &Path) -> io::Result<u64> {
     match segments(dir)?.last() {

@@ -83,11 +83,11 @@ pub(crate) async fn attach(
         can_run_images,
         has_entrypoints: true,
         has_sessions: true,
+        has_stacks: true,
         unavailable: unavailable.clone().into_iter().collect(),
         tmp_bytes: ranks.tmp.capacity(),
         last_job_id: ranks.last_job(),
         machine: host.machine.clone(),
-        has_stacks: Default::default(),
     };
     send(&up, Report::Hello(hello)).await?;
     let call = tokio::time::timeout(SEND_TIMEOUT, client.attach(ReceiverStream::new(reports)));
@@ -163,17 +163,27 @@ fn execute(
                 let _ = up.upgrade().map(|up| runtime.block_on(send(&up, Report::Trace(trace))));
             });
         }
+        Order::Stacks(o) => {
+            let (up, runtime) = (up.downgrade(), tokio::runtime::Handle::current());
+            // A refusal is sent from the main loop, which must not wait.
+            ranks.stacks(o, move |stacks| {
+                runtime.spawn(async move { send(&up.upgrade()?, Report::Stacks(stacks)).await.ok() });
+            });
+        }
         // The heartbeat task takes these.
         Order::Pong(_) => {}
-        Order::Stacks(_) => {}
     }
     None
 }
 
 async fn look_around(up: &mpsc::Sender<wire::AgentReport>, ranks: &mut Ranks) -> Result<(), String> {
-    let changes = ranks.changes();
+    ranks.refresh();
+    let (activities, changes) = (ranks.activities(), ranks.changes());
     // Lines first: whoever sees the end of a rank has seen what it said.
     pump(up, ranks).await?;
+    for report in activities {
+        send(up, Report::Activities(report)).await?;
+    }
     for report in changes {
         send(up, Report::Rank(report)).await?;
     }

@@ -102,6 +102,15 @@ impl Clock {
         }
     }
 
+    /// The scheduler's Unix time at a time since boot, and the error bound, in nanoseconds.
+    pub(crate) fn scheduler_time(&self, boot_ns: u64) -> (u64, u64) {
+        let (offset, error) = self.offset();
+        (
+            u64::try_from(i128::from(boot_ns) + offset).unwrap_or(0),
+            u64::try_from(error.as_nanos()).unwrap_or(u64::MAX),
+        )
+    }
+
     /// How far the local clock is behind the scheduler's, in nanoseconds, and the error bound.
     pub(crate) fn behind(&self) -> Option<(i128, Duration)> {
         self.estimate?;

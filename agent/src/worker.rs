@@ -44,11 +44,23 @@ pub(crate) enum Progress<T> {
 
 impl<T: Send + 'static> Task<T> {
     pub(crate) fn start(timeout: Duration, work: impl FnOnce(&Worker) -> T + Send + 'static) -> Self {
+        Self::start_notifying(timeout, work, || ())
+    }
+
+    /// Calls `notify` once the result can be polled.
+    pub(crate) fn start_notifying(
+        timeout: Duration,
+        work: impl FnOnce(&Worker) -> T + Send + 'static,
+        notify: impl FnOnce() + Send + 'static,
+    ) -> Self {
         let (sender, result) = mpsc::channel();
         let deadline = Instant::now() + timeout;
         let thread = std::thread::Builder::new().name("worker".into());
         // A failure drops the sender, which `poll` reports.
-        let _ = thread.spawn(move || drop(sender.send(work(&Worker { deadline }))));
+        let _ = thread.spawn(move || {
+            drop(sender.send(work(&Worker { deadline })));
+            notify();
+        });
         Self { result, deadline }
     }
 

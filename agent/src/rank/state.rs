@@ -4,6 +4,8 @@ use crate::cgroup::RankCgroup;
 use crate::files::{Phase, Prepare, Said, State, Status};
 use crate::gpu::{Gpus, of_rank, positions};
 use crate::key::Key;
+use crate::observe::{Observer, Target, Turn};
+use crate::trace::Clock;
 use crate::worker::{Periodic, Progress, Task};
 use crate::{processes, spool, stall, state_file, sys};
 use firefly_proto::scheduler as wire;
@@ -52,6 +54,7 @@ pub(crate) struct Rank {
     pub(super) signal_key: u64,
     stall_check: Periodic<Option<wire::Stall>>,
     usage: Periodic<wire::Used>,
+    pub(super) observer: Observer,
     forced_end: Option<ForcedEnd>,
 }
 
@@ -90,6 +93,7 @@ impl Rank {
             signal_key: 0,
             stall_check: Periodic::new(STALL_CHECK_INTERVAL),
             usage: Periodic::new(USAGE_INTERVAL),
+            observer: Observer::new(None),
             forced_end: None,
         }
     }
@@ -237,6 +241,36 @@ impl Rank {
         };
         let Key { job, epoch, rank } = self.key;
         Some(wire::RankReport { job_id: job, epoch, rank, used: Some(used), ..Default::default() })
+    }
+
+    /// The new sample of its activity, if there is one.
+    pub(super) fn take_activity(
+        &mut self,
+        turn: Turn,
+        clock: Clock,
+        gpus: &Gpus,
+    ) -> Option<wire::RankActivity> {
+        let status = self.status.as_ref().filter(|status| status.process.is_some())?;
+        let target = || Target { key: self.key, dir: self.dir.clone(), status: status.clone() };
+        if status.state == State::Exited {
+            return self.observer.poll_final(clock, target);
+        }
+        let activity = self.observer.poll(turn, clock, target)?;
+        Some(wire::RankActivity {
+            gpu_percent: gpus.used(&self.gpus).map(|(percent, _)| percent),
+            ..activity
+        })
+    }
+
+    /// Whether its end must not be reported yet. The scheduler needs the final sample to explain it.
+    pub(super) fn awaits_final_sample(&self) -> bool {
+        let has_run = self.status.as_ref().is_some_and(|status| status.process.is_some());
+        self.is_over() && has_run && !self.observer.is_finished()
+    }
+
+    /// The report of its end, once that is due.
+    pub(super) fn end_report(&self) -> Option<wire::RankReport> {
+        self.report().filter(|_| self.is_over() && !self.awaits_final_sample())
     }
 
     /// Its first process and its shim, while it runs.

@@ -10,8 +10,9 @@
 //! ```
 
 use crate::files::{self, Phase, Said};
+use crate::observe::StepTimes;
 use crate::state_file;
-use crate::sys::Credentials;
+use crate::sys::{self, Credentials};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
@@ -35,6 +36,7 @@ pub(crate) struct Ear {
     first: bool,
     partial: Vec<u8>,
     said: Said,
+    times: StepTimes,
     written: Said,
     written_at: Option<Instant>,
     complaints: u32,
@@ -60,6 +62,7 @@ impl Ear {
             first: rank == 0,
             partial: Vec::new(),
             said: Said::default(),
+            times: StepTimes::default(),
             written: Said::default(),
             written_at: None,
             complaints: 0,
@@ -121,6 +124,8 @@ impl Ear {
         };
         if self.first {
             self.said.step = self.said.step.max(step);
+            let record = if word == "saved" { StepTimes::saved } else { StepTimes::step };
+            record(&mut self.times, step, sys::boottime());
         }
         if asked {
             self.said.suspend = self.said.suspend.max(phase);
@@ -141,6 +146,8 @@ impl Ear {
         // Not synced: a machine that goes down takes the rank along.
         let bytes = serde_json::to_vec(&self.said).map_err(io::Error::other)?;
         state_file::replace(&self.dir.join("said.json"), &bytes, 0o600)?;
+        // Only statistics need the times, so a full disk may lose them.
+        let _ = state_file::write(&self.dir.join(StepTimes::FILE), &self.times, 0o600);
         self.written.clone_from(&self.said);
         self.written_at = Some(Instant::now());
         Ok(true)

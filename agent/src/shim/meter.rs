@@ -1,5 +1,6 @@
 //! Per-second I/O rates of a rank's processes, for the job's timeline.
 
+use crate::observe::{IoCounters, io_counters};
 use crate::sys::{self, Credentials};
 use crate::trace;
 use firefly_types::trace::{RATES, Recorder};
@@ -11,9 +12,6 @@ use std::time::{Duration, Instant};
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Smaller amounts are not recorded.
 const MIN_BYTES: u64 = 64 << 10;
-
-/// The bytes that a process has read and written through system calls, on any kind of file.
-pub(crate) type IoCounters = [u64; 2];
 
 /// Samples the shim's descendants.
 pub(crate) struct IoMeter {
@@ -43,7 +41,9 @@ impl IoMeter {
             return;
         }
         self.at = Instant::now();
-        let now: HashMap<u32, IoCounters> = io_counters(sys::descendants(std::process::id())).collect();
+        let processes = sys::descendants(std::process::id()).into_iter();
+        let now: HashMap<u32, IoCounters> =
+            processes.filter_map(|pid| Some((pid, io_counters(pid)?))).collect();
         for (i, name) in ["read", "written"].into_iter().enumerate() {
             let bytes = now.iter().map(|(pid, counters)| {
                 counters[i].saturating_sub(self.before.get(pid).map_or(0, |before| before[i]))
@@ -55,31 +55,5 @@ impl IoMeter {
         }
         self.recorder.flush();
         self.before = now;
-    }
-}
-
-/// The I/O counters of each process.
-pub(crate) fn io_counters(processes: Vec<u32>) -> impl Iterator<Item = (u32, IoCounters)> {
-    processes.into_iter().filter_map(|pid| {
-        let text = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-        Some((pid, parse_counters(&text)))
-    })
-}
-
-/// Parses the contents of `/proc/PID/io`.
-fn parse_counters(text: &str) -> IoCounters {
-    ["rchar: ", "wchar: "].map(|name| {
-        text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or_default()
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parses_proc_io() {
-        assert_eq!(parse_counters("rchar: 12\nwchar: 3\nsyscr: 4\nread_bytes: 5\n"), [12, 3]);
-        assert_eq!(parse_counters(""), [0, 0]);
     }
 }

@@ -28,6 +28,7 @@ mod time_warning;
 use crate::cgroup::RankCgroup;
 use crate::container::{self, Namespace, Pending};
 use crate::files::{self, Prepare, Start, State, Status, Stop};
+use crate::observe::{delivery, stacks};
 use crate::secrets::Secrets;
 use crate::{lease, signals, state_file, sys, user};
 use children::Exit;
@@ -36,7 +37,6 @@ use idle::IdleWatch;
 use job_paths::{JobPaths, Progress};
 pub(crate) use launch::error_in;
 use meter::IoMeter;
-pub(crate) use meter::io_counters;
 use rustix::event::{PollFd, PollFlags, poll};
 use scheduler_job::variables::PORT_PREFIX;
 use sessions::Sessions;
@@ -73,6 +73,7 @@ pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ! {
         (Some(flag), Some(dir), None) if flag == "--dir" => PathBuf::from(dir),
         (Some(flag), None, None) if flag == "--container" => container::helper_main(),
         (Some(flag), None, None) if flag == "--paths" => path_helper::helper_main(),
+        (Some(flag), None, None) if flag == "--stacks" => stacks::helper_main(),
         (Some(flag), None, None) if flag == "--stop-all" => {
             crate::shutdown::stop_ranks();
             std::process::exit(0);
@@ -281,6 +282,7 @@ impl Shim {
             }
             exit = children::reap(self.status.process)?.or(exit);
             if let Some(exit) = exit.filter(|_| !self.waits_for_descendants()) {
+                self.status.exit_boot_ns = u64::try_from(sys::boottime().as_nanos()).unwrap_or(0);
                 self.kill_all();
                 self.check_layers(true);
                 let deadline = self.flush_deadline();
@@ -306,6 +308,8 @@ impl Shim {
 
     fn begin_preparation(&mut self) -> Result<(), String> {
         let user = user::credentials(&self.prepare)?;
+        // The directory of the submitting job's probe must not hide an image's PYTHONPATH.
+        delivery::set_path(&mut self.prepare.env, None);
         // Before the container is built, which copies the mount.
         let created = self.status_dir.create(user.as_ref());
         created.map_err(|cause| format!("cannot create the rank's status directory: {cause}"))?;
@@ -424,6 +428,7 @@ impl Shim {
         if self.prepare.local_rank == 0 {
             self.prepare.warnings.iter().for_each(|warning| self.streams.announce(warning));
         }
+        self.deliver_probe();
         memory_watch::start(&self.prepare, &self.dir);
         match launch::spawn(&self.prepare, &self.secrets, start, &self.dir, self.namespace.as_ref()) {
             Ok(child) => {
@@ -445,6 +450,16 @@ impl Shim {
                 self.fail(failure.code, failure.message);
                 Ok(false)
             }
+        }
+    }
+
+    fn deliver_probe(&mut self) {
+        match self.prepare.probe.then(|| delivery::install(&files::of_user(&self.dir))) {
+            Some(Ok(dir)) => delivery::set_path(&mut self.prepare.env, Some(&dir)),
+            Some(Err(error)) => self
+                .streams
+                .log(&format!("ff: warning: cannot install the probe: {error}; the rank runs without it")),
+            None => {}
         }
     }
 

@@ -7,6 +7,7 @@
 use super::launch;
 use crate::container::{Bases, Namespace, Pending};
 use crate::files::{self, Prepare};
+use crate::observe::delivery;
 use crate::sys::{self, Process};
 use scheduler_job::program::program;
 use scheduler_job::steps::session_client::{Entry, SESSION, SOCKET, acceptance, refusal, with_socket_path};
@@ -129,7 +130,10 @@ impl Sessions {
                 return served.map(Some).map_err(|cause| failed(entry, &cause));
             };
             container.keep_env.push(VISIBLE_DEVICES.into());
+            // The job's or the image's PYTHONPATH is chosen without the probe.
+            delivery::set_path(&mut entry.env, None);
             namespace.add_variables(&mut entry.env, container, true);
+            delivery::set_path(&mut entry.env, delivery::directory(env));
             return spawn(&client.stream, prepare, &entry.env, Some(&namespace), namespace.prefix(container))
                 .map(Some);
         }
@@ -138,8 +142,9 @@ impl Sessions {
             prepare.imports.check_allowed().map_err(|cause| failed(&entry, &cause))?;
             entry.container = None;
         } else if entry.container.is_none() {
-            let env = env.clone().into_iter().chain(entry.env).collect();
-            return spawn(&client.stream, prepare, &env, own, &[]).map(Some);
+            let mut merged = env.clone().into_iter().chain(entry.env).collect();
+            delivery::set_path(&mut merged, delivery::directory(env));
+            return spawn(&client.stream, prepare, &merged, own, &[]).map(Some);
         }
         if self.bases.count() > MAX_CONTAINERS {
             let cause = format!("the job has exceeded the limit of {MAX_CONTAINERS} on this node");

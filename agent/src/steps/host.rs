@@ -2,6 +2,7 @@
 
 use super::command::{Failure, bind_to_numa_node, run_command};
 use super::{NUMA_BINDING, gpus};
+use crate::observe::delivery;
 use scheduler_job::steps::handshake::{self, Stream};
 use scheduler_job::steps::session_client::{self, CONTAINER};
 use scheduler_job::steps::wire::{self, Frame, Message, Run};
@@ -108,6 +109,7 @@ fn task_command(run: &Run, context: &JobContext) -> Result<Command, Failure> {
         let _ = std::fs::remove_file(file);
     }
     let mut env = environment::of_task(run, &context.own);
+    delivery::set_path(&mut env, delivery::directory(&context.own));
     gpus::select_gpus(run, &context.own, &mut env).map_err(|e| (126, e))?;
     environment::record_defaults(run, &mut env);
     let mut command = Command::from(session_client::command(&run.command));

@@ -1,5 +1,5 @@
-//! Workload traces, and the trace files and status pages of ranks.
+//! Workload traces, and the trace files, status pages, probe files and tracebacks of ranks.
 
 #![no_main]
 
-firefly_fuzz::target!(scheduler_sim::fuzzing::DECODERS);
+firefly_fuzz::target!(scheduler_sim::fuzzing::DECODERS, firefly_agent::fuzzing::DECODERS);

@@ -203,7 +203,7 @@ export PYXIS_CONTAINER_IMAGE=train LANG=en_US.UTF-8 LC_TIME=C PYTHONHOME=/a PYTH
 srun --container-name=c:create {show}
 PYXIS_CONTAINER_ENTRYPOINT=1 srun --container-name=c:exec {show}
 srun --container-name=other:exec true 2>&1 | grep -o 'no container'
-srun --export=ALL,PYTHONPATH sh -c 'echo $PWD $LANG $LC_TIME $PYTHONHOME $PYTHONPATH $TMPDIR $PYTHONNOUSERSITE'
+srun --export=ALL,PYTHONPATH sh -c 'echo $PWD $LANG $LC_TIME $PYTHONHOME ${{PYTHONPATH#*firefly-probe:}} $TMPDIR $PYTHONNOUSERSITE'
 srun --container-mounts=tmpfs:/fast:size=1m+noexec,umount:/tmp,umount:$PWD sh -c 'grep -c "fast.*noexec.*size=1024k" /proc/mounts; ls $HOME/job.toml' 2>/dev/null
 "#
     );

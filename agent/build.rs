@@ -1,0 +1,28 @@
+//! Lists the sources of the probe, which `src/observe/delivery.rs` embeds.
+
+use std::path::{Path, PathBuf};
+use std::{env, fs, io};
+
+fn main() -> io::Result<()> {
+    println!("cargo::rerun-if-changed=probe");
+    let mut sources = Vec::new();
+    find_sources(Path::new("probe"), &mut sources)?;
+    sources.sort();
+    let entries = sources.iter().filter_map(|path| path.to_str()?.strip_prefix("probe/")).map(|name| {
+        format!("({name:?}, include_str!(concat!(env!(\"CARGO_MANIFEST_DIR\"), \"/probe/\", {name:?}))),")
+    });
+    let list = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default()).join("probe_sources.rs");
+    fs::write(list, format!("&[{}]", entries.collect::<String>()))
+}
+
+fn find_sources(dir: &Path, sources: &mut Vec<PathBuf>) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            find_sources(&path, sources)?;
+        } else if path.extension().is_some_and(|extension| extension == "py") {
+            sources.push(path);
+        }
+    }
+    Ok(())
+}
