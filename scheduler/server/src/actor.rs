@@ -10,6 +10,7 @@ use crate::notify::Notifier;
 use crate::refused_copies::RefusedCopies;
 use crate::shares::wait_for_turn;
 use crate::signals;
+use crate::stacks::Stacks;
 use crate::stalls::Stalls;
 use crate::usage::LiveUsage;
 use firefly_proto::scheduler as wire;
@@ -85,6 +86,8 @@ pub(crate) enum Command {
     Report(Session, RankReport, Said),
     /// What a rank uses now.
     Used(wire::RankReport),
+    /// The samples of a node's ranks.
+    Activities(Session, wire::Activities),
     /// The features that a node lacks.
     Unavailable(NodeId, Vec<(String, String)>),
     /// Why an agent is refused under a node's ID; `None` once it is accepted.
@@ -182,6 +185,7 @@ pub(crate) struct State {
     pub(crate) core: Core,
     pub(crate) journal: Journal,
     pub(crate) checkpoints: HashMap<JobId, Checkpoint>,
+    pub(crate) stacks: Stacks,
     pub(crate) stalls: Stalls,
     pub(crate) uses: LiveUsage,
     pub(crate) checks: Checks,
@@ -414,6 +418,7 @@ impl Actor {
                     self.state.uses.set(report);
                 }
             }
+            Command::Activities(session, activities) => self.activities(&session, &activities),
             Command::Unavailable(node, features) => _ = self.state.unavailable.insert(node, features),
             Command::RefusedCopy(node, problem) => self.state.refused_copies.set(node, problem, now().mono),
             Command::Checks(session, checks) => {
@@ -430,6 +435,22 @@ impl Actor {
                     effects.push(Effect::Pong(session, sequence));
                 }
             }
+        }
+    }
+
+    /// Passes on the samples of the ranks that the node has in their job's newest attempt.
+    fn activities(&mut self, session: &Session, activities: &wire::Activities) {
+        if !self.is_current(session) {
+            return;
+        }
+        for activity in &activities.ranks {
+            let attempt = self.state.core.job(JobId(activity.job_id)).and_then(|job| job.attempts.last());
+            let attempt = attempt.filter(|attempt| attempt.epoch.0 == activity.epoch);
+            let slot = attempt.and_then(|attempt| attempt.ranks.get(activity.rank as usize));
+            if slot.is_none_or(|slot| slot.node != session.node) {
+                continue;
+            }
+            self.state.uses.progress.observe(activity);
         }
     }
 
@@ -540,6 +561,7 @@ impl Actor {
                     self.state.checkpoints.remove(&id);
                     self.state.stalls.remove(id);
                     self.state.uses.remove(id);
+                    self.state.stacks.remove(id);
                     self.state.logs.remove(id);
                     self.state.notifier.remove(id);
                 }

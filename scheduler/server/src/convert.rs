@@ -228,7 +228,7 @@ fn attempt_to(job: JobId, attempt: &Attempt, all_ranks: bool, uses: &LiveUsage) 
                     ..Default::default()
                 })
                 .or_else(|| uses.of(job, attempt.epoch.0, slot.rank.0)),
-            progress: Default::default(),
+            progress: uses.progress.of(job, attempt.epoch.0, slot.rank.0).filter(|_| all_ranks),
         }
     });
     wire::Attempt {
@@ -591,7 +591,7 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
                 time_left_ms: job.unused_limit_ms(),
                 submitted_unix_ms: job.submitted_unix_ms,
                 job_token: job_token(job, secret).unwrap_or_default(),
-                probe: Default::default(),
+                probe: true,
             })
         }
         Order::Start { master, master_port, .. } => Wire::Start(wire::StartRank {

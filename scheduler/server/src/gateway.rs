@@ -6,6 +6,7 @@ use crate::convert;
 use crate::input::Inputs;
 use crate::logs::JobLogs;
 use crate::metrics::Counts;
+use crate::stacks::Stacks;
 use crate::traces::Traces;
 use crate::tunnels::Tunnels;
 use firefly_proto::scheduler as wire;
@@ -31,6 +32,7 @@ pub(crate) struct Gateway {
     pub(crate) counts: Arc<Counts>,
     pub(crate) inputs: Inputs,
     pub(crate) traces: Traces,
+    pub(crate) stacks: Stacks,
     pub(crate) tunnels: Tunnels,
     pub(crate) actor: Handle,
     pub(crate) logs: Arc<JobLogs>,
@@ -124,11 +126,14 @@ impl AgentGateway for Gateway {
         self.actor.send(attach).await?;
         let (actor, logs, inputs) = (self.actor.clone(), self.logs.clone(), self.inputs.clone());
         let (agents, counts, traces) = (self.agents.clone(), self.counts.clone(), self.traces.clone());
+        let stacks = self.stacks.clone();
+        stacks.attach(session.node, session.number, hello.has_stacks.then(|| orders.clone()));
         tokio::spawn(async move {
             let serve = Serve {
                 counts,
                 inputs,
                 traces,
+                stacks,
                 actor,
                 logs,
                 session: session.clone(),
@@ -157,6 +162,7 @@ impl AgentGateway for Gateway {
                     agents.remove(&session.node);
                 }
             }
+            serve.stacks.detach(session.node, session.number);
             // Fails only when the actor has ended.
             let _ = serve.actor.send(Command::Detach(session)).await;
         });
@@ -198,6 +204,7 @@ struct Serve {
     counts: Arc<Counts>,
     inputs: Inputs,
     traces: Traces,
+    stacks: Stacks,
     actor: Handle,
     logs: Arc<JobLogs>,
     session: Session,
@@ -245,13 +252,16 @@ impl Serve {
                 Some(Report::Ping(ping)) => {
                     self.actor.send(Command::Ping(self.session.clone(), ping.sequence)).await?;
                 }
-                Some(Report::Activities(_) | Report::Stacks(_)) => {}
                 Some(Report::Used(report)) => self.actor.send(Command::Used(report)).await?,
                 Some(Report::Checks(checks)) => {
                     let checks = convert::checks_from(checks);
                     self.actor.send(Command::Checks(self.session.clone(), checks)).await?;
                 }
                 Some(Report::Input(taken)) => self.inputs.taken(&taken),
+                Some(Report::Activities(activities)) => {
+                    self.actor.send(Command::Activities(self.session.clone(), activities)).await?
+                }
+                Some(Report::Stacks(stacks)) => self.stacks.answered(self.session.node, stacks),
                 Some(Report::Trace(trace)) => self.traces.answered(trace),
                 Some(Report::Hello(_)) | None => {}
             }

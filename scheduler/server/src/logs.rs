@@ -107,6 +107,10 @@ pub(crate) struct Piece {
 }
 
 impl JobLogs {
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     pub(crate) fn open(dir: PathBuf, bytes_per_job: u64) -> io::Result<Self> {
         fs::create_dir_all(&dir)?;
         let segment_bytes = (bytes_per_job / SEGMENTS).max(4096);

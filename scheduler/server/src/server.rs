@@ -14,6 +14,7 @@ use crate::metrics::{self, Counts};
 use crate::notify::Notifier;
 use crate::page::Site;
 use crate::service::Service;
+use crate::stacks::Stacks;
 use crate::stalls::Stalls;
 use crate::traces::Traces;
 use crate::tunnels::Tunnels;
@@ -99,12 +100,14 @@ pub async fn serve_on(
     let keys = files.clone().map(|manager| Keys::start(manager, known.clone(), &stop));
     let job_tokens = JobTokens::of(&core);
     let gate = Gate::new(&config.secret, known, job_tokens.clone(), keys.clone());
+    let stacks = Stacks::new(logs.dir().to_owned());
     let state = actor::State {
         job_tokens,
         notifier: Notifier::new(&core, logs.clone(), config.secret.clone()),
         core,
         journal,
         checkpoints: loaded.checkpoints,
+        stacks: stacks.clone(),
         stalls: Stalls::default(),
         uses: LiveUsage::default(),
         checks: crate::actor::Checks::new(),
@@ -123,6 +126,7 @@ pub async fn serve_on(
     let service = Arc::new(Service {
         inputs: inputs.clone(),
         traces: traces.clone(),
+        stacks: stacks.clone(),
         tunnels: tunnels.clone(),
         actor: handle.clone(),
         logs: logs.clone(),
@@ -168,6 +172,7 @@ pub async fn serve_on(
         counts,
         inputs,
         traces,
+        stacks,
         tunnels,
         actor: handle,
         logs,

@@ -14,6 +14,8 @@ use crate::privacy::redact;
 use crate::relay;
 use crate::select::Selection;
 use crate::signals;
+use crate::stacks::Stacks;
+use crate::stacks_call;
 use crate::submission::{Submission, check_priority, dependencies};
 use crate::traces::Traces;
 use crate::tunnels::{Replies, Tunnels};
@@ -42,6 +44,7 @@ const MOST_ACTS: u32 = 1_000;
 pub(crate) struct Service {
     pub(crate) inputs: Inputs,
     pub(crate) traces: Traces,
+    pub(crate) stacks: Stacks,
     pub(crate) tunnels: Tunnels,
     pub(crate) actor: Handle,
     pub(crate) logs: Arc<JobLogs>,
@@ -541,8 +544,12 @@ impl Scheduler for Service {
 
     type StacksStream = Flow<wire::RankStacks>;
 
-    async fn stacks(&self, _: Request<wire::StacksRequest>) -> Result<Response<Self::StacksStream>, Status> {
-        Err(Status::unimplemented("stacks"))
+    async fn stacks(
+        &self,
+        request: Request<wire::StacksRequest>,
+    ) -> Result<Response<Self::StacksStream>, Status> {
+        let caller = Caller::of(&request)?;
+        stacks_call::serve(&self.actor, &self.stacks, caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn losses(&self, _: Request<wire::LossesRequest>) -> Result<Response<wire::LossesReply>, Status> {

@@ -1,11 +1,15 @@
 //! The latest resource usage of running ranks. The usage of finished ranks is in the job's record.
 
+use crate::progress::LiveProgress;
 use firefly_proto::scheduler::{RankReport, Used};
 use firefly_types::JobId;
 use std::collections::HashMap;
 
 #[derive(Default)]
-pub(crate) struct LiveUsage(HashMap<JobId, (u32, HashMap<u32, Use>)>);
+pub(crate) struct LiveUsage {
+    jobs: HashMap<JobId, (u32, HashMap<u32, Use>)>,
+    pub(crate) progress: LiveProgress,
+}
 
 #[derive(Clone, Copy)]
 struct Use {
@@ -51,7 +55,7 @@ impl IoStats {
 impl LiveUsage {
     pub(crate) fn set(&mut self, report: RankReport) {
         let Some(now) = report.used else { return };
-        let known = self.0.entry(JobId(report.job_id)).or_default();
+        let known = self.jobs.entry(JobId(report.job_id)).or_default();
         if known.0 < report.epoch {
             *known = (report.epoch, HashMap::new());
         }
@@ -66,22 +70,23 @@ impl LiveUsage {
     }
 
     pub(crate) fn of(&self, job: JobId, epoch: u32, rank: u32) -> Option<Used> {
-        Some(self.0.get(&job).filter(|(of, _)| *of == epoch)?.1.get(&rank)?.now)
+        Some(self.jobs.get(&job).filter(|(of, _)| *of == epoch)?.1.get(&rank)?.now)
     }
 
     /// The number of cores that a rank keeps busy. `None` before its second sample.
     pub(crate) fn cores(&self, job: JobId, epoch: u32, rank: u32) -> Option<f64> {
-        self.0.get(&job).filter(|(of, _)| *of == epoch)?.1.get(&rank)?.cores
+        self.jobs.get(&job).filter(|(of, _)| *of == epoch)?.1.get(&rank)?.cores
     }
 
     /// The I/O of all ranks of a job.
     pub(crate) fn flow(&self, job: JobId) -> IoStats {
-        let ranks = self.0.get(&job).into_iter().flat_map(|(_, ranks)| ranks.values());
+        let ranks = self.jobs.get(&job).into_iter().flat_map(|(_, ranks)| ranks.values());
         ranks.fold(IoStats::default(), |sum, rank| sum.plus(&rank.flow))
     }
 
     pub(crate) fn remove(&mut self, job: JobId) {
-        self.0.remove(&job);
+        self.jobs.remove(&job);
+        self.progress.remove(job);
     }
 }
 

@@ -29,6 +29,7 @@ const DATA: Bytes = Bytes(MAX_MESSAGE_BYTES);
 const REASON: Truncate = Truncate(MAX_REASON_BYTES);
 const LABEL: Truncate = Truncate(MAX_NAME_BYTES);
 const LABELS: Entries<Bytes> = Entries(1_024, TEXT);
+const SAMPLES: First<Number> = First(128, Number);
 const DEPENDENCIES: Entries<Nested> = Entries(256, Nested);
 
 /// Implements [`Limited`] with a rule for each field. A function in brackets runs first, for the message as a whole.
@@ -97,6 +98,7 @@ limits! {
     ReorderJobRequest { job: JOB }
     LogsRequest { job: JOB }
     TraceRequest { job: JOB, ranks: Entries(MAX_RANKS, Number) }
+    StacksRequest { job: JOB, ranks: Entries(MAX_RANKS, Number) }
     ListJobsRequest { user: NAME, job_ids: Entries(200_000, Number), array_indices: Entries(10_000, Number) }
     AccountsRequest { user: NAME, job: JOB }
     AuditRequest { about: JOB }
@@ -144,6 +146,36 @@ limits! {
     RankTrace { lanes: First(4_096, Nested), missing: REASON }
     TraceLane { name: LABEL, events: First(100_000, Nested) }
     TraceEvent { name: LABEL }
+    Activities { ranks: First(16_384, Nested) }
+    RankActivity { blocked: First(8, Number), trainers: First(256, Nested), failure: Optional(Nested) }
+    Trainer { samples: Optional(Nested), groups: First(64, Nested), error: REASON }
+    StepSamples {
+        total_us: SAMPLES,
+        wait_us: SAMPLES,
+        data_us: SAMPLES,
+        gc_us: SAMPLES,
+        other_us: SAMPLES,
+        run_queue_us: SAMPLES,
+        cpu_us: SAMPLES,
+    }
+    GroupProgress {
+        name: LABEL,
+        members: First(16_384, Number),
+        operation: LABEL,
+        location: REASON,
+        backend: LABEL,
+    }
+    Failure { exception: REASON, location: REASON, traceback: Truncate(8 << 10) }
+    RankStacks { processes: First(256, Nested), error: REASON }
+    ProcessStacks { program: LABEL, threads: First(64, Nested), error: REASON }
+    ThreadStack {
+        name: LABEL,
+        system_call: LABEL,
+        kernel_function: LABEL,
+        file: REASON,
+        frames: First(128, Nested),
+    }
+    Frame { function: LABEL, file: REASON }
     Checks { checks: First(256, Nested) }
     Check { name: LABEL, state: LABEL, evidence: REASON }
     TunnelData { error: REASON, data: DATA }
@@ -157,7 +189,9 @@ impl Limited for Report {
             Self::Log(log) => log.limit(),
             Self::Trace(trace) => trace.limit(),
             Self::Checks(checks) => checks.limit(),
-            Self::Ping(_) | Self::Input(_) | Self::Activities(_) | Self::Stacks(_) => Ok(()),
+            Self::Activities(activities) => activities.limit(),
+            Self::Stacks(stacks) => stacks.limit(),
+            Self::Ping(_) | Self::Input(_) => Ok(()),
         }
     }
 }

@@ -47,6 +47,7 @@ pub(super) const METHODS: &[Method] = &[
     ("Logs", limited::<wire::LogsRequest>, Some(StreamKind::Log)),
     ("Close", limited::<wire::CloseRequest>, None),
     ("Trace", limited::<wire::TraceRequest>, Some(StreamKind::Trace)),
+    ("Stacks", limited::<wire::StacksRequest>, Some(StreamKind::Stacks)),
     ("Input", limited::<wire::InputChunk>, Some(StreamKind::Input)),
     ("ListNodes", limited::<wire::ListNodesRequest>, None),
     ("CordonNode", limited::<wire::CordonNodeRequest>, None),

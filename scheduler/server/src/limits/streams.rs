@@ -16,6 +16,7 @@ pub(crate) enum StreamKind {
     Log,
     Input,
     Trace,
+    Stacks,
 }
 
 impl StreamKind {
@@ -26,6 +27,7 @@ impl StreamKind {
             Self::Log => "log readers",
             Self::Input => "input streams",
             Self::Trace => "trace requests",
+            Self::Stacks => "requests for stacks",
         }
     }
 

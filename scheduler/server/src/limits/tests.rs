@@ -14,7 +14,10 @@ use std::sync::atomic::Ordering;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-const CONTRACT: &str = include_str!("../../../../proto/proto/firefly/scheduler.proto");
+const CONTRACT: &str = concat!(
+    include_str!("../../../../proto/proto/firefly/scheduler.proto"),
+    include_str!("../../../../proto/proto/firefly/scheduler_activity.proto"),
+);
 
 /// A field of a message in the contract.
 struct Field {
