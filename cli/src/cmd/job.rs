@@ -3,7 +3,9 @@
 mod acct;
 mod enter;
 mod file;
+mod progress;
 mod show;
+mod stacks;
 mod steer;
 mod top;
 mod trace;
@@ -72,6 +74,15 @@ pub enum JobCommand {
         /// What to write
         #[command(flatten)]
         args: trace::TraceArgs,
+    },
+    /// Print the Python and native stacks of a job's processes
+    ///
+    /// Threads with equal stacks are grouped, and the smallest groups come first, so the rank that the others wait for
+    /// stands out. `>` marks your own code. Only the job's owner can read its stacks.
+    Stacks {
+        /// Which stacks to print
+        #[command(flatten)]
+        args: stacks::StacksArgs,
     },
     /// Explain why a job is pending and what would let it start, or why it finished
     Why {
@@ -162,8 +173,9 @@ pub enum JobCommand {
     },
     /// Show the resource usage and training speed of running jobs
     ///
-    /// Shows CPU, memory and GPU usage per rank, which nodes report every 10 seconds, and steps per second for jobs
-    /// that report steps. Refreshes until Ctrl-C, or prints once if the output is not a terminal.
+    /// Shows CPU, memory and GPU usage per rank, which nodes report every 10 seconds, and the state of its processes.
+    /// For PyTorch programs it adds the step, the step time and the share of it spent waiting for data. Refreshes
+    /// until Ctrl-C, or prints once if the output is not a terminal.
     Top {
         /// Job ID or name [default: all running jobs, one line each]
         job: Option<String>,
@@ -255,6 +267,7 @@ pub async fn run(mut command: JobCommand, global: &Global) -> Result<ExitCode> {
             logs(&context, &mut scheduler, LogsRequest { job, follow, rank, tail }, global.json).await
         }
         JobCommand::Top { job } => top::top(&mut scheduler, job, global.json).await,
+        JobCommand::Stacks { args } => stacks::run(&mut scheduler, args, global.json).await,
         JobCommand::Trace { args } => trace::run(&mut scheduler, args, global.json).await,
         JobCommand::Why { job } => {
             let reply = why(&mut scheduler, &job).await?;

@@ -1,5 +1,6 @@
 //! `ff job top`: resource usage and training speed of running jobs.
 
+use super::progress;
 use super::show::{duration, states};
 use crate::watch::{Screen, push, sparkline};
 use anyhow::Result;
@@ -8,6 +9,7 @@ use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{Attempt, Job, JobState, ListJobsRequest, Used};
 use firefly_types::ByteSize;
+use firefly_types::text::visible;
 use scheduler_client::{is_final, label, ran};
 use serde_json::json;
 use std::collections::{BTreeMap, VecDeque};
@@ -82,8 +84,12 @@ impl Watched {
         self.job.attempts.last().cloned().unwrap_or_default()
     }
 
-    /// Steps per second. `None` if the job reports no steps, or was polled only once.
+    /// Steps per second. Without the probe, the job must report its steps, and must have been polled twice.
     fn speed(&self) -> Option<f64> {
+        self.job.attempts.last().and_then(progress::speed).or_else(|| self.reported_speed())
+    }
+
+    fn reported_speed(&self) -> Option<f64> {
         let ((from, first), (to, last)) = (self.steps.front()?, self.steps.back()?);
         let seconds = (*to - *from).as_secs_f64();
         (*last > 0 && seconds > 0.0).then(|| last.saturating_sub(*first) as f64 / seconds)
@@ -106,8 +112,8 @@ impl Watched {
         if !ran(&self.job).is_zero() {
             line += &format!(", ran for {}", duration(ran(&self.job)));
         }
-        if attempt.step > 0 {
-            line += &format!(", step {}", attempt.step);
+        if let step @ 1.. = progress::step(&attempt) {
+            line += &format!(", step {step}");
         }
         if let Some(speed) = self.speed() {
             line += &format!(", {speed:.2} steps/s {}", sparkline(&self.speeds, None));
@@ -116,7 +122,8 @@ impl Watched {
     }
 
     fn render(&self) -> String {
-        let mut out = table(&["RANK", "NODE", "CPUS", "", "MEMORY", "GPU", "", "GPU MEMORY"]);
+        let usage = ["RANK", "NODE", "CPUS", "", "MEMORY", "GPU", "", "GPU MEMORY"];
+        let mut out = table(&[&usage[..], &progress::HEADINGS].concat());
         let attempt = self.attempt();
         for rank in &attempt.ranks {
             let Some(history) = self.ranks.get(&rank.rank) else {
@@ -124,7 +131,7 @@ impl Watched {
                 continue;
             };
             let gpu = history.last.gpu_percent;
-            out.add_row([
+            let usage = [
                 rank.rank.to_string(),
                 format!("n{}", rank.node_id),
                 format!("{:.1}", history.cpu.last().copied().unwrap_or_default()),
@@ -133,29 +140,40 @@ impl Watched {
                 gpu.map_or(String::new(), |percent| format!("{percent}%")),
                 sparkline(&history.gpu, Some(100.0)),
                 gpu.map_or(String::new(), |_| ByteSize(history.last.gpu_memory_bytes).to_string()),
-            ]);
+            ];
+            out.add_row(usage.into_iter().chain(progress::cells(&rank.progress.clone().unwrap_or_default())));
         }
+        let errors =
+            attempt.ranks.iter().filter_map(|rank| Some((rank.rank, &rank.progress.as_ref()?.probe_error)));
+        let error = errors.filter(|(_, error)| !error.is_empty()).take(1);
+        let error: String = error
+            .map(|(rank, error)| format!("\nthe probe of rank {rank} is off: {}\n", visible(error)))
+            .collect();
         let wait = if self.ranks.is_empty() && !is_final(&self.job) {
             "\nnodes report usage every 10 seconds\n"
         } else {
             ""
         };
-        format!("{}\n{out}\n{wait}", self.headline())
+        format!("{}\n{out}\n{error}{wait}", self.headline())
     }
 
     fn json(&self) -> serde_json::Value {
         let ranks = self.attempt().ranks.into_iter().map(|rank| {
             let history = self.ranks.get(&rank.rank);
             let used = history.map(|history| history.last).unwrap_or_default();
-            json!({
+            let mut fields = json!({
                 "rank": rank.rank, "node": rank.node_id, "state": rank.state,
                 "processors": history.and_then(|history| history.cpu.last()),
                 "memory_bytes": used.memory_bytes, "gpu_percent": used.gpu_percent,
                 "gpu_memory_bytes": used.gpu_memory_bytes,
-            })
+            });
+            for (name, value) in progress::fields(&rank.progress.unwrap_or_default()) {
+                fields[name] = value;
+            }
+            fields
         });
         json!({
-            "job": label(&self.job), "state": states(&self.job), "step": self.attempt().step,
+            "job": label(&self.job), "state": states(&self.job), "step": progress::step(&self.attempt()),
             "steps_per_second": self.speed(), "ranks": ranks.collect::<Vec<_>>(),
         })
     }
@@ -179,7 +197,10 @@ fn overview(watched: &[&Watched]) -> String {
             format!("{cpu:.1}"),
             ByteSize(memory).to_string(),
             gpu.map_or(String::new(), |gpu| format!("{gpu:.0}%")),
-            if attempt.step > 0 { attempt.step.to_string() } else { String::new() },
+            Some(progress::step(&attempt))
+                .filter(|step| *step > 0)
+                .map(|step| step.to_string())
+                .unwrap_or_default(),
             watched.speed().map_or(String::new(), |speed| format!("{speed:.2}")),
             sparkline(&watched.speeds, None),
         ]);
