@@ -79,8 +79,10 @@ class Launch {
     Stack results = inPlace() ? Stack(schema_.returns().size(), arguments_[0]) : allocateResults();
     const auto view = [](const Tensor& tensor) {
       if (tensor.is_cuda()) return hostView(tensor);
-      // A launch copies host arguments.
-      return tensor.unsafeGetTensorImpl()->is_wrapped_number() ? tensor : hostCopy(tensor, true);
+      // A launch copies host arguments. To release a tensor that Python has seen, the stream would need the GIL.
+      Tensor copy = hostCopy(tensor, true);
+      if (tensor.unsafeGetTensorImpl()->is_wrapped_number()) copy.unsafeGetTensorImpl()->set_wrapped_number(true);
+      return copy;
     };
     auto body = [op = op_, arguments = mapTensors(arguments_, view), targets = mapTensors(results, view)] {
       std::vector<Tensor> computed;
