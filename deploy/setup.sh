@@ -26,6 +26,7 @@
 #   deploy/setup.sh vm       Debian's kernel and a system disk, in .cache; after rdma (two minutes)
 #   deploy/setup.sh slurm    Debian's Slurm and MariaDB, unpacked in .cache    (seconds)
 #   deploy/setup.sh clients  submitit, Lightning, Snakemake, Ray, ..., in .cache (two minutes)
+#   deploy/setup.sh trainers DeepSpeed, torchtitan, Megatron, TRL, ..., in .cache; after checks (two minutes)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -94,6 +95,18 @@ from_conda() {
     rm -rf ".cache/$1"
     "$conda" create -y -q -p "$PWD/.cache/$1" --override-channels -c conda-forge "${@:2}" >/dev/null
     touch ".cache/$1/complete"
+}
+
+# beside_venv NAME REQUIREMENTS: a Python environment in .cache/NAME. It uses the packages of .venv, torch and pip
+# among them, and leaves them unchanged.
+beside_venv() {
+    ! cmp -s "$2" ".cache/$1/requirements.txt" || return 0
+    say "fetching the packages of $2 into .cache/$1"
+    .venv/bin/python -m venv --without-pip "$(realpath -m ".cache/$1")"
+    local packages='import site; print(site.getsitepackages()[0])'
+    .venv/bin/python -c "$packages" >"$(".cache/$1/bin/python" -c "$packages")/project.pth"
+    ".cache/$1/bin/python" -m pip install --quiet --disable-pip-version-check -r "$2"
+    cp "$2" ".cache/$1/requirements.txt"
 }
 
 python_for_venv() {
@@ -288,18 +301,8 @@ for part in "$@"; do
             install_missing
             unpack containers docker-registry openssh-server openssh-sftp-server
             ;;
-        clients)
-            if ! cmp -s tests/slurm/clients/requirements.txt .cache/clients/requirements.txt; then
-                say "fetching Slurm's clients into .cache/clients"
-                .venv/bin/python -m venv --without-pip .cache/clients
-                # The clients use the torch and pip of .venv, and leave its packages unchanged.
-                packages='import site; print(site.getsitepackages()[0])'
-                .venv/bin/python -c "$packages" >"$(.cache/clients/bin/python -c "$packages")/project.pth"
-                .cache/clients/bin/python -m pip install --quiet --disable-pip-version-check \
-                    -r tests/slurm/clients/requirements.txt
-                cp tests/slurm/clients/requirements.txt .cache/clients
-            fi
-            ;;
+        clients) beside_venv clients tests/slurm/clients/requirements.txt ;;
+        trainers) beside_venv trainers python/tests/trainers/requirements.txt ;;
         notebooks)
             if [ ! -x .cache/notebooks/bin/tensorboard ]; then
                 say "fetching JupyterLab and TensorBoard into .cache/notebooks"

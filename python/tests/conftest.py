@@ -8,9 +8,11 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 sys.path.insert(0, os.path.dirname(__file__))
 
+# test_trainers.py runs these in the environment that has the trainers.
+collect_ignore = ["trainers"]
 # Without a GPU, test_gpu.py runs these on the CUDA stand-in.
 if "FIREFLY_CUDA_STANDIN" not in os.environ and not os.path.exists("/dev/nvidiactl"):
-    collect_ignore = ["gpu"]
+    collect_ignore.append("gpu")
 
 
 def pytest_terminal_summary(terminalreporter):

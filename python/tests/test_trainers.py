@@ -1,0 +1,22 @@
+"""The tests in trainers/, run in the environment that `deploy/setup.sh trainers` creates."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+HERE = Path(__file__).resolve().parent
+PYTHON = HERE.parents[1] / ".cache/trainers/bin/python"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_third_party_trainers_have_the_losses_of_their_usual_backend(device):
+    if not PYTHON.exists() and os.environ.get("FIREFLY_REQUIRE_ALL") != "1":
+        pytest.skip("THIRD-PARTY TRAINERS WERE NOT TESTED: run `deploy/setup.sh trainers`")
+    launcher = [sys.executable, HERE / "cuda_standin"] if device == "cuda" else []
+    command = [*launcher, PYTHON, "-m", "pytest", "-q", HERE / "trainers" / device]
+    result = subprocess.run(command, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    assert result.returncode == 0, result.stdout
