@@ -284,7 +284,6 @@ impl Group {
     pub(crate) fn tick(&mut self, now: Nanos) {
         self.ticks += 1;
         self.raft.tick();
-        self.step_down_if_removed();
         self.later.is_due = true;
         if self.ticks.is_multiple_of(HEARTBEAT) {
             self.ask_for_lease(now);
@@ -460,13 +459,12 @@ impl Group {
         others.filter(is_fit).min_by_key(|m| (m.problem().is_some(), m.lacks)).map(|m| m.id)
     }
 
-    /// A member can win an election while it is being removed. Raft lets it lead on, although it can commit nothing.
+    /// A member can win an election while it is being removed. Raft would let it lead on, and panic at the next commit.
     fn step_down_if_removed(&mut self) {
-        let raft = &self.raft.raft;
-        let is_removed = raft.state == StateRole::Leader && !self.members.state.voters.contains(&self.id);
-        if is_removed && !self.is_handing_over() && !self.hand_over() {
+        let raft = &mut self.raft.raft;
+        if raft.state == StateRole::Leader && !self.members.state.voters.contains(&self.id) {
             self.lease = Nanos(0);
-            self.raft.raft.become_follower(self.raft.raft.term, raft::INVALID_ID);
+            raft.become_follower(raft.term, raft::INVALID_ID);
         }
     }
 
@@ -724,6 +722,7 @@ impl Group {
         };
         self.members.state = changed.map_err(|_| unreadable())?;
         self.raft.mut_store().members = self.members.state.clone();
+        self.step_down_if_removed();
         if let Some(who) = Introduction::decode(&context) {
             self.members.group = who.group;
             self.moved.remove(&who.id);

@@ -590,7 +590,7 @@ fn a_removed_leader_steps_down() {
     let removed = world.leader().unwrap();
     let id = world.machines[removed].id;
     world.group(removed).unwrap().change(ConfChangeType::RemoveNode, id, String::new()).unwrap();
-    (0..2).try_for_each(|_| world.round()).unwrap();
+    (0..3).try_for_each(|_| world.round()).unwrap();
     let leader = world.leader().unwrap();
     assert_ne!(leader, removed);
     assert_eq!(world.status(leader).len(), MEMBERS - 1);
