@@ -5,8 +5,10 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include <chrono>
 #include <cstring>
 #include <map>
+#include <memory>
 #include <optional>
 #include <utility>
 
@@ -16,6 +18,8 @@
 struct CUevent_st {
   std::mutex mutex;
   standin::Position position;
+  // When the stream reached the latest record. Null if timing is disabled.
+  std::shared_ptr<std::chrono::steady_clock::time_point> time;
 };
 
 namespace standin {
@@ -354,11 +358,12 @@ cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) {
   return cudaSuccess;
 }
 
-// -- events. Elapsed times are zero, because no duration on the stand-in says anything about a GPU.
+// -- events. Elapsed times show how long a stream was blocked, and say nothing about the speed of a GPU.
 
-cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
+cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned flags) {
   useContext();
   *event = new CUevent_st;
+  if (!(flags & cudaEventDisableTiming)) (*event)->time = std::make_shared<std::chrono::steady_clock::time_point>();
   return cudaSuccess;
 }
 
@@ -368,9 +373,14 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
 }
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
-  const Position end = streams.end(useStream(stream));
   Lock lock(event->mutex);
+  const auto time = event->time ? std::make_shared<std::chrono::steady_clock::time_point>() : nullptr;
+  lock.unlock();
+  const auto stamp = [time] { *time = std::chrono::steady_clock::now(); };
+  const Position end = time ? streams.enqueue(useStream(stream), {.body = stamp}) : streams.end(useStream(stream));
+  lock.lock();
   event->position = end;
+  event->time = time;
   return cudaSuccess;
 }
 
@@ -386,8 +396,10 @@ cudaError_t cudaEventQuery(cudaEvent_t event) {
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) { return result(streams.wait(positionOf(event))); }
 
-cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t, cudaEvent_t) {
-  *milliseconds = 0;
+cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t start, cudaEvent_t end) {
+  if (!start->time || !end->time) return result(cudaErrorInvalidResourceHandle);
+  if (!positionOf(start).reached() || !positionOf(end).reached()) return cudaErrorNotReady;
+  *milliseconds = std::chrono::duration<float, std::milli>(*end->time - *start->time).count();
   return cudaSuccess;
 }
 
