@@ -48,6 +48,7 @@ fi
 "$python" "$here/fsck.py" --ff "$ff" --folder "$work" --json "$out/fsck.json"
 "$python" "$here/survive.py" --ff "$ff" --json "$out/survive.json"
 "$python" "$here/trainers.py" --json "$out/trainers.json"
+"$python" "$here/probe.py" --json "$out/probe.json"
 "$python" "$here/llama.py" --json "$out/llama.json"
 
 cargo bench --profile dist --workspace --bench cluster -- --dir "$work/fs3" --json "$out/fs3-cluster.json" | tee "$out/fs3-cluster.txt"

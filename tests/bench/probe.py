@@ -1,0 +1,137 @@
+"""The cost of the PyTorch probe: CPU time per training step, and at the start of a process.
+
+One process with the probe and one without take turns of a few steps, so that both see the same load. The model is
+tiny, so that the difference is measurable.
+"""
+
+import argparse
+import importlib.util
+import multiprocessing
+import os
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from multiprocessing.connection import Connection
+from pathlib import Path
+
+import common
+import torch
+import torch._dynamo  # the first optimizer imports it
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+ENTRY = Path(__file__).resolve().parents[2] / "agent" / "probe" / "sitecustomize.py"
+STEPS_PER_TURN = 10
+
+
+def activate() -> None:
+    """Loads the probe as `import torch` does, without cached byte code."""
+    sys.dont_write_bytecode = True
+    spec = importlib.util.spec_from_file_location("probe_entry", ENTRY)
+    assert spec and spec.loader
+    spec.loader.exec_module(importlib.util.module_from_spec(spec))
+    sys.meta_path[0].on_import(torch)  # type: ignore[attr-defined]
+
+
+def training(is_distributed: bool) -> Iterator[None]:
+    model: nn.Module = nn.Linear(4, 4)
+    if is_distributed:
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+        model = nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+    for batch in DataLoader(TensorDataset(torch.ones(100_000, 4))):
+        loss = model(batch[0]).square().mean()
+        loss.backward()
+        if is_distributed:
+            nn.utils.clip_grad_norm_(model.parameters(), 1)
+            dist.all_reduce(loss.detach())
+        optimizer.step()
+        optimizer.zero_grad()
+        yield
+
+
+def serve(connection: Connection, has_probe: bool, is_distributed: bool) -> None:
+    """Runs each requested number of steps, and replies with the process's CPU seconds per step."""
+    steps = training(is_distributed)
+    while count := connection.recv():
+        start = time.process_time()
+        if has_probe:
+            activate()
+            has_probe = False
+        for _ in range(count):
+            next(steps)
+        connection.send((time.process_time() - start) / count)
+
+
+def measure(turns: list[int], is_distributed: bool) -> list[tuple[float, float]]:
+    """For each turn, the seconds per step without and with the probe."""
+    context = multiprocessing.get_context("fork")
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        os.environ["FIREFLY_TRACE"] = directory
+        (plain, plain_end), (probed, probed_end) = context.Pipe(), context.Pipe()
+        processes = [
+            context.Process(target=serve, args=(end, end is probed_end, is_distributed), daemon=True)
+            for end in (plain_end, probed_end)
+        ]
+        for process in processes:
+            process.start()
+        plain_end.close()
+        probed_end.close()
+
+        def turn(connection: Connection, count: int) -> float:
+            connection.send(count)
+            return connection.recv()
+
+        pairs = [(turn(plain, count), turn(probed, count)) for count in turns]
+        for connection, process in zip((plain, probed), processes, strict=True):
+            connection.send(0)
+            process.join()
+        files = [path.read_bytes() for path in Path(directory).glob("*.probe")]
+    if len(files) != 1 or b'"error"' in files[0]:
+        sys.exit("cannot measure the probe, because it turned itself off; run python/tests/test_probe.py")
+    return pairs
+
+
+def start_seconds() -> float:
+    """The CPU time to load the probe and to create its file, in a new interpreter that has imported torch."""
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        os.environ["FIREFLY_TRACE"] = directory
+        start = time.process_time()
+        activate()
+        probe = sys.modules["_firefly_probe"].probe
+        probe.trainer.note_training()
+        seconds = time.process_time() - start
+        probe.finish()
+    return seconds
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--turns", type=int, default=100)
+    parser.add_argument("--starts", type=int, default=3)
+    parser.add_argument("--json", type=Path)
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    # A migration to another core would cost more than the probe.
+    os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+    turns = [STEPS_PER_TURN] * (options.turns + 1)
+    cases = {"a DataLoader": measure(turns, False), "also DDP, clipping and an all-reduce": measure(turns, True)}
+    steps = {
+        name: {
+            "without": common.spread([plain * 1e6 for plain, _ in pairs[1:]]),
+            "added": common.spread([(probed - plain) * 1e6 for plain, probed in pairs[1:]]),
+        }
+        for name, pairs in cases.items()
+    }
+    rows = [[name, common.text(case["without"], 0), common.text(case["added"], 0)] for name, case in steps.items()]
+    common.table("CPU time per step (µs)", ["step with", "without the probe", "added by the probe"], rows)
+    with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
+        start = common.spread([pool.apply(start_seconds) * 1e3 for _ in range(options.starts)])
+    print(f"\nCPU time at the start (ms): {common.text(start, 0)}")
+    common.write(options.json, {"step_us": steps, "start_ms": start})
+
+
+if __name__ == "__main__":
+    main()
