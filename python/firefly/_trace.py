@@ -38,11 +38,15 @@ class Track:
 
     def ended(self, name: str, begin: int, size: int = 0) -> None:
         """Records an event that started at `begin` (from `now()`), moved `size` bytes and ends now."""
-        self._write(begin, max(0, now() - begin), struct.pack("<Q", size), name)
+        self.record(name, begin, now(), size)
 
-    def sample(self, number: float) -> None:
-        """Records the current value of a metric."""
-        self._write(now(), 0, struct.pack("<d", number), "")
+    def record(self, name: str, begin: int, end: int, size: int = 0) -> None:
+        """Records an event that has ended earlier."""
+        self._write(begin, max(0, end - begin), struct.pack("<Q", size), name)
+
+    def sample(self, number: float, at: int) -> None:
+        """Records the value of a metric at a time."""
+        self._write(at, 0, struct.pack("<d", number), "")
 
     def discard(self) -> None:
         """Removes the events that this process has recorded."""
@@ -98,14 +102,14 @@ class Curve:
         self._first = self._last = 0
         self._sum, self._count = 0.0, 0
 
-    def add(self, number: float) -> None:
-        """Reports the current value."""
-        at = now()
+    def add(self, number: float, at: int = 0) -> None:
+        """Reports the value at a time from `now()`, by default the current one."""
+        at = at or now()
         self._first = self._first or at
         self._sum, self._count = self._sum + number, self._count + 1
         # This keeps a month below 3,000 points.
         if at - self._last >= (at - self._first) // 200:
-            self._track.sample(self._sum / self._count)
+            self._track.sample(self._sum / self._count, at)
             self._last, self._sum, self._count = at, 0.0, 0
 
     def discard(self) -> None:

@@ -59,7 +59,12 @@ def decode(data):
 
 
 def status(directory=None, pid=None):
-    """The status of a process, by default of this one. The probe must not have failed."""
+    """The status of a process, or the flushed status of this one. The probe must not have failed."""
+    if not pid:
+        probe = sys.modules["_firefly_probe"].probe
+        if probe._monitor:
+            with probe._monitor._busy:
+                probe.trainer.flush()
     path = Path(directory or os.environ["FIREFLY_TRACE"], f"{pid or os.getpid()}.probe")
     result = decode(path.read_bytes())
     assert "error" not in result.details, result.details
@@ -90,6 +95,5 @@ def tracks(directory):
 
 
 def own_time(result):
-    """The median of the time that a rank worked in a step, in seconds."""
-    times = sorted(sample.total - sample.wait - sample.other for sample in result.samples[2:])
-    return times[len(times) // 2] / 1e6
+    """The seconds that a rank worked in its fastest step. Other steps include the delays of a loaded machine."""
+    return min(sample.total - sample.wait - sample.other for sample in result.samples[2:]) / 1e6

@@ -195,6 +195,7 @@ def test_the_resumed_step_comes_from_the_optimizer(ranks, tmp_path, kind, expect
     assert (resumed.resumed_step, resumed.steps) == (expected, 2)
 
 
+@pytest.mark.slow
 def test_distributed_checkpoints_are_seen_and_add_no_step(ranks, tmp_path):
     import torch.distributed.checkpoint as dcp
     from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
@@ -241,14 +242,14 @@ def test_time_is_split_without_overlap(ranks, tmp_path):
         train(model, optimizer)
         gc.collect()
         train(model, optimizer)
-        model.eval()
+        wrapper = nn.Sequential(model).eval()
         Slow()[0]
         list(DataLoader(Slow()))
         torch.save(Slow(), tmp_path / "state")
         model.train()
         train(model, optimizer)
         # Training in evaluation mode is no evaluation.
-        model.eval()
+        wrapper.eval()
         list(DataLoader(Slow()))
         train(model, optimizer)
         return status(), Slow.phases
@@ -273,8 +274,10 @@ def test_a_program_that_reports_its_steps_has_no_duplicate_tracks(ranks, tmp_pat
         model, optimizer = trainable()
         for step in range(100, 103):
             train(model, optimizer)
+            status()
             job.report_progress(step)
             job.report(loss=1.0)
+        status()
 
     ranks(program)
     tracks = [track for track in probed.tracks(tmp_path) if track[0] != "phases"]
@@ -300,7 +303,7 @@ def test_forward_passes_are_progress_and_a_loop_in_a_module_is_not(ranks):
     ranks(program)
 
 
-DELAY = 0.03
+DELAY = 0.06
 
 
 class Delay(torch.autograd.Function):
@@ -316,7 +319,17 @@ class Delay(torch.autograd.Function):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("place", ["forward", "backward", "nested backward", "buffers", "all_reduce", "functional"])
+@pytest.mark.parametrize(
+    "place",
+    [
+        "backward",
+        "all_reduce",
+        *(
+            pytest.param(place, marks=pytest.mark.slow)
+            for place in ("forward", "nested backward", "buffers", "functional")
+        ),
+    ],
+)
 def test_the_others_wait_for_a_slow_rank(ranks, backend, place):
     from torch.distributed import _functional_collectives as functional
 
@@ -347,7 +360,7 @@ def test_the_others_wait_for_a_slow_rank(ranks, backend, place):
 
     fast, slow = ranks(program, 2, backend)
     assert (fast.rank, slow.rank, slow.world_size, slow.flags) == (0, 1, 2, 0) and fast.workload == slow.workload
-    assert own_time(slow) >= DELAY and own_time(slow) - own_time(fast) > DELAY / 2
+    assert own_time(slow) >= DELAY and own_time(slow) - own_time(fast) > DELAY / 3
 
 
 def test_pipeline_stages_with_equal_shapes_have_different_workloads(ranks):

@@ -38,7 +38,9 @@ def with_and_without_probe(tmp_path, function, world=1):
         dist.init_process_group("gloo", store=store, rank=rank, world_size=world)
         torch.manual_seed(rank)
         random.seed(rank)
-        return function()
+        result = function()
+        assert not has_probe or status()
+        return result
 
     return [run(world, functools.partial(main, has_probe), init=False) for has_probe in (True, False)]
 
@@ -84,15 +86,17 @@ def test_results_random_states_and_pickles_are_identical(tmp_path):
             model.eval().train()
         functions = pickle.dumps([torch.save, torch.load, nn.utils.clip_grad_norm_, nn.Module.eval, type(optimizer)])
         attributes = [sorted(vars(item)) for item in (model, optimizer, schedule)]
+        next_hook = torch.utils.hooks.RemovableHandle.next_id
         weights = [tensor.tolist() for tensor in model.state_dict().values()]
-        return weights, torch.get_rng_state().tolist(), random.getstate(), functions, attributes
+        return weights, torch.get_rng_state().tolist(), random.getstate(), functions, attributes, next_hook
 
     ours, plain = with_and_without_probe(tmp_path, program, world=2)
     assert ours == plain
     assert [result.steps for result in probed.statuses(tmp_path)] == [4, 4]
 
 
-@pytest.mark.parametrize("region", ["model", pytest.param("step", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("region", ["model", "step"])
 def test_compiled_graphs_are_identical(tmp_path, region):
     def program():
         graphs, (model, optimizer) = [], trainable()
@@ -127,6 +131,20 @@ def test_compiled_graphs_are_identical(tmp_path, region):
     assert ours == plain and ours[0][0]
     [result] = probed.statuses(tmp_path)
     assert result.steps == 3 and result.compilation > 0
+
+
+def test_an_optimizer_class_that_is_pickled_by_value_loads_without_the_probe(ranks):  # noqa: F811
+    pickler = pytest.importorskip("cloudpickle")
+
+    def program():
+        class Custom(torch.optim.SGD):
+            def step(self):
+                return "stepped"
+
+        return pickler.dumps(trainable(Custom)[1])
+
+    [data] = ranks(program)
+    assert run(1, lambda _: pickle.loads(data).step(), init=False) == ["stepped"]
 
 
 def test_python_subclasses_of_torchs_native_classes_keep_working(ranks):  # noqa: F811
@@ -181,7 +199,7 @@ def test_exceptions_of_signal_handlers_reach_the_program(ranks):  # noqa: F811
         model, optimizer = trainable()
         train(model, optimizer)
         trainer = sys.modules["_firefly_probe.trainer"]
-        sample, trainer.Sample = trainer.Sample, send
+        sample, trainer.Sample = trainer.Sample, lambda _: send()
         with pytest.raises(TimeoutError):
             train(model, optimizer)
         trainer.Sample = sample

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import accumulate, repeat
 from operator import sub
+from threading import get_ident
 from typing import Any
 
 now = partial(time.clock_gettime_ns, time.CLOCK_BOOTTIME)
@@ -38,23 +39,29 @@ class ThreadClock:
     """The CPU time and the run queue delay of the thread that creates it."""
 
     def __init__(self) -> None:
-        self._file = -1
+        self._thread, self._file = get_ident(), -1
         with suppress(OSError):
             self._file = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
-        self._cpu, self._delay = 0, -1
-        self.lap()
+            # Some kernels have the file, but count nothing.
+            if os.pread(self._file, 80, 0).split()[2:] in ([], [b"0"]):
+                self.close()
 
-    def lap(self) -> tuple[int, int | None]:
-        """Both times since the previous call, in nanoseconds. Some kernels do not count the delay."""
-        cpu, delay = self._cpu, self._delay
-        self._cpu = time.thread_time_ns()
-        try:
-            running, waiting, _ = os.pread(self._file, 80, 0).split()
-            self._delay = -1 if running == b"0" else int(waiting)
-        except (OSError, ValueError):
-            self._delay = -1
-        return self._cpu - cpu, self._delay - delay if 0 <= delay <= self._delay else None
+    def read(self) -> tuple[int, bytes | int]:
+        """An unparsed reading, because this is on the path of each step."""
+        return self._thread, os.pread(self._file, 80, 0) if self._file >= 0 else time.thread_time_ns()
+
+    @staticmethod
+    def difference(earlier: tuple[int, bytes | int], later: tuple[int, bytes | int]) -> tuple[int, int | None]:
+        """Both times between two readings, in nanoseconds. The CPU time may lag by one timer tick."""
+        (thread, start), (later_thread, end) = earlier, later
+        if thread != later_thread:
+            return 0, None
+        if isinstance(start, bytes) and isinstance(end, bytes):
+            before, after = start.split(), end.split()
+            return max(0, int(after[0]) - int(before[0])), max(0, int(after[1]) - int(before[1]))
+        return max(0, end - start) if isinstance(start, int) and isinstance(end, int) else 0, None
 
     def close(self) -> None:
+        file, self._file = self._file, -1
         with suppress(OSError):
-            os.close(self._file)
+            os.close(file)

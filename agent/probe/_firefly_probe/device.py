@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from .sample import Sample
+from .sample import COLLECTIVE, Sample
 
 # Steps with more waits are timed less often, which bounds the mean cost per step.
 _MAX_MEAN_WAITS = 64
@@ -81,16 +81,16 @@ class DeviceTimer:
         return complete
 
     def _collect(self, sample: Sample, start: Any, end: Any, events: list[Any] | None, is_ready: bool) -> Sample:
-        has_waited, sample.wait = sample.wait is not None, None
-        if not is_ready:
-            sample.losses, sample.norm = [], None
-        elif start is not None:
+        has_wait, sample.has_wait = sample.has_wait, False
+        # This frees the pinned tensors here. In another thread, that could disturb a capture.
+        sample.losses = [float(loss) for loss in sample.losses] if is_ready else []
+        sample.norm = float(sample.norm) if is_ready and sample.norm is not None else None
+        if is_ready and start is not None:
             # The host runs ahead of the device, so the total must come from the same clock as the waits.
-            sample.total = _elapsed(start, end)
+            sample.device_total = _elapsed(start, end)
             self._unused.append(start)
             if events is not None:
-                if has_waited:
-                    sample.wait = sum(map(_elapsed, events[::2], events[1::2]))
+                sample.has_wait, sample.spent[COLLECTIVE] = has_wait, sum(map(_elapsed, events[::2], events[1::2]))
                 self._unused += events
         return sample
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -18,18 +19,19 @@ def progress(location: str) -> list[dict[str, Any]]:
     world: Any = distributed_c10d._world
     # The program may destroy a group meanwhile.
     names, ranks, default = dict(world.pg_names), dict(world.pg_group_ranks), world.default_pg
-    configs = {group: _backend_names(config) for group, config in dict(world.pg_backend_config).items()}
-    incomplete = _incomplete_entries({name for backends in configs.values() for name in backends.values()})
+    backends = {group: _backends(group) for group in names if group in ranks}
+    incomplete = _incomplete_entries({name for named in backends.values() for name in named})
     groups = []
-    for group, name in names.items():
-        if group not in ranks or group not in configs or (enqueued := _enqueued(group, configs[group])) is None:
+    for group, named in backends.items():
+        enqueued = _enqueued(named.values())
+        if enqueued is None:
             continue
-        entries = [entry for entry in incomplete if entry["process_group"][0] == name]
+        entries = [entry for entry in incomplete if entry["process_group"][0] == names[group]]
         members = list(ranks[group])
         groups.append(
             {
-                "name": name,
-                "backend": ",".join(sorted(set(configs[group].values()))),
+                "name": names[group],
+                "backend": ",".join(sorted(named)),
                 "size": len(members),
                 "members": [] if group is default else members[:_MAX_MEMBERS],
                 "enqueued": max(enqueued, len(entries)),
@@ -41,18 +43,23 @@ def progress(location: str) -> list[dict[str, Any]]:
     return sorted(groups, key=lambda group: not group["operation"])
 
 
-def _backend_names(config: str) -> dict[str, str]:
-    """Parses "cpu:gloo,cuda:nccl"."""
-    return {pair.partition(":")[0]: pair.partition(":")[2] for pair in config.split(",")}
+def _backends(group: Any) -> dict[str, Any]:
+    """By their own names, which the recorder uses. For example, torch may serve "nccl" with "nccl2"."""
+    backends = {}
+    with suppress(RuntimeError):
+        for device in group._device_types:
+            backend = group._get_backend(device)
+            backends[backend.name()] = backend
+    return backends
 
 
-def _enqueued(group: Any, backends: dict[str, str]) -> int | None:
-    """The operations that the group's backends have started. None if none of them counts."""
-    counts = {}
-    for device, name in backends.items():
+def _enqueued(backends: Iterable[Any]) -> int | None:
+    """The operations that the backends have started. None if none of them counts."""
+    counts = []
+    for backend in backends:
         with suppress(RuntimeError):
-            counts[name] = group._get_backend(torch.device(device))._get_sequence_number_for_group()
-    return sum(counts.values()) if counts else None
+            counts.append(backend._get_sequence_number_for_group())
+    return sum(counts) if counts else None
 
 
 def _incomplete_entries(backends: set[str]) -> list[dict[str, Any]]:

@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import io
 import sys
+from collections import OrderedDict
 from typing import TYPE_CHECKING, Any
 
 import torch
 
-from .patching import FAILED, Hook, wrap
+from .patching import FAILED, Hook, is_wrapped, wrap
 from .probe import probe
-from .trainer import CHECKPOINT, COLLECTIVE, COMPILATION, DATA, NO_PHASE, RESTORE, Trainer
+from .sample import CHECKPOINT, COLLECTIVE, COMPILATION, DATA, NO_PHASE, RESTORE
+from .trainer import Trainer
 
 if TYPE_CHECKING:
     Args = tuple[Any, ...]
     Keywords = dict[str, Any]
+
+# The IDs of other hooks are not negative.
+_HOOK_KEY = -1
+_queue_callback = torch.autograd.Variable._execution_engine.queue_callback
 
 
 class Progress(Hook):
@@ -32,21 +38,16 @@ class Phase(Hook):
         return trainer.enter(self._phase)
 
     def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
-        if result is not FAILED:
-            trainer.note_progress()
-        trainer.leave(token)
+        trainer.leave(token, result is not FAILED)
 
 
-class Batch(Hook):
-    """A batch that a prefetching thread takes is progress, but not a wait."""
-
+class Batch(Phase):
     def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
-        return (trainer.begin_batch(),)
-
-    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
-        if result is not FAILED:
+        previous = trainer.begin_batch()
+        # A batch that a prefetching thread requests is progress, but not a wait.
+        if previous is None:
             trainer.note_progress()
-        trainer.leave(token[0])
+        return previous
 
 
 # Steps
@@ -57,7 +58,7 @@ class NewOptimizer(Hook):
 
     def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
         kind = type(args[0])
-        if result is not FAILED and not hasattr(kind.step, "is_firefly_probe"):
+        if result is not FAILED and not is_wrapped(kind.step):
             step = wrap(kind.step, Update())
             # Programs use this attribute to bypass torch's wrapper.
             step.__wrapped__ = getattr(kind.step, "__wrapped__", kind.step)
@@ -181,14 +182,20 @@ class _ReducerWait:
     def __init__(self, trainer: Trainer, roots: Any) -> None:
         self._trainer = trainer
         self._previous: int | None = None
-        self._handle = None
-        for root in roots:
-            if isinstance(root, torch.Tensor) and (node := root.grad_fn):
-                self._handle = node.register_prehook(self._queue)
-                break
+        self._hooks: dict[Any, Any] = {}
+        # This is `Tensor.register_hook` without its handle, whose ID would shift the IDs in the program's pickles.
+        with torch._C.DisableTorchFunction():
+            for root in roots:
+                if isinstance(root, torch.Tensor) and (node := root.grad_fn):
+                    if root._backward_hooks is None:
+                        root._backward_hooks = OrderedDict()
+                        node._register_hook_dict(root)  # type: ignore[attr-defined]
+                    self._hooks = root._backward_hooks
+                    break
+        self._hooks[_HOOK_KEY] = self._queue
 
-    def _queue(self, gradients: Any) -> None:
-        torch.autograd.Variable._execution_engine.queue_callback(self._begin)
+    def _queue(self, gradient: Any) -> None:
+        _queue_callback(self._begin)
 
     def _begin(self) -> None:
         try:
@@ -198,8 +205,7 @@ class _ReducerWait:
 
     def end(self) -> None:
         self._trainer.leave(self._previous)
-        if self._handle:
-            self._handle.remove()
+        self._hooks.pop(_HOOK_KEY, None)
 
 
 def _has_compiled_autograd() -> bool:
@@ -228,8 +234,7 @@ class CompilationStart(Hook):
 class CompilationEnd(Hook):
     def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
         if trainer.compilations:
-            trainer.note_progress()
-            trainer.leave(trainer.compilations.pop())
+            trainer.leave(trainer.compilations.pop(), is_progress=True)
 
 
 # Collectives
@@ -267,11 +272,6 @@ class StreamWait(Phase):
 # Checkpoints
 
 
-def _is_in_memory(file: Any) -> bool:
-    """Tensors are pickled through `torch.save` and `torch.load` with such a buffer."""
-    return isinstance(file, io.BytesIO)
-
-
 class Save(Hook):
     """A checkpoint that is complete when the call returns. A background thread may write it."""
 
@@ -290,8 +290,8 @@ class Save(Hook):
 
 class TorchSave(Save):
     def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
-        # A data set may cache its samples in files.
-        if trainer.phase == DATA or _is_in_memory(args[1] if len(args) > 1 else kwargs.get("f")):
+        # A data set may cache its samples in files, and tensors are pickled through a buffer.
+        if trainer.phase == DATA or isinstance(args[1] if len(args) > 1 else kwargs.get("f"), io.BytesIO):
             return None
         return super().begin(trainer, args, kwargs)
 
@@ -310,7 +310,7 @@ class FileLoad(Restore):
     """Once training has begun, a program loads files of tensors as data."""
 
     def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
-        if trainer.phase != NO_PHASE or not trainer.is_training_thread() or (args and _is_in_memory(args[0])):
+        if trainer.phase != NO_PHASE or not trainer.is_training_thread():
             return None
         return trainer.enter(DATA) if trainer.steps else super().begin(trainer, args, kwargs)
 
@@ -351,19 +351,18 @@ _COLLECTIVES = (
     *("reduce_scatter_tensor_coalesced", "alltoall", "alltoall_base", "all_to_all_single"),
 )
 _WAIT, _SAVE, _RESTORE = Phase(COLLECTIVE), Save(), Restore(RESTORE)
-_SERIALIZATION: dict[str, Hook] = {"save": TorchSave(), "load": FileLoad(RESTORE)}
 
 # Internal functions are preferred: programs and the compiler compare public ones by identity, and import them early.
 HOOKS: dict[str, dict[str, Hook]] = {
-    "torch": _SERIALIZATION,
-    "torch.serialization": _SERIALIZATION,
+    "torch": {"save": TorchSave()},
+    "torch.serialization": {"save": TorchSave(), "_load": FileLoad(RESTORE)},
     "torch.autograd": {"_engine_run_backward": Backward()},
     "torch.optim.optimizer": {"Optimizer._patch_step_function": NewOptimizer(), "Optimizer.load_state_dict": _RESTORE},
     "torch.amp.grad_scaler": {"GradScaler.scale": ScaledLoss(), "GradScaler._maybe_opt_step": ScaledUpdate()},
     "torch.nn.utils": {"clip_grad_norm_": GradientNorm()},
     "torch.nn.utils.clip_grad": {"clip_grad_norm_": GradientNorm()},
     "torch.nn.modules.module": {"Module.eval": Evaluation()},
-    "torch.utils.data.dataloader": {"DataLoader.__iter__": Batch(), "_BaseDataLoaderIter.__next__": Batch()},
+    "torch.utils.data.dataloader": {"DataLoader.__iter__": Batch(DATA), "_BaseDataLoaderIter.__next__": Batch(DATA)},
     "torch.cuda.streams": {"Stream.wait_event": StreamWait(COLLECTIVE)},
     "torch.cuda.graphs": {"CUDAGraph.replay": Progress()},
     "torch._dynamo.callback": {

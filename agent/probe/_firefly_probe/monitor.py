@@ -1,4 +1,4 @@
-"""A background thread for what the training thread cannot report, because it is busy or blocked."""
+"""A background thread that writes the samples, and reports on the training thread while that is blocked."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from types import FrameType
 from typing import Any
 
 from .clocks import now
+from .sample import COLLECTIVE
 from .status import StatusFile
-from .trainer import COLLECTIVE, Trainer
+from .trainer import Trainer
 
 _INTERVAL_SECONDS = 0.5
 # The times without progress after which the monitor reads the stack, and the process groups.
@@ -63,7 +64,7 @@ class Monitor:
             self._look_for_forward_passes(time)
         if time - max(self._progress, self._groups_time) >= _GROUPS_DELAY_NS and trainer.world_size > 1:
             self._report_groups(time)
-        trainer.publish()
+        trainer.flush()
 
     def _note_progress(self, time: int) -> None:
         if self._trainer.last_progress == self._progress < time:

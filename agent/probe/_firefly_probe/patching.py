@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import functools
 import sys
 from collections.abc import Callable
@@ -13,9 +14,15 @@ from torch.compiler import is_dynamo_compiling
 from .probe import probe
 from .trainer import Trainer
 
+FAILED = object()
+_COMPILER = "torch._dynamo.eval_frame"
+_WRAPPER_GLOBALS = {"__builtins__": builtins, "is_dynamo_compiling": is_dynamo_compiling}
+
 
 class Hook:
     """An observer of the calls of a function. An exception in its methods turns the probe off."""
+
+    probe, failed = probe, FAILED
 
     def begin(self, trainer: Trainer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Runs before the call. Returns a token for `end`, or None if `end` need not run."""
@@ -24,22 +31,21 @@ class Hook:
     def end(self, trainer: Trainer, token: Any, args: tuple[Any, ...], result: Any) -> None:
         """Runs after the call. `result` is FAILED if it raised."""
 
-
-FAILED = object()
+    def __reduce__(self) -> tuple[Any, ...]:
+        """cloudpickle copies a class of `__main__` with its wrapped methods. The copy has no hook."""
+        return bool, ()
 
 
 def wrap(original: Callable[..., Any], hook: Hook) -> Any:
-    begin, end = hook.begin, hook.end
-
-    @functools.wraps(original)
     def observed(*args: Any, **kwargs: Any) -> Any:
         # The compiler traces only this branch, so its graph is that of the original.
-        if is_dynamo_compiling():
+        if is_dynamo_compiling() or not hook:
             return original(*args, **kwargs)
-        trainer, token, result = probe.trainer, None, FAILED
+        probe = hook.probe
+        trainer, token, result = probe.trainer, None, hook.failed
         if trainer is not None:
             try:
-                token = begin(trainer, args, kwargs)
+                token = hook.begin(trainer, args, kwargs)
             except Exception as error:  # noqa: BLE001 - the program must run without the probe
                 probe.fail(error)
         try:
@@ -54,12 +60,19 @@ def wrap(original: Callable[..., Any], hook: Hook) -> Any:
             # The probe may be off by now, or this may be a forked process.
             if token is not None and trainer is not None and trainer is probe.trainer:
                 try:
-                    end(trainer, token, args, result)
+                    hook.end(trainer, token, args, result)
                 except Exception as error:  # noqa: BLE001 - the program must run without the probe
                     probe.fail(error)
 
-    observed.is_firefly_probe = True  # type: ignore[attr-defined]
-    return observed
+    # Without this module's globals, a pickled copy also loads outside a job.
+    wrapper: Any = FunctionType(observed.__code__, _WRAPPER_GLOBALS, closure=observed.__closure__)
+    functools.update_wrapper(wrapper, original)
+    wrapper.firefly_hook = hook
+    return wrapper
+
+
+def is_wrapped(function: Any) -> bool:
+    return bool(getattr(function, "firefly_hook", False))
 
 
 class _NativeMethod:
@@ -85,7 +98,7 @@ def _patch(module: ModuleType, path: str, hook: Hook, wrappers: dict[int, Any]) 
     original = vars(owner).get(name) if owner else None
     if type(original).__name__ == "instancemethod":
         setattr(owner, name, _NativeMethod(owner, original, hook))
-    elif callable(original) and not hasattr(original, "is_firefly_probe"):
+    elif callable(original) and not is_wrapped(original):
         if class_name and not isinstance(original, FunctionType):
             return
         # A function with two names keeps one identity, which pickle requires.
@@ -113,9 +126,6 @@ def install(hooks: dict[str, dict[str, Hook]], watcher: Any) -> None:
     for name in (*hooks, _COMPILER):
         if sys.modules.get(name):
             on_import(sys.modules[name])
-
-
-_COMPILER = "torch._dynamo.eval_frame"
 
 
 def hide_from_compiler(*namespaces: Any) -> None:

@@ -7,32 +7,32 @@ import sys
 import weakref
 from binascii import crc32
 from collections.abc import Callable
-from math import isfinite
 from threading import get_ident, main_thread
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from .clocks import ThreadClock, gc_total, now
-from .sample import Sample
+from .reporter import Reporter
+from .sample import CHECKPOINT, COLLECTIVE, COMPILATION, DATA, EVALUATION, NO_PHASE, RESTORE, Sample
 from .status import HAS_EXITED, IS_DEVICE_TIMED, IS_PIPELINED, UNKNOWN, StatusFile
-from .timeline import Timeline
 
 if TYPE_CHECKING:
     from .device import DeviceTimer
 
-# The values of `Phase` in the gRPC messages.
-NO_PHASE, DATA, CHECKPOINT, COMPILATION, COLLECTIVE, EVALUATION, RESTORE = range(7)
 # A phase interrupts only one of lower priority. For example, a barrier in a checkpoint is checkpoint time.
 _PRIORITY = {NO_PHASE: 0, DATA: 1, COLLECTIVE: 2, CHECKPOINT: 3, COMPILATION: 3, RESTORE: 3}
-_EVENT_NAMES = {DATA: "data loading", CHECKPOINT: "checkpoint", COMPILATION: "compilation", RESTORE: "restore"}
+_TOP_PRIORITY = 3
 # Shorter events would only displace the others from the track.
 _MIN_EVENT_NS = 1_000_000
 _MAX_LOSSES = 1024
 
 
 class Trainer:
-    """The state of one process. Only the training thread's time is counted."""
+    """The state of one process. Only the training thread's time is counted.
+
+    These methods run between torch's operators, with cold caches. Each call and each system call is measurable.
+    """
 
     def __init__(self, on_training: Callable[[Trainer], None]) -> None:
         """`on_training` is called at the first sign of training, and sets `file`."""
@@ -51,20 +51,17 @@ class Trainer:
         # DDP will wait for its gradients at the end of the next backward pass.
         self.is_reducing = False
         self.device: DeviceTimer | None = None
-        self.sample = Sample()
+        self.sample = Sample(now())
         self._stage = -1
-        self._non_finite_step = UNKNOWN
         self._first_step = self._last_step = self._checkpoint_steps = self._checkpoint_end = 0
         self._totals, self._gc_total = [0] * 7, 0
         self._updated: set[int] = set()
-        self._is_step_due = self._has_waited = self._has_computed = False
+        self._is_step_due = self._has_computed = False
         self._evaluated: weakref.ref[Any] | None = None
         self._trained_in_eval_mode = 0
         self._thread_clock: ThreadClock | None = None
-        self._timeline = Timeline()
-        self._phase_start, self._phase_gc = now(), gc_total[0]
-        # Nanoseconds of the current step, in each phase and in garbage collection.
-        self._step_start, self._spent, self._gc = self._phase_start, [0] * 7, 0
+        self._reporter = Reporter()
+        self._phase_start, self._phase_gc = self.sample.start, gc_total[0]
 
     # Progress and phases
 
@@ -79,7 +76,7 @@ class Trainer:
     def note_setup(self) -> None:
         """The first step starts at the last batch request or set-up event before the first backward pass."""
         if not self._has_computed and self.phase == NO_PHASE:
-            self._begin_step(self._switch(NO_PHASE))
+            self.sample, self._stage = Sample(self._switch(NO_PHASE)), -1
 
     def note_group(self, rank: int, size: int) -> None:
         self.rank, self.world_size = rank, size
@@ -99,49 +96,56 @@ class Trainer:
     def enter(self, phase: int) -> int | None:
         """Starts a phase. Returns the argument for `leave`."""
         previous = self.phase
-        if _PRIORITY[phase] <= _PRIORITY[previous] or not self.is_training_thread():
+        if previous and _PRIORITY[phase] <= _PRIORITY[previous]:
+            return None
+        if get_ident() != self.thread and not self.is_training_thread():
             return None
         self._switch(phase)
-        if phase != COLLECTIVE:
+        if phase == COLLECTIVE:
+            if self.device and self._evaluated is None:
+                self.device.begin_wait()
+        elif phase != DATA:
             self.publish()
-        elif self.device and self._evaluated is None:
-            self.device.begin_wait()
         return previous
 
-    def leave(self, previous: int | None) -> None:
+    def leave(self, previous: int | None, is_progress: bool = False) -> None:
         if previous is None:
             return
         phase, start = self.phase, self._phase_start
         end = self._switch(previous)
+        if is_progress:
+            self.last_progress = end
         if phase == COLLECTIVE:
-            self._has_waited = True
+            self.sample.has_wait = True
             if self.device:
                 self.device.end_wait()
-        elif end - start >= _MIN_EVENT_NS and self.is_training and phase != NO_PHASE:
-            self._timeline.add_phase(_EVENT_NAMES[phase], start)
-        # Collectives are too frequent to publish each. The monitor publishes a long one, which must not stay visible.
-        if phase != COLLECTIVE or self._published_phase == COLLECTIVE:
+        elif end - start >= _MIN_EVENT_NS and phase != NO_PHASE:
+            self._reporter.phases.append((phase, start, end))
+        # Batches and collectives are too frequent to publish each. The monitor publishes a long one.
+        if self._published_phase == phase:
             self.publish()
 
     def _switch(self, phase: int) -> int:
-        time, gc = now(), gc_total[0]
-        elapsed, collection = time - self._phase_start, gc - self._phase_gc
-        if _PRIORITY[self.phase] < 3:
-            self._spent[self.phase] += max(0, elapsed - collection)
-            self._gc += collection
-        else:
-            self._spent[self.phase] += elapsed
+        time, gc, sample, ended = now(), gc_total[0], self.sample, self.phase
+        elapsed = time - self._phase_start
+        if _PRIORITY[ended] == _TOP_PRIORITY:
             if self._has_computed:
-                self._totals[self.phase] += elapsed
+                self._totals[ended] += elapsed
+        elif gc != self._phase_gc:
+            collection = min(elapsed, gc - self._phase_gc)
+            sample.gc += collection
+            elapsed -= collection
+        sample.spent[ended] += elapsed
         self.phase, self._phase_start, self._phase_gc = phase, time, gc
         return time
 
     def begin_batch(self) -> int | None:
-        self.note_training()
-        if get_ident() == self.thread:
-            self.note_setup()
-            if self._evaluated is not None and not self._is_evaluating():
-                self._end_evaluation()
+        if not self._has_computed:
+            self.note_training()
+            if get_ident() == self.thread:
+                self.note_setup()
+        elif self._evaluated is not None and get_ident() == self.thread and not self._is_evaluating():
+            self._end_evaluation()
         return self.enter(DATA)
 
     def note_checkpoint(self, steps: int) -> None:
@@ -157,12 +161,12 @@ class Trainer:
         """Evaluation lasts while a trainable module is in evaluation mode. Hooking `train()` would cost each step."""
         if not self.steps or self._evaluated is not None or self.phase != NO_PHASE or get_ident() != self.thread:
             return
-        if id(module) != self._trained_in_eval_mode and any(
-            p.requires_grad for p in torch.nn.Module.parameters(module)
-        ):
+        # A wrapper's own mode is unreliable: Lightning calls `eval()` on DDP, and restores only the inner modules.
+        layer = next(filter(_is_trainable, torch.nn.Module.modules(module)), None)
+        if layer is not None and id(layer) != self._trained_in_eval_mode:
             self._evaluation_start = self._switch(NO_PHASE)
-            self._before_evaluation = self._spent[:], self._gc
-            self._evaluated = weakref.ref(module)
+            self._before_evaluation = self.sample.spent[:], self.sample.gc
+            self._evaluated = weakref.ref(layer)
             self.publish()
 
     def _is_evaluating(self) -> bool:
@@ -172,15 +176,15 @@ class Trainer:
 
     def _end_evaluation(self) -> None:
         """Everything since the start of the evaluation belongs to it, except checkpoints and compilation."""
-        self._switch(self.phase)
+        end, sample = self._switch(self.phase), self.sample
         spent, gc = self._before_evaluation
-        elapsed, self._gc, self._evaluated = self._gc - gc, gc, None
+        elapsed, sample.gc, self._evaluated = sample.gc - gc, gc, None
         for phase in (NO_PHASE, DATA, COLLECTIVE):
-            elapsed += self._spent[phase] - spent[phase]
-            self._spent[phase] = spent[phase]
-        self._spent[EVALUATION] += elapsed
+            elapsed += sample.spent[phase] - spent[phase]
+            sample.spent[phase] = spent[phase]
+        sample.spent[EVALUATION] += elapsed
         self._totals[EVALUATION] += elapsed
-        self._timeline.add_phase("evaluation", self._evaluation_start)
+        self._reporter.phases.append((EVALUATION, self._evaluation_start, end))
         self.publish()
 
     # Steps
@@ -192,8 +196,8 @@ class Trainer:
                 self._thread_clock.close()
             self.thread, self._thread_clock = get_ident(), ThreadClock()
         if not self._has_computed:
-            self._has_computed, self._first_step = True, self._step_start
-            self._totals[COMPILATION] = self._spent[COMPILATION]
+            self._has_computed, self._first_step = True, self.sample.start
+            self._totals[COMPILATION] = self.sample.spent[COMPILATION]
             self.note_training()
         if self._evaluated is not None:
             if self._is_evaluating():
@@ -215,16 +219,18 @@ class Trainer:
         """The value of a scalar, if reading it neither waits for a device nor runs the program's own code."""
         if type(tensor) is not torch.Tensor or torch._C._len_torch_dispatch_stack():
             return None
-        with torch._C.DisableTorchFunction():
-            if (
-                tensor.dim()
-                or not tensor.is_floating_point()
-                or torch._C._functorch.is_functorch_wrapped_tensor(tensor)
-            ):
-                return None
-            if tensor.is_cpu:
-                return tensor.tolist()
-            return self._device_timer(tensor).copy(tensor) if tensor.is_cuda else None
+        if torch._C._has_torch_function_unary(tensor):
+            with torch._C.DisableTorchFunction():
+                return self._read_plain(tensor)
+        return self._read_plain(tensor)
+
+    def _read_plain(self, tensor: Any) -> Any:
+        if tensor.ndim:
+            return None
+        if tensor.is_cpu:
+            value = tensor.tolist()
+            return value if type(value) is float else None
+        return self._device_timer(tensor).copy(tensor) if tensor.is_cuda and tensor.is_floating_point() else None
 
     def _device_timer(self, tensor: Any) -> DeviceTimer:
         if self.device is None:
@@ -264,61 +270,41 @@ class Trainer:
             else:
                 self._end_step()
 
-    def _begin_step(self, time: int) -> None:
-        self._step_start, self._spent, self._gc, self._has_waited = time, [0] * 7, 0, False
-        if not self.steps:
-            self._stage = -1
-
     def _end_step(self) -> None:
-        end = self._last_step = self.last_progress = self._switch(self.phase)
-        start, spent, sample = self._step_start, self._spent, self.sample
-        self.sample, self._is_step_due = Sample(), False
-        if not self.steps and self._stage >= 0:
+        sample = self.sample
+        end = sample.end = self._last_step = self.last_progress = self._switch(self.phase)
+        self.sample, self._is_step_due, self._evaluated = Sample(end), False, None
+        sample.number = self.steps = self.steps + 1
+        if sample.number == 1 and self._stage >= 0:
             self.flags |= IS_PIPELINED
             self.workload += (self._stage + 1) << 33
-        sample.number = self.steps = self.steps + 1
-        sample.total, sample.data, sample.gc = end - start, spent[DATA], self._gc
-        sample.other = spent[CHECKPOINT] + spent[COMPILATION] + spent[EVALUATION] + spent[RESTORE]
-        # Without any visible wait, the collectives are in compiled code or in a CUDA graph.
-        if self._has_waited or self.world_size == 1:
-            sample.wait = spent[COLLECTIVE]
+        if self.world_size == 1:
+            sample.has_wait = True
         if self._thread_clock:
-            sample.cpu, sample.run_queue = self._thread_clock.lap()
-        self._totals[DATA] += sample.data
+            sample.thread_times = self._thread_clock.read()
+        self._totals[DATA] += sample.spent[DATA]
         self._gc_total += sample.gc
-        self._begin_step(end)
-        self._timeline.add_step((self.resumed_step or 0) + self.steps, start)
-        for complete in self.device.end_step(sample) if self.device else (sample,):
-            self._report(complete)
+        if self.device:
+            self._reporter.samples += self.device.end_step(sample)
+        else:
+            self._reporter.samples.append(sample)
         self.publish()
 
-    def _report(self, sample: Sample) -> None:
-        loss = sum(map(float, sample.losses)) / sample.loss_scale if sample.losses else None
-        norm = None if sample.norm is None else float(sample.norm)
-        if norm is not None and sample.is_scaled and not isfinite(norm):
-            norm = None
-        if not (isfinite(loss or 0) and isfinite(norm or 0)):
-            self._non_finite_step = min(self._non_finite_step, sample.number)
+    # Output
+
+    def flush(self) -> None:
+        """Writes the queued samples and events, and the state. Only one thread at a time may call it."""
         if self.file:
-            self.file.write_sample(
-                sample.number,
-                sample.total // 1000,
-                UNKNOWN if sample.wait is None else sample.wait // 1000,
-                sample.data // 1000,
-                sample.gc // 1000,
-                sample.other // 1000,
-                UNKNOWN if sample.run_queue is None else sample.run_queue // 1000,
-                sample.cpu // 1000,
-            )
-        # An agent reads a limited number of tracks per rank. Only the last stage of a pipeline has the loss.
-        if self.rank == 0 or (self.flags & IS_PIPELINED and self.rank == self.world_size - 1):
-            self._timeline.add_values(sample, loss, norm)
+            # An agent reads a limited number of tracks per rank. Only the last stage of a pipeline has the loss.
+            has_charts = self.rank == 0 or (self.rank == self.world_size - 1 and self.flags & IS_PIPELINED > 0)
+            self._reporter.flush(self.file, self.resumed_step or 0, has_charts)
+            self.publish()
 
     def finish(self) -> None:
         if self._evaluated is not None:
             self._end_evaluation()
         self.flags |= HAS_EXITED
-        self.publish()
+        self.flush()
 
     def publish(self) -> None:
         file, totals = self.file, self._totals
@@ -345,12 +331,16 @@ class Trainer:
                 totals[EVALUATION] // 1000,
                 self._checkpoint_steps,
                 self._checkpoint_end,
-                self._non_finite_step,
+                self._reporter.non_finite_step,
                 self.workload,
                 self.rank,
                 self.world_size,
                 self.flags,
             )
+
+
+def _is_trainable(layer: Any) -> bool:
+    return any(parameter is not None and parameter.requires_grad for parameter in layer._parameters.values())
 
 
 def _launcher_rank() -> int:
