@@ -3,6 +3,8 @@
 mod acct;
 mod enter;
 mod file;
+mod goodput;
+mod losses;
 mod progress;
 mod show;
 mod stacks;
@@ -189,6 +191,14 @@ pub enum JobCommand {
         #[command(flatten)]
         args: acct::AcctArgs,
     },
+    /// Report the largest losses of allocated time by cause, node and user (goodput)
+    ///
+    /// The causes are start-up, repeated steps, checkpoints, waiting for data, hangs and stragglers. The user role sees
+    /// only its own losses.
+    Losses {
+        #[command(flatten)]
+        args: losses::LossesArgs,
+    },
     /// Resubmit a job as a new job with the same specification, and print its ID
     Rerun {
         /// Job ID or name
@@ -294,6 +304,7 @@ pub async fn run(mut command: JobCommand, global: &Global) -> Result<ExitCode> {
             steer::all(&mut scheduler, vec![job], &Wish::Reorder { priority, rank }, global.json).await
         }
         JobCommand::Acct { args } => acct::print(&mut scheduler, args, global.json).await,
+        JobCommand::Losses { args } => losses::print(&mut scheduler, args, global.json).await,
         JobCommand::Rerun { job } => {
             let spec = scheduler_server::once_more(get(&mut scheduler, &job).await?);
             let id = submit(&context, spec.context("the scheduler did not return the job's specification")?)

@@ -9,6 +9,7 @@ extern crate firefly_console;
 mod change;
 mod follow;
 mod given;
+pub mod goodput;
 mod input;
 pub mod nodes;
 mod relay;

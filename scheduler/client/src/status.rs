@@ -58,6 +58,7 @@ pub fn to_json(job: &Job) -> serde_json::Value {
                 "reason": s.reason, "received": s.received, "saved_step": s.saved_step,
             })),
             "ranks": ranks,
+            "goodput": a.goodput.as_ref().map(crate::goodput::to_json),
         })
     };
     serde_json::json!({
@@ -98,6 +99,7 @@ pub fn to_json(job: &Job) -> serde_json::Value {
         "snapshot": Some(&spec.snapshot).filter(|path| !path.is_empty()).map(|path| format!("/{path}")),
         "git_commit": spec.labels.get("git_commit"),
         "ports": spec.ports,
+        "goodput": job.goodput.as_ref().map(crate::goodput::to_json),
     })
 }
 

@@ -3,6 +3,7 @@
 use crate::auth::{Audit, AuditEntry, JobTokens, Refused, Token, TokenRequest, Tokens};
 use crate::convert::{self, Said, SaidPhase};
 use crate::events::EventLog;
+use crate::goodput::Goodput;
 use crate::journal::{Checkpoint, Fact, Journal};
 use crate::logs::JobLogs;
 use crate::metrics::Counts;
@@ -52,6 +53,7 @@ pub(crate) struct View<'a> {
     /// Where jobs last saved.
     pub(crate) checkpoints: &'a HashMap<JobId, Checkpoint>,
     pub(crate) stalls: &'a Stalls,
+    pub(crate) goodput: &'a Goodput,
     pub(crate) uses: &'a LiveUsage,
     pub(crate) checks: &'a Checks,
     pub(crate) unavailable: &'a Unavailable,
@@ -187,6 +189,7 @@ pub(crate) struct State {
     pub(crate) checkpoints: HashMap<JobId, Checkpoint>,
     pub(crate) stacks: Stacks,
     pub(crate) stalls: Stalls,
+    pub(crate) goodput: Goodput,
     pub(crate) uses: LiveUsage,
     pub(crate) checks: Checks,
     pub(crate) unavailable: Unavailable,
@@ -267,6 +270,7 @@ pub(crate) fn spawn(state: State, stop: CancellationToken) -> (Handle, tokio::ta
                     continue;
                 }
             }
+            facts.extend(actor.state.goodput.take_updates(now().unix_ms).into_iter().map(Fact::Goodput));
             actor.state.events.turn(&actor.state.core, now());
             if !facts.is_empty()
                 && let Err(error) = actor.state.journal.commit(facts).await
@@ -317,8 +321,10 @@ impl Actor {
                     if let Record::Job(job) = &record {
                         self.state.job_tokens.update(job);
                         effects.extend((!job.spec.notify.is_empty()).then_some(Effect::Notify(job.id)));
+                        self.state.goodput.job_changed(job, &[]);
                     }
-                    if matches!(record, Record::RemoveJob(_)) {
+                    if let Record::RemoveJob(id) = record {
+                        self.state.goodput.job_removed(id);
                         effects.push(Effect::Decision(Decision::Persist(record.clone())));
                     }
                     facts.push(Fact::Core(record));
@@ -451,6 +457,11 @@ impl Actor {
                 continue;
             }
             self.state.uses.progress.observe(activity);
+            if let Some(job) = self.state.core.job(JobId(activity.job_id))
+                && let Some(line) = self.state.goodput.observe(job, activity, &[], now().unix_ms)
+            {
+                self.state.logs.note(job.id, job.epoch(), &line);
+            }
         }
     }
 
@@ -593,6 +604,7 @@ impl Actor {
             core: &self.state.core,
             checkpoints: &self.state.checkpoints,
             stalls: &self.state.stalls,
+            goodput: &self.state.goodput,
             uses: &self.state.uses,
             checks: &self.state.checks,
             unavailable: &self.state.unavailable,

@@ -36,10 +36,12 @@ pub(crate) fn selected_to(
     reasons: &mut Reasons,
 ) -> Option<wire::Job> {
     let jobs: Vec<&Job> = selected.jobs().iter().filter_map(|id| view.core.job(*id)).collect();
-    match selected {
-        Selection::One(_) => jobs.first().map(|job| listed_to(job, view, detail, reasons)),
-        Selection::Of { array, .. } => array_to(*array, &jobs, view, detail, reasons),
-    }
+    let mut summary = match selected {
+        Selection::One(_) => listed_to(jobs.first()?, view, detail, reasons),
+        Selection::Of { array, .. } => array_to(*array, &jobs, view, detail, reasons)?,
+    };
+    view.goodput.annotate(&mut summary, &jobs, view.now.unix_ms);
+    Some(summary)
 }
 
 /// Summarises some or all jobs of an array as one job.

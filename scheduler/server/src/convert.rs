@@ -2,6 +2,7 @@
 
 use crate::actor::View;
 use crate::auth::job_token;
+use crate::goodput::GoodputSum;
 use crate::secrets;
 use crate::usage::LiveUsage;
 use crate::waiting::Reasons;
@@ -380,7 +381,7 @@ pub(crate) fn accounts_to(
     view: View<'_>,
 ) -> Vec<wire::Account> {
     let array = |job: JobId| view.core.job(job).and_then(|j| j.array).map_or(job, |(first, _)| first);
-    let mut sums: BTreeMap<(u32, &str, &str, u64), Usage> = BTreeMap::new();
+    let mut sums: BTreeMap<(u32, &str, &str, u64), (Usage, GoodputSum)> = BTreeMap::new();
     let days = request.from_day..=request.until_day;
     let charges = view.core.charges(view.now).filter(|c| days.contains(&c.day));
     let charges =
@@ -392,21 +393,31 @@ pub(crate) fn accounts_to(
             if request.by_group { c.group } else { "" },
             c.job.filter(|_| request.by_job).map_or(0, |job| array(job).0),
         );
-        sums.entry(key).or_default().add(&c.used);
+        let (used, goodput) = sums.entry(key).or_default();
+        used.add(&c.used);
+        goodput.add(view.goodput, &c);
     }
-    let account = |((day, user, group, job_id), used): ((u32, &str, &str, u64), Usage)| wire::Account {
-        day,
-        user: user.into(),
-        group: group.into(),
-        job_id,
-        job_name: view.core.members(JobId(job_id)).next().map(|j| j.spec.name.clone()).unwrap_or_default(),
-        gpu_ms: used.gpu_ms,
-        core_ms: used.core_ms,
-        slot_ms: used.slot_ms,
-        node_ms: used.node_ms,
-        goodput: Default::default(),
-        gpu_goodput: Default::default(),
-    };
+    let account =
+        |((day, user, group, job_id), (used, goodput)): ((u32, &str, &str, u64), (Usage, GoodputSum))| {
+            wire::Account {
+                day,
+                user: user.into(),
+                group: group.into(),
+                job_id,
+                job_name: view
+                    .core
+                    .members(JobId(job_id))
+                    .next()
+                    .map(|j| j.spec.name.clone())
+                    .unwrap_or_default(),
+                gpu_ms: used.gpu_ms,
+                core_ms: used.core_ms,
+                slot_ms: used.slot_ms,
+                node_ms: used.node_ms,
+                goodput: Some(goodput.of_slots()),
+                gpu_goodput: Some(goodput.of_gpus()),
+            }
+        };
     sums.into_iter().map(account).collect()
 }
 

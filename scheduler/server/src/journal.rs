@@ -8,6 +8,9 @@
 //!                                                   JSON of what removed jobs used
 //! scheduler/v1/window/  <id u32 BE> <part u16 BE>   JSON of the maintenance window
 //! scheduler/v1/saved/   <id u64 BE> <part u16 BE>   JSON of the job's last checkpoint
+//! scheduler/v1/goodput/ <id u64 BE> <part u16 BE>   JSON of the job's goodput
+//! scheduler/v1/goodput-day/ <day u32 BE> <user> 0 <group> <part u16 BE>
+//!                                                   JSON of the goodput of removed jobs
 //! scheduler/v1/number/  <part u16 BE>               JSON of the greatest number that a job had
 //! scheduler/v1/token/   <id u32 BE> <part u16 BE>   JSON of what is kept of a person's token
 //! scheduler/v1/act/     <number u64 BE> <part u16 BE>
@@ -23,6 +26,7 @@ mod size_tests;
 use self::shared_specs::{SharedRecord, SharedSpecs};
 use crate::auth::{AuditEntry, Token};
 use crate::error::SchedulerError;
+use crate::goodput::{GoodputUpdate, StoredGoodput};
 use firefly_store::{Kv, StoreError, Txn};
 use firefly_types::JobId;
 use scheduler_core::{Job, Record, SKIPPED, SharedSpec, SpecStorage};
@@ -37,6 +41,8 @@ const NODE: &[u8] = b"scheduler/v1/node/";
 const ACCOUNT: &[u8] = b"scheduler/v1/account/";
 const WINDOW: &[u8] = b"scheduler/v1/window/";
 const SAVED: &[u8] = b"scheduler/v1/saved/";
+const GOODPUT: &[u8] = b"scheduler/v1/goodput/";
+const GOODPUT_DAY: &[u8] = b"scheduler/v1/goodput-day/";
 const NUMBER: &[u8] = b"scheduler/v1/number/";
 const TOKEN: &[u8] = b"scheduler/v1/token/";
 const ACT: &[u8] = b"scheduler/v1/act/";
@@ -62,6 +68,7 @@ pub(crate) struct Checkpoint {
 pub(crate) enum Fact {
     Core(Record),
     Saved(Checkpoint),
+    Goodput(GoodputUpdate),
     Token(Arc<Token>),
     RemoveToken(u32),
     Act(Arc<AuditEntry>),
@@ -73,6 +80,7 @@ pub(crate) enum Fact {
 pub(crate) struct Loaded {
     pub(crate) records: Vec<Record>,
     pub(crate) checkpoints: HashMap<JobId, Checkpoint>,
+    pub(crate) goodput: StoredGoodput,
     pub(crate) tokens: Vec<Token>,
     pub(crate) acts: Vec<AuditEntry>,
 }
@@ -97,6 +105,10 @@ fn encode(value: &impl Serialize) -> Result<Vec<u8>, StoreError> {
     serde_json::to_vec(value).map_err(|e| StoreError::Failed(format!("cannot encode a record: {e}")))
 }
 
+fn account_id(day: u32, user: &str, group: &str) -> Vec<u8> {
+    [&day.to_be_bytes(), user.as_bytes(), b"\0", group.as_bytes()].concat()
+}
+
 fn spec_key(id: u64) -> Vec<u8> {
     [SPEC, &id.to_be_bytes()].concat()
 }
@@ -107,7 +119,7 @@ impl Journal {
         let (parts, specs, shares_specs) = Default::default();
         let (mut journal, mut loaded) = (Self { kv, parts, specs, shares_specs }, Loaded::default());
         // Specifications come before the jobs that refer to them.
-        for prefix in [SPEC, ACCOUNT, ACT, JOB, NODE, NUMBER, SAVED, TOKEN, WINDOW] {
+        for prefix in [SPEC, ACCOUNT, ACT, GOODPUT, GOODPUT_DAY, JOB, NODE, NUMBER, SAVED, TOKEN, WINDOW] {
             let end = successor(prefix);
             let mut from = prefix.to_vec();
             // One record at a time, because a journal of 0.3.0 is much larger than the state in it.
@@ -145,6 +157,10 @@ impl Journal {
         } else if key.starts_with(SAVED) {
             let saved: Checkpoint = serde_json::from_slice(value).map_err(invalid)?;
             loaded.checkpoints.insert(saved.job, saved);
+        } else if key.starts_with(GOODPUT) {
+            loaded.goodput.jobs.push(serde_json::from_slice(value).map_err(invalid)?);
+        } else if key.starts_with(GOODPUT_DAY) {
+            loaded.goodput.archive.push(serde_json::from_slice(value).map_err(invalid)?);
         } else if key.starts_with(TOKEN) {
             loaded.tokens.push(serde_json::from_slice(value).map_err(invalid)?);
         } else if key.starts_with(ACT) {
@@ -198,13 +214,16 @@ impl Journal {
                 }
                 Fact::Core(Record::Node(node)) => (NODE, node.id.0.to_be_bytes().to_vec()),
                 Fact::Core(Record::RemoveNode(id)) => (NODE, id.0.to_be_bytes().to_vec()),
-                Fact::Core(Record::Account(a)) => {
-                    (ACCOUNT, [&a.day.to_be_bytes(), a.user.as_bytes(), b"\0", a.group.as_bytes()].concat())
-                }
+                Fact::Core(Record::Account(a)) => (ACCOUNT, account_id(a.day, &a.user, &a.group)),
                 Fact::Core(Record::Maintenance(window)) => (WINDOW, window.id.to_be_bytes().to_vec()),
                 Fact::Core(Record::RemoveMaintenance(id)) => (WINDOW, id.to_be_bytes().to_vec()),
                 Fact::Core(Record::Numbered(_)) => (NUMBER, Vec::new()),
                 Fact::Saved(saved) => (SAVED, saved.job.0.to_be_bytes().to_vec()),
+                Fact::Goodput(GoodputUpdate::Job(record)) => (GOODPUT, record.job.0.to_be_bytes().to_vec()),
+                Fact::Goodput(GoodputUpdate::RemoveJob(id)) => (GOODPUT, id.0.to_be_bytes().to_vec()),
+                Fact::Goodput(GoodputUpdate::Archive(a)) => {
+                    (GOODPUT_DAY, account_id(a.day, &a.user, &a.group))
+                }
                 Fact::Token(token) => (TOKEN, token.id.to_be_bytes().to_vec()),
                 Fact::RemoveToken(id) => (TOKEN, id.to_be_bytes().to_vec()),
                 Fact::Act(act) => (ACT, act.number.to_be_bytes().to_vec()),
@@ -213,6 +232,7 @@ impl Journal {
             let removes = matches!(
                 fact,
                 Fact::Core(Record::RemoveJob(_) | Record::RemoveNode(_) | Record::RemoveMaintenance(_))
+                    | Fact::Goodput(GoodputUpdate::RemoveJob(_))
                     | Fact::RemoveToken(_)
                     | Fact::RemoveAct(_)
             );
@@ -224,6 +244,9 @@ impl Journal {
                 Some(Fact::Core(Record::Job(job))) => self.encode_job(job, &mut batch).await?,
                 Some(Fact::Core(record)) => encode(&record)?,
                 Some(Fact::Saved(saved)) => encode(&saved)?,
+                Some(Fact::Goodput(GoodputUpdate::Job(record))) => encode(&record)?,
+                Some(Fact::Goodput(GoodputUpdate::Archive(record))) => encode(&record)?,
+                Some(Fact::Goodput(GoodputUpdate::RemoveJob(_))) => Vec::new(),
                 Some(Fact::Token(token)) => encode(&*token)?,
                 Some(Fact::Act(act)) => encode(&*act)?,
                 // What is removed has come as `None`.

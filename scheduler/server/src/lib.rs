@@ -32,6 +32,7 @@ mod events;
 mod follow;
 mod forecast;
 mod gateway;
+mod goodput;
 mod input;
 mod journal;
 mod limits;

@@ -93,6 +93,7 @@ impl Counts {
 /// All current metric samples.
 pub(crate) fn samples(view: View<'_>, counts: &Counts) -> Vec<Sample> {
     let mut samples = counts.samples();
+    samples.extend(view.goodput.samples());
     let mut jobs = LIVE.map(|state| (state, 0));
     let mut longest = 0;
     for job in view.core.jobs() {

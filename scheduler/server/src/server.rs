@@ -6,6 +6,7 @@ use crate::config::SchedulerConfig;
 use crate::error::SchedulerError;
 use crate::events::EventLog;
 use crate::gateway::{Agents, Gateway, Newest};
+use crate::goodput::Goodput;
 use crate::input::Inputs;
 use crate::journal::Journal;
 use crate::limits::{Limits, Streams};
@@ -104,6 +105,7 @@ pub async fn serve_on(
     let state = actor::State {
         job_tokens,
         notifier: Notifier::new(&core, logs.clone(), config.secret.clone()),
+        goodput: Goodput::restore(loaded.goodput, &core),
         core,
         journal,
         checkpoints: loaded.checkpoints,

@@ -185,6 +185,18 @@ impl Service {
     }
 }
 
+/// Sets the filter of a usage report to the caller's own name, if the caller may see no other.
+fn restrict_to_own_usage(caller: &Caller, user: &mut String) -> Result<(), Status> {
+    if caller.only_own() {
+        if !user.is_empty() && *user != caller.user {
+            let what = "permission denied: the user role can see only its own usage";
+            return Err(convert::status(ErrorKind::PermissionDenied, what));
+        }
+        user.clone_from(&caller.user);
+    }
+    Ok(())
+}
+
 #[tonic::async_trait]
 impl Scheduler for Service {
     async fn submit(
@@ -552,8 +564,15 @@ impl Scheduler for Service {
         stacks_call::serve(&self.actor, &self.stacks, caller, request.into_inner()).await.map(Response::new)
     }
 
-    async fn losses(&self, _: Request<wire::LossesRequest>) -> Result<Response<wire::LossesReply>, Status> {
-        Err(Status::unimplemented("losses"))
+    async fn losses(
+        &self,
+        request: Request<wire::LossesRequest>,
+    ) -> Result<Response<wire::LossesReply>, Status> {
+        let caller = Caller::of(&request)?;
+        let mut request = request.into_inner();
+        restrict_to_own_usage(&caller, &mut request.user)?;
+        let losses = self.actor.query(move |view| view.goodput.losses(&request)).await?;
+        Ok(Response::new(wire::LossesReply { losses }))
     }
 
     type TraceStream = Flow<wire::RankTrace>;
@@ -751,13 +770,7 @@ impl Scheduler for Service {
     ) -> Result<Response<wire::AccountsReply>, Status> {
         let caller = Caller::of(&request)?;
         let mut request = request.into_inner();
-        if caller.only_own() {
-            if !request.user.is_empty() && request.user != caller.user {
-                let what = "permission denied: the user role can see only its own usage";
-                return Err(convert::status(ErrorKind::PermissionDenied, what));
-            }
-            request.user.clone_from(&caller.user);
-        }
+        restrict_to_own_usage(&caller, &mut request.user)?;
         let look = move |view: View<'_>| {
             let only = match request.job.as_str() {
                 "" => None,

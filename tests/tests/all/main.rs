@@ -24,6 +24,7 @@ mod faults;
 mod file_locks;
 mod founding;
 mod fsck;
+mod goodput;
 mod image_sources;
 mod images;
 mod jobs;

@@ -1,13 +1,15 @@
 //! `ff job acct`: who used how much.
 
+use super::goodput::percent;
 use crate::date::Date;
 use anyhow::{Result, bail};
 use firefly_console::table::table;
 use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
-use firefly_proto::scheduler::{Account, AccountsRequest};
+use firefly_proto::scheduler::{Account, AccountsRequest, Goodput};
 use firefly_types::JobId;
 use scheduler_client::Span;
+use scheduler_client::goodput::{PARTS, parts};
 use std::str::FromStr;
 
 const DAY_S: u64 = 86_400;
@@ -18,18 +20,40 @@ pub struct AcctArgs {
     /// Comma-separated fields to group by
     #[arg(long, value_enum, value_delimiter = ',', default_value = "user", value_name = "WHAT")]
     by: Vec<By>,
-    /// First day (UTC): a date, or a duration before now
-    #[arg(long, default_value = "30d", value_name = "DATE|TIME")]
-    since: When,
-    /// Last day (UTC): a date, or a duration before now
-    #[arg(long, default_value = "0d", value_name = "DATE|TIME", hide_default_value = true)]
-    until: When,
+    #[command(flatten)]
+    period: Period,
     /// Only this user's jobs
     #[arg(short = 'u', long, default_value = "", hide_default_value = true)]
     user: String,
     /// Only this job or array: `j12`, or `j12[3]` for one job of an array
     #[arg(short = 'j', long, default_value = "", hide_default_value = true)]
     job: String,
+    /// Show the share of each part of the allocated time, such as start-up and hangs
+    #[arg(long)]
+    goodput: bool,
+}
+
+#[derive(clap::Args, Clone, Debug)]
+pub(super) struct Period {
+    /// First day (UTC): a date, or a duration before now
+    #[arg(long, default_value = "30d", value_name = "DATE|TIME")]
+    since: When,
+    /// Last day (UTC): a date, or a duration before now
+    #[arg(long, default_value = "0d", value_name = "DATE|TIME", hide_default_value = true)]
+    until: When,
+}
+
+impl Period {
+    /// The first day, the last day, and both as text.
+    pub(super) fn days(&self) -> Result<(u32, u32, String)> {
+        let now_s = firefly_control::unix_seconds();
+        let (from_day, until_day) = (self.since.day(now_s), self.until.day(now_s));
+        let (from, until) = (Date(from_day.into()), Date(until_day.into()));
+        if from_day > until_day {
+            bail!("--since ({from}) is after --until ({until})");
+        }
+        Ok((from_day, until_day, format!("from {from} to {until}")))
+    }
 }
 
 /// What a line is about.
@@ -75,12 +99,7 @@ pub(super) async fn print(
     args: AcctArgs,
     json: bool,
 ) -> Result<()> {
-    let now_s = firefly_control::unix_seconds();
-    let (from_day, until_day) = (args.since.day(now_s), args.until.day(now_s));
-    let (from, until) = (Date(from_day.into()), Date(until_day.into()));
-    if from_day > until_day {
-        bail!("--since ({from}) is after --until ({until})");
-    }
+    let (from_day, until_day, period) = args.period.days()?;
     let by = |what| args.by.contains(&what);
     let request = AccountsRequest {
         from_day,
@@ -101,7 +120,7 @@ pub(super) async fn print(
         return Ok(());
     }
     if accounts.is_empty() {
-        println!("no usage from {from} to {until}");
+        println!("no usage {period}");
         return Ok(());
     }
     let columns = args.by.iter().map(|by| match by {
@@ -110,21 +129,28 @@ pub(super) async fn print(
         By::Job => "job",
         By::Day => "day",
     });
-    let columns: Vec<&str> = columns.chain(["GPU hours", "core hours", "rank hours", "node hours"]).collect();
+    let mut columns: Vec<&str> =
+        columns.chain(["GPU hours", "core hours", "rank hours", "node hours"]).collect();
+    if args.goodput {
+        columns.extend(PARTS.map(|(key, _)| key));
+    } else {
+        columns.extend(["goodput", "lost", "unknown"]);
+    }
     let mut shown = table(&columns);
     let mut sum = [0; 4];
     for account in &accounts {
         let used = [account.gpu_ms, account.core_ms, account.slot_ms, account.node_ms];
         sum.iter_mut().zip(used).for_each(|(sum, used)| *sum += used);
         let names = args.by.iter().map(|by| name(account, *by));
-        shown.add_row(names.chain(used.map(hours)).collect::<Vec<_>>());
+        let shares = shares(std::slice::from_ref(account), args.goodput);
+        shown.add_row(names.chain(used.map(hours)).chain(shares).collect::<Vec<_>>());
     }
     if accounts.len() > 1 {
         let names = (0..args.by.len()).map(|i| if i == 0 { "all".to_owned() } else { String::new() });
-        shown.add_row(names.chain(sum.map(hours)).collect::<Vec<_>>());
+        shown.add_row(names.chain(sum.map(hours)).chain(shares(&accounts, args.goodput)).collect::<Vec<_>>());
     }
     println!("{shown}");
-    println!("from {from} to {until} (UTC); node hours count only exclusively allocated nodes");
+    println!("{period} (UTC); node hours count only exclusively allocated nodes");
     Ok(())
 }
 
@@ -139,7 +165,28 @@ fn name(account: &Account, by: By) -> String {
     }
 }
 
-fn hours(ms: u64) -> String {
+/// The goodput columns: shares of the accounts' GPU time, or of their slot time if they have none.
+fn shares(accounts: &[Account], has_all_parts: bool) -> Vec<String> {
+    let has_gpus = accounts.iter().any(|account| account.gpu_ms > 0);
+    let mut sum = [0; PARTS.len()];
+    for account in accounts {
+        let (goodput, unknown_ms) =
+            if has_gpus { (account.gpu_goodput, account.gpu_ms) } else { (account.goodput, account.slot_ms) };
+        // A scheduler of 0.3.0 sends no goodput.
+        let times = parts(&goodput.unwrap_or(Goodput { unknown_ms, ..Goodput::default() }));
+        sum.iter_mut().zip(times).for_each(|(sum, ms)| *sum += ms);
+    }
+    let ([productive, .., unknown], total) = (sum, sum.iter().sum());
+    let times =
+        if has_all_parts { sum.to_vec() } else { vec![productive, total - productive - unknown, unknown] };
+    times.into_iter().map(|ms| if ms == 0 { "-".into() } else { percent(ms, total) }).collect()
+}
+
+fn goodput_json(goodput: &Goodput) -> serde_json::Value {
+    PARTS.into_iter().zip(parts(goodput)).map(|((key, _), ms)| (key, ms as f64 / 3.6e6)).collect()
+}
+
+pub(super) fn hours(ms: u64) -> String {
     let hours = ms as f64 / 3.6e6;
     if ms > 0 && hours < 0.1 { format!("{hours:.3}") } else { format!("{hours:.1}") }
 }
@@ -151,6 +198,8 @@ fn to_json(account: &Account, by: &[By]) -> serde_json::Value {
         "core_hours": account.core_ms as f64 / 3.6e6,
         "rank_hours": account.slot_ms as f64 / 3.6e6,
         "node_hours": account.node_ms as f64 / 3.6e6,
+        "goodput_gpu_hours": account.gpu_goodput.as_ref().map(goodput_json),
+        "goodput_rank_hours": account.goodput.as_ref().map(goodput_json),
     });
     for by in by {
         match by {

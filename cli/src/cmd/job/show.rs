@@ -131,6 +131,7 @@ pub(super) fn print_status(job: &Job) {
     println!("  restarts  {} so far, limit {} (node failures do not count)", job.restarts, spec.max_restarts);
     println!("  ran       {}", duration(ran(job)));
     println!("  submitted {} ago", duration(ms(now_ms().saturating_sub(job.submitted_unix_ms))));
+    super::goodput::print(job);
     if !job.parts.is_empty() {
         let mut parts = table(&["state", "jobs", "indices"]);
         for part in &job.parts {

@@ -101,6 +101,7 @@ limits! {
     StacksRequest { job: JOB, ranks: Entries(MAX_RANKS, Number) }
     ListJobsRequest { user: NAME, job_ids: Entries(200_000, Number), array_indices: Entries(10_000, Number) }
     AccountsRequest { user: NAME, job: JOB }
+    LossesRequest { user: NAME }
     AuditRequest { about: JOB }
     InputChunk { job: JOB, data: Bytes(1 << 20) }
     RelayData { data: DATA }

@@ -57,6 +57,7 @@ pub(super) const METHODS: &[Method] = &[
     ("CancelMaintenance", limited::<wire::CancelMaintenanceRequest>, None),
     ("Policy", limited::<wire::PolicyRequest>, None),
     ("Accounts", limited::<wire::AccountsRequest>, None),
+    ("Losses", limited::<wire::LossesRequest>, None),
     ("CreateToken", limited::<wire::CreateTokenRequest>, None),
     ("ListTokens", limited::<wire::ListTokensRequest>, None),
     ("RevokeToken", limited::<wire::RevokeTokenRequest>, None),
