@@ -11,6 +11,7 @@ import { execFileSync, spawn } from "node:child_process";
 import { existsSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { delimiter, join } from "node:path";
+import { incidents } from "./incidents.mjs";
 import { scores } from "./scores.mjs";
 import { watch } from "./watch.mjs";
 
@@ -135,7 +136,7 @@ async function work() {
   await page.getByRole("button", { name: "Stop job" }).click();
   await page.locator(".title .stopped").waitFor();
 
-  const jobPaths = await watch(page, run, state);
+  const jobPaths = [...await watch(page, run, state), ...await incidents(page, run)];
 
   // Reorder the user's own jobs in the queue.
   for (const name of ["first", "second", "third"]) run("job", "submit", "-n", "2", "--exclusive", "--name", name, "--", "sleep", "600");
@@ -179,6 +180,7 @@ const QUESTIONS = [
   ["Which nodes are not in service, and why?", [], ["row", /n2.*fan/]],
   ["Who did that?", ["Audit log"], ["row", /cordon.*fan/]],
   ["How much have I used?", ["Usage"], ["row", /root/]],
+  ["Where does the cluster lose time?", ["Goodput"], ["row", /^hangs/]],
   ["How much disk space is free?", ["Files"], ["paragraph", /used, .* free/]],
   ["Who keeps the disks busy?", ["Files"], ["row", /busy-disk.*\/s/]],
 ];

@@ -8,6 +8,7 @@ import { compare } from "./metrics.js";
 import { queue } from "./queue.js";
 import { nodes } from "./nodes.js";
 import { files } from "./files.js";
+import { goodput } from "./goodput.js";
 import { accounts, audit } from "./records.js";
 
 /**
@@ -49,6 +50,7 @@ const PAGES = [
   [/^\/nodes$/, nodes],
   [/^\/files$/, files],
   [/^\/accounts$/, accounts],
+  [/^\/goodput$/, goodput],
   [/^\/audit$/, audit],
 ];
 

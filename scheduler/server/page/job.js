@@ -1,7 +1,9 @@
-// The page of one job or array: a summary, and tabs for logs, charts, the timeline and details.
+// The page of one job or array: a summary, and tabs for logs, charts, the timeline, goodput, incidents and details.
 
 import { ask, bytes, count, counted, duration, el, jobLink, moment, priorityName, query, state, table, withJobLinks } from "./parts.js";
 import { actions } from "./actions.js";
+import { jobGoodput } from "./goodput.js";
+import { currentIncidents, incidentCards } from "./incidents.js";
 import { stateBadge } from "./jobs.js";
 import { lanes } from "./lanes.js";
 import { jobCharts } from "./metrics.js";
@@ -17,7 +19,7 @@ const MAX_LISTED_RANKS = 256;
  */
 
 /** @type {[name: string, title: string, live?: LiveTab][]} */
-const TABS = [["", "Logs", output], ["charts", "Charts", jobCharts], ["timeline", "Timeline", lanes], ["details", "Details"]];
+const TABS = [["", "Logs", output], ["charts", "Charts", jobCharts], ["timeline", "Timeline", lanes], ["goodput", "Goodput"], ["incidents", "Incidents"], ["details", "Details"]];
 
 /** The live tab of each visit to the page. @type {WeakMap<AbortSignal, { job: any, element?: Element }>} */
 const visits = new WeakMap();
@@ -110,6 +112,9 @@ const details = (job) => [
 ];
 
 /** @param {any} job */
+const incidents = (job) => (job.incidents.length > 0 ? incidentCards(job.incidents) : el("p", {}, "No hang, straggler or crash has been detected."));
+
+/** @param {any} job */
 function members(job) {
   const total = job.parts.reduce((/** @type {number} */ sum, /** @type {[string, number]} */ [, jobs]) => sum + jobs, 0);
   const started = job.members.filter((/** @type {string[]} */ [, name]) => name !== "pending" && name !== "held");
@@ -138,10 +143,16 @@ export const job = {
         el("div", { class: "heading" }, el("h1", {}, job.name, " ", el("span", { class: "quiet" }, job.job)), stateBadge(job)),
         actions(job, place)),
       summary(job),
+      el("div", {}, !job.members && selected !== "incidents" && incidentCards(currentIncidents(job))),
       el("div", {}, explanation(job)));
-    if (job.members) return [head, el("div", {}, members(job), el("h2", {}, "Details"), details(job))];
+    if (job.members) {
+      return [head, el("div", {}, members(job), job.incidents.length > 0 && [el("h2", {}, "Incidents"), incidents(job)],
+        el("h2", {}, "Goodput"), jobGoodput(job), el("h2", {}, "Details"), details(job))];
+    }
     const tabs = el("nav", { class: "tabs", "aria-label": "Job" }, TABS.map(([name, title]) =>
-      el("a", { href: location.pathname + query({ tab: name }), "aria-current": name === selected && "page" }, title)));
-    return [head, tabs, live ? liveTab(live, job, place.signal) : el("div", {}, details(job))];
+      el("a", { href: location.pathname + query({ tab: name }), "aria-current": name === selected && "page" },
+        title, name === "incidents" && job.incidents.length > 0 && ` (${job.incidents.length})`)));
+    const content = selected === "goodput" ? jobGoodput : selected === "incidents" ? incidents : details;
+    return [head, tabs, live ? liveTab(live, job, place.signal) : el("div", {}, content(job))];
   },
 };

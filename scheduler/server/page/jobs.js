@@ -1,6 +1,7 @@
 // The list of jobs.
 
 import { ago, ask, bytes, choices, count, duration, el, searchField, jobLink, ownerChoices, pager, query, state, table, withJobLinks, withQuery } from "./parts.js";
+import { incidentMarks } from "./incidents.js";
 
 const KINDS = /** @type {const} */ ([["", "active"], ["running", "running"], ["waiting", "waiting"], ["ended", "finished"], ["failed", "failed"], ["all", "all"]]);
 const PERIODS = /** @type {const} */ ([["", "any time"], ["1", "last hour"], ["24", "last 24 h"], ["168", "last 7 days"]]);
@@ -55,7 +56,7 @@ export const jobs = {
           ["job", (job) => jobLink(job.id, job.job), "short wide", "-job"],
           ["name", (job) => [jobLink(job.id, job.name), el("span", { class: "quiet narrow" }, job.job), job.image && el("div", { class: "quiet" }, job.image)], "name", "name"],
           ["user", (job) => job.user, "short wide", "user"],
-          ["state", stateBadge, "short", "state"],
+          ["state", (job) => [stateBadge(job), incidentMarks(job)], "short", "state"],
           ["nodes", (job) => count(job.nodes), "number widest", "-nodes"],
           ["GPUs", (job) => (job.gpus ? count(job.gpus) : ""), "number wide", "-gpus"],
           ["use", usage, "short widest"],

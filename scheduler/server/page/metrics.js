@@ -122,7 +122,7 @@ function dashboard() {
     if (elements.length !== grid.children.length || elements.some((each, i) => each !== grid.children[i])) grid.replaceChildren(...elements);
     for (const name of names) charts.get(name)?.draw({ series: linesOf(runs, name, shown), axis: shown, zoom, logarithmic });
     fill(notes,
-      runs.length > 0 && names.length === 0 && el("p", {}, "No values have been reported. To plot one, call ", el("code", {}, "firefly.job.report(loss=…)"), " in the program."),
+      runs.length > 0 && names.length === 0 && el("p", {}, "No values have been reported. A PyTorch job gets charts after its first steps. To plot your own value, call ", el("code", {}, "firefly.job.report(loss=…)"), " in the program."),
       runs.map(({ job, missing }) => missing.length > 0 && el("p", {}, `Some values of ${job.job} are missing: ${missing.join("; ")}.`)));
   }
 

@@ -60,6 +60,13 @@ export const overview = {
           ["reason", (job) => job.why],
           ["time", (job) => ago(job.at), "short wide"],
         ], problems)],
+      site.slow.length > 0 && [
+        el("h2", {}, "Slow nodes"),
+        table("Slow nodes", [
+          ["node", (node) => el("a", { href: `/nodes?find=${node.node}` }, node.node), "short"],
+          ["host", (node) => node.host, "wide"],
+          ["evidence", (node) => node.slow],
+        ], site.slow)],
       site.broken.length > 0 && [
         el("h2", {}, "Unavailable nodes"),
         table("Unavailable nodes", [

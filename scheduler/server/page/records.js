@@ -1,12 +1,13 @@
 // The usage report and the audit log.
 
 import { ago, ask, bar, choices, count, el, searchField, jobLink, query, table } from "./parts.js";
+import { PERIODS, goodputText } from "./goodput.js";
 
 // The credentials that have a fixed token ID in the audit log.
+/** @type {Record<number, string>} */
 const CREDENTIALS = { 0: "the cluster secret", 4294967294: "a node key", 4294967295: "a job token" };
 
 const BY = /** @type {const} */ ([["user", "user"], ["group", "node group"], ["job", "job"], ["day", "day"]]);
-const DAYS = /** @type {const} */ ([[1, "today"], [7, "7 days"], [30, "30 days"], [365, "1 year"]]);
 const HOUR = 3_600_000;
 
 /** @param {number} ms */
@@ -32,7 +33,7 @@ export const accounts = {
       el("p", { class: "quiet" }, "Allocated resources multiplied by run time. Days are in UTC."),
       el("div", { class: "tools" },
         choices("Group by", "by", BY, by),
-        choices("Period", "days", DAYS, days)),
+        choices("Period", "days", PERIODS, days)),
       lines.length === 0 ? el("p", {}, "No usage in this period.") : table("Usage", [
         [by, key, by === "job" ? "name" : ""],
         ["share", share, "wide"],
@@ -40,6 +41,7 @@ export const accounts = {
         ["core hours", (line) => hours(line[3]), "number wide"],
         ["slot hours", (line) => hours(line[4]), "number"],
         ["node hours", (line) => hours(line[5]), "number wide"],
+        ["goodput", (line) => goodputText(line[6]) || el("span", { class: "quiet" }, "unknown"), "number wide"],
       ], lines),
       found > lines.length && el("p", { class: "quiet" }, `Showing the first ${count(lines.length)} of ${count(found)}. `, el("code", {}, "ff job acct"), " lists all."),
     ];

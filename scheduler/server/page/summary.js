@@ -1,6 +1,8 @@
 // The header of a job's page: where it runs, what it uses, and why it is in its state.
 
 import { ago, bytes, count, counted, duration, el, expectedStart, withJobLinks } from "./parts.js";
+import { goodputText } from "./goodput.js";
+import { currentIncidents } from "./incidents.js";
 
 /** `sha256:` and twelve digits. */
 const SHORT_DIGEST_LENGTH = 19;
@@ -37,6 +39,7 @@ export function summary(job) {
     ["Run time", !job.members && job.run_time > 0 && [duration(job.run_time), note(job.time_limit && ` of ${duration(job.time_limit)}`)]],
     ["Attempt", job.attempt && count(job.attempt)],
     ["Step", !job.members && step && count(step)],
+    ["Goodput", job.goodput && goodputText(job.goodput.times)],
     ["Nodes", (isWaiting || job.members) && count(job.nodes)],
     ["GPU", gpuPercent === null ? job.gpus && counted(job.gpus, "GPU")
       : [`${Math.round(gpuPercent)} %, ${bytes(gpuMemory)}`, note(job.gpus && ` on ${counted(job.gpus, "GPU")}`)]],
@@ -58,10 +61,12 @@ export function summary(job) {
 export function explanation(job) {
   const { lines, change } = job.explained;
   const waits = !ENDED.includes(job.state) && job.waits_for;
-  // Omit what the timeline and the title already show.
-  const all = [...job.stalls, ...lines.filter((/** @type {string} */ line) => !/^attempt \d+ ended: /.test(line))];
-  if (all.length === 0 || job.state === "succeeded" || (job.state === "running" && all.length === 1 && !job.stalls.length)) return null;
-  const title = waits ? "Pending reason" : job.stalls.length ? "Stalled" : ENDED.includes(job.state) ? "Result" : "Status";
+  // Omit what the timeline, the title and the incidents already show.
+  const shown = currentIncidents(job).flatMap((incident) => incident.lines);
+  const stalls = job.stalls.filter((/** @type {string} */ line) => !shown.includes(line));
+  const all = [...stalls, ...lines.filter((/** @type {string} */ line) => !/^attempt \d+ ended: /.test(line))];
+  if (all.length === 0 || job.state === "succeeded" || (job.state === "running" && all.length === 1 && !stalls.length)) return null;
+  const title = waits ? "Pending reason" : stalls.length ? "Stalled" : ENDED.includes(job.state) ? "Result" : "Status";
   return el("section", { class: "explained" },
     el("h2", {}, title),
     waits && change && el("p", {}, el("strong", {}, "To start it: "), withJobLinks(change)),

@@ -16,6 +16,30 @@ struct File {
     text: &'static str,
 }
 
+impl File {
+    /// A script's comment lines would slow the first load. They become empty, so that line numbers stay.
+    fn served(&self) -> String {
+        if !self.name.ends_with(".js") {
+            return self.text.into();
+        }
+        let mut is_in_comment = false;
+        let code = self.text.lines().map(|line| {
+            let text = line.trim();
+            let is_comment = is_in_comment || text.starts_with("/**");
+            let (code_after, is_closed) = text.split_once("*/").map_or(("", false), |(_, rest)| (rest, true));
+            is_in_comment = is_comment && !is_closed;
+            if is_comment {
+                code_after
+            } else if text.starts_with("//") {
+                ""
+            } else {
+                line
+            }
+        });
+        code.flat_map(|line| [line, "\n"]).collect()
+    }
+}
+
 macro_rules! file {
     ($name:literal, $kind:literal) => {
         File { name: $name, kind: $kind, text: include_str!(concat!("../../page/", $name)) }
@@ -43,6 +67,8 @@ const FILES: &[File] = &[
     file!("nodes.js", "text/javascript; charset=utf-8"),
     file!("files.js", "text/javascript; charset=utf-8"),
     file!("records.js", "text/javascript; charset=utf-8"),
+    file!("goodput.js", "text/javascript; charset=utf-8"),
+    file!("incidents.js", "text/javascript; charset=utf-8"),
 ];
 
 /// A hash of all files, which lets an open tab detect an upgrade.
@@ -56,7 +82,7 @@ pub(super) static ASSET_VERSION: LazyLock<String> = LazyLock::new(|| {
 static COMPRESSED: LazyLock<HashMap<&str, Bytes>> = LazyLock::new(|| {
     let compressed = |file: &'static File| {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
-        encoder.write_all(file.text.as_bytes()).ok()?;
+        encoder.write_all(file.served().as_bytes()).ok()?;
         Some((file.name, encoder.finish().ok()?.into()))
     };
     FILES.iter().chain([&INDEX]).filter_map(compressed).collect()
@@ -83,7 +109,7 @@ pub(super) fn at(path: &str, request_headers: &HeaderMap) -> Response {
     let mut response = match compressed {
         _ if is_known => with_status(StatusCode::NOT_MODIFIED, Body::empty()),
         Some(compressed) => with_status(StatusCode::OK, Body::from(compressed.clone())),
-        None => with_status(StatusCode::OK, Body::from(file.text)),
+        None => with_status(StatusCode::OK, Body::from(file.served())),
     };
     let headers = response.headers_mut();
     headers.insert(header::VARY, HeaderValue::from_static("accept-encoding"));
@@ -122,8 +148,15 @@ mod tests {
                 true => _ = flate2::read::GzDecoder::new(&*body).read_to_string(&mut text).unwrap(),
                 false => text = String::from_utf8(body.into()).unwrap(),
             }
-            assert_eq!(text, include_str!("../../page/app.js"));
+            assert_eq!(text, file!("app.js", "").served());
         }
+    }
+
+    #[test]
+    fn scripts_are_served_without_comment_lines() {
+        let text = "// a\n/**\n * b\n */\n  /** c */ one(/** d */ 1);\n  two(\"//\", \"*/\"); // e\n";
+        let served = File { name: "a.js", kind: "", text }.served();
+        assert_eq!(served, "\n\n\n\n one(/** d */ 1);\n  two(\"//\", \"*/\"); // e\n");
     }
 
     #[test]

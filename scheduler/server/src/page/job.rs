@@ -2,6 +2,7 @@
 
 use super::utilization::Utilization;
 use super::views::{MAX_LISTED, row};
+use super::{goodput, incidents};
 use crate::actor::View;
 use crate::arrays::{self, selected_to};
 use crate::auth::Caller;
@@ -67,6 +68,8 @@ pub(super) fn details(view: View<'_>, wanted: &str, caller: &Caller) -> Result<V
         "ranks": job.attempts.last().map(ranks),
         "members": members(&selected, view),
         "stalls": stalls,
+        "incidents": incidents::list(job.incidents.iter().map(|incident| (None, incident)).collect()),
+        "goodput": job.goodput.as_ref().map(goodput::of_job),
         "explained": {
             "lines": why.lines,
             "change": why.change.map(|change| change_text(&change, view)),
@@ -145,6 +148,7 @@ fn attempt(attempt: &wire::Attempt) -> Value {
         "ended": attempt.ended_unix_ms,
         "why": attempt.end_reason,
         "step": attempt.step,
+        "goodput": attempt.goodput.as_ref().map(goodput::of_job),
         "nodes": attempt.nodes,
         "gives_way": attempt.opportunistic,
         "suspend": attempt.suspend.as_ref().map(|s| &s.reason),

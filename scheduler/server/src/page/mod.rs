@@ -15,6 +15,8 @@
 mod certificate;
 mod files;
 mod filter;
+mod goodput;
+mod incidents;
 mod job;
 mod jobs;
 mod leader;

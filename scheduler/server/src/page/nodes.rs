@@ -90,5 +90,6 @@ pub(super) fn node_line(node: &Node, view: View<'_>, caller: &Caller) -> Value {
         "others": node.jobs().count() - jobs.len(),
         "silent": if wire.state == "lost" { wire.silent_ms } else { 0 },
         "reason": wire.reason,
+        "slow": wire.slow_evidence,
     })
 }

@@ -4,7 +4,7 @@
 use super::files::{ASSET_VERSION, POLICY, at, with_status};
 use super::filter::ListFilter;
 use super::session::{ApiError, WebSession, as_json, body, log_in, log_out};
-use super::{Page, job, jobs, metrics, nodes, output, queue, tracks, views, volume};
+use super::{Page, goodput, job, jobs, metrics, nodes, output, queue, tracks, views, volume};
 use crate::convert::{once_more, status};
 use axum::Router;
 use axum::body::Body;
@@ -44,6 +44,7 @@ pub(super) fn all(page: Page) -> Router {
         .route("/api/nodes/{node}/{action}", post(node_action))
         .route("/api/windows/{window}", delete(cancel_window))
         .route("/api/accounts", get(accounts))
+        .route("/api/goodput", get(cluster_goodput))
         .route("/api/audit", get(audit))
         .fallback(get(file));
     router.layer(from_fn(encrypted)).layer(map_response(security_headers)).with_state(page)
@@ -300,17 +301,33 @@ async fn cancel_window(session: WebSession, Path(id): Path<u32>) -> Answer {
     found(&json!({}))
 }
 
+/// The number of days of a report, its first day and its last day.
+async fn period(session: &WebSession, query: &Query) -> Result<(u32, u32, u32), ApiError> {
+    let today = session.site.actor.query(|view| view.now.unix_ms / 86_400_000).await?;
+    let until_day = u32::try_from(today).unwrap_or(u32::MAX);
+    let days = query.number("days").unwrap_or(30).clamp(1, 3_650);
+    Ok((days, until_day.saturating_sub(days - 1), until_day))
+}
+
+async fn cluster_goodput(session: WebSession, query: RawQuery) -> Answer {
+    let (days, from_day, until_day) = period(&session, &Query::of(query)).await?;
+    let service = &session.site.service;
+    let request = wire::LossesRequest { from_day, until_day, user: String::new() };
+    let losses = service.losses(session.ask("Losses", request)?).await?.into_inner().losses;
+    let request = wire::AccountsRequest { from_day, until_day, ..Default::default() };
+    let total = service.accounts(session.ask("Accounts", request)?).await?.into_inner().accounts.pop();
+    found(&goodput::of_cluster(&total.unwrap_or_default(), &losses, days))
+}
+
 async fn accounts(session: WebSession, query: RawQuery) -> Answer {
     let query = Query::of(query);
     let by = match query.text("by") {
         "" => "user",
         by => by,
     };
-    let today = session.site.actor.query(|view| view.now.unix_ms / 86_400_000).await?;
-    let until_day = u32::try_from(today).unwrap_or(u32::MAX);
-    let days = query.number("days").unwrap_or(30).clamp(1, 3_650);
+    let (days, from_day, until_day) = period(&session, &query).await?;
     let request = wire::AccountsRequest {
-        from_day: until_day.saturating_sub(days - 1),
+        from_day,
         until_day,
         by_day: by == "day",
         by_user: by == "user",

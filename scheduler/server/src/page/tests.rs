@@ -213,6 +213,8 @@ async fn jobs_belong_to_the_tokens_user_and_revocation_is_immediate() {
     );
     let others = wire::AccountsRequest { user: "root".into(), ..Default::default() };
     assert_eq!(ann.accounts(others).await.unwrap_err().code(), Code::PermissionDenied);
+    let others = wire::LossesRequest { user: "root".into(), ..Default::default() };
+    assert_eq!(ann.losses(others).await.unwrap_err().code(), Code::PermissionDenied);
 
     let unwanted = submit(&mut ann, job("unwanted", ""), "").await;
     let request = wire::StopJobRequest { job: unwanted.to_string(), reason: String::new() };

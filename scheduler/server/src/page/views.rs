@@ -3,6 +3,7 @@
 use super::filter::PAGE_ROWS;
 use super::nodes::node_line;
 use super::session::{ApiError, WebSession};
+use super::{goodput, incidents};
 use crate::actor::View;
 use crate::auth::Caller;
 use crate::usage::IoStats;
@@ -65,6 +66,7 @@ pub(super) fn row(job: &wire::Job, now: u64) -> Value {
         "run_time": job.attempts.iter().filter(|a| a.epoch > job.requeued_epoch).map(|a| run_time(a.running_unix_ms, a.ended_unix_ms, now)).sum::<u64>(),
         "time_limit": spec.time_limit_ms,
         "restarts": job.restarts,
+        "incident_kinds": incidents::kinds(&job.incidents),
         "redacted": job.redacted,
         "image": spec.container.as_ref().map(|container| &container.image),
         "waits_for": job.waits_for,
@@ -124,7 +126,7 @@ pub(super) fn build_overview(view: View<'_>, caller: &Caller) -> Value {
     let pools = view.core.overview();
     let pools: Vec<Value> =
         pools.iter().map(|(name, pool)| pool_line(name, pool, view, caller, &mut reasons)).collect();
-    json!({ "pools": pools, "jobs": counts, "failed": failed, "stalled": stalled, "broken": broken })
+    json!({ "pools": pools, "jobs": counts, "failed": failed, "stalled": stalled, "broken": broken, "slow": [] })
 }
 
 fn pool_line(name: &str, pool: &Pool, view: View<'_>, caller: &Caller, reasons: &mut Reasons) -> Value {
@@ -196,7 +198,7 @@ pub(super) fn accounts(mut accounts: Vec<wire::Account>, by: &str, days: u32) ->
             "job" => (JobId(a.job_id).to_string(), a.job_name.clone()),
             _ => (a.user.clone(), String::new()),
         };
-        json!([key, name, a.gpu_ms, a.core_ms, a.slot_ms, a.node_ms])
+        json!([key, name, a.gpu_ms, a.core_ms, a.slot_ms, a.node_ms, goodput::of_account(a)])
     };
     // The totals include the omitted rows.
     let lines: Vec<Value> = accounts.iter().take(4 * PAGE_ROWS).map(line).collect();
