@@ -28,7 +28,7 @@ STEPS_PER_TURN = 10
 
 def activate() -> None:
     """Loads the probe as `import torch` does, without cached byte code."""
-    sys.dont_write_bytecode = True
+    sys.dont_write_bytecode, sys.pycache_prefix = True, os.environ["FIREFLY_TRACE"]
     spec = importlib.util.spec_from_file_location("probe_entry", ENTRY)
     assert spec and spec.loader
     spec.loader.exec_module(importlib.util.module_from_spec(spec))
