@@ -27,6 +27,8 @@ pub(crate) struct Enforcer {
 /// The limits of one rank.
 pub(crate) struct Confinement {
     pub(crate) cgroup: Option<RankCgroup>,
+    /// The device filter denies it other jobs' GPUs.
+    pub(crate) has_gpu_filter: bool,
     pub(crate) process: ProcessLimits,
     /// For the job's log: the limits that it needs and does not get.
     pub(crate) warnings: Vec<String>,
@@ -66,7 +68,8 @@ impl Enforcer {
 
     /// Creates a rank's cgroups. If that fails, the rank runs without them, and its log says so.
     pub(crate) fn confine(&self, key: Key, order: &wire::PrepareRank, denied_minors: &[u32]) -> Confinement {
-        let cgroup = self.groups.as_ref().and_then(|groups| self.create(groups, key, order, denied_minors));
+        let created = self.groups.as_ref().and_then(|groups| self.create(groups, key, order, denied_minors));
+        let (cgroup, has_gpu_filter) = created.map_or((None, false), |(cgroup, has)| (Some(cgroup), has));
         let part = order.part.unwrap_or_default();
         let needs = [
             (Feature::MemoryLimit, part.memory_bytes > 0),
@@ -82,16 +85,17 @@ impl Enforcer {
             max_user_processes: self.max_user_processes(),
             watched_memory_bytes: if cgroup.is_none() { part.memory_bytes } else { 0 },
         };
-        Confinement { cgroup, process, warnings: self.status.unavailable.warnings(&needed) }
+        Confinement { cgroup, has_gpu_filter, process, warnings: self.status.unavailable.warnings(&needed) }
     }
 
+    /// Also returns whether the device filter is in place.
     fn create(
         &self,
         groups: &JobCgroups,
         key: Key,
         order: &wire::PrepareRank,
         denied_minors: &[u32],
-    ) -> Option<RankCgroup> {
+    ) -> Option<(RankCgroup, bool)> {
         let created = groups.create_for_rank(key, order);
         self.publish(created.as_ref().err().map(|e| format!("cannot create a job's cgroups: {e}")));
         let mut cgroup = created
@@ -103,15 +107,17 @@ impl Enforcer {
                 );
             })
             .ok()?;
+        let mut has_gpu_filter = false;
         if !denied_minors.is_empty() {
             let cause = groups.deny_gpus(&mut cgroup, key, denied_minors).err();
+            has_gpu_filter = cause.is_none();
             let cause = cause.map(|e| format!("cannot set device rules: {e}"));
             let warning = |cause| CheckResult::warning(format!("jobs can open other jobs' GPUs: {cause}"));
             let result = cause.as_ref().map_or_else(CheckResult::ok, warning);
             self.status.checks.set("gpu-isolation", result, sys::unix_ms());
             self.status.unavailable.set(Feature::DeviceFilter, cause);
         }
-        Some(cgroup)
+        Some((cgroup, has_gpu_filter))
     }
 
     /// Records which features are unavailable: all of them after a `failure`, else those that the kernel lacks.

@@ -25,10 +25,11 @@
 //!     input.*, input    what the rank reads; see `shim::input`
 //!     log.<offset>      output; see `spool`
 //!     *.spare*          disk space for changes on a full disk; see `state_file`
-//!     outside           under root, a link to the directory in /run that holds the three below
+//!     outside           under root, a link to the directory in /run that holds the four below
 //!     firefly-probe/    the probe's sources; see `observe::delivery`
 //!     status/           FIREFLY_STATUS of the rank; see `shim::status_dir`
 //!       slurm_script    the batch script
+//!     job-control       link to `control`, by which the rank reaches it; see `shim::control_link`
 //!     control/          FIREFLY_CONTROL of the rank: the door between user code and scheduler
 //!       suspend         agent -> rank: exists once the rank shall save and exit; see [`Suspend`]
 //!       say             fifo, rank -> shim, its user's alone; see `shim::ear`
@@ -87,6 +88,9 @@ pub(crate) struct Prepare {
     /// 0.2.0.
     #[serde(default)]
     pub(crate) devices: Option<Vec<Device>>,
+    /// Their indices for `CUDA_VISIBLE_DEVICES`, in PCI order. `None` if only their UUIDs are safe.
+    #[serde(default)]
+    pub(crate) cuda_indices: Option<Vec<usize>>,
     /// The job's cores, which NUMA binding must leave available. `None` disables the binding.
     #[serde(default)]
     pub(crate) numa_cores: Option<u32>,
@@ -151,6 +155,9 @@ pub(crate) struct Prepare {
     pub(crate) tmp_image: Option<PathBuf>,
     #[serde(default)]
     pub(crate) warning: Option<Warning>,
+    /// As in `JobSpec`.
+    #[serde(default)]
+    pub(crate) preempt_signal: Option<u32>,
     /// The number of tasks, if some ranks run none.
     #[serde(default)]
     pub(crate) tasks: u32,
@@ -247,6 +254,9 @@ pub(crate) struct Suspend {
     pub(crate) grace_ms: u64,
     /// When that is over, milliseconds since 1970.
     pub(crate) deadline_unix_ms: u64,
+    /// For the shim; as in `SuspendRank`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) may_signal: bool,
 }
 
 /// What user code has said of its progress.
@@ -331,6 +341,11 @@ pub(crate) struct Status {
     /// When the shim noticed the exit, since boot. 0: unknown.
     #[serde(default)]
     pub(crate) exit_boot_ns: u64,
+    /// These two are as in `RankReport`.
+    #[serde(default)]
+    pub(crate) preempt_signal: u32,
+    #[serde(default)]
+    pub(crate) uses_control: bool,
 }
 
 /// Holds root's lease and the directories that its ranks use. Every user can reach it, and it needs no disk space.

@@ -35,6 +35,7 @@ mod checks;
 mod cleaner;
 mod config;
 mod container;
+mod delivery;
 mod disk_image;
 mod enforcer;
 mod error;

@@ -303,7 +303,7 @@ impl Ranks {
 
     fn create(&self, key: Key, order: wire::PrepareRank, schedulers: &[String]) -> Result<Rank, CreateError> {
         let gpus = self.gpus.assign(order.gpus, order.part.is_some()).map_err(io::Error::other)?;
-        let Confinement { cgroup, process, warnings } =
+        let Confinement { cgroup, has_gpu_filter, process, warnings } =
             self.enforcer.confine(key, &order, &gpus.denied_minors);
         let mut spec = order.spec.unwrap_or_default();
         if spec.validates {
@@ -321,6 +321,7 @@ impl Ranks {
         let prepare = Prepare {
             version: files::VERSION,
             warning: signals::warning(&spec, order.time_left_ms),
+            preempt_signal: spec.preempt_signal,
             job: key.job,
             epoch: key.epoch,
             rank: key.rank,
@@ -344,6 +345,10 @@ impl Ranks {
             orphan_lease_ms: order.orphan_lease_ms,
             job_secret: order.job_secret,
             gpus: order.gpus,
+            cuda_indices: gpus
+                .devices
+                .as_ref()
+                .and_then(|own| self.gpus.cuda_indices(&self.pulse.gpus, own, has_gpu_filter)),
             devices: gpus.devices,
             numa_cores: self.numa_binding.then(|| order.part.map_or_else(cgroup::cores, |part| part.cores)),
             saved_step: order.saved_step,

@@ -1,5 +1,6 @@
 //! Signals requested by a job's owner, either immediately or before the time limit.
 
+use crate::delivery;
 use crate::files::Warning;
 use crate::sys::{self, Process};
 use firefly_proto::scheduler::{JobSpec, Receivers};
@@ -23,21 +24,26 @@ pub(crate) fn warning(spec: &JobSpec, left_ms: u64) -> Option<Warning> {
     (spec.warn_signal > 0).then_some(Warning { signal: spec.warn_signal, after_ms, script, before_ms })
 }
 
-/// Signals the processes of the rank whose first process is `first`.
-pub(crate) fn send(first: Process, batch: bool, number: u32, receivers: Receivers) {
-    let signal = i32::try_from(number).ok().and_then(Signal::from_named_raw);
-    let Some(signal) = signal.filter(|_| sys::exists(first)) else { return };
+/// The processes that count as a rank's script, and the leaders of its commands.
+pub(crate) fn scripts_and_commands(first: Process, batch: bool) -> (Vec<i32>, Vec<i32>) {
     // In a batch job the first process is the hub or a host, which must not be signalled. The
     // script is its child in the same process group, and each `srun` command leads its own group.
-    let (scripts, commands) = if batch {
+    if batch {
         let group = |pid: i32| getpgid(Some(Pid::from_raw(pid)?)).ok();
         sys::children_of(first.pid).into_iter().partition(|child| group(*child) == Pid::from_raw(first.pid))
     } else {
         (vec![first.pid], vec![first.pid])
-    };
+    }
+}
+
+/// Signals the processes of the rank whose first process is `first`.
+pub(crate) fn send(first: Process, batch: bool, number: u32, receivers: Receivers) {
+    let signal = i32::try_from(number).ok().and_then(Signal::from_named_raw);
+    let Some(signal) = signal.filter(|_| sys::exists(first)) else { return };
+    let (scripts, commands) = scripts_and_commands(first, batch);
     let signal_one = |pid: i32| sys::signal(sys::identify(pid), signal);
     match receivers {
-        Receivers::Commands => commands.into_iter().for_each(|leader| sys::signal_group(leader, signal)),
+        Receivers::Commands => commands.into_iter().for_each(|leader| delivery::signal_group(leader, signal)),
         Receivers::Script => scripts.into_iter().for_each(signal_one),
         Receivers::ScriptAndChildren => {
             for script in scripts {

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// A process that can be told from a later one with the same id.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Process {
     pub(crate) pid: i32,
     /// Field 22 of /proc/pid/stat: ticks since boot.

@@ -15,7 +15,7 @@ const GPU_MINORS: u32 = 254;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Device {
-    /// The name in `CUDA_VISIBLE_DEVICES`: the UUID, or the index without `nvidia-smi`.
+    /// The UUID, or the index without `nvidia-smi`.
     pub(crate) id: String,
     /// The model name or the MIG profile. Empty if unknown.
     pub(crate) model: String,
@@ -98,6 +98,27 @@ impl Inventory {
     pub(crate) fn expected(&self, configured: Option<u32>) -> u32 {
         configured.unwrap_or(self.max_gpus)
     }
+}
+
+/// The indices by which CUDA finds a job's devices, if an index cannot come to mean another job's GPU.
+///
+/// CUDA numbers the GPUs that a process can open, and renumbers them when one disappears. So the job must be able to
+/// open only its own: it `is_filtered`, or it has all of the `expected` GPUs. MIG instances have no indices.
+pub(crate) fn cuda_indices(
+    own: &[Device],
+    survey: &Survey,
+    expected: u32,
+    is_filtered: bool,
+) -> Option<Vec<usize>> {
+    let Survey::Listed(gpus) = survey else { return None };
+    let addresses: Vec<&str> = own
+        .iter()
+        .map(|device| Some(gpus.iter().find(|gpu| gpu.uuid == device.id)?.address.as_str()))
+        .collect::<Option<_>>()?;
+    let has_all = own.len() == gpus.len() && count(survey) >= expected;
+    let index = |address: &&str| addresses.iter().filter(|other| *other < address).count();
+    let is_unambiguous = BTreeSet::from_iter(&addresses).len() == addresses.len();
+    ((is_filtered || has_all) && is_unambiguous).then(|| addresses.iter().map(index).collect())
 }
 
 fn devices(gpu: &Gpu) -> Vec<Device> {
@@ -205,6 +226,24 @@ mod tests {
         assert!(inventory.assign(0b1000, true).unwrap_err().contains("has only 3"));
         inventory.update(&Survey::DeviceFiles(2), false);
         assert!(inventory.assign(0b10, true).unwrap().denied_minors.is_empty(), "its minor is unknown");
+    }
+
+    #[test]
+    fn a_job_gets_indices_only_if_they_cannot_reach_another_gpu() {
+        let at = |number| Gpu { address: format!("0000:a{number}:00.0"), ..gpu(number) };
+        let indices = |own: &[Gpu], present: &[Gpu], is_filtered| {
+            let own: Vec<Device> = own.iter().flat_map(devices).collect();
+            cuda_indices(&own, &Survey::Listed(present.to_vec()), 3, is_filtered)
+        };
+        let all = [0, 1, 2].map(at);
+        assert_eq!(indices(&all, &all, false), Some(vec![0, 1, 2]));
+        assert_eq!(indices(&[at(2), at(1)], &all, true), Some(vec![1, 0]));
+        assert_eq!(indices(&all[1..], &all, false), None, "the job can open another GPU");
+        assert_eq!(indices(&all[1..], &all[1..], false), None, "the missing GPU may return");
+        assert_eq!(indices(&all[..2], &all[1..], true), None, "one of its GPUs has disappeared");
+        let instance = MigInstance { uuid: "MIG-a".into(), profile: "3g.40gb".into() };
+        let split = [Gpu { instances: Some(vec![instance]), ..at(0) }];
+        assert_eq!(indices(&split, &split, true), None);
     }
 
     #[test]

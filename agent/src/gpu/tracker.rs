@@ -2,7 +2,7 @@
 //! check `gpus`.
 
 use super::Gpus;
-use super::inventory::{self, Assignment, Inventory};
+use super::inventory::{self, Assignment, Device, Inventory};
 use crate::check_result::CheckResults;
 use crate::config::AgentConfig;
 use crate::{state_file, sys};
@@ -59,6 +59,11 @@ impl GpuTracker {
         let cause =
             "the GPUs' device numbers are unknown; the agent needs nvidia-smi and /proc/driver/nvidia";
         self.inventory.devices.iter().any(|device| device.minor.is_none()).then(|| cause.into())
+    }
+
+    /// See [`inventory::cuda_indices`].
+    pub(crate) fn cuda_indices(&self, gpus: &Gpus, own: &[Device], is_filtered: bool) -> Option<Vec<usize>> {
+        inventory::cuda_indices(own, &gpus.latest()?.1, self.expected(), is_filtered)
     }
 
     /// See [`Inventory::assign`].

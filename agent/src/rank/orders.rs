@@ -41,11 +41,13 @@ impl Rank {
             reason: order.reason.clone(),
             grace_ms,
             deadline_unix_ms: sys::unix_ms().saturating_add(grace_ms),
+            may_signal: order.may_signal,
         };
         if let Err(e) = state_file::write(&flag, &suspend, 0o644) {
             // The scheduler ends the attempt after the grace period.
             tracing::error!(rank = %self.key, error = %e, "cannot send the preemption request to the rank");
         }
+        files::ring(&self.dir.join("ctl"));
     }
 
     pub(super) fn stop(&mut self, order: &wire::StopRank) {

@@ -124,11 +124,13 @@ impl Rank {
             saved_step: self.said.saved.as_ref().map(|(step, _)| *step),
             saved_path: self.said.saved.as_ref().map(|(_, path)| path.clone()).unwrap_or_default(),
             suspend: match self.said.suspend {
-                Phase::None => String::new(),
-                Phase::Received => "received".into(),
+                Phase::None if status.preempt_signal == 0 => String::new(),
+                Phase::None | Phase::Received => "received".into(),
                 Phase::Saved => "saved".into(),
             },
             leaves: self.said.leaves,
+            preempt_signal: status.preempt_signal,
+            uses_control: status.uses_control,
             stall: self.stall.clone().filter(|_| !self.is_over()),
             node_failed: status.interrupted,
             out_of_memory: status.out_of_memory,
@@ -138,8 +140,6 @@ impl Rank {
                 most_memory_bytes: status.most_memory_bytes,
                 ..Default::default()
             }),
-            preempt_signal: Default::default(),
-            uses_control: Default::default(),
         })
     }
 

@@ -73,6 +73,10 @@ impl Ear {
         &self.fifo
     }
 
+    pub(crate) fn has_reports(&self) -> bool {
+        self.said != Said::default()
+    }
+
     /// Takes what was said. Returns complaints about what means nothing, for the rank's own log.
     pub(crate) fn listen(&mut self) -> Vec<String> {
         let mut buffer = [0; 64 << 10];

@@ -2,12 +2,18 @@
 
 use crate::files::Prepare;
 use crate::gpu::numa;
-use scheduler_job::variables::{GPU_BIND, GPU_NUMA_NODES, GPUS_PER_TASK, VISIBLE_DEVICES};
+use scheduler_job::variables::{DEVICE_ORDER, GPU_BIND, GPU_NUMA_NODES, GPUS_PER_TASK, VISIBLE_DEVICES};
 use std::collections::BTreeMap;
 
 /// Sets the variables that name the rank's GPUs, whatever the submitter's were.
 pub(super) fn set_variables(prepare: &Prepare, env: &mut BTreeMap<String, String>) {
-    if let Some(ids) = prepare.gpu_ids() {
+    let indices = prepare.cuda_indices.as_ref().filter(|indices| !indices.is_empty());
+    if indices.is_some() {
+        // Steps, NUMA binding and metrics assume this order. With another, the job still sees only its own GPUs.
+        env.entry(DEVICE_ORDER.into()).or_insert_with(|| "PCI_BUS_ID".into());
+    }
+    let indices = indices.map(|indices| indices.iter().map(usize::to_string).collect());
+    if let Some(ids) = indices.or_else(|| prepare.gpu_ids()) {
         env.insert(VISIBLE_DEVICES.into(), task_share(prepare, &ids).unwrap_or(&ids).join(","));
     }
     env.remove(GPU_NUMA_NODES);
@@ -72,6 +78,7 @@ mod tests {
         assert_eq!((visible(&job), numa_node(&job)), ("GPU-0,GPU-1,GPU-2,GPU-3".into(), None));
         job.env.insert(GPUS_PER_TASK.into(), "2".into());
         assert_eq!((visible(&job), numa_node(&job)), ("GPU-2,GPU-3".into(), Some((1, 4))));
+        assert_eq!(visible(&Prepare { cuda_indices: Some(vec![0, 1, 2, 3]), ..job.clone() }), "2,3");
         assert_eq!(visible(&Prepare { batch: true, ..job.clone() }), "GPU-0,GPU-1,GPU-2,GPU-3");
         job.env.insert(GPU_BIND.into(), "none".into());
         assert_eq!(visible(&job), "GPU-0,GPU-1,GPU-2,GPU-3");

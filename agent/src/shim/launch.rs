@@ -1,5 +1,6 @@
 //! Starting the user's command.
 
+use super::control_link::ControlLink;
 use super::ear::Ear;
 use super::gpus;
 use super::meter::IoMeter;
@@ -32,6 +33,7 @@ pub(super) struct Child {
     pub(super) process: Spawned,
     pub(super) env: BTreeMap<String, String>,
     pub(super) ear: Ear,
+    pub(super) control_link: Option<ControlLink>,
     pub(super) meter: Option<IoMeter>,
     pub(super) input: Option<OwnedFd>,
     pub(super) output: Output,
@@ -168,6 +170,11 @@ pub(super) fn spawn(
         return Err(fail(126, message));
     }
     let mut env = environment(prepare, start, &theirs);
+    // On a full disk, the rank uses the directory itself.
+    let control_link = ControlLink::create(&theirs).ok();
+    env.extend(
+        control_link.iter().map(|link| ("FIREFLY_CONTROL".to_owned(), link.path.display().to_string())),
+    );
     env.extend(secrets.0.clone());
     super::network::set_variables(prepare, &mut env);
     if !prepare.secret_names.is_empty() {
@@ -244,7 +251,7 @@ pub(super) fn spawn(
         }
         fail(code, format!("cannot run {program:?} in {directory}: {e}"))
     })?;
-    Ok(Child { process, env, ear, meter, input, output })
+    Ok(Child { process, env, ear, control_link, meter, input, output })
 }
 
 /// Returns the shim's ends of the command's input and output.

@@ -4,6 +4,7 @@
 
 mod children;
 mod code;
+mod control_link;
 mod ear;
 mod gpus;
 mod idle;
@@ -17,6 +18,7 @@ mod output;
 mod output_file;
 mod path_helper;
 pub(crate) mod port;
+mod preemption;
 mod sessions;
 mod slurm;
 mod spawn;
@@ -27,16 +29,19 @@ mod time_warning;
 
 use crate::cgroup::RankCgroup;
 use crate::container::{self, Namespace, Pending};
-use crate::files::{self, Prepare, Start, State, Status, Stop};
 use crate::observe::{delivery, stacks};
+use crate::delivery::Tree;
+use crate::files::{self, Prepare, Start, State, Status, Stop, Suspend};
 use crate::secrets::Secrets;
 use crate::{lease, signals, state_file, sys, user};
 use children::Exit;
+use control_link::ControlLink;
 use ear::Ear;
 use idle::IdleWatch;
 use job_paths::{JobPaths, Progress};
 pub(crate) use launch::error_in;
 use meter::IoMeter;
+use preemption::Preemption;
 use rustix::event::{PollFd, PollFlags, poll};
 use scheduler_job::variables::PORT_PREFIX;
 use sessions::Sessions;
@@ -130,6 +135,8 @@ struct Shim {
     env: BTreeMap<String, String>,
     idle: Option<IdleWatch>,
     ear: Option<Ear>,
+    control_link: Option<ControlLink>,
+    preemption: Preemption,
     meter: Option<IoMeter>,
     feed: Option<input::InputForwarder>,
     /// When the rank must be gone.
@@ -180,6 +187,7 @@ impl Shim {
             state_dir: state_dir.to_owned(),
             streams: Streams::new(dir, &prepare),
             status_dir: StatusDir::of(dir),
+            preemption: Preemption::new(&prepare),
             prepare,
             status: Status { shim: sys::identify(pid), ..Status::default() },
             published: None,
@@ -194,6 +202,7 @@ impl Shim {
             env: BTreeMap::new(),
             idle: None,
             ear: None,
+            control_link: None,
             meter: None,
             feed: None,
             deadline: None,
@@ -246,6 +255,7 @@ impl Shim {
             }
             self.check_lease();
             self.warn();
+            self.termination.poll();
             self.streams.pump();
             self.check_layers(false);
             self.pass_input_on();
@@ -275,6 +285,7 @@ impl Shim {
                 }
             }
             if self.status.state == State::Running {
+                self.check_preemption();
                 // A failure must not end a running rank, and the next turn tries again.
                 let _ = self.publish();
                 self.sessions.serve(&self.prepare, &self.env, self.namespace.as_ref());
@@ -440,6 +451,7 @@ impl Shim {
                 self.command = Some(child.process);
                 self.warning = self.prepare.warning.map(TimeWarning::start);
                 (self.ear, self.meter) = (Some(child.ear), child.meter);
+                self.control_link = child.control_link;
                 self.streams.connect(child.output, &self.prepare, &self.env)?;
                 let terminal = self.prepare.terminal.is_some();
                 self.feed =
@@ -469,7 +481,7 @@ impl Shim {
         if self.stop_detail.is_none() {
             self.stop_detail = Some(detail);
             match self.status.process {
-                Some(process) if grace_ms > 0 => self.termination.begin(process.pid),
+                Some(process) if grace_ms > 0 => self.termination.begin(process.pid, self.trace_dir()),
                 _ => self.kill(),
             }
             self.deadline = Some(deadline);
@@ -505,6 +517,36 @@ impl Shim {
         {
             signals::send(first, self.prepare.batch, signal, receivers);
         }
+    }
+
+    /// Sends the preemption signal, once it is due.
+    fn check_preemption(&mut self) {
+        self.status.uses_control |= self.control_link.as_ref().is_some_and(ControlLink::was_followed)
+            || self.ear.as_ref().is_some_and(Ear::has_reports);
+        let request = state_file::read::<Suspend>(&files::of_user(&self.dir).join("control/suspend"));
+        let (Ok(Some(request)), Some(first), None) = (request, self.status.process, &self.stop_detail) else {
+            return;
+        };
+        let is_wanted = self.prepare.preempt_signal.is_some() || !self.status.uses_control;
+        if !(request.may_signal && is_wanted && self.preemption.take_due()) {
+            return;
+        }
+        let tree = Tree::read(self.status.shim.pid, self.trace_dir().as_deref(), &self.sessions.interactive);
+        let (scripts, _) = signals::scripts_and_commands(first, self.prepare.batch);
+        let Some((signal, receivers)) = self.preemption.select(&tree, &scripts) else { return };
+        self.status.preempt_signal = signal.as_raw().cast_unsigned();
+        for receiver in receivers {
+            let (signal_name, pid) = (name(signal.as_raw()), receiver.process.pid);
+            let program = receiver.name.escape_debug();
+            self.streams.log(&format!(
+                "firefly: the job is preempted; sending {signal_name} to {program} (process {pid})"
+            ));
+            sys::signal(receiver.process, signal);
+        }
+    }
+
+    fn trace_dir(&self) -> Option<PathBuf> {
+        self.meter.as_ref().and(self.env.get(firefly_types::trace::DIR_VARIABLE)).map(PathBuf::from)
     }
 
     /// Hears what user code says of its progress. `all`: nothing will be said later.
@@ -611,6 +653,8 @@ fn name(signal: i32) -> &'static str {
         libc::SIGTERM => "SIGTERM",
         libc::SIGINT => "SIGINT",
         libc::SIGHUP => "SIGHUP",
+        libc::SIGUSR1 => "SIGUSR1",
+        libc::SIGUSR2 => "SIGUSR2",
         _ => "a signal",
     }
 }

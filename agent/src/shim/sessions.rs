@@ -42,6 +42,8 @@ pub(super) struct Sessions {
     listener: Option<UnixListener>,
     waiting: Vec<Client>,
     started: Vec<Process>,
+    /// The sessions that run a command of the owner, and not a step of the job.
+    pub(super) interactive: Vec<Process>,
     has_started_one: bool,
     image_server: Option<Process>,
     pub(super) bases: Bases,
@@ -144,7 +146,10 @@ impl Sessions {
         } else if entry.container.is_none() {
             let mut merged = env.clone().into_iter().chain(entry.env).collect();
             delivery::set_path(&mut merged, delivery::directory(env));
-            return spawn(&client.stream, prepare, &merged, own, &[]).map(Some);
+            let session = spawn(&client.stream, prepare, &merged, own, &[])?;
+            self.interactive.retain(|process| sys::exists(*process));
+            self.interactive.push(session);
+            return Ok(Some(session));
         }
         if self.bases.count() > MAX_CONTAINERS {
             let cause = format!("the job has exceeded the limit of {MAX_CONTAINERS} on this node");

@@ -1,24 +1,34 @@
 //! Delivery of SIGTERM to all of a rank's processes. Each gets it once, because many programs abort at a second one.
 
+use crate::delivery::GroupTermination;
 use crate::sys;
-use rustix::process::{Pid, Signal, getpgid};
+use rustix::process::{Pid, getpgid};
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 #[derive(Default)]
 pub(super) struct Termination {
     /// The process groups that have been signalled.
     groups: BTreeSet<i32>,
+    /// Those in which some processes get the signal later.
+    unfinished: Vec<GroupTermination>,
+    trace_dir: Option<PathBuf>,
 }
 
 impl Termination {
     /// Signals the command's process group, and the daemons that have left it. Processes in other groups are left to
-    /// their parents, such as torchrun, which forward the signal.
-    pub(super) fn begin(&mut self, leader: i32) {
+    /// their parents, which forward the signal.
+    pub(super) fn begin(&mut self, leader: i32, trace_dir: Option<PathBuf>) {
         // Listed first, because the signal makes more orphans.
         let orphans = sys::children();
-        self.groups.insert(leader);
-        sys::signal_group(leader, Signal::TERM);
+        self.trace_dir = trace_dir;
+        self.signal_group(leader);
         self.signal_groups_of(&orphans);
+    }
+
+    /// Sends the signals that had to wait for a program's exit.
+    pub(super) fn poll(&mut self) {
+        self.unfinished.retain_mut(GroupTermination::poll);
     }
 
     /// Signals the processes whose parents have exited without ending them. Returns false if no process is left.
@@ -30,10 +40,14 @@ impl Termination {
 
     fn signal_groups_of(&mut self, processes: &[i32]) {
         let groups = processes.iter().filter_map(|pid| getpgid(Some(Pid::from_raw(*pid)?)).ok());
-        for group in groups.map(Pid::as_raw_pid) {
-            if self.groups.insert(group) {
-                sys::signal_group(group, Signal::TERM);
-            }
+        groups.for_each(|group| self.signal_group(group.as_raw_pid()));
+    }
+
+    fn signal_group(&mut self, group: i32) {
+        if self.groups.insert(group) {
+            let termination = GroupTermination::begin(group, self.trace_dir.as_deref());
+            self.groups.extend(&termination.other_groups);
+            self.unfinished.push(termination);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! One command of a step or a session: its input, output, signals and exit status.
 
 use super::memory;
+use crate::delivery::{self, GroupTermination};
 use crate::gpu::numa::Binding;
 use crate::shim::error_in;
 use crate::sys;
@@ -172,6 +173,8 @@ async fn supervise(
     // SIGTERM is sent only once, because many programs abort on a second one.
     let mut deadline = None;
     let mut sigterm = false;
+    // While launchers or data loader workers have yet to get SIGTERM: the time at which launchers get it anyway.
+    let mut deferred: Option<(GroupTermination, Instant)> = None;
     let mut is_disconnected = false;
     let status = loop {
         let overdue = async move {
@@ -183,8 +186,10 @@ async fn supervise(
         let end_requested = async { drop(ending.wait_for(|end| *end).await) };
         let end = tokio::select! {
             status = child.wait() => break status,
+            () = sleep(GROUP_POLL_INTERVAL), if deferred.is_some() => false,
             () = overdue => {
-                sys::signal_group(group, Signal::KILL);
+                let others = deferred.iter().flat_map(|(termination, _)| &termination.other_groups);
+                others.chain([&group]).for_each(|group| sys::signal_group(*group, Signal::KILL));
                 deadline = None;
                 false
             }
@@ -198,7 +203,7 @@ async fn supervise(
                     Message::Signal(libc::SIGTERM) => true,
                     Message::Signal(number) => {
                         if let Some(signal) = Signal::from_named_raw(number) {
-                            sys::signal_group(group, signal);
+                            delivery::signal_group(group, signal);
                         }
                         false
                     }
@@ -226,15 +231,23 @@ async fn supervise(
         };
         if end && !sigterm {
             sigterm = true;
-            // An interactive shell ignores SIGTERM.
-            sys::signal_group(group, if terminal.is_some() { Signal::HUP } else { Signal::TERM });
+            if terminal.is_some() {
+                // An interactive shell ignores SIGTERM.
+                sys::signal_group(group, Signal::HUP);
+            } else {
+                let trace_dir = std::env::var_os(firefly_types::trace::DIR_VARIABLE);
+                let termination = GroupTermination::begin(group, trace_dir.as_deref().map(Path::new));
+                deferred = Some((termination, Instant::now() + grace));
+            }
         }
+        send_deferred(&mut deferred);
     };
     // A shell dies of SIGTERM at once, while the program behind it may still be saving.
     let deadline = deadline.unwrap_or_else(|| Instant::now() + grace);
     let has_members = || Pid::from_raw(group).is_some_and(|group| test_kill_process_group(group).is_ok());
     while sigterm && Instant::now() < deadline && has_members() {
         sleep(GROUP_POLL_INTERVAL).await;
+        send_deferred(&mut deferred);
     }
     sys::signal_group(group, Signal::KILL);
     over.send_replace(true);
@@ -246,6 +259,15 @@ async fn supervise(
     let signal = status.as_ref().ok().and_then(ExitStatusExt::signal);
     let code = status.ok().and_then(|status| status.code());
     Ended { code: code.or(signal.map(|signal| 128 + signal)).unwrap_or(1), signal, detail: String::new() }
+}
+
+fn send_deferred(deferred: &mut Option<(GroupTermination, Instant)>) {
+    deferred.take_if(|(termination, timeout)| {
+        if Instant::now() >= *timeout {
+            termination.release_launchers();
+        }
+        !termination.poll()
+    });
 }
 
 /// Forwards output until end of file. Once the command is `over`, a short silence also ends it,

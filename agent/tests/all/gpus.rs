@@ -45,9 +45,9 @@ async fn a_job_can_open_only_its_own_gpus() {
         output(&cluster, wire::JobSpec { env: env(), ..job(0, &text) }).await,
         "0: [] nvidia0 nvidia1"
     );
-    assert_eq!(output(&cluster, wire::JobSpec { env: env(), ..job(1, &text) }).await, "0: [GPU-0] nvidia0");
+    assert_eq!(output(&cluster, wire::JobSpec { env: env(), ..job(1, &text) }).await, "0: [0] nvidia0");
     let whole = wire::JobSpec { exclusive: true, ..job(0, &text) };
-    assert_eq!(output(&cluster, whole.clone()).await, "0: [GPU-0,GPU-1]");
+    assert_eq!(output(&cluster, whole.clone()).await, "0: [0,1]");
     assert_eq!(output(&cluster, wire::JobSpec { env: env(), ..whole }).await, "0: [1]");
 }
 
@@ -66,7 +66,11 @@ async fn a_lost_gpu_cordons_the_node_and_assignments_survive_a_restart() {
     gpu_node::write(&dir, "rows", &gpu_node::rows(&[1, 2, 0]));
     cluster.start_agent(1, 4, None);
     cluster.nodes_ready(1).await;
-    assert_eq!(output(&cluster, job(1, "echo $CUDA_VISIBLE_DEVICES")).await, "0: GPU-2");
+    let third = cluster.submit(job(1, "exec sleep 1000")).await;
+    cluster.wait(third, "running", running).await;
+    let order = std::fs::read(dir.join(format!("agent1/ranks/j{third}.a1.r0/prepare.json"))).unwrap();
+    let order: serde_json::Value = serde_json::from_slice(&order).unwrap();
+    assert_eq!(order["devices"][0]["id"], "GPU-2");
 
     gpu_node::write(&dir, "rows", &gpu_node::rows(&[0, 1, 2, 3]));
     until("a new GPU is registered", async || cluster.node().await.filter(|node| node.gpus == 4)).await;

@@ -6,5 +6,6 @@ mod isolation;
 mod jobs;
 mod limits;
 mod outages;
+mod preemption_signal;
 mod support;
 mod suspend;

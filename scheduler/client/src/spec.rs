@@ -2,6 +2,7 @@
 
 use crate::Nodes;
 use crate::given::Given;
+use crate::trainer_variables::is_trainer_setting;
 use anyhow::{Context as _, Result};
 use firefly_context::{Usage, caller};
 use firefly_proto::scheduler::{Container, Dependency, JobSpec};
@@ -15,7 +16,7 @@ use std::time::Duration;
 
 /// Variables of the caller that a job gets unless told otherwise: what finds programs and
 /// libraries, and what steers the stack below. Everything else stays here; `--env NAME` sends more.
-const PASSED: [&str; 15] = [
+const PASSED: [&str; 11] = [
     "PATH",
     "LD_LIBRARY_PATH",
     "PYTHONPATH",
@@ -27,11 +28,6 @@ const PASSED: [&str; 15] = [
     "LC_ALL",
     "TZ",
     "TERM",
-    // By name, because `HF_TOKEN` is a secret.
-    "HF_HOME",
-    "HF_HUB_CACHE",
-    "HF_HUB_OFFLINE",
-    "HF_DATASETS_CACHE",
 ];
 const PASSED_PREFIXES: [&str; 5] = ["FIREFLY_", "TORCH_", "NCCL_", "OMP_", "CUDA_"];
 /// Of those, what belongs to this command and not to the job: the launcher sets some itself.
@@ -65,7 +61,8 @@ const KEPT_BACK: [&str; 24] = [
 
 /// The passed variables that describe software on the submitting machine, which an image replaces. So do those of
 /// [`is_host_setting`].
-const HOST_PATHS: [&str; 5] = ["PATH", "LD_LIBRARY_PATH", "CUDA_HOME", "CUDA_PATH", "CUDA_VERSION"];
+const HOST_PATHS: [&str; 7] =
+    ["PATH", "LD_LIBRARY_PATH", "CUDA_HOME", "CUDA_PATH", "CUDA_VERSION", "CUDNN_PATH", "TRITON_PTXAS_PATH"];
 
 /// The priority of who says nothing.
 const NORMAL: i32 = 10;
@@ -182,10 +179,17 @@ pub struct SpecArgs {
     ///
     /// A suspendable job may also use idle nodes beyond its owner's quota, or nodes reserved for other jobs. It is
     /// preempted when they are needed. TIME (`--suspendable=120`, `--suspendable=5m`) is how long it may take to save;
-    /// the site sets the default. The job receives the request through `firefly.job` in Python, or through the files in
-    /// $FIREFLY_CONTROL. See docs/jobs.md, "Preemption".
+    /// the site sets the default. The job receives the request as a signal, through `firefly.job` in Python, or through
+    /// the files in $FIREFLY_CONTROL. See docs/jobs.md, "Preemption".
     #[arg(long, visible_alias = "preemptible", value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "0", help_heading = "Scheduling")]
     pub suspendable: Option<Span>,
+
+    /// Signal that asks a preempted job to save, such as TERM or USR1, or `none`
+    ///
+    /// It goes to the programs that catch it, but not to their launchers and data loader workers. By default, the signal
+    /// is TERM, or USR1 if they catch only that, and a job that uses `firefly.job` or $FIREFLY_CONTROL gets none.
+    #[arg(long, value_name = "SIGNAL", value_parser = crate::signal::preempt_signal, help_heading = "Scheduling")]
+    pub preempt_signal: Option<u32>,
 
     /// Maximum run time over all attempts: 90s, 30m, 12h, 7d, 1-12:00:00
     ///
@@ -254,8 +258,10 @@ pub struct SpecArgs {
     /// Environment variable for the job: `NAME=VALUE`, or `NAME` to pass on your value. May be repeated
     ///
     /// By default, the job gets your PATH, LD_LIBRARY_PATH, PYTHONPATH, VIRTUAL_ENV, CONDA_*, LANG, LC_ALL, TZ,
-    /// TERM, HF_HOME, HF_HUB_CACHE, HF_HUB_OFFLINE and HF_DATASETS_CACHE, and variables that begin with FIREFLY_,
-    /// TORCH_, NCCL_, OMP_ or CUDA_, except CUDA_VISIBLE_DEVICES.
+    /// TERM, and variables that begin with FIREFLY_, TORCH_, NCCL_, OMP_ or CUDA_, except CUDA_VISIBLE_DEVICES. It also
+    /// gets those that begin with PYTORCH_, TORCHINDUCTOR_, TORCHDYNAMO_, TRITON_, GLOO_, CUBLAS_, CUBLASLT_, CUDNN_,
+    /// HF_, HUGGINGFACE_, TRANSFORMERS_, DATASETS_, TOKENIZERS_ or ACCELERATE_, unless they look like secrets, as
+    /// HF_TOKEN does.
     #[arg(short = 'e', long = "env", value_name = "NAME[=VALUE]")]
     pub env: Vec<String>,
 
@@ -560,7 +566,7 @@ impl SpecArgs {
         };
         let mut env: HashMap<String, String> = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-            .filter(|(name, _)| is_passed(name))
+            .filter(|(name, value)| is_passed(name, value))
             .collect();
         if has_image {
             env.retain(|name, _| !HOST_PATHS.contains(&name.as_str()) && !is_host_setting(name));
@@ -600,6 +606,7 @@ impl SpecArgs {
             memory_per_node_bytes: self.memory.0,
             tmp_per_node_bytes: self.tmp.0,
             exclusive: self.exclusive,
+            preempt_signal: self.preempt_signal,
             suspendable: self.suspendable.is_some(),
             suspend_grace_ms: u32::try_from(self.suspendable.unwrap_or_default().0.as_millis())
                 .map_err(|_| Usage("--suspendable: the time is too long".into()))?,
@@ -690,6 +697,7 @@ impl SpecArgs {
             tmp: tmp_per_node_bytes,
             exclusive: exclusive,
             suspendable: suspendable suspend_grace_ms,
+            preempt_signal: preempt_signal,
             time_limit: time_limit_ms,
             progress_timeout: progress_timeout_ms,
             one_zone: one_zone,
@@ -782,9 +790,9 @@ pub fn is_own(name: &str) -> bool {
         || name == "SLURMD_NODENAME"
 }
 
-fn is_passed(name: &str) -> bool {
+fn is_passed(name: &str, value: &str) -> bool {
     let known = PASSED.contains(&name) || PASSED_PREFIXES.iter().any(|p| name.starts_with(p));
-    known && !is_own(name)
+    (known || is_trainer_setting(name, value)) && !is_own(name)
 }
 
 #[cfg(test)]
@@ -879,7 +887,7 @@ mod tests {
     #[test]
     fn a_jobs_environment_is_the_useful_part_of_the_callers() {
         for name in ["PATH", "HF_HOME", "FIREFLY_INSTALL_AS", "NCCL_DEBUG", "CUDA_LAUNCH_BLOCKING"] {
-            assert!(is_passed(name), "{name}");
+            assert!(is_passed(name, "1"), "{name}");
         }
         for name in [
             "FIREFLY_STATE",
@@ -890,7 +898,7 @@ mod tests {
             "SSH_AUTH_SOCK",
             "CUDA_VISIBLE_DEVICES",
         ] {
-            assert!(!is_passed(name), "{name}");
+            assert!(!is_passed(name, "1"), "{name}");
         }
     }
 

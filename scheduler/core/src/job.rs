@@ -363,6 +363,9 @@ pub struct Suspend {
     pub received: bool,
     /// A rank has saved, at this step.
     pub saved: Option<u64>,
+    /// The signal that asked a rank to save, known from its exit. 0: none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub signal: u32,
     /// When it was asked.
     #[serde(skip)]
     pub since: Nanos,
@@ -547,6 +550,9 @@ pub struct Exit {
     /// The kernel killed one of its processes for lack of memory.
     #[serde(default, skip_serializing_if = "is_default")]
     pub out_of_memory: bool,
+    /// The signal that had asked its processes to save for a preemption. 0: none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub preempt_signal: u32,
 }
 
 impl fmt::Display for Exit {

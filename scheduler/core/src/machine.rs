@@ -137,6 +137,7 @@ pub(crate) enum Planted {
     FreedRoomUnnoticed,
     RequeueForgotten,
     RequeueKeepsTimeUsed,
+    PreemptSignalIgnored,
     ReservationOutdated,
 }
 

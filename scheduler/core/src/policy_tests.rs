@@ -158,6 +158,45 @@ fn one_rank_can_speak_for_all_when_the_job_gives_way() {
 }
 
 #[test]
+fn after_a_signal_every_exit_is_a_preemption() {
+    // The exit code and the preemption signal of each rank, in the order of their reports.
+    for (exits, reason) in [
+        ([(0, 15), (0, 0)], "lunch; after SIGTERM, every rank exited with code 0"),
+        ([(143, 15), (0, 15)], "lunch; after SIGTERM, rank 0 on n1 exited with code 143"),
+        ([(1, 0), (0, 10)], "lunch; after SIGUSR1, rank 0 on n1 exited with code 1"),
+    ] {
+        let mut b = bench(2, Policy::default());
+        let job = b.submit_spec(gang(2, "a", 0));
+        b.run(job);
+        b.step(Event::Suspend { job, reason: "lunch".into() });
+        for (rank, (code, preempt_signal)) in (0..).zip(exits) {
+            let d = b.say(
+                job,
+                rank,
+                Reported::Exited(Exit { code: Some(code), preempt_signal, ..Exit::default() }),
+            );
+            let stops = orders(&d).into_iter().any(|order| matches!(order, Order::Stop { .. }));
+            assert!(preempt_signal == 0 || !stops, "the other rank keeps its grace period");
+        }
+        let j = b.core.job(job).unwrap();
+        assert_eq!((j.state, j.suspensions, j.failures), (JobState::Held, 1, 0));
+        assert_eq!(j.attempts[0].end_reason, reason);
+    }
+}
+
+#[test]
+fn a_requeue_during_a_suspension_counts_as_one_and_keeps_the_hold() {
+    let mut b = bench(1, Policy::default());
+    let job = b.submit_spec(gang(1, "a", 0));
+    b.run(job);
+    b.step(Event::Suspend { job, reason: String::new() });
+    b.step(Event::Requeue { job, reason: String::new(), hold: false });
+    b.end(job, 255);
+    let j = b.core.job(job).unwrap();
+    assert_eq!((j.state, j.suspensions), (JobState::Held, 1));
+}
+
+#[test]
 fn where_agents_cannot_suspend_nothing_fills_and_nobody_is_asked() {
     let mut b = bench_of(2, Policy::default(), |_, _| {});
     let running = b.submit_spec(gang(1, "a", 0));

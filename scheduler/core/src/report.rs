@@ -180,6 +180,7 @@ impl Core {
             Stage::Preparing => format!("rank {} on {from} could not be prepared: {exit}", key.rank.0),
             _ => format!("rank {} on {from} {exit}", key.rank.0),
         };
+        self.note_signal(key.job, exit.preempt_signal);
         self.set_state(key, RankState::Exited(exit.clone()), now, out);
         // Without a code and a signal nobody saw its end: its shim is gone.
         let by_node = exit.node_failed || (exit.code.is_none() && exit.signal.is_none());

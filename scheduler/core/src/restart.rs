@@ -106,6 +106,10 @@ impl Core {
         let was_asked = attempt.suspend.is_some();
         let has_run = attempt.running_unix_ms > 0;
         if std::mem::take(&mut job.requeue) && !forget_requeue {
+            // Lightning and submitit answer a preemption with `scontrol requeue`.
+            if was_asked {
+                self.suspended(id, now);
+            }
             return self.return_to_queue(id, now, out);
         }
         // A person's wish wins over every restart.

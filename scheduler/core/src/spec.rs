@@ -192,6 +192,9 @@ pub struct JobSpec {
     pub warn_before_ms: u64,
     /// Only the batch script gets it, not what that runs.
     pub warn_script: bool,
+    /// The signal at the start of a preemption's grace period. 0: none. Absent: the node chooses one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub preempt_signal: Option<u32>,
     /// It looks whether its nodes are well: of those that it names it also gets what is set aside.
     pub validates: bool,
     /// The number of tasks of a Slurm job whose last nodes run one task fewer. 0: every rank is a task.
@@ -441,6 +444,18 @@ impl JobSpec {
         }
         if self.suspend_grace_ms > 0 && !self.suspendable {
             return refuse("a suspend grace period requires `suspendable`: set both or neither".into());
+        }
+        if let Some(signal) = self.preempt_signal.filter(|signal| *signal > 0) {
+            if !self.suspendable {
+                return refuse("a preemption signal requires `suspendable`: add --suspendable".into());
+            }
+            if signal > LAST_SIGNAL
+                || matches!(crate::job::signal_name(signal.cast_signed()), "SIGKILL" | "SIGSTOP")
+            {
+                return refuse(format!(
+                    "invalid preemption signal {signal}: use one that a program can catch, such as TERM or USR1"
+                ));
+            }
         }
         if self.warn_signal > LAST_SIGNAL {
             return refuse(format!(

@@ -8,10 +8,12 @@
 //!
 //! An exit in the grace counts as a suspension only if a rank acknowledged the request or exited
 //! with the agreed code: a crash at that moment is a crash, and the end of the work its end.
+//! After a signal that asks to save, every exit is a suspension. Trainers then exit with any status, and one that has
+//! saved cannot be told from one that has finished.
 
 use crate::event::{Now, Order, RankKey, Refusal};
-use crate::job::{EndCause, Exit, Job, JobState, Stage, Suspend, millis};
-use crate::machine::{Core, Out, reached};
+use crate::job::{EndCause, Exit, Job, JobState, Stage, Suspend, millis, signal_name};
+use crate::machine::{Core, Out, planted, reached};
 use crate::text::duration;
 use crate::{Answer, RankState};
 use firefly_types::{AttemptEpoch, JobId};
@@ -32,6 +34,12 @@ impl Job {
         self.suspend_cost_ms =
             if self.suspend_cost_ms == 0 { ms } else { (3 * self.suspend_cost_ms + ms).div_ceil(4) };
     }
+}
+
+/// Includes the first failure, because the checkpoint may be missing.
+fn signalled_reason(suspend: &Suspend, failure: Option<&str>) -> String {
+    let signal = signal_name(suspend.signal.cast_signed());
+    format!("{}; after {signal}, {}", suspend.reason, failure.unwrap_or("every rank exited with code 0"))
 }
 
 impl Core {
@@ -97,8 +105,14 @@ impl Core {
         reached!(self, "suspensions");
         attempt.stage = Stage::Suspending;
         attempt.since = now.mono;
-        attempt.suspend =
-            Some(Suspend { reason: reason.clone(), hold, received: false, saved: None, since: now.mono });
+        attempt.suspend = Some(Suspend {
+            reason: reason.clone(),
+            hold,
+            received: false,
+            saved: None,
+            signal: 0,
+            since: now.mono,
+        });
         job.state = JobState::Suspending;
         job.reason.clone_from(&reason);
         job.version += 1;
@@ -128,6 +142,20 @@ impl Core {
         exit.signal.is_none() && (agreed || (acked && exit.code == Some(0)))
     }
 
+    /// Records that an exited rank had been signalled. A failure of its peers that was reported earlier is then part
+    /// of the suspension.
+    pub(crate) fn note_signal(&mut self, id: JobId, signal: u32) {
+        let is_ignored = signal == 0 || planted!(self, PreemptSignalIgnored);
+        let Some(attempt) = self.jobs.get_mut(&id).and_then(|j| j.attempts.last_mut()) else { return };
+        let Some(suspend) = attempt.suspend.as_mut().filter(|_| !is_ignored) else { return };
+        reached!(self, "signalled ranks");
+        suspend.signal = signal;
+        if attempt.cause == Some(EndCause::RankFailed) {
+            attempt.end_reason = signalled_reason(suspend, Some(&attempt.end_reason));
+            (attempt.cause, attempt.exit_code) = (Some(EndCause::Suspended), None);
+        }
+    }
+
     /// A rank of a suspending attempt is over.
     pub(crate) fn exited_suspending(
         &mut self,
@@ -138,6 +166,22 @@ impl Core {
         out: &mut Out,
     ) {
         let Some(job) = self.jobs.get(&id) else { return };
+        if let Some(attempt) = job.attempt()
+            && let Some(suspend) = attempt.suspend.as_ref().filter(|suspend| suspend.signal > 0)
+        {
+            // The other ranks may still be saving.
+            if attempt.is_over() {
+                let failure = attempt.ranks.iter().find_map(|slot| match &slot.state {
+                    RankState::Exited(exit) if exit.code != Some(0) => {
+                        Some(format!("rank {} on {} {exit}", slot.rank.0, slot.node))
+                    }
+                    _ => None,
+                });
+                let reason = signalled_reason(suspend, failure.as_deref());
+                self.begin_end(id, EndCause::Suspended, reason, now, out);
+            }
+            return;
+        }
         let success = exit.code == Some(0) && exit.signal.is_none();
         if !success && !self.is_suspension(job, exit) {
             return self.begin_end(id, EndCause::RankFailed, reason, now, out);
@@ -175,7 +219,7 @@ impl Core {
         reached!(self, "forced suspensions");
         let came = match (suspend.received, suspend.saved) {
             (_, Some(step)) => format!("step {step} was saved"),
-            (true, None) => "the job received the request but saved nothing".into(),
+            (true, None) => "the job received the request but reported no checkpoint".into(),
             (false, None) => "the job did not acknowledge the request".into(),
         };
         let reason = format!(

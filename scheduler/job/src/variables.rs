@@ -17,6 +17,8 @@ pub const UNSET_VARIABLES: &str = "FIREFLY_UNSET";
 pub const PORT_PREFIX: &str = "FIREFLY_PORT_";
 /// The variable that selects the GPUs of a CUDA program. Unset means all, and empty means none.
 pub const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
+/// The variable that selects the order of the indices in [`VISIBLE_DEVICES`].
+pub const DEVICE_ORDER: &str = "CUDA_DEVICE_ORDER";
 /// Set in Slurm jobs whose tasks each see only this number of GPUs.
 pub const GPUS_PER_TASK: &str = "SLURM_GPUS_PER_TASK";
 /// If this is `none`, the tasks on a node share their GPUs despite [`GPUS_PER_TASK`].

@@ -15,7 +15,7 @@ use crate::stacks::Stacks;
 use crate::stalls::Stalls;
 use crate::usage::LiveUsage;
 use firefly_proto::scheduler as wire;
-use firefly_types::JobId;
+use firefly_types::{AttemptEpoch, JobId};
 use firefly_types::{ClusterSecret, NodeId, clock};
 use scheduler_core::{
     Answer, Core, Decision, Event, NodeInfo, Now, RankReport, Record, Reported, SpecStorage, Stage,
@@ -52,6 +52,8 @@ pub(crate) struct View<'a> {
     pub(crate) core: &'a Core,
     /// Where jobs last saved.
     pub(crate) checkpoints: &'a HashMap<JobId, Checkpoint>,
+    /// The latest attempt of each job that has used `$FIREFLY_CONTROL`. Agents report it again after a restart.
+    pub(crate) control_users: &'a HashMap<JobId, AttemptEpoch>,
     pub(crate) stalls: &'a Stalls,
     pub(crate) goodput: &'a Goodput,
     pub(crate) uses: &'a LiveUsage,
@@ -188,6 +190,7 @@ pub(crate) struct State {
     pub(crate) journal: Journal,
     pub(crate) checkpoints: HashMap<JobId, Checkpoint>,
     pub(crate) stacks: Stacks,
+    pub(crate) control_users: HashMap<JobId, AttemptEpoch>,
     pub(crate) stalls: Stalls,
     pub(crate) goodput: Goodput,
     pub(crate) uses: LiveUsage,
@@ -505,6 +508,9 @@ impl Actor {
     ) {
         let (id, epoch) = (report.key.job, report.key.epoch);
         let Some(job) = self.state.core.job(id).filter(|j| j.epoch() == epoch) else { return };
+        if said.uses_control {
+            self.state.control_users.insert(id, epoch);
+        }
         self.state.stalls.set(id, epoch.0, report.key.rank.0, said.stall.clone());
         let known = job.attempt().map_or(0, |a| a.step);
         if let Some((step, path)) = &said.saved {
@@ -570,6 +576,7 @@ impl Actor {
             Effect::Decision(Decision::Persist(record)) => {
                 if let Record::RemoveJob(id) = record {
                     self.state.checkpoints.remove(&id);
+                    self.state.control_users.remove(&id);
                     self.state.stalls.remove(id);
                     self.state.uses.remove(id);
                     self.state.stacks.remove(id);
@@ -603,6 +610,7 @@ impl Actor {
         View {
             core: &self.state.core,
             checkpoints: &self.state.checkpoints,
+            control_users: &self.state.control_users,
             stalls: &self.state.stalls,
             goodput: &self.state.goodput,
             uses: &self.state.uses,

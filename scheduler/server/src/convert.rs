@@ -33,6 +33,7 @@ pub(crate) struct Said {
     pub(crate) phase: SaidPhase,
     /// All ranks may be ended, so that the job gives way.
     pub(crate) leaves: bool,
+    pub(crate) uses_control: bool,
     /// The collective in which it stands still.
     pub(crate) stall: Option<wire::Stall>,
 }
@@ -95,6 +96,7 @@ macro_rules! wishes {
             warn_signal: $spec.warn_signal,
             warn_before_ms: $spec.warn_before_ms,
             warn_script: $spec.warn_script,
+            preempt_signal: $spec.preempt_signal,
             validates: $spec.validates,
             tasks: $spec.tasks,
             no_requeue: $spec.no_requeue,
@@ -247,7 +249,7 @@ fn attempt_to(job: JobId, attempt: &Attempt, all_ranks: bool, uses: &LiveUsage) 
             reason: s.reason.clone(),
             received: s.received,
             saved_step: s.saved,
-            signal: Default::default(),
+            signal: s.signal,
         }),
         goodput: Default::default(),
     }
@@ -529,6 +531,7 @@ pub(crate) fn report_from(report: wire::RankReport) -> Option<(RankReport, Said)
             _ => SaidPhase::None,
         },
         leaves: report.leaves,
+        uses_control: report.uses_control,
         // Its texts come from user code by way of shared memory.
         stall: report.stall.map(|s| wire::Stall {
             group: name(&s.group),
@@ -545,6 +548,7 @@ pub(crate) fn report_from(report: wire::RankReport) -> Option<(RankReport, Said)
             detail: report.detail,
             node_failed: report.node_failed,
             out_of_memory: report.out_of_memory,
+            preempt_signal: report.preempt_signal,
             cpu_ms: report.used.map_or(0, |used| used.cpu_ms),
             most_memory_bytes: report.used.map_or(0, |used| used.most_memory_bytes),
         }),
@@ -616,13 +620,16 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
         Order::Suspend { grace, .. } => {
             let suspend = core.job(job)?.attempt().and_then(|a| a.suspend.as_ref());
             let reason = suspend.map(|s| s.reason.clone()).unwrap_or_default();
+            // One rank may handle the preemption for all, and then needs the others.
+            let may_signal = core.job(job)?.spec.preempt_signal.is_some()
+                || view.control_users.get(&job) != Some(&AttemptEpoch(epoch));
             Wire::Suspend(wire::SuspendRank {
                 job_id,
                 epoch,
                 rank,
                 grace_ms: millis(grace),
                 reason,
-                may_signal: Default::default(),
+                may_signal,
             })
         }
         Order::Stop { grace, .. } => {
@@ -748,6 +755,7 @@ mod tests {
             warn_signal: 10,
             warn_before_ms: 25,
             warn_script: true,
+            preempt_signal: Some(12),
             validates: true,
             tasks: 27,
             no_requeue: true,

@@ -110,6 +110,7 @@ pub async fn serve_on(
         journal,
         checkpoints: loaded.checkpoints,
         stacks: stacks.clone(),
+        control_users: Default::default(),
         stalls: Stalls::default(),
         uses: LiveUsage::default(),
         checks: crate::actor::Checks::new(),

@@ -55,6 +55,13 @@ pub(super) struct JobFile {
     suspendable: OrText<bool>,
     #[serde(default, skip_serializing_if = "is_default")]
     suspend_grace_ms: u32,
+    #[serde(
+        alias = "preempt-signal",
+        default,
+        skip_serializing_if = "is_default",
+        deserialize_with = "values::signal"
+    )]
+    preempt_signal: Option<u32>,
     #[serde(default, skip_serializing_if = "is_default")]
     time_limit_ms: u64,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -236,6 +243,7 @@ impl From<JobSpec> for JobFile {
             one_zone: spec.one_zone,
             suspendable: OrText::Plain(spec.suspendable),
             suspend_grace_ms: spec.suspend_grace_ms,
+            preempt_signal: spec.preempt_signal,
             time_limit_ms: spec.time_limit_ms,
             progress_timeout_ms: spec.progress_timeout_ms,
             expected_ms: spec.expected_ms,
@@ -342,6 +350,7 @@ impl JobFile {
             one_zone: self.one_zone,
             suspendable,
             suspend_grace_ms,
+            preempt_signal: self.preempt_signal,
             time_limit_ms: self.time_limit.map_or(self.time_limit_ms, Span::millis),
             progress_timeout_ms: self.progress_timeout.map_or(self.progress_timeout_ms, Span::millis),
             expected_ms: self.expect.map_or(self.expected_ms, Span::millis),
@@ -374,7 +383,6 @@ impl JobFile {
             hang_timeout_ms: Default::default(),
             on_idle_gpus: Default::default(),
             idle_gpus_timeout_ms: Default::default(),
-            preempt_signal: Default::default(),
         };
         self.nodes.apply(&mut spec);
         match self.array {
@@ -453,6 +461,7 @@ mod tests {
             one_zone: true,
             suspendable: true,
             suspend_grace_ms: 4,
+            preempt_signal: Some(0),
             time_limit_ms: 500,
             progress_timeout_ms: 60,
             expected_ms: 7,

@@ -12,7 +12,7 @@ use super::times;
 use anyhow::Result;
 use firefly_context::Usage;
 use firefly_proto::scheduler::{Container, JobSpec, Node};
-use scheduler_client::{Given, Nodes, clock};
+use scheduler_client::{Given, Nodes, Span, clock, preempt_signal};
 use scheduler_job::variables::is_host_setting;
 use std::collections::BTreeSet;
 
@@ -64,6 +64,12 @@ pub(super) struct JobOptions {
     /// Send SIGNAL to the job steps (with B:, to the batch script) SECONDS before the time limit [default: 60 seconds]
     #[arg(long, value_name = "[B:]SIGNAL[@SECONDS]")]
     pub(super) signal: Option<Warning>,
+    /// Allow preemption, with TIME to save, as in `ff run`; Slurm has no such option
+    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "0")]
+    suspendable: Option<Span>,
+    /// Signal that asks a preempted job to save, or `none`; Slurm has no such option [default: that of --signal]
+    #[arg(long, value_name = "SIGNAL", value_parser = preempt_signal)]
+    preempt_signal: Option<u32>,
     /// Earliest start time: 18:00, 2026-12-31T18:00, tomorrow, now+2hours
     #[arg(short = 'b', long, value_name = "TIME", value_parser = times::next)]
     begin: Option<u64>,
@@ -191,9 +197,15 @@ impl JobOptions {
             (spec.warn_signal, spec.warn_before_ms, spec.warn_script) =
                 (signal, u64::from(before_s) * 1_000, script);
             if spec.time_limit_ms == 0 {
-                eprintln!("ff: ignoring --signal because the job has no time limit");
+                eprintln!("ff: the job has no time limit, so --signal applies only to a preemption");
             }
         }
+        if let Some(grace) = self.suspendable {
+            spec.suspendable = true;
+            spec.suspend_grace_ms = u32::try_from(grace.millis())
+                .map_err(|_| usage_error("--suspendable: the time is too long".into()))?;
+        }
+        spec.preempt_signal = self.preempt_signal;
         spec.begin_unix_ms = self.begin.unwrap_or(0);
         (spec.after, spec.any_dependency) = (self.dependency.after.clone(), self.dependency.any);
         spec.no_requeue = self.no_requeue.is_some();

@@ -1,36 +1,7 @@
 //! Signal arguments of `scancel --signal` and `sbatch --signal`.
 
-use scheduler_core::LAST_SIGNAL;
+pub(super) use scheduler_client::signal_number as number;
 use std::str::FromStr;
-
-const NAMES: [(&str, i32); 15] = [
-    ("HUP", libc::SIGHUP),
-    ("INT", libc::SIGINT),
-    ("QUIT", libc::SIGQUIT),
-    ("ABRT", libc::SIGABRT),
-    ("KILL", libc::SIGKILL),
-    ("USR1", libc::SIGUSR1),
-    ("USR2", libc::SIGUSR2),
-    ("ALRM", libc::SIGALRM),
-    ("TERM", libc::SIGTERM),
-    ("CONT", libc::SIGCONT),
-    ("STOP", libc::SIGSTOP),
-    ("TSTP", libc::SIGTSTP),
-    ("URG", libc::SIGURG),
-    ("XCPU", libc::SIGXCPU),
-    ("WINCH", libc::SIGWINCH),
-];
-
-/// The number of `USR1`, `SIGUSR1`, `usr1` and `10`.
-pub(super) fn number(text: &str) -> Result<u32, String> {
-    let upper = text.to_ascii_uppercase();
-    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
-    let named = NAMES.iter().find(|(known, _)| *known == name).map(|(_, number)| number.cast_unsigned());
-    let number = named.or_else(|| text.parse().ok()).filter(|number| (1..=LAST_SIGNAL).contains(number));
-    number.ok_or_else(|| {
-        format!("invalid signal {text:?}: use a name such as USR1, or a number from 1 to {LAST_SIGNAL}")
-    })
-}
 
 /// `[B:]SIGNAL[@SECONDS]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The options that apply to a job but not to a step: their ids and their names.
-const JOB_ONLY: [(&str, &str); 17] = [
+const JOB_ONLY: [(&str, &str); 19] = [
     ("account", "account"),
     ("begin", "begin"),
     ("comment", "comment"),
@@ -38,7 +38,9 @@ const JOB_ONLY: [(&str, &str); 17] = [
     ("no_requeue", "no-requeue"),
     ("ntasks_per_gpu", "ntasks-per-gpu"),
     ("partition", "partition"),
+    ("preempt_signal", "preempt-signal"),
     ("signal", "signal"),
+    ("suspendable", "suspendable"),
     ("tmp", "tmp"),
     ("wckey", "wckey"),
 ];

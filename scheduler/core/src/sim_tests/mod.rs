@@ -100,6 +100,7 @@ fn no_history_breaks_a_promise() {
         "displacements",
         "suspensions",
         "forced suspensions",
+        "signalled ranks",
         "opportunistic starts",
         "promotions",
         "overdue jobs",
@@ -151,6 +152,7 @@ fn every_planted_bug_is_found() {
         Planted::FreedRoomUnnoticed,
         Planted::RequeueForgotten,
         Planted::RequeueKeepsTimeUsed,
+        Planted::PreemptSignalIgnored,
     ];
     let mut unnoticed = Vec::new();
     for bug in bugs {

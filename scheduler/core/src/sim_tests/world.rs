@@ -203,6 +203,7 @@ impl World {
             self.policy = self.core.policy().clone();
         }
         self.core.check()?;
+        self.signalled_jobs_resume()?;
         if self.trace.is_multiple_of(8) {
             self.nobody_is_missed()?;
         }
@@ -226,6 +227,19 @@ impl World {
             }
         }
         Ok(answer)
+    }
+
+    /// An attempt whose rank was signalled to save has neither completed nor failed.
+    fn signalled_jobs_resume(&self) -> Check {
+        for (job, attempt) in self.core.jobs().filter_map(|job| Some((job.id, job.attempt()?))) {
+            let mut states = attempt.ranks.iter().map(|slot| &slot.state);
+            if matches!(attempt.cause, Some(EndCause::Completed | EndCause::RankFailed))
+                && states.any(|state| matches!(state, RankState::Exited(exit) if exit.preempt_signal > 0))
+            {
+                return Err(format!("{job} was signalled to save, and ended as {:?}", attempt.cause));
+            }
+        }
+        Ok(())
     }
 
     /// The core looks only at what an event may have changed. A look at everything, by a copy that
@@ -658,6 +672,14 @@ impl World {
             (Some(true), _) => {
                 let code = if self.rng.random_bool(0.5) { 85 } else { 0 };
                 self.end_rank(id, key, Exit { code: Some(code), ..Exit::default() });
+            }
+            // In some runs, programs save at a signal, and exit with any code.
+            (Some(false), choice) if self.variant % 4 == 2 => {
+                self.end_rank(
+                    id,
+                    key,
+                    Exit { code: Some(choice % 2), preempt_signal: 15, ..Exit::default() },
+                );
             }
             _ => {}
         }

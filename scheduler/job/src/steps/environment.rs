@@ -5,7 +5,7 @@
 use super::wire::{Granted, Run};
 use crate::network_defaults::{self, RENDEZVOUS_OPTIONS};
 use crate::tasks::{RENDEZVOUS_VARIABLES, per_node_list, select_torch_variables};
-use crate::variables::{DEFAULTS, GPU_NUMA_NODES, JOB_SECRET, STEP_ID, STEPS, VISIBLE_DEVICES};
+use crate::variables::{DEFAULTS, DEVICE_ORDER, GPU_NUMA_NODES, JOB_SECRET, STEP_ID, STEPS, VISIBLE_DEVICES};
 use std::collections::BTreeMap;
 
 /// Variables that each rank keeps from its own environment.
@@ -129,6 +129,7 @@ pub fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<String, St
         ("MASTER_ADDR", Some(address.clone())),
         ("MASTER_PORT", Some(port.to_string())),
         (VISIBLE_DEVICES, own.get(VISIBLE_DEVICES).cloned()),
+        (DEVICE_ORDER, own.get(DEVICE_ORDER).cloned()),
         (firefly_types::STATE, own.get(firefly_types::STATE).cloned()),
     ] {
         if let (false, Some(value)) = (env.contains_key(name), value) {

@@ -193,8 +193,10 @@ pub async fn run_in_container(arguments: &[OsString]) -> io::Result<Ended> {
     let entry =
         Entry { container: Some(container), env: crate::variables::of_process(), changes_images: false };
     let control = Path::new(entry.env.get("FIREFLY_CONTROL").map_or("", String::as_str));
+    // Not through the variable's link, whose use would mean that the job handles preemption itself.
+    let control = control.with_file_name("control");
     let stream =
-        with_socket_path(control, |path| std::os::unix::net::UnixStream::connect(path)).map_err(|e| {
+        with_socket_path(&control, |path| std::os::unix::net::UnixStream::connect(path)).map_err(|e| {
             io::Error::other(format!("cannot start the container: the rank's shim is unreachable: {e}"))
         })?;
     stream.set_nonblocking(true)?;

@@ -27,6 +27,10 @@ pub(super) fn priority<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i32
     scheduler_client::priority(&text(deserializer)?).map_err(D::Error::custom)
 }
 
+pub(super) fn signal<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
+    scheduler_client::preempt_signal(&text(deserializer)?).map(Some).map_err(D::Error::custom)
+}
+
 /// The released form of a key, or a string as on the command line.
 #[derive(Clone, Debug, PartialEq, serde::Serialize, Deserialize)]
 #[serde(untagged, expecting = "expected a value as on the command line")]

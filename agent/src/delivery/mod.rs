@@ -1,0 +1,92 @@
+//! Delivery of signals to a job's processes, so that a program can save before its helpers and launchers exit.
+//!
+//! A signal to a whole process group defeats most trainers. PyTorch's data loader workers die of it, which fails the
+//! training loop. Launchers kill their children soon afterwards: mpirun after 1 s, and torchrun after 30 s.
+
+mod receivers;
+mod tree;
+
+pub(crate) use receivers::Evidence;
+pub(crate) use tree::{Kind, Member, Tree};
+
+use crate::sys::{self, Process};
+use rustix::process::Signal;
+use std::path::Path;
+
+/// Signals the process group that `leader` leads, except for the data loader workers of a program that
+/// catches the signal.
+pub(crate) fn signal_group(leader: i32, signal: Signal) {
+    // The parent's tree includes the leader.
+    let tree = tree::parent(leader).map_or_else(|| Tree::new(Vec::new()), |root| Tree::read(root, None, &[]));
+    let catches = |member: &Member| member.catches(signal, Evidence::Any);
+    let is_spared =
+        |member: &Member| member.kind == Kind::LoaderWorker && tree.ancestors(member).any(catches);
+    signal_group_except(&tree, leader, signal, is_spared);
+}
+
+fn signal_group_except(tree: &Tree, group: i32, signal: Signal, is_spared: impl Fn(&Member) -> bool) {
+    let members = || tree.members.iter().filter(|member| member.group == group);
+    if members().any(&is_spared) {
+        members().filter(|member| !is_spared(member)).for_each(|member| sys::signal(member.process, signal));
+    } else {
+        // This also reaches the processes that have started since the tree was read.
+        sys::signal_group(group, signal);
+    }
+}
+
+/// The termination of one process group. The launchers and data loader workers of a program that catches SIGTERM get
+/// the signal only after that program has exited.
+#[derive(Default)]
+pub(crate) struct GroupTermination {
+    receivers: Vec<Process>,
+    launchers: Vec<Process>,
+    workers: Vec<Process>,
+    /// The other process groups in which a program has got the signal in place of its launcher.
+    pub(crate) other_groups: Vec<i32>,
+}
+
+impl GroupTermination {
+    /// Sends SIGTERM to a group of this process's descendants. `trace_dir` is as in [`Tree::read`].
+    pub(crate) fn begin(group: i32, trace_dir: Option<&Path>) -> Self {
+        let tree = Tree::read(std::process::id().cast_signed(), trace_dir, &[]);
+        let (mut termination, mut outside) = (Self::default(), Vec::new());
+        for receiver in tree.programs(Signal::TERM, Evidence::Specific) {
+            let of_kind = |kind| move |member: &&Member| member.group == group && member.kind == kind;
+            let launchers: Vec<&Member> = tree.ancestors(receiver).filter(of_kind(Kind::Launcher)).collect();
+            if receiver.group != group {
+                if launchers.is_empty() {
+                    continue;
+                }
+                outside.push(receiver.process);
+                termination.other_groups.push(receiver.group);
+            }
+            let workers = tree.descendants(receiver).filter(of_kind(Kind::LoaderWorker));
+            termination.workers.extend(workers.map(|worker| worker.process));
+            termination.launchers.extend(launchers.iter().map(|launcher| launcher.process));
+            termination.receivers.push(receiver.process);
+        }
+        termination.launchers.sort();
+        termination.launchers.dedup();
+        let is_deferred = |member: &Member| {
+            termination.launchers.contains(&member.process) || termination.workers.contains(&member.process)
+        };
+        signal_group_except(&tree, group, Signal::TERM, is_deferred);
+        outside.into_iter().for_each(|process| sys::signal(process, Signal::TERM));
+        termination
+    }
+
+    /// Sends the deferred signals if they are due. Returns whether some remain.
+    pub(crate) fn poll(&mut self) -> bool {
+        self.receivers.retain(|process| tree::is_running(*process));
+        if self.receivers.is_empty() {
+            self.release_launchers();
+            self.workers.drain(..).for_each(|process| sys::signal(process, Signal::TERM));
+        }
+        !(self.launchers.is_empty() && self.workers.is_empty())
+    }
+
+    /// Signals the launchers now, so that they end programs that do not exit.
+    pub(crate) fn release_launchers(&mut self) {
+        self.launchers.drain(..).for_each(|process| sys::signal(process, Signal::TERM));
+    }
+}

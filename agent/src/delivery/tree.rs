@@ -1,0 +1,238 @@
+//! A snapshot of a job's processes: their kinds, and the signals that they catch.
+
+use crate::sys::{self, Process};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
+use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+/// Reading a command line blocks while its process waits for a page of a hung file system.
+const COMMAND_LINE_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_BLOCKED_READERS: usize = 2;
+const MAX_COMMAND_LINE_BYTES: u64 = 4096;
+
+/// The name that PyTorch gives its data loader workers.
+const LOADER_WORKER: &str = "pt_data_worker";
+const FIREFLY: [&str; 3] = ["ff", "srun", "ld.so"];
+const SHELLS: [&str; 8] = ["ash", "bash", "csh", "dash", "ksh", "sh", "tcsh", "zsh"];
+/// Programs and Python modules that start a trainer, and catch signals only to end it.
+const LAUNCHERS: [&str; 29] = [
+    "accelerate",
+    "accelerate-launch",
+    "accelerate.commands.accelerate_cli",
+    "accelerate.commands.launch",
+    "conda",
+    "deepspeed",
+    "deepspeed.launcher.launch",
+    "deepspeed.launcher.runner",
+    "ds",
+    "ft_launcher",
+    "hydra_pmi_proxy",
+    "make",
+    "mamba",
+    "micromamba",
+    "mpiexec",
+    "mpiexec.hydra",
+    "mpirun",
+    "orted",
+    "orterun",
+    "pixi",
+    "prted",
+    "prterun",
+    "pt_elastic",
+    "timeout",
+    "tini",
+    "torch.distributed.launch",
+    "torch.distributed.run",
+    "torchrun",
+    "uv",
+];
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// The hub, a host, a session or `srun`.
+    Firefly,
+    Shell,
+    Launcher,
+    LoaderWorker,
+    /// A process in which the probe has seen training.
+    Trainer,
+    #[default]
+    Other,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Member {
+    pub(crate) process: Process,
+    pub(crate) parent: i32,
+    pub(crate) group: i32,
+    pub(crate) name: String,
+    pub(crate) kind: Kind,
+    /// Bit masks of signals, in which signal 1 is the lowest bit.
+    pub(crate) caught: u64,
+    pub(crate) blocked: u64,
+}
+
+/// The living descendants of a process. Parents precede their children.
+pub(crate) struct Tree {
+    pub(crate) members: Vec<Member>,
+    positions: BTreeMap<i32, usize>,
+}
+
+impl Tree {
+    pub(crate) fn new(members: Vec<Member>) -> Self {
+        let positions = members.iter().enumerate().map(|(at, member)| (member.process.pid, at)).collect();
+        Self { members, positions }
+    }
+
+    /// Reads the descendants of `root`, without the `excluded` processes and their descendants. The probe's status
+    /// files in `trace_dir` identify the trainers.
+    pub(crate) fn read(root: i32, trace_dir: Option<&Path>, excluded: &[Process]) -> Self {
+        let mut known = BTreeSet::from([root]);
+        let mut members: Vec<Member> = sys::descendants(root.cast_unsigned())
+            .into_iter()
+            .filter_map(|pid| read_member(pid.cast_signed()))
+            .filter(|member| {
+                known.contains(&member.parent)
+                    && !excluded.contains(&member.process)
+                    && known.insert(member.process.pid)
+            })
+            .collect();
+        let mut command_lines = command_lines(members.iter().map(|member| member.process.pid).collect());
+        for member in &mut members {
+            let status_file = trace_dir.map(|dir| dir.join(format!("{}.probe", member.process.pid)));
+            let is_trainer = status_file.is_some_and(|file| file.symlink_metadata().is_ok());
+            member.kind = classify(&member.name, &command_lines.next().unwrap_or_default(), is_trainer);
+        }
+        Self::new(members)
+    }
+
+    /// The parent comes first.
+    pub(crate) fn ancestors<'a>(&'a self, member: &'a Member) -> impl Iterator<Item = &'a Member> {
+        let parent = |member: &&'a Member| self.members.get(*self.positions.get(&member.parent)?);
+        std::iter::successors(Some(member), parent).skip(1)
+    }
+
+    pub(crate) fn descendants(&self, member: &Member) -> impl Iterator<Item = &Member> {
+        let mut family = BTreeSet::from([member.process.pid]);
+        self.members
+            .iter()
+            .filter(move |other| family.contains(&other.parent) && family.insert(other.process.pid))
+    }
+}
+
+/// Unlike [`sys::exists`], this is false for a process that has exited and waits for its parent.
+pub(super) fn is_running(process: Process) -> bool {
+    read_member(process.pid).is_some_and(|member| member.process == process)
+}
+
+pub(super) fn parent(pid: i32) -> Option<i32> {
+    Some(read_member(pid)?.parent)
+}
+
+fn read_member(pid: i32) -> Option<Member> {
+    parse_stat(pid, &firefly_types::procfs::read(&format!("/proc/{pid}/stat")).ok()?)
+}
+
+/// `None` for a zombie.
+fn parse_stat(pid: i32, stat: &str) -> Option<Member> {
+    let (name, rest) = stat.split_once('(')?.1.rsplit_once(')')?;
+    let fields: Vec<&str> = rest.split_whitespace().collect();
+    // The numbers are those of proc(5), where the state is field 3.
+    let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
+    fields.first().filter(|state| **state != "Z")?;
+    Some(Member {
+        process: Process { pid, start: field(22)? },
+        parent: field(4)?.try_into().ok()?,
+        group: field(5)?.try_into().ok()?,
+        name: name.to_owned(),
+        kind: Kind::Other,
+        blocked: field(32)?,
+        caught: field(34)?,
+    })
+}
+
+/// The command lines in order, as far as they can be read in time.
+fn command_lines(pids: Vec<i32>) -> impl Iterator<Item = String> {
+    static READERS: AtomicUsize = AtomicUsize::new(0);
+    let (sender, lines) = mpsc::channel();
+    let read = move || {
+        READERS.fetch_add(1, Ordering::Relaxed);
+        for pid in pids {
+            let mut bytes = Vec::new();
+            // The process may have exited.
+            let _ = std::fs::File::open(format!("/proc/{pid}/cmdline"))
+                .and_then(|file| file.take(MAX_COMMAND_LINE_BYTES).read_to_end(&mut bytes));
+            let _ = sender.send(String::from_utf8_lossy(&bytes).into_owned());
+        }
+        READERS.fetch_sub(1, Ordering::Relaxed);
+    };
+    if READERS.load(Ordering::Relaxed) <= MAX_BLOCKED_READERS {
+        // Without a thread, the short names must do.
+        let _ = std::thread::Builder::new().spawn(read);
+    }
+    let deadline = Instant::now() + COMMAND_LINE_TIMEOUT;
+    let next = move || lines.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
+    std::iter::from_fn(next).fuse()
+}
+
+/// `name` is the kernel's short name of the process.
+fn classify(name: &str, command_line: &str, is_trainer: bool) -> Kind {
+    let mut words = command_line.split('\0').map(|word| word.rsplit('/').next().unwrap_or(word));
+    let mut program = words.next().filter(|word| !word.is_empty()).unwrap_or(name);
+    if program.starts_with("python") {
+        // The script, or the module after `-m`.
+        program = words.find(|word| !word.starts_with('-')).unwrap_or(program);
+    }
+    match name {
+        LOADER_WORKER => Kind::LoaderWorker,
+        _ if is_trainer => Kind::Trainer,
+        _ if FIREFLY.contains(&program) => Kind::Firefly,
+        _ if SHELLS.contains(&program) => Kind::Shell,
+        _ if LAUNCHERS.contains(&program) || LAUNCHERS.contains(&name) => Kind::Launcher,
+        _ => Kind::Other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn processes_are_classified_by_their_names() {
+        for (name, command, kind) in [
+            ("python", "python train.py --launcher torchrun", Kind::Other),
+            ("python", "/env/bin/python3.11 -u -m deepspeed.launcher.launch train.py", Kind::Launcher),
+            ("accelerate", "/env/bin/python /env/bin/accelerate launch train.py", Kind::Launcher),
+            ("pt_elastic", "python tune run", Kind::Launcher),
+            ("pt_data_worker", "python train.py", Kind::LoaderWorker),
+            ("train.sh", "/bin/bash ./train.sh", Kind::Shell),
+            ("exe", "ff steps", Kind::Firefly),
+            ("mpirun", "", Kind::Launcher),
+        ] {
+            assert_eq!(classify(name, &command.replace(' ', "\0"), false), kind, "{command}");
+        }
+        assert_eq!(classify("python", "python\0ds", true), Kind::Trainer);
+    }
+
+    #[test]
+    fn the_kernel_shows_the_caught_signals() {
+        // Rust's runtime catches SIGSEGV, to report stack overflows.
+        let own = read_member(std::process::id().cast_signed()).unwrap();
+        assert_eq!([libc::SIGSEGV, libc::SIGXCPU].map(|signal| own.caught >> (signal - 1) & 1), [1, 0]);
+        assert!(
+            sys::exists(own.process) && own.parent.cast_unsigned() == std::os::unix::process::parent_id()
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn no_status_causes_a_panic(name in ".{0,15}", fields in "( [0-9Z-]{1,21}){0,40}", command in "[a-z/\\x00é-]{0,20}") {
+            parse_stat(1, &format!("1 ({name}){fields}"));
+            classify(&name, &command, false);
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Programs that save at a signal, below launchers and above data loader workers.
+
+use crate::support::{Cluster, quick, script, until};
+use firefly_proto::scheduler as wire;
+use std::path::Path;
+use wire::JobState;
+
+/// Like accelerate, it kills its child as soon as it gets a signal.
+const LAUNCHER: &str = r#"
+import signal, subprocess, sys
+child = subprocess.Popen([sys.executable, *sys.argv[1:]], start_new_session=True)
+signal.signal(signal.SIGTERM, lambda *_: child.kill())
+sys.exit(child.wait())
+"#;
+
+/// Like PyTorch, it fails if its worker has died. It saves once the file `go` exists.
+const TRAINER: &str = r#"
+import os, signal, sys, time
+from pathlib import Path
+name = os.environ["FIREFLY_JOB_ID"] + "." + os.environ["RANK"]
+if os.environ["FIREFLY_EPOCH"] != "1":
+    sys.exit()
+signals = []
+signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
+worker = os.fork()
+if worker == 0:
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(1))
+    Path("/proc/self/comm").write_text("pt_data_worker")
+    Path(name + ".ready").touch()
+    signal.pause()
+while not signals:
+    time.sleep(0.02)
+Path(name + ".signalled").touch()
+while not os.path.exists("go"):
+    time.sleep(0.02)
+if os.waitpid(worker, os.WNOHANG)[0] == 0 and len(signals) == 1:
+    Path(name + ".saved").touch()
+os.kill(worker, signal.SIGKILL)
+sys.exit(int(sys.argv[1]))
+"#;
+
+fn job(dir: &Path, ranks: u32, text: &str) -> wire::JobSpec {
+    let working_directory = dir.display().to_string();
+    let spec = script(1, ranks, text);
+    wire::JobSpec {
+        suspendable: true,
+        suspend_grace_ms: 100_000,
+        grace_ms: 100_000,
+        working_directory,
+        ..spec
+    }
+}
+
+async fn files(dir: &Path, job: u64, ranks: u32, suffix: &str) {
+    let exist = || (0..ranks).all(|rank| dir.join(format!("{job}.{rank}.{suffix}")).exists());
+    until(suffix, async || exist().then_some(())).await;
+}
+
+async fn suspend(cluster: &Cluster, job: u64) {
+    let request = wire::HoldJobRequest { job: job.to_string(), reason: "lunch".into() };
+    cluster.client().await.suspend_job(request).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_trainer_saves_before_its_launcher_and_workers_exit() {
+    let cluster = Cluster::start(quick(), &[2]).await;
+    let dir = cluster.dir.path();
+    std::fs::write(dir.join("accelerate"), LAUNCHER).unwrap();
+    std::fs::write(dir.join("train.py"), TRAINER).unwrap();
+    for (is_stopped, command) in [
+        (false, "python3 -S accelerate train.py 0; true"),
+        (false, "python3 -S train.py $RANK"),
+        (true, "python3 -S accelerate train.py 0; true"),
+        (true, "python3 -S train.py 0; true"),
+    ] {
+        let id = cluster.submit(job(dir, 2, command)).await;
+        files(dir, id, 2, "ready").await;
+        if is_stopped {
+            let request = wire::StopJobRequest { job: id.to_string(), reason: String::new() };
+            cluster.client().await.stop_job(request).await.unwrap();
+        } else {
+            suspend(&cluster, id).await;
+        }
+        files(dir, id, 2, "signalled").await;
+        std::fs::write(dir.join("go"), "").unwrap();
+        let ended = cluster.wait_state(id, if is_stopped { JobState::Stopped } else { JobState::Held }).await;
+        files(dir, id, 2, "saved").await;
+        std::fs::remove_file(dir.join("go")).unwrap();
+        if !is_stopped {
+            assert!(ended.attempts[0].end_reason.starts_with("lunch; after SIGTERM"), "{ended:?}");
+            cluster.client().await.resume_job(wire::GetJobRequest { job: id.to_string() }).await.unwrap();
+            assert_eq!(cluster.wait_state(id, JobState::Succeeded).await.epoch, 2);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_in_which_one_rank_polls_gets_a_signal_only_on_request() {
+    let cluster = Cluster::start(quick(), &[2]).await;
+    let dir = cluster.dir.path();
+    // Rank 1 sees the request without using the variable. The step shows that rank 0 has been heard.
+    let text = r#"name=$FIREFLY_JOB_ID.$RANK
+        trap 'touch $name.signalled' TERM
+        control=${FIREFLY_STATUS%/*}/control
+        if [ $RANK = 0 ]; then control=$FIREFLY_CONTROL; echo step 1 > $control/say; fi
+        touch $name.ready
+        until [ -e $control/suspend ]; do sleep 0.02; done
+        cp $control/suspend $name.request; touch $name.asked
+        until [ -e $FIREFLY_JOB_ID.go ]; do sleep 0.02; done
+        exit 85"#;
+    for preempt_signal in [None, Some(15)] {
+        let id = cluster.submit(wire::JobSpec { preempt_signal, ..job(dir, 2, text) }).await;
+        files(dir, id, 2, "ready").await;
+        cluster
+            .wait(id, "its step is known", |job| job.attempts.iter().any(|attempt| attempt.step == 1))
+            .await;
+        suspend(&cluster, id).await;
+        files(dir, id, 2, "asked").await;
+        if preempt_signal.is_some() {
+            files(dir, id, 2, "signalled").await;
+        }
+        let request = std::fs::read_to_string(dir.join(format!("{id}.1.request")));
+        assert_eq!(request.unwrap().contains("may_signal"), preempt_signal.is_some());
+        std::fs::write(dir.join(format!("{id}.go")), "").unwrap();
+        let held = cluster.wait_state(id, JobState::Held).await;
+        assert_eq!(held.attempts[0].suspend.as_ref().unwrap().signal, preempt_signal.unwrap_or(0));
+    }
+}
