@@ -223,7 +223,7 @@ vm-test: $(BUILD_RELEASE) ## Containers and limits on Debian's kernel with syste
 
 .PHONY: slurm-test
 slurm-test: torch release ## The same scripts and commands on real Slurm and on Firefly, compared; needs root
-	@deploy/setup.sh slurm
+	@deploy/setup.sh mpi slurm
 	$(PYTHON) -m pytest -q tests/slurm/test_corpus.py tests/slurm/test_fs3.py --binary=$(FF) $(ARGS)
 
 .PHONY: clients-test
@@ -241,7 +241,7 @@ kill-matrix: setup-build ## Deaths and stops of ranks before, in and after every
 
 .PHONY: test-slow
 test-slow: test ## make test, then the slow Rust and Python tests, packaging among them
-	@deploy/setup.sh deb faults notebooks trainers
+	@deploy/setup.sh deb faults mpi notebooks trainers
 	@# With the wrapper of `make test`, cargo reuses that build.
 	RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/tests/rustc-and-clippy.sh \
 		cargo nextest run --profile slow --run-ignored only --workspace

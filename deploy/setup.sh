@@ -25,6 +25,7 @@
 #   deploy/setup.sh systemd  a minimal Debian with systemd, in .cache          (a minute)
 #   deploy/setup.sh vm       Debian's kernel and a system disk, in .cache; after rdma (two minutes)
 #   deploy/setup.sh slurm    Debian's Slurm and MariaDB, unpacked in .cache    (seconds)
+#   deploy/setup.sh mpi      Open MPI and the PMIx library                     (half a minute)
 #   deploy/setup.sh clients  submitit, Lightning, Snakemake, Ray, ..., in .cache (two minutes)
 #   deploy/setup.sh trainers DeepSpeed, torchtitan, Megatron, TRL, ..., in .cache; after checks (two minutes)
 set -euo pipefail
@@ -277,6 +278,13 @@ for part in "$@"; do
                 rm -r .cache/vm/{root,root.tar}
                 echo "$packages" > .cache/vm/packages
             fi
+            ;;
+        mpi)
+            need mpirun openmpi-bin
+            need /usr/share/doc/libopenmpi-dev libopenmpi-dev
+            need /usr/share/doc/libpmix-dev libpmix-dev
+            need pkg-config pkg-config
+            install_missing
             ;;
         slurm)
             need ip iproute2

@@ -84,6 +84,7 @@ class Cluster:
             "HOME": str(directory),
             "USER": "root",
             "LANG": "C.UTF-8",
+            "CORPUS": str(HERE),
             "SCHEDULER": self.kind,
             "PARTITION": PARTITIONS[self.kind],
         }

@@ -80,3 +80,10 @@ export -f variables
 
 # shape <TEXT: hides the values of numbers.
 shape() { sed -E 's/[0-9]/9/g'; }
+
+# build_mpi_program: compiles mpi/program.c into the current directory.
+build_mpi_program() {
+    # The nodes have no RDMA devices, and probing for them takes seconds.
+    export OMPI_MCA_pml=ob1 OMPI_MCA_btl=self,vader,tcp
+    mpicc -o program "$CORPUS/mpi/program.c"
+}

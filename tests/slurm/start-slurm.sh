@@ -5,7 +5,7 @@ mount -t overlay -o "lowerdir=$(realpath "$here/../../.cache/slurm/usr"):/usr" o
 ln -sfT "$dir" /etc/slurm
 
 # The database is in memory because creating Slurm's tables on a disk takes many seconds.
-mkdir -p /run/munge /run/mysqld/data state spool-node{1,2}
+mkdir -p /run/munge /run/mysqld/data state spool-node{1,2} tmp-node{1,2}
 head -c 128 /dev/urandom >/run/munge/key
 chmod 600 /run/munge/key
 munged --foreground --force --key-file /run/munge/key --seed-file /run/munge/seed 2>munged.log &
@@ -29,6 +29,8 @@ SlurmUser=root
 StateSaveLocation=$dir/state
 SlurmdSpoolDir=$dir/spool-%n
 SlurmdPidFile=/run/slurmd-%n.pid
+# The PMIx servers of two nodes must not share a directory.
+TmpFS=$dir/tmp-%n
 MailProg=/bin/true
 MpiDefault=none
 FirstJobId=1101

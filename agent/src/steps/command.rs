@@ -6,6 +6,7 @@ use crate::gpu::numa::Binding;
 use crate::shim::error_in;
 use crate::sys;
 use rustix::process::{Pid, Signal, test_kill_process_group};
+use scheduler_job::steps::pmix;
 use scheduler_job::steps::wire::{self, Ended, Frame, Message, Run};
 use scheduler_job::{Masker, variables};
 use std::io;
@@ -56,12 +57,17 @@ pub(super) async fn run_command(
     let ended = match command.and_then(|command| spawn(command, run)) {
         Ok((mut child, terminal)) => {
             let (orders, inbox) = mpsc::channel(8);
+            let is_pmix_server = run.command == [pmix::SERVER];
             let listener = tokio::spawn(async move {
                 // A closed connection drops the sender, which terminates the command.
                 while let Ok(Some(frame)) = wire::read(&mut from).await {
                     if orders.send(frame).await.is_err() {
                         return;
                     }
+                }
+                if is_pmix_server {
+                    // It ignores SIGTERM. Other commands must not take a broken input for a complete one.
+                    let _ = orders.send(Message::InputEnd.into()).await;
                 }
             });
             let leader = child.id().filter(|_| run.reports_memory);

@@ -22,10 +22,12 @@ mod host;
 mod hub;
 mod listener;
 mod memory;
+mod pmix;
 mod session;
 mod ssh;
 
 use scheduler_job::program::{SLURM_COMMANDS, command_path};
+use scheduler_job::steps::pmix::SERVER as PMIX_SERVER;
 use scheduler_job::steps::session_client::{self, CONTAINER, SESSION};
 use scheduler_job::steps::{JobContext, environment};
 use std::ffi::OsString;
@@ -47,8 +49,8 @@ fn link_commands(context: &JobContext) -> Option<String> {
     Some(format!("{dir}:{path}"))
 }
 
-/// Runs the hub with `script`, or a host if `script` is empty, until the job's script ends. Sessions start
-/// here too.
+/// Runs the hub with `script`, or a host if `script` is empty, until the job's script ends. Sessions and
+/// PMIx servers start here too.
 pub fn steps_main(script: Vec<OsString>) -> ! {
     let run = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -61,6 +63,7 @@ pub fn steps_main(script: Vec<OsString>) -> ! {
                     ended.signal.into_iter().for_each(crate::sys::end_by);
                     Ok(ended.code)
                 }
+                Some(Some(PMIX_SERVER)) => pmix::serve(),
                 Some(Some(LOGIN)) => Err(ssh::login(&script[1..])),
                 Some(_) => hub::run(JobContext::from_env()?, script).await,
             }

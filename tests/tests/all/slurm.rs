@@ -1,6 +1,7 @@
 //! The Slurm-compatible commands, invoked through their own names.
 
 mod control;
+mod mpi;
 mod scripts;
 
 use firefly_proto::scheduler::{Receivers, SignalJobRequest};

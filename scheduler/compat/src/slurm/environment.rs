@@ -48,8 +48,11 @@ fn variables() -> impl Iterator<Item = (String, String)> {
 /// The variables that `--export` selects. As in Slurm, the default is all of them, except those of an enclosing job.
 pub(super) fn exported(export: &str) -> Result<HashMap<String, String>> {
     let is_in_job = std::env::var_os("FIREFLY_JOB_ID").is_some();
-    let is_passed =
-        |name: &str| !is_own(name) || (!is_in_job && scheduler_core::SLURM_SETTABLE.contains(&name));
+    let is_passed = |name: &str| {
+        !is_own(name)
+            || name == super::mpi::MPI_TYPE
+            || (!is_in_job && scheduler_core::SLURM_SETTABLE.contains(&name))
+    };
     let mut env = HashMap::new();
     for item in export.split(',').filter(|item| !item.is_empty()) {
         match item.split_once('=') {

@@ -25,7 +25,6 @@ const WITH_VALUE: &[&str] = &[
     "licenses",
     "mcs-label",
     "mem-bind",
-    "mpi",
     "network",
     "ntasks-per-core",
     "ntasks-per-socket",

@@ -15,6 +15,7 @@ mod hosts;
 mod ignored;
 mod jobs;
 mod json;
+mod mpi;
 mod multi_prog;
 mod options;
 mod sacct;

@@ -133,6 +133,9 @@ pub(super) struct JobOptions {
     /// QOS to record with the job; it has no effect
     #[arg(short = 'q', long)]
     qos: Option<String>,
+    /// For srun: pmix starts a PMIx server for Open MPI; none; list [default: $SLURM_MPI_TYPE, or none]
+    #[arg(long, value_name = "TYPE")]
+    pub(super) mpi: Option<String>,
     /// Check the job without submitting it
     #[arg(long)]
     pub(super) test_only: bool,
@@ -264,6 +267,7 @@ impl JobOptions {
     /// Reports the options that have no effect.
     pub(super) fn warn(&self, tool: &str) {
         let mut ignored = self.ignored.clone();
+        ignored.0.extend(self.mpi.as_ref().filter(|_| tool != "srun").map(|_| "mpi"));
         ignored.0.extend(self.qos.as_ref().map(|_| "qos"));
         ignored.0.extend(self.containers.remaps_root().then_some("container-remap-root"));
         ignored.warn(tool);

@@ -2,13 +2,14 @@
 
 use super::attached::AttachedJob;
 use super::environment::exported;
+use super::mpi::{self, MPI_TYPE};
 use super::multi_prog;
 use super::options::{JobOptions, mebibytes, time_limit_seconds};
 use super::submit::{build_spec, test_only};
 use anyhow::{Context as _, Result};
 use clap::Parser;
 use firefly_context::{Context, Global, Usage};
-use firefly_proto::scheduler::Job;
+use firefly_proto::scheduler::{Job, JobSpec};
 use scheduler_client::{
     ALLOCATION, FollowOptions, Raw, RemoteJob, follow_to_end, has_input_to_forward, is_own, with_input,
 };
@@ -83,12 +84,23 @@ pub(super) struct Srun {
     /// The command is a file whose lines assign programs to tasks, such as `0 server` and `1-7 worker %t`
     #[arg(long)]
     multi_prog: bool,
+    /// For the daemons of mpirun: share CPUs with other steps, and start no PMIx server
+    #[arg(long)]
+    external_launcher: bool,
     /// Ignored
     #[arg(short = 'W', long, hide = true)]
     wait: Option<String>,
     /// The command
-    #[arg(trailing_var_arg = true, required = true)]
+    #[arg(trailing_var_arg = true, required_unless_present = "mpi")]
     command: Vec<String>,
+}
+
+impl Srun {
+    fn uses_pmix(&self) -> Result<bool> {
+        let kind =
+            self.options.mpi.clone().or_else(|| variable(MPI_TYPE)).filter(|_| !self.external_launcher);
+        kind.as_deref().map_or(Ok(false), mpi::is_pmix)
+    }
 }
 
 fn variable(name: &str) -> Option<String> {
@@ -96,6 +108,13 @@ fn variable(name: &str) -> Option<String> {
 }
 
 pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
+    if args.options.mpi.as_deref() == Some("list") {
+        println!("{}", mpi::LIST);
+        return Ok(ExitCode::SUCCESS);
+    }
+    if args.command.is_empty() {
+        return Err(Usage("missing command to run: give one after the options".into()).into());
+    }
     let own_job = variable("FIREFLY_JOB_ID");
     let remote =
         args.jobid.clone().or_else(|| variable(ALLOCATION)).filter(|job| Some(job) != own_job.as_ref());
@@ -181,12 +200,17 @@ async fn run_step(args: &Srun, job: &BatchJob, is_remote: bool) -> Result<ExitCo
 
 /// Submits a job and follows it. The job is cancelled if this process ends first.
 async fn run_job(args: Srun, context: &Context) -> Result<ExitCode> {
-    let spec = with_input(build_spec(context, &args.options, args.command, None).await?, args.pty);
+    let uses_pmix = args.uses_pmix()?;
+    let mut spec =
+        with_input(build_spec(context, &args.options, args.command.clone(), None).await?, args.pty);
+    if uses_pmix {
+        run_as_step(&mut spec, &args);
+    }
     if args.options.test_only {
         return test_only("srun", context, spec).await;
     }
-    let tasks =
-        args.label.then(|| TaskLayout::new(spec.nodes.max(spec.most_nodes), spec.ranks_per_node, spec.tasks));
+    let tasks = (args.label && !uses_pmix)
+        .then(|| TaskLayout::new(spec.nodes.max(spec.most_nodes), spec.ranks_per_node, spec.tasks));
     let omits = [!spec.output.is_empty(), !(spec.output.is_empty() && spec.error.is_empty())];
     let (options, has_input) =
         (FollowOptions { quiet: true, tasks, omits, pty: args.pty, ..Default::default() }, spec.input);
@@ -213,6 +237,21 @@ async fn run_job(args: Srun, context: &Context) -> Result<ExitCode> {
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
 }
 
+/// Turns a job into a batch job with one step, because only steps have connections between their nodes.
+fn run_as_step(spec: &mut JobSpec, args: &Srun) {
+    // Like any job without a script, it ends at the first failure.
+    let mut words = ["srun", "--mpi=pmix", "--kill-on-bad-exit"].map(String::from).to_vec();
+    words.extend(args.label.then(|| "--label".to_owned()));
+    words.extend(args.pty.then(|| "--pty".to_owned()));
+    // Only the step knows the task numbers in file names. The job still writes the step's own messages.
+    for (option, pattern) in [("output", &mut spec.output), ("error", &mut spec.error)] {
+        words.extend((!pattern.is_empty()).then(|| format!("--{option}={}", std::mem::take(pattern))));
+    }
+    words.push("--".into());
+    words.append(&mut spec.command);
+    (spec.command, spec.batch) = (words, true);
+}
+
 /// As in Slurm, a cancellation or a time limit shows as the signal that ended the tasks.
 fn exit_code(job: Job) -> ExitCode {
     let mut ranks = job.attempts.last().into_iter().flat_map(|attempt| &attempt.ranks);
@@ -229,7 +268,7 @@ fn step(args: &Srun, is_remote: bool) -> Result<Step> {
         tasks: options.ntasks,
         nodes: options.nodes()?,
         tasks_per_node: options.ntasks_per_node,
-        overlap: args.overlap,
+        overlap: args.overlap || args.external_launcher,
         gpus: options.gpus.for_step(variable)?,
         cores_per_task: options.cpus_per_task.or_else(|| variable("SRUN_CPUS_PER_TASK")?.parse().ok()),
         ..Want::default()
@@ -273,6 +312,7 @@ fn step(args: &Srun, is_remote: bool) -> Result<Step> {
         time_limit: seconds.filter(|seconds| *seconds > 0).map(Duration::from_secs),
         terminal: args.pty.then_some(size),
         inherits_job_env: is_remote,
+        pmix: args.uses_pmix()?,
     })
 }
 
@@ -306,6 +346,10 @@ async fn replace_task(args: &Srun, task: u32, job_tasks: u32) -> Result<ExitCode
         return Ok(ExitCode::SUCCESS);
     }
     let step = step(args, false)?;
+    if step.pmix && args.options.mpi.is_some() {
+        let message = "--mpi=pmix needs a batch job, but this job has no script: submit it with sbatch";
+        return Err(Usage(message.into()).into());
+    }
     let program = args.command.first().context("missing command to run")?;
     let mut command = session_client::command(&step.command);
     command.current_dir(&step.directory);

@@ -1,6 +1,8 @@
 //! `srun` for a batch job. It requests ranks from the hub, runs a command on them, and
 //! forwards input, output and signals as if the command ran locally.
 
+use super::pmix::{Failure, Servers};
+use super::relay::{TaskEvent, relay};
 use super::wire::{self, Ended, Frame, Granted, Message, Run};
 use super::{JobContext, Want, environment, handshake};
 use crate::output_names::{OutputNames, OutputSource};
@@ -58,6 +60,8 @@ pub struct Step {
     pub inherits_job_env: bool,
     /// The memory that the step's tasks on one node may use: so many bytes, plus so many for each task.
     pub memory_limit: Option<(u64, u64)>,
+    /// Whether the tasks get a PMIx server.
+    pub pmix: bool,
 }
 
 impl Step {
@@ -118,9 +122,6 @@ pub(super) async fn run_step(mut context: JobContext, mut step: Step) -> io::Res
     }
 }
 
-/// A task's index and its next frame, or `None` when its connection closes.
-type TaskEvent = (usize, Option<Frame>);
-
 async fn follow(
     step: &Step,
     granted: &Granted,
@@ -149,12 +150,23 @@ async fn follow(
         inherits_job_env: step.inherits_job_env,
         has_output_file: step.output.is_some(),
     };
+    let mut pmix = None;
+    if step.pmix {
+        let hosts: Vec<&str> = (0..count).map(|task| console.host(task)).collect();
+        pmix = Some(tokio::select! {
+            servers = Servers::start(context, &run, &hosts) => servers?,
+            number = signals.next_fatal() => return Ok(128 + number),
+        });
+    }
     for (task, rank) in granted.ranks.iter().enumerate() {
         let (sender, outbox) = mpsc::unbounded_channel();
         orders.push(sender);
         let terminal = step.terminal.filter(|_| task == 0).map(|size| size());
         let input = step.input && (task == 0 || step.terminal.is_none());
-        let run = Run { task: u32::try_from(task).unwrap_or(0), terminal, input, ..run.clone() };
+        let mut run = Run { task: u32::try_from(task).unwrap_or(0), terminal, input, ..run.clone() };
+        run.env.extend(
+            pmix.as_mut().and_then(|servers| servers.variables.remove(&run.task)).unwrap_or_default(),
+        );
         connections.spawn(relay(context.clone(), *rank, run, outbox, events.clone()));
     }
     drop(events);
@@ -169,6 +181,8 @@ async fn follow(
     }
     let mut ended = vec![false; count];
     let mut highest = 0;
+    // Tasks that save at SIGTERM exit with code 0, which must not hide the failure of an MPI program.
+    let mut lowest = 0;
     let mut ending = false;
     let mut memory = vec![0_u64; count];
     let id = format!("{}.{}", context.own.get("FIREFLY_JOB_ID").map_or("", String::as_str), granted.step);
@@ -249,11 +263,24 @@ async fn follow(
                 ending = true;
                 None
             }
+            Failure { cause, code } = serve_pmix(&mut pmix) => {
+                if !ending {
+                    firefly_types::eprintln!("srun: {cause}; terminating the other processes");
+                    write_error_file(&cause);
+                    broadcast(Message::Signal(libc::SIGTERM));
+                    timer = Some(Instant::now() + context.grace());
+                    (highest, lowest, ending) = (highest.max(code), 1, true);
+                }
+                None
+            }
             _ = partial.tick() => {
                 console.show_partial()?;
                 None
             }
         };
+        if let Some((servers, (task, _))) = pmix.as_ref().zip(end.as_ref()) {
+            servers.note_exit(u32::try_from(*task).unwrap_or(0));
+        }
         let Some((task, end)) = end.filter(|(_, end)| end.code != 0) else { continue };
         if ending {
             // The step is being terminated, so this exit code counts only if there is no other.
@@ -273,7 +300,17 @@ async fn follow(
         }
     }
     (0..count).try_for_each(|task| console.flush(task))?;
-    Ok(highest)
+    if let Some(servers) = pmix {
+        servers.stop().await;
+    }
+    Ok(highest.max(lowest))
+}
+
+async fn serve_pmix(servers: &mut Option<Servers>) -> Failure {
+    match servers {
+        Some(servers) => servers.serve().await,
+        None => std::future::pending().await,
+    }
 }
 
 /// Slurm's message that it is ending a job or a step now.
@@ -316,42 +353,6 @@ fn write_error_file(text: &str) {
     }
 }
 
-/// Relays one task's connection: sends the command and later frames, and forwards the replies.
-async fn relay(
-    context: JobContext,
-    rank: u32,
-    run: Run,
-    mut orders: mpsc::UnboundedReceiver<Frame>,
-    events: mpsc::Sender<TaskEvent>,
-) {
-    let task = run.task as usize;
-    let begin = async {
-        let mut stream = handshake::connect(&context.hub, &context.secret).await?;
-        wire::write(&mut stream, &Message::Take(rank).into()).await?;
-        wire::write(&mut stream, &Message::Run(run).into()).await?;
-        Ok::<_, io::Error>(stream)
-    };
-    if let Ok(stream) = begin.await {
-        let (mut from, mut to) = tokio::io::split(stream);
-        let writer = tokio::spawn(async move {
-            while let Some(frame) = orders.recv().await {
-                if wire::write(&mut to, &frame).await.is_err() {
-                    return;
-                }
-            }
-            // Keep the connection open, because closing it terminates the command.
-            std::future::pending::<()>().await;
-        });
-        while let Ok(Some(frame)) = wire::read(&mut from).await {
-            if events.send((task, Some(frame))).await.is_err() {
-                break;
-            }
-        }
-        writer.abort();
-    }
-    let _ = events.send((task, None)).await;
-}
-
 /// The signals that are forwarded: those of this process, and those that the hub requests.
 pub(super) struct Signals([(i32, tokio::signal::unix::Signal); 5], mpsc::Receiver<i32>);
 
@@ -366,6 +367,15 @@ impl Signals {
             one(libc::SIGWINCH)?,
         ];
         Ok(Self(own, requested))
+    }
+
+    /// The next signal that ends a step whose tasks have not started.
+    async fn next_fatal(&mut self) -> i32 {
+        loop {
+            if let number @ (libc::SIGTERM | libc::SIGINT | libc::SIGKILL) = self.next().await {
+                return number;
+            }
+        }
     }
 
     pub(super) async fn next(&mut self) -> i32 {

@@ -8,6 +8,8 @@ mod context;
 pub mod environment;
 pub mod handshake;
 mod local;
+pub mod pmix;
+mod relay;
 mod request;
 pub mod session_client;
 pub mod wire;

@@ -1,6 +1,7 @@
 //! The client of a session, on a connection to a rank's shim.
 
 use super::client::{BROKEN_PIPE, Input, Signals};
+use super::pmix;
 use super::wire::{self, Ended, Frame, Message, Run};
 use crate::program::own_program;
 use crate::terminal::{Raw, terminal_size};
@@ -175,12 +176,13 @@ pub fn in_container(container: &Container, command: Vec<String>) -> Vec<String> 
         .collect()
 }
 
-/// The process for a step's command, which may come from [`in_container`].
+/// The process for a step's command, which may come from [`in_container`] or be a PMIx server.
 pub fn command(words: &[String]) -> Command {
     let (program, arguments) = words.split_first().map_or(("", words), |(first, rest)| (first, rest));
-    let mut command = if program == CONTAINER { own_program() } else { Command::new(program) };
-    if program == CONTAINER {
-        command.args(["steps", CONTAINER]);
+    let is_own = [CONTAINER, pmix::SERVER].contains(&program);
+    let mut command = if is_own { own_program() } else { Command::new(program) };
+    if is_own {
+        command.args(["steps", program]);
     }
     command.args(arguments);
     command
