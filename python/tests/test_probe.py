@@ -7,6 +7,7 @@ import signal
 import threading
 import time
 from datetime import timedelta
+from types import SimpleNamespace
 
 import probed
 import pytest
@@ -399,3 +400,31 @@ def test_a_missing_rank_is_behind_in_its_group(ranks, tmp_path, backend):
     if hasattr(torch._C._distributed_c10d, "FlightRecorderHook"):
         assert (ahead["completed"], ahead["operation"]) == (behind["completed"], "all_reduce")
         assert ahead["location"].startswith("test_probe.py:")
+
+
+@pytest.mark.slow
+def test_transformers_ranks_save_the_same_step_although_their_timers_differ(ranks):
+    def main(rank):
+        from transformers.trainer_jit_checkpoint import JITCheckpointCallback
+
+        state, control = SimpleNamespace(global_step=0), SimpleNamespace(should_training_stop=False)
+        callback, saved = JITCheckpointCallback(), []
+        callback.set_trainer(SimpleNamespace(args=SimpleNamespace(enable_jit_checkpoint=True), state=state))
+        callback.jit_manager.execute_jit_checkpoint = lambda: saved.append(state.global_step)
+        callback.jit_manager.kill_wait = [0, 1000][rank]
+        for step in range(1, 4):
+            if step == 2:
+                signal.raise_signal(signal.SIGTERM)
+            callback.on_pre_optimizer_step(None, state, control)
+            state.global_step = step
+            for turn in range(2):
+                if turn == rank and not saved:
+                    callback.on_step_end(None, state, control)
+                dist.barrier()
+            if control.should_training_stop:
+                break
+        for timer in threading.enumerate():
+            getattr(timer, "cancel", bool)()
+        return saved
+
+    assert ranks(main, world=2) == [[2], [2]]

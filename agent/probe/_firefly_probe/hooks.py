@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from . import jit_checkpoint
 from .patching import FAILED, Hook, is_wrapped, wrap
 from .probe import probe
 from .sample import CHECKPOINT, COLLECTIVE, COMPILATION, DATA, NO_PHASE, RESTORE
@@ -389,6 +390,10 @@ HOOKS: dict[str, dict[str, Hook]] = {
     "firefly.checkpoint.checkpoints": {"Checkpoints.save": Phase(CHECKPOINT), "Checkpoints.load": _RESTORE},
     "transformers.trainer": {"Trainer._save_checkpoint": _SAVE},
     "transformers.trainer_callback": {"CallbackHandler.on_train_begin": TransformersStart()},
+    "transformers.trainer_jit_checkpoint": {
+        "CheckpointManager._sigterm_handler": jit_checkpoint.Signal(),
+        "JITCheckpointCallback.on_step_end": jit_checkpoint.StepEnd(),
+    },
     "deepspeed.runtime.engine": {
         "DeepSpeedEngine._take_model_step": DeepSpeedUpdate(),
         "DeepSpeedEngine.eval": DeepSpeedEvaluation(),
