@@ -1,7 +1,7 @@
 //! Signals requested by a job's owner, either immediately or before the time limit.
 
-use crate::delivery;
 use crate::files::Warning;
+use crate::signalling;
 use crate::sys::{self, Process};
 use firefly_proto::scheduler::{JobSpec, Receivers};
 use rustix::process::{Pid, Signal, getpgid};
@@ -43,7 +43,9 @@ pub(crate) fn send(first: Process, batch: bool, number: u32, receivers: Receiver
     let (scripts, commands) = scripts_and_commands(first, batch);
     let signal_one = |pid: i32| sys::signal(sys::identify(pid), signal);
     match receivers {
-        Receivers::Commands => commands.into_iter().for_each(|leader| delivery::signal_group(leader, signal)),
+        Receivers::Commands => {
+            commands.into_iter().for_each(|leader| signalling::signal_group(leader, signal))
+        }
         Receivers::Script => scripts.into_iter().for_each(signal_one),
         Receivers::ScriptAndChildren => {
             for script in scripts {

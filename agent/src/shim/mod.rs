@@ -29,10 +29,10 @@ mod time_warning;
 
 use crate::cgroup::RankCgroup;
 use crate::container::{self, Namespace, Pending};
-use crate::observe::{delivery, stacks};
-use crate::delivery::Tree;
 use crate::files::{self, Prepare, Start, State, Status, Stop, Suspend};
+use crate::observe::{delivery, stacks};
 use crate::secrets::Secrets;
+use crate::signalling::Tree;
 use crate::{lease, signals, state_file, sys, user};
 use children::Exit;
 use control_link::ControlLink;

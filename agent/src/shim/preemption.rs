@@ -1,7 +1,7 @@
 //! The signal that asks a rank's programs to save when its job is preempted.
 
-use crate::delivery::{Evidence, Kind, Member, Tree};
 use crate::files::Prepare;
+use crate::signalling::{Evidence, Kind, Member, Tree};
 use crate::sys::Process;
 use rustix::process::Signal;
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 //! Delivery of SIGTERM to all of a rank's processes. Each gets it once, because many programs abort at a second one.
 
-use crate::delivery::GroupTermination;
+use crate::signalling::GroupTermination;
 use crate::sys;
 use rustix::process::{Pid, getpgid};
 use std::collections::BTreeSet;

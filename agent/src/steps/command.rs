@@ -1,9 +1,9 @@
 //! One command of a step or a session: its input, output, signals and exit status.
 
 use super::memory;
-use crate::delivery::{self, GroupTermination};
 use crate::gpu::numa::Binding;
 use crate::shim::error_in;
+use crate::signalling::{self, GroupTermination};
 use crate::sys;
 use rustix::process::{Pid, Signal, test_kill_process_group};
 use scheduler_job::steps::pmix;
@@ -209,7 +209,7 @@ async fn supervise(
                     Message::Signal(libc::SIGTERM) => true,
                     Message::Signal(number) => {
                         if let Some(signal) = Signal::from_named_raw(number) {
-                            delivery::signal_group(group, signal);
+                            signalling::signal_group(group, signal);
                         }
                         false
                     }
