@@ -77,6 +77,10 @@ impl Ear {
         self.said != Said::default()
     }
 
+    pub(crate) fn has_acknowledged(&self) -> bool {
+        self.said.suspend != Phase::None
+    }
+
     /// Takes what was said. Returns complaints about what means nothing, for the rank's own log.
     pub(crate) fn listen(&mut self) -> Vec<String> {
         let mut buffer = [0; 64 << 10];

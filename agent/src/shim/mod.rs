@@ -250,6 +250,7 @@ impl Shim {
             if let Ok(Some(stop)) = state_file::read::<Stop>(&self.dir.join("stop.json")) {
                 if self.stop_detail.is_none() && self.prepare.rank == 0 {
                     self.write_notice(slurm::stop_notice(&self.prepare, &self.host, &stop.cause));
+                    self.explain_missing_signal(&stop.cause);
                 }
                 self.stop(stop.grace_ms, String::new());
             }
@@ -542,6 +543,22 @@ impl Shim {
                 "firefly: the job is preempted; sending {signal_name} to {program} (process {pid})"
             ));
             sys::signal(receiver.process, signal);
+        }
+    }
+
+    /// A program may use `$FIREFLY_CONTROL` only to report its progress, and still expect a signal.
+    fn explain_missing_signal(&mut self, stop_cause: &str) {
+        let was_withheld = self.status.uses_control
+            && self.prepare.preempt_signal.is_none()
+            && self.status.preempt_signal == 0;
+        if stop_cause == "preemption"
+            && was_withheld
+            && self.ear.as_ref().is_some_and(|ear| !ear.has_acknowledged())
+        {
+            self.streams.log(
+                "firefly: the job got no signal at the start of its grace period, because it uses firefly.job or \
+                 $FIREFLY_CONTROL; if it saves at a signal, add --preempt-signal",
+            );
         }
     }
 
