@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 
 /// Covers the steps between the reports of different nodes.
 const MAX_SAMPLED_STEPS: usize = 512;
+/// A longer phase appears in a report, unless its process was stopped before it could publish the phase.
+const MAX_UNSEEN_PHASE_US: u64 = 5_000_000;
 
 /// The phases that the probe times, in the order of the arrays below.
 const PHASES: [(Phase, Part); 3] =
@@ -25,6 +27,7 @@ struct Counters {
     /// The start of each phase that was seen in progress, until its counter includes it.
     phase_starts: [Option<u64>; 3],
     steps: u64,
+    progress_at: u64,
     /// A step whose wait for data contained a hang, and the hang's duration.
     hung_step: (u64, u64),
 }
@@ -80,6 +83,7 @@ impl Costs {
         for (index, (phase, _)) in PHASES.into_iter().enumerate() {
             let added = reported_us[index].saturating_sub(counters.reported_us[index]);
             let start = counters.phase_starts[index].take_if(|_| added > 0);
+            let start = start.or((added > MAX_UNSEEN_PHASE_US).then_some(counters.progress_at));
             let hung = start.map_or(0, |start| hung_us(start, added, incidents));
             if trainer.phase() == phase {
                 counters.phase_starts[index].get_or_insert(origin.saturating_add(trainer.phase_since_at_ms));
@@ -98,6 +102,7 @@ impl Costs {
             self.raise(DATA, self.sampled_data_us);
         }
         counters.steps = trainer.steps;
+        counters.progress_at = origin.saturating_add(trainer.last_progress_at_ms);
         self.counters.insert(key, counters);
     }
 

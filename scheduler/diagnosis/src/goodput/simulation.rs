@@ -214,8 +214,11 @@ impl World {
             }
             return activity;
         }
+        // A stopped process cannot publish that it is in its data loader.
+        let is_stopped = script.epoch == 2;
         let current =
-            spans.last().filter(|span| span.until > now && self.bug != Some(Bug::HangCountsAsCheckpoint));
+            spans.last().filter(|span| span.until > now && !(is_stopped && span.phase == Phase::Data));
+        let phase_start = current.filter(|_| self.bug != Some(Bug::HangCountsAsCheckpoint));
         let first_sample = previous_steps.max(done.len().saturating_sub(MAX_SAMPLES));
         let samples = StepSamples {
             first: first_sample as u64 + 1,
@@ -235,7 +238,7 @@ impl World {
             last_step_at_ms,
             last_progress_at_ms: last_step_at_ms,
             phase: current.map_or(Phase::Unspecified, |span| span.phase).into(),
-            phase_since_at_ms: current.map_or(0, |span| at(span.from)),
+            phase_since_at_ms: phase_start.map_or(0, |span| at(span.from)),
             data_us: done.last().map_or(0, |step| step.total_data_ms[rank] * 1_000),
             checkpoint_us: total_ms(Phase::Checkpoint) * 1_000,
             compilation_us: total_ms(Phase::Compilation) * 1_000,
