@@ -1,0 +1,421 @@
+//! The detection of hangs.
+//!
+//! A pause is a time in which no process makes progress. It is measured only as far as all ranks have reported. The
+//! processes outside a collective decide how long it may last: I/O extends it without limit, and CPU use or a known
+//! phase allow more time than idleness. Stacks then confirm the hang and locate it.
+
+mod processes;
+mod stacks;
+mod suspect;
+
+use self::processes::Process;
+use self::stacks::Stacks;
+use self::suspect::Evidence;
+use crate::bugs::{Bug, has_bug};
+use crate::output::{Context, Output};
+use crate::ranks::{Rank, live, millis};
+use crate::record::{Record, close};
+use crate::steps::median;
+use crate::text::duration;
+use firefly_proto::scheduler::{Incident, IncidentKind, RankStacks};
+use std::collections::{BTreeMap, VecDeque};
+
+/// The shortest timeouts during training, for idle processes and for busy ones that others wait for.
+const MIN_IDLE_TIMEOUT_MS: i64 = 30_000;
+const MIN_SPIN_TIMEOUT_MS: i64 = 40_000;
+/// The shortest timeout for a job that shows no progress, only activity.
+const MIN_INACTIVE_TIMEOUT_MS: i64 = 45_000;
+/// The shortest timeouts in start-up, checkpoints, compilation and evaluation.
+const MIN_PHASE_IDLE_TIMEOUT_MS: i64 = 300_000;
+const MIN_PHASE_BUSY_TIMEOUT_MS: i64 = 1_800_000;
+/// The shortest timeout for a busy process whose stack has changed, or for which nobody waits.
+const MIN_WORK_TIMEOUT_MS: i64 = 600_000;
+/// A busy or merely inactive job may be healthy, so it is restarted only after a pause of this length.
+const MIN_UNCERTAIN_RESTART_MS: i64 = 300_000;
+/// The timeout in steps.
+const MIN_TIMEOUT_STEPS: i64 = 5;
+const MAX_STEP_TIMES: usize = 15;
+/// Progress or activity in this many intervals shows that a job has started to work.
+const MIN_ACTIVE_INTERVALS: u32 = 3;
+/// About the time between two reports of a rank. Times within it cannot be told apart.
+const REPORT_INTERVAL_MS: i64 = 5_000;
+/// No restart is based on older reports.
+const MAX_REPORT_AGE_MS: i64 = 15_000;
+/// A busy process hangs if this many consecutive samples show the same stack.
+const MIN_EQUAL_SAMPLES: u32 = 3;
+const MIN_SAMPLE_INTERVAL_MS: i64 = 7_000;
+/// A request for stacks is repeated after this time without a reply.
+const STACKS_TIMEOUT_MS: i64 = 60_000;
+/// The ranks whose stacks are read, and how many of them are kept for ranks that wait.
+const MAX_SAMPLED_RANKS: usize = 64;
+const MIN_SAMPLED_WAITERS: usize = 8;
+
+/// What the reports say about the current pause.
+struct Situation {
+    /// Whether the job shows its progress. Otherwise any activity counts as progress.
+    has_progress: bool,
+    /// The start of the pause.
+    since: i64,
+    /// The latest real sign of life. Unlike `since`, it is never the start of the observation.
+    sign: Option<i64>,
+    /// The latest I/O, and the latest activity of any kind, by the processes that do not wait.
+    io_at: i64,
+    busy_at: i64,
+    /// Since when a process has been stopped. In a job without progress, also blocked in the kernel.
+    blocked_since: Option<i64>,
+    is_in_phase: bool,
+    has_steps: bool,
+    has_waiters: bool,
+    /// Whether some process waits, or is idle while another is busy.
+    has_dependents: bool,
+}
+
+/// The stack samples of a pause.
+#[derive(Clone, Debug, Default)]
+struct Samples {
+    latest: Option<Vec<RankStacks>>,
+    requested_at: Option<i64>,
+    is_pending: bool,
+    /// By rank in the program.
+    fingerprints: BTreeMap<u32, Option<u64>>,
+    equal: u32,
+    has_moved: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Pause {
+    since: i64,
+    /// Its longest part without activity, and without I/O.
+    idle_ms: i64,
+    busy_ms: i64,
+    is_in_phase: bool,
+    samples: Samples,
+}
+
+impl Pause {
+    /// Lengthens the timeouts after a pause that was no hang. Each kind of pause lengthens only its own.
+    fn learn(&self, context: &mut Context<'_>) {
+        let record = &mut *context.record;
+        let lengthen = |known: &mut i64, length: i64, timeout: i64| {
+            let is_longer = length > (*known).max(timeout / 2);
+            *known = if is_longer { length } else { *known };
+            is_longer
+        };
+        let has_changed = if self.is_in_phase || self.samples.has_moved {
+            lengthen(&mut record.phase_ms, self.busy_ms, MIN_PHASE_IDLE_TIMEOUT_MS)
+        } else {
+            let spin_ms = if self.samples.equal > 1 { self.busy_ms } else { 0 };
+            lengthen(&mut record.idle_ms, self.idle_ms, MIN_IDLE_TIMEOUT_MS)
+                | lengthen(&mut record.spin_ms, spin_ms, MIN_SPIN_TIMEOUT_MS)
+        };
+        if has_changed {
+            context.store();
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Hangs {
+    pause: Pause,
+    /// Identifies the latest request for stacks.
+    request: u64,
+    step_times: VecDeque<f64>,
+    /// The intervals with progress, and those with any activity.
+    progress_intervals: u32,
+    active_intervals: u32,
+    counted_at: Option<i64>,
+    has_restarted: bool,
+}
+
+impl Hangs {
+    pub(crate) fn step_time(&mut self, ms: f64) {
+        if self.step_times.len() == MAX_STEP_TIMES {
+            self.step_times.pop_front();
+        }
+        self.step_times.push_back(ms);
+    }
+
+    pub(crate) fn stacks(&mut self, request: u64, stacks: Vec<RankStacks>, ranks: &[Rank]) {
+        let samples = &mut self.pause.samples;
+        if request != self.request || !std::mem::take(&mut samples.is_pending) {
+            return;
+        }
+        let processes = processes::all(ranks);
+        let sampled = processes.iter().filter(|p| !p.waits() && stacks.iter().any(|s| s.rank == p.job_rank));
+        let fingerprints: BTreeMap<_, _> =
+            sampled.map(|p| (p.number(), Stacks(&stacks).fingerprint(p))).collect();
+        let has_changed = fingerprints
+            .iter()
+            .any(|(rank, new)| samples.fingerprints.get(rank).is_some_and(|old| old != new));
+        let has_changed = has_changed && !has_bug(Bug::StackChangesIgnored);
+        // Without frames, work cannot be told from spinning.
+        samples.has_moved |= has_changed || fingerprints.values().any(Option::is_none);
+        samples.equal = if has_changed { 1 } else { samples.equal + 1 };
+        (samples.fingerprints, samples.latest) = (fingerprints, Some(stacks));
+    }
+
+    pub(crate) fn tick(&mut self, ranks: &[Rank], horizon: i64, context: &mut Context<'_>) {
+        let processes = processes::all(ranks);
+        let situation = self.situation(ranks, &processes, horizon);
+        self.count_activity(ranks, horizon, context);
+        self.learn_step_time(context);
+        if context.record.open(IncidentKind::Hang).is_some() {
+            return self.follow_incident(&situation, horizon, context);
+        }
+        if situation.since > self.pause.since + REPORT_INTERVAL_MS / 10
+            || situation.since < self.pause.since - REPORT_INTERVAL_MS
+        {
+            let ended =
+                std::mem::replace(&mut self.pause, Pause { since: situation.since, ..Pause::default() });
+            ended.learn(context);
+        }
+        self.pause.idle_ms = self.pause.idle_ms.max(horizon - situation.busy_at);
+        self.pause.busy_ms = self.pause.busy_ms.max(horizon - situation.io_at);
+        self.pause.is_in_phase |= situation.is_in_phase && self.pause.busy_ms > REPORT_INTERVAL_MS;
+        let has_worked = context.record.active_epoch == context.epoch || situation.has_progress;
+        let is_watched = match context.settings.is_interactive {
+            true => situation.has_waiters && situation.has_steps,
+            false => has_worked || situation.blocked_since.is_some(),
+        };
+        if !is_watched {
+            return;
+        }
+        let (idle_due, busy_due) = self.deadlines(&situation, context);
+        let sample_due = idle_due.min(busy_due - i64::from(MIN_EQUAL_SAMPLES - 1) * MIN_SAMPLE_INTERVAL_MS);
+        // A short timeout must not cause samples between ordinary steps.
+        if horizon < sample_due.max(situation.since.midpoint(idle_due.min(busy_due))) {
+            return;
+        }
+        let samples = &self.pause.samples;
+        let is_spinning = horizon >= busy_due
+            && (samples.equal >= MIN_EQUAL_SAMPLES || context.settings.hang_timeout_ms > 0);
+        let is_fresh = samples.requested_at.is_some_and(|at| context.now.mono_ms - at <= STACKS_TIMEOUT_MS);
+        if let Some(stacks) =
+            samples.latest.as_deref().filter(|_| is_fresh && (horizon >= idle_due || is_spinning))
+            && !waits_on_purpose(&situation, &processes, Stacks(stacks))
+        {
+            let busy_after = (horizon - 2 * REPORT_INTERVAL_MS).max(situation.since + REPORT_INTERVAL_MS);
+            let has_progress = situation.has_progress;
+            let evidence =
+                Evidence { ranks, processes: &processes, stacks: Stacks(stacks), busy_after, has_progress };
+            context.outputs.push(Output::SaveStacks(stacks.to_vec()));
+            context.report(Incident {
+                began_unix_ms: context.now.unix_time(situation.since),
+                lost_ms: (horizon - situation.since).unsigned_abs(),
+                ..evidence.incident()
+            });
+            return self.follow_incident(&situation, horizon, context);
+        }
+        self.request_stacks(&processes, sample_due, context);
+    }
+
+    fn situation(&self, ranks: &[Rank], processes: &[Process<'_>], horizon: i64) -> Situation {
+        let observed_since = live(ranks).filter_map(|(_, rank)| rank.first_seen).max().unwrap_or(horizon);
+        let has_progress = processes.iter().any(|process| match process.trainer {
+            Some(trainer) => {
+                trainer.progress_at.is_some() || process.groups().iter().any(|g| g.completed > 0)
+            }
+            None => {
+                process.rank.trainers.is_empty()
+                    && (process.rank.collectives > 0 || process.rank.reported_step.is_some())
+            }
+        });
+        let waiters = processes.iter().filter(|process| process.waits()).count();
+        let late = processes.iter().filter(|p| !p.waits() || has_bug(Bug::SpinningWaitIsWork));
+        let blocked = processes.iter().filter(|process| process.is_stopped() || !has_progress);
+        let blocked_since = blocked.filter_map(|p| Some(p.rank.time(p.blocked()?.since_at_ms))).min();
+        // A rank without a trainer may prepare what the trainers wait for.
+        let helpers = live(ranks)
+            .map(|(_, rank)| rank)
+            .filter(|r| r.stall.is_none() && !r.trainers.iter().any(|t| t.is_observed()));
+        let io_at =
+            late.clone().map(Process::io_at).chain(helpers.map(|rank| rank.meter.io_at)).max().flatten();
+        let io_at = io_at.filter(|_| !has_bug(Bug::IoIgnored));
+        let busy_at = late.clone().filter_map(Process::busy_at).max();
+        let sign = match (has_progress, blocked_since) {
+            (true, _) => ranks.iter().filter_map(Rank::progress_at).max(),
+            // The peers of a blocked process may spin.
+            (false, Some(_)) => io_at.max(ranks.iter().filter_map(|rank| rank.output_at).max()),
+            (false, None) => io_at.max(busy_at),
+        };
+        let since =
+            sign.unwrap_or(observed_since).max(blocked_since.filter(|_| !has_progress).unwrap_or(i64::MIN));
+        let io_at = io_at.unwrap_or(since).max(since).max(observed_since);
+        let steps = processes.iter().map(Process::steps).max().unwrap_or(0);
+        let has_late_peer = has_progress && waiters > 0 && waiters < processes.len();
+        let has_started = steps >= 2 || (steps == 0 && self.progress_intervals >= MIN_ACTIVE_INTERVALS);
+        let is_busy = busy_at > Some(horizon - 2 * REPORT_INTERVAL_MS);
+        let is_starting = has_progress && !has_started && (is_busy || !has_late_peer);
+        let has_long_phase =
+            processes.iter().any(|p| p.is_in_long_phase() && (!p.waits() || waiters == processes.len()));
+        let is_idle = |process: &Process<'_>| process.busy_at() <= Some(horizon - 2 * REPORT_INTERVAL_MS);
+        // Processes that load or initialise can wait for each other for minutes.
+        let is_initialising = !has_progress && processes.iter().any(|process| process.trainer.is_some());
+        Situation {
+            has_progress,
+            since,
+            sign,
+            io_at,
+            busy_at: busy_at.unwrap_or(io_at).max(io_at),
+            blocked_since,
+            is_in_phase: (is_starting || is_initialising || has_long_phase) && !has_bug(Bug::PhasesIgnored),
+            has_steps: processes.iter().any(|process| process.step().is_some()),
+            has_waiters: waiters > 0,
+            has_dependents: waiters > 0 || processes.iter().any(is_idle),
+        }
+    }
+
+    /// The times at which the pause becomes a hang: if the processes stay idle, and if they are busy.
+    fn deadlines(&self, situation: &Situation, context: &Context<'_>) -> (i64, i64) {
+        let Record { step_ms, idle_ms, spin_ms, phase_ms, .. } = *context.record;
+        let steps = if has_bug(Bug::StepTimeIgnored) { 0 } else { MIN_TIMEOUT_STEPS * step_ms };
+        let usual = if situation.has_progress { MIN_IDLE_TIMEOUT_MS } else { MIN_INACTIVE_TIMEOUT_MS };
+        let usual = usual.max(steps).max(idle_ms * 3 / 2);
+        let spin = MIN_SPIN_TIMEOUT_MS.max(usual).max(spin_ms * 3 / 2);
+        let is_spinning = situation.has_dependents && !self.pause.samples.has_moved;
+        let (idle, busy) = match (situation.is_in_phase, is_spinning) {
+            (true, _) => {
+                (MIN_PHASE_IDLE_TIMEOUT_MS.max(2 * phase_ms), MIN_PHASE_BUSY_TIMEOUT_MS.max(2 * phase_ms))
+            }
+            (false, true) => (usual, spin),
+            (false, false) => (usual, MIN_WORK_TIMEOUT_MS.max(spin).max(2 * phase_ms)),
+        };
+        let chosen = millis(context.settings.hang_timeout_ms);
+        // A timeout that was chosen for steps does not shorten the start-up.
+        let is_starting = situation.is_in_phase && !situation.has_steps;
+        let timeout = |minimum: i64| match chosen {
+            0 => minimum.max(usual),
+            _ if is_starting => minimum.max(chosen),
+            _ => chosen,
+        };
+        let stopped_timeout = if chosen > 0 { chosen } else { usual };
+        let stopped_due =
+            situation.blocked_since.map_or(i64::MAX, |at| at.max(situation.since) + stopped_timeout);
+        let busy_due = if situation.has_progress { situation.io_at + timeout(busy) } else { i64::MAX };
+        (stopped_due.min(situation.busy_at + timeout(idle)), busy_due)
+    }
+
+    fn request_stacks(&mut self, processes: &[Process<'_>], due: i64, context: &mut Context<'_>) {
+        let (samples, now) = (&mut self.pause.samples, context.now.mono_ms);
+        // A long pause that is no hang is sampled ever more rarely.
+        let interval = match samples.is_pending {
+            true => STACKS_TIMEOUT_MS,
+            false => MIN_SAMPLE_INTERVAL_MS.max((now - due) / 4),
+        };
+        if samples.requested_at.is_some_and(|at| now - at < interval) {
+            return;
+        }
+        (samples.requested_at, samples.is_pending, samples.latest) = (Some(now), true, None);
+        self.request += 1;
+        let mut ordered: Vec<&Process<'_>> = processes.iter().collect();
+        ordered.sort_by_key(|p| (p.waits(), p.blocked().is_none(), p.busy_at(), p.steps()));
+        let last = ordered.iter().rev().take(MIN_SAMPLED_WAITERS);
+        let mut ranks = Vec::new();
+        for process in last.chain(&ordered) {
+            if ranks.len() < MAX_SAMPLED_RANKS && !ranks.contains(&process.job_rank) {
+                ranks.push(process.job_rank);
+            }
+        }
+        ranks.sort_unstable();
+        context.outputs.push(Output::CollectStacks { request: self.request, ranks });
+    }
+
+    /// Ends the open incident if the job has recovered, and otherwise restarts the job when that is due.
+    fn follow_incident(&mut self, situation: &Situation, horizon: i64, context: &mut Context<'_>) {
+        let now = context.now;
+        let Some(incident) = context.record.open(IncidentKind::Hang) else { return };
+        let middle = incident.began_unix_ms.midpoint(incident.detected_unix_ms);
+        let is_blocked = situation.blocked_since.is_some_and(|at| now.unix_time(at) < middle);
+        if let Some(sign) = situation.sign.filter(|sign| now.unix_time(*sign) > middle && !is_blocked) {
+            close(incident, now.unix_time(sign));
+            let ended = incident.clone();
+            context.outputs.push(Output::Log(format!("the hang ended after {}", duration(ended.lost_ms))));
+            context.store();
+            let pause =
+                std::mem::replace(&mut self.pause, Pause { since: situation.since, ..Pause::default() });
+            if was_healthy(&ended, context.record) {
+                let busy_ms = millis(ended.lost_ms);
+                let idle_ms = if pause.idle_ms >= pause.busy_ms / 2 { busy_ms } else { 0 };
+                Pause { idle_ms, busy_ms, ..pause }.learn(context);
+            }
+            return;
+        }
+        let is_busy =
+            situation.busy_at > horizon - 2 * REPORT_INTERVAL_MS && situation.blocked_since.is_none();
+        let is_certain = context.settings.hang_timeout_ms > 0 || !(is_busy || incident.cause == "inactive");
+        let is_due = is_certain || horizon - situation.io_at >= MIN_UNCERTAIN_RESTART_MS;
+        if context.settings.restarts
+            && is_due
+            && now.mono_ms - horizon <= MAX_REPORT_AGE_MS
+            && !self.has_restarted
+        {
+            self.has_restarted = true;
+            context
+                .outputs
+                .push(Output::Restart { node: incident.node_id, reason: incident.lines.join("; ") });
+        }
+    }
+
+    /// Counts the intervals with progress or activity. A job that has never worked cannot stop working.
+    fn count_activity(&mut self, ranks: &[Rank], horizon: i64, context: &mut Context<'_>) {
+        let counted_at = *self.counted_at.get_or_insert(horizon);
+        if horizon - counted_at < REPORT_INTERVAL_MS / 2 {
+            return;
+        }
+        self.counted_at = Some(horizon);
+        let is_new = |at: Option<i64>| at > Some(counted_at);
+        self.progress_intervals += u32::from(ranks.iter().any(|rank| is_new(rank.progress_at())));
+        self.active_intervals +=
+            u32::from(ranks.iter().any(|rank| is_new(rank.busy_at().max(rank.meter.io_at))));
+        if self.active_intervals >= MIN_ACTIVE_INTERVALS && context.record.active_epoch != context.epoch {
+            context.record.active_epoch = context.epoch;
+            context.store();
+        }
+    }
+
+    fn learn_step_time(&self, context: &mut Context<'_>) {
+        let (step_ms, known) =
+            (millis(median(self.step_times.iter().copied()) as u64), context.record.step_ms);
+        let is_relevant = MIN_TIMEOUT_STEPS * step_ms.max(known) > MIN_IDLE_TIMEOUT_MS;
+        // An earlier attempt's value stands until this one has enough steps.
+        let is_known = self.step_times.len() >= 3 || step_ms > known;
+        if is_relevant && is_known && (step_ms - known).abs() > known / 4 {
+            context.record.step_ms = step_ms;
+            context.store();
+        }
+    }
+}
+
+/// Whether a job is idle because it is a server or is meant to wait.
+fn waits_on_purpose(situation: &Situation, processes: &[Process<'_>], stacks: Stacks<'_>) -> bool {
+    if situation.blocked_since.is_some() || (situation.has_steps && situation.has_waiters) {
+        return false;
+    }
+    let is_solitary = processes.len() == 1 && !situation.has_steps;
+    let mut known = processes.iter().filter(|p| !p.waits() && stacks.of(p).is_some()).peekable();
+    match known.peek() {
+        // Inactivity alone proves nothing.
+        None => !situation.has_steps && !situation.has_waiters,
+        Some(_) => known.all(|process| stacks.waits_on_purpose(process, is_solitary)),
+    }
+}
+
+/// Whether a hang that ended by itself was a regular part of the job. Any other must not lengthen the timeout.
+fn was_healthy(ended: &Incident, record: &Record) -> bool {
+    let is_alike = |other: &&Incident| {
+        (other.kind, other.process_rank, &other.cause, &other.location)
+            == (ended.kind, ended.process_rank, &ended.cause, &ended.location)
+    };
+    let outlasted_timeout =
+        ended.lost_ms > ended.detected_unix_ms.saturating_sub(ended.began_unix_ms) * 3 / 2;
+    let is_repeated = record.incidents.iter().filter(is_alike).count() > 1;
+    ended.cause == "inactive" || (ended.cause == "code" && outlasted_timeout && is_repeated)
+}
+
+/// The latest visible work outside a collective. In a job with steps, it counts only in a phase that has none.
+pub(crate) fn work_at(ranks: &[Rank], has_steps: bool) -> Option<i64> {
+    let processes = processes::all(ranks);
+    let working =
+        processes.iter().filter(|process| !process.waits() && (!has_steps || process.is_in_long_phase()));
+    working.filter_map(|process| process.busy_at().max(process.io_at())).max()
+}
