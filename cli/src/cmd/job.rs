@@ -341,6 +341,7 @@ fn why_json(job: &str, reply: &WhyReply) -> serde_json::Value {
             "user": change.user,
         },
         "latest_ms": reply.latest_ms,
+        "incidents": reply.incidents.iter().map(scheduler_client::incident_json).collect::<Vec<_>>(),
     })
 }
 

@@ -191,6 +191,9 @@ async fn steer(command: Steer, global: &Global) -> Result<()> {
     }
     println!("{shown}");
     unavailable_features(&nodes).iter().for_each(|line| println!("{line}"));
+    for node in nodes.iter().filter(|node| !node.slow_evidence.is_empty()) {
+        println!("{} may be slow: {}", NodeId(node.node_id), node.slow_evidence);
+    }
     Ok(())
 }
 
@@ -317,6 +320,7 @@ fn to_json(node: &Node) -> serde_json::Value {
         "jobs": node.jobs,
         "silent_ms": node.silent_ms,
         "reason": node.reason,
+        "slow_evidence": node.slow_evidence,
         "unavailable": BTreeMap::from_iter(&node.unavailable),
         "checks": node.checks.iter().map(|check| serde_json::json!({
             "check": check.name,

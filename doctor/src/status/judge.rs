@@ -343,6 +343,10 @@ fn node_name(node: &Node) -> String {
 fn compute_nodes(nodes: &[Node]) -> Vec<Problem> {
     let copied = nodes.iter().filter(|node| !node.refused_copy.is_empty());
     let mut problems: Vec<_> = copied.map(|node| attention(&node.refused_copy, "")).collect();
+    for node in nodes.iter().filter(|node| node.state == "ready" && !node.slow_evidence.is_empty()) {
+        let what = format!("{} may be slow: {}", node_name(node), node.slow_evidence);
+        problems.push(attention(what, format!("test it with `ff node validate {}`", node.node_id)));
+    }
     let describe = |node: &Node| {
         let separator = if node.reason.is_empty() { "" } else { ": " };
         format!("{} is {}{separator}{}", node_name(node), node.state, node.reason)

@@ -174,6 +174,9 @@ fn excluded_servers_and_refused_copies_are_named() {
     let mut facts = healthy(3);
     nodes(&mut facts)[2].refused_copy = "a copy of the agent".into();
     only(&facts, &["a copy of the agent"]);
+    let mut facts = healthy(3);
+    nodes(&mut facts)[2].slow_evidence = "it slowed 2 jobs down".into();
+    only(&facts, &["may be slow: it slowed 2 jobs down"]);
 }
 
 #[test]

@@ -203,7 +203,10 @@ pub struct SpecArgs {
     )]
     pub time_limit: Option<Limit>,
 
-    /// Treat the job as hung and restart it if it reports no new step for this long
+    /// End the attempt as failed after this long without progress; --max-restarts allows a restart
+    ///
+    /// Steps, batches and completed collectives are progress. In a job that shows none of these, so are CPU or GPU
+    /// use, I/O and output.
     #[arg(long, value_name = "TIME", help_heading = "Scheduling")]
     pub progress_timeout: Option<Span>,
 
@@ -271,7 +274,7 @@ pub struct SpecArgs {
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = secret_name)]
     pub secret_env: Vec<String>,
 
-    /// Send a notification at these events; `end` includes `fail`
+    /// Send a notification at these events; `end` includes `fail`, and `incident` is a hang, straggler or crash
     ///
     /// Notifications go to the URL in FIREFLY_WEBHOOK, and by mail if the site has a mail command.
     #[arg(long, value_name = "EVENT", value_delimiter = ',', value_parser = scheduler_core::NOTIFY_EVENTS)]
@@ -325,6 +328,45 @@ pub struct SpecArgs {
     /// End the job after this long without a connection, output or CPU use
     #[arg(long, value_name = "TIME", help_heading = "Interactive jobs")]
     pub idle_timeout: Option<Span>,
+
+    #[command(flatten)]
+    pub faults: FaultArgs,
+}
+
+/// The responses to faults. The Slurm commands have these options too.
+#[derive(clap::Args, Clone, Debug, Default)]
+pub struct FaultArgs {
+    /// Action after a hang [default: the site's, usually report]
+    ///
+    /// `restart` saves the stacks and avoids the suspected node. It needs no --max-restarts. See docs/job-faults.md.
+    #[arg(long, value_name = "ACTION", value_parser = scheduler_core::HANG_ACTIONS, help_heading = "Faults")]
+    on_hang: Option<String>,
+
+    /// Time without progress that counts as a hang [default: learnt from the job's steps]
+    #[arg(long, value_name = "TIME", help_heading = "Faults")]
+    hang_timeout: Option<Span>,
+
+    /// Action when all of the job's GPUs stay idle [default: the site's, usually report]
+    #[arg(long, value_name = "ACTION", value_parser = scheduler_core::IDLE_GPU_ACTIONS, help_heading = "Faults")]
+    on_idle_gpus: Option<String>,
+
+    /// Time for which the GPUs may be idle [default: the site's, usually 30m]
+    #[arg(long, value_name = "TIME", help_heading = "Faults")]
+    idle_gpus_timeout: Option<Span>,
+
+    /// Do not load the probe, which observes the steps of PyTorch programs
+    #[arg(long, help_heading = "Faults")]
+    no_probe: bool,
+}
+
+impl FaultArgs {
+    pub fn apply(&self, spec: &mut JobSpec) {
+        spec.on_hang = self.on_hang.clone().unwrap_or_default();
+        spec.hang_timeout_ms = millis(self.hang_timeout);
+        spec.on_idle_gpus = self.on_idle_gpus.clone().unwrap_or_default();
+        spec.idle_gpus_timeout_ms = millis(self.idle_gpus_timeout);
+        spec.no_probe = self.no_probe;
+    }
 }
 
 fn secret_name(text: &str) -> Result<String, String> {
@@ -634,6 +676,7 @@ impl SpecArgs {
             ..JobSpec::default()
         };
         self.nodes.unwrap_or_default().apply(&mut spec);
+        self.faults.apply(&mut spec);
         Ok(spec)
     }
 }
@@ -714,6 +757,11 @@ impl SpecArgs {
             mail_user: mail_address,
             port: ports,
             idle_timeout: idle_timeout_ms,
+            on_hang: on_hang,
+            hang_timeout: hang_timeout_ms,
+            on_idle_gpus: on_idle_gpus,
+            idle_gpus_timeout: idle_gpus_timeout_ms,
+            no_probe: no_probe,
         );
         if self.snapshot || self.no_snapshot {
             spec.snapshot = given.snapshot;

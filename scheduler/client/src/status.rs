@@ -100,6 +100,29 @@ pub fn to_json(job: &Job) -> serde_json::Value {
         "git_commit": spec.labels.get("git_commit"),
         "ports": spec.ports,
         "goodput": job.goodput.as_ref().map(crate::goodput::to_json),
+        "incidents": job.incidents.iter().map(incident_json).collect::<Vec<_>>(),
+    })
+}
+
+/// An incident in `--json` output.
+pub fn incident_json(incident: &firefly_proto::scheduler::Incident) -> serde_json::Value {
+    let kind =
+        incident.kind().as_str_name().trim_start_matches("INCIDENT_KIND_").to_lowercase().replace('_', "-");
+    serde_json::json!({
+        "kind": kind,
+        "attempt": incident.epoch,
+        "rank": incident.process_rank,
+        "node": incident.node_id.map(|node| firefly_types::NodeId(node).to_string()),
+        "pid": incident.pid,
+        "step": incident.step,
+        "cause": incident.cause,
+        "location": incident.location,
+        "slowdown": incident.slowdown,
+        "lost_ms": incident.lost_ms,
+        "began_unix_ms": incident.began_unix_ms,
+        "detected_unix_ms": incident.detected_unix_ms,
+        "ended_unix_ms": incident.ended_unix_ms,
+        "lines": incident.lines,
     })
 }
 

@@ -167,6 +167,16 @@ fn entrypoint_probe(request: &SubmitRequest) -> Option<SubmitRequest> {
     Some(probe)
 }
 
+/// If the job asks for an action after a fault, an invalid copy that only a scheduler without such actions accepts.
+fn fault_action_check(request: &SubmitRequest) -> Option<SubmitRequest> {
+    let mut check = request.clone();
+    let spec = check.spec.as_mut()?;
+    let acts =
+        [&spec.on_hang, &spec.on_idle_gpus].iter().any(|action| !["", "report"].contains(&action.as_str()));
+    spec.on_hang = "invalid".into();
+    acts.then_some(check)
+}
+
 /// Prints a reply's warnings, and returns its job.
 fn accepted(reply: &SubmitReply) -> JobId {
     reply.warnings.iter().for_each(|warning| eprintln!("ff: {warning}"));
@@ -245,6 +255,14 @@ async fn send(context: &Context, spec: JobSpec) -> Result<JobId> {
         anyhow::bail!(
             "cannot submit the job: the scheduler runs release 0.3.0, which would ignore the image's entrypoint; \
              upgrade it, or start the command with the entrypoint's path"
+        );
+    }
+    if let Some(check) = fault_action_check(&request)
+        && scheduler.check_job(check).await.is_ok()
+    {
+        anyhow::bail!(
+            "cannot submit the job: the scheduler runs release 0.3.0, which would ignore --on-hang and \
+             --on-idle-gpus; upgrade it, or leave those out"
         );
     }
     let started = Instant::now();

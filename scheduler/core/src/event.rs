@@ -1,6 +1,7 @@
 //! What the core is told, and what it answers.
 
 use crate::amount::Usage;
+use crate::fault_actions::Observation;
 use crate::faults::{Fault, Maintenance};
 use crate::job::{Exit, Job};
 use crate::job_update::JobUpdate;
@@ -175,6 +176,8 @@ pub enum Event {
         /// Whether the step is saved: nothing before it can be lost.
         saved: bool,
     },
+    /// The diagnosis of an attempt has a result.
+    Observed { job: JobId, epoch: AttemptEpoch, observation: Observation },
     /// A check of a node has found a fault.
     Health {
         node: NodeId,

@@ -2,6 +2,7 @@
 //! alarm; maintenance; the breakers of loops.
 
 use crate::event::{Answer, Now, Record, Refusal};
+use crate::fault_actions::{HangAction, Observation};
 use crate::job::{EndCause, Job, RankState, Stage};
 use crate::machine::{Core, Out, planted, reached};
 use crate::node::Node;
@@ -11,6 +12,9 @@ use firefly_types::{AttemptEpoch, JobId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
+
+/// Activity is sampled every few seconds, so the next sample gets this much time beyond the progress timeout.
+const MAX_SAMPLE_DELAY: Duration = Duration::from_secs(10);
 
 /// What a check of a node found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -119,6 +123,20 @@ impl Core {
     /// A node did a job harm: the job stays away from it for a while, and a node that harms several
     /// jobs is set aside.
     pub(crate) fn blame(&mut self, id: NodeId, job: JobId, reason: &str, now: Now, out: &mut Out) {
+        self.avoid(id, job, now, out);
+        let window = Duration::from_millis(self.policy.strike_window_ms);
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        node.strikes.retain(|(at, other)| now.mono.since(*at) < window && *other != job);
+        node.strikes.push((now.mono, job));
+        if node.strikes.len() >= self.policy.strikes && self.policy.strikes > 0 {
+            let reason =
+                format!("{} jobs failed on this node; the last failure: {reason}", node.strikes.len());
+            self.auto_cordon(id, &reason, now, out);
+        }
+    }
+
+    /// Keeps a job off a node for `avoid_ms`, if it fits elsewhere.
+    pub(crate) fn avoid(&mut self, id: NodeId, job: JobId, now: Now, out: &mut Out) {
         let until = now.unix_ms.saturating_add(self.policy.avoid_ms);
         if let Some(owner) = self.jobs.get_mut(&job) {
             owner.avoid.retain(|_, until| *until > now.unix_ms);
@@ -132,15 +150,6 @@ impl Core {
             out.dirty_jobs.insert(job);
             let at = now.mono.after(Duration::from_millis(self.policy.avoid_ms));
             self.timers.set(at, Timer::Memory(job));
-        }
-        let window = Duration::from_millis(self.policy.strike_window_ms);
-        let Some(node) = self.nodes.get_mut(&id) else { return };
-        node.strikes.retain(|(at, other)| now.mono.since(*at) < window && *other != job);
-        node.strikes.push((now.mono, job));
-        if node.strikes.len() >= self.policy.strikes && self.policy.strikes > 0 {
-            let reason =
-                format!("{} jobs failed on this node; the last failure: {reason}", node.strikes.len());
-            self.auto_cordon(id, &reason, now, out);
         }
     }
 
@@ -220,6 +229,39 @@ impl Core {
         }
     }
 
+    pub(crate) fn observed(
+        &mut self,
+        id: JobId,
+        epoch: AttemptEpoch,
+        observation: Observation,
+        now: Now,
+        out: &mut Out,
+    ) {
+        let (ignores_epoch, ignores_action) =
+            (planted!(self, StaleHangAccepted), planted!(self, HangActionIgnored));
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let restarts = job.spec.hang_action(&self.policy) == HangAction::Restart || ignores_action;
+        let Some(attempt) = job.attempts.last_mut().filter(|a| a.epoch == epoch || ignores_epoch) else {
+            return;
+        };
+        match observation {
+            Observation::Activity { step } if attempt.stage == Stage::Running => {
+                attempt.observed_step = attempt.observed_step.max(step);
+                attempt.progress_at = now.mono.after(MAX_SAMPLE_DELAY);
+            }
+            Observation::FailureStep(step) if attempt.stage != Stage::Ended => attempt.failure_step = step,
+            Observation::Hang { node, reason } if attempt.stage == Stage::Running && restarts => {
+                reached!(self, "restarts after hangs");
+                // Most hangs are the program's fault, so the node gets no strike.
+                if let Some(node) = node {
+                    self.avoid(node, id, now, out);
+                }
+                self.begin_end(id, EndCause::Hang, reason, now, out);
+            }
+            _ => {}
+        }
+    }
+
     pub(crate) fn progress_timeout(&mut self, id: JobId, epoch: AttemptEpoch, now: Now, out: &mut Out) {
         let Some(job) = self.jobs.get(&id) else { return };
         let Some(attempt) = job.attempt().filter(|a| a.epoch == epoch && a.stage == Stage::Running) else {
@@ -232,7 +274,8 @@ impl Core {
         if now.mono.since(attempt.progress_at) < limit {
             return self.watch_attempt(id, now);
         }
-        let reason = format!("no progress for {} s after step {}", limit.as_secs(), attempt.step);
+        let step = if attempt.step > 0 { attempt.step } else { attempt.observed_step };
+        let reason = format!("no progress for {} s after step {step}", limit.as_secs());
         self.begin_end(id, EndCause::Hang, reason, now, out);
     }
 

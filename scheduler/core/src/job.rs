@@ -3,6 +3,7 @@
 use crate::accounts::Days;
 use crate::amount::Amount;
 use crate::event::{Now, RankKey};
+use crate::fault_actions::RepeatedFailure;
 use crate::jobs::SharedSpec;
 use crate::spec::{Dependency, is_default};
 use firefly_types::{AttemptEpoch, JobId, Nanos, NodeId, Rank};
@@ -135,6 +136,12 @@ pub struct Job {
     /// The job ended because its dependencies can never be satisfied.
     #[serde(default, skip_serializing_if = "is_default")]
     pub dependency_failed: bool,
+    /// Restarts after hangs. They do not count against `max_restarts`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub hang_restarts: u64,
+    /// The latest failures, if their step is known.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub repeated_failure: Option<RepeatedFailure>,
     /// Grows with every visible change.
     pub version: u64,
     /// Delay before the next attempt.
@@ -197,6 +204,8 @@ impl Job {
             requeue: false,
             requeued: None,
             dependency_failed: false,
+            hang_restarts: 0,
+            repeated_failure: None,
             overdue_since: None,
             due_since: None,
             steps_late: 0,
@@ -303,6 +312,12 @@ pub struct Attempt {
     /// Highest step heard of.
     #[serde(default)]
     pub step: u64,
+    /// The highest step that was observed while the progress timeout was watched. The program did not report it.
+    #[serde(skip)]
+    pub observed_step: u64,
+    /// See [`crate::Observation::FailureStep`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub failure_step: Option<u64>,
     /// By rank.
     pub ranks: Vec<RankSlot>,
     /// Since when it is in this stage; after a restart of the scheduler it starts again.

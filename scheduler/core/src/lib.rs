@@ -144,6 +144,7 @@ mod dependencies;
 mod elastic;
 mod event;
 mod fair;
+mod fault_actions;
 mod faults;
 mod features;
 mod fit;
@@ -188,6 +189,8 @@ mod backfill_tests;
 #[cfg(test)]
 mod elastic_tests;
 #[cfg(test)]
+mod fault_action_tests;
+#[cfg(test)]
 mod input_tests;
 #[cfg(test)]
 mod policy_tests;
@@ -210,6 +213,9 @@ pub use amount::{Amount, Usage};
 pub use array::Numbers;
 pub use event::{
     AccountRecord, Answer, Decision, Event, Now, Order, RankKey, RankReport, Record, Refusal, Reported,
+};
+pub use fault_actions::{
+    HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction, Observation, RepeatedFailure,
 };
 pub use faults::{Fault, Maintenance};
 pub use features::Container;

@@ -139,6 +139,9 @@ pub(crate) enum Planted {
     RequeueKeepsTimeUsed,
     PreemptSignalIgnored,
     ReservationOutdated,
+    StaleHangAccepted,
+    HangActionIgnored,
+    SameStepRetried,
 }
 
 /// Whether a test planted this fault; always false outside tests.
@@ -347,6 +350,7 @@ impl Core {
                 self.report(node, &report, false, now, out);
             }
             Event::Progress { job, epoch, step, saved } => self.progress(job, epoch, step, saved, now, out),
+            Event::Observed { job, epoch, observation } => self.observed(job, epoch, observation, now, out),
             Event::Health { node, fault, critical, evidence } => {
                 self.health(node, fault, critical, &evidence, now, out);
             }

@@ -1,5 +1,6 @@
 //! The site's policy: which rules, in which order, and every knob with unit, default and reason.
 
+use crate::fault_actions::{HangAction, IdleGpuAction};
 use crate::order::OrderBy;
 use crate::preempt::Displace;
 use crate::preset::Preset;
@@ -22,6 +23,9 @@ const MAX_JOBS_PER_USER: u64 = 200_000;
 const MAX_JOB_BYTES_PER_USER: u64 = 4 << 30;
 const MAX_SESSIONS_PER_USER: u64 = 1_024;
 const MAX_STREAMS_PER_USER: u64 = 4_096;
+const MAX_HANG_RESTARTS: u64 = 10;
+const MAX_SAME_STEP_FAILURES: u64 = 3;
+const IDLE_GPUS_TIMEOUT_MS: u64 = 1_800_000;
 
 /// Leaves a default out, because `ff job policy` of release 0.3.0 rejects unknown keys.
 fn equals<const DEFAULT: u64>(value: &u64) -> bool {
@@ -158,6 +162,31 @@ pub struct Policy {
     /// Number of consecutive attempts without a new checkpoint after which a job that reports steps
     /// is held. Default: 3.
     pub no_progress: u32,
+    /// Number of consecutive attempts that fail at the same step after which a job is not restarted again.
+    /// Default: 3. 0 disables it.
+    #[serde(skip_serializing_if = "equals::<MAX_SAME_STEP_FAILURES>")]
+    pub max_same_step_failures: u64,
+    /// Keep the PyTorch probe out of all jobs. Default: false.
+    #[serde(skip_serializing_if = "is_default")]
+    pub no_probe: bool,
+    /// Action after a hang, for jobs without `--on-hang`: report or restart. Interactive jobs and jobs with
+    /// `--no-requeue` are only reported. Default: report.
+    #[serde(skip_serializing_if = "is_default")]
+    pub on_hang: HangAction,
+    /// Time without progress that counts as a hang, for jobs without `--hang-timeout`. Default: 0, so it is learnt
+    /// from each job's steps.
+    #[serde(skip_serializing_if = "is_default")]
+    pub hang_timeout_ms: u64,
+    /// Maximum number of restarts of one job after hangs, in addition to its `--max-restarts`. Default: 10.
+    #[serde(skip_serializing_if = "equals::<MAX_HANG_RESTARTS>")]
+    pub max_hang_restarts: u64,
+    /// Action when all GPUs of a job stay idle, for jobs without `--on-idle-gpus`: report, notify or stop. Default:
+    /// report.
+    #[serde(skip_serializing_if = "is_default")]
+    pub on_idle_gpus: IdleGpuAction,
+    /// Time for which GPUs may be idle, for jobs without `--idle-gpus-timeout`. Default: 30 min. 0 disables it.
+    #[serde(skip_serializing_if = "equals::<IDLE_GPUS_TIMEOUT_MS>")]
+    pub idle_gpus_timeout_ms: u64,
     /// Time for which a job avoids a node whose failure ended its attempt. Default: 24 h.
     pub avoid_ms: u64,
     /// Maximum number of nodes that one job avoids. Default: 16.
@@ -323,6 +352,13 @@ impl Default for Policy {
             cross_zone_jobs: 1,
             crash_loop: 3,
             no_progress: 3,
+            max_same_step_failures: MAX_SAME_STEP_FAILURES,
+            no_probe: false,
+            on_hang: HangAction::Report,
+            hang_timeout_ms: 0,
+            max_hang_restarts: MAX_HANG_RESTARTS,
+            on_idle_gpus: IdleGpuAction::Report,
+            idle_gpus_timeout_ms: IDLE_GPUS_TIMEOUT_MS,
             avoid_ms: 24 * HOUR,
             max_avoided_nodes: 16,
             strikes: 3,

@@ -11,7 +11,8 @@ use crate::jobs::SharedSpec;
 use crate::machine::Core;
 use crate::policy::Policy;
 use firefly_types::JobId;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::ser::SerializeStruct;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
 
 /// The first line of a log.
@@ -38,14 +39,44 @@ impl Start {
 pub const LOG_VERSION: u32 = 1;
 
 /// Every further line.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(from = "StoredEntry")]
 pub struct Entry {
     pub now: Now,
     /// What happened.
     pub event: Event,
     /// What was decided.
-    #[serde(deserialize_with = "decisions_with_specs")]
     pub decisions: Vec<Decision>,
+}
+
+/// An entry in the log. Release 0.3.0 does not know [`Event::Observed`], so that is stored beside a tick.
+#[derive(Deserialize)]
+struct StoredEntry {
+    now: Now,
+    event: Event,
+    observation: Option<Event>,
+    #[serde(deserialize_with = "decisions_with_specs")]
+    decisions: Vec<Decision>,
+}
+
+impl From<StoredEntry> for Entry {
+    fn from(StoredEntry { now, event, observation, decisions }: StoredEntry) -> Self {
+        Self { now, event: observation.unwrap_or(event), decisions }
+    }
+}
+
+impl Serialize for Entry {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let is_observation = matches!(self.event, Event::Observed { .. });
+        let mut line = serializer.serialize_struct("Entry", 3 + usize::from(is_observation))?;
+        line.serialize_field("now", &self.now)?;
+        line.serialize_field("event", if is_observation { &Event::Tick } else { &self.event })?;
+        if is_observation {
+            line.serialize_field("observation", &self.event)?;
+        }
+        line.serialize_field("decisions", &self.decisions)?;
+        line.end()
+    }
 }
 
 impl Entry {

@@ -1,8 +1,11 @@
 //! How attempts end and what follows.
 
 use crate::event::{Now, Order, RankKey};
-use crate::job::{EndCause, JobState, RankState, Stage, millis};
+use crate::fault_actions::{HangAction, RepeatedFailure};
+use crate::job::{EndCause, Job, JobState, RankState, Stage, millis};
 use crate::machine::{Core, Out, is_busy, planted, reached};
+use crate::policy::Policy;
+use crate::text::counted;
 use firefly_types::{JobId, NodeId};
 use std::time::Duration;
 
@@ -86,6 +89,7 @@ impl Core {
     pub(crate) fn end_if_over(&mut self, id: JobId, now: Now, out: &mut Out) {
         let forget_requeue = planted!(self, RequeueForgotten);
         let forget_stop = planted!(self, StopForgottenOnRestart);
+        let retry_same_step = planted!(self, SameStepRetried);
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let Some(attempt) = job.attempts.last_mut() else { return };
         if attempt.stage != Stage::Ending || !attempt.is_over() {
@@ -118,17 +122,38 @@ impl Core {
         }
         job.recovering = false;
         let (mut delay, reason) = (Duration::ZERO, format!("attempt {} ended: {evidence}", epoch.0));
+        let restarts_hangs =
+            cause == EndCause::Hang && job.spec.hang_action(&self.policy) == HangAction::Restart;
+        let is_hang_restart = restarts_hangs && job.hang_restarts < self.policy.max_hang_restarts;
+        let repeated =
+            (verdict(cause) == Verdict::Own).then(|| job.count_failure_step(&self.policy)).flatten();
         match verdict(cause) {
             Verdict::Final(state) => return self.finish(id, state, evidence, now, out),
-            Verdict::Own if job.failures >= job.spec.max_restarts => {
+            Verdict::Own if job.failures >= job.spec.max_restarts && !is_hang_restart => {
                 let reason = match job.spec.max_restarts {
+                    0 if restarts_hangs => {
+                        let restarts = counted(job.hang_restarts, "restart");
+                        format!("{evidence} (the limit of {restarts} after hangs is reached)")
+                    }
                     0 => evidence,
                     n => format!("{evidence} (the restart limit of {n} is reached)"),
                 };
                 return self.finish(id, JobState::Failed, reason, now, out);
             }
             Verdict::Own => {
-                job.failures += 1;
+                if let Some(RepeatedFailure { step, attempts }) = repeated.filter(|_| !retry_same_step) {
+                    reached!(self, "same-step breakers");
+                    let reason = format!(
+                        "{evidence} ({attempts} consecutive attempts failed after step {step}, so the job is not \
+                         restarted again)"
+                    );
+                    return self.finish(id, JobState::Failed, reason, now, out);
+                }
+                if is_hang_restart {
+                    job.hang_restarts += 1;
+                } else {
+                    job.failures += 1;
+                }
                 delay = self.policy.restart_delay(job.unstable);
             }
             Verdict::Foreign if job.spec.no_requeue && has_run => {
@@ -239,5 +264,22 @@ impl Core {
                 self.set_state(key, RankState::Fenced, now, out);
             }
         }
+    }
+}
+
+impl Job {
+    /// Counts a failure of the newest attempt by the job's own fault. Returns the repetition once it ends the retries.
+    fn count_failure_step(&mut self, policy: &Policy) -> Option<RepeatedFailure> {
+        // A job that reports its steps is held by the `no_progress` rule instead.
+        let attempt = self.attempt().filter(|attempt| attempt.step == 0 || policy.no_progress == 0);
+        self.repeated_failure = attempt.and_then(|attempt| attempt.failure_step).map(|step| {
+            let earlier = self.repeated_failure.filter(|earlier| earlier.step == step);
+            RepeatedFailure {
+                step,
+                attempts: earlier.map_or(0, |earlier| earlier.attempts).saturating_add(1),
+            }
+        });
+        let limit = policy.max_same_step_failures;
+        self.repeated_failure.filter(|repeated| limit > 0 && u64::from(repeated.attempts) >= limit)
     }
 }

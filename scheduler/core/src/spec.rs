@@ -2,8 +2,10 @@
 
 use crate::amount::Amount;
 use crate::event::Refusal;
+use crate::fault_actions::{HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction};
 use crate::features::{Container, Features};
 use crate::node::Node;
+use crate::policy::Policy;
 use firefly_types::JobId;
 use firefly_types::text::is_invisible;
 use serde::{Deserialize, Serialize};
@@ -31,7 +33,7 @@ pub(crate) const MOST_GPUS: u32 = 64;
 const MAX_LABEL_BYTES: usize = 16 << 10;
 
 /// The events for which a job can request a notification.
-pub const NOTIFY_EVENTS: [&str; 4] = ["start", "end", "fail", "requeue"];
+pub const NOTIFY_EVENTS: [&str; 5] = ["start", "end", "fail", "requeue", "incident"];
 
 /// The variables of [`RESERVED`] that a Slurm job may set, because Slurm's users choose them.
 pub const SLURM_SETTABLE: [&str; 3] = ["MASTER_ADDR", "MASTER_PORT", "WORLD_SIZE"];
@@ -230,6 +232,21 @@ pub struct JobSpec {
     /// The snapshot of the working directory in which the job runs, as a path from the root of fs3.
     #[serde(skip_serializing_if = "is_default")]
     pub snapshot: String,
+    /// The probe is not loaded into the job's Python processes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub no_probe: bool,
+    /// One of [`HANG_ACTIONS`]. Empty: the site's default.
+    #[serde(skip_serializing_if = "is_default")]
+    pub on_hang: String,
+    /// The time without progress that counts as a hang. 0: it is learnt from the job's steps.
+    #[serde(skip_serializing_if = "is_default")]
+    pub hang_timeout_ms: u64,
+    /// One of [`IDLE_GPU_ACTIONS`]. Empty: the site's default.
+    #[serde(skip_serializing_if = "is_default")]
+    pub on_idle_gpus: String,
+    /// The time after which idle GPUs are an incident. 0: the site's default.
+    #[serde(skip_serializing_if = "is_default")]
+    pub idle_gpus_timeout_ms: u64,
     /// The credentials with which it was submitted. The daemon sets it; release 0.3.0 did not.
     #[serde(skip_serializing_if = "is_default")]
     pub origin: Option<Origin>,
@@ -490,7 +507,7 @@ impl JobSpec {
                 self.after.len()
             ));
         }
-        Ok(())
+        validate_fault_actions(self)
     }
 }
 
@@ -502,4 +519,47 @@ pub fn is_mail_address(text: &str) -> bool {
             && one.chars().all(|c| c.is_alphanumeric() || "@._+-".contains(c))
     };
     text.len() <= 255 && text.split(',').all(is_recipient)
+}
+
+impl JobSpec {
+    /// Whether the job waits for a user or a client, so that inactivity is normal.
+    pub fn is_interactive(&self) -> bool {
+        self.terminal.is_some() || !self.ports.is_empty() || self.idle_timeout_ms > 0
+    }
+
+    /// The job's choice, or else the site's. A site restarts no job that is interactive or must not run twice.
+    pub fn hang_action(&self, policy: &Policy) -> HangAction {
+        match self.on_hang.as_str() {
+            "restart" => HangAction::Restart,
+            "" if !self.no_requeue && !self.is_interactive() => policy.on_hang,
+            _ => HangAction::Report,
+        }
+    }
+
+    /// The job's choice, or else the site's.
+    pub fn idle_gpu_action(&self, policy: &Policy) -> IdleGpuAction {
+        match self.on_idle_gpus.as_str() {
+            "" => policy.on_idle_gpus,
+            "notify" => IdleGpuAction::Notify,
+            "stop" => IdleGpuAction::Stop,
+            _ => IdleGpuAction::Report,
+        }
+    }
+}
+
+fn validate_fault_actions(spec: &JobSpec) -> Result<(), Refusal> {
+    let options = [
+        ("--on-hang", &spec.on_hang, &HANG_ACTIONS[..]),
+        ("--on-idle-gpus", &spec.on_idle_gpus, &IDLE_GPU_ACTIONS[..]),
+    ];
+    for (option, action, actions) in options {
+        if !action.is_empty() && !actions.contains(&action.as_str()) {
+            let what = format!("invalid action {action:?} for {option}: choose from {}", actions.join(", "));
+            return Err(Refusal::Invalid(what));
+        }
+    }
+    if spec.on_hang == "restart" && spec.no_requeue {
+        return Err(Refusal::Invalid("--on-hang restart conflicts with --no-requeue: remove one".into()));
+    }
+    Ok(())
 }

@@ -80,6 +80,8 @@ impl Core {
             opportunistic,
             overdue: job.overdue_since.is_some(),
             step: 0,
+            observed_step: 0,
+            failure_step: None,
             ranks,
             since: now.mono,
             running_since: now.mono,

@@ -2,6 +2,7 @@
 
 use crate::auth::{Audit, AuditEntry, JobTokens, Refused, Token, TokenRequest, Tokens};
 use crate::convert::{self, Said, SaidPhase};
+use crate::diagnoses::{Diagnoses, Task};
 use crate::events::EventLog;
 use crate::goodput::Goodput;
 use crate::journal::{Checkpoint, Fact, Journal};
@@ -12,7 +13,6 @@ use crate::refused_copies::RefusedCopies;
 use crate::shares::wait_for_turn;
 use crate::signals;
 use crate::stacks::Stacks;
-use crate::stalls::Stalls;
 use crate::usage::LiveUsage;
 use firefly_proto::scheduler as wire;
 use firefly_types::{AttemptEpoch, JobId};
@@ -54,7 +54,7 @@ pub(crate) struct View<'a> {
     pub(crate) checkpoints: &'a HashMap<JobId, Checkpoint>,
     /// The latest attempt of each job that has used `$FIREFLY_CONTROL`. Agents report it again after a restart.
     pub(crate) control_users: &'a HashMap<JobId, AttemptEpoch>,
-    pub(crate) stalls: &'a Stalls,
+    pub(crate) diagnoses: &'a Diagnoses,
     pub(crate) goodput: &'a Goodput,
     pub(crate) uses: &'a LiveUsage,
     pub(crate) checks: &'a Checks,
@@ -191,7 +191,7 @@ pub(crate) struct State {
     pub(crate) checkpoints: HashMap<JobId, Checkpoint>,
     pub(crate) stacks: Stacks,
     pub(crate) control_users: HashMap<JobId, AttemptEpoch>,
-    pub(crate) stalls: Stalls,
+    pub(crate) diagnoses: Diagnoses,
     pub(crate) goodput: Goodput,
     pub(crate) uses: LiveUsage,
     pub(crate) checks: Checks,
@@ -225,6 +225,7 @@ enum Effect {
     Pong(Session, u64),
     /// A job that requests notifications has changed.
     Notify(JobId),
+    Incident(JobId, wire::Incident),
 }
 
 /// Starts the actor. It ends when `stop` fires, and fires it itself when the journal fails.
@@ -252,6 +253,8 @@ pub(crate) fn spawn(state: State, stop: CancellationToken) -> (Handle, tokio::ta
                 biased;
                 () = stop.cancelled() => break,
                 _ = tick.tick() => {
+                    let tasks = actor.state.diagnoses.tick(&actor.state.core, now());
+                    actor.diagnosed(tasks, &mut facts, &mut effects);
                     actor.step(Event::Tick, &mut facts, &mut effects);
                 }
                 n = inbox.recv_many(&mut batch, BATCH) => {
@@ -323,8 +326,10 @@ impl Actor {
                     self.state.counts.note(&record);
                     if let Record::Job(job) = &record {
                         self.state.job_tokens.update(job);
+                        let tasks = self.state.diagnoses.job_changed(job, self.state.core.policy(), now);
+                        self.diagnosed(tasks, facts, effects);
                         effects.extend((!job.spec.notify.is_empty()).then_some(Effect::Notify(job.id)));
-                        self.state.goodput.job_changed(job, &[]);
+                        self.state.goodput.job_changed(job, self.state.diagnoses.incidents(job.id));
                     }
                     if let Record::RemoveJob(id) = record {
                         self.state.goodput.job_removed(id);
@@ -337,6 +342,19 @@ impl Actor {
             }
         }
         answer
+    }
+
+    fn diagnosed(&mut self, tasks: Vec<Task>, facts: &mut Vec<Fact>, effects: &mut Vec<Effect>) {
+        for task in tasks {
+            match task {
+                Task::Store(job, record) => facts.push(Fact::Diagnosis(job, record)),
+                Task::Log(job, epoch, text) => {
+                    effects.push(Effect::Decision(Decision::Note { job, epoch, text }))
+                }
+                Task::Notify(job, incident) => effects.push(Effect::Incident(job, incident)),
+                Task::Event(event) => _ = self.step(event, facts, effects),
+            }
+        }
     }
 
     /// The cheap invariants, of the jobs that have changed. A bug of ours that shows here may be harmless, and
@@ -460,8 +478,14 @@ impl Actor {
                 continue;
             }
             self.state.uses.progress.observe(activity);
+            self.state.diagnoses.activity(activity, now());
             if let Some(job) = self.state.core.job(JobId(activity.job_id))
-                && let Some(line) = self.state.goodput.observe(job, activity, &[], now().unix_ms)
+                && let Some(line) = self.state.goodput.observe(
+                    job,
+                    activity,
+                    self.state.diagnoses.incidents(job.id),
+                    now().unix_ms,
+                )
             {
                 self.state.logs.note(job.id, job.epoch(), &line);
             }
@@ -511,8 +535,11 @@ impl Actor {
         if said.uses_control {
             self.state.control_users.insert(id, epoch);
         }
-        self.state.stalls.set(id, epoch.0, report.key.rank.0, said.stall.clone());
         let known = job.attempt().map_or(0, |a| a.step);
+        let policy = self.state.core.policy();
+        if let Some(event) = self.state.diagnoses.rank_changed(job, report, said.stall.clone(), policy) {
+            self.step(event, facts, effects);
+        }
         if let Some((step, path)) = &said.saved {
             let saved = Checkpoint { job: id, step: *step, path: path.clone() };
             if self.state.checkpoints.get(&id) != Some(&saved) {
@@ -561,12 +588,6 @@ impl Actor {
             }
             Effect::Decision(Decision::Note { job, epoch, text }) => {
                 self.state.logs.note(job, epoch, &text);
-                // What happens to a job that stands still happens because of that.
-                let view = self.view();
-                let stalls = view.core.job(job).map(|j| view.stalls.explain(j, view.now.unix_ms));
-                for line in stalls.unwrap_or_default() {
-                    self.state.logs.note(job, epoch, &line);
-                }
             }
             Effect::Decision(Decision::Order { node, order }) => {
                 if let Some(order) = convert::order_to(order, self.view(), &self.state.secret) {
@@ -577,14 +598,15 @@ impl Actor {
                 if let Record::RemoveJob(id) = record {
                     self.state.checkpoints.remove(&id);
                     self.state.control_users.remove(&id);
-                    self.state.stalls.remove(id);
+                    self.state.diagnoses.remove(id);
                     self.state.uses.remove(id);
                     self.state.stacks.remove(id);
                     self.state.logs.remove(id);
                     self.state.notifier.remove(id);
                 }
             }
-            Effect::Notify(job) => self.state.notifier.observe(&self.state.core, job),
+            Effect::Notify(job) => self.state.notifier.observe(&self.state.core, job, &self.state.diagnoses),
+            Effect::Incident(job, incident) => self.state.notifier.incident(&self.state.core, job, &incident),
             // Taken out in `step`.
             Effect::Decision(Decision::Answer(_)) => {}
             Effect::Answer(reply, answer) => {
@@ -611,7 +633,7 @@ impl Actor {
             core: &self.state.core,
             checkpoints: &self.state.checkpoints,
             control_users: &self.state.control_users,
-            stalls: &self.state.stalls,
+            diagnoses: &self.state.diagnoses,
             goodput: &self.state.goodput,
             uses: &self.state.uses,
             checks: &self.state.checks,

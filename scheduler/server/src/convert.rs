@@ -107,6 +107,11 @@ macro_rules! wishes {
             ports: $spec.ports.clone(),
             idle_timeout_ms: $spec.idle_timeout_ms,
             snapshot: $spec.snapshot.clone(),
+            no_probe: $spec.no_probe,
+            on_hang: $spec.on_hang.clone(),
+            hang_timeout_ms: $spec.hang_timeout_ms,
+            on_idle_gpus: $spec.on_idle_gpus.clone(),
+            idle_gpus_timeout_ms: $spec.idle_gpus_timeout_ms,
             $($rest)*
         }
     };
@@ -183,7 +188,7 @@ fn spec_to(spec: &JobSpec, core: &Core, detail: Detail) -> wire::JobSpec {
     let terminal = spec.terminal.map(|(rows, columns)| wire::Terminal { rows, columns });
     let secret_env = spec.encrypted_env.keys().cloned().collect();
     let container = spec.container.clone().map(|from| container!(wire::Container, from));
-    wishes!(wire::JobSpec, spec, { command, env, after, terminal, container, secret_env, expected_ms: spec.hint_ms, ..Default::default() })
+    wishes!(wire::JobSpec, spec, { command, env, after, terminal, container, secret_env, expected_ms: spec.hint_ms })
 }
 
 pub(crate) fn state_to(state: JobState) -> wire::JobState {
@@ -315,8 +320,8 @@ pub(crate) fn listed_to(job: &Job, view: View<'_>, detail: Detail, reasons: &mut
         array_index: job.array.map(|(_, number)| number),
         parts: Vec::new(),
         exit_code: exit_code(job),
+        incidents: if full { view.diagnoses.incidents(job.id).to_vec() } else { Vec::new() },
         goodput: Default::default(),
-        incidents: Default::default(),
     }
 }
 
@@ -437,7 +442,7 @@ pub(crate) fn node_state(node: &Node) -> &'static str {
 
 pub(crate) fn node_to(
     node: &Node,
-    View { core, now, checks, unavailable, refused_copies, .. }: View<'_>,
+    View { core, now, checks, unavailable, refused_copies, diagnoses, .. }: View<'_>,
 ) -> wire::Node {
     let jobs: Vec<u64> = node.jobs().map(|job| job.0).collect();
     let info = &node.record.info;
@@ -467,6 +472,7 @@ pub(crate) fn node_to(
         gpus_used: info.gpus.saturating_sub(node.free().gpus),
         cores_used: info.cores.saturating_sub(node.free().cores),
         memory_used_bytes: info.memory_bytes.saturating_sub(node.free().memory_bytes),
+        slow_evidence: diagnoses.slow_evidence(node.record.id, now),
         refused_copy: refused_copies.problem(node.record.id, now.mono).cloned().unwrap_or_default(),
         unavailable: unavailable.get(&node.record.id).into_iter().flatten().cloned().collect(),
         checks: checks
@@ -476,7 +482,6 @@ pub(crate) fn node_to(
             .filter(|c| c.state != "ok")
             .cloned()
             .collect(),
-        slow_evidence: Default::default(),
     }
 }
 
@@ -591,6 +596,7 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
                 spec: Some(spec),
                 job_secret: job_secret(secret, job_id, epoch),
                 orphan_lease_ms: core.policy().orphan_lease_ms,
+                probe: !job.spec.no_probe && !core.policy().no_probe,
                 gpus: if chosen { 0 } else { gpus },
                 saved_step: saved.map_or(job.saved_step, |s| s.step),
                 saved_path: saved.map(|s| s.path.clone()).unwrap_or_default(),
@@ -606,7 +612,6 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
                 time_left_ms: job.unused_limit_ms(),
                 submitted_unix_ms: job.submitted_unix_ms,
                 job_token: job_token(job, secret).unwrap_or_default(),
-                probe: true,
             })
         }
         Order::Start { master, master_port, .. } => Wire::Start(wire::StartRank {
@@ -777,6 +782,11 @@ mod tests {
             }),
             ports: vec!["p".into()],
             idle_timeout_ms: 28,
+            on_hang: "restart".into(),
+            hang_timeout_ms: 41,
+            on_idle_gpus: "stop".into(),
+            idle_gpus_timeout_ms: 42,
+            no_probe: true,
             snapshot: "q".into(),
             terminal: Some(wire::Terminal { rows: 20, columns: 21 }),
         };

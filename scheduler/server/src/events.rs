@@ -366,4 +366,15 @@ mod tests {
         assert!(EventLog::open(none.path(), 0).unwrap().note(&Event::Tick).is_none());
         assert_eq!(fs::read_dir(none.path()).unwrap().count(), 0, "0 keeps none");
     }
+
+    #[test]
+    fn release_0_3_0_reads_an_observation_as_a_tick() {
+        let observation = scheduler_core::Observation::Activity { step: 1 };
+        let (job, epoch) = (firefly_types::JobId(1), firefly_types::AttemptEpoch(1));
+        let (now, event) = (Now { mono: Nanos(1), unix_ms: 1 }, Event::Observed { job, epoch, observation });
+        let entry = Entry { now, event, decisions: Vec::new() };
+        let line = serde_json::to_string(&entry).unwrap();
+        assert!(line.contains(r#""event":"Tick""#), "{line}");
+        assert_eq!(serde_json::from_str::<Entry>(&line).unwrap(), entry);
+    }
 }

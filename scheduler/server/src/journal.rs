@@ -11,6 +11,7 @@
 //! scheduler/v1/goodput/ <id u64 BE> <part u16 BE>   JSON of the job's goodput
 //! scheduler/v1/goodput-day/ <day u32 BE> <user> 0 <group> <part u16 BE>
 //!                                                   JSON of the goodput of removed jobs
+//! scheduler/v1/diagnosis/<id u64 BE> <part u16 BE>  Protocol Buffers of the job's incidents and learnt times
 //! scheduler/v1/number/  <part u16 BE>               JSON of the greatest number that a job had
 //! scheduler/v1/token/   <id u32 BE> <part u16 BE>   JSON of what is kept of a person's token
 //! scheduler/v1/act/     <number u64 BE> <part u16 BE>
@@ -29,6 +30,7 @@ use crate::error::SchedulerError;
 use crate::goodput::{GoodputUpdate, StoredGoodput};
 use firefly_store::{Kv, StoreError, Txn};
 use firefly_types::JobId;
+use prost::Message;
 use scheduler_core::{Job, Record, SKIPPED, SharedSpec, SpecStorage};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
@@ -43,6 +45,7 @@ const WINDOW: &[u8] = b"scheduler/v1/window/";
 const SAVED: &[u8] = b"scheduler/v1/saved/";
 const GOODPUT: &[u8] = b"scheduler/v1/goodput/";
 const GOODPUT_DAY: &[u8] = b"scheduler/v1/goodput-day/";
+const DIAGNOSIS: &[u8] = b"scheduler/v1/diagnosis/";
 const NUMBER: &[u8] = b"scheduler/v1/number/";
 const TOKEN: &[u8] = b"scheduler/v1/token/";
 const ACT: &[u8] = b"scheduler/v1/act/";
@@ -69,6 +72,8 @@ pub(crate) enum Fact {
     Core(Record),
     Saved(Checkpoint),
     Goodput(GoodputUpdate),
+    /// An empty record removes the stored one.
+    Diagnosis(JobId, scheduler_diagnosis::Record),
     Token(Arc<Token>),
     RemoveToken(u32),
     Act(Arc<AuditEntry>),
@@ -81,6 +86,7 @@ pub(crate) struct Loaded {
     pub(crate) records: Vec<Record>,
     pub(crate) checkpoints: HashMap<JobId, Checkpoint>,
     pub(crate) goodput: StoredGoodput,
+    pub(crate) diagnoses: Vec<(JobId, scheduler_diagnosis::Record)>,
     pub(crate) tokens: Vec<Token>,
     pub(crate) acts: Vec<AuditEntry>,
 }
@@ -119,7 +125,9 @@ impl Journal {
         let (parts, specs, shares_specs) = Default::default();
         let (mut journal, mut loaded) = (Self { kv, parts, specs, shares_specs }, Loaded::default());
         // Specifications come before the jobs that refer to them.
-        for prefix in [SPEC, ACCOUNT, ACT, GOODPUT, GOODPUT_DAY, JOB, NODE, NUMBER, SAVED, TOKEN, WINDOW] {
+        for prefix in
+            [SPEC, ACCOUNT, ACT, DIAGNOSIS, GOODPUT, GOODPUT_DAY, JOB, NODE, NUMBER, SAVED, TOKEN, WINDOW]
+        {
             let end = successor(prefix);
             let mut from = prefix.to_vec();
             // One record at a time, because a journal of 0.3.0 is much larger than the state in it.
@@ -161,6 +169,9 @@ impl Journal {
             loaded.goodput.jobs.push(serde_json::from_slice(value).map_err(invalid)?);
         } else if key.starts_with(GOODPUT_DAY) {
             loaded.goodput.archive.push(serde_json::from_slice(value).map_err(invalid)?);
+        } else if let Some(id) = key.strip_prefix(DIAGNOSIS) {
+            let id = JobId(u64::from_be_bytes(id.try_into().map_err(|error| damaged(&error))?));
+            loaded.diagnoses.push((id, Message::decode(value).map_err(|error| damaged(&error))?));
         } else if key.starts_with(TOKEN) {
             loaded.tokens.push(serde_json::from_slice(value).map_err(invalid)?);
         } else if key.starts_with(ACT) {
@@ -209,6 +220,7 @@ impl Journal {
                 Fact::Core(Record::Job(job)) => (JOB, job.id.0.to_be_bytes().to_vec()),
                 Fact::Core(Record::RemoveJob(id)) => {
                     latest.insert([SAVED, &id.0.to_be_bytes()].concat(), None);
+                    latest.insert([DIAGNOSIS, &id.0.to_be_bytes()].concat(), None);
                     self.specs.unlink(*id);
                     (JOB, id.0.to_be_bytes().to_vec())
                 }
@@ -224,6 +236,7 @@ impl Journal {
                 Fact::Goodput(GoodputUpdate::Archive(a)) => {
                     (GOODPUT_DAY, account_id(a.day, &a.user, &a.group))
                 }
+                Fact::Diagnosis(job, _) => (DIAGNOSIS, job.0.to_be_bytes().to_vec()),
                 Fact::Token(token) => (TOKEN, token.id.to_be_bytes().to_vec()),
                 Fact::RemoveToken(id) => (TOKEN, id.to_be_bytes().to_vec()),
                 Fact::Act(act) => (ACT, act.number.to_be_bytes().to_vec()),
@@ -247,6 +260,7 @@ impl Journal {
                 Some(Fact::Goodput(GoodputUpdate::Job(record))) => encode(&record)?,
                 Some(Fact::Goodput(GoodputUpdate::Archive(record))) => encode(&record)?,
                 Some(Fact::Goodput(GoodputUpdate::RemoveJob(_))) => Vec::new(),
+                Some(Fact::Diagnosis(_, record)) => record.encode_to_vec(),
                 Some(Fact::Token(token)) => encode(&*token)?,
                 Some(Fact::Act(act)) => encode(&*act)?,
                 // What is removed has come as `None`.
@@ -369,10 +383,14 @@ mod tests {
         let saved = Checkpoint { job: JobId(1), step: 7, path: "/ckpt/7".into() };
         let mut first = facts(core.records());
         first.push(Fact::Saved(saved.clone()));
+        let mut diagnosis = scheduler_diagnosis::Record::default();
+        diagnosis.incidents.push(Default::default());
+        first.push(Fact::Diagnosis(JobId(1), diagnosis.clone()));
         journal.commit(first).await.unwrap();
         let (_, back) = Journal::load(kv.clone()).unwrap();
         assert_eq!(back.records, durable(&core.records()));
         assert_eq!(back.checkpoints[&JobId(1)], saved);
+        assert_eq!(back.diagnoses, [(JobId(1), diagnosis)]);
         // A record of several parts, then a short one in its place, then none.
         let mut large = core.records();
         if let Record::Job(job) = &mut large[0] {

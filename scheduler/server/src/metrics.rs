@@ -94,6 +94,7 @@ impl Counts {
 pub(crate) fn samples(view: View<'_>, counts: &Counts) -> Vec<Sample> {
     let mut samples = counts.samples();
     samples.extend(view.goodput.samples());
+    samples.extend(view.diagnoses.samples(view.core, view.now));
     let mut jobs = LIVE.map(|state| (state, 0));
     let mut longest = 0;
     for job in view.core.jobs() {

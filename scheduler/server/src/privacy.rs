@@ -20,6 +20,7 @@ pub(crate) fn redact(mut job: wire::Job, caller: &Caller, core: &Core) -> wire::
     }
     let is_in_scope = caller.reaches(JobId(job.job_id), core);
     if !is_in_scope {
+        job.incidents.clear();
         // Scripts and arguments often contain passwords.
         if spec.command.len() > 1 {
             spec.command.splice(1.., [HIDDEN_ARGUMENTS.to_owned()]);

@@ -3,6 +3,7 @@
 use crate::actor::{self, Handle, View};
 use crate::auth::{Audit, Gate, Guard, JobTokens, Keys, Tokens};
 use crate::config::SchedulerConfig;
+use crate::diagnoses::Diagnoses;
 use crate::error::SchedulerError;
 use crate::events::EventLog;
 use crate::gateway::{Agents, Gateway, Newest};
@@ -16,7 +17,6 @@ use crate::notify::Notifier;
 use crate::page::Site;
 use crate::service::Service;
 use crate::stacks::Stacks;
-use crate::stalls::Stalls;
 use crate::traces::Traces;
 use crate::tunnels::Tunnels;
 use crate::usage::LiveUsage;
@@ -104,6 +104,7 @@ pub async fn serve_on(
     let stacks = Stacks::new(logs.dir().to_owned());
     let state = actor::State {
         job_tokens,
+        diagnoses: Diagnoses::new(&core, loaded.diagnoses, stacks.clone(), now),
         notifier: Notifier::new(&core, logs.clone(), config.secret.clone()),
         goodput: Goodput::restore(loaded.goodput, &core),
         core,
@@ -111,7 +112,6 @@ pub async fn serve_on(
         checkpoints: loaded.checkpoints,
         stacks: stacks.clone(),
         control_users: Default::default(),
-        stalls: Stalls::default(),
         uses: LiveUsage::default(),
         checks: crate::actor::Checks::new(),
         unavailable: crate::actor::Unavailable::new(),

@@ -509,8 +509,13 @@ impl Scheduler for Service {
             Selection::find_for_status(view.core, &wanted, &caller).map(|selected| {
                 let (id, explanation) = arrays::explain(&selected, view)?;
                 let mut reply = convert::why_to(explanation);
-                let job = view.core.job(id)?;
-                reply.lines.extend(view.stalls.explain(job, view.now.unix_ms));
+                // An incident quotes an exception, so it is as private as the log.
+                if caller.reaches(id, view.core) {
+                    reply.lines.extend(view.diagnoses.explain(id, view.now));
+                    reply.incidents = view.diagnoses.incidents(id).to_vec();
+                } else {
+                    reply.lines.extend(view.diagnoses.stall_lines(id, view.now));
+                }
                 Some(reply)
             })
         };

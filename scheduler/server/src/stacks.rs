@@ -146,7 +146,6 @@ impl Stacks {
     }
 
     /// Replaces the job's saved stacks.
-    #[cfg_attr(not(test), allow(dead_code, reason = "the detection of hangs calls it"))]
     pub(crate) async fn save(&self, job: JobId, ranks: Vec<wire::RankStacks>) -> io::Result<()> {
         let (dir, path) = (self.0.dir.clone(), self.path(job));
         let partial = path.with_extension("partial");

@@ -27,6 +27,7 @@ mod fsck;
 mod goodput;
 mod image_sources;
 mod images;
+mod job_faults;
 mod jobs;
 mod joining;
 mod keys;

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::mpsc;
 
 /// Serves a webhook. Returns its URL and the bodies that it receives.
-fn webhook() -> (String, mpsc::Receiver<Value>) {
+pub(crate) fn webhook() -> (String, mpsc::Receiver<Value>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/hook-key", listener.local_addr().unwrap());
     let (bodies, received) = mpsc::channel();

@@ -121,6 +121,16 @@ pub(super) struct JobFile {
     ports: Vec<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     idle_timeout_ms: u64,
+    #[serde(default, skip_serializing_if = "is_default", alias = "on-hang")]
+    on_hang: String,
+    #[serde(default, skip_serializing_if = "is_default")]
+    hang_timeout_ms: u64,
+    #[serde(default, skip_serializing_if = "is_default", alias = "on-idle-gpus")]
+    on_idle_gpus: String,
+    #[serde(default, skip_serializing_if = "is_default")]
+    idle_gpus_timeout_ms: u64,
+    #[serde(default, skip_serializing_if = "is_default", alias = "no-probe")]
+    no_probe: bool,
     /// `true` for a new snapshot, or the path of an existing one.
     #[serde(default, skip_serializing_if = "is_default")]
     snapshot: Option<OrText<bool>>,
@@ -146,6 +156,10 @@ pub(super) struct JobFile {
     grace: Option<Span>,
     #[serde(default, skip_serializing, deserialize_with = "values::parsed", alias = "idle-timeout")]
     idle_timeout: Option<Span>,
+    #[serde(default, skip_serializing, deserialize_with = "values::parsed", alias = "hang-timeout")]
+    hang_timeout: Option<Span>,
+    #[serde(default, skip_serializing, deserialize_with = "values::parsed", alias = "idle-gpus-timeout")]
+    idle_gpus_timeout: Option<Span>,
     #[serde(default, skip_serializing_if = "is_default")]
     container: Option<Container>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -279,6 +293,13 @@ impl From<JobSpec> for JobFile {
             idle_timeout: None,
             ports: spec.ports,
             idle_timeout_ms: spec.idle_timeout_ms,
+            on_hang: spec.on_hang,
+            hang_timeout: None,
+            hang_timeout_ms: spec.hang_timeout_ms,
+            on_idle_gpus: spec.on_idle_gpus,
+            idle_gpus_timeout: None,
+            idle_gpus_timeout_ms: spec.idle_gpus_timeout_ms,
+            no_probe: spec.no_probe,
             snapshot: (!spec.snapshot.is_empty()).then_some(OrText::Text(spec.snapshot)),
             image: None,
             mounts: Vec::new(),
@@ -318,6 +339,11 @@ impl JobFile {
             container,
             ports: self.ports,
             idle_timeout_ms: self.idle_timeout.map_or(self.idle_timeout_ms, Span::millis),
+            on_hang: self.on_hang,
+            hang_timeout_ms: self.hang_timeout.map_or(self.hang_timeout_ms, Span::millis),
+            on_idle_gpus: self.on_idle_gpus,
+            idle_gpus_timeout_ms: self.idle_gpus_timeout.map_or(self.idle_gpus_timeout_ms, Span::millis),
+            no_probe: self.no_probe,
             snapshot: match self.snapshot.unwrap_or_default() {
                 OrText::Plain(false) => String::new(),
                 OrText::Plain(true) => NEW_SNAPSHOT.into(),
@@ -378,11 +404,6 @@ impl JobFile {
             uid: 0,
             gid: 0,
             user: String::new(),
-            no_probe: Default::default(),
-            on_hang: Default::default(),
-            hang_timeout_ms: Default::default(),
-            on_idle_gpus: Default::default(),
-            idle_gpus_timeout_ms: Default::default(),
         };
         self.nodes.apply(&mut spec);
         match self.array {
@@ -504,6 +525,11 @@ mod tests {
             }),
             ports: vec!["jupyter".into()],
             idle_timeout_ms: 32,
+            on_hang: "restart".into(),
+            hang_timeout_ms: 41,
+            on_idle_gpus: "stop".into(),
+            idle_gpus_timeout_ms: 42,
+            no_probe: true,
             snapshot: ".firefly/snapshots/1".into(),
             secret_env: vec!["B".into()],
             labels: [("comment".to_owned(), "c".to_owned())].into(),

@@ -104,6 +104,12 @@ pub(super) fn print_status(job: &Job) {
     if !job.reason.is_empty() {
         println!("  reason    {}", visible(&job.reason));
     }
+    if let Some(incident) = job.incidents.iter().max_by_key(|incident| incident.ended_unix_ms == 0) {
+        let state = if incident.ended_unix_ms == 0 { "continues" } else { "has ended" };
+        let count = job.incidents.len();
+        println!("  incident  {}", visible(incident.lines.first().map_or("", String::as_str)));
+        println!("            it {state}; `ff job why {id}` has the details (incidents so far: {count})");
+    }
     if !job.waits_for.is_empty() {
         println!("  waits for {}", job.waits_for);
     }

@@ -12,7 +12,7 @@ use super::times;
 use anyhow::Result;
 use firefly_context::Usage;
 use firefly_proto::scheduler::{Container, JobSpec, Node};
-use scheduler_client::{Given, Nodes, Span, clock, preempt_signal};
+use scheduler_client::{FaultArgs, Given, Nodes, Span, clock, preempt_signal};
 use scheduler_job::variables::is_host_setting;
 use std::collections::BTreeSet;
 
@@ -152,6 +152,8 @@ pub(super) struct JobOptions {
     #[arg(short = 'u', long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "")]
     unbuffered: Option<String>,
     #[command(flatten)]
+    faults: FaultArgs,
+    #[command(flatten)]
     containers: ContainerOptions,
     #[command(flatten)]
     pub(super) clusters: Clusters,
@@ -212,6 +214,7 @@ impl JobOptions {
         spec.begin_unix_ms = self.begin.unwrap_or(0);
         (spec.after, spec.any_dependency) = (self.dependency.after.clone(), self.dependency.any);
         spec.no_requeue = self.no_requeue.is_some();
+        self.faults.apply(spec);
         spec.notify = self.events();
         // Templates leave a placeholder here, which does not matter without --mail-type.
         spec.mail_address = self.mail_user.clone().filter(|_| !spec.notify.is_empty()).unwrap_or_default();
@@ -285,7 +288,7 @@ impl JobOptions {
         for name in &self.mail_type {
             match name.to_ascii_uppercase().as_str() {
                 "NONE" => events.clear(),
-                "ALL" => events.extend(scheduler_core::NOTIFY_EVENTS),
+                "ALL" => events.extend(["start", "end", "fail", "requeue"]),
                 "BEGIN" => events.extend(["start"]),
                 "END" => events.extend(["end"]),
                 "FAIL" | "TIME_LIMIT" | "INVALID_DEPEND" => events.extend(["fail"]),

@@ -37,6 +37,8 @@ pub(crate) struct Books {
     asked: BTreeSet<(JobId, AttemptEpoch)>,
     /// What jobs that are gone used, by day, user and group.
     gone: BTreeMap<(u32, String, String), Usage>,
+    /// Attempts whose end has been checked for a retry.
+    ended: BTreeSet<(JobId, AttemptEpoch)>,
     /// Cordons without a person: when, and which.
     cordons: Vec<(u64, NodeId)>,
 }
@@ -52,9 +54,31 @@ impl Books {
             }
         }
         self.starts(core)?;
+        self.retries(core, decisions)?;
         self.displacements(core, now, decisions)?;
         self.zones(core)?;
         self.accounts(core)
+    }
+
+    /// No job is restarted after too many failures at one step.
+    fn retries(&mut self, core: &Core, decisions: &[Decision]) -> Check {
+        for decision in decisions {
+            let Decision::Persist(Record::Job(job)) = decision else { continue };
+            let has_ended = job.attempt().is_some_and(|attempt| attempt.stage == Stage::Ended);
+            if !has_ended || !self.ended.insert((job.id, job.epoch())) {
+                continue;
+            }
+            let is_repeated = |attempt: &&Attempt| {
+                matches!(attempt.cause, Some(EndCause::RankFailed | EndCause::Hang))
+                    && (attempt.step, attempt.failure_step) == (0, Some(7))
+                    && Some(attempt.epoch) > job.requeued.map(|(epoch, _)| epoch)
+            };
+            let failures = job.attempts.iter().rev().take_while(is_repeated).count() as u64;
+            if failures >= core.policy().max_same_step_failures && !job.state.is_final() {
+                return Err(format!("{} is restarted after {failures} failures at one step", job.id));
+            }
+        }
+        Ok(())
     }
 
     /// New attempts of this step: within quota, gangs whole, in the zones that they may span.

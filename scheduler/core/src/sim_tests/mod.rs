@@ -114,6 +114,8 @@ fn no_history_breaks_a_promise() {
         "requeued jobs",
         "updated jobs",
         "no-progress breakers",
+        "restarts after hangs",
+        "same-step breakers",
         "lost ranks stopped later",
     ] {
         assert!(reached.get(what).is_some_and(|n| *n > 0), "no seed ever visited: {what}");
@@ -121,8 +123,14 @@ fn no_history_breaks_a_promise() {
 }
 
 /// Seeds that find the rarest bugs. The search tries them first.
-const KNOWN_SEEDS: [(Planted, u64); 3] =
-    [(Planted::ElasticUnbounded, 69), (Planted::StaleEpochAccepted, 19), (Planted::RequeueKeepsTimeUsed, 71)];
+const KNOWN_SEEDS: [(Planted, u64); 6] = [
+    (Planted::ElasticUnbounded, 69),
+    (Planted::StaleEpochAccepted, 19),
+    (Planted::RequeueKeepsTimeUsed, 71),
+    (Planted::StaleHangAccepted, 3),
+    (Planted::HangActionIgnored, 3),
+    (Planted::SameStepRetried, 8),
+];
 
 #[test]
 fn every_planted_bug_is_found() {
@@ -153,6 +161,9 @@ fn every_planted_bug_is_found() {
         Planted::RequeueForgotten,
         Planted::RequeueKeepsTimeUsed,
         Planted::PreemptSignalIgnored,
+        Planted::StaleHangAccepted,
+        Planted::HangActionIgnored,
+        Planted::SameStepRetried,
     ];
     let mut unnoticed = Vec::new();
     for bug in bugs {

@@ -60,6 +60,10 @@ fn policy(variant: u64) -> Policy {
         )]
         .into();
     }
+    if variant % 5 == 4 {
+        (policy.on_hang, policy.max_hang_restarts, policy.max_same_step_failures) =
+            (HangAction::Restart, 2, 2);
+    }
     if variant % 16 == 15 {
         // About four jobs, so that size evicts finished jobs long before their number does.
         policy.max_job_bytes_per_user = 10_000;
@@ -125,6 +129,8 @@ pub(super) struct World {
     /// Whether jobs with images need the entrypoint. Only that is then missing on [`NODE_WITHOUT_RUNTIME`].
     uses_entrypoints: bool,
     rng: ChaCha8Rng,
+    /// Observations have their own generator, so that most known seeds keep their histories.
+    observer: ChaCha8Rng,
     core: Core,
     policy: Policy,
     variant: u64,
@@ -162,6 +168,7 @@ impl World {
         let nodes = (1..=NODES).map(|n| (NodeId(n), SimNode { can_suspend: can(n), ..SimNode::default() }));
         Self {
             rng: ChaCha8Rng::seed_from_u64(seed),
+            observer: ChaCha8Rng::seed_from_u64(!seed),
             core,
             policy,
             variant: seed,
@@ -638,10 +645,46 @@ impl World {
                 self.advance(time)?;
             }
         }
+        if self.variant % 5 >= 3 {
+            self.observe()?;
+        }
         if self.core.nodes().any(|n| !n.strays.is_empty()) {
             self.see("stray ranks");
         }
         self.judge()
+    }
+
+    /// The diagnosis reports on an attempt, which may have been replaced since.
+    fn observe(&mut self) -> Check {
+        let started: Vec<&Job> =
+            self.core.jobs().filter(|j| !j.state.is_final() && j.epoch().0 > 0).collect();
+        let Some(before) = started.get(self.observer.random_range(0..started.len().max(4))) else {
+            return Ok(());
+        };
+        let (job, is_stale) = (before.id, self.observer.random_ratio(1, 4));
+        let epoch = AttemptEpoch(before.epoch().0 - u32::from(is_stale));
+        let is_running = |job: &Job| job.attempt().is_some_and(|attempt| attempt.stage == Stage::Running);
+        let was_running = is_running(before);
+        let site_restarts = self.core.policy().on_hang == HangAction::Restart && !before.spec.no_requeue;
+        let restarts = before.spec.on_hang == "restart" || site_restarts;
+        let node = before.attempt().map(Attempt::master);
+        let observation = match self.observer.random_range(0..8) {
+            0..2 => Observation::Hang { node, reason: "hung".into() },
+            2 => Observation::Activity { step: 3 },
+            _ => Observation::FailureStep(Some(7)),
+        };
+        let must_end =
+            matches!(observation, Observation::Hang { .. }) && was_running && restarts && !is_stale;
+        self.step(Event::Observed { job, epoch, observation }, false)?;
+        let Some(after) = self.core.job(job).filter(|_| was_running) else { return Ok(()) };
+        let has_ended = after.attempt().is_some_and(|attempt| attempt.end_reason == "hung");
+        if has_ended != must_end || (has_ended && node.is_some_and(|node| !after.avoid.contains_key(&node))) {
+            return Err(format!(
+                "{job} ended after a hang: {has_ended}; expected: {must_end}; avoids {:?}",
+                after.avoid
+            ));
+        }
+        Ok(())
     }
 
     fn power_off(&mut self, id: NodeId) {
@@ -842,6 +885,9 @@ impl World {
             }
         }
         spec.no_requeue = self.rng.random_ratio(1, 10);
+        if self.variant % 5 == 3 && spec.suspendable && !spec.no_requeue {
+            spec.on_hang = "restart".into();
+        }
         // Some submits repeat an earlier key, as a client does that has seen no answer.
         let key = format!("k{}", self.rng.random_range(0..200));
         let answer = self.step(Event::Submit { spec, key: key.clone() }, true)?;

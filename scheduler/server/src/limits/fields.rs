@@ -72,6 +72,8 @@ limits! {
         container: Optional(Nested),
         ports: Entries(16, NAME),
         snapshot: PATH,
+        on_hang: NAME,
+        on_idle_gpus: NAME,
     }
     Container {
         image: PATH,

@@ -1,4 +1,4 @@
-//! Notifications when a job starts, ends, fails or is requeued, by webhook and by mail.
+//! Notifications when a job starts, ends, fails, is requeued or has an incident, by webhook and by mail.
 //!
 //! Delivery runs outside the scheduler's task, so a recipient that hangs delays no job. Notifications are not stored:
 //! those in flight when the scheduler stops are lost.
@@ -7,11 +7,14 @@ mod delivery;
 
 use crate::auth::Caller;
 use crate::convert::{exit_code, state_word, status};
+use crate::diagnoses::Diagnoses;
 use crate::logs::JobLogs;
 use crate::secrets;
 use delivery::{Notification, origin};
+use firefly_proto::scheduler::Incident;
 use firefly_types::{ClusterSecret, ErrorKind, JobId};
 use scheduler_core::{Core, Job, JobSpec, JobState, Policy, is_mail_address};
+use scheduler_diagnosis::kind_name;
 use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -22,14 +25,21 @@ pub const WEBHOOK: &str = "FIREFLY_WEBHOOK";
 /// The maximum number of undelivered notifications of one user.
 const MAX_QUEUED: usize = 1_000;
 
+/// Whether the job itself asks for notifications. The webhook of any other has not been checked.
+fn may_use_webhook(spec: &JobSpec) -> bool {
+    !spec.notify.is_empty() || spec.on_idle_gpus == "notify"
+}
+
 /// Rejects a webhook that the caller may not use. Returns a warning if notifications cannot be delivered.
 pub(crate) fn check(spec: &JobSpec, caller: &Caller, policy: &Policy) -> Result<Option<String>, Status> {
-    if spec.notify.is_empty() {
+    if !may_use_webhook(spec) {
         return Ok(None);
     }
     let Some(url) = spec.env.get(WEBHOOK) else {
+        let options =
+            if spec.notify.is_empty() { "--on-idle-gpus notify" } else { "--notify and --mail-type" };
         let warning = format!(
-            "ignoring --notify and --mail-type: the scheduling policy has no `mail_command`, and {WEBHOOK} is not set"
+            "ignoring {options}: the scheduling policy has no `mail_command`, and {WEBHOOK} is not set"
         );
         return Ok(policy.mail_command.is_empty().then_some(warning));
     };
@@ -100,7 +110,7 @@ impl Notifier {
     }
 
     /// Announces a durable change of a job, if its owner has asked for that.
-    pub(crate) fn observe(&mut self, core: &Core, id: JobId) {
+    pub(crate) fn observe(&mut self, core: &Core, id: JobId, diagnoses: &Diagnoses) {
         let Some(job) = core.job(id) else { return };
         let Some(event) = self.advance(core, job) else { return };
         // A failure is also an end.
@@ -109,7 +119,21 @@ impl Notifier {
         }
         let failed = |job: &&Job| event == "fail" && job.state != JobState::Succeeded;
         let subject = core.members(job.array_or_id()).find(failed).unwrap_or(job);
-        let notification = self.notification(event, subject, core.policy());
+        let cause = diagnoses
+            .incidents(subject.id)
+            .last()
+            .filter(|i| event == "fail" && i.epoch == subject.epoch().0);
+        self.send(event, job, self.notification(event, subject, cause, core.policy()));
+    }
+
+    /// Announces a new incident.
+    pub(crate) fn incident(&mut self, core: &Core, id: JobId, incident: &Incident) {
+        if let Some(job) = core.job(id) {
+            self.send("incident", job, self.notification("incident", job, Some(incident), core.policy()));
+        }
+    }
+
+    fn send(&mut self, event: &str, job: &Job, notification: Notification) {
         let queue = self.queues.entry(job.spec.user.clone()).or_insert_with(|| {
             let (queue, notifications) = mpsc::channel(MAX_QUEUED);
             tokio::spawn(delivery::run(notifications, self.logs.clone()));
@@ -118,22 +142,31 @@ impl Notifier {
         if queue.try_send(notification).is_err() {
             let text =
                 format!("cannot send the {event} notification: {MAX_QUEUED} earlier ones are undelivered");
-            self.logs.note(id, job.epoch(), &text);
+            self.logs.note(job.id, job.epoch(), &text);
         }
     }
 
-    fn notification(&self, event: &str, job: &Job, policy: &Policy) -> Notification {
+    fn notification(
+        &self,
+        event: &str,
+        job: &Job,
+        incident: Option<&Incident>,
+        policy: &Policy,
+    ) -> Notification {
         let (id, spec) = (job.array_or_id(), &job.spec);
         let verb = match event {
             "start" => "started",
             "requeue" => "was requeued",
+            "incident" => "has an incident",
             _ if job.state == JobState::Stopped => "was stopped",
             _ => state_word(job.state),
         };
         let subject = format!("Job {id} ({}) {verb}", spec.name);
+        let lines = incident.map_or(&[][..], |incident| &incident.lines);
+        let text = lines.iter().fold(subject.clone(), |text, line| format!("{text}\n{line}"));
         let json = serde_json::json!({
             // Chat services show this field. Slack and others read markup in it.
-            "text": subject.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('@', "@\u{200b}"),
+            "text": text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('@', "@\u{200b}"),
             "event": event,
             "job": id.to_string(),
             "job_id": id.0,
@@ -142,18 +175,21 @@ impl Notifier {
             "state": state_word(job.state),
             "reason": job.reason,
             "exit_code": exit_code(job),
+            "incident": incident.map(|incident| kind_name(incident.kind())),
         });
         // No line starts with a user's text, which `mail` could read as an escape.
         let reason = firefly_types::text::visible(&job.reason);
+        let details: String = lines.iter().flat_map(|line| ["Incident: ", line, "\n"]).collect();
         let body = format!(
-            "{subject}\n\nJob: {}\nState: {}\nReason: {reason}\n",
+            "{subject}\n\nJob: {}\nState: {}\nReason: {reason}\n{details}",
             job.label(),
             state_word(job.state)
         );
         let address = if spec.mail_address.is_empty() { &spec.user } else { &spec.mail_address };
         let mail = (!policy.mail_command.is_empty() && is_mail_address(address))
             .then(|| ([&policy.mail_command[..], &["-s".into(), subject, address.clone()]].concat(), body));
-        let webhook = secrets::decrypt(&self.secret, spec, WEBHOOK).map(|url| (url, json.to_string()));
+        let webhook = secrets::decrypt(&self.secret, spec, WEBHOOK).filter(|_| may_use_webhook(spec));
+        let webhook = webhook.map(|url| (url, json.to_string()));
         Notification { job: job.id, epoch: job.epoch(), webhook, mail }
     }
 }

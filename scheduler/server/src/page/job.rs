@@ -28,8 +28,7 @@ pub(super) fn details(view: View<'_>, wanted: &str, caller: &Caller) -> Result<V
     let job = selected_to(&selected, view, Detail::Ranks, &mut Reasons::default()).ok_or_else(gone)?;
     let (first, explanation) = arrays::explain(&selected, view).ok_or_else(gone)?;
     let why = convert::why_to(explanation);
-    let stalls =
-        view.core.job(first).map(|job| view.stalls.explain(job, view.now.unix_ms)).unwrap_or_default();
+    let stalls = view.diagnoses.stall_lines(first, view.now);
     let followers: BTreeSet<JobId> = selected.jobs().iter().flat_map(|id| view.core.followers(*id)).collect();
     let spec = job.spec.clone().unwrap_or_default();
     let single = view.core.job(first).filter(|_| matches!(selected, Selection::One(_)));

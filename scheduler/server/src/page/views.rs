@@ -117,7 +117,7 @@ pub(super) fn build_overview(view: View<'_>, caller: &Caller) -> Value {
             failed.push(json!({ "job": job.label(), "name": job.spec.name, "at": job.ended_unix_ms, "why": job.reason }));
         }
         if job.state == JobState::Running && stalled.len() < MAX_LISTED {
-            let line = view.stalls.explain(job, view.now.unix_ms).into_iter().next();
+            let line = view.diagnoses.stall_lines(job.id, view.now).into_iter().next();
             stalled.extend(line.map(|why| json!({ "job": job.label(), "name": job.spec.name, "why": why })));
         }
     }

@@ -1,0 +1,48 @@
+//! The responses to faults that the agents observe in a job, and the findings that cause them.
+//!
+//! `scheduler-diagnosis` finds the faults. Only what changes a decision reaches the core, as an [`Observation`].
+
+use firefly_types::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// The values of `--on-hang`.
+pub const HANG_ACTIONS: [&str; 2] = ["report", "restart"];
+/// The values of `--on-idle-gpus`.
+pub const IDLE_GPU_ACTIONS: [&str; 3] = ["report", "notify", "stop"];
+
+/// The response to a hang.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum HangAction {
+    #[default]
+    Report,
+    Restart,
+}
+
+/// The response to idle GPUs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum IdleGpuAction {
+    #[default]
+    Report,
+    Notify,
+    Stop,
+}
+
+/// A finding about an attempt that its program did not report itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Observation {
+    /// The attempt makes progress, which defers its progress timeout. `step` is 0 if it is unknown.
+    Activity { step: u64 },
+    /// The step to which a failure of the attempt is attributed. `None` if it cannot be compared between attempts.
+    FailureStep(Option<u64>),
+    /// The attempt hangs. `node` has the suspected rank.
+    Hang { node: Option<NodeId>, reason: String },
+}
+
+/// Consecutive attempts that failed at one step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepeatedFailure {
+    pub step: u64,
+    pub attempts: u32,
+}
