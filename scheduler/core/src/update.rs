@@ -46,6 +46,8 @@ impl Core {
             JobState::Pending | JobState::Held if job.attempts.is_empty() => self.enqueue(id, now, out),
             JobState::Starting | JobState::Running | JobState::Suspending => {
                 job.requeue = true;
+                let suspend = job.attempt().and_then(|attempt| attempt.suspend.as_ref());
+                let reason = suspend.map(|suspend| format!("{}; {reason}", suspend.reason)).unwrap_or(reason);
                 // Not a cause of its own, which release 0.2.0 could not read.
                 self.begin_end(id, EndCause::Suspended, reason, now, out);
             }
