@@ -115,6 +115,8 @@ pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
     if args.command.is_empty() {
         return Err(Usage("missing command to run: give one after the options".into()).into());
     }
+    // A wrong type is a usage error, also without a cluster.
+    args.uses_pmix()?;
     let own_job = variable("FIREFLY_JOB_ID");
     let remote =
         args.jobid.clone().or_else(|| variable(ALLOCATION)).filter(|job| Some(job) != own_job.as_ref());
