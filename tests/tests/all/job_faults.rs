@@ -30,11 +30,11 @@ fn a_hang_is_reported_and_restarted_elsewhere_while_a_working_job_keeps_running(
         json(&cluster, "status", &restarted)["state"] == "succeeded"
     });
     let status = json(&cluster, "status", &restarted);
-    let node = |attempt: usize| &status["attempts"][attempt]["ranks"][0]["node"];
+    let node = |attempt: usize| Value::from(format!("n{}", status["attempts"][attempt]["ranks"][0]["node"]));
     assert_ne!(node(0), node(1), "{status}");
     assert_eq!(
         (&status["incidents"][0]["cause"], &status["incidents"][0]["node"]),
-        (&"stopped".into(), node(0))
+        (&"stopped".into(), &node(0))
     );
     assert!(cluster.ff(&["job", "stacks", "--saved", &restarted]).ok().contains("stopped"));
 
