@@ -10,12 +10,18 @@
 use firefly_proto::scheduler::{Activities, RankActivity, StepSamples, Trainer};
 use prost::Message;
 use scheduler_diagnosis::{Diagnosis, Now, Settings};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const RANKS: u32 = 10_000;
 const RANKS_PER_NODE: u32 = 8;
 const INTERVAL_SECONDS: u64 = 3;
-const SECONDS: u64 = 150;
+const SECONDS: u64 = 90;
+
+/// Unlike the wall clock, this does not grow with the machine's load.
+fn cpu_time() -> Duration {
+    let statistics = std::fs::read_to_string("/proc/thread-self/schedstat").expect("scheduler statistics");
+    Duration::from_nanos(statistics.split(' ').next().and_then(|ns| ns.parse().ok()).expect("a number"))
+}
 
 fn activity(index: u32, job_ranks: u32, second: u64, step_ms: u64) -> RankActivity {
     let (rank, uptime_ms) = (index % job_ranks, second * 1_000);
@@ -72,14 +78,14 @@ fn measure(job_ranks: u32, step_ms: u64) -> (f64, usize) {
         };
         let messages: Vec<Vec<u8>> = due.map(encode).collect();
         let (now, began) =
-            (Now { mono_ms: second.cast_signed() * 1_000, unix_ms: second * 1_000 }, Instant::now());
+            (Now { mono_ms: second.cast_signed() * 1_000, unix_ms: second * 1_000 }, cpu_time());
         for message in &messages {
             for report in Activities::decode(&message[..]).expect("a valid message").ranks {
                 jobs[report.job_id as usize].report(&report, now);
             }
         }
         jobs.iter_mut().for_each(|job| drop(job.tick(&settings, now)));
-        spent += began.elapsed();
+        spent += cpu_time() - began;
     }
     (spent.as_secs_f64() / SECONDS as f64, jobs.iter().map(|job| job.record().incidents.len()).sum())
 }
