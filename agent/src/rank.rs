@@ -193,6 +193,7 @@ impl Ranks {
         for rank in self.map.values_mut() {
             rank.reported = None;
             rank.log_wanted = false;
+            rank.observer.discard_sample();
         }
     }
 

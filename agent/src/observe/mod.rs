@@ -93,6 +93,13 @@ impl Observer {
         self.stage == Stage::Finished
     }
 
+    /// Drops a sample from before a disconnection, because the scheduler would take it for a current one.
+    pub(crate) fn discard_sample(&mut self) {
+        if self.stage == Stage::Periodic {
+            self.take_sample();
+        }
+    }
+
     /// The new sample of a running rank. A blocked sample is not repeated.
     pub(crate) fn poll(
         &mut self,

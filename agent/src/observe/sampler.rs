@@ -99,7 +99,11 @@ impl Sampler {
         let blocked = self.find_blocked(&processes, &work, now);
         let blocked = blocked.into_iter().map(|(pid, state, since)| wire::BlockedProcess {
             pid,
-            process_rank: self.trainers.process_rank(pid),
+            // Reading the environment of a process that is blocked in the kernel can block too.
+            process_rank: self
+                .trainers
+                .process_rank(pid, &processes)
+                .or_else(|| (state == ProcessState::Stopped).then(|| processes::rank_in_environment(pid))?),
             state: state.into(),
             since_at_ms: at_ms(since),
         });

@@ -80,9 +80,11 @@ impl Trainers {
         Some(&probed.state).filter(|state| state.is_of_trainer())
     }
 
-    /// A process's rank in the program.
-    pub(super) fn process_rank(&self, pid: u32) -> Option<u32> {
-        self.state_of(pid).and_then(State::rank).or_else(|| processes::rank_in_environment(pid))
+    /// The rank of the trainer that a process is, or descends from.
+    pub(super) fn process_rank(&self, pid: u32, processes: &[Stat]) -> Option<u32> {
+        let parent = |pid: &u32| Some(processes.iter().find(|process| process.pid == *pid)?.parent);
+        let mut ancestors = std::iter::successors(Some(pid), parent).take(processes.len());
+        ancestors.find_map(|pid| self.state_of(pid))?.rank()
     }
 }
 

@@ -1,6 +1,6 @@
 //! The helper process, `ff shim --stacks`. It reads a [`Request`] as JSON, and writes `ProcessStacks` messages.
 
-use super::super::processes::Stat;
+use super::super::processes::{Stat, rank_in_environment};
 use super::threads::{self, Thread};
 use super::{native, python};
 use crate::sys::{self, Credentials};
@@ -9,6 +9,7 @@ use prost::Message;
 use rustix::process::{DumpableBehavior, Resource, Rlimit, Signal};
 use rustix::thread::{CapabilitySet, CapabilitySets};
 use serde::{Deserialize, Serialize};
+use std::cell::Cell;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::sync::mpsc;
@@ -17,7 +18,7 @@ use std::time::{Duration, Instant};
 /// The end of the output. No message starts with it, and no text contains it.
 pub(super) const END: &[u8] = &[0xff; 16];
 /// After this time the next process is read too, because this one may be blocked on a hung file system.
-const PROCESS_TIMEOUT: Duration = Duration::from_secs(1);
+const PROCESS_TIMEOUT: Duration = Duration::from_millis(200);
 /// The wait for such processes, after all others have been read.
 const LATE_TIMEOUT: Duration = Duration::from_secs(8);
 /// The helper runs outside the job's limits, so that it cannot get the job killed for lack of memory.
@@ -134,10 +135,14 @@ fn inspect(subject: Subject, native: bool, is_restricted: bool, emit: impl Fn(wi
     let pid = subject.pid;
     let identify = || Stat::read(pid).filter(|stat| stat.start == subject.start);
     let Some(stat) = identify() else { return };
+    let process_rank = Cell::new(None);
     let emit = |threads: &[Thread], error: &str| {
         // Another process may have taken the ID meanwhile.
         if identify().is_some() {
-            emit(report(&stat, threads, native, error));
+            emit(wire::ProcessStacks {
+                process_rank: process_rank.get(),
+                ..report(&stat, threads, native, error)
+            });
         }
     };
     // The file belongs to root if the process has changed its user, or has forbidden debugging.
@@ -157,13 +162,14 @@ fn inspect(subject: Subject, native: bool, is_restricted: bool, emit: impl Fn(wi
     };
     let unfinished = "reading its stacks did not finish; its program may be on a hung file system";
     emit(&threads, unfinished);
+    process_rank.set(rank_in_environment(pid));
     threads.iter_mut().for_each(|thread| thread.find_file(pid, &memory));
     emit(&threads, unfinished);
     let mappings = native::mappings(pid);
     let is_python = python::is_interpreter(&mappings);
     let error = if is_python { python::add_frames(pid, &memory, &mut threads).err() } else { None };
     // A program in another language has only native frames. Those of a shell or a launcher say nothing.
-    if native || !(is_python || subject.has_children) {
+    if native || !(is_python || subject.has_children || stat.name == "srun") {
         emit(&threads, error.as_deref().unwrap_or(unfinished));
         let count = threads.len().min(if native { MAX_THREADS } else { 1 });
         threads.sort_by_key(|thread| !thread.is_notable(pid));

@@ -1,5 +1,6 @@
 //! Native stacks. framehop unwinds a copy of each stack, with the tables of the process's own libraries.
 
+use super::python::is_python_file;
 use super::registers::{Registers, while_paused};
 use super::threads::Thread;
 use firefly_proto::scheduler as wire;
@@ -76,7 +77,7 @@ pub(super) fn add_frames(
             let function = names.get(address).cloned().flatten().unwrap_or_else(|| format!("{position:#x}"));
             wire::Frame {
                 function,
-                is_library: program.as_os_str() != &*file,
+                is_library: program.as_os_str() != &*file || is_python_file(&file),
                 file,
                 line: 0,
                 is_native: true,

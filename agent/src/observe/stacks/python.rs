@@ -18,7 +18,7 @@ const VERSIONS: &str = "CPython 2.7 and 3.3 to 3.15, except free-threaded builds
 const THREAD_ID_OFFSETS: [u64; 3] = [0x2d0, 0xd0, 0x30];
 const EVALUATOR: &str = "_PyEval_EvalFrameDefault";
 
-fn is_python_file(path: &str) -> bool {
+pub(super) fn is_python_file(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or(path);
     name.starts_with("python") || name.starts_with("libpython")
 }

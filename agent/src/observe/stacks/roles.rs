@@ -1,6 +1,6 @@
 //! The role and the rank of each process, from the probe or else from its stack and environment.
 
-use super::super::processes::{Stat, rank_in_environment};
+use super::super::processes::Stat;
 use super::super::trainers::Trainers;
 use firefly_proto::scheduler::{self as wire, ProcessRole};
 use std::collections::{BTreeMap, HashMap};
@@ -16,7 +16,7 @@ const LAUNCHER_FILES: [&str; 4] = [
 const SPAWNER: (&str, &str) = ("torch/multiprocessing/spawn.py", "join");
 const SERVICE_FILES: [&str; 2] = ["multiprocessing/resource_tracker.py", "torch/_inductor/compile_worker/"];
 
-/// `processes` are all of the rank's, each after its parent.
+/// `processes` are all of the rank's, each after its parent. The helper has set each rank from the environment.
 pub(super) fn assign(
     processes: &[Stat],
     trainers: &Trainers,
@@ -29,7 +29,7 @@ pub(super) fn assign(
         let owner = owners.get(&process.parent).copied();
         owners.extend(owner.map(|owner| (process.pid, owner)));
         let Some(stacks) = stacks.get_mut(&process.pid) else { continue };
-        let (state, variable) = (trainers.state_of(process.pid), rank_in_environment(process.pid));
+        let (state, variable) = (trainers.state_of(process.pid), stacks.process_rank);
         let has_children = processes.iter().any(|other| other.parent == process.pid);
         // Lightning's first rank starts the others, with other variables.
         let is_independent = owner.is_none_or(|(_, inherited)| inherited != variable);
@@ -72,7 +72,7 @@ fn by_stack(process: &wire::ProcessStacks) -> ProcessRole {
         python_frames(process).any(|frame| frame.file.ends_with(SPAWNER.0) && frame.function == SPAWNER.1);
     if is_in(&[LOADER_FILE]) || process.program == "pt_data_worker" {
         ProcessRole::LoaderWorker
-    } else if is_in(&LAUNCHER_FILES) || is_spawner {
+    } else if is_in(&LAUNCHER_FILES) || is_spawner || process.program == "srun" {
         ProcessRole::Launcher
     } else if is_python(process) && !is_in(&SERVICE_FILES) {
         ProcessRole::Trainer
