@@ -47,7 +47,7 @@ pub(crate) async fn serve(
     ranks.retain(|(rank, _)| is_wanted(*rank));
     if ranks.is_empty() {
         let cause = "no selected rank is running; see `ff job status`, or add --saved for the stacks of its latest hang";
-        return Err(refusal(ErrorKind::Unsupported, &label, cause));
+        return Err(refusal(ErrorKind::NotFound, &label, cause));
     }
     Ok(Box::pin(ReceiverStream::new(stacks.collect(job, epoch, ranks, native)).map(Ok)))
 }
