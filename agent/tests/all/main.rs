@@ -1,5 +1,6 @@
 //! Tests with real agents, shims and ranks. They form one binary to save link time.
 
+mod activity;
 mod checks;
 mod gpus;
 mod isolation;

@@ -40,6 +40,7 @@ mod mounts;
 mod nemesis;
 mod nodes;
 mod notifications;
+mod observation;
 mod operations;
 mod outages;
 mod packages;

@@ -1,0 +1,178 @@
+//! `ff job stacks`, `ff job top` and the delivery of the probe, with programs that know nothing of Firefly.
+
+use crate::containers::script;
+use crate::training::await_log;
+use crate::users::{create_token, token_command, with_token};
+use firefly_tests::images::{Tree, is_supported, mounted_cluster, sh};
+
+use firefly_tests::{Cluster, eventually, observe, python, ran};
+use serde_json::Value;
+
+/// Rank 0 computes, rank 1 waits for a file, rank 2 stops, and the others wait in a call that any signal would end.
+const WAITER: &str = r#"import ctypes, os, select, signal, threading
+def compute():
+    while True: pass
+def read_file():
+    open(os.environ["KEY"] + ".fifo")
+def stop():
+    os.kill(os.getpid(), signal.SIGSTOP)
+def wait():
+    poll = select.epoll()
+    ctypes.CDLL(None).epoll_wait(poll.fileno(), ctypes.create_string_buffer(64), 1, -1)
+threading.Thread(target=threading.Event().wait, name="idler", daemon=True).start()
+[compute, read_file, stop, wait, wait][int(os.environ["SLURM_PROCID"])]()
+print("disturbed")
+"#;
+
+const TRAINER: &str = r#"import time, torch
+class Samples(torch.utils.data.Dataset):
+    def __len__(self): return 100
+    def __getitem__(self, index):
+        time.sleep(0.05 if index < 12 else 600)
+        return torch.ones(1)
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for batch in torch.utils.data.DataLoader(Samples(), num_workers=1):
+    model(batch).sum().backward()
+    optimizer.step()
+"#;
+
+fn json(cluster: &Cluster, args: &[&str]) -> Value {
+    serde_json::from_str(&cluster.ff(&[&["--json"], args].concat()).out).unwrap_or_default()
+}
+
+/// The first group whose stack contains a function. Since Python 3.11, names start with their class.
+fn group<'a>(stacks: &'a Value, function: &str) -> Option<&'a Value> {
+    let has_it = |frames: &Vec<Value>| {
+        frames.iter().any(|frame| frame["function"].as_str().is_some_and(|name| name.ends_with(function)))
+    };
+    stacks["groups"].as_array()?.iter().find(|group| group["frames"].as_array().is_some_and(has_it))
+}
+
+#[test]
+fn stacks_show_what_each_task_waits_for_and_disturb_none() {
+    let cluster = Cluster::start();
+    std::fs::write(cluster.dir().join("waiter.py"), WAITER).unwrap();
+    let submit = "export KEY=a-secret-value FIREFLY_SECRET_ENV=KEY; mkfifo $KEY.fifo
+        ff sbatch -o out --overcommit -n 5 --wrap 'srun python3 waiter.py'";
+    script(&cluster, cluster.dir(), submit).ok();
+    let has_settled = |options: &[&str]| {
+        let stacks = observe(json(&cluster, &[&["job", "stacks", "j1"], options].concat()));
+        let thread = |function, index: usize| {
+            group(&stacks, function).map(|g| g["threads"][index].clone()).unwrap_or_default()
+        };
+        let waiters =
+            stacks["groups"].as_array().into_iter().flatten().filter(|group| group["main_thread"] == true);
+        let waiters = waiters.filter(|group| {
+            group["threads"][1]["system_call"].as_str().is_some_and(|call| call.starts_with("epoll"))
+                && group["role"] == "trainer"
+        });
+        thread("compute", 0)["process_rank"] == 0
+            && thread("read_file", 0)["file"].as_str().is_some_and(|file| file.ends_with("/***.fifo"))
+            && thread("stop", 0)["state"] == "stopped"
+            && waiters.count() == 1
+    };
+    eventually("every task has reached its function", || has_settled(&[]));
+    eventually("the native stacks agree", || has_settled(&["--native"]));
+    let native = cluster.ff(&["job", "stacks", "j1", "--native"]).ok();
+    assert!(native.contains("epoll_wait (libc.so") && native.contains("thread idler"), "{native}");
+    let text = cluster.ff(&["job", "stacks", "j1"]).ok();
+    let groups: Vec<&str> = text.split("\n\n").skip(1).collect();
+    assert!(groups[0].starts_with("rank 2 (") && groups[0].contains("  stopped\n  > stop ("), "{text}");
+    assert!(groups[2].contains("system call openat") && groups[2].contains("waiter.py:5)"), "{text}");
+    assert!(groups[3].starts_with("ranks 3-4 ("), "{text}");
+    eventually("`top` shows the stopped rank", || {
+        json(&cluster, &["job", "top", "j1"])[0]["ranks"][2]["process_state"] == "stopped"
+    });
+    assert_eq!(std::fs::read_to_string(cluster.dir().join("out")).unwrap(), "");
+
+    let operator = create_token(&cluster, &["nobody", "--role", "operator"]);
+    for option in ["--native", "--saved"] {
+        with_token(&cluster, cluster.dir(), &operator, &["job", "stacks", "j1", option])
+            .fails(1, "another user");
+    }
+    cluster.ff(&["job", "stacks", "j1", "--saved"]).fails(1, "none are saved");
+    cluster.ff(&["job", "stacks", "j1", "--rank", "99"]).fails(1, "it has ranks 0 to");
+    cluster.ff(&["job", "stop", "--wait", "j1"]).ok();
+    cluster.ff(&["job", "stacks", "j1"]).fails(1, "no selected rank is running");
+}
+
+#[test]
+fn an_unchanged_trainer_shows_its_steps_and_its_blocked_loader() {
+    let Some(python) = python() else { return };
+    let cluster = Cluster::start();
+    std::fs::write(cluster.dir().join("train.py"), TRAINER).unwrap();
+    let job = format!("export PYTHONPATH=/own; srun {} train.py", python.display());
+    script(&cluster, cluster.dir(), &format!("ff sbatch -o out --wrap '{job}'")).ok();
+    let mut rank = Value::Null;
+    eventually("`top` shows the last step", || {
+        rank = observe(json(&cluster, &["job", "top", "j1"])[0]["ranks"][0].take());
+        rank["step"] == 12 && rank["phase"] == "data loading"
+    });
+    assert!(
+        rank["data_wait_us"].is_u64() && rank["step_us"].as_u64() >= rank["data_wait_us"].as_u64(),
+        "{rank}"
+    );
+    let stacks = json(&cluster, &["job", "stacks", "j1"]);
+    let worker = group(&stacks, "__getitem__").unwrap_or_else(|| panic!("{stacks:#}"));
+    assert_eq!((&worker["role"], &worker["frames"][0]["line"]), (&"loader-worker".into(), &5.into()));
+}
+
+#[test]
+fn a_container_gets_the_probe_and_has_stacks_while_its_mount_hangs() {
+    if !is_supported() {
+        return;
+    }
+    let ((cluster, mount), tree) = (mounted_cluster(), Tree::new("1", &[]));
+    let oci = tree.to_oci();
+    sh(tree.dir(), "umoci config --image oci:1 --config.env PYTHONPATH=/image").ok();
+    cluster.ff(&["image", "import", &oci, "train"]).ok();
+    // The probe's directory must be readable, and come once and first.
+    let show = "head -c0 ${PYTHONPATH%%:*}/sitecustomize.py && echo ${PYTHONPATH#*/firefly-probe:}";
+    let jobs = format!(
+        r#"unset PYTHONPATH; export SHOW='{show}'
+        ff run --image train -- sh -c "$SHOW"
+        PYTHONPATH=/own ff run --image train -e PYTHONPATH -- sh -c "$SHOW"
+        ff sbatch -Q --wait -N 2 -o out --wrap 'srun --container-image=train sh -c "$SHOW"
+            PYTHONPATH=$PYTHONPATH:/step srun sh -c "$SHOW"'; cat out"#
+    );
+    assert_eq!(script(&cluster, &mount, &jobs).ok(), "/image\n/own\n/image\n/image\n/step\n/step\n");
+
+    let (token, go, data) =
+        (create_token(&cluster, &["nobody"]), cluster.dir().join("go"), mount.join("data"));
+    std::fs::write(&data, "x").unwrap();
+    // The image is on the mount too, so its files must be in memory before the mount hangs.
+    let program = format!(
+        "cat /bin/* /lib/*/* > /dev/null; echo ready; until [ -e {} ]; do sleep 0.05; done; cat {}",
+        go.display(),
+        data.display()
+    );
+    let line = [
+        "job",
+        "submit",
+        "--image",
+        "train",
+        "--mount",
+        cluster.dir().to_str().unwrap(),
+        "--",
+        "sh",
+        "-c",
+        &program,
+    ];
+    let mut submit = token_command(&cluster, cluster.dir(), &token, &line);
+    submit.env("FIREFLY_MOUNT_SOURCE", cluster.local.context().unwrap().cluster.mount_source());
+    let job = ran(submit).ok();
+    await_log(&cluster, job.trim(), "ready");
+    cluster.signal_mount(libc::SIGSTOP);
+    std::fs::write(go, "").unwrap();
+    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+        eventually("the stacks name the file", || {
+            let text =
+                with_token(&cluster, cluster.dir(), &token, &["job", "stacks", job.trim(), "--native"]).out;
+            observe(&text).contains(&format!("file {}", data.display())) && text.contains("(libc.so")
+        });
+    }));
+    cluster.signal_mount(libc::SIGCONT);
+    result.unwrap();
+    cluster.ff(&["job", "wait", job.trim()]).ok();
+}
