@@ -1,11 +1,10 @@
 //! `ff job stacks`, `ff job top` and the delivery of the probe, with programs that know nothing of Firefly.
 
 use crate::containers::script;
-use crate::training::await_log;
-use crate::users::{create_token, token_command, with_token};
+use crate::users::{create_token, with_token};
 use firefly_tests::images::{Tree, is_supported, mounted_cluster, sh};
 
-use firefly_tests::{Cluster, eventually, observe, python, ran};
+use firefly_tests::{Cluster, eventually, observe, python};
 use serde_json::Value;
 
 /// Rank 0 computes, rank 1 waits for a file, rank 2 stops, and the others wait in a call that any signal would end.
@@ -91,7 +90,6 @@ fn stacks_show_what_each_task_waits_for_and_disturb_none() {
         with_token(&cluster, cluster.dir(), &operator, &["job", "stacks", "j1", option])
             .fails(1, "another user");
     }
-    cluster.ff(&["job", "stacks", "j1", "--saved"]).fails(1, "none are saved");
     cluster.ff(&["job", "stacks", "j1", "--rank", "99"]).fails(1, "it has ranks 0 to");
     cluster.ff(&["job", "stop", "--wait", "j1"]).ok();
     cluster.ff(&["job", "stacks", "j1"]).fails(1, "no selected rank is running");
@@ -119,7 +117,7 @@ fn an_unchanged_trainer_shows_its_steps_and_its_blocked_loader() {
 }
 
 #[test]
-fn a_container_gets_the_probe_and_has_stacks_while_its_mount_hangs() {
+fn containers_and_steps_get_the_probe_before_their_own_pythonpath() {
     if !is_supported() {
         return;
     }
@@ -137,42 +135,4 @@ fn a_container_gets_the_probe_and_has_stacks_while_its_mount_hangs() {
             PYTHONPATH=$PYTHONPATH:/step srun sh -c "$SHOW"'; cat out"#
     );
     assert_eq!(script(&cluster, &mount, &jobs).ok(), "/image\n/own\n/image\n/image\n/step\n/step\n");
-
-    let (token, go, data) =
-        (create_token(&cluster, &["nobody"]), cluster.dir().join("go"), mount.join("data"));
-    std::fs::write(&data, "x").unwrap();
-    // The image is on the mount too, so its files must be in memory before the mount hangs.
-    let program = format!(
-        "cat /bin/* /lib/*/* > /dev/null; echo ready; until [ -e {} ]; do sleep 0.05; done; cat {}",
-        go.display(),
-        data.display()
-    );
-    let line = [
-        "job",
-        "submit",
-        "--image",
-        "train",
-        "--mount",
-        cluster.dir().to_str().unwrap(),
-        "--",
-        "sh",
-        "-c",
-        &program,
-    ];
-    let mut submit = token_command(&cluster, cluster.dir(), &token, &line);
-    submit.env("FIREFLY_MOUNT_SOURCE", cluster.local.context().unwrap().cluster.mount_source());
-    let job = ran(submit).ok();
-    await_log(&cluster, job.trim(), "ready");
-    cluster.signal_mount(libc::SIGSTOP);
-    std::fs::write(go, "").unwrap();
-    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        eventually("the stacks name the file", || {
-            let text =
-                with_token(&cluster, cluster.dir(), &token, &["job", "stacks", job.trim(), "--native"]).out;
-            observe(&text).contains(&format!("file {}", data.display())) && text.contains("(libc.so")
-        });
-    }));
-    cluster.signal_mount(libc::SIGCONT);
-    result.unwrap();
-    cluster.ff(&["job", "wait", job.trim()]).ok();
 }

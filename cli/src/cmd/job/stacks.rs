@@ -18,7 +18,7 @@ pub struct StacksArgs {
     /// Only these ranks, numbered as in `ff job status`. A rank that runs torchrun includes its workers
     #[arg(long, value_name = "RANK", value_delimiter = ',')]
     rank: Vec<u32>,
-    /// Add the frames of C, C++ and Rust code, and all threads. This may pause a thread for about a millisecond
+    /// Add the frames of C, C++ and Rust code, and all threads. This may pause a thread briefly
     #[arg(long)]
     native: bool,
     /// Show the stacks that were saved at the job's latest hang
