@@ -8,7 +8,7 @@ const TRAINER = `
     sleep 0.2
     echo "step $step" >"$FIREFLY_CONTROL/say"
     if [ "$step" = 2 ]; then sleep 0.5; echo "saved 2" >"$FIREFLY_CONTROL/say"; fi
-    if [ "$step" = 10 ] && [ -z "$FIREFLY_RESUME_STEP" ]; then sleep 600; fi
+    if [ "$step" = 10 ] && [ -z "$FIREFLY_RESUME_STEP" ]; then kill -STOP $$; fi
   done`;
 
 /**
@@ -17,7 +17,7 @@ const TRAINER = `
  */
 export async function incidents(page, run) {
   const address = new URL(page.url()).origin;
-  const job = run("job", "submit", "--name", "hangs-once", "--on-hang", "restart", "--hang-timeout", "5s", "--max-restarts", "1", "--", "sh", "-c", TRAINER);
+  const job = run("job", "submit", "--name", "hangs-once", "--grace=0", "--on-hang", "restart", "--hang-timeout", "5s", "--max-restarts", "1", "--", "sh", "-c", TRAINER);
   run("job", "wait", job);
 
   await page.goto(`${address}/jobs?state=all&find=hangs-once`);
@@ -25,7 +25,7 @@ export async function incidents(page, run) {
   await page.getByRole("heading", { name: "hang in attempt 1" }).waitFor();
   await page.getByRole("navigation", { name: "Job" }).getByRole("link", { name: "Goodput" }).click();
   const parts = page.getByRole("table", { name: "Allocated time" });
-  for (const name of ["productive", "repeated steps (8 steps)", "checkpoints", "hangs"]) await parts.getByRole("cell", { name, exact: true }).waitFor();
+  for (const name of ["productive", "repeated steps (8)", "checkpoints", "hangs"]) await parts.getByRole("cell", { name, exact: true }).waitFor();
   const shares = (await parts.locator("td:nth-child(2)").allInnerTexts()).map(parseFloat);
   assert(Math.abs(shares.reduce((sum, share) => sum + share) - 100) < 0.5, `the shares do not add up: ${shares}`);
   assert.equal(await page.getByRole("table", { name: "Goodput of each attempt" }).locator("tbody tr").count(), 2);

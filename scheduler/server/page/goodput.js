@@ -1,6 +1,6 @@
 // Goodput: the split of one job's allocated time, and the page with the cluster's losses.
 
-import { ask, bar, choices, count, counted, duration, el, query, svg, table } from "./parts.js";
+import { ask, bar, choices, count, duration, el, query, svg, table } from "./parts.js";
 
 /** In the API's order. */
 const PARTS = /** @type {const} */ ([
@@ -50,7 +50,7 @@ function split(times, unit, format, repeatedSteps) {
   return [
     splitBar(times),
     el("div", { class: "compact" }, table("Allocated time", [
-      ["part", ({ key, title }) => [swatch(key), title, key === "repeated" && Boolean(repeatedSteps) && ` (${counted(repeatedSteps ?? 0, "step")})`]],
+      ["part", ({ key, title }) => [swatch(key), title, key === "repeated" && Boolean(repeatedSteps) && ` (${count(repeatedSteps ?? 0)})`]],
       ["share", ({ ms }) => percent(ms, sum(times)), "number"],
       [unit, ({ ms }) => format(ms), "number"],
     ], rows)),

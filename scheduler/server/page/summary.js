@@ -63,7 +63,7 @@ export function explanation(job) {
   const waits = !ENDED.includes(job.state) && job.waits_for;
   // Omit what the timeline, the title and the incidents already show.
   const shown = currentIncidents(job).flatMap((incident) => incident.lines);
-  const stalls = job.stalls.filter((/** @type {string} */ line) => !shown.includes(line));
+  const stalls = job.stalls.filter((/** @type {string} */ line) => !shown.some((start) => line.startsWith(start)));
   const all = [...stalls, ...lines.filter((/** @type {string} */ line) => !/^attempt \d+ ended: /.test(line))];
   if (all.length === 0 || job.state === "succeeded" || (job.state === "running" && all.length === 1 && !stalls.length)) return null;
   const title = waits ? "Pending reason" : stalls.length ? "Stalled" : ENDED.includes(job.state) ? "Result" : "Status";

@@ -1,7 +1,8 @@
 //! The incidents of jobs as JSON.
 
-use firefly_proto::scheduler::{Incident, IncidentKind};
+use firefly_proto::scheduler::Incident;
 use firefly_types::NodeId;
+use scheduler_diagnosis::kind_name;
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,19 +10,11 @@ use std::collections::BTreeMap;
 /// The maximum number of incidents listed for an array.
 const MAX_INCIDENTS: usize = 100;
 
-fn kind_name(kind: IncidentKind) -> String {
-    kind.as_str_name().trim_start_matches("INCIDENT_KIND_").to_lowercase().replace('_', "-")
-}
-
-fn is_ongoing(incident: &Incident) -> bool {
-    incident.ended_unix_ms == 0 && incident.kind() != IncidentKind::Crash
-}
-
 /// The marks of a job or an array in a list: each kind, and whether one of that kind is ongoing.
 pub(super) fn kinds<'a>(incidents: impl IntoIterator<Item = &'a Incident>) -> Value {
     let mut kinds = BTreeMap::new();
     for incident in incidents {
-        *kinds.entry(kind_name(incident.kind())).or_insert(false) |= is_ongoing(incident);
+        *kinds.entry(kind_name(incident.kind())).or_insert(false) |= incident.ended_unix_ms == 0;
     }
     kinds.into_iter().map(|mark| json!(mark)).collect()
 }
@@ -33,7 +26,7 @@ pub(super) fn list(mut incidents: Vec<(Option<String>, &Incident)>) -> Value {
         json!({
             "job": job,
             "kind": kind_name(incident.kind()),
-            "ongoing": is_ongoing(incident),
+            "ongoing": incident.ended_unix_ms == 0,
             "attempt": incident.epoch,
             "began": incident.began_unix_ms,
             "ended": incident.ended_unix_ms,

@@ -67,7 +67,7 @@ pub(super) fn details(view: View<'_>, wanted: &str, caller: &Caller) -> Result<V
         "ranks": job.attempts.last().map(ranks),
         "members": members(&selected, view),
         "stalls": stalls,
-        "incidents": incidents::list(job.incidents.iter().map(|incident| (None, incident)).collect()),
+        "incidents": incidents_of(&selected, view),
         "goodput": job.goodput.as_ref().map(goodput::of_job),
         "explained": {
             "lines": why.lines,
@@ -167,6 +167,14 @@ fn ranks(attempt: &wire::Attempt) -> Value {
         json!([r.rank, NodeId(r.node_id).to_string(), r.state, ended, used.cpu_ms, memory])
     };
     json!({ "all": attempt.ranks.len(), "shown": attempt.ranks.iter().take(MAX_RANKS).map(rank).collect::<Vec<_>>() })
+}
+
+fn incidents_of(selected: &Selection, view: View<'_>) -> Value {
+    let all = selected.jobs().iter().flat_map(|id| {
+        let label = move || matches!(selected, Selection::Of { .. }).then(|| view.core.label(*id));
+        view.diagnoses.incidents(*id).iter().map(move |incident| (label(), incident))
+    });
+    incidents::list(all.collect())
 }
 
 fn members(selected: &Selection, view: View<'_>) -> Value {

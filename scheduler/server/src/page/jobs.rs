@@ -1,6 +1,7 @@
 //! The job list as JSON.
 
 use super::filter::{ListFilter, PAGE_ROWS};
+use super::incidents;
 use super::utilization::Utilization;
 use super::views::{kind_of, row, run_time};
 use crate::actor::View;
@@ -54,11 +55,15 @@ pub(super) fn list(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Valu
     let line = |job: &&Job| match job.array {
         Some((first, _)) => {
             let members: Vec<_> = view.core.members(first).collect();
-            Some(row(&array_to(first, &members, view, Detail::Brief, &mut reasons)?, now))
+            let mut line = row(&array_to(first, &members, view, Detail::Brief, &mut reasons)?, now);
+            line["incident_kinds"] =
+                incidents::kinds(members.iter().flat_map(|job| view.diagnoses.incidents(job.id)));
+            Some(line)
         }
         None => {
             let mut line = row(&listed_to(job, view, Detail::Brief, &mut reasons), now);
             line["usage"] = json!(Utilization::of_job(job, view));
+            line["incident_kinds"] = incidents::kinds(view.diagnoses.incidents(job.id));
             Some(line)
         }
     };

@@ -1,9 +1,9 @@
 //! The overview and the usage report as JSON, and the table row that all job lists share.
 
 use super::filter::PAGE_ROWS;
+use super::goodput;
 use super::nodes::node_line;
 use super::session::{ApiError, WebSession};
-use super::{goodput, incidents};
 use crate::actor::View;
 use crate::auth::Caller;
 use crate::usage::IoStats;
@@ -66,7 +66,6 @@ pub(super) fn row(job: &wire::Job, now: u64) -> Value {
         "run_time": job.attempts.iter().filter(|a| a.epoch > job.requeued_epoch).map(|a| run_time(a.running_unix_ms, a.ended_unix_ms, now)).sum::<u64>(),
         "time_limit": spec.time_limit_ms,
         "restarts": job.restarts,
-        "incident_kinds": incidents::kinds(&job.incidents),
         "redacted": job.redacted,
         "image": spec.container.as_ref().map(|container| &container.image),
         "waits_for": job.waits_for,
@@ -123,10 +122,13 @@ pub(super) fn build_overview(view: View<'_>, caller: &Caller) -> Value {
     }
     let broken = view.core.nodes().filter(|node| node.state() != NodeState::Ready);
     let broken: Vec<Value> = broken.take(MAX_LISTED).map(|node| node_line(node, view, caller)).collect();
+    let slow =
+        view.core.nodes().filter(|node| !view.diagnoses.slow_evidence(node.record.id, view.now).is_empty());
+    let slow: Vec<Value> = slow.take(MAX_LISTED).map(|node| node_line(node, view, caller)).collect();
     let pools = view.core.overview();
     let pools: Vec<Value> =
         pools.iter().map(|(name, pool)| pool_line(name, pool, view, caller, &mut reasons)).collect();
-    json!({ "pools": pools, "jobs": counts, "failed": failed, "stalled": stalled, "broken": broken, "slow": [] })
+    json!({ "pools": pools, "jobs": counts, "failed": failed, "stalled": stalled, "broken": broken, "slow": slow })
 }
 
 fn pool_line(name: &str, pool: &Pool, view: View<'_>, caller: &Caller, reasons: &mut Reasons) -> Value {
