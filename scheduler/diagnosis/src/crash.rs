@@ -10,16 +10,13 @@ use firefly_proto::scheduler::{Failure, Incident, IncidentKind};
 const MAX_PROGRESS_AFTER_FAILURE_MS: i64 = 10_000;
 /// The uncertainty of a failure's time, when it is compared with the arrival of an exit status.
 const MAX_CLOCK_ERROR_MS: i64 = 1_000;
-/// Texts of errors that a peer's end or a launcher's reaction causes.
-const FOLLOW_UP_ERRORS: [&str; 7] = [
-    "ChildFailedError",
-    "ProcessRaisedException",
-    "ProcessExitedException",
-    "SignalException",
-    "SIGTERM",
-    "Connection closed by peer",
-    "DistNetworkError",
-];
+/// A program that has not begun to train exits within this time of its fatal exception.
+const MAX_EXIT_DELAY_MS: i64 = 5_000;
+/// Texts of errors with which a launcher reports the failure of a worker.
+const LAUNCHER_ERRORS: [&str; 3] = ["ChildFailedError", "ProcessRaisedException", "ProcessExitedException"];
+/// Texts of errors that the end of a peer or of the attempt causes.
+const FOLLOW_UP_ERRORS: [&str; 4] =
+    ["SignalException", "SIGTERM", "Connection closed by peer", "DistNetworkError"];
 
 #[derive(Clone, Debug)]
 struct Candidate {
@@ -49,7 +46,7 @@ impl Crashes {
     pub(crate) fn failure(&mut self, rank: u32, failure: &Failure, ranks: &[Rank], now: Now) {
         let at = now.mono_ms - millis(now.unix_ms.saturating_sub(failure.unix_ns / 1_000_000));
         let is_follow_up = failure.is_communication
-            || FOLLOW_UP_ERRORS.iter().any(|text| failure.exception.contains(text))
+            || FOLLOW_UP_ERRORS.iter().chain(&LAUNCHER_ERRORS).any(|text| failure.exception.contains(text))
             || self.ending_at.is_some_and(|ending_at| at > ending_at + MAX_CLOCK_ERROR_MS);
         let is_follow_up = is_follow_up && !has_bug(Bug::FollowUpErrorsCount);
         let failure = Failure { traceback: String::new(), ..failure.clone() };
@@ -90,6 +87,11 @@ impl Crashes {
         if failure.location.is_empty() && ranks.iter().all(|rank| rank.trainers.is_empty()) {
             return None;
         }
+        // An earlier command of a script has failed, and the script has continued.
+        let has_trainers = ranks.iter().any(|rank| !rank.trainers.is_empty());
+        if !has_trainers && self.ending_at.unwrap_or(now.mono_ms) - at > MAX_EXIT_DELAY_MS {
+            return None;
+        }
         let incident = Incident {
             kind: IncidentKind::Crash.into(),
             began_unix_ms: now.unix_time(*at),
@@ -112,6 +114,10 @@ impl Crashes {
                 lines: vec![line],
                 ..incident
             });
+        }
+        // The worker has caught its exception, so the rank and the line are unknown.
+        if LAUNCHER_ERRORS.iter().any(|text| failure.exception.contains(text)) {
+            return None;
         }
         let (process_rank, node) = (failure.process_rank.unwrap_or(*rank), ranks.get(*rank as usize)?.node);
         let location = quote(&failure.location);

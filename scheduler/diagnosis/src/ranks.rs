@@ -93,6 +93,7 @@ pub(crate) struct Rank {
     pub(crate) collectives: u64,
     /// The latest step that the program reported itself.
     pub(crate) reported_step: Option<wire::ReportedStep>,
+    pub(crate) step_reports: u64,
     /// The latest progress that the probe or ffreduce saw.
     pub(crate) observed_at: Option<i64>,
     pub(crate) blocked: Vec<wire::BlockedProcess>,
@@ -145,6 +146,7 @@ impl Rank {
             self.observed_at = Some(at);
         }
         self.reported_step = report.reported_step.or(self.reported_step);
+        self.step_reports = report.step_reports;
         self.blocked.clone_from(&report.blocked);
         self.has_ended |= report.is_final;
         self.update_trainers(report, at);

@@ -189,10 +189,11 @@ impl Hangs {
         let samples = &self.pause.samples;
         let is_spinning = horizon >= busy_due
             && (samples.equal >= MIN_EQUAL_SAMPLES || context.settings.hang_timeout_ms > 0);
+        let has_step_timeout = situation.has_steps && context.settings.hang_timeout_ms > 0;
         let is_fresh = samples.requested_at.is_some_and(|at| context.now.mono_ms - at <= STACKS_TIMEOUT_MS);
         if let Some(stacks) =
             samples.latest.as_deref().filter(|_| is_fresh && (horizon >= idle_due || is_spinning))
-            && !waits_on_purpose(&situation, &processes, Stacks(stacks))
+            && (has_step_timeout || !waits_on_purpose(&situation, &processes, Stacks(stacks)))
         {
             let busy_after = (horizon - 2 * REPORT_INTERVAL_MS).max(situation.since + REPORT_INTERVAL_MS);
             let has_progress = situation.has_progress;
@@ -243,7 +244,9 @@ impl Hangs {
         let io_at = io_at.unwrap_or(since).max(since).max(observed_since);
         let steps = processes.iter().map(Process::steps).max().unwrap_or(0);
         let has_late_peer = has_progress && waiters > 0 && waiters < processes.len();
-        let has_started = steps >= 2 || (steps == 0 && self.progress_intervals >= MIN_ACTIVE_INTERVALS);
+        let has_reported = steps == 0 && ranks.iter().any(|rank| rank.step_reports >= 2);
+        let has_started =
+            steps >= 2 || has_reported || (steps == 0 && self.progress_intervals >= MIN_ACTIVE_INTERVALS);
         let is_busy = busy_at > Some(horizon - 2 * REPORT_INTERVAL_MS);
         let is_starting = has_progress && !has_started && (is_busy || !has_late_peer);
         let has_long_phase =

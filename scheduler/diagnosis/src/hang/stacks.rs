@@ -46,6 +46,11 @@ fn state(process: &ProcessStacks) -> ProcessState {
     main_thread(process).map_or(ProcessState::Unspecified, ThreadStack::state)
 }
 
+fn waits_for_child(process: &ProcessStacks) -> bool {
+    main_thread(process).is_some_and(|thread| ["wait4", "waitid"].contains(&thread.system_call.as_str()))
+        || frames(process).take_while(|f| f.is_library).any(|f| f.file.ends_with("/subprocess.py"))
+}
+
 fn accepts_connections(thread: &ThreadStack) -> bool {
     ["epoll_", "accept"].iter().any(|prefix| thread.system_call.starts_with(prefix))
 }
@@ -90,10 +95,11 @@ impl<'a> Stacks<'a> {
         workers.filter(|worker| suspicion(worker) != (false, false)).max_by_key(|worker| suspicion(worker))
     }
 
-    /// A hash of a process's position, without the line within the innermost function. `None` without Python frames.
+    /// A hash of a process's position, without the line within the innermost function. `None` if it shows no progress.
     pub(super) fn fingerprint(self, process: &Process<'_>) -> Option<u64> {
         let stacks = self.loader_worker(process).or(self.of(process))?;
-        frames(stacks).next()?;
+        // The stack of a process that waits for a child stays the same while the child works.
+        frames(stacks).next().filter(|_| !waits_for_child(stacks))?;
         let mut hasher = DefaultHasher::new();
         for (depth, frame) in frames(stacks).enumerate() {
             (&frame.file, &frame.function, if depth == 0 { 0 } else { frame.line }).hash(&mut hasher);

@@ -26,6 +26,8 @@ pub(super) enum Action {
     Compute,
     /// Computes in one function.
     Spin,
+    /// Waits for a child process that computes.
+    RunChild,
     Write,
     Sleep,
     Serve,
@@ -74,6 +76,8 @@ pub(super) struct Cluster {
     pub(super) processes: Vec<Process>,
     pub(super) diagnosis: Diagnosis,
     pub(super) ms: u64,
+    /// The steps that the program has reported itself, one in each of its first seconds.
+    pub(super) reported_steps: u64,
     /// Every output with its time.
     pub(super) outputs: Vec<(u64, Output)>,
     epoch: u32,
@@ -103,6 +107,7 @@ impl Cluster {
             settings: Settings::default(),
             processes: Vec::new(),
             diagnosis: Diagnosis::default(),
+            reported_steps: 0,
             ms: 0,
             outputs: Vec::new(),
             epoch: 0,
@@ -164,7 +169,7 @@ impl Cluster {
 
     fn is_busy(&self, action: Action) -> bool {
         let spins = self.setup.is_nccl && matches!(action, Action::Wait | Action::WaitInNext);
-        spins || matches!(action, Action::Train | Action::Compute | Action::Spin)
+        spins || matches!(action, Action::Train | Action::Compute | Action::Spin | Action::RunChild)
     }
 
     /// Lets time pass, in which each process has one action and phase.
@@ -249,6 +254,9 @@ impl Cluster {
     pub(super) fn report(&mut self, rank: usize) -> wire::RankActivity {
         let (epoch, uptime_ms) = (self.epoch, self.uptime_ms());
         let mut report = wire::RankActivity { epoch, rank: rank as u32, uptime_ms, ..Default::default() };
+        let step = self.reported_steps;
+        report.step_reports = step;
+        report.reported_step = (step > 0).then_some(wire::ReportedStep { step, at_ms: step * 1_000 });
         for index in rank * self.per_rank()..(rank + 1) * self.per_rank() {
             let gpu_percent = if self.is_busy(self.processes[index].action) { 100 } else { 0 };
             let process = &mut self.processes[index];
@@ -303,7 +311,12 @@ impl Cluster {
             };
             let thread = wire::ThreadStack {
                 state: state(action).into(),
-                system_call: if action == Action::Serve { "epoll_wait" } else { "futex" }.into(),
+                system_call: match action {
+                    Action::Serve => "epoll_wait",
+                    Action::RunChild => "wait4",
+                    _ => "futex",
+                }
+                .into(),
                 file: if action == Action::WaitForFile { "/data/shard-7" } else { "" }.into(),
                 frames: if self.setup.program == "python" { frames } else { Vec::new() },
                 ..Default::default()

@@ -397,3 +397,40 @@ fn extreme_reports_cause_no_panic() {
         job.cluster.diagnosis.finish(Outcome::RankFailed, job.cluster.now());
     }
 }
+
+#[test]
+fn an_evaluation_in_a_child_process_is_no_hang() {
+    let mut job = Training::new(5, false);
+    job.train(50);
+    job.cluster.run(200_000, |p| (if p == 0 { Action::RunChild } else { Action::Wait }, NO_PHASE));
+    assert_eq!(job.cluster.incidents(), []);
+}
+
+#[test]
+fn a_program_that_hangs_after_few_reported_steps_is_found() {
+    for (program, hang_timeout_ms) in [("python", 0), ("sleep", 5_000)] {
+        let mut cluster = without_probe(0, program);
+        (cluster.settings.hang_timeout_ms, cluster.setup.is_nccl) = (hang_timeout_ms, false);
+        cluster.run(3_000, |_| (Action::Sleep, NO_PHASE));
+        cluster.reported_steps = 3;
+        cluster.run(MAX_DETECTION_MS, |_| (Action::Sleep, NO_PHASE));
+        assert_eq!(cluster.incidents().len(), 1, "{program}");
+    }
+}
+
+#[test]
+fn neither_an_old_traceback_nor_a_launcher_is_blamed_for_a_crash() {
+    for (exception, age_ms, crashes) in
+        [("KeyError", 100, 1), ("KeyError", 6_000, 0), ("ChildFailedError", 100, 0)]
+    {
+        let mut cluster = without_probe(0, "python");
+        let (now, location) = (cluster.now(), "a.py:1 in main".into());
+        let unix_ns = (now.unix_ms - age_ms) * 1_000_000;
+        cluster.processes[0].failure =
+            Some(Failure { unix_ns, exception: exception.into(), location, ..Failure::default() });
+        let report = cluster.report(0);
+        cluster.diagnosis.report(&report, now);
+        cluster.diagnosis.finish(Outcome::RankFailed, now);
+        assert_eq!(cluster.incidents().len(), crashes, "{exception} after {age_ms} ms");
+    }
+}
