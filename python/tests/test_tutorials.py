@@ -68,6 +68,11 @@ def test_finetune_tutorial(tmp_path, monkeypatch):
     follow((ROOT / "docs/tutorial-finetune.md").read_text(encoding="utf-8"), tmp_path, 3 * TIMEOUT_SECONDS)
 
 
+@pytest.mark.slow
+def test_faults_tutorial(tmp_path):
+    follow((ROOT / "docs/tutorial-faults.md").read_text(encoding="utf-8"), tmp_path, 2 * TIMEOUT_SECONDS)
+
+
 @pytest.mark.parametrize(
     ("page", "message"),
     [("```sh\ntrue\n```\n```sh\nfalse\ntrue\n```\n", "block 2 failed"), ("```sh\necho a\n```\n```text\nb\n```\n", "instead of")],
