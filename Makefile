@@ -262,6 +262,11 @@ bench-client: setup-build ## Everyday work on the mount, and many library client
 	cargo build --profile dist --workspace --lib --bins --bench many_clients
 	tests/bench/client.sh $(DIST)/ff $(PYTHON)
 
+.PHONY: bench-faults
+bench-faults: torch release python ## Hangs, stragglers, goodput and preemption with unchanged trainers
+	@deploy/setup.sh checks trainers
+	.cache/trainers/bin/python tests/bench/faults.py --ff $(FF) --json .cache/bench/faults.json $(ARGS)
+
 .PHONY: bench
 bench: bench-client digits ## Figures, as ratios against peers in the same run
 	@deploy/setup.sh containers checks
