@@ -111,6 +111,16 @@ def closures():
         optimizer.step(closure)
 
 
+def test_the_set_up_before_a_loop_without_a_loader_is_not_part_of_the_first_step(ranks):
+    def program():
+        model, optimizer = trainable()
+        ready = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+        train(model, optimizer)
+        assert status().first_step > ready
+
+    ranks(program)
+
+
 def in_a_thread():
     thread = threading.Thread(target=accumulation)
     thread.start()

@@ -256,6 +256,25 @@ def test_the_exception_of_a_child_process_names_the_users_line(ranks, tmp_path, 
     assert "_firefly_probe" not in text or sys.version_info < (3, 11)
 
 
+def test_a_caught_exception_is_recorded_at_a_failing_exit_and_lines_keep_their_starts(ranks):  # noqa: F811
+    def exit_after(message, code):
+        try:
+            raise ValueError(message)
+        except ValueError:
+            with pytest.raises(SystemExit):
+                sys.exit(code)
+        return status().details.get("failure")
+
+    def program():
+        train(*trainable())
+        assert exit_after("harmless", 0) is None
+        return exit_after("start" + "x" * 9000, 1)
+
+    [failure] = ranks(program)
+    assert failure["location"].endswith(" in exit_after") and failure["step"] == 1
+    assert failure["traceback"].startswith("ValueError: startx") and len(failure["traceback"]) == 8000
+
+
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_the_loss_of_a_peer_is_a_follow_up_error(tmp_path, backend):
     def program(rank):

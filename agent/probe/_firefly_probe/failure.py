@@ -40,7 +40,7 @@ def describe(error: BaseException) -> dict[str, Any]:
     return {
         "exception": _encoded(summary)[:_MAX_EXCEPTION_BYTES].decode(errors="ignore"),
         "location": user_line(frames),
-        "traceback": _encoded(text)[-_MAX_TRACEBACK_BYTES:].decode(errors="ignore"),
+        "traceback": _last_lines(_encoded(text)).decode(errors="ignore"),
         "is_communication": is_follow_up or (isinstance(error, RuntimeError) and bool(_FOLLOW_UP_TEXT.search(message))),
     }
 
@@ -59,6 +59,15 @@ def user_line(frames: Sequence[tuple[str, int, str]]) -> str:
         return ""
     file, line, function = min(reversed(frames), key=lambda frame: library_level(frame[0]))
     return _encoded(f"{os.path.basename(file)}:{line} in {function}")[:_MAX_LOCATION_BYTES].decode(errors="ignore")
+
+
+def _last_lines(text: bytes) -> bytes:
+    """The agent recognises a secret by its start, so a line may lose only its end."""
+    start = text.rfind(b"\n", 0, max(0, len(text) - _MAX_TRACEBACK_BYTES)) + 1
+    following = text.find(b"\n", start, len(text) - 1) + 1
+    if following and len(text) - start > _MAX_TRACEBACK_BYTES:
+        start = following
+    return text[start : start + _MAX_TRACEBACK_BYTES]
 
 
 def _encoded(text: str) -> bytes:

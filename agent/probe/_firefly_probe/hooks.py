@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import sys
 from collections import OrderedDict
+from threading import current_thread, main_thread
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -340,6 +341,15 @@ class ChildProcess(Hook):
         probe.finish()
 
 
+class Exit(Hook):
+    """A program that prints its exception and exits, as Hydra does, bypasses the excepthook."""
+
+    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        is_failure = bool(args) and args[0] is not None and not (isinstance(args[0], int) and args[0] == 0)
+        if is_failure and current_thread() is main_thread():
+            probe.record_failure(sys.exc_info()[1])
+
+
 def _count(value: Any) -> int | None:
     return value if isinstance(value, int) and 0 <= value < sys.maxsize else None
 
@@ -385,6 +395,7 @@ HOOKS: dict[str, dict[str, Hook]] = {
     "torch.distributed.checkpoint.state_dict": {"_init_optim_state": StateInitialization()},
     "torch.distributed.checkpoint.state_dict_saver": {"_save_state_dict": _SAVE, "async_save": Phase(CHECKPOINT)},
     "torch.distributed.checkpoint.state_dict_loader": {"_load_state_dict": _RESTORE},
+    "sys": {"exit": Exit()},
     "multiprocessing.process": {"BaseProcess.run": ChildProcess()},
     "safetensors.torch": {"save_file": _SAVE, "load_file": FileLoad(RESTORE)},
     "firefly.checkpoint.checkpoints": {"Checkpoints.save": Phase(CHECKPOINT), "Checkpoints.load": _RESTORE},

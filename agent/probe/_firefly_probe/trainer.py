@@ -56,7 +56,7 @@ class Trainer:
         self._first_step = self._last_step = self._checkpoint_steps = self._checkpoint_end = 0
         self._totals, self._gc_total = [0] * 7, 0
         self._updated: set[int] = set()
-        self._is_step_due = self._has_computed = False
+        self._is_step_due = self._has_computed = self._has_batch = False
         self._evaluated: weakref.ref[Any] | None = None
         self._trained_in_eval_mode = 0
         self._thread_clock: ThreadClock | None = None
@@ -74,9 +74,9 @@ class Trainer:
         self.last_progress = now()
 
     def note_setup(self) -> None:
-        """The first step starts at the last batch request or set-up event before the first backward pass."""
+        """The first step starts at the last batch request before the first backward pass, unless set-up follows it."""
         if not self._has_computed and self.phase == NO_PHASE:
-            self.sample, self._stage = Sample(self._switch(NO_PHASE)), -1
+            self.sample, self._stage, self._has_batch = Sample(self._switch(NO_PHASE)), -1, False
 
     def note_group(self, rank: int, size: int) -> None:
         self.rank, self.world_size = rank, size
@@ -144,6 +144,7 @@ class Trainer:
             self.note_training()
             if get_ident() == self.thread:
                 self.note_setup()
+                self._has_batch = True
         elif self._evaluated is not None and get_ident() == self.thread and not self._is_evaluating():
             self._end_evaluation()
         return self.enter(DATA)
@@ -196,6 +197,10 @@ class Trainer:
                 self._thread_clock.close()
             self.thread, self._thread_clock = get_ident(), ThreadClock()
         if not self._has_computed:
+            # Without a batch request, the first forward pass cannot be told from the set-up before it.
+            if not self._has_batch and self.phase == NO_PHASE:
+                self.sample.start = self._switch(NO_PHASE)
+                self.sample.spent, self.sample.gc = [0] * len(self.sample.spent), 0
             self._has_computed, self._first_step = True, self.sample.start
             self._totals[COMPILATION] = self.sample.spent[COMPILATION]
             self.note_training()
