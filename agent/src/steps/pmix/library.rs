@@ -174,9 +174,16 @@ impl Library {
         // SAFETY: this process runs as the job's user, who chooses the library. Its plugins need its symbols.
         let loaded = unsafe { SharedObject::open(Some(name.as_str()), RTLD_NOW | RTLD_GLOBAL) };
         loaded.map(Self).map_err(|error| {
-            let cause = std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
+            let cause =
+                std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
+            let is_chosen = std::env::var_os(LIBRARY_VARIABLE).is_some();
+            let problem = if is_chosen {
+                "cannot load the PMIx library"
+            } else {
+                scheduler_job::steps::pmix::NOT_INSTALLED
+            };
             format!(
-                "cannot load the PMIx library: {cause}; install it on every node (libpmix2 or pmix), name it in \
+                "{problem}: {cause}; install it on every node (libpmix2 or pmix), name it in \
                  {LIBRARY_VARIABLE}, or use --mpi=none if the program does not use MPI"
             )
         })

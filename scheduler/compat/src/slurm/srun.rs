@@ -96,10 +96,13 @@ pub(super) struct Srun {
 }
 
 impl Srun {
+    fn mpi_type(&self) -> String {
+        let kind = self.options.mpi.clone().or_else(|| variable(MPI_TYPE));
+        kind.filter(|_| !self.external_launcher).unwrap_or_default()
+    }
+
     fn uses_pmix(&self) -> Result<bool> {
-        let kind =
-            self.options.mpi.clone().or_else(|| variable(MPI_TYPE)).filter(|_| !self.external_launcher);
-        kind.as_deref().map_or(Ok(false), mpi::is_pmix)
+        mpi::is_pmix(&self.mpi_type())
     }
 }
 
@@ -116,7 +119,7 @@ pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
         return Err(Usage("missing command to run: give one after the options".into()).into());
     }
     // A wrong type is a usage error, also without a cluster.
-    args.uses_pmix()?;
+    mpi::check(&args.mpi_type())?;
     let own_job = variable("FIREFLY_JOB_ID");
     let remote =
         args.jobid.clone().or_else(|| variable(ALLOCATION)).filter(|job| Some(job) != own_job.as_ref());
@@ -349,8 +352,9 @@ async fn replace_task(args: &Srun, task: u32, job_tasks: u32) -> Result<ExitCode
     }
     let step = step(args, false)?;
     if step.pmix && args.options.mpi.is_some() {
-        let message = "--mpi=pmix needs a batch job, but this job has no script: submit it with sbatch";
-        return Err(Usage(message.into()).into());
+        eprintln!(
+            "srun: warning: --mpi=pmix is ignored in a job without a script, so MPI will not work: use sbatch"
+        );
     }
     let program = args.command.first().context("missing command to run")?;
     let mut command = session_client::command(&step.command);

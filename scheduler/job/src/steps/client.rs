@@ -153,10 +153,10 @@ async fn follow(
     let mut pmix = None;
     if step.pmix {
         let hosts: Vec<&str> = (0..count).map(|task| console.host(task)).collect();
-        pmix = Some(tokio::select! {
+        pmix = tokio::select! {
             servers = Servers::start(context, &run, &hosts) => servers?,
             number = signals.next_fatal() => return Ok(128 + number),
-        });
+        };
     }
     for (task, rank) in granted.ranks.iter().enumerate() {
         let (sender, outbox) = mpsc::unbounded_channel();

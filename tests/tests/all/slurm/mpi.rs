@@ -46,14 +46,28 @@ fn slow_mpi_programs_start_on_two_nodes_and_end_together() {
     }
 }
 
+/// The second step runs with a server or with a warning, depending on the machine.
 #[test]
-fn mpi_types_are_listed_and_an_unsupported_one_is_refused() {
+fn programs_without_mpi_run_under_any_of_slurms_mpi_types() {
+    let (cluster, work_dir) = start();
+    let steps = "srun --mpi=pmi2 echo first && srun --mpi=pmix echo second";
+    let submitted = tool(&cluster, &work_dir, &["sbatch", "--wait", "-o", "out", "--wrap", steps]);
+    let output = read(work_dir.join("out"));
+    assert_eq!(submitted.code, 0, "{output}");
+    assert!(
+        output.contains("pmi2 is ignored") && output.contains("first\n") && output.ends_with("second\n"),
+        "{output}"
+    );
+}
+
+#[test]
+fn mpi_types_are_listed_and_an_unknown_one_is_refused() {
     let srun = |arguments: &[&str]| {
         let mut command = Command::new(firefly_tests::ff());
         command.arg("srun").args(arguments);
         ran(command)
     };
     assert!(srun(&["--mpi=list"]).ok().contains("\tpmix"));
-    srun(&["--mpi=pmi2", "true"]).fails(2, "use pmix for Open MPI");
+    srun(&["--mpi=unknown", "true"]).fails(2, "use pmix for Open MPI");
     srun(&["--mpi=none"]).fails(2, "missing command");
 }

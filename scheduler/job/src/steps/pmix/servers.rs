@@ -1,8 +1,8 @@
 //! `srun`'s connections to the PMIx servers of its step.
 
-use super::SERVER;
 use super::coordinator::{Action, Coordinator, Failure};
 use super::protocol::{self, Decoder, Node, Order, Report};
+use super::{NOT_INSTALLED, SERVER};
 use crate::steps::JobContext;
 use crate::steps::relay::{TaskEvent, relay};
 use crate::steps::wire::{Frame, Granted, Message, Run};
@@ -17,6 +17,7 @@ use tokio::time::timeout;
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time in which the servers remove their files after the step.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+const OLD_AGENT: &str = "needs an agent of release 0.4.0; upgrade it";
 const FRAME_BYTES: usize = 64 << 10;
 
 type Variables = BTreeMap<String, String>;
@@ -34,12 +35,13 @@ pub(in crate::steps) struct Servers {
 }
 
 impl Servers {
-    /// Starts a server on each node, with the directory and environment of `tasks`.
+    /// Starts a server on each node, with the directory and environment of `tasks`. If a node cannot have one, it warns
+    /// and returns `None`, because many scripts pass `--mpi=pmix` to programs that do not use MPI.
     pub(in crate::steps) async fn start(
         context: &JobContext,
         tasks: &Run,
         hosts: &[&str],
-    ) -> io::Result<Self> {
+    ) -> io::Result<Option<Self>> {
         let nodes = nodes(&tasks.step, hosts);
         let (sender, events) = mpsc::channel(nodes.len().max(1));
         let mut servers = Self {
@@ -86,10 +88,17 @@ impl Servers {
             Ok(())
         };
         let late = |_| Err(format!("a PMIx server did not start within {} s", START_TIMEOUT.as_secs()));
-        let started = timeout(START_TIMEOUT, ready).await.unwrap_or_else(late);
-        started
-            .map_err(|cause| io::Error::other(format!("cannot start the step with --mpi=pmix: {cause}")))?;
-        Ok(servers)
+        match timeout(START_TIMEOUT, ready).await.unwrap_or_else(late) {
+            Ok(()) => Ok(Some(servers)),
+            Err(cause) if cause.contains(NOT_INSTALLED) || cause.contains(OLD_AGENT) => {
+                firefly_types::eprintln!(
+                    "srun: warning: the step runs without PMIx, so MPI will not work: {cause}"
+                );
+                servers.stop().await;
+                Ok(None)
+            }
+            Err(cause) => Err(io::Error::other(format!("cannot start the step with --mpi=pmix: {cause}"))),
+        }
     }
 
     /// Serves the tasks until one of them fails. Cancelling it loses nothing.
@@ -150,7 +159,7 @@ impl Servers {
                 Some(Frame::Errors(bytes)) => drop(io::stderr().write_all(&bytes)),
                 Some(Frame::Message(message)) => match *message {
                     Message::Ended(end) if end.detail.contains(SERVER) => {
-                        return Err(format!("{server} needs an agent of release 0.4.0; upgrade it"));
+                        return Err(format!("{server} {OLD_AGENT}"));
                     }
                     Message::Ended(end) if end.detail.is_empty() => {
                         return Err(format!("{server} exited with code {}", end.code));
