@@ -11,6 +11,7 @@ pub(crate) use tree::{Kind, Member, Tree};
 
 use crate::sys::{self, Process};
 use rustix::process::Signal;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 /// Signals the process group that `leader` leads, except for the data loader workers of a program that
@@ -34,6 +35,23 @@ fn signal_group_except(tree: &Tree, group: i32, signal: Signal, is_spared: impl 
     }
 }
 
+/// The members of `group` that SIGTERM would kill while another process still writes to them. A program that prints
+/// while it saves would then fail with a broken pipe.
+fn pipe_readers(tree: &Tree, group: i32) -> BTreeMap<Process, Vec<Process>> {
+    let mut writers = BTreeMap::<String, Vec<Process>>::new();
+    for member in &tree.members {
+        for pipe in [1, 2].into_iter().filter_map(|descriptor| tree::pipe(member.process, descriptor)) {
+            writers.entry(pipe).or_default().push(member.process);
+        }
+    }
+    let is_filter = |member: &&Member| {
+        member.group == group && member.kind == Kind::Other && !member.catches(Signal::TERM, Evidence::Any)
+    };
+    let with_writers =
+        |member: &Member| Some((member.process, writers.get(&tree::pipe(member.process, 0)?)?.clone()));
+    tree.members.iter().filter(is_filter).filter_map(with_writers).collect()
+}
+
 /// The termination of one process group. The launchers and data loader workers of a program that catches SIGTERM get
 /// the signal only after that program has exited.
 #[derive(Default)]
@@ -41,6 +59,8 @@ pub(crate) struct GroupTermination {
     receivers: Vec<Process>,
     launchers: Vec<Process>,
     workers: Vec<Process>,
+    /// The readers of pipes, such as `tee`, each with the processes that write to it.
+    readers: BTreeMap<Process, Vec<Process>>,
     /// The other process groups in which a program has got the signal in place of its launcher.
     pub(crate) other_groups: Vec<i32>,
 }
@@ -67,8 +87,11 @@ impl GroupTermination {
         }
         termination.launchers.sort();
         termination.launchers.dedup();
+        termination.readers = pipe_readers(&tree, group);
         let is_deferred = |member: &Member| {
-            termination.launchers.contains(&member.process) || termination.workers.contains(&member.process)
+            termination.readers.contains_key(&member.process)
+                || termination.launchers.contains(&member.process)
+                || termination.workers.contains(&member.process)
         };
         signal_group_except(&tree, group, Signal::TERM, is_deferred);
         outside.into_iter().for_each(|process| sys::signal(process, Signal::TERM));
@@ -82,7 +105,16 @@ impl GroupTermination {
             self.release_launchers();
             self.workers.drain(..).for_each(|process| sys::signal(process, Signal::TERM));
         }
-        !(self.launchers.is_empty() && self.workers.is_empty())
+        // A reader gets one more interval after its last writer, in which it copies the rest and exits by itself.
+        self.readers.retain(|reader, writers| {
+            let is_due = writers.is_empty();
+            if is_due {
+                sys::signal(*reader, Signal::TERM);
+            }
+            writers.retain(|process| tree::is_running(*process));
+            !is_due
+        });
+        !(self.launchers.is_empty() && self.workers.is_empty() && self.readers.is_empty())
     }
 
     /// Signals the launchers now, so that they end programs that do not exit.

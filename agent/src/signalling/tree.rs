@@ -128,6 +128,12 @@ pub(super) fn is_running(process: Process) -> bool {
     read_member(process.pid).is_some_and(|member| member.process == process)
 }
 
+/// The identity of the pipe that a process has open at a descriptor.
+pub(super) fn pipe(process: Process, descriptor: u32) -> Option<String> {
+    let target = std::fs::read_link(format!("/proc/{}/fd/{descriptor}", process.pid)).ok()?;
+    target.to_str()?.strip_prefix("pipe:").map(str::to_owned)
+}
+
 pub(super) fn parent(pid: i32) -> Option<i32> {
     Some(read_member(pid)?.parent)
 }

@@ -33,6 +33,7 @@ while not signals:
 Path(name + ".signalled").touch()
 while not os.path.exists("go"):
     time.sleep(0.02)
+print("saving", flush=True)
 if os.waitpid(worker, os.WNOHANG)[0] == 0 and len(signals) == 1:
     Path(name + ".saved").touch()
 os.kill(worker, signal.SIGKILL)
@@ -72,6 +73,7 @@ async fn a_trainer_saves_before_its_launcher_and_workers_exit() {
         (false, "python3 -S train.py $RANK"),
         (true, "python3 -S accelerate train.py 0; true"),
         (true, "python3 -S train.py 0; true"),
+        (true, "python3 -S train.py 0 2>&1 | cat | tee log.$RANK"),
     ] {
         let id = cluster.submit(job(dir, 2, command)).await;
         files(dir, id, 2, "ready").await;
