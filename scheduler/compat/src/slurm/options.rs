@@ -202,7 +202,7 @@ impl JobOptions {
             (spec.warn_signal, spec.warn_before_ms, spec.warn_script) =
                 (signal, u64::from(before_s) * 1_000, script);
             if spec.time_limit_ms == 0 {
-                eprintln!("ff: the job has no time limit, so --signal applies only to a preemption");
+                eprintln!("ff: --signal applies only to a preemption, because the job has no time limit");
             }
         }
         if let Some(grace) = self.suspendable {
