@@ -48,6 +48,7 @@ mod logs;
 mod memory_checkpoints;
 mod observe;
 mod oom;
+mod proc_stat;
 mod processes;
 mod rank;
 pub mod requirements;

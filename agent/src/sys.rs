@@ -1,5 +1,6 @@
 //! The few system calls that need `unsafe`, each behind a safe function, and /proc.
 
+use crate::proc_stat;
 use firefly_types::clock;
 pub(crate) use firefly_types::clock::unix_ms;
 use rustix::fs::{FlockOperation, flock};
@@ -42,9 +43,7 @@ pub(crate) fn lock(path: &Path) -> io::Result<Option<File>> {
 
 /// Start time of a process, in ticks since boot.
 pub(crate) fn start_time(pid: i32) -> Option<u64> {
-    let stat = firefly_types::procfs::read(&format!("/proc/{pid}/stat")).ok()?;
-    // The command name may contain anything; fields are counted after its closing bracket.
-    stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
+    proc_stat::Fields::of(&proc_stat::read(pid)?)?.get(22)
 }
 
 /// The process `pid` as it is now.
@@ -210,16 +209,9 @@ pub(crate) fn used_below(root: u32, processes: &[u32]) -> (u64, u64) {
         (1_000 / u64::try_from(ticks_per_s).unwrap_or(100).max(1), u64::try_from(page).unwrap_or(4096));
     let (mut ticks, mut pages) = (0, 0);
     for pid in processes.iter().chain([&root]) {
-        let stat = firefly_types::procfs::read(&format!("/proc/{pid}/stat")).unwrap_or_default();
-        // The name before it may contain anything. Numbers count from the state, which is field 3.
-        let fields: Vec<u64> = stat
-            .rsplit(')')
-            .next()
-            .unwrap_or_default()
-            .split_whitespace()
-            .map(|f| f.parse().unwrap_or(0))
-            .collect();
-        let field = |number: usize| fields.get(number - 3).copied().unwrap_or(0);
+        let stat = proc_stat::read(pid).unwrap_or_default();
+        let Some(fields) = proc_stat::Fields::of(&stat) else { continue };
+        let field = |number| fields.get(number).unwrap_or(0);
         ticks += field(16) + field(17);
         if *pid != root {
             ticks += field(14) + field(15);

@@ -1,5 +1,6 @@
 //! A rank's processes as `/proc` shows them.
 
+use crate::proc_stat::{self, Fields};
 use crate::sys::{self, Process};
 use crate::worker::Worker;
 use firefly_types::procfs;
@@ -29,20 +30,17 @@ pub(super) struct Stat {
 
 impl Stat {
     pub(super) fn read(pid: u32) -> Option<Self> {
-        Self::parse(pid, &procfs::read(&format!("/proc/{pid}/stat")).ok()?)
+        Self::parse(pid, &proc_stat::read(pid)?)
     }
 
     fn parse(pid: u32, text: &str) -> Option<Self> {
-        // The name may contain anything.
-        let (name, rest) = text.split_once('(')?.1.rsplit_once(')')?;
-        let fields: Vec<&str> = rest.split_whitespace().collect();
-        // Numbered as in proc(5).
-        let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
+        let fields = Fields::of(text)?;
+        let field = |number| fields.get(number);
         Some(Self {
             pid,
             parent: field(4)?.try_into().ok()?,
-            name: name.into(),
-            state: fields.first()?.chars().next()?,
+            name: fields.name.into(),
+            state: fields.state()?,
             own_cpu: from_ticks(field(14)? + field(15)?),
             children_cpu: from_ticks(field(16)? + field(17)?),
             start: field(22)?,
@@ -92,8 +90,11 @@ pub(super) fn pid_namespace(pid: u32) -> Option<u64> {
 }
 
 pub(crate) fn io_counters(pid: u32) -> Option<IoCounters> {
-    let text = procfs::read(&format!("/proc/{pid}/io")).ok()?;
-    Some(["rchar", "wchar"].map(|name| value_of(&text, name).and_then(|n| n.parse().ok()).unwrap_or(0)))
+    Some(parse_counters(&procfs::read(&format!("/proc/{pid}/io")).ok()?))
+}
+
+fn parse_counters(text: &str) -> IoCounters {
+    ["rchar", "wchar"].map(|name| value_of(text, name).and_then(|n| n.parse().ok()).unwrap_or(0))
 }
 
 /// The positions in the files to which a process writes output past the job's log. Each comes after its file's inode.
@@ -122,6 +123,12 @@ mod tests {
         assert_eq!((stat.name.as_str(), stat.state, stat.parent, stat.start), ("a) T 1 (b", 'D', 5, 999));
         assert_eq!((stat.own_cpu, stat.children_cpu), (from_ticks(150), from_ticks(50)));
         assert_eq!(Stat::parse(7, "7 (a) R 1"), None);
+    }
+
+    #[test]
+    fn parses_proc_io() {
+        assert_eq!(parse_counters("rchar: 12\nwchar: 3\nsyscr: 4\nread_bytes: 5\n"), [12, 3]);
+        assert_eq!(parse_counters(""), [0, 0]);
     }
 
     #[test]

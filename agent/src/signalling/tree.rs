@@ -1,5 +1,6 @@
 //! A snapshot of a job's processes: their kinds, and the signals that they catch.
 
+use crate::proc_stat::{self, Fields};
 use crate::sys::{self, Process};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -139,21 +140,19 @@ pub(super) fn parent(pid: i32) -> Option<i32> {
 }
 
 fn read_member(pid: i32) -> Option<Member> {
-    parse_stat(pid, &firefly_types::procfs::read(&format!("/proc/{pid}/stat")).ok()?)
+    parse_stat(pid, &proc_stat::read(pid)?)
 }
 
 /// `None` for a zombie.
 fn parse_stat(pid: i32, stat: &str) -> Option<Member> {
-    let (name, rest) = stat.split_once('(')?.1.rsplit_once(')')?;
-    let fields: Vec<&str> = rest.split_whitespace().collect();
-    // The numbers are those of proc(5), where the state is field 3.
-    let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
-    fields.first().filter(|state| **state != "Z")?;
+    let fields = Fields::of(stat)?;
+    let field = |number| fields.get(number);
+    fields.state().filter(|state| *state != 'Z')?;
     Some(Member {
         process: Process { pid, start: field(22)? },
         parent: field(4)?.try_into().ok()?,
         group: field(5)?.try_into().ok()?,
-        name: name.to_owned(),
+        name: fields.name.to_owned(),
         kind: Kind::Other,
         blocked: field(32)?,
         caught: field(34)?,
