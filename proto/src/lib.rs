@@ -50,6 +50,41 @@ pub mod scheduler {
             }
         }
     }
+
+    impl IncidentKind {
+        /// The kind's name in JSON, notifications and metrics.
+        pub fn name(self) -> &'static str {
+            match self {
+                Self::Unspecified => "unspecified",
+                Self::Hang => "hang",
+                Self::Straggler => "straggler",
+                Self::Crash => "crash",
+                Self::IdleGpus => "idle-gpus",
+                Self::NonFinite => "non-finite",
+            }
+        }
+    }
+
+    impl Goodput {
+        /// The slot or GPU milliseconds of each part. Productive time is first, and unknown time is last.
+        pub fn parts(&self) -> [u64; 8] {
+            [
+                self.productive_ms,
+                self.startup_ms,
+                self.repeated_ms,
+                self.checkpoint_ms,
+                self.data_ms,
+                self.hang_ms,
+                self.straggler_ms,
+                self.unknown_ms,
+            ]
+        }
+
+        /// The parts of a job or an attempt in wall time.
+        pub fn wall_ms(&self) -> [u64; 8] {
+            self.parts().map(|ms| ms / u64::from(self.slots.max(1)))
+        }
+    }
 }
 
 /// Groups of stores.

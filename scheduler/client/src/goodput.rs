@@ -3,7 +3,7 @@
 use firefly_proto::scheduler::Goodput;
 use serde_json::{Value, json};
 
-/// The key and the title of each part. Productive time is first, and unknown time is last.
+/// The key and the title of each part. The order is that of [`Goodput::parts`].
 pub const PARTS: [(&str, &str); 8] = [
     ("productive", "productive"),
     ("startup", "start-up"),
@@ -15,27 +15,8 @@ pub const PARTS: [(&str, &str); 8] = [
     ("unknown", "unknown"),
 ];
 
-/// Slot or GPU milliseconds, in the order of [`PARTS`].
-pub fn parts(goodput: &Goodput) -> [u64; 8] {
-    [
-        goodput.productive_ms,
-        goodput.startup_ms,
-        goodput.repeated_ms,
-        goodput.checkpoint_ms,
-        goodput.data_ms,
-        goodput.hang_ms,
-        goodput.straggler_ms,
-        goodput.unknown_ms,
-    ]
-}
-
-/// The parts of a job or an attempt in wall time.
-pub fn wall_ms(goodput: &Goodput) -> [u64; 8] {
-    parts(goodput).map(|ms| ms / u64::from(goodput.slots.max(1)))
-}
-
 pub(crate) fn to_json(goodput: &Goodput) -> Value {
-    let times = wall_ms(goodput);
+    let times = goodput.wall_ms();
     let mut value = json!({
         "allocated_ms": times.iter().sum::<u64>(),
         "repeated_steps": goodput.repeated_steps,

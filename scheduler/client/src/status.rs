@@ -106,10 +106,8 @@ pub fn to_json(job: &Job) -> serde_json::Value {
 
 /// An incident in `--json` output.
 pub fn incident_json(incident: &firefly_proto::scheduler::Incident) -> serde_json::Value {
-    let kind =
-        incident.kind().as_str_name().trim_start_matches("INCIDENT_KIND_").to_lowercase().replace('_', "-");
     serde_json::json!({
-        "kind": kind,
+        "kind": incident.kind().name(),
         "attempt": incident.epoch,
         "rank": incident.process_rank,
         "node": incident.node_id.map(|node| firefly_types::NodeId(node).to_string()),

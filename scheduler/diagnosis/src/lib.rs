@@ -23,6 +23,6 @@ mod time;
 
 pub use job::{Diagnosis, Outcome};
 pub use output::{Output, Settings};
-pub use record::{Record, kind_name};
+pub use record::Record;
 pub use slow_nodes::SlowNodes;
 pub use time::Now;

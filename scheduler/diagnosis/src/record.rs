@@ -86,18 +86,6 @@ pub(crate) fn describe(incident: &Incident, now: Now) -> Vec<String> {
     lines
 }
 
-/// The name of a kind in notifications and metrics.
-pub fn kind_name(kind: IncidentKind) -> &'static str {
-    match kind {
-        IncidentKind::Unspecified => "unknown",
-        IncidentKind::Hang => "hang",
-        IncidentKind::Straggler => "straggler",
-        IncidentKind::Crash => "crash",
-        IncidentKind::IdleGpus => "idle-gpus",
-        IncidentKind::NonFinite => "non-finite",
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -470,23 +470,18 @@ impl Actor {
         if !self.is_current(session) {
             return;
         }
+        let now = now();
         for activity in &activities.ranks {
-            let attempt = self.state.core.job(JobId(activity.job_id)).and_then(|job| job.attempts.last());
-            let attempt = attempt.filter(|attempt| attempt.epoch.0 == activity.epoch);
+            let Some(job) = self.state.core.job(JobId(activity.job_id)) else { continue };
+            let attempt = job.attempts.last().filter(|attempt| attempt.epoch.0 == activity.epoch);
             let slot = attempt.and_then(|attempt| attempt.ranks.get(activity.rank as usize));
             if slot.is_none_or(|slot| slot.node != session.node) {
                 continue;
             }
             self.state.uses.progress.observe(activity);
-            self.state.diagnoses.activity(activity, now());
-            if let Some(job) = self.state.core.job(JobId(activity.job_id))
-                && let Some(line) = self.state.goodput.observe(
-                    job,
-                    activity,
-                    self.state.diagnoses.incidents(job.id),
-                    now().unix_ms,
-                )
-            {
+            self.state.diagnoses.activity(activity, now);
+            let incidents = self.state.diagnoses.incidents(job.id);
+            if let Some(line) = self.state.goodput.observe(job, activity, incidents, now.unix_ms) {
                 self.state.logs.note(job.id, job.epoch(), &line);
             }
         }

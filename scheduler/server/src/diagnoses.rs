@@ -8,7 +8,7 @@ use scheduler_core::{
     Core, EndCause, Event, Exit, HangAction, IdleGpuAction, Job, Now, Observation, Policy, RankReport,
     Reported, Stage,
 };
-use scheduler_diagnosis::{Diagnosis, Outcome, Output, Record, Settings, SlowNodes, kind_name};
+use scheduler_diagnosis::{Diagnosis, Outcome, Output, Record, Settings, SlowNodes};
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -324,8 +324,9 @@ impl Diagnoses {
     }
 
     pub(crate) fn samples(&self, core: &Core, now: Now) -> Vec<Sample> {
-        let count =
-            |kind| names::INCIDENTS.counts(&[kind_name(kind)], self.counts.get(&kind).copied().unwrap_or(0));
+        let count = |kind: IncidentKind| {
+            names::INCIDENTS.counts(&[kind.name()], self.counts.get(&kind).copied().unwrap_or(0))
+        };
         let slow =
             core.nodes().filter_map(|node| self.slow_nodes.evidence(node.record.id.0, now.unix_ms)).count();
         KINDS.into_iter().map(count).chain([names::SLOW_NODES.counts(&[], slow as u64)]).collect()

@@ -9,7 +9,7 @@ use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{Account, AccountsRequest, Goodput};
 use firefly_types::JobId;
 use scheduler_client::Span;
-use scheduler_client::goodput::{PARTS, parts};
+use scheduler_client::goodput::PARTS;
 use std::str::FromStr;
 
 const DAY_S: u64 = 86_400;
@@ -173,7 +173,7 @@ fn shares(accounts: &[Account], has_all_parts: bool) -> Vec<String> {
         let (goodput, unknown_ms) =
             if has_gpus { (account.gpu_goodput, account.gpu_ms) } else { (account.goodput, account.slot_ms) };
         // A scheduler of 0.3.0 sends no goodput.
-        let times = parts(&goodput.unwrap_or(Goodput { unknown_ms, ..Goodput::default() }));
+        let times = goodput.unwrap_or(Goodput { unknown_ms, ..Goodput::default() }).parts();
         sum.iter_mut().zip(times).for_each(|(sum, ms)| *sum += ms);
     }
     let ([productive, .., unknown], total) = (sum, sum.iter().sum());
@@ -183,7 +183,7 @@ fn shares(accounts: &[Account], has_all_parts: bool) -> Vec<String> {
 }
 
 fn goodput_json(goodput: &Goodput) -> serde_json::Value {
-    PARTS.into_iter().zip(parts(goodput)).map(|((key, _), ms)| (key, ms as f64 / 3.6e6)).collect()
+    PARTS.into_iter().zip(goodput.parts()).map(|((key, _), ms)| (key, ms as f64 / 3.6e6)).collect()
 }
 
 pub(super) fn hours(ms: u64) -> String {

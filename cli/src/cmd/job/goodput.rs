@@ -3,7 +3,7 @@
 use super::show::duration;
 use firefly_console::table::table;
 use firefly_proto::scheduler::{Goodput, Job};
-use scheduler_client::goodput::{PARTS, wall_ms};
+use scheduler_client::goodput::PARTS;
 use std::time::Duration;
 
 /// The latest attempts that get a column.
@@ -19,7 +19,7 @@ fn time(ms: u64) -> String {
 
 pub(super) fn print(job: &Job) {
     let Some(goodput) = &job.goodput else { return };
-    let times = wall_ms(goodput);
+    let times = goodput.wall_ms();
     let [productive, .., unknown] = times;
     let total: u64 = times.iter().sum();
     if unknown == total {
@@ -41,7 +41,7 @@ pub(super) fn print(job: &Job) {
             Some(steps) if key == "repeated" => format!("{title} ({steps})"),
             _ => title.to_owned(),
         };
-        let by_attempt = attempts.iter().map(|(_, goodput)| time(wall_ms(goodput)[index]));
+        let by_attempt = attempts.iter().map(|(_, goodput)| time(goodput.wall_ms()[index]));
         shown
             .add_row([title, percent(times[index], total), time(times[index])].into_iter().chain(by_attempt));
     }

@@ -14,7 +14,6 @@ use delivery::{Notification, origin};
 use firefly_proto::scheduler::Incident;
 use firefly_types::{ClusterSecret, ErrorKind, JobId};
 use scheduler_core::{Core, Job, JobSpec, JobState, Policy, is_mail_address};
-use scheduler_diagnosis::kind_name;
 use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -175,7 +174,7 @@ impl Notifier {
             "state": state_word(job.state),
             "reason": job.reason,
             "exit_code": exit_code(job),
-            "incident": incident.map(|incident| kind_name(incident.kind())),
+            "incident": incident.map(|incident| incident.kind().name()),
         });
         // No line starts with a user's text, which `mail` could read as an escape.
         let reason = firefly_types::text::visible(&job.reason);

@@ -1,4 +1,6 @@
 //! Goodput as JSON: of a job, and of the cluster with its largest losses.
+//!
+//! `PARTS` in goodput.js has the order of [`wire::Goodput::parts`].
 
 use firefly_proto::scheduler as wire;
 use firefly_types::NodeId;
@@ -9,29 +11,15 @@ use std::collections::BTreeMap;
 /// The maximum number of nodes or users listed.
 const MAX_ROWS: usize = 20;
 
-/// Milliseconds, in the order of `PARTS` in goodput.js.
-fn times(goodput: &wire::Goodput) -> [u64; 8] {
-    [
-        goodput.productive_ms,
-        goodput.startup_ms,
-        goodput.repeated_ms,
-        goodput.checkpoint_ms,
-        goodput.data_ms,
-        goodput.hang_ms,
-        goodput.straggler_ms,
-        goodput.unknown_ms,
-    ]
-}
-
 /// The goodput of a job or an attempt, in wall time.
 pub(super) fn of_job(goodput: &wire::Goodput) -> Value {
-    let times = times(goodput).map(|ms| ms / u64::from(goodput.slots.max(1)));
-    json!({ "times": times, "repeated_steps": goodput.repeated_steps, "lacks_probe": goodput.lacks_probe })
+    json!({ "times": goodput.wall_ms(), "repeated_steps": goodput.repeated_steps, "lacks_probe": goodput.lacks_probe })
 }
 
 /// The parts of an account's GPU time, or of its slot time if it has none.
 pub(super) fn of_account(account: &wire::Account) -> [u64; 8] {
-    times(&if account.gpu_ms > 0 { account.gpu_goodput } else { account.goodput }.unwrap_or_default())
+    let goodput = if account.gpu_ms > 0 { account.gpu_goodput } else { account.goodput };
+    goodput.unwrap_or_default().parts()
 }
 
 pub(super) fn of_cluster(account: &wire::Account, losses: &[wire::Loss], days: u32) -> Value {

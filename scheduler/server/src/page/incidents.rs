@@ -2,7 +2,6 @@
 
 use firefly_proto::scheduler::Incident;
 use firefly_types::NodeId;
-use scheduler_diagnosis::kind_name;
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,7 +13,7 @@ const MAX_INCIDENTS: usize = 100;
 pub(super) fn kinds<'a>(incidents: impl IntoIterator<Item = &'a Incident>) -> Value {
     let mut kinds = BTreeMap::new();
     for incident in incidents {
-        *kinds.entry(kind_name(incident.kind())).or_insert(false) |= incident.ended_unix_ms == 0;
+        *kinds.entry(incident.kind().name()).or_insert(false) |= incident.ended_unix_ms == 0;
     }
     kinds.into_iter().map(|mark| json!(mark)).collect()
 }
@@ -25,7 +24,7 @@ pub(super) fn list(mut incidents: Vec<(Option<String>, &Incident)>) -> Value {
     let entry = |(job, incident): (Option<String>, &Incident)| {
         json!({
             "job": job,
-            "kind": kind_name(incident.kind()),
+            "kind": incident.kind().name(),
             "ongoing": incident.ended_unix_ms == 0,
             "attempt": incident.epoch,
             "began": incident.began_unix_ms,
