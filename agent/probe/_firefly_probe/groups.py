@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+import os
 import pickle
 from collections.abc import Iterable
 from contextlib import suppress
@@ -11,16 +11,27 @@ from typing import Any
 import torch
 from torch.distributed import distributed_c10d
 
+from .failure import user_line
+
 _MAX_MEMBERS = 1024
+_NATIVE_STACK_VARIABLES = ("TORCH_FR_CPP_STACK", "TORCH_NCCL_TRACE_CPP_STACK")
 
 
-def progress(location: str) -> list[dict[str, Any]]:
-    """Groups with incomplete operations are first. `location` is the line at which the training thread waits."""
+def progress(thread: int | None, wait_location: str) -> list[dict[str, Any]]:
+    """The group with the oldest incomplete operation is first. On a GPU, the later ones are queued behind that one.
+
+    `thread` is the training thread. `wait_location` is the line at which it is blocked in a collective, if it is.
+    """
     world: Any = distributed_c10d._world
     # The program may destroy a group meanwhile.
     names, ranks, default = dict(world.pg_names), dict(world.pg_group_ranks), world.default_pg
     backends = {group: _backends(group) for group in names if group in ranks}
-    incomplete = _incomplete_entries({name for named in backends.values() for name in named})
+    recorders = {name for named in backends.values() for name in named}
+    incomplete = _incomplete_entries(recorders, with_stacks=False)
+    if incomplete and _can_read_stacks():
+        # torch cannot convert a file name that is not UTF-8.
+        with suppress(RuntimeError, UnicodeError):
+            incomplete = _incomplete_entries(recorders, with_stacks=True)
     groups = []
     for group, named in backends.items():
         enqueued = _enqueued(named.values())
@@ -37,10 +48,24 @@ def progress(location: str) -> list[dict[str, Any]]:
                 "enqueued": max(enqueued, len(entries)),
                 "completed": max(0, enqueued - len(entries)),
                 "operation": entries[0]["profiling_name"].split(":", 1)[-1] if entries else "",
-                "location": location if entries else "",
+                "location": (_call_site(entries[0], thread) or wait_location) if entries else "",
             }
         )
-    return sorted(groups, key=lambda group: not group["operation"])
+    order = [entry["process_group"][0] for entry in incomplete]
+    return sorted(groups, key=lambda group: order.index(group["name"]) if group["operation"] else len(order))
+
+
+def _can_read_stacks() -> bool:
+    """torch imports Inductor to resolve a stack, unless an optimizer has. It takes seconds to resolve native frames."""
+    has_native_frames = any(os.environ.get(name, "0") != "0" for name in _NATIVE_STACK_VARIABLES)
+    return "_inductor" in vars(torch) and not has_native_frames
+
+
+def _call_site(entry: dict[str, Any], thread: int | None) -> str:
+    """The line that started an operation. The stacks of autograd's threads do not contain the program's lines."""
+    if entry.get("thread_id", str(thread)) != str(thread):
+        return ""
+    return user_line([(frame["filename"], frame["line"], frame["name"]) for frame in entry.get("frames", ())][::-1])
 
 
 def _backends(group: Any) -> dict[str, Any]:
@@ -62,17 +87,17 @@ def _enqueued(backends: Iterable[Any]) -> int | None:
     return sum(counts) if counts else None
 
 
-def _incomplete_entries(backends: set[str]) -> list[dict[str, Any]]:
-    """The oldest is first. Without stack traces and completed entries, a dump takes about 3 ms."""
+def _incomplete_entries(backends: set[str], with_stacks: bool) -> list[dict[str, Any]]:
+    """The oldest is first. Without completed entries, a dump takes about 3 ms."""
     module: Any = torch._C._distributed_c10d
     dumps = []
-    if hasattr(module, "_dump_fr_trace_json"):
+    if hasattr(module, "_dump_fr_trace"):
         try:
-            dumps += [json.loads(module._dump_fr_trace_json(True, True, name)) for name in backends]
+            dumps += [module._dump_fr_trace(True, with_stacks, True, name) for name in backends]
         except TypeError:  # before torch 2.15, there is one recorder for all backends except NCCL
-            dumps.append(json.loads(module._dump_fr_trace_json(True, True)))
+            dumps.append(module._dump_fr_trace(True, with_stacks, True))
     if hasattr(module, "_dump_nccl_trace"):
-        dumps.append(pickle.loads(module._dump_nccl_trace(True, False, True)))
+        dumps.append(module._dump_nccl_trace(True, with_stacks, True))
     # A backend that cannot report completion retires its entries at once.
-    entries = [entry for dump in dumps for entry in dump.get("entries", ()) if not entry.get("retired")]
+    entries = [entry for dump in dumps for entry in pickle.loads(dump).get("entries", ()) if not entry.get("retired")]
     return sorted((entry for entry in entries if entry["state"] != "completed"), key=lambda e: e["time_created_ns"])

@@ -89,7 +89,7 @@ class Monitor:
             stack = _stack_of(self._trainer.thread)
             location = failure.user_line([(f.f_code.co_filename, f.f_lineno, f.f_code.co_name) for f in stack])
             del stack
-        progress = groups.progress(location)
+        progress = groups.progress(self._trainer.thread, location)
         completed = sum(group["completed"] for group in progress)
         if self._completed is not None and completed > self._completed:
             self._note_progress(self._groups_time)

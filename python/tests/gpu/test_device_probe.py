@@ -1,5 +1,7 @@
 """The probe on a device, where a wait for other ranks blocks a stream and not the host."""
 
+import os
+import sys
 import time
 
 import cuda_standin as standin
@@ -114,3 +116,27 @@ def test_an_incomplete_collective_is_reported_while_the_host_waits_elsewhere(tmp
     [ahead], [behind] = (result.details["groups"] for result in seen)
     assert ahead["enqueued"] - 1 == ahead["completed"] == behind["enqueued"] == behind["completed"]
     assert ahead["operation"] == "all_reduce"
+
+
+@pytest.mark.parametrize("backend", ["nccl", slow("ffreduce")])
+def test_incomplete_collectives_have_their_own_lines_and_the_oldest_is_first(tmp_path, backend):
+    def body(rank):
+        probed.activate(tmp_path)
+        dist.init_process_group(backend)
+        torch.optim.SGD(nn.Linear(4, 4).parameters(), lr=0.01)
+        metrics, tensor = dist.new_group(), torch.ones(4, device="cuda")
+        for group in (metrics, None):
+            dist.all_reduce(tensor, group=group)
+        tensor.cpu()
+        seen = None
+        if rank == 1:
+            [peer] = [result for result in tmp_path.glob("*.probe") if result.stem != str(os.getpid())]
+            seen = probed.await_status(lambda s: s.details.get("groups"), pid=peer.stem).details["groups"]
+        line = sys._getframe().f_lineno + 1
+        dist.all_reduce(tensor, group=metrics)
+        dist.all_reduce(tensor)
+        tensor.cpu()
+        return seen, line
+
+    groups, line = on_gpus(2, body, backend=None)[1]
+    assert [group["location"] for group in groups] == [f"test_device_probe.py:{line + n} in body" for n in (0, 1)]

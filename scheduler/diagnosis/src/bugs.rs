@@ -11,6 +11,7 @@ pub(crate) enum Bug {
     StepTimeIgnored,
     ServersHang,
     LoaderWorkersIgnored,
+    QueueOrderIgnored,
     PipelineStagesCompared,
     WaitIsOwnTime,
     NoiseIgnored,

@@ -2,6 +2,7 @@
 
 use super::processes::Process;
 use super::stacks::{Stacks, is_in_backward, is_in_collective, location, main_thread};
+use crate::bugs::{Bug, has_bug};
 use crate::ranks::Rank;
 use crate::text::{after_step, optional, quote, rank_at, ranks_wait};
 use firefly_proto::scheduler::{Incident, IncidentKind, ProcessState};
@@ -37,6 +38,18 @@ fn lag_test<'a>(processes: &[Process<'a>]) -> impl Fn(&Process<'a>) -> bool {
         *max = group.enqueued.max(*max);
     }
     move |process| groups(process).iter().any(|g| Some(&g.enqueued) < enqueued.get(&(&g.name, &g.members)))
+}
+
+/// Whether a process's oldest incomplete collective is queued behind another one in a peer. A GPU's host runs ahead,
+/// so the peers start the later collectives too.
+fn has_overtaken(process: &Process<'_>, peer: &Process<'_>) -> bool {
+    let Some(own) = process.pending_collective().filter(|_| !has_bug(Bug::QueueOrderIgnored)) else {
+        return false;
+    };
+    let mut later = peer.groups().iter().filter(|group| group.enqueued > group.completed).skip(1);
+    later.any(|group| {
+        (&group.name, &group.members, group.completed) == (&own.name, &own.members, own.completed)
+    })
 }
 
 impl<'a> Evidence<'a> {
@@ -221,7 +234,9 @@ impl<'a> Evidence<'a> {
         }
         let lags = lag_test(waiting);
         let (behind, ahead): (Vec<Process<'_>>, Vec<_>) = waiting.iter().partition(|p| lags(p));
-        if let [suspect] = &behind[..] {
+        if let [suspect] = &behind[..]
+            && !ahead.iter().any(|peer| has_overtaken(suspect, peer))
+        {
             // Nobody else is late, so its own collective is an asynchronous one that it does not wait for.
             return self.late_process(suspect, &ahead);
         }
@@ -239,8 +254,10 @@ impl<'a> Evidence<'a> {
                 ..Incident::default()
             };
         };
-        let is_reversed =
-            parties.len() == 2 && first.1.len() == last.1.len() && self.is_ahead(&last.1[0], &first.1[0]);
+        let is_reversed = parties.len() == 2
+            && first.1.len() == last.1.len()
+            && behind.len() != 1
+            && self.is_ahead(&last.1[0], &first.1[0]);
         let ((own, skippers), (skipped, others)) = if is_reversed { (last, first) } else { (first, last) };
         let (suspect, number) = (&skippers[0], skippers[0].number());
         let who = rank_at(number, suspect.pid(), suspect.rank.node);

@@ -280,7 +280,7 @@ impl Cluster {
                     cpu_ms: Some(process.cpu_ms),
                     io_bytes: Some(process.io_bytes),
                     samples,
-                    groups: if is_paused { groups(process) } else { Vec::new() },
+                    groups: if is_paused { groups(process, self.setup.is_nccl) } else { Vec::new() },
                     ..process.trainer.clone()
                 });
             }
@@ -357,10 +357,12 @@ fn state(action: Action) -> ProcessState {
     }
 }
 
-fn groups(process: &Process) -> Vec<wire::GroupProgress> {
+fn groups(process: &Process, is_nccl: bool) -> Vec<wire::GroupProgress> {
+    // In some steps, the host waits for the device only after it has started the next collective.
+    let runs_ahead = is_nccl && process.action == Action::Wait && process.trainer.steps.is_multiple_of(2);
     let group = |name: &str, waiting: Action, line: u32| wire::GroupProgress {
         name: name.into(),
-        enqueued: process.trainer.steps + u64::from(process.action == waiting),
+        enqueued: process.trainer.steps + u64::from(process.action == waiting || runs_ahead),
         completed: process.trainer.steps,
         operation: "all_reduce".into(),
         location: format!("train.py:{line} in main"),
@@ -370,8 +372,8 @@ fn groups(process: &Process) -> Vec<wire::GroupProgress> {
         // The probe's thread does not run.
         Action::Stopped | Action::Exited => Vec::new(),
         _ => vec![
-            group("0", Action::WaitInNext, NEXT_COLLECTIVE_LINE),
             group("1", Action::Wait, COLLECTIVE_LINE),
+            group("0", Action::WaitInNext, NEXT_COLLECTIVE_LINE),
         ],
     }
 }

@@ -280,7 +280,7 @@ fn a_crash_names_the_first_exception() {
 
 #[test]
 fn every_injected_bug_is_found() {
-    let bugs: [(Bug, Scenario); 13] = [
+    let bugs: [(Bug, Scenario); 14] = [
         (Bug::OnlyStepsAreProgress, healthy_training),
         (Bug::MissingReportsAreSilence, healthy_training),
         (Bug::PhasesIgnored, healthy_training),
@@ -292,6 +292,7 @@ fn every_injected_bug_is_found() {
         (Bug::ServersHang, healthy_program),
         (Bug::SpinningWaitIsWork, hang),
         (Bug::LoaderWorkersIgnored, hang),
+        (Bug::QueueOrderIgnored, hang),
         (Bug::WaitIsOwnTime, straggler),
         (Bug::FollowUpErrorsCount, crash),
     ];
