@@ -7,6 +7,8 @@
 //! attributes, so the kernel asks for them. The mount answers only once the entry has moved ([`Locations::relocate`]).
 //! `getcwd` sends no request, and neither does that check on a mount without `default_permissions`. They depend on the
 //! recall of the old name ([`Locations::follow`]).
+//!
+//! A lookup or a rename of an alias ([`crate::rename_race`]) leaves the real entry in place.
 
 use crate::kernel::MountPoint;
 use crate::known::Name;
@@ -42,6 +44,14 @@ struct Location {
     lookups: u64,
     /// False: the kernel was sent a new parent, and may have failed to move the entry.
     is_confirmed: bool,
+    /// The lookups that returned an alias.
+    aliases: u64,
+}
+
+impl Location {
+    fn new(parent: u64, lookups: u64) -> Self {
+        Self { parent, name: Vec::new(), lookups, is_confirmed: true, aliases: 0 }
+    }
 }
 
 #[derive(Default)]
@@ -81,14 +91,29 @@ impl Locations {
         let _ = self.mount_point.set(mount_point);
     }
 
+    /// Whether the kernel has the directory in another parent, so that a lookup in this one must move its entry.
+    pub(crate) fn is_elsewhere(&self, id: u64, parent: u64) -> bool {
+        self.mount_point.get().is_some()
+            && lock(&self.state).directories.get(&id).is_some_and(|at| at.parent != parent)
+    }
+
+    pub(crate) fn record_alias(&self, id: u64) {
+        lock(&self.state).directories.entry(id).and_modify(|at| at.aliases += 1);
+    }
+
+    /// Records that a rename may have moved an alias instead of the entry. False: the inode is no known directory.
+    pub(crate) fn unconfirm(&self, id: u64) -> bool {
+        lock(&self.state).directories.get_mut(&id).map(|at| at.is_confirmed = false).is_some()
+    }
+
     /// Records a reply that gives the kernel the inode under this name.
     pub(crate) fn record_lookup(&self, inode: &Inode, name: Name<'_>) {
         if inode.kind() != InodeKind::Directory {
             return;
         }
-        let new = || Location { parent: name.parent, name: Vec::new(), lookups: 0, is_confirmed: true };
         let mut state = lock(&self.state);
-        let location = state.directories.entry(inode.inode_id).or_insert_with(new);
+        let location =
+            state.directories.entry(inode.inode_id).or_insert_with(|| Location::new(name.parent, 0));
         location.lookups += 1;
         location.is_confirmed &= location.parent == name.parent;
         if location.parent != name.parent || location.name != name.name {
@@ -116,9 +141,7 @@ impl Locations {
 
     /// Records a directory of the previous process. Its references are not known, so the record stays.
     pub(crate) fn inherit(&self, dir: &Inode) {
-        let location =
-            Location { parent: dir.parent, name: Vec::new(), lookups: u64::MAX / 2, is_confirmed: true };
-        lock(&self.state).directories.insert(dir.inode_id, location);
+        lock(&self.state).directories.insert(dir.inode_id, Location::new(dir.parent, u64::MAX / 2));
     }
 
     /// Whether `..` may lead to the wrong directory. The kernel must then not cache the attributes.
@@ -151,10 +174,12 @@ impl Locations {
     /// Makes the kernel move the directory's entry to its current place. False: `..` may still be wrong.
     pub(crate) async fn relocate(&self, fs: &Fs3, dir: &Inode) -> bool {
         let (id, Some(mount_point)) = (dir.inode_id, self.mount_point.get()) else { return true };
+        let aliases = || lock(&self.state).directories.get(&id).map(|at| at.aliases);
         for _ in 0..MAX_ATTEMPTS {
+            let aliases_before = aliases();
             match self.current_path(fs, id).await {
                 Ok((parent, names)) => match timeout(LOOKUP_TIMEOUT, mount_point.look_up(names)).await {
-                    Ok(Ok(())) if self.confirm(id, parent) => return true,
+                    Ok(Ok(())) if aliases() == aliases_before && self.confirm(id, parent) => return true,
                     Ok(Err(error)) if !matches!(error.kind(), StaleNetworkFileHandle | NotFound) => {
                         tracing::debug!(inode = id, %error, "cannot look up the new path of a moved directory");
                         // A program's lookup may have moved the entry, and nothing can check that.

@@ -186,13 +186,20 @@ impl Core {
         let lapsed = self.known.lapsed_since(inode.inode_id, began, name)
             || pause.is_some_and(|pause| self.known.lapsed_within(inode.inode_id, pause, name));
         if self.rename_races.needs_alias(lookup_result, lapsed) && !must_have {
+            self.locations.record_alias(inode.inode_id);
             return reply.alias(&attr(&inode), self.rename_races.assign_alias(lookup_result));
         }
         let entry = |attr: &FileAttr, attr_ttl: &Duration, entry_ttl: &Duration| {
             self.rename_races.record_lookup(lookup_result, *entry_ttl);
             reply.entry_with_ttls(attr_ttl, entry_ttl, attr, generation(&inode));
         };
+        let has_moved = self.locations.is_elsewhere(inode.inode_id, parent);
         self.reply_with_ttls(&inode, Some(name), Purpose::Attributes, asked, entry).await;
+        // If the lookup is part of a rename between directories, the kernel cannot move the entry, and every repeat of
+        // that rename would fail too.
+        if has_moved {
+            self.locations.relocate(&self.fs, &inode).await;
+        }
     }
 
     /// Has a file stay for a few seconds, whoever removes its name: a thread that looks for the second time can use what it
@@ -293,11 +300,12 @@ impl Core {
         answer(removed, reply);
     }
 
-    fn changed_names(&self, caller: Caller) {
+    /// Returns the inodes that the caller had aliases of.
+    fn changed_names(&self, caller: Caller) -> Vec<u64> {
         self.changed_here();
-        for inode in self.rename_races.take_aliased_inodes(caller.thread()) {
-            self.drop_attributes(inode);
-        }
+        let aliased = self.rename_races.take_aliased_inodes(caller.thread());
+        aliased.iter().for_each(|inode| self.drop_attributes(*inode));
+        aliased
     }
 
     pub(crate) async fn rename(
@@ -312,13 +320,20 @@ impl Core {
             return reply.error(Errno::EINVAL);
         }
         let renamed = self.fs.rename(&caller.credentials(&self.fs), from, to, flags).await;
-        self.changed_names(caller);
+        let mut aliased = self.changed_names(caller);
         match renamed {
             Ok(()) => {
                 let [from, to] = [from, to].map(|(parent, name)| Name { parent, name });
                 self.locations.record_rename(from, to, flags & libc::RENAME_EXCHANGE != 0);
+                aliased.retain(|id| self.locations.unconfirm(*id));
                 self.stale_retries.finished(caller.thread());
                 reply.ok();
+                // `getcwd` sends no request that would correct it.
+                for id in aliased {
+                    if let Ok(dir) = self.fs.getattr(id).await {
+                        self.locations.relocate(&self.fs, &dir).await;
+                    }
+                }
             }
             Err(error) => reply.error(self.refused(caller.thread(), Intent::Create(hash(to.1)), &error)),
         }

@@ -70,6 +70,26 @@ async fn dot_dot_follows_a_move_on_another_node() {
         }
     });
 
+    // The kernel cannot move its entry during a rename between directories. A repeat of that rename succeeds.
+    work.metadata().unwrap();
+    rename(&there, "work", "b/work");
+    work.metadata().unwrap();
+    rename(&there, "b/work", "work");
+    let began = Instant::now();
+    while let Err(error) = fs::rename(here.join("work"), here.join("a/work")) {
+        assert_eq!(error.kind(), std::io::ErrorKind::StaleNetworkFileHandle);
+        assert!(began.elapsed() < Duration::from_secs(20), "the rename never succeeds");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+
+    // A thread that has just used another name of the directory renames an alias.
+    for (from, to, parent) in [("a/work", "b/work", "b"), ("b/work", "a/work", "a")] {
+        rename(&here, from, to);
+        assert_eq!(read_at(&work, "../cfg").unwrap(), parent);
+    }
+    rename(&here, "a/work", "work");
+    work.metadata().unwrap();
+
     // A detached mount cannot reach itself. Its own moves need no lookup, and other nodes' moves cause an error.
     let root = File::open(&here).unwrap();
     rustix::mount::unmount(&here, rustix::mount::UnmountFlags::DETACH).unwrap();
