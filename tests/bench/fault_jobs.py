@@ -118,7 +118,7 @@ class Job:
         else:
             batch = self.directory / "job.sh"
             batch.write_text(
-                f"#!/bin/bash\n#SBATCH --ntasks-per-node={plan.ranks}\nsrun {shlex.join([*python, *script])}\n"
+                f"#!/bin/bash\n#SBATCH --ntasks-per-node={plan.ranks}\nsrun -K {shlex.join([*python, *script])}\n"
             )
             batch.chmod(0o755)
             command = [*submit, batch]
