@@ -6,6 +6,9 @@ pub(crate) enum Bug {
     MissingReportsAreSilence,
     PhasesIgnored,
     IoIgnored,
+    SlowTransfersIgnored,
+    PausesNotLearnt,
+    WorkIsRestarted,
     StackChangesIgnored,
     SpinningWaitIsWork,
     StepTimeIgnored,
@@ -15,6 +18,7 @@ pub(crate) enum Bug {
     PipelineStagesCompared,
     WaitIsOwnTime,
     NoiseIgnored,
+    OverloadIgnored,
     FollowUpErrorsCount,
 }
 

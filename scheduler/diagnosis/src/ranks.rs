@@ -8,11 +8,15 @@ use firefly_proto::scheduler as wire;
 const MIN_CPU_PERCENT: u64 = 3;
 /// A lower rate comes from polling and from the logging of metrics.
 const MIN_IO_BYTES_PER_MS: u64 = 100;
+/// The lowest rate of a slow transfer. Only a stack can tell it from the logging of metrics.
+const MIN_SLOW_IO_BYTES_PER_MS: u64 = 2;
 const MIN_GPU_PERCENT: u32 = 2;
 /// A shorter interval between two reports gives no usable rate.
 const MIN_RATE_INTERVAL_MS: u64 = 500;
 /// The number of milliseconds in which a node's clock may lose one.
 const MIN_MS_PER_DRIFT_MS: i64 = 1_000;
+/// The delays of reports differ by this much on a healthy network.
+const MAX_JITTER_MS: i64 = 500;
 /// Keeps all sums of times within range, whatever a job writes into its status file.
 const MAX_TIME_MS: u64 = 1 << 48;
 
@@ -27,6 +31,7 @@ pub(crate) struct Meter {
     counters: Option<[u64; 3]>,
     pub(crate) cpu_at: Option<i64>,
     pub(crate) io_at: Option<i64>,
+    pub(crate) slow_io_at: Option<i64>,
 }
 
 impl Meter {
@@ -40,8 +45,12 @@ impl Meter {
             if cpu_ms.abs_diff(cpu_then).saturating_mul(100) / interval >= MIN_CPU_PERCENT {
                 self.cpu_at = Some(at);
             }
-            if io_bytes.saturating_sub(io_then) / interval >= MIN_IO_BYTES_PER_MS {
+            let io_rate = io_bytes.saturating_sub(io_then) / interval;
+            if io_rate >= MIN_IO_BYTES_PER_MS {
                 self.io_at = Some(at);
+            }
+            if io_rate >= MIN_SLOW_IO_BYTES_PER_MS {
+                self.slow_io_at = Some(at);
             }
         }
         self.counters = Some([uptime_ms, cpu_ms, io_bytes]);
@@ -128,7 +137,13 @@ impl Rank {
         // The report with the shortest delay gives the best estimate.
         let (origin, is_first) = (now - millis(report.uptime_ms), self.seen.is_none());
         let drift = millis(report.uptime_ms - self.uptime_ms) / MIN_MS_PER_DRIFT_MS;
+        let correction = if is_first { 0 } else { self.origin - origin };
         self.origin = if is_first { origin } else { origin.min(self.origin + drift) };
+        if correction > MAX_JITTER_MS {
+            // The earlier reports were delayed, so the progress that they showed is older than it seemed.
+            let times = self.trainers.iter_mut().map(|t| &mut t.progress_at).chain([&mut self.observed_at]);
+            times.flatten().for_each(|at| *at -= correction);
+        }
         self.uptime_ms = report.uptime_ms;
         let at = self.time(report.uptime_ms);
         self.seen = Some(at);

@@ -3,8 +3,10 @@
 use crate::text::duration;
 use crate::time::Now;
 use firefly_proto::scheduler::{Incident, IncidentKind};
+use std::collections::BTreeMap;
 
 const MAX_INCIDENTS: usize = 64;
+const MAX_KNOWN_PAUSES: usize = 16;
 /// The number of incidents that `ff job why` describes.
 const MAX_EXPLAINED: usize = 5;
 
@@ -29,6 +31,9 @@ pub struct Record {
     /// The longest busy pause in training that ended by itself, and that looked like spinning.
     #[prost(int64, tag = "6")]
     pub(crate) spin_ms: i64,
+    /// By source line, the longest pause that outlasted the hang timeout and ended by itself.
+    #[prost(btree_map = "string, int64", tag = "7")]
+    pub(crate) pauses: BTreeMap<String, i64>,
 }
 
 impl Record {
@@ -43,6 +48,15 @@ impl Record {
             self.incidents.remove(oldest.unwrap_or(0));
         }
         self.incidents.push(incident);
+    }
+
+    /// Remembers a pause at a source line. Returns the longest one there, unless too many lines are known.
+    pub(crate) fn add_pause(&mut self, location: &str, ms: i64) -> Option<i64> {
+        (self.pauses.len() < MAX_KNOWN_PAUSES || self.pauses.contains_key(location)).then(|| {
+            let known = self.pauses.entry(location.into()).or_default();
+            *known = ms.max(*known);
+            *known
+        })
     }
 
     /// Ends all incidents that continue. Returns whether there were any.
@@ -111,7 +125,10 @@ mod tests {
             phase_ms: 5,
             active_epoch: 6,
             spin_ms: 7,
+            pauses: [("a".into(), 8)].into(),
         };
-        assert_eq!(record.encode_to_vec(), [10, 4, 8, 1, 16, 2, 16, 3, 24, 4, 32, 5, 40, 6, 48, 7]);
+        let pauses = [58, 5, 10, 1, b'a', 16, 8];
+        let expected = [&[10, 4, 8, 1, 16, 2, 16, 3, 24, 4, 32, 5, 40, 6, 48, 7][..], &pauses].concat();
+        assert_eq!(record.encode_to_vec(), expected);
     }
 }

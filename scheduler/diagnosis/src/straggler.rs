@@ -28,6 +28,10 @@ const MIN_EXCESS_US: f64 = 2_000.0;
 const MIN_SIGNIFICANCE: f64 = 5.0;
 /// The blocks from which the reference of a process without peers is taken.
 const BASELINE_BLOCKS: usize = 3;
+/// Rare pauses can dominate so few blocks, so a lower reference from up to this many replaces it.
+const MAX_BASELINE_BLOCKS: usize = 9;
+/// Where all processes wait for CPUs, the kernel's scheduler alone makes one wait up to this many times longer.
+const MAX_RUN_QUEUE_RATIO: f64 = 3.0;
 /// The time between two writes of the growing loss.
 const STORE_INTERVAL_MS: i64 = 60_000;
 
@@ -38,6 +42,8 @@ struct Comparison {
     /// The time by which a step was longer for it.
     delay: f64,
     total: f64,
+    /// The time for which the reference waited for a CPU.
+    usual_run_queue: f64,
     /// The variance that chance gives to the excess of one step.
     variance: f64,
 }
@@ -66,17 +72,51 @@ fn mean(comparisons: &[Comparison]) -> Comparison {
         excess: Parts::from_fn(|part| mean(&|c| part(&c.excess))),
         delay: mean(&|c| c.delay),
         total: mean(&|c| c.total),
+        usual_run_queue: mean(&|c| c.usual_run_queue),
         variance: mean(&|c| c.variance),
     }
 }
 
 impl Comparison {
+    fn new(block: &Block, reference: &Parts, delay: f64, variance: f64) -> Self {
+        let excess = Parts::from_fn(|part| part(&block.parts) - part(reference));
+        Self { excess, delay, total: block.total, usual_run_queue: reference.run_queue, variance }
+    }
+
     fn slowdown(&self) -> f64 {
         self.delay / (self.total - self.delay).max(self.total / 100.0).max(1.0)
+    }
+
+    /// Where all processes wait for CPUs about alike, none of them is the cause, so those waits are left out.
+    fn without_shared_overload(self) -> Self {
+        let waiting = self.excess.run_queue.clamp(0.0, self.delay.max(0.0));
+        if waiting >= (MAX_RUN_QUEUE_RATIO - 1.0) * self.usual_run_queue || has_bug(Bug::OverloadIgnored) {
+            return self;
+        }
+        Self { delay: self.delay - waiting, total: self.total - waiting - self.usual_run_queue, ..self }
+    }
+}
+
+/// The median of each time.
+fn median_block(blocks: &[Block]) -> Block {
+    let mut sorted = blocks.to_vec();
+    sorted.sort_by(|a, b| a.parts.own().total_cmp(&b.parts.own()));
+    Block {
+        total: median(blocks.iter().map(|block| block.total)),
+        variance: median(blocks.iter().map(|block| block.variance)),
+        ..sorted[(blocks.len() - 1) / 2]
     }
 }
 
 impl History {
+    /// The reference of a process without peers. A slowdown that begins in its later blocks does not raise it.
+    fn reference(&self) -> Option<Block> {
+        let (first, all) =
+            (median_block(self.baseline.get(..BASELINE_BLOCKS)?), median_block(&self.baseline));
+        let lower = if all.parts.own() < first.parts.own() { all } else { first };
+        Some(Block { total: first.total.min(all.total), variance: first.variance.min(all.variance), ..lower })
+    }
+
     fn latest(&self, blocks: usize) -> Option<Vec<Comparison>> {
         let start = self.comparisons.len().checked_sub(blocks)?;
         Some(self.comparisons.range(start..).copied().collect())
@@ -92,7 +132,7 @@ impl History {
             let recent = mean(&groups[2..]);
             groups.sort_by(|a, b| a.slowdown().total_cmp(&b.slowdown()));
             // The fastest group may precede the onset, and the slowest may be a single event.
-            let mean = mean(&groups[1..WINDOW_GROUPS - 1]);
+            let mean = mean(&groups[1..WINDOW_GROUPS - 1]).without_shared_overload();
             let error = (mean.variance / (blocks.len() as u64 * BLOCK_STEPS) as f64).sqrt();
             let is_significant =
                 groups[1].slowdown() >= MIN_GROUP_SLOWDOWN && mean.delay >= MIN_SIGNIFICANCE * error;
@@ -113,6 +153,8 @@ pub(crate) struct Stragglers {
     /// The basis of the open incident. It is absent after a restart of the scheduler.
     reported: Option<Finding>,
     stored_at: i64,
+    /// The largest number of processes without peers that have completed the same block.
+    stages: usize,
 }
 
 impl Stragglers {
@@ -181,23 +223,22 @@ impl Stragglers {
             // No process is its own reference, or the faster of two could never be below it.
             let reference = class[if position == middle { middle + 1 } else { middle }].1.parts;
             let delay = block.parts.own() - reference.own();
-            self.push(
-                *rank,
-                Comparison { excess: excess(&block.parts, &usual), delay, total: block.total, variance },
-            );
+            self.push(*rank, Comparison::new(block, &usual, delay, variance));
         }
     }
 
     fn compare_with_baselines(&mut self, members: &[Member]) {
+        // The work changes over time, so all baselines must come from the same steps.
+        if members.len() > self.stages {
+            self.stages = members.len();
+            self.histories.values_mut().for_each(|history| history.baseline.clear());
+        }
         let mut known = Vec::new();
         for (rank, block) in members.iter().filter(|(_, block)| block.has_wait) {
-            let Some(History { baseline, .. }) = self.histories.get_mut(rank) else { continue };
-            if baseline.len() < BASELINE_BLOCKS {
-                baseline.push(*block);
-                baseline.sort_by(|a, b| a.parts.own().total_cmp(&b.parts.own()));
-            } else {
-                let variance = median(baseline.iter().map(|block| block.variance));
-                known.push((*rank, block, Block { variance, ..baseline[BASELINE_BLOCKS / 2] }));
+            let Some(history) = self.histories.get_mut(rank) else { continue };
+            known.extend(history.reference().map(|reference| (*rank, block, reference)));
+            if history.baseline.len() < MAX_BASELINE_BLOCKS && members.len() == self.stages {
+                history.baseline.push(*block);
             }
         }
         if known.len() < 2 {
@@ -213,10 +254,7 @@ impl Stragglers {
             let delay = (block.parts.own() - reference.own()).min(block.total - first.total * growth);
             // The error of the baseline does not average out.
             let variance = first.variance * growth * growth * (1 + MAX_HISTORY / BASELINE_BLOCKS) as f64;
-            self.push(
-                rank,
-                Comparison { excess: excess(&block.parts, &reference), delay, total: block.total, variance },
-            );
+            self.push(rank, Comparison::new(block, &reference, delay, variance));
         }
     }
 
@@ -309,10 +347,6 @@ impl Stragglers {
         });
         (self.reported, self.stored_at) = (Some(finding), context.now.mono_ms);
     }
-}
-
-fn excess(parts: &Parts, reference: &Parts) -> Parts {
-    Parts::from_fn(|part| part(parts) - part(reference))
 }
 
 /// The loss in one block. Far more than the usual delay is a hang, which has its own incident.

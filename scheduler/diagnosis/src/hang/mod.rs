@@ -5,6 +5,7 @@
 //! phase allow more time than idleness. Stacks then confirm the hang and locate it.
 
 mod processes;
+mod recovery;
 mod stacks;
 mod suspect;
 
@@ -14,24 +15,18 @@ use self::suspect::Evidence;
 use crate::bugs::{Bug, has_bug};
 use crate::output::{Context, Output};
 use crate::ranks::{Rank, live, millis};
-use crate::record::{Record, close};
+use crate::record::Record;
 use crate::steps::median;
-use crate::text::duration;
 use firefly_proto::scheduler::{Incident, IncidentKind, RankStacks};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The shortest timeouts during training, for idle processes and for busy ones that others wait for.
-const MIN_IDLE_TIMEOUT_MS: i64 = 30_000;
-const MIN_SPIN_TIMEOUT_MS: i64 = 40_000;
-/// The shortest timeout for a job that shows no progress, only activity.
-const MIN_INACTIVE_TIMEOUT_MS: i64 = 45_000;
+/// The shortest timeout. With the delays of reports and stacks, a hang is still reported within a minute.
+const MIN_TIMEOUT_MS: i64 = 45_000;
 /// The shortest timeouts in start-up, checkpoints, compilation and evaluation.
 const MIN_PHASE_IDLE_TIMEOUT_MS: i64 = 300_000;
 const MIN_PHASE_BUSY_TIMEOUT_MS: i64 = 1_800_000;
 /// The shortest timeout for a busy process whose stack has changed, or for which nobody waits.
 const MIN_WORK_TIMEOUT_MS: i64 = 600_000;
-/// A busy or merely inactive job may be healthy, so it is restarted only after a pause of this length.
-const MIN_UNCERTAIN_RESTART_MS: i64 = 300_000;
 /// The timeout in steps.
 const MIN_TIMEOUT_STEPS: i64 = 5;
 const MAX_STEP_TIMES: usize = 15;
@@ -39,8 +34,6 @@ const MAX_STEP_TIMES: usize = 15;
 const MIN_ACTIVE_INTERVALS: u32 = 3;
 /// About the time between two reports of a rank. Times within it cannot be told apart.
 const REPORT_INTERVAL_MS: i64 = 5_000;
-/// No restart is based on older reports.
-const MAX_REPORT_AGE_MS: i64 = 15_000;
 /// A busy process hangs if this many consecutive samples show the same stack.
 const MIN_EQUAL_SAMPLES: u32 = 3;
 const MIN_SAMPLE_INTERVAL_MS: i64 = 7_000;
@@ -56,11 +49,14 @@ struct Situation {
     has_progress: bool,
     /// The start of the pause.
     since: i64,
+    /// The start of the observation.
+    observed_since: i64,
     /// The latest real sign of life. Unlike `since`, it is never the start of the observation.
     sign: Option<i64>,
     /// The latest I/O, and the latest activity of any kind, by the processes that do not wait.
     io_at: i64,
     busy_at: i64,
+    output_at: Option<i64>,
     /// Since when a process has been stopped. In a job without progress, also blocked in the kernel.
     blocked_since: Option<i64>,
     is_in_phase: bool,
@@ -68,6 +64,12 @@ struct Situation {
     has_waiters: bool,
     /// Whether some process waits, or is idle while another is busy.
     has_dependents: bool,
+}
+
+impl Situation {
+    fn has_io_after(&self, time: i64) -> bool {
+        self.io_at > time.max(self.since).max(self.observed_since)
+    }
 }
 
 /// The stack samples of a pause.
@@ -80,6 +82,12 @@ struct Samples {
     fingerprints: BTreeMap<u32, Option<u64>>,
     equal: u32,
     has_moved: bool,
+    /// The time of the latest sample that differed from the one before it.
+    changed_at: Option<i64>,
+    /// Whether a process waits for a child, whose work its stack does not show.
+    waits_for_child: bool,
+    /// The processes that used a socket in the latest sample and in the one before, by rank in the program.
+    socket_users: [BTreeSet<u32>; 2],
 }
 
 #[derive(Clone, Debug, Default)]
@@ -90,6 +98,25 @@ struct Pause {
     busy_ms: i64,
     is_in_phase: bool,
     samples: Samples,
+    /// Why it was not reported, although it has outlasted the timeout.
+    exemption: Option<Exemption>,
+    /// After its report, the start of the I/O that still continues.
+    io_since: Option<i64>,
+}
+
+/// A reason why a long pause is no hang.
+#[derive(Clone, Debug)]
+enum Exemption {
+    /// Data moves over the network.
+    Transfer,
+    /// An earlier pause at this line was about as long, and ended by itself.
+    KnownLine(String),
+}
+
+/// The timeout that follows from a pause that was no hang.
+fn timeout_after(pause_ms: i64) -> i64 {
+    // A pause within the shortest timeout must not delay reports beyond a minute.
+    if pause_ms <= MIN_TIMEOUT_MS { pause_ms * 9 / 8 } else { pause_ms * 3 / 2 }
 }
 
 impl Pause {
@@ -101,12 +128,14 @@ impl Pause {
             *known = if is_longer { length } else { *known };
             is_longer
         };
-        let has_changed = if self.is_in_phase || self.samples.has_moved {
+        let has_changed = if let Some(exemption) = &self.exemption {
+            matches!(exemption, Exemption::KnownLine(line) if record.add_pause(line, self.busy_ms).is_some())
+        } else if self.is_in_phase || self.samples.has_moved {
             lengthen(&mut record.phase_ms, self.busy_ms, MIN_PHASE_IDLE_TIMEOUT_MS)
         } else {
             let spin_ms = if self.samples.equal > 1 { self.busy_ms } else { 0 };
-            lengthen(&mut record.idle_ms, self.idle_ms, MIN_IDLE_TIMEOUT_MS)
-                | lengthen(&mut record.spin_ms, spin_ms, MIN_SPIN_TIMEOUT_MS)
+            lengthen(&mut record.idle_ms, self.idle_ms, MIN_TIMEOUT_MS)
+                | lengthen(&mut record.spin_ms, spin_ms, MIN_TIMEOUT_MS)
         };
         if has_changed {
             context.store();
@@ -142,6 +171,10 @@ impl Hangs {
         }
         let processes = processes::all(ranks);
         let sampled = processes.iter().filter(|p| !p.waits() && stacks.iter().any(|s| s.rank == p.job_rank));
+        samples.waits_for_child = sampled.clone().any(|p| Stacks(&stacks).waits_for_child(p));
+        samples.socket_users.swap(0, 1);
+        samples.socket_users[0] =
+            sampled.clone().filter(|p| Stacks(&stacks).uses_socket(p)).map(Process::number).collect();
         let fingerprints: BTreeMap<_, _> =
             sampled.map(|p| (p.number(), Stacks(&stacks).fingerprint(p))).collect();
         let has_changed = fingerprints
@@ -150,6 +183,7 @@ impl Hangs {
         let has_changed = has_changed && !has_bug(Bug::StackChangesIgnored);
         // Without frames, work cannot be told from spinning.
         samples.has_moved |= has_changed || fingerprints.values().any(Option::is_none);
+        samples.changed_at = if has_changed { samples.requested_at } else { samples.changed_at };
         samples.equal = if has_changed { 1 } else { samples.equal + 1 };
         (samples.fingerprints, samples.latest) = (fingerprints, Some(stacks));
     }
@@ -160,7 +194,7 @@ impl Hangs {
         self.count_activity(ranks, horizon, context);
         self.learn_step_time(context);
         if context.record.open(IncidentKind::Hang).is_some() {
-            return self.follow_incident(&situation, horizon, context);
+            return self.follow_incident(&situation, &processes, horizon, context);
         }
         if situation.since > self.pause.since + REPORT_INTERVAL_MS / 10
             || situation.since < self.pause.since - REPORT_INTERVAL_MS
@@ -190,22 +224,35 @@ impl Hangs {
         let is_spinning = horizon >= busy_due
             && (samples.equal >= MIN_EQUAL_SAMPLES || context.settings.hang_timeout_ms > 0);
         let has_step_timeout = situation.has_steps && context.settings.hang_timeout_ms > 0;
+        // A sample that is newer than the reports may show the job after the end of its pause.
+        let max_lead_ms = if self.pause.exemption.is_some() { 0 } else { REPORT_INTERVAL_MS };
+        let is_due = horizon >= idle_due || is_spinning;
+        if is_due && samples.latest.is_some() && samples.requested_at > Some(horizon + max_lead_ms) {
+            return;
+        }
         let is_fresh = samples.requested_at.is_some_and(|at| context.now.mono_ms - at <= STACKS_TIMEOUT_MS);
-        if let Some(stacks) =
-            samples.latest.as_deref().filter(|_| is_fresh && (horizon >= idle_due || is_spinning))
+        if let Some(stacks) = samples.latest.as_deref().filter(|_| is_fresh && is_due)
             && (has_step_timeout || !waits_on_purpose(&situation, &processes, Stacks(stacks)))
         {
             let busy_after = (horizon - 2 * REPORT_INTERVAL_MS).max(situation.since + REPORT_INTERVAL_MS);
             let has_progress = situation.has_progress;
             let evidence =
                 Evidence { ranks, processes: &processes, stacks: Stacks(stacks), busy_after, has_progress };
-            context.outputs.push(Output::SaveStacks(stacks.to_vec()));
-            context.report(Incident {
-                began_unix_ms: context.now.unix_time(situation.since),
-                lost_ms: (horizon - situation.since).unsigned_abs(),
-                ..evidence.incident()
-            });
-            return self.follow_incident(&situation, horizon, context);
+            let incident = evidence.incident();
+            self.pause.exemption =
+                exemption(&incident, &evidence, samples, horizon - situation.io_at, context);
+            if self.pause.exemption.is_none() {
+                // I/O of the last step can appear in the first reports of the pause.
+                let has_worked = situation.has_io_after(situation.since + 2 * REPORT_INTERVAL_MS);
+                let began = if has_worked { situation.io_at } else { situation.since };
+                context.outputs.push(Output::SaveStacks(stacks.to_vec()));
+                context.report(Incident {
+                    began_unix_ms: context.now.unix_time(began),
+                    lost_ms: (horizon - began).unsigned_abs(),
+                    ..incident
+                });
+                return self.follow_incident(&situation, &processes, horizon, context);
+            }
         }
         self.request_stacks(&processes, sample_due, context);
     }
@@ -257,9 +304,11 @@ impl Hangs {
         Situation {
             has_progress,
             since,
+            observed_since,
             sign,
             io_at,
             busy_at: busy_at.unwrap_or(io_at).max(io_at),
+            output_at: late.filter_map(|process| process.rank.output_at).max(),
             blocked_since,
             is_in_phase: (is_starting || is_initialising || has_long_phase) && !has_bug(Bug::PhasesIgnored),
             has_steps: processes.iter().any(|process| process.step().is_some()),
@@ -272,9 +321,8 @@ impl Hangs {
     fn deadlines(&self, situation: &Situation, context: &Context<'_>) -> (i64, i64) {
         let Record { step_ms, idle_ms, spin_ms, phase_ms, .. } = *context.record;
         let steps = if has_bug(Bug::StepTimeIgnored) { 0 } else { MIN_TIMEOUT_STEPS * step_ms };
-        let usual = if situation.has_progress { MIN_IDLE_TIMEOUT_MS } else { MIN_INACTIVE_TIMEOUT_MS };
-        let usual = usual.max(steps).max(idle_ms * 3 / 2);
-        let spin = MIN_SPIN_TIMEOUT_MS.max(usual).max(spin_ms * 3 / 2);
+        let usual = MIN_TIMEOUT_MS.max(steps).max(timeout_after(idle_ms));
+        let spin = usual.max(timeout_after(spin_ms));
         let is_spinning = situation.has_dependents && !self.pause.samples.has_moved;
         let (idle, busy) = match (situation.is_in_phase, is_spinning) {
             (true, _) => {
@@ -323,42 +371,6 @@ impl Hangs {
         context.outputs.push(Output::CollectStacks { request: self.request, ranks });
     }
 
-    /// Ends the open incident if the job has recovered, and otherwise restarts the job when that is due.
-    fn follow_incident(&mut self, situation: &Situation, horizon: i64, context: &mut Context<'_>) {
-        let now = context.now;
-        let Some(incident) = context.record.open(IncidentKind::Hang) else { return };
-        let middle = incident.began_unix_ms.midpoint(incident.detected_unix_ms);
-        let is_blocked = situation.blocked_since.is_some_and(|at| now.unix_time(at) < middle);
-        if let Some(sign) = situation.sign.filter(|sign| now.unix_time(*sign) > middle && !is_blocked) {
-            close(incident, now.unix_time(sign));
-            let ended = incident.clone();
-            context.outputs.push(Output::Log(format!("the hang ended after {}", duration(ended.lost_ms))));
-            context.store();
-            let pause =
-                std::mem::replace(&mut self.pause, Pause { since: situation.since, ..Pause::default() });
-            if was_healthy(&ended, context.record) {
-                let busy_ms = millis(ended.lost_ms);
-                let idle_ms = if pause.idle_ms >= pause.busy_ms / 2 { busy_ms } else { 0 };
-                Pause { idle_ms, busy_ms, ..pause }.learn(context);
-            }
-            return;
-        }
-        let is_busy =
-            situation.busy_at > horizon - 2 * REPORT_INTERVAL_MS && situation.blocked_since.is_none();
-        let is_certain = context.settings.hang_timeout_ms > 0 || !(is_busy || incident.cause == "inactive");
-        let is_due = is_certain || horizon - situation.io_at >= MIN_UNCERTAIN_RESTART_MS;
-        if context.settings.restarts
-            && is_due
-            && now.mono_ms - horizon <= MAX_REPORT_AGE_MS
-            && !self.has_restarted
-        {
-            self.has_restarted = true;
-            context
-                .outputs
-                .push(Output::Restart { node: incident.node_id, reason: incident.lines.join("; ") });
-        }
-    }
-
     /// Counts the intervals with progress or activity. A job that has never worked cannot stop working.
     fn count_activity(&mut self, ranks: &[Rank], horizon: i64, context: &mut Context<'_>) {
         let counted_at = *self.counted_at.get_or_insert(horizon);
@@ -379,7 +391,7 @@ impl Hangs {
     fn learn_step_time(&self, context: &mut Context<'_>) {
         let (step_ms, known) =
             (millis(median(self.step_times.iter().copied()) as u64), context.record.step_ms);
-        let is_relevant = MIN_TIMEOUT_STEPS * step_ms.max(known) > MIN_IDLE_TIMEOUT_MS;
+        let is_relevant = MIN_TIMEOUT_STEPS * step_ms.max(known) > MIN_TIMEOUT_MS;
         // An earlier attempt's value stands until this one has enough steps.
         let is_known = self.step_times.len() >= 3 || step_ms > known;
         if is_relevant && is_known && (step_ms - known).abs() > known / 4 {
@@ -403,16 +415,30 @@ fn waits_on_purpose(situation: &Situation, processes: &[Process<'_>], stacks: St
     }
 }
 
-/// Whether a hang that ended by itself was a regular part of the job. Any other must not lengthen the timeout.
-fn was_healthy(ended: &Incident, record: &Record) -> bool {
-    let is_alike = |other: &&Incident| {
-        (other.kind, other.process_rank, &other.cause, &other.location)
-            == (ended.kind, ended.process_rank, &ended.cause, &ended.location)
+/// Why a pause that looks like `incident` is no hang.
+fn exemption(
+    incident: &Incident,
+    evidence: &Evidence<'_>,
+    samples: &Samples,
+    pause_ms: i64,
+    context: &Context<'_>,
+) -> Option<Exemption> {
+    let is_recent = |at: Option<i64>| at > Some(evidence.busy_after);
+    let is_transferring = |process: &Process<'_>| match incident.cause.as_str() {
+        "collective" => is_recent(process.meter().io_at),
+        "code" | "loader" | "inactive" => {
+            is_recent(process.meter().slow_io_at)
+                && samples.socket_users.iter().any(|users| users.contains(&process.number()))
+        }
+        _ => false,
     };
-    let outlasted_timeout =
-        ended.lost_ms > ended.detected_unix_ms.saturating_sub(ended.began_unix_ms) * 3 / 2;
-    let is_repeated = record.incidents.iter().filter(is_alike).count() > 1;
-    ended.cause == "inactive" || (ended.cause == "code" && outlasted_timeout && is_repeated)
+    if evidence.processes.iter().any(is_transferring) && !has_bug(Bug::SlowTransfersIgnored) {
+        return Some(Exemption::Transfer);
+    }
+    let is_learnt = incident.cause == "code" && context.settings.hang_timeout_ms == 0;
+    let known_ms = context.record.pauses.get(&incident.location).filter(|_| is_learnt)?;
+    (pause_ms < timeout_after(*known_ms) && !has_bug(Bug::PausesNotLearnt))
+        .then(|| Exemption::KnownLine(incident.location.clone()))
 }
 
 /// The latest visible work outside a collective. In a job with steps, it counts only in a phase that has none.

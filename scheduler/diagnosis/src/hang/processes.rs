@@ -1,6 +1,6 @@
 //! The processes that can hang: the trainers of a job, or its ranks if it has none.
 
-use crate::ranks::{Rank, Trainer, live};
+use crate::ranks::{Meter, Rank, Trainer, live};
 use firefly_proto::scheduler::{BlockedProcess, GroupProgress, Phase, ProcessState};
 
 #[derive(Clone, Copy, Debug)]
@@ -107,9 +107,13 @@ impl<'a> Process<'a> {
     }
 
     pub(super) fn io_at(&self) -> Option<i64> {
+        self.meter().io_at
+    }
+
+    pub(super) fn meter(&self) -> &'a Meter {
         match self.trainer.and_then(|trainer| trainer.meter.as_ref()) {
-            Some(meter) if !self.is_alone() => meter.io_at,
-            _ => self.rank.meter.io_at,
+            Some(meter) if !self.is_alone() => meter,
+            _ => &self.rank.meter,
         }
     }
 }

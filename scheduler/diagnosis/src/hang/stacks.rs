@@ -9,6 +9,9 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 /// Functions in which a Python program waits for a client or a user.
 const SERVER_FUNCTIONS: [&str; 5] =
     ["serve_forever", "run_forever", "wait_for_termination", "accept", "interact"];
+/// The system calls and the Python modules in which a thread waits for a connection's data.
+const SOCKET_CALLS: [&str; 4] = ["recvfrom", "recvmsg", "sendto", "sendmsg"];
+const SOCKET_FILES: [&str; 3] = ["/socket.py", "/ssl.py", "/http/client.py"];
 /// Programs that are inactive on purpose.
 const WAITING_PROGRAMS: [&str; 2] = ["sleep", "tail"];
 
@@ -93,6 +96,21 @@ impl<'a> Stacks<'a> {
             (state(worker) == ProcessState::Stopped, is_fetching)
         };
         workers.filter(|worker| suspicion(worker) != (false, false)).max_by_key(|worker| suspicion(worker))
+    }
+
+    pub(super) fn waits_for_child(self, process: &Process<'_>) -> bool {
+        self.loader_worker(process).or(self.of(process)).is_some_and(waits_for_child)
+    }
+
+    /// Whether a process waits for a connection, or for a child that may use one.
+    pub(super) fn uses_socket(self, process: &Process<'_>) -> bool {
+        let Some(stacks) = self.loader_worker(process).or(self.of(process)) else { return false };
+        let is_in_call = |thread: &ThreadStack| SOCKET_CALLS.contains(&thread.system_call.as_str());
+        let is_in_module = |frame: &Frame| SOCKET_FILES.iter().any(|file| frame.file.ends_with(file));
+        // A child such as curl waits in `poll`, which tells nothing.
+        waits_for_child(stacks)
+            || main_thread(stacks).is_some_and(is_in_call)
+            || frames(stacks).next().is_some_and(is_in_module)
     }
 
     /// A hash of a process's position, without the line within the innermost function. `None` if it shows no progress.

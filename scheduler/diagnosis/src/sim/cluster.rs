@@ -29,6 +29,12 @@ pub(super) enum Action {
     /// Waits for a child process that computes.
     RunChild,
     Write,
+    /// Receives 10 kB/s.
+    Download,
+    /// Waits in a collective that moves much data.
+    Broadcast,
+    /// Stays in one function, and prints a line every 20 s.
+    Print,
     Sleep,
     Serve,
     /// Waits in a collective.
@@ -48,6 +54,7 @@ pub(super) struct Process {
     since_ms: u64,
     cpu_ms: u64,
     io_bytes: u64,
+    output_bytes: u64,
     pub(super) trainer: wire::Trainer,
     pub(super) failure: Option<wire::Failure>,
 }
@@ -78,6 +85,7 @@ pub(super) struct Cluster {
     pub(super) ms: u64,
     /// The steps that the program has reported itself, one in each of its first seconds.
     pub(super) reported_steps: u64,
+    pub(super) background_bytes_per_ms: u64,
     /// Every output with its time.
     pub(super) outputs: Vec<(u64, Output)>,
     epoch: u32,
@@ -108,6 +116,7 @@ impl Cluster {
             processes: Vec::new(),
             diagnosis: Diagnosis::default(),
             reported_steps: 0,
+            background_bytes_per_ms: 1,
             ms: 0,
             outputs: Vec::new(),
             epoch: 0,
@@ -127,6 +136,7 @@ impl Cluster {
             since_ms: 0,
             cpu_ms: 0,
             io_bytes: 0,
+            output_bytes: 0,
             trainer: wire::Trainer {
                 pid: pid(process_rank as usize),
                 process_rank,
@@ -192,7 +202,15 @@ impl Cluster {
                 let process = &mut self.processes[index];
                 // Background threads use a little CPU time and write a little.
                 process.cpu_ms += if is_busy { slice } else { slice / 200 };
-                process.io_bytes += slice * if process.action == Action::Write { 50_000 } else { 1 };
+                process.io_bytes += slice
+                    * match process.action {
+                        Action::Write | Action::Broadcast => 50_000,
+                        Action::Download => 10,
+                        // Metrics are logged in the background.
+                        _ => self.background_bytes_per_ms,
+                    };
+                process.output_bytes +=
+                    u64::from(process.action == Action::Print && self.ms.is_multiple_of(20_000));
                 if process.action == Action::Train {
                     process.trainer.last_progress_at_ms = uptime_ms;
                 }
@@ -263,6 +281,7 @@ impl Cluster {
             report.gpu_percent = report.gpu_percent.max(self.setup.is_nccl.then_some(gpu_percent));
             report.cpu_ms += process.cpu_ms;
             report.io_bytes += process.io_bytes;
+            report.output_bytes += process.output_bytes;
             let failures = report.failure.take().into_iter().chain(process.failure.clone());
             report.failure = failures.min_by_key(|failure| failure.unix_ns);
             if matches!(state(process.action), ProcessState::Stopped | ProcessState::InKernel) {
@@ -300,7 +319,7 @@ impl Cluster {
                         main(30),
                     ]
                 }
-                Action::Wait => {
+                Action::Wait | Action::Broadcast => {
                     vec![frame("torch/distributed_c10d.py", 9, "all_reduce"), main(COLLECTIVE_LINE)]
                 }
                 Action::WaitInNext => {
@@ -314,6 +333,7 @@ impl Cluster {
                 system_call: match action {
                     Action::Serve => "epoll_wait",
                     Action::RunChild => "wait4",
+                    Action::Download => "recvfrom",
                     _ => "futex",
                 }
                 .into(),
@@ -358,11 +378,12 @@ fn state(action: Action) -> ProcessState {
 }
 
 fn groups(process: &Process, is_nccl: bool) -> Vec<wire::GroupProgress> {
+    let action = if process.action == Action::Broadcast { Action::Wait } else { process.action };
     // In some steps, the host waits for the device only after it has started the next collective.
     let runs_ahead = is_nccl && process.action == Action::Wait && process.trainer.steps.is_multiple_of(2);
     let group = |name: &str, waiting: Action, line: u32| wire::GroupProgress {
         name: name.into(),
-        enqueued: process.trainer.steps + u64::from(process.action == waiting || runs_ahead),
+        enqueued: process.trainer.steps + u64::from(action == waiting || runs_ahead),
         completed: process.trainer.steps,
         operation: "all_reduce".into(),
         location: format!("train.py:{line} in main"),

@@ -52,6 +52,8 @@ fn healthy_training(seed: u64) -> Check {
     job.noise = if seed % 3 == 1 { 0.5 } else { job.noise };
     if seed.is_multiple_of(3) {
         job.make_pipeline();
+    } else if seed % 4 == 1 {
+        job.make_overloaded();
     }
     job.start();
     for _ in 0..3 {
@@ -102,6 +104,7 @@ fn hang(seed: u64) -> Check {
     let is_unreliable = seed % 5 == 4;
     let mut job = Training::new(seed, is_unreliable);
     job.cluster.settings.restarts = true;
+    job.cluster.background_bytes_per_ms = job.cluster.rng.random_range(1..20);
     job.start();
     job.train(20);
     job.interlude();
@@ -121,7 +124,7 @@ fn hang(seed: u64) -> Check {
         ensure!(found.node_id == Some(cluster.node_of(process)), cluster);
         ensure!(found.location.starts_with(&format!("train.py:{line} ")), cluster);
         ensure!(
-            found.ended_unix_ms == 0 && found.began_unix_ms.abs_diff(EPOCH_UNIX_MS + began_ms) < 20_000,
+            found.ended_unix_ms == 0 && found.began_unix_ms.abs_diff(EPOCH_UNIX_MS + began_ms) < 8_000,
             cluster
         );
         if round == 0 {
@@ -140,6 +143,46 @@ fn hang(seed: u64) -> Check {
     }
     job.train(if is_unreliable { 1_500 } else { 100 });
     ensure!(job.cluster.incidents().iter().all(|hang| hang.ended_unix_ms > 0), job.cluster);
+    Ok(())
+}
+
+fn on_rank_0(action: Action) -> impl Fn(usize) -> (Action, Phase) {
+    move |process| (if process == 0 { action } else { Action::Wait }, NO_PHASE)
+}
+
+/// A silent pause looks like a hang only once, and does not delay the report of a hang elsewhere.
+fn regular_pause(seed: u64) -> Check {
+    let mut job = Training::new(seed, false);
+    let pause_ms = job.cluster.rng.random_range(60_000..200_000);
+    let action = if seed.is_multiple_of(2) { Action::Sleep } else { Action::Spin };
+    for round in 0..4 {
+        job.train(100);
+        job.cluster.run(pause_ms + round * 10_000, on_rank_0(action));
+    }
+    job.train(100);
+    let is_withdrawn = |hang: &Incident| hang.lines.iter().any(|line| line.contains("no longer a hang"));
+    ensure!(matches!(job.cluster.incidents(), [hang] if is_withdrawn(hang)), job.cluster);
+    job.cluster.run(MAX_DETECTION_MS, on_rank_0(Action::WaitForLoader));
+    ensure!(job.cluster.incidents().len() == 2, job.cluster);
+    Ok(())
+}
+
+/// A rank stays in one function for long enough to be reported, and then works visibly.
+fn work_after_report(seed: u64) -> Check {
+    let mut job = Training::new(seed, false);
+    job.cluster.settings.restarts = true;
+    let work = [Action::Compute, Action::RunChild, Action::Write, Action::Print][seed as usize % 4];
+    job.train(100);
+    job.cluster.run(MAX_DETECTION_MS, on_rank_0(if work == Action::Print { work } else { Action::Spin }));
+    job.cluster.run(1_000_000, on_rank_0(work));
+    ensure!(restarts(&job.cluster).is_empty(), job.cluster);
+    let is_ended = |hang: &Incident| hang.ended_unix_ms > 0;
+    ensure!(
+        work != Action::Write || matches!(job.cluster.incidents(), [hang] if is_ended(hang)),
+        job.cluster
+    );
+    job.cluster.run(MAX_DETECTION_MS, on_rank_0(Action::WaitForFile));
+    ensure!(restarts(&job.cluster).len() == 1, job.cluster);
     Ok(())
 }
 
@@ -164,7 +207,7 @@ fn straggler(seed: u64) -> Check {
         let found = &cluster.incidents()[round];
         ensure!((found.process_rank, found.cause.as_str()) == (Some(process as u32), cause), cluster);
         ensure!(found.step <= Some(onset + MAX_DETECTION_STEPS) && found.ended_unix_ms > 0, cluster);
-        ensure!((0.12..0.28).contains(&found.slowdown), cluster);
+        ensure!((0.12..0.26).contains(&found.slowdown), cluster);
         ensure!((0.75..1.25).contains(&(found.lost_ms as f64 / job.lost_ms)), cluster);
     }
     Ok(())
@@ -269,6 +312,11 @@ fn hangs_are_located_within_a_minute() {
 }
 
 #[test]
+fn a_job_that_works_is_not_restarted() {
+    run(work_after_report);
+}
+
+#[test]
 fn stragglers_are_named_within_100_steps() {
     run(straggler);
 }
@@ -280,11 +328,15 @@ fn a_crash_names_the_first_exception() {
 
 #[test]
 fn every_injected_bug_is_found() {
-    let bugs: [(Bug, Scenario); 14] = [
+    let bugs: [(Bug, Scenario); 18] = [
         (Bug::OnlyStepsAreProgress, healthy_training),
         (Bug::MissingReportsAreSilence, healthy_training),
         (Bug::PhasesIgnored, healthy_training),
         (Bug::IoIgnored, healthy_training),
+        (Bug::SlowTransfersIgnored, healthy_training),
+        (Bug::OverloadIgnored, healthy_training),
+        (Bug::PausesNotLearnt, regular_pause),
+        (Bug::WorkIsRestarted, work_after_report),
         (Bug::StackChangesIgnored, healthy_training),
         (Bug::PipelineStagesCompared, healthy_training),
         (Bug::NoiseIgnored, healthy_training),
@@ -351,12 +403,34 @@ fn a_chosen_timeout_replaces_the_learnt_one() {
 
 #[test]
 fn a_regular_long_pause_is_learnt() {
+    run(regular_pause);
+}
+
+#[test]
+fn a_pause_that_has_ended_an_attempt_gets_more_time_in_the_next() {
     let mut job = Training::new(3, false);
-    for _ in 0..5 {
+    job.cluster.settings.restarts = true;
+    job.train(100);
+    job.cluster.run(MAX_DETECTION_MS, on_rank_0(Action::Sleep));
+    let outputs = job.cluster.diagnosis.finish(Outcome::Other, job.cluster.now());
+    job.cluster.apply(outputs);
+    job.cluster.start_attempt();
+    job.train(100);
+    job.cluster.run(100_000, on_rank_0(Action::Sleep));
+    assert_eq!(restarts(&job.cluster).len(), 1);
+    job.cluster.run(40_000, on_rank_0(Action::Sleep));
+    assert_eq!(restarts(&job.cluster).len(), 2);
+}
+
+#[test]
+fn a_chosen_timeout_restarts_a_spinning_job_but_no_working_one() {
+    for (action, expected) in [(Action::Spin, 1), (Action::Compute, 0), (Action::RunChild, 0)] {
+        let mut job = Training::new(6, false);
+        (job.cluster.settings.restarts, job.cluster.settings.hang_timeout_ms) = (true, 20_000);
         job.train(100);
-        job.cluster.run(100_000, |p| (if p == 0 { Action::Sleep } else { Action::Wait }, NO_PHASE));
+        job.cluster.run(MAX_DETECTION_MS, on_rank_0(action));
+        assert_eq!(restarts(&job.cluster).len(), expected, "{action:?}");
     }
-    assert_eq!(job.cluster.incidents().len(), 2);
 }
 
 #[test]

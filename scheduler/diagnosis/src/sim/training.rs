@@ -18,6 +18,8 @@ pub(super) struct Training {
     pub(super) noise: f64,
     /// The work of each process, relative to the largest.
     work: Vec<f64>,
+    /// On an overloaded machine, the time for which each process waits for a CPU, relative to its work.
+    overload: Vec<f64>,
     pub(super) slowdown: Option<Slowdown>,
     pub(super) steps: u64,
     /// The time that the slowdown has cost.
@@ -43,7 +45,8 @@ impl Training {
         });
         let (step_ms, noise) = (cluster.rng.random_range(150.0..800.0), cluster.rng.random_range(0.0..0.08));
         let work = vec![1.0; cluster.processes.len()];
-        Self { cluster, step_ms, noise, work, slowdown: None, steps: 0, lost_ms: 0.0, paused_ms: 0 }
+        let overload = vec![0.0; work.len()];
+        Self { cluster, step_ms, noise, work, overload, slowdown: None, steps: 0, lost_ms: 0.0, paused_ms: 0 }
     }
 
     /// Makes each process a pipeline stage. The stages can have equal parameters, and still unequal work.
@@ -57,6 +60,11 @@ impl Training {
         let largest = self.any_process();
         self.work[largest] = 1.0;
         largest
+    }
+
+    /// Makes all processes wait for CPUs, some for twice as long as others.
+    pub(super) fn make_overloaded(&mut self) {
+        self.overload.fill_with(|| self.cluster.rng.random_range(0.2..0.45));
     }
 
     pub(super) fn any_process(&mut self) -> usize {
@@ -84,15 +92,20 @@ impl Training {
 
     /// One long activity between two steps.
     pub(super) fn interlude(&mut self) {
-        match self.cluster.rng.random_range(0..8) {
+        match self.cluster.rng.random_range(0..10) {
             0 => self.pause(40..400, Action::Train, Phase::Evaluation),
             1 => self.pause(40..400, Action::Write, Phase::Checkpoint),
             2 => self.pause(40..200, Action::Kernel, Phase::Checkpoint),
             3 => self.pause(40..400, Action::Spin, Phase::Compilation),
-            // The probe cannot name these: an upload, a metric, a short wait, and an evaluation in training mode.
+            // The probe cannot name these: an upload, a metric, a silent wait, transfers, and an evaluation in training mode.
             4 => self.pause(40..400, Action::Write, Phase::Unspecified),
             5 => self.pause(40..400, Action::Compute, Phase::Unspecified),
-            6 => self.pause(1..20, Action::Sleep, Phase::Unspecified),
+            6 => self.pause(1..41, Action::Sleep, Phase::Unspecified),
+            7 => self.pause(40..400, Action::Download, Phase::Unspecified),
+            8 => {
+                let ms = self.cluster.rng.random_range(40_000..200_000);
+                self.cluster.run(ms, |_| (Action::Broadcast, Phase::Unspecified));
+            }
             _ => self.pause(600..700, Action::Train, Phase::Unspecified),
         }
     }
@@ -116,6 +129,7 @@ impl Training {
             _ => [0.0; 4],
         };
         (0..4).for_each(|part| parts[part] += extra[part] * base);
+        (2..4).for_each(|part| parts[part] += self.overload[process] * base);
         (parts, extra[..3].iter().sum::<f64>() * base)
     }
 

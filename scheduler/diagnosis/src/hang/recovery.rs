@@ -1,0 +1,123 @@
+//! The time after the report of a hang: the job recovers by itself, or is restarted.
+
+use super::processes::Process;
+use super::{Hangs, MIN_EQUAL_SAMPLES, Pause, REPORT_INTERVAL_MS, Situation, timeout_after};
+use crate::bugs::{Bug, has_bug};
+use crate::output::{Context, Output};
+use crate::ranks::millis;
+use crate::record::{Record, close};
+use crate::text::duration;
+use firefly_proto::scheduler::{Incident, IncidentKind};
+
+/// A job that may be healthy is restarted only after this time without visible work.
+const MIN_UNCERTAIN_RESTART_MS: i64 = 300_000;
+/// No restart is based on older reports.
+const MAX_REPORT_AGE_MS: i64 = 15_000;
+/// Shorter I/O can come from a background thread of a process that hangs.
+const MIN_RESUMED_IO_MS: i64 = 2 * REPORT_INTERVAL_MS;
+
+impl Hangs {
+    /// Ends the open incident if the job has recovered, and otherwise restarts the job when that is due.
+    pub(super) fn follow_incident(
+        &mut self,
+        situation: &Situation,
+        processes: &[Process<'_>],
+        horizon: i64,
+        context: &mut Context<'_>,
+    ) {
+        let now = context.now;
+        let Some(incident) = context.record.open(IncidentKind::Hang).cloned() else { return };
+        let middle = incident.began_unix_ms.midpoint(incident.detected_unix_ms);
+        let is_blocked = situation.blocked_since.is_some_and(|at| now.unix_time(at) < middle);
+        let has_io = situation.has_io_after(horizon - MIN_RESUMED_IO_MS);
+        self.pause.io_since = has_io.then(|| self.pause.io_since.unwrap_or(situation.io_at));
+        let resumed_io = self.pause.io_since.filter(|since| situation.io_at - since >= MIN_RESUMED_IO_MS);
+        let sign = situation.sign.filter(|sign| now.unix_time(*sign) > middle).or(resumed_io);
+        if let Some(sign) = sign.filter(|_| !is_blocked) {
+            return self.end_incident(situation, now.unix_time(sign), context);
+        }
+        if !context.settings.restarts || self.has_restarted {
+            return;
+        }
+        let (idle_due, busy_due) = self.deadlines(situation, context);
+        let is_due = if horizon >= idle_due {
+            situation.blocked_since.is_some() || horizon - situation.io_at >= idle_delay(&incident, context)
+        } else {
+            self.request_stacks(processes, busy_due.min(horizon), context);
+            self.is_spinning_in_vain(&incident, situation, horizon, context)
+        };
+        if is_due && now.mono_ms - horizon <= MAX_REPORT_AGE_MS {
+            self.has_restarted = true;
+            context
+                .outputs
+                .push(Output::Restart { node: incident.node_id, reason: incident.lines.join("; ") });
+        }
+    }
+
+    /// Whether a busy job has shown no work for long enough to be restarted.
+    fn is_spinning_in_vain(
+        &self,
+        incident: &Incident,
+        situation: &Situation,
+        horizon: i64,
+        context: &Context<'_>,
+    ) -> bool {
+        let samples = &self.pause.samples;
+        let (timeout, output_at) = match millis(context.settings.hang_timeout_ms) {
+            0 => (MIN_UNCERTAIN_RESTART_MS, situation.output_at),
+            chosen => (chosen, None),
+        };
+        let io_at = situation.has_io_after(i64::MIN).then_some(situation.io_at);
+        let work_at = io_at.max(output_at).max(samples.changed_at).map(|at| context.now.unix_time(at));
+        let is_old = |unix_ms: u64| millis(context.now.unix_time(horizon).saturating_sub(unix_ms)) >= timeout;
+        let shows_no_work =
+            samples.equal >= MIN_EQUAL_SAMPLES && !samples.waits_for_child && work_at.is_none_or(is_old);
+        is_old(incident.began_unix_ms) && (shows_no_work || has_bug(Bug::WorkIsRestarted))
+    }
+
+    /// The job has continued by itself. Only a pause in its own code, or inactivity, may be a regular part of it.
+    fn end_incident(&mut self, situation: &Situation, unix_ms: u64, context: &mut Context<'_>) {
+        let Some(incident) = context.record.open(IncidentKind::Hang) else { return };
+        close(incident, unix_ms);
+        let ended = incident.clone();
+        let (pause_ms, is_learnt) = (millis(ended.lost_ms), context.settings.hang_timeout_ms == 0);
+        context.outputs.push(Output::Log(format!("the hang ended after {}", duration(ended.lost_ms))));
+        context.store();
+        let pause = std::mem::replace(&mut self.pause, Pause { since: situation.since, ..Pause::default() });
+        if ended.cause == "inactive" {
+            Pause { idle_ms: pause_ms, busy_ms: pause_ms, ..pause }.learn(context);
+        } else if ended.cause == "code"
+            && is_learnt
+            && let Some(longest) = context.record.add_pause(&ended.location, pause_ms)
+            && let Some(stored) = context.record.incidents.iter_mut().rfind(|other| **other == ended)
+        {
+            let line = format!(
+                "the job continued by itself, so a pause of up to {} at that line is no longer a hang",
+                duration(timeout_after(longest).unsigned_abs())
+            );
+            stored.lines.push(line.clone());
+            context.outputs.push(Output::Log(line));
+        }
+    }
+}
+
+/// The time without I/O after which an idle job is restarted, if its hang timeout is shorter.
+fn idle_delay(incident: &Incident, context: &Context<'_>) -> i64 {
+    match incident.cause.as_str() {
+        _ if context.settings.hang_timeout_ms > 0 => 0,
+        "inactive" => MIN_UNCERTAIN_RESTART_MS,
+        // A regular pause would otherwise end every attempt, and never be learnt.
+        "code" => (2 * longest_at_same_line(incident, context.record)).min(MIN_UNCERTAIN_RESTART_MS),
+        _ => 0,
+    }
+}
+
+/// The longest hang of an earlier attempt with the same cause and line.
+fn longest_at_same_line(incident: &Incident, record: &Record) -> i64 {
+    let is_alike = |other: &&Incident| {
+        other.epoch != incident.epoch
+            && (other.kind, &other.cause, &other.location)
+                == (incident.kind, &incident.cause, &incident.location)
+    };
+    record.incidents.iter().filter(is_alike).map(|other| millis(other.lost_ms)).max().unwrap_or(0)
+}
