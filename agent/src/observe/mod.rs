@@ -9,6 +9,7 @@ pub mod fuzzing;
 mod probe_file;
 mod processes;
 mod sampler;
+mod sockets;
 pub(crate) mod stacks;
 mod step_times;
 mod target;

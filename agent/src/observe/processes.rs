@@ -9,6 +9,7 @@ use std::time::Duration;
 
 /// `USER_HZ` is 100 on x86-64 and AArch64.
 const MILLIS_PER_TICK: u64 = 10;
+const MIN_PAGE_BYTES: u64 = 4096;
 
 /// The bytes that a process has read and written through system calls, on any kind of file.
 pub(crate) type IoCounters = [u64; 2];
@@ -24,6 +25,8 @@ pub(super) struct Stat {
     pub(super) own_cpu: Duration,
     /// Of the children that it has waited for.
     pub(super) children_cpu: Duration,
+    /// The page faults for which a file was read.
+    pub(super) major_faults: u64,
     /// In ticks since boot.
     pub(super) start: u64,
 }
@@ -43,6 +46,7 @@ impl Stat {
             state: fields.state()?,
             own_cpu: from_ticks(field(14)? + field(15)?),
             children_cpu: from_ticks(field(16)? + field(17)?),
+            major_faults: field(12)?,
             start: field(22)?,
         })
     }
@@ -91,6 +95,15 @@ pub(super) fn pid_namespace(pid: u32) -> Option<u64> {
 
 pub(crate) fn io_counters(pid: u32) -> Option<IoCounters> {
     Some(parse_counters(&procfs::read(&format!("/proc/{pid}/io")).ok()?))
+}
+
+/// All bytes that a process has moved to or from files. Some count twice, because each counter misses others: system
+/// calls count only when they return, and mapped files need none.
+pub(super) fn file_bytes(process: &Stat) -> u64 {
+    let text = procfs::read(&format!("/proc/{}/io", process.pid)).unwrap_or_default();
+    let counters = ["rchar", "wchar", "read_bytes", "write_bytes"];
+    let bytes = counters.into_iter().filter_map(|name| value_of(&text, name)?.parse().ok());
+    bytes.fold(process.major_faults.saturating_mul(MIN_PAGE_BYTES), u64::saturating_add)
 }
 
 fn parse_counters(text: &str) -> IoCounters {

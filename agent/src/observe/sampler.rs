@@ -1,6 +1,7 @@
 //! One sample of a rank's activity, and the state that the next one needs.
 
 use super::processes::{self, Stat};
+use super::sockets::Traffic;
 use super::step_times::StepTimes;
 use super::trainers::Trainers;
 use super::{Target, failure};
@@ -54,6 +55,9 @@ pub(super) struct Sampler {
     suspects: HashMap<u32, Suspect>,
     cpu_ms: u64,
     io_bytes: Counter,
+    traffic: Traffic,
+    /// The sum of the trainers' steps at the previous sample.
+    steps: u64,
     redirected_bytes: Counter,
     collectives: Counter,
 }
@@ -76,7 +80,9 @@ impl Sampler {
         let times: StepTimes =
             state_file::read(&dir.join(StepTimes::FILE)).ok().flatten().unwrap_or_default();
         let in_time = || processes.iter().take_while(|_| worker.has_time());
-        let work: HashMap<u32, Work> = in_time().map(|process| (process.pid, work_of(process))).collect();
+        self.measure_traffic(worker, &processes);
+        let work: HashMap<u32, Work> =
+            in_time().map(|process| (process.pid, self.work_of(process))).collect();
         let redirected: BTreeMap<u64, u64> = in_time().flat_map(processes::output_positions).collect();
         // A forked process inherits its parent's pages.
         let pages = in_time().flat_map(|process| status_pages::of_process(worker, process.pid));
@@ -139,6 +145,21 @@ impl Sampler {
         activity
     }
 
+    /// The traffic matters only during a pause, so a job that makes steps is spared the cost.
+    fn measure_traffic(&mut self, worker: &Worker, processes: &[Stat]) {
+        let steps = self.trainers.iter().map(|probed| probed.state.steps).fold(0, u64::wrapping_add);
+        if std::mem::replace(&mut self.steps, steps) == steps && !processes.is_empty() {
+            self.traffic.update(worker, &Vec::from_iter(processes.iter().map(|process| process.pid)));
+        } else {
+            self.traffic.pause();
+        }
+    }
+
+    fn work_of(&self, process: &Stat) -> Work {
+        let io_bytes = processes::file_bytes(process).saturating_add(self.traffic.bytes(process.pid));
+        [millis(process.own_cpu + process.children_cpu), io_bytes]
+    }
+
     /// The blocked processes with the time since which they are, the stopped ones first.
     fn find_blocked(
         &mut self,
@@ -183,11 +204,6 @@ impl Sampler {
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-fn work_of(process: &Stat) -> Work {
-    let [read, written] = processes::io_counters(process.pid).unwrap_or_default();
-    [millis(process.own_cpu + process.children_cpu), read.saturating_add(written)]
 }
 
 /// Adds the work of each process's descendants to its own.
