@@ -15,9 +15,28 @@ pub(super) struct Preemption {
     signals: Vec<(Signal, Evidence)>,
     /// Only the batch script gets the signal, as with `--signal B:…`.
     is_for_script: bool,
-    /// After the first signal, the processes that may still get it. Later ones may be copying the checkpoint.
-    remaining: Option<BTreeSet<Process>>,
+    sent: Option<Sent>,
     searched: Option<Instant>,
+}
+
+/// The state after the first signal.
+struct Sent {
+    signal: Signal,
+    /// The programs that ran at that time.
+    present: BTreeSet<Process>,
+    /// The receivers, and the relatives for which they are responsible.
+    served: BTreeSet<Process>,
+    /// The command lines of the programs among the receivers.
+    commands: BTreeSet<String>,
+}
+
+impl Sent {
+    /// A program that has started since may be copying the checkpoint, unless it is known to train.
+    fn allows(&self, member: &Member, signal: Signal) -> bool {
+        let is_known = self.present.contains(&member.process) || self.commands.contains(&member.command);
+        !self.served.contains(&member.process)
+            && (member.kind == Kind::Trainer || (is_known && signal == self.signal))
+    }
 }
 
 impl Preemption {
@@ -33,12 +52,7 @@ impl Preemption {
             (None, None) => [term, usr1],
         };
         let is_for_script = prepare.preempt_signal.is_none() && prepare.warning.is_some_and(|w| w.script);
-        Self {
-            signals: signals.into_iter().flatten().collect(),
-            is_for_script,
-            remaining: None,
-            searched: None,
-        }
+        Self { signals: signals.into_iter().flatten().collect(), is_for_script, sent: None, searched: None }
     }
 
     /// Whether it is time to search for receivers.
@@ -60,8 +74,7 @@ impl Preemption {
         let search = |find: &dyn Fn(Signal, Evidence) -> Vec<&'a Member>| {
             self.signals.iter().find_map(|&(signal, evidence)| {
                 let mut found = find(signal, evidence);
-                found
-                    .retain(|member| self.remaining.as_ref().is_none_or(|all| all.contains(&member.process)));
+                found.retain(|member| self.sent.as_ref().is_none_or(|sent| sent.allows(member, signal)));
                 (!found.is_empty()).then_some((signal, evidence, found))
             })
         };
@@ -79,17 +92,21 @@ impl Preemption {
             search(&|signal, evidence| tree.programs(signal, evidence))
                 .or_else(|| search(&|signal, evidence| tree.shells(signal, evidence)))
         }?;
-        self.signals = vec![(signal, evidence)];
-        let remaining = self.remaining.get_or_insert_with(|| {
-            tree.members
-                .iter()
-                .filter(|member| member.kind != Kind::Shell)
-                .map(|member| member.process)
-                .collect()
+        // The ranks of one program must get the same signal.
+        self.signals.sort_by_key(|(other, _)| *other != signal);
+        let is_program = |member: &&Member| member.kind != Kind::Shell;
+        let sent = self.sent.get_or_insert_with(|| Sent {
+            signal,
+            present: tree.members.iter().filter(is_program).map(|member| member.process).collect(),
+            served: BTreeSet::new(),
+            commands: BTreeSet::new(),
         });
         for receiver in &receivers {
-            for relative in tree.ancestors(receiver).chain([*receiver]).chain(tree.descendants(receiver)) {
-                remaining.remove(&relative.process);
+            // A descendant without a handler cannot have got the signal from its parent.
+            let below = tree.descendants(receiver).filter(|member| member.catches(signal, evidence));
+            sent.served.extend(tree.ancestors(receiver).chain([*receiver]).chain(below).map(|m| m.process));
+            if is_program(receiver) && !receiver.command.is_empty() {
+                sent.commands.insert(receiver.command.clone());
             }
         }
         Some((signal, receivers))
@@ -147,5 +164,26 @@ mod tests {
         let late = [launcher.clone(), trainer(2, handler), trainer(3, handler)];
         assert_eq!(select(&mut preemption, &late), Some((term, vec![3])));
         assert_eq!(select(&mut preemption, &[launcher, member(4, 0, Kind::Other, handler)]), None);
+    }
+
+    #[test]
+    fn a_trainer_that_starts_after_the_signal_gets_it_once() {
+        let [term, usr1] = [Signal::TERM, Signal::USR1];
+        let mut preemption = Preemption::new(&Prepare::default());
+        let (script, importing) = (member(1, 0, Kind::Shell, &[usr1]), member(2, 1, Kind::Other, &[]));
+        assert_eq!(select(&mut preemption, &[script.clone(), importing]), Some((usr1, vec![1])));
+        let started = [script, member(2, 1, Kind::Trainer, &[term]), member(3, 1, Kind::Trainer, &[term])];
+        assert_eq!(select(&mut preemption, &started), Some((term, vec![2, 3])));
+        assert_eq!(select(&mut preemption, &started), None);
+    }
+
+    #[test]
+    fn without_the_probe_a_later_program_gets_the_signal_if_it_has_a_receivers_command_line() {
+        let (mut preemption, term) = (Preemption::new(&Prepare::default()), Signal::TERM);
+        let program =
+            |pid, command: &str| Member { command: command.into(), ..member(pid, 0, Kind::Other, &[term]) };
+        assert_eq!(select(&mut preemption, &[program(1, "train")]), Some((term, vec![1])));
+        let later = [program(1, "train"), program(2, "train"), program(3, "upload")];
+        assert_eq!(select(&mut preemption, &later), Some((term, vec![2])));
     }
 }

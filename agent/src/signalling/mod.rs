@@ -7,7 +7,7 @@ mod receivers;
 mod tree;
 
 pub(crate) use receivers::Evidence;
-pub(crate) use tree::{Kind, Member, Tree};
+pub(crate) use tree::{Kind, Member, Tree, classify};
 
 use crate::sys::{self, Process};
 use rustix::process::Signal;

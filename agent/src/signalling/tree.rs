@@ -70,6 +70,8 @@ pub(crate) struct Member {
     pub(crate) parent: i32,
     pub(crate) group: i32,
     pub(crate) name: String,
+    /// The start of its command line. Empty if that could not be read.
+    pub(crate) command: String,
     pub(crate) kind: Kind,
     /// Bit masks of signals, in which signal 1 is the lowest bit.
     pub(crate) caught: u64,
@@ -105,7 +107,8 @@ impl Tree {
         for member in &mut members {
             let status_file = trace_dir.map(|dir| dir.join(format!("{}.probe", member.process.pid)));
             let is_trainer = status_file.is_some_and(|file| file.symlink_metadata().is_ok());
-            member.kind = classify(&member.name, &command_lines.next().unwrap_or_default(), is_trainer);
+            member.command = command_lines.next().unwrap_or_default();
+            member.kind = classify(&member.name, &member.command, is_trainer);
         }
         Self::new(members)
     }
@@ -153,6 +156,7 @@ fn parse_stat(pid: i32, stat: &str) -> Option<Member> {
         parent: field(4)?.try_into().ok()?,
         group: field(5)?.try_into().ok()?,
         name: fields.name.to_owned(),
+        command: String::new(),
         kind: Kind::Other,
         blocked: field(32)?,
         caught: field(34)?,
@@ -183,8 +187,8 @@ fn command_lines(pids: Vec<i32>) -> impl Iterator<Item = String> {
     std::iter::from_fn(next).fuse()
 }
 
-/// `name` is the kernel's short name of the process.
-fn classify(name: &str, command_line: &str, is_trainer: bool) -> Kind {
+/// `name` is the kernel's short name of the process. `command_line` may be empty.
+pub(crate) fn classify(name: &str, command_line: &str, is_trainer: bool) -> Kind {
     let mut words = command_line.split('\0').map(|word| word.rsplit('/').next().unwrap_or(word));
     let mut program = words.next().filter(|word| !word.is_empty()).unwrap_or(name);
     if program.starts_with("python") {
