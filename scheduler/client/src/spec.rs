@@ -362,9 +362,9 @@ pub struct FaultArgs {
 impl FaultArgs {
     pub fn apply(&self, spec: &mut JobSpec) {
         spec.on_hang = self.on_hang.clone().unwrap_or_default();
-        spec.hang_timeout_ms = millis(self.hang_timeout);
+        spec.hang_timeout_ms = self.hang_timeout.map_or(0, Span::nonzero_millis);
         spec.on_idle_gpus = self.on_idle_gpus.clone().unwrap_or_default();
-        spec.idle_gpus_timeout_ms = millis(self.idle_gpus_timeout);
+        spec.idle_gpus_timeout_ms = self.idle_gpus_timeout.map_or(0, Span::nonzero_millis);
         spec.no_probe = self.no_probe;
     }
 }
@@ -401,6 +401,11 @@ impl Span {
     /// The time in milliseconds, saturating.
     pub fn millis(self) -> u64 {
         u64::try_from(self.0.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// The time for a field in which 0 stands for the default, so that the scheduler can refuse a time of 0.
+    pub fn nonzero_millis(self) -> u64 {
+        self.millis().max(1)
     }
 }
 

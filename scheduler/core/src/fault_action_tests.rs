@@ -85,3 +85,16 @@ fn activity_defers_the_progress_timeout() {
     b.wait(1);
     assert_eq!(b.core.job(job).unwrap().attempt().unwrap().end_reason, "no progress for 60 s after step 574");
 }
+
+#[test]
+fn timeouts_outside_a_second_and_a_month_are_refused() {
+    for (ms, is_valid) in
+        [(0, true), (999, false), (1_000, true), (31 * 86_400_000, false), (u64::MAX, false)]
+    {
+        for (hang_timeout_ms, idle_gpus_timeout_ms) in [(ms, 0), (0, ms)] {
+            let spec = JobSpec { hang_timeout_ms, idle_gpus_timeout_ms, ..firm(1, "a", 0) };
+            let policy = Policy { hang_timeout_ms, idle_gpus_timeout_ms, ..Policy::default() };
+            assert_eq!([spec.validate().is_ok(), policy.validate().is_ok()], [is_valid; 2], "{ms}");
+        }
+    }
+}

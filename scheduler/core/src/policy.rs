@@ -392,6 +392,8 @@ impl Policy {
         if self.half_life_ms < 1_000 {
             return Err("`half_life_ms` must be at least 1000".into());
         }
+        crate::spec::validate_fault_timeout("`hang_timeout_ms`", self.hang_timeout_ms)?;
+        crate::spec::validate_fault_timeout("`idle_gpus_timeout_ms`", self.idle_gpus_timeout_ms)?;
         for (name, team) in &self.teams {
             if team.shares == 0 || team.users.values().any(|s| *s == 0) {
                 return Err(format!(

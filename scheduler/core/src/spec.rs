@@ -547,6 +547,16 @@ impl JobSpec {
     }
 }
 
+/// 0 stands for the default. Agents report only every few seconds, so a fraction of a second is a wrong unit.
+pub(crate) fn validate_fault_timeout(option: &str, ms: u64) -> Result<(), String> {
+    match ms {
+        0 | 1_000..=2_592_000_000 => Ok(()),
+        _ => Err(format!(
+            "{option} is out of range: choose from 1 second to 30 days, or omit it for the default"
+        )),
+    }
+}
+
 fn validate_fault_actions(spec: &JobSpec) -> Result<(), Refusal> {
     let options = [
         ("--on-hang", &spec.on_hang, &HANG_ACTIONS[..]),
@@ -558,6 +568,8 @@ fn validate_fault_actions(spec: &JobSpec) -> Result<(), Refusal> {
             return Err(Refusal::Invalid(what));
         }
     }
+    validate_fault_timeout("--hang-timeout", spec.hang_timeout_ms).map_err(Refusal::Invalid)?;
+    validate_fault_timeout("--idle-gpus-timeout", spec.idle_gpus_timeout_ms).map_err(Refusal::Invalid)?;
     if spec.on_hang == "restart" && spec.no_requeue {
         return Err(Refusal::Invalid("--on-hang restart conflicts with --no-requeue: remove one".into()));
     }

@@ -340,9 +340,11 @@ impl JobFile {
             ports: self.ports,
             idle_timeout_ms: self.idle_timeout.map_or(self.idle_timeout_ms, Span::millis),
             on_hang: self.on_hang,
-            hang_timeout_ms: self.hang_timeout.map_or(self.hang_timeout_ms, Span::millis),
+            hang_timeout_ms: self.hang_timeout.map_or(self.hang_timeout_ms, Span::nonzero_millis),
             on_idle_gpus: self.on_idle_gpus,
-            idle_gpus_timeout_ms: self.idle_gpus_timeout.map_or(self.idle_gpus_timeout_ms, Span::millis),
+            idle_gpus_timeout_ms: self
+                .idle_gpus_timeout
+                .map_or(self.idle_gpus_timeout_ms, Span::nonzero_millis),
             no_probe: self.no_probe,
             snapshot: match self.snapshot.unwrap_or_default() {
                 OrText::Plain(false) => String::new(),
