@@ -169,6 +169,11 @@ macro_rules! call {
 }
 
 impl Library {
+    /// Whether the user has named a library, and so expects it to load.
+    pub(super) fn is_chosen() -> bool {
+        std::env::var_os(LIBRARY_VARIABLE).is_some()
+    }
+
     pub(super) fn load() -> Result<Self, String> {
         let name = std::env::var(LIBRARY_VARIABLE).unwrap_or_else(|_| "libpmix.so.2".into());
         // SAFETY: this process runs as the job's user, who chooses the library. Its plugins need its symbols.
@@ -176,14 +181,8 @@ impl Library {
         loaded.map(Self).map_err(|error| {
             let cause =
                 std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
-            let is_chosen = std::env::var_os(LIBRARY_VARIABLE).is_some();
-            let problem = if is_chosen {
-                "cannot load the PMIx library"
-            } else {
-                scheduler_job::steps::pmix::NOT_INSTALLED
-            };
             format!(
-                "{problem}: {cause}; install it on every node (libpmix2 or pmix), name it in \
+                "cannot load the PMIx library: {cause}; install it on every node (libpmix2 or pmix), name it in \
                  {LIBRARY_VARIABLE}, or use --mpi=none if the program does not use MPI"
             )
         })

@@ -36,7 +36,14 @@ pub(super) fn serve() -> io::Result<i32> {
     let Some((Order::Start { namespace, nodes, node }, _)) = orders.take()? else { return Ok(0) };
     callbacks::open(output, &namespace);
     // The library has threads, and must never be unloaded.
-    let library = Box::leak(Box::new(Library::load().map_err(io::Error::other)?));
+    let library = match Library::load() {
+        Ok(library) => Box::leak(Box::new(library)),
+        Err(cause) if Library::is_chosen() => return Err(io::Error::other(cause)),
+        Err(cause) => {
+            callbacks::report(&Report::NotInstalled { cause });
+            return Ok(0);
+        }
+    };
     // The rank's shared memory is visible in containers, and the agent removes it even after SIGKILL.
     let parent =
         std::env::var_os(firefly_types::trace::DIR_VARIABLE).map_or_else(std::env::temp_dir, PathBuf::from);

@@ -55,7 +55,7 @@ impl Coordinator {
         let send = |node, order, data| Some(Action::Send(vec![(node, order)], data));
         let process = |task| format!("process {task} on {}", self.nodes[from].name);
         match report {
-            Report::Ready { .. } => return None,
+            Report::Ready { .. } | Report::NotInstalled { .. } => return None,
             Report::Fence { request, tasks } => return self.enter_fence(from, request, tasks, data),
             Report::Fetch { request, task } => {
                 return match self.node_of(task) {

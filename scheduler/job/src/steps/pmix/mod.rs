@@ -16,5 +16,3 @@ pub(super) use servers::Servers;
 
 /// The command that runs a PMIx server. No program is named like this.
 pub const SERVER: &str = "@pmix";
-/// The start of a server's error on a node without the default library.
-pub const NOT_INSTALLED: &str = "the PMIx library is not installed";

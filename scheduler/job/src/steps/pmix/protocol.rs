@@ -39,6 +39,8 @@ pub enum Order {
 pub enum Report {
     /// The answer to `Start`: the variables with which each local task finds the server.
     Ready { variables: BTreeMap<u32, BTreeMap<String, String>> },
+    /// The answer to `Start` on a node without the default library.
+    NotInstalled { cause: String },
     /// A local task has initialised PMIx.
     Connected,
     /// The local participants have entered a barrier, with data. `tasks` is sorted, and empty for all tasks.

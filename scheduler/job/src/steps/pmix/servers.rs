@@ -1,8 +1,8 @@
 //! `srun`'s connections to the PMIx servers of its step.
 
+use super::SERVER;
 use super::coordinator::{Action, Coordinator, Failure};
 use super::protocol::{self, Decoder, Node, Order, Report};
-use super::{NOT_INSTALLED, SERVER};
 use crate::steps::JobContext;
 use crate::steps::relay::{TaskEvent, relay};
 use crate::steps::wire::{Frame, Granted, Message, Run};
@@ -17,7 +17,13 @@ use tokio::time::timeout;
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time in which the servers remove their files after the step.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
-const OLD_AGENT: &str = "needs an agent of release 0.4.0; upgrade it";
+
+/// Why a server does not serve.
+enum ServerError {
+    /// Its node has no support for PMIx. Programs without MPI can still run.
+    Unsupported(String),
+    Failed(String),
+}
 const FRAME_BYTES: usize = 64 << 10;
 
 type Variables = BTreeMap<String, String>;
@@ -87,17 +93,24 @@ impl Servers {
             }
             Ok(())
         };
-        let late = |_| Err(format!("a PMIx server did not start within {} s", START_TIMEOUT.as_secs()));
+        let late = |_| {
+            Err(ServerError::Failed(format!(
+                "a PMIx server did not start within {} s",
+                START_TIMEOUT.as_secs()
+            )))
+        };
         match timeout(START_TIMEOUT, ready).await.unwrap_or_else(late) {
             Ok(()) => Ok(Some(servers)),
-            Err(cause) if cause.contains(NOT_INSTALLED) || cause.contains(OLD_AGENT) => {
+            Err(ServerError::Unsupported(cause)) => {
                 firefly_types::eprintln!(
                     "srun: warning: the step runs without PMIx, so MPI will not work: {cause}"
                 );
                 servers.stop().await;
                 Ok(None)
             }
-            Err(cause) => Err(io::Error::other(format!("cannot start the step with --mpi=pmix: {cause}"))),
+            Err(ServerError::Failed(cause)) => {
+                Err(io::Error::other(format!("cannot start the step with --mpi=pmix: {cause}")))
+            }
         }
     }
 
@@ -106,7 +119,9 @@ impl Servers {
         loop {
             let (from, report, data) = match self.receive().await {
                 Ok(received) => received,
-                Err(cause) => return Failure { cause, code: 1 },
+                Err(ServerError::Unsupported(cause) | ServerError::Failed(cause)) => {
+                    return Failure { cause, code: 1 };
+                }
             };
             match self.coordinator.handle(from, report, data) {
                 Some(Action::Send(orders, data)) => {
@@ -136,10 +151,15 @@ impl Servers {
         }
     }
 
-    async fn receive(&mut self) -> Result<(usize, Report, Vec<u8>), String> {
+    async fn receive(&mut self) -> Result<(usize, Report, Vec<u8>), ServerError> {
         loop {
-            if let Some(report) = self.reports.pop_front() {
-                return Ok(report);
+            match self.reports.pop_front() {
+                Some((node, Report::NotInstalled { cause }, _)) => {
+                    let node = &self.coordinator.nodes[node].name;
+                    return Err(ServerError::Unsupported(format!("on {node}, {cause}")));
+                }
+                Some(report) => return Ok(report),
+                None => {}
             }
             let Some((task, frame)) = self.events.recv().await else { return std::future::pending().await };
             let node = u32::try_from(task).ok().and_then(|task| self.coordinator.node_of(task)).unwrap_or(0);
@@ -151,24 +171,29 @@ impl Servers {
                         std::iter::from_fn(|| self.decoders[node].take().transpose()).collect();
                     let decoded = decoded.map_err(|error| {
                         self.decoders[node] = Decoder::default();
-                        format!("{server} sent an invalid message: {error}")
+                        ServerError::Failed(format!("{server} sent an invalid message: {error}"))
                     })?;
                     self.reports.extend(decoded.into_iter().map(|(report, data)| (node, report, data)));
                 }
                 // The step must continue even if its messages cannot be shown.
                 Some(Frame::Errors(bytes)) => drop(io::stderr().write_all(&bytes)),
                 Some(Frame::Message(message)) => match *message {
+                    // An agent of release 0.3.0 looks for a program of that name.
                     Message::Ended(end) if end.detail.contains(SERVER) => {
-                        return Err(format!("{server} {OLD_AGENT}"));
+                        return Err(ServerError::Unsupported(format!(
+                            "{server} needs an agent of release 0.4.0; upgrade it"
+                        )));
                     }
                     Message::Ended(end) if end.detail.is_empty() => {
-                        return Err(format!("{server} exited with code {}", end.code));
+                        return Err(ServerError::Failed(format!("{server} exited with code {}", end.code)));
                     }
-                    Message::Ended(end) => return Err(format!("{server} failed: {}", end.detail)),
+                    Message::Ended(end) => {
+                        return Err(ServerError::Failed(format!("{server} failed: {}", end.detail)));
+                    }
                     _ => {}
                 },
                 Some(Frame::Input(_)) => {}
-                None => return Err(format!("the connection to {server} broke")),
+                None => return Err(ServerError::Failed(format!("the connection to {server} broke"))),
             }
         }
     }
