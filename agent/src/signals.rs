@@ -9,6 +9,14 @@ use rustix::process::{Pid, Signal, getpgid};
 /// If the warning is already due at the start, the program gets this long to install its handler.
 const SETUP_MS: u64 = 30_000;
 
+/// The name of a signal that ends programs, or that asks them to save.
+pub(crate) fn name(signal: i32) -> Option<&'static str> {
+    macro_rules! names {
+        ($($name:ident)*) => { match signal { $(libc::$name => Some(stringify!($name)),)* _ => None } };
+    }
+    names!(SIGABRT SIGBUS SIGFPE SIGHUP SIGILL SIGINT SIGKILL SIGSEGV SIGTERM SIGUSR1 SIGUSR2 SIGXCPU)
+}
+
 /// The time from the start of an attempt that may run for `left_ms` to its warning. `None` without a time limit.
 pub(crate) fn warning_delay_ms(before_ms: u64, left_ms: u64) -> Option<u64> {
     (left_ms > 0).then(|| match left_ms.saturating_sub(before_ms) {

@@ -107,22 +107,10 @@ fn choose(
 fn describe(status: &Status) -> Option<String> {
     match status.signal {
         Some(signal) if !status.out_of_memory => {
-            Some(format!("killed by signal {signal}{}", signal_name(signal)))
+            let name = crate::signals::name(signal).map(|name| format!(" ({name})"));
+            Some(format!("killed by signal {signal}{}", name.unwrap_or_default()))
         }
         _ => Some(status.detail.clone()).filter(|detail| !detail.is_empty()),
-    }
-}
-
-fn signal_name(signal: i32) -> &'static str {
-    match signal {
-        libc::SIGABRT => " (SIGABRT)",
-        libc::SIGBUS => " (SIGBUS)",
-        libc::SIGFPE => " (SIGFPE)",
-        libc::SIGILL => " (SIGILL)",
-        libc::SIGKILL => " (SIGKILL)",
-        libc::SIGSEGV => " (SIGSEGV)",
-        libc::SIGTERM => " (SIGTERM)",
-        _ => "",
     }
 }
 

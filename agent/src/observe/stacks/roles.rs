@@ -2,6 +2,7 @@
 
 use super::super::processes::Stat;
 use super::super::trainers::Trainers;
+use crate::signalling::{Kind, classify};
 use firefly_proto::scheduler::{self as wire, ProcessRole};
 use std::collections::{BTreeMap, HashMap};
 
@@ -33,7 +34,7 @@ pub(super) fn assign(
         let has_children = processes.iter().any(|other| other.parent == process.pid);
         // Lightning's first rank starts the others, with other variables.
         let is_independent = owner.is_none_or(|(_, inherited)| inherited != variable);
-        let role = match by_stack(stacks) {
+        let role = match by_stack(stacks, has_children) {
             ProcessRole::LoaderWorker => ProcessRole::LoaderWorker,
             _ if state.is_some() => ProcessRole::Trainer,
             ProcessRole::Trainer if has_probe && owner.is_none() && has_children => ProcessRole::Launcher,
@@ -64,15 +65,20 @@ fn is_python(process: &wire::ProcessStacks) -> bool {
 }
 
 /// Any Python program that is nothing else counts as a trainer here.
-fn by_stack(process: &wire::ProcessStacks) -> ProcessRole {
+fn by_stack(process: &wire::ProcessStacks, has_children: bool) -> ProcessRole {
     let is_in = |files: &[&str]| {
         python_frames(process).any(|frame| files.iter().any(|file| frame.file.contains(file)))
     };
     let is_spawner =
         python_frames(process).any(|frame| frame.file.ends_with(SPAWNER.0) && frame.function == SPAWNER.1);
-    if is_in(&[LOADER_FILE]) || process.program == "pt_data_worker" {
+    let kind = classify(&process.program, "", false);
+    if is_in(&[LOADER_FILE]) || kind == Kind::LoaderWorker {
         ProcessRole::LoaderWorker
-    } else if is_in(&LAUNCHER_FILES) || is_spawner || process.program == "srun" {
+    } else if is_in(&LAUNCHER_FILES)
+        || is_spawner
+        || (kind == Kind::Launcher && has_children)
+        || process.program == "srun"
+    {
         ProcessRole::Launcher
     } else if is_python(process) && !is_in(&SERVICE_FILES) {
         ProcessRole::Trainer
