@@ -90,6 +90,13 @@ impl Gpus {
         Some((average.round() as u32, (mib * 1_048_576.0) as u64))
     }
 
+    /// The utilisation by a rank that has run for `uptime`. An idle node is queried rarely, so the latest reading can
+    /// precede the rank.
+    pub(crate) fn percent_since_start(&self, ids: &[String], uptime: Duration) -> Option<u32> {
+        self.latest().filter(|(at, _)| at.elapsed() <= uptime)?;
+        self.used(ids).map(|(percent, _)| percent)
+    }
+
     /// The GPU metrics, under the names that NVIDIA's DCGM exporter uses.
     pub(crate) fn samples(&self) -> Vec<Sample> {
         let metrics = [
@@ -134,6 +141,8 @@ mod tests {
         assert_eq!(gpus.used(&["GPU-a1".into(), "GPU-b2".into()]), Some((50, 71_238 << 20)));
         assert_eq!(gpus.used(&["1".into()]), Some((3, 4 << 20)));
         assert_eq!(gpus.used(&["GPU-c3".into()]), None);
+        let since_start = |uptime| gpus.percent_since_start(&["1".into()], uptime);
+        assert_eq!([MAX_READING_AGE, Duration::ZERO].map(since_start), [Some(3), None]);
     }
 
     #[test]

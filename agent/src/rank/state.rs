@@ -257,7 +257,7 @@ impl Rank {
         }
         let activity = self.observer.poll(turn, clock, target)?;
         Some(wire::RankActivity {
-            gpu_percent: gpus.used(&self.gpus).map(|(percent, _)| percent),
+            gpu_percent: gpus.percent_since_start(&self.gpus, Duration::from_millis(activity.uptime_ms)),
             ..activity
         })
     }
