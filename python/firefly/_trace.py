@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import struct
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import count
 
@@ -42,11 +42,16 @@ class Track:
 
     def record(self, name: str, begin: int, end: int, size: int = 0) -> None:
         """Records an event that has ended earlier."""
-        self._write(begin, max(0, end - begin), struct.pack("<Q", size), name)
+        self._write([(begin, max(0, end - begin), struct.pack("<Q", size), name)])
+
+    def record_all(self, events: Sequence[tuple[str, int, int]]) -> None:
+        """Records several events, each with its name, start and end, in one system call."""
+        if events:
+            self._write([(begin, max(0, end - begin), b"", name) for name, begin, end in events])
 
     def sample(self, number: float, at: int) -> None:
         """Records the value of a metric at a time."""
-        self._write(at, 0, struct.pack("<d", number), "")
+        self._write([(at, 0, struct.pack("<d", number), "")])
 
     def discard(self) -> None:
         """Removes the events that this process has recorded."""
@@ -56,16 +61,21 @@ class Track:
                 os.close(file)
                 os.unlink(self._path)
 
-    def _write(self, begin: int, duration: int, size: bytes, name: str) -> None:
+    def _write(self, events: Sequence[tuple[int, int, bytes, str]]) -> None:
         if self._pid != os.getpid():
             self._open()
         if self._file < 0:
             return
-        place = _HEADER.size + _RECORD.size * (self._count % _RECORDS)
-        self._count += 1
-        record = _RECORD.pack(self._count, begin, duration, size, _truncate(name, 32))
+        first, self._count = self._count, self._count + len(events)
+        records = [
+            _RECORD.pack(number, begin, duration, size, _truncate(name, 32))
+            for number, (begin, duration, size, name) in enumerate(events, first + 1)
+        ]
+        slot = first % _RECORDS
         try:
-            os.pwrite(self._file, record, place)
+            while records:
+                os.pwrite(self._file, b"".join(records[: _RECORDS - slot]), _HEADER.size + _RECORD.size * slot)
+                records, slot = records[_RECORDS - slot :], 0
         except OSError:  # the disk is full; tracing must not fail the job
             self._file = -1
 

@@ -39,22 +39,27 @@ def activate(directory):
 
 
 def _slots(data, start, size, count):
-    """The valid slots' payloads, in the order of their sequence numbers."""
+    """The valid slots' sequence numbers and payloads, in order."""
     valid = {}
     for offset in range(start, start + size * count, size):
         checksum, length, sequence = struct.unpack_from("<IIQ", data, offset)
         if sequence and length <= size - 16 and zlib.crc32(data[offset + 4 : offset + 16 + length]) == checksum:
             valid[sequence] = data[offset + 16 : offset + 16 + length]
-    return [valid[sequence] for sequence in sorted(valid)]
+    return sorted(valid.items())
 
 
 def decode(data):
     assert len(data) == 99_328 and data[:8] == b"FFProbe1"
     states, details = _slots(data, 512, 256, 2), _slots(data, 33_792, 32_768, 2)
+    state = State(*struct.unpack("<20Q", states[-1][1] if states else bytes(160)))
+    for step, payload in _slots(data, 256, 32, 2):
+        if step > state.steps:
+            [end] = struct.unpack("<Q", payload)
+            state = state._replace(steps=step, last_step=end, last_progress=max(state.last_progress, end))
     return SimpleNamespace(
-        **State(*struct.unpack("<20Q", states[-1] if states else bytes(160)))._asdict(),
-        samples=[Sample(*struct.unpack("<7Q", payload)) for payload in _slots(data, 1024, 128, 256)],
-        details=json.loads(details[-1]) if details else {},
+        **state._asdict(),
+        samples=[Sample(*struct.unpack("<7Q", payload)) for _, payload in _slots(data, 1024, 128, 256)],
+        details=json.loads(details[-1][1]) if details else {},
     )
 
 

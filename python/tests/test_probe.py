@@ -4,6 +4,7 @@ import gc
 import io
 import os
 import signal
+import sys
 import threading
 import time
 from datetime import timedelta
@@ -412,6 +413,18 @@ def test_a_missing_rank_is_behind_in_its_group(ranks, tmp_path, backend):
         assert ahead["location"].startswith("test_probe.py:")
 
 
+def test_a_loss_accepts_hooks_after_a_backward_pass_with_ddp(ranks):
+    def program(rank):
+        model, calls = DistributedDataParallel(nn.Linear(4, 4)), []
+        loss = model(torch.ones(4)).sum()
+        loss.backward(retain_graph=True)
+        with loss.register_hook(calls.append):
+            torch.autograd.grad(loss, model.module.bias)
+        return len(calls)
+
+    assert ranks(program, 2) == [1, 1]
+
+
 @pytest.mark.slow
 def test_transformers_ranks_save_the_same_step_although_their_timers_differ(ranks):
     def main(rank):
@@ -438,3 +451,42 @@ def test_transformers_ranks_save_the_same_step_although_their_timers_differ(rank
         return saved
 
     assert ranks(main, world=2) == [[2], [2]]
+
+
+def test_a_step_makes_no_system_call_and_writes_only_its_count(ranks):
+    def program():
+        model, optimizer = trainable()
+        train(model, optimizer)
+        calls = set()
+
+        def note(frame, event, function):
+            if "_firefly_probe" in frame.f_code.co_filename and event in ("call", "c_call"):
+                calls.add(frame.f_code.co_name if event == "call" else function.__module__)
+
+        # Without the monitor, as in a process that is stopped or killed.
+        with sys.modules["_firefly_probe"].probe._monitor._busy:
+            sys.setprofile(note)
+            train(model, optimizer, steps=3)
+            sys.setprofile(None)
+            return calls, status(pid=os.getpid()).steps
+
+    [(calls, steps)] = ranks(program)
+    assert steps == 4 and "_end_step" in calls and not calls & {"posix", "publish"}
+
+
+def test_samples_have_the_cpu_time_of_the_training_thread(ranks):
+    def program():
+        model, optimizer = trainable()
+        means = []
+        for is_busy in (False, True, False):
+            for _ in range(3):
+                end = time.thread_time() + 0.03
+                while is_busy and time.thread_time() < end:
+                    pass
+                time.sleep(0.03)
+                train(model, optimizer)
+            means.append(sum(sample.cpu for sample in status().samples[-3:]) / 3e6)
+        return means
+
+    [(_, busy, idle)] = ranks(program)
+    assert idle < 0.015 < busy < 0.1

@@ -164,6 +164,24 @@ def test_python_subclasses_of_torchs_native_classes_keep_working(ranks):  # noqa
     ranks(program)
 
 
+def test_a_torch_function_mode_sees_no_call_of_the_probe(tmp_path):
+    class Recorder(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, function, types, args=(), kwargs=None):
+            calls.append(function.__name__)
+            return function(*args, **(kwargs or {}))
+
+    def program():
+        model = DistributedDataParallel(nn.Linear(4, 4))
+        loss = model(torch.ones(4)).sum()
+        with Recorder():
+            torch.autograd._engine_run_backward((loss,), (torch.ones(()),), False, False, (), **options)
+        return calls
+
+    calls, options = [], {"allow_unreachable": True, "accumulate_grad": True}
+    ours, plain = with_and_without_probe(tmp_path, program)
+    assert ours == plain
+
+
 def test_an_error_of_the_probe_turns_it_off(ranks, tmp_path):  # noqa: F811
     def program():
         model, optimizer = trainable()

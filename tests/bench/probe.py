@@ -94,6 +94,21 @@ def measure(turns: list[int], is_distributed: bool) -> list[tuple[float, float]]
     return pairs
 
 
+def background_seconds(steps: int) -> float:
+    """The CPU time per step of the probe's own thread. It runs twice a second, so the median of the turns lacks it."""
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        os.environ["FIREFLY_TRACE"] = directory
+        activate()
+        loop, start = training(False), time.process_time() - time.thread_time()
+        for _ in range(steps):
+            next(loop)
+        # The last samples are written within this time.
+        time.sleep(0.6)
+        seconds = time.process_time() - time.thread_time() - start
+        sys.modules["_firefly_probe"].probe.finish()
+    return seconds / steps
+
+
 def start_seconds() -> float:
     """The CPU time to load the probe and to create its file, in a new interpreter that has imported torch."""
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
@@ -127,10 +142,13 @@ def main() -> None:
     }
     rows = [[name, common.text(case["without"], 0), common.text(case["added"], 0)] for name, case in steps.items()]
     common.table("CPU time per step (µs)", ["step with", "without the probe", "added by the probe"], rows)
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        background = pool.apply(background_seconds, (sum(turns),)) * 1e6
+    print(f"\nCPU time per step in the background thread (µs): {background:.0f}")
     with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
         start = common.spread([pool.apply(start_seconds) * 1e3 for _ in range(options.starts)])
-    print(f"\nCPU time at the start (ms): {common.text(start, 0)}")
-    common.write(options.json, {"step_us": steps, "start_ms": start})
+    print(f"CPU time at the start (ms): {common.text(start, 0)}")
+    common.write(options.json, {"step_us": steps, "background_us": background, "start_ms": start})
 
 
 if __name__ == "__main__":

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import io
 import sys
-from collections import OrderedDict
 from threading import current_thread, main_thread
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch import Tensor
+from torch._C import _has_torch_function
 
 from . import jit_checkpoint
 from .patching import FAILED, Hook, is_wrapped, wrap
@@ -184,16 +185,7 @@ class _ReducerWait:
     def __init__(self, trainer: Trainer, roots: Any) -> None:
         self._trainer = trainer
         self._previous: int | None = None
-        self._hooks: dict[Any, Any] = {}
-        # This is `Tensor.register_hook` without its handle, whose ID would shift the IDs in the program's pickles.
-        with torch._C.DisableTorchFunction():
-            for root in roots:
-                if isinstance(root, torch.Tensor) and (node := root.grad_fn):
-                    if root._backward_hooks is None:
-                        root._backward_hooks = OrderedDict()
-                        node._register_hook_dict(root)  # type: ignore[attr-defined]
-                    self._hooks = root._backward_hooks
-                    break
+        self._hooks = _gradient_hooks(roots)
         self._hooks[_HOOK_KEY] = self._queue
 
     def _queue(self, gradient: Any) -> None:
@@ -208,6 +200,27 @@ class _ReducerWait:
     def end(self) -> None:
         self._trainer.leave(self._previous)
         self._hooks.pop(_HOOK_KEY, None)
+
+
+class _Hooks(dict):  # type: ignore[type-arg]
+    """Cheaper than torch's `OrderedDict`. Unlike a plain `dict`, it allows the weak reference of a hook's handle."""
+
+    __slots__ = ("__weakref__",)
+
+
+def _gradient_hooks(roots: Any) -> Any:
+    """The hooks of a root. The handle of `Tensor.register_hook` would shift the IDs in the program's pickles."""
+    if _has_torch_function(roots):
+        with torch._C.DisableTorchFunction():
+            return _gradient_hooks(roots)
+    for root in roots:
+        if isinstance(root, Tensor) and (node := root.grad_fn):
+            hooks = root._backward_hooks
+            if hooks is None:
+                hooks = root._backward_hooks = _Hooks()
+                node._register_hook_dict(root)  # type: ignore[attr-defined]
+            return hooks
+    return {}
 
 
 def _has_compiled_autograd() -> bool:

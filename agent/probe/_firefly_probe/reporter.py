@@ -34,13 +34,12 @@ class Reporter:
         # The phase, its start and its end.
         self.phases: deque[tuple[int, int, int]] = deque(maxlen=_MAX_QUEUED)
         self.non_finite_step = UNKNOWN
-        self._thread_times: tuple[int, bytes | int] = (0, 0)
         self._steps, self._phases = trace.Track("steps"), trace.Track("phases")
         self._loss, self._norm = trace.Curve("backward loss"), trace.Curve("gradient norm")
         self._total, self._wait = trace.Curve("step time (s)"), trace.Curve("wait for other ranks (s)")
         self._data = trace.Curve("wait for data (s)")
 
-    def flush(self, file: StatusFile, resumed_step: int, has_charts: bool) -> None:
+    def flush(self, file: StatusFile, resumed_step: int, has_charts: bool, clock: ThreadClock | None) -> None:
         # What the program reports through `firefly.job` replaces the probe's version of it.
         job = sys.modules.get("firefly.job")
         reports_steps, reports_values = getattr(job, "_since", 0), getattr(job, "_curves", None)
@@ -49,37 +48,57 @@ class Reporter:
         if reports_values:
             for curve in (self._loss, self._norm, self._total):
                 curve.discard()
-        for _ in range(len(self.phases)):
-            phase, start, end = self.phases.popleft()
-            self._phases.record(_PHASE_NAMES[phase], start, end)
-        for _ in range(len(self.samples)):
-            sample = self.samples.popleft()
-            values = self._write(file, sample)
-            if not reports_steps:
-                self._steps.record(f"step {resumed_step + sample.number}", sample.start, sample.end)
-            for curve, value in values.items() if has_charts else ():
-                if value is not None and (not reports_values or curve in (self._wait, self._data)):
-                    curve.add(value, sample.end)
+        phases = [self.phases.popleft() for _ in range(len(self.phases))]
+        self._phases.record_all([(_PHASE_NAMES[phase], start, end) for phase, start, end in phases])
+        samples = [self.samples.popleft() for _ in range(len(self.samples))]
+        if not samples:
+            return
+        if not reports_steps:
+            self._steps.record_all([(f"step {resumed_step + s.number}", s.start, s.end) for s in samples])
+        # A reading after each step would be a system call in the training thread. Only means over steps are used.
+        cpu, run_queue = clock.shares() if clock else (None, None)
+        for sample in samples:
+            self._write(file, sample, cpu, run_queue, has_charts, has_charts and not reports_values)
 
-    def _write(self, file: StatusFile, sample: Sample) -> dict[trace.Curve, float | None]:
-        """Returns the sample's values for the charts."""
-        spent = sample.spent
-        total = sample.end - sample.start if sample.device_total is None else sample.device_total
+    def _write(
+        self,
+        file: StatusFile,
+        sample: Sample,
+        cpu_share: float | None,
+        run_queue_share: float | None,
+        charts_waits: bool,
+        charts_values: bool,
+    ) -> None:
+        spent, end = sample.spent, sample.end
+        total = end - sample.start if sample.device_total is None else sample.device_total
         other = min(total, spent[CHECKPOINT] + spent[COMPILATION] + spent[EVALUATION] + spent[RESTORE])
         wait = min(spent[COLLECTIVE], total - other) if sample.has_wait else None
-        cpu, run_queue = ThreadClock.difference(self._thread_times, sample.thread_times)
-        self._thread_times = sample.thread_times
-        durations = (total, wait, spent[DATA], sample.gc, other, run_queue, cpu)
-        file.write_sample(sample.number, *[UNKNOWN if time is None else time // 1000 for time in durations])
+        file.write_sample(
+            sample.number,
+            total // 1000,
+            UNKNOWN if wait is None else wait // 1000,
+            spent[DATA] // 1000,
+            sample.gc // 1000,
+            other // 1000,
+            UNKNOWN if run_queue_share is None else int(run_queue_share * total) // 1000,
+            UNKNOWN if cpu_share is None else int(cpu_share * total) // 1000,
+        )
 
         loss = sum(sample.losses) / sample.loss_scale if sample.losses else None
         norm = None if sample.is_scaled and not isfinite(sample.norm or 0) else sample.norm
         if not (isfinite(loss or 0) and isfinite(norm or 0)):
             self.non_finite_step = min(self.non_finite_step, sample.number)
-        values = {self._loss: loss, self._norm: norm}
         # The first step includes the warm-up, which would flatten the rest of a chart.
-        if sample.number > 1:
-            values[self._total] = (total - other) / 1e9
-            values[self._wait] = wait / 1e9 if wait else None
-            values[self._data] = spent[DATA] / 1e9 or None
-        return values
+        is_warm = sample.number > 1
+        if charts_values:
+            if loss is not None:
+                self._loss.add(loss, end)
+            if norm is not None:
+                self._norm.add(norm, end)
+            if is_warm:
+                self._total.add((total - other) / 1e9, end)
+        if charts_waits and is_warm:
+            if wait:
+                self._wait.add(wait / 1e9, end)
+            if spent[DATA]:
+                self._data.add(spent[DATA] / 1e9, end)

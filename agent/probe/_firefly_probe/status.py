@@ -20,6 +20,7 @@ UNKNOWN = 2**64 - 1
 HAS_EXITED, IS_DEVICE_TIMED, IS_PIPELINED = 1, 2, 4
 
 _MAGIC = b"FFProbe1"
+_STEPS, _STEP_BYTES = 256, 32
 _STATES, _STATE_BYTES = 512, 256
 _SAMPLES, _SAMPLE_BYTES, _SAMPLE_SLOTS = 1024, 128, 256
 _DETAILS, _DETAIL_BYTES = _SAMPLES + _SAMPLE_BYTES * _SAMPLE_SLOTS, 32768
@@ -27,6 +28,7 @@ _FILE_BYTES = _DETAILS + 2 * _DETAIL_BYTES
 _MAX_DETAIL_BYTES = _DETAIL_BYTES - 16
 
 # Each starts with the payload's length and the sequence number.
+_STEP = struct.Struct("<IQQ")
 _STATE = struct.Struct("<IQ20Q")
 _SAMPLE = struct.Struct("<IQ7Q")
 _PREFIX = struct.Struct("<IQ")
@@ -51,6 +53,15 @@ class StatusFile:
         self.lock = RLock()
         self._state_sequence = self._detail_sequence = 0
         self._details: dict[str, Any] = {}
+        # The checksum and the body of each step slot. These views save the training thread several copies.
+        slots = [memoryview(self._map)[_STEPS + number * _STEP_BYTES :] for number in range(2)]
+        self._steps = [(slot[:4].cast("I"), slot[4 : 4 + _STEP.size]) for slot in slots]
+
+    def write_step(self, step: int, end: int) -> None:
+        """Keeps the step count exact between two states, at a fraction of a state's cost."""
+        checksum, body = self._steps[step & 1]
+        _STEP.pack_into(body, 0, 8, step, end)
+        checksum[0] = crc32(body)
 
     def write_state(self, *fields: int) -> None:
         """The caller holds `lock` while it reads the fields, so that an older state cannot replace a newer one."""

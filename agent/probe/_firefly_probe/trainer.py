@@ -11,21 +11,24 @@ from threading import get_ident, main_thread
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch import Tensor
+from torch._C import _has_torch_function_unary, _len_torch_dispatch_stack
 
 from .clocks import ThreadClock, gc_total, now
 from .reporter import Reporter
-from .sample import CHECKPOINT, COLLECTIVE, COMPILATION, DATA, EVALUATION, NO_PHASE, RESTORE, Sample
+from .sample import CHECKPOINT, COLLECTIVE, COMPILATION, DATA, EVALUATION, NO_PHASE, Sample
 from .status import HAS_EXITED, IS_DEVICE_TIMED, IS_PIPELINED, UNKNOWN, StatusFile
 
 if TYPE_CHECKING:
     from .device import DeviceTimer
 
 # A phase interrupts only one of lower priority. For example, a barrier in a checkpoint is checkpoint time.
-_PRIORITY = {NO_PHASE: 0, DATA: 1, COLLECTIVE: 2, CHECKPOINT: 3, COMPILATION: 3, RESTORE: 3}
 _TOP_PRIORITY = 3
+_PRIORITY = [{NO_PHASE: 0, DATA: 1, COLLECTIVE: 2}.get(phase, _TOP_PRIORITY) for phase in range(7)]
 # Shorter events would only displace the others from the track.
 _MIN_EVENT_NS = 1_000_000
 _MAX_LOSSES = 1024
+_LONG_WAIT_NS = 500_000_000
 
 
 class Trainer:
@@ -33,6 +36,16 @@ class Trainer:
 
     These methods run between torch's operators, with cold caches. Each call and each system call is measurable.
     """
+
+    # Python 3.11 looks attributes up in a dictionary once an instance has more than 30.
+    __slots__ = (
+        *("_before_evaluation", "_checkpoint_end", "_checkpoint_steps", "_evaluated", "_evaluation_start"),
+        *("_first_step", "_gc_total", "_has_batch", "_has_computed", "_is_step_due", "_last_step", "_on_training"),
+        *("_phase_gc", "_phase_start", "_published_phase", "_reporter", "_stage", "_thread_clock", "_totals"),
+        *("_trained_in_eval_mode", "_updated", "backward_depth", "compilations", "device", "file", "flags"),
+        *("has_restored", "is_reducing", "is_training", "last_progress", "optimizer_depth", "phase", "rank"),
+        *("resumed_step", "sample", "skipped_steps", "steps", "thread", "updates", "workload", "world_size"),
+    )
 
     def __init__(self, on_training: Callable[[Trainer], None]) -> None:
         """`on_training` is called at the first sign of training, and sets `file`."""
@@ -193,8 +206,6 @@ class Trainer:
     def note_computation(self) -> None:
         """The calling thread has begun a backward pass or an update, so it is the training thread."""
         if get_ident() != self.thread or self._thread_clock is None:
-            if self._thread_clock:
-                self._thread_clock.close()
             self.thread, self._thread_clock = get_ident(), ThreadClock()
         if not self._has_computed:
             # Without a batch request, the first forward pass cannot be told from the set-up before it.
@@ -222,14 +233,11 @@ class Trainer:
 
     def read(self, tensor: Any) -> Any:
         """The value of a scalar, if reading it neither waits for a device nor runs the program's own code."""
-        if type(tensor) is not torch.Tensor or torch._C._len_torch_dispatch_stack():
+        if type(tensor) is not Tensor or _len_torch_dispatch_stack():
             return None
-        if torch._C._has_torch_function_unary(tensor):
+        if _has_torch_function_unary(tensor):
             with torch._C.DisableTorchFunction():
-                return self._read_plain(tensor)
-        return self._read_plain(tensor)
-
-    def _read_plain(self, tensor: Any) -> Any:
+                return self.read(tensor)
         if tensor.ndim:
             return None
         if tensor.is_cpu:
@@ -285,15 +293,17 @@ class Trainer:
             self.workload += (self._stage + 1) << 33
         if self.world_size == 1:
             sample.has_wait = True
-        if self._thread_clock:
-            sample.thread_times = self._thread_clock.read()
         self._totals[DATA] += sample.spent[DATA]
         self._gc_total += sample.gc
         if self.device:
             self._reporter.samples += self.device.end_step(sample)
         else:
             self._reporter.samples.append(sample)
-        self.publish()
+        # The monitor publishes the rest of the state. A wait that may have been a hang must appear with its step.
+        if sample.number == 1 or sample.spent[DATA] >= _LONG_WAIT_NS:
+            self.publish()
+        elif self.file:
+            self.file.write_step(sample.number, end)
 
     # Output
 
@@ -302,7 +312,7 @@ class Trainer:
         if self.file:
             # An agent reads a limited number of tracks per rank. Only the last stage of a pipeline has the loss.
             has_charts = self.rank == 0 or (self.rank == self.world_size - 1 and self.flags & IS_PIPELINED > 0)
-            self._reporter.flush(self.file, self.resumed_step or 0, has_charts)
+            self._reporter.flush(self.file, self.resumed_step or 0, has_charts, self._thread_clock)
             self.publish()
 
     def finish(self) -> None:

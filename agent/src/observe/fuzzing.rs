@@ -1,6 +1,6 @@
 //! Fuzzing entry points for the input that a job gives to the agent: the probe's status file, and tracebacks.
 
-use super::probe_file::{DETAILS, FILE_BYTES, MAGIC, ProbeFile, SAMPLES, STATES, Slots};
+use super::probe_file::{DETAILS, FILE_BYTES, MAGIC, ProbeFile, SAMPLES, STATES, STEPS, Slots};
 use super::traceback;
 use crate::spool::Line;
 use firefly_types::fuzzing::Decoder;
@@ -44,6 +44,7 @@ fn valid_slots(bytes: &[u8]) -> bool {
     let Some((state, details)) = bytes.split_first_chunk::<160>() else { return false };
     let sequence = state.first_chunk().map_or(1, |bytes| u64::from_le_bytes(*bytes).max(1));
     let file = FileBuilder::new(7, 1).slot(&STATES, sequence, state).slot(&SAMPLES, sequence, &state[..56]);
+    let file = file.slot(&STEPS, sequence.saturating_add(1), &state[..usize::from(state[8] % 17)]);
     let file = file.slot(&DETAILS, sequence, &details[..details.len().min(4096)]);
     whole_file(&file.0) && ProbeFile::new(&file.0).is_some_and(|file| file.details().is_some())
 }

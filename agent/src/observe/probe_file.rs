@@ -9,6 +9,7 @@ pub(super) const NONE: u64 = u64::MAX;
 const SLOT_HEADER_BYTES: usize = 16;
 const MAX_SAMPLES: usize = 128;
 
+pub(super) const STEPS: Slots = Slots { start: 256, count: 2, bytes: 32 };
 pub(super) const STATES: Slots = Slots { start: 512, count: 2, bytes: 256 };
 pub(super) const SAMPLES: Slots = Slots { start: STATES.end(), count: 256, bytes: 128 };
 pub(super) const DETAILS: Slots = Slots { start: SAMPLES.end(), count: 2, bytes: 32 << 10 };
@@ -175,7 +176,15 @@ impl<'a> ProbeFile<'a> {
     }
 
     pub(super) fn state(&self) -> Option<State> {
-        State::decode(STATES.newest(self.bytes)?.1)
+        let mut state = State::decode(STATES.newest(self.bytes)?.1)?;
+        // The probe writes each step at once, but the state only twice a second.
+        if let Some((steps, payload)) = STEPS.newest(self.bytes).filter(|(steps, _)| *steps > state.steps)
+            && let Some([end_ns]) = words(payload)
+        {
+            (state.steps, state.last_step_ns) = (steps, end_ns);
+            state.last_progress_ns = state.last_progress_ns.max(end_ns);
+        }
+        Some(state)
     }
 
     pub(super) fn details(&self) -> Option<Details> {
@@ -209,6 +218,16 @@ mod tests {
         assert_eq!(file.samples_after(1), Some((2, vec![[2; 7], [3; 7]])));
         assert_eq!(file.samples_after(3), None);
         assert!(ProbeFile::new(&bytes[..FILE_BYTES - 1]).is_none());
+    }
+
+    #[test]
+    fn a_step_counts_if_it_is_newer_than_the_state() {
+        let latest = |step| {
+            let bytes = FileBuilder::new(7, 1).steps(1..=4).slot(&STEPS, step, &90_u64.to_le_bytes()).0;
+            let state = ProbeFile::new(&bytes).unwrap().state().unwrap();
+            [state.steps, state.last_step_ns, state.last_progress_ns]
+        };
+        assert_eq!([3, 6].map(latest), [[4, 0, 0], [6, 90, 90]]);
     }
 
     #[test]
