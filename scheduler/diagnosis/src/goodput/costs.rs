@@ -3,12 +3,11 @@
 //! All ranks wait for the slowest one, so a cost is the maximum over the ranks, not their sum.
 
 use super::Part;
+use super::data_waits::DataWaits;
 use super::timeline::Label;
 use firefly_proto::scheduler::{Incident, IncidentKind, Phase, Trainer};
 use std::collections::BTreeMap;
 
-/// Covers the steps between the reports of different nodes.
-const MAX_SAMPLED_STEPS: usize = 512;
 /// A longer phase appears in a report, unless its process was stopped before it could publish the phase.
 const MAX_UNSEEN_PHASE_US: u64 = 5_000_000;
 
@@ -38,9 +37,8 @@ pub(super) struct Costs {
     since: u64,
     /// By process rank. `None` is the program's own report of its checkpoints.
     counters: BTreeMap<Option<u32>, Counters>,
-    /// The longest wait for data in each recent step. Ranks that stall in turn each delay the job.
-    data_by_step: BTreeMap<u64, u64>,
-    sampled_data_us: u64,
+    /// Ranks that stall in turn each delay the job, which no single rank's counter shows.
+    data_waits: DataWaits,
     total_us: [u64; 3],
     /// The time that each straggler had lost at its latest report, by detection time and rank.
     stragglers: BTreeMap<(u64, Option<u32>), u64>,
@@ -94,12 +92,17 @@ impl Costs {
             self.count(&mut counters, index, reported_us[index], added - hung);
         }
         if let Some(samples) = trainer.samples.as_ref().filter(|_| !is_baseline) {
-            for (step, us) in (samples.first..u64::MAX).zip(&samples.data_us) {
+            let now = origin.saturating_add(trainer.last_step_at_ms);
+            // A pipeline stage waits for its peers even if it is the slowest.
+            let waits = if trainer.is_pipelined { &[][..] } else { &samples.wait_us };
+            for (index, (step, us)) in (samples.first..u64::MAX).zip(&samples.data_us).enumerate() {
                 let hung = if counters.hung_step.0 == step { counters.hung_step.1 } else { 0 };
-                self.add_data_sample(step, us.saturating_sub(hung));
+                let wait = waits.get(index).copied().filter(|us| *us != u64::MAX);
+                self.data_waits.add(step, us.saturating_sub(hung), wait, now);
             }
+            self.data_waits.settle(trainer.world_size, now);
             // One rank's sum is the better bound when the steps are too fast for all to be sampled.
-            self.raise(DATA, self.sampled_data_us);
+            self.raise(DATA, self.data_waits.total_us);
         }
         counters.steps = trainer.steps;
         counters.progress_at = origin.saturating_add(trainer.last_progress_at_ms);
@@ -140,19 +143,6 @@ impl Costs {
         counters.reported_us[index] = counters.reported_us[index].max(reported_us);
         counters.counted_us[index] = counters.counted_us[index].saturating_add(added_us);
         self.raise(index, counters.counted_us[index]);
-    }
-
-    fn add_data_sample(&mut self, step: u64, us: u64) {
-        let is_full = self.data_by_step.len() >= MAX_SAMPLED_STEPS;
-        if is_full && self.data_by_step.first_key_value().is_some_and(|(oldest, _)| step < *oldest) {
-            return;
-        }
-        let longest = self.data_by_step.entry(step).or_default();
-        self.sampled_data_us = self.sampled_data_us.saturating_add(us.saturating_sub(*longest));
-        *longest = us.max(*longest);
-        if self.data_by_step.len() > MAX_SAMPLED_STEPS {
-            self.data_by_step.pop_first();
-        }
     }
 
     fn raise(&mut self, index: usize, total_us: u64) {

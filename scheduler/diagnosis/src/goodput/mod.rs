@@ -4,6 +4,7 @@
 //! the parts always add up, and a job that was never observed needs no record.
 
 mod costs;
+mod data_waits;
 mod history;
 mod ledger;
 mod meter;

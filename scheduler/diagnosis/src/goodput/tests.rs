@@ -1,7 +1,7 @@
 //! Cases that the simulation does not generate.
 
 use super::*;
-use firefly_proto::scheduler::{Failure, Phase, RankActivity, ReportedStep, Trainer};
+use firefly_proto::scheduler::{Failure, Phase, RankActivity, ReportedStep, StepSamples, Trainer};
 
 const SHARE: Share = Share { slots: 1, gpus: 0, released_at: None };
 
@@ -108,6 +108,38 @@ fn the_time_of_unrelated_parallel_trainers_is_unknown() {
     bench.report(activity(50, true, &[trainer(1, 3, 0, 47), other(5)]));
     bench.end(50_000, AttemptEnd::default());
     assert_eq!(bench.seconds(), [(Part::Productive, 1), (Part::Startup, 3), (Part::Unknown, 46)]);
+}
+
+#[test]
+fn a_wait_for_data_counts_only_as_far_as_it_delays_the_step() {
+    // Each of two ranks waits 400 ms for data in every second step. Communication takes 50 ms.
+    let data_seconds = |peer_computation_ms: u64, world_size| {
+        let rank = |process_rank: u32| {
+            let column = |stalled: u64, other: u64| {
+                (0..40)
+                    .map(|step| if step % 2 == process_rank { stalled * 1_000 } else { other * 1_000 })
+                    .collect()
+            };
+            let (data_us, wait_us) = (column(400, 0), column(50, 450 - peer_computation_ms));
+            let samples = Some(StepSamples { first: 1, data_us, wait_us, ..StepSamples::default() });
+            Trainer {
+                process_rank,
+                world_size,
+                data_us: 8_000_000,
+                samples,
+                ..trainer(process_rank, 0, 0, 40)
+            }
+        };
+        let later =
+            Trainer { samples: Some(StepSamples::default()), steps: 50, last_step_at_ms: 50_000, ..rank(0) };
+        let mut bench = Bench::default();
+        bench.begin(0);
+        bench.report(activity(40, false, &[rank(0), rank(1)]));
+        bench.report(activity(50, true, &[later]));
+        bench.totals.slots.get(Part::Data) / 1_000
+    };
+    assert_eq!([data_seconds(0, 2), data_seconds(100, 2)], [16, 12]);
+    assert_eq!(data_seconds(100, 3), 12, "the third rank's samples are lost");
 }
 
 #[test]
