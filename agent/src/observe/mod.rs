@@ -6,6 +6,7 @@
 pub(crate) mod delivery;
 mod failure;
 pub mod fuzzing;
+mod missing_probe;
 mod probe_file;
 mod processes;
 mod sampler;

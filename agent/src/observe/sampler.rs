@@ -1,5 +1,6 @@
 //! One sample of a rank's activity, and the state that the next one needs.
 
+use super::missing_probe::MissingProbe;
 use super::processes::{self, Stat};
 use super::sockets::Traffic;
 use super::step_times::StepTimes;
@@ -51,6 +52,7 @@ pub(super) struct Sampler {
     /// `None` until it is recovered, if an earlier agent has started the rank.
     pub(super) masker: Option<Masker>,
     trainers: Trainers,
+    missing_probe: MissingProbe,
     failure: Option<wire::Failure>,
     suspects: HashMap<u32, Suspect>,
     cpu_ms: u64,
@@ -101,7 +103,13 @@ impl Sampler {
             let (cpu_ms, io_bytes) = totals.get(&trainer.pid).map(|[cpu, io]| (*cpu, *io)).unzip();
             Some(wire::Trainer { cpu_ms, io_bytes, ..trainer })
         });
-        let trainers = trainers.collect();
+        let mut trainers: Vec<_> = trainers.collect();
+        if trainers.iter().all(|trainer| trainer.has_exited) {
+            let is_wanted = || target.prepare().is_some_and(|prepare| prepare.probe);
+            trainers.extend(self.missing_probe.report(worker, &processes, is_wanted));
+        } else {
+            self.missing_probe = MissingProbe::default();
+        }
         let blocked = self.find_blocked(&processes, &work, now);
         let blocked = blocked.into_iter().map(|(pid, state, since)| wire::BlockedProcess {
             pid,

@@ -7,7 +7,7 @@ use crate::output::{Context, Output, Settings};
 use crate::ranks::{self, Rank, Trainer, millis};
 use crate::record::{Record, describe};
 use crate::straggler::Stragglers;
-use crate::text::rank_at;
+use crate::text::{quote, rank_at};
 use crate::time::Now;
 use crate::{idle_gpus, stalls};
 use firefly_proto::scheduler::{Incident, IncidentKind, RankActivity, RankStacks, Stall};
@@ -33,6 +33,9 @@ struct Attempt {
     has_input: bool,
     is_ending: bool,
     has_logged_stall: bool,
+    /// The first rank whose probe is off, and the reason.
+    probe_notice: Option<String>,
+    has_logged_probe: bool,
     /// The rank whose step times are learnt. All ranks have about the same.
     timed_rank: Option<u32>,
     /// The highest step of the latest processes, if it can be compared between attempts.
@@ -83,6 +86,10 @@ impl Diagnosis {
             return;
         }
         attempt.has_input = true;
+        if let Some(trainer) = report.trainers.iter().find(|trainer| !trainer.error.is_empty()) {
+            let notice = || format!("the probe of rank {} is off: {}", report.rank, quote(&trainer.error));
+            attempt.probe_notice.get_or_insert_with(notice);
+        }
         for trainer in &rank.trainers {
             attempt.has_saved |= trainer.status.checkpoint.is_some();
             // A process that starts at step 0 after a checkpoint may have resumed in a way that the probe cannot see.
@@ -157,6 +164,9 @@ impl Diagnosis {
         if !std::mem::take(&mut attempt.has_input) && !has_bug {
             return context.outputs;
         }
+        if !std::mem::replace(&mut attempt.has_logged_probe, attempt.probe_notice.is_some()) {
+            context.outputs.extend(attempt.probe_notice.clone().map(Output::Log));
+        }
         context.outputs.extend(attempt.activity());
         attempt.report_non_finite(&mut context);
         attempt.stragglers.tick(&mut attempt.ranks, &mut context);
@@ -225,7 +235,8 @@ impl Diagnosis {
 
     /// The lines for `ff job why`.
     pub fn explain(&self, now: Now) -> Vec<String> {
-        [self.ffreduce_lines(now), self.record.explain(now)].concat()
+        let probe = self.attempt.iter().filter_map(|attempt| attempt.probe_notice.clone()).collect();
+        [self.ffreduce_lines(now), self.record.explain(now), probe].concat()
     }
 }
 

@@ -57,6 +57,11 @@ impl Meter {
     }
 }
 
+/// Whether the probe has run in a process. The report of any other has only the reason, and is no observation.
+pub(crate) fn has_run(trainer: &wire::Trainer) -> bool {
+    trainer.error.is_empty() || trainer.world_size > 0
+}
+
 /// A process with a probe.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Trainer {
@@ -157,14 +162,18 @@ impl Rank {
         if report.gpu_percent >= Some(MIN_GPU_PERCENT) {
             self.gpu_at = Some(at);
         }
-        if std::mem::replace(&mut self.collectives, report.collectives) < report.collectives && !is_first {
-            self.observed_at = Some(at);
-        }
         self.reported_step = report.reported_step.or(self.reported_step);
         self.step_reports = report.step_reports;
         self.blocked.clone_from(&report.blocked);
         self.has_ended |= report.is_final;
+        let observed_at = self.observed_at;
         self.update_trainers(report, at);
+        // A count has only the report's time. The probe's exact time is better, because a hang begins there.
+        let has_collectives =
+            std::mem::replace(&mut self.collectives, report.collectives) < report.collectives;
+        if has_collectives && !is_first && self.observed_at == observed_at {
+            self.observed_at = Some(at);
+        }
         true
     }
 
@@ -173,7 +182,7 @@ impl Rank {
         {
             gone.status.has_exited = true;
         }
-        for status in &report.trainers {
+        for status in report.trainers.iter().filter(|status| has_run(status)) {
             let index = self.trainers.iter().position(|t| t.status.pid == status.pid).unwrap_or_else(|| {
                 // A launcher can restart its workers any number of times.
                 self.trainers.retain(|t| report.trainers.iter().any(|new| new.pid == t.status.pid));
@@ -218,4 +227,23 @@ pub(crate) fn live(ranks: &[Rank]) -> impl Iterator<Item = (u32, &Rank)> + Clone
 /// The time up to which all live ranks have reported. Nothing is known of later times.
 pub(crate) fn horizon(ranks: &[Rank]) -> Option<i64> {
     live(ranks).map(|(_, rank)| rank.seen).min().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn collectives_do_not_postpone_the_progress_that_the_probe_has_timed() {
+        let mut rank = Rank::on(1);
+        let progress =
+            [(3_000, 2_900), (6_000, 3_200), (9_000, 3_200)].map(|(uptime_ms, last_progress_at_ms)| {
+                let trainers = vec![wire::Trainer { last_progress_at_ms, ..Default::default() }];
+                let report =
+                    wire::RankActivity { uptime_ms, collectives: uptime_ms, trainers, ..Default::default() };
+                rank.update(&report, millis(uptime_ms));
+                rank.progress_at()
+            });
+        assert_eq!(progress, [2_900, 3_200, 9_000].map(Some));
+    }
 }

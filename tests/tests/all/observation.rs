@@ -117,6 +117,20 @@ fn an_unchanged_trainer_shows_its_steps_and_its_blocked_loader() {
 }
 
 #[test]
+fn a_trainer_that_has_lost_the_probe_is_reported() {
+    let Some(python) = python() else { return };
+    let cluster = Cluster::start();
+    std::fs::write(cluster.dir().join("train.py"), TRAINER).unwrap();
+    let job = format!("export PYTHONPATH=$PWD; {} train.py", python.display());
+    script(&cluster, cluster.dir(), &format!("ff job submit -- sh -c '{job}'")).ok();
+    for command in ["why", "top", "logs"] {
+        eventually(&format!("`{command}` says how to keep the probe"), || {
+            cluster.ff(&["job", command, "j1"]).ok().contains("extend it instead, as in `export PYTHONPATH=")
+        });
+    }
+}
+
+#[test]
 fn containers_and_steps_get_the_probe_before_their_own_pythonpath() {
     if !is_supported() {
         return;

@@ -7,6 +7,7 @@ use super::costs::Costs;
 use super::history::{History, Replay};
 use super::timeline::{Change, Timeline, UNKNOWN};
 use super::{Part, scale};
+use crate::ranks::has_run;
 use firefly_proto::scheduler::{Incident, IncidentKind, Phase, RankActivity, Trainer};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -134,7 +135,7 @@ impl Meter {
     ) -> Option<Resumption> {
         let origin = self.synchronize(activity, now);
         let time = |at_ms: u64| origin.saturating_add(at_ms).min(now);
-        self.has_probe |= !activity.trainers.is_empty();
+        self.has_probe |= activity.trainers.iter().any(has_run);
         self.has_failed |= activity.failure.is_some();
         let mut trainers: Vec<&Trainer> = activity.trainers.iter().filter(|it| it.steps > 0).collect();
         trainers.sort_by_key(|trainer| trainer.first_step_at_ms);
