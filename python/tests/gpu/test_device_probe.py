@@ -139,4 +139,6 @@ def test_incomplete_collectives_have_their_own_lines_and_the_oldest_is_first(tmp
         return seen, line
 
     groups, line = on_gpus(2, body, backend=None)[1]
-    assert [group["location"] for group in groups] == [f"test_device_probe.py:{line + n} in body" for n in (0, 1)]
+    first, second = (f"test_device_probe.py:{line + n} in body" for n in (0, 1))
+    # ffreduce blocks the host in the first collective.
+    assert [group["location"] for group in groups] == [first, second if backend == "nccl" else ""]
