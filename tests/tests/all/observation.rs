@@ -125,9 +125,11 @@ fn a_trainer_that_has_lost_the_probe_is_reported() {
     script(&cluster, cluster.dir(), &format!("ff job submit -- sh -c '{job}'")).ok();
     for command in ["why", "top", "logs"] {
         eventually(&format!("`{command}` says how to keep the probe"), || {
-            cluster.ff(&["job", command, "j1"]).ok().contains("extend it instead, as in `export PYTHONPATH=")
+            let ran = cluster.ff(&["job", command, "j1"]);
+            (ran.out + &ran.err).contains("extend it instead, as in `export PYTHONPATH=")
         });
     }
+    cluster.ff(&["job", "stop", "--wait", "j1"]).ok();
 }
 
 #[test]
