@@ -1,10 +1,11 @@
 //! `ff job stacks`, `ff job top` and the delivery of the probe, with programs that know nothing of Firefly.
 
 use crate::containers::script;
-use crate::users::{create_token, with_token};
+use crate::training::await_log;
+use crate::users::{create_token, token_command, with_token};
 use firefly_tests::images::{Tree, is_supported, mounted_cluster, sh};
 
-use firefly_tests::{Cluster, eventually, observe, python};
+use firefly_tests::{Cluster, eventually, observe, python, ran};
 use serde_json::Value;
 
 /// Rank 0 computes, rank 1 waits for a file, rank 2 stops, and the others wait in a call that any signal would end.
@@ -151,4 +152,42 @@ fn containers_and_steps_get_the_probe_before_their_own_pythonpath() {
             PYTHONPATH=$PYTHONPATH:/step srun sh -c "$SHOW"'; cat out"#
     );
     assert_eq!(script(&cluster, &mount, &jobs).ok(), "/image\n/own\n/image\n/image\n/step\n/step\n");
+}
+
+#[test]
+#[ignore = "imports an image into a cluster of its own"]
+fn slow_a_container_has_stacks_while_its_mount_hangs() {
+    if !is_supported() {
+        return;
+    }
+    let (cluster, mount) = mounted_cluster();
+    Tree::new("1", &[]).import(&cluster, "train");
+    let (token, dir) = (create_token(&cluster, &["nobody"]), cluster.dir().to_str().unwrap());
+    let (go, data) = (cluster.dir().join("go"), mount.join("data"));
+    std::fs::write(&data, "x").unwrap();
+    // The image is on the mount too, so its files must be in memory before the mount hangs.
+    let program = format!(
+        "cat /bin/* /lib/*/* > /dev/null; echo cached; until [ -e {} ]; do sleep 0.05; done; cat {}",
+        go.display(),
+        data.display()
+    );
+    let line = ["job", "submit", "--image", "train", "--mount", dir, "--", "sh", "-c", &program];
+    let mut submit = token_command(&cluster, cluster.dir(), &token, &line);
+    submit.env("FIREFLY_MOUNT_SOURCE", cluster.local.context().unwrap().cluster.mount_source());
+    let job = ran(submit).ok();
+    // The word must not occur in the scheduler's own lines, which precede the start of the program.
+    await_log(&cluster, job.trim(), "cached");
+    cluster.signal_mount(libc::SIGSTOP);
+    std::fs::write(go, "").unwrap();
+    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+        eventually("the stacks name the file", || {
+            let stacks =
+                with_token(&cluster, cluster.dir(), &token, &["job", "stacks", job.trim(), "--native"]);
+            observe((&stacks.out, &stacks.err));
+            stacks.out.contains(&format!("file {}", data.display())) && stacks.out.contains("(libc.so")
+        });
+    }));
+    cluster.signal_mount(libc::SIGCONT);
+    result.unwrap();
+    cluster.ff(&["job", "wait", job.trim()]).ok();
 }
