@@ -345,6 +345,13 @@ impl Fabric {
         Fabric(Arc::new(Inner { options, rails: Vec::new(), why_none, invalid: None, _watcher: None }))
     }
 
+    /// All ports of an open device.
+    #[cfg(test)]
+    pub(crate) fn of_device(device: &Arc<Device>, options: NetOptions) -> Fabric {
+        let rails = (1..=device.limits().ports).map(|port| Rail::new(device, port)).collect();
+        Fabric(Arc::new(Inner { options, rails, why_none: None, invalid: None, _watcher: None }))
+    }
+
     /// The process's fabric: what [`Fabric::install`] opened, else one by the environment. If the
     /// environment asks for what does not exist, each attempt to connect fails with
     /// [`Fabric::invalid`].

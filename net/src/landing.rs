@@ -5,6 +5,7 @@
 //! only the kernel does: to it a page that cannot be had is an error, and to a process it would be the end.
 
 use crate::link::Window;
+use firefly_types::costs::{Cost, count};
 use firefly_types::lock;
 use rustix::fd::OwnedFd;
 use rustix::mm::{MapFlags, ProtFlags};
@@ -69,6 +70,7 @@ impl ClientMemory {
 
 impl Map {
     fn new(file: &OwnedFd, offset: u64, len: usize) -> io::Result<Map> {
+        count(Cost::Mapping, 1);
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: a new mapping at an address of the kernel's choice touches nothing that exists.
         let at =

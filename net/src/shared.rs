@@ -4,6 +4,7 @@
 //! No offset is ever used twice. So whoever still holds the descriptor when a piece is given back can
 //! reach nothing that somebody else was given: at worst it fills a hole that nobody maps.
 
+use firefly_types::costs::{Cost, count};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags};
 use rustix::mm::{Advice, MapFlags, ProtFlags};
@@ -72,6 +73,7 @@ impl Memory {
 
     /// A new piece of `len` bytes, a positive multiple of the page size.
     pub(crate) fn piece(&'static self, len: usize) -> io::Result<Piece> {
+        count(Cost::Mapping, 1);
         let offset = self.next.fetch_add(len as u64, Ordering::Relaxed);
         // SAFETY: a new mapping at an address of the kernel's choice touches nothing that exists.
         let at = unsafe {

@@ -14,6 +14,7 @@ pub mod account;
 pub mod backoff;
 pub mod clock;
 pub mod config;
+pub mod costs;
 pub mod error;
 pub mod founding;
 pub mod fuzzing;

@@ -24,6 +24,7 @@ use crate::buf::{Buf, BufMut};
 use crate::error::LinkError;
 use crate::landing::ClientMemory;
 use crate::rpc::frame::{FrameKind, Header};
+use firefly_types::costs::{Cost, count};
 use rustix::fd::{BorrowedFd, OwnedFd};
 use rustix::fs::SealFlags;
 use std::io::{self, IoSlice};
@@ -134,6 +135,7 @@ impl Memory {
                 Err(error) => return Err(io::Error::from(error).into()),
             }
         }
+        count(Cost::CopiedByte, done);
         Ok(done)
     }
 
@@ -156,6 +158,7 @@ impl Memory {
                 Err(error) => return Err(io::Error::from(error).into()),
             }
         }
+        count(Cost::CopiedByte, done);
         Ok(())
     }
 

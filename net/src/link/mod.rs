@@ -32,6 +32,7 @@ use crate::fabric::Class;
 use crate::landing::ClientMemory;
 use crate::rpc::frame::{HEADER_BYTES, Header};
 use bytes::Bytes;
+use firefly_types::costs::{Cost, count};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
@@ -72,6 +73,7 @@ impl Counters {
     }
 
     pub(crate) fn add_copied(&self, n: usize) {
+        count(Cost::CopiedByte, n);
         self.add(n, |c| &c.copied);
     }
 }

@@ -6,7 +6,7 @@
 use crate::error::LinkError;
 use crate::link::{LinkTx, Outgoing};
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -62,7 +62,7 @@ impl<T: LinkTx> Outbox<T> {
     }
 
     fn lock(&self) -> MutexGuard<'_, State<T>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        firefly_types::lock(&self.state)
     }
 
     /// Takes the right to speak, with all that is to be said.

@@ -5,6 +5,7 @@ use super::port::{self, Gid, LinkLayer, Port};
 use super::topology::Location;
 use crate::buf::{Buf, BufMut};
 use crate::error::LinkError;
+use firefly_types::costs::{Cost, count};
 use firefly_types::lock;
 use std::any::Any;
 use std::collections::HashMap;
@@ -107,8 +108,7 @@ struct List {
 
 impl List {
     /// The error is a reason in words.
-    fn get() -> Result<List, String> {
-        let api = ffi::api().map_err(str::to_owned)?;
+    fn get(api: &'static Api) -> Result<List, String> {
         let mut count = 0;
         // SAFETY: an out parameter; the list is freed in drop.
         let list = unsafe { (api.ibv_get_device_list)(&mut count) };
@@ -147,7 +147,7 @@ impl Device {
     /// # Errors
     /// Why there can be none, in words: no library, or a kernel without RDMA.
     pub(crate) fn names() -> Result<Vec<String>, String> {
-        let mut names: Vec<String> = List::get()?.names().map(|(name, _)| name).collect();
+        let mut names: Vec<String> = List::get(ffi::api()?)?.names().map(|(name, _)| name).collect();
         names.sort();
         Ok(names)
     }
@@ -157,8 +157,13 @@ impl Device {
     /// # Errors
     /// There is no library, no such device, or the device says no.
     pub(crate) fn open(name: &str, windows: bool) -> Result<Arc<Device>, LinkError> {
-        let list = List::get().map_err(|reason| refused(name, "finding the device", &reason))?;
-        let api = list.api;
+        let api = ffi::api().map_err(|reason| refused(name, "finding the device", reason))?;
+        Device::open_in(api, name, windows)
+    }
+
+    /// As [`Device::open`], in the given implementation of verbs.
+    pub(super) fn open_in(api: &'static Api, name: &str, windows: bool) -> Result<Arc<Device>, LinkError> {
+        let list = List::get(api).map_err(|reason| refused(name, "finding the device", &reason))?;
         let found = list.names().find(|(n, _)| n == name);
         let (_, device) =
             found.ok_or_else(|| refused(name, "finding the device", "no RDMA device has this name"))?;
@@ -466,6 +471,7 @@ impl Region {
             };
             refused(&device.name, "registering memory", &format!("{error}{hint}"))
         })?;
+        count(Cost::Registration, 1);
         device.counters.registrations.fetch_add(1, Ordering::Relaxed);
         Ok(Region { mr, device: device.clone() })
     }

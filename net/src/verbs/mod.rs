@@ -8,6 +8,8 @@ pub(crate) mod device;
 pub(crate) mod ear;
 pub(crate) mod ffi;
 pub(crate) mod negotiate;
+#[cfg(test)]
+pub(crate) mod null;
 pub(crate) mod pairing;
 pub(crate) mod port;
 pub(crate) mod queue;

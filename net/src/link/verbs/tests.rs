@@ -1,5 +1,6 @@
 //! Run inside the virtual machine of `tests/rdma-vm`, which has two Soft-RoCE devices on a veth
 //! pair. `FIREFLY_RDMA_DEVICES` names two devices that reach each other, such as "rxe0,rxe1".
+//! Without that variable, the tests use null verbs.
 
 use super::wire::MESSAGE_HEADER;
 use super::*;
@@ -9,6 +10,7 @@ use crate::link::{LinkRx, LinkTx, Outgoing};
 use crate::rpc::frame::{FrameKind, Header};
 use crate::rpc::tests::rpc_contract;
 use crate::verbs::ActiveRail;
+use crate::verbs::null::Adapter;
 use bytes::Bytes;
 use tokio::net::TcpListener;
 
@@ -19,7 +21,10 @@ fn rails() -> (Arc<Rail>, Arc<Rail>) {
 /// With or without memory windows. Those of Soft-RoCE stand no loss of packets: the kernel does local
 /// requests again with the others.
 fn rails_with(windows: bool) -> (Arc<Rail>, Arc<Rail>) {
-    let names = std::env::var("FIREFLY_RDMA_DEVICES").expect("FIREFLY_RDMA_DEVICES names two devices");
+    let Ok(names) = std::env::var("FIREFLY_RDMA_DEVICES") else {
+        assert!(!windows, "null verbs have no memory windows: set FIREFLY_RDMA_DEVICES");
+        return [(); 2].map(|()| Rail::new(&Adapter::new(1).open(), 1)).into();
+    };
     let (a, b) = names.split_once(',').expect("two names with a comma between");
     let rail = |name| Rail::new(&Device::open(name, windows).unwrap(), 1);
     (rail(a), rail(b))
@@ -79,6 +84,20 @@ async fn verbs_carry_rpc() {
     let steps = steps.unwrap_or_else(|_| panic!("stuck: {}\n{}", describe(&links[0]), describe(&links[1])));
     println!("rpc contract over verbs: {steps} steps");
     assert_eq!(steps, 55);
+}
+
+/// The tests of real devices also check that null verbs behave like one.
+#[test]
+fn null_verbs_pass_the_tests_of_real_devices() {
+    verbs_keep_the_links_contract();
+    verbs_carry_rpc();
+    a_block_is_registered_once();
+    a_cancelled_pull_leaves_its_buffer_with_the_link();
+    a_window_that_is_not_the_peers_is_refused_by_the_device();
+    a_sender_that_ignores_credits_is_refused_by_the_device();
+    a_peer_that_breaks_the_messages_rules_is_given_up();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(costs_of_calls(false));
 }
 
 /// The same with memory windows, on either side or both.
