@@ -22,9 +22,14 @@ pub const DECODERS: &[Decoder] = &[
         name: "RDMA negotiation",
         check: |bytes| negotiation(bytes, |b| Frame::decode(b).ok(), Frame::encode),
         seeds: || {
-            [Frame::Offer(end().place), Frame::Accept(end()), Frame::Refuse("no device".into())]
-                .map(|frame| frame.encode().split_off(PREFIX))
-                .into()
+            [
+                Frame::Offer(end().place),
+                Frame::Accept(end()),
+                Frame::Trial(end()),
+                Frame::Refuse("no device".into()),
+            ]
+            .map(|frame| frame.encode().split_off(PREFIX))
+            .into()
         },
     },
     link::verbs::fuzzing::SEND,

@@ -16,11 +16,12 @@
 //! use.
 
 use super::lanes::Class;
+use super::port_balance::{Assignment, Caller, PortBalance, candidates};
 use super::{HandshakeError, ended, near};
 use crate::error::LinkError;
 use crate::fabric::{Fabric, Transport};
 use crate::handshake::Agreed;
-use crate::link::verbs::Draft;
+use crate::link::verbs::{Draft, PROBE_TIME};
 use crate::link::{LinkOptions, local, tcp, tls, verbs};
 use crate::shared;
 use crate::verbs::negotiate::{End, Frame, PREFIX, Place};
@@ -28,6 +29,7 @@ use crate::verbs::pairing::pair;
 use crate::verbs::{ActiveRail, Rail};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -36,6 +38,12 @@ use tokio::net::TcpStream;
 const OFFER_RDMA: u8 = 2;
 /// The client shares its payload memory with a server on its machine.
 const OFFER_LOCAL: u8 = 4;
+/// The hello's second byte: the client accepts a [`Frame::Trial`], and the connection has this class.
+/// Clients of 0.3.0 send 0, and servers of 0.3.0 ignore the byte.
+const TRIAL_SMALL: u8 = 1;
+const TRIAL_BULK: u8 = 2;
+/// It allows one retransmission. It is short, because a call waits and a failure only costs balance.
+const TRIAL_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Answers of the server.
 pub(super) const USE_TCP: u8 = 0;
 pub(super) const USE_LOCAL: u8 = 3;
@@ -57,7 +65,8 @@ pub(super) enum Link {
     Tcp((tcp::TcpTx, tcp::TcpRx)),
     Tls((tcp::TcpTx<tls::TlsWrite>, tcp::TcpRx<tls::TlsRead>)),
     Local(local::Halves),
-    Verbs((verbs::VerbsTx, verbs::VerbsRx)),
+    /// A server keeps the assignment for as long as the connection.
+    Verbs((verbs::VerbsTx, verbs::VerbsRx), Option<Assignment>),
 }
 
 /// A connection that was made.
@@ -70,11 +79,12 @@ pub(super) struct Made {
 /// What this side has beside TCP.
 pub(super) struct Carriers {
     fabric: Fabric,
+    balance: PortBalance,
 }
 
 impl Default for Carriers {
     fn default() -> Self {
-        Carriers { fabric: Fabric::tcp() }
+        Carriers::of(&Fabric::tcp())
     }
 }
 
@@ -87,12 +97,13 @@ pub(super) struct Plan {
     must: bool,
     /// The server is on this machine.
     local: bool,
+    class: Class,
 }
 
 impl Carriers {
     /// All rails of `fabric`.
     pub(super) fn of(fabric: &Fabric) -> Carriers {
-        Carriers { fabric: fabric.clone() }
+        Carriers { fabric: fabric.clone(), balance: PortBalance::default() }
     }
 
     /// Rails that lanes to a server at `address` ("ip:port") may want, those that are down
@@ -148,7 +159,7 @@ impl Carriers {
             && self.may_share()
             && self.is_near(stream)
             && shared::Memory::get().is_some();
-        let tcp = |why_tcp| Plan { rail: None, why_tcp, must, local };
+        let tcp = |why_tcp| Plan { rail: None, why_tcp, must, local, class };
         let Want::Rail(number) = want else {
             let why = || self.fabric.why_not().unwrap_or_else(|| "TCP may not be used".into());
             return tcp(must.then(why));
@@ -158,7 +169,9 @@ impl Carriers {
             return tcp(Some(why));
         }
         match self.fabric.rails().get(number) {
-            Some(rail) => Plan { rail: Some((number, rail.clone())), why_tcp: None, must, local: false },
+            Some(rail) => {
+                Plan { rail: Some((number, rail.clone())), why_tcp: None, must, local: false, class }
+            }
             None => tcp(Some("there is no such rail".into())),
         }
     }
@@ -186,8 +199,10 @@ impl Carriers {
             return Ok(Made { link: Link::Tcp(tcp::split(stream, options)), why_tcp });
         }
         stream.write_u8(NEGOTIATE).await.map_err(ended)?;
-        match self.negotiate(&mut stream, &options).await? {
-            Ok(draft) => Ok(Made { link: Link::Verbs(draft.finish(stream)), why_tcp: None }),
+        match self.negotiate(hello[1], &mut stream, &options).await? {
+            Ok((draft, assignment)) => {
+                Ok(Made { link: Link::Verbs(draft.finish(stream), Some(assignment)), why_tcp: None })
+            }
             Err(why) => Ok(Made { link: Link::Tcp(tcp::split(stream, options)), why_tcp: Some(why) }),
         }
     }
@@ -195,23 +210,59 @@ impl Carriers {
     /// The server's frames. The inner error is why it ends in TCP.
     async fn negotiate(
         &self,
+        trial: u8,
         stream: &mut TcpStream,
         options: &LinkOptions,
-    ) -> Result<Result<Draft, String>, HandshakeError> {
+    ) -> Result<Result<(Draft, Assignment), String>, HandshakeError> {
         let offer = match read_frame(stream).await? {
             Frame::Offer(place) => place,
             Frame::Refuse(why) => return Ok(Err(why)),
             other => return Err(malformed(other.unexpected("Offer"))),
         };
         let at = (stream.peer_addr().map_err(ended)?.ip(), stream.local_addr().map_err(ended)?.ip());
-        let made = self.toward(offer, at);
-        let made = made.and_then(|rail| Draft::new(&rail, options).map_err(|e| e.to_string()));
-        let (draft, end) =
-            match made.and_then(|d| d.end().map(|end| (d, end)).ok_or_else(|| "it is gone".into())) {
-                Ok(made) => made,
-                Err(why) => return refuse(stream, why).await,
+        let default = match self.toward(offer.clone(), at) {
+            Ok(rail) => rail,
+            Err(why) => return refuse(stream, why).await,
+        };
+        let caller =
+            Caller { host: at.0, class: if trial == TRIAL_SMALL { Class::Small } else { Class::Bulk } };
+        let candidates = match trial {
+            0 => Vec::new(),
+            _ => candidates(&offer, &self.fabric.active_rails(at.1), at),
+        };
+        let mut assignment = self.balance.assign(caller, default.number, &candidates);
+        let proposed =
+            candidates.iter().find(|rail| rail.number == assignment.port && rail.number != default.number);
+        if let Some(rail) = proposed {
+            let tried = match make_draft(rail, options) {
+                Ok((draft, end)) => Self::accept(draft, &Frame::Trial(end), stream).await?,
+                Err(why) => Err(why),
             };
-        write_frame(stream, &Frame::Accept(end)).await?;
+            self.balance.record_trial(default.number, rail.number, tried.is_ok());
+            match tried {
+                Ok(draft) => return Ok(Ok((draft, assignment))),
+                Err(why) => {
+                    let (client, port) = (at.0, rail.rail.name());
+                    tracing::info!(%client, port, %why, "cannot serve a client on a less loaded port; using its default port");
+                }
+            }
+            assignment = self.balance.assign(caller, default.number, &[]);
+        }
+        match make_draft(&default, options) {
+            Ok((draft, end)) => {
+                Ok(Self::accept(draft, &Frame::Accept(end), stream).await?.map(|draft| (draft, assignment)))
+            }
+            Err(why) => refuse(stream, why).await,
+        }
+    }
+
+    /// The server's frames from `first`, an Accept or a Trial. The inner error is the reason of a Refuse.
+    async fn accept(
+        draft: Draft,
+        first: &Frame,
+        stream: &mut TcpStream,
+    ) -> Result<Result<Draft, String>, HandshakeError> {
+        write_frame(stream, first).await?;
         let peer = match read_frame(stream).await? {
             Frame::Connect(end) => end,
             Frame::Refuse(why) => return Ok(Err(why)),
@@ -265,6 +316,10 @@ impl Plan {
             None if self.local => OFFER_LOCAL,
             None => 0,
         };
+        hello[1] = match self.class {
+            Class::Small => TRIAL_SMALL,
+            Class::Bulk => TRIAL_BULK,
+        };
         hello
     }
 
@@ -285,7 +340,9 @@ impl Plan {
         let (why, device) = match &self.rail {
             None => (self.why_tcp, "none".to_owned()),
             Some((number, rail)) => match dial_rail(*number, rail, &mut stream, &options).await? {
-                Ok(draft) => return Ok(Made { link: Link::Verbs(draft.finish(stream)), why_tcp: None }),
+                Ok(draft) => {
+                    return Ok(Made { link: Link::Verbs(draft.finish(stream), None), why_tcp: None });
+                }
                 Err(why) => (Some(why), rail.name()),
             },
         };
@@ -314,12 +371,32 @@ async fn dial_rail(
         Err(why) => return refuse(stream, format!("{}: {why}", rail.device.name())).await,
     };
     write_frame(stream, &Frame::Offer(rail.place())).await?;
-    let peer = match read_frame(stream).await? {
-        Frame::Accept(end) => end,
-        Frame::Refuse(why) => return Ok(Err(why)),
-        other => return Err(malformed(other.unexpected("Accept"))),
-    };
-    let (draft, end) = match make(&rail, options, &peer).await {
+    let mut frame = read_frame(stream).await?;
+    if let Frame::Trial(peer) = &frame {
+        match connect_to(peer, &rail, TRIAL_PROBE_TIMEOUT, stream, options).await? {
+            Ok(draft) => return Ok(Ok(draft)),
+            Err(why) => {
+                tracing::debug!(%why, "cannot use the proposed port of a server; using its default port")
+            }
+        }
+        frame = read_frame(stream).await?;
+    }
+    match frame {
+        Frame::Accept(peer) => connect_to(&peer, &rail, PROBE_TIME, stream, options).await,
+        Frame::Refuse(why) => Ok(Err(why)),
+        other => Err(malformed(other.unexpected("Accept"))),
+    }
+}
+
+/// The client's frames after an Accept or a Trial. The inner error is the reason of a Refuse.
+async fn connect_to(
+    peer: &End,
+    rail: &ActiveRail,
+    probe_timeout: Duration,
+    stream: &mut TcpStream,
+    options: &LinkOptions,
+) -> Result<Result<Draft, String>, HandshakeError> {
+    let (draft, end) = match make(rail, options, peer).await {
         Ok(made) => made,
         Err(e) => return refuse(stream, e.to_string()).await,
     };
@@ -329,12 +406,18 @@ async fn dial_rail(
         Frame::Refuse(why) => return Ok(Err(why)),
         other => return Err(malformed(other.unexpected("Ready"))),
     }
-    if let Err(e) = draft.probe().await {
+    if let Err(e) = draft.probe(probe_timeout).await {
         let why = format!("{} cannot reach the server's {}: {e}", rail.rail.name(), peer.place.name);
         return refuse(stream, why).await;
     }
     write_frame(stream, &Frame::Use).await?;
     Ok(Ok(draft))
+}
+
+fn make_draft(rail: &ActiveRail, options: &LinkOptions) -> Result<(Draft, End), String> {
+    let draft = Draft::new(rail, options).map_err(|e| e.to_string())?;
+    let end = draft.end().ok_or("the queue pair was destroyed")?;
+    Ok((draft, end))
 }
 
 async fn make(rail: &ActiveRail, options: &LinkOptions, peer: &End) -> Result<(Draft, End), LinkError> {
@@ -345,7 +428,7 @@ async fn make(rail: &ActiveRail, options: &LinkOptions, peer: &End) -> Result<(D
 }
 
 /// Says no, with the reason; both sides go on with TCP.
-async fn refuse(stream: &mut TcpStream, why: String) -> Result<Result<Draft, String>, HandshakeError> {
+async fn refuse<T>(stream: &mut TcpStream, why: String) -> Result<Result<T, String>, HandshakeError> {
     write_frame(stream, &Frame::Refuse(why.clone())).await?;
     Ok(Err(why))
 }

@@ -531,3 +531,45 @@ async fn rdma_that_was_asked_for_and_is_not_there_is_an_error() {
     assert!(error.to_string().contains("RDMA is required but does not work"), "{error}");
     server.stop().await;
 }
+
+/// A client of 0.3.0 would reject a Trial. Its connections still count as load.
+#[tokio::test]
+async fn a_client_of_0_3_0_always_gets_the_default_port() {
+    use crate::verbs::null::Adapter;
+    let server = server("127.0.0.1:0".parse().unwrap(), TestService::new(), Adapter::new(2).fabric());
+    let ours = Adapter::new(1).fabric();
+    let rail = ours.active_rails(server.addr.ip()).remove(0);
+    let mut connections = Vec::new();
+    for _ in 0..3 {
+        let mut stream = member(server.addr, 1, OFFER_RDMA).await.unwrap();
+        assert_eq!(stream.read_u8().await.unwrap(), NEGOTIATE);
+        write_frame(&mut stream, &Frame::Offer(rail.place())).await.unwrap();
+        let Frame::Accept(end) = read_frame(&mut stream).await.unwrap() else { panic!("not an Accept") };
+        assert_eq!(end.place.rail, 0);
+        let draft = connect_to(&end, &rail, LONG, &mut stream, &LinkOptions::of_tests()).await;
+        connections.push((draft.unwrap().unwrap(), stream));
+    }
+    let client = client(ours);
+    echo(&client, &server.peer, 100_000).await.unwrap();
+    let info = client.info(&server.peer, LONG).await.unwrap();
+    assert_eq!(info.connections.iter().filter(|c| c.device.as_ref().unwrap().ends_with(":2")).count(), 1);
+    server.stop().await;
+}
+
+/// Both devices are on one network, so the second client gets a trial of the server's other port.
+#[tokio::test]
+#[ignore = "needs RDMA devices: tests/rdma-vm/run.sh"]
+async fn clients_use_both_real_ports_of_a_server() {
+    let (a, b) = devices();
+    let both =
+        Fabric::open(NetOptions { devices: vec![a.clone(), b.clone()], ..Default::default() }).unwrap();
+    let server = server(home(), TestService::new(), both);
+    let clients = [(); 4].map(|()| client(fabric(Transport::Rdma, &a)));
+    for client in &clients {
+        echo(client, &server.peer, 4096).await.unwrap();
+    }
+    let info = clients[0].info(&server.peer, LONG).await.unwrap();
+    let on = |device: &String| info.connections.iter().filter(|c| c.device.as_ref() == Some(device)).count();
+    assert_eq!((on(&a), on(&b)), (2, 2));
+    server.stop().await;
+}

@@ -4,7 +4,7 @@
 
 use super::tests::{call, identity, until};
 use super::{Call, Client, ClientOptions, Reply, Request, Server, ServerOptions, Service};
-use crate::verbs::null::{Adapter, Settings};
+use crate::verbs::null::{Adapter, NullPort, Settings};
 use crate::{BufPool, Fabric};
 use firefly_types::WireError;
 use firefly_types::costs::{Costs, CountingAllocator};
@@ -155,14 +155,28 @@ async fn mappings_and_registrations_of_reads_after_a_burst_of_writes() {
 }
 
 #[tokio::test]
-async fn shares_of_two_server_ports_with_100_clients() {
+async fn clients_with_one_port_spread_over_the_ports_of_a_server() {
     let server = NullServer::start(server_adapter(2).fabric());
     let fabric = Adapter::new(1).fabric();
     let clients: Vec<Client> = (0..100).map(|_| client(&fabric)).collect();
     join_all(clients.iter().map(|client| server.read(client, 4 * KIB))).await;
-    assert_eq!(server.connections_by_port(&clients[0]).await, [100], "small calls");
+    assert_eq!(server.connections_by_port(&clients[0]).await, [50, 50], "small calls");
     join_all(clients.iter().map(|client| server.read(client, 128 * KIB))).await;
-    assert_eq!(server.connections_by_port(&clients[0]).await, [200], "small calls and bulk");
+    assert_eq!(server.connections_by_port(&clients[0]).await, [100, 100], "small calls and bulk");
+}
+
+#[tokio::test]
+async fn a_port_on_another_switch_leaves_clients_on_rdma() {
+    let ports = [0, 1].map(|switch| NullPort { address: [192, 0, 2, 1 + switch].into(), switch });
+    let fabric = Adapter::with_ports(ports.into()).fabric();
+    let server = NullServer::start(fabric.clone());
+    let client_fabric = Adapter::new(1).fabric();
+    let clients: Vec<Client> = (0..10).map(|_| client(&client_fabric)).collect();
+    for client in &clients {
+        server.read(client, 4 * KIB).await;
+    }
+    assert_eq!(server.connections_by_port(&clients[0]).await, [10]);
+    assert_eq!(fabric.report().rails[0].work.queue_pairs, 10 + 3, "trials stop after three failures");
 }
 
 #[tokio::test]

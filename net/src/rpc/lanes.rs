@@ -18,7 +18,7 @@ const RETRY: Backoff =
     Backoff { first: Duration::from_secs(1), most: Duration::from_secs(60), total: Duration::MAX };
 
 /// What a call needs of a lane.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Class {
     /// Moves few bytes and waits for nobody else's.
     Small,

@@ -7,6 +7,7 @@
 //! | `outbox` | what one side still has to say |
 //! | `incast` | the bound on replies on their way to one client (its budget is pure) |
 //! | `server`, `carrier`, `near` | accepting; TCP, RDMA or memory of one machine |
+//! | `port_balance` | the choice of a server's RDMA port for each connection |
 //! | `frame`, [`info`] | what travels |
 //!
 //! * **Small calls never wait behind a payload**: they have a connection of their own (up to 16 KiB, both ways
@@ -33,6 +34,7 @@ mod lanes;
 mod near;
 mod outbox;
 mod peer;
+mod port_balance;
 mod server;
 mod serving;
 

@@ -96,7 +96,7 @@ impl Dialer {
             Link::Tcp((tx, rx)) => Connection::start(tx, rx, counters, incast),
             Link::Tls((tx, rx)) => Connection::start(tx, rx, counters, incast),
             Link::Local((tx, rx)) => Connection::start(tx, rx, counters, incast),
-            Link::Verbs((tx, rx)) => Connection::start(tx, rx, counters, incast),
+            Link::Verbs((tx, rx), _) => Connection::start(tx, rx, counters, incast),
         };
         Ok((connection, why_tcp))
     }

@@ -285,7 +285,7 @@ async fn serve(
         Link::Tcp((tx, rx)) => carry(&shared, tx, rx, who, counts, stop).await,
         Link::Tls((tx, rx)) => carry(&shared, tx, rx, who, counts, stop).await,
         Link::Local((tx, rx)) => carry(&shared, tx, rx, who, counts, stop).await,
-        Link::Verbs((tx, rx)) => carry(&shared, tx, rx, who, counts, stop).await,
+        Link::Verbs((tx, rx), _assignment) => carry(&shared, tx, rx, who, counts, stop).await,
     };
     tracing::debug!(peer = %addr, %reason, "disconnected");
 }

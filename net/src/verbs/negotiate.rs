@@ -16,6 +16,9 @@
 //! the TCP connection is free for what it was before. Until the peer has proven itself (the
 //! handshake before all this) there is no queue pair and nothing of a device is touched.
 //!
+//! If the client's hello allows it, the server may send Trial in place of Accept, for a less loaded port.
+//! A Refuse from either side then ends only the trial, and the server continues with Accept or Refuse.
+//!
 //! A frame is `len` (2 bytes, little-endian, of what follows), version, kind, body. A frame of
 //! another version is refused with both numbers.
 
@@ -60,6 +63,7 @@ pub(crate) struct End {
 pub(crate) enum Frame {
     Offer(Place),
     Accept(End),
+    Trial(End),
     Connect(End),
     Ready,
     Use,
@@ -88,6 +92,7 @@ impl Frame {
         match self {
             Frame::Offer(_) => "Offer",
             Frame::Accept(_) => "Accept",
+            Frame::Trial(_) => "Trial",
             Frame::Connect(_) => "Connect",
             Frame::Ready => "Ready",
             Frame::Use => "Use",
@@ -122,6 +127,10 @@ impl Frame {
                 put_text(&mut out, reason, MAX_REASON);
                 6
             }
+            Frame::Trial(end) => {
+                put_end(&mut out, end);
+                7
+            }
         };
         let len = (out.len() - PREFIX) as u16;
         out[..PREFIX].copy_from_slice(&len.to_le_bytes());
@@ -148,6 +157,7 @@ impl Frame {
             4 => Frame::Ready,
             5 => Frame::Use,
             6 => Frame::Refuse(fields.text(MAX_REASON)?),
+            7 => Frame::Trial(fields.end()?),
             other => return Err(FrameError::Kind(other)),
         };
         if fields.0.is_empty() { Ok(frame) } else { Err(FrameError::Field("the end")) }
@@ -275,6 +285,7 @@ mod tests {
         vec![
             Frame::Offer(end().place),
             Frame::Accept(end()),
+            Frame::Trial(end()),
             Frame::Connect(end()),
             Frame::Ready,
             Frame::Use,
@@ -342,11 +353,11 @@ mod tests {
         }
 
         #[test]
-        fn mutated_frames_are_survived(which in 0usize..6, at in any::<prop::sample::Index>(), to in any::<u8>()) {
+        fn mutated_frames_are_survived(which in 0usize..7, at in any::<prop::sample::Index>(), to in any::<u8>()) {
             let mut bytes = frames()[which].encode();
             let at = at.index(bytes.len() - PREFIX) + PREFIX;
             bytes[at] = to;
-            if let Ok(Frame::Accept(end) | Frame::Connect(end)) = Frame::decode(&bytes[PREFIX..]) {
+            if let Ok(Frame::Accept(end) | Frame::Trial(end) | Frame::Connect(end)) = Frame::decode(&bytes[PREFIX..]) {
                 prop_assert!(end.address.qp < 1 << 24 && end.receives <= 1 << 16 && end.address.mtu <= 5);
             }
         }

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::path::Path;
 
 /// A port that is slower than the fastest by more than this factor counts as a management port.
-const MANAGEMENT_SLOWDOWN: u32 = 2;
+pub(crate) const MANAGEMENT_SLOWDOWN: u32 = 2;
 /// The flag of a management port in the result of [`suits`]. It ranks after all others, on either side.
 pub(crate) const MANAGEMENT: u8 = 1 << 7;
 

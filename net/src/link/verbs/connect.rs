@@ -187,15 +187,15 @@ impl Draft {
     }
 
     /// The client's part of the probe: a message over the queue pair, and the same back.
-    pub(crate) async fn probe(&self) -> Result<(), LinkError> {
+    pub(crate) async fn probe(&self, timeout: Duration) -> Result<(), LinkError> {
         let probe = rand::Rng::next_u64(&mut rand::rng());
         self.send_probe(probe)?;
-        match tokio::time::timeout(PROBE_TIME, self.next_probe()).await {
+        match tokio::time::timeout(timeout, self.next_probe()).await {
             Ok(Ok(back)) if back == probe => Ok(()),
             Ok(Ok(_)) => Err(LinkError::Protocol("the probe reply does not match".into())),
             Ok(Err(e)) => Err(e),
             Err(_) => {
-                let reason = format!("no probe reply within {PROBE_TIME:?}");
+                let reason = format!("no probe reply within {timeout:?}");
                 Err(self.shared.device_says("probing the path", reason))
             }
         }

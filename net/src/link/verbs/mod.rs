@@ -47,7 +47,7 @@ mod rx;
 mod tx;
 mod wire;
 
-pub(crate) use connect::Draft;
+pub(crate) use connect::{Draft, PROBE_TIME};
 pub(crate) use rx::VerbsRx;
 pub(crate) use tx::VerbsTx;
 
