@@ -1,98 +1,37 @@
 //! Payload memory: page-aligned blocks from a bounded pool.
 //!
-//! Blocks are fit for O_DIRECT (aligned to 4096, capacity a multiple of it) and live long enough
-//! to be registered once with each RDMA device: a block that is given back keeps its
-//! registrations and waits for the next taker. The pool never holds more than its limit, in use
-//! and waiting together, so a flood of requests turns into waiting, not into memory.
+//! Blocks are fit for O_DIRECT (aligned to 4096, capacity a multiple of it). They are cut from large
+//! segments, each of which is registered once with each RDMA device. The buffers in use never exceed
+//! the pool's limit, so a flood of requests turns into waiting, not into memory. The segments stay
+//! within the same limit, except while fragmentation leaves no space for a buffer that it admits.
 
-use crate::shared::{self, Memory, Piece};
-use firefly_types::lock;
-use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
-use std::any::Any;
-use std::collections::BTreeMap;
+mod allocator;
+mod extents;
+mod segment;
+
+pub(crate) use extents::HUGE_PAGE_BYTES;
+pub(crate) use segment::Registration;
+
+use allocator::{Allocator, Block};
+use std::alloc::{Layout, handle_alloc_error};
 use std::fmt;
 use std::ops::{Bound, Deref, DerefMut, RangeBounds};
-use std::ptr::NonNull;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Alignment and granularity of payload memory: the page, and the largest logical block that
 /// O_DIRECT asks for on today's drives.
 pub const BUF_ALIGN: usize = 4096;
 
-/// Free blocks kept for the next taker; beyond it memory goes back to the system.
-const CACHE_BYTES: usize = 256 << 20;
-
-/// One allocation and its registrations with devices.
-struct Block {
-    ptr: NonNull<u8>,
-    capacity: usize,
-    /// If the machine's servers can reach it; else it comes from the allocator.
-    piece: Option<Piece>,
-    /// (fabric instance, its registration): dropped before the memory is freed.
-    registrations: Mutex<Vec<(u64, Arc<dyn Any + Send + Sync>)>>,
-}
-
-// SAFETY: a block is plain memory reached through exactly one `Lease`, which hands out `&mut` only
-// to a unique owner (`BufMut`) and `&` to shared ones (`Buf`).
-unsafe impl Send for Block {}
-// SAFETY: as above; shared access is read-only.
-unsafe impl Sync for Block {}
-
-impl Block {
-    fn layout(capacity: usize) -> Layout {
-        Layout::from_size_align(capacity, BUF_ALIGN).expect("capacities are far below isize::MAX")
-    }
-
-    fn new(capacity: usize) -> Option<Block> {
-        let memory = if capacity >= shared::LEAST { Memory::get() } else { None };
-        if let Some(piece) = memory.and_then(|memory| memory.piece(capacity).ok()) {
-            return Some(Block {
-                ptr: piece.at(),
-                capacity,
-                piece: Some(piece),
-                registrations: Mutex::default(),
-            });
-        }
-        let layout = Self::layout(capacity);
-        // SAFETY: the layout's size is a positive multiple of the page size.
-        let ptr = NonNull::new(unsafe { alloc_zeroed(layout) })?;
-        Some(Block { ptr, capacity, piece: None, registrations: Mutex::default() })
-    }
-}
-
-impl Drop for Block {
-    fn drop(&mut self) {
-        lock(&self.registrations).clear();
-        if self.piece.is_none() {
-            // SAFETY: allocated in `new` with the same layout, freed only here.
-            unsafe { dealloc(self.ptr.as_ptr(), Self::layout(self.capacity)) }
-        }
-    }
-}
-
-#[derive(Default)]
-struct Free {
-    by_capacity: BTreeMap<usize, Vec<Block>>,
-    /// Bytes in `by_capacity`.
-    cached: usize,
-    /// Bytes allocated from the system, in use or cached.
-    held: usize,
-}
-
-struct Shared {
+/// A bounded source of payload memory. Cloning shares the pool.
+#[derive(Clone)]
+pub struct BufPool {
     /// One permit per page in use. Tokio's semaphore is fair, so a large request is not starved
     /// by small ones.
     pages: Arc<Semaphore>,
     total_pages: u32,
-    free: Mutex<Free>,
-}
-
-/// A bounded source of payload memory. Cloning shares the pool.
-#[derive(Clone)]
-pub struct BufPool {
-    shared: Arc<Shared>,
+    allocator: Arc<Allocator>,
 }
 
 impl BufPool {
@@ -100,29 +39,29 @@ impl BufPool {
     pub fn new(limit_bytes: usize) -> BufPool {
         let total_pages = u32::try_from(limit_bytes / BUF_ALIGN).unwrap_or(u32::MAX).max(1);
         let pages = Arc::new(Semaphore::new(total_pages as usize));
-        BufPool { shared: Arc::new(Shared { pages, total_pages, free: Mutex::default() }) }
+        BufPool { pages, total_pages, allocator: Allocator::new(total_pages as usize * BUF_ALIGN) }
     }
 
     /// The most bytes this pool holds.
     pub fn limit(&self) -> usize {
-        self.shared.total_pages as usize * BUF_ALIGN
+        self.total_pages as usize * BUF_ALIGN
     }
 
     /// Bytes in use now (not counting free blocks that wait for a taker).
     pub fn in_use(&self) -> usize {
-        (self.shared.total_pages as usize - self.shared.pages.available_permits()) * BUF_ALIGN
+        (self.total_pages as usize - self.pages.available_permits()) * BUF_ALIGN
     }
 
     /// Memory for `len` bytes if the pool has room for it now. The contents are whatever the
     /// block's last user left, or zeros.
     pub fn try_alloc(&self, len: usize) -> Option<BufMut> {
         let pages = self.class(len);
-        if pages > self.shared.total_pages {
+        if pages > self.total_pages {
             return None;
         }
-        let permit = self.shared.pages.clone().try_acquire_many_owned(pages).ok()?;
-        let block = self.shared.take(pages as usize * BUF_ALIGN)?;
-        Some(BufMut { lease: Lease::new(block, &self.shared, permit), len })
+        let permit = self.pages.clone().try_acquire_many_owned(pages).ok()?;
+        let block = self.allocator.allocate(pages as usize * BUF_ALIGN)?;
+        Some(BufMut { lease: Lease::new(block, &self.allocator, permit), len })
     }
 
     /// Memory for `len` bytes, waiting in line until the pool has room. A request for more than
@@ -131,17 +70,16 @@ impl BufPool {
     /// zeros.
     pub async fn alloc(&self, len: usize) -> BufMut {
         let pages = self.class(len);
-        let permits = pages.min(self.shared.total_pages);
-        let permit = self
-            .shared
-            .pages
-            .clone()
-            .acquire_many_owned(permits)
-            .await
-            .expect("the semaphore is never closed");
+        let permits = pages.min(self.total_pages);
+        let permit =
+            self.pages.clone().acquire_many_owned(permits).await.expect("the semaphore is never closed");
         let capacity = pages as usize * BUF_ALIGN;
-        let block = self.shared.take(capacity).unwrap_or_else(|| handle_alloc_error(Block::layout(capacity)));
-        BufMut { lease: Lease::new(block, &self.shared, permit), len }
+        let block = self.allocator.allocate(capacity).unwrap_or_else(|| {
+            handle_alloc_error(
+                Layout::from_size_align(capacity, BUF_ALIGN).expect("capacities are far below isize::MAX"),
+            )
+        });
+        BufMut { lease: Lease::new(block, &self.allocator, permit), len }
     }
 
     /// Pages of the size class for `len`: eight classes per doubling waste at most an eighth and
@@ -152,7 +90,7 @@ impl BufPool {
             return pages;
         }
         let rounded = pages.next_multiple_of(pages.next_power_of_two() / 16);
-        if pages <= self.shared.total_pages { rounded.min(self.shared.total_pages) } else { rounded }
+        if pages <= self.total_pages { rounded.min(self.total_pages) } else { rounded }
     }
 }
 
@@ -162,70 +100,38 @@ impl fmt::Debug for BufPool {
     }
 }
 
-impl Shared {
-    fn take(&self, capacity: usize) -> Option<Block> {
-        let mut evicted = Vec::new();
-        {
-            let mut free = lock(&self.free);
-            if let Some(block) = free.by_capacity.get_mut(&capacity).and_then(Vec::pop) {
-                free.cached -= capacity;
-                return Some(block);
-            }
-            // The permits say that memory in use leaves room; free blocks of other classes yield.
-            let limit = self.total_pages as usize * BUF_ALIGN;
-            while free.held + capacity > limit && free.cached > 0 {
-                let Some(mut entry) = free.by_capacity.last_entry() else { break };
-                let block = entry.get_mut().pop();
-                if entry.get().is_empty() {
-                    entry.remove();
-                }
-                if let Some(block) = block {
-                    free.cached -= block.capacity;
-                    free.held -= block.capacity;
-                    evicted.push(block);
-                }
-            }
-            free.held += capacity;
-        }
-        drop(evicted);
-        let block = Block::new(capacity);
-        if block.is_none() {
-            lock(&self.free).held -= capacity;
-        }
-        block
-    }
-
-    fn put(&self, block: Block, again: bool) {
-        let mut free = lock(&self.free);
-        let limit = self.total_pages as usize * BUF_ALIGN;
-        if again && free.cached + block.capacity <= CACHE_BYTES && free.held <= limit {
-            free.cached += block.capacity;
-            free.by_capacity.entry(block.capacity).or_default().push(block);
-        } else {
-            free.held -= block.capacity;
-            drop(free);
-            drop(block);
-        }
-    }
-}
-
 /// A block in somebody's hands; goes back to its pool when dropped, before its permits do.
 struct Lease {
     block: Option<Block>,
-    /// A peer may still reach the block: nobody else is given it.
+    /// A peer may still reach the block, or it cannot be registered: nobody else is given it.
     retired: AtomicBool,
-    pool: Arc<Shared>,
+    pool: Arc<Allocator>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Lease {
-    fn new(block: Block, pool: &Arc<Shared>, permit: OwnedSemaphorePermit) -> Lease {
+    fn new(block: Block, pool: &Arc<Allocator>, permit: OwnedSemaphorePermit) -> Lease {
         Lease { block: Some(block), retired: AtomicBool::new(false), pool: pool.clone(), _permit: permit }
     }
 
     /// Where the block lies in the process's shared memory, if it does.
     fn place(&self) -> Option<u64> {
-        self.block().piece.as_ref().map(Piece::offset)
+        self.block().shared_offset()
+    }
+
+    fn registration<E>(
+        &self,
+        fabric: u64,
+        mut register: impl FnMut(*mut u8, usize) -> Result<Registration, E>,
+    ) -> Result<&Registration, E> {
+        let segment = &self.block().segment;
+        let mut result = segment.registration(fabric, &mut register);
+        // The usual cause is the memory lock limit, against which unused segments count too.
+        if result.is_err() && self.pool.release_unused() {
+            result = segment.registration(fabric, &mut register);
+        }
+        // The segment may be too large for that limit. Later buffers must not come from it.
+        result.inspect_err(|_| self.retired.store(true, Ordering::Relaxed))
     }
 
     fn block(&self) -> &Block {
@@ -235,8 +141,10 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        if let Some(block) = self.block.take() {
-            self.pool.put(block, !*self.retired.get_mut());
+        match self.block.take() {
+            Some(block) if *self.retired.get_mut() => self.pool.retire(block),
+            Some(block) => self.pool.free(block),
+            None => {}
         }
     }
 }
@@ -260,7 +168,7 @@ impl BufMut {
 
     /// Bytes that the memory takes: the length asked for, rounded up to at least a whole page.
     pub fn capacity(&self) -> usize {
-        self.lease.block().capacity
+        self.lease.block().capacity()
     }
 
     /// Declares the first `len` bytes to be the content. All of the memory is initialised, so
@@ -289,29 +197,15 @@ impl BufMut {
         self.lease.retired.store(true, Ordering::Relaxed);
     }
 
-    /// The cached registration with fabric instance `fabric`, made by `register(address, capacity)`
-    /// at the first use.
+    /// The cached registration with fabric instance `fabric`, made by `register(address, length)`
+    /// at the first use. It covers the buffer's whole segment.
     pub(crate) fn registration<E>(
         &self,
         fabric: u64,
-        register: impl FnOnce(*mut u8, usize) -> Result<Arc<dyn Any + Send + Sync>, E>,
-    ) -> Result<Arc<dyn Any + Send + Sync>, E> {
-        registration(self.lease.block(), fabric, register)
+        register: impl FnMut(*mut u8, usize) -> Result<Registration, E>,
+    ) -> Result<&Registration, E> {
+        self.lease.registration(fabric, register)
     }
-}
-
-fn registration<E>(
-    block: &Block,
-    fabric: u64,
-    register: impl FnOnce(*mut u8, usize) -> Result<Arc<dyn Any + Send + Sync>, E>,
-) -> Result<Arc<dyn Any + Send + Sync>, E> {
-    let mut known = lock(&block.registrations);
-    if let Some((_, found)) = known.iter().find(|(id, _)| *id == fabric) {
-        return Ok(found.clone());
-    }
-    let made = register(block.ptr.as_ptr(), block.capacity)?;
-    known.push((fabric, made.clone()));
-    Ok(made)
 }
 
 impl Deref for BufMut {
@@ -319,14 +213,14 @@ impl Deref for BufMut {
 
     fn deref(&self) -> &[u8] {
         // SAFETY: `len` <= capacity, the block is initialised and alive as long as the lease.
-        unsafe { std::slice::from_raw_parts(self.lease.block().ptr.as_ptr(), self.len) }
+        unsafe { std::slice::from_raw_parts(self.lease.block().address(), self.len) }
     }
 }
 
 impl DerefMut for BufMut {
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as in `deref`; `&mut self` is the only owner of the block.
-        unsafe { std::slice::from_raw_parts_mut(self.lease.block().ptr.as_ptr(), self.len) }
+        unsafe { std::slice::from_raw_parts_mut(self.lease.block().address(), self.len) }
     }
 }
 
@@ -379,9 +273,9 @@ impl Buf {
     pub(crate) fn registration<E>(
         &self,
         fabric: u64,
-        register: impl FnOnce(*mut u8, usize) -> Result<Arc<dyn Any + Send + Sync>, E>,
-    ) -> Result<Arc<dyn Any + Send + Sync>, E> {
-        registration(self.lease.block(), fabric, register)
+        register: impl FnMut(*mut u8, usize) -> Result<Registration, E>,
+    ) -> Result<&Registration, E> {
+        self.lease.registration(fabric, register)
     }
 }
 
@@ -390,7 +284,7 @@ impl Deref for Buf {
 
     fn deref(&self) -> &[u8] {
         // SAFETY: start + len <= the block's capacity; nobody writes to a frozen block.
-        unsafe { std::slice::from_raw_parts(self.lease.block().ptr.as_ptr().add(self.start), self.len) }
+        unsafe { std::slice::from_raw_parts(self.lease.block().address().add(self.start), self.len) }
     }
 }
 
@@ -520,7 +414,7 @@ mod tests {
         assert_eq!(pool.in_use(), 0);
         // Free blocks of other sizes yield to a large one, so the limit holds.
         let all = pool.try_alloc(64 << 10).unwrap();
-        assert_eq!(lock(&pool.shared.free).held, 64 << 10);
+        assert_eq!(pool.allocator.bytes(), 64 << 10);
         drop(all);
     }
 
@@ -541,7 +435,7 @@ mod tests {
         assert!(pool.try_alloc(1).is_none());
         drop(giant);
         assert!(pool.try_alloc(1).is_some());
-        assert!(lock(&pool.shared.free).held <= 16 << 10);
+        assert!(pool.allocator.bytes() <= 16 << 10);
     }
 
     #[test]
@@ -555,6 +449,7 @@ mod tests {
                 Ok::<_, ()>(Arc::new(42u32) as _)
             })
             .unwrap()
+            .clone()
         };
         let first = ask(&buf);
         drop(buf);

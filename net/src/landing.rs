@@ -4,6 +4,7 @@
 //! which it has to be mapped ([`Landing`]). Nothing in this process looks at such a mapping or writes to it,
 //! only the kernel does: to it a page that cannot be had is an error, and to a process it would be the end.
 
+use crate::buf::{BUF_ALIGN, HUGE_PAGE_BYTES};
 use crate::link::Window;
 use firefly_types::costs::{Cost, count};
 use firefly_types::lock;
@@ -48,23 +49,30 @@ impl ClientMemory {
         ClientMemory { file, maps: Mutex::default() }
     }
 
-    fn map(&self, window: Window) -> io::Result<Arc<Map>> {
-        let len = window.len as usize;
-        let mut maps = lock(&self.maps);
-        if let Some(map) = maps.known.get(&window.address).filter(|map| map.len >= len) {
-            return Ok(map.clone());
+    /// The mapping that contains `window`, and the window's offset in it. Mappings are aligned and larger than most
+    /// windows, because a client's buffers move within its segments.
+    fn map(&self, window: Window) -> io::Result<(Arc<Map>, usize)> {
+        let offset = (window.address % HUGE_PAGE_BYTES as u64) as usize;
+        if !offset.is_multiple_of(BUF_ALIGN) {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the buffer is not page-aligned"));
         }
-        let map = Arc::new(Map::new(&self.file, window.address, len)?);
+        let start = window.address - offset as u64;
+        let len = (offset + window.len as usize).next_multiple_of(HUGE_PAGE_BYTES);
+        let mut maps = lock(&self.maps);
+        if let Some(map) = maps.known.get(&start).filter(|map| map.len >= len) {
+            return Ok((map.clone(), offset));
+        }
+        let map = Arc::new(Map::new(&self.file, start, len)?);
         // Those that are in use last until they are not.
         let dropped =
             if maps.bytes + len > MOST_MAPPED { std::mem::take(&mut *maps) } else { Maps::default() };
         maps.bytes += len;
-        if let Some(shorter) = maps.known.insert(window.address, map.clone()) {
+        if let Some(shorter) = maps.known.insert(start, map.clone()) {
             maps.bytes -= shorter.len;
         }
         drop(maps);
         drop(dropped);
-        Ok(map)
+        Ok((map, offset))
     }
 }
 
@@ -104,7 +112,8 @@ impl Place {
         }
         let map = self.memory.map(self.window);
         let map = map.inspect_err(|error| tracing::debug!(%error, "cannot map a client's memory"));
-        Some(Landing { map: map.ok()?, address: self.window.address, len })
+        let (map, offset) = map.ok()?;
+        Some(Landing { map, offset, address: self.window.address, len })
     }
 }
 
@@ -118,6 +127,7 @@ impl fmt::Debug for Place {
 /// The caller may change it at any time, so nothing here reads it.
 pub struct Landing {
     map: Arc<Map>,
+    offset: usize,
     address: u64,
     len: usize,
 }
@@ -126,7 +136,7 @@ impl Landing {
     /// Where it begins, at a page's beginning. For system calls only: whoever touches it from this process
     /// can be killed by the client.
     pub fn as_mut_ptr(&mut self) -> *mut u8 {
-        self.map.at.as_ptr()
+        self.map.at.as_ptr().wrapping_add(self.offset)
     }
 
     /// Bytes of the payload.
@@ -144,5 +154,24 @@ impl Landing {
 impl fmt::Debug for Landing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Landing({} bytes)", self.len)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neighbouring_buffers_share_a_mapping() {
+        let file = rustix::fs::memfd_create("client", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
+        let memory = Arc::new(ClientMemory::new(file));
+        let land = |address, len| {
+            Place { memory: memory.clone(), window: Window { address, key: 0, len } }.land(len as usize)
+        };
+        let (mut first, mut second) = (land(2 << 20, 4096).unwrap(), land(3 << 20, 1 << 20).unwrap());
+        assert_eq!(second.as_mut_ptr().addr() - first.as_mut_ptr().addr(), 1 << 20);
+        assert_eq!(lock(&memory.maps).bytes, 2 << 20);
+        assert_eq!(land(3 << 20, 2 << 20).unwrap().map.len, 4 << 20);
+        assert!(land(100, 4096).is_none() && land(u64::MAX - 4095, 8192).is_none());
     }
 }

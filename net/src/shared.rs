@@ -13,7 +13,7 @@ use std::ptr::NonNull;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Smaller pieces are not worth a mapping: their bytes travel with the messages.
+/// Smaller buffers stay in private memory: their bytes travel with the messages.
 pub(crate) const LEAST: usize = 64 << 10;
 /// Length of the file, which is all holes at first: room for a hundred GB/s for a year.
 const FILE_BYTES: u64 = 1 << 61;
@@ -71,10 +71,13 @@ impl Memory {
         self.file.as_fd()
     }
 
-    /// A new piece of `len` bytes, a positive multiple of the page size.
-    pub(crate) fn piece(&'static self, len: usize) -> io::Result<Piece> {
+    /// A new piece of `len` bytes, a positive multiple of the page size. Its offset is a multiple of
+    /// `alignment`.
+    pub(crate) fn piece(&'static self, len: usize, alignment: usize) -> io::Result<Piece> {
         count(Cost::Mapping, 1);
-        let offset = self.next.fetch_add(len as u64, Ordering::Relaxed);
+        let align = |offset: u64| offset.next_multiple_of(alignment as u64);
+        let offset =
+            align(self.next.update(Ordering::Relaxed, Ordering::Relaxed, |next| align(next) + len as u64));
         // SAFETY: a new mapping at an address of the kernel's choice touches nothing that exists.
         let at = unsafe {
             let access = ProtFlags::READ | ProtFlags::WRITE;

@@ -5,7 +5,7 @@
 //!
 //! | step | TCP | RDMA |
 //! | --- | --- | --- |
-//! | register memory | nothing | once per pool block and device, kept with the block |
+//! | register memory | nothing | once per pool segment and device, kept with the segment |
 //! | send a message | bytes | SEND into a posted receive |
 //! | request payload: *pull* | the bytes that follow the request | READ of the caller's described memory |
 //! | reply payload: *push* | the bytes within the reply | WRITE into the caller's described memory, before the reply's SEND |

@@ -128,12 +128,12 @@ async fn calls_have_exact_costs() {
         costs_of(async || server.read(&client, MIB).await).await,
         costs_of(async || server.write(&client, WRITE, MIB).await).await,
     ];
-    let expected = [(11, 28), (12, 33), (14, 33)];
+    let expected = [(11, 22), (12, 27), (14, 27)];
     assert_eq!(costs, expected.map(|(allocations, locks)| Costs { allocations, locks, ..Costs::default() }));
 }
 
 #[tokio::test]
-async fn mappings_and_registrations_of_reads_after_a_burst_of_writes() {
+async fn reads_after_a_burst_of_writes_map_and_register_nothing() {
     let adapter = server_adapter(1);
     let server = NullServer::start(adapter.fabric());
     // A connection carries at most 256 calls.
@@ -150,8 +150,28 @@ async fn mappings_and_registrations_of_reads_after_a_burst_of_writes() {
         join_all((0..10).map(|_| server.read(&clients[0], 128 * KIB))).await;
     }
     let costs = Costs::since(start);
-    assert_eq!((costs.mappings, costs.registrations), (200, 200));
+    assert_eq!((costs.mappings, costs.registrations), (0, 0));
     assert!(adapter.locked_bytes() <= 576 * MIB, "{} bytes are locked", adapter.locked_bytes());
+}
+
+#[tokio::test]
+async fn a_low_memory_lock_limit_fails_only_the_calls_that_exceed_it() {
+    let server = NullServer::start(server_adapter(1).fabric());
+    let adapter = Adapter::new(1);
+    adapter.configure(Settings { max_locked_bytes: Some(8 * MIB), ..Settings::default() });
+    let client = client(&adapter.fabric());
+    server.read(&client, 4 * KIB).await;
+    assert_eq!(adapter.locked_bytes(), (384 + 128) * KIB, "one connection and one segment");
+    join_all((0..7).map(|_| server.read(&client, MIB))).await;
+    // It fits only after the unused segments are released.
+    server.read(&client, 6 * MIB).await;
+
+    let mut burst: Vec<_> = (0..256).map(|_| client.pool().try_alloc(MIB)).collect();
+    let recv = burst.pop().unwrap();
+    drop(burst);
+    let error = client.call(&server.address, Call { recv, ..call(READ, b"") }).await.unwrap_err();
+    assert!(error.to_string().contains("ulimit -l"), "{error}");
+    server.read(&client, MIB).await;
 }
 
 #[tokio::test]

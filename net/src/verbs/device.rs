@@ -3,11 +3,10 @@
 use super::ffi::{self, Api};
 use super::port::{self, Gid, LinkLayer, Port};
 use super::topology::Location;
-use crate::buf::{Buf, BufMut};
+use crate::buf::{Buf, BufMut, Registration};
 use crate::error::LinkError;
 use firefly_types::costs::{Cost, count};
 use firefly_types::lock;
-use std::any::Any;
 use std::collections::HashMap;
 use std::ffi::{CStr, c_int};
 use std::io;
@@ -342,21 +341,17 @@ impl Device {
 
     /// The keys of a receive buffer's block.
     pub(crate) fn keys_of_mut(self: &Arc<Self>, buf: &BufMut) -> Result<Keys, LinkError> {
-        Ok(keys(&buf.registration(self.instance, |p, n| self.register_block(p, n))?))
+        Ok(keys(buf.registration(self.instance, |p, n| self.register_block(p, n))?))
     }
 
     /// The keys of a shared buffer's block.
     pub(crate) fn keys_of(self: &Arc<Self>, buf: &Buf) -> Result<Keys, LinkError> {
-        Ok(keys(&buf.registration(self.instance, |p, n| self.register_block(p, n))?))
+        Ok(keys(buf.registration(self.instance, |p, n| self.register_block(p, n))?))
     }
 
-    fn register_block(
-        self: &Arc<Self>,
-        address: *mut u8,
-        len: usize,
-    ) -> Result<Arc<dyn Any + Send + Sync>, LinkError> {
+    fn register_block(self: &Arc<Self>, address: *mut u8, len: usize) -> Result<Registration, LinkError> {
         let reach = if self.has_windows() { Reach::Windows } else { Reach::Peer };
-        // SAFETY: the memory is a pool block's, which drops this registration before it is freed.
+        // SAFETY: the memory is a pool segment's, which drops this registration before it is freed.
         let region = unsafe { Region::new(self, address, len, reach) }?;
         // A block is dropped with its registration, so the entry goes with it.
         lock(&self.blocks).insert(region.keys().local, region.mr.as_ptr() as usize);
@@ -400,7 +395,7 @@ pub(crate) struct Keys {
     pub(crate) remote: u32,
 }
 
-fn keys(registration: &Arc<dyn Any + Send + Sync>) -> Keys {
+fn keys(registration: &Registration) -> Keys {
     let block: &Block =
         registration.downcast_ref().expect("a device instance's number finds its own registrations");
     block.0.keys()

@@ -18,7 +18,7 @@
 //!
 //! # Who may touch what, and until when
 //!
-//! * The peer reaches the memory of a call by its block's key, which is good as long as the
+//! * The peer reaches the memory of a call by its pool segment's key, which is good as long as the
 //!   registration: that a right ends with its call is the peer's discipline, as on most RDMA
 //!   stores, and what a late answer may still touch is in quarantine (below).
 //! * With [`crate::NetOptions::memory_windows`] it is enforced: the key is a memory window's (of

@@ -40,7 +40,7 @@ impl VerbsTx {
         let request = message.header.kind == FrameKind::Request;
         let answer = ends_call(message.header.kind);
         let payload = message.payload.as_ref().filter(|p| !p.is_empty());
-        // Outside of the lock: the first use of a block registers it.
+        // Outside of the lock: the first use of a segment registers it.
         let keys = payload.map(|p| shared.device().keys_of(p)).transpose()?;
         let payload = payload.zip(keys);
         let mut state = shared.lock();
