@@ -15,7 +15,7 @@
 //! Rules that make one implementation of RPC right on both:
 //!
 //! * after [`LinkRx::recv`] returned a message with a payload, exactly one of `pull`, `land` and
-//!   `skip` follows before the next `recv`;
+//!   `skip` follows before the next `recv`, unless `pull_concurrently` has taken the payload over;
 //! * a payload's memory ([`Outgoing::payload`], [`Outgoing::window`]) stays owned by the connection
 //!   until the answer came or *both* halves were dropped: a remote device may still be reading or
 //!   writing it until the queue pair is destroyed. A `local` link goes by the same rules;
@@ -26,13 +26,14 @@ pub(crate) mod tcp;
 pub(crate) mod tls;
 pub(crate) mod verbs;
 
-use crate::buf::{Buf, BufMut, HeadRoom, Heads};
+use crate::buf::{Buf, BufMut, BufPool, HeadRoom, Heads};
 use crate::error::LinkError;
 use crate::fabric::Class;
 use crate::landing::ClientMemory;
 use crate::rpc::frame::{HEADER_BYTES, Header};
 use bytes::Bytes;
 use firefly_types::costs::{Cost, count};
+use futures::future::BoxFuture;
 use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
@@ -215,6 +216,16 @@ pub(crate) trait LinkRx: Send + 'static {
         from: &Incoming,
         into: BufMut,
     ) -> impl Future<Output = Result<BufMut, LinkError>> + Send;
+
+    /// A future that fetches a request's payload into a buffer of `pool`, while later messages are received. None if
+    /// payloads are in the message stream. The future returns nothing if the link has ended, and a failure ends it.
+    fn pull_concurrently(
+        &self,
+        _from: &Incoming,
+        _pool: &BufPool,
+    ) -> Option<BoxFuture<'static, Option<BufMut>>> {
+        None
+    }
 
     /// Completes a reply's payload in the buffer that was named for it, whose length is the payload's.
     fn land(

@@ -573,3 +573,21 @@ async fn clients_use_both_real_ports_of_a_server() {
     assert_eq!((on(&a), on(&b)), (2, 2));
     server.stop().await;
 }
+
+#[tokio::test]
+#[ignore = "needs RDMA devices: tests/rdma-vm/run.sh"]
+async fn concurrent_reads_deliver_each_payload_to_its_call() {
+    let (a, b) = devices();
+    let server = server(home(), TestService::new(), fabric(Transport::Auto, &b));
+    let client = client(fabric(Transport::Rdma, &a));
+    let echo = async |index: u8| {
+        let len = 1000 + usize::from(index) * 1500;
+        let mut send = client.pool().alloc(len).await;
+        send.fill(index);
+        let call = Call { send: Some(send.freeze()), recv: client.pool().try_alloc(len), ..call(ECHO, b"") };
+        let data = client.call(&server.peer, call).await.unwrap().data.unwrap();
+        assert!(data.len() == len && data.iter().all(|byte| *byte == index));
+    };
+    futures::future::join_all((0..64).map(echo)).await;
+    server.stop().await;
+}

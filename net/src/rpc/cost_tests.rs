@@ -128,7 +128,7 @@ async fn calls_have_exact_costs() {
         costs_of(async || server.read(&client, MIB).await).await,
         costs_of(async || server.write(&client, WRITE, MIB).await).await,
     ];
-    let expected = [(11, 22), (12, 27), (14, 27)];
+    let expected = [(11, 22), (12, 27), (16, 29)];
     assert_eq!(costs, expected.map(|(allocations, locks)| Costs { allocations, locks, ..Costs::default() }));
 }
 
@@ -200,7 +200,7 @@ async fn a_port_on_another_switch_leaves_clients_on_rdma() {
 }
 
 #[tokio::test]
-async fn reads_in_flight_on_one_connection() {
+async fn a_small_call_passes_16_reads_in_flight_on_its_connection() {
     let adapter = server_adapter(1);
     let fabric = adapter.fabric();
     let server = NullServer::start(fabric.clone());
@@ -210,12 +210,43 @@ async fn reads_in_flight_on_one_connection() {
     let reads = || fabric.report().rails[0].work.reads;
     let writes = join_all((0..40).map(|_| server.write(&client, WRITE, 4 * KIB)));
     let observe = async {
-        until("a READ is in flight", || reads() > 0).await;
-        let small = Call { timeout: super::tests::SHORT, ..call(WRITE, b"") };
-        assert!(client.call(&server.address, small).await.is_err(), "a small call waits for the READ");
-        assert_eq!(reads(), 1);
+        until("the client has sent all writes", || client.peers()[0].connections[0].calls_in_flight == 40)
+            .await;
+        client.call(&server.address, call(WRITE, b"")).await.unwrap();
+        assert_eq!((reads(), server.service.pool.in_use()), (16, 16 * 4 * KIB));
+        assert_eq!(client.stats().connections, 1);
         adapter.configure(SKIP_PAYLOADS);
     };
     tokio::join!(writes, observe);
     assert_eq!(reads(), 40);
+}
+
+#[tokio::test]
+async fn a_lost_connection_frees_the_buffers_of_its_reads() {
+    let adapter = Adapter::new(1);
+    adapter.configure(Settings { hold_reads: true, ..SKIP_PAYLOADS });
+    let server = NullServer::start(adapter.fabric());
+    let client = client(&Adapter::new(1).fabric());
+    let write = async |_| {
+        let send = Some(client.pool().alloc(MIB).await.freeze());
+        client.call(&server.address, Call { send, ..call(WRITE, b"") }).await
+    };
+    let disconnect = async {
+        until("16 READs are in flight", || server.service.pool.in_use() == 16 * MIB).await;
+        client.disconnect(&server.address);
+    };
+    let (results, ()) = tokio::join!(join_all((0..40).map(write)), disconnect);
+    assert!(results.iter().all(Result::is_err));
+    until("the server frees the buffers", || server.service.pool.in_use() == 0).await;
+}
+
+#[tokio::test]
+async fn a_read_that_cannot_be_posted_ends_the_connection() {
+    let adapter = Adapter::new(1);
+    adapter.configure(Settings { max_locked_bytes: Some(MIB), ..SKIP_PAYLOADS });
+    let server = NullServer::start(adapter.fabric());
+    let client = client(&Adapter::new(1).fabric());
+    let send = Some(client.pool().alloc(MIB).await.freeze());
+    let error = client.call(&server.address, Call { send, ..call(WRITE, b"") }).await.unwrap_err();
+    assert!(matches!(error, crate::CallError::Disconnected { .. }), "{error}");
 }

@@ -7,10 +7,10 @@ use super::info::{About, ConnectionInfo, INFO_METHOD};
 use super::outbox::{Outbox, Say};
 use super::server::Shared;
 use super::{Payload, Reply, Request};
-use crate::buf::{Buf, HeadRoom, Heads};
+use crate::buf::{Buf, BufMut, HeadRoom, Heads};
 use crate::error::LinkError;
 use crate::landing::Place;
-use crate::link::{Counters, LinkRx, LinkTx, Outgoing, Permit, Window};
+use crate::link::{Counters, Incoming, LinkRx, LinkTx, Outgoing, Permit, Window};
 use bytes::Bytes;
 use firefly_types::key::VerifiedKey;
 use firefly_types::{ErrorKind, WireError, lock};
@@ -213,7 +213,7 @@ impl Serving {
         self.newest.store(call, Ordering::Relaxed);
         let len = payload_len as usize;
         let limit = if method == INFO_METHOD { 0 } else { self.shared.service.payload_limit(method) };
-        let mut answer = Answer {
+        let answer = Answer {
             serving: self.clone(),
             call,
             method,
@@ -231,24 +231,47 @@ impl Serving {
             answer.send(Err(WireError::new(ErrorKind::TooLarge, message)), false);
             return Ok(());
         }
+        let place = incoming.window.zip(rx.client_memory()).map(|(window, memory)| Place { memory, window });
         let mut payload = None;
         if len > 0 {
             let pool = &self.shared.options.pool;
+            if let Some(pull) = rx.pull_concurrently(&incoming, pool) {
+                let me = self.clone();
+                tokio::spawn(async move {
+                    let Some(payload) = pull.await else { return };
+                    me.dispatch(incoming, Some(payload), place, answer).await;
+                    // The reader may be waiting for the next request, so it would not send a queued answer.
+                    me.outbox.flush();
+                });
+                return Ok(());
+            }
             let buf = match pool.try_alloc(len) {
                 Some(buf) => buf,
                 None => self.while_not_reading(pool.alloc(len)).await,
             };
             payload = Some(rx.pull(&incoming, buf).await?);
         }
+        self.dispatch(incoming, payload, place, answer).await;
+        Ok(())
+    }
+
+    /// Passes a complete request to the service. It never waits, and the caller must flush the outbox.
+    async fn dispatch(
+        self: &Arc<Self>,
+        incoming: Incoming,
+        payload: Option<BufMut>,
+        place: Option<Place>,
+        mut answer: Answer,
+    ) {
+        let (method, len) = (answer.method, answer.received as usize);
         // The reply names all other clients. For an access key, the service refuses the method.
         if method == INFO_METHOD && self.key.is_none() {
             let told = serde_json::to_vec(&self.shared.info());
             let told = told.map_err(|e| WireError::new(ErrorKind::Internal, e.to_string()));
             answer.send(told.map(Reply::head), false);
-            return Ok(());
+            return;
         }
         let bulk = len.max(answer.reply_capacity) > INLINE_BYTES;
-        let place = incoming.window.zip(rx.client_memory()).map(|(window, memory)| Place { memory, window });
         let mut request = Request {
             method,
             head: incoming.head,
@@ -265,7 +288,7 @@ impl Serving {
             match std::panic::catch_unwind(AssertUnwindSafe(|| service.begin(request, later))) {
                 Ok(Some((back, later))) => (request, (answer, room)) = (back, later.give_back()),
                 // Begun, or answered by the end of `later`.
-                Ok(None) | Err(_) => return Ok(()),
+                Ok(None) | Err(_) => return,
             }
         }
         let service = self.shared.service.clone();
@@ -283,7 +306,7 @@ impl Serving {
         // more than they do. One that does wait, or moves much, must not hold up the next.
         if !bulk && let Poll::Ready(result) = futures::poll!(&mut handling) {
             answer.send(result, false);
-            return Ok(());
+            return;
         }
         let asks = incoming.header.ask;
         let me = self.clone();
@@ -301,7 +324,6 @@ impl Serving {
                 me.outbox.flush();
             }
         });
-        Ok(())
     }
 
     /// Waits for memory or for calls in flight to end. The grants that replies of this connection

@@ -311,6 +311,11 @@ impl Queue {
         lock(&self.device.alarms).insert(self.number(), alarm);
     }
 
+    /// The number of READs that may be in flight to `peer`.
+    pub(crate) fn max_reads(&self, peer: &Address) -> u8 {
+        self.options.reads.min(peer.reads).max(1)
+    }
+
     /// Connects to the peer's queue pair: both may send once both have done this.
     pub(crate) fn connect(&self, peer: &Address) -> Result<(), LinkError> {
         let mut attr = ffi::ibv_qp_attr {
@@ -329,7 +334,7 @@ impl Queue {
         attr.qp_state = ffi::IBV_QPS_RTS;
         (attr.timeout, attr.retry_cnt) = (self.options.timeout, self.options.retries);
         attr.rnr_retry = self.options.rnr_retries.min(7);
-        (attr.sq_psn, attr.max_rd_atomic) = (self.psn, self.options.reads.min(peer.reads).max(1));
+        (attr.sq_psn, attr.max_rd_atomic) = (self.psn, self.max_reads(peer));
         let rts = mask::TIMEOUT | mask::RETRY_CNT | mask::RNR_RETRY | mask::SQ_PSN | mask::MAX_RD_ATOMIC;
         self.modify(&mut attr, mask::STATE | rts, "connecting (to ready-to-send)")
     }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::TcpStream;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 /// Time for the probe. A path that carries nothing shows in the device's own retransmissions a
@@ -76,6 +76,7 @@ impl Draft {
             }),
             arrival: Notify::new(),
             room: Notify::new(),
+            read_slots: Semaphore::new(0),
             stop: CancellationToken::new(),
             counters: link.counters.clone(),
             work: LinkWork::default(),
@@ -140,6 +141,7 @@ impl Draft {
                 state.invalidate_theirs = peer.windows && shared.windows;
                 state.queue.take().ok_or(LinkError::Closed)?
             };
+            shared.read_slots.add_permits(queue.max_reads(&peer.address).into());
             let connected = queue.connect(&peer.address);
             let mut state = shared.lock();
             if state.halves > 0 {

@@ -68,7 +68,7 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::io::unix::AsyncFd;
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 use wire::{Kind, PART_HEADER};
 
@@ -106,6 +106,12 @@ enum Work {
         into: BufMut,
         done: oneshot::Sender<BufMut>,
     },
+}
+
+impl Work {
+    fn read_bytes(&self) -> usize {
+        if let Work::Read { into, .. } = self { into.len() } else { 0 }
+    }
 }
 
 /// A send-side request whose completion has not come.
@@ -168,6 +174,9 @@ struct Shared {
     arrival: Notify,
     /// There are more credits, or more room in the send queue.
     room: Notify,
+    /// One permit for each READ that the two devices allow in flight. A READ beyond them would block the send queue,
+    /// and with it the replies to small calls.
+    read_slots: Semaphore,
     stop: CancellationToken,
     counters: Arc<Counters>,
     work: LinkWork,

@@ -2,12 +2,13 @@
 
 use super::wire::{self, MESSAGE_HEADER, PART_HEADER};
 use super::{Half, How, SLOWEST, Shared, Work, ends_call};
-use crate::buf::{BufMut, HeadRoom};
+use crate::buf::{BufMut, BufPool, HeadRoom};
 use crate::error::LinkError;
-use crate::link::{Incoming, LinkRx};
+use crate::link::{Incoming, LinkRx, Window};
 use crate::verbs::queue::piece;
 use crate::verbs::{Op, Remote};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -79,49 +80,22 @@ impl LinkRx for VerbsRx {
     }
 
     async fn pull(&mut self, from: &Incoming, into: BufMut) -> Result<BufMut, LinkError> {
-        let shared = self.half.0.clone();
-        let Some(source) = from.source.filter(|w| w.len as usize == into.len()) else {
-            return Err(LinkError::Protocol("the message has no matching payload to read".into()));
-        };
-        let len = into.len();
-        let local = piece(into.as_ptr(), len, shared.device().keys_of_mut(&into)?.local);
-        let patience = shared.stall + Duration::from_micros(len as u64 * 1_000_000 / SLOWEST);
-        let deadline = Instant::now() + patience;
-        let stalled = || {
-            shared.end(LinkError::Stalled(patience));
-            shared.ended(&shared.lock())
-        };
-        let (done, mut pulled) = oneshot::channel();
-        let mut work = Some(Work::Read { into, done });
-        while let Some(mine) = work.take() {
-            let room = shared.room.notified();
-            tokio::pin!(room);
-            room.as_mut().enable();
-            {
-                let mut state = shared.lock();
-                if state.over.is_some() {
-                    return Err(shared.ended(&state));
-                }
-                if Shared::has_room(&state, 1) {
-                    let from = Op::Read(Remote { address: source.address, key: source.key });
-                    let how = How { signaled: true, ..How::default() };
-                    shared.post(&mut state, from, Some(local), mine, how)?;
-                    break;
-                }
-            }
-            work = Some(mine);
-            tokio::select! {
-                () = room => {}
-                () = shared.stop.cancelled() => {}
-                () = tokio::time::sleep_until(deadline) => return Err(stalled()),
-            }
-        }
-        tokio::select! {
-            biased;
-            got = &mut pulled => got.map_err(|_| shared.ended(&shared.lock())),
-            () = shared.stop.cancelled() => Err(shared.ended(&shared.lock())),
-            () = tokio::time::sleep_until(deadline) => Err(stalled()),
-        }
+        read(&self.half.0, from.source, into).await
+    }
+
+    fn pull_concurrently(
+        &self,
+        from: &Incoming,
+        pool: &BufPool,
+    ) -> Option<BoxFuture<'static, Option<BufMut>>> {
+        let (shared, pool) = (self.half.0.clone(), pool.clone());
+        let (source, len) = (from.source, from.header.payload_len as usize);
+        Some(Box::pin(async move {
+            // The slot comes first, so that waiting requests hold no memory.
+            let reserve = async { (shared.read_slots.acquire().await, pool.alloc(len).await) };
+            let (_slot, into) = shared.stop.run_until_cancelled(reserve).await?;
+            read(&shared, source, into).await.map_err(|error| shared.end(error)).ok()
+        }))
     }
 
     async fn land(&mut self, _reply: &Incoming, into: &mut BufMut) -> Result<(), LinkError> {
@@ -133,5 +107,53 @@ impl LinkRx for VerbsRx {
     async fn skip(&mut self, _from: &Incoming) -> Result<(), LinkError> {
         // What is not read was never moved.
         Ok(())
+    }
+}
+
+/// Reads the peer's memory `source` into `into`, which has the same length.
+async fn read(shared: &Shared, source: Option<Window>, into: BufMut) -> Result<BufMut, LinkError> {
+    let Some(source) = source.filter(|w| w.len as usize == into.len()) else {
+        return Err(LinkError::Protocol("the message has no matching payload to read".into()));
+    };
+    let len = into.len();
+    let local = piece(into.as_ptr(), len, shared.device().keys_of_mut(&into)?.local);
+    // READs complete in order, so this one also waits for the bytes of those in flight.
+    let bytes = len + shared.lock().posted.iter().map(|posted| posted.work.read_bytes()).sum::<usize>();
+    let patience = shared.stall + Duration::from_micros(bytes as u64 * 1_000_000 / SLOWEST);
+    let deadline = Instant::now() + patience;
+    let stalled = || {
+        shared.end(LinkError::Stalled(patience));
+        shared.ended(&shared.lock())
+    };
+    let (done, mut pulled) = oneshot::channel();
+    let mut work = Some(Work::Read { into, done });
+    while let Some(mine) = work.take() {
+        let room = shared.room.notified();
+        tokio::pin!(room);
+        room.as_mut().enable();
+        {
+            let mut state = shared.lock();
+            if state.over.is_some() {
+                return Err(shared.ended(&state));
+            }
+            if Shared::has_room(&state, 1) {
+                let from = Op::Read(Remote { address: source.address, key: source.key });
+                let how = How { signaled: true, ..How::default() };
+                shared.post(&mut state, from, Some(local), mine, how)?;
+                break;
+            }
+        }
+        work = Some(mine);
+        tokio::select! {
+            () = room => {}
+            () = shared.stop.cancelled() => {}
+            () = tokio::time::sleep_until(deadline) => return Err(stalled()),
+        }
+    }
+    tokio::select! {
+        biased;
+        got = &mut pulled => got.map_err(|_| shared.ended(&shared.lock())),
+        () = shared.stop.cancelled() => Err(shared.ended(&shared.lock())),
+        () = tokio::time::sleep_until(deadline) => Err(stalled()),
     }
 }
