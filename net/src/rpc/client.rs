@@ -36,12 +36,14 @@ pub struct ClientOptions {
     /// 15 s.
     pub stall_time: Duration,
     /// Connections for bulk to a server that is reached by TCP, beside the one for small calls; made
-    /// as calls need them. Default 2: see `docs/benchmarks.md`. With RDMA there is one for each rail.
+    /// as calls need them. Default 2: see `docs/benchmarks.md`. Under heavy load, a fast interface gets
+    /// one for each 25 Gb/s, up to 8. With RDMA there is one for each rail.
     pub tcp_lanes: usize,
     /// Bytes of replies on their way to this client from all servers together, those to small calls
     /// not counted; a reply beyond it waits at its server until others have landed. Default 64 MiB:
     /// what 200 Gb/s carry in 2.5 ms, so that the wire never idles for a grant, and what a switch's
-    /// shared buffer holds. A reply larger than that goes alone.
+    /// shared buffer holds. A reply larger than that goes alone. The limit grows in proportion if the
+    /// links that reach servers exceed 200 Gb/s together.
     pub reply_bytes: usize,
     /// What the calls are for, which decides how their packets are marked. Default control.
     pub traffic: Traffic,

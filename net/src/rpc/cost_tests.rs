@@ -250,3 +250,19 @@ async fn a_read_that_cannot_be_posted_ends_the_connection() {
     let error = client.call(&server.address, Call { send, ..call(WRITE, b"") }).await.unwrap_err();
     assert!(matches!(error, crate::CallError::Disconnected { .. }), "{error}");
 }
+
+#[tokio::test]
+async fn replies_without_a_grant_follow_the_speed_of_the_link() {
+    // Half of the window needs no grant. Each grant is one more SEND of the client.
+    for (speed, grants) in [(2000, 8), (4000, 0)] {
+        let server = NullServer::start(server_adapter(1).fabric());
+        let fabric = Adapter::new(1).fabric();
+        fabric.rails()[0].set_speed(speed);
+        let client = client(&fabric);
+        server.read(&client, MIB).await;
+        let sends = || fabric.report().rails[0].work.sends;
+        let before = sends();
+        join_all((0..16).map(|_| server.read(&client, 4 * MIB))).await;
+        assert_eq!(sends() - before, 16 + grants, "at {speed} x 100 Mbit/s");
+    }
+}

@@ -15,6 +15,7 @@
 //! because the grants are behind what it waits with.
 
 use super::connection::Connection;
+use super::link_speed::{LocalLink, UsedLinks};
 use firefly_types::lock;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, Weak};
@@ -82,6 +83,9 @@ impl Budget {
 
 struct State {
     budget: Budget,
+    /// The limit without fast links.
+    base_limit: usize,
+    links: UsedLinks,
     next: u64,
     asked: HashMap<u64, (Weak<Connection>, u64)>,
 }
@@ -105,8 +109,25 @@ pub(super) struct Place {
 
 impl Incast {
     pub(super) fn new(limit: usize) -> Arc<Incast> {
-        let state = State { budget: Budget::new(limit.max(1)), next: 0, asked: HashMap::new() };
+        let base_limit = limit.max(1);
+        let state = State {
+            budget: Budget::new(base_limit),
+            base_limit,
+            links: UsedLinks::default(),
+            next: 0,
+            asked: HashMap::new(),
+        };
         Arc::new(Incast(Mutex::new(state)))
+    }
+
+    /// Adapts the limit to a link that has reached a server.
+    pub(super) fn add_link(self: &Arc<Self>, link: &LocalLink) {
+        {
+            let mut state = lock(&self.0);
+            state.links.insert(link);
+            state.budget.limit = state.links.window(state.base_limit);
+        }
+        self.grant();
     }
 
     /// Tokens for a reply that is not there yet, if they may be had at once.

@@ -7,6 +7,7 @@
 //! stood in for it move back. Without a rail that works it is TCP, or an error if only RDMA will do.
 
 use super::carrier::Want;
+use super::link_speed::MAX_TCP_LANES;
 use crate::fabric::Transport;
 use firefly_types::Backoff;
 use std::ops::Range;
@@ -16,6 +17,10 @@ use std::time::{Duration, Instant};
 /// within seconds; then each minute, since each try costs a queue pair and a wait. For ever.
 const RETRY: Backoff =
     Backoff { first: Duration::from_secs(1), most: Duration::from_secs(60), total: Duration::MAX };
+
+/// The bytes in flight on every lane before a TCP lane beyond the configured number is opened. A client that spreads
+/// its calls over many servers then keeps few connections to each.
+const MIN_EXTRA_LANE_LOAD: usize = 2 << 20;
 
 /// What a call needs of a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -42,6 +47,8 @@ pub(super) struct Plan {
     /// Why this side has no rails.
     why_none: Option<String>,
     tcp_lanes: usize,
+    /// The number of TCP lanes that fill the link, once it is known.
+    link_lanes: usize,
 }
 
 impl Plan {
@@ -51,12 +58,28 @@ impl Plan {
         why_none: Option<String>,
         tcp_lanes: usize,
     ) -> Plan {
-        Plan { transport, rails: vec![Rail::default(); rails], why_none, tcp_lanes: tcp_lanes.max(1) }
+        Plan {
+            transport,
+            rails: vec![Rail::default(); rails],
+            why_none,
+            tcp_lanes: tcp_lanes.max(1),
+            link_lanes: 0,
+        }
+    }
+
+    /// Records the number of TCP lanes that fill the link to the peer.
+    pub(super) fn set_link_lanes(&mut self, lanes: usize) {
+        self.link_lanes = lanes.min(MAX_TCP_LANES);
+    }
+
+    /// Whether `lane` is worth opening when the least loaded lane has `load` bytes in flight.
+    pub(super) fn is_worth_opening(&self, lane: usize, load: usize) -> bool {
+        lane <= self.rails.len().max(self.tcp_lanes) || load >= MIN_EXTRA_LANE_LOAD
     }
 
     /// Lanes there may ever be.
     pub(super) fn most_lanes(&self) -> usize {
-        1 + self.rails.len().max(self.tcp_lanes)
+        1 + self.rails.len().max(self.tcp_lanes).max(MAX_TCP_LANES)
     }
 
     /// The lanes for calls of `class`.
@@ -66,7 +89,7 @@ impl Plan {
             Class::Bulk if (0..self.rails.len()).any(|rail| self.is_usable(rail, now)) => {
                 1..1 + self.rails.len()
             }
-            Class::Bulk => 1..1 + self.tcp_lanes,
+            Class::Bulk => 1..1 + self.tcp_lanes.max(self.link_lanes),
         }
     }
 
@@ -121,7 +144,7 @@ mod tests {
         let mut plan = Plan::new(Transport::Auto, 2, None, 3);
         let wants = |plan: &Plan, now| [0, 1, 2].map(|lane| plan.want(lane, now).unwrap());
         assert_eq!(wants(&plan, start), [Want::Rail(0), Want::Rail(0), Want::Rail(1)]);
-        assert_eq!((plan.lanes(Class::Bulk, start), plan.most_lanes()), (1..3, 4));
+        assert_eq!((plan.lanes(Class::Bulk, start), plan.most_lanes()), (1..3, 1 + MAX_TCP_LANES));
         plan.failed(0, "rail 0: no path".into(), start, NO_JITTER);
         assert_eq!(wants(&plan, start), [Want::Rail(1); 3]);
         plan.failed(1, "rail 1: no path".into(), start, NO_JITTER);
@@ -142,6 +165,17 @@ mod tests {
         assert_eq!(plan.why_not(), None);
         plan.failed(0, "much later".into(), later, NO_JITTER);
         assert_eq!(plan.want(0, later + RETRY.first), Ok(Want::Rail(0)));
+    }
+
+    #[test]
+    fn a_fast_link_gets_more_tcp_lanes_under_heavy_load() {
+        let (mut plan, now) = (Plan::new(Transport::Tcp, 0, None, 2), Instant::now());
+        for (link_lanes, lanes) in [(0, 1..3), (1, 1..3), (4, 1..5), (100, 1..plan.most_lanes())] {
+            plan.set_link_lanes(link_lanes);
+            assert_eq!(plan.lanes(Class::Bulk, now), lanes);
+        }
+        assert!(plan.is_worth_opening(2, 1) && !plan.is_worth_opening(3, 1 << 20));
+        assert!(plan.is_worth_opening(3, MIN_EXTRA_LANE_LOAD));
     }
 
     #[test]

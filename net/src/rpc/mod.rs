@@ -6,6 +6,7 @@
 //! | `connection`, `serving` | one connection, as its client and as its server see it |
 //! | `outbox` | what one side still has to say |
 //! | `incast` | the bound on replies on their way to one client (its budget is pure) |
+//! | `link_speed` | the limits that follow from the speeds of a client's links |
 //! | `server`, `carrier`, `near` | accepting; TCP, RDMA or memory of one machine |
 //! | `port_balance` | the choice of a server's RDMA port for each connection |
 //! | `frame`, [`info`] | what travels |
@@ -31,6 +32,7 @@ pub(crate) mod frame;
 mod incast;
 pub mod info;
 mod lanes;
+mod link_speed;
 mod near;
 mod outbox;
 mod peer;

@@ -6,6 +6,7 @@ use super::connection::Connection;
 use super::incast::Incast;
 use super::info::PeerInfo;
 use super::lanes::{Class, Plan};
+use super::link_speed::LocalLink;
 use super::{ClientOptions, Identity, drive_handshake, ended};
 use crate::buf::Heads;
 use crate::error::{CallError, HandshakeError};
@@ -41,12 +42,13 @@ pub(super) struct Dialer {
 
 impl Dialer {
     /// Connects to `peer` as `want` says. Says with the connection why it is TCP if a rail was
-    /// wanted: it does not reach the server.
+    /// wanted: it does not reach the server. Tells `lanes` about the speed of a TCP link.
     async fn dial(
         &self,
         peer: &str,
         want: Want,
         class: Class,
+        lanes: &Mutex<Plan>,
     ) -> Result<(Arc<Connection>, Option<String>), CallError> {
         let unreachable = |source| CallError::Unreachable { peer: peer.to_owned(), source };
         let mut stream = tokio::time::timeout(self.options.connect_time, TcpStream::connect(peer))
@@ -61,6 +63,7 @@ impl Dialer {
             class: self.options.fabric.options().class(self.options.traffic),
         };
         tcp::configure(&stream, &link).map_err(unreachable)?;
+        let addresses = stream.local_addr().ok().zip(stream.peer_addr().ok());
         let Identity { cluster, secret, name } = &self.identity;
         let terms = Terms::new(*cluster, secret, Purpose::Rpc);
         let plan = self.carriers.plan(want, class, &stream);
@@ -90,6 +93,15 @@ impl Dialer {
             }
         };
         self.connections.fetch_add(1, Ordering::Relaxed);
+        let local_link = match (&link, want) {
+            (Link::Verbs(..), Want::Rail(rail)) => LocalLink::of_rail(&self.options.fabric.rails()[rail]),
+            _ => addresses
+                .and_then(|(local, peer)| LocalLink::of_tcp(local.ip(), peer.ip()))
+                .inspect(|local_link| lock(lanes).set_link_lanes(local_link.tcp_lanes())),
+        };
+        if let Some(local_link) = local_link {
+            self.incast.add_link(&local_link);
+        }
         // A server of an older release sends its replies unasked, and they are not counted.
         let incast = (version >= handshake::VERSION_GRANTS).then(|| self.incast.clone());
         let connection = match link {
@@ -225,7 +237,9 @@ impl Peer {
         if let Some((lane, current)) = live.min_by_key(|(_, c)| c.connection.load()) {
             if class == Class::Bulk && current.connection.load() > 0 {
                 // All that live are busy: one more may carry the next call.
-                if let Some(idle) = lanes.clone().find(|lane| self.is_due(*lane, now)) {
+                if let Some(idle) = lanes.clone().find(|lane| self.is_due(*lane, now))
+                    && lock(&self.plan).is_worth_opening(idle, current.connection.load())
+                {
                     self.dial_aside(idle);
                 }
             }
@@ -319,7 +333,7 @@ impl Peer {
             let wanted = lock(&self.plan).want(lane, Instant::now());
             let want = wanted.map_err(|why| self.no_way(why))?;
             let class = if lane == 0 { Class::Small } else { Class::Bulk };
-            match (self.dialer.dial(&self.address, want, class).await, want) {
+            match (self.dialer.dial(&self.address, want, class, &self.plan).await, want) {
                 (Ok((connection, None)), Want::Rail(rail)) => {
                     lock(&self.plan).worked(rail);
                     return Ok(Current { want, connection });

@@ -56,6 +56,12 @@ impl Rail {
         now
     }
 
+    /// Sets the speed of a port of null verbs, which has no entry in sysfs.
+    #[cfg(test)]
+    pub(crate) fn set_speed(&self, speed: u32) {
+        self.set(self.port().map(|port| Port { speed, ..port }));
+    }
+
     fn set(&self, now: Result<Port, String>) {
         let changed = self.state.send_if_modified(|state| {
             let changed = *state != now;
