@@ -234,11 +234,15 @@ impl Carriers {
         let proposed =
             candidates.iter().find(|rail| rail.number == assignment.port && rail.number != default.number);
         if let Some(rail) = proposed {
-            let tried = match make_draft(rail, options) {
-                Ok((draft, end)) => Self::accept(draft, &Frame::Trial(end), stream).await?,
-                Err(why) => Err(why),
+            let (is_reachable, tried) = match make_draft(rail, options) {
+                Ok((draft, end)) => {
+                    let accepted = Self::accept(&draft, &Frame::Trial(end), stream).await?;
+                    // An overloaded server answers probes late. That must not suspend a working port.
+                    (accepted.is_ok() || draft.has_received_probe(), accepted.map(|()| draft))
+                }
+                Err(why) => (false, Err(why)),
             };
-            self.balance.record_trial(default.number, rail.number, tried.is_ok());
+            self.balance.record_trial(default.number, rail.number, is_reachable);
             match tried {
                 Ok(draft) => return Ok(Ok((draft, assignment))),
                 Err(why) => {
@@ -250,7 +254,7 @@ impl Carriers {
         }
         match make_draft(&default, options) {
             Ok((draft, end)) => {
-                Ok(Self::accept(draft, &Frame::Accept(end), stream).await?.map(|draft| (draft, assignment)))
+                Ok(Self::accept(&draft, &Frame::Accept(end), stream).await?.map(|()| (draft, assignment)))
             }
             Err(why) => refuse(stream, why).await,
         }
@@ -258,10 +262,10 @@ impl Carriers {
 
     /// The server's frames from `first`, an Accept or a Trial. The inner error is the reason of a Refuse.
     async fn accept(
-        draft: Draft,
+        draft: &Draft,
         first: &Frame,
         stream: &mut TcpStream,
-    ) -> Result<Result<Draft, String>, HandshakeError> {
+    ) -> Result<Result<(), String>, HandshakeError> {
         write_frame(stream, first).await?;
         let peer = match read_frame(stream).await? {
             Frame::Connect(end) => end,
@@ -285,7 +289,7 @@ impl Carriers {
             }
         };
         match verdict {
-            Frame::Use => Ok(Ok(draft)),
+            Frame::Use => Ok(Ok(())),
             Frame::Refuse(why) => Ok(Err(why)),
             other => Err(malformed(other.unexpected("Use"))),
         }

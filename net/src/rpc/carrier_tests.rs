@@ -556,6 +556,34 @@ async fn a_client_of_0_3_0_always_gets_the_default_port() {
     server.stop().await;
 }
 
+#[tokio::test]
+async fn late_probe_replies_do_not_suspend_a_port() {
+    use crate::verbs::null::Adapter;
+    let server = server("127.0.0.1:0".parse().unwrap(), TestService::new(), Adapter::new(2).fabric());
+    let ours = Adapter::new(1).fabric();
+    let rail = ours.active_rails(server.addr.ip()).remove(0);
+    let first = client(ours);
+    echo(&first, &server.peer, 100_000).await.unwrap();
+    for _ in 0..5 {
+        let mut stream = TcpStream::connect(server.addr).await.unwrap();
+        let mut hello = [0; 32];
+        hello[..2].copy_from_slice(&[OFFER_RDMA, TRIAL_BULK]);
+        let (mut machine, greeting) = Initiator::start(terms(1), "tester", hello, handshake::nonce());
+        stream.write_all(&greeting).await.unwrap();
+        drive_handshake(&mut stream, &mut machine, Initiator::wants, Initiator::feed).await.unwrap();
+        assert_eq!(stream.read_u8().await.unwrap(), NEGOTIATE);
+        write_frame(&mut stream, &Frame::Offer(rail.place())).await.unwrap();
+        let Frame::Trial(peer) = read_frame(&mut stream).await.unwrap() else { panic!("not a Trial") };
+        let (draft, end) = make(&rail, &LinkOptions::of_tests(), &peer).await.unwrap();
+        write_frame(&mut stream, &Frame::Connect(end)).await.unwrap();
+        assert_eq!(read_frame(&mut stream).await.unwrap(), Frame::Ready);
+        draft.probe(LONG).await.unwrap();
+        write_frame(&mut stream, &Frame::Refuse("the reply was late".into())).await.unwrap();
+        assert!(matches!(read_frame(&mut stream).await.unwrap(), Frame::Accept(_)));
+    }
+    server.stop().await;
+}
+
 /// Both devices are on one network, so the second client gets a trial of the server's other port.
 #[tokio::test]
 #[ignore = "needs RDMA devices: tests/rdma-vm/run.sh"]

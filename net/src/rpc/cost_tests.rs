@@ -179,9 +179,13 @@ async fn clients_with_one_port_spread_over_the_ports_of_a_server() {
     let server = NullServer::start(server_adapter(2).fabric());
     let fabric = Adapter::new(1).fabric();
     let clients: Vec<Client> = (0..100).map(|_| client(&fabric)).collect();
-    join_all(clients.iter().map(|client| server.read(client, 4 * KIB))).await;
+    for client in &clients {
+        server.read(client, 4 * KIB).await;
+    }
     assert_eq!(server.connections_by_port(&clients[0]).await, [50, 50], "small calls");
-    join_all(clients.iter().map(|client| server.read(client, 128 * KIB))).await;
+    for client in &clients {
+        server.read(client, 128 * KIB).await;
+    }
     assert_eq!(server.connections_by_port(&clients[0]).await, [100, 100], "small calls and bulk");
 }
 

@@ -13,6 +13,7 @@ use crate::verbs::slab::Slab;
 use crate::verbs::{ActiveRail, Queue, QueueOptions};
 use std::collections::{HashMap, VecDeque};
 use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::Interest;
@@ -215,6 +216,12 @@ impl Draft {
                 return e;
             }
         }
+    }
+
+    /// Whether the client's probe has arrived at this server, in time or not.
+    pub(crate) fn has_received_probe(&self) -> bool {
+        // A server sends nothing before the probe, so its first completion is the probe's.
+        self.shared.pump().is_ok() && self.shared.work.completions.load(Ordering::Relaxed) > 0
     }
 
     /// Both sides are content: a link. `side` is the connection beside it.
