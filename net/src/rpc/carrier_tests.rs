@@ -128,7 +128,7 @@ async fn a_path_that_carries_no_probe_ends_in_tcp_or_in_the_reason() {
         println!("{error}");
         // Depending on what the kernel remembers of the neighbour, the probe is lost, or already the
         // question for its hardware address.
-        let reasons = ["rxe0 does not reach the server's rxe1", "connecting (to ready-to-receive) failed"];
+        let reasons = ["rxe0 cannot reach the server's rxe1", "connecting (to ready-to-receive) failed"];
         assert!(reasons.iter().any(|reason| error.contains(reason)), "{error}");
         // The control: nothing but the path was in the way. The rail rests for a while first.
         back_on_rdma(&must, &server.peer).await;
@@ -477,7 +477,7 @@ async fn servers_that_break_the_negotiation_are_precise_errors() {
     let frame = |frame: Frame| [&[NEGOTIATE][..], &frame.encode()].concat();
     for (answer, reason) in [
         (vec![7], "the server chose a transport that was not offered"),
-        (frame(Frame::Use), "a Use came where Accept was due"),
+        (frame(Frame::Use), "received Use instead of Accept"),
         (vec![NEGOTIATE, 0xFF, 0xFF], "a frame of 65535 bytes"),
     ] {
         let client = client(ours.clone());
