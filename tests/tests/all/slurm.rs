@@ -171,7 +171,7 @@ srun -o step-%t.txt sh -c 'echo of $RANK'; cat step-3.txt
 srun -n 5 true; echo "too many $?"
 echo "in $(squeue -h -o %j) $(srun squeue -h -o %j | sort -u)"
 srun sh -c 'if [ $RANK = 2 ]; then kill -9 $$; fi; sleep 600'; echo "killed $?"
-srun -K1 sh -c 'if [ $RANK = 2 ]; then exit 5; fi; sleep 600'; echo "bad exit $?"
+srun -K1 sh -c 'trap "" TERM; if [ $RANK = 2 ]; then sleep 1; exit 5; fi; sleep 600'; echo "bad exit $?"
 srun -K0 sh -c 'if [ $RANK = 2 ]; then exit 5; fi; sleep 1; exit 6'; echo "went on $?"
 exit 7
 "#;

@@ -297,6 +297,8 @@ async fn follow(
         write_error_file(&text);
         if ending {
             broadcast(Message::Signal(libc::SIGTERM));
+            // A trainer that catches the signal cannot act on it while it waits for the failed task.
+            timer = Some(Instant::now() + context.grace());
         }
     }
     (0..count).try_for_each(|task| console.flush(task))?;
