@@ -19,11 +19,12 @@
 //!
 //! [`mounts`] are other worlds: programs on several nodes, above the shipped mount, client and meta server. [`posix`]
 //! judges what they see of the file system as a whole, there and on real mounts. [`fleet`] runs the manager with
-//! modelled disks, at any size.
+//! modelled disks, at any size. [`data_path`] measures the client against modelled servers.
 
 mod bugs;
 mod client;
 mod content;
+pub mod data_path;
 mod disk;
 mod disk_life;
 pub mod durability;

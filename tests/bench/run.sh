@@ -33,6 +33,7 @@ echo "load average before: $(cut -d' ' -f1-3 /proc/loadavg)"
 "$python" "$here/mpi.py" --ff "$ff" --json "$out/mpi.json"
 cargo bench --profile dist --workspace --bench kernels | tee "$out/kernels.txt"
 cargo bench --profile dist --workspace --bench coding | tee "$out/coding.txt"
+cargo bench --profile dist --workspace --bench data_path | tee "$out/data-path.txt"
 cargo bench --profile dist --workspace --bench fat_tree | tee "$out/fat-tree.txt"
 if [ "$(id -u)" = 0 ]; then
     "$python" "$here/links.py" --ff "$ff" --algorithms --json "$out/links.json"

@@ -128,7 +128,12 @@ pub fn run(options: Options) -> Outcome {
 
 /// Runs a future in simulated time.
 pub(crate) fn run_in_simulated_time<T>(what: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    run_on(tokio::runtime::Builder::new_current_thread(), what)
+}
+
+/// As [`run_in_simulated_time`], on a runtime of one thread with further settings.
+pub(crate) fn run_on<T>(mut runtime: tokio::runtime::Builder, what: impl Future<Output = T>) -> T {
+    let runtime = runtime.enable_time().start_paused(true).build();
     runtime.expect("a runtime of one thread").block_on(async {
         let _running = time::Running::begin();
         // The offset exceeds every duration that is subtracted from the current time.

@@ -1,6 +1,7 @@
 //! Tests of the simulators and the history checker. They form one binary, because each further binary costs
 //! another link step.
 
+mod data_path;
 mod deterministic;
 mod fleet;
 mod growth;
