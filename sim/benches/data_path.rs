@@ -21,7 +21,10 @@ fn run(name: &str, hardware: Hardware, programs: u64, load: Load, bytes: u64) {
         Load::Batches { bytes: 4096, .. } | Load::RandomReads { bytes: 4096 } => {
             format!("{:.2} million reads/s", measured.rate() / 4096e6)
         }
-        Load::Stream => format!("{rate}; {streams_with_readahead} of {programs} with read-ahead"),
+        // On a slow link, read-ahead waits in the client, where the servers cannot see it.
+        Load::Stream if hardware.link_rate == Hardware::FAST.link_rate => {
+            format!("{rate}; {streams_with_readahead} of {programs} with read-ahead")
+        }
         _ => rate,
     };
     println!("| {name} | {result} | {:.1?} | {}; {retries} |", traffic.max_latency, traffic.abandoned);

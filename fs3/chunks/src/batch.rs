@@ -8,21 +8,25 @@ use crate::FsError;
 use crate::attempt::Next;
 use crate::chunkio::{ChunkIo, ReadOutcome, Wanted, bytes_of, decode};
 use crate::latency::Kind;
-use crate::parallel::each;
 use crate::routing::{Replica, Routing};
 use crate::stats::add;
+use crate::window::cost;
 use firefly_net::{Buf, Call};
 use firefly_proto::methods::storage as method;
 use firefly_proto::storage::{ReadBatchReply, ReadBatchRequest, ReadRequest};
 use firefly_types::{ChainId, ErrorKind, TargetId};
 use fs3_core::target::{MAX_BATCH_BYTES, MAX_BATCH_READS};
 use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
 use prost::Message;
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 
 /// Longer reads go alone: their bytes come straight from the disk, those of a batch are put together by
 /// the server first, which for so many costs as much as a call.
 const MOST_SMALL: u32 = 64 << 10;
+
+/// An operation may start so many calls whatever the window, so that a few that are retried do not stall the rest.
+const MIN_PARALLEL_CALLS: usize = 16;
 
 /// Reads for one server, by their places.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -30,6 +34,15 @@ struct Batch {
     reads: Vec<usize>,
     bytes: u32,
 }
+
+/// One call of an operation.
+enum Job<'a> {
+    Batch(&'a str, Batch),
+    Single(usize),
+}
+
+/// The results of reads that have arrived together, with their places.
+type Reply = Vec<(usize, Result<Buf, FsError>)>;
 
 /// A read that was answered, or is to be repeated alone.
 type Answered = (usize, Option<Result<Buf, FsError>>);
@@ -70,6 +83,12 @@ impl ChunkIo {
         wanted: &[Wanted],
         land: &mut (dyn FnMut(usize, Result<Buf, FsError>) + Send),
     ) {
+        self.read_replies(wanted, &mut |reply| reply.into_iter().for_each(|(nth, result)| land(nth, result)))
+            .await;
+    }
+
+    /// As [`ChunkIo::read_many`], but `land` gets the results of each call together. Each read has exactly one result.
+    pub async fn read_replies(&self, wanted: &[Wanted], land: &mut (dyn FnMut(Reply) + Send)) {
         let routing = self.routing().current();
         let (turn, mut replicas) = (self.turn(), HashMap::new());
         for Wanted { chain, .. } in wanted {
@@ -78,41 +97,53 @@ impl ChunkIo {
         let lengths: Vec<u32> = wanted.iter().map(|w| w.length).collect();
         let address = |nth: usize| replicas[&wanted[nth].chain].map(|(_, replica)| replica.address.as_str());
         let (batches, alone) = group(&lengths, address);
-        let mut work: Vec<BoxFuture<'_, Vec<Answered>>> = Vec::with_capacity(batches.len() + alone.len());
-        for (address, batch) in batches {
-            let replicas = &replicas;
-            work.push(Box::pin(async move {
-                let request = |nth: &usize| {
-                    let (version, replica) = replicas[&wanted[*nth].chain].expect("it is in a batch");
-                    self.request(&wanted[*nth], version, replica)
+        let batches = batches.into_iter().map(|(address, batch)| Job::Batch(address, batch));
+        let mut jobs: VecDeque<Job<'_>> = batches.chain(alone.into_iter().map(Job::Single)).collect();
+        let (mut running, mut running_bytes) = (FuturesUnordered::<BoxFuture<'_, _>>::new(), 0);
+        loop {
+            // One window at a time, so that other readers do not queue behind all of a large operation.
+            while (running.len() < MIN_PARALLEL_CALLS || running_bytes < self.reads.limit())
+                && let Some(job) = jobs.pop_front()
+            {
+                let bytes = match &job {
+                    Job::Batch(_, batch) => cost(batch.bytes.into()),
+                    Job::Single(nth) => cost(wanted[*nth].length.into()),
                 };
-                let reads: Vec<ReadRequest> = batch.reads.iter().map(request).collect();
-                let answers = self.read_batch(address, batch.bytes, reads).await;
-                let answers = batch.reads.into_iter().zip(answers);
-                answers
-                    .map(|(nth, data)| (nth, data.filter(|data| wanted[nth].is_complete(data)).map(Ok)))
-                    .collect()
-            }));
-        }
-        let one = |nth: usize| async move { (nth, self.read(&wanted[nth]).await) };
-        for nth in alone {
-            work.push(Box::pin(async move {
-                let (nth, result) = one(nth).await;
-                vec![(nth, Some(result))]
-            }));
-        }
-        let mut again: Vec<BoxFuture<'_, _>> = Vec::new();
-        each(work, &mut |answered| {
+                let replicas = &replicas;
+                running_bytes += bytes;
+                running.push(Box::pin(async move { (bytes, self.run_job(job, wanted, replicas).await) }));
+            }
+            let Some((bytes, answered)) = running.next().await else { return };
+            running_bytes -= bytes;
+            let mut reply = Vec::with_capacity(answered.len());
             for (nth, answer) in answered {
                 match answer {
-                    Some(result) => land(nth, result),
-                    None => again.push(Box::pin(one(nth))),
+                    Some(result) => reply.push((nth, result)),
+                    None => jobs.push_front(Job::Single(nth)),
                 }
             }
-        })
-        .await;
-        // Only now: who waits for memory must not hold what came with the rest of a batch.
-        each(again, &mut |(nth, result)| land(nth, result)).await;
+            land(reply);
+        }
+    }
+
+    async fn run_job(
+        &self,
+        job: Job<'_>,
+        wanted: &[Wanted],
+        replicas: &HashMap<ChainId, Option<(u64, &Replica)>>,
+    ) -> Vec<Answered> {
+        let (address, batch) = match job {
+            Job::Batch(address, batch) => (address, batch),
+            Job::Single(nth) => return vec![(nth, Some(self.read(&wanted[nth]).await))],
+        };
+        let request = |nth: &usize| {
+            let (version, replica) = replicas[&wanted[*nth].chain].expect("it is in a batch");
+            self.request(&wanted[*nth], version, replica)
+        };
+        let reads: Vec<ReadRequest> = batch.reads.iter().map(request).collect();
+        let answers = self.read_batch(address, batch.bytes, reads).await;
+        let answers = batch.reads.into_iter().zip(answers);
+        answers.map(|(nth, data)| (nth, data.filter(|data| wanted[nth].is_complete(data)).map(Ok))).collect()
     }
 
     /// Whom to ask first about chunks of a chain, and under which version.
@@ -131,10 +162,12 @@ impl ChunkIo {
 
     /// Asks one server once. `None` for what it did not answer well.
     async fn read_batch(&self, address: &str, bytes: u32, reads: Vec<ReadRequest>) -> Vec<Option<Buf>> {
-        let _permit = self.reads.acquire().await.expect("the semaphore is never closed");
+        let routing = self.routing().current();
+        // The first read's disk stands for the server.
+        let node = reads.first().map_or(0, |read| routing.node_of(TargetId(read.target_id)));
+        let Some(admission) = self.admit_read(node, bytes).await else { return vec![None; reads.len()] };
         let request = ReadBatchRequest { context: Some(self.context((0, 0))), reads };
         // If the batch is late and other replicas have its chunks, its reads are repeated one by one, on those.
-        let routing = self.routing().current();
         let has_others = |read: &ReadRequest| {
             routing.chain(ChainId(read.chain_id)).is_some_and(|chain| chain.serving.len() > 1)
         };
@@ -142,8 +175,8 @@ impl ChunkIo {
             let unanswered = request.reads.iter().all(has_others).then(|| vec![None; request.reads.len()])?;
             Some(Box::pin(std::future::ready(Some(Ok(unanswered)))))
         };
-        let node = request.reads.first().map_or(0, |read| routing.node_of(TargetId(read.target_id)));
-        match self.hedged(node, Kind::Batch, self.ask_batch(address, bytes, &request), give_up).await {
+        let read = std::pin::pin!(self.ask_batch(address, bytes, &request));
+        match self.hedged(node, Kind::Batch, admission.run(read), give_up).await {
             Ok(answers) => answers,
             Err(error) => {
                 tracing::debug!(%error, reads = request.reads.len(), "batched read failed; retrying each read separately");

@@ -13,6 +13,7 @@ use crate::routing::{Chain, Replica, Routing, RoutingCache};
 use crate::stats::{Stats, add};
 use crate::tickets::Tickets;
 use crate::transport::Transport;
+use crate::window::{Bounds, Window};
 use bytes::Bytes;
 use firefly_control::Session;
 use firefly_net::{Buf, Call};
@@ -42,12 +43,23 @@ const SUSPECT_FOR: Duration = Duration::from_secs(3);
 /// Bound of a wait that another wait bounds already.
 pub(crate) const MOST_PATIENCE: Duration = Duration::from_secs(60);
 
+/// The client's window for reads. A new one arrives within the timeout even at 100 Mb/s.
+const MIN_READ_WINDOW: u64 = 4 << 20;
+const INITIAL_READ_WINDOW: u64 = 16 << 20;
+
+/// The window for updates need not shrink further, because credit protects slow disks and links (see `flow`).
+const MIN_UPDATE_WINDOW: u64 = 64 << 20;
+
 pub struct ChunkIo {
     net: Arc<dyn Transport>,
     routing: RoutingCache,
     pub session: Arc<Session>,
     pub lanes: Lanes,
-    pub reads: Semaphore,
+    pub reads: Arc<Window>,
+    pub updates: Arc<Window>,
+    /// Memory for degraded reads, in KiB. Each holds several buffers while it waits for another, so together they must
+    /// not fill the pool.
+    pub(crate) reconstructions: Semaphore,
     suspects: Mutex<HashMap<TargetId, Instant>>,
     pub(crate) latencies: Mutex<Latencies>,
     /// Payload bytes that may still be sent without credit.
@@ -127,12 +139,18 @@ impl ChunkIo {
         session: Arc<Session>,
         stats: Arc<Stats>,
     ) -> Self {
+        let max_bytes = max_window(&*net);
+        let window = |min_bytes, initial_bytes, max_calls| {
+            Window::new(Bounds { min_bytes, initial_bytes, max_bytes, max_calls })
+        };
         Self {
             net,
             routing,
             session,
             lanes: Lanes::new(options.update_lanes),
-            reads: Semaphore::new(options.reads_in_flight.max(1)),
+            reads: window(MIN_READ_WINDOW, INITIAL_READ_WINDOW, options.reads_in_flight),
+            updates: window(MIN_UPDATE_WINDOW, MIN_UPDATE_WINDOW, options.update_lanes),
+            reconstructions: Semaphore::new((max_bytes >> 10) as usize),
             suspects: Mutex::default(),
             latencies: Mutex::default(),
             free_bytes: Semaphore::new(FREE_BYTES),
@@ -230,7 +248,6 @@ impl ChunkIo {
     async fn read_replicated(&self, wanted: &Wanted) -> Result<Buf, FsError> {
         let (chain_id, unknown) = (wanted.chain, Chain::default());
         let what = What { verb: "read", chunk: wanted.chunk, chain: chain_id };
-        let _permit = self.reads.acquire().await.expect("the semaphore is never closed");
         let mut retry = Retry::new(&what, &self.stats, &self.session);
         loop {
             let routing = self.routing.current();
@@ -258,14 +275,23 @@ impl ChunkIo {
                         Some(other.await).filter(|outcome| matches!(outcome, Ok(ReadOutcome::Clean(_))))
                     }))
                 };
-                let outcome = self
-                    .hedged(
-                        routing.node_of(replica.target),
-                        Kind::of(wanted.length),
-                        std::pin::pin!(ask(place)),
-                        hedge,
-                    )
-                    .await;
+                let (node, queued) = (routing.node_of(replica.target), Instant::now());
+                let admission = self.admit_read(node, wanted.length).await;
+                // Repeated evictions count, so that reads from a silent disk fail in time.
+                if admission.is_some() || retry.attempts() == 0 {
+                    retry.exempt(queued.elapsed());
+                }
+                let outcome = match admission {
+                    Some(admission) => {
+                        let read = std::pin::pin!(ask(place));
+                        self.hedged(node, Kind::of(wanted.length), admission.run(read), hedge).await
+                    }
+                    None => Err(FsError::Call {
+                        what: what.to_string(),
+                        kind: ErrorKind::Unavailable,
+                        message: format!("{} does not answer in time; see `ff fs disk ls`", replica.address),
+                    }),
+                };
                 let (answer, error) = match outcome {
                     Ok(ReadOutcome::Clean(data)) => {
                         retry.done();
@@ -413,7 +439,10 @@ impl ChunkIo {
             Content::Copy(_) => None,
         };
         let what = What { verb: name(update.kind), chunk: update.chunk, chain: update.chain };
+        let permit = self.updates.acquire(payload.map_or(0, |p| p.len() as u64)).await;
+        let permit = permit.expect("the window for updates never backs off");
         let lane = self.lanes.take().await;
+        let began = Instant::now();
         let crc = payload.map_or(0, |p| payload_crc(p));
         let mut retry = Retry::new(&what, &self.stats, &self.session);
         let result = loop {
@@ -476,6 +505,7 @@ impl ChunkIo {
         retry.done();
         lane.answered();
         if result.is_ok() {
+            permit.answered(began.elapsed());
             add(&self.stats.writes, 1);
             add(&self.stats.bytes_written, payload.map_or(0, |p| p.len() as u64));
         }
@@ -638,6 +668,11 @@ impl ChunkIo {
             }
         }
     }
+}
+
+/// The largest window: a quarter of the payload memory, which reads, updates and read-ahead share.
+pub(crate) fn max_window(net: &dyn Transport) -> u64 {
+    net.pool().limit() as u64 / 4
 }
 
 fn corrupt(what: &What, message: String) -> FsError {

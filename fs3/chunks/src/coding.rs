@@ -2,12 +2,12 @@
 
 use crate::FsError;
 use crate::chunk_client::ChunkClient;
-use crate::chunkio::{ChunkIo, MOST_PATIENCE, ReadOutcome, Update, Wanted, What};
+use crate::chunkio::{ChunkIo, MOST_PATIENCE, ReadOutcome, Update, Wanted, What, max_window};
 use crate::latency::Kind;
 use crate::parallel::all;
 use crate::retry::Retry;
 use crate::tasks::parse_chunk;
-use firefly_net::Buf;
+use firefly_net::{BUF_ALIGN, Buf};
 use firefly_proto::meta::Inode;
 use firefly_proto::storage::{ReadRequest, StripeSource, UpdateKind};
 use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, lock};
@@ -170,23 +170,34 @@ impl ChunkIo {
         if length == 0 {
             return Ok(self.empty().await);
         }
-        let routing = self.routing().current();
-        let (version, replica) = self.replica(&routing, shard.chain, 0).ok_or(ShardError::Unavailable)?;
-        if self.is_suspect(replica.target) {
-            return Err(ShardError::Unavailable);
-        }
+        let mut routing;
+        let (version, replica, admission) = loop {
+            routing = self.routing().current();
+            let (version, replica) = self.replica(&routing, shard.chain, 0).ok_or(ShardError::Unavailable)?;
+            if self.is_suspect(replica.target) {
+                return Err(ShardError::Unavailable);
+            }
+            if let Some(admission) = self.admit_read(routing.node_of(replica.target), length).await {
+                break (version, replica, admission);
+            }
+        };
         let chunk = ChunkId { data: part.data, generation: CODED, index: shard.index };
         let wanted = Wanted { chunk, chain: shard.chain, offset: part.offset, length, coded: None };
         let context = Some(self.context((0, 0)));
         let request = ReadRequest { context, ..self.request(&wanted, version, replica) };
         let what = What { verb: "read", chunk, chain: shard.chain };
-        let _permit = self.reads.acquire().await.expect("the semaphore is never closed");
-        match tokio::time::timeout(DEGRADED_READ_TIMEOUT, self.read_once(&what, replica, &request)).await {
-            Ok(Ok(ReadOutcome::Clean(data))) if data.len() == length as usize => return Ok(data),
-            Ok(Ok(_)) => {}
-            Ok(Err(error)) if error.kind() == ErrorKind::Corrupt => return Err(ShardError::Corrupt),
-            Ok(Err(error)) => self.failed(replica.target, error.kind()),
-            Err(_) => self.failed(replica.target, ErrorKind::Timeout),
+        let read = async {
+            let read = tokio::time::timeout(DEGRADED_READ_TIMEOUT, self.read_once(&what, replica, &request));
+            read.await.unwrap_or_else(|_| {
+                let message = format!("{} does not answer in time", replica.address);
+                Err(FsError::Call { what: what.to_string(), kind: ErrorKind::Timeout, message })
+            })
+        };
+        match admission.run(read).await {
+            Ok(ReadOutcome::Clean(data)) if data.len() == length as usize => return Ok(data),
+            Ok(_) => {}
+            Err(error) if error.kind() == ErrorKind::Corrupt => return Err(ShardError::Corrupt),
+            Err(error) => self.failed(replica.target, error.kind()),
         }
         Err(ShardError::Unavailable)
     }
@@ -197,6 +208,9 @@ impl ChunkIo {
         let (scheme, length) = (coded.scheme(), part.length_in(&coded.shard(part.stripe, position)));
         let part = StripeRange { length, ..part };
         let needed = scheme.data() as usize;
+        let bytes = (needed as u64 + 1) * u64::from(length).next_multiple_of(BUF_ALIGN as u64);
+        let kib = (bytes.min(max_window(self.net())) >> 10) as u32;
+        let _memory = self.reconstructions.acquire_many(kib).await.expect("the semaphore is never closed");
         let mut others = (0..scheme.width()).filter(|other| *other != position);
         let mut found: Vec<(usize, Buf)> = Vec::with_capacity(needed);
         while found.len() < needed {

@@ -1,20 +1,14 @@
 //! Reads that turn to another source when the first is late.
 
 use crate::chunkio::ChunkIo;
-use crate::latency::Kind;
+use crate::latency::{Kind, MIN_HEDGE_DELAY};
 use firefly_types::lock;
 use futures::future::BoxFuture;
 use std::pin::pin;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-/// Counts a read as in flight until it is dropped.
-struct InFlight<'a>(&'a ChunkIo, u32);
-
-impl Drop for InFlight<'_> {
-    fn drop(&mut self) {
-        lock(&self.0.latencies).end(self.1);
-    }
-}
+/// The longest time for which a slow read does not reconsider its hedge.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl ChunkIo {
     /// Awaits `read` from the disk `node`. If that is late, `hedge` may start an alternative. The alternative's result is
@@ -26,11 +20,13 @@ impl ChunkIo {
         read: impl Future<Output = T>,
         hedge: impl FnOnce() -> Option<BoxFuture<'a, Option<T>>>,
     ) -> T {
-        let (began, delay) = (Instant::now(), lock(&self.latencies).begin(node, kind));
-        let _in_flight = InFlight(self, node);
+        let began = Instant::now();
         let alternative = async {
-            tokio::time::sleep(delay).await;
-            let hedge = hedge().filter(|_| lock(&self.latencies).may_hedge())?;
+            self.wait_until_late(node, kind, began).await;
+            let hedge = hedge()?;
+            while !self.may_hedge(node, began) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
             hedge.await
         };
         tokio::select! {
@@ -40,9 +36,26 @@ impl ChunkIo {
                 result
             }
             Some(result) = alternative => {
-                lock(&self.latencies).overtaken(node, began, Instant::now());
+                let window = lock(&self.latencies).overtaken(node, began, Instant::now());
+                window.back_off();
                 result
             }
+        }
+    }
+
+    fn may_hedge(&self, node: u32, began: Instant) -> bool {
+        let mut latencies = lock(&self.latencies);
+        latencies.is_silent(node, began, Instant::now()) || latencies.may_hedge()
+    }
+
+    /// The delay is computed again after each wait, because a burst of reads makes all of them slower together.
+    async fn wait_until_late(&self, node: u32, kind: Kind, began: Instant) {
+        let (mut waited, mut delay) = (Duration::ZERO, MIN_HEDGE_DELAY);
+        while waited < delay {
+            let wait = (delay - waited).min(POLL_INTERVAL);
+            tokio::time::sleep(wait).await;
+            waited += wait;
+            delay = lock(&self.latencies).hedge_delay(node, kind, began);
         }
     }
 }

@@ -1,19 +1,27 @@
 //! Which disks answer reads quickly, and when a second replica is asked as well. Decisions without a clock or a task.
 
+use crate::window::{Bounds, Window};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A read is hedged after this many times the usual latency of its kind, plus the minimum.
 const HEDGE_FACTOR: u32 = 3;
-const MIN_HEDGE_DELAY: Duration = Duration::from_millis(10);
+pub(crate) const MIN_HEDGE_DELAY: Duration = Duration::from_millis(10);
 /// The delay before any latency is known.
 const FIRST_HEDGE_DELAY: Duration = Duration::from_millis(50);
 /// At most one read in this many is hedged, after a burst, so that hedges cannot deepen an overload.
 const READS_PER_HEDGE: u32 = 10;
 const MAX_BURST: u32 = 64;
+/// An overloaded disk still answers some read within this time.
+const MIN_SILENCE: Duration = Duration::from_millis(200);
 /// How long a disk is avoided after a hedge has overtaken it. The time doubles while that keeps happening.
 const FIRST_PENALTY: Duration = Duration::from_secs(1);
 const MAX_PENALTY: Duration = Duration::from_secs(60);
+
+/// The window for reads from one disk. The largest holds 4 ms of a fast disk's data.
+const DISK_WINDOW: Bounds =
+    Bounds { min_bytes: 1 << 20, initial_bytes: 4 << 20, max_bytes: 32 << 20, max_calls: usize::MAX };
 
 /// Reads whose latencies are comparable.
 #[derive(Clone, Copy, Debug)]
@@ -29,11 +37,26 @@ impl Kind {
     }
 }
 
-#[derive(Default)]
 struct Disk {
+    /// Includes the reads that wait for a window.
     in_flight: usize,
     /// When its penalty began, and how long it lasts.
     penalty: Option<(Instant, Duration)>,
+    last_answer: Option<Instant>,
+    window: Arc<Window>,
+}
+
+impl Default for Disk {
+    fn default() -> Self {
+        Self { in_flight: 0, penalty: None, last_answer: None, window: Window::new(DISK_WINDOW) }
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Answer {
+    node: u32,
+    at: Instant,
+    latency: Duration,
 }
 
 #[derive(Default)]
@@ -42,6 +65,8 @@ pub(crate) struct Latencies {
     disks: HashMap<u32, Disk>,
     /// Moving averages, by [`Kind`].
     usual: [Option<Duration>; 3],
+    /// The last answer, and the last one from another disk than that.
+    latest: [Option<Answer>; 2],
     /// Reads that must complete to pay for the hedges so far.
     debt: u32,
 }
@@ -54,15 +79,34 @@ impl Latencies {
         })
     }
 
-    /// A read begins. Returns the time after which it should be hedged.
-    pub(crate) fn begin(&mut self, node: u32, kind: Kind) -> Duration {
-        self.disks.entry(node).or_default().in_flight += 1;
-        self.usual[kind as usize].map_or(FIRST_HEDGE_DELAY, |usual| usual * HEDGE_FACTOR + MIN_HEDGE_DELAY)
+    /// A read begins. Returns its disk's window.
+    pub(crate) fn begin(&mut self, node: u32) -> Arc<Window> {
+        let disk = self.disks.entry(node).or_default();
+        disk.in_flight += 1;
+        disk.window.clone()
+    }
+
+    /// The time after which the disk's read that began at `began` should be hedged.
+    pub(crate) fn hedge_delay(&self, node: u32, kind: Kind, began: Instant) -> Duration {
+        let usual = self.usual[kind as usize]
+            .map_or(FIRST_HEDGE_DELAY, |usual| usual * HEDGE_FACTOR + MIN_HEDGE_DELAY);
+        // If other disks are as slow, the queue is on the client's link. The average lags behind that.
+        let other = self.latest.iter().flatten().find(|answer| answer.node != node && answer.at >= began);
+        other.map_or(usual, |answer| usual.max(answer.latency * HEDGE_FACTOR))
     }
 
     /// A read has ended, in any way.
     pub(crate) fn end(&mut self, node: u32) {
         self.disks.entry(node).and_modify(|disk| disk.in_flight -= 1);
+    }
+
+    /// Whether the disk was overtaken after `began`, and has stopped answering. It can have more reads in flight than the
+    /// budget's burst, and their hedges add no load, because it does not serve them.
+    pub(crate) fn is_silent(&self, node: u32, began: Instant, now: Instant) -> bool {
+        self.disks.get(&node).is_some_and(|disk| {
+            disk.penalty.is_some_and(|(since, _)| since >= began)
+                && disk.last_answer.is_none_or(|last| now - last >= MIN_SILENCE)
+        })
     }
 
     /// Takes one hedge from the budget.
@@ -79,7 +123,10 @@ impl Latencies {
         *usual =
             Some(usual.map_or(latency, |usual| (usual * 15 + latency.min(4 * usual + MIN_HEDGE_DELAY)) / 16));
         self.debt = self.debt.saturating_sub(1);
+        let last = self.latest[0].replace(Answer { node, at: now, latency });
+        self.latest[1] = last.filter(|last| last.node != node).or(self.latest[1]);
         if let Some(disk) = self.disks.get_mut(&node) {
+            disk.last_answer = Some(now);
             // A disk with a low bandwidth answers its first few reads quickly, so it is forgiven gradually.
             let expired = disk.penalty.filter(|(since, length)| began >= *since + *length);
             if let Some((since, length)) = expired {
@@ -88,15 +135,16 @@ impl Latencies {
         }
     }
 
-    /// A hedge has overtaken the disk's read that began at `began`.
-    pub(crate) fn overtaken(&mut self, node: u32, began: Instant, now: Instant) {
-        let penalty = &mut self.disks.entry(node).or_default().penalty;
+    /// A hedge has overtaken the disk's read that began at `began`. Returns the disk's window.
+    pub(crate) fn overtaken(&mut self, node: u32, began: Instant, now: Instant) -> Arc<Window> {
+        let Disk { penalty, window, .. } = self.disks.entry(node).or_default();
         match *penalty {
             // Reads that were in flight together count once.
             Some((since, _)) if began < since => {}
             Some((_, length)) => *penalty = Some((now, (2 * length).min(MAX_PENALTY))),
             None => *penalty = Some((now, FIRST_PENALTY)),
         }
+        window.clone()
     }
 }
 
@@ -109,7 +157,8 @@ mod tests {
         let (mut latencies, start) = (Latencies::default(), Instant::now());
         let at = |millis| start + Duration::from_millis(millis);
         latencies.answered(1, Kind::Large, at(0), at(10));
-        assert_eq!(latencies.begin(2, Kind::Large), Duration::from_millis(40));
+        assert_eq!(latencies.hedge_delay(2, Kind::Large, at(20)), Duration::from_millis(40));
+        latencies.begin(2);
         assert!(latencies.rank(1, at(20)) < latencies.rank(2, at(20)));
         latencies.end(2);
         latencies.overtaken(2, at(20), at(100));
@@ -120,6 +169,32 @@ mod tests {
         (0..10).for_each(|_| latencies.answered(2, Kind::Large, at(4000), at(4010)));
         latencies.overtaken(2, at(5000), at(5100));
         assert!(!latencies.rank(2, at(6100)).0);
+    }
+
+    #[test]
+    fn a_read_is_not_late_while_other_disks_are_as_slow() {
+        let (mut latencies, start) = (Latencies::default(), Instant::now());
+        let at = |millis| start + Duration::from_millis(millis);
+        latencies.answered(1, Kind::Small, at(0), at(1));
+        latencies.answered(2, Kind::Large, at(10), at(100));
+        latencies.answered(2, Kind::Large, at(10), at(110));
+        let delay = |node, began| latencies.hedge_delay(node, Kind::Small, at(began)).as_millis();
+        assert_eq!([delay(1, 10), delay(2, 10), delay(1, 200)], [300, 13, 13]);
+    }
+
+    #[test]
+    fn a_disk_is_silent_only_if_it_was_overtaken_and_answers_nothing() {
+        let (mut latencies, start) = (Latencies::default(), Instant::now());
+        let at = |millis| start + Duration::from_millis(millis);
+        latencies.begin(1);
+        latencies.answered(1, Kind::Small, at(0), at(10));
+        assert!(!latencies.is_silent(1, at(5), at(900)));
+        latencies.overtaken(1, at(5), at(20));
+        let reads = [(5, 100), (5, 900), (30, 900)];
+        assert_eq!(
+            reads.map(|(began, now)| latencies.is_silent(1, at(began), at(now))),
+            [false, true, false]
+        );
     }
 
     #[test]

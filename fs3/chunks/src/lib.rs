@@ -5,9 +5,10 @@
 //! * Every update carries an exactly-once number that its retries repeat, so a failover neither repeats nor loses it.
 //! * Data with a wrong checksum are never returned. Another replica is asked instead.
 //!
-//! Layers, lower ones first: [`probes`], [`transport`], [`attempt`], [`lanes`], [`retry`], [`routing`] → [`chunkio`] with `flow` and `hedge`
-//! (one request with its retries) → `batch`, [`coding`], `discard`, [`extent_map`] → `chunk_client`, `tasks`.
+//! Layers, lower ones first: [`probes`], [`transport`], [`attempt`], [`lanes`], [`retry`], [`routing`], [`window`] → [`chunkio`] with
+//! `admission`, `flow` and `hedge` (one request with its retries) → `batch`, [`coding`], `discard`, [`extent_map`] → `chunk_client`, `tasks`.
 
+mod admission;
 pub mod attempt;
 mod batch;
 mod chunk_client;
@@ -30,6 +31,7 @@ pub mod stats;
 mod tasks;
 pub mod tickets;
 pub mod transport;
+pub mod window;
 pub mod witness;
 
 pub use chunk_client::ChunkClient;

@@ -14,17 +14,19 @@ pub struct ClientOptions {
     pub identity: Identity,
     /// Who we are, for people: host, process, mount point.
     pub description: String,
-    /// Written bytes that may wait in memory. Default 64 MiB: a quarter of a second of a fast
-    /// network, so that writers and the network both stay busy.
+    /// The maximum of written bytes that wait in memory. Below it, the limit follows the window for updates. Default
+    /// 128 MiB: 5 ms at 200 Gb/s.
     pub dirty_bytes: usize,
-    /// Bytes of read-ahead kept over all files. Default 64 MiB.
+    /// The maximum of read-ahead over all files. Readers share it equally. Default 256 MiB: half of the payload memory.
     pub readahead_bytes: usize,
-    /// How far one sequential reader reads ahead. Default 8 MiB: what a fast disk gives in the time of
-    /// a few requests.
+    /// The maximum distance that one reader reads ahead. Below it, the distance follows the link and the latency. Default
+    /// 64 MiB: 2.5 ms at 200 Gb/s.
     pub readahead_per_file: usize,
-    /// Data updates in flight, and so exactly-once lanes. Default 64.
+    /// The maximum number of data updates in flight, and so of exactly-once lanes. A window limits their bytes. Default
+    /// 128: the largest window in chunks of 1 MiB. Servers keep a record for each lane that was used.
     pub update_lanes: usize,
-    /// Data reads in flight. Default 64.
+    /// The maximum number of read calls in flight. Windows limit their bytes. Default 4,096: more than the largest
+    /// window holds.
     pub reads_in_flight: usize,
     /// Metadata changes in flight. Default 64.
     pub meta_lanes: usize,
@@ -62,11 +64,11 @@ impl ClientOptions {
             meta: None,
             description: format!("{} pid {}", identity.name, std::process::id()),
             identity,
-            dirty_bytes: 64 << 20,
-            readahead_bytes: 64 << 20,
-            readahead_per_file: 8 << 20,
-            update_lanes: 64,
-            reads_in_flight: 64,
+            dirty_bytes: 128 << 20,
+            readahead_bytes: 256 << 20,
+            readahead_per_file: 64 << 20,
+            update_lanes: 128,
+            reads_in_flight: 4096,
             meta_lanes: 64,
             call_timeout: Duration::from_secs(3),
             update_timeout: Duration::from_secs(6),

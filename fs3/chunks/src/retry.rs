@@ -5,6 +5,7 @@ use crate::stats::{Stats, add};
 use firefly_control::Session;
 use firefly_types::Backoff;
 use std::fmt::Display;
+use std::time::Duration;
 use tokio::time::Instant;
 
 pub struct Retry<'a> {
@@ -26,6 +27,11 @@ impl<'a> Retry<'a> {
     /// The server is busy but makes progress, so the time limit begins again.
     pub(crate) fn progressed(&mut self) {
         self.progressed = Instant::now();
+    }
+
+    /// Exempts time that was spent in a queue of this client from the time limit.
+    pub(crate) fn exempt(&mut self, waited: Duration) {
+        self.progressed += waited;
     }
 
     /// Failed tries so far.

@@ -6,13 +6,15 @@
 //! in the write buffer, and laying the buffer over the block gives the newest bytes. Blocks live a
 //! second at most, which bounds what other clients' writes can be missed.
 
+use crate::readahead::{ReadAhead, Share};
 use firefly_net::Buf;
 use fs3_core::layout::Piece;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
-use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
 /// Largest block, bytes.
 const MOST_BLOCK: u32 = 1 << 20;
@@ -23,7 +25,27 @@ const MOST_AGE: Duration = Duration::from_secs(1);
 /// How far behind a reader blocks of other readers are left alone.
 const BEHIND: u64 = 16 * MOST_BLOCK as u64;
 
-pub(crate) type Cell = Arc<OnceCell<Buf>>;
+pub(crate) type Cell = Arc<Fetch>;
+
+/// The data of a block, once they have arrived.
+pub(crate) struct Fetch {
+    pub(crate) data: OnceCell<Buf>,
+    requested: Instant,
+    is_used: AtomicBool,
+}
+
+impl Default for Fetch {
+    fn default() -> Self {
+        Self { data: OnceCell::new(), requested: Instant::now(), is_used: AtomicBool::new(false) }
+    }
+}
+
+impl Fetch {
+    /// The time since the request, for the first reader only.
+    pub(crate) fn first_use(&self) -> Option<Duration> {
+        (!self.is_used.swap(true, Relaxed)).then(|| self.requested.elapsed())
+    }
+}
 
 /// Where a block lies in its file: within one chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,8 +73,15 @@ pub(crate) struct Blocks {
 
 struct Block {
     cell: Cell,
-    made: Instant,
+    /// Set until a reader has reached the block.
+    share: Option<Arc<Share>>,
     _permit: OwnedSemaphorePermit,
+}
+
+impl Block {
+    fn is_fresh(&self) -> bool {
+        self.cell.requested.elapsed() < MOST_AGE
+    }
 }
 
 /// Size of the blocks for reading in order, of a file with chunks of `chunk_bytes`: a block never straddles chunks.
@@ -61,17 +90,23 @@ pub(crate) fn block_bytes(chunk_bytes: u32) -> u32 {
 }
 
 impl Blocks {
-    /// The block, and whether it is new, or `None` if the budget has no room for it.
-    pub(crate) fn get(&mut self, block: Part, budget: &Arc<Semaphore>) -> Option<(Cell, bool)> {
-        if let Some(held) = self.held.get(&block)
-            && held.made.elapsed() < MOST_AGE
+    /// The block, and whether it is new, or `None` if the budget has no room for it. A block ahead of its reader has a `share`.
+    pub(crate) fn get(
+        &mut self,
+        block: Part,
+        budget: &ReadAhead,
+        share: Option<&Arc<Share>>,
+    ) -> Option<(Cell, bool)> {
+        if let Some(held) = self.held.get_mut(&block)
+            && held.is_fresh()
         {
+            held.share.take_if(|_| share.is_none());
             return Some((held.cell.clone(), false));
         }
         self.held.remove(&block);
-        let permit = budget.clone().try_acquire_many_owned(block.bytes).ok()?;
+        let permit = budget.reserve(block.bytes)?;
         let cell = Cell::default();
-        self.held.insert(block, Block { cell: cell.clone(), made: Instant::now(), _permit: permit });
+        self.held.insert(block, Block { cell: cell.clone(), share: share.cloned(), _permit: permit });
         Some((cell, true))
     }
 
@@ -79,7 +114,7 @@ impl Blocks {
     pub(crate) fn take(&mut self, part: Part) -> Option<(Part, Cell)> {
         let (found, _) = self.held.range(..=Part { bytes: u32::MAX, ..part }).next_back()?;
         let found = Some(*found).filter(|found| found.end() >= part.end())?;
-        self.held.remove(&found).filter(|held| held.made.elapsed() < MOST_AGE).map(|held| (found, held.cell))
+        self.held.remove(&found).filter(Block::is_fresh).map(|held| (found, held.cell))
     }
 
     /// Forgets every block that has any of these bytes.
@@ -95,7 +130,7 @@ impl Blocks {
     }
 
     pub(crate) fn expire(&mut self) {
-        self.held.retain(|_, block| block.made.elapsed() < MOST_AGE);
+        self.held.retain(|_, block| block.is_fresh());
     }
 
     pub(crate) fn clear(&mut self) {

@@ -6,6 +6,7 @@ use crate::data::read_pattern::ReadPattern;
 use crate::data::writeback::Source;
 use crate::hold::{Hold, SharedHold};
 use crate::inode::{Access, OpenInode};
+use crate::readahead::Stream;
 use crate::sparse::missing::to_wire;
 use firefly_net::Buf;
 use firefly_proto::meta::{CloseReply, CloseRequest, Inode};
@@ -37,7 +38,7 @@ pub struct File {
     seen_error: AtomicU64,
     wrote: AtomicBool,
     closed: AtomicBool,
-    pub(crate) pattern: Mutex<ReadPattern>,
+    pub(crate) readahead: Mutex<(ReadPattern, Stream)>,
 }
 
 impl File {
@@ -52,7 +53,7 @@ impl File {
             seen_error,
             wrote: AtomicBool::new(false),
             closed: AtomicBool::new(false),
-            pattern: Mutex::default(),
+            readahead: Mutex::default(),
         }
     }
 

@@ -22,7 +22,8 @@
 //! 2. The mechanisms, which know neither the client nor its open files: `access`, `cache`, `lease`, `capacity`, `locks` and
 //!    `delegation`. `metaio` orders requests with the cache and the deferred changes.
 //! 3. Open files: `inode`, `data` and `sparse`. `shared` owns them and the mechanisms.
-//! 4. `watch` (recalls), and the public operations: `file`, `read`, `fs`, `ops`, `maintenance`, `handover` and `path`.
+//! 4. `watch` (recalls), and the public operations: `file`, `read`, `read_batch`, `fs`, `ops`, `maintenance`, `handover`
+//!    and `path`.
 
 mod access;
 mod blocks;
@@ -48,6 +49,8 @@ mod metaio;
 mod ops;
 pub mod path;
 mod read;
+mod read_batch;
+mod readahead;
 mod request;
 mod shared;
 mod sparse;
@@ -73,5 +76,6 @@ pub use maintenance::orphans::Orphan;
 pub use maintenance::trash::Trash;
 pub use ops::clone::Cloned;
 pub use read::{Data, FileRange};
+pub use read_batch::RangeSink;
 pub use request::{NAME_MAX, NewNode, OpenMode, SetAttr, SetTime};
 pub use sparse::missing::hole_map;

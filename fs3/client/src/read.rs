@@ -1,21 +1,21 @@
 //! Reading open files: what comes from the write buffer, from read-ahead and from storage.
 
+use crate::FsError;
 use crate::blocks::{Blocks, Cell, Part, block_bytes};
-use crate::chunkio::{ChunkIo, Wanted};
+use crate::chunkio::Wanted;
 use crate::data::read_pattern::{Prediction, SEQUENTIAL_SLACK};
 use crate::data::state::Patches;
 use crate::data::torn_reads::{MAX_READ_RETRIES, ReadGuard};
 use crate::file::File;
-use crate::inode::{Access, OpenInode};
+use crate::inode::Access;
+use crate::readahead::Share;
 use crate::sparse::missing::{Miss, ReadFailure};
 use crate::stats::add;
-use crate::{Fs3, FsError};
 use firefly_net::Buf;
-use firefly_types::{ChainId, ChunkId, ErrorKind, lock};
+use firefly_types::{ChainId, ChunkId, lock};
 use fs3_core::coding::Codings;
 use fs3_core::layout::{Layout, Piece};
 use fs3_core::shares::Shares;
-use std::collections::BTreeMap;
 use std::ops::{Deref, Range};
 use std::sync::Arc;
 
@@ -24,6 +24,12 @@ const LARGE: usize = 128 << 10;
 
 /// Reads longer than this are split by callers; a limit against absurd allocations.
 const MOST_READ: usize = 64 << 20;
+
+/// The source of a hole's bytes.
+static ZEROS: [u8; 64 << 10] = [0; _];
+
+/// Stores bytes at a position of a read. A later part replaces an earlier one.
+type Write<'a> = &'a mut (dyn FnMut(usize, &[u8]) + Send);
 
 /// A part of an open file.
 #[derive(Clone, Copy)]
@@ -55,10 +61,81 @@ impl Deref for Data {
     }
 }
 
+/// The bytes of a read, collected from its parts.
+pub(crate) struct Assembly<'a> {
+    range: FileRange<'a>,
+    bytes: Vec<u8>,
+}
+
+impl<'a> Assembly<'a> {
+    pub(crate) fn new(range: FileRange<'a>) -> Self {
+        Self { range, bytes: Vec::new() }
+    }
+
+    pub(crate) fn write(&mut self, at: usize, part: &[u8]) {
+        let FileRange { file, offset, len } = self.range;
+        if self.bytes.capacity() == 0 && part.len() < len {
+            let expected = file.length().saturating_sub(offset).min(len.min(MOST_READ) as u64);
+            self.bytes.reserve_exact(expected as usize);
+        }
+        self.bytes.resize(self.bytes.len().max(at), 0);
+        let (replaced, appended) = part.split_at(part.len().min(self.bytes.len() - at));
+        self.bytes[at..at + replaced.len()].copy_from_slice(replaced);
+        self.bytes.extend_from_slice(appended);
+    }
+
+    /// `len` is the read's result. An earlier attempt may have written more.
+    pub(crate) fn finish(mut self, len: usize) -> Vec<u8> {
+        self.bytes.truncate(len);
+        self.bytes
+    }
+}
+
+/// Where the bytes of a finished read are.
+enum Fetched {
+    /// In one reply. They were not written.
+    Shared(Buf),
+    /// So many were written.
+    Written(usize),
+}
+
 impl File {
     /// Reads up to `len` bytes at `offset`; fewer only at the end of the file. `direct`: the program wants no cache
     /// (O_DIRECT), so that only large reads in order are read ahead, as a disk does it.
     pub async fn read_at(&self, offset: u64, len: usize, direct: bool) -> Result<Data, FsError> {
+        let mut assembly = Assembly::new(FileRange { file: self, offset, len });
+        let fetched = self.read(offset, len, direct, &mut |at, bytes| assembly.write(at, bytes)).await?;
+        Ok(match fetched {
+            Fetched::Shared(data) => Data::Shared(data),
+            Fetched::Written(len) => Data::Owned(assembly.finish(len)),
+        })
+    }
+
+    /// As [`File::read_at`], but without an intermediate copy. `write` is called as
+    /// [`RangeSink::write`](crate::RangeSink::write) is. Returns the number of valid bytes.
+    pub async fn read_into(
+        &self,
+        offset: u64,
+        len: usize,
+        direct: bool,
+        write: &mut (dyn FnMut(usize, &[u8]) + Send),
+    ) -> Result<usize, FsError> {
+        Ok(match self.read(offset, len, direct, write).await? {
+            Fetched::Shared(data) => {
+                write(0, &data);
+                data.len()
+            }
+            Fetched::Written(len) => len,
+        })
+    }
+
+    async fn read(
+        &self,
+        offset: u64,
+        len: usize,
+        direct: bool,
+        write: Write<'_>,
+    ) -> Result<Fetched, FsError> {
         let leases = &self.inode.shared.leases;
         let (mut torn, mut misses) = (0, 0);
         loop {
@@ -69,7 +146,7 @@ impl File {
                 self.inode.flush_read(offset, len).await?;
             }
             let is_alone = is_shared || misses > 0 || (direct && len < LARGE);
-            let (data, is_torn) = match self.plan(offset, len, is_alone)? {
+            let (data, fetched_len, is_torn) = match self.plan(offset, len, is_alone)? {
                 Some((plan, reading)) if plan.place == Place::Unknown => {
                     drop((reading, gate));
                     self.inode.fetch_small().await?;
@@ -77,9 +154,9 @@ impl File {
                 }
                 Some((plan, reading)) => {
                     // Another node's bytes may have come on top of what is on its way here.
-                    let is_mixed = is_shared && plan.place == Place::Chains && !plan.patches.is_empty();
-                    match self.fetch(plan).await {
-                        Ok(data) => (data, is_mixed || reading.may_be_torn()),
+                    let is_mixed = is_shared && plan.overlays_storage();
+                    match self.fetch(&plan, write).await {
+                        Ok(data) => (data, plan.len, is_mixed || reading.may_be_torn()),
                         Err(ReadFailure::Error(error)) => return Err(error),
                         Err(ReadFailure::Miss(miss, version)) => {
                             drop((reading, gate));
@@ -89,10 +166,10 @@ impl File {
                         }
                     }
                 }
-                None => (Data::Owned(Vec::new()), false),
+                None => (Fetched::Written(0), 0, false),
             };
             // A write here has moved the end since the others told theirs: together they may make one that never was.
-            let is_end_mixed = is_shared && data.len() < len && self.inode.state().has_grown_since(asked);
+            let is_end_mixed = is_shared && fetched_len < len && self.inode.state().has_grown_since(asked);
             let is_torn = is_torn || is_end_mixed;
             torn += u32::from(is_torn);
             // Otherwise the file may have been cut since it was decided what to read.
@@ -104,7 +181,12 @@ impl File {
 
     /// What a read will take from where, decided in one moment: which is what makes laying the
     /// buffered bytes over the fetched ones right.
-    fn plan(&self, offset: u64, len: usize, direct: bool) -> Result<Option<(Plan, ReadGuard<'_>)>, FsError> {
+    pub(crate) fn plan(
+        &self,
+        offset: u64,
+        len: usize,
+        direct: bool,
+    ) -> Result<Option<(Plan, ReadGuard<'_>)>, FsError> {
         let mut state = self.inode.state();
         let length = state.length();
         if offset >= length || len == 0 {
@@ -143,28 +225,42 @@ impl File {
             place,
         };
         if place == Place::Chains && !direct {
-            let most = self.inode.shared.options.readahead_per_file as u64;
-            match lock(&self.pattern).predict(offset..end, most) {
+            let (shared, mut readahead) = (&self.inode.shared, lock(&self.readahead));
+            let (pattern, stream) = &mut *readahead;
+            let depth = shared.readahead.depth(stream, shared.io.reads.limit());
+            match pattern.predict(offset..end, depth) {
                 Prediction::Unknown => {}
-                Prediction::Sequential => self.plan_in_order(&mut plan, &mut state.blocks, length),
-                Prediction::Strided(next) => self.plan_steps(&mut plan, &mut state.blocks, length, next)?,
+                Prediction::Sequential => {
+                    let share = shared.readahead.share(stream);
+                    self.plan_in_order(&mut plan, &mut state.blocks, length, depth, &share);
+                }
+                Prediction::Strided(next) => {
+                    let share = shared.readahead.share(stream);
+                    self.plan_steps(&mut plan, &mut state.blocks, length, next, &share)?;
+                }
             }
         }
         Ok(Some((plan, reading)))
     }
 
-    fn plan_in_order(&self, plan: &mut Plan, blocks: &mut Blocks, length: u64) {
+    fn plan_in_order(
+        &self,
+        plan: &mut Plan,
+        blocks: &mut Blocks,
+        length: u64,
+        depth: u64,
+        share: &Arc<Share>,
+    ) {
         let (shared, bytes) = (&self.inode.shared, block_bytes(plan.layout.chunk_bytes()));
         let block = u64::from(bytes);
         let (first, last) = (plan.offset / block, (plan.offset + plan.len as u64 - 1) / block);
         blocks.passed((first * block).saturating_sub(SEQUENTIAL_SLACK));
         // Nothing is read ahead for the first read of a file: most small files are read once.
-        let ahead =
-            if plan.offset == 0 { 0 } else { (shared.options.readahead_per_file as u64 / block).max(1) };
+        let ahead = if plan.offset == 0 { 0 } else { (depth / block).max(1) };
         for number in first..=(last + ahead).min((length - 1) / block) {
             // A small file takes a small buffer.
             let part = Part { start: number * block, bytes: block.min(length.next_power_of_two()) as u32 };
-            match blocks.get(part, &shared.readahead) {
+            match blocks.get(part, &shared.readahead, (number > last).then_some(share)) {
                 Some((cell, _)) if number <= last => plan.blocks.push((part, cell)),
                 Some((cell, true)) => plan.ahead.push((part, cell)),
                 Some(_) => {}
@@ -181,13 +277,14 @@ impl File {
         blocks: &mut Blocks,
         length: u64,
         next: Vec<Range<u64>>,
+        share: &Arc<Share>,
     ) -> Result<(), FsError> {
         let parts = plan.pieces.iter().map(Part::from);
         plan.blocks = parts.map(|part| blocks.take(part).unwrap_or((part, Cell::default()))).collect();
         for range in next.into_iter().filter(|range| range.start < length) {
             for piece in plan.layout.pieces(range.start, range.end.min(length) - range.start)? {
                 let part = Part::from(&piece);
-                if let Some((cell, true)) = blocks.get(part, &self.inode.shared.readahead) {
+                if let Some((cell, true)) = blocks.get(part, &self.inode.shared.readahead, Some(share)) {
                     plan.ahead.push((part, cell));
                 }
             }
@@ -195,26 +292,34 @@ impl File {
         Ok(())
     }
 
-    async fn fetch(&self, plan: Plan) -> Result<Data, ReadFailure> {
-        if !plan.blocks.is_empty() && !plan.patched_whole() {
-            return self.fetch_blocks(plan).await;
-        }
+    async fn fetch(&self, plan: &Plan, write: Write<'_>) -> Result<Fetched, ReadFailure> {
         let io = &self.inode.shared.io;
-        if let ([piece], true) = (&plan.pieces[..], plan.patches.is_empty()) {
-            let data = io.read(&plan.wanted_piece(piece)).await?;
-            if data.len() == plan.len {
-                return Ok(Data::Shared(data));
+        match plan.pieces_to_fetch() {
+            [] => {}
+            _ if !plan.blocks.is_empty() => return self.fetch_blocks(plan, write).await,
+            [piece] => match io.read(&plan.wanted_piece(piece)).await? {
+                data if data.len() == plan.len && plan.patches.is_empty() => {
+                    return Ok(Fetched::Shared(data));
+                }
+                data => plan.write_piece(0, Ok(data), write)?,
+            },
+            pieces => {
+                let wanted: Vec<Wanted> = pieces.iter().map(|piece| plan.wanted_piece(piece)).collect();
+                let mut result = Ok(());
+                io.read_many(&wanted, &mut |nth, data| {
+                    if let Err(failure) = plan.write_piece(nth, data, write) {
+                        result = Err(failure);
+                    }
+                })
+                .await;
+                result?;
             }
-            plan.check_hole(plan.offset + data.len() as u64)?;
-            let mut out = vec![0; plan.len];
-            out[..data.len()].copy_from_slice(&data);
-            return Ok(Data::Owned(out));
         }
-        let mut gathered = gather(io, vec![plan]).await;
-        gathered.pop().expect("one for each plan").map(Data::Owned)
+        plan.write_patches(write);
+        Ok(Fetched::Written(plan.len))
     }
 
-    async fn fetch_blocks(&self, mut plan: Plan) -> Result<Data, ReadFailure> {
+    async fn fetch_blocks(&self, plan: &Plan, write: Write<'_>) -> Result<Fetched, ReadFailure> {
         let shared = &self.inode.shared;
         let place = |part: Part| -> Result<Wanted, FsError> {
             let (index, offset) = plan.layout.locate(part.start)?;
@@ -222,158 +327,54 @@ impl File {
         };
         // All but the first in the background: the rest of a long read, and those ahead.
         for (part, cell) in plan.blocks.iter().skip(1).chain(&plan.ahead) {
-            if !cell.initialized() {
+            if !cell.data.initialized() {
                 let wanted = place(*part)?;
                 let (cell, shared) = (cell.clone(), shared.clone());
                 shared.runtime.clone().spawn(async move {
                     // A failure is met again, and reported, by the reader who gets there.
-                    let _ = cell.get_or_try_init(|| shared.io.read(&wanted)).await;
+                    let _ = cell.data.get_or_try_init(|| shared.io.read(&wanted)).await;
                 });
             }
         }
-        let mut out = None;
         for (part, cell) in &plan.blocks {
             let wanted = place(*part)?;
-            if cell.initialized() {
-                add(&shared.stats.readahead_hits, 1);
+            let is_hit = cell.data.initialized();
+            add(&shared.stats.readahead_hits, is_hit.into());
+            let data = cell.data.get_or_try_init(|| shared.io.read(&wanted)).await?;
+            if let Some(age) = cell.first_use() {
+                lock(&self.readahead).1.block_used(part.bytes.into(), age, !is_hit);
             }
-            let data = cell.get_or_try_init(|| shared.io.read(&wanted)).await?;
             let start = part.start;
             let from = plan.offset.max(start);
             let to = (plan.offset + plan.len as u64).min(part.end());
             let held_to = to.min(start + data.len() as u64);
             if plan.patches.is_empty() && (to - from) as usize == plan.len && held_to == to {
-                return Ok(Data::Shared(data.slice((from - start) as usize..(to - start) as usize)));
+                return Ok(Fetched::Shared(data.slice((from - start) as usize..(to - start) as usize)));
             }
             if held_to < to {
-                plan.check_hole(held_to.max(from))?;
+                plan.write_hole(held_to.max(from)..to, write)?;
             }
-            let out = out.get_or_insert_with(|| vec![0; plan.len]);
             if held_to > from {
-                let at = (from - plan.offset) as usize;
-                out[at..at + (held_to - from) as usize]
-                    .copy_from_slice(&data[(from - start) as usize..(held_to - start) as usize]);
+                write(
+                    (from - plan.offset) as usize,
+                    &data[(from - start) as usize..(held_to - start) as usize],
+                );
             }
         }
-        let mut out = out.unwrap_or_else(|| vec![0; plan.len]);
-        plan.lay_patches(&mut out);
-        Ok(Data::Owned(out))
+        plan.write_patches(write);
+        Ok(Fetched::Written(plan.len))
     }
 }
 
-impl Fs3 {
-    /// Reads many ranges, of one file or of many, each with its own result, in order. Small ones travel
-    /// together: who loads hundreds of samples at a time pays for a few calls to each server. They go
-    /// past the read-ahead; otherwise each is as [`File::read_at`] would give it.
-    pub async fn read_ranges(&self, ranges: &[FileRange<'_>]) -> Vec<Result<Vec<u8>, FsError>> {
-        loop {
-            let expiries = self.shared.leases.expiries();
-            let results = self.read_ranges_once(ranges).await;
-            if self.shared.leases.is_active_since(expiries) || results.iter().any(Result::is_err) {
-                return results;
-            }
-        }
-    }
-
-    async fn read_ranges_once(&self, ranges: &[FileRange<'_>]) -> Vec<Result<Vec<u8>, FsError>> {
-        // In one order: two readers that wait for each other's files, each behind a writer, would do so
-        // for ever.
-        let inodes: BTreeMap<usize, &OpenInode> = ranges
-            .iter()
-            .map(|range| (Arc::as_ptr(&range.file.inode) as usize, &*range.file.inode))
-            .collect();
-        let (mut gates, mut shared) = (Vec::with_capacity(inodes.len()), Vec::new());
-        for inode in inodes.values() {
-            match inode.enter(false).await {
-                Ok((gate, access)) => {
-                    gates.push(gate);
-                    shared.extend((access == Access::Direct).then_some(inode.id));
-                }
-                Err(error) => return ranges.iter().map(|_| Err(error.clone())).collect(),
-            }
-        }
-        let (mut results, mut plans, mut places) = (Vec::with_capacity(ranges.len()), Vec::new(), Vec::new());
-        let mut readings = Vec::new();
-        for FileRange { file, offset, len } in ranges {
-            let plan = match Arc::ptr_eq(&file.inode.shared, &self.shared) {
-                true => file.plan(*offset, *len, true),
-                false => Err(FsError::invalid(
-                    ErrorKind::InvalidArgument,
-                    "the file handle belongs to another client",
-                )),
-            };
-            results.push(plan.map(|plan| {
-                if let Some((plan, reading)) = plan {
-                    places.push(results.len());
-                    let is_mixed = plan.place == Place::Chains && !plan.patches.is_empty();
-                    let is_mixed = is_mixed && shared.contains(&file.inode.id);
-                    readings.push((reading, is_mixed || plan.place == Place::Unknown));
-                    plans.push(plan);
-                }
-                Vec::new()
-            }));
-        }
-        let gathered = gather(&self.shared.io, plans).await;
-        let mut again = Vec::new();
-        for (place, (result, (reading, is_mixed))) in
-            places.into_iter().zip(gathered.into_iter().zip(readings))
-        {
-            let is_miss = matches!(result, Err(ReadFailure::Miss(..)));
-            match result {
-                Ok(bytes) => results[place] = Ok(bytes),
-                Err(ReadFailure::Error(error)) => results[place] = Err(error),
-                Err(ReadFailure::Miss(..)) => {}
-            }
-            if is_miss || is_mixed || reading.may_be_torn() {
-                again.push(place);
-            }
-        }
-        drop(gates);
-        // Where the same client writes: each as if it had come alone.
-        for place in again {
-            let FileRange { file, offset, len } = ranges[place];
-            results[place] = file.read_at(offset, len, true).await.map(|data| data.to_vec());
-        }
-        results
+fn write_zeros(range: Range<usize>, write: Write<'_>) {
+    for at in range.clone().step_by(ZEROS.len()) {
+        write(at, &ZEROS[..ZEROS.len().min(range.end - at)]);
     }
 }
 
-/// Carries out plans that take nothing from read-ahead: the bytes of each, in order.
-async fn gather(io: &ChunkIo, mut plans: Vec<Plan>) -> Vec<Result<Vec<u8>, ReadFailure>> {
-    let mut results: Vec<Result<Vec<u8>, ReadFailure>> =
-        plans.iter().map(|plan| Ok(vec![0; plan.len])).collect();
-    let (mut wanted, mut places) = (Vec::new(), Vec::new());
-    let is_elsewhere = |plan: &Plan| plan.place == Place::Chains && !plan.patched_whole();
-    for (nth, plan) in plans.iter().enumerate().filter(|(_, plan)| is_elsewhere(plan)) {
-        wanted.extend(plan.pieces.iter().map(|piece| plan.wanted_piece(piece)));
-        places.extend(plan.pieces.iter().map(|piece| (nth, (piece.file_offset - plan.offset) as usize)));
-    }
-    io.read_many(&wanted, &mut |which, data| {
-        let (nth, at) = places[which];
-        let data = data.map_err(ReadFailure::Error).and_then(|data| {
-            if data.len() < wanted[which].length as usize {
-                plans[nth].check_hole(plans[nth].offset + (at + data.len()) as u64)?;
-            }
-            Ok(data)
-        });
-        match (data, &mut results[nth]) {
-            (Ok(data), Ok(out)) => out[at..at + data.len()].copy_from_slice(&data),
-            (Err(error), result) => *result = Err(error),
-            (Ok(_), Err(_)) => {}
-        }
-    })
-    .await;
-    for (plan, result) in plans.iter_mut().zip(&mut results) {
-        if let Ok(out) = result {
-            plan.lay_patches(out);
-        }
-    }
-    results
-}
-
-struct Plan {
+pub(crate) struct Plan {
     offset: u64,
-    len: usize,
+    pub(crate) len: usize,
     pieces: Vec<Piece>,
     /// For each piece, the file offset up to which storage must have it.
     required: Vec<u64>,
@@ -383,16 +384,16 @@ struct Plan {
     data: (u64, u32),
     shares: Arc<Shares>,
     codings: Arc<Codings>,
-    layout: Layout,
+    layout: Arc<Layout>,
     /// Of read-ahead: those that hold what is read, or none; and those that are to be fetched for later reads.
     blocks: Vec<(Part, Cell)>,
     ahead: Vec<(Part, Cell)>,
-    place: Place,
+    pub(crate) place: Place,
 }
 
 /// Where the data of a file lie.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+pub(crate) enum Place {
     Chains,
     /// With the inode: the patches are all that there is.
     Inode,
@@ -407,9 +408,41 @@ impl Plan {
         Wanted::new(ChunkId { data, generation, index }, chain, part, self.codings.get(&data).cloned())
     }
 
-    fn wanted_piece(&self, piece: &Piece) -> Wanted {
+    pub(crate) fn wanted_piece(&self, piece: &Piece) -> Wanted {
         let Piece { index, chain, chunk_offset, len, .. } = *piece;
         self.wanted(index, chain, (chunk_offset, len))
+    }
+
+    /// The pieces that must be read from storage: all or none.
+    pub(crate) fn pieces_to_fetch(&self) -> &[Piece] {
+        if self.place == Place::Chains && !self.patched_whole() { &self.pieces } else { &[] }
+    }
+
+    /// Whether buffered writes are laid over data on the chains.
+    pub(crate) fn overlays_storage(&self) -> bool {
+        self.place == Place::Chains && !self.patches.is_empty()
+    }
+
+    /// Writes what storage has answered for the `nth` piece.
+    pub(crate) fn write_piece(
+        &self,
+        nth: usize,
+        data: Result<Buf, FsError>,
+        write: Write<'_>,
+    ) -> Result<(), ReadFailure> {
+        let (Piece { file_offset, len, .. }, data) = (self.pieces[nth], data?);
+        if data.len() < len as usize {
+            self.write_hole(file_offset + data.len() as u64..file_offset + u64::from(len), write)?;
+        }
+        write((file_offset - self.offset) as usize, &data);
+        Ok(())
+    }
+
+    /// Writes zeros for a range of the file that storage does not have, unless its data are lost.
+    fn write_hole(&self, range: Range<u64>, write: Write<'_>) -> Result<(), ReadFailure> {
+        self.check_hole(range.start)?;
+        write_zeros((range.start - self.offset) as usize..(range.end - self.offset) as usize, write);
+        Ok(())
     }
 
     /// Storage has nothing from `offset` to the end of its chunk: that must be a hole.
@@ -438,9 +471,11 @@ impl Plan {
         reached >= self.len
     }
 
-    fn lay_patches(&mut self, out: &mut [u8]) {
-        for (at, bytes) in self.patches.drain(..) {
-            out[at..at + bytes.len()].copy_from_slice(&bytes);
+    /// The last step of a read, after all pieces.
+    pub(crate) fn write_patches(&self, write: Write<'_>) {
+        if self.place == Place::Inode && !self.patched_whole() {
+            write_zeros(0..self.len, write);
         }
+        self.patches.iter().for_each(|(at, bytes)| write(*at, bytes));
     }
 }

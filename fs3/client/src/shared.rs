@@ -19,6 +19,7 @@ use crate::lease::Leases;
 use crate::locks::Locks;
 use crate::metaio::MetaIo;
 use crate::options::ClientOptions;
+use crate::readahead::ReadAhead;
 use crate::routing::RoutingCache;
 use crate::stats::Stats;
 use crate::transport::Transport;
@@ -29,7 +30,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, UNIX_EPOCH};
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) struct Shared {
@@ -39,7 +39,7 @@ pub(crate) struct Shared {
     pub(crate) session: Arc<Session>,
     pub(crate) stats: Arc<Stats>,
     pub(crate) budget: Budget,
-    pub(crate) readahead: Arc<Semaphore>,
+    pub(crate) readahead: ReadAhead,
     /// Held by the one write that tries again where a disk is full.
     pub(crate) overwriting: tokio::sync::Mutex<()>,
     pub(crate) readers: Readers,
@@ -88,9 +88,10 @@ impl Shared {
                 client.clone(),
                 options.holds_after,
             );
+            let updates = io.updates.clone();
             Self {
-                budget: Budget::new(options.dirty_bytes),
-                readahead: Arc::new(Semaphore::new(options.readahead_bytes)),
+                budget: Budget::new(options.dirty_bytes, move || updates.limit() as usize),
+                readahead: ReadAhead::new(&options),
                 overwriting: tokio::sync::Mutex::default(),
                 readers: Readers::default(),
                 background_flushes: BackgroundFlushes::new(),

@@ -9,10 +9,9 @@ use crate::fs::Core;
 use crate::handles::Opened;
 use crate::kernel::{Errno, Notifier, RING_READ, RING_WRITE};
 use firefly_metrics::Call;
-use fs3_client::{Durability, FileRange, FsError};
+use fs3_client::{Durability, FileRange, FsError, RangeSink};
 use fs3ring::layout::{Completion, MAX_IO_BYTES, READ, Submission, WRITE};
 use fs3ring::memory::Shared;
-use futures::future::join_all;
 use rustix::process::{Pid, PidfdFlags};
 use std::collections::HashSet;
 use std::io::ErrorKind;
@@ -52,6 +51,52 @@ struct CheckedRequest {
 fn completion(submission: &Submission, result: Result<usize, Errno>) -> Completion {
     let result = result.map_or_else(|errno| -i64::from(errno.code()), |bytes| bytes as i64);
     Completion { tag: submission.tag, result }
+}
+
+impl CheckedRequest {
+    fn read_completion(&self, result: Result<usize, FsError>) -> Completion {
+        let Submission { offset, length, .. } = self.submission;
+        let result = result.map_err(|error| {
+            tracing::warn!(inode = self.file.inode_id(), offset, length, %error, "read failed");
+            errno(&error)
+        });
+        completion(&self.submission, result)
+    }
+}
+
+/// The destination of a batch of reads. It copies each reply to the ring's memory, and posts its completions.
+struct BatchSink<'a> {
+    ring: &'a Ring,
+    core: &'a Core,
+    requests: &'a [CheckedRequest],
+    arrived: Instant,
+    /// The budget of the requests that are not complete.
+    budget: OwnedSemaphorePermit,
+    done: Vec<Completion>,
+    /// The budget of the requests in `done`.
+    done_cost: u64,
+}
+
+impl RangeSink for BatchSink<'_> {
+    fn write(&mut self, range: usize, at: usize, bytes: &[u8]) {
+        self.ring.shared.put(self.requests[range].submission.buffer_offset as usize + at, bytes);
+    }
+
+    fn complete(&mut self, range: usize, result: Result<usize, FsError>) {
+        let request = &self.requests[range];
+        self.done.push(request.read_completion(result));
+        self.done_cost += REQUEST_OVERHEAD_BYTES + request.submission.length;
+    }
+
+    fn flush(&mut self) {
+        if self.done.is_empty() {
+            return;
+        }
+        // First, because the program may reuse these buffers while the rest of the batch is in flight.
+        drop(self.budget.split(std::mem::take(&mut self.done_cost) as usize));
+        count(self.core, READ, self.arrived, &self.done);
+        self.ring.complete(self.done.drain(..));
+    }
 }
 
 /// Records metrics for requests that arrived together.
@@ -220,12 +265,7 @@ impl Ring {
         }
         if !batched.is_empty() {
             let (ring, on) = (self.clone(), core.clone());
-            core.run(async move {
-                let done = ring.read_batch(&on, &batched).await;
-                drop(budget);
-                count(&on, READ, arrived, &done);
-                ring.complete(done);
-            });
+            core.run(async move { ring.read_batch(&on, &batched, arrived, budget).await });
         }
     }
 
@@ -235,20 +275,8 @@ impl Ring {
         if !core.locks_are_valid(file.inode_id(), submission.file).await {
             return completion(submission, Err(Errno::EIO));
         }
-        let read = file.read_at(offset, length as usize, true).await;
-        completion(
-            submission,
-            match read {
-                Ok(data) => {
-                    self.shared.put(buffer_offset as usize, &data);
-                    Ok(data.len())
-                }
-                Err(error) => {
-                    tracing::warn!(inode = file.inode_id(), offset, length, %error, "read failed");
-                    Err(errno(&error))
-                }
-            },
-        )
+        let mut put = |at: usize, bytes: &[u8]| self.shared.put(buffer_offset as usize + at, bytes);
+        request.read_completion(file.read_into(offset, length as usize, true, &mut put).await)
     }
 
     async fn write(&self, core: &Core, request: &CheckedRequest) -> Completion {
@@ -284,9 +312,18 @@ impl Ring {
         )
     }
 
-    async fn read_batch(&self, core: &Core, requests: &[CheckedRequest]) -> Vec<Completion> {
+    async fn read_batch(
+        &self,
+        core: &Core,
+        requests: &[CheckedRequest],
+        arrived: Instant,
+        budget: OwnedSemaphorePermit,
+    ) {
         if let [one] = requests {
-            return vec![self.read_one(core, one).await];
+            let done = self.read_one(core, one).await;
+            drop(budget);
+            count(core, READ, arrived, &[done]);
+            return self.complete([done]);
         }
         let ranges = requests.iter().map(|CheckedRequest { file, submission }| FileRange {
             file,
@@ -294,20 +331,9 @@ impl Ring {
             len: submission.length as usize,
         });
         let ranges: Vec<FileRange<'_>> = ranges.collect();
-        let read = core.fs.read_ranges(&ranges).await;
-        let (mut done, mut failed) = (Vec::with_capacity(requests.len()), Vec::new());
-        for (request, read) in requests.iter().zip(read) {
-            match read {
-                Ok(data) => {
-                    self.shared.put(request.submission.buffer_offset as usize, &data);
-                    done.push(completion(&request.submission, Ok(data.len())));
-                }
-                // Retry separately, because the error may belong to another file.
-                Err(_) => failed.push(self.read_one(core, request)),
-            }
-        }
-        done.extend(join_all(failed).await);
-        done
+        let mut sink =
+            BatchSink { ring: self, core, requests, arrived, budget, done: Vec::new(), done_cost: 0 };
+        core.fs.read_ranges_into(&ranges, &mut sink).await;
     }
 
     /// Posts completions, and wakes the program if it waits for them.

@@ -1,7 +1,7 @@
 //! Modelled storage servers and the client's link, with the production metadata server and a stub manager.
 //!
 //! Each server has one disk. Disks and the link serve in order of arrival, and also serve calls that the client has
-//! abandoned. All chunks are full of zeros.
+//! abandoned. All chunks are full of zeros, unless [`Replies`] provides their content.
 
 use super::clock::Clock;
 use firefly_control::{Answer, Manager};
@@ -86,6 +86,15 @@ pub struct Traffic {
     pub max_latency: Duration,
 }
 
+/// The content and the faults of replies to reads.
+pub(super) trait Replies: Send + Sync {
+    /// A further delay for one call.
+    fn delay(&self) -> Duration;
+
+    /// Fills in a reply when it reaches the client's machine, even if its call was abandoned.
+    fn arrive(&self, request: &ReadRequest, reply: &mut ReadReply, data: &mut [u8]);
+}
+
 /// A disk, or one direction of the link.
 struct Queue {
     rate: u64,
@@ -140,6 +149,7 @@ pub(super) struct Cluster {
     meta: Arc<Meta>,
     pool: BufPool,
     state: Arc<Mutex<State>>,
+    replies: Option<Arc<dyn Replies>>,
 }
 
 impl Cluster {
@@ -162,7 +172,11 @@ impl Cluster {
             checksums: BTreeMap::new(),
         };
         let pool = BufPool::new(firefly_net::ClientOptions::default().pool_bytes);
-        Self { hardware, clock, meta, pool, state: Arc::new(Mutex::new(state)) }
+        Self { hardware, clock, meta, pool, state: Arc::new(Mutex::new(state)), replies: None }
+    }
+
+    pub(super) fn with_replies(self, replies: Arc<dyn Replies>) -> Self {
+        Self { replies: Some(replies), ..self }
     }
 
     /// Connects a client with the default options.
@@ -183,7 +197,8 @@ impl Cluster {
         lock(&self.state).requested.contains(&(data, index))
     }
 
-    async fn read(&self, reads: &[ReadRequest]) -> Vec<ReadReply> {
+    /// Zeros need not be written to `data`, because the pool then holds nothing else.
+    async fn read(&self, reads: &[ReadRequest], mut data: &mut [u8]) -> Vec<ReadReply> {
         let (sent, one_way) = (Instant::now(), self.hardware.round_trip / 2);
         let (mut replies, mut read_at) = (Vec::with_capacity(reads.len()), sent);
         for read in reads {
@@ -200,6 +215,13 @@ impl Cluster {
         let arrival = lock(&self.state).downlink.serve(read_at, with_headers, Duration::ZERO) + one_way;
         lock(&self.state).count(bytes, arrival - sent);
         self.clock.sleep_until(arrival).await;
+        if let Some(source) = &self.replies {
+            self.clock.sleep_until(arrival + source.delay()).await;
+            for (read, reply) in reads.iter().zip(&mut replies) {
+                let part = data.split_off_mut(..read.length as usize).expect("a buffer for all reads");
+                source.arrive(read, reply, part);
+            }
+        }
         replies
     }
 
@@ -218,13 +240,13 @@ impl Cluster {
         UpdateReply { version: 1, chunk_length: CHUNK_BYTES }
     }
 
-    /// The receive buffer is returned as it is: nothing but zeros is ever written to the pool.
     async fn serve(self, call: Call) -> Result<Response, WireError> {
-        let Call { method, head, recv: data, .. } = call;
+        let Call { method, head, recv: mut data, .. } = call;
+        let buffer = data.as_deref_mut().unwrap_or_default();
         let head = match method {
-            method::READ => self.read(&[decode(&head)]).await[0].encode_to_vec(),
+            method::READ => self.read(&[decode(&head)], buffer).await[0].encode_to_vec(),
             method::READ_BATCH => {
-                let replies = self.read(&decode::<ReadBatchRequest>(&head).reads).await;
+                let replies = self.read(&decode::<ReadBatchRequest>(&head).reads, buffer).await;
                 let result = |reply| ReadResult { reply: Some(reply), ..ReadResult::default() };
                 ReadBatchReply { results: replies.into_iter().map(result).collect() }.encode_to_vec()
             }

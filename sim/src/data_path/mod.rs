@@ -6,6 +6,7 @@
 
 mod clock;
 mod cluster;
+pub mod late_replies;
 mod throughput;
 
 pub use cluster::{Hardware, Traffic};

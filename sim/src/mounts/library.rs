@@ -5,8 +5,8 @@ use super::program::{Flags, LockCall, STALE, System};
 use crate::posix::{Attributes, Call, Errno, Fd, OpenFlags, Reply};
 use firefly_types::{ErrorKind, lock};
 use fs3_client::{
-    Credentials, Durability, File, FileLock, Fs3, FsError, Inode, InodeKind, LockFamily, LockMode, LockOwner,
-    LockRange, LockSession, OpenMode, ROOT, SetAttr,
+    Credentials, Durability, File, FileLock, FileRange, Fs3, FsError, Inode, InodeKind, LockFamily, LockMode,
+    LockOwner, LockRange, LockSession, OpenMode, ROOT, SetAttr,
 };
 use futures::future::LocalBoxFuture;
 use std::collections::BTreeMap;
@@ -21,6 +21,8 @@ pub(super) struct Library {
     locked: Mutex<BTreeMap<Fd, Arc<LockSession>>>,
     network: Arc<Network>,
     node: u32,
+    /// Reads use the call for batches.
+    batches_reads: bool,
 }
 
 type Result<T> = std::result::Result<T, FsError>;
@@ -46,8 +48,8 @@ fn durability(flags: Flags) -> Durability {
 }
 
 impl Library {
-    pub(super) fn new(fs: Arc<Fs3>, (network, node): (Arc<Network>, u32)) -> Self {
-        Self { fs, open: Mutex::default(), locked: Mutex::default(), network, node }
+    pub(super) fn new(fs: Arc<Fs3>, (network, node): (Arc<Network>, u32), batches_reads: bool) -> Self {
+        Self { fs, open: Mutex::default(), locked: Mutex::default(), network, node, batches_reads }
     }
 
     /// Runs a call, which pauses while the client is paused.
@@ -114,6 +116,11 @@ impl Library {
                 let file = lock(&self.open).remove(fd).expect("an open file");
                 file.close().await?;
                 Reply::Done
+            }
+            Call::Read { fd, at, want } if self.batches_reads => {
+                // The same range twice, because parts of it would not be read atomically.
+                let range = FileRange { file: &self.file(*fd), offset: *at, len: *want as usize };
+                Reply::Bytes(fs.read_ranges(&[range; 2]).await.swap_remove(1)?)
             }
             Call::Read { fd, at, want } => {
                 Reply::Bytes(self.file(*fd).read_at(*at, *want as usize, false).await?.to_vec())

@@ -92,7 +92,7 @@ struct Node {
 async fn start_node(cluster: &Arc<Cluster>, number: u32, kind: u32) -> Node {
     let (fs, link) = (cluster.client(number).await, (cluster.network.clone(), number));
     let system: Arc<dyn System> = match kind {
-        0 => Arc::new(Library::new(fs.clone(), link)),
+        0 => Arc::new(Library::new(fs.clone(), link, cluster.options.seed % 8 == 3)),
         _ => Arc::new(Kernel::mount(fs.clone(), link, (kind != 2, kind == 3), cluster.options)),
     };
     Node { number, fs, system, killed: CancellationToken::new() }

@@ -28,7 +28,7 @@ const MAX_COPY_AHEAD_BYTES: u32 = 16 << 20;
 
 pub(crate) struct State {
     pub(crate) attr: Inode,
-    pub(crate) layout: Layout,
+    pub(crate) layout: Arc<Layout>,
     /// Chunks that are shared with other files. All others belong to `attr.data_id`.
     pub(crate) shares: Arc<Shares>,
     /// The placement of the erasure-coded shares.
@@ -151,7 +151,7 @@ impl State {
         let shares = shares_of(attr)?;
         let mut state = Self {
             attr: Inode { small: None, ..attr.clone() },
-            layout: layout_of(attr)?,
+            layout: layout_of(attr)?.into(),
             codings: codings_of(attr, &shares)?.into(),
             shares: shares.into(),
             hole_map: hole_map(attr),
@@ -445,7 +445,7 @@ impl State {
         {
             // A pending create has no data id yet.
             self.goes_to_chains &= self.attr.data_id == 0 || self.data() == (attr.data_id, attr.generation);
-            (self.layout, self.shares, self.codings) = (layout, shares.into(), codings.into());
+            (self.layout, self.shares, self.codings) = (layout.into(), shares.into(), codings.into());
             if attr.truncate_version != self.attr.truncate_version {
                 self.filled.truncate(0);
             }

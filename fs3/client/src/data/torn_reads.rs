@@ -5,6 +5,7 @@
 //! Such a read is repeated.
 
 use crate::inode::OpenInode;
+use std::collections::BTreeMap;
 
 /// Retries of a torn read. After that it may return part of a write, as on other file systems.
 pub(crate) const MAX_READ_RETRIES: u32 = 3;
@@ -13,11 +14,11 @@ pub(crate) const MAX_READ_RETRIES: u32 = 3;
 #[derive(Default)]
 pub(crate) struct ActiveReads {
     last_id: u64,
-    active: Vec<ActiveRead>,
+    /// By number. Batches keep thousands of reads in flight.
+    active: BTreeMap<u64, ActiveRead>,
 }
 
 struct ActiveRead {
-    number: u64,
     from: u64,
     to: u64,
     may_be_torn: bool,
@@ -26,23 +27,23 @@ struct ActiveRead {
 impl ActiveReads {
     fn begin(&mut self, from: u64, to: u64) -> u64 {
         self.last_id += 1;
-        self.active.push(ActiveRead { number: self.last_id, from, to, may_be_torn: false });
+        self.active.insert(self.last_id, ActiveRead { from, to, may_be_torn: false });
         self.last_id
     }
 
     /// Marks the reads that overlap a range which is being written to storage.
     pub(crate) fn note_write(&mut self, from: u64, to: u64) {
-        for read in &mut self.active {
+        for read in self.active.values_mut() {
             read.may_be_torn |= from < read.to && read.from < to;
         }
     }
 
     fn may_be_torn(&self, number: u64) -> bool {
-        self.active.iter().any(|read| read.number == number && read.may_be_torn)
+        self.active.get(&number).is_some_and(|read| read.may_be_torn)
     }
 
     fn end(&mut self, number: u64) {
-        self.active.retain(|read| read.number != number);
+        self.active.remove(&number);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::fakes::{CHUNK, Cluster};
 use firefly_types::ErrorKind;
-use fs3_client::{Credentials, Durability, File, FileRange, Fs3, OpenMode, ROOT};
+use fs3_client::{Credentials, Durability, File, FileRange, Fs3, FsError, OpenMode, ROOT, RangeSink};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
@@ -137,4 +137,45 @@ async fn servers_of_the_last_release_are_asked_one_by_one() {
     let files = data_set(&fs, &mut rng).await;
     cluster.storage.state.lock().unwrap().is_disabled = true;
     check(&fs, &samples(&files, &mut rng, 50)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn holes_overwrite_what_the_memory_of_the_caller_held() {
+    struct Memory(Vec<(Vec<u8>, Option<usize>)>);
+    impl RangeSink for Memory {
+        fn write(&mut self, range: usize, at: usize, bytes: &[u8]) {
+            self.0[range].0[at..at + bytes.len()].copy_from_slice(bytes);
+        }
+
+        fn complete(&mut self, range: usize, result: Result<usize, FsError>) {
+            assert_eq!(self.0[range].1.replace(result.unwrap()), None);
+        }
+    }
+    let cluster = Cluster::start().await;
+    let fs = cluster.connect().await;
+    let (_, file) = fs.create(&ME, ROOT, b"sparse", 0o644, true, WRITE).await.unwrap();
+    let mut data = vec![0; LENGTH];
+    for (at, durability) in [
+        (100, Durability::Synced),
+        (LENGTH - 50, Durability::Synced),
+        (2 * CHUNK as usize, Durability::Buffered),
+    ] {
+        data[at..at + 50].fill(7);
+        file.write_at(at as u64, &[7; 50], durability).await.unwrap();
+    }
+    let chunk = CHUNK as usize;
+    let parts = [(0, 4096), (0, LENGTH + 9), (chunk, 10), (2 * chunk - 9, 99), (2 * chunk, 50), (LENGTH, 10)];
+    let ranges = parts.map(|(offset, len)| FileRange { file: &file, offset: offset as u64, len });
+    let mut memory = Memory(parts.iter().map(|(_, len)| (vec![0xff; *len], None)).collect());
+    fs.read_ranges_into(&ranges, &mut memory).await;
+    for ((offset, len), (batched, result)) in parts.into_iter().zip(memory.0) {
+        let expected = &data[offset..LENGTH.min(offset + len)];
+        assert!(batched[..result.unwrap()] == *expected, "{len} bytes from {offset}");
+        for direct in [true, false] {
+            let mut single = vec![0xff; len];
+            let mut write = |at: usize, bytes: &[u8]| single[at..at + bytes.len()].copy_from_slice(bytes);
+            let read = file.read_into(offset as u64, len, direct, &mut write).await.unwrap();
+            assert!(single[..read] == *expected, "{len} bytes from {offset}, direct: {direct}");
+        }
+    }
 }

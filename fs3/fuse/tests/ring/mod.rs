@@ -521,3 +521,35 @@ async fn a_mount_ends_with_its_last_open_file_not_its_last_ring() {
         });
     });
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_ring_reuses_each_buffer_as_soon_as_its_read_completes() {
+    const SLOTS: usize = 32;
+    const BYTES: usize = 20_000;
+    if skipped() {
+        return;
+    }
+    let world = World::start().await;
+    let mount = world.mount().await;
+    tokio::task::block_in_place(|| {
+        let mut random = ChaCha8Rng::seed_from_u64(1);
+        let (source, data) = (writable(&mount.path().join("samples")), random_bytes(&mut random, 1 << 20));
+        source.write_all_at(&data, 0).unwrap();
+        source.sync_all().unwrap();
+        let mut ring = Ring::open(&source, SLOTS as _, SLOTS * BYTES).unwrap();
+        let file = ring.add(&source).unwrap();
+        let (mut free, mut offsets): (Vec<usize>, _) = ((0..SLOTS).collect(), [0; SLOTS]);
+        for _ in 0..500 {
+            for slot in free.drain(..) {
+                offsets[slot] = random.random_range(0..data.len() - BYTES);
+                ring.read(file, offsets[slot] as u64, slot * BYTES, BYTES, slot as u64).unwrap();
+            }
+            ring.wait(1, Some(Duration::from_secs(60))).unwrap();
+            let Completion { tag, result } = ring.take().unwrap();
+            let (slot, mut bytes) = (tag as usize, vec![0; BYTES]);
+            ring.copy(slot * BYTES, &mut bytes);
+            assert!(result == BYTES as i64 && bytes == data[offsets[slot]..][..BYTES]);
+            free.push(slot);
+        }
+    });
+}
