@@ -36,7 +36,8 @@ pub struct MountOptions {
     pub io_uring: bool,
     /// Take the place of the mount that is on the folder, which goes on for the programs that use it. Default no.
     pub replaces: bool,
-    /// Threads that read requests from /dev/fuse. Default 2: they only hand over.
+    /// Threads that read requests from /dev/fuse. They also copy data, so the default is one for every four cores, from
+    /// 2 to 32.
     pub threads: usize,
     /// How long the kernel may believe names. Default 1 s.
     pub entry_ttl: Duration,
@@ -57,7 +58,7 @@ impl Default for MountOptions {
             suid_and_devices: false,
             io_uring: false,
             replaces: false,
-            threads: 2,
+            threads: (std::thread::available_parallelism().map_or(1, usize::from) / 4).clamp(2, 32),
             entry_ttl: Duration::from_secs(1),
             attr_ttl: Duration::from_secs(1),
             source: "firefly".into(),

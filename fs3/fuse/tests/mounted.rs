@@ -134,7 +134,9 @@ impl World {
     async fn mount(&self) -> Mount {
         let fs = self.connect().await;
         let dir = tempfile::tempdir().unwrap();
-        let mounted = fs3_fuse::mount(fs.clone(), dir.path(), MountOptions::default()).unwrap();
+        // The default on the largest machines.
+        let options = MountOptions { threads: 32, ..MountOptions::default() };
+        let mounted = fs3_fuse::mount(fs.clone(), dir.path(), options).unwrap();
         Mount { dir, fs, mounted: Some(mounted) }
     }
 }
