@@ -100,7 +100,7 @@ impl ManagerState {
     }
 
     /// Creates a target on `node`. Returns it and the chain with it, which the caller must adopt.
-    pub(crate) fn new_member(
+    fn new_member(
         &mut self,
         id: ChainId,
         node: NodeId,
@@ -140,9 +140,11 @@ impl ManagerState {
                 Some(PublicState::Serving) => {
                     let others = chain.in_state(PublicState::Serving).filter(|t| *t != from).count();
                     let is_in = chain.state_of(to) == Some(PublicState::Serving);
+                    // After a raise of the replication factor the chain is short. It grows once the move has ended.
+                    let needed = self.copies(id).min(chain.members.len() - 1);
                     if self.is_lost(to) && !is_in {
                         self.end_move(id, from, to, work);
-                    } else if is_in && !retiring && others >= self.copies(id) {
+                    } else if is_in && !retiring && others >= needed {
                         self.set_retiring(id, true, work);
                         if self.plant == Some(Plant::TakeOutUnasked)
                             && let Some(entry) = self.chains.get_mut(&id)
@@ -162,6 +164,31 @@ impl ManagerState {
                 // Not complete: nothing is lost with it.
                 _ => self.end_move(id, to, from, work),
             }
+        }
+    }
+
+    /// Whether the chain's move has copied its data, and waits only for other members that are out. The old target cannot
+    /// leave until they return or have substitutes.
+    pub(crate) fn has_stalled_move(&self, id: ChainId) -> bool {
+        let Some(entry) = self.chains.get(&id) else { return false };
+        let serves = |target| entry.chain.state_of(target) == Some(PublicState::Serving);
+        entry.moving.is_some_and(|m| serves(m.from) && serves(m.to) && !m.retiring)
+    }
+
+    /// Adds a target on `node` to the chain of `member`, without removing another.
+    pub(crate) fn add_replica(
+        &mut self,
+        planner: &mut Planner,
+        member: TargetId,
+        node: NodeId,
+        work: &mut Work,
+    ) {
+        if let Some((_, id)) = self.owners.get(&member).copied()
+            && let Ok((target, next)) = self.new_member(id, node, work)
+        {
+            self.chains.entry(id).and_modify(|entry| entry.preferred.push(target));
+            self.adopt(next, work);
+            planner.record_addition(member, node);
         }
     }
 

@@ -258,6 +258,38 @@ fn draining() -> (Bench, TargetId, TargetId) {
 }
 
 #[test]
+fn a_move_ends_although_the_replication_factor_is_raised_meanwhile() {
+    let (mut bench, from, to) = draining();
+    bench.order(Order::SetReplication(3)).unwrap();
+    for _ in 0..40 {
+        bench.round(&[(3, 1), (4, 1), (5, 1), (6, 1)]);
+    }
+    assert!(bench.all_serve() && bench.state.moving.is_empty(), "{:?}", bench.state.chains[&ChainId(1)]);
+    assert!(bench.state.owners.contains_key(&to) && !bench.state.owners.contains_key(&from));
+}
+
+#[test]
+fn a_move_ends_although_another_member_is_lost_meanwhile() {
+    let (mut bench, from, to) = draining();
+    let members = bench.state.chain(ChainId(1)).unwrap().members.clone();
+    let lost = members.iter().map(|m| m.target).find(|t| ![from, to].contains(t)).unwrap();
+    let dead = bench.state.owners[&lost].0.0;
+    let up: Vec<_> = (3..=6).filter(|node| *node != dead).map(|node| (node, 1)).collect();
+    bench.run(4000, &up);
+    for _ in 0..10 {
+        bench.round(&up);
+    }
+    assert!(bench.state.has_stalled_move(ChainId(1)), "the old target is one of two replicas");
+    bench.run(600_000, &up);
+    for _ in 0..60 {
+        bench.round(&up);
+        assert!(bench.state.chain(ChainId(1)).unwrap().in_state(PublicState::Serving).count() >= 2);
+    }
+    assert!(bench.all_serve() && bench.state.moving.is_empty(), "{:?}", bench.state.chains[&ChainId(1)]);
+    assert!([from, lost].iter().all(|target| !bench.state.owners.contains_key(target)));
+}
+
+#[test]
 fn a_move_to_a_node_that_dies_or_refuses_is_taken_back_and_tried_elsewhere() {
     let (mut bench, from, to) = draining();
     assert_eq!(bench.state.owners[&to].0, NodeId(6), "the emptiest node");

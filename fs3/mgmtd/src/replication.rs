@@ -159,15 +159,14 @@ impl ManagerWorker for Replicate {
                 state.retire_surplus(id, planner, work);
             } else if let Ok(node) = planner.addition(member)
                 && state.has_intake(planner, node)
-                && let Ok((target, next)) = state.new_member(id, node, work)
             {
-                state.chains.entry(id).and_modify(|entry| entry.preferred.push(target));
-                state.adopt(next, work);
-                planner.record_addition(member, node);
+                state.add_replica(planner, member, node, work);
             }
         }
         let is_complete = |entry: &ChainEntry| {
-            entry.coding.is_some() || entry.chain.in_state(PublicState::Serving).count() >= factor
+            let stays = |target: &TargetId| entry.moving.is_none_or(|moving| moving.from != *target);
+            entry.coding.is_some()
+                || entry.chain.in_state(PublicState::Serving).filter(stays).count() >= factor
         };
         if state.tasks.raised_from != 0 && state.chains.values().all(is_complete) {
             state.tasks.raised_from = 0;

@@ -15,6 +15,7 @@ use firefly_types::{ByteSize, ChainId, NodeId, TargetId};
 use fs3_core::chain::{PublicState, rotate_chain};
 use fs3_core::format;
 use fs3_core::target::Resync;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub(crate) trait ManagerWorker: Worker<ManagerState> + Sync {
@@ -156,9 +157,7 @@ impl Rebuild {
         let after = crate::config::ms(state.timing.rebuild_after_ms);
         let serves = |t: &TargetId| {
             let entry = state.owners.get(t).and_then(|(_, id)| state.chains.get(id));
-            entry.is_some_and(|e| {
-                e.moving.is_none() && e.chain.in_state(PublicState::Serving).next().is_some()
-            })
+            entry.is_some_and(|e| (e.moving.is_none() || state.has_stalled_move(e.chain.id)) && !e.is_down())
         };
         let out = state.out_since.iter().filter(|(t, _)| serves(t));
         let is_due =
@@ -226,13 +225,25 @@ impl Worker<ManagerState> for Rebuild {
 
 impl ManagerWorker for Rebuild {
     fn work(&self, state: &mut ManagerState, planner: &mut Planner, work: &mut Work) {
-        for (target, _) in Self::lost(state).into_iter().filter(|(_, is_due)| *is_due) {
+        let due: BTreeSet<TargetId> =
+            Self::lost(state).into_iter().filter(|(_, is_due)| *is_due).map(|(t, _)| t).collect();
+        for target in due.iter().copied() {
             let out = state.out_since.get(&target).map_or(Duration::ZERO, |since| state.now.since(*since));
             let is_early =
                 out < crate::config::ms(state.timing.rebuild_after_ms) && state.format >= format::THIRD;
             if let Ok(node) = planner.destination(target, true)
                 && (state.has_intake(planner, node) || Self::blocks_writers(state, target))
             {
+                // A chain has one move at a time. `trim_chains` removes the lost target after the stalled one.
+                if let Some(&(_, id)) =
+                    state.owners.get(&target).filter(|(_, id)| state.has_stalled_move(*id))
+                {
+                    let members = state.chains[&id].chain.members.iter();
+                    if members.filter(|member| !due.contains(&member.target)).count() <= state.copies(id) {
+                        state.add_replica(planner, target, node, work);
+                    }
+                    continue;
+                }
                 state.start_move(
                     planner,
                     target,
