@@ -175,6 +175,11 @@ async fn follow(
         // Sending fails only for tasks that have ended.
         orders.iter().for_each(|order| drop(order.send(frame.clone())));
     };
+    // Returns the time for SIGKILL. A trainer that catches SIGTERM cannot act on it while it waits for a failed task.
+    let terminate = || {
+        broadcast(Message::Signal(libc::SIGTERM));
+        Some(Instant::now() + context.grace())
+    };
     let mut input = Input::new(step.input, count);
     if step.terminal.is_some() {
         input.read.iter_mut().skip(1).for_each(|read| *read = u64::MAX);
@@ -254,21 +259,21 @@ async fn follow(
                 None
             }
             () = sleep_until(timer.unwrap_or_else(Instant::now)), if timer.is_some() => {
-                if !ending {
+                if ending {
+                    broadcast(Message::Signal(libc::SIGKILL));
+                    timer = None;
+                } else {
                     let notice = cancellation_notice(&format!("STEP {id}"), console.host(0), " DUE TO TIME LIMIT");
                     firefly_types::eprintln!("{notice}");
+                    (timer, ending) = (terminate(), true);
                 }
-                broadcast(Message::Signal(if ending { libc::SIGKILL } else { libc::SIGTERM }));
-                timer = (!ending).then(|| Instant::now() + context.grace());
-                ending = true;
                 None
             }
             Failure { cause, code } = serve_pmix(&mut pmix) => {
                 if !ending {
                     firefly_types::eprintln!("srun: {cause}; terminating the other processes");
                     write_error_file(&cause);
-                    broadcast(Message::Signal(libc::SIGTERM));
-                    timer = Some(Instant::now() + context.grace());
+                    timer = terminate();
                     (highest, lowest, ending) = (highest.max(code), 1, true);
                 }
                 None
@@ -296,9 +301,7 @@ async fn follow(
         firefly_types::eprintln!("srun: {text}{others}");
         write_error_file(&text);
         if ending {
-            broadcast(Message::Signal(libc::SIGTERM));
-            // A trainer that catches the signal cannot act on it while it waits for the failed task.
-            timer = Some(Instant::now() + context.grace());
+            timer = terminate();
         }
     }
     (0..count).try_for_each(|task| console.flush(task))?;
