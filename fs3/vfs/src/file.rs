@@ -77,14 +77,17 @@ impl File {
         self.inner.read_at(offset, len, false).await.context("read", &self.path)
     }
 
-    /// Fills `buffer`, and returns the number of bytes. It is smaller only at the end of the file.
+    /// Fills `buffer`, and returns the number of bytes. It is smaller only at the end of the file, and the rest of
+    /// the buffer is then unspecified.
     pub async fn read_into(&self, offset: u64, buffer: &mut [u8]) -> Result<usize> {
         let mut filled = 0;
         for part in buffer.chunks_mut(COPY_BYTES) {
-            let data = self.read_at(offset.saturating_add(filled as u64), part.len()).await?;
-            part[..data.len()].copy_from_slice(&data);
-            filled += data.len();
-            if data.len() < part.len() {
+            let (start, len) = (offset.saturating_add(filled as u64), part.len());
+            let mut write = |at: usize, bytes: &[u8]| part[at..at + bytes.len()].copy_from_slice(bytes);
+            let read =
+                self.inner.read_into(start, len, false, &mut write).await.context("read", &self.path)?;
+            filled += read;
+            if read < len {
                 break;
             }
         }

@@ -19,6 +19,7 @@ mod error;
 mod file;
 mod metadata;
 mod new_file;
+mod ranges;
 mod vfs;
 
 pub use connect::process_credentials;
@@ -26,4 +27,5 @@ pub use error::{Error, Result};
 pub use file::File;
 pub use metadata::{DirEntry, FileKind, Metadata};
 pub use new_file::NewFile;
+pub use ranges::ReadRange;
 pub use vfs::{Replace, Vfs};
