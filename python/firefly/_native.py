@@ -51,6 +51,6 @@ def table(rows: Sequence[tuple[int, ...]], width: int) -> np.ndarray:
 
 
 def threads() -> int:
-    """The number of threads for copying and disk I/O. The ranks of a node share its cores."""
+    """The number of threads for copies and checksums. The ranks of a node share its cores."""
     cores = len(os.sched_getaffinity(0))
     return max(1, min(8, cores // int(os.environ.get("LOCAL_WORLD_SIZE", "1"))))

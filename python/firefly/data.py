@@ -163,7 +163,8 @@ class Batches:
         if self._length is not None:
             number = batches_left(self._position, self.batch_size, self._length, self.drop_last)
         first = Request(self._seed, self._epoch, self._position, 0, parts[0], ranks)
-        self._requests.next = _requests(first, number, parts, fingerprint=not self._fingerprinted)
+        workers = max(1, self._loader.num_workers)
+        self._requests.next = _requests(first, number, parts, workers, fingerprint=not self._fingerprinted)
         if self._position and not self._skips and parts[0] == 0:
             self._skips = True  # warn only once
             warnings.warn(
@@ -324,15 +325,18 @@ def _lengths(dataset: Any) -> list[int] | None:
 
 
 def _requests(
-    first: Request, number: int | None, parts: tuple[int, ...], fingerprint: bool
+    first: Request, number: int | None, parts: tuple[int, ...], workers: int, fingerprint: bool
 ) -> Iterator[Request | None]:
     """Yields the requests of one iteration: `parts` of `number` batches, or of all batches if `number` is None."""
     # Not a method, because an abandoned iteration must not keep its `Batches` and their workers alive.
     if fingerprint:
         yield None
     for each in count() if number is None else range(number):
-        for part in parts:
-            yield first._replace(number=each, rank=part)
+        for at, part in enumerate(parts):
+            # The DataLoader gives requests to its workers in turn.
+            later, its_part = divmod(at + workers, len(parts))
+            following = (each + later, parts[its_part]) if number is None or each + later < number else None
+            yield first._replace(number=each, rank=part, following=following)
 
 
 class _Requests:

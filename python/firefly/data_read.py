@@ -12,7 +12,7 @@ import sys
 import zlib
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import accumulate, islice
 from typing import Any, NamedTuple
 
@@ -36,6 +36,8 @@ class Request(NamedTuple):
     number: int
     rank: int
     ranks: int
+    following: tuple[int, int] | None = None
+    """The number and the rank of the next request to the same worker."""
 
 
 Response = tuple[int, int, Any]
@@ -80,6 +82,7 @@ class Reader(Dataset[Response]):
                     "finish the epoch with fewer ranks, or set drop_last=True"
                 )
             mine = share(batch, request.rank, request.ranks)
+            self.prefetch(request, mine)
             samples = self.samples(mine)
             # The random numbers of collation (masks, mixing) belong to no single sample.
             _seed(self.order.seed(~mine.start))
@@ -93,6 +96,9 @@ class Reader(Dataset[Response]):
         assert self.length is not None
         return batch_at(request.first, request.number, self.size, self.length, self.drop_last)
 
+    def prefetch(self, request: Request, positions: range) -> None:
+        """Starts to read `positions` and the following request, if the data set can."""
+
     def samples(self, positions: range) -> list:
         raise NotImplementedError
 
@@ -104,9 +110,31 @@ class Reader(Dataset[Response]):
 class MapReader(Reader):
     """A reader of a data set with `__getitem__`."""
 
+    def begin(self, seed: int, epoch: int) -> None:
+        super().begin(seed, epoch)
+        self.known: dict[range, list[int]] = {}
+
+    def indices(self, positions: range) -> list[int]:
+        """The indices at `positions`. The two latest results are kept, because prefetching needs them again."""
+        if positions not in self.known:
+            self.known = dict(list(self.known.items())[-1:])
+            self.known[positions] = [self.order.index(position) for position in positions]
+        return self.known[positions]
+
+    def prefetch(self, request: Request, positions: range) -> None:
+        if request.following is None or not isinstance(_resolve(self.dataset, [])[0], Records):
+            return
+        number, rank = request.following
+        following = share(self.batch(request._replace(number=number)), rank, request.ranks)
+        for each in positions, following:
+            # The request that needs an invalid index of a Subset reports it.
+            with suppress(IndexError):
+                records, indices = _resolve(self.dataset, self.indices(each))
+                records.prefetch(indices)
+
     def samples(self, positions: range) -> list:
         samples = []
-        iterator = read_samples(self.dataset, [self.order.index(position) for position in positions])
+        iterator = read_samples(self.dataset, self.indices(positions))
         for position in positions:
             _seed(self.order.seed(position))
             samples.append(next(iterator))
@@ -127,10 +155,16 @@ class MapReader(Reader):
         return fingerprint(self.dataset[index])
 
 
+def _resolve(dataset: Any, indices: list[int]) -> tuple[Any, list[int]]:
+    """Returns the data set below any Subsets, and the indices in it."""
+    while type(dataset) is Subset:
+        dataset, indices = dataset.dataset, [dataset.indices[index] for index in indices]
+    return dataset, indices
+
+
 def read_samples(dataset: Any, indices: list[int]) -> Iterator:
     """Returns the samples lazily. Packed samples are first read in one request."""
-    if type(dataset) is Subset:
-        return read_samples(dataset.dataset, [dataset.indices[index] for index in indices])
+    dataset, indices = _resolve(dataset, indices)
     return dataset.read(indices) if isinstance(dataset, Records) else map(dataset.__getitem__, indices)
 
 

@@ -7,6 +7,7 @@ import ctypes
 import os
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from ctypes import POINTER, byref, c_char_p, c_int, c_size_t, c_uint64, c_void_p
 from functools import cache, partial
 from typing import Any
@@ -24,7 +25,8 @@ def _library() -> ctypes.CDLL:
     """Loads the library on first use, because `Batches` works without it."""
     return functions(
         ("ffd_open", c_int, (c_char_p, c_uint64, POINTER(c_void_p), c_void_p, Text)),
-        ("ffd_read", c_int, (c_void_p, c_void_p, c_size_t, c_void_p, POINTER(c_void_p), Text)),
+        ("ffd_start", c_int, (c_void_p, c_void_p, c_size_t, c_int, POINTER(c_void_p), Text)),
+        ("ffd_wait", c_int, (c_void_p, c_int, c_void_p, Text)),
         ("ffd_forget", None, (c_void_p,)),
         ("ffd_check", c_int, (c_void_p, c_size_t, Text)),
         ("ffd_close", None, (c_void_p,)),
@@ -37,6 +39,8 @@ def _library() -> ctypes.CDLL:
 _call = partial(call, ValueError)
 
 Path = str | os.PathLike[str]
+
+_MAX_PREFETCHED_BATCHES = 2
 
 
 def write_records(
@@ -74,15 +78,44 @@ def write_records(
     return number
 
 
+class _Batch:
+    """Samples whose reads have started. It owns their memory."""
+
+    def __init__(self, records: c_void_p, wanted: np.ndarray, prefetch: bool) -> None:
+        self.process, self._count, self._handle = os.getpid(), len(wanted), c_void_p()
+        _call(_library().ffd_start, records, wanted.ctypes.data, len(wanted), prefetch, byref(self._handle))
+        self._free = weakref.finalize(self, _library().ffd_forget, self._handle)
+        # Exit handlers and daemon threads may still use its views.
+        self._free.atexit = False
+
+    def contents(self, views: bool) -> list[bytes] | list[memoryview]:
+        """Waits for the samples. Call it only once."""
+        ranges = np.empty((self._count + 1, 2), np.uint64)
+        _call(_library().ffd_wait, self._handle, views, ranges.ctypes.data)
+        (address, size), *samples = ranges.tolist()
+        # The views refer to the array, and the array refers to this object.
+        self.__array_interface__ = {"version": 3, "typestr": "|u1", "shape": (size,), "data": (address, True)}
+        memory = np.asarray(self).data
+        if views:
+            return [memory[start:end] for start, end in samples]
+        contents = [memory[start:end].tobytes() for start, end in samples]
+        self._free()
+        return contents
+
+
 class Records(Dataset[Any]):
     """The samples of a file or directory that `write_records` or FFRecord wrote.
 
     decode  converts bytes to a sample, in the worker that reads it
     cache   whether reads use the page cache; by default if the data set fits in half of the memory
+    views   whether samples are read-only memoryviews instead of bytes; each keeps its whole batch in memory
     """
 
-    def __init__(self, path: Path, decode: Callable[[bytes], Any] | None = None, *, cache: bool | None = None) -> None:
-        self.path, self.decode, self.cache = os.fspath(path), decode, cache
+    def __init__(
+        self, path: Path, decode: Callable[[Any], Any] | None = None, *, cache: bool | None = None, views: bool = False
+    ) -> None:
+        self.path, self.decode, self.cache, self.views = os.fspath(path), decode, cache, views
+        self._prefetched: dict[bytes, _Batch] = {}
         memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         largest = memory // 2 if cache is None else 2**64 - 1 if cache else 0
         handle, about = c_void_p(), np.zeros(2, np.uint64)
@@ -103,32 +136,47 @@ class Records(Dataset[Any]):
 
     def read(self, indices: Sequence[int]) -> Iterator[Any]:
         """Reads several samples in one request. The iterator decodes them lazily."""
-        contents = self._contents(indices)
+        wanted = self._checked(indices)
+        batch = self._prefetched.pop(wanted.tobytes(), None)
+        if batch is None or batch.process != os.getpid():
+            batch = _Batch(self._handle, wanted, prefetch=False)
+        contents = batch.contents(self.views)
         return iter(contents) if self.decode is None else map(self.decode, contents)
+
+    def prefetch(self, indices: Sequence[int]) -> None:
+        """Starts to read a batch for a later `read` of the same indices, which reports any error.
+
+        The two latest batches are kept. `Batches` calls it by itself.
+        """
+        with suppress(IndexError, OSError, ValueError):
+            wanted = self._checked(indices)
+            batch = self._prefetched.pop(wanted.tobytes(), None)
+            for oldest in list(self._prefetched)[::-1][_MAX_PREFETCHED_BATCHES - 1 :]:
+                self._prefetched.pop(oldest, None)
+            if batch is None or batch.process != os.getpid():
+                batch = _Batch(self._handle, wanted, prefetch=True)
+            self._prefetched[wanted.tobytes()] = batch
 
     def check(self) -> None:
         """Reads all samples, and raises an error if one is corrupt."""
         _call(_library().ffd_check, self._handle, threads())
 
-    def _contents(self, indices: Sequence[int]) -> list[bytes]:
+    def _checked(self, indices: Sequence[int]) -> np.ndarray:
         wanted = np.asarray(indices, np.int64).reshape(-1)
         wanted = np.where(wanted < 0, wanted + self._length, wanted)
         outside = (wanted < 0) | (wanted >= self._length)
         if outside.any():
             index = indices[int(outside.argmax())]
             raise IndexError(f"{self.path}: sample {index} is out of range for {self._length} samples")
-        places, batch = np.empty((len(wanted), 2), np.uint64), c_void_p()
-        _call(_library().ffd_read, self._handle, wanted.ctypes.data, len(wanted), places.ctypes.data, byref(batch))
-        try:
-            return [ctypes.string_at(at, size) for at, size in places.tolist()]
-        finally:
-            _library().ffd_forget(batch)
+        return wanted
 
     def __getstate__(self) -> dict[str, Any]:
-        return {"path": self.path, "decode": self.decode, "cache": self.cache, "identity": self._identity}
+        options = {"path": self.path, "decode": self.decode, "cache": self.cache, "views": self.views}
+        return {**options, "identity": self._identity}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Reopens the files in a worker that was spawned instead of forked."""
         self.__init__(state["path"], state["decode"], cache=state["cache"])  # type: ignore[misc]
+        self.views = state.get("views", False)
         if self._identity != state["identity"]:
             raise ValueError(f"{self.path}: the data set changed since this process's parent opened it")

@@ -10,10 +10,12 @@ import importlib.util
 import json
 import os
 import threading
-from collections.abc import Callable
+from array import array
+from collections.abc import Callable, Sequence
 from ctypes import POINTER, addressof, byref, c_char, c_char_p, c_size_t, c_ssize_t, c_uint64, c_void_p
 from errno import ENOTCONN
 from functools import cache
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +43,7 @@ _get_buffer = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.py_object, POINTER(_Buffer)
     ("PyObject_GetBuffer", ctypes.pythonapi)
 )
 _release_buffer = ctypes.PYFUNCTYPE(None, POINTER(_Buffer))(("PyBuffer_Release", ctypes.pythonapi))
+_new_bytes = ctypes.PYFUNCTYPE(ctypes.py_object, c_void_p, c_ssize_t)(("PyBytes_FromStringAndSize", ctypes.pythonapi))
 
 
 @cache
@@ -52,6 +55,7 @@ def _library() -> ctypes.CDLL:
     library = ctypes.CDLL(str(path))
     library.ffc_fs3_call.argtypes = (c_uint64, c_char_p, POINTER(c_char_p), _Text)
     library.ffc_fs3_read.argtypes = (c_uint64, c_uint64, c_void_p, POINTER(c_size_t), _Text)
+    library.ffc_fs3_read_ranges.argtypes = (c_uint64, c_void_p, c_void_p, c_size_t, POINTER(c_char_p), _Text)
     library.ffc_fs3_write.argtypes = (c_uint64, POINTER(c_uint64), c_void_p, c_size_t, _Text)
     library.ffc_fs3_free.argtypes, library.ffc_fs3_free.restype = (c_void_p,), None
     library.ffc_fs3_finish.argtypes = ()
@@ -59,11 +63,14 @@ def _library() -> ctypes.CDLL:
     return library
 
 
+def _error(errno: int, message: str) -> OSError:
+    return (ConnectionError if errno == ENOTCONN else OSError)(errno, message)
+
+
 def _check(function: Callable[..., int], *arguments: object, message: Any = None) -> None:
     message = Message() if message is None else message
     if code := function(*arguments, _Text(addressof(message), MESSAGE_BYTES)):
-        error = ConnectionError if code == ENOTCONN else OSError
-        raise error(code, message.value.decode(errors="replace"))
+        raise _error(code, message.value.decode(errors="replace"))
 
 
 def encode(path: str) -> str:
@@ -77,13 +84,17 @@ def decode(name: str) -> str:
     return os.fsdecode(name.encode("latin-1"))
 
 
-def _send(handle: int, request: bytes, message: Any = None) -> bytes:
+def _reply(function: Callable[..., int], *arguments: object, message: Any = None) -> bytes:
     reply = c_char_p()
-    _check(_library().ffc_fs3_call, handle, request, byref(reply), message=message)
+    _check(function, *arguments, byref(reply), message=message)
     try:
         return reply.value or b""
     finally:
         _library().ffc_fs3_free(reply)
+
+
+def _send(handle: int, request: bytes, message: Any = None) -> bytes:
+    return _reply(_library().ffc_fs3_call, handle, request, message=message)
 
 
 def call(handle: int, operation: str, **arguments: object) -> Any:
@@ -122,6 +133,24 @@ def read(handle: int, offset: int, into: object) -> int:
         return count.value
     finally:
         _release_buffer(buffer)
+
+
+def open_many(connection: int, paths: Sequence[str]) -> tuple[int, list[tuple[int, int] | OSError]]:
+    """Opens encoded paths concurrently. Returns one handle for all, and each file's index and size, or its error."""
+    handle, results = call(connection, "open_many", paths=paths)
+    return handle, [_error(**each) if isinstance(each, dict) else (each[0], each[1]) for each in results]
+
+
+def read_ranges(handle: int, ranges: Sequence[tuple[int, int, int]]) -> list[bytes | OSError]:
+    """Reads ranges (file index, offset, size) of the files of `open_many` as one batch."""
+    # The library fills the results in place. Their memory is not initialised until then.
+    contents = [_new_bytes(None, size) for _, _, size in ranges]
+    rows, buffers = array("Q", chain.from_iterable(ranges)), (c_char_p * len(contents))(*contents)
+    results = json.loads(_reply(_library().ffc_fs3_read_ranges, handle, rows.buffer_info()[0], buffers, len(contents)))
+    return [
+        _error(**result) if isinstance(result, dict) else content[:result]
+        for content, result in zip(contents, results, strict=True)
+    ]
 
 
 def write(handle: int, position: c_uint64, data: object) -> int:

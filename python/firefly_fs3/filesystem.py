@@ -19,6 +19,7 @@ from fsspec.utils import stringify_path
 
 from . import _client, _paths
 from ._files import CachedReader, Reader
+from ._ranges import read_ranges
 from ._writer import Codec, Writer
 
 Info = dict[str, Any]
@@ -314,10 +315,24 @@ class Fs3FileSystem(AbstractFileSystem):
             self._call("touch", path)
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None, **kwargs: Any) -> bytes:
-        with self.open(path, "rb") as file:
-            first, last, _ = slice(start, end).indices(file.size)
-            file.seek(first)
-            return file.read(max(last - first, 0))
+        return self.cat_ranges([path], [start], [end], on_error="raise")[0]
+
+    def cat_ranges(
+        self, paths: list[str], starts: Any, ends: Any, max_gap: None = None, on_error: str = "return", **kwargs: Any
+    ) -> list[Any]:
+        """Reads all ranges as one batch, and opens each file once. Bounds have the meaning that they have in slices."""
+        if max_gap is not None:
+            raise NotImplementedError("cannot read ranges: fs3:// does not support `max_gap`")
+        if not isinstance(paths, list):
+            raise TypeError(f"cannot read ranges: `paths` must be a list, not {type(paths).__name__}")
+        starts, ends = (each if isinstance(each, list) else [each] * len(paths) for each in (starts, ends))
+        if not len(paths) == len(starts) == len(ends):
+            raise ValueError(f"cannot read ranges: got {len(paths)} paths, {len(starts)} starts and {len(ends)} ends")
+        results = read_ranges(self.state, self._strip_protocol, list(zip(paths, starts, ends, strict=True)))
+        for result in results if on_error != "return" else ():
+            if isinstance(result, Exception):
+                raise result
+        return results
 
     def pipe_file(self, path: str, value: Any, mode: str = "overwrite", **kwargs: Any) -> None:
         with self.open(path, "xb" if mode == "create" else "wb", **kwargs) as file:

@@ -105,6 +105,9 @@ def test_damage_is_named_by_file_and_sample(tmp_path):
     with open(path, "r+b") as file:
         file.seek(-1000, os.SEEK_END)
         file.write(b"wrong")
+    # The index page was verified and cached before the damage.
+    assert records[1150] == bytes([1, 550 % 256]) * 50
+    records = Records(tmp_path / "set")
     with pytest.raises(ValueError, match=r"1-of-2\.records: is damaged: its index is invalid for samples 1110 to 1199"):
         records[1150]
     os.truncate(path, 5000)

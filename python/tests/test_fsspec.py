@@ -458,6 +458,47 @@ def test_an_interrupted_close_can_be_repeated(fs, root, monkeypatch, is_late):
     assert file.closed and fs.cat(f"{root}/file") == b"data" and names(fs, root) == ["file"]
 
 
+def test_cat_ranges_equals_slices_and_reports_each_error(fs, root):
+    contents = {f"{root}/large": DATA * 2, f"fs3:/{root}/small": b"small", f"{root}/empty": b""}
+    fs.pipe(contents)
+    bounds = [None, 0, 1, 4, -1, -3, 1 << 40, -(1 << 40)]
+    ranges = [(path, start, end) for path in list(contents)[1:] for start in bounds for end in bounds]
+    ranges += [(f"{root}/large", start, start + 100) for start in range(0, 7 << 20, 65_531)]
+    ranges += [(f"{root}/large", 3, None), (f"{root}/large", -70_000, -1)]
+    assert fs.cat_ranges(*map(list, zip(*ranges))) == [contents[path][start:end] for path, start, end in ranges]
+    assert fs.cat_ranges([], [], []) == []
+
+    paths = [f"{root}/small", f"{root}/missing", root, "a\0b", f"{root}/large"]
+    results = fs.cat_ranges(paths, 1, [3, 3, 3, 3, 2.5])
+    assert list(map(type, results)) == [bytes, FileNotFoundError, IsADirectoryError, ValueError, TypeError]
+    assert results[0] == b"ma" and f"{root}/missing" in str(results[1])
+    with pytest.raises(FileNotFoundError):
+        fs.cat_ranges(paths, 1, 3, on_error="raise")
+    for arguments, error in ((paths, [1], 3), ValueError), ((root, 1, 3), TypeError), ((paths, 1, 3, 9), NotImplementedError):
+        for implementation in fs.cat_ranges, fsspec.filesystem("file").cat_ranges:
+            with pytest.raises(error):
+                implementation(*arguments)
+
+
+def test_cat_ranges_is_one_batch_for_parquet_and_references(fs, root, monkeypatch):
+    pyarrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    pytest.importorskip("pandas")
+    from fsspec.parquet import open_parquet_file
+
+    table = pyarrow.table({name: range(number, number + 20_000) for number, name in enumerate("abc")})
+    parquet.write_table(table, f"{root}/table", filesystem=fs, row_group_size=5000)
+    with open_parquet_file(f"{root}/table", fs=fs, columns=["b"], engine="pyarrow", max_gap=0) as file:
+        assert parquet.read_table(file, columns=["b"]) == table.select(["b"])
+
+    fs.pipe_file(f"{root}/data", DATA)
+    references = {str(at): [f"fs3:/{root}/data", at, 10] for at in range(0, len(DATA), 100_000)}
+    view = fsspec.filesystem("reference", fo=references, fs={"fs3": fs}, max_gap=0)
+    calls, check = [], _client._check
+    monkeypatch.setattr(_client, "_check", lambda *given, **options: calls.append(check(*given, **options)))
+    assert view.cat(list(references)) == {key: DATA[int(key) :][:10] for key in references}
+    assert len(calls) == 3, "one call each opens, reads and closes"
+
+
 def test_a_forgotten_writer_does_not_replace_newer_contents(fs, root):
     forgotten = fs.open(f"{root}/file", "wb")
     forgotten.write(b"old")

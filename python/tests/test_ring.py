@@ -1,6 +1,8 @@
 """Reading and writing through memory that is shared with a mount. tests/tests/all/rings.rs runs this with its files on one."""
 
+import array
 import errno
+import mmap
 import os
 import random
 import signal
@@ -52,6 +54,93 @@ def test_reads_land_in_the_shared_memory(content):
     assert kept.sum() >= 0
     with pytest.raises(ValueError, match="closed"):
         ring.wait()
+
+
+@pytest.mark.parametrize("target", ["memory", "part of memory", "bytearray", "matrix", "mmap"])
+def test_an_array_of_reads_lands_in_any_buffer(content, target):
+    """More reads than entries, some at and past the end. Outside the ring, also more bytes than it has."""
+    path, right = content
+    numbers = numpy.random.default_rng(1)
+    offsets, sizes = numbers.integers(0, 310_000, 400), numbers.integers(0, 500, 400, numpy.int32)
+    offsets[:2], sizes[:2] = (299_990, 7), (100, 9 if "memory" in target else 400_000)
+    with path.open("rb") as file, closing(opened(file)) as ring:
+        into = {
+            "memory": None,
+            "part of memory": ring.memory[1001:],
+            "bytearray": bytearray(600_000),
+            "matrix": numpy.zeros((1000, 150), numpy.float32),
+            "mmap": mmap.mmap(-1, 600_000),
+        }[target]
+        ends = numpy.cumsum(sizes)
+        for places in None, ends[-1] - ends:
+            counts = ring.read_many(ring.add(file), array.array("q", offsets), sizes, into, places)
+            got = bytes(ring.memory if into is None else into)
+            starts = ends - sizes if places is None else places
+            assert [got[start:][:count] for start, count in zip(starts, counts)] == [
+                right[offset : offset + size] for offset, size in zip(offsets, sizes)
+            ]
+
+
+def test_an_array_of_reads_is_checked_before_any_starts(content, tmp_path):
+    path, right = content
+    (tmp_path / "other").write_bytes(b"other")
+    with path.open("rb") as file, (tmp_path / "other").open("rb") as other, closing(opened(file)) as ring:
+        name, into = ring.add(file), bytearray(100)
+        for changes, error, message in (
+            ({"places": [20, 11]}, ValueError, "reads 1 and 0 overlap"),
+            ({"places": 0}, ValueError, "reads 0 and 1 overlap"),
+            ({"places": [0, 91]}, ValueError, "read 1 has place 91 and size 10, which is outside the buffer of 100"),
+            ({"places": [0, -10]}, ValueError, "read 1 has place -10"),
+            ({"sizes": 2**62}, ValueError, "read 0 .* outside the buffer"),
+            ({"sizes": [10, -1]}, ValueError, "read 1 has offset 50 and size -1"),
+            ({"sizes": [10]}, ValueError, "but there are 2 offsets"),
+            ({"offsets": [0, -1]}, ValueError, "read 1 has offset -1"),
+            ({"offsets": [0, 2**63 - 1]}, ValueError, "read 1 has offset"),
+            ({"offsets": [[0, 1]]}, ValueError, "one dimension"),
+            ({"offsets": [0, 1.5]}, TypeError, "`offsets` must have integers"),
+            ({"offsets": [0, 2**70]}, TypeError, "`offsets` must have integers"),
+            ({"into": bytes(100)}, TypeError, "read-only"),
+            ({"into": numpy.empty(100, object)}, TypeError, "Python objects"),
+            ({"into": [0] * 100}, TypeError, "cannot read into a list"),
+            ({"into": numpy.zeros(100)[::2]}, ValueError, "not C-contiguous"),
+            ({"file": 2**40}, OSError, "read 0 failed: Bad file descriptor"),
+        ):
+            with pytest.raises(error, match=message):
+                ring.read_many(**{"file": name, "offsets": [0, 50], "sizes": 10, "into": into, **changes})
+            assert not any(into)
+        ring.read(name, 0, 0, 1)
+        with pytest.raises(ValueError, match="call `wait` first"):
+            ring.read_many(name, [0], 1)
+        ring.wait()
+        assert len(ring.read_many(name, [], [])) == 0
+        assert ring.read_many([ring.add(other), name], [1, 1], 10, into).tolist() == [4, 10]
+        assert (into[:4], into[10:20]) == (b"ther", right[1:11])
+
+
+def test_signal_handlers_run_during_an_array_of_reads(content):
+    path, right = content
+    with path.open("rb") as file, closing(opened(file)) as ring:
+        name, into = ring.add(file), bytearray(300_000)
+        previous = signal.signal(signal.SIGALRM, lambda *_: None)
+        signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
+        try:
+            assert ring.read_many(name, numpy.arange(0, 300_000, 1000), 1000, into).sum() == len(right)
+            assert into == right
+
+            def interrupt(_, frame):
+                # Only while reads are in flight.
+                if frame.f_code.co_name == "call" and frame.f_locals["function"].__name__ == "ffr_run":
+                    signal.setitimer(signal.ITIMER_REAL, 0)
+                    raise ZeroDivisionError
+
+            signal.signal(signal.SIGALRM, interrupt)
+            with pytest.raises(ZeroDivisionError):
+                ring.read_many(name, numpy.arange(300_000), 1, into)
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            signal.signal(signal.SIGALRM, previous)
+        with pytest.raises(ValueError, match="closed"):
+            ring.read_many(name, [0], 1)
 
 
 def test_what_is_written_through_the_shared_memory_is_in_the_file(content):

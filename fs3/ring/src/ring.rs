@@ -25,6 +25,13 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileId(pub(crate) u64);
 
+/// The number is that of `fs3_ring_add`. A read with any other fails with `EBADF`.
+impl From<u64> for FileId {
+    fn from(number: u64) -> Self {
+        Self(number)
+    }
+}
+
 /// Submission and completion queues and a data area, shared with a mount. A ring belongs to the
 /// process that opened it: after a fork, the child must open its own.
 #[derive(Debug)]

@@ -34,7 +34,7 @@ from torch.futures import Future
 from . import native
 from .layout import Box, CheckpointError, Content, Index, Path, Place, Stored, name_of
 from .memory import Memory
-from .reading import read_index, read_place, within
+from .reading import read_index, read_places, within
 from .values import decode
 from .writing import file_order, write
 
@@ -155,6 +155,9 @@ class StorageReader(storage.StorageReader):
 
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Future[None]:
         assert self._index is not None
+        wanted = [item.storage_index for item in plan.items if item.type != LoadItemType.BYTE_IO]
+        places = [(each.fqn, _place_of(self._index.tensors[each.fqn].places, each)) for each in wanted]
+        contents = zip(places, read_places(self._index, places), strict=True)
         for item in plan.items:
             name = item.storage_index.fqn
             if item.type == LoadItemType.BYTE_IO:
@@ -163,10 +166,9 @@ class StorageReader(storage.StorageReader):
                 pickled.seek(0)
                 planner.load_bytes(item, pickled)
                 continue
-            saved = self._index.tensors[name]
-            place = _place_of(saved.places, item.storage_index)
+            (_, place), stored = next(contents)
             offset = tuple(at + start for at, start in zip(place.box.offset, item.storage_offsets, strict=True))
-            content = within(read_place(name, saved, place), Box(offset, tuple(item.lengths)), place.box)
+            content = within(stored, Box(offset, tuple(item.lengths)), place.box)
             target = planner.resolve_tensor(item).detach()
             target.copy_(content)
             planner.commit_tensor(item, target)

@@ -4,6 +4,7 @@ import io
 import mmap
 import os
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
 import torch
 
@@ -79,6 +80,9 @@ def _allocate(size: int) -> torch.Tensor:
         memory.madvise(mmap.MADV_DONTFORK)
     except (AttributeError, OSError):  # not supported everywhere
         pass
+    with suppress(AttributeError, OSError):
+        # Otherwise the page faults of a first load take longer than its copies.
+        memory.madvise(mmap.MADV_HUGEPAGE)
     return torch.frombuffer(memory, dtype=torch.uint8)
 
 

@@ -28,7 +28,7 @@ class _Request(Structure):
         *((name, c_uint64) for name in ("run", "step", "rank", "ranks", "commits", "keep")),
         *((name, c_uint64) for name in ("file", "bytes", "header", "check_at", "checksums_at")),
         ("pieces", c_void_p),
-        *((name, c_uint64) for name in ("count", "threads")),
+        ("count", c_uint64),
     )
 
 
@@ -48,7 +48,7 @@ _library = functions(
     ("ffc_crc32c", c_uint32, (c_char_p, c_size_t)),
     ("ffc_begin", c_int, (c_char_p, c_uint64, c_uint64, POINTER(c_uint64), Text)),
     ("ffc_open", c_int, (c_char_p, c_int64, c_void_p, Text)),
-    ("ffc_read", c_int, (c_char_p, c_void_p, c_size_t, c_size_t, POINTER(c_int64), Text)),
+    ("ffc_read", c_int, (c_void_p, c_size_t, c_void_p, c_size_t, c_size_t, c_int, POINTER(c_int64), Text)),
     ("ffc_save", c_int, (POINTER(_Request), POINTER(c_void_p), Text)),
     ("ffc_shadow", c_int, (POINTER(_CopyRequest), POINTER(c_void_p), Text)),
     ("ffc_keep", c_int, (c_int, c_char_p, c_char_p, Text)),
@@ -101,11 +101,12 @@ def find(folder: str, step: int | None) -> Found | None:
     return Found(os.path.join(folder, f"step-{at}.{run}"), None if file < 0 else file, run, at)
 
 
-def read(file: str, pieces: Sequence[tuple[int, int, int, int]]) -> int | None:
-    """Reads pieces (offset, address, size, CRC-32C). Returns the index of the first with a wrong checksum."""
-    wrong = c_int64()
-    rows = table(pieces, 4)
-    _call(_library.ffc_read, os.fsencode(file), rows.ctypes.data, len(rows), threads(), byref(wrong))
+def read(pieces: Sequence[tuple[str, int, int, int, int]], cached: bool) -> int | None:
+    """Reads pieces (file, offset, address, size, CRC-32C). Returns the index of the first with a wrong checksum."""
+    files: dict[str, int] = {}
+    rows = table([(files.setdefault(file, len(files)), *rest) for file, *rest in pieces], 5)
+    paths, wrong = (c_char_p * len(files))(*map(os.fsencode, files)), c_int64()
+    _call(_library.ffc_read, paths, len(paths), rows.ctypes.data, len(rows), threads(), cached, byref(wrong))
     return None if wrong.value < 0 else wrong.value
 
 
@@ -208,7 +209,7 @@ class Save(_Work):
         request = _Request(
             folder=os.fsencode(folder), commits=commits, keep=keep, **place,
             file=at, bytes=size, header=header, check_at=check_at, checksums_at=checksums_at,
-            pieces=rows.ctypes.data, count=len(rows), threads=threads(),
+            pieces=rows.ctypes.data, count=len(rows),
         )  # fmt: skip
         super().__init__(_library.ffc_save, request, owner)
 

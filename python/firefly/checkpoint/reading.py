@@ -1,7 +1,11 @@
 """The reading of a checkpoint into tensors that may be sharded differently from the saved ones."""
 
+import math
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import accumulate
 from typing import Any
 
 import torch
@@ -12,7 +16,6 @@ from .layout import (
     Box,
     Index,
     Place,
-    Saved,
     contiguous,
     damaged,
     file_name,
@@ -24,9 +27,14 @@ from .memory import Memory, copy
 from .state import State, Tensor, Value
 from .values import decode
 
-__all__ = ["Loaded", "files_for", "listed", "mismatches", "read_header", "read_index", "read_place", "within"]
+__all__ = ["Loaded", "files_for", "listed", "mismatches", "read_header", "read_index", "read_places", "within"]
 
 _MAX_HEADER_BYTES = 1 << 30
+_MAX_HEADERS_IN_FLIGHT = 32
+_MAX_GROUP_BYTES = 64 << 20
+"""The size of the parts that are read together into temporary memory."""
+_MAX_READS_PER_NODE = 2
+"""How often the ranks of a node may read the same bytes from storage, instead of once through the page cache."""
 _UNKNOWN_CRC = 1 << 32
 _MAX_LISTED = 5
 """The number of mismatches that an error lists."""
@@ -54,7 +62,8 @@ def _read_file(folder: str, rank: int) -> Index:
 def read_index(folder: str) -> Index:
     """The index of the checkpoint in `folder`."""
     first = _read_file(folder, 0)
-    files = [first, *(_read_file(folder, rank) for rank in range(1, first.ranks))]
+    with ThreadPoolExecutor(_MAX_HEADERS_IN_FLIGHT) as pool:
+        files = [first, *pool.map(partial(_read_file, folder), range(1, first.ranks))]
     try:
         return merge(files)
     except ValueError as error:
@@ -149,8 +158,8 @@ def _fetch_tensors(state: State, index: Index, memory: Memory) -> list[tuple[tor
     buffer = memory.reserve(size)
 
     pairs = []
-    # By file: the parts that can be read directly into the staging buffer.
-    direct: dict[str, list[tuple[str, Place, torch.Tensor]]] = {}
+    # The parts that can be read directly into the staging buffer.
+    direct: list[tuple[str, Place, torch.Tensor]] = []
     indirect: list[tuple[str, Place, Box, torch.Tensor]] = []
     for name, tensor, box, local, at, length in targets:
         staged = buffer[at : at + length]
@@ -165,19 +174,43 @@ def _fetch_tensors(state: State, index: Index, memory: Memory) -> list[tuple[tor
                 indirect.append((name, place, common, within(shaped, common, box)))
             else:
                 start *= ITEM_BYTES[tensor.held.dtype]
-                direct.setdefault(place.file, []).append((name, place, staged[start : start + place.bytes]))
-    for file, pieces in direct.items():
-        _read(file, pieces)
-    for name, place, common, target in indirect:
-        target.copy_(within(read_place(name, index.tensors[name], place), common, place.box))
+                direct.append((name, place, staged[start : start + place.bytes]))
+    cached = _is_shared(index, [part[1] for part in direct] + [part[1] for part in indirect])
+    _read(direct, cached)
+    contents = read_places(index, [(name, place) for name, place, _, _ in indirect], cached)
+    for (_, place, common, target), content in zip(indirect, contents, strict=True):
+        target.copy_(within(content, common, place.box))
     return pairs
 
 
-def read_place(name: str, saved: Saved, place: Place) -> torch.Tensor:
-    """One stored part of a tensor."""
-    content = torch.empty(place.bytes, dtype=torch.uint8)
-    _read(place.file, [(name, place, content)])
-    return content.view(getattr(torch, saved.dtype)).view(place.box.size)
+def _is_shared(index: Index, places: Iterable[Place]) -> bool:
+    """Whether the ranks of this node read mostly the same bytes, as under DDP, if each reads as much as `places`."""
+    node_bytes = int(os.environ.get("LOCAL_WORLD_SIZE", "1")) * sum(place.bytes for place in places)
+    sizes = (math.prod(saved.shape) * ITEM_BYTES[saved.dtype] for saved in index.tensors.values())
+    return all(_MAX_READS_PER_NODE * total < node_bytes for total in accumulate(sizes))
+
+
+def read_places(
+    index: Index, places: Sequence[tuple[str, Place]], cached: bool | None = None
+) -> Iterator[torch.Tensor]:
+    """Stored parts of the named tensors, in order. `cached` says whether to use the page cache."""
+    if cached is None:
+        cached = _is_shared(index, (place for _, place in places))
+    for group in _groups(places):
+        pieces = [(name, place, torch.empty(place.bytes, dtype=torch.uint8, device="cpu")) for name, place in group]
+        _read(pieces, cached)
+        for name, place, content in pieces:
+            yield content.view(getattr(torch, index.tensors[name].dtype)).view(place.box.size)
+
+
+def _groups(places: Sequence[tuple[str, Place]]) -> Iterator[Sequence[tuple[str, Place]]]:
+    start = size = 0
+    for end, (_, place) in enumerate(places):
+        if size and size + place.bytes > _MAX_GROUP_BYTES:
+            yield places[start:end]
+            start, size = end, 0
+        size += place.bytes
+    yield places[start:]
 
 
 def _shaped(content: torch.Tensor, tensor: Tensor, box: Box) -> torch.Tensor:
@@ -193,13 +226,12 @@ def within(tensor: torch.Tensor, part: Box, whole: Box) -> torch.Tensor:
     return tensor
 
 
-def _read(file: str, pieces: list[tuple[str, Place, torch.Tensor]]) -> None:
-    wrong = native.read(
-        file,
-        [
-            (place.offset, to.data_ptr(), place.bytes, _UNKNOWN_CRC if place.crc32c is None else place.crc32c)
-            for _, place, to in pieces
-        ],
-    )
+def _read(pieces: list[tuple[str, Place, torch.Tensor]], cached: bool) -> None:
+    rows = [
+        (place.file, place.offset, to.data_ptr(), place.bytes, _UNKNOWN_CRC if place.crc32c is None else place.crc32c)
+        for _, place, to in pieces
+    ]
+    wrong = native.read(rows, cached)
     if wrong is not None:
-        raise damaged(file, f"checksum mismatch in {pieces[wrong][0]}")
+        name, place, _ = pieces[wrong]
+        raise damaged(place.file, f"checksum mismatch in {name}")

@@ -1,20 +1,24 @@
-//! Multi-threaded bulk I/O: memory copies, direct writes and checksummed reads.
+//! Multi-threaded bulk I/O: memory copies and direct writes.
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use crc32c::{crc32c, crc32c_append, crc32c_combine};
+use crc_fast::{CrcAlgorithm, Digest, crc32_iscsi};
 use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate};
 
+use crate::checksum::Checksums;
 use crate::error::{Result, at};
 
 /// A thread's unit of work: large enough for a disk, and small enough to balance the load.
 const BLOCK: usize = 8 << 20;
+/// The writes in flight. The core count is irrelevant: on a mount, each thread waits for one request of 1 MiB at a time.
+const WRITE_THREADS: usize = 16;
+/// The size of one write. Larger ones would only lengthen the queue of a local disk.
+const WRITE_BYTES: usize = 2 << 20;
 /// The alignment of direct writes. No disk has larger sectors.
 pub(crate) const ALIGNMENT: usize = 4096;
 
@@ -87,7 +91,9 @@ pub(crate) fn parallel_for<E: Send>(
         }
     };
     std::thread::scope(|scope| {
-        let others: Vec<_> = (1..threads.min(count)).map(|_| scope.spawn(run)).collect();
+        // At a job's limit of processes, fewer threads do the work.
+        let start = |_| std::thread::Builder::new().spawn_scoped(scope, run).ok();
+        let others: Vec<_> = (1..threads.min(count)).map_while(start).collect();
         let mine = run();
         others
             .into_iter()
@@ -134,23 +140,30 @@ const CACHE_CHUNK_BYTES: usize = 128 << 10;
 /// # Safety
 /// As `copy`.
 pub(crate) unsafe fn copy_and_sum(pieces: &[(Option<Memory>, Memory)], threads: usize) -> Vec<u32> {
-    let checksums = Checksums::new();
-    for_extents(pieces.iter().map(|(_, to)| to.bytes), threads, |extent @ (piece, start, bytes)| {
-        let (from, to) = pieces[piece];
-        let mut crc = 0;
-        for at in (start..start + bytes).step_by(CACHE_CHUNK_BYTES) {
-            let length = CACHE_CHUNK_BYTES.min(start + bytes - at);
-            // SAFETY: the caller's promise.
-            let source = unsafe { from.unwrap_or(to).slice(at, length).bytes() };
-            crc = crc32c_append(crc, source);
-            if from.is_some() {
-                // SAFETY: as above.
-                copy_non_temporal(source, unsafe { to.slice(at, length).bytes_mut() });
+    let lengths = || pieces.iter().map(|(_, to)| to.bytes);
+    let checksums = Checksums::new(lengths());
+    for_extents(lengths(), threads, |(piece, start, bytes)| {
+        let (from, to) = (pieces[piece].0, pieces[piece].1.slice(start, bytes));
+        // SAFETY: the caller's promise.
+        let crc = unsafe {
+            match from {
+                Some(from) => copy_with_checksum(from.slice(start, bytes).bytes(), to.bytes_mut()),
+                None => crc32_iscsi(to.bytes()),
             }
-        }
-        checksums.add(extent, crc);
+        };
+        checksums.add(piece, start + bytes, crc);
     });
-    checksums.pieces(pieces.len())
+    checksums.finish()
+}
+
+/// Copies bytes, and returns their CRC-32C.
+pub(crate) fn copy_with_checksum(from: &[u8], to: &mut [u8]) -> u32 {
+    let mut crc = Digest::new(CrcAlgorithm::Crc32Iscsi);
+    for (from, to) in from.chunks(CACHE_CHUNK_BYTES).zip(to.chunks_mut(CACHE_CHUNK_BYTES)) {
+        crc.update(from);
+        copy_non_temporal(from, to);
+    }
+    crc.finalize() as u32
 }
 
 /// Copies of at least this size use non-temporal stores, which halves their time. The data is not
@@ -191,31 +204,6 @@ fn stream(from: &[u8], to: &mut [u8]) {
     lines.into_remainder().copy_from_slice(sources.remainder());
     // Non-temporal stores become visible to other threads only after a fence.
     _mm_sfence();
-}
-
-/// The checksums of ranges, which are combined into one per piece.
-struct Checksums {
-    of: Mutex<Vec<(Extent, u32)>>,
-}
-
-impl Checksums {
-    fn new() -> Checksums {
-        Checksums { of: Mutex::new(Vec::new()) }
-    }
-
-    fn add(&self, extent: Extent, crc: u32) {
-        self.of.lock().expect("no thread has failed").push((extent, crc));
-    }
-
-    fn pieces(self, count: usize) -> Vec<u32> {
-        let mut of = self.of.into_inner().expect("no thread has failed");
-        of.sort_unstable();
-        let mut pieces = vec![0; count];
-        for ((piece, from, bytes), crc) in of {
-            pieces[piece] = if from == 0 { crc } else { crc32c_combine(pieces[piece], crc, bytes) };
-        }
-        pieces
-    }
 }
 
 /// A file written with direct I/O, if the file system supports it.
@@ -259,13 +247,15 @@ impl Output {
         memory: Memory,
         skip: usize,
         pieces: &[(usize, usize)],
-        threads: usize,
     ) -> io::Result<Vec<u32>> {
-        let checksums = Checksums::new();
-        let blocks: Vec<usize> = (skip..memory.bytes).step_by(BLOCK).collect();
-        parallel_for(threads, blocks.len(), |block| {
-            let from = blocks[block];
-            let to = (from + BLOCK).min(memory.bytes);
+        let checksums = Checksums::new(pieces.iter().map(|piece| piece.1));
+        // Blocks start at multiples of their size, so that no two threads write to one chunk of fs3.
+        parallel_for(WRITE_THREADS, memory.bytes.div_ceil(WRITE_BYTES), |block| {
+            let from = (block * WRITE_BYTES).max(skip);
+            let to = ((block + 1) * WRITE_BYTES).min(memory.bytes);
+            if from >= to {
+                return Ok(());
+            }
             let first = pieces.partition_point(|(offset, bytes)| offset + bytes <= from);
             for (index, &(offset, bytes)) in pieces.iter().enumerate().skip(first) {
                 if offset >= to {
@@ -273,13 +263,13 @@ impl Output {
                 }
                 let (start, end) = (offset.max(from), (offset + bytes).min(to));
                 // SAFETY: the caller's promise.
-                let crc = crc32c(unsafe { memory.slice(start, end - start).bytes() });
-                checksums.add((index, start - offset, end - start), crc);
+                let crc = crc32_iscsi(unsafe { memory.slice(start, end - start).bytes() });
+                checksums.add(index, end - offset, crc);
             }
             // SAFETY: the caller's promise.
             unsafe { self.put(memory, from, to) }
         })?;
-        Ok(checksums.pieces(pieces.len()))
+        Ok(checksums.finish())
     }
 
     /// Writes a range of `memory` at the same offset in the file.
@@ -306,41 +296,10 @@ impl Output {
     }
 }
 
-/// A file range to read, with its destination and expected checksum.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Piece {
-    pub(crate) offset: u64,
-    pub(crate) to: Memory,
-    pub(crate) crc32c: Option<u32>,
-}
-
-/// Reads pieces of a file, and returns the index of the first checksum mismatch.
-///
-/// # Safety
-/// The memory is valid, nobody else uses it meanwhile, and no two pieces share any.
-pub(crate) unsafe fn read(path: &Path, pieces: &[Piece], threads: usize) -> Result<Option<usize>> {
-    let file = File::open(path).map_err(at(path))?;
-    let checksums = Checksums::new();
-    let extents = extents(pieces.iter().map(|piece| piece.to.bytes));
-    parallel_for(threads, extents.len(), |index| -> io::Result<()> {
-        let extent @ (piece, from, bytes) = extents[index];
-        // SAFETY: the caller's promise.
-        let to = unsafe { pieces[piece].to.slice(from, bytes).bytes_mut() };
-        file.read_exact_at(to, pieces[piece].offset + from as u64)?;
-        checksums.add(extent, crc32c(to));
-        Ok(())
-    })
-    .map_err(at(path))?;
-    Ok(checksums
-        .pieces(pieces.len())
-        .iter()
-        .zip(pieces)
-        .position(|(crc, piece)| piece.crc32c.is_some_and(|right| right != *crc)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::load::{Piece, read};
     use proptest::prelude::*;
 
     fn memory(bytes: &mut [u8]) -> Memory {
@@ -377,7 +336,7 @@ mod tests {
             let output = Output::create(&path, total.next_multiple_of(ALIGNMENT)).unwrap();
             // SAFETY: the storage is larger than the file.
             let checksums = unsafe {
-                let checksums = output.write(file, ALIGNMENT, &pieces, threads).unwrap();
+                let checksums = output.write(file, ALIGNMENT, &pieces).unwrap();
                 output.put(file, 0, ALIGNMENT).unwrap();
                 checksums
             };
@@ -388,13 +347,13 @@ mod tests {
             }
             let mut back: Vec<Vec<u8>> = sizes.iter().map(|size| vec![0; *size]).collect();
             let mut wanted: Vec<Piece> = pieces.iter().zip(&checksums).zip(&mut back)
-                .map(|((&(at, _), &crc), to)| Piece { offset: at as u64, to: memory(to), crc32c: Some(crc) }).collect();
+                .map(|((&(at, _), &crc), to)| Piece { file: 0, offset: at as u64, to: memory(to), crc32c: Some(crc) }).collect();
             // SAFETY: each piece has memory of its own.
-            prop_assert_eq!(unsafe { read(&path, &wanted, threads) }.unwrap(), None);
+            prop_assert_eq!(unsafe { read(std::slice::from_ref(&path), &wanted, threads, false) }.unwrap(), None);
             let last = wanted.len() - 1;
             wanted[last].crc32c = Some(checksums[last] ^ 1);
             // SAFETY: as above.
-            prop_assert_eq!(unsafe { read(&path, &wanted, threads) }.unwrap(), Some(last));
+            prop_assert_eq!(unsafe { read(std::slice::from_ref(&path), &wanted, threads, false) }.unwrap(), Some(last));
             for (to, (at, size)) in back.iter().zip(pieces) {
                 prop_assert_eq!(&to[..], &storage[start + at..start + at + size]);
             }

@@ -3,7 +3,8 @@
 use crate::Text;
 use crate::error::{Error, Kind};
 use firefly_types::lock;
-use fs3_vfs::{File, FileKind, Metadata, NewFile, Replace, Vfs, copy};
+use fs3_vfs::{File, FileKind, Metadata, NewFile, ReadRange, Replace, Vfs, copy};
+use futures::StreamExt as _;
 use rustix::io::Errno;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -21,6 +22,9 @@ use tokio::runtime::Runtime;
 
 /// The ranks and loader workers of a node share its cores.
 const MAX_WORKER_THREADS: usize = 4;
+
+/// The files that one call opens or closes at a time.
+const MAX_OPENS_IN_FLIGHT: usize = 64;
 
 /// An unreachable cluster must not keep the interpreter from exiting.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,6 +53,8 @@ thread_local! {
 enum Object {
     Connection(Vfs),
     Reader(File),
+    /// The files of one batch of reads.
+    Readers(Vfs, Vec<File>),
     Appender(File),
     NewFile(NewFile),
 }
@@ -119,6 +125,10 @@ impl Object {
                 .await
                 .map_err(|_| failure(Errno::NOTCONN, "cannot disconnect from fs3: it is not responding"))??,
             Self::Reader(file) | Self::Appender(file) => file.close().await?,
+            Self::Readers(_, files) => {
+                let closes = futures::stream::iter(files).map(File::close).buffered(MAX_OPENS_IN_FLIGHT);
+                closes.collect::<Vec<_>>().await.into_iter().collect::<fs3_vfs::Result<()>>()?;
+            }
             Self::NewFile(file) if commit => file.commit().await?,
             Self::NewFile(file) => file.discard().await?,
         }
@@ -129,7 +139,7 @@ impl Object {
         match self {
             Self::Reader(file) | Self::Appender(file) => Ok(file),
             Self::NewFile(file) => Ok(file),
-            Self::Connection(_) => Err(bad_handle()),
+            Self::Connection(_) | Self::Readers(..) => Err(bad_handle()),
         }
     }
 }
@@ -171,6 +181,7 @@ enum Request {
     Chmod { path: BytePath, mode: u32 },
     Touch { path: BytePath },
     Open { path: BytePath, write: bool },
+    OpenMany { paths: Vec<BytePath> },
     Create { path: BytePath, replace: bool },
     StatFile {},
     Sync {},
@@ -188,6 +199,30 @@ fn describe(metadata: &Metadata) -> Value {
     let Metadata { inode, size, mode, uid, gid, mtime_ns, .. } = metadata;
     let mtime = *mtime_ns as f64 / 1e9;
     json!({ "type": kind, "size": size, "mtime": mtime, "mode": mode, "uid": uid, "gid": gid, "ino": inode })
+}
+
+fn describe_error(error: &fs3_vfs::Error) -> Value {
+    json!({ "errno": error.errno(), "message": error.to_string() })
+}
+
+/// Opens files for reading. Returns one handle for all, and for each path its error, or its index and its size.
+async fn open_many(process: &Process, fs: &Vfs, paths: Vec<BytePath>) -> Value {
+    let open = async |path| -> fs3_vfs::Result<_> {
+        let file = fs.open(path).await?;
+        Ok((file.metadata().await?.size, file))
+    };
+    let opened: Vec<_> = futures::stream::iter(paths).map(open).buffered(MAX_OPENS_IN_FLIGHT).collect().await;
+    let (mut files, mut results) = (Vec::new(), Vec::new());
+    for result in opened {
+        match result {
+            Ok((size, file)) => {
+                results.push(json!([files.len(), size]));
+                files.push(file);
+            }
+            Err(error) => results.push(describe_error(&error)),
+        }
+    }
+    json!([process.add(Object::Readers(fs.clone(), files)), results])
 }
 
 async fn execute(process: &Process, handle: u64, request: Request) -> Result<Value> {
@@ -239,6 +274,7 @@ async fn execute_on_path(process: &Process, fs: &Vfs, request: Request) -> Resul
             let object = if write { Object::Appender(file) } else { Object::Reader(file) };
             return Ok(json!([process.add(object), info]));
         }
+        Request::OpenMany { paths } => return Ok(open_many(process, fs, paths).await),
         Request::Create { path, replace } => {
             let file = if replace { fs.overwrite(path).await? } else { fs.create(path, Replace::No).await? };
             return Ok(process.add(Object::NewFile(file)).into());
@@ -351,6 +387,41 @@ unsafe extern "C" fn ffc_fs3_read(
     let (buffer, bytes) = unsafe { (std::slice::from_raw_parts_mut(to, *bytes), &mut *bytes) };
     let read = async |process: &Process| {
         *bytes = process.get(handle)?.file()?.read_into(offset, buffer).await?;
+        Ok(())
+    };
+    // SAFETY: the caller's promise.
+    unsafe { run(error, read) }
+}
+
+/// Reads `count` ranges of the files of an `OpenMany` request. Each has the file's index, an offset and a size, and a
+/// buffer. The JSON reply has the byte count or the error of each. Free it with `ffc_fs3_free`.
+///
+/// # Safety
+/// `ranges` and `buffers` have `count` items. Each buffer is valid for writing its range, and none is null or overlaps
+/// another. The rest is as in `ffc_fs3_call`.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn ffc_fs3_read_ranges(
+    handle: u64,
+    ranges: *const [u64; 3],
+    buffers: *const *mut u8,
+    count: usize,
+    reply: *mut *mut c_char,
+    error: Text,
+) -> i32 {
+    // SAFETY: the caller's promise.
+    let (ranges, reply) = unsafe { (crate::rows(ranges, count), &mut *reply) };
+    let read = async |process: &Process| {
+        let object = process.get(handle)?;
+        let Object::Readers(fs, files) = &*object else { return Err(bad_handle()) };
+        let ranges = ranges.iter().enumerate().map(|(index, &[file, offset, bytes])| ReadRange {
+            file: &files[file as usize],
+            offset,
+            // SAFETY: the caller's promise.
+            buffer: unsafe { std::slice::from_raw_parts_mut(*buffers.add(index), bytes as usize) },
+        });
+        let results = fs.read_ranges(&mut ranges.collect::<Vec<_>>()).await;
+        let results = results.iter().map(|result| result.as_ref().map_or_else(describe_error, |&n| n.into()));
+        *reply = CString::new(results.collect::<Value>().to_string()).expect("JSON escapes NUL").into_raw();
         Ok(())
     };
     // SAFETY: the caller's promise.

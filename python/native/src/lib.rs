@@ -4,15 +4,19 @@
 //! (`python/firefly/_native.py`). Functions return 0 on success. Otherwise they write a message to
 //! `error`, and a positive return value is an errno.
 
+mod checksum;
 mod data;
 mod directory;
 mod error;
 mod fs3;
 mod in_memory;
 mod link;
+mod load;
 mod names;
+mod read_many;
 pub mod records;
 mod save;
+mod transfer;
 
 use std::ffi::{CStr, OsStr, c_char};
 use std::net::TcpListener;
@@ -22,9 +26,10 @@ use std::path::PathBuf;
 use std::slice;
 use std::time::Duration;
 
-use data::{Memory, Piece};
+use data::Memory;
 use error::{Error, Kind, Result};
 use link::{Link, Secret, Target};
+use load::Piece;
 use names::Checkpoint;
 pub use save::Save;
 use save::{Request, Stage};
@@ -158,25 +163,30 @@ pub unsafe extern "C" fn ffc_open(dir: *const c_char, step: i64, found: *mut [i6
     }
 }
 
-/// Reads pieces of a file: offset, address, bytes and CRC-32C of each. `wrong` receives the index
-/// of the first checksum mismatch, or -1. A checksum above 32 bits disables the check.
+/// Reads pieces of `file_count` files: the file's index, offset, address, bytes and CRC-32C of each. `wrong` receives
+/// the index of the first checksum mismatch, or -1. A checksum above 32 bits disables the check.
 ///
 /// # Safety
 /// As `ffc_begin`, and the memory is valid and not used by others.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ffc_read(
-    file: *const c_char,
-    pieces: *const [u64; 4],
+    files: *const *const c_char,
+    file_count: usize,
+    pieces: *const [u64; 5],
     count: usize,
     threads: usize,
+    cached: i32,
     wrong: *mut i64,
     error: Text,
 ) -> i32 {
     // SAFETY: the caller's promise.
+    let paths: Vec<PathBuf> = (0..file_count).map(|index| unsafe { path(*files.add(index)) }).collect();
+    // SAFETY: the caller's promise.
     let pieces = unsafe { rows(pieces, count) };
     let pieces: Vec<Piece> = pieces
         .iter()
-        .map(|&[offset, at, bytes, crc32c]| Piece {
+        .map(|&[file, offset, at, bytes, crc32c]| Piece {
+            file: file as usize,
             offset,
             to: memory(at, bytes),
             crc32c: u32::try_from(crc32c).ok(),
@@ -184,7 +194,7 @@ pub unsafe extern "C" fn ffc_read(
         .collect();
     // SAFETY: the caller's promise.
     unsafe {
-        return_code(data::read(&path(file), &pieces, threads), error, |at| {
+        return_code(load::read(&paths, &pieces, threads, cached != 0), error, |at| {
             *wrong = at.map_or(-1, |at| at as i64);
             0
         })
@@ -208,7 +218,6 @@ pub struct SaveRequest {
     checksums_at: u64,
     pieces: *const [u64; 2],
     count: u64,
-    threads: u64,
 }
 
 /// Begins to write a rank's part, and returns at once.
@@ -234,7 +243,6 @@ pub unsafe extern "C" fn ffc_save(request: *const SaveRequest, save: *mut *mut S
         check_at: raw.check_at as usize,
         checksums_at: raw.checksums_at as usize,
         pieces: pieces.iter().map(|&[offset, bytes]| (offset as usize, bytes as usize)).collect(),
-        threads: raw.threads as usize,
     };
     // SAFETY: the caller's promise.
     unsafe {

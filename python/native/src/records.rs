@@ -1,15 +1,19 @@
 //! The C interface to the packed samples of `firefly.data`: many samples per file, each with a
 //! checksum. It follows the conventions in `lib.rs`.
 
+mod batch;
 mod format;
+mod index;
 mod names;
+mod pool;
 mod reading;
 mod ring;
 mod writing;
 
 use std::ffi::c_char;
 
-pub use reading::{Batch, Records};
+pub use batch::Batch;
+pub use reading::Records;
 pub use writing::Writer;
 
 use crate::data::Memory;
@@ -38,16 +42,16 @@ pub unsafe extern "C" fn ffd_open(
     }
 }
 
-/// Reads `count` samples. `places` gets the address and the length of each, valid until `ffd_forget`.
+/// Starts to read `count` samples. `prefetch` says that the caller does other work before `ffd_wait`.
 ///
 /// # Safety
 /// `records` comes from `ffd_open` and has all these samples; as `ffd_open`.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn ffd_read(
+pub unsafe extern "C" fn ffd_start(
     records: *const Records,
     samples: *const [u64; 1],
     count: usize,
-    places: *mut [u64; 2],
+    prefetch: i32,
     batch: *mut *mut Batch,
     error: Text,
 ) -> i32 {
@@ -55,19 +59,35 @@ pub unsafe extern "C" fn ffd_read(
     let (records, samples) = unsafe { (&*records, rows(samples, count)) };
     // SAFETY: the caller's promise.
     unsafe {
-        return_code(records.read(samples.as_flattened()), error, |read| {
-            let memory = read.memory.as_ptr() as u64;
-            for (at, &[from, bytes]) in read.places.iter().enumerate() {
-                *places.add(at) = [memory + from as u64, bytes as u64];
-            }
-            *batch = Box::into_raw(Box::new(read));
+        return_code(Batch::start(records, samples.as_flattened(), prefetch != 0), error, |started| {
+            *batch = Box::into_raw(Box::new(started));
+            0
+        })
+    }
+}
+
+/// Waits for a batch. The first row of `ranges` receives the address and the size of its memory, which is valid until
+/// `ffd_forget`. The others receive the start and the end of each sample in it. Set `keep` to hold the memory for long.
+///
+/// # Safety
+/// `batch` comes from `ffd_start` in this process, and `ranges` has one row more than it has samples.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ffd_wait(batch: *mut Batch, keep: i32, ranges: *mut [u64; 2], error: Text) -> i32 {
+    // SAFETY: the caller's promise.
+    let batch = unsafe { &mut *batch };
+    // SAFETY: the caller's promise.
+    unsafe {
+        let ranges = std::slice::from_raw_parts_mut(ranges, batch.samples() + 1);
+        return_code(batch.finish(keep != 0), error, |memory| {
+            ranges[0] = [memory.at as u64, memory.bytes as u64];
+            batch.ranges(&mut ranges[1..]);
             0
         })
     }
 }
 
 /// # Safety
-/// `batch` comes from `ffd_read`, and is not used again.
+/// `batch` comes from `ffd_start`, and is not used again.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ffd_forget(batch: *mut Batch) {
     // SAFETY: the caller's promise.

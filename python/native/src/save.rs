@@ -32,7 +32,6 @@ pub(crate) struct Request {
     pub(crate) checksums_at: usize,
     /// Offset and length of each piece of data, in order.
     pub(crate) pieces: Vec<(usize, usize)>,
-    pub(crate) threads: usize,
 }
 
 /// The progress of a save.
@@ -224,8 +223,8 @@ unsafe fn write(request: &Request) -> Result<()> {
 unsafe fn write_file(request: &Request, path: &Path) -> Result<()> {
     let output = Output::create(path, request.file.bytes.next_multiple_of(ALIGNMENT))?;
     // SAFETY: the caller's promise.
-    let checksums = unsafe { output.write(request.file, request.header, &request.pieces, request.threads) }
-        .map_err(at(path))?;
+    let checksums =
+        unsafe { output.write(request.file, request.header, &request.pieces) }.map_err(at(path))?;
     let header = Memory { at: request.file.at, bytes: request.header };
     // SAFETY: the caller's promise.
     seal(unsafe { header.bytes_mut() }, request.check_at, request.checksums_at, &checksums);
@@ -276,7 +275,6 @@ mod tests {
                 check_at: 0,
                 checksums_at: 8,
                 pieces: Vec::new(),
-                threads: 1,
             };
             fs::create_dir(&partial).unwrap();
             let watcher = inotify::init(inotify::CreateFlags::empty()).unwrap();

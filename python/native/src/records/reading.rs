@@ -1,23 +1,23 @@
-//! Batched reads of packed samples. Requests are sorted, coalesced and issued concurrently.
+//! The files of a data set, its index, and the coalescing of samples into requests.
 
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use rustix::fs::OFlags;
 
 use super::format::{Entry, FFRECORD_HEADER, FfRecord, HEADER, Header, PAGE, ROWS, decode_page};
+use super::index::{Page, PageCache};
 use super::names;
-use super::ring::{LazyRing, Part, RingGuard};
+use super::pool::{MAX_THREADS, Tasks};
+use super::ring::Rings;
 use crate::data::{ALIGNMENT, parallel_for};
 use crate::error::{Error, Kind, Result, at};
 
-/// Maximum requests in flight. They wait for a disk or a network, so the core count is irrelevant.
-const MAX_IN_FLIGHT: usize = 32;
-/// The minimum work that justifies starting a thread.
+/// The minimum work that justifies another thread.
 const REQUESTS_PER_THREAD: usize = 4;
 /// Samples this close together are read in one request. Reading a larger gap costs more than
 /// another request.
@@ -31,13 +31,15 @@ enum Format {
     FfRecord(FfRecord),
 }
 
-struct Source {
+pub(super) struct Source {
     path: PathBuf,
-    file: File,
+    pub(super) file: File,
     /// The same file, opened for direct I/O.
-    direct: Option<File>,
+    pub(super) direct: Option<File>,
     /// The index of its first sample in the data set.
     first: u64,
+    /// The number of its first index page in the data set.
+    first_page: u64,
     length: u64,
     format: Format,
     /// A fingerprint of the file's contents.
@@ -66,7 +68,7 @@ impl Source {
         // Exclude the header's own checksum, because a CRC over data and its CRC is constant.
         let known = if matches!(format, Format::Ours(_)) { HEADER - 4 } else { FFRECORD_HEADER };
         let identity = crc32c::crc32c_append(crc32c::crc32c(&length.to_le_bytes()), &start[..known]);
-        let source = Source { path, file, direct: None, first: 0, length, format, identity };
+        let source = Source { path, file, direct: None, first: 0, first_page: 0, length, format, identity };
         if let Format::FfRecord(ffrecord) = source.format
             && ffrecord.samples > 0
             && source.entries(0)?[0].offset != ffrecord.data()
@@ -153,25 +155,48 @@ impl Source {
 
     fn check(&self, content: &[u8]) -> u32 {
         match self.format {
-            Format::Ours(_) => crc32c::crc32c(content),
+            Format::Ours(_) => crc_fast::crc32_iscsi(content),
             Format::FfRecord(_) => crc_fast::crc32_iso_hdlc(content),
         }
+    }
+
+    /// Reads one request from one of the two descriptors.
+    pub(super) fn fetch(&self, file: &File, extent: &Extent, to: &mut [u8]) -> Result<()> {
+        file.read_exact_at(to, extent.offset).map_err(|error| self.read_error(error))
+    }
+
+    /// The first sample of a request with a wrong checksum.
+    pub(super) fn find_damaged(
+        &self,
+        extent: &Extent,
+        places: &[(usize, Entry)],
+        read: &[u8],
+    ) -> Option<usize> {
+        extent.places.clone().find(|&place| {
+            let entry = places[place].1;
+            let from = (entry.offset - extent.offset) as usize;
+            self.check(&read[from..from + entry.bytes as usize]) != entry.check
+        })
+    }
+
+    pub(super) fn damaged(&self, sample: u64) -> Error {
+        wrong(&self.path, &format!("sample {sample} is damaged: checksum mismatch"))
     }
 }
 
 /// A read request that covers neighbouring samples.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Extent {
-    source: usize,
-    offset: u64,
-    bytes: u64,
+pub(super) struct Extent {
+    pub(super) source: usize,
+    pub(super) offset: u64,
+    pub(super) bytes: u64,
     /// The indices of the samples that it covers.
-    places: Range<usize>,
+    pub(super) places: Range<usize>,
 }
 
 impl Extent {
     /// Widens the request to the alignment of direct I/O.
-    fn align(&mut self) {
+    pub(super) fn align(&mut self) {
         let unit = ALIGNMENT as u64;
         let end = (self.offset + self.bytes).next_multiple_of(unit);
         self.offset -= self.offset % unit;
@@ -180,7 +205,7 @@ impl Extent {
 }
 
 /// Coalesces sorted samples into requests.
-fn plan(places: &[(usize, Entry)]) -> Vec<Extent> {
+pub(super) fn plan(places: &[(usize, Entry)]) -> Vec<Extent> {
     let mut extents: Vec<Extent> = Vec::new();
     for (at, &(source, entry)) in places.iter().enumerate() {
         let end = entry.offset + entry.bytes;
@@ -199,24 +224,18 @@ fn plan(places: &[(usize, Entry)]) -> Vec<Extent> {
     extents
 }
 
-fn threads(requests: usize) -> usize {
-    requests.div_ceil(REQUESTS_PER_THREAD).min(MAX_IN_FLIGHT)
-}
-
-/// The requested samples.
-pub struct Batch {
-    pub(super) memory: Vec<u8>,
-    /// The offset and length of each sample in `memory`, in request order.
-    pub(super) places: Vec<[usize; 2]>,
+pub(super) fn threads(requests: usize) -> usize {
+    requests.div_ceil(REQUESTS_PER_THREAD).min(MAX_THREADS)
 }
 
 /// An opened data set.
 pub struct Records {
-    sources: Vec<Source>,
+    pub(super) sources: Arc<[Source]>,
     /// The index of each file's first sample, followed by the total count.
     starts: Vec<u64>,
     /// `None` if samples should stay in the page cache.
-    ring: Option<LazyRing>,
+    pub(super) rings: Option<Arc<Rings>>,
+    index: PageCache,
 }
 
 impl Records {
@@ -243,12 +262,15 @@ impl Records {
         if bypasses_cache {
             sources.iter_mut().for_each(Source::bypass_cache);
         }
-        let mut starts = vec![0];
+        let (mut starts, mut pages) = (vec![0], 0);
         for source in &mut sources {
             source.first = starts[starts.len() - 1];
             starts.push(source.first + source.samples());
+            source.first_page = pages;
+            pages += source.samples().div_ceil(ROWS as u64);
         }
-        Ok(Records { sources, starts, ring: bypasses_cache.then(LazyRing::default) })
+        let rings = bypasses_cache.then(Rings::new);
+        Ok(Records { sources: sources.into(), starts, rings, index: PageCache::new(pages) })
     }
 
     pub(super) fn samples(&self) -> u64 {
@@ -259,135 +281,35 @@ impl Records {
         self.sources.iter().fold(0, |all, source| crc32c::crc32c_append(all, &source.identity.to_le_bytes()))
     }
 
-    /// Reads samples and verifies their checksums. All indices must be valid.
-    pub(super) fn read(&self, wanted: &[u64]) -> Result<Batch> {
-        let mut order: Vec<usize> = (0..wanted.len()).collect();
-        order.sort_unstable_by_key(|&each| wanted[each]);
-        let places = self.find(&order.iter().map(|&each| wanted[each]).collect::<Vec<_>>())?;
-        let mut extents = plan(&places);
-        // A single read is as fast without the ring.
-        let ring = self.ring.as_ref().filter(|_| extents.len() > 1);
-        let turn = ring.and_then(|ring| ring.turn(&self.sources[extents[0].source].file));
-        // Ring reads need no alignment.
-        if turn.is_none() {
-            extents
-                .iter_mut()
-                .filter(|extent| self.sources[extent.source].direct.is_some())
-                .for_each(Extent::align);
-        }
-
-        let total = extents.iter().map(|extent| extent.bytes).sum::<u64>() + ALIGNMENT as u64;
-        let mut memory = Vec::new();
-        memory.try_reserve_exact(total as usize).map_err(|_| Error {
-            kind: Kind::System(rustix::io::Errno::NOMEM.raw_os_error()),
-            text: format!(
-                "out of memory reading {} samples ({total} bytes): use smaller batches",
-                wanted.len()
-            ),
-        })?;
-        memory.resize(total as usize, 0);
-        let mut found = vec![[0; 2]; wanted.len()];
-        let mut begin = memory.as_ptr().align_offset(ALIGNMENT);
-        let mut rest = &mut memory[begin..];
-        let mut targets = Vec::with_capacity(extents.len());
-        for extent in &extents {
-            for place in extent.places.clone() {
-                let entry = places[place].1;
-                found[order[place]] = [begin + (entry.offset - extent.offset) as usize, entry.bytes as usize];
-            }
-            let (target, others) = std::mem::take(&mut rest).split_at_mut(extent.bytes as usize);
-            targets.push(Mutex::new(target));
-            (rest, begin) = (others, begin + extent.bytes as usize);
-        }
-        if let Some(turn) = turn
-            && self.read_with_ring(turn, &extents, &mut targets).is_ok()
-        {
-            for (extent, target) in extents.iter().zip(&mut targets) {
-                let read = target.get_mut().expect("no other thread has it");
-                if let Some(place) = self.find_damaged(extent, &places, read) {
-                    return Err(self.damaged(extent.source, wanted[order[place]]));
-                }
-            }
-            return Ok(Batch { memory, places: found });
-        }
-        // Read in request order. Ascending offsets would look sequential to the file system, and
-        // trigger megabytes of useless readahead.
-        let mut read_order: Vec<usize> = (0..extents.len()).collect();
-        read_order.sort_by_cached_key(|&each| order[extents[each].places.clone()].iter().min().copied());
-        parallel_for(threads(read_order.len()), read_order.len(), |turn| -> Result<()> {
-            let each = read_order[turn];
-            let extent = &extents[each];
-            let source = &self.sources[extent.source];
-            let file = source.direct.as_ref().unwrap_or(&source.file);
-            let wrong =
-                self.fetch(file, extent, &places, &mut targets[each].lock().expect("one thread has it"))?;
-            wrong.map_or(Ok(()), |place| Err(self.damaged(extent.source, wanted[order[place]])))
-        })?;
-        Ok(Batch { memory, places: found })
-    }
-
     /// Looks up sorted samples in the index.
-    fn find(&self, wanted: &[u64]) -> Result<Vec<(usize, Entry)>> {
+    pub(super) fn find(&self, wanted: impl Iterator<Item = u64>) -> Result<Vec<(usize, Entry)>> {
         let place = |sample: u64| {
             let source = self.starts.partition_point(|start| *start <= sample) - 1;
             let number = sample - self.starts[source];
             (source, number / ROWS as u64, (number % ROWS as u64) as usize)
         };
-        let places: Vec<_> = wanted.iter().map(|&sample| place(sample)).collect();
-        let pages: Vec<_> = places.chunk_by(|one, next| (one.0, one.1) == (next.0, next.1)).collect();
-        let found: Vec<OnceLock<Vec<Entry>>> = pages.iter().map(|_| OnceLock::new()).collect();
-        parallel_for(threads(pages.len()), pages.len(), |each| -> Result<()> {
-            let (source, page, _) = pages[each][0];
-            let entries = self.sources[source].entries(page)?;
-            let _ = found[each].set(pages[each].iter().map(|&(_, _, row)| entries[row]).collect());
-            Ok(())
-        })?;
-        let entries = found.into_iter().filter_map(OnceLock::into_inner).flatten();
-        Ok(places.iter().map(|place| place.0).zip(entries).collect())
-    }
-
-    /// Reads one request, and returns the first sample with a wrong checksum.
-    fn fetch(
-        &self,
-        file: &File,
-        extent: &Extent,
-        places: &[(usize, Entry)],
-        to: &mut [u8],
-    ) -> Result<Option<usize>> {
-        file.read_exact_at(to, extent.offset)
-            .map_err(|error| self.sources[extent.source].read_error(error))?;
-        Ok(self.find_damaged(extent, places, to))
-    }
-
-    /// Reads all requests through the ring. On failure the caller retries without it, which yields
-    /// a precise error.
-    fn read_with_ring(
-        &self,
-        mut turn: RingGuard<'_>,
-        extents: &[Extent],
-        targets: &mut [Mutex<&mut [u8]>],
-    ) -> io::Result<()> {
-        let parts = extents.iter().zip(targets).map(|(extent, target)| Part {
-            number: extent.source,
-            file: &self.sources[extent.source].file,
-            offset: extent.offset,
-            to: target.get_mut().expect("no other thread has it"),
+        let places: Vec<_> = wanted.map(place).collect();
+        let groups: Vec<_> = places.chunk_by(|one, next| (one.0, one.1) == (next.0, next.1)).collect();
+        let number = |(source, page, _): (usize, u64, usize)| self.sources[source].first_page + page;
+        let cached: Vec<_> = groups.iter().map(|group| self.index.get(number(group[0]))).collect();
+        let missing = groups.iter().zip(&cached).filter(|(_, page)| page.is_none());
+        let missing: Vec<_> = missing.map(|(group, _)| group[0]).collect();
+        let sources = self.sources.clone();
+        let tasks = Tasks::start(missing.len(), threads(missing.len()).saturating_sub(1), move |each| {
+            let (source, page, _) = missing[each];
+            Ok(Arc::new(Page::new(&sources[source].entries(page)?)))
         });
-        turn.read(&mut parts.collect::<Vec<_>>())
-    }
-
-    /// The first sample of a request with a wrong checksum.
-    fn find_damaged(&self, extent: &Extent, places: &[(usize, Entry)], read: &[u8]) -> Option<usize> {
-        extent.places.clone().find(|&place| {
-            let entry = places[place].1;
-            let from = (entry.offset - extent.offset) as usize;
-            self.sources[extent.source].check(&read[from..from + entry.bytes as usize]) != entry.check
-        })
-    }
-
-    fn damaged(&self, source: usize, sample: u64) -> Error {
-        let text = format!("sample {sample} is damaged: checksum mismatch");
-        wrong(&self.sources[source].path, &text)
+        let mut read = tasks.finish()?.into_iter();
+        let mut found = Vec::with_capacity(places.len());
+        for (group, page) in groups.into_iter().zip(cached) {
+            let page = page.unwrap_or_else(|| {
+                let page = read.next().expect("each missing page was read");
+                self.index.insert(number(group[0]), page.clone());
+                page
+            });
+            found.extend(group.iter().map(|&(source, _, row)| (source, page.entry(row))));
+        }
+        Ok(found)
     }
 
     /// Reads everything, and reports the first corruption found.
@@ -399,10 +321,10 @@ impl Records {
                 let places: Vec<_> =
                     source.entries(page as u64)?.into_iter().map(|entry| (number, entry)).collect();
                 for extent in plan(&places) {
-                    if let Some(place) =
-                        self.fetch(&source.file, &extent, &places, &mut vec![0; extent.bytes as usize])?
-                    {
-                        return Err(self.damaged(number, source.first + (page * ROWS + place) as u64));
+                    let mut content = vec![0; extent.bytes as usize];
+                    source.fetch(&source.file, &extent, &mut content)?;
+                    if let Some(place) = source.find_damaged(&extent, &places, &content) {
+                        return Err(source.damaged(source.first + (page * ROWS + place) as u64));
                     }
                 }
                 Ok(())

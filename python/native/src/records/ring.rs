@@ -1,28 +1,27 @@
-//! Reads from an fs3 mount through its shared-memory ring. A batch needs only a few system calls
-//! and no threads.
+//! Reads from an fs3 mount through shared-memory rings. A batch needs only a few system calls and no threads.
+//!
+//! Each batch has a ring to itself, and its samples stay in that ring's memory until the caller has copied them.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 
+use fs3ring::layout::{MAX_DATA_BYTES, MAX_ENTRIES};
 use fs3ring::{FileId, Ring};
 
-/// The ring's entries and buffer size, enough for a typical batch. Larger batches take several
-/// rounds.
-const ENTRIES: u32 = 1024;
-const BYTES: usize = 8 << 20;
+use crate::data::Memory;
+use crate::transfer::{Read, Transfer};
 
-/// A data set's ring. It is opened lazily, because each forked worker needs its own.
-#[derive(Default)]
-pub(super) struct LazyRing(Mutex<State>);
+/// One for the current batch, and one for the next.
+const MAX_IDLE_RINGS: usize = 2;
+const MIN_RING_BYTES: usize = 1 << 20;
 
-#[derive(Default)]
-enum State {
-    #[default]
-    Untried,
-    /// The files are not on a mount with ring support, or the mount is gone.
-    Absent,
-    Open(Open),
+/// The idle rings of a data set. Nobody waits for a slot's lock, because a forked child may find it held forever.
+pub(super) struct Rings {
+    idle: [Mutex<Option<Open>>; MAX_IDLE_RINGS],
+    /// Batches of this size or more get no ring. It is 0 on other file systems.
+    max_bytes: AtomicUsize,
 }
 
 struct Open {
@@ -31,97 +30,72 @@ struct Open {
     files: Vec<Option<FileId>>,
 }
 
-/// Exclusive access to the ring.
-pub(super) struct RingGuard<'a>(MutexGuard<'a, State>);
-
-/// A file range and its destination.
+/// A file range, which follows the previous one in the ring's memory.
 pub(super) struct Part<'a> {
     /// The file's index in the data set.
     pub(super) number: usize,
     pub(super) file: &'a File,
     pub(super) offset: u64,
-    pub(super) to: &'a mut [u8],
+    pub(super) bytes: usize,
 }
 
-impl LazyRing {
-    /// Locks the ring. `file` is any file of the data set. Returns `None` if there is no ring or
-    /// another thread is using it.
-    pub(super) fn turn(&self, file: &File) -> Option<RingGuard<'_>> {
-        let mut state = self.0.try_lock().ok()?;
-        let is_ours = match &*state {
-            State::Untried => false,
-            State::Absent => true,
-            State::Open(open) => open.ring.is_ours(),
-        };
-        if !is_ours {
-            let opened = Ring::open(file, ENTRIES, BYTES);
-            *state = opened.map_or(State::Absent, |ring| State::Open(Open { ring, files: Vec::new() }));
-        }
-        matches!(*state, State::Open(_)).then_some(RingGuard(state))
+/// The reads of one batch. Dropping it makes its ring available to the next batch.
+pub(super) struct RingBatch {
+    rings: Arc<Rings>,
+    /// `None` only while it is dropped.
+    open: Option<Open>,
+    transfer: Transfer,
+    bytes: usize,
+}
+
+impl Rings {
+    pub(super) fn new() -> Arc<Rings> {
+        Arc::new(Rings { idle: Default::default(), max_bytes: AtomicUsize::new(MAX_DATA_BYTES as usize) })
     }
-}
 
-impl RingGuard<'_> {
-    /// Reads all parts completely. After an error, their contents are undefined.
-    pub(super) fn read(&mut self, parts: &mut [Part<'_>]) -> io::Result<()> {
-        let State::Open(open) = &mut *self.0 else { return Err(ErrorKind::Unsupported.into()) };
-        let read = open.read(parts);
-        // Reads still in flight would corrupt the next batch.
-        if read.is_err() && open.ring.pending() > 0 {
-            *self.0 = State::Absent;
+    /// Submits the reads of a batch. Returns `None` if there is no ring for it.
+    pub(super) fn start(self: &Arc<Self>, parts: &[Part<'_>]) -> Option<RingBatch> {
+        let bytes = parts.iter().map(|part| part.bytes).sum();
+        let mut open = self.take(parts.first()?.file, bytes)?;
+        let (mut reads, mut place) = (Vec::with_capacity(parts.len()), 0);
+        for part in parts {
+            // It fails if the files are not all on one mount, or if the mount has ended.
+            let file = open.file(part).inspect_err(|error| self.limit(0, error)).ok()?;
+            reads.push(Read { file, offset: part.offset, bytes: part.bytes, place });
+            place += part.bytes;
         }
-        read
+        // SAFETY: there is no outside memory.
+        let mut transfer = unsafe { Transfer::new(reads, None) };
+        transfer.submit(&mut open.ring).ok()?;
+        Some(RingBatch { rings: self.clone(), open: Some(open), transfer, bytes })
+    }
+
+    /// Keeps later batches from repeating a failure. A signal says nothing about them.
+    fn limit(&self, bytes: usize, error: &io::Error) {
+        if error.kind() != ErrorKind::Interrupted {
+            self.max_bytes.fetch_min(bytes, Relaxed);
+        }
+    }
+
+    fn take(&self, file: &File, bytes: usize) -> Option<Open> {
+        if bytes >= self.max_bytes.load(Relaxed) {
+            return None;
+        }
+        // This closes the rings that are too small or were inherited.
+        let mut idle = self.idle.iter().filter_map(|slot| slot.try_lock().ok()?.take());
+        idle.find(|open| open.ring.is_ours() && open.ring.size() >= bytes).or_else(|| {
+            // Batches differ in size, so leave some space.
+            let size = (bytes + bytes / 4).clamp(MIN_RING_BYTES, MAX_DATA_BYTES as usize);
+            let ring = Ring::open(file, MAX_ENTRIES, size).inspect_err(|error| {
+                let is_final = error.kind() == ErrorKind::Unsupported || size == MIN_RING_BYTES;
+                self.limit(if is_final { 0 } else { bytes / 2 }, error);
+            });
+            Some(Open { ring: ring.ok()?, files: Vec::new() })
+        })
     }
 }
 
 impl Open {
-    fn read(&mut self, parts: &mut [Part<'_>]) -> io::Result<()> {
-        if parts.iter().any(|part| part.to.len() > self.ring.size()) {
-            return Err(io::Error::new(ErrorKind::Unsupported, "a sample is larger than the ring"));
-        }
-        let mut next = 0;
-        while next < parts.len() {
-            let (first, mut place) = (next, 0);
-            let mut places = Vec::with_capacity(parts.len() - next);
-            while let Some(part) = parts.get(next)
-                && self.ring.free_entries() > 0
-                && place + part.to.len() <= self.ring.size()
-            {
-                let file = self.file(part)?;
-                self.ring.read(file, part.offset, place, part.to.len(), next as u64)?;
-                places.push(place);
-                place += part.to.len();
-                next += 1;
-            }
-            let mut failed = None;
-            while self.ring.pending() > 0 {
-                match self.ring.wait(self.ring.pending(), None) {
-                    Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-                    waited => waited?,
-                };
-                while let Some(done) = self.ring.take() {
-                    let nth = done.tag as usize;
-                    let Some(place) = nth.checked_sub(first).and_then(|nth| places.get(nth)) else {
-                        return Err(io::Error::new(
-                            ErrorKind::InvalidData,
-                            "the mount completed an unknown request",
-                        ));
-                    };
-                    let to = &mut *parts[nth].to;
-                    match usize::try_from(done.result) {
-                        Ok(bytes) if bytes == to.len() => self.ring.copy(*place, to),
-                        Ok(_) => failed = Some(ErrorKind::UnexpectedEof.into()),
-                        Err(_) => failed = Some(io::Error::from_raw_os_error(-done.result as i32)),
-                    }
-                }
-            }
-            if let Some(error) = failed {
-                return Err(error);
-            }
-        }
-        Ok(())
-    }
-
     fn file(&mut self, part: &Part<'_>) -> io::Result<FileId> {
         if let Some(Some(file)) = self.files.get(part.number) {
             return Ok(*file);
@@ -130,5 +104,31 @@ impl Open {
         self.files.resize(self.files.len().max(part.number + 1), None);
         self.files[part.number] = Some(file);
         Ok(file)
+    }
+}
+
+impl RingBatch {
+    /// Waits for the reads, and returns their memory. `None`: a read has failed or is short.
+    pub(super) fn finish(&mut self) -> Option<Memory> {
+        let ring = &mut self.open.as_mut()?.ring;
+        while let Err(error) = self.transfer.finish(ring) {
+            if error.kind() != ErrorKind::Interrupted {
+                return None;
+            }
+        }
+        let is_complete =
+            self.transfer.failure.is_none() && self.transfer.counts.iter().sum::<usize>() == self.bytes;
+        is_complete.then(|| Memory { at: ring.memory(), bytes: self.bytes })
+    }
+}
+
+impl Drop for RingBatch {
+    fn drop(&mut self) {
+        // Reads still in flight would corrupt the next batch.
+        let Some(open) = self.open.take().filter(|open| open.ring.pending() == 0) else { return };
+        let mut slots = self.rings.idle.iter().filter_map(|slot| slot.try_lock().ok());
+        if let Some(mut slot) = slots.find(|slot| slot.is_none()) {
+            *slot = Some(open);
+        }
     }
 }
