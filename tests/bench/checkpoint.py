@@ -1,9 +1,12 @@
 """The cost of checkpointing: firefly.checkpoint, torch.save and torch.distributed.checkpoint, interleaved.
 
     checkpoint.py --folder DIR [--gb 1] [--rounds 7] [--json FILE]
+    checkpoint.py --folder DIR --cold-load MOUNT [--gb 1] [--rounds 7] [--json FILE]
 
 A round has 20 steps, each a sleep that stands for accelerator time. A save starts at the first step and must finish
 within the round. Added time is relative to a round without a save. CPU time includes DCP's helper process.
+
+--cold-load instead compares loads of weights from an fs3 mount and from the local directory DIR. It needs root.
 """
 
 import argparse
@@ -11,16 +14,19 @@ import os
 import resource
 import shutil
 import statistics
+import tempfile
 import time
 import warnings
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from common import spread, table, text, write
+from common import drop_caches, spread, table, text, write
 from firefly.checkpoint import Checkpoints
+from safetensors.torch import load_file, save_file
 from torch import nn
 from torch.distributed.checkpoint import _async_process_executor as process_mode
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
@@ -29,6 +35,8 @@ from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 STEPS = 20
 STEP = 0.3
 TICK = os.sysconf("SC_CLK_TCK")
+TENSOR_MIB = 16
+LOAD_TARGETS = {"safetensors": 1.3, "firefly.checkpoint": 1.1}
 
 
 def trainer(gb: float) -> tuple[nn.Module, torch.optim.Optimizer, float]:
@@ -54,13 +62,69 @@ def cpu_seconds(helper: int | None) -> float:
     return total
 
 
+def cold_load_seconds(places: dict[str, Path], mib: int, rounds: int) -> dict[str, dict[str, list[float]]]:
+    """The seconds of each round by loader and place, for loads of weights into a model after dropping the caches."""
+    weights = {f"layer{number}": torch.rand(TENSOR_MIB << 18) for number in range(max(1, mib // TENSOR_MIB))}
+    model = {name: torch.zeros_like(tensor) for name, tensor in weights.items()}
+
+    def with_safetensors(directory: Path) -> None:
+        for name, tensor in load_file(directory / "weights.safetensors").items():
+            model[name].copy_(tensor)
+
+    def with_firefly(directory: Path) -> None:
+        # A new object, because a restarted job has no staging buffer yet.
+        Checkpoints(directory / "firefly").load(model)
+
+    loaders = {"safetensors": with_safetensors, "firefly.checkpoint": with_firefly}
+    seconds: dict[str, dict[str, list[float]]] = {loader: {place: [] for place in places} for loader in loaders}
+    with ExitStack() as cleanup:
+        directories = {
+            place: Path(cleanup.enter_context(tempfile.TemporaryDirectory(dir=path))) for place, path in places.items()
+        }
+        for directory in directories.values():
+            save_file(weights, directory / "weights.safetensors")
+            checkpoints = Checkpoints(directory / "firefly")
+            checkpoints.save(0, weights)
+            checkpoints.wait()
+            del checkpoints
+        for turn in range(rounds):
+            for loader, load in loaders.items():
+                for place in list(places)[:: -1 if turn % 2 else 1]:
+                    for tensor in model.values():
+                        tensor.zero_()
+                    if not drop_caches():
+                        raise SystemExit("cannot measure cold loads: dropping the caches needs root")
+                    began = time.perf_counter()
+                    load(directories[place])
+                    seconds[loader][place].append(time.perf_counter() - began)
+                    if not all(torch.equal(model[name], tensor) for name, tensor in weights.items()):
+                        raise SystemExit(f"{loader} loaded wrong weights from {directories[place]}")
+    return seconds
+
+
+def report_cold_loads(options: argparse.Namespace) -> None:
+    places = {"mount": options.cold_load, "local": options.folder}
+    seconds = cold_load_seconds(places, round(options.gb * 1024), options.rounds)
+    ratios = {name: [a / b for a, b in zip(took["mount"], took["local"], strict=True)] for name, took in seconds.items()}
+    rows = [
+        [name, *(text(spread(each)) for each in (*seconds[name].values(), ratios[name])), f"<= {target}"]
+        for name, target in LOAD_TARGETS.items()
+    ]
+    head = ["through", "mount s", "local disk s", "relative to the local disk", "target"]
+    table(f"cold load of {options.gb:g} GiB of weights", head, rows)
+    write(options.json, {"bench": "cold load", "gib": options.gb, "seconds": seconds, "ratios": ratios})
+
+
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("--folder", type=Path, required=True)
+    arguments.add_argument("--cold-load", type=Path, metavar="MOUNT")
     arguments.add_argument("--gb", type=float, default=1)
     arguments.add_argument("--rounds", type=int, default=7)
     arguments.add_argument("--json", type=Path)
     options = arguments.parse_args()
+    if options.cold_load:
+        return report_cold_loads(options)
     folder = options.folder / "checkpoints"
     warnings.filterwarnings("ignore")
     model, optimizer, gb = trainer(options.gb)

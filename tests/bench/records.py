@@ -3,7 +3,7 @@
     records.py --mount DIR [--mib 512] [--rounds 9] [--json FILE]
 
 Both read the same file in batches of 256 distinct samples, after the caches were dropped. The baseline knows the
-sample offsets in advance, and verifies no checksums.
+sample offsets in advance, and verifies no checksums. checkpoint.py measures cold loads of weights.
 """
 
 import argparse
@@ -37,6 +37,20 @@ def main() -> None:
     def packed(cache: bool) -> Callable[[list[int]], object]:
         return Records(path, cache=cache).__getitems__
 
+    def prefetching() -> Callable[[list[int]], object]:
+        """Starts each batch, and then completes the previous one, as `Batches` does."""
+        records, started = Records(path, cache=False), []
+
+        def read(batch: list[int]) -> None:
+            records.prefetch(batch)
+            started.append(batch)
+            if len(started) > 1:
+                records.__getitems__(started[-2])
+            if len(started) == BATCHES:
+                records.__getitems__(batch)
+
+        return read
+
     def one_by_one() -> Callable[[list[int]], object]:
         file = os.open(path, os.O_RDONLY)
         return lambda batch: [os.pread(file, SAMPLE, DATA + SAMPLE * index) for index in batch]
@@ -44,6 +58,7 @@ def main() -> None:
     methods: dict[str, Callable[[], Callable[[list[int]], object]]] = {
         "pread": one_by_one,
         "firefly.data": partial(packed, cache=False),
+        "the same, two batches in flight": prefetching,
         "the same, cache=True": partial(packed, cache=True),
     }
     took: dict[str, list[float]] = {name: [] for name in methods}
