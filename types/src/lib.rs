@@ -24,6 +24,7 @@ pub mod key;
 pub mod left;
 pub mod listen;
 pub mod machine;
+pub mod memory;
 pub mod procfs;
 pub mod rank_status;
 pub mod secret;

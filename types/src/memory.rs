@@ -1,0 +1,59 @@
+//! The memory that this process may use, from which servers size their caches.
+
+use std::fs;
+use std::path::Path;
+
+/// The machine's memory in bytes, lowered to the limits of this process's cgroup and its ancestors. 0 if it is unknown.
+pub fn usable_bytes() -> u64 {
+    let read = |path| fs::read_to_string(path).unwrap_or_default();
+    usable_in(&read("/proc/meminfo"), &read("/proc/self/cgroup"), Path::new("/sys/fs/cgroup"))
+}
+
+fn usable_in(meminfo: &str, cgroups: &str, root: &Path) -> u64 {
+    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next());
+    let mut usable = total.and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0).saturating_mul(1024);
+    for line in cgroups.lines() {
+        let Some((controllers, path)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(':'))
+        else {
+            continue;
+        };
+        let (mount, files) = if controllers.is_empty() {
+            (root.to_owned(), &["memory.max", "memory.high"][..])
+        } else if controllers.split(',').any(|name| name == "memory") {
+            (root.join(controllers), &["memory.limit_in_bytes"][..])
+        } else {
+            continue;
+        };
+        // A container may see its own cgroup at the mount point, although the path is the host's.
+        for cgroup in Path::new(path.trim_start_matches('/')).ancestors() {
+            let limit = |file| fs::read_to_string(mount.join(cgroup).join(file)).ok()?.trim().parse().ok();
+            usable = files.iter().filter_map(limit).fold(usable, u64::min);
+        }
+    }
+    usable
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_of_any_ancestor_counts() {
+        let root = std::env::temp_dir().join(format!("firefly-cgroups-{}", std::process::id()));
+        for (file, limit) in [
+            ("system.slice/ff.service/memory.max", "max\n"),
+            ("system.slice/memory.max", "3000\n"),
+            ("user.slice/memory.high", "2000\n"),
+            ("memory/memory.limit_in_bytes", "1000\n"),
+        ] {
+            fs::create_dir_all(root.join(file).parent().unwrap()).unwrap();
+            fs::write(root.join(file), limit).unwrap();
+        }
+        let cgroups =
+            ["0::/\n", "0::/system.slice/ff.service\n", "0::/user.slice\n", "5:cpu:/\n4:memory:/docker/a\n"];
+        let usable = cgroups.map(|cgroups| usable_in("MemTotal:    4 kB\n", cgroups, &root));
+        fs::remove_dir_all(&root).unwrap();
+        assert_eq!(usable, [4096, 3000, 2000, 1000]);
+        assert!(usable_bytes() > 0);
+    }
+}
