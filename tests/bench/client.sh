@@ -35,9 +35,6 @@ if ! mount_as fs3; then
     exit
 fi
 mount_as relaxed --relaxed-close
-if grep -qs Y /sys/module/fuse/parameters/enable_uring; then
-    mount_as io_uring --io-uring
-fi
 mkdir "$work/local"
 read -ra peers <<<"${PEERS:-}"
 "$python" "$(dirname "$0")/everyday.py" --ff "$ff" --local "$work/local" "${mounts[@]}" "${peers[@]}" \

@@ -237,11 +237,10 @@ def main() -> None:
         peer = [text(figures["local"], 0), text(figures["ratio"])] if row.peer else ["", ""]
         return [row.name, row.unit, text(figures["fs3"], 1 if row.unit == "s" else 0), *peer]
 
-    way = "io_uring" if json.loads(os.getxattr(options.mount, "user.firefly.stats"))["io_uring"] else "/dev/fuse"
     head = ["what", "unit", "fs3", "local disk", "ratio"]
-    table(f"fs3 through {options.mount}, by {way}, against {options.local}", head, [cells(*one) for one in measured])
+    table(f"fs3 through {options.mount} against {options.local}", head, [cells(*one) for one in measured])
     figures = {row.name: {"unit": row.unit, **figures} for row, figures in measured}
-    write(options.json, {"bench": "fs", "requests_by": way, "figures": figures})
+    write(options.json, {"bench": "fs", "figures": figures})
 
 
 if __name__ == "__main__":

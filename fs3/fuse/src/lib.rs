@@ -37,8 +37,6 @@ mod resizes;
 mod ring;
 mod ring_listener;
 mod stale_retry;
-#[doc(hidden)]
-pub mod testing;
 
 pub use handover::{TakeOverError, take_over};
 pub use kernel::SimulatedKernel;

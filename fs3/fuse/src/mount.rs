@@ -32,8 +32,6 @@ pub struct MountOptions {
     /// Honour set-user-id bits and device nodes. Default no, as for every mount that other
     /// machines write to.
     pub suid_and_devices: bool,
-    /// Take requests by io_uring where the kernel offers that. Default no: it has not measured faster.
-    pub io_uring: bool,
     /// Take the place of the mount that is on the folder, which goes on for the programs that use it. Default no.
     pub replaces: bool,
     /// Threads that read requests from /dev/fuse. They also copy data, so the default is one for every four cores, from
@@ -56,7 +54,6 @@ impl Default for MountOptions {
             relaxed_close: false,
             allow_other: true,
             suid_and_devices: false,
-            io_uring: false,
             replaces: false,
             threads: (std::thread::available_parallelism().map_or(1, usize::from) / 4).clamp(2, 32),
             entry_ttl: Duration::from_secs(1),
@@ -154,7 +151,6 @@ pub fn mount(fs: Arc<Fs3>, mountpoint: &Path, options: MountOptions) -> Result<M
         allow_other: options.allow_other,
         suid_and_devices: options.suid_and_devices,
         default_permissions: !fs.has_fixed_user(),
-        io_uring: options.io_uring,
         replaces,
     };
     let threads = options.threads.max(1);
@@ -264,7 +260,7 @@ impl Mounted {
 
     fn end(&mut self) -> io::Result<()> {
         let Some(session) = self.session.take() else { return Ok(()) };
-        let result = session.detach().and(session.outcome());
+        let result = session.detach();
         // The kernel ends the session once the last user is gone; releases follow in its wake.
         let deadline = Instant::now() + CLOSING;
         while Instant::now() < deadline && !(session.ended() && self.core.is_idle()) {

@@ -54,7 +54,7 @@ fn stats_json(stats: &fs3_client::ClientStats, kernel: Option<&Notifier>) -> Str
     format!(
         "{{\"bytes_read\":{},\"bytes_written\":{},\"reads\":{},\"writes\":{},\"meta_calls\":{},\"retries\":{},\
          \"replica_switches\":{},\"checksum_mismatches\":{},\"longest_pause_ms\":{},\"dirty_bytes\":{},\
-         \"readahead_hits\":{},\"routing_updates\":{},\"lost_changes\":{},\"io_uring\":{},\"operations\":[{}]}}",
+         \"readahead_hits\":{},\"routing_updates\":{},\"lost_changes\":{},\"io_uring\":false,\"operations\":[{}]}}",
         stats.bytes_read,
         stats.bytes_written,
         stats.reads,
@@ -68,7 +68,6 @@ fn stats_json(stats: &fs3_client::ClientStats, kernel: Option<&Notifier>) -> Str
         stats.readahead_hits,
         stats.routing_updates,
         stats.lost_changes,
-        kernel.is_some_and(Notifier::has_queues),
         operations.join(","),
     )
 }

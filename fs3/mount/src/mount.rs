@@ -36,10 +36,10 @@ pub struct How {
     /// Memory for cached attributes, directory listings and small files [default: 128MiB]
     #[arg(long, value_name = "SIZE")]
     pub metadata_cache: Option<ByteSize>,
-    /// Receive FUSE requests through io_uring if the kernel supports it
-    #[arg(long)]
+    /// No effect: mounts of 0.3.0 could receive FUSE requests through io_uring
+    #[arg(long, hide = true)]
     pub io_uring: bool,
-    /// Receive FUSE requests through /dev/fuse, which is the default
+    /// No effect
     #[arg(long, hide = true, conflicts_with = "io_uring")]
     pub no_io_uring: bool,
     /// Replace the existing mount, as `ff fs remount` does
@@ -279,7 +279,7 @@ pub struct MountStats {
     pub longest_pause_ms: u64,
     /// Changes that were acknowledged to a program and could not be committed.
     pub lost_changes: u64,
-    /// Requests come by io_uring, and not by /dev/fuse.
+    /// The mount uses FUSE over io_uring, as only those of 0.2.0 and 0.3.0 can.
     pub io_uring: bool,
     /// What programs asked for.
     pub operations: Vec<Operation>,

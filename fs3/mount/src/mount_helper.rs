@@ -71,7 +71,7 @@ impl Request {
                             (other, _) => {
                                 return Err(Usage(format!(
                                     "unknown fs3 mount option {other:?}; supported options are ro, noexec, \
-                                     relatime, relaxed_close, metadata_cache=SIZE, io_uring and retry=MINUTES"
+                                     relatime, relaxed_close, metadata_cache=SIZE and retry=MINUTES"
                                 )));
                             }
                         }

@@ -85,14 +85,13 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
         fs.set_metadata_cache_bytes(usize::try_from(size.0).unwrap_or(usize::MAX));
     }
     let source = context.cluster.mount_source();
-    let How { read_only, no_exec, relatime, relaxed_close, io_uring, replace: replaces, take_over, .. } = how;
+    let How { read_only, no_exec, relatime, relaxed_close, replace: replaces, take_over, .. } = how;
     let options = MountOptions {
         source,
         read_only: read_only || fs.grant().is_some_and(|grant| grant.read_only),
         no_exec,
         relatime,
         relaxed_close,
-        io_uring,
         replaces,
         ..Default::default()
     };

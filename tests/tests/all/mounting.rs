@@ -6,7 +6,6 @@ mod handover;
 
 use firefly_local::Shape;
 use firefly_tests::{Cluster, eventually};
-use fs3_fuse::testing::IoUringOffered;
 use fs3_mount::mounts;
 use std::fs::{self, File};
 use std::io::Write;
@@ -133,8 +132,7 @@ fn a_new_mount_replaces_one_that_is_in_use() {
     let mountpoint_text = at.to_str().unwrap();
     assert!(cluster.ff(&["fs", "remount"]).ok().contains("not mounted on this machine"));
     cluster.ff(&["fs", "remount", mountpoint_text]).fails(1, "is not a mount of this cluster");
-    let offered = IoUringOffered::now();
-    cluster.ff(&["fs", "mount", "--no-exec", "--no-io-uring", mountpoint_text]).ok();
+    cluster.ff(&["fs", "mount", "--no-exec", "--io-uring", mountpoint_text]).ok();
     let before = mount_processes(&cluster);
     let mut log = File::create(at.join("log")).unwrap();
     log.write_all(b"before ").unwrap();
@@ -151,13 +149,14 @@ fn a_new_mount_replaces_one_that_is_in_use() {
         (printed.ok(), poller.join().unwrap())
     });
     assert!(printed.contains(&format!("(pid {})", std::process::id())), "{printed}");
-    // Kernels that offer io_uring can also put a mount beneath another.
-    assert!(missed == 0 || offered.is_none(), "the underlying directory was visible {missed} times");
+    // Linux 6.5 can put a mount beneath another.
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let kernel: Vec<u32> = release.split(['.', '-']).take(2).map(|number| number.parse().unwrap()).collect();
+    assert!(missed == 0 || kernel < vec![6, 5], "the underlying directory was visible {missed} times");
     assert_ne!(fs::metadata(&at).unwrap().dev(), device);
     let there: Vec<_> = mounts().unwrap().into_iter().filter(|mount| mount.mountpoint == at).collect();
     assert!(there.len() == 1 && there[0].options.contains("noexec"), "{there:?}");
     assert!(!fs3_mount::stats(&at).unwrap().io_uring);
-    drop(offered);
 
     // The file is still open and locked, and what was not synced is there.
     log.write_all(b"after").unwrap();

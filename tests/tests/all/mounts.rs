@@ -65,7 +65,6 @@ impl Node {
     fn start(rig: &Rig, network: u32, number: u32) -> Self {
         let program = rig.lab.wrapper(network, &ff(), rig.dir());
         let mountpoint = rig.dir().join(format!("mnt{number}"));
-        let _offered = number.is_multiple_of(2).then(fs3_fuse::testing::IoUringOffered::now);
         let mount = MountProcess::start(&program, rig.local.state(), &mountpoint).expect("the mount");
         Self { number, network, mount }
     }

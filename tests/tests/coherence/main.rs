@@ -10,7 +10,6 @@ mod programs;
 mod writers;
 
 use firefly_tests::{Cluster, Ran, ran};
-use fs3_fuse::testing::IoUringOffered;
 use fs3_mount::How;
 use std::ffi::OsStr;
 use std::fs;
@@ -37,11 +36,8 @@ impl Nodes {
         let mut cluster = Cluster::start();
         // Unprivileged users must be able to reach the mounts.
         fs::set_permissions(cluster.dir(), fs::Permissions::from_mode(0o711)).unwrap();
-        // One mount has the defaults. The other uses io_uring and a relaxed close. Tests run in both directions.
-        let first = cluster.mount();
-        let offered = IoUringOffered::now();
-        let mounts = [first, cluster.mount_as(How { io_uring: true, relaxed_close: true, ..How::default() })];
-        assert_eq!(fs3_mount::stats(&mounts[1]).unwrap().io_uring, offered.is_some());
+        // One mount has the defaults. The other has a relaxed close. Tests run in both directions.
+        let mounts = [cluster.mount(), cluster.mount_as(How { relaxed_close: true, ..How::default() })];
         // SAFETY: the handler takes nothing and does not unwind.
         assert_eq!(unsafe { libc::atexit(end) }, 0);
         Self { cluster, mounts, directories: 0 }

@@ -11,9 +11,7 @@
 //! 5. The old process confirms with one byte and exits. After any failure before that byte, the old
 //!    process resumes.
 //!
-//! A mount that uses io_uring cannot be handed over: closing an io_uring fails the requests that
-//! the kernel has just placed in its entries. Neither can a mount on which programs have rings
-//! open.
+//! A mount on which programs have rings open cannot be handed over.
 
 mod receiver;
 mod sender;

@@ -3,7 +3,7 @@
 use super::state::{OpenState, State};
 use super::wire::{self, CONFIRM, MAX_STATE_BYTES, Verdict};
 use crate::fs::Core;
-use crate::kernel::{Notifier, Paused, Session};
+use crate::kernel::{Paused, Session};
 use fs3_client::Quiesced;
 use fs3ring::layout::Address;
 use prost::Message;
@@ -123,9 +123,7 @@ async fn decline(mut stream: UnixStream, verdict: Verdict, why: io::Error) -> io
 }
 
 fn obstacle(core: &Core) -> Option<&'static str> {
-    if core.notifier().is_some_and(Notifier::has_queues) {
-        Some("the mount uses FUSE over io_uring")
-    } else if !core.fs.has_leases() {
+    if !core.fs.has_leases() {
         Some("the mount was created before `ff upgrade finish`")
     } else if std::process::id() == 1 {
         Some("the mount process is PID 1 of a container, which would exit with it")

@@ -6,7 +6,6 @@ use super::id_map::IdMap;
 use super::pending::{CallStart, PendingRequests, Suspect};
 use super::signals::{self, ThreadState};
 use super::types::{Errno, INodeNo};
-use super::uring::Replies;
 use firefly_metrics::Calls;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::fmt;
@@ -99,16 +98,13 @@ pub(super) static OPERATIONS: [&str; 54] = [
 /// How replies reach the kernel.
 enum Route {
     Device,
-    /// Through one CPU's io_uring queue. Notifications still use the device.
-    Queue(Arc<Replies>),
     /// To a simulated kernel.
     Simulated(SimulatedKernel),
 }
 
-/// One descriptor of /dev/fuse, or one io_uring queue. The kernel accepts a reply only on the
-/// channel of its request.
+/// One descriptor of /dev/fuse. The kernel accepts a reply only on the channel of its request.
 pub(crate) struct Channel {
-    device: Arc<File>,
+    device: File,
     route: Route,
     pending: Mutex<PendingRequests>,
     ticks: Arc<AtomicU32>,
@@ -142,17 +138,11 @@ impl Channel {
 
     fn of(device: File, route: Route) -> Self {
         let calls = Arc::new(Calls::new(&OPERATIONS));
-        Self { device: Arc::new(device), route, pending: Mutex::default(), ticks: Arc::default(), calls }
+        Self { device, route, pending: Mutex::default(), ticks: Arc::default(), calls }
     }
 
     pub(crate) fn is_simulated(&self) -> bool {
         matches!(self.route, Route::Simulated(_))
-    }
-
-    /// A channel for an io_uring queue of the same connection.
-    pub(super) fn of_queue(&self, replies: Arc<Replies>) -> Self {
-        let (device, ticks, calls) = (self.device.clone(), self.ticks.clone(), self.calls.clone());
-        Self { device, route: Route::Queue(replies), pending: Mutex::default(), ticks, calls }
     }
 
     /// Another descriptor of the same connection, so that two threads do not share a lock.
@@ -284,10 +274,8 @@ impl Channel {
 
     fn send(&self, unique: u64, error: i32, message: Message, data: &[u8]) -> io::Result<()> {
         let message = message.finish(unique, error, data.len());
-        match &self.route {
-            Route::Simulated(kernel) => return kernel(&[message.bytes(), data].concat()),
-            Route::Queue(replies) if unique != 0 => return replies.send(unique, message, data),
-            Route::Queue(_) | Route::Device => {}
+        if let Route::Simulated(kernel) = &self.route {
+            return kernel(&[message.bytes(), data].concat());
         }
         let message = message.bytes();
         // The kernel never accepts part of a message.
@@ -305,7 +293,6 @@ impl Channel {
         let Suspect { unique, pid, age } = suspect;
         match signals::thread_state(pid) {
             ThreadState::Running => {}
-            ThreadState::Interrupted => drop(self.pending().interrupt(unique, self.now())),
             ThreadState::Exiting if age < EXIT_CLOSE_TICKS => {}
             ThreadState::Killed | ThreadState::Exiting => {
                 self.fail(unique, Errno::EINTR);
@@ -329,10 +316,9 @@ impl Connection {
         }
         // Either the reply is in flight, or another thread has read the request and not registered
         // it yet. EAGAIN makes the kernel repeat the interrupt while the request exists. The kernel
-        // searches only the descriptor that is written to, and returns ENOENT on the others. It
-        // does not find io_uring requests; `tick` finds those a second later.
+        // searches only the descriptor that is written to, and returns ENOENT on the others.
         std::thread::yield_now();
-        for channel in self.0.iter().filter(|channel| !matches!(channel.route, Route::Queue(_))) {
+        for channel in &self.0 {
             let _ = channel.send(unique | INTERRUPT, -libc::EAGAIN, Message::new(), &[]);
         }
     }

@@ -16,13 +16,7 @@ pub(super) mod code {
     pub(super) const GETLK: u32 = 31;
     pub(super) const SETLK: u32 = 32;
     pub(crate) const SETLKW: u32 = 33;
-    pub(crate) const NOTIFY_REPLY: u32 = 41;
     pub(super) const FALLOCATE: u32 = 43;
-
-    /// Whether the request's inode is a regular file.
-    pub(crate) fn is_about_file(opcode: u32) -> bool {
-        matches!(opcode, OPEN | READ | WRITE | RELEASE | FSYNC | FLUSH | GETLK | SETLK | SETLKW | FALLOCATE)
-    }
 }
 
 /// Bits of `fuse_setattr_in.valid`.

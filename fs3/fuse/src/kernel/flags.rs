@@ -29,7 +29,6 @@ bitflags! {
         const FUSE_INIT_EXT = 1 << 30;
         const FUSE_HAS_EXPIRE_ONLY = 1 << 35;
         const FUSE_DIRECT_IO_ALLOW_MMAP = 1 << 36;
-        const FUSE_OVER_IO_URING = 1 << 41;
     }
 
     /// The kernel's caching mode for an open file.

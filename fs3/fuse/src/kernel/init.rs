@@ -34,7 +34,6 @@ pub(crate) struct KernelConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct KernelFeatures {
     pub(crate) epochs: bool,
-    pub(crate) io_uring: bool,
 }
 
 impl KernelConfig {
@@ -85,8 +84,7 @@ impl KernelConfig {
     }
 
     pub(crate) fn features(&self) -> KernelFeatures {
-        let io_uring = self.wanted.contains(InitFlags::FUSE_OVER_IO_URING);
-        KernelFeatures { epochs: self.offered.minor >= EPOCH_MINOR, io_uring }
+        KernelFeatures { epochs: self.offered.minor >= EPOCH_MINOR }
     }
 
     /// `fuse_init_out`.

@@ -1,8 +1,7 @@
 //! The user-space side of the kernel's FUSE protocol (`include/uapi/linux/fuse.h`).
 //!
-//! The threads of a [`Session`] read requests from /dev/fuse, each from its own descriptor, or from
-//! per-CPU io_uring queues (`uring`). `decode` parses a request for the
-//! [`Filesystem`], which replies at once or later from any thread.
+//! The threads of a [`Session`] read requests from /dev/fuse, each from its own descriptor. `decode`
+//! parses a request for the [`Filesystem`], which replies at once or later from any thread.
 //!
 //! The kernel lets no program exit before its request is answered. So the request of a killed
 //! program is failed with EINTR while its operation continues (`channel`, `signals`).
@@ -24,7 +23,6 @@ mod reply;
 mod session;
 mod signals;
 mod types;
-mod uring;
 
 #[cfg(test)]
 mod tests;
@@ -47,4 +45,3 @@ pub(crate) use types::{
     Errno, FileAttr, FileHandle, FileType, Generation, INodeNo, LockOwner, TimeOrNow, Timestamp,
 };
 pub(crate) use types::{Lock, LockKind};
-pub(crate) use uring::try_queues;

@@ -23,8 +23,6 @@ pub(crate) struct MountConfig {
     pub(crate) suid_and_devices: bool,
     /// The kernel checks permissions, for the local user.
     pub(crate) default_permissions: bool,
-    /// Uses FUSE over io_uring if the kernel offers it.
-    pub(crate) io_uring: bool,
     /// Replaces the existing mount on the mount point.
     pub(crate) replaces: bool,
 }

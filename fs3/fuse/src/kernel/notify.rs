@@ -37,11 +37,6 @@ impl Notifier {
         &self.channel.calls
     }
 
-    /// Whether the mount uses FUSE over io_uring.
-    pub(crate) fn has_queues(&self) -> bool {
-        self.features.io_uring
-    }
-
     /// Sends a notification that may block, without occupying the runtime's threads.
     pub(crate) async fn send_blocking(
         self,

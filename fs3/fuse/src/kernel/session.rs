@@ -7,7 +7,6 @@ pub(crate) use handover::{Paused, SessionState};
 use super::channel::{Channel, Connection, Request, SimulatedKernel, TICK};
 use super::decode::{self, Operation};
 use super::filesystem::Filesystem;
-use super::flags::InitFlags;
 use super::id_map::IdMap;
 use super::init::KernelConfig;
 use super::mounting::{self, Device, MountConfig, MountPoint};
@@ -16,10 +15,9 @@ use super::pause::Pause;
 use super::pending::CallStart;
 use super::reply::ReplyEmpty;
 use super::types::Errno;
-use super::uring::{self, Queue};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 
 /// Buffer size for a request without write data. Extended attributes need the most.
@@ -36,8 +34,6 @@ pub(crate) struct Session {
     negotiated: KernelConfig,
     readers: Vec<JoinHandle<()>>,
     pause: Arc<Pause>,
-    /// The error that ended an io_uring thread. Some programs then hang until this process exits.
-    failure: Arc<OnceLock<io::Error>>,
     path: PathBuf,
 }
 
@@ -59,24 +55,10 @@ impl Session {
         }
         let mut buffer = vec![0; HEAD_BYTES];
         let request = first.read(&mut buffer, || ())?.ok_or_else(|| kernel_error("aborted the mount"))?;
-        let (negotiated, queues) = handshake(&*fs, &first, request, config.io_uring)?;
-        let device_count = channels.len();
-        channels.extend(queues.iter().map(|queue| Arc::new(first.of_queue(queue.replies()))));
+        let negotiated = handshake(&*fs, &first, request)?;
         ready(Notifier::new(first, negotiated.features()));
-        let connection = Arc::new(Connection(channels));
-        let failure = Arc::new(OnceLock::new());
-        for (queue, channel) in queues.into_iter().zip(&connection.0[device_count..]) {
-            let (fs, connection, channel) = (fs.clone(), connection.clone(), channel.clone());
-            let (name, failure) = (format!("mount-cpu{}", queue.cpu()), failure.clone());
-            Builder::new().name(name).spawn(move || {
-                let served = queue.serve(&channel, |request| accept(&fs, &connection, &channel, request));
-                if let Err(error) = served {
-                    let _ = failure.set(error);
-                }
-            })?;
-        }
-        let pause = Arc::default();
-        let readers = start_readers(&fs, &connection, device_count, &negotiated, &pause)?;
+        let (connection, pause) = (Arc::new(Connection(channels)), Arc::default());
+        let readers = start_readers(&fs, &connection, &negotiated, &pause)?;
         // After the handshake, which would overwrite the value.
         if let Err(error) = device.read_ahead(READ_AHEAD_KIB) {
             // /sys is usually read-only in containers.
@@ -87,7 +69,7 @@ impl Session {
             true => mounting::replace(&mount, path)?,
             false => mounting::attach(&mount, path)?,
         }
-        Ok(Self { connection, device, negotiated, readers, pause, failure, path: path.to_owned() })
+        Ok(Self { connection, device, negotiated, readers, pause, path: path.to_owned() })
     }
 
     /// The mount point.
@@ -99,19 +81,9 @@ impl Session {
         MountPoint { path: self.path.clone(), device: self.device }
     }
 
-    /// Whether the file system is unmounted and unused, or has failed.
+    /// Whether the file system is unmounted and unused.
     pub(crate) fn ended(&self) -> bool {
-        self.readers.iter().all(JoinHandle::is_finished) || self.failure.get().is_some()
-    }
-
-    /// The error, if the session has failed.
-    pub(crate) fn outcome(&self) -> io::Result<()> {
-        match self.failure.get() {
-            Some(error) => Err(kernel_error(&format!(
-                "failed over io_uring ({error}); mount again with `--no-io-uring`"
-            ))),
-            None => Ok(()),
-        }
+        self.readers.iter().all(JoinHandle::is_finished)
     }
 
     /// Lazily unmounts this file system, if it is still mounted. The session ends when programs
@@ -139,7 +111,7 @@ impl Simulated {
         ready: impl FnOnce(Notifier),
     ) -> io::Result<Self> {
         let channel = Arc::new(Channel::simulated(kernel)?);
-        let (negotiated, _) = handshake(&*fs, &channel, request, false)?;
+        let negotiated = handshake(&*fs, &channel, request)?;
         ready(Notifier::new(channel.clone(), negotiated.features()));
         Ok(Self { fs, connection: Connection(vec![channel]) })
     }
@@ -154,13 +126,8 @@ fn kernel_error(why: &str) -> io::Error {
     io::Error::other(format!("the kernel's FUSE module {why}"))
 }
 
-/// Replies to `FUSE_INIT` with the settings of `fs`. The caller must serve all returned queues.
-fn handshake(
-    fs: &dyn Filesystem,
-    channel: &Arc<Channel>,
-    request: &[u8],
-    io_uring: bool,
-) -> io::Result<(KernelConfig, Vec<Queue>)> {
+/// Replies to `FUSE_INIT` with the settings of `fs`.
+fn handshake(fs: &dyn Filesystem, channel: &Arc<Channel>, request: &[u8]) -> io::Result<KernelConfig> {
     let (header, opcode, body) = decode::header(request).map_err(io::Error::other)?;
     let Ok(Operation::Init(offered)) = decode::operation(opcode, body) else {
         return Err(kernel_error("did not send FUSE_INIT as its first request"));
@@ -175,16 +142,8 @@ fn handshake(
         )));
     };
     fs.init(&mut config)?;
-    let mut queues = Vec::new();
-    let mut with_queues = config;
-    if io_uring && with_queues.add_capabilities(InitFlags::FUSE_OVER_IO_URING).is_ok() {
-        match uring::queues(config.max_payload()) {
-            Ok(created) => (config, queues) = (with_queues, created),
-            Err(error) => tracing::info!(%error, "cannot set up FUSE over io_uring; using /dev/fuse"),
-        }
-    }
     channel.reply(header.unique, config.answer(page_bytes()), &[]);
-    Ok((config, queues))
+    Ok(config)
 }
 
 fn page_bytes() -> u32 {
@@ -192,18 +151,16 @@ fn page_bytes() -> u32 {
     unsafe { libc::sysconf(libc::_SC_PAGESIZE) as u32 }
 }
 
-/// Starts a reader for each of the first `devices` channels, and the thread that watches for killed
-/// programs.
+/// Starts a reader for each channel, and the thread that watches for killed programs.
 fn start_readers(
     fs: &Arc<dyn Filesystem>,
     connection: &Arc<Connection>,
-    devices: usize,
     negotiated: &KernelConfig,
     pause: &Arc<Pause>,
 ) -> io::Result<Vec<JoinHandle<()>>> {
     let buffer_bytes = HEAD_BYTES + negotiated.max_payload();
     let mut readers = Vec::new();
-    for (index, channel) in connection.0[..devices].iter().enumerate() {
+    for (index, channel) in connection.0.iter().enumerate() {
         let (fs, connection, channel, pause) =
             (fs.clone(), connection.clone(), channel.clone(), pause.clone());
         let serve = move || serve(&fs, &connection, &channel, &pause, buffer_bytes);

@@ -1,4 +1,4 @@
-//! Detection of killed and interrupted threads through /proc.
+//! Detection of killed threads through /proc.
 
 /// Signals whose default action is to ignore them, or to stop or continue the program.
 const HARMLESS: [i32; 8] = [
@@ -25,14 +25,6 @@ fn field<'a>(status: &'a str, name: &str) -> &'a str {
 
 fn mask(status: &str, name: &str) -> u64 {
     u64::from_str_radix(field(status, name), 16).unwrap_or(0)
-}
-
-/// Whether /proc/TID/status shows that a signal has reached the waiting thread. After that only
-/// fatal signals wake it, which shows as state D. Over io_uring, the kernel sends no interrupt for
-/// a signal that arrived before the request was delivered.
-fn is_interrupted(status: &str) -> bool {
-    let pending = mask(status, "SigPnd") | mask(status, "ShdPnd");
-    field(status, "State").starts_with('D') && pending & !mask(status, "SigBlk") != 0
 }
 
 /// Whether /proc/TID/status shows a fatal signal.
@@ -64,8 +56,6 @@ fn exit_status(stat: &str) -> Option<i32> {
 pub(crate) enum ThreadState {
     /// It will see the reply.
     Running,
-    /// It will see the reply and then handle a signal.
-    Interrupted,
     /// A signal is killing it, or its files are being closed after that.
     Killed,
     /// It has exited normally, and its files are being closed.
@@ -79,11 +69,8 @@ pub(crate) fn thread_state(thread: u32) -> ThreadState {
         Some(status) if libc::WIFSIGNALED(status) => ThreadState::Killed,
         Some(_) => ThreadState::Exiting,
         None if thread == 0 => ThreadState::Running,
-        None => match read("status") {
-            status if is_killed(&status) => ThreadState::Killed,
-            status if is_interrupted(&status) => ThreadState::Interrupted,
-            _ => ThreadState::Running,
-        },
+        None if is_killed(&read("status")) => ThreadState::Killed,
+        None => ThreadState::Running,
     }
 }
 
@@ -112,17 +99,6 @@ mod tests {
         assert!(!is_killed(&status(0, [0, chld, 0, 0, 0])));
         assert!(!is_killed(&status(7, [0, int, 0, 0, 0])));
         assert!(!is_killed(""));
-    }
-
-    #[test]
-    fn a_thread_is_interrupted_only_once_the_signal_has_reached_it() {
-        let alarm = bit(libc::SIGALRM);
-        let reached = status(0, [0, alarm, 0, 0, alarm]);
-        assert!(is_interrupted(&reached));
-        // Another thread is about to handle it.
-        assert!(!is_interrupted(&reached.replace("D (disk sleep)", "S (sleeping)")));
-        assert!(!is_interrupted(&status(0, [0, alarm, alarm, 0, alarm])));
-        assert!(!is_interrupted(&status(0, [0; 5])));
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! Tests on real mounts of a file system whose replies the test controls.
 
 use super::*;
-use crate::testing::IoUringOffered;
 use std::ffi::OsStr;
 use std::io::{self, BufRead};
 use std::os::unix::process::CommandExt;
@@ -138,19 +137,12 @@ struct TestMount {
 }
 
 impl TestMount {
-    /// One mount over /dev/fuse, then one over io_uring.
-    fn both() -> impl Iterator<Item = Self> {
-        [false, true].into_iter().filter_map(Self::new)
-    }
-
-    /// `None`: this machine does not support such a mount.
-    fn new(io_uring: bool) -> Option<Self> {
+    /// `None`: this machine does not support mounts.
+    fn new(threads: usize) -> Option<Self> {
         if !rustix::process::geteuid().is_root() || !Path::new("/dev/fuse").exists() {
             firefly_types::testing::skip("mounting needs root and /dev/fuse");
             return None;
         }
-        let _offered = if io_uring { Some(IoUringOffered::now()?) } else { None };
-        eprintln!("io_uring: {io_uring}");
         let dir = tempfile::tempdir().unwrap();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let held = Arc::new(Mutex::new(HeldReplies::default()));
@@ -164,13 +156,11 @@ impl TestMount {
             allow_other: true,
             suid_and_devices: false,
             default_permissions: true,
-            io_uring,
             replaces: false,
         };
         let notifier = OnceLock::new();
-        let session = Session::mount(fs, dir.path(), &config, 2, |n| notifier.set(n).unwrap()).unwrap();
+        let session = Session::mount(fs, dir.path(), &config, threads, |n| notifier.set(n).unwrap()).unwrap();
         let notifier = notifier.into_inner().unwrap();
-        assert_eq!(notifier.has_queues(), io_uring);
         Some(Self { dir, held, session, notifier, _runtime: runtime })
     }
 
@@ -243,80 +233,75 @@ fn wait_for_exit(child: &mut Child, within: Duration) -> ExitStatus {
 #[test]
 fn a_program_blocked_on_the_mount_can_be_killed() {
     use std::os::unix::process::ExitStatusExt;
-    for mount in TestMount::both() {
-        for number in [libc::SIGKILL, libc::SIGINT, libc::SIGQUIT] {
-            let mut reader = mount.shell("ulimit -c 0; exec cat read");
-            mount.until(|held| !held.data.is_empty());
-            signal(&reader, number);
-            assert_eq!(wait_for_exit(&mut reader, 5 * SECOND).signal(), Some(number));
-            // The late reply must be harmless.
-            mount.held.lock().unwrap().data.drain(..).for_each(|reply| reply.data(b"late"));
-        }
-        // Killed in another operation, it blocks again when the kernel closes its files.
-        for number in [libc::SIGTERM, libc::SIGQUIT] {
-            let mut closer = mount.shell("ulimit -c 0; exec 3< close; exec cat read");
-            mount.until(|held| !held.data.is_empty());
-            signal(&closer, number);
-            mount.until(|held| !held.closes.is_empty());
-            assert_eq!(wait_for_exit(&mut closer, 5 * SECOND).signal(), Some(number));
-            *mount.held.lock().unwrap() = HeldReplies::default();
-        }
+    let Some(mount) = TestMount::new(2) else { return };
+    for number in [libc::SIGKILL, libc::SIGINT, libc::SIGQUIT] {
+        let mut reader = mount.shell("ulimit -c 0; exec cat read");
+        mount.until(|held| !held.data.is_empty());
+        signal(&reader, number);
+        assert_eq!(wait_for_exit(&mut reader, 5 * SECOND).signal(), Some(number));
+        // The late reply must be harmless.
+        mount.held.lock().unwrap().data.drain(..).for_each(|reply| reply.data(b"late"));
+    }
+    // Killed in another operation, it blocks again when the kernel closes its files.
+    for number in [libc::SIGTERM, libc::SIGQUIT] {
+        let mut closer = mount.shell("ulimit -c 0; exec 3< close; exec cat read");
+        mount.until(|held| !held.data.is_empty());
+        signal(&closer, number);
+        mount.until(|held| !held.closes.is_empty());
+        assert_eq!(wait_for_exit(&mut closer, 5 * SECOND).signal(), Some(number));
+        *mount.held.lock().unwrap() = HeldReplies::default();
     }
 }
 
 #[test]
 fn a_second_signal_kills_as_well() {
-    for mount in TestMount::both() {
-        // The kernel reports the first signal only.
-        let script =
-            "import signal; signal.signal(signal.SIGUSR1, lambda *_: None); open('read', 'rb', 0).read(5)";
-        let mut reader = mount.python(script);
-        mount.until(|held| !held.data.is_empty());
-        signal(&reader, libc::SIGUSR1);
-        std::thread::sleep(SECOND);
-        assert!(reader.try_wait().unwrap().is_none(), "a signal that is handled ended the read");
-        signal(&reader, libc::SIGKILL);
-        wait_for_exit(&mut reader, 5 * SECOND);
-    }
+    let Some(mount) = TestMount::new(2) else { return };
+    // The kernel reports the first signal only.
+    let script =
+        "import signal; signal.signal(signal.SIGUSR1, lambda *_: None); open('read', 'rb', 0).read(5)";
+    let mut reader = mount.python(script);
+    mount.until(|held| !held.data.is_empty());
+    signal(&reader, libc::SIGUSR1);
+    std::thread::sleep(SECOND);
+    assert!(reader.try_wait().unwrap().is_none(), "a signal that is handled ended the read");
+    signal(&reader, libc::SIGKILL);
+    wait_for_exit(&mut reader, 5 * SECOND);
 }
 
 #[test]
 fn handled_signals_do_not_disturb_reads() {
-    for mount in TestMount::both() {
-        let script =
-            "import os, signal; signal.signal(signal.SIGUSR1, lambda *_: print('signal', flush=True))
+    let Some(mount) = TestMount::new(2) else { return };
+    let script = "import os, signal; signal.signal(signal.SIGUSR1, lambda *_: print('signal', flush=True))
 fd = os.open('read', os.O_RDONLY); print(os.pread(fd, 5, 0))";
-        let reader = mount.python(script);
-        mount.until(|held| !held.data.is_empty());
-        signal(&reader, libc::SIGUSR1);
-        std::thread::sleep(SECOND / 2);
-        let reply = mount.held.lock().unwrap().data.pop().unwrap();
-        reply.data(b"hello");
-        let output = reader.wait_with_output().unwrap().stdout;
-        let mut lines: Vec<_> = std::str::from_utf8(&output).unwrap().lines().collect();
-        lines.sort_unstable();
-        assert_eq!(lines, ["b'hello'", "signal"]);
-        assert!(mount.held.lock().unwrap().data.is_empty(), "the read was repeated");
-    }
+    let reader = mount.python(script);
+    mount.until(|held| !held.data.is_empty());
+    signal(&reader, libc::SIGUSR1);
+    std::thread::sleep(SECOND / 2);
+    let reply = mount.held.lock().unwrap().data.pop().unwrap();
+    reply.data(b"hello");
+    let output = reader.wait_with_output().unwrap().stdout;
+    let mut lines: Vec<_> = std::str::from_utf8(&output).unwrap().lines().collect();
+    lines.sort_unstable();
+    assert_eq!(lines, ["b'hello'", "signal"]);
+    assert!(mount.held.lock().unwrap().data.is_empty(), "the read was repeated");
 }
 
 #[test]
 fn a_file_opened_for_a_dead_program_is_closed() {
-    for mount in TestMount::both() {
-        let mut opener = mount.shell("exec cat open");
-        mount.until(|held| !held.opens.is_empty());
-        signal(&opener, libc::SIGKILL);
-        wait_for_exit(&mut opener, 5 * SECOND);
-        let reply = mount.held.lock().unwrap().opens.pop().unwrap();
-        reply.opened(FileHandle(77), FopenFlags::empty());
-        assert_eq!(mount.held.lock().unwrap().released, [77]);
-    }
+    let Some(mount) = TestMount::new(2) else { return };
+    let mut opener = mount.shell("exec cat open");
+    mount.until(|held| !held.opens.is_empty());
+    signal(&opener, libc::SIGKILL);
+    wait_for_exit(&mut opener, 5 * SECOND);
+    let reply = mount.held.lock().unwrap().opens.pop().unwrap();
+    reply.opened(FileHandle(77), FopenFlags::empty());
+    assert_eq!(mount.held.lock().unwrap().released, [77]);
 }
 
 #[test]
 fn lock_requests_carry_kind_range_and_owner() {
-    for mount in TestMount::both() {
-        let script = "import fcntl, os, signal, struct
+    let Some(mount) = TestMount::new(2) else { return };
+    let script = "import fcntl, os, signal, struct
 f = open('lock'); g = open('lock', 'r+')
 fcntl.flock(f, fcntl.LOCK_SH | fcntl.LOCK_NB)
 fcntl.lockf(g, fcntl.LOCK_EX | fcntl.LOCK_NB, 10, 5)
@@ -329,33 +314,29 @@ for wait in (lambda: fcntl.flock(f, fcntl.LOCK_EX), lambda: fcntl.lockf(g, fcntl
     try: wait(); print('locked')
     except Stop: print('stopped')
 ";
-        let mut program = mount.python(script);
-        let pid = program.id();
-        wait_for_exit(&mut program, 10 * SECOND);
-        let output = program.wait_with_output().unwrap().stdout;
-        assert_eq!(std::str::from_utf8(&output).unwrap(), "(1, 0, 3, 5)\nstopped\nstopped\n");
-        let held = mount.held.lock().unwrap();
-        let seen: Vec<_> =
-            held.locks.iter().map(|(l, wait)| (l.kind, l.start, l.end, l.flock, *wait)).collect();
-        let all = i64::MAX as u64;
-        assert_eq!(
-            seen[..4],
-            [
-                (LockKind::Read, 0, all, true, false),
-                (LockKind::Write, 5, 14, false, false),
-                (LockKind::Write, 0, all, true, true),
-                (LockKind::Write, 0, all, false, true),
-            ]
-        );
-        assert!(held.locks[0].0.pid == pid && held.locks[0].0.owner != held.locks[1].0.owner);
-        assert_eq!(held.locks[0].0.owner, held.locks[2].0.owner);
-    }
+    let mut program = mount.python(script);
+    let pid = program.id();
+    wait_for_exit(&mut program, 10 * SECOND);
+    let output = program.wait_with_output().unwrap().stdout;
+    assert_eq!(std::str::from_utf8(&output).unwrap(), "(1, 0, 3, 5)\nstopped\nstopped\n");
+    let held = mount.held.lock().unwrap();
+    let seen: Vec<_> = held.locks.iter().map(|(l, wait)| (l.kind, l.start, l.end, l.flock, *wait)).collect();
+    let all = i64::MAX as u64;
+    assert_eq!(
+        seen[..4],
+        [
+            (LockKind::Read, 0, all, true, false),
+            (LockKind::Write, 5, 14, false, false),
+            (LockKind::Write, 0, all, true, true),
+            (LockKind::Write, 0, all, false, true),
+        ]
+    );
+    assert!(held.locks[0].0.pid == pid && held.locks[0].0.owner != held.locks[1].0.owner);
+    assert_eq!(held.locks[0].0.owner, held.locks[2].0.owner);
 }
 
-/// A Python prelude that pins the program to one CPU. Its `stall()` blocks the mount's thread for
-/// that CPU.
+/// A Python prelude whose `stall()` blocks one of the mount's reader threads.
 const STALLS: &str = "import fcntl, os, signal, sys, threading, time
-os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
 def stall():
     threading.Thread(target=os.path.exists, args=['stall'], daemon=True).start()
     sys.stdin.readline()
@@ -383,7 +364,7 @@ for file in files:
 time.sleep(0.3)
 print('all wait', flush=True)
 time.sleep(100)";
-    for mount in TestMount::both() {
+    for mount in [1, 2].into_iter().filter_map(TestMount::new) {
         let (mut program, _) = mount.stalled(script);
         mount.until(|held| held.locks.len() == 100);
         signal(&program, libc::SIGKILL);
@@ -406,8 +387,8 @@ def disturb():
 threading.Thread(target=disturb).start()
 try: fcntl.flock(file, fcntl.LOCK_EX)
 except Stop: print('stopped', flush=True)";
-    // Over /dev/fuse, the other thread would read the request at once.
-    let Some(mount) = TestMount::new(true) else { return };
+    // A second thread would read the request at once.
+    let Some(mount) = TestMount::new(1) else { return };
     let (mut program, mut output) = mount.stalled(script);
     assert!(wait_for_exit(&mut program, 10 * SECOND).success());
     assert_eq!(output(), "stopped");
@@ -415,45 +396,43 @@ except Stop: print('stopped', flush=True)";
 
 #[test]
 fn the_kernel_accepts_invalidations() {
-    for mount in TestMount::both() {
-        let (notifier, root) = (&mount.notifier, INodeNo(1));
-        let missing = |result: io::Result<()>| result.unwrap_err().raw_os_error() == Some(libc::ENOENT);
-        assert!(missing(notifier.inval_inode(INodeNo(99), -1, 0)));
-        assert!(missing(notifier.inval_entry(root, OsStr::new("free"))));
-        std::fs::metadata(mount.dir.path().join("free")).unwrap();
-        notifier.inval_inode(INodeNo(FREE), 0, 0).unwrap();
-        notifier.inval_entry(root, OsStr::new("free")).unwrap();
-        match notifier.inc_epoch() {
-            Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
-            result => result.unwrap(),
-        }
+    let Some(mount) = TestMount::new(2) else { return };
+    let (notifier, root) = (&mount.notifier, INodeNo(1));
+    let missing = |result: io::Result<()>| result.unwrap_err().raw_os_error() == Some(libc::ENOENT);
+    assert!(missing(notifier.inval_inode(INodeNo(99), -1, 0)));
+    assert!(missing(notifier.inval_entry(root, OsStr::new("free"))));
+    std::fs::metadata(mount.dir.path().join("free")).unwrap();
+    notifier.inval_inode(INodeNo(FREE), 0, 0).unwrap();
+    notifier.inval_entry(root, OsStr::new("free")).unwrap();
+    match notifier.inc_epoch() {
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
+        result => result.unwrap(),
     }
 }
 
 #[test]
 fn detach_leaves_a_newer_mount_in_place() {
-    for mount in TestMount::both() {
-        let path = mount.dir.path();
-        let run = |program: &str, arguments: &[&str]| {
-            assert!(Command::new(program).args(arguments).arg(path).status().unwrap().success());
-        };
-        let times = std::fs::metadata(path.join("free")).unwrap();
-        assert_eq!((std::os::unix::fs::MetadataExt::mtime(&times), times.len()), (-2, 5));
-        // An open file keeps the session alive.
-        let file = std::fs::File::open(path.join("free")).unwrap();
-        run("umount", &["-l"]);
-        run("mount", &["-t", "tmpfs", "none"]);
-        std::fs::write(path.join("kept"), "").unwrap();
-        mount.session.detach().unwrap();
-        assert!(path.join("kept").exists());
-        drop(file);
-        let started = Instant::now();
-        while !mount.session.ended() {
-            assert!(started.elapsed() < 10 * SECOND);
-            std::thread::sleep(Duration::from_millis(2));
-        }
-        mount.session.detach().unwrap();
-        assert!(path.join("kept").exists());
-        run("umount", &[]);
+    let Some(mount) = TestMount::new(2) else { return };
+    let path = mount.dir.path();
+    let run = |program: &str, arguments: &[&str]| {
+        assert!(Command::new(program).args(arguments).arg(path).status().unwrap().success());
+    };
+    let times = std::fs::metadata(path.join("free")).unwrap();
+    assert_eq!((std::os::unix::fs::MetadataExt::mtime(&times), times.len()), (-2, 5));
+    // An open file keeps the session alive.
+    let file = std::fs::File::open(path.join("free")).unwrap();
+    run("umount", &["-l"]);
+    run("mount", &["-t", "tmpfs", "none"]);
+    std::fs::write(path.join("kept"), "").unwrap();
+    mount.session.detach().unwrap();
+    assert!(path.join("kept").exists());
+    drop(file);
+    let started = Instant::now();
+    while !mount.session.ended() {
+        assert!(started.elapsed() < 10 * SECOND);
+        std::thread::sleep(Duration::from_millis(2));
     }
+    mount.session.detach().unwrap();
+    assert!(path.join("kept").exists());
+    run("umount", &[]);
 }

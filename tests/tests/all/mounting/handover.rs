@@ -2,7 +2,6 @@
 
 use super::{SERIAL, assert_killable, cluster, is_mounted, mount_processes, program, run};
 use firefly_tests::{Cluster, Ran, eventually, observe, ran};
-use fs3_fuse::testing::IoUringOffered;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{BufRead, BufReader, Read, Seek, Write};
 use std::os::fd::AsRawFd;
@@ -571,13 +570,6 @@ fn a_mount_that_cannot_be_handed_over_is_replaced() {
             .ok()
             .contains("was replaced by a new mount (the new executable is stored on the mount itself")
     );
-
-    if let Some(offered) = IoUringOffered::now() {
-        let at = cluster.dir().join("queues");
-        cluster.ff(&["fs", "mount", "--io-uring", at.to_str().unwrap()]).ok();
-        drop(offered);
-        assert_replaced(&cluster, &at, "the mount uses FUSE over io_uring");
-    }
 
     // Mounts of earlier releases reject the ioctl, as other file systems do.
     let earlier = cluster.dir().join("earlier");

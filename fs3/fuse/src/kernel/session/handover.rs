@@ -62,7 +62,6 @@ fn answer(negotiated: &KernelConfig) -> Vec<u8> {
 }
 
 impl Session {
-    /// Does not pause io_uring threads, so the session must have none.
     pub(crate) fn pause(&self) -> Paused<'_> {
         self.pause.set(true);
         Paused(self)
@@ -96,9 +95,9 @@ impl Session {
         ready(Notifier::new(connection.0[0].clone(), negotiated.features()));
         let pause = Arc::<Pause>::default();
         pause.set(true);
-        let readers = start_readers(&fs, &connection, connection.0.len(), &negotiated, &pause)?;
-        let (device, failure) = (Device(state.device_major, state.device_minor), Arc::default());
-        let session = Self { connection, device, negotiated, readers, pause, failure, path: path.to_owned() };
+        let readers = start_readers(&fs, &connection, &negotiated, &pause)?;
+        let device = Device(state.device_major, state.device_minor);
+        let session = Self { connection, device, negotiated, readers, pause, path: path.to_owned() };
         Ok(Some(Inherited { session, fs, unanswered: state.unanswered }))
     }
 }
