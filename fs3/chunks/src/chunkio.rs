@@ -22,6 +22,7 @@ use firefly_proto::storage::{
     ChunkKey, CopyRequest, ReadReply, ReadRequest, RemoveRangeReply, RemoveRangeRequest, RequestContext,
     UpdateKind, UpdateReply, UpdateRequest,
 };
+use firefly_types::costs::{Cost, count};
 use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, TargetId, WireError, lock};
 use fs3_core::coding::Coded;
 use fs3_core::layout::Layout;
@@ -175,6 +176,7 @@ impl ChunkIo {
     /// The bytes in memory from which they can be sent.
     pub async fn payload(&self, bytes: &[u8]) -> Buf {
         let mut payload = self.net.pool().alloc(bytes.len()).await;
+        count(Cost::CopiedByte, bytes.len());
         payload.copy_from_slice(bytes);
         Buf::from(payload)
     }

@@ -3,11 +3,11 @@
 use crate::FsError;
 use crate::budget::MOST_AT_ONCE;
 use crate::data::read_pattern::ReadPattern;
-use crate::data::writeback::Source;
 use crate::hold::{Hold, SharedHold};
 use crate::inode::{Access, OpenInode};
 use crate::readahead::Stream;
 use crate::sparse::missing::to_wire;
+use crate::write_buffer::Source;
 use firefly_net::Buf;
 use firefly_proto::meta::{CloseReply, CloseRequest, Inode};
 use firefly_proto::methods::meta as method;
@@ -133,15 +133,17 @@ impl File {
     /// Buffers a write without waiting, if there is room and nothing excludes it: the fast path of
     /// a thread that must not block. `None` means: use [`File::write_at`].
     pub fn try_write_at(&self, offset: u64, data: &[u8]) -> Option<Result<(), FsError>> {
-        self.try_write(Some(offset), data)
+        self.try_write(Some(offset), &mut Source::Borrowed(data))
     }
 
     /// As [`File::try_write_at`], at the end of the file. `None` means: use [`File::append`].
     pub fn try_append(&self, data: &[u8]) -> Option<Result<(), FsError>> {
-        self.try_write(None, data)
+        self.try_write(None, &mut Source::Borrowed(data))
     }
 
-    fn try_write(&self, offset: Option<u64>, data: &[u8]) -> Option<Result<(), FsError>> {
+    /// As [`File::try_write_at`], or [`File::try_append`] without an `offset`. It takes `data` unless it returns `None`,
+    /// which means: use [`File::write`].
+    pub fn try_write(&self, offset: Option<u64>, data: &mut Source<'_>) -> Option<Result<(), FsError>> {
         if data.is_empty() || data.len() > MOST_AT_ONCE {
             return None;
         }
@@ -164,20 +166,30 @@ impl File {
         if let Err(error) = self.check_write(offset, data.len()) {
             return Some(Err(error));
         }
-        self.inode.shared.budget.try_take(data.len()).then(|| self.inode.buffer(offset, data))
+        self.inode.shared.budget.try_take(data.len()).then(|| self.inode.buffer(offset, std::mem::take(data)))
     }
 
     /// Writes `data` at `offset`.
     pub async fn write_at(&self, offset: u64, data: &[u8], durability: Durability) -> Result<(), FsError> {
-        let (_shared, access) = self.ready(offset, data.len(), durability == Durability::Direct).await?;
-        self.write_gated(offset, Source::Borrowed(data), durability, access).await
+        self.write(Some(offset), Source::Borrowed(data), durability).await
+    }
+
+    /// As [`File::write_at`], or [`File::append`] without an `offset`.
+    pub async fn write(
+        &self,
+        offset: Option<u64>,
+        data: Source<'_>,
+        durability: Durability,
+    ) -> Result<(), FsError> {
+        let Some(offset) = offset else { return self.append_from(data, durability).await.map(drop) };
+        let (_shared, access) = self.ready(offset, data.len(), is_unbuffered(&data, durability)).await?;
+        self.write_gated(offset, data, durability, access).await
     }
 
     /// As [`File::write_at`], from memory of [`Fs3::buffer`](crate::Fs3::buffer): what goes to storage at
     /// once is sent from where it lies, without a copy.
     pub async fn write_buf(&self, offset: u64, data: &Buf, durability: Durability) -> Result<(), FsError> {
-        let (_shared, access) = self.ready(offset, data.len(), durability != Durability::Buffered).await?;
-        self.write_gated(offset, Source::Pooled(data), durability, access).await
+        self.write(Some(offset), Source::Pooled(data), durability).await
     }
 
     /// Lets a write begin. `direct`: it goes to the chains at once.
@@ -202,6 +214,10 @@ impl File {
 
     /// Writes `data` at the end of the file and returns where that was. Appends do not overlap, from whatever client.
     pub async fn append(&self, data: &[u8], durability: Durability) -> Result<u64, FsError> {
+        self.append_from(Source::Borrowed(data), durability).await
+    }
+
+    async fn append_from(&self, data: Source<'_>, durability: Durability) -> Result<u64, FsError> {
         loop {
             let (shared, access) = self.inode.enter(true).await?;
             drop(shared);
@@ -215,25 +231,23 @@ impl File {
             }
             let offset = self.length();
             let end = offset + data.len() as u64;
-            if durability == Durability::Direct || !self.inode.may_stay(offset, end) {
+            if is_unbuffered(&data, durability) || !self.inode.may_stay(offset, end) {
                 self.inode.prepare(offset, end).await?;
                 if !self.inode.may_buffer() {
                     continue;
                 }
             }
-            self.write_gated(offset, Source::Borrowed(data), durability, access).await?;
+            self.write_gated(offset, data, durability, access).await?;
             return Ok(offset);
         }
     }
 
     /// An append to a file that others write, too: the meta server keeps them away meanwhile. The caller holds the
     /// gate exclusively.
-    async fn append_held(&self, data: &[u8], durability: Durability) -> Result<u64, FsError> {
+    async fn append_held(&self, data: Source<'_>, durability: Durability) -> Result<u64, FsError> {
         let appended = async {
             let offset = self.length();
-            self.write_gated(offset, Source::Borrowed(data), durability, Access::Direct)
-                .await
-                .map(|()| offset)
+            self.write_gated(offset, data, durability, Access::Direct).await.map(|()| offset)
         };
         let offset = self.inode.held(appended).await?;
         self.report()?;
@@ -251,19 +265,24 @@ impl File {
         if data.is_empty() {
             return Ok(());
         }
-        let end = offset + data.len() as u64;
+        let (len, end) = (data.len(), offset + data.len() as u64);
         self.inode.reserve(end).await?;
-        if durability == Durability::Direct || (durability > Durability::Direct && data.is_pooled()) {
-            self.inode.write_through(offset, data).await?;
+        if is_unbuffered(&data, durability) {
+            match data {
+                Source::Owned(buffer) => {
+                    self.inode.write_through(offset, &Source::Pooled(&buffer.freeze().payload)).await?;
+                }
+                data => self.inode.write_through(offset, &data).await?,
+            }
             return self.publish_as(end, durability).await;
         }
-        let (budget, has_space) = (&self.inode.shared.budget, self.inode.take_space(data.len()));
-        for (nth, part) in data.chunks(MOST_AT_ONCE).enumerate() {
-            if !budget.try_take(part.len()) {
-                self.inode.shared.flush_in_background();
-                budget.take(part.len()).await;
+        let has_space = self.inode.take_space(len);
+        if len <= MOST_AT_ONCE {
+            self.buffer(offset, data).await?;
+        } else {
+            for (nth, part) in data.chunks(MOST_AT_ONCE).enumerate() {
+                self.buffer(offset + (nth * MOST_AT_ONCE) as u64, Source::Borrowed(part)).await?;
             }
-            self.inode.buffer(offset + (nth * MOST_AT_ONCE) as u64, part)?;
         }
         if durability > Durability::Direct || access == Access::Direct || !has_space {
             if !has_space {
@@ -271,10 +290,20 @@ impl File {
                 self.inode.flush_create().await?;
             }
             // By way of the buffer: whoever reads on this node meanwhile, to fill the kernel's cache, gets the new bytes.
-            self.inode.flush_range(offset, data.len() as u64).await?;
+            self.inode.flush_range(offset, len as u64).await?;
             self.report()?;
         }
         self.publish_as(end, durability).await
+    }
+
+    /// Buffers up to [`MOST_AT_ONCE`] bytes, once the limit on dirty data allows it.
+    async fn buffer(&self, offset: u64, data: Source<'_>) -> Result<(), FsError> {
+        let budget = &self.inode.shared.budget;
+        if !budget.try_take(data.len()) {
+            self.inode.shared.flush_in_background();
+            budget.take(data.len()).await;
+        }
+        self.inode.buffer(offset, data)
     }
 
     /// Publishes what has to be known of a write that ends at `end` for its data to last. Whatever else is news goes along with
@@ -420,6 +449,11 @@ impl File {
         close(self.inode.clone(), self.hold.clone(), self.writes).await?;
         self.report()
     }
+}
+
+/// Whether a write bypasses the dirty data.
+fn is_unbuffered(data: &Source<'_>, durability: Durability) -> bool {
+    durability == Durability::Direct || (durability > Durability::Direct && matches!(data, Source::Pooled(_)))
 }
 
 async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<(), FsError> {

@@ -15,6 +15,7 @@ use crate::routing::{RoutingCache, open_session};
 use crate::shared::Shared;
 use crate::stats::{ClientStats, Stats};
 use crate::transport::{self, Transport};
+use crate::write_buffer::WriteBuffer;
 use crate::{Credentials, FsError, watch};
 use firefly_net::BufMut;
 use firefly_proto::meta::*;
@@ -119,6 +120,11 @@ impl Fs3 {
     /// fill it and freeze it.
     pub async fn buffer(&self, len: usize) -> BufMut {
         self.shared.io.net().pool().alloc(len).await
+    }
+
+    /// Memory for the data of a buffered write ([`Source::Owned`](crate::Source::Owned)), if some is free now.
+    pub fn write_buffer(&self) -> Option<WriteBuffer> {
+        self.shared.write_buffers.take()
     }
 
     /// Counters since the connection.

@@ -55,6 +55,7 @@ mod request;
 mod shared;
 mod sparse;
 mod watch;
+mod write_buffer;
 
 use fs3_chunks::{chunkio, coding, lanes, options, parallel, retry, stats};
 
@@ -79,3 +80,4 @@ pub use read::{Data, FileRange};
 pub use read_batch::RangeSink;
 pub use request::{NAME_MAX, NewNode, OpenMode, SetAttr, SetTime};
 pub use sparse::missing::hole_map;
+pub use write_buffer::{Source, WriteBuffer};

@@ -23,6 +23,7 @@ use crate::readahead::ReadAhead;
 use crate::routing::RoutingCache;
 use crate::stats::Stats;
 use crate::transport::Transport;
+use crate::write_buffer::WriteBuffers;
 use firefly_control::Session;
 use firefly_proto::meta::{Inode, QuotaRecall};
 use firefly_types::lock;
@@ -39,6 +40,7 @@ pub(crate) struct Shared {
     pub(crate) session: Arc<Session>,
     pub(crate) stats: Arc<Stats>,
     pub(crate) budget: Budget,
+    pub(crate) write_buffers: WriteBuffers,
     pub(crate) readahead: ReadAhead,
     /// Held by the one write that tries again where a disk is full.
     pub(crate) overwriting: tokio::sync::Mutex<()>,
@@ -91,6 +93,7 @@ impl Shared {
             let updates = io.updates.clone();
             Self {
                 budget: Budget::new(options.dirty_bytes, move || updates.limit() as usize),
+                write_buffers: WriteBuffers::new(io.net().pool().clone()),
                 readahead: ReadAhead::new(&options),
                 overwriting: tokio::sync::Mutex::default(),
                 readers: Readers::default(),

@@ -3,7 +3,7 @@
 
 use crate::caller::Caller;
 use crate::handles::{Dir, Files, Handles, Opened};
-use crate::io::{Place, answer_open};
+use crate::io::answer_open;
 use crate::kernel::{
     Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoCtl, KernelConfig, Notifier, Operation,
     Read, ReadDir, ReplyAttr, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
@@ -18,8 +18,9 @@ use crate::rename_race::RenameRaces;
 use crate::resizes::Resizes;
 use crate::ring_listener::Rings;
 use crate::stale_retry::StaleRetries;
+use firefly_types::costs::{Cost, count};
 use firefly_types::key::KeyUsers;
-use fs3_client::{CallingThread, Fs3, InodeKind, NewNode, OpenMode};
+use fs3_client::{CallingThread, Fs3, InodeKind, NewNode, OpenMode, Source, WriteBuffer};
 use fs3ring::layout::Address;
 use futures::future::BoxFuture;
 use std::ffi::OsStr;
@@ -256,6 +257,14 @@ impl Filesystem for Core {
         }
     }
 
+    fn write_buffer(&self) -> Option<WriteBuffer> {
+        self.fs.write_buffer()
+    }
+
+    fn write(self: Arc<Self>, request: &Request, write: Write<WriteBuffer>) {
+        CallingThread(request.pid()).call(|| self.start_write(request, write.map(Source::Owned)));
+    }
+
     fn abandon(self: Arc<Self>, fh: FileHandle, is_directory: bool) {
         if is_directory {
             self.dirs.remove(fh.0);
@@ -381,9 +390,7 @@ impl Core {
                     core.read(&file, offset, size, flags.0 & libc::O_DIRECT != 0, reply).await;
                 });
             }
-            Operation::Write(write) => {
-                self.start_write(caller, id, file(write.fh)?, write, ReplyWrite::to(request))
-            }
+            Operation::Write(write) => self.start_write(request, write.map(Source::Borrowed)),
             Operation::Flush { fh, owner } => {
                 let (file, reply) = (file(fh)?, ReplyEmpty::to(request));
                 self.run_here(async move { core.flush(&file, owner, reply).await });
@@ -528,15 +535,11 @@ impl Core {
     }
 
     /// Buffers the write on this thread if it need not wait.
-    fn start_write(
-        self: &Arc<Self>,
-        caller: Caller,
-        id: u64,
-        file: Arc<Opened>,
-        write: Write<'_>,
-        reply: ReplyWrite,
-    ) {
-        let Write { fh, offset, write_flags, flags, data } = write;
+    fn start_write(self: &Arc<Self>, request: &Request, write: Write<Source<'_>>) {
+        let Write { fh, offset, write_flags, flags, mut data } = write;
+        let (caller, reply) = (Caller::of(request), ReplyWrite::to(request));
+        let INodeNo(id) = request.node().unalias().unwrap_or(request.node());
+        let Some(file) = self.files.get(fh.0) else { return reply.error(Errno::EBADF) };
         self.known.pages.extended(id, offset.saturating_add(data.len() as u64));
         // Pages of shared mappings come with whatever handle the kernel found.
         let from_mapping = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
@@ -546,26 +549,32 @@ impl Core {
             && crate::io::without_privilege(file.mode()).is_some();
         let durability = crate::io::durability(flags);
         // The kernel's offset is the end that it knows of; the file's may have moved.
-        let append = flags & libc::O_APPEND != 0;
+        let offset = (flags & libc::O_APPEND == 0).then_some(offset);
         let buffered = !kill
             && !caller.is_alias()
             && durability == fs3_client::Durability::Buffered
             && self.locks.unconfirmed_session(id, fh.0).is_none();
         if buffered {
-            let _writing = self.changing(id);
-            match if append { file.try_append(data) } else { file.try_write_at(offset, data) } {
-                Some(Ok(())) => return reply.written(data.len() as u32),
+            let (_writing, len) = (self.changing(id), data.len());
+            match file.try_write(offset, &mut data) {
+                Some(Ok(())) => return reply.written(len as u32),
                 Some(Err(error)) => return reply.error(crate::attr::errno(&error)),
                 None => {}
             }
         }
-        let (core, data) = (self.clone(), data.to_vec());
-        let place = if append { Place::End } else { Place::At(offset) };
+        let (core, buffer, copy) = match data {
+            Source::Owned(buffer) => (self.clone(), Some(buffer), Vec::new()),
+            borrowed => {
+                count(Cost::CopiedByte, borrowed.len());
+                (self.clone(), None, borrowed.to_vec())
+            }
+        };
         self.run(async move {
             if !core.locks_are_valid(id, fh.0).await {
                 return reply.error(Errno::EIO);
             }
-            core.write(caller, id, &file, place, &data, durability, kill, reply).await;
+            let data = buffer.map_or(Source::Borrowed(&copy), Source::Owned);
+            core.write_data(caller, id, &file, offset, data, durability, kill, reply).await;
         });
     }
 }

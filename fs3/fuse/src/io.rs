@@ -10,16 +10,8 @@ use crate::kernel::{
 };
 use crate::known::{Name, hash};
 use crate::stale_retry::Intent;
-use fs3_client::{Credentials, Durability, File, FsError, Inode, SetAttr};
+use fs3_client::{Credentials, Durability, File, FsError, Inode, SetAttr, Source};
 use std::time::Duration;
-
-/// Where a write goes.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Place {
-    At(u64),
-    /// O_APPEND.
-    End,
-}
 
 /// What a write must have reached when it returns, from the flags of open(2).
 pub(crate) fn durability(flags: i32) -> Durability {
@@ -201,14 +193,15 @@ impl Core {
         }
     }
 
+    /// Without an `offset`, it appends.
     #[allow(clippy::too_many_arguments, reason = "one request's fields")]
-    pub(crate) async fn write(
+    pub(crate) async fn write_data(
         &self,
         caller: Caller,
         id: u64,
         file: &File,
-        place: Place,
-        data: &[u8],
+        offset: Option<u64>,
+        data: Source<'_>,
         durability: Durability,
         kill: bool,
         reply: ReplyWrite,
@@ -216,20 +209,16 @@ impl Core {
         if kill {
             self.drop_privilege(id, file).await;
         }
-        let _writing = self.changing(id);
-        let written = match place {
-            Place::At(offset) => file.write_at(offset, data, durability).await,
-            Place::End => file.append(data, durability).await.map(drop),
-        };
-        match written {
+        let (_writing, bytes) = (self.changing(id), data.len());
+        match file.write(offset, data, durability).await {
             Ok(()) => {
                 if caller.is_alias() {
                     self.drop_pages(id).await;
                 }
-                reply.written(data.len() as u32);
+                reply.written(bytes as u32);
             }
             Err(error) => {
-                tracing::warn!(inode = id, ?place, bytes = data.len(), %error, "write failed");
+                tracing::warn!(inode = id, ?offset, bytes, %error, "write failed");
                 // The kernel believes that the file has grown.
                 self.drop_attributes(id);
                 reply.error(errno(&error));

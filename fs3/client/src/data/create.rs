@@ -9,6 +9,7 @@ use crate::shared::Shared;
 use crate::{Credentials, FsError, SetAttr};
 use firefly_proto::meta::{Inode, StagedData};
 use firefly_types::ErrorKind;
+use firefly_types::costs::{Cost, count};
 use futures::future::BoxFuture;
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -156,11 +157,18 @@ impl OpenInode {
         // Otherwise the journal would wait for a permit in vain.
         self.state().stageable_data()?;
         let prepare = || {
-            let state = self.state();
-            let data = state.stageable_data()?;
-            let (mut payload, slot) = (io.net().pool().try_alloc(data.len())?, staging.take()?);
-            payload.copy_from_slice(data);
-            Some((slot, payload.freeze()))
+            let mut state = self.state();
+            state.stageable_data()?;
+            let dirty = &mut state.chunks.get_mut(&0)?.dirty;
+            dirty.freeze();
+            let payload = dirty.payload(0).or_else(|| {
+                let data = state.stageable_data()?;
+                let mut payload = io.net().pool().try_alloc(data.len())?;
+                count(Cost::CopiedByte, data.len());
+                payload.copy_from_slice(data);
+                Some(payload.freeze())
+            })?;
+            Some((staging.take()?, payload))
         };
         staging.upload(io, chunk_bytes, prepare).await
     }

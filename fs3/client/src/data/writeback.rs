@@ -8,13 +8,13 @@ use crate::extents::Extents;
 use crate::inode::OpenInode;
 use crate::parallel::all;
 use crate::sparse::missing::Miss;
+use crate::write_buffer::Source;
 use firefly_net::Buf;
 use firefly_proto::storage::UpdateKind;
 use firefly_types::ErrorKind;
 use fs3_core::layout::Piece;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use std::ops::Deref;
 use std::sync::Arc;
 
 /// A dirty range of this size is written back immediately.
@@ -22,32 +22,6 @@ const WRITE_UNIT: usize = 1 << 20;
 
 /// The storage servers' block size.
 const MIN_PIECE_BYTES: u32 = 4096;
-
-/// The data of a write.
-#[derive(Clone, Copy)]
-pub(crate) enum Source<'a> {
-    /// The caller's memory, which may change after the call. It is copied.
-    Borrowed(&'a [u8]),
-    /// An immutable payload buffer. It is sent without a copy.
-    Pooled(&'a Buf),
-}
-
-impl Source<'_> {
-    pub(crate) fn is_pooled(&self) -> bool {
-        matches!(self, Self::Pooled(_))
-    }
-}
-
-impl Deref for Source<'_> {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        match self {
-            Self::Borrowed(bytes) => bytes,
-            Self::Pooled(buf) => buf,
-        }
-    }
-}
 
 fn is_full(result: &Result<(), FsError>) -> bool {
     result.as_ref().is_err_and(|error| error.kind() == ErrorKind::NoSpace)
@@ -72,17 +46,17 @@ impl OpenInode {
     }
 
     /// Adds data to the write buffer. The caller holds the gate and has taken the memory budget.
-    pub(crate) fn buffer(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<(), FsError> {
-        let mut ready = Vec::new();
+    pub(crate) fn buffer(self: &Arc<Self>, offset: u64, mut data: Source<'_>) -> Result<(), FsError> {
+        let (mut ready, len) = (Vec::new(), data.len());
         {
             let mut state = self.state();
-            self.order_write(&mut state).inspect_err(|_| self.shared.budget.give(data.len()))?;
-            state.grow(offset, offset + data.len() as u64);
+            self.order_write(&mut state).inspect_err(|_| self.shared.budget.give(len))?;
+            state.grow(offset, offset + len as u64);
             let (layout, goes_to_chains) = (state.layout.clone(), state.is_on_chains());
-            let pieces = match layout.pieces(offset, data.len() as u64) {
+            let pieces = match layout.pieces(offset, len as u64) {
                 Ok(pieces) => pieces,
                 Err(error) => {
-                    self.shared.budget.give(data.len());
+                    self.shared.budget.give(len);
                     return Err(error.into());
                 }
             };
@@ -91,7 +65,16 @@ impl OpenInode {
                 let at = (piece.file_offset - offset) as usize;
                 let buffer = state.chunks.entry(piece.index).or_default();
                 let before = buffer.dirty.bytes();
-                buffer.dirty.insert(piece.chunk_offset, &data[at..at + piece.len as usize]);
+                let range = at..at + piece.len as usize;
+                // The last piece keeps the memory, because a sequential writer's next write continues that piece.
+                let part = match &mut data {
+                    Source::Owned(memory) if range.end == len => {
+                        memory.narrow(range);
+                        std::mem::take(&mut data)
+                    }
+                    data => Source::Borrowed(&data[range]),
+                };
+                buffer.dirty.insert(piece.chunk_offset, part);
                 grown += buffer.dirty.bytes() - before;
                 let full = piece.chunk_offset + piece.len == layout.chunk_bytes();
                 if buffer.inflight.is_none()
@@ -102,7 +85,7 @@ impl OpenInode {
                 }
                 state.forget_blocks(&piece);
             }
-            self.shared.budget.give(data.len() - grown);
+            self.shared.budget.give(len - grown);
             state.mark_modified();
         }
         self.shared.buffers(self);
@@ -142,6 +125,7 @@ impl OpenInode {
                 if buffer.inflight.is_some() {
                     None
                 } else {
+                    buffer.dirty.freeze();
                     let extents = Arc::new(std::mem::take(&mut buffer.dirty));
                     let start = u64::from(index) * u64::from(chunk_bytes);
                     for (at, bytes) in extents.iter() {
@@ -296,7 +280,10 @@ impl OpenInode {
         let mut sends: Vec<BoxFuture<'_, _>> = Vec::new();
         for (offset, bytes) in extents.iter() {
             sends.push(Box::pin(async move {
-                let payload = io.payload(bytes).await;
+                let payload = match extents.payload(offset) {
+                    Some(payload) => payload,
+                    None => io.payload(bytes).await,
+                };
                 let update = Update { offset, length: bytes.len() as u32, ..template };
                 let result = self.write(update, payload, truncate_epoch).await;
                 let (start, end) =
@@ -371,7 +358,7 @@ impl OpenInode {
     }
 
     /// Writes without buffering, for `O_DIRECT` and `O_SYNC`. The caller holds the gate.
-    pub(crate) async fn write_through(&self, offset: u64, data: Source<'_>) -> Result<(), FsError> {
+    pub(crate) async fn write_through(&self, offset: u64, data: &Source<'_>) -> Result<(), FsError> {
         let pieces: Vec<Piece> = self.state().layout.pieces(offset, data.len() as u64)?.collect();
         let mut sends: Vec<BoxFuture<'_, _>> = Vec::with_capacity(pieces.len());
         for piece in &pieces {
@@ -392,7 +379,7 @@ impl OpenInode {
     pub(crate) async fn write_piece(
         &self,
         piece: &Piece,
-        data: Source<'_>,
+        data: &Source<'_>,
         from: usize,
     ) -> Result<(), FsError> {
         // Older buffered bytes of this chunk must not overwrite these later.
@@ -401,7 +388,7 @@ impl OpenInode {
         let range = from..from + piece.len as usize;
         let payload = match data {
             Source::Pooled(data) => data.slice(range),
-            Source::Borrowed(data) => io.payload(&data[range]).await,
+            data => io.payload(&data[range]).await,
         };
         let (update, truncate_epoch) = {
             let mut state = self.state();

@@ -92,7 +92,7 @@ impl Slots {
         pool.is_refilling = false;
     }
 
-    /// Makes data durable in a slot. `prepare` [takes](Slots::take) one and copies the data, once the upload can start.
+    /// Makes data durable in a slot. `prepare` [takes](Slots::take) one and the data, once the upload can start.
     pub(crate) async fn upload(
         &self,
         io: &ChunkIo,

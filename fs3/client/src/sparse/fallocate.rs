@@ -6,9 +6,9 @@
 //! deferred until the file is synced or closed, or the program turns out to fill it too slowly.
 
 use crate::FsError;
-use crate::data::writeback::Source;
 use crate::inode::{Access, OpenInode};
 use crate::parallel::all;
+use crate::write_buffer::Source;
 use firefly_types::lock;
 use fs3_core::sparse::ByteRanges;
 use futures::FutureExt;
@@ -172,8 +172,8 @@ impl OpenInode {
             at = known;
         }
         let zeros = vec![0; FILL_STEP_BYTES.min(layout.chunk_bytes().into()) as usize];
-        let sends =
-            pieces.iter().map(|piece| self.write_piece(piece, Source::Borrowed(&zeros), 0).boxed()).collect();
+        let zeros = Source::Borrowed(&zeros);
+        let sends = pieces.iter().map(|piece| self.write_piece(piece, &zeros, 0).boxed()).collect();
         all(sends).await.into_iter().collect::<Result<(), _>>().map(|()| true)
     }
 }

@@ -78,12 +78,20 @@ pub(crate) struct Read {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Write<'a> {
+pub(crate) struct Write<D> {
     pub(crate) fh: FileHandle,
     pub(crate) offset: u64,
     pub(crate) write_flags: WriteFlags,
     pub(crate) flags: OpenFlags,
-    pub(crate) data: &'a [u8],
+    pub(crate) data: D,
+}
+
+impl<D> Write<D> {
+    /// The same request with its data in another form.
+    pub(crate) fn map<T>(self, convert: impl FnOnce(D) -> T) -> Write<T> {
+        let Self { fh, offset, write_flags, flags, data } = self;
+        Write { fh, offset, write_flags, flags, data: convert(data) }
+    }
 }
 
 /// The arguments of copy_file_range(2).
@@ -176,7 +184,7 @@ pub(crate) enum Operation<'a> {
         flags: OpenFlags,
     },
     Read(Read),
-    Write(Write<'a>),
+    Write(Write<&'a [u8]>),
     /// One close(2). The kernel sends no unlock request for the fcntl(2) locks of `owner` on the file.
     Flush {
         fh: FileHandle,
@@ -343,7 +351,7 @@ impl<'a> Fields<'a> {
         Ok(IoCtl { fh, command, data: self.bytes(bytes as usize)? })
     }
 
-    fn write(&mut self) -> Result<Write<'a>, Malformed> {
+    fn write(&mut self) -> Result<Write<&'a [u8]>, Malformed> {
         let (fh, offset, size) = (self.handle()?, self.u64()?, self.u32()?);
         let write_flags = WriteFlags::from_bits_retain(self.u32()?);
         let (_owner, flags) = (self.owner()?, self.open_flags()?);

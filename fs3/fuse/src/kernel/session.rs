@@ -5,7 +5,7 @@ mod handover;
 pub(crate) use handover::{Paused, SessionState};
 
 use super::channel::{Channel, Connection, Request, SimulatedKernel, TICK};
-use super::decode::{self, Operation};
+use super::decode::{self, Header, Operation};
 use super::filesystem::Filesystem;
 use super::id_map::IdMap;
 use super::init::KernelConfig;
@@ -15,6 +15,8 @@ use super::pause::Pause;
 use super::pending::CallStart;
 use super::reply::ReplyEmpty;
 use super::types::Errno;
+use firefly_types::costs::{Cost, count};
+use fs3_client::WriteBuffer;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,6 +24,15 @@ use std::thread::{Builder, JoinHandle};
 
 /// Buffer size for a request without write data. Extended attributes need the most.
 const HEAD_BYTES: usize = 128 << 10;
+
+/// The size of `fuse_in_header` and `fuse_write_in`.
+const WRITE_HEADER_BYTES: usize = 80;
+
+/// The position of a request in a write buffer. The data of a write then start at a page boundary.
+const REQUEST_START: usize = 4096 - WRITE_HEADER_BYTES;
+
+/// A smaller write is copied, because it would leave most of a write buffer unused.
+const MIN_OWNED_WRITE_BYTES: usize = 64 << 10;
 
 /// The size of the largest read request.
 const READ_AHEAD_KIB: u32 = 1024;
@@ -118,7 +129,13 @@ impl Simulated {
 
     /// Handles a request as if it had been read from /dev/fuse.
     pub(crate) fn take(&self, request: &[u8]) {
-        accept(&self.fs, &self.connection, &self.connection.0[0], request);
+        let (fs, channel) = (&self.fs, &self.connection.0[0]);
+        let mut pooled = (request.len() >= MIN_OWNED_WRITE_BYTES).then(|| fs.write_buffer()).flatten();
+        let Some(buffer) = &mut pooled else { return accept(fs, &self.connection, channel, request) };
+        // This stands for the kernel's copy in read(2).
+        count(Cost::CopiedByte, request.len() - WRITE_HEADER_BYTES);
+        buffer[REQUEST_START..][..request.len()].copy_from_slice(request);
+        accept_pooled(fs, &self.connection, channel, &mut pooled, request.len());
     }
 }
 
@@ -179,10 +196,13 @@ fn serve(
     pause: &Pause,
     buffer_bytes: usize,
 ) {
-    let mut buffer = vec![0; buffer_bytes];
+    let (mut heap, mut pooled) = (vec![0; buffer_bytes], None);
     loop {
-        match channel.read(&mut buffer, || pause.wait_if_paused()) {
-            Ok(Some(request)) => accept(fs, connection, channel, request),
+        pooled = pooled.or_else(|| fs.write_buffer());
+        let buffer = pooled.as_deref_mut().map_or(&mut heap[..], |buffer| &mut buffer[REQUEST_START..]);
+        match channel.read(buffer, || pause.wait_if_paused()).map(|request| request.map(<[u8]>::len)) {
+            Ok(Some(len)) if pooled.is_some() => accept_pooled(fs, connection, channel, &mut pooled, len),
+            Ok(Some(len)) => accept(fs, connection, channel, &heap[..len]),
             Ok(None) => return,
             Err(error) => {
                 tracing::error!(%error, "cannot read from /dev/fuse; this reader thread stops");
@@ -190,6 +210,34 @@ fn serve(
             }
         }
     }
+}
+
+/// As [`accept`], for a request of `len` bytes in a write buffer. A large write takes the buffer along.
+fn accept_pooled(
+    fs: &Arc<dyn Filesystem>,
+    connection: &Connection,
+    channel: &Arc<Channel>,
+    pooled: &mut Option<WriteBuffer>,
+    len: usize,
+) {
+    let Some(mut buffer) = pooled.take() else { return };
+    let request = &buffer[REQUEST_START..][..len];
+    if len >= WRITE_HEADER_BYTES + MIN_OWNED_WRITE_BYTES
+        && let Ok((header, opcode, body)) = decode::header(request)
+        && let Ok(Operation::Write(write)) = decode::operation(opcode, body)
+    {
+        let write = write.map(<[u8]>::len);
+        channel.begin(&header, CallStart::new(opcode, write.data));
+        let start = REQUEST_START + WRITE_HEADER_BYTES;
+        buffer.narrow(start..start + write.data);
+        return fs.clone().write(&context(fs, channel, header), write.map(|_| buffer));
+    }
+    accept(fs, connection, channel, request);
+    *pooled = Some(buffer);
+}
+
+fn context(fs: &Arc<dyn Filesystem>, channel: &Arc<Channel>, header: Header) -> Request {
+    Request { ids: IdMap::new(fs.fixed_owner(), &header), header, channel: channel.clone() }
 }
 
 fn accept(fs: &Arc<dyn Filesystem>, connection: &Connection, channel: &Arc<Channel>, request: &[u8]) {
@@ -211,7 +259,7 @@ fn accept(fs: &Arc<dyn Filesystem>, connection: &Connection, channel: &Arc<Chann
         }
         _ => channel.begin(&header, CallStart::new(opcode, 0)),
     }
-    let request = Request { ids: IdMap::new(fs.fixed_owner(), &header), header, channel: channel.clone() };
+    let request = context(fs, channel, header);
     match operation {
         Ok(operation) => fs.clone().handle(&request, operation),
         Err(error) => {
