@@ -124,9 +124,15 @@ impl Blocks {
         }
     }
 
-    /// A sequential reader has passed `offset`.
-    pub(crate) fn passed(&mut self, offset: u64) {
-        self.held.retain(|held, _| held.end() > offset || held.end() + BEHIND <= offset);
+    /// Whether it has this block.
+    pub(crate) fn contains(&self, part: Part) -> bool {
+        self.held.get(&part).is_some_and(Block::is_fresh)
+    }
+
+    /// A sequential reader has passed this range. Earlier blocks may be ahead of another reader.
+    pub(crate) fn passed(&mut self, range: Range<u64>) {
+        let is_passed = |block: &Part| range.start <= block.start && block.end() <= range.end;
+        self.held.retain(|block, _| !is_passed(block) || block.end() + BEHIND <= range.end);
     }
 
     pub(crate) fn expire(&mut self) {

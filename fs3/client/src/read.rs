@@ -3,7 +3,8 @@
 use crate::FsError;
 use crate::blocks::{Blocks, Cell, Part, block_bytes};
 use crate::chunkio::Wanted;
-use crate::data::read_pattern::{Prediction, SEQUENTIAL_SLACK};
+use crate::data::read_pattern::Prediction;
+use crate::data::read_runs::{Runs, SEQUENTIAL_SLACK};
 use crate::data::state::Patches;
 use crate::data::torn_reads::{MAX_READ_RETRIES, ReadGuard};
 use crate::file::File;
@@ -16,7 +17,7 @@ use firefly_types::{ChainId, ChunkId, lock};
 use fs3_core::coding::Codings;
 use fs3_core::layout::{Layout, Piece};
 use fs3_core::shares::Shares;
-use std::ops::{Deref, Range};
+use std::ops::{Deref, Range, RangeInclusive};
 use std::sync::Arc;
 
 /// Where a program reads in order so many bytes at a time past its caches, it waits for each: the next ones are fetched meanwhile.
@@ -95,6 +96,8 @@ impl<'a> Assembly<'a> {
 enum Fetched {
     /// In one reply. They were not written.
     Shared(Buf),
+    /// In two blocks of read-ahead. They were not written.
+    Split([Buf; 2]),
     /// So many were written.
     Written(usize),
 }
@@ -103,11 +106,18 @@ impl File {
     /// Reads up to `len` bytes at `offset`; fewer only at the end of the file. `direct`: the program wants no cache
     /// (O_DIRECT), so that only large reads in order are read ahead, as a disk does it.
     pub async fn read_at(&self, offset: u64, len: usize, direct: bool) -> Result<Data, FsError> {
+        let [first, second] = self.read_parts(offset, len, direct).await?;
+        Ok(if second.is_empty() { first } else { Data::Owned([&*first, &*second].concat()) })
+    }
+
+    /// As [`File::read_at`], in two consecutive parts. That saves the copy of a read that spans two blocks of read-ahead.
+    pub async fn read_parts(&self, offset: u64, len: usize, direct: bool) -> Result<[Data; 2], FsError> {
         let mut assembly = Assembly::new(FileRange { file: self, offset, len });
         let fetched = self.read(offset, len, direct, &mut |at, bytes| assembly.write(at, bytes)).await?;
         Ok(match fetched {
-            Fetched::Shared(data) => Data::Shared(data),
-            Fetched::Written(len) => Data::Owned(assembly.finish(len)),
+            Fetched::Shared(data) => [Data::Shared(data), Data::Owned(Vec::new())],
+            Fetched::Split(parts) => parts.map(Data::Shared),
+            Fetched::Written(len) => [Data::Owned(assembly.finish(len)), Data::Owned(Vec::new())],
         })
     }
 
@@ -124,6 +134,11 @@ impl File {
             Fetched::Shared(data) => {
                 write(0, &data);
                 data.len()
+            }
+            Fetched::Split([first, second]) => {
+                write(0, &first);
+                write(first.len(), &second);
+                first.len() + second.len()
             }
             Fetched::Written(len) => len,
         })
@@ -229,10 +244,10 @@ impl File {
             let (pattern, stream) = &mut *readahead;
             let depth = shared.readahead.depth(stream, shared.io.reads.limit());
             match pattern.predict(offset..end, depth) {
-                Prediction::Unknown => {}
+                Prediction::Unknown => self.plan_prefetched(&mut plan, &mut state.blocks, length),
                 Prediction::Sequential => {
                     let share = shared.readahead.share(stream);
-                    self.plan_in_order(&mut plan, &mut state.blocks, length, depth, &share);
+                    self.plan_in_order(&mut plan, &mut state.blocks, length, (&pattern.runs, depth), &share);
                 }
                 Prediction::Strided(next) => {
                     let share = shared.readahead.share(stream);
@@ -243,23 +258,35 @@ impl File {
         Ok(Some((plan, reading)))
     }
 
+    /// Uses the blocks that were read ahead for another thread, if they hold all of the read.
+    fn plan_prefetched(&self, plan: &mut Plan, blocks: &mut Blocks, length: u64) {
+        let parts = plan.block_numbers().map(|number| plan.block(number, length));
+        if parts.clone().all(|part| blocks.contains(part)) {
+            let cell = |part| Some((part, blocks.get(part, &self.inode.shared.readahead, None)?.0));
+            plan.blocks = parts.map(cell).collect::<Option<_>>().unwrap_or_default();
+        }
+    }
+
     fn plan_in_order(
         &self,
         plan: &mut Plan,
         blocks: &mut Blocks,
         length: u64,
-        depth: u64,
+        (runs, depth): (&Runs, u64),
         share: &Arc<Share>,
     ) {
         let (shared, bytes) = (&self.inode.shared, block_bytes(plan.layout.chunk_bytes()));
         let block = u64::from(bytes);
-        let (first, last) = (plan.offset / block, (plan.offset + plan.len as u64 - 1) / block);
-        blocks.passed((first * block).saturating_sub(SEQUENTIAL_SLACK));
+        let (first, last) = plan.block_numbers().into_inner();
+        blocks.passed(runs.start()..(first * block).saturating_sub(SEQUENTIAL_SLACK));
         // Nothing is read ahead for the first read of a file: most small files are read once.
-        let ahead = if plan.offset == 0 { 0 } else { (depth / block).max(1) };
+        let ahead = if plan.offset == 0 { 0 } else { (depth / runs.streams() / block).max(1) };
         for number in first..=(last + ahead).min((length - 1) / block) {
-            // A small file takes a small buffer.
-            let part = Part { start: number * block, bytes: block.min(length.next_power_of_two()) as u32 };
+            let part = plan.block(number, length);
+            // Another thread has read it.
+            if number > last && runs.covers(part.start..part.end().min(length)) {
+                continue;
+            }
             match blocks.get(part, &shared.readahead, (number > last).then_some(share)) {
                 Some((cell, _)) if number <= last => plan.blocks.push((part, cell)),
                 Some((cell, true)) => plan.ahead.push((part, cell)),
@@ -336,6 +363,7 @@ impl File {
                 });
             }
         }
+        let mut first_half: Option<Buf> = None;
         for (part, cell) in &plan.blocks {
             let wanted = place(*part)?;
             let is_hit = cell.data.initialized();
@@ -348,8 +376,20 @@ impl File {
             let from = plan.offset.max(start);
             let to = (plan.offset + plan.len as u64).min(part.end());
             let held_to = to.min(start + data.len() as u64);
-            if plan.patches.is_empty() && (to - from) as usize == plan.len && held_to == to {
-                return Ok(Fetched::Shared(data.slice((from - start) as usize..(to - start) as usize)));
+            if plan.patches.is_empty() && held_to == to && plan.blocks.len() <= 2 {
+                let slice = data.slice((from - start) as usize..(to - start) as usize);
+                match first_half.take() {
+                    Some(first) => return Ok(Fetched::Split([first, slice])),
+                    None if slice.len() == plan.len => return Ok(Fetched::Shared(slice)),
+                    None if from == plan.offset => {
+                        first_half = Some(slice);
+                        continue;
+                    }
+                    None => {}
+                }
+            }
+            if let Some(first) = first_half.take() {
+                write(0, &first);
             }
             if held_to < to {
                 plan.write_hole(held_to.max(from)..to, write)?;
@@ -402,6 +442,18 @@ pub(crate) enum Place {
 }
 
 impl Plan {
+    /// The blocks of sequential read-ahead that the read touches.
+    fn block_numbers(&self) -> RangeInclusive<u64> {
+        let block = u64::from(block_bytes(self.layout.chunk_bytes()));
+        self.offset / block..=(self.offset + self.len as u64 - 1) / block
+    }
+
+    /// One of these blocks, in a file of this length. A small file takes a small buffer.
+    fn block(&self, number: u64, length: u64) -> Part {
+        let block = u64::from(block_bytes(self.layout.chunk_bytes()));
+        Part { start: number * block, bytes: block.min(length.next_power_of_two()) as u32 }
+    }
+
     fn wanted(&self, index: u32, chain: ChainId, part: (u32, u32)) -> Wanted {
         let own = || (self.data.0.into(), self.data.1.into());
         let (data, generation) = self.shares.find(index).unwrap_or_else(own);

@@ -68,8 +68,8 @@ pub(crate) async fn lseek(file: &File, offset: i64, whence: i32, reply: ReplyLse
 
 impl Core {
     pub(crate) async fn read(&self, file: &File, offset: u64, size: u32, direct: bool, reply: ReplyData) {
-        match file.read_at(offset, size as usize, direct).await {
-            Ok(data) => reply.data(&data),
+        match file.read_parts(offset, size as usize, direct).await {
+            Ok([first, second]) => reply.parts([&first, &second]),
             Err(error) => {
                 tracing::warn!(inode = file.inode_id(), offset, size, %error, "read failed");
                 reply.error(errno(&error));

@@ -13,6 +13,7 @@ pub(crate) mod atime;
 pub(crate) mod background_flush;
 mod create;
 pub(crate) mod read_pattern;
+pub(crate) mod read_runs;
 pub(crate) mod state;
 pub(crate) mod torn_reads;
 pub(crate) mod writeback;

@@ -1,13 +1,12 @@
 //! Detection of sequential and strided reads on one file handle, for read-ahead.
 
+use super::read_runs::{Runs, SEQUENTIAL_SLACK};
 use std::ops::Range;
 
 /// A read within this many of its own lengths from the last one's end is sequential, because the
 /// kernel sends a stream's reads in parallel. Small samples read in order are further apart.
+/// [`SEQUENTIAL_SLACK`] also limits that distance.
 const SEQUENTIAL_SLACK_READS: u64 = 8;
-
-/// Upper bound on that distance, in bytes.
-pub(crate) const SEQUENTIAL_SLACK: u64 = 1 << 20;
 
 /// The kernel reads whole pages, so equal strides can differ by up to a page.
 const PAGE: u64 = 4096;
@@ -27,6 +26,7 @@ pub(crate) enum Prediction {
 
 #[derive(Default)]
 pub(crate) struct ReadPattern {
+    pub(crate) runs: Runs,
     last: Range<u64>,
     /// Offset of the first read in the strided run.
     first: u64,
@@ -44,14 +44,17 @@ impl ReadPattern {
         let last = std::mem::replace(&mut self.last, read.clone());
         let (len, stride) = (read.end - read.start, distance(last.start, read.start));
         // A fresh handle's first read at 0 counts as sequential, a jump does not.
-        if read.start.abs_diff(last.end) <= SEQUENTIAL_SLACK.min(SEQUENTIAL_SLACK_READS * len) {
+        let follows_last =
+            read.start.abs_diff(last.end) <= SEQUENTIAL_SLACK.min(SEQUENTIAL_SLACK_READS * len);
+        if self.runs.record(&read, follows_last) || follows_last {
             self.strides = 0;
             return Prediction::Sequential;
         }
         let mean_stride = distance(self.first, last.start) / i128::from(self.strides.max(1));
         let deviation = stride.abs_diff(mean_stride).max(len.abs_diff(self.longest).into());
         if self.strides == 0 || deviation > PAGE.into() {
-            *self = Self { last: read, first: last.start, strides: 1, longest: len, ..Self::default() };
+            let runs = std::mem::take(&mut self.runs);
+            *self = Self { runs, last: read, first: last.start, strides: 1, longest: len, ..Self::default() };
             return Prediction::Unknown;
         }
         self.strides += 1;

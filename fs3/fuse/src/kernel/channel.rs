@@ -29,6 +29,9 @@ const INTERRUPT: u64 = 1;
 /// `FUSE_DEV_IOC_CLONE`: `_IOR(229, 0, uint32_t)`.
 const CLONE: libc::Ioctl = 0x8004_e500_u32 as libc::Ioctl;
 
+/// The data of a message that has none.
+pub(super) const NO_DATA: [&[u8]; 2] = [&[], &[]];
+
 /// A simulated kernel's handler for the bytes that a mount writes. The simulation has one thread,
 /// so it returns [`io::ErrorKind::WouldBlock`] where a real kernel would block.
 pub type SimulatedKernel = Arc<dyn Fn(&[u8]) -> io::Result<()> + Send + Sync>;
@@ -223,18 +226,18 @@ impl Channel {
         *self.pending() = PendingRequests::default();
     }
 
-    /// Sends a reply. False: the request is no longer pending.
-    pub(crate) fn reply(&self, unique: u64, message: Message, data: &[u8]) -> bool {
+    /// Sends a reply, whose data are in two consecutive parts. False: the request is no longer pending.
+    pub(crate) fn reply(&self, unique: u64, message: Message, data: [&[u8]; 2]) -> bool {
         let Some(call) = self.pending().end(unique) else { return false };
         let is_delivered = self.delivered(self.send(unique, 0, message, data));
-        self.calls.ended(call.opcode as usize, call.ended(false, data.len()));
+        self.calls.ended(call.opcode as usize, call.ended(false, data[0].len() + data[1].len()));
         is_delivered
     }
 
     /// Sends an error reply. False: the request is no longer pending.
     pub(crate) fn fail(&self, unique: u64, errno: Errno) -> bool {
         let Some(call) = self.pending().end(unique) else { return false };
-        let is_delivered = self.delivered(self.send(unique, -errno.code(), Message::new(), &[]));
+        let is_delivered = self.delivered(self.send(unique, -errno.code(), Message::new(), NO_DATA));
         self.calls.ended(call.opcode as usize, call.ended(errno.is_fault(), 0));
         is_delivered
     }
@@ -254,7 +257,7 @@ impl Channel {
 
     /// Sends a notification to the kernel.
     pub(crate) fn notify(&self, code: i32, message: Message, data: &[u8]) -> io::Result<()> {
-        self.send(0, code, message, data)
+        self.send(0, code, message, [data, &[]])
     }
 
     /// Sends a notification that announces one byte of data, but lets the kernel's copy of that byte fail.
@@ -272,17 +275,18 @@ impl Channel {
         if written >= 0 || error.raw_os_error() == Some(libc::EFAULT) { Ok(()) } else { Err(error) }
     }
 
-    fn send(&self, unique: u64, error: i32, message: Message, data: &[u8]) -> io::Result<()> {
-        let message = message.finish(unique, error, data.len());
+    fn send(&self, unique: u64, error: i32, message: Message, data: [&[u8]; 2]) -> io::Result<()> {
+        let [first, second] = data;
+        let message = message.finish(unique, error, first.len() + second.len());
         if let Route::Simulated(kernel) = &self.route {
-            return kernel(&[message.bytes(), data].concat());
+            return kernel(&[message.bytes(), first, second].concat());
         }
         let message = message.bytes();
         // The kernel never accepts part of a message.
-        if data.is_empty() {
+        if first.is_empty() && second.is_empty() {
             rustix::io::write(&self.device, message)?;
         } else {
-            rustix::io::writev(&self.device, &[IoSlice::new(message), IoSlice::new(data)])?;
+            rustix::io::writev(&self.device, &[message, first, second].map(IoSlice::new))?;
         }
         Ok(())
     }
@@ -319,7 +323,7 @@ impl Connection {
         // searches only the descriptor that is written to, and returns ENOENT on the others.
         std::thread::yield_now();
         for channel in &self.0 {
-            let _ = channel.send(unique | INTERRUPT, -libc::EAGAIN, Message::new(), &[]);
+            let _ = channel.send(unique | INTERRUPT, -libc::EAGAIN, Message::new(), NO_DATA);
         }
     }
 

@@ -27,6 +27,10 @@ impl Responder {
 
     /// False: the request is no longer pending.
     fn send(&mut self, message: Message, data: &[u8]) -> bool {
+        self.send_parts(message, [data, &[]])
+    }
+
+    fn send_parts(&mut self, message: Message, data: [&[u8]; 2]) -> bool {
         self.channel.take().is_some_and(|channel| channel.reply(self.unique, message, data))
     }
 
@@ -96,6 +100,11 @@ impl ReplyEmpty {
 impl ReplyData {
     pub(crate) fn data(mut self, data: &[u8]) {
         self.0.send(Message::new(), data);
+    }
+
+    /// As [`ReplyData::data`], for data in two consecutive parts.
+    pub(crate) fn parts(mut self, parts: [&[u8]; 2]) {
+        self.0.send_parts(Message::new(), parts);
     }
 }
 

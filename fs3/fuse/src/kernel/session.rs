@@ -4,7 +4,7 @@ mod handover;
 
 pub(crate) use handover::{Paused, SessionState};
 
-use super::channel::{Channel, Connection, Request, SimulatedKernel, TICK};
+use super::channel::{Channel, Connection, NO_DATA, Request, SimulatedKernel, TICK};
 use super::decode::{self, Header, Operation};
 use super::filesystem::Filesystem;
 use super::id_map::IdMap;
@@ -159,7 +159,7 @@ fn handshake(fs: &dyn Filesystem, channel: &Arc<Channel>, request: &[u8]) -> io:
         )));
     };
     fs.init(&mut config)?;
-    channel.reply(header.unique, config.answer(page_bytes()), &[]);
+    channel.reply(header.unique, config.answer(page_bytes()), NO_DATA);
     Ok(config)
 }
 
