@@ -14,6 +14,7 @@ use crate::known::Known;
 use crate::locations::Locations;
 use crate::locks::FileLocks;
 use crate::mount::MountOptions;
+use crate::read_queue::{MAX_BATCHED_READ_BYTES, QueuedRead, Start};
 use crate::rename_race::RenameRaces;
 use crate::resizes::Resizes;
 use crate::ring_listener::Rings;
@@ -381,15 +382,7 @@ impl Core {
                     async move { core.create(caller, id, &name, mode & 0o7777, flags.0, reply).await },
                 );
             }
-            Operation::Read(Read { fh, offset, size, flags }) => {
-                let (file, reply) = (file(fh)?, ReplyData::to(request));
-                self.run_here(async move {
-                    if !core.locks_are_valid(id, fh.0).await {
-                        return reply.error(Errno::EIO);
-                    }
-                    core.read(&file, offset, size, flags.0 & libc::O_DIRECT != 0, reply).await;
-                });
-            }
+            Operation::Read(read) => self.start_read(id, file(read.fh)?, read, ReplyData::to(request)),
             Operation::Write(write) => self.start_write(request, write.map(Source::Borrowed)),
             Operation::Flush { fh, owner } => {
                 let (file, reply) = (file(fh)?, ReplyEmpty::to(request));
@@ -532,6 +525,29 @@ impl Core {
     fn open_directory(&self, id: u64, reply: ReplyOpen) {
         let dir = Dir { id, listed: tokio::sync::Mutex::default() };
         reply.opened(FileHandle(self.dirs.add(dir)), FopenFlags::empty());
+    }
+
+    /// Starts the read on this thread, unless it joins a batch.
+    fn start_read(self: &Arc<Self>, id: u64, file: Arc<Opened>, read: Read, reply: ReplyData) {
+        let (core, Read { fh, offset, size, flags }) = (self.clone(), read);
+        let direct = flags.0 & libc::O_DIRECT != 0;
+        // A batch has no read-ahead, and does not wait for locks to be confirmed.
+        if !direct || size > MAX_BATCHED_READ_BYTES || self.locks.unconfirmed_session(id, fh.0).is_some() {
+            return self.run_here(async move {
+                if !core.locks_are_valid(id, fh.0).await {
+                    return reply.error(Errno::EIO);
+                }
+                core.read(&file, offset, size, direct, reply).await;
+            });
+        }
+        match file.reads.add(QueuedRead { offset, size, reply }) {
+            Start::Single(QueuedRead { reply, .. }) => self.run_here(async move {
+                core.read(&file, offset, size, direct, reply).await;
+                file.reads.end();
+            }),
+            Start::Batch => self.run(async move { file.reads.read_batch(&core.fs, &file).await }),
+            Start::Nothing => {}
+        }
     }
 
     /// Buffers the write on this thread if it need not wait.

@@ -1,5 +1,6 @@
 //! Open files and directories by the number that the kernel repeats.
 
+use crate::read_queue::ReadQueue;
 use fs3_client::{Entry, File, Page, RequestStamp};
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -55,13 +56,14 @@ pub(crate) struct Opened {
     pub(crate) may_read: bool,
     /// O_APPEND, which the kernel repeats with each of its own writes.
     pub(crate) appends: bool,
+    pub(crate) reads: ReadQueue,
 }
 
 impl Opened {
     /// `flags`: of open(2).
     pub(crate) fn new(file: File, flags: i32) -> Self {
         let may_read = flags & libc::O_ACCMODE != libc::O_WRONLY;
-        Self { file, may_read, appends: flags & libc::O_APPEND != 0 }
+        Self { file, may_read, appends: flags & libc::O_APPEND != 0, reads: ReadQueue::default() }
     }
 }
 

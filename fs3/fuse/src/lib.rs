@@ -32,6 +32,7 @@ mod metrics;
 mod mount;
 mod names;
 mod page_cache;
+mod read_queue;
 mod rename_race;
 mod resizes;
 mod ring;

@@ -102,7 +102,7 @@ impl OpenState {
     pub(super) fn restore(self, core: &Core, client: &Successor) -> io::Result<Instant> {
         for OpenFile { handle, file, may_read, appends } in self.files {
             let file = client.file(&file).map_err(io::Error::other)?;
-            core.files.put(handle, Opened { file, may_read, appends });
+            core.files.put(handle, Opened { file, may_read, appends, reads: Default::default() });
         }
         for OpenDir { handle, inode, listed } in self.dirs {
             let listed = Listed::from_state(listed)
