@@ -92,9 +92,10 @@ impl Locations {
     }
 
     /// Whether the kernel has the directory in another parent, so that a lookup in this one must move its entry.
-    pub(crate) fn is_elsewhere(&self, id: u64, parent: u64) -> bool {
-        self.mount_point.get().is_some()
-            && lock(&self.state).directories.get(&id).is_some_and(|at| at.parent != parent)
+    pub(crate) fn is_elsewhere(&self, inode: &Inode, parent: u64) -> bool {
+        inode.kind() == InodeKind::Directory
+            && self.mount_point.get().is_some()
+            && lock(&self.state).directories.get(&inode.inode_id).is_some_and(|at| at.parent != parent)
     }
 
     pub(crate) fn record_alias(&self, id: u64) {

@@ -192,7 +192,7 @@ impl Core {
             self.rename_races.record_lookup(lookup_result, *entry_ttl);
             reply.entry_with_ttls(attr_ttl, entry_ttl, attr, generation(&inode));
         };
-        let has_moved = self.locations.is_elsewhere(inode.inode_id, parent);
+        let has_moved = self.locations.is_elsewhere(&inode, parent);
         self.reply_with_ttls(&inode, Some(name), Purpose::Attributes, asked, entry).await;
         // If the lookup is part of a rename between directories, the kernel cannot move the entry, and every repeat of
         // that rename would fail too.
