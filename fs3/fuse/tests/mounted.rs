@@ -1,5 +1,7 @@
 //! Programs on a mount of a real cluster, compared with the same programs on the local disk.
 
+#[cfg(debug_assertions)]
+mod data_path;
 mod handover;
 mod moves;
 mod ring;
@@ -60,6 +62,10 @@ struct World {
 
 impl World {
     async fn start() -> World {
+        Self::with_chunk_bytes(ByteSize(64 << 10)).await
+    }
+
+    async fn with_chunk_bytes(chunk_bytes: ByteSize) -> World {
         // RUST_LOG shows what client, mount and servers do.
         let filter: Targets = std::env::var("RUST_LOG").unwrap_or_default().parse().unwrap_or_default();
         let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
@@ -75,7 +81,7 @@ impl World {
         let nodes = [3, 4, 5].map(NodeId);
         let settings = fs3_mgmtd::MgmtdSettings {
             min_write_replicas: Some(1),
-            chunk_bytes: ByteSize(64 << 10),
+            chunk_bytes,
             ..fs3_mgmtd::MgmtdSettings::new(nodes.to_vec())
         };
         let (data_dir, id) = (data.path().join("manager"), identity.clone());
