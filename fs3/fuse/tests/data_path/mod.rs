@@ -2,6 +2,7 @@
 //! on one thread, which owns the counters.
 
 use super::World;
+use firefly_metrics::{Sample, Value};
 use firefly_types::ByteSize;
 use firefly_types::costs::Costs;
 use fs3_client::{Credentials, Fs3, ROOT};
@@ -129,6 +130,16 @@ fn with_kernel(test: impl AsyncFnOnce(&mut Kernel)) {
     client.block_on(async { test(&mut Kernel::new(world.connect().await)).await });
 }
 
+/// The calls with a batch of reads that the servers of this process have answered.
+async fn batches() -> u64 {
+    let samples = futures::future::join_all(firefly_metrics::collect()).await.concat();
+    let calls = |sample: &Sample| match &sample.value {
+        Value::Histogram(calls) if sample.labels.iter().any(|label| label == "read_batch") => calls.count(),
+        _ => 0,
+    };
+    samples.iter().map(calls).sum()
+}
+
 fn pattern(len: usize) -> Vec<u8> {
     let period: Vec<u8> = (0..4099_usize).map(|at| (at ^ at >> 8) as u8).collect();
     let mut data = period.repeat(len / period.len() + 1);
@@ -179,8 +190,12 @@ fn reads_of_shared_handles_are_prefetched_once_or_batched() {
         // Asynchronous direct reads: unaligned, across chunks, and at and past the end.
         let file = kernel.open(inode, libc::O_RDONLY | libc::O_DIRECT).await;
         let reads: Vec<_> = (1..=66).map(|nth| (nth * MIB / 2 - 1000, 4096)).collect();
-        for _ in 0..2 {
-            kernel.check_reads(file, &reads, &data).await;
+        let before = batches().await;
+        kernel.check_reads(file, &reads, &data).await;
+        let began = std::time::Instant::now();
+        while batches().await == before {
+            assert!(began.elapsed().as_secs() < 20, "no server has answered a batch");
+            tokio::task::yield_now().await;
         }
     });
 }
