@@ -9,6 +9,8 @@ use crate::fs::Core;
 use crate::handles::Opened;
 use crate::kernel::{Errno, Notifier, RING_READ, RING_WRITE};
 use firefly_metrics::Call;
+use firefly_types::costs::{self, Cost};
+use firefly_types::lock;
 use fs3_client::{Durability, FileRange, FsError, RangeSink};
 use fs3ring::layout::{Completion, MAX_IO_BYTES, READ, Submission, WRITE};
 use fs3ring::memory::Shared;
@@ -16,7 +18,7 @@ use rustix::process::{Pid, PidfdFlags};
 use std::collections::HashSet;
 use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 use tokio::io::unix::AsyncFd;
 use tokio::net::UnixStream;
@@ -79,6 +81,7 @@ struct BatchSink<'a> {
 
 impl RangeSink for BatchSink<'_> {
     fn write(&mut self, range: usize, at: usize, bytes: &[u8]) {
+        costs::count(Cost::CopiedByte, bytes.len());
         self.ring.shared.put(self.requests[range].submission.buffer_offset as usize + at, bytes);
     }
 
@@ -138,7 +141,7 @@ impl Ring {
 
     /// Registers an open file. Occasionally prunes the others with `is_open`.
     pub(crate) fn admit(&self, file: u64, is_open: impl Fn(u64) -> bool) {
-        let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut files = lock(&self.files);
         if files.len() == files.capacity() {
             files.retain(|file| is_open(*file));
         }
@@ -216,7 +219,7 @@ impl Ring {
         if length > MAX_IO_BYTES || buffer_offset.checked_add(length).is_none_or(|end| end > self.bytes()) {
             return Err(Errno::EINVAL);
         }
-        let is_registered = self.files.lock().unwrap_or_else(PoisonError::into_inner).contains(&file);
+        let is_registered = lock(&self.files).contains(&file);
         let opened = if is_registered { core.files.get(file) } else { None };
         let locks_are_valid =
             |opened: &Arc<Opened>| if kind == WRITE { opened.writable() } else { opened.may_read };
@@ -287,6 +290,7 @@ impl Ring {
             return completion(submission, Err(Errno::EIO));
         }
         let mut data = core.fs.buffer(length as usize).await;
+        costs::count(Cost::CopiedByte, data.len());
         self.shared.get(buffer_offset as usize, &mut data);
         let data = data.freeze();
         // Clear the set-user-ID bit, as the kernel does for unprivileged writers.
@@ -338,7 +342,7 @@ impl Ring {
 
     /// Posts completions, and wakes the program if it waits for them.
     fn complete(&self, done: impl IntoIterator<Item = Completion>) {
-        let mut completed = self.completed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut completed = lock(&self.completed);
         for completion in done {
             self.shared.set_completion(*completed, completion);
             *completed = completed.wrapping_add(1);

@@ -1,5 +1,8 @@
 //! Tests of ring I/O on real mounts.
 
+mod costs;
+mod system_calls;
+
 use super::{Mount, World, run, skipped};
 use fs3ring::layout::{
     Address, Admission, Hello, Layout, MAX_IO_BYTES, READ, Submission, WRITE, Welcome, ioctls,
