@@ -7,11 +7,15 @@
 
 mod allocator;
 mod extents;
+mod external;
 mod segment;
+
+pub use external::ExternalMemory;
 
 pub(crate) use extents::HUGE_PAGE_BYTES;
 pub(crate) use segment::Registration;
 
+use crate::scatter::Scatter;
 use allocator::{Allocator, Block};
 use std::alloc::{Layout, handle_alloc_error};
 use std::fmt;
@@ -61,7 +65,7 @@ impl BufPool {
         }
         let permit = self.pages.clone().try_acquire_many_owned(pages).ok()?;
         let block = self.allocator.allocate(pages as usize * BUF_ALIGN)?;
-        Some(BufMut { lease: Lease::new(block, &self.allocator, permit), len })
+        Some(BufMut { lease: Lease::new(block, &self.allocator, permit), len, scatter: None })
     }
 
     /// Memory for `len` bytes, waiting in line until the pool has room. A request for more than
@@ -79,7 +83,7 @@ impl BufPool {
                 Layout::from_size_align(capacity, BUF_ALIGN).expect("capacities are far below isize::MAX"),
             )
         });
-        BufMut { lease: Lease::new(block, &self.allocator, permit), len }
+        BufMut { lease: Lease::new(block, &self.allocator, permit), len, scatter: None }
     }
 
     /// Pages of the size class for `len`: eight classes per doubling waste at most an eighth and
@@ -153,6 +157,7 @@ impl Drop for Lease {
 pub struct BufMut {
     lease: Lease,
     len: usize,
+    scatter: Option<Arc<Scatter>>,
 }
 
 impl BufMut {
@@ -181,9 +186,20 @@ impl BufMut {
         self.len = len;
     }
 
+    /// Names the final addresses of the reply for which this is the receive buffer. A transport that can reach them
+    /// places the payload there instead, which [`Scatter::is_placed`] then reports.
+    pub fn set_scatter(&mut self, scatter: Arc<Scatter>) {
+        self.scatter = Some(scatter);
+    }
+
+    /// The addresses of [`BufMut::set_scatter`].
+    pub fn scatter(&self) -> Option<&Arc<Scatter>> {
+        self.scatter.as_ref()
+    }
+
     /// Gives up the right to write in return for cheap sharing.
     pub fn freeze(self) -> Buf {
-        Buf { start: 0, len: self.len, lease: Arc::new(self.lease) }
+        Buf { start: 0, len: self.len, owner: Owner::Pool(Arc::new(self.lease)) }
     }
 
     /// Where it lies in the memory that this machine's servers reach, if it does.
@@ -233,12 +249,27 @@ impl fmt::Debug for BufMut {
 /// Payload memory that many may read. Cloning and slicing share the block.
 #[derive(Clone)]
 pub struct Buf {
-    lease: Arc<Lease>,
+    owner: Owner,
     start: usize,
     len: usize,
 }
 
+#[derive(Clone)]
+enum Owner {
+    Pool(Arc<Lease>),
+    External(ExternalMemory),
+}
+
 impl Buf {
+    /// Whether it is a part of [`ExternalMemory`]. Its bytes can then change at any time.
+    pub fn is_external(&self) -> bool {
+        self.external().is_some()
+    }
+
+    pub(crate) fn external(&self) -> Option<&ExternalMemory> {
+        if let Owner::External(memory) = &self.owner { Some(memory) } else { None }
+    }
+
     /// Part of this buffer, sharing its memory.
     ///
     /// # Panics
@@ -255,18 +286,21 @@ impl Buf {
             Bound::Unbounded => self.len,
         };
         assert!(from <= to && to <= self.len, "slice {from}..{to} of a buffer of {} bytes", self.len);
-        Buf { lease: self.lease.clone(), start: self.start + from, len: to - from }
+        Buf { owner: self.owner.clone(), start: self.start + from, len: to - from }
     }
 
     /// Where it lies in the memory that this machine's servers reach, if it does.
     pub(crate) fn place(&self) -> Option<u64> {
-        Some(self.lease.place()? + self.start as u64)
+        let Owner::Pool(lease) = &self.owner else { return None };
+        Some(lease.place()? + self.start as u64)
     }
 
     /// Gives the memory back to the system when its owners are done, and to no other taker: a peer
     /// may still reach it.
     pub(crate) fn retire(&self) {
-        self.lease.retired.store(true, Ordering::Relaxed);
+        if let Owner::Pool(lease) = &self.owner {
+            lease.retired.store(true, Ordering::Relaxed);
+        }
     }
 
     /// As [`BufMut::registration`].
@@ -275,7 +309,10 @@ impl Buf {
         fabric: u64,
         register: impl FnMut(*mut u8, usize) -> Result<Registration, E>,
     ) -> Result<&Registration, E> {
-        self.lease.registration(fabric, register)
+        match &self.owner {
+            Owner::Pool(lease) => lease.registration(fabric, register),
+            Owner::External(memory) => memory.registration(fabric, register),
+        }
     }
 }
 
@@ -283,8 +320,13 @@ impl Deref for Buf {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: start + len <= the block's capacity; nobody writes to a frozen block.
-        unsafe { std::slice::from_raw_parts(self.lease.block().address().add(self.start), self.len) }
+        match &self.owner {
+            // SAFETY: start + len <= the block's capacity; nobody writes to a frozen block.
+            Owner::Pool(lease) => unsafe {
+                std::slice::from_raw_parts(lease.block().address().add(self.start), self.len)
+            },
+            Owner::External(memory) => memory.bytes(self.start..self.start + self.len),
+        }
     }
 }
 

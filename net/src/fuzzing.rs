@@ -39,7 +39,16 @@ pub const DECODERS: &[Decoder] = &[
 ];
 
 pub(crate) fn request() -> Header {
-    Header { kind: FrameKind::Request, call: 7, method: 1, head_len: 3, payload_len: 10, aux: 0, ask: true }
+    Header {
+        kind: FrameKind::Request,
+        call: 7,
+        method: 1,
+        head_len: 3,
+        payload_len: 10,
+        aux: 0,
+        ask: true,
+        extents: 0,
+    }
 }
 
 pub(crate) fn end() -> End {

@@ -52,11 +52,12 @@ mod handshake;
 mod landing;
 mod link;
 pub mod rpc;
+mod scatter;
 mod shared;
 mod socket;
 mod verbs;
 
-pub use buf::{BUF_ALIGN, Buf, BufMut, BufPool};
+pub use buf::{BUF_ALIGN, Buf, BufMut, BufPool, ExternalMemory};
 pub use channel::{
     Channel, ChannelCounters, ChannelError, ChannelListener, ChannelOptions, Common, Completion,
     HEADER_BYTES, Incoming, MOST_SOCKETS, Near, Region, connect_channel,
@@ -70,6 +71,7 @@ pub use rpc::{
     Call, Client, ClientOptions, ConnectionInfo, Identity, Later, MAX_HEAD, MAX_PAYLOAD, NetInfo, NetStats,
     Payload, PeerInfo, Reply, Request, Response, Said, Server, ServerOptions, ServerStats, Service,
 };
+pub use scatter::{Exposure, Scatter};
 
 /// The runtime of a process whose work is to move bytes. A worker for every other core: more of them wake
 /// each other for what one of them would have done meanwhile, which took half of the time of small reads, and

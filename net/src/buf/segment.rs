@@ -19,11 +19,20 @@ struct Entry {
     next: OnceLock<Box<Entry>>,
 }
 
+/// The owner of a segment's memory.
+enum Mapping {
+    /// The segment itself.
+    Private,
+    Shared(Piece),
+    External {
+        _owner: Box<dyn Any + Send + Sync>,
+    },
+}
+
 pub(super) struct Segment {
     address: NonNull<u8>,
     len: usize,
-    /// The owner of the mapping, if it is in shared memory. Otherwise the mapping is private.
-    piece: Option<Piece>,
+    mapping: Mapping,
     registrations: OnceLock<Box<Entry>>,
     /// Held during a registration, so that concurrent first uses register once.
     registering: Mutex<()>,
@@ -59,7 +68,20 @@ impl Segment {
             // SAFETY: the range was just mapped, and the advice changes no content. A refusal only costs speed.
             let _ = unsafe { rustix::mm::madvise(address.as_ptr().cast(), len, Advice::LinuxHugepage) };
         }
-        Some(Segment { address, len, piece, registrations: OnceLock::new(), registering: Mutex::default() })
+        Some(Segment::new(address, len, piece.map_or(Mapping::Private, Mapping::Shared)))
+    }
+
+    /// Memory that stays mapped while `owner` lives.
+    pub(super) fn external(address: NonNull<u8>, len: usize, owner: Box<dyn Any + Send + Sync>) -> Segment {
+        Segment::new(address, len, Mapping::External { _owner: owner })
+    }
+
+    fn new(address: NonNull<u8>, len: usize, mapping: Mapping) -> Segment {
+        Segment { address, len, mapping, registrations: OnceLock::new(), registering: Mutex::default() }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
     }
 
     pub(super) fn address(&self) -> *mut u8 {
@@ -68,7 +90,7 @@ impl Segment {
 
     /// Its offset in the process's shared memory, if it is there.
     pub(super) fn shared_offset(&self) -> Option<u64> {
-        self.piece.as_ref().map(Piece::offset)
+        if let Mapping::Shared(piece) = &self.mapping { Some(piece.offset()) } else { None }
     }
 
     /// Its registration with `device`. The first use makes it with `register(address, length)`.
@@ -105,7 +127,7 @@ impl Drop for Segment {
     fn drop(&mut self) {
         // Devices must lose access before the memory is unmapped.
         self.registrations.take();
-        if self.piece.is_none() {
+        if matches!(self.mapping, Mapping::Private) {
             // SAFETY: `map` has made this mapping. Every block holds the segment, so none is left.
             if let Err(error) = unsafe { rustix::mm::munmap(self.address().cast(), self.len) } {
                 tracing::warn!(%error, "cannot unmap payload memory");

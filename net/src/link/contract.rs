@@ -21,8 +21,16 @@ fn message(
         payload_len: payload.as_ref().map_or(0, |p| p.len()) as u32,
         aux: 0,
         ask: false,
+        extents: 0,
     };
-    Outgoing { header, head: Bytes::copy_from_slice(head), payload, window, permit: None }
+    Outgoing {
+        header,
+        head: Bytes::copy_from_slice(head),
+        payload,
+        window,
+        scatter: Bytes::new(),
+        permit: None,
+    }
 }
 
 fn pattern(pool: &BufPool, len: usize, seed: usize) -> Buf {

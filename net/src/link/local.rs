@@ -183,6 +183,11 @@ impl Register for Offsets {
         Ok(buf.place().map(|address| Window { address, key: 0, len }))
     }
 
+    // The server reaches only the pool, and a long payload costs more in the socket.
+    fn needs_copy(&self, payload: &Buf) -> bool {
+        payload.is_external() && payload.len() > INLINE
+    }
+
     fn outlives_link(&self) -> bool {
         true
     }

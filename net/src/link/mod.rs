@@ -31,6 +31,7 @@ use crate::error::LinkError;
 use crate::fabric::Class;
 use crate::landing::ClientMemory;
 use crate::rpc::frame::{HEADER_BYTES, Header};
+use crate::scatter::Scatter;
 use bytes::Bytes;
 use firefly_types::costs::{Cost, count};
 use futures::future::BoxFuture;
@@ -117,6 +118,16 @@ pub(crate) trait Register: Send + Sync {
     /// The window onto all of `buf`, or nothing on a carrier that does not address memory.
     fn window(&self, buf: &mut BufMut) -> Result<Option<Window>, LinkError>;
 
+    /// The window that spans `scatter`, and its encoded list. `None`: the peer cannot write there.
+    fn scatter(&self, _scatter: &Scatter) -> Option<(Window, Bytes)> {
+        None
+    }
+
+    /// Whether a payload must be copied to the pool before it is sent.
+    fn needs_copy(&self, _payload: &Buf) -> bool {
+        false
+    }
+
     /// Whether a peer may still reach what was described to it when the link is gone. Then calls
     /// without an answer retire their buffers.
     fn outlives_link(&self) -> bool {
@@ -134,6 +145,8 @@ pub(crate) struct Outgoing {
     /// Request: where the reply's payload shall land, as this side's device names it.
     /// Reply: the window that came with the request.
     pub(crate) window: Option<Window>,
+    /// The encoded list of the parts of `window` that the payload fills. Empty: it fills the window from its start.
+    pub(crate) scatter: Bytes,
     /// Held until the message is on its way (on RDMA: has reached the peer's device); bounds what
     /// is queued.
     pub(crate) permit: Option<Permit>,
@@ -163,6 +176,8 @@ pub(crate) struct Incoming {
     pub(crate) source: Option<Window>,
     /// Request: where the caller wants the reply's payload; goes into the reply's [`Outgoing::window`].
     pub(crate) window: Option<Window>,
+    /// Request: its checked scatter list, for the reply's [`Outgoing::scatter`].
+    pub(crate) scatter: Bytes,
     /// What `head` counts for while its message is acted on.
     pub(crate) room: HeadRoom,
 }
@@ -228,6 +243,7 @@ pub(crate) trait LinkRx: Send + 'static {
     }
 
     /// Completes a reply's payload in the buffer that was named for it, whose length is the payload's.
+    /// A carrier that copies from a socket fills the buffer's [`Scatter`] instead, if it can.
     fn land(
         &mut self,
         reply: &Incoming,

@@ -12,13 +12,14 @@ use crate::buf::{BufMut, HeadRoom, Heads};
 use crate::error::LinkError;
 use crate::landing::ClientMemory;
 use crate::rpc::frame::{HEADER_BYTES, Header};
+use crate::scatter::Cursor;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
@@ -118,6 +119,11 @@ pub(super) fn link<R: ReadHalf, W: WriteHalf>(
 pub(crate) trait ReadHalf: AsyncRead + Unpin + Send + 'static {
     /// The TCP socket below, if there is one.
     fn socket(&self) -> Option<BorrowedFd<'_>>;
+
+    /// That socket, if it carries the stream's bytes unchanged.
+    fn plain_socket(&self) -> Option<&TcpStream> {
+        None
+    }
 }
 
 /// What a link writes to.
@@ -132,6 +138,10 @@ pub(crate) trait WriteHalf: AsyncWrite + Unpin + Send + 'static {
 impl ReadHalf for OwnedReadHalf {
     fn socket(&self) -> Option<BorrowedFd<'_>> {
         Some(self.as_ref().as_fd())
+    }
+
+    fn plain_socket(&self) -> Option<&TcpStream> {
+        Some(self.as_ref())
     }
 }
 
@@ -371,6 +381,42 @@ impl<R: ReadHalf> TcpRx<R> {
         }
         Ok(copied)
     }
+
+    /// Receives a payload at its final addresses. It stops early if the stream cannot do that, or access is revoked.
+    async fn place(&mut self, cursor: &mut Cursor<'_>) -> Result<(), LinkError> {
+        if self.stream.plain_socket().is_none() {
+            return Ok(());
+        }
+        let prefetched = cursor.remaining.min(self.to - self.from);
+        if cursor.copy(&self.ahead[self.from..self.from + prefetched]).is_none() {
+            return Ok(());
+        }
+        self.from += prefetched;
+        self.counters.add_copied(prefetched);
+        let patience = Patience::new(self.stall, cursor.remaining);
+        let (mut deadline, mut error) = patience.next();
+        while cursor.remaining > 0 {
+            let Some(socket) = self.stream.plain_socket() else { break };
+            let received = tokio::select! {
+                biased;
+                received = socket.async_io(Interest::READABLE, || cursor.receive(socket.as_fd())) => received?,
+                () = self.pulse.due() => {
+                    self.pulse.check(socket.as_fd())?;
+                    continue;
+                }
+                () = tokio::time::sleep_until(deadline) => return Err(error),
+            };
+            match received {
+                None => break,
+                Some(0) => {
+                    return Err(LinkError::Protocol("the stream ended in the middle of a message".into()));
+                }
+                Some(bytes) => self.counters.add_received(bytes),
+            }
+            (deadline, error) = patience.next();
+        }
+        Ok(())
+    }
 }
 
 impl<R: ReadHalf> LinkRx for TcpRx<R> {
@@ -398,6 +444,9 @@ impl<R: ReadHalf> LinkRx for TcpRx<R> {
         let mut header = [0; HEADER_BYTES];
         self.drain(&mut header);
         let header = Header::decode(&header)?;
+        if header.extents > 0 {
+            return Err(LinkError::Protocol("a scatter list on a connection without RDMA".into()));
+        }
         let mut places = [0; MOST_PLACES];
         let places = &mut places[..self.memory.places(&header)];
         self.at_least(places.len()).await?;
@@ -419,7 +468,7 @@ impl<R: ReadHalf> LinkRx for TcpRx<R> {
                 head = long.freeze();
             }
         }
-        Ok(Incoming { header, head, source, window, room })
+        Ok(Incoming { header, head, source, window, scatter: Bytes::new(), room })
     }
 
     async fn pull(&mut self, from: &Incoming, mut into: BufMut) -> Result<BufMut, LinkError> {
@@ -438,7 +487,18 @@ impl<R: ReadHalf> LinkRx for TcpRx<R> {
             self.counters.add_received(into.len());
             return Ok(());
         }
-        let copied = self.fill(into).await?;
+        let mut placed = 0;
+        if let Some(scatter) = into.scatter()
+            && let Some(mut cursor) = Cursor::new(scatter, into.len())
+        {
+            self.place(&mut cursor).await?;
+            if cursor.remaining == 0 {
+                scatter.set_placed();
+            }
+            placed = into.len() - cursor.remaining;
+        }
+        // After a revocation, this only takes the rest off the stream.
+        let copied = self.fill(&mut into[placed..]).await?;
         self.counters.add_copied(copied);
         Ok(())
     }

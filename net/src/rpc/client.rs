@@ -222,7 +222,14 @@ impl Client {
         // A connection may turn out to be over before anything was sent; then another one is
         // tried. More than a few in a row means that the server accepts and closes.
         for _ in 0..way.tries() {
-            match way.connection(class).await?.call(call).await {
+            let connection = way.connection(class).await?;
+            if let Some(payload) = call.send.as_mut().filter(|payload| connection.needs_copy(payload)) {
+                let mut copy = self.inner.pool.alloc(payload.len()).await;
+                copy.copy_from_slice(payload);
+                self.inner.dialer.counters.add_copied(copy.len());
+                *payload = copy.freeze();
+            }
+            match connection.call(call).await {
                 Err(Ended::NotSent(back)) => call = *back,
                 answer => return answer.map_err(|ended| ended.into_error(peer)),
             }

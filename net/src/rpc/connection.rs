@@ -8,7 +8,10 @@ use super::outbox::{Outbox, Say};
 use super::{Call, Response, SMALL};
 use crate::buf::{Buf, BufMut};
 use crate::error::{CallError, LinkError};
-use crate::link::{Counters, Incoming, LinkRx, LinkTx, Outgoing, Register};
+use crate::handshake::VERSION_SCATTER;
+use crate::link::verbs::EXTENT_BYTES;
+use crate::link::{Counters, Incoming, LinkRx, LinkTx, Outgoing, Register, Window};
+use crate::scatter::Exposure;
 use bytes::Bytes;
 use firefly_types::{ErrorKind, WireError};
 use std::collections::HashMap;
@@ -33,6 +36,8 @@ struct InFlight {
     recv: Option<BufMut>,
     /// An RDMA peer reads it at any time before it answers.
     send: Option<Buf>,
+    /// Set if the peer writes to the scatter list of `recv`.
+    exposure: Option<Exposure>,
     answer: oneshot::Sender<Result<Response, Ended>>,
     abandoned: Option<Instant>,
     turn: Turn,
@@ -97,6 +102,8 @@ pub(super) struct Connection {
     memory: Arc<dyn Register>,
     pub(super) about: About,
     incast: Option<Arc<Incast>>,
+    /// Of the protocol.
+    version: u16,
     device_failed: AtomicBool,
     retired: AtomicBool,
 }
@@ -109,6 +116,7 @@ impl Connection {
         mut rx: R,
         counters: Arc<Counters>,
         incast: Option<Arc<Incast>>,
+        version: u16,
     ) -> Arc<Connection> {
         let (memory, device) = (tx.register(), tx.device());
         let outbox = Arc::new(Outbox::new(tx));
@@ -122,6 +130,7 @@ impl Connection {
             memory,
             about: About { transport: T::NAME, device, counters, since: Instant::now() },
             incast,
+            version,
             device_failed: AtomicBool::new(false),
             retired: AtomicBool::new(false),
         });
@@ -195,9 +204,14 @@ impl Connection {
         abandoned.filter_map(|c| c.recv.as_ref()).map(BufMut::capacity).sum()
     }
 
+    /// Whether a payload must be copied to the pool before this connection can send it.
+    pub(super) fn needs_copy(&self, payload: &Buf) -> bool {
+        self.memory.needs_copy(payload)
+    }
+
     /// Makes one call. Dropping the future abandons the call, whose buffers stay here. The caller
     /// applies the timeout.
-    pub(super) async fn call(&self, call: Call) -> Result<Response, Ended> {
+    pub(super) async fn call(self: &Arc<Self>, call: Call) -> Result<Response, Ended> {
         let load = Load::new(&self.load, call.bytes());
         let permit = match self.permits.clone().try_acquire_owned() {
             Ok(permit) => permit,
@@ -230,12 +244,23 @@ impl Connection {
     /// Sends the request, or queues it if others were made just now, which bring this task back soon. (Others on their way
     /// are no sign of that: a server may hold a call until it has news.)
     /// Nothing here waits, so a dropped future never leaves a call half-way.
-    fn begin(&self, mut call: Call, load: Load, permit: OwnedSemaphorePermit) -> Result<Begun<'_>, Ended> {
-        let window = match call.recv.as_mut().map(|buf| self.memory.window(buf)).transpose() {
-            Ok(window) => window.flatten(),
-            Err(e) => return Err(Ended::Remote(WireError::new(e.kind(), e.to_string()))),
+    fn begin(
+        self: &Arc<Self>,
+        mut call: Call,
+        load: Load,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<Begun<'_>, Ended> {
+        let (window, capacity, scatter, exposure) = match call.recv.as_ref().and_then(|buf| self.expose(buf))
+        {
+            Some((window, capacity, scatter, exposure)) => (Some(window), capacity, scatter, Some(exposure)),
+            None => match call.recv.as_mut().map(|buf| self.memory.window(buf)).transpose() {
+                Ok(window) => {
+                    (window.flatten(), call.recv.as_ref().map_or(0, BufMut::capacity), Bytes::new(), None)
+                }
+                Err(e) => return Err(Ended::Remote(WireError::new(e.kind(), e.to_string()))),
+            },
         };
-        let turn = match (&self.incast, call.recv.as_ref().map_or(0, BufMut::capacity)) {
+        let turn = match (&self.incast, capacity) {
             (Some(incast), bytes) if bytes > SMALL => {
                 incast.try_take(bytes).map_or(Turn::Asked, |tokens| Turn::Free(Some(tokens)))
             }
@@ -248,8 +273,9 @@ impl Connection {
             method: call.method,
             head_len: call.head.len() as u32,
             payload_len: call.send.as_ref().map_or(0, |b| b.len()) as u32,
-            aux: call.recv.as_ref().map_or(0, BufMut::capacity).min(super::MAX_PAYLOAD) as u32,
+            aux: capacity.min(super::MAX_PAYLOAD) as u32,
             ask: matches!(turn, Turn::Asked),
+            extents: (scatter.len() / EXTENT_BYTES) as u16,
         };
         let (answer, answered) = oneshot::channel();
         let small = call.head.len() + call.send.as_ref().map_or(0, |b| b.len()) <= SMALL;
@@ -261,6 +287,7 @@ impl Connection {
             let in_flight = InFlight {
                 recv: call.recv.take(),
                 send: call.send.clone(),
+                exposure,
                 answer,
                 abandoned: None,
                 turn,
@@ -270,12 +297,29 @@ impl Connection {
             calls.in_flight.insert(id, in_flight);
             std::mem::replace(&mut calls.is_busy, true) && small && calls.in_flight.len() > 1
         };
-        let request = Outgoing { header, head: call.head, payload: call.send, window, permit: None };
+        let request = Outgoing { header, head: call.head, payload: call.send, window, scatter, permit: None };
         let said = if queued { self.outbox.queue(request) } else { self.outbox.say(request) };
         if let Err(request) = said {
             self.not_sent(*request);
         }
         Ok((AbandonOnDrop { connection: self, id }, answered, queued))
+    }
+
+    /// Lets the peer write a reply to the scatter list of `buf`, if it can. Returns the window, the list's capacity and
+    /// the encoded list.
+    fn expose(self: &Arc<Self>, buf: &BufMut) -> Option<(Window, usize, Bytes, Exposure)> {
+        let max_bytes = buf.capacity().min(super::MAX_PAYLOAD);
+        let scatter = buf
+            .scatter()
+            .filter(|scatter| self.version >= VERSION_SCATTER && scatter.bytes() <= max_bytes)?;
+        let (window, list) = self.memory.scatter(scatter)?;
+        let connection = Arc::downgrade(self);
+        let exposure = scatter.expose(move || {
+            if let Some(connection) = connection.upgrade() {
+                connection.close("it was closed so that a late reply cannot write to a program's memory");
+            }
+        })?;
+        Some((window, scatter.bytes(), list, exposure))
     }
 
     fn lock(&self) -> MutexGuard<'_, Calls> {
@@ -300,6 +344,7 @@ impl Connection {
             return;
         }
         let Some(call) = self.take(request.header.call) else { return };
+        drop(call.exposure);
         let back = Call {
             method: request.header.method,
             head: request.head,
@@ -412,6 +457,7 @@ impl Connection {
             payload_len: 0,
             aux: u32::from(send),
             ask: false,
+            extents: 0,
         };
         // Fails only if the connection is over, and with it the call.
         let _ = self.outbox.say(Outgoing {
@@ -419,6 +465,7 @@ impl Connection {
             head: Bytes::new(),
             payload: None,
             window: None,
+            scatter: Bytes::new(),
             permit: None,
         });
     }
@@ -504,7 +551,8 @@ async fn read_one<R: LinkRx>(me: &Arc<Connection>, rx: &mut R) -> Result<(), Lin
     }
     // If the caller is gone the answer is dropped here, and with it the buffer: the peer is done
     // with it.
-    let InFlight { answer, recv, .. } = call;
+    let InFlight { answer, recv, exposure, .. } = call;
+    exposure.into_iter().for_each(Exposure::finish);
     let _ = answer.send(Ok(Response { head: incoming.head, data: recv }));
     Ok(())
 }

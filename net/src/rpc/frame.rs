@@ -12,12 +12,16 @@
 //!                    bytes of the reply's payload; grant: 1 send it, 0 drop it
 //! 24 method       2  request only, else 0
 //! 26 flags        1  request: 1 ask before sending a reply with payload; else 0
-//! 27 reserved     5  0
+//! 27 reserved     1  0
+//! 28 extents      2  request over RDMA: entries of its scatter list, <= MAX_EXTENTS; else 0
+//! 30 reserved     2  0
 //! ```
 //! Ready and grant have neither head nor payload; they and the flag came with protocol version 2.
+//! Scatter lists came with version 3.
 //! Integers are little-endian. The order puts what bounds memory (lengths) before what is acted on.
 
 use crate::error::LinkError;
+use crate::scatter::MAX_EXTENTS;
 
 /// Bytes of a frame's header.
 pub(crate) const HEADER_BYTES: usize = 32;
@@ -59,6 +63,8 @@ pub(crate) struct Header {
     pub(crate) aux: u32,
     /// Request: the server asks before it sends a payload.
     pub(crate) ask: bool,
+    /// Request: entries of the scatter list that precedes the head.
+    pub(crate) extents: u16,
 }
 
 impl Header {
@@ -74,6 +80,7 @@ impl Header {
         out[20..24].copy_from_slice(&self.aux.to_le_bytes());
         out[24..26].copy_from_slice(&self.method.to_le_bytes());
         out[26] = u8::from(self.ask);
+        out[28..30].copy_from_slice(&self.extents.to_le_bytes());
         out
     }
 
@@ -106,6 +113,7 @@ impl Header {
             payload_len: u32_at(16),
             aux: u32_at(20),
             ask: bytes[26] == 1,
+            extents: u16::from_le_bytes([bytes[28], bytes[29]]),
         };
         if header.head_len as usize > MAX_HEAD {
             return broken(format!("a head of {} bytes (limit {MAX_HEAD})", header.head_len));
@@ -113,13 +121,15 @@ impl Header {
         if header.payload_len as usize > MAX_PAYLOAD {
             return broken(format!("a payload of {} bytes (limit {MAX_PAYLOAD})", header.payload_len));
         }
-        if bytes[26] > 1 || bytes[27..] != [0; 5] {
+        if bytes[26] > 1 || bytes[27] != 0 || bytes[30..] != [0; 2] {
             return broken("reserved bytes of a frame are not zero".into());
         }
         let empty = header.head_len == 0 && header.payload_len == 0 && header.method == 0;
         let fits = match kind {
-            _ if header.ask && kind != FrameKind::Request => false,
-            FrameKind::Request => header.aux as usize <= MAX_PAYLOAD,
+            _ if (header.ask || header.extents > 0) && kind != FrameKind::Request => false,
+            FrameKind::Request => {
+                header.aux as usize <= MAX_PAYLOAD && usize::from(header.extents) <= MAX_EXTENTS
+            }
             FrameKind::Ready => empty && header.aux as usize <= MAX_PAYLOAD,
             FrameKind::Grant => empty && header.aux <= 1,
             FrameKind::Reply => header.aux == 0 && header.method == 0,
@@ -149,12 +159,14 @@ mod tests {
             payload_len: 0x0010_0000,
             aux: 4096,
             ask: false,
+            extents: 0,
         };
         let hex: String = header.encode().iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(hex, "f1fe0101030000000807060504030201000010000010000022110000000000".to_owned() + "00");
         assert_eq!(Header::decode(&header.encode()).unwrap(), header);
         let asking = Header { ask: true, ..header };
         assert_eq!(asking.encode()[24..], [0x22, 0x11, 1, 0, 0, 0, 0, 0]);
+        assert_eq!(Header { extents: 0x0102, ..header }.encode()[26..], [0, 0, 2, 1, 0, 0]);
         let grant =
             Header { kind: FrameKind::Grant, method: 0, head_len: 0, payload_len: 0, aux: 1, ..header };
         assert_eq!(grant.encode()[..4], [0xF1, 0xFE, 1, 5]);
@@ -184,6 +196,7 @@ mod tests {
                         _ => aux,
                     },
                     ask: request && ask,
+                    extents: if request { method % 1025 } else { 0 },
                 }
             },
         )

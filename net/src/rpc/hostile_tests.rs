@@ -45,7 +45,7 @@ pub(super) async fn try_serve_raw(
 }
 
 pub(super) fn header(kind: FrameKind, call: u64, payload_len: u32) -> Header {
-    Header { kind, call, method: 0, head_len: 0, payload_len, aux: 0, ask: false }
+    Header { kind, call, method: 0, head_len: 0, payload_len, aux: 0, ask: false, extents: 0 }
 }
 
 /// Whether the other side has closed; bytes that come before are dropped.

@@ -181,8 +181,12 @@ impl Incast {
 
 impl Drop for Tokens {
     fn drop(&mut self) {
-        lock(&self.incast.0).budget.give_back(self.bytes, self.at_once);
-        self.incast.grant();
+        let mut state = lock(&self.incast.0);
+        state.budget.give_back(self.bytes, self.at_once);
+        if !state.budget.waiting.is_empty() {
+            drop(state);
+            self.incast.grant();
+        }
     }
 }
 

@@ -295,6 +295,8 @@ mod later_tests;
 #[cfg(test)]
 mod proxy;
 #[cfg(test)]
+mod scatter_tests;
+#[cfg(test)]
 pub(crate) mod tests;
 #[cfg(test)]
 mod vanish_tests;

@@ -105,10 +105,10 @@ impl Dialer {
         // A server of an older release sends its replies unasked, and they are not counted.
         let incast = (version >= handshake::VERSION_GRANTS).then(|| self.incast.clone());
         let connection = match link {
-            Link::Tcp((tx, rx)) => Connection::start(tx, rx, counters, incast),
-            Link::Tls((tx, rx)) => Connection::start(tx, rx, counters, incast),
-            Link::Local((tx, rx)) => Connection::start(tx, rx, counters, incast),
-            Link::Verbs((tx, rx), _) => Connection::start(tx, rx, counters, incast),
+            Link::Tcp((tx, rx)) => Connection::start(tx, rx, counters, incast, version),
+            Link::Tls((tx, rx)) => Connection::start(tx, rx, counters, incast, version),
+            Link::Local((tx, rx)) => Connection::start(tx, rx, counters, incast, version),
+            Link::Verbs((tx, rx), _) => Connection::start(tx, rx, counters, incast, version),
         };
         Ok((connection, why_tcp))
     }
@@ -233,9 +233,12 @@ impl Peer {
     pub(super) async fn connection(self: &Arc<Self>, class: Class) -> Result<Arc<Connection>, CallError> {
         let now = Instant::now();
         let lanes = lock(&self.plan).lanes(class, now);
+        let mut live_count = 0;
         let live = lanes.clone().filter_map(|lane| Some((lane, self.current(lane)?)));
-        if let Some((lane, current)) = live.min_by_key(|(_, c)| c.connection.load()) {
-            if class == Class::Bulk && current.connection.load() > 0 {
+        if let Some((lane, current)) =
+            live.inspect(|_| live_count += 1).min_by_key(|(_, c)| c.connection.load())
+        {
+            if class == Class::Bulk && live_count < lanes.len() && current.connection.load() > 0 {
                 // All that live are busy: one more may carry the next call.
                 if let Some(idle) = lanes.clone().find(|lane| self.is_due(*lane, now))
                     && lock(&self.plan).is_worth_opening(idle, current.connection.load())

@@ -221,6 +221,7 @@ impl Serving {
             received: payload_len,
             reply_capacity: aux as usize,
             window: incoming.window,
+            scatter: incoming.scatter.clone(),
             asking: None,
             permit,
         };
@@ -365,7 +366,14 @@ impl Serving {
             parking.replies.insert(call, Parked { answer, reply, since: Instant::now() });
         }
         let header = Header { kind: FrameKind::Ready, aux: bytes as u32, ..answer_header(call) };
-        let ready = Outgoing { header, head: Bytes::new(), payload: None, window: None, permit: None };
+        let ready = Outgoing {
+            header,
+            head: Bytes::new(),
+            payload: None,
+            window: None,
+            scatter: Bytes::new(),
+            permit: None,
+        };
         if self.outbox.say(ready).is_err() {
             // The connection is gone, and may have been cleared before this came.
             lock(&self.parked).replies.remove(&call);
@@ -409,7 +417,16 @@ impl Serving {
 
 /// The header of an answer without anything.
 fn answer_header(call: u64) -> Header {
-    Header { kind: FrameKind::Reply, call, method: 0, head_len: 0, payload_len: 0, aux: 0, ask: false }
+    Header {
+        kind: FrameKind::Reply,
+        call,
+        method: 0,
+        head_len: 0,
+        payload_len: 0,
+        aux: 0,
+        ask: false,
+        extents: 0,
+    }
 }
 
 /// The right and duty to answer a call at any time, from any thread. One that is dropped tells the
@@ -467,6 +484,7 @@ struct Answer {
     received: u32,
     reply_capacity: usize,
     window: Option<Window>,
+    scatter: Bytes,
     /// If a reply with much payload has to ask before it is sent.
     asking: Option<Asking>,
     permit: OwnedSemaphorePermit,
@@ -566,7 +584,7 @@ impl Answer {
 
     fn say_in(self, room: HeadRoom, header: Header, head: Bytes, payload: Option<Buf>, now: bool) {
         let permit = Some(Permit { _call: self.permit, _room: room });
-        let answer = Outgoing { header, head, payload, window: self.window, permit };
+        let answer = Outgoing { header, head, payload, window: self.window, scatter: self.scatter, permit };
         let outbox = &self.serving.outbox;
         // Fails only if the connection is gone, and then nobody wants the answer.
         let _ = if now { outbox.say(answer) } else { outbox.queue(answer) };

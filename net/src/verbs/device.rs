@@ -3,7 +3,7 @@
 use super::ffi::{self, Api};
 use super::port::{self, Gid, LinkLayer, Port};
 use super::topology::Location;
-use crate::buf::{Buf, BufMut, Registration};
+use crate::buf::{Buf, BufMut, ExternalMemory, Registration};
 use crate::error::LinkError;
 use firefly_types::costs::{Cost, count};
 use firefly_types::lock;
@@ -349,9 +349,20 @@ impl Device {
         Ok(keys(buf.registration(self.instance, |p, n| self.register_block(p, n))?))
     }
 
+    /// The keys of external memory. `None`: it cannot be registered, so its payloads must pass through the pool.
+    pub(crate) fn keys_of_external(self: &Arc<Self>, memory: &ExternalMemory) -> Option<Keys> {
+        if memory.has_failed_registration() {
+            return None;
+        }
+        let registration = memory.registration(self.instance, |p, n| self.register_block(p, n));
+        let warn =
+            |error: &LinkError| tracing::warn!(%error, "cannot register a ring's memory; copying its data");
+        registration.inspect_err(warn).ok().map(keys)
+    }
+
     fn register_block(self: &Arc<Self>, address: *mut u8, len: usize) -> Result<Registration, LinkError> {
         let reach = if self.has_windows() { Reach::Windows } else { Reach::Peer };
-        // SAFETY: the memory is a pool segment's, which drops this registration before it is freed.
+        // SAFETY: the memory is a segment's, which drops this registration before it is freed.
         let region = unsafe { Region::new(self, address, len, reach) }?;
         // A block is dropped with its registration, so the entry goes with it.
         lock(&self.blocks).insert(region.keys().local, region.mr.as_ptr() as usize);

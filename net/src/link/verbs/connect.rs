@@ -87,7 +87,7 @@ impl Draft {
             windows: rail.device.has_windows(),
             gone: CancellationToken::new(),
         });
-        let tx = VerbsTx { half: Half(shared.clone()), begun: 0, pushed: false, named: None };
+        let tx = VerbsTx { half: Half(shared.clone()), begun: 0, pushed: Default::default(), named: None };
         let rx = VerbsRx { half: Half(shared.clone()) };
         {
             let state = shared.lock();
@@ -165,7 +165,7 @@ impl Draft {
         self.shared.send_part(
             &mut state,
             Kind::Probe,
-            [&probe.to_le_bytes(), &[]],
+            [&probe.to_le_bytes(), &[], &[]],
             How { signaled: true, ..How::default() },
         )
     }

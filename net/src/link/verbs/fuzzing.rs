@@ -1,6 +1,7 @@
 //! The fuzzing entry point for RPC messages over RDMA.
 
 use super::wire::{Kind, PART_HEADER, decode_message, decode_part, message_header, part_header};
+use super::wire::{MESSAGE_HEADER, check_extents, encode_extents, extents};
 use crate::fuzzing::request;
 use crate::link::Window;
 use firefly_types::fuzzing::{Decoder, round_trip};
@@ -10,6 +11,12 @@ pub(crate) const SEND: Decoder = Decoder {
     check: |bytes| {
         let Ok((kind, grant)) = decode_part(bytes) else { return false };
         assert_eq!(part_header(kind, grant), bytes[..PART_HEADER]);
+        if let Ok((header, _, window)) = decode_message(&bytes[PART_HEADER..]) {
+            let list = &bytes[PART_HEADER + MESSAGE_HEADER..];
+            if check_extents(list, window, header.aux).is_ok() {
+                assert!(list.starts_with(&encode_extents(extents(list))));
+            }
+        }
         round_trip(
             &bytes[PART_HEADER..],
             |b| decode_message(b).ok(),

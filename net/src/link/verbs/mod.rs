@@ -12,6 +12,8 @@
 //! | write 1 MiB | 1 SEND | 1 READ, 1 SEND | 1 + 3 | 0 | 0 |
 //! | read 1 MiB | 1 SEND | 1 WRITE, 1 SEND | 1 + 2 | 0 | 0 |
 //!
+//! A read with a scatter list takes one WRITE for each extent.
+//!
 //! A request asks for no completion of its own (one in [`SIGNAL_EVERY`] does, so that the send
 //! queue drains); a reply's SEND does, because a stopping server must know that its answers are
 //! out, and it covers the WRITE before it. Credits travel within the messages.
@@ -50,6 +52,7 @@ mod wire;
 pub(crate) use connect::{Draft, PROBE_TIME};
 pub(crate) use rx::VerbsRx;
 pub(crate) use tx::VerbsTx;
+pub(crate) use wire::EXTENT_BYTES;
 
 use super::{Counters, LinkOptions, Permit, Window};
 use crate::buf::{Buf, BufMut, Heads};
@@ -288,10 +291,10 @@ impl Shared {
 
     /// Sends one part, inline if it is short enough. There must be room and, but for a probe, a
     /// credit must have been taken.
-    fn send_part(&self, state: &mut State, kind: Kind, bytes: [&[u8]; 2], how: How) -> Result<(), LinkError> {
+    fn send_part(&self, state: &mut State, kind: Kind, bytes: [&[u8]; 3], how: How) -> Result<(), LinkError> {
         let op = how.invalidate.map_or(Op::Send, Op::SendInvalidate);
         let header = wire::part_header(kind, state.credits.grant());
-        let pieces = [&header[..], bytes[0], bytes[1]];
+        let pieces = [&header[..], bytes[0], bytes[1], bytes[2]];
         let len = pieces.iter().map(|p| p.len()).sum();
         let copy = |to: &mut [u8]| {
             let mut at = 0;
@@ -342,7 +345,7 @@ impl Shared {
     fn grant(&self, state: &mut State) -> Result<(), LinkError> {
         if state.posted.len() < SENDS && state.over.is_none() && state.credits.take_for_grant() {
             self.work.grants.fetch_add(1, Ordering::Relaxed);
-            self.send_part(state, Kind::Grant, [&[], &[]], How::default())?;
+            self.send_part(state, Kind::Grant, [&[]; 3], How::default())?;
         }
         Ok(())
     }
@@ -564,4 +567,4 @@ impl Drop for Half {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -1,6 +1,6 @@
 //! The receiving half: messages put together from their parts, payloads pulled.
 
-use super::wire::{self, MESSAGE_HEADER, PART_HEADER};
+use super::wire::{self, EXTENT_BYTES, MESSAGE_HEADER, PART_HEADER};
 use super::{Half, How, SLOWEST, Shared, Work, ends_call};
 use crate::buf::{BufMut, BufPool, HeadRoom};
 use crate::error::LinkError;
@@ -53,7 +53,8 @@ impl LinkRx for VerbsRx {
         self.part(&mut bytes).await?;
         let (header, source, window) = wire::decode_message(&bytes)?;
         let head_len = header.head_len as usize;
-        let total = MESSAGE_HEADER + head_len;
+        let head_start = MESSAGE_HEADER + usize::from(header.extents) * EXTENT_BYTES;
+        let total = head_start + head_len;
         let mut room = HeadRoom::default();
         if head_len > 0 {
             // What the peer sends meanwhile stays in the slots, of which there are few.
@@ -66,6 +67,9 @@ impl LinkRx for VerbsRx {
         if bytes.len() != total {
             return Err(LinkError::Protocol("a message is longer than its header says".into()));
         }
+        // A copy, because the list is kept for longer than the head is accounted for.
+        let scatter = Bytes::copy_from_slice(&bytes[MESSAGE_HEADER..head_start]);
+        wire::check_extents(&scatter, window, header.aux)?;
         let shared = self.half.0.clone();
         if ends_call(header.kind) {
             shared.end_call(header.call).await?;
@@ -75,8 +79,8 @@ impl LinkRx for VerbsRx {
                 state.sources.insert(header.call, source.key);
             }
         }
-        let head = Bytes::from(bytes).slice(MESSAGE_HEADER..);
-        Ok(Incoming { header, head, source, window, room })
+        let head = Bytes::from(bytes).slice(head_start..);
+        Ok(Incoming { header, head, source, window, scatter, room })
     }
 
     async fn pull(&mut self, from: &Incoming, into: BufMut) -> Result<BufMut, LinkError> {

@@ -20,7 +20,7 @@ fn rails() -> (Arc<Rail>, Arc<Rail>) {
 
 /// With or without memory windows. Those of Soft-RoCE stand no loss of packets: the kernel does local
 /// requests again with the others.
-fn rails_with(windows: bool) -> (Arc<Rail>, Arc<Rail>) {
+pub(crate) fn rails_with(windows: bool) -> (Arc<Rail>, Arc<Rail>) {
     let Ok(names) = std::env::var("FIREFLY_RDMA_DEVICES") else {
         assert!(!windows, "null verbs have no memory windows: set FIREFLY_RDMA_DEVICES");
         return [(); 2].map(|()| Rail::new(&Adapter::new(1).open(), 1)).into();
@@ -53,7 +53,7 @@ fn draft(rail: &Arc<Rail>, options: &LinkOptions) -> Draft {
     Draft::new(&rail, options).unwrap()
 }
 
-async fn pair_of(rails: (Arc<Rail>, Arc<Rail>)) -> ((VerbsTx, VerbsRx), (VerbsTx, VerbsRx)) {
+pub(crate) async fn pair_of(rails: (Arc<Rail>, Arc<Rail>)) -> ((VerbsTx, VerbsRx), (VerbsTx, VerbsRx)) {
     pair_with(rails, (LinkOptions::of_tests(), LinkOptions::of_tests())).await
 }
 
@@ -146,9 +146,16 @@ async fn a_cancelled_pull_leaves_its_buffer_with_the_link() {
         payload_len: payload.len() as u32,
         aux: 0,
         ask: false,
+        extents: 0,
     };
-    let message =
-        Outgoing { header, head: Bytes::new(), payload: Some(payload.clone()), window: None, permit: None };
+    let message = Outgoing {
+        header,
+        head: Bytes::new(),
+        payload: Some(payload.clone()),
+        window: None,
+        scatter: Bytes::new(),
+        permit: None,
+    };
     ct.send(&mut VecDeque::from([message])).await.unwrap();
     let got = sr.recv().await.unwrap();
     let theirs = BufPool::new(4 << 20);
@@ -179,8 +186,16 @@ async fn a_window_that_is_not_the_peers_is_refused_by_the_device() {
         payload_len: 4096,
         aux: 0,
         ask: false,
+        extents: 0,
     };
-    let message = Outgoing { header, head: Bytes::new(), payload: Some(payload), window: None, permit: None };
+    let message = Outgoing {
+        header,
+        head: Bytes::new(),
+        payload: Some(payload),
+        window: None,
+        scatter: Bytes::new(),
+        permit: None,
+    };
     ct.send(&mut VecDeque::from([message])).await.unwrap();
     let mut got = sr.recv().await.unwrap();
     let source = got.source.as_mut().unwrap();
@@ -234,16 +249,46 @@ fn describe(shared: &Shared) -> String {
 
 fn request(call: u64, payload: Option<Buf>, window: Option<Window>) -> Outgoing {
     let payload_len = payload.as_ref().map_or(0, |p| p.len()) as u32;
-    let header =
-        Header { kind: FrameKind::Request, call, method: 1, head_len: 4, payload_len, aux: 0, ask: false };
-    Outgoing { header, head: Bytes::from_static(b"head"), payload, window, permit: None }
+    let header = Header {
+        kind: FrameKind::Request,
+        call,
+        method: 1,
+        head_len: 4,
+        payload_len,
+        aux: 0,
+        ask: false,
+        extents: 0,
+    };
+    Outgoing {
+        header,
+        head: Bytes::from_static(b"head"),
+        payload,
+        window,
+        scatter: Bytes::new(),
+        permit: None,
+    }
 }
 
 fn reply(call: u64, payload: Option<Buf>, window: Option<Window>) -> Outgoing {
     let payload_len = payload.as_ref().map_or(0, |p| p.len()) as u32;
-    let header =
-        Header { kind: FrameKind::Reply, call, method: 0, head_len: 4, payload_len, aux: 0, ask: false };
-    Outgoing { header, head: Bytes::from_static(b"head"), payload, window, permit: None }
+    let header = Header {
+        kind: FrameKind::Reply,
+        call,
+        method: 0,
+        head_len: 4,
+        payload_len,
+        aux: 0,
+        ask: false,
+        extents: 0,
+    };
+    Outgoing {
+        header,
+        head: Bytes::from_static(b"head"),
+        payload,
+        window,
+        scatter: Bytes::new(),
+        permit: None,
+    }
 }
 
 /// What a link has done so far: SENDs, WRITEs, READs, windows bound and taken back, completions,

@@ -1,13 +1,15 @@
 //! The sending half: a request names its memory and is sent, a reply pushes its payload first.
 
-use super::wire::{self, Kind, MESSAGE_HEADER, PART_HEADER};
+use super::wire::{self, EXTENT_BYTES, Kind, MESSAGE_HEADER, PART_HEADER};
 use super::{Half, How, SLOT, Shared, Work, ends_call};
-use crate::buf::BufMut;
+use crate::buf::{Buf, BufMut};
 use crate::error::LinkError;
 use crate::link::{LinkTx, Outgoing, Register, Window};
 use crate::rpc::frame::FrameKind;
+use crate::scatter::Scatter;
 use crate::verbs::queue::{WindowAccess, piece};
 use crate::verbs::{Device, Op, Remote};
+use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,14 +22,35 @@ impl Register for Memory {
         let len = u32::try_from(buf.capacity()).unwrap_or(u32::MAX);
         Ok(Some(Window { address: buf.as_ptr() as u64, key: self.0.key_of(keys), len }))
     }
+
+    fn scatter(&self, scatter: &Scatter) -> Option<(Window, Bytes)> {
+        let extents = scatter.extents();
+        let span = extents.iter().map(|e| e.start).min()?..extents.iter().map(|e| e.end).max()?;
+        let len = u32::try_from(span.len()).ok()?;
+        let key = self.0.key_of(self.0.keys_of_external(scatter.memory())?);
+        let list =
+            wire::encode_extents(extents.iter().map(|e| ((e.start - span.start) as u32, e.len() as u32)));
+        Some((Window { address: scatter.memory().address(&span) as u64, key, len }, list.into()))
+    }
+
+    fn needs_copy(&self, payload: &Buf) -> bool {
+        payload.external().is_some_and(|memory| self.0.keys_of_external(memory).is_none())
+    }
+}
+
+/// The part of a reply's payload whose WRITEs are posted.
+#[derive(Default)]
+pub(super) struct Pushed {
+    extents: usize,
+    bytes: usize,
 }
 
 /// Sends on a queue pair.
 pub(crate) struct VerbsTx {
     pub(super) half: Half,
-    /// Bytes of the first message that are already sent, and whether its payload was pushed.
+    /// Bytes of the first message that are already sent, and how much of its payload.
     pub(super) begun: usize,
-    pub(super) pushed: bool,
+    pub(super) pushed: Pushed,
     /// What the first message, a request, tells the peer of its payload and of the reply's place.
     pub(super) named: Option<[Option<Window>; 2]>,
 }
@@ -47,10 +70,17 @@ impl VerbsTx {
         if state.over.is_some() {
             return Err(shared.ended(&state));
         }
-        if let (true, false, Some((payload, keys))) = (answer, self.pushed, payload) {
-            // A reply's payload goes into the caller's window. The SEND that follows on the same
-            // queue pair arrives after it.
-            let Some(window) = message.window.filter(|w| w.len as usize >= payload.len()) else {
+        // A reply's payload goes into the caller's window. The SEND that follows on the same queue
+        // pair arrives after it.
+        while let Some((payload, keys)) =
+            payload.filter(|(payload, _)| answer && self.pushed.bytes < payload.len())
+        {
+            let rest = &payload[self.pushed.bytes..];
+            let extent = match message.scatter.is_empty() {
+                true => message.window.map(|w| (0, w.len)).filter(|(_, len)| *len as usize >= rest.len()),
+                false => wire::extents(&message.scatter[self.pushed.extents * EXTENT_BYTES..]).next(),
+            };
+            let Some((window, (offset, len))) = message.window.zip(extent) else {
                 return Err(LinkError::Protocol(
                     "the reply's payload has no window that is large enough".into(),
                 ));
@@ -58,11 +88,12 @@ impl VerbsTx {
             if !Shared::has_room(&state, 1) {
                 return Ok(false);
             }
-            let into = Remote { address: window.address, key: window.key };
-            let local = piece(payload.as_ptr(), payload.len(), keys.local);
+            let len = rest.len().min(len as usize);
+            let into = Remote { address: window.address.wrapping_add(offset.into()), key: window.key };
+            let local = piece(rest.as_ptr(), len, keys.local);
             let work = Work::Write { _from: payload.clone() };
             shared.post(&mut state, Op::Write(into), Some(local), work, How::default())?;
-            self.pushed = true;
+            self.pushed = Pushed { extents: self.pushed.extents + 1, bytes: self.pushed.bytes + len };
         }
         let named = match self.named {
             Some(named) => named,
@@ -86,16 +117,21 @@ impl VerbsTx {
         self.named = Some(named);
         let [source, window] = named;
         let start = wire::message_header(&message.header, source, window);
-        let total = MESSAGE_HEADER + message.head.len();
+        let scatter = if request { &message.scatter[..] } else { &[] };
+        let total = MESSAGE_HEADER + scatter.len() + message.head.len();
         while self.begun < total {
             if !Shared::has_room(&state, 1) || !state.credits.take() {
                 return Ok(false);
             }
             let len = (total - self.begun).min(SLOT - PART_HEADER);
             let end = self.begun + len;
-            let first = &start[self.begun.min(MESSAGE_HEADER)..end.min(MESSAGE_HEADER)];
-            let second =
-                &message.head[self.begun.saturating_sub(MESSAGE_HEADER)..end.saturating_sub(MESSAGE_HEADER)];
+            let mut position = 0;
+            let pieces = [&start[..], scatter, &message.head].map(|piece| {
+                let within = |at: usize| at.saturating_sub(position).min(piece.len());
+                let part = &piece[within(self.begun)..within(end)];
+                position += piece.len();
+                part
+            });
             let last = end == total;
             let permit = if last { message.permit.take() } else { None };
             let mut how = How { signaled: last && answer, permit, ..How::default() };
@@ -105,13 +141,13 @@ impl VerbsTx {
                 let source = state.sources.remove(&message.header.call);
                 how.invalidate = message.window.map(|w| w.key).or(source);
             }
-            shared.send_part(&mut state, Kind::Part, [first, second], how)?;
+            shared.send_part(&mut state, Kind::Part, pieces, how)?;
             self.begun = end;
         }
         drop(state);
         // The peer's READ moves it.
         shared.counters.add_sent(source.map_or(0, |w| w.len as usize));
-        (self.begun, self.pushed, self.named) = (0, false, None);
+        (self.begun, self.pushed, self.named) = (0, Pushed::default(), None);
         batch.pop_front();
         Ok(true)
     }

@@ -8,8 +8,10 @@
 //! ```
 //!
 //! A message is the frame's header (32 bytes), the window onto the request's payload, the window
-//! for the reply's payload (16 bytes each: address, key, length; all zeros: none), and the head. It
-//! takes as many parts as it needs, in order. Integers are little-endian.
+//! for the reply's payload (16 bytes each: address, key, length; all zeros: none), a request's scatter
+//! list, and the head. It takes as many parts as it needs, in order. Integers are little-endian.
+//!
+//! An entry of a scatter list has 8 bytes: an offset in the reply's window, and a length. The payload fills them in order.
 
 use crate::error::LinkError;
 use crate::link::Window;
@@ -20,6 +22,9 @@ pub(super) const PART_HEADER: usize = 8;
 const WINDOW: usize = 16;
 /// Bytes of a message before its head.
 pub(super) const MESSAGE_HEADER: usize = HEADER_BYTES + 2 * WINDOW;
+
+/// Bytes of one entry of a scatter list.
+pub(crate) const EXTENT_BYTES: usize = 8;
 
 /// What a part is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,6 +117,33 @@ pub(super) fn decode_message(bytes: &[u8]) -> Result<MessageHeader, LinkError> {
     Ok((header, source, window))
 }
 
+/// Encodes a scatter list from offsets and lengths.
+pub(super) fn encode_extents(extents: impl ExactSizeIterator<Item = (u32, u32)>) -> Vec<u8> {
+    let mut list = Vec::with_capacity(extents.len() * EXTENT_BYTES);
+    extents.for_each(|(offset, len)| list.extend((u64::from(offset) | u64::from(len) << 32).to_le_bytes()));
+    list
+}
+
+/// The offsets and lengths of a scatter list.
+pub(super) fn extents(list: &[u8]) -> impl ExactSizeIterator<Item = (u32, u32)> {
+    let entries = list.as_chunks::<EXTENT_BYTES>().0.iter().map(|entry| u64::from_le_bytes(*entry));
+    entries.map(|entry| (entry as u32, (entry >> 32) as u32))
+}
+
+/// Checks that a scatter list lies in its window, and holds exactly the reply's capacity.
+pub(super) fn check_extents(list: &[u8], window: Option<Window>, capacity: u32) -> Result<(), LinkError> {
+    let window_len = window.map_or(0, |window| window.len);
+    let is_inside =
+        |(offset, len): (u32, u32)| len > 0 && offset.checked_add(len).is_some_and(|end| end <= window_len);
+    let bytes: u64 = extents(list).map(|(_, len)| u64::from(len)).sum();
+    if list.is_empty() || (extents(list).all(is_inside) && bytes == u64::from(capacity)) {
+        return Ok(());
+    }
+    Err(LinkError::Protocol(format!(
+        "a scatter list of {bytes} bytes does not match its window of {window_len} or its capacity of {capacity}"
+    )))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -119,7 +151,16 @@ mod tests {
     use proptest::prelude::*;
 
     fn header(payload_len: u32) -> Header {
-        Header { kind: FrameKind::Request, call: 7, method: 1, head_len: 3, payload_len, aux: 0, ask: false }
+        Header {
+            kind: FrameKind::Request,
+            call: 7,
+            method: 1,
+            head_len: 3,
+            payload_len,
+            aux: 0,
+            ask: false,
+            extents: 0,
+        }
     }
 
     #[test]
@@ -144,6 +185,18 @@ mod tests {
         for bad in [part(1, b""), part(2, b"x"), part(3, b"x"), part(4, b"x"), vec![1; 8], vec![1; 7], vec![]]
         {
             assert!(matches!(decode_part(&bad), Err(LinkError::Protocol(_))), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn a_scatter_list_must_match_its_window_and_capacity() {
+        let window = Some(Window { address: 4096, key: 9, len: 100 });
+        let list = encode_extents([(90, 10), (0, 0x20)].into_iter());
+        assert_eq!(list, [90, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0, 0, 0x20, 0, 0, 0]);
+        assert!(check_extents(&list, window, 42).is_ok());
+        assert!(check_extents(&list, window, 43).is_err() && check_extents(&list, None, 42).is_err());
+        for (offset, len) in [(91, 10), (u32::MAX, 10), (5, 0)] {
+            assert!(check_extents(&encode_extents([(offset, len)].into_iter()), window, len).is_err());
         }
     }
 
