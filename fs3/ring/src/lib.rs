@@ -14,6 +14,7 @@
 //!   [`ErrorKind::Unsupported`](std::io::ErrorKind). Fall back to ordinary reads then.
 
 pub mod ffi;
+mod fork_marker;
 pub mod layout;
 pub mod memory;
 mod ring;

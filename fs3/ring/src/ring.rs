@@ -1,5 +1,6 @@
 //! The program's side of a ring.
 
+use crate::fork_marker::ForkMarker;
 use crate::layout::{
     Address, Admission, Completion, Hello, Layout, MAX_IO_BYTES, READ, Secret, Submission, WRITE, Welcome,
     ioctls,
@@ -44,7 +45,7 @@ pub struct Ring {
     queued: u32,
     submitted: u32,
     taken: u32,
-    process: rustix::process::Pid,
+    marker: ForkMarker,
 }
 
 fn unsupported(why: &'static str) -> io::Error {
@@ -98,14 +99,14 @@ impl Ring {
         }
         let memory =
             memory.ok_or_else(|| unsupported("cannot open a ring: the mount sent no shared memory"))?;
+        let (secret, marker) = (welcome.ring, ForkMarker::new()?);
         let shared = ManuallyDrop::new(Shared::open(&memory, layout)?);
-        let (secret, process) = (welcome.ring, rustix::process::getpid());
-        Ok(Self { socket, shared, secret, queued: 0, submitted: 0, taken: 0, process })
+        Ok(Self { socket, shared, secret, queued: 0, submitted: 0, taken: 0, marker })
     }
 
     /// Whether this process opened the ring, as opposed to inheriting it through a fork.
     pub fn is_ours(&self) -> bool {
-        rustix::process::getpid() == self.process
+        !self.marker.is_forked()
     }
 
     fn check(&self) -> io::Result<()> {
