@@ -47,11 +47,21 @@ impl Calls {
 
     /// Records a completed call of method `number`. Unknown methods are ignored.
     pub fn ended(&self, number: usize, call: Call) {
+        self.ended_together(number, call.took, [call]);
+    }
+
+    /// Records calls of method `number` that all took `time`. It updates each shared counter once.
+    pub fn ended_together(&self, number: usize, time: Duration, calls: impl IntoIterator<Item = Call>) {
         let Some(kind) = self.kinds.get(number) else { return };
-        kind.timing.took(call.took);
-        for (counter, more) in
-            [(&kind.failed, u64::from(call.failed)), (&kind.received, call.received), (&kind.sent, call.sent)]
-        {
+        let (mut count, mut failed, mut received, mut sent) = (0, 0, 0, 0);
+        for call in calls {
+            count += 1;
+            failed += u64::from(call.failed);
+            received += call.received;
+            sent += call.sent;
+        }
+        kind.timing.each_took(count, time);
+        for (counter, more) in [(&kind.failed, failed), (&kind.received, received), (&kind.sent, sent)] {
             if more > 0 {
                 counter.fetch_add(more, Relaxed);
             }

@@ -69,9 +69,14 @@ impl Timing {
 
     /// Records a duration.
     pub fn took(&self, time: Duration) {
+        self.each_took(1, time);
+    }
+
+    /// Records the same duration `count` times.
+    pub(crate) fn each_took(&self, count: u64, time: Duration) {
         let nanos = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        self.counts[self.bounds.partition_point(|bound| *bound < nanos)].fetch_add(1, Relaxed);
-        self.sum.fetch_add(nanos / UNIT, Relaxed);
+        self.counts[self.bounds.partition_point(|bound| *bound < nanos)].fetch_add(count, Relaxed);
+        self.sum.fetch_add((nanos / UNIT).wrapping_mul(count), Relaxed);
     }
 
     /// A snapshot of the histogram.

@@ -47,6 +47,11 @@ impl ReadRound {
         Self { order, at: 0, via_tail: false, corrupt: 0 }
     }
 
+    /// The replica that [`ReadRound::new`] would ask first, without its allocation.
+    pub(crate) fn first<R: Ord>(serving: usize, turn: usize, rank: impl Fn(usize) -> R) -> Option<usize> {
+        (0..serving).map(|nth| (turn % serving + nth) % serving).min_by_key(|place| rank(*place))
+    }
+
     /// Whom to ask now.
     pub fn next(&self) -> Next {
         match self.order.get(self.at) {
@@ -106,6 +111,10 @@ mod tests {
         assert_eq!(round.answered(Answer::Failed(ErrorKind::Stale), false), Next::Wait);
         assert!(!round.is_corrupt_everywhere());
         assert_eq!(ReadRound::new(0, 5, |_| true).next(), Next::Wait);
+        for (serving, turn) in (0..4).flat_map(|serving| (0..4).map(move |turn| (serving, turn))) {
+            let first = ReadRound::first(serving, turn, |place| place == 1).map_or(Next::Wait, Next::Ask);
+            assert_eq!(first, ReadRound::new(serving, turn, |place| place == 1).next());
+        }
     }
 
     #[test]

@@ -33,7 +33,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::fmt::{self, Display};
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
@@ -130,6 +130,21 @@ pub enum ReadOutcome {
     Dirty,
     /// The bytes are not what their checksum says.
     Damaged,
+}
+
+/// The health of the replicas. It holds two locks.
+pub(crate) struct Ranking<'a> {
+    suspects: MutexGuard<'a, HashMap<TargetId, Instant>>,
+    pub(crate) latencies: MutexGuard<'a, Latencies>,
+    now: Instant,
+}
+
+impl Ranking<'_> {
+    /// Replicas with a lower rank are asked first.
+    pub(crate) fn rank(&self, routing: &Routing, target: TargetId) -> impl Ord + use<> {
+        let is_suspect = self.suspects.get(&target).is_some_and(|since| self.now - *since < SUSPECT_FOR);
+        (is_suspect, self.latencies.rank(routing.node_of(target), self.now))
+    }
 }
 
 impl ChunkIo {
@@ -229,12 +244,12 @@ impl ChunkIo {
 
     /// The order in which replicas are asked: the fastest first, and those that failed lately last.
     pub(crate) fn round(&self, routing: &Routing, chain: &Chain, turn: usize) -> ReadRound {
-        let (suspects, latencies, now) = (lock(&self.suspects), lock(&self.latencies), Instant::now());
-        ReadRound::new(chain.serving.len(), turn, |place| {
-            let target = chain.serving[place].target;
-            let is_suspect = suspects.get(&target).is_some_and(|since| now - *since < SUSPECT_FOR);
-            (is_suspect, latencies.rank(routing.node_of(target), now))
-        })
+        let ranking = self.ranking();
+        ReadRound::new(chain.serving.len(), turn, |place| ranking.rank(routing, chain.serving[place].target))
+    }
+
+    pub(crate) fn ranking(&self) -> Ranking<'_> {
+        Ranking { suspects: lock(&self.suspects), latencies: lock(&self.latencies), now: Instant::now() }
     }
 
     /// Bytes `offset .. offset + length` of a chunk as far as it has any: a shorter answer means
@@ -337,6 +352,16 @@ impl ChunkIo {
 
     /// The message without its context.
     pub fn request(&self, wanted: &Wanted, chain_version: u64, replica: &Replica) -> ReadRequest {
+        self.request_with(wanted, chain_version, replica, self.tickets.read(wanted.chunk.data.get()))
+    }
+
+    pub(crate) fn request_with(
+        &self,
+        wanted: &Wanted,
+        chain_version: u64,
+        replica: &Replica,
+        ticket: u64,
+    ) -> ReadRequest {
         ReadRequest {
             context: None,
             chain_id: wanted.chain.get(),
@@ -346,7 +371,7 @@ impl ChunkIo {
             offset: wanted.offset,
             length: wanted.length,
             verifies: self.verify,
-            ticket: self.tickets.read(wanted.chunk.data.get()),
+            ticket,
         }
     }
 
@@ -413,13 +438,18 @@ impl ChunkIo {
         if reply.dirty {
             return ReadOutcome::Dirty;
         }
-        if self.verify && !data.is_empty() && payload_crc(&data) != reply.crc32c {
+        if !self.is_intact(reply, &data) {
             add(&self.stats.checksum_mismatches, 1);
             return ReadOutcome::Damaged;
         }
         add(&self.stats.reads, 1);
         add(&self.stats.bytes_read, data.len() as u64);
         ReadOutcome::Clean(data)
+    }
+
+    /// Whether `data` has the reply's checksum.
+    pub(crate) fn is_intact(&self, reply: &ReadReply, data: &[u8]) -> bool {
+        !self.verify || data.is_empty() || payload_crc(data) == reply.crc32c
     }
 
     pub(crate) async fn empty(&self) -> Buf {
@@ -436,16 +466,17 @@ impl ChunkIo {
     }
 
     pub(crate) async fn change(&self, update: Update, content: Content) -> Result<UpdateReply, FsError> {
-        let payload = match &content {
-            Content::Payload(payload) => payload.as_ref(),
+        let mut payload = match &content {
+            Content::Payload(payload) => payload.clone(),
             Content::Copy(_) => None,
         };
         let what = What { verb: name(update.kind), chunk: update.chunk, chain: update.chain };
-        let permit = self.updates.acquire(payload.map_or(0, |p| p.len() as u64)).await;
+        let bytes = payload.as_ref().map_or(0, |p| p.len() as u64);
+        let permit = self.updates.acquire(bytes).await;
         let permit = permit.expect("the window for updates never backs off");
         let lane = self.lanes.take().await;
         let began = Instant::now();
-        let crc = payload.map_or(0, |p| payload_crc(p));
+        let mut crc = payload.as_deref().map_or(0, payload_crc);
         let mut retry = Retry::new(&what, &self.stats, &self.session);
         let result = loop {
             let routing = self.routing.current();
@@ -477,7 +508,7 @@ impl ChunkIo {
                             CopyRequest { update: Some(request), ..task.clone() }.encode_to_vec(),
                         ),
                     };
-                    let (send, timeout) = (payload.cloned(), self.update_timeout);
+                    let (send, timeout) = (payload.clone(), self.update_timeout);
                     let call = Call { method, head: message.into(), send, recv: None, timeout };
                     let has_flow_control = routing.is_current(head.target);
                     let attempt = Attempt { what: &what, address: &head.address, request, has_flow_control };
@@ -501,6 +532,15 @@ impl ChunkIo {
             if !repeats_update(error.kind()) || is_corrupt_source {
                 break Err(error);
             }
+            // A program may have changed its buffer, so that no retry could match the checksum. This does not wait for
+            // memory, because the holders of that may be waiting for this lane.
+            if error.kind() == ErrorKind::Corrupt
+                && let Some(external) = payload.as_mut().filter(|payload| payload.is_external())
+                && let Some(mut copy) = self.net.pool().try_alloc(external.len())
+            {
+                copy.copy_from_slice(external);
+                (crc, *external) = (payload_crc(&copy), copy.freeze());
+            }
             // If this gives up, so does the lane: nobody knows whether the update happened.
             retry.again(error, self.routing.wait_newer(version, MOST_PATIENCE)).await?;
         };
@@ -509,7 +549,7 @@ impl ChunkIo {
         if result.is_ok() {
             permit.answered(began.elapsed());
             add(&self.stats.writes, 1);
-            add(&self.stats.bytes_written, payload.map_or(0, |p| p.len() as u64));
+            add(&self.stats.bytes_written, bytes);
         }
         result
     }
@@ -682,7 +722,7 @@ fn corrupt(what: &What, message: String) -> FsError {
 }
 
 /// Bytes that come with the answer to a read.
-pub(crate) fn bytes_of(reply: &ReadReply, request: &ReadRequest) -> usize {
+fn bytes_of(reply: &ReadReply, request: &ReadRequest) -> usize {
     reply.chunk_length.saturating_sub(request.offset).min(request.length) as usize
 }
 

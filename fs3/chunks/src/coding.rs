@@ -81,11 +81,11 @@ impl Wanted {
 
     /// Whether a reply has the expected length. Erasure-coded data have no holes, so a short reply
     /// means data loss.
-    pub(crate) fn is_complete(&self, data: &Buf) -> bool {
+    pub(crate) fn is_complete(&self, len: usize) -> bool {
         let expected = |coded: &Arc<Coded>| {
             shard_of(coded, self.chunk.index).bytes.saturating_sub(self.offset).min(self.length)
         };
-        self.coded.as_ref().is_none_or(|coded| data.len() == expected(coded) as usize)
+        self.coded.as_ref().is_none_or(|coded| len == expected(coded) as usize)
     }
 }
 

@@ -79,6 +79,11 @@ impl Latencies {
         })
     }
 
+    /// Whether a hedge has overtaken the disk, and it has not been forgiven yet.
+    pub(crate) fn was_overtaken(&self, node: u32) -> bool {
+        self.disks.get(&node).is_some_and(|disk| disk.penalty.is_some())
+    }
+
     /// A read begins. Returns its disk's window.
     pub(crate) fn begin(&mut self, node: u32) -> Arc<Window> {
         let disk = self.disks.entry(node).or_default();

@@ -10,7 +10,8 @@
 
 mod admission;
 pub mod attempt;
-mod batch;
+pub mod batch;
+mod batch_call;
 mod chunk_client;
 pub mod chunkio;
 pub mod coding;

@@ -24,7 +24,13 @@ impl Tickets {
 
     /// The ticket for reading, or 0.
     pub(crate) fn read(&self, data: u64) -> u64 {
-        lock(&self.0).get(&data).map_or(0, |entry| entry.read)
+        self.reader()(data)
+    }
+
+    /// As [`Tickets::read`] for many data ids. The result holds the lock.
+    pub(crate) fn reader(&self) -> impl Fn(u64) -> u64 {
+        let tickets = lock(&self.0);
+        move |data| tickets.get(&data).map_or(0, |entry| entry.read)
     }
 
     /// The ticket for writing, or else for reading, or 0.

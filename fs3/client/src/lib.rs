@@ -47,6 +47,7 @@ mod locks;
 mod maintenance;
 mod metaio;
 mod ops;
+mod overlay;
 pub mod path;
 mod read;
 mod read_batch;
@@ -65,8 +66,10 @@ pub use delegation::fence::CallingThread;
 #[doc(hidden)]
 pub use eager::spawn_eagerly;
 pub use file::{Durability, File};
+pub use firefly_net::ExternalMemory;
 pub use firefly_proto::meta::{Entry, Inode, InodeKind, Name, Quota, Time};
 pub use fs::{Fs3, Page, ROOT, symlink_target};
+pub use fs3_chunks::batch::Placement;
 pub use fs3_chunks::{COPY_DEADLINE, ChunkClient, ClientOptions, ClientStats, FsError, RemovedFiles};
 pub use fs3_chunks::{attempt, routing, transport};
 pub use handover::{ClientState, FileState, Quiesced, Successor};

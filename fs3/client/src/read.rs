@@ -5,10 +5,10 @@ use crate::blocks::{Blocks, Cell, Part, block_bytes};
 use crate::chunkio::Wanted;
 use crate::data::read_pattern::Prediction;
 use crate::data::read_runs::{Runs, SEQUENTIAL_SLACK};
-use crate::data::state::Patches;
 use crate::data::torn_reads::{MAX_READ_RETRIES, ReadGuard};
 use crate::file::File;
 use crate::inode::Access;
+use crate::overlay::{Overlay, Place, Write, write_zeros};
 use crate::readahead::Share;
 use crate::sparse::missing::{Miss, ReadFailure};
 use crate::stats::add;
@@ -24,13 +24,7 @@ use std::sync::Arc;
 const LARGE: usize = 128 << 10;
 
 /// Reads longer than this are split by callers; a limit against absurd allocations.
-const MOST_READ: usize = 64 << 20;
-
-/// The source of a hole's bytes.
-static ZEROS: [u8; 64 << 10] = [0; _];
-
-/// Stores bytes at a position of a read. A later part replaces an earlier one.
-type Write<'a> = &'a mut (dyn FnMut(usize, &[u8]) + Send);
+pub(crate) const MOST_READ: usize = 64 << 20;
 
 /// A part of an open file.
 #[derive(Clone, Copy)]
@@ -162,14 +156,14 @@ impl File {
             }
             let is_alone = is_shared || misses > 0 || (direct && len < LARGE);
             let (data, fetched_len, is_torn) = match self.plan(offset, len, is_alone)? {
-                Some((plan, reading)) if plan.place == Place::Unknown => {
+                Some((plan, reading)) if plan.overlay.place == Place::Unknown => {
                     drop((reading, gate));
                     self.inode.fetch_small().await?;
                     continue;
                 }
                 Some((plan, reading)) => {
                     // Another node's bytes may have come on top of what is on its way here.
-                    let is_mixed = is_shared && plan.overlays_storage();
+                    let is_mixed = is_shared && plan.overlay.overlays_storage();
                     match self.fetch(&plan, write).await {
                         Ok(data) => (data, plan.len, is_mixed || reading.may_be_torn()),
                         Err(ReadFailure::Error(error)) => return Err(error),
@@ -196,12 +190,7 @@ impl File {
 
     /// What a read will take from where, decided in one moment: which is what makes laying the
     /// buffered bytes over the fetched ones right.
-    pub(crate) fn plan(
-        &self,
-        offset: u64,
-        len: usize,
-        direct: bool,
-    ) -> Result<Option<(Plan, ReadGuard<'_>)>, FsError> {
+    fn plan(&self, offset: u64, len: usize, direct: bool) -> Result<Option<(Plan, ReadGuard<'_>)>, FsError> {
         let mut state = self.inode.state();
         let length = state.length();
         if offset >= length || len == 0 {
@@ -210,17 +199,8 @@ impl File {
         let len = (len.min(MOST_READ) as u64).min(length - offset) as usize;
         let end = offset + len as u64;
         let pieces: Vec<Piece> = state.layout.pieces(offset, len as u64)?.collect();
-        let mut patches = state.patches(&pieces);
-        let place = match state.committed_inline() {
-            _ if state.is_on_chains() => Place::Chains,
-            None => Place::Unknown,
-            Some(held) => {
-                // What is written lies over it.
-                let from = held.len().min(offset as usize);
-                patches.insert(0, (0, held[from..held.len().min(end as usize)].to_vec()));
-                Place::Inode
-            }
-        };
+        let overlay = Overlay::new(&state, offset, len, &pieces);
+        let place = overlay.place;
         let reading = ReadGuard::begin(&self.inode, &mut state.reads, offset, end);
         let required =
             |piece: &Piece| state.required(piece.file_offset..piece.file_offset + u64::from(piece.len));
@@ -230,14 +210,13 @@ impl File {
             required: pieces.iter().map(required).collect(),
             version: state.attr.version,
             pieces,
-            patches,
+            overlay,
             data: state.data(),
             shares: state.shares.clone(),
             codings: state.codings.clone(),
             layout: state.layout.clone(),
             blocks: Vec::new(),
             ahead: Vec::new(),
-            place,
         };
         if place == Place::Chains && !direct {
             let (shared, mut readahead) = (&self.inode.shared, lock(&self.readahead));
@@ -325,7 +304,7 @@ impl File {
             [] => {}
             _ if !plan.blocks.is_empty() => return self.fetch_blocks(plan, write).await,
             [piece] => match io.read(&plan.wanted_piece(piece)).await? {
-                data if data.len() == plan.len && plan.patches.is_empty() => {
+                data if data.len() == plan.len && plan.overlay.patches.is_empty() => {
                     return Ok(Fetched::Shared(data));
                 }
                 data => plan.write_piece(0, Ok(data), write)?,
@@ -342,7 +321,7 @@ impl File {
                 result?;
             }
         }
-        plan.write_patches(write);
+        plan.overlay.write(write);
         Ok(Fetched::Written(plan.len))
     }
 
@@ -376,7 +355,7 @@ impl File {
             let from = plan.offset.max(start);
             let to = (plan.offset + plan.len as u64).min(part.end());
             let held_to = to.min(start + data.len() as u64);
-            if plan.patches.is_empty() && held_to == to && plan.blocks.len() <= 2 {
+            if plan.overlay.patches.is_empty() && held_to == to && plan.blocks.len() <= 2 {
                 let slice = data.slice((from - start) as usize..(to - start) as usize);
                 match first_half.take() {
                     Some(first) => return Ok(Fetched::Split([first, slice])),
@@ -401,26 +380,20 @@ impl File {
                 );
             }
         }
-        plan.write_patches(write);
+        plan.overlay.write(write);
         Ok(Fetched::Written(plan.len))
     }
 }
 
-fn write_zeros(range: Range<usize>, write: Write<'_>) {
-    for at in range.clone().step_by(ZEROS.len()) {
-        write(at, &ZEROS[..ZEROS.len().min(range.end - at)]);
-    }
-}
-
-pub(crate) struct Plan {
+struct Plan {
     offset: u64,
-    pub(crate) len: usize,
+    len: usize,
     pieces: Vec<Piece>,
     /// For each piece, the file offset up to which storage must have it.
     required: Vec<u64>,
     /// Of the inode.
     version: u64,
-    patches: Patches,
+    overlay: Overlay,
     data: (u64, u32),
     shares: Arc<Shares>,
     codings: Arc<Codings>,
@@ -428,17 +401,6 @@ pub(crate) struct Plan {
     /// Of read-ahead: those that hold what is read, or none; and those that are to be fetched for later reads.
     blocks: Vec<(Part, Cell)>,
     ahead: Vec<(Part, Cell)>,
-    pub(crate) place: Place,
-}
-
-/// Where the data of a file lie.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
-    Chains,
-    /// With the inode: the patches are all that there is.
-    Inode,
-    /// The same, and they are not here.
-    Unknown,
 }
 
 impl Plan {
@@ -460,23 +422,18 @@ impl Plan {
         Wanted::new(ChunkId { data, generation, index }, chain, part, self.codings.get(&data).cloned())
     }
 
-    pub(crate) fn wanted_piece(&self, piece: &Piece) -> Wanted {
+    fn wanted_piece(&self, piece: &Piece) -> Wanted {
         let Piece { index, chain, chunk_offset, len, .. } = *piece;
         self.wanted(index, chain, (chunk_offset, len))
     }
 
     /// The pieces that must be read from storage: all or none.
-    pub(crate) fn pieces_to_fetch(&self) -> &[Piece] {
-        if self.place == Place::Chains && !self.patched_whole() { &self.pieces } else { &[] }
-    }
-
-    /// Whether buffered writes are laid over data on the chains.
-    pub(crate) fn overlays_storage(&self) -> bool {
-        self.place == Place::Chains && !self.patches.is_empty()
+    fn pieces_to_fetch(&self) -> &[Piece] {
+        if self.overlay.needs_storage() { &self.pieces } else { &[] }
     }
 
     /// Writes what storage has answered for the `nth` piece.
-    pub(crate) fn write_piece(
+    fn write_piece(
         &self,
         nth: usize,
         data: Result<Buf, FsError>,
@@ -505,29 +462,5 @@ impl Plan {
         }
         let Wanted { chunk, chain, .. } = self.wanted_piece(&self.pieces[nth]);
         Err(ReadFailure::Miss(Miss { chunk, chain, offset }, self.version))
-    }
-
-    fn patched_whole(&self) -> bool {
-        // Patches of one kind are disjoint and in order; a sum tells a full cover only of one kind,
-        // so look for a chain of patches without a gap.
-        let mut sorted: Vec<(usize, usize)> =
-            self.patches.iter().map(|(at, b)| (*at, at + b.len())).collect();
-        sorted.sort_unstable();
-        let mut reached = 0;
-        for (from, to) in sorted {
-            if from > reached {
-                return false;
-            }
-            reached = reached.max(to);
-        }
-        reached >= self.len
-    }
-
-    /// The last step of a read, after all pieces.
-    pub(crate) fn write_patches(&self, write: Write<'_>) {
-        if self.place == Place::Inode && !self.patched_whole() {
-            write_zeros(0..self.len, write);
-        }
-        self.patches.iter().for_each(|(at, bytes)| write(*at, bytes));
     }
 }

@@ -1,17 +1,21 @@
 //! Batched reads: many ranges at once, each handed to the caller as it arrives.
+//!
+//! Locks and allocations are per file and per reply, not per range.
 
 use crate::chunkio::Wanted;
+use crate::data::state::State;
 use crate::data::torn_reads::ReadGuard;
-use crate::inode::{Access, OpenInode};
+use crate::inode::Access;
+use crate::overlay::{Overlay, Place, write_zeros};
 use crate::parallel::each;
-use crate::read::{Assembly, FileRange, Place, Plan};
+use crate::read::{Assembly, FileRange, MOST_READ};
 use crate::shared::Shared;
-use crate::sparse::missing::ReadFailure;
 use crate::{Fs3, FsError};
-use firefly_net::Buf;
 use firefly_types::ErrorKind;
+use fs3_chunks::batch::{Placement, Received, ReplySink};
+use fs3_core::layout::Piece;
 use futures::future::BoxFuture;
-use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The destination of [`Fs3::read_ranges_into`]. A range is named by its index in that call.
@@ -31,6 +35,12 @@ pub trait RangeSink: Send {
 
     /// Follows each group of completions before the client waits again, so that the caller can publish them together.
     fn flush(&mut self) {}
+
+    /// The memory that [`RangeSink::write`] stores to, with the position of each range. With it, RDMA and TCP receive
+    /// replies there without that call.
+    fn placement(&self) -> Option<Placement> {
+        None
+    }
 }
 
 impl Fs3 {
@@ -82,11 +92,12 @@ async fn read_together(
 ) -> Vec<usize> {
     let expiries = shared.leases.expiries();
     // In one order: two readers that wait for each other's files, each behind a writer, would deadlock.
-    let address = |range: &FileRange<'_>| Arc::as_ptr(&range.file.inode) as usize;
-    let inodes: BTreeMap<usize, &OpenInode> =
-        ranges.iter().map(|range| (address(range), &*range.file.inode)).collect();
-    let (mut gates, mut outage) = (BTreeMap::new(), None);
-    for (address, inode) in inodes {
+    let address = |index: &usize| Arc::as_ptr(&ranges[*index].file.inode) as usize;
+    let mut order: Vec<usize> = (0..ranges.len()).collect();
+    order.sort_unstable_by_key(|index| (address(index), *index));
+    let (mut gates, mut outage) = (Vec::new(), None);
+    for indices in order.chunk_by(|a, b| address(a) == address(b)) {
+        let inode = &ranges[indices[0]].file.inode;
         let gate = match outage.clone() {
             _ if !Arc::ptr_eq(&inode.shared, shared) => {
                 Err(FsError::invalid(ErrorKind::InvalidArgument, "the file handle belongs to another client"))
@@ -97,100 +108,201 @@ async fn read_together(
                 outage = (!shared.leases.is_active()).then(|| error.clone());
             }),
         };
-        gates.insert(address, gate);
+        gates.push((indices, gate));
     }
     let mut batch = Batch {
         shared,
+        ranges,
         expiries,
+        is_current: false,
+        replies: 0,
         sink,
-        pending: ranges.iter().map(|_| None).collect(),
+        files: Vec::with_capacity(gates.len()),
+        pending: ranges.iter().map(|_| Pending::default()).collect(),
         pieces: Vec::with_capacity(ranges.len()),
         deferred: Vec::new(),
     };
     let mut wanted = Vec::with_capacity(ranges.len());
-    for (index, range) in ranges.iter().enumerate() {
-        match &gates[&address(range)] {
-            Ok((_, access)) => batch.begin(index, range, *access, &mut wanted),
-            Err(error) => batch.sink.complete(index, Err(error.clone())),
+    for (indices, gate) in &gates {
+        match gate {
+            Ok((_, access)) => batch.plan_file(indices, *access, &mut wanted),
+            Err(error) => indices.iter().for_each(|index| batch.pending[*index].fail(error.clone())),
         }
     }
-    batch.sink.flush();
-    shared.io.read_replies(&wanted, &mut |reply| batch.receive(reply)).await;
+    batch.begin_reply();
+    for index in 0..ranges.len() {
+        batch.finish_if_ready(index);
+    }
+    batch.end_reply();
+    let placement = batch.sink.placement().map(|Placement { memory, positions }| Placement {
+        memory,
+        positions: batch.pieces.iter().map(|piece| positions[piece.range] + piece.at).collect(),
+    });
+    shared.io.read_replies(&wanted, placement.as_ref(), &mut batch).await;
     batch.deferred
 }
 
-/// A range that waits for storage.
-struct Pending<'a> {
-    plan: Plan,
+/// A file that the batch reads.
+struct BatchFile<'a> {
+    /// It spans all ranges of the file.
     guard: ReadGuard<'a>,
+    /// The guard's writes, as of the reply with this number.
+    writes: Vec<Range<u64>>,
+    reply: u64,
+}
+
+/// The progress of a range.
+#[derive(Default)]
+struct Pending {
+    /// Its index in [`Batch::files`].
+    file: usize,
+    overlay: Overlay,
+    /// The range does not end before this is 0, even after an error: a transport may still write those pieces.
     missing_pieces: usize,
+    error: Option<Box<FsError>>,
+    /// It must be read separately.
+    is_deferred: bool,
+}
+
+impl Pending {
+    fn fail(&mut self, error: FsError) {
+        self.error = Some(Box::new(error));
+    }
+}
+
+/// The part of a range in one chunk.
+struct RangePiece {
+    range: usize,
+    /// Its position in the range.
+    at: usize,
+    len: usize,
+    /// Storage must have so many of its bytes. The rest may be a hole.
+    required: usize,
 }
 
 struct Batch<'a> {
     shared: &'a Shared,
+    ranges: &'a [FileRange<'a>],
     /// The client's expiries before the first plan.
     expiries: u64,
+    /// As of the latest reply. False: a file may have been truncated since its plan was made.
+    is_current: bool,
+    replies: u64,
     sink: &'a mut dyn RangeSink,
-    /// By range. Only a range that has an entry is written, and it loses that before it completes.
-    pending: Vec<Option<Pending<'a>>>,
-    /// For each chunk read, its range and its index among that range's pieces.
-    pieces: Vec<(usize, usize)>,
+    files: Vec<BatchFile<'a>>,
+    /// By range.
+    pending: Vec<Pending>,
+    /// By chunk read.
+    pieces: Vec<RangePiece>,
     deferred: Vec<usize>,
 }
 
-impl<'a> Batch<'a> {
-    /// False: a file may have been truncated since its plan was made.
-    fn is_current(&self) -> bool {
-        self.shared.leases.is_active_since(self.expiries)
-    }
-
-    /// Plans a range, and adds its chunk reads to `wanted`.
-    fn begin(&mut self, index: usize, range: &FileRange<'a>, access: Access, wanted: &mut Vec<Wanted>) {
-        let has_other_writers = access == Access::Direct;
-        let (plan, guard) = match range.file.plan(range.offset, range.len, true) {
-            Ok(Some(planned)) => planned,
-            Ok(None) if has_other_writers || !self.is_current() => return self.deferred.push(index),
-            Ok(None) => return self.sink.complete(index, Ok(0)),
-            Err(error) => return self.sink.complete(index, Err(error)),
-        };
-        // `read_at` orders this client's buffered writes and its end of the file with those of other writers.
-        let is_mixed = has_other_writers && (plan.overlays_storage() || plan.len < range.len);
-        if is_mixed || plan.place == Place::Unknown {
-            return self.deferred.push(index);
-        }
-        let missing_pieces = plan.pieces_to_fetch().len();
-        wanted.extend(plan.pieces_to_fetch().iter().map(|piece| plan.wanted_piece(piece)));
-        self.pieces.extend((0..missing_pieces).map(|piece| (index, piece)));
-        let pending = Pending { plan, guard, missing_pieces };
-        match missing_pieces {
-            0 => self.finish(index, pending, self.is_current()),
-            _ => self.pending[index] = Some(pending),
-        }
-    }
-
-    /// Takes the results of the chunk reads that have arrived together.
-    fn receive(&mut self, reply: Vec<(usize, Result<Buf, FsError>)>) {
-        let is_current = self.is_current();
-        for (read, data) in reply {
-            let (index, piece) = self.pieces[read];
-            // Another piece of the range has failed.
-            let Some(mut pending) = self.pending[index].take() else { continue };
-            pending.missing_pieces -= 1;
-            match pending.plan.write_piece(piece, data, &mut |at, bytes| self.sink.write(index, at, bytes)) {
-                Ok(()) if pending.missing_pieces == 0 => self.finish(index, pending, is_current),
-                Ok(()) => self.pending[index] = Some(pending),
-                Err(ReadFailure::Miss(..)) => self.deferred.push(index),
-                Err(ReadFailure::Error(error)) => self.sink.complete(index, Err(error)),
+impl Batch<'_> {
+    /// Plans the ranges of one file from one snapshot, and adds their chunk reads to `wanted`.
+    fn plan_file(&mut self, indices: &[usize], access: Access, wanted: &mut Vec<Wanted>) {
+        let (ranges, file) = (self.ranges, self.files.len());
+        let inode = &ranges[indices[0]].file.inode;
+        let mut state = inode.state();
+        let (length, mut pieces, mut from, mut to) = (state.length(), Vec::new(), u64::MAX, 0);
+        for &index in indices {
+            let FileRange { offset, len: asked, .. } = ranges[index];
+            let len = (asked.min(MOST_READ) as u64).min(length.saturating_sub(offset));
+            let pending = &mut self.pending[index];
+            pending.file = file;
+            if len == 0 {
+                pending.is_deferred = access == Access::Direct;
+                continue;
             }
+            pieces.clear();
+            match state.layout.pieces(offset, len) {
+                Ok(of_range) => pieces.extend(of_range),
+                Err(error) => {
+                    pending.fail(error.into());
+                    continue;
+                }
+            }
+            (from, to) = (from.min(offset), to.max(offset + len));
+            let overlay = Overlay::new(&state, offset, len as usize, &pieces);
+            // `read_at` orders this client's buffered writes and its end of the file with those of other writers.
+            let is_mixed = access == Access::Direct && (overlay.overlays_storage() || overlay.len < asked);
+            pending.is_deferred = is_mixed || overlay.place == Place::Unknown;
+            if !pending.is_deferred && overlay.needs_storage() {
+                pending.missing_pieces = pieces.len();
+                wanted.extend(pieces.iter().map(|piece| wanted_piece(&state, piece)));
+                self.pieces.extend(pieces.iter().map(|&Piece { file_offset: start, len, .. }| RangePiece {
+                    range: index,
+                    at: (start - offset) as usize,
+                    len: len as usize,
+                    required: state.required(start..start + u64::from(len)).saturating_sub(start) as usize,
+                }));
+            }
+            pending.overlay = overlay;
         }
-        self.sink.flush();
+        let guard = ReadGuard::begin(inode, &mut state.reads, from, to);
+        self.files.push(BatchFile { guard, writes: Vec::new(), reply: 0 });
     }
 
-    fn finish(&mut self, index: usize, Pending { plan, guard, .. }: Pending<'_>, is_current: bool) {
-        if !is_current || guard.may_be_torn() {
+    /// Whether a write of this client has reached the range on storage, up to the latest reply.
+    fn may_be_torn(&mut self, index: usize) -> bool {
+        let (pending, start) = (&self.pending[index], self.ranges[index].offset);
+        let file = &mut self.files[pending.file];
+        if file.reply != self.replies {
+            (file.writes, file.reply) = (file.guard.writes(), self.replies);
+        }
+        file.writes.iter().any(|write| start < write.end && write.start < start + pending.overlay.len as u64)
+    }
+
+    fn finish_if_ready(&mut self, index: usize) {
+        let pending = &mut self.pending[index];
+        if pending.missing_pieces > 0 {
+            return;
+        }
+        if let Some(error) = pending.error.take() {
+            return self.sink.complete(index, Err(*error));
+        }
+        if pending.is_deferred || !self.is_current || self.may_be_torn(index) {
             return self.deferred.push(index);
         }
-        plan.write_patches(&mut |at, bytes| self.sink.write(index, at, bytes));
-        self.sink.complete(index, Ok(plan.len));
+        let overlay = std::mem::take(&mut self.pending[index].overlay);
+        overlay.write(&mut |at, bytes| self.sink.write(index, at, bytes));
+        self.sink.complete(index, Ok(overlay.len));
+    }
+}
+
+fn wanted_piece(state: &State, piece: &Piece) -> Wanted {
+    let chunk = state.source(piece.index);
+    Wanted::new(chunk, piece.chain, (piece.chunk_offset, piece.len), state.codings.get(&chunk.data).cloned())
+}
+
+impl ReplySink for Batch<'_> {
+    fn begin_reply(&mut self) {
+        self.replies += 1;
+        self.is_current = self.shared.leases.is_active_since(self.expiries);
+    }
+
+    fn receive(&mut self, read: usize, result: Result<Received, FsError>) {
+        let RangePiece { range, at, len, required } = self.pieces[read];
+        let pending = &mut self.pending[range];
+        pending.missing_pieces -= 1;
+        let received = result.map(|received| match received {
+            Received::Placed(len) => len,
+            Received::Buffer(data) => {
+                self.sink.write(range, at, &data);
+                data.len()
+            }
+        });
+        match received {
+            // `read_at` finds out whether data are lost, or the file was truncated or punched meanwhile.
+            Ok(received) if received < required => pending.is_deferred = true,
+            Ok(received) => {
+                write_zeros(at + received..at + len, &mut |at, zeros| self.sink.write(range, at, zeros))
+            }
+            Err(error) => pending.fail(error),
+        }
+        self.finish_if_ready(range);
+    }
+
+    fn end_reply(&mut self) {
+        self.sink.flush();
     }
 }

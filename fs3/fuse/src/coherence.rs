@@ -187,6 +187,13 @@ impl Core {
     pub(crate) async fn drop_pages(&self, id: u64) {
         self.notify_patiently("pages", move |notifier| notifier.inval_inode(INodeNo(id), 0, 0)).await;
     }
+
+    /// As [`Core::drop_pages`], for the pages that overlap `len` bytes at `offset`.
+    pub(crate) async fn drop_page_range(&self, id: u64, offset: u64, len: u64) {
+        // The kernel takes a length of 0 for the rest of the file.
+        let (Ok(offset), Ok(len @ 1..)) = (i64::try_from(offset), i64::try_from(len)) else { return };
+        self.notify_patiently("pages", move |notifier| notifier.inval_inode(INodeNo(id), offset, len)).await;
+    }
 }
 
 /// Registers the kernel's caches with the mount's client.

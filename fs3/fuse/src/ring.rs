@@ -11,11 +11,11 @@ use crate::kernel::{Errno, Notifier, RING_READ, RING_WRITE};
 use firefly_metrics::Call;
 use firefly_types::costs::{self, Cost};
 use firefly_types::lock;
-use fs3_client::{Durability, FileRange, FsError, RangeSink};
+use fs3_client::{Durability, ExternalMemory, FileRange, FsError, Placement, RangeSink};
 use fs3ring::layout::{Completion, MAX_IO_BYTES, READ, Submission, WRITE};
 use fs3ring::memory::Shared;
 use rustix::process::{Pid, PidfdFlags};
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
@@ -24,14 +24,19 @@ use tokio::io::unix::AsyncFd;
 use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Longer reads are not batched: see `fs3_chunks`'s batches.
-const MAX_BATCHED_READ_BYTES: u64 = 64 << 10;
+/// Sequential reads of at least this size get read-ahead, which costs a copy.
+const MIN_READ_AHEAD_BYTES: u64 = 128 << 10;
+
+/// A program with so many bytes in flight reads ahead by itself.
+const DEEP_QUEUE_BYTES: u64 = 4 << 20;
 
 /// Charged per request in addition to its length, to limit the number of empty requests in flight.
 const REQUEST_OVERHEAD_BYTES: u64 = 4096;
 
 pub(crate) struct Ring {
-    shared: Shared,
+    shared: Arc<Shared>,
+    /// The data area. Calls that were abandoned keep it mapped.
+    memory: ExternalMemory,
     pub(crate) stream: UnixStream,
     pub(crate) user: u32,
     /// Readable when the program has exited; its children may keep the socket open. `None`: the
@@ -42,6 +47,12 @@ pub(crate) struct Ring {
     completed: Mutex<u32>,
     /// Bytes that may be in flight.
     budget: Arc<Semaphore>,
+}
+
+#[derive(Clone)]
+struct RegisteredFile {
+    opened: Arc<Opened>,
+    has_unconfirmed_lock: bool,
 }
 
 /// A validated read or write.
@@ -66,7 +77,7 @@ impl CheckedRequest {
     }
 }
 
-/// The destination of a batch of reads. It copies each reply to the ring's memory, and posts its completions.
+/// The destination of a batch of reads. It copies the replies that the transport has not placed, and posts completions.
 struct BatchSink<'a> {
     ring: &'a Ring,
     core: &'a Core,
@@ -81,8 +92,7 @@ struct BatchSink<'a> {
 
 impl RangeSink for BatchSink<'_> {
     fn write(&mut self, range: usize, at: usize, bytes: &[u8]) {
-        costs::count(Cost::CopiedByte, bytes.len());
-        self.ring.shared.put(self.requests[range].submission.buffer_offset as usize + at, bytes);
+        self.ring.put(&self.requests[range].submission, at, bytes);
     }
 
     fn complete(&mut self, range: usize, result: Result<usize, FsError>) {
@@ -100,19 +110,25 @@ impl RangeSink for BatchSink<'_> {
         count(self.core, READ, self.arrived, &self.done);
         self.ring.complete(self.done.drain(..));
     }
+
+    fn placement(&self) -> Option<Placement> {
+        let positions =
+            self.requests.iter().map(|request| request.submission.buffer_offset as usize).collect();
+        Some(Placement { memory: self.ring.memory.clone(), positions })
+    }
 }
 
 /// Records metrics for requests that arrived together.
 fn count(core: &Core, kind: u64, arrived: Instant, done: &[Completion]) {
     let Some(calls) = core.notifier().map(Notifier::calls) else { return };
     let took = arrived.elapsed();
-    for Completion { result, .. } in done {
+    let call = |Completion { result, .. }: &Completion| {
         let failed = i32::try_from(-result).is_ok_and(|errno| errno > 0 && Errno::from_i32(errno).is_fault());
         let bytes = u64::try_from(*result).unwrap_or(0);
-        let (operation, received, sent) =
-            if kind == WRITE { (RING_WRITE, bytes, 0) } else { (RING_READ, 0, bytes) };
-        calls.ended(operation, Call { took, failed, received, sent });
-    }
+        let (received, sent) = if kind == WRITE { (bytes, 0) } else { (0, bytes) };
+        Call { took, failed, received, sent }
+    };
+    calls.ended_together(if kind == WRITE { RING_WRITE } else { RING_READ }, took, done.iter().map(call));
 }
 
 impl Ring {
@@ -122,8 +138,12 @@ impl Ring {
             process.and_then(|process| rustix::process::pidfd_open(process, PidfdFlags::empty()).ok());
         let layout = shared.layout();
         let budget = layout.data().len() as u64 + u64::from(layout.entries()) * REQUEST_OVERHEAD_BYTES;
+        let (shared, bytes) = (Arc::new(shared), layout.data().len());
+        // SAFETY: the mapping lasts as long as `shared`, and its size is sealed. The mount only copies and sums its bytes.
+        let memory = unsafe { ExternalMemory::new(shared.data(0, bytes), bytes, shared.clone()) };
         Self {
             shared,
+            memory,
             stream,
             user,
             // SAFETY: the descriptor is open, and `AsyncFd` owns it.
@@ -152,7 +172,7 @@ impl Ring {
     pub(crate) async fn serve(self: &Arc<Self>, core: &Arc<Core>) {
         let entries = self.shared.layout().entries();
         let max_cost = self.bytes() + u64::from(entries) * REQUEST_OVERHEAD_BYTES;
-        let mut taken = 0_u32;
+        let (mut taken, mut previous) = (0_u32, None);
         loop {
             let new = self.shared.submitted().wrapping_sub(taken);
             if new == 0 {
@@ -180,7 +200,13 @@ impl Ring {
             }
             // This blocks only if the program uses one buffer for several requests at once.
             let Ok(budget) = self.budget.clone().acquire_many_owned(cost as u32).await else { return };
-            self.begin(core, batch, budget);
+            let is_shallow = max_cost - (self.budget.available_permits() as u64) < DEEP_QUEUE_BYTES;
+            self.begin(core, batch, budget, |submission| {
+                let &Submission { file, offset, length, .. } = submission;
+                let is_sequential =
+                    previous.replace((file, offset.saturating_add(length))) == Some((file, offset));
+                is_sequential && is_shallow && length >= MIN_READ_AHEAD_BYTES
+            });
         }
     }
 
@@ -210,8 +236,13 @@ impl Ring {
         }
     }
 
-    /// Validates a submission and returns its file.
-    fn check(&self, core: &Core, submission: &Submission) -> Result<Arc<Opened>, Errno> {
+    /// Validates a submission and returns its file. `files` caches the lookups of one batch.
+    fn check(
+        &self,
+        core: &Core,
+        submission: &Submission,
+        files: &mut BTreeMap<u64, Option<RegisteredFile>>,
+    ) -> Result<RegisteredFile, Errno> {
         let &Submission { kind, file, buffer_offset, length, .. } = submission;
         if kind != READ && kind != WRITE {
             return Err(Errno::EOPNOTSUPP);
@@ -219,31 +250,39 @@ impl Ring {
         if length > MAX_IO_BYTES || buffer_offset.checked_add(length).is_none_or(|end| end > self.bytes()) {
             return Err(Errno::EINVAL);
         }
-        let is_registered = lock(&self.files).contains(&file);
-        let opened = if is_registered { core.files.get(file) } else { None };
-        let locks_are_valid =
-            |opened: &Arc<Opened>| if kind == WRITE { opened.writable() } else { opened.may_read };
-        opened.filter(locks_are_valid).ok_or(Errno::EBADF)
+        let registered = files.entry(file).or_insert_with(|| {
+            let is_registered = lock(&self.files).contains(&file);
+            let opened = if is_registered { core.files.get(file) } else { None }?;
+            let has_unconfirmed_lock = core.locks.unconfirmed_session(opened.inode_id(), file).is_some();
+            Some(RegisteredFile { opened, has_unconfirmed_lock })
+        });
+        let is_permitted =
+            |file: &RegisteredFile| if kind == WRITE { file.opened.writable() } else { file.opened.may_read };
+        registered.clone().filter(is_permitted).ok_or(Errno::EBADF)
     }
 
-    /// Starts the requests. Small reads are batched. Large reads, writes, and I/O that must wait
-    /// for a lock session run separately.
-    fn begin(self: &Arc<Self>, core: &Arc<Core>, batch: Vec<Submission>, mut budget: OwnedSemaphorePermit) {
+    /// Starts the requests. Reads are batched. Writes, reads for which `reads_ahead` holds, and I/O
+    /// that must wait for a lock session run separately.
+    fn begin(
+        self: &Arc<Self>,
+        core: &Arc<Core>,
+        batch: Vec<Submission>,
+        mut budget: OwnedSemaphorePermit,
+        mut reads_ahead: impl FnMut(&Submission) -> bool,
+    ) {
         let (mut batched, mut refused) = (Vec::with_capacity(batch.len()), Vec::new());
-        let arrived = Instant::now();
+        let (arrived, mut files) = (Instant::now(), BTreeMap::new());
         for submission in batch {
-            let file = match self.check(core, &submission) {
-                Ok(file) => file,
-                Err(errno) => {
-                    refused.push(completion(&submission, Err(errno)));
-                    continue;
-                }
-            };
-            let has_unconfirmed_lock =
-                core.locks.unconfirmed_session(file.inode_id(), submission.file).is_some();
-            let request = CheckedRequest { file, submission };
-            if submission.kind == READ && submission.length <= MAX_BATCHED_READ_BYTES && !has_unconfirmed_lock
-            {
+            let RegisteredFile { opened, has_unconfirmed_lock } =
+                match self.check(core, &submission, &mut files) {
+                    Ok(file) => file,
+                    Err(errno) => {
+                        refused.push(completion(&submission, Err(errno)));
+                        continue;
+                    }
+                };
+            let request = CheckedRequest { file: opened, submission };
+            if submission.kind == READ && !reads_ahead(&submission) && !has_unconfirmed_lock {
                 batched.push(request);
                 continue;
             }
@@ -272,13 +311,19 @@ impl Ring {
         }
     }
 
+    /// Copies bytes to position `at` of a read's buffer.
+    fn put(&self, read: &Submission, at: usize, bytes: &[u8]) {
+        costs::count(Cost::CopiedByte, bytes.len());
+        self.memory.write(read.buffer_offset as usize + at, bytes);
+    }
+
     async fn read_one(&self, core: &Core, request: &CheckedRequest) -> Completion {
         let CheckedRequest { file, submission } = request;
-        let &Submission { offset, buffer_offset, length, .. } = submission;
+        let &Submission { offset, length, .. } = submission;
         if !core.locks_are_valid(file.inode_id(), submission.file).await {
             return completion(submission, Err(Errno::EIO));
         }
-        let mut put = |at: usize, bytes: &[u8]| self.shared.put(buffer_offset as usize + at, bytes);
+        let mut put = |at: usize, bytes: &[u8]| self.put(submission, at, bytes);
         request.read_completion(file.read_into(offset, length as usize, true, &mut put).await)
     }
 
@@ -289,25 +334,25 @@ impl Ring {
         if !core.locks_are_valid(id, submission.file).await {
             return completion(submission, Err(Errno::EIO));
         }
-        let mut data = core.fs.buffer(length as usize).await;
-        costs::count(Cost::CopiedByte, data.len());
-        self.shared.get(buffer_offset as usize, &mut data);
-        let data = data.freeze();
+        let data = self.memory.payload(buffer_offset as usize..(buffer_offset + length) as usize);
         // Clear the set-user-ID bit, as the kernel does for unprivileged writers.
         if self.user != 0 {
             core.drop_privilege(id, file).await;
         }
         let _writing = core.changing(id);
-        let written: Result<(), FsError> = match file.appends {
-            true => file.append(&data, Durability::Direct).await.map(drop),
-            false => file.write_buf(offset, &data, Durability::Direct).await,
+        let written = match file.appends {
+            true => file.append(&data, Durability::Direct).await,
+            false => file.write_buf(offset, &data, Durability::Direct).await.map(|()| offset),
         };
-        // The page cache may hold the old data.
-        core.drop_pages(id).await;
+        // The page cache may hold the old data. A failed append may have written anywhere.
+        match written {
+            Ok(offset) => core.drop_page_range(id, offset, length).await,
+            Err(_) => core.drop_pages(id).await,
+        }
         completion(
             submission,
             match written {
-                Ok(()) => Ok(data.len()),
+                Ok(_) => Ok(data.len()),
                 Err(error) => {
                     tracing::warn!(inode = id, offset, length, %error, "write failed");
                     Err(errno(&error))
@@ -323,20 +368,14 @@ impl Ring {
         arrived: Instant,
         budget: OwnedSemaphorePermit,
     ) {
-        if let [one] = requests {
-            let done = self.read_one(core, one).await;
-            drop(budget);
-            count(core, READ, arrived, &[done]);
-            return self.complete([done]);
-        }
         let ranges = requests.iter().map(|CheckedRequest { file, submission }| FileRange {
             file,
             offset: submission.offset,
             len: submission.length as usize,
         });
         let ranges: Vec<FileRange<'_>> = ranges.collect();
-        let mut sink =
-            BatchSink { ring: self, core, requests, arrived, budget, done: Vec::new(), done_cost: 0 };
+        let done = Vec::with_capacity(requests.len());
+        let mut sink = BatchSink { ring: self, core, requests, arrived, budget, done, done_cost: 0 };
         core.fs.read_ranges_into(&ranges, &mut sink).await;
     }
 

@@ -5,7 +5,7 @@
 
 use super::clock::Clock;
 use firefly_control::{Answer, Manager};
-use firefly_net::{BufPool, Call, CallError, Identity, Response};
+use firefly_net::{BufMut, BufPool, Call, CallError, Exposure, Identity, Response, Scatter};
 use firefly_proto::methods::storage as method;
 use firefly_proto::mgmtd::*;
 use firefly_proto::storage::*;
@@ -26,6 +26,7 @@ use std::future::ready;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 pub(super) const CHUNK_BYTES: u32 = 1 << 20;
 
@@ -37,6 +38,9 @@ const DISK_LATENCY_NANOS: std::ops::Range<u64> = 60_000..100_000;
 
 /// A disk does at most a million operations per second.
 const MIN_DISK_TIME: Duration = Duration::from_micros(1);
+
+/// The time that the client needs to destroy a queue pair. Replies still arrive meanwhile.
+const DISCONNECT_TIME: Duration = Duration::from_millis(30);
 
 /// Headers on the link, for each read or update.
 const HEADER_BYTES: u64 = 64;
@@ -91,8 +95,17 @@ pub(super) trait Replies: Send + Sync {
     /// A further delay for one call.
     fn delay(&self) -> Duration;
 
-    /// Fills in a reply when it reaches the client's machine, even if its call was abandoned.
+    /// Fills in a reply when it reaches the client's machine, even if its call was abandoned. A dirty reply sends no bytes.
     fn arrive(&self, request: &ReadRequest, reply: &mut ReadReply, data: &mut [u8]);
+
+    /// Whether the next call with a scatter list travels over RDMA.
+    fn uses_rdma(&self) -> bool;
+
+    /// An RDMA WRITE to a position of the program's memory.
+    fn place(&self, position: usize, bytes: &[u8]);
+
+    /// The client has ended a connection. Returns whether its WRITEs stop, as they must.
+    fn disconnect(&self) -> bool;
 }
 
 /// A disk, or one direction of the link.
@@ -198,7 +211,7 @@ impl Cluster {
     }
 
     /// Zeros need not be written to `data`, because the pool then holds nothing else.
-    async fn read(&self, reads: &[ReadRequest], mut data: &mut [u8]) -> Vec<ReadReply> {
+    async fn read(&self, reads: &[ReadRequest], data: &mut Option<BufMut>) -> Vec<ReadReply> {
         let (sent, one_way) = (Instant::now(), self.hardware.round_trip / 2);
         let (mut replies, mut read_at) = (Vec::with_capacity(reads.len()), sent);
         for read in reads {
@@ -217,10 +230,12 @@ impl Cluster {
         self.clock.sleep_until(arrival).await;
         if let Some(source) = &self.replies {
             self.clock.sleep_until(arrival + source.delay()).await;
+            let (data, mut len) = (data.as_mut().expect("a buffer for all reads"), 0);
             for (read, reply) in reads.iter().zip(&mut replies) {
-                let part = data.split_off_mut(..read.length as usize).expect("a buffer for all reads");
-                source.arrive(read, reply, part);
+                source.arrive(read, reply, &mut data[len..][..read.length as usize]);
+                len += if reply.dirty { 0 } else { read.length as usize };
             }
+            data.set_len(len);
         }
         replies
     }
@@ -242,11 +257,10 @@ impl Cluster {
 
     async fn serve(self, call: Call) -> Result<Response, WireError> {
         let Call { method, head, recv: mut data, .. } = call;
-        let buffer = data.as_deref_mut().unwrap_or_default();
         let head = match method {
-            method::READ => self.read(&[decode(&head)], buffer).await[0].encode_to_vec(),
+            method::READ => self.read(&[decode(&head)], &mut data).await[0].encode_to_vec(),
             method::READ_BATCH => {
-                let replies = self.read(&decode::<ReadBatchRequest>(&head).reads, buffer).await;
+                let replies = self.read(&decode::<ReadBatchRequest>(&head).reads, &mut data).await;
                 let result = |reply| ReadResult { reply: Some(reply), ..ReadResult::default() };
                 ReadBatchReply { results: replies.into_iter().map(result).collect() }.encode_to_vec()
             }
@@ -258,6 +272,61 @@ impl Cluster {
             _ => return Err(WireError::new(ErrorKind::Unsupported, format!("method {method:#06x}"))),
         };
         Ok(Response { head: head.into(), data })
+    }
+
+    /// Gives the server access to the call's scatter list, if it has one and travels over RDMA.
+    fn expose(&self, call: &Call) -> Option<RdmaCall> {
+        let scatter = call.recv.as_ref()?.scatter()?.clone();
+        let replies = self.replies.clone().filter(|replies| replies.uses_rdma())?;
+        let closing = CancellationToken::new();
+        let close = closing.clone();
+        let exposure = scatter.expose(move || close.cancel())?;
+        Some(RdmaCall { replies, scatter, exposure, closing })
+    }
+}
+
+/// A call whose server writes to the program's memory.
+struct RdmaCall {
+    replies: Arc<dyn Replies>,
+    scatter: Arc<Scatter>,
+    exposure: Exposure,
+    /// The client has begun to end the connection.
+    closing: CancellationToken,
+}
+
+impl RdmaCall {
+    async fn run(
+        self,
+        serve: impl Future<Output = Result<Response, WireError>>,
+    ) -> Result<Response, WireError> {
+        let Self { replies, scatter, exposure, closing } = self;
+        let mut serve = std::pin::pin!(async {
+            let mut response = serve.await?;
+            let data = response.data.as_mut().expect("a read has a buffer");
+            let mut rest = &data[..];
+            for extent in scatter.extents() {
+                let part = rest.split_off(..extent.len().min(rest.len())).expect("it is in bounds");
+                replies.place(extent.start, part);
+            }
+            data.fill(0);
+            Ok(response)
+        });
+        let closed = async {
+            closing.cancelled().await;
+            tokio::time::sleep(DISCONNECT_TIME).await;
+        };
+        tokio::select! {
+            biased;
+            response = &mut serve => {
+                exposure.finish();
+                return response;
+            }
+            () = closed => drop(exposure),
+        }
+        if replies.disconnect() {
+            return Err(WireError::new(ErrorKind::Unavailable, "the connection was closed"));
+        }
+        serve.await
     }
 }
 
@@ -286,9 +355,14 @@ impl Transport for Cluster {
                 return Ok(Response { head: head.into(), data: None });
             }
             let (cluster, (sender, reply)) = (self.clone(), tokio::sync::oneshot::channel());
+            let rdma = self.expose(&call);
             tokio::spawn(async move {
-                let state = cluster.state.clone();
-                let is_abandoned = sender.send(cluster.serve(call).await).is_err();
+                let (state, serve) = (cluster.state.clone(), cluster.serve(call));
+                let response = match rdma {
+                    Some(rdma) => Box::pin(rdma.run(serve)).await,
+                    None => serve.await,
+                };
+                let is_abandoned = sender.send(response).is_err();
                 lock(&state).traffic.abandoned += u64::from(is_abandoned);
             });
             match tokio::time::timeout(after, reply).await {

@@ -125,6 +125,10 @@ fn promises_hold_for_late_replies() {
         "abandoned calls",
         "retries",
         "corrupt replies",
+        "placed replies",
+        "replies without bytes",
+        "failed reads",
+        "connections ended for a revocation",
         "replies after the completion",
         "completions long before the end of their batch",
     ] {
@@ -134,6 +138,9 @@ fn promises_hold_for_late_replies() {
 
 #[test]
 fn a_late_write_to_the_memory_of_a_program_is_found() {
-    let run = |seed| on_own_thread(seed, || late_replies::run(seed, Some(Bug::UnrevokedPlacement))).violation;
-    assert!((0..20).find_map(run).expect("a violation").ends_with("was written after its completion"));
+    for bug in [Bug::UnrevokedPlacement, Bug::EarlyRelease] {
+        let run = |seed| on_own_thread(seed, || late_replies::run(seed, Some(bug))).violation;
+        let violation = (0..20).find_map(run).expect("a violation");
+        assert!(violation.ends_with("was written after its completion"), "{bug:?}: {violation}");
+    }
 }

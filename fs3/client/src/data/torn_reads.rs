@@ -6,40 +6,49 @@
 
 use crate::inode::OpenInode;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// Retries of a torn read. After that it may return part of a write, as on other file systems.
 pub(crate) const MAX_READ_RETRIES: u32 = 3;
+
+/// Beyond so many, the writes that overlap a read are merged into one range.
+const MAX_RECORDED_WRITES: usize = 64;
 
 /// The reads in flight on one file.
 #[derive(Default)]
 pub(crate) struct ActiveReads {
     last_id: u64,
-    /// By number. Batches keep thousands of reads in flight.
+    /// By number. The reads of one batch share an entry.
     active: BTreeMap<u64, ActiveRead>,
 }
 
 struct ActiveRead {
     from: u64,
     to: u64,
-    may_be_torn: bool,
+    /// The overlapping writes since it began.
+    writes: Vec<Range<u64>>,
 }
 
 impl ActiveReads {
     fn begin(&mut self, from: u64, to: u64) -> u64 {
         self.last_id += 1;
-        self.active.insert(self.last_id, ActiveRead { from, to, may_be_torn: false });
+        self.active.insert(self.last_id, ActiveRead { from, to, writes: Vec::new() });
         self.last_id
     }
 
     /// Marks the reads that overlap a range which is being written to storage.
     pub(crate) fn note_write(&mut self, from: u64, to: u64) {
-        for read in self.active.values_mut() {
-            read.may_be_torn |= from < read.to && read.from < to;
+        for read in self.active.values_mut().filter(|read| from < read.to && read.from < to) {
+            let mut write = from..to;
+            if read.writes.len() == MAX_RECORDED_WRITES {
+                write = read.writes.drain(..).fold(write, |a, b| a.start.min(b.start)..a.end.max(b.end));
+            }
+            read.writes.push(write);
         }
     }
 
     fn may_be_torn(&self, number: u64) -> bool {
-        self.active.get(&number).is_some_and(|read| read.may_be_torn)
+        self.active.get(&number).is_some_and(|read| !read.writes.is_empty())
     }
 
     fn end(&mut self, number: u64) {
@@ -62,6 +71,11 @@ impl<'a> ReadGuard<'a> {
     pub(crate) fn may_be_torn(&self) -> bool {
         self.inode.state().reads.may_be_torn(self.number)
     }
+
+    /// The writes that make it so. For a guard that spans many reads, only those that overlap them may be torn.
+    pub(crate) fn writes(&self) -> Vec<Range<u64>> {
+        self.inode.state().reads.active[&self.number].writes.clone()
+    }
 }
 
 impl Drop for ReadGuard<'_> {
@@ -83,5 +97,15 @@ mod tests {
         reads.end(within);
         let next = reads.begin(4, 20);
         assert!(!reads.may_be_torn(within) && !reads.may_be_torn(next));
+    }
+
+    #[test]
+    fn the_record_of_writes_is_bounded_and_covers_all_of_them() {
+        let mut reads = ActiveReads::default();
+        let batch = reads.begin(0, 1000);
+        (0..100).for_each(|write| reads.note_write(10 * write, 10 * write + 1));
+        let writes = &reads.active[&batch].writes;
+        assert!(writes.len() <= MAX_RECORDED_WRITES);
+        assert!((0..100).all(|write| writes.iter().any(|range| range.contains(&(10 * write)))));
     }
 }

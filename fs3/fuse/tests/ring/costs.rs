@@ -4,15 +4,17 @@
 #![cfg(debug_assertions)]
 
 use super::system_calls::SystemCalls;
-use super::{random_bytes, read, writable, write};
+use super::{mount_with, random_bytes, read, writable, write};
 use crate::{Mount, World, skipped};
-use firefly_net::{Client, Fabric};
+use firefly_net::Fabric;
 use firefly_types::costs::{Costs, CountingAllocator};
-use fs3_client::{ClientOptions, Fs3, transport};
-use fs3ring::Ring;
+use fs3ring::{FileId, Ring};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use rustix::time::{ClockId, clock_gettime};
+use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
 #[global_allocator]
@@ -20,45 +22,65 @@ static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 const BLOCK: usize = 4096;
 const BATCH: usize = 1024;
+const SERVERS: usize = 3;
+const TCP_PREFETCH_BYTES: usize = 8 << 10;
+const WRITE_BYTES: usize = 64 << 10;
 const FILE_BYTES: usize = 2 << 20;
 
-/// A mount whose work runs on one thread.
-struct CountedMount {
-    mount: Mount,
+/// A mount whose work runs on one thread, with a ring on one file.
+struct Setup {
+    ring: Ring,
+    id: FileId,
+    _file: File,
+    data: Vec<u8>,
+    random: ChaCha8Rng,
+    _mount: Mount,
     runtime: Runtime,
-    system_calls: SystemCalls,
 }
 
-impl CountedMount {
-    fn start(world: &World, fabric: Fabric) -> Self {
+impl Setup {
+    fn start(world: &World, name: &str, fabric: Fabric) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.unwrap();
-        let mount = runtime.block_on(async {
-            let options = ClientOptions::new(world.manager.clone(), world.identity.clone());
-            let net = firefly_net::ClientOptions { fabric, ..Default::default() };
-            let servers = Client::with_options(world.identity.clone(), net);
-            let transport = transport::over(servers, transport::connect(&options).unwrap().manager());
-            let fs = Fs3::connect_through(transport, options).await.unwrap();
-            let dir = tempfile::tempdir().unwrap();
-            let mounted = fs3_fuse::mount(fs.clone(), dir.path(), Default::default()).unwrap();
-            Mount { dir, fs, mounted: Some(mounted) }
-        });
-        let system_calls = runtime.block_on(runtime.spawn(async { SystemCalls::of_this_thread() })).unwrap();
-        Self { mount, runtime, system_calls }
+        let (runtime, mut random) = (runtime.unwrap(), ChaCha8Rng::seed_from_u64(1));
+        let (mount, data) =
+            (runtime.block_on(mount_with(world, fabric)), random_bytes(&mut random, FILE_BYTES));
+        let file = writable(&mount.path().join(name));
+        file.write_all_at(&data, 0).unwrap();
+        file.sync_all().unwrap();
+        let ring = Ring::open(&file, BATCH as u32, BATCH * BLOCK).unwrap();
+        Self { id: ring.add(&file).unwrap(), ring, _file: file, data, random, _mount: mount, runtime }
+    }
+
+    fn on_mount_thread<T: Send + 'static>(&self, work: fn() -> T) -> T {
+        self.runtime.block_on(self.runtime.spawn(async move { work() })).unwrap()
+    }
+
+    fn read_batch(&mut self) {
+        let offsets = [(); BATCH].map(|()| self.random.random_range(0..FILE_BYTES / BLOCK) * BLOCK);
+        let results = read(&mut self.ring, self.id, &offsets.map(|offset| (offset as u64, BLOCK)));
+        for (offset, bytes) in offsets.into_iter().zip(results) {
+            assert!(bytes.unwrap() == self.data[offset..][..BLOCK], "offset {offset}");
+        }
+    }
+
+    fn write(&mut self) {
+        assert_eq!(write(&mut self.ring, self.id, &[(0, &self.data[..WRITE_BYTES])]), [WRITE_BYTES as i64]);
     }
 
     /// The allocations, locks, system calls and copied bytes of `work`. Timers and hedges only add to them, so each
-    /// is the least of several runs.
-    fn costs_of(&self, mut work: impl FnMut()) -> [u64; 4] {
-        let totals = || {
-            let costs = self.runtime.block_on(self.runtime.spawn(async { Costs::now() })).unwrap();
-            [costs.allocations, costs.locks, self.system_calls.count(), costs.copied_bytes]
+    /// is the least of several runs. A loaded machine causes hedges, so it runs again until `limits` hold.
+    fn costs_of(&mut self, system_calls: &SystemCalls, work: fn(&mut Self), limits: [usize; 4]) -> [u64; 4] {
+        let totals = |setup: &Self| {
+            let costs = setup.on_mount_thread(Costs::now);
+            [costs.allocations, costs.locks, system_calls.count(), costs.copied_bytes]
         };
-        let mut least = [u64::MAX; 4];
-        for _ in 0..8 {
-            let before = totals();
-            work();
-            let after = totals();
+        let (mut least, began, mut runs) = ([u64::MAX; 4], Instant::now(), 0);
+        while runs < 4 || least.iter().zip(limits).any(|(cost, limit)| *cost > limit as u64) {
+            assert!(runs < 4 || began.elapsed() < Duration::from_secs(60), "{least:?} exceeds {limits:?}");
+            runs += 1;
+            let before = totals(self);
+            work(self);
+            let after = totals(self);
             least = std::array::from_fn(|cost| least[cost].min(after[cost] - before[cost]));
         }
         least
@@ -72,33 +94,41 @@ async fn the_costs_of_a_batch_do_not_grow_with_its_reads() {
     }
     let world = World::start().await;
     tokio::task::block_in_place(|| {
-        let mut random = ChaCha8Rng::seed_from_u64(1);
-        let data = random_bytes(&mut random, FILE_BYTES);
-        for (name, fabric) in [("local", Fabric::shared()), ("tcp", Fabric::tcp())] {
-            let counted = CountedMount::start(&world, fabric);
-            let file = writable(&counted.mount.path().join(name));
-            file.write_all_at(&data, 0).unwrap();
-            file.sync_all().unwrap();
-            let mut ring = Ring::open(&file, BATCH as u32, BATCH * BLOCK).unwrap();
-            let id = ring.add(&file).unwrap();
-            let costs = counted.costs_of(|| {
-                let offsets = [(); BATCH].map(|()| random.random_range(0..FILE_BYTES / BLOCK) * BLOCK);
-                let results = read(&mut ring, id, &offsets.map(|offset| (offset as u64, BLOCK)));
-                for (offset, bytes) in offsets.into_iter().zip(results) {
-                    assert!(bytes.unwrap() == data[offset..][..BLOCK], "{name}: offset {offset}");
-                }
-            });
-            let [allocations, locks, system_calls, copied] = costs.map(|cost| cost as f64 / BATCH as f64);
-            let copies = copied / BLOCK as f64;
-            let [.., written] = counted.costs_of(|| {
-                assert_eq!(write(&mut ring, id, &[(0, &data[..64 << 10])]), [64 << 10]);
-            });
-            let prefix = if name == "tcp" { "client_tcp" } else { "client" };
-            println!("figure: {prefix}.allocations_per_read = {allocations:.3}");
-            println!("figure: {prefix}.locks_per_read = {locks:.3}");
-            println!("figure: {prefix}.system_calls_per_read = {system_calls:.3}");
-            println!("figure: {prefix}.copies_per_read = {copies:.3}");
-            println!("figure: {prefix}.copies_per_write = {}", written >> 16);
+        for (name, fabric, copies) in [("client", Fabric::shared(), 1), ("client_tcp", Fabric::tcp(), 0)] {
+            let mut setup = Setup::start(&world, name, fabric);
+            let system_calls = setup.on_mount_thread(SystemCalls::of_this_thread);
+            // TCP copies the bytes that it has read together with a reply's header.
+            let copied = if copies == 0 { SERVERS * TCP_PREFETCH_BYTES } else { BATCH * BLOCK };
+            // They are not exact, because the number of wake-ups varies.
+            let costs =
+                setup.costs_of(&system_calls, Setup::read_batch, [BATCH / 7, BATCH / 10, BATCH / 10, copied]);
+            for (cost, total) in ["allocations", "locks", "system_calls"].into_iter().zip(costs) {
+                println!("figure: {name}.{cost}_per_read = {:.3}", total as f64 / BATCH as f64);
+            }
+            setup.costs_of(
+                &system_calls,
+                Setup::write,
+                [usize::MAX, usize::MAX, usize::MAX, copies * WRITE_BYTES],
+            );
         }
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a measurement for `make bench`, in an optimised build"]
+async fn slow_cost_in_cpu_time() {
+    const BATCHES: usize = 200;
+    if skipped() {
+        return;
+    }
+    let world = World::start().await;
+    tokio::task::block_in_place(|| {
+        let mut setup = Setup::start(&world, "samples", Fabric::shared());
+        let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
+        setup.read_batch();
+        let start = setup.on_mount_thread(cpu_time);
+        (0..BATCHES).for_each(|_| setup.read_batch());
+        let micros = (setup.on_mount_thread(cpu_time) - start).as_secs_f64() * 1e6 / (BATCHES * BATCH) as f64;
+        println!("figure: client.cpu_us_per_4k_read = {micros:.3}");
     });
 }

@@ -1,9 +1,12 @@
 //! Tests of ring I/O on real mounts.
 
 mod costs;
+mod placement;
 mod system_calls;
 
 use super::{Mount, World, run, skipped};
+use firefly_net::{Client, Fabric};
+use fs3_client::{ClientOptions, Fs3, transport};
 use fs3ring::layout::{
     Address, Admission, Hello, Layout, MAX_IO_BYTES, READ, Submission, WRITE, Welcome, ioctls,
 };
@@ -22,6 +25,18 @@ use std::os::unix::net::{SocketAddr, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+
+/// A mount that reaches the servers through `fabric`.
+async fn mount_with(world: &World, fabric: Fabric) -> Mount {
+    let options = ClientOptions::new(world.manager.clone(), world.identity.clone());
+    let net = firefly_net::ClientOptions { fabric, ..Default::default() };
+    let servers = Client::with_options(world.identity.clone(), net);
+    let transport = transport::over(servers, transport::connect(&options).unwrap().manager());
+    let fs = Fs3::connect_through(transport, options).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let mounted = fs3_fuse::mount(fs.clone(), dir.path(), Default::default()).unwrap();
+    Mount { dir, fs, mounted: Some(mounted) }
+}
 
 /// Reads ranges of a file in one batch.
 fn read(ring: &mut Ring, file: FileId, parts: &[(u64, usize)]) -> Vec<Result<Vec<u8>, i32>> {
