@@ -2,6 +2,7 @@
 //!
 //! A commit of the tree copies and sums every page from its root to each key that changes. So writes gather in memory, where
 //! the log makes them durable, and go into the tree many at a time. A key that changes with each transaction gets there once.
+//! They are first *sealed*, so that later writes gather in a new layer while another thread writes the tree.
 
 use crate::StoreError;
 use crate::txn::Snapshot;
@@ -14,7 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 pub(crate) const TREE: TableDefinition<&[u8], &[u8]> = TableDefinition::new("kv");
 
-/// Writes, and their bytes, that gather at most: putting them into the tree keeps commits waiting for a few milliseconds.
+/// Writes, and their bytes, after which a tree write is due. More gather while the previous one runs.
 const MAX_WRITES: usize = 1024;
 const MAX_BYTES: usize = 1 << 20;
 
@@ -33,22 +34,49 @@ fn as_of(values: &[(u64, Value)], version: u64) -> Option<&Value> {
     values.iter().rev().find(|(index, _)| *index <= version).map(|(_, value)| value)
 }
 
+/// Writes that are not in the tree yet.
+#[derive(Default)]
+struct Layer(RwLock<Recent>);
+
+impl Layer {
+    fn read(&self) -> RwLockReadGuard<'_, Recent> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn get(&self, key: &[u8], version: u64) -> Option<Value> {
+        self.read().keys.get(key).and_then(|values| as_of(values, version)).cloned()
+    }
+
+    fn first(&self, range: (Bound<&[u8]>, Bound<&[u8]>), version: u64) -> Option<(Vec<u8>, Value)> {
+        let recent = self.read();
+        let mut keys = recent.keys.range::<[u8], _>(range);
+        keys.find_map(|(key, values)| as_of(values, version).map(|value| (key.clone(), value.clone())))
+    }
+}
+
+type Tree = ReadOnlyTable<&'static [u8], &'static [u8]>;
+
+fn open_tree(database: &Database) -> Result<Arc<Tree>, StoreError> {
+    let doing = "taking a snapshot";
+    let txn = database.begin_read().map_err(|e| StoreError::engine(doing, e))?;
+    txn.open_table(TREE).map(Arc::new).map_err(|e| StoreError::engine(doing, e))
+}
+
 /// One state of the tree, and all that was written since.
 struct Layers {
-    tree: ReadOnlyTable<&'static [u8], &'static [u8]>,
-    recent: RwLock<Recent>,
+    tree: Arc<Tree>,
+    /// Older than `recent`, and no longer changed.
+    sealed: Option<Arc<Layer>>,
+    recent: Arc<Layer>,
 }
 
 impl Layers {
     fn of(database: &Database) -> Result<Arc<Self>, StoreError> {
-        let doing = "taking a snapshot";
-        let txn = database.begin_read().map_err(|e| StoreError::engine(doing, e))?;
-        let tree = txn.open_table(TREE).map_err(|e| StoreError::engine(doing, e))?;
-        Ok(Arc::new(Self { tree, recent: RwLock::default() }))
+        Ok(Arc::new(Self { tree: open_tree(database)?, sealed: None, recent: Arc::default() }))
     }
 
-    fn recent(&self) -> RwLockReadGuard<'_, Recent> {
-        self.recent.read().unwrap_or_else(PoisonError::into_inner)
+    fn newest_first(&self) -> impl Iterator<Item = &Arc<Layer>> {
+        std::iter::once(&self.recent).chain(&self.sealed)
     }
 }
 
@@ -93,17 +121,16 @@ impl Frozen {
 
     /// One at a time, so that the store's thread never waits for a reader that waits for the disk.
     fn first_recent(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Option<(Vec<u8>, Value)> {
-        let recent = self.layers.recent();
-        let mut keys = recent.keys.range::<[u8], _>((from, to));
-        keys.find_map(|(key, values)| as_of(values, self.version).map(|value| (key.clone(), value.clone())))
+        let firsts = self.layers.newest_first().filter_map(|layer| layer.first((from, to), self.version));
+        // Of equal keys, `min_by` returns the first, which is the newest.
+        firsts.min_by(|(one, _), (other, _)| one.cmp(other))
     }
 }
 
 impl Snapshot for Frozen {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        if let Some(value) = self.layers.recent().keys.get(key).and_then(|values| as_of(values, self.version))
-        {
-            return Ok(value.clone());
+        if let Some(value) = self.layers.newest_first().find_map(|layer| layer.get(key, self.version)) {
+            return Ok(value);
         }
         let value = self.layers.tree.get(key).map_err(|e| StoreError::engine("reading", e))?;
         Ok(value.map(|value| value.value().to_vec()))
@@ -139,7 +166,7 @@ impl Data {
     /// What the entry at `index` writes. No snapshot has it before [`Data::show`].
     pub(crate) fn write(&self, index: u64, written: Written) {
         let layers = self.snapshot().layers;
-        let mut recent = layers.recent.write().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = layers.recent.0.write().unwrap_or_else(PoisonError::into_inner);
         for (key, value) in written {
             recent.writes += 1;
             recent.bytes += key.len() + value.as_ref().map_or(0, Vec::len);
@@ -155,14 +182,37 @@ impl Data {
     /// Whether so much has gathered that it is to go into the tree.
     pub(crate) fn is_full(&self) -> bool {
         let newest = self.snapshot();
-        let recent = newest.layers.recent();
+        let recent = newest.layers.recent.read();
         recent.writes >= MAX_WRITES || recent.bytes >= MAX_BYTES
     }
 
-    /// Has `txn` put into the tree what has gathered.
-    pub(crate) fn put_recent(&self, txn: &WriteTransaction) -> Result<(), redb::Error> {
-        let (mut tree, newest) = (txn.open_table(TREE)?, self.snapshot());
-        for (key, values) in &newest.layers.recent().keys {
+    /// Sets the writes so far apart for [`Data::put_sealed`]. All of them must have been shown.
+    pub(crate) fn seal(&self) {
+        self.replace_layers(|Layers { tree, sealed, recent }| {
+            assert!(sealed.is_none(), "the previous tree write has ended");
+            Layers { tree: tree.clone(), sealed: Some(recent.clone()), recent: Arc::default() }
+        });
+    }
+
+    /// The tree has the sealed writes now. Snapshots that were taken before keep what they read.
+    pub(crate) fn drop_sealed(&self) -> Result<(), StoreError> {
+        let tree = open_tree(&self.database)?;
+        self.replace_layers(|layers| Layers { tree, sealed: None, recent: layers.recent.clone() });
+        Ok(())
+    }
+
+    fn replace_layers(&self, change: impl FnOnce(&Layers) -> Layers) {
+        let mut newest = lock(&self.newest);
+        let layers = Arc::new(change(&newest.layers));
+        let _freed_without_lock = std::mem::replace(&mut newest.layers, layers);
+        drop(newest);
+    }
+
+    /// Makes `txn` put the sealed writes into the tree.
+    pub(crate) fn put_sealed(&self, txn: &WriteTransaction) -> Result<(), redb::Error> {
+        let Some(sealed) = self.snapshot().layers.sealed.clone() else { return Ok(()) };
+        let mut tree = txn.open_table(TREE)?;
+        for (key, values) in &sealed.read().keys {
             match values.last() {
                 Some((_, Some(value))) => drop(tree.insert(key.as_slice(), value.as_slice())?),
                 _ => drop(tree.remove(key.as_slice())?),
@@ -208,6 +258,7 @@ mod tests {
             most in 1..8usize,
         ) {
             let (data, mut model, mut taken) = (empty(), BTreeMap::new(), Vec::new());
+            let mut is_sealed = false;
             for (index, (written, chance)) in (1..).zip(steps) {
                 data.write(index, written.clone());
                 taken.push((data.snapshot(), model.clone()));
@@ -218,11 +269,14 @@ mod tests {
                     };
                 }
                 data.show(index);
-                if chance == 0 {
+                if chance < 2 && std::mem::take(&mut is_sealed) {
                     let txn = data.database.begin_write().unwrap();
-                    data.put_recent(&txn).unwrap();
+                    data.put_sealed(&txn).unwrap();
                     txn.commit().unwrap();
-                    data.renew(index).unwrap();
+                    data.drop_sealed().unwrap();
+                } else if chance < 2 {
+                    data.seal();
+                    is_sealed = true;
                 }
                 taken.push((data.snapshot(), model.clone()));
             }

@@ -1,16 +1,15 @@
-//! Disk jobs of the store's thread. A single-member store runs them inline. A replicated one has a disk thread, so that
-//! a slow disk does not delay heartbeats.
+//! Disk jobs of the store's thread, and the execution of the tasks into which [`crate::pipeline`] turns them.
 
 use crate::StoreError;
 use crate::group::{Committed, Save};
 use crate::ledger::Ledger;
 use crate::machine::{Outcomes, Position};
 use crate::members::Members;
+use crate::pipeline::{Finished, Task};
 use crate::snapshot::{RaftSnapshot, SnapshotHead};
 use crate::txn::Pairs;
 use raft::eraftpb::Message;
-use std::sync::{Arc, mpsc};
-use std::thread::JoinHandle;
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// Bytes of entries that become one frame at most, and so wait for one fdatasync: half of what a frame may hold.
@@ -39,81 +38,28 @@ pub(crate) enum Done {
     Complete(Option<(Message, (u64, String))>),
 }
 
-/// Runs the jobs.
-pub(crate) struct Worker {
-    /// Set while the store's thread runs the jobs inline.
-    here: Option<Box<Ledger>>,
-    elsewhere: Option<(mpsc::Sender<Job>, JoinHandle<()>)>,
-}
-
-impl Worker {
-    pub(crate) fn new(ledger: Ledger) -> Self {
-        Self { here: Some(Box::new(ledger)), elsewhere: None }
-    }
-
-    /// Returns what has been done by now; the rest is reported by the thread.
-    pub(crate) fn give(&mut self, jobs: Vec<Job>) -> Result<Vec<Done>, StoreError> {
-        if let Some(ledger) = &mut self.here {
-            return work(ledger, jobs);
+/// Runs one task. Tasks of different lanes may run at the same time.
+pub(crate) fn run(ledger: &Ledger, task: Task) -> Result<Finished, StoreError> {
+    Ok(match task {
+        Task::Append(saves) => {
+            let done = work(ledger, saves.into_iter().map(Job::Save))?;
+            Finished::Appended { done, is_checkpoint_due: ledger.is_checkpoint_due() }
         }
-        if let Some((queue, _)) = &self.elsewhere {
-            // If the thread has ended, its error is already queued.
-            jobs.into_iter().for_each(|job| _ = queue.send(job));
+        Task::Rotate => Finished::Rotated(ledger.rotate()?),
+        Task::Trim(first_segment) => ledger.trim(first_segment).map(|()| Finished::Trimmed)?,
+        Task::Apply(entries) => {
+            let done = work(ledger, [Job::Apply(entries)])?;
+            Finished::Applied { done, is_tree_write_due: ledger.machine().data.is_full() }
         }
-        Ok(Vec::new())
-    }
-
-    /// From now on a disk thread runs the jobs, and reports to `done`.
-    pub(crate) fn part(
-        &mut self,
-        done: impl Fn(Result<Vec<Done>, StoreError>) + Send + 'static,
-    ) -> Result<(), StoreError> {
-        let Some(mut ledger) = self.here.take() else { return Ok(()) };
-        let (queue, inbox) = mpsc::channel::<Job>();
-        let thread = std::thread::Builder::new().name("store-disk".into()).spawn(move || {
-            while let Ok(first) = inbox.recv() {
-                let batch: Vec<Job> = std::iter::once(first).chain(inbox.try_iter()).collect();
-                for jobs in answers_first(batch) {
-                    let result = work(&mut ledger, jobs);
-                    let failed = result.is_err();
-                    done(result);
-                    if failed {
-                        return;
-                    }
-                }
-            }
-            if let Err(error) = ledger.checkpoint() {
-                tracing::warn!(%error, "the store is closed without a checkpoint");
-            }
-        });
-        let thread = thread.map_err(|e| StoreError::io("starting the store's disk thread", e))?;
-        self.elsewhere = Some((queue, thread));
-        Ok(())
-    }
-
-    /// Writes a checkpoint and releases the directory.
-    pub(crate) fn close(self) -> Result<(), StoreError> {
-        if let Some(mut ledger) = self.here {
-            ledger.checkpoint()?;
-        }
-        let Some((queue, thread)) = self.elsewhere else { return Ok(()) };
-        drop(queue);
-        thread.join().map_err(|_| StoreError::Failed("the store's disk thread panicked".into()))
-    }
-}
-
-/// Runs apply jobs first, so that their callers do not wait for later entries to become durable. An applied entry was saved
-/// before it was committed, so nothing but a snapshot depends on the order.
-fn answers_first(batch: Vec<Job>) -> impl Iterator<Item = Vec<Job>> {
-    let are_apart =
-        batch.iter().all(|job| matches!(job, Job::Apply(_) | Job::Save(Save { installs: None, .. })));
-    let (applied, rest) = batch.into_iter().partition(|job| are_apart && matches!(job, Job::Apply(_)));
-    [applied, rest].into_iter().filter(|jobs: &Vec<Job>| !jobs.is_empty())
+        Task::Seal(segments) => Finished::Sealed(Box::new(ledger.seal(segments))),
+        Task::WriteTree(write) => write.run().map(|()| Finished::TreeWritten(write.checkpoint()))?,
+        Task::Exclusive(job) => Finished::Exclusive(work(ledger, [*job])?),
+    })
 }
 
 /// Runs the jobs in order. Consecutive saves become durable together.
-pub(crate) fn work(ledger: &mut Ledger, jobs: Vec<Job>) -> Result<Vec<Done>, StoreError> {
-    let (mut done, mut saves) = (Vec::with_capacity(jobs.len()), Saves::default());
+pub(crate) fn work(ledger: &Ledger, jobs: impl IntoIterator<Item = Job>) -> Result<Vec<Done>, StoreError> {
+    let (mut done, mut saves) = (Vec::new(), Saves::default());
     for job in jobs {
         if !matches!(job, Job::Save(_)) {
             saves.write(ledger, &mut done)?;
@@ -165,7 +111,7 @@ struct Saves {
 
 impl Saves {
     /// One that installs a snapshot is written alone.
-    fn add(&mut self, save: Save, ledger: &mut Ledger, done: &mut Vec<Done>) -> Result<(), StoreError> {
+    fn add(&mut self, save: Save, ledger: &Ledger, done: &mut Vec<Done>) -> Result<(), StoreError> {
         let bytes = save.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         let is_alone = save.installs.is_some();
         if is_alone || self.bytes + bytes > MAX_BYTES {
@@ -176,7 +122,7 @@ impl Saves {
         if is_alone { self.write(ledger, done) } else { Ok(()) }
     }
 
-    fn write(&mut self, ledger: &mut Ledger, done: &mut Vec<Done>) -> Result<(), StoreError> {
+    fn write(&mut self, ledger: &Ledger, done: &mut Vec<Done>) -> Result<(), StoreError> {
         let Some(last) = self.list.last().map(|save| save.number) else { return Ok(()) };
         let installed = ledger.save(&self.list)?;
         done.push(Done::Saved(last, installed));

@@ -1,14 +1,16 @@
 //! The store's thread: batches the queued commands, passes them to the group, and replies.
 
 use crate::StoreError;
-use crate::disk_work::{Done, Job, Reply, Worker};
+use crate::disk_work::{Done, Job, Reply};
 use crate::group::{Action, Group, TICK, Ticket};
 use crate::health::MemberStatus;
 use crate::peers::Membership;
+use crate::pipeline::Finished;
 use crate::snapshot::{RaftSnapshot, SnapshotHead};
 use crate::store::Shared;
 use crate::txn::Pairs;
 use crate::wire::{PIECE_BYTES, Said};
+use crate::workers::Workers;
 use raft::eraftpb::{ConfChangeType, Message, MessageType};
 use std::collections::HashMap;
 use std::ops::Bound;
@@ -38,8 +40,8 @@ pub(crate) enum Command {
     /// A message from another member.
     Receive(Message, (u64, String)),
     Stage(Option<SnapshotHead>, Pairs, Reply),
-    /// The disk thread has finished jobs.
-    Done(Result<Vec<Done>, StoreError>),
+    /// A lane's thread has finished a task.
+    Finished(Result<Finished, StoreError>),
     /// Whether a snapshot was delivered to a member.
     Delivered(u64, bool),
     Change(ConfChangeType, u64, String, Reply),
@@ -60,7 +62,6 @@ struct Waiting {
 
 pub(crate) struct Driver {
     pub(crate) group: Group,
-    pub(crate) worker: Worker,
     pub(crate) membership: Option<Membership>,
     pub(crate) shared: Arc<Shared>,
     /// For what threads report.
@@ -68,14 +69,16 @@ pub(crate) struct Driver {
     waiting: HashMap<Ticket, Waiting>,
     tickets: Ticket,
     snapshot: Option<Arc<RaftSnapshot>>,
-    /// Snapshot messages that the disk thread has not handed back yet.
+    /// Snapshot messages that the workers have not handed back yet.
     incoming_snapshots: usize,
+    /// Dropped last, because that waits for the disk.
+    workers: Workers,
 }
 
 impl Driver {
     pub(crate) fn new(
         group: Group,
-        worker: Worker,
+        workers: Workers,
         membership: Option<Membership>,
         shared: Arc<Shared>,
         commands: mpsc::Sender<Command>,
@@ -83,7 +86,7 @@ impl Driver {
         let (waiting, tickets, snapshot) = (HashMap::new(), 0, None);
         Self {
             group,
-            worker,
+            workers,
             membership,
             shared,
             commands,
@@ -101,17 +104,32 @@ impl Driver {
             self.group.campaign()?;
             self.act(Vec::new())?;
         }
-        match self.group.is_alone() && !self.group.leads() {
-            true => Err(StoreError::Failed("a group of one did not elect itself".into())),
-            false => Ok(()),
+        if self.group.is_alone() && !self.group.leads() {
+            return Err(StoreError::Failed("a group of one did not elect itself".into()));
         }
+        let commands = self.commands.clone();
+        self.workers.start_threads(move |finished| _ = commands.send(Command::Finished(finished)))
     }
 
     /// Until the store is closed, or fails.
     pub(crate) fn run(mut self, inbox: &mpsc::Receiver<Command>) -> Result<(), StoreError> {
         // Recorded before waiting callers see their reply channels close.
         self.serve(inbox).inspect_err(|error| self.shared.fail(error))?;
-        self.worker.close()
+        self.drain(inbox)?;
+        self.workers.close()
+    }
+
+    /// Finishes the disk jobs without the group, which would add more for as long as its leader sends entries.
+    fn drain(&mut self, inbox: &mpsc::Receiver<Command>) -> Result<(), StoreError> {
+        loop {
+            while self.workers.advance(true)?.is_some() {}
+            if self.workers.is_idle() {
+                return Ok(());
+            }
+            if let Command::Finished(finished) = inbox.recv().map_err(|_| StoreError::Closed)? {
+                self.workers.finish(finished?);
+            }
+        }
     }
 
     fn serve(&mut self, inbox: &mpsc::Receiver<Command>) -> Result<(), StoreError> {
@@ -141,7 +159,11 @@ impl Driver {
                 self.group.hand_over();
                 leaves = Some(Instant::now() + TRANSFER_TIMEOUT);
             }
-            if leaves.is_some_and(|until| !self.group.is_handing_over() || Instant::now() >= until) {
+            // A store that is alone replies to the commits that it has accepted.
+            let is_busy = self.group.is_alone() && !self.workers.is_idle();
+            if !is_busy
+                && leaves.is_some_and(|until| !self.group.is_handing_over() || Instant::now() >= until)
+            {
                 return Ok(());
             }
         }
@@ -173,8 +195,8 @@ impl Driver {
                 Command::Receive(message, _)
                     if self.incoming_snapshots > 0 && message.get_msg_type() == MessageType::MsgAppend => {}
                 Command::Receive(message, sender) => self.group.receive(message, sender)?,
-                Command::Done(done) => {
-                    for done in done? {
+                Command::Finished(finished) => {
+                    for done in self.workers.finish(finished?) {
                         self.done(done, actions)?;
                     }
                 }
@@ -207,7 +229,7 @@ impl Driver {
         self.group.propose(proposals, actions);
         // What is in the batch comes before a checkpoint that was asked for after it.
         self.act(std::mem::take(actions))?;
-        self.give(jobs, actions)?;
+        jobs.into_iter().for_each(|job| self.workers.push(job));
         Ok(stops)
     }
 
@@ -218,15 +240,16 @@ impl Driver {
             // Before any message is sent: a leadership transfer lets another member lead at once.
             self.shared.lease.store(self.group.lease().0, Ordering::Release);
             if actions.is_empty() {
-                break;
+                let Some(done) = self.workers.advance(self.group.is_alone())? else { break };
+                done.into_iter().try_for_each(|done| self.done(done, &mut actions))?;
+                continue;
             }
-            let mut jobs = Vec::new();
             for action in std::mem::take(&mut actions) {
                 match action {
                     Action::Send(message) => self.send(message),
-                    Action::Save(save) => jobs.push(Job::Save(save)),
-                    Action::Apply(entries) => jobs.push(Job::Apply(entries)),
-                    Action::Picture if self.snapshot.is_none() => jobs.push(Job::Snapshot),
+                    Action::Save(save) => self.workers.push(Job::Save(save)),
+                    Action::Apply(entries) => self.workers.push(Job::Apply(entries)),
+                    Action::Picture if self.snapshot.is_none() => self.workers.push(Job::Snapshot),
                     Action::Picture => {}
                     Action::Answer(ticket, answer) => {
                         let counter = match &answer {
@@ -240,27 +263,12 @@ impl Driver {
                     }
                 }
             }
-            self.give(jobs, &mut actions)?;
         }
         self.shared.group.store(self.group.group(), Ordering::Release);
         self.shared.leader.store(self.group.leader(), Ordering::Relaxed);
         // A lease that expires on a busy machine only delays replies. It is no reason to step down.
         let leads = self.group.leads() && (*self.shared.leads.borrow() || self.group.lease() > now());
         self.shared.leads.send_if_modified(|known| std::mem::replace(known, leads) != leads);
-        if !self.group.is_alone() {
-            let commands = self.commands.clone();
-            self.worker.part(move |done| _ = commands.send(Command::Done(done)))?;
-        }
-        Ok(())
-    }
-
-    /// Submits disk jobs.
-    fn give(&mut self, jobs: Vec<Job>, actions: &mut Vec<Action>) -> Result<(), StoreError> {
-        if !jobs.is_empty() {
-            for done in self.worker.give(jobs)? {
-                self.done(done, actions)?;
-            }
-        }
         Ok(())
     }
 

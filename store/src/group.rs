@@ -62,6 +62,10 @@ pub(crate) enum Change {
     Members(Members),
 }
 
+pub(crate) fn changes_members(entries: &[Committed]) -> bool {
+    entries.iter().any(|entry| matches!(entry.change, Change::Members(_)))
+}
+
 /// Names a proposal in [`Action::Answer`].
 pub(crate) type Ticket = u64;
 

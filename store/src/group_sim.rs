@@ -1,15 +1,17 @@
 //! Groups under seeds: members that crash between any two writes, networks that lose, repeat and delay, clocks that drift.
 //! What decides and what keeps are the store's own ([`Group`], [`Ledger`]); only threads and sockets are simulated.
+//! The tasks of the [`Pipeline`] take random times, so its lanes overtake each other.
 //!
 //! After every event: no entry is applied differently by two members, and a member that holds a lease knows every commit
 //! that anybody has acknowledged, and is the only one with a lease. At the end all of those are there. Injected bugs show that this would be noticed.
 
-use crate::disk_work::{Done, Job, work};
-use crate::group::{Action, Committed, Group, InjectedBug, TICK};
+use crate::disk_work::{Done, Job, run};
+use crate::group::{Action, Committed, Group, InjectedBug, TICK, changes_members};
 use crate::ledger::Ledger;
 use crate::lossy::LossyDisk;
 use crate::machine::{Founding, Position};
 use crate::members::{FIRST, Members};
+use crate::pipeline::{Finished, Lane, Pipeline, PipelineBug, Task};
 use crate::record::TxnRecord;
 use crate::snapshot::RaftSnapshot;
 use crate::txn::{Pairs, Snapshot};
@@ -34,6 +36,7 @@ enum Bug {
     /// Who the members are becomes durable some time after it counts.
     ForgottenMembers,
     InGroup(InjectedBug),
+    InPipeline(PipelineBug),
 }
 
 /// What happens in addition to crashes and network faults.
@@ -53,9 +56,18 @@ struct Transfer {
     snapshot: Arc<RaftSnapshot>,
 }
 
+/// A task in flight. Its effect and the report of its result are separate events.
+enum InFlight {
+    Started(Task),
+    Ended(Finished),
+}
+
 struct Up {
     group: Group,
     ledger: Ledger,
+    pipeline: Pipeline,
+    /// With the time of each task's next event.
+    tasks: Vec<(u64, InFlight)>,
     snapshot: Option<Arc<RaftSnapshot>>,
     /// With [`Bug::EarlyVote`]: what is not on the disk yet.
     late: Vec<Job>,
@@ -82,6 +94,8 @@ impl Node {
 struct Simulation {
     bug: Bug,
     scenario: Scenario,
+    /// Checkpoints are rare, and the power often fails soon after a membership change.
+    targets_membership: bool,
     rng: ChaCha8Rng,
     now: u64,
     nodes: BTreeMap<u64, Node>,
@@ -93,6 +107,8 @@ struct Simulation {
     /// Snapshots delivered, and leadership transfers started.
     snapshots: usize,
     handovers: usize,
+    /// Events at which all three lanes of a member were at work.
+    overlaps: usize,
     faults: bool,
     asked: u64,
     /// Keys whose commits were acknowledged, and the newest version among them.
@@ -119,6 +135,7 @@ impl Simulation {
         Self {
             bug,
             scenario,
+            targets_membership: scenario == Scenario::Plain && seed % 4 == 1,
             rng,
             now: 0,
             nodes,
@@ -128,6 +145,7 @@ impl Simulation {
             absent: None,
             snapshots: 0,
             handovers: 0,
+            overlaps: 0,
             faults: true,
             asked: 0,
             acknowledged: BTreeSet::new(),
@@ -144,17 +162,24 @@ impl Simulation {
         }
         let members = if id == FIRST { Members::alone(7) } else { Members::default() };
         let founding = Founding { store_id: 6 + id, member: id, members };
-        let opened = Ledger::open(Arc::new(disk.clone()), 1 << 20, 3000, founding);
+        let checkpoint_bytes = if self.targets_membership { 30_000 } else { 3000 };
+        let opened = Ledger::open(Arc::new(disk.clone()), 1 << 20, checkpoint_bytes, founding);
         let opened = opened.and_then(|(mut ledger, view)| {
             ledger.forgets_members = self.bug == Bug::ForgottenMembers;
             let machine = ledger.machine();
             let mut group = Group::new(id, view, machine.members.clone(), machine.position)?;
-            if let Bug::InGroup(bug) = self.bug {
-                group.bug = Some(bug);
+            drop(machine);
+            let mut pipeline = Pipeline::default();
+            match self.bug {
+                Bug::InGroup(bug) => group.bug = Some(bug),
+                Bug::InPipeline(bug) => pipeline.bug = Some(bug),
+                _ => {}
             }
             Ok(Up {
                 group,
                 ledger,
+                pipeline,
+                tasks: Vec::new(),
                 snapshot: None,
                 late: Vec::new(),
                 transfers: Vec::new(),
@@ -164,8 +189,9 @@ impl Simulation {
         match opened {
             Ok(up) => {
                 self.nodes.get_mut(&id).unwrap().up = Some(up);
-                let outcome = self.act(id, Vec::new());
-                if outcome? && self.nodes[&id].up.as_ref().is_some_and(|up| up.group.is_alone()) {
+                // As `Driver::begin`, which finishes the replay first.
+                let is_up = self.act(id, Vec::new())? && self.finish_tasks(id)?;
+                if is_up && self.nodes[&id].up.as_ref().is_some_and(|up| up.group.is_alone()) {
                     self.nodes.get_mut(&id).unwrap().up.as_mut().unwrap().group.campaign().unwrap();
                     self.act(id, Vec::new())?;
                 }
@@ -200,6 +226,16 @@ impl Simulation {
                 return Err(format!("member {id}: {error}"));
             }
             if actions.is_empty() {
+                while let Some(task) = up.pipeline.next() {
+                    let max_ms = match task.lane() {
+                        Lane::Tree if self.faults && self.rng.random_bool(0.3) => 400,
+                        Lane::Tree => 40,
+                        Lane::Log | Lane::Apply => 12,
+                    };
+                    up.tasks
+                        .push((self.now + self.rng.random_range(0..max_ms * MS), InFlight::Started(task)));
+                }
+                self.overlaps += usize::from(up.tasks.len() == 3);
                 return Ok(true);
             }
             for action in std::mem::take(&mut actions) {
@@ -236,12 +272,23 @@ impl Simulation {
                 if let Ok(version) = answer {
                     self.acknowledged.insert(ticket);
                     self.newest = self.newest.max(version);
+                    // The newest commits are in any of the layers, or in the tree.
+                    let data = self.nodes[&id].up.as_ref().unwrap().ledger.machine().data.snapshot();
+                    for number in self.acknowledged.range(..=ticket).rev().step_by(8).take(3) {
+                        if Snapshot::get(&data, &key(*number)).is_ok_and(|value| value.is_none()) {
+                            return Err(format!("member {id} does not read commit {number}"));
+                        }
+                    }
                 }
                 return Ok(true);
             }
             Action::Save(save) => Job::Save(save),
             Action::Apply(entries) => {
                 self.compare(id, &entries)?;
+                let is_targeted = self.targets_membership && self.faults && changes_members(&entries);
+                if is_targeted && self.rng.random_bool(0.3) {
+                    self.nodes[&id].disk.cut_power_at(self.rng.random_range(1..100));
+                }
                 Job::Apply(entries)
             }
             Action::Picture => Job::Snapshot,
@@ -254,7 +301,7 @@ impl Simulation {
         }
         match &mut up.installing {
             Some((_, queue)) => queue.push(job),
-            None => return self.run_job(id, job, more),
+            None => self.push_job(id, job, more),
         }
         Ok(true)
     }
@@ -270,39 +317,66 @@ impl Simulation {
         let Some((_, queue)) = installed else { return Ok(()) };
         let mut actions = Vec::new();
         for job in queue {
-            if !self.run_job(id, job, &mut actions)? {
-                return Ok(());
-            }
+            self.push_job(id, job, &mut actions);
         }
         self.act(id, actions).map(drop)
     }
 
-    /// False: the member has lost power meanwhile.
-    fn run_job(&mut self, id: u64, job: Job, more: &mut Vec<Action>) -> Result<bool, String> {
-        let node = self.nodes.get_mut(&id).unwrap();
-        let clock = node.clock(self.now);
-        let up = node.up.as_mut().unwrap();
+    fn push_job(&mut self, id: u64, job: Job, more: &mut Vec<Action>) {
+        let up = self.nodes.get_mut(&id).unwrap().up.as_mut().unwrap();
         let early = match &job {
             Job::Save(save) if self.bug == Bug::EarlyVote && save.installs.is_none() => Some(save.number),
             _ => None,
         };
-        let jobs = if let Some(number) = early {
+        if let Some(number) = early {
             up.late.push(job);
             up.group.saved(number, more);
-            Vec::new()
         } else {
             // What comes later on the disk does not overtake it.
-            std::mem::take(&mut up.late).into_iter().chain([job]).collect()
-        };
-        let done = match work(&mut up.ledger, jobs) {
-            Ok(done) => done,
-            Err(_) if node.disk.is_off() => {
-                self.crash(id);
-                return Ok(false);
+            up.late.drain(..).chain([job]).for_each(|job| up.pipeline.push(job));
+        }
+    }
+
+    /// The time of the next event of any task, and its member.
+    fn next_task(&self) -> Option<(u64, u64)> {
+        let members = self.nodes.iter().filter_map(|(id, node)| Some((*id, node.up.as_ref()?)));
+        members.flat_map(|(id, up)| up.tasks.iter().map(move |(at, _)| (*at, id))).min()
+    }
+
+    /// Ends all of a member's tasks at once. False: the member is down.
+    fn finish_tasks(&mut self, id: u64) -> Result<bool, String> {
+        while self.nodes[&id].up.as_ref().is_some_and(|up| !up.tasks.is_empty()) {
+            self.advance_task(id)?;
+        }
+        Ok(self.nodes[&id].up.is_some())
+    }
+
+    /// Runs the member's next task, or reports its result.
+    fn advance_task(&mut self, id: u64) -> Result<(), String> {
+        let node = self.nodes.get_mut(&id).unwrap();
+        let clock = node.clock(self.now);
+        let up = node.up.as_mut().unwrap();
+        let next = (0..up.tasks.len()).min_by_key(|index| up.tasks[*index].0).unwrap();
+        let mut finished = match up.tasks.remove(next).1 {
+            InFlight::Ended(finished) => finished,
+            InFlight::Started(task) => {
+                match run(&up.ledger, task) {
+                    Ok(result) => {
+                        up.tasks.push((self.now + self.rng.random_range(0..MS), InFlight::Ended(result)))
+                    }
+                    Err(_) if node.disk.is_off() => self.crash(id),
+                    Err(error) => return Err(format!("member {id}: {error}")),
+                }
+                return Ok(());
             }
-            Err(error) => return Err(format!("member {id}: {error}")),
         };
-        for done in done {
+        if let Finished::Applied { is_tree_write_due, .. } = &mut finished {
+            // The simulated writes are too few to reach the real limit.
+            *is_tree_write_due |= self.rng.random_bool(0.05);
+        }
+        let mut actions = Vec::new();
+        let more = &mut actions;
+        for done in up.pipeline.finish(finished) {
             match done {
                 Done::Saved(_, None) if self.bug == Bug::EarlyVote => {}
                 Done::Saved(number, installed) => {
@@ -320,7 +394,7 @@ impl Simulation {
                 }
             }
         }
-        Ok(true)
+        self.act(id, actions).map(drop)
     }
 
     /// No entry is applied differently by two members.
@@ -370,7 +444,7 @@ impl Simulation {
         all.map_err(|error| error.to_string())?;
         let other = self.nodes.get_mut(&to).unwrap();
         let staged = match &mut other.up {
-            Some(other) if !is_cut && other.installing.is_none() => {
+            Some(other) if !is_cut && other.installing.is_none() && other.tasks.is_empty() => {
                 other.ledger.stage(Some(snapshot.head.clone()), &pairs).is_ok()
             }
             _ => false,
@@ -452,6 +526,12 @@ impl Simulation {
     fn step(&mut self) -> Result<(), String> {
         let message = self.network.first_key_value().map(|((at, _), _)| *at);
         let (id, at) = self.nodes.iter().map(|(id, node)| (*id, node.at)).min_by_key(|(_, at)| *at).unwrap();
+        if let Some((time, id)) = self.next_task().filter(|(time, _)| *time <= message.unwrap_or(at).min(at))
+        {
+            self.now = self.now.max(time);
+            self.advance_task(id)?;
+            return self.check();
+        }
         if let Some(time) = message.filter(|time| *time <= at) {
             self.now = self.now.max(time);
             let (_, (to, bytes)) = self.network.pop_first().unwrap();
@@ -555,23 +635,30 @@ pub(crate) fn seeds(usual: u64) -> std::ops::Range<u64> {
 
 #[test]
 fn groups_agree_and_lose_nothing() {
-    let (mut acknowledged, mut leaders) = (0, 0);
+    let (mut acknowledged, mut leaders, mut overlaps) = (0, 0, 0);
     for seed in seeds(60) {
         let simulation = Simulation::new(seed, Scenario::Plain, Bug::None).run().unwrap_or_else(|error| {
             panic!("seed {seed}: {error}\nrepeat with FIREFLY_SIM_FROM={seed} FIREFLY_SIM_SEEDS=1 cargo test -p firefly-store groups_agree")
         });
         acknowledged += simulation.acknowledged.len();
         leaders += simulation.leaders.len();
+        overlaps += simulation.overlaps;
     }
     println!("{acknowledged} commits under {leaders} leaders");
     let runs = seeds(60).count();
     assert!(acknowledged > 100 * runs && leaders > 3 * runs, "{acknowledged} commits, {leaders} leaders");
+    assert!(overlaps > 10 * runs, "the lanes overlapped {overlaps} times");
 }
 
 #[test]
 fn injected_bugs_are_found() {
     // Each search first tries a seed that is known to find its bug.
-    for (bug, known) in [(Bug::EarlyVote, 107), (Bug::LongLease, 121), (Bug::ForgottenMembers, 131)] {
+    for (bug, known) in [
+        (Bug::EarlyVote, 107),
+        (Bug::LongLease, 176),
+        (Bug::ForgottenMembers, 101),
+        (Bug::InPipeline(PipelineBug::EarlyTrim), 100),
+    ] {
         let found = [known].into_iter().chain(100..500).find_map(|seed| {
             Simulation::new(seed, Scenario::Plain, bug).run().err().map(|error| (seed, error))
         });
@@ -614,7 +701,8 @@ fn a_late_leadership_transfer_never_gives_two_members_a_lease() {
     let handovers = check_scenario(
         Scenario::LateTransfers,
         InjectedBug::LeaseAfterTransfer,
-        "both hold a lease",
+        // Either two members hold one, or its holder lacks a commit of the other.
+        " a lease",
         |simulation| simulation.handovers,
     );
     assert!(handovers > 2 * seeds(3).count(), "{handovers} transfers");

@@ -1,28 +1,30 @@
 //! One member's durable state: the log and the state machine.
 
 use crate::StoreError;
-use crate::group::{Change, Committed, Save};
+use crate::group::{Committed, Save, changes_members};
 use crate::log::disk::Disk;
-use crate::log::{Recovered, SegmentLog};
-use crate::machine::{Founding, Machine, Outcomes, Position};
+use crate::log::{Recovered, SegmentLog, Segments};
+use crate::machine::{Founding, Machine, Outcomes, Position, TreeWrite};
 use crate::members::{Members, origin_of, successor_group};
 use crate::snapshot::{RaftSnapshot, SnapshotHead};
 use crate::txn::Pairs;
 use crate::view::View;
 use firefly_metrics::Timing;
+use firefly_types::lock;
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// Log bytes after which a store writes a checkpoint while its disk is nearly full.
 const SHORT_LOG: u64 = 1 << 20;
 
+/// Each part belongs to one lane of the [`crate::pipeline`], so nobody waits for these locks.
 pub(crate) struct Ledger {
-    log: SegmentLog,
-    machine: Machine,
+    log: Mutex<SegmentLog>,
+    machine: Mutex<Machine>,
     checkpoint_bytes: u64,
     torn_bytes: u64,
     /// The snapshot that is being received.
-    coming: Option<SnapshotHead>,
+    coming: Mutex<Option<SnapshotHead>>,
     /// An injected bug, for tests.
     #[cfg(test)]
     pub(crate) forgets_members: bool,
@@ -36,7 +38,7 @@ impl Ledger {
         checkpoint_bytes: u64,
         new: Founding,
     ) -> Result<(Self, View), StoreError> {
-        let mut machine = Machine::open(&*disk, cache_bytes, new)?;
+        let machine = Machine::open(&*disk, cache_bytes, new)?;
         let (log, recovered) = SegmentLog::open(disk, machine.store_id, machine.first_segment)?;
         let torn_bytes = recovered.torn_bytes;
         if torn_bytes > 0 {
@@ -44,27 +46,27 @@ impl Ledger {
         }
         if machine.first_segment == 0 {
             // From now on an absent log is noticed.
-            machine.checkpoint(log.first_needed_after(0))?;
+            machine.checkpoint(log.segments().first_needed_after(0))?;
         }
         let view = view(recovered, &machine)?;
         let ledger = Self {
-            log,
-            machine,
+            log: Mutex::new(log),
+            machine: Mutex::new(machine),
             checkpoint_bytes,
             torn_bytes,
-            coming: None,
+            coming: Mutex::default(),
             #[cfg(test)]
             forgets_members: false,
         };
         Ok((ledger, view))
     }
 
-    pub(crate) fn machine(&self) -> &Machine {
-        &self.machine
+    pub(crate) fn machine(&self) -> MutexGuard<'_, Machine> {
+        lock(&self.machine)
     }
 
     pub(crate) fn syncs(&self) -> Arc<Timing> {
-        self.log.syncs()
+        lock(&self.log).syncs()
     }
 
     pub(crate) fn torn_bytes(&self) -> u64 {
@@ -73,83 +75,108 @@ impl Ledger {
 
     /// Makes all of them durable, with one fdatasync. One that installs a snapshot comes alone; then this returns where the
     /// machine stands, and who the members are.
-    pub(crate) fn save(&mut self, saves: &[Save]) -> Result<Option<(Position, Members)>, StoreError> {
+    pub(crate) fn save(&self, saves: &[Save]) -> Result<Option<(Position, Members)>, StoreError> {
+        let mut log = lock(&self.log);
         let installs = saves.first().and_then(|save| save.installs);
         if let Some(position) = installs {
-            let head = self.coming.take().filter(|head| head.position == position).ok_or_else(|| {
-                StoreError::Failed(format!(
-                    "the snapshot of entry {} has not been received",
-                    position.applied
-                ))
-            })?;
-            let first = self.log.restart(position.applied)?;
-            self.machine.install(head, first)?;
-            self.log.remove_before(first)?;
+            let head =
+                lock(&self.coming).take().filter(|head| head.position == position).ok_or_else(|| {
+                    StoreError::Failed(format!(
+                        "the snapshot of entry {} has not been received",
+                        position.applied
+                    ))
+                })?;
+            let first = log.restart(position.applied)?;
+            self.machine().install(head, first)?;
+            log.remove_before(first)?;
         }
-        self.log.append(saves)?;
-        Ok(installs.map(|position| (position, self.machine.members.clone())))
+        log.append(saves)?;
+        Ok(installs.map(|position| (position, self.machine().members.clone())))
     }
 
     /// Brings entries into the machine. Also returns where it is durable now, if that has changed.
-    pub(crate) fn apply(
-        &mut self,
-        entries: &[Committed],
-    ) -> Result<(Outcomes, Option<Position>), StoreError> {
-        let outcomes = self.machine.apply(entries)?;
-        let bytes = self.log.segment_bytes();
+    pub(crate) fn apply(&self, entries: &[Committed]) -> Result<(Outcomes, Option<Position>), StoreError> {
+        let outcomes = self.machine().apply(entries)?;
         // A member that forgot by a crash who the others are could lead without them.
-        let changes_members = entries.iter().any(|entry| matches!(entry.change, Change::Members(_)));
+        let changes_members = changes_members(entries);
         #[cfg(test)]
         let changes_members = changes_members && !self.forgets_members;
-        let is_due = changes_members
-            || bytes >= self.checkpoint_bytes
-            // On a disk that is nearly full the log must not take the space that removals need.
-            || bytes >= SHORT_LOG && self.log.is_short();
-        Ok((outcomes, is_due.then(|| self.checkpoint()).transpose()?))
+        Ok((outcomes, changes_members.then(|| self.checkpoint()).transpose()?))
+    }
+
+    pub(crate) fn is_checkpoint_due(&self) -> bool {
+        let log = lock(&self.log);
+        let bytes = log.segment_bytes();
+        // On a disk that is nearly full the log must not take the space that removals need.
+        bytes >= self.checkpoint_bytes || bytes >= SHORT_LOG && log.is_short()
     }
 
     /// Makes the machine durable and deletes the log before it. The order matters: the new
     /// segment exists before the checkpoint names it, and the old ones go after the checkpoint is
     /// durable.
-    pub(crate) fn checkpoint(&mut self) -> Result<Position, StoreError> {
-        self.log.rotate()?;
-        let position = self.machine.position;
-        let first_needed = self.log.first_needed_after(position.applied);
-        self.machine.checkpoint(first_needed)?;
-        self.log.remove_before(first_needed)?;
+    pub(crate) fn checkpoint(&self) -> Result<Position, StoreError> {
+        let segments = self.rotate()?;
+        let machine = self.machine();
+        let first_segment = segments.first_needed_after(machine.position.applied);
+        machine.checkpoint(first_segment)?;
+        let position = machine.position;
+        drop(machine);
+        self.trim(first_segment)?;
         Ok(position)
     }
 
+    /// Starts a log segment.
+    pub(crate) fn rotate(&self) -> Result<Segments, StoreError> {
+        let mut log = lock(&self.log);
+        log.rotate()?;
+        Ok(log.segments())
+    }
+
+    /// Sets the applied writes apart for the tree. With `segments`, writing them is a checkpoint.
+    pub(crate) fn seal(&self, segments: Option<Segments>) -> TreeWrite {
+        let machine = self.machine();
+        machine.seal(segments.map(|segments| segments.first_needed_after(machine.position.applied)))
+    }
+
+    /// Removes the log segments that a durable checkpoint has replaced.
+    pub(crate) fn trim(&self, first_segment: u64) -> Result<(), StoreError> {
+        lock(&self.log).remove_before(first_segment)
+    }
+
     /// Makes this member the only voter. Returns the others' ids.
-    pub(crate) fn keep_only_this(&mut self) -> Result<Vec<u64>, StoreError> {
-        let (id, before) = (self.machine.member, &self.machine.members.state);
+    pub(crate) fn keep_only_this(&self) -> Result<Vec<u64>, StoreError> {
+        let mut machine = self.machine();
+        let (id, before) = (machine.member, &machine.members.state);
         let others =
             before.voters.iter().chain(&before.learners).copied().filter(|other| *other != id).collect();
         // As another group: should the others come back, they are no part of it.
-        self.machine.members = Members::only(successor_group(origin_of(self.machine.members.group)), id);
+        machine.members = Members::only(successor_group(origin_of(machine.members.group)), id);
+        drop(machine);
         self.checkpoint()?;
         Ok(others)
     }
 
     pub(crate) fn snapshot(&self) -> RaftSnapshot {
-        self.machine.picture()
+        self.machine().picture()
     }
 
     /// All of another member's snapshot is here.
     pub(crate) fn has(&self, snapshot: Position) -> bool {
-        self.coming.as_ref().is_some_and(|head| head.position == snapshot)
+        lock(&self.coming).as_ref().is_some_and(|head| head.position == snapshot)
     }
 
     /// A snapshot is being received.
     pub(crate) fn takes_in(&self) -> bool {
-        self.coming.is_some()
+        lock(&self.coming).is_some()
     }
 
     /// Stores a piece of another member's snapshot; `head` comes with the first one.
-    pub(crate) fn stage(&mut self, head: Option<SnapshotHead>, pairs: &Pairs) -> Result<(), StoreError> {
+    pub(crate) fn stage(&self, head: Option<SnapshotHead>, pairs: &Pairs) -> Result<(), StoreError> {
         let is_first = head.is_some();
-        self.coming = head.or(self.coming.take());
-        self.machine.stage(is_first, pairs)
+        if is_first {
+            *lock(&self.coming) = head;
+        }
+        self.machine().stage(is_first, pairs)
     }
 }
 

@@ -2,14 +2,15 @@
 //! entry of a raft log. The log has one member or several ([`Store::open_member`]); what follows holds for both.
 //!
 //! ```text
-//! Txn (snapshot, read set, writes) ──commit──▶ queue ──▶ store thread:
-//!     batch ─▶ raft ─▶ one frame + one fdatasync ─▶ conflict check ─▶ memory ─▶ answers
-//!                └──▶ other members: the same     every 1,024 writes: from memory into redb, not synced
-//!                                                 every 4 MiB of log: redb synced (checkpoint), older log segments removed
+//! Txn (snapshot, read set, writes) ──commit──▶ queue ──▶ store thread: batch ─▶ raft ─▶ other members
+//!     log lane:    one frame + one fdatasync
+//!     apply lane:  conflict check ─▶ memory ─▶ replies
+//!     tree lane:   every 1,024 writes: from memory into redb, not synced
+//!                  every 4 MiB of log: redb synced (checkpoint), then older log segments removed
 //! ```
 //!
 //! [`group`] decides, [`ledger`] keeps; [`driver`] is the thread that moves things between them, the callers and the
-//! other members.
+//! other members. [`pipeline`] orders the work of the three lanes, which run at the same time.
 //!
 //! Invariants:
 //!
@@ -50,6 +51,7 @@ mod machine_sim;
 mod mem;
 mod members;
 mod peers;
+mod pipeline;
 mod record;
 mod retention;
 mod room;
@@ -60,6 +62,7 @@ mod view;
 mod volatile;
 mod window;
 mod wire;
+mod workers;
 mod writes;
 
 pub use backup::{Backup, BackupPlace, BackupStatus};

@@ -53,12 +53,47 @@ pub(crate) struct Founding {
 /// What became of each entry of a batch.
 pub(crate) type Outcomes = Vec<(Position, Applied)>;
 
+/// What a checkpoint stores beside the data.
+struct CheckpointRecord {
+    store_id: u64,
+    member: u64,
+    first_segment: u64,
+    position: Position,
+    members: Members,
+    window: Vec<u8>,
+}
+
+/// Sealed writes that go into the tree while the machine applies later entries.
+pub(crate) struct TreeWrite {
+    data: Arc<Data>,
+    checkpoint: Option<CheckpointRecord>,
+}
+
+impl TreeWrite {
+    /// If this is a checkpoint: its position, and the first log segment that it needs.
+    pub(crate) fn checkpoint(&self) -> Option<(Position, u64)> {
+        self.checkpoint.as_ref().map(|record| (record.position, record.first_segment))
+    }
+
+    /// A checkpoint is durable on return.
+    pub(crate) fn run(&self) -> Result<(), StoreError> {
+        let doing = if self.checkpoint.is_some() { "writing a checkpoint" } else { "applying" };
+        let txn = unsynced(&self.data, doing)?;
+        self.data.put_sealed(&txn).map_err(|e| StoreError::engine(doing, e))?;
+        match &self.checkpoint {
+            Some(record) => record.commit(txn)?,
+            None => txn.commit().map_err(|e| StoreError::engine(doing, e))?,
+        }
+        self.data.drop_sealed()
+    }
+}
+
 pub(crate) struct Machine {
     pub data: Arc<Data>,
     pub store_id: u64,
     /// Which member of its group the store is.
     pub member: u64,
-    /// The oldest log segment that replay from the last checkpoint needs.
+    /// The oldest log segment that replay needed when the machine was opened.
     pub first_segment: u64,
     pub position: Position,
     pub members: Members,
@@ -173,21 +208,7 @@ impl Machine {
         self.data.show(last.applied);
         drop(buffers);
         self.position = last;
-        if self.data.is_full() {
-            let doing = "applying";
-            let txn = self.unsynced(doing)?;
-            self.data.put_recent(&txn).map_err(|e| StoreError::engine(doing, e))?;
-            txn.commit().map_err(|e| StoreError::engine(doing, e))?;
-            self.data.renew(last.applied)?;
-        }
         Ok(outcomes)
-    }
-
-    /// Changes that the next checkpoint makes durable.
-    fn unsynced(&self, doing: &str) -> Result<WriteTransaction, StoreError> {
-        let mut txn = self.data.database.begin_write().map_err(|e| StoreError::engine(doing, e))?;
-        txn.set_durability(Durability::None).map_err(|e| StoreError::engine(doing, e))?;
-        Ok(txn)
     }
 
     /// As the machine stands now, whatever is applied later.
@@ -203,7 +224,7 @@ impl Machine {
     /// Takes in a piece of a picture. `first`: what came before is of another one.
     pub(crate) fn stage(&self, first: bool, pairs: &Pairs) -> Result<(), StoreError> {
         let doing = "receiving a snapshot of the store";
-        let txn = self.unsynced(doing)?;
+        let txn = unsynced(&self.data, doing)?;
         if first {
             txn.delete_table(COMING).map_err(|e| StoreError::engine(doing, e))?;
         }
@@ -220,24 +241,40 @@ impl Machine {
     /// Puts the picture that has come in the place of the data, durable on return.
     pub(crate) fn install(&mut self, head: SnapshotHead, first_segment: u64) -> Result<(), StoreError> {
         let doing = "installing a snapshot of the store";
-        let txn = self.unsynced(doing)?;
+        let txn = unsynced(&self.data, doing)?;
         self.writes.hold().discard();
         txn.delete_table(TREE).map_err(|e| StoreError::engine(doing, e))?;
         txn.rename_table(COMING, TREE).map_err(|e| StoreError::engine(doing, e))?;
         (self.position, self.members, self.window) = (head.position, head.members, head.window);
-        self.make_durable(txn, first_segment)
+        self.checkpoint_record(first_segment).commit(txn)?;
+        self.data.renew(self.position.applied)
     }
 
     /// Makes the machine durable as it stands. Replay will start after it, from `first_segment`.
-    pub(crate) fn checkpoint(&mut self, first_segment: u64) -> Result<(), StoreError> {
-        let doing = "writing a checkpoint";
-        let txn = self.unsynced(doing)?;
-        self.data.put_recent(&txn).map_err(|e| StoreError::engine(doing, e))?;
-        self.make_durable(txn, first_segment)
+    pub(crate) fn checkpoint(&self, first_segment: u64) -> Result<(), StoreError> {
+        self.seal(Some(first_segment)).run()
     }
 
-    /// Commits `txn`, after which the tree has all data, together with where the machine stands.
-    fn make_durable(&mut self, mut txn: WriteTransaction, first_segment: u64) -> Result<(), StoreError> {
+    /// Sets the writes so far apart for the tree. With `first_segment`, writing them is a checkpoint. The previous tree
+    /// write must have ended.
+    pub(crate) fn seal(&self, first_segment: Option<u64>) -> TreeWrite {
+        self.data.seal();
+        TreeWrite {
+            data: self.data.clone(),
+            checkpoint: first_segment.map(|first| self.checkpoint_record(first)),
+        }
+    }
+
+    fn checkpoint_record(&self, first_segment: u64) -> CheckpointRecord {
+        let Self { store_id, member, position, .. } = *self;
+        let (members, window) = (self.members.clone(), self.window.encode());
+        CheckpointRecord { store_id, member, first_segment, position, members, window }
+    }
+}
+
+impl CheckpointRecord {
+    /// Adds the record to `txn`, which brings the tree to its position, and commits that durably.
+    fn commit(&self, mut txn: WriteTransaction) -> Result<(), StoreError> {
         let doing = "writing a checkpoint";
         let wrong = |e| StoreError::engine(doing, redb::Error::from(e));
         txn.set_durability(Durability::Immediate).map_err(|e| StoreError::engine(doing, e))?;
@@ -248,7 +285,7 @@ impl Machine {
             for (name, value) in [
                 ("version", MACHINE_VERSION),
                 ("store_id", self.store_id),
-                ("first_segment", first_segment),
+                ("first_segment", self.first_segment),
                 ("applied", self.position.applied),
                 ("term", self.position.term),
             ] {
@@ -258,16 +295,21 @@ impl Machine {
                 numbers.insert("member", self.member).map_err(wrong)?;
             }
             let mut blobs = txn.open_table(BLOBS).map_err(|e| StoreError::engine(doing, e))?;
-            blobs.insert("window", self.window.encode().as_slice()).map_err(wrong)?;
+            blobs.insert("window", self.window.as_slice()).map_err(wrong)?;
             // Releases before know no groups: a store that has always been alone stays as they read it.
             if self.members != Members::alone(self.store_id) {
                 blobs.insert("members", self.members.encode().as_slice()).map_err(wrong)?;
             }
         }
-        txn.commit().map_err(|e| StoreError::engine(doing, e))?;
-        self.first_segment = first_segment;
-        self.data.renew(self.position.applied)
+        txn.commit().map_err(|e| StoreError::engine(doing, e))
     }
+}
+
+/// Changes that the next checkpoint makes durable.
+fn unsynced(data: &Data, doing: &str) -> Result<WriteTransaction, StoreError> {
+    let mut txn = data.database.begin_write().map_err(|e| StoreError::engine(doing, e))?;
+    txn.set_durability(Durability::None).map_err(|e| StoreError::engine(doing, e))?;
+    Ok(txn)
 }
 
 /// Gives a new database an empty tree.
@@ -303,7 +345,10 @@ mod tests {
             entry(1, TxnRecord { writes: writes(1), ..TxnRecord::default() }),
             entry(2, TxnRecord { keys: [b"key".to_vec()].into(), writes: writes(2), ..TxnRecord::default() }),
         ];
-        open().apply(&entries[..1]).unwrap();
+        let mut machine = open();
+        machine.apply(&entries[..1]).unwrap();
+        machine.seal(None).run().unwrap();
+        drop(machine);
 
         let mut machine = open();
         let outcomes = machine.apply(&entries[machine.position.applied as usize..]).unwrap();

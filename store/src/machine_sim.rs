@@ -171,6 +171,7 @@ impl World {
             Ledger::open(Arc::new(disk.clone()), 1 << 20, 1 << 20, new_store(machine.id)).unwrap();
         let state = ledger.machine();
         let mut group = Group::new(machine.id, view, state.members.clone(), state.position).unwrap();
+        drop(state);
         if let Bug::InHealth(bug) = self.bug {
             group.health.bug = Some(bug);
         }

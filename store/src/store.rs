@@ -2,7 +2,6 @@
 
 use crate::backup::{BackupPlace, BackupStatus, Keeper, Source};
 use crate::data::Data;
-use crate::disk_work::Worker;
 use crate::driver::{Command, Driver, MAX_BATCH, MAX_BATCH_BYTES, now};
 use crate::group::Group;
 use crate::health::{MemberStatus, Probe};
@@ -16,6 +15,7 @@ use crate::txn::{BoxFuture, Committer, Pairs, Snapshot};
 use crate::volatile::VolatileDisk;
 use crate::window::WINDOW_INDICES;
 use crate::wire::Said;
+use crate::workers::Workers;
 use crate::{Kv, MAX_TXN_BYTES, StoreError, Txn};
 use firefly_metrics::{Sample, Timing, names};
 use raft::eraftpb::ConfChangeType;
@@ -45,8 +45,8 @@ const LOOK: Duration = Duration::from_millis(20);
 /// How a store is opened. The defaults suit a manager or a metadata server.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
-    /// Log bytes after which the state machine is synced and the log before it removed. Meanwhile all transactions wait: more
-    /// means fewer pauses and longer ones. Default 4 MiB, for pauses of a few hundredths of a second.
+    /// Log bytes after which the state machine is synced and the log before it removed. Commits continue meanwhile,
+    /// until the log has grown by as much again. Default 4 MiB.
     pub checkpoint_bytes: u64,
     /// Page cache of the state machine, bytes. Default 64 MiB.
     pub cache_bytes: usize,
@@ -215,7 +215,7 @@ impl Store {
         }
         let options = StoreOptions::default();
         let founding = Founding { store_id: 0, member, members: Members::default() };
-        let (mut ledger, view) =
+        let (ledger, view) =
             Ledger::open(real_disk(dir)?, options.cache_bytes, options.checkpoint_bytes, founding)?;
         let is = ledger.machine().member;
         if is != member {
@@ -248,6 +248,7 @@ impl Store {
         }
         let (members, position, data) = (machine.members.clone(), machine.position, machine.data.clone());
         let writes = machine.writes.clone();
+        drop(machine);
         if !members.is_alone(member) && membership.is_none() {
             return Err(StoreError::Member(format!(
                 "{place} belongs to a group of several members, but the configuration has no `member` \
@@ -259,8 +260,8 @@ impl Store {
         let (applied, syncs) = (position.applied.into(), ledger.syncs());
         let shared = Arc::new(Shared { applied, syncs, torn_bytes, ..Shared::default() });
         let (commands, inbox) = mpsc::channel();
-        let worker = Worker::new(ledger);
-        let mut driver = Driver::new(group, worker, membership.clone(), shared.clone(), commands.clone());
+        let workers = Workers::new(ledger);
+        let mut driver = Driver::new(group, workers, membership.clone(), shared.clone(), commands.clone());
         driver.begin()?;
         let queue =
             Arc::new(Queue { commands, space: Arc::new(Semaphore::new(QUEUE_KIB)), shared: shared.clone() });

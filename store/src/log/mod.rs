@@ -4,4 +4,4 @@ pub(crate) mod disk;
 pub(crate) mod format;
 mod segments;
 
-pub(crate) use segments::{Recovered, SegmentLog};
+pub(crate) use segments::{Recovered, SegmentLog, Segments};

@@ -21,10 +21,24 @@ pub(crate) struct Recovered {
     pub torn_bytes: u64,
 }
 
+#[derive(Clone)]
 struct Closed {
     segment: u64,
     /// Highest entry index in it; it may be removed once a checkpoint covers that.
     last_index: u64,
+}
+
+/// The segments of the log at one moment.
+pub(crate) struct Segments {
+    closed: Vec<Closed>,
+    current: u64,
+}
+
+impl Segments {
+    /// The oldest segment still needed once everything up to `index` is in a checkpoint.
+    pub(crate) fn first_needed_after(&self, index: u64) -> u64 {
+        self.closed.iter().find(|c| c.last_index > index).map_or(self.current, |c| c.segment)
+    }
 }
 
 /// The open log. Every error of [`SegmentLog::append`] is final: after a failed fdatasync nobody
@@ -171,9 +185,8 @@ impl SegmentLog {
         Ok(self.segment)
     }
 
-    /// The oldest segment still needed once everything up to `index` is in a checkpoint.
-    pub(crate) fn first_needed_after(&self, index: u64) -> u64 {
-        self.closed.iter().find(|c| c.last_index > index).map_or(self.segment, |c| c.segment)
+    pub(crate) fn segments(&self) -> Segments {
+        Segments { closed: self.closed.clone(), current: self.segment }
     }
 
     /// Removes segments older than `first_needed`, after the checkpoint that says so is durable.

@@ -133,6 +133,36 @@ async fn cuts_may_follow_each_other_during_recovery_too() {
     }
 }
 
+/// Commits from many tasks at once, so that batches are large enough for the threads of the log and of the apply lane.
+/// Returns the acknowledged transactions that the cut at operation `at` has lost.
+async fn lost_under_load(disk: LossyDisk, at: u64) -> Result<Vec<u64>, String> {
+    let store = Store::open_on(Arc::new(disk.clone()), options()).unwrap();
+    disk.cut_power_at(at);
+    let mut writers = tokio::task::JoinSet::new();
+    for writer in 0..24 {
+        let (store, mut rng) = (store.clone(), ChaCha8Rng::seed_from_u64(writer));
+        writers.spawn(async move { write(&store, writer * 100, 12, &mut rng).await });
+    }
+    let acknowledged = writers.join_all().await;
+    let image = disk.after_power_cut(&mut ChaCha8Rng::seed_from_u64(at));
+    drop(store);
+    let store = Store::open_on(Arc::new(image), options()).map_err(|error| error.to_string())?;
+    let found = present(&store)?;
+    Ok(acknowledged.into_iter().flatten().filter(|i| !found.contains(i)).collect())
+}
+
+#[tokio::test]
+async fn commits_survive_a_cut_while_log_apply_and_tree_work_at_once() {
+    for at in (1..200).step_by(5) {
+        assert_eq!(lost_under_load(LossyDisk::new(), at).await, Ok(Vec::new()), "cut at operation {at}");
+    }
+    let mut is_found = false;
+    for at in 10..50 {
+        is_found = is_found || lost_under_load(LossyDisk::ignoring_log_sync(), at).await != Ok(Vec::new());
+    }
+    assert!(is_found, "the negative control lost nothing");
+}
+
 /// Shows that the tests above can fail: on a disk that does not sync its log, they do.
 #[tokio::test]
 async fn without_syncs_the_loss_is_found() {
