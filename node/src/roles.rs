@@ -89,7 +89,8 @@ impl Node {
         role.run(store, &self.stop, prepare).await
     }
 
-    pub(crate) async fn meta(&self, section: MetaSection) -> Result<RoleTask> {
+    /// `is_shared`: this node also runs a storage server or an agent.
+    pub(crate) async fn meta(&self, section: MetaSection, is_shared: bool) -> Result<RoleTask> {
         let advertise = section.settings.advertise.as_deref();
         let role =
             ControlRole::new("meta", section.listen, advertise, section.member, (self.cluster, &self.secret));
@@ -101,7 +102,9 @@ impl Node {
             identity: self.identity(format!("meta n{}", section.node_id)),
             settings: section.settings,
         };
-        let (store, site) = (self.store(&role, &config.data_dir, config.settings.store()), self.site.clone());
+        // A single-machine cluster runs its other roles in other processes.
+        let options = config.settings.store(!is_shared && !config.listen.ip().is_loopback());
+        let (store, site) = (self.store(&role, &config.data_dir, options), self.site.clone());
         let prepare =
             move |role: &ControlRole, store: &Arc<Store>, closing: &CancellationToken| -> StartRole {
                 if let Some(site) = &site {

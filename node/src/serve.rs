@@ -207,7 +207,7 @@ async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Res
         }
     }
     if let Some(section) = config.meta {
-        endings.push(node.meta(section).await?);
+        endings.push(node.meta(section, config.storage.is_some() || config.agent.is_some()).await?);
     }
     if let Some(section) = config.storage {
         endings.push(node.storage(section, file).await?);

@@ -72,8 +72,10 @@ pub struct MetaSettings {
     /// manager either. Default 300: longer than a short outage, because a client that returns later loses the
     /// deleted files that it had open. Until then, such files of a dead client keep using disk space.
     pub client_timeout_s: u64,
-    /// Page cache of the metadata store, in MiB. Default 64.
-    pub cache_mib: usize,
+    /// Page cache of the metadata store, in MiB. Default: 1/8 of the memory of the machine or of the server's cgroup,
+    /// or 1/128 if the machine also runs a storage server or jobs; at least 64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cache_mib: Option<usize>,
     /// Size limit for inline data. Files up to this size are stored in the metadata store, and are created,
     /// written and closed in one durable step. They have as many replicas as there are metadata servers. At
     /// most 16KiB; 0 disables inline data. Default: 16KiB with several metadata servers, with a backup, or on
@@ -98,7 +100,7 @@ impl Default for MetaSettings {
             backup_retention_s: retention::DEFAULT_LIMIT.as_secs(),
             erasure_coding_delay_s: 600,
             client_timeout_s: 300,
-            cache_mib: 64,
+            cache_mib: None,
             inline_data_limit: None,
             inline_data_budget: None,
         }
@@ -106,9 +108,17 @@ impl Default for MetaSettings {
 }
 
 impl MetaSettings {
-    /// How the namespace's store is opened.
-    pub fn store(&self) -> StoreOptions {
-        StoreOptions { cache_bytes: self.cache_mib << 20, ..StoreOptions::default() }
+    /// How the namespace's store is opened. `is_dedicated`: the machine runs only the control plane.
+    pub fn store(&self, is_dedicated: bool) -> StoreOptions {
+        let cache_bytes = self.cache_bytes(firefly_types::memory::usable_bytes(), is_dedicated);
+        StoreOptions { cache_bytes, ..StoreOptions::default() }
+    }
+
+    fn cache_bytes(&self, memory_bytes: u64, is_dedicated: bool) -> usize {
+        // An agent leaves 1/16 of the memory to all services together.
+        let share = usize::try_from(memory_bytes / if is_dedicated { 8 } else { 128 }).unwrap_or(usize::MAX);
+        self.cache_mib
+            .map_or(share.max(StoreOptions::default().cache_bytes), |mib| mib.saturating_mul(1 << 20))
     }
 
     /// `is_safe`: a lost disk takes no more with it than where data lie on their chains.
@@ -197,7 +207,7 @@ pub async fn serve_with(
     chunks: Arc<dyn ChunkRemover>,
     stop: CancellationToken,
 ) -> Result<Running, ServeError> {
-    let (dir, options) = (config.data_dir.clone(), config.settings.store());
+    let (dir, options) = (config.data_dir.clone(), config.settings.store(false));
     let opened = tokio::task::spawn_blocking(move || Store::open(&dir, options)).await;
     let store = opened
         .unwrap_or_else(|error| Err(StoreError::Failed(error.to_string())))
@@ -349,6 +359,18 @@ async fn expire_clients(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_cache_follows_the_memory_unless_it_is_configured() {
+        let mib = |settings: &MetaSettings, gib: u64| {
+            [true, false].map(|is| settings.cache_bytes(gib << 30, is) >> 20)
+        };
+        assert_eq!(
+            [0, 2, 512].map(|gib| mib(&MetaSettings::default(), gib)),
+            [[64, 64], [256, 64], [65536, 4096]]
+        );
+        assert_eq!(mib(&MetaSettings { cache_mib: Some(16), ..MetaSettings::default() }, 512), [16, 16]);
+    }
 
     #[test]
     fn data_lie_with_names_where_those_are_safe_or_the_site_says_so() {
