@@ -17,10 +17,16 @@
 //!   carries the pending recalls, so a recalled lease still ends within [`LEASE`].
 //! * Other leases, and changes, are kept in two rotating segments. So nothing needs a timer, and their
 //!   memory is bounded by the requests of two lease periods.
+//!
+//! Requests share no lock. An inode's leases and claims are in one shard, whose lock orders its grants and
+//! changes. A client's liveness is in another shard, which is locked second, and the renewed leases are locked last.
 
 use crate::renewed_leases::{Generations, RenewedLeases};
-use firefly_types::{ClientId, InodeId, Nanos};
+use crate::shards::Shards;
+use firefly_types::{ClientId, InodeId, Nanos, lock};
 use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 /// How long a client may cache a reply, counted from when it sent the request.
@@ -34,6 +40,10 @@ pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The server deletes a staging slot that no file has taken after this time.
 pub const STAGING_TIMEOUT: Duration = Duration::from_secs(30);
+
+const INODE_SHARDS: usize = 64;
+/// Fewer, because [`Leases::has_others`] may have to visit them all.
+const CLIENT_SHARDS: usize = 16;
 
 /// A position in the sequence of changes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -77,6 +87,12 @@ struct Segment {
     first_change: u64,
 }
 
+impl Segment {
+    fn is_empty(&self) -> bool {
+        self.held.is_empty() && self.changed.is_empty() && self.visitors.is_empty()
+    }
+}
+
 /// An inode with changes in progress.
 #[derive(Debug, Default)]
 struct Claimed {
@@ -87,93 +103,19 @@ struct Claimed {
     exclusive: Option<ClaimId>,
 }
 
-/// Leases, claims and active clients.
+/// The leases and claims of some inodes.
 #[derive(Debug, Default)]
-pub struct Leases {
+struct InodeShard {
     young: Segment,
     old: Segment,
-    renewed: RenewedLeases,
-    rotated_at: Nanos,
-    change_count: u64,
-    claims: u64,
     claimed: HashMap<InodeId, Claimed>,
-    /// When each client expires.
-    active: HashMap<ClientId, Nanos>,
 }
 
-impl Leases {
-    /// An empty table for a server that starts at `now`.
-    pub fn new(now: Nanos) -> Self {
-        Self { rotated_at: now, ..Self::default() }
-    }
-
-    fn rotate(&mut self, now: Nanos) {
-        let since = now.since(self.rotated_at);
-        if since >= LEASE {
-            let empty = || Segment { first_change: self.change_count, ..Segment::default() };
-            self.old = std::mem::replace(&mut self.young, empty());
-            self.rotated_at = self.rotated_at.after(LEASE);
-            if since >= 2 * LEASE {
-                (self.old, self.rotated_at) = (empty(), now);
-            }
-            let mut expired: Vec<_> = self.active.extract_if(|_, until| now >= *until).collect();
-            expired.sort_unstable();
-            expired.into_iter().for_each(|(client, _)| self.renewed.remove_client(client, now));
-        }
-    }
-
-    /// Records a poll, which keeps the client active.
-    pub fn poll(&mut self, client: ClientId, now: Nanos) {
-        self.rotate(now);
-        if !self.is_active(client, now) {
-            // Changes have not recalled its leases.
-            self.renewed.remove_client(client, now);
-        }
-        self.active.insert(client, now.after(LIVENESS_TIMEOUT));
-        self.renewed.trim(client, now);
-    }
-
-    /// The generations of leases that a reply to the client's poll may renew, if it carries all pending recalls.
-    pub fn generations(&mut self, client: ClientId, now: Nanos) -> Option<Generations> {
-        self.is_active(client, now).then(|| self.renewed.generations(client))
-    }
-
-    /// Whether the client is active, and so acknowledges recalls.
-    pub fn is_active(&self, client: ClientId, now: Nanos) -> bool {
-        self.active.get(&client).is_some_and(|until| now < *until)
-    }
-
-    /// Whether any other client is active. If not, nothing can be cached elsewhere.
-    pub fn has_others(&self, client: ClientId, now: Nanos) -> bool {
-        self.active.iter().any(|(other, until)| *other != client && now < *until)
-    }
-
-    /// All active clients, sorted.
-    pub fn active_clients(&self, now: Nanos) -> Vec<ClientId> {
-        let active = self.active.iter().filter(|(_, until)| now < **until);
-        let mut clients: Vec<ClientId> = active.map(|(client, _)| *client).collect();
-        clients.sort_unstable();
-        clients
-    }
-
-    /// Removes a client that has shut down or expired.
-    pub fn leave(&mut self, client: ClientId, now: Nanos) {
-        self.active.remove(&client);
-        self.renewed.remove_client(client, now);
-    }
-
-    /// Call it before reading a reply from the store.
-    pub fn mark(&self) -> Mark {
-        Mark(self.change_count)
-    }
-
-    fn may_grant(&mut self, client: ClientId, inode: InodeId, since: Mark, now: Nanos) -> bool {
-        self.rotate(now);
+impl InodeShard {
+    /// Whether a reply that was read after `since` is still current, and a lease on it is worth its recall.
+    fn may_grant(&self, client: ClientId, inode: InodeId, since: Mark) -> bool {
         // A reply that is older than both segments may have missed a change.
-        if self.claimed.contains_key(&inode)
-            || !self.is_active(client, now)
-            || since.0 < self.old.first_change
-        {
+        if self.claimed.contains_key(&inode) || since.0 < self.old.first_change {
             return false;
         }
         self.last_change(inode).is_none_or(|last| last.at <= since && last.by.is_none_or(|by| by == client))
@@ -187,117 +129,252 @@ impl Leases {
         self.young.held.entry(inode).or_default().insert(client, cached);
     }
 
+    /// The holders of leases that polls do not renew.
+    fn timed_holders(&self, inode: InodeId) -> impl Iterator<Item = (&ClientId, &Cached)> {
+        [&self.young, &self.old].into_iter().filter_map(move |segment| segment.held.get(&inode)).flatten()
+    }
+
+    fn visit(&mut self, client: ClientId, dir: InodeId) {
+        let visitor = self.young.visitors.entry(dir).or_insert(Some(client));
+        visitor.take_if(|visitor| *visitor != client);
+    }
+}
+
+/// The liveness of some clients.
+#[derive(Debug, Default)]
+struct ClientShard {
+    /// When each client expires.
+    active: HashMap<ClientId, Nanos>,
+    /// The latest time that any caller has supplied. A caller's own may be older, because it reads the clock before it
+    /// gets the lock. A poll must not find a client active after a change has skipped it as expired.
+    now: Nanos,
+}
+
+impl ClientShard {
+    fn is_active(&self, client: ClientId) -> bool {
+        self.active.get(&client).is_some_and(|until| self.now < *until)
+    }
+
+    fn active_at(&mut self, now: Nanos) -> impl Iterator<Item = ClientId> {
+        self.now = self.now.max(now);
+        self.active.iter().filter(|(_, until)| self.now < **until).map(|(client, _)| *client)
+    }
+}
+
+/// Leases, claims and active clients. Any number of threads may use it at once.
+#[derive(Debug, Default)]
+pub struct Leases {
+    inodes: Shards<InodeShard, INODE_SHARDS>,
+    clients: Shards<ClientShard, CLIENT_SHARDS>,
+    renewed: RenewedLeases,
+    /// In [`Nanos`]. It advances when all shards have rotated.
+    rotated_at: AtomicU64,
+    rotation: Mutex<()>,
+    change_count: AtomicU64,
+    claims: AtomicU64,
+}
+
+impl Leases {
+    /// An empty table for a server that starts at `now`.
+    pub fn new(now: Nanos) -> Self {
+        Self { rotated_at: now.0.into(), ..Self::default() }
+    }
+
+    /// Call it with no shard locked.
+    fn rotate(&self, now: Nanos) {
+        let due = || Some(Nanos(self.rotated_at.load(SeqCst))).filter(|last| now.since(*last) >= LEASE);
+        let Some(_rotation) = due().map(|_| lock(&self.rotation)) else { return };
+        let Some(last) = due() else { return };
+        let is_all_expired = now.since(last) >= 2 * LEASE;
+        for mut shard in self.inodes.each_from(0) {
+            let first_change = self.change_count.load(SeqCst);
+            if shard.young.is_empty() && shard.old.is_empty() {
+                let previous = std::mem::replace(&mut shard.young.first_change, first_change);
+                shard.old.first_change = if is_all_expired { first_change } else { previous };
+                continue;
+            }
+            let empty = || Segment { first_change, ..Segment::default() };
+            let young = std::mem::replace(&mut shard.young, empty());
+            let _freed_without_lock =
+                std::mem::replace(&mut shard.old, if is_all_expired { empty() } else { young });
+            drop(shard);
+        }
+        for mut shard in self.clients.each_from(0) {
+            shard.now = shard.now.max(now);
+            let now = shard.now;
+            let mut expired: Vec<_> = shard.active.extract_if(|_, until| now >= *until).collect();
+            expired.sort_unstable();
+            expired.into_iter().for_each(|(client, _)| self.renewed.remove_client(client, now));
+        }
+        self.rotated_at.store(if is_all_expired { now } else { last.after(LEASE) }.0, SeqCst);
+    }
+
+    fn rotated_shard(&self, inode: InodeId, now: Nanos) -> MutexGuard<'_, InodeShard> {
+        self.rotate(now);
+        self.inodes.lock(inode.0)
+    }
+
+    fn client_shard(&self, client: ClientId, now: Nanos) -> MutexGuard<'_, ClientShard> {
+        let mut shard = self.clients.lock(client.0);
+        shard.now = shard.now.max(now);
+        shard
+    }
+
+    /// Calls `then` with the time if the client is active. The client cannot expire or leave meanwhile.
+    fn if_active<T>(&self, client: ClientId, now: Nanos, then: impl FnOnce(Nanos) -> T) -> Option<T> {
+        let shard = self.client_shard(client, now);
+        shard.is_active(client).then(|| then(shard.now))
+    }
+
+    /// Records a poll, which keeps the client active. Returns whether it was active before.
+    pub fn poll(&self, client: ClientId, now: Nanos) -> bool {
+        self.rotate(now);
+        let mut shard = self.client_shard(client, now);
+        let (was_active, now) = (shard.is_active(client), shard.now);
+        if !was_active {
+            // Changes have not recalled its leases.
+            self.renewed.remove_client(client, now);
+        }
+        shard.active.insert(client, now.after(LIVENESS_TIMEOUT));
+        drop(shard);
+        self.renewed.trim(client, now);
+        was_active
+    }
+
+    /// The generations of leases that a reply to the client's poll may renew, if it carries all pending recalls.
+    pub fn generations(&self, client: ClientId, now: Nanos) -> Option<Generations> {
+        self.if_active(client, now, |_| self.renewed.generations(client))
+    }
+
+    /// Whether the client is active, and so acknowledges recalls.
+    pub fn is_active(&self, client: ClientId, now: Nanos) -> bool {
+        self.client_shard(client, now).is_active(client)
+    }
+
+    /// Whether any other client is active. If not, nothing can be cached elsewhere.
+    pub fn has_others(&self, client: ClientId, now: Nanos) -> bool {
+        self.clients.each_from(client.0).any(|mut shard| shard.active_at(now).any(|other| other != client))
+    }
+
+    /// All active clients, sorted.
+    pub fn active_clients(&self, now: Nanos) -> Vec<ClientId> {
+        let mut clients = Vec::new();
+        self.clients.each_from(0).for_each(|mut shard| clients.extend(shard.active_at(now)));
+        clients.sort_unstable();
+        clients
+    }
+
+    /// Removes a client that has shut down or expired.
+    pub fn leave(&self, client: ClientId, now: Nanos) {
+        let mut shard = self.client_shard(client, now);
+        shard.active.remove(&client);
+        self.renewed.remove_client(client, shard.now);
+    }
+
+    /// Call it before reading a reply from the store.
+    pub fn mark(&self) -> Mark {
+        Mark(self.change_count.load(SeqCst))
+    }
+
     /// Grants `client` a lease on `inode` if that is safe for a reply that was read after `since`.
-    pub fn grant(&mut self, client: ClientId, inode: InodeId, since: Mark, now: Nanos) -> bool {
-        let may_grant = self.may_grant(client, inode, since, now);
+    pub fn grant(&self, client: ClientId, inode: InodeId, since: Mark, now: Nanos) -> bool {
+        let mut shard = self.rotated_shard(inode, now);
+        let may_grant = shard.may_grant(client, inode, since) && self.is_active(client, now);
         if may_grant {
-            self.hold(client, inode, Cached::Everything);
+            shard.hold(client, inode, Cached::Everything);
         }
         may_grant
     }
 
     /// As [`Leases::grant`], for a lease that polls renew. Returns its generation, which is 0 if the table is
     /// full and the lease is not renewed.
-    pub fn grant_renewed(
-        &mut self,
-        client: ClientId,
-        inode: InodeId,
-        since: Mark,
-        now: Nanos,
-    ) -> Option<u64> {
-        if !self.may_grant(client, inode, since, now) {
+    pub fn grant_renewed(&self, client: ClientId, inode: InodeId, since: Mark, now: Nanos) -> Option<u64> {
+        let mut shard = self.rotated_shard(inode, now);
+        if !shard.may_grant(client, inode, since) {
             return None;
         }
-        let generation = self.renewed.grant(client, inode, now);
+        let generation = self.if_active(client, now, |now| self.renewed.grant(client, inode, now))?;
         if generation.is_none() {
-            self.hold(client, inode, Cached::Everything);
+            shard.hold(client, inode, Cached::Everything);
         }
         Some(generation.unwrap_or(0))
     }
 
     /// Records the lease on an inode that the client created under a delegation. Call it before the commit,
     /// after which others can find the inode. False: the client has expired.
-    pub fn grant_to_creator(&mut self, client: ClientId, inode: InodeId, now: Nanos) -> bool {
-        let is_active = self.is_active(client, now);
-        if is_active {
-            self.renewed.insert(client, inode, now);
-        }
-        is_active
+    pub fn grant_to_creator(&self, client: ClientId, inode: InodeId, now: Nanos) -> bool {
+        self.if_active(client, now, |now| self.renewed.insert(client, inode, now)).is_some()
     }
 
     /// Records leases that a previous leader may have granted to `client`.
-    pub fn inherit(&mut self, client: ClientId, inodes: &[InodeId], now: Nanos) {
-        self.rotate(now);
-        inodes.iter().for_each(|inode| self.hold(client, *inode, Cached::Everything));
+    pub fn inherit(&self, client: ClientId, inodes: &[InodeId], now: Nanos) {
+        for inode in inodes {
+            self.rotated_shard(*inode, now).hold(client, *inode, Cached::Everything);
+        }
     }
 
     /// Records that the client may cache entries of the directory for the next lease period. Call it before
     /// reading them.
-    pub fn visit(&mut self, client: ClientId, dir: InodeId, now: Nanos) {
-        self.rotate(now);
-        let visitor = self.young.visitors.entry(dir).or_insert(Some(client));
-        visitor.take_if(|visitor| *visitor != client);
+    pub fn visit(&self, client: ClientId, dir: InodeId, now: Nanos) {
+        self.rotated_shard(dir, now).visit(client, dir);
     }
 
     /// Whether another client may have cached entries of the directory without a lease on it.
     pub fn has_other_visitors(&self, client: ClientId, dir: InodeId) -> bool {
         let is_other = |segment: &Segment| segment.visitors.get(&dir).is_some_and(|one| *one != Some(client));
-        is_other(&self.young) || is_other(&self.old)
+        let shard = self.inodes.lock(dir.0);
+        is_other(&shard.young) || is_other(&shard.old)
     }
 
     /// Whether another client may hold a lease on the inode.
     pub fn has_other_holders(&self, client: ClientId, inode: InodeId) -> bool {
-        let timed = [&self.young, &self.old].into_iter().filter_map(|segment| segment.held.get(&inode));
-        timed
-            .flat_map(BTreeMap::keys)
-            .copied()
-            .chain(self.renewed.holders(inode))
-            .any(|holder| holder != client)
+        let shard = self.inodes.lock(inode.0);
+        let timed = shard.timed_holders(inode).map(|(holder, _)| *holder);
+        timed.chain(self.renewed.holders(inode)).any(|holder| holder != client)
     }
 
     /// Starts a change.
-    pub fn begin(&mut self) -> ClaimId {
-        self.claims += 1;
-        ClaimId(self.claims)
+    pub fn begin(&self) -> ClaimId {
+        ClaimId(self.claims.fetch_add(1, SeqCst) + 1)
     }
 
     /// Adds `inode` to a change, blocking new leases until [`Leases::end`]. Returns the other
     /// clients whose leases must be recalled.
     pub fn claim(
-        &mut self,
+        &self,
         claim: ClaimId,
         by: ClientId,
         inode: InodeId,
         invalidation: Invalidation,
         now: Nanos,
     ) -> Vec<ClientId> {
-        self.visit(by, inode, now);
-        // A lease ends at the latest when its client expires.
-        let is_active = |client: &ClientId| self.active.get(client).is_some_and(|until| now < *until);
-        let claimed = self.claimed.entry(inode).or_default();
+        let mut shard = self.rotated_shard(inode, now);
+        shard.visit(by, inode);
+        let claimed = shard.claimed.entry(inode).or_default();
         if !claimed.by.contains(&claim) {
             claimed.is_contended |= !claimed.by.is_empty();
             claimed.by.push(claim);
         }
-        let timed = [&self.young, &self.old].into_iter().filter_map(|segment| segment.held.get(&inode));
         let is_affected = |cached| invalidation == Invalidation::Entry || cached == Cached::Everything;
-        let timed = timed.flatten().filter(|(_, cached)| is_affected(**cached)).map(|(client, _)| *client);
-        let mut holders: Vec<ClientId> = timed
-            .chain(self.renewed.holders(inode))
-            .filter(|client| *client != by && is_active(client))
-            .collect();
+        let timed = shard.timed_holders(inode).filter(|(_, cached)| is_affected(**cached));
+        let mut holders: Vec<ClientId> =
+            timed.map(|(client, _)| *client).chain(self.renewed.holders(inode)).collect();
+        drop(shard);
         holders.sort_unstable();
         holders.dedup();
+        // A lease ends at the latest when its client expires.
+        holders.retain(|client| *client != by && self.is_active(*client, now));
         holders
     }
 
     /// Also blocks other clients' I/O on the file until [`Leases::end`]. False: another claim does
     /// so already; retry when it ends.
-    pub fn claim_data(&mut self, claim: ClaimId, inode: InodeId) -> bool {
-        let claimed = self.claimed.entry(inode).or_default();
+    pub fn claim_data(&self, claim: ClaimId, inode: InodeId) -> bool {
+        let mut shard = self.inodes.lock(inode.0);
+        let claimed = shard.claimed.entry(inode).or_default();
         if claimed.exclusive.is_some_and(|other| other != claim) {
             if claimed.by.is_empty() {
-                self.claimed.remove(&inode);
+                shard.claimed.remove(&inode);
             }
             return false;
         }
@@ -307,27 +384,28 @@ impl Leases {
 
     /// Whether a claim blocks I/O on the file.
     pub fn is_data_claimed(&self, inode: InodeId) -> bool {
-        self.claimed.get(&inode).is_some_and(|claimed| claimed.exclusive.is_some())
+        self.inodes.lock(inode.0).claimed.get(&inode).is_some_and(|claimed| claimed.exclusive.is_some())
     }
 
     /// Records that the client has invalidated the inode's attributes and data, or that its lease
     /// has run out. The inode must be claimed: otherwise the client may have a newer lease by now.
-    pub fn invalidated(&mut self, client: ClientId, inode: InodeId, now: Nanos) {
-        self.visit(client, inode, now);
-        for segment in [&mut self.young, &mut self.old] {
+    pub fn invalidated(&self, client: ClientId, inode: InodeId, now: Nanos) {
+        let shard = &mut *self.rotated_shard(inode, now);
+        shard.visit(client, inode);
+        for segment in [&mut shard.young, &mut shard.old] {
             if let Some(cached) = segment.held.get_mut(&inode).and_then(|holders| holders.get_mut(&client)) {
                 *cached = Cached::NamesOnly;
             }
         }
         if self.renewed.remove(client, inode) {
-            self.hold(client, inode, Cached::NamesOnly);
+            shard.hold(client, inode, Cached::NamesOnly);
         }
     }
 
     /// Ends a change by `by`, which modified `inodes` if `committed`. Returns whether `by` gets a
     /// lease on `replied`, the inode in its reply.
     pub fn end(
-        &mut self,
+        &self,
         claim: ClaimId,
         by: ClientId,
         inodes: &[InodeId],
@@ -336,25 +414,29 @@ impl Leases {
         now: Nanos,
     ) -> bool {
         self.rotate(now);
-        self.change_count += 1;
+        // Each inode stays claimed until its shard has the change, so later marks need not wait for that.
+        let mark = Mark(self.change_count.fetch_add(1, SeqCst) + 1);
         let mut granted = false;
         for inode in inodes {
+            let mut shard = self.inodes.lock(inode.0);
             // A change that ends otherwise may have committed some of its steps.
             let by =
-                if committed { Some(by) } else { self.young.changed.get(inode).and_then(|last| last.by) };
-            self.young.changed.insert(*inode, LastChange { by, at: Mark(self.change_count) });
-            if let Some(claimed) = self.claimed.get_mut(inode) {
+                if committed { Some(by) } else { shard.young.changed.get(inode).and_then(|last| last.by) };
+            // A change with a later mark may have got the lock first.
+            let at = shard.last_change(*inode).map_or(mark, |last| last.at.max(mark));
+            shard.young.changed.insert(*inode, LastChange { by, at });
+            if let Some(claimed) = shard.claimed.get_mut(inode) {
                 granted |= committed && replied == Some(*inode) && !claimed.is_contended;
                 claimed.by.retain(|c| *c != claim);
                 if claimed.exclusive == Some(claim) {
                     claimed.exclusive = None;
                 }
                 if claimed.by.is_empty() && claimed.exclusive.is_none() {
-                    self.claimed.remove(inode);
+                    shard.claimed.remove(inode);
                 }
             }
         }
-        granted && replied.is_some_and(|inode| self.grant(by, inode, Mark(self.change_count), now))
+        granted && replied.is_some_and(|inode| self.grant(by, inode, mark, now))
     }
 }
 
@@ -373,7 +455,7 @@ mod tests {
     }
 
     fn both_active() -> Leases {
-        let mut leases = Leases::new(at(0));
+        let leases = Leases::new(at(0));
         leases.poll(A, at(0));
         leases.poll(B, at(0));
         leases
@@ -381,7 +463,7 @@ mod tests {
 
     #[test]
     fn a_claim_recalls_other_holders_and_blocks_new_leases() {
-        let mut leases = both_active();
+        let leases = both_active();
         let mark = leases.mark();
         assert!(leases.grant(A, FILE, mark, at(1)) && leases.grant(B, FILE, mark, at(1)));
         let change = leases.begin();
@@ -399,7 +481,7 @@ mod tests {
     }
 
     /// Both clients poll every second from `from` to `to`.
-    fn keep_polling(leases: &mut Leases, from: u64, to: u64) {
+    fn keep_polling(leases: &Leases, from: u64, to: u64) {
         for second in from..=to {
             leases.poll(A, at(second * 1000));
             leases.poll(B, at(second * 1000));
@@ -408,9 +490,9 @@ mod tests {
 
     #[test]
     fn a_renewed_lease_is_recalled_however_old_it_is() {
-        let mut leases = both_active();
+        let leases = both_active();
         let generation = leases.grant_renewed(B, FILE, leases.mark(), at(0)).unwrap();
-        keep_polling(&mut leases, 1, 100);
+        keep_polling(&leases, 1, 100);
         assert!(leases.generations(B, at(100_000)).unwrap().oldest <= generation);
         assert!(!leases.has_other_visitors(A, FILE));
         let change = leases.begin();
@@ -418,13 +500,13 @@ mod tests {
         leases.invalidated(B, FILE, at(100_000));
         assert!(leases.has_other_visitors(A, FILE), "its kernel may still have entries");
         assert_eq!(leases.claim(change, A, FILE, Invalidation::Entry, at(100_000)), [B]);
-        keep_polling(&mut leases, 101, 104);
+        keep_polling(&leases, 101, 104);
         assert!(leases.claim(change, A, FILE, Invalidation::Entry, at(104_000)).is_empty());
     }
 
     #[test]
     fn leases_from_before_an_expiry_are_not_renewed() {
-        let mut leases = both_active();
+        let leases = both_active();
         let generation = leases.grant_renewed(B, FILE, leases.mark(), at(0)).unwrap();
         leases.poll(A, at(4900));
         leases.poll(B, at(5000));
@@ -434,11 +516,11 @@ mod tests {
     #[test]
     fn a_reply_from_before_any_change_gets_no_lease() {
         for (committed, delay) in [(false, 0), (true, 10)] {
-            let mut leases = both_active();
+            let leases = both_active();
             let (before, change) = (leases.mark(), leases.begin());
             leases.claim(change, A, FILE, Invalidation::Inode, at(0));
             leases.end(change, A, &[FILE], committed, None, at(0));
-            keep_polling(&mut leases, 0, delay);
+            keep_polling(&leases, 0, delay);
             assert_eq!(leases.grant_renewed(B, FILE, before, at(delay * 1000)), None);
             assert!(leases.grant_renewed(B, FILE, leases.mark(), at(delay * 1000)).is_some());
         }
@@ -446,7 +528,7 @@ mod tests {
 
     #[test]
     fn an_expired_client_gets_no_lease() {
-        let mut leases = both_active();
+        let leases = both_active();
         let late = Nanos::ZERO.after(LIVENESS_TIMEOUT);
         assert!(!leases.grant(A, FILE, leases.mark(), late));
         leases.poll(A, late);
@@ -454,15 +536,72 @@ mod tests {
     }
 
     #[test]
+    fn a_poll_that_read_the_clock_before_an_expiry_does_not_undo_it() {
+        let leases = both_active();
+        let generation = leases.grant_renewed(B, FILE, leases.mark(), at(0)).unwrap();
+        leases.poll(A, at(4900));
+        assert!(leases.claim(leases.begin(), A, FILE, Invalidation::Inode, at(5000)).is_empty());
+        assert!(!leases.poll(B, at(4999)));
+        assert!(leases.generations(B, at(4999)).unwrap().oldest > generation);
+    }
+
+    #[test]
+    fn requests_do_not_wait_for_the_shards_of_other_inodes_and_clients() {
+        let leases = both_active();
+        let _held = (leases.inodes.lock(FILE.0), leases.clients.lock(B.0), lock(&leases.rotation));
+        let (other, change) = (InodeId(8), leases.begin());
+        assert!(leases.grant_renewed(A, other, leases.mark(), at(1)).is_some());
+        leases.claim(change, A, other, Invalidation::Entry, at(1));
+        assert!(leases.end(change, A, &[other], true, Some(other), at(1)));
+    }
+
+    /// Threads change two files together, while another thread caches them. A lease on a stale version must be known
+    /// to the table as recalled.
+    #[test]
+    fn concurrent_changes_recall_every_lease_on_an_older_version() {
+        let (leases, files) = (both_active(), [FILE, InodeId(8)]);
+        // Each file's version, and the version that A has cached. The lock stands for the order of reply and recall.
+        let (versions, cached) = ([0, 0].map(AtomicU64::new), [None, None].map(Mutex::new));
+        let change = || {
+            let claim = leases.begin();
+            for (file, cached) in files.iter().zip(&cached) {
+                if leases.claim(claim, B, *file, Invalidation::Inode, at(0)).contains(&A) {
+                    *lock(cached) = None;
+                    leases.invalidated(A, *file, at(0));
+                }
+            }
+            for (version, cached) in versions.iter().zip(&cached) {
+                version.fetch_add(1, SeqCst);
+                assert_eq!(*lock(cached), None);
+            }
+            // As uncommitted, so that A may get a lease again at once.
+            leases.end(claim, B, &files, false, None, at(0));
+            std::thread::yield_now();
+        };
+        std::thread::scope(|scope| {
+            let writers = [(); 2].map(|()| scope.spawn(|| (0..300).for_each(|_| change())));
+            for file in (0..2).cycle().take_while(|_| !writers.iter().all(|writer| writer.is_finished())) {
+                let (mark, version) = (leases.mark(), versions[file].load(SeqCst));
+                std::thread::yield_now();
+                let mut cached = lock(&cached[file]);
+                if leases.grant_renewed(A, files[file], mark, at(0)).is_some() {
+                    assert_eq!(version, versions[file].load(SeqCst));
+                    *cached = Some(version);
+                }
+            }
+        });
+    }
+
+    #[test]
     fn data_claims_are_exclusive() {
-        let mut leases = both_active();
+        let leases = both_active();
         let (one, two) = (leases.begin(), leases.begin());
         assert!(leases.claim_data(one, FILE) && leases.claim_data(one, FILE));
         assert!(!leases.claim_data(two, FILE));
         leases.end(one, A, &[FILE], false, None, at(1));
         assert!(!leases.is_data_claimed(FILE) && leases.claim_data(two, FILE));
         leases.end(two, B, &[FILE], false, None, at(1));
-        assert!(leases.claimed.is_empty());
+        assert!(leases.inodes.lock(FILE.0).claimed.is_empty());
     }
 
     /// Interleaves caching clients and changes at random. After a commit, no other client's cache
@@ -472,7 +611,7 @@ mod tests {
     fn no_cache_is_stale_after_a_commit() {
         for seed in 0..200 {
             let mut rng = ChaCha8Rng::seed_from_u64(seed);
-            let mut leases = Leases::new(at(0));
+            let leases = Leases::new(at(0));
             let clients = [A, B, ClientId(3)];
             let (mut now, mut version) = (0, [[0_u64; 3]; 3]);
             let mut polled = HashMap::new();

@@ -8,6 +8,7 @@ pub mod leases;
 pub mod locks;
 pub mod mode_bits;
 pub mod renewed_leases;
+mod shards;
 pub mod target;
 
 pub mod chain;

@@ -2,16 +2,21 @@
 //!
 //! Clients never return a lease. Instead, each lease belongs to a *generation* of its client, and a poll
 //! renews only the two newest. The server bounds the table by starting new generations.
+//!
+//! A client's shard is locked first. The holders and the retired generations are locked inside it, or alone.
 
-use firefly_types::{ClientId, InodeId, Nanos};
+use crate::shards::Shards;
+use firefly_types::{ClientId, InodeId, Nanos, lock};
 use std::collections::{HashMap, VecDeque};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 /// A retired generation is still recalled for this long. That covers its last renewal, and the time that a
 /// client takes to open a session for a file that it opened under the lease.
 pub const RETENTION: Duration = Duration::from_secs(7);
 
-/// Shards keep the pause of a growing hash table short.
+/// Each shard has its own lock. Shards also keep the pause of a growing hash table short.
 const SHARDS: usize = 64;
 
 /// An inode's entry takes as much memory as this many leases.
@@ -61,27 +66,18 @@ struct Client {
 type Holders = Vec<(ClientId, u64)>;
 
 /// The table.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RenewedLeases {
     limits: Limits,
-    shards: Vec<HashMap<InodeId, Holders>>,
-    clients: HashMap<ClientId, Client>,
-    /// In the order of their deadlines.
-    retired: VecDeque<(Nanos, ClientId, Generation)>,
-    last_generation: u64,
-    inodes: usize,
-    live_leases: usize,
-    retired_leases: usize,
-}
-
-impl Default for RenewedLeases {
-    fn default() -> Self {
-        Self::new(Limits::default())
-    }
-}
-
-fn shard(inode: InodeId) -> usize {
-    (inode.0 % SHARDS as u64) as usize
+    holders: Shards<HashMap<InodeId, Holders>, SHARDS>,
+    clients: Shards<HashMap<ClientId, Client>, SHARDS>,
+    /// In the order of their retirement.
+    retired: Mutex<VecDeque<(Nanos, ClientId, Generation)>>,
+    last_generation: AtomicU64,
+    client_count: AtomicUsize,
+    inodes: AtomicUsize,
+    live_leases: AtomicUsize,
+    retired_leases: AtomicUsize,
 }
 
 fn position(holders: &Holders, client: ClientId) -> Result<usize, usize> {
@@ -91,39 +87,35 @@ fn position(holders: &Holders, client: ClientId) -> Result<usize, usize> {
 impl RenewedLeases {
     /// An empty table.
     pub fn new(limits: Limits) -> Self {
-        Self {
-            limits,
-            shards: vec![HashMap::new(); SHARDS],
-            clients: HashMap::new(),
-            retired: VecDeque::new(),
-            last_generation: 0,
-            inodes: 0,
-            live_leases: 0,
-            retired_leases: 0,
-        }
+        Self { limits, ..Self::default() }
     }
 
-    /// The size that [`Limits::size`] bounds.
+    /// The size that [`Limits::size`] bounds. Concurrent grants may exceed that by one lease each.
     pub fn size(&self) -> usize {
-        self.live_leases + self.retired_leases + INODE_WEIGHT * self.inodes
+        self.live_leases.load(Relaxed)
+            + self.retired_leases.load(Relaxed)
+            + INODE_WEIGHT * self.inodes.load(Relaxed)
     }
 
-    fn client(&mut self, client: ClientId) -> &mut Client {
-        self.clients.entry(client).or_insert_with(|| {
-            self.last_generation += 2;
-            let generation = |number| Generation { number, inodes: Vec::new() };
-            Client { young: generation(self.last_generation), old: generation(self.last_generation - 1) }
-        })
+    fn new_generation(&self) -> Generation {
+        Generation { number: self.last_generation.fetch_add(1, Relaxed) + 1, inodes: Vec::new() }
+    }
+
+    fn with_client<T>(&self, client: ClientId, change: impl FnOnce(&mut Client) -> T) -> T {
+        change(self.clients.lock(client.0).entry(client).or_insert_with(|| {
+            self.client_count.fetch_add(1, Relaxed);
+            let old = self.new_generation();
+            Client { young: self.new_generation(), old }
+        }))
     }
 
     /// The generations that a poll of the client renews.
-    pub fn generations(&mut self, client: ClientId) -> Generations {
-        let Client { young, old } = self.client(client);
-        Generations { oldest: old.number, newest: young.number }
+    pub fn generations(&self, client: ClientId) -> Generations {
+        self.with_client(client, |known| Generations { oldest: known.old.number, newest: known.young.number })
     }
 
     /// Records a lease and returns its generation. `None`: the table is full.
-    pub fn grant(&mut self, client: ClientId, inode: InodeId, now: Nanos) -> Option<u64> {
+    pub fn grant(&self, client: ClientId, inode: InodeId, now: Nanos) -> Option<u64> {
         if self.size() + 1 + INODE_WEIGHT > self.limits.size {
             return None;
         }
@@ -132,37 +124,40 @@ impl RenewedLeases {
 
     /// Records a lease that the client relies on already, even if the table is full. The next polls make up
     /// for the excess.
-    pub fn insert(&mut self, client: ClientId, inode: InodeId, now: Nanos) -> u64 {
-        if self.client(client).young.inodes.len() >= self.limits.generation {
-            self.rotate(client, now);
-        }
-        let number = self.client(client).young.number;
-        let holders = self.shards[shard(inode)].entry(inode).or_insert_with(|| {
-            self.inodes += 1;
-            Vec::with_capacity(1)
-        });
-        match position(holders, client) {
-            Ok(at) if holders[at].1 == number => return number,
-            Ok(at) => holders[at].1 = number,
-            Err(at) => holders.insert(at, (client, number)),
-        }
-        self.client(client).young.inodes.push(inode);
-        self.live_leases += 1;
-        number
+    pub fn insert(&self, client: ClientId, inode: InodeId, now: Nanos) -> u64 {
+        self.with_client(client, |known| {
+            if known.young.inodes.len() >= self.limits.generation {
+                self.rotate(client, known, now);
+            }
+            let (number, mut shard) = (known.young.number, self.holders.lock(inode.0));
+            let holders = shard.entry(inode).or_insert_with(|| {
+                self.inodes.fetch_add(1, Relaxed);
+                Vec::with_capacity(1)
+            });
+            match position(holders, client) {
+                Ok(at) if holders[at].1 == number => return number,
+                Ok(at) => holders[at].1 = number,
+                Err(at) => holders.insert(at, (client, number)),
+            }
+            known.young.inodes.push(inode);
+            self.live_leases.fetch_add(1, Relaxed);
+            number
+        })
     }
 
     /// The clients that may hold a lease on the inode.
-    pub fn holders(&self, inode: InodeId) -> impl Iterator<Item = ClientId> {
-        self.shards[shard(inode)].get(&inode).into_iter().flatten().map(|(client, _)| *client)
+    pub fn holders(&self, inode: InodeId) -> impl Iterator<Item = ClientId> + use<> {
+        let holders = self.holders.lock(inode.0).get(&inode).cloned();
+        holders.into_iter().flatten().map(|(client, _)| client)
     }
 
     /// Removes a recalled lease. Returns whether it existed.
-    pub fn remove(&mut self, client: ClientId, inode: InodeId) -> bool {
+    pub fn remove(&self, client: ClientId, inode: InodeId) -> bool {
         self.remove_up_to(client, inode, u64::MAX)
     }
 
-    fn remove_up_to(&mut self, client: ClientId, inode: InodeId, generation: u64) -> bool {
-        let shard = &mut self.shards[shard(inode)];
+    fn remove_up_to(&self, client: ClientId, inode: InodeId, generation: u64) -> bool {
+        let mut shard = self.holders.lock(inode.0);
         let Some(holders) = shard.get_mut(&inode) else { return false };
         let Some(at) = position(holders, client).ok().filter(|at| holders[*at].1 <= generation) else {
             return false;
@@ -170,7 +165,7 @@ impl RenewedLeases {
         holders.remove(at);
         if holders.is_empty() {
             shard.remove(&inode);
-            self.inodes -= 1;
+            self.inodes.fetch_sub(1, Relaxed);
         } else if holders.len() * 4 < holders.capacity() {
             holders.shrink_to_fit();
         }
@@ -178,49 +173,50 @@ impl RenewedLeases {
     }
 
     /// Stops renewing all leases of a client that has left or expired.
-    pub fn remove_client(&mut self, client: ClientId, now: Nanos) {
-        if let Some(Client { young, old }) = self.clients.remove(&client) {
+    pub fn remove_client(&self, client: ClientId, now: Nanos) {
+        if let Some(Client { young, old }) = self.clients.lock(client.0).remove(&client) {
+            self.client_count.fetch_sub(1, Relaxed);
             self.retire(client, old, now);
             self.retire(client, young, now);
         }
     }
 
-    fn retire(&mut self, client: ClientId, generation: Generation, now: Nanos) {
+    fn retire(&self, client: ClientId, generation: Generation, now: Nanos) {
         if !generation.inodes.is_empty() {
-            self.live_leases -= generation.inodes.len();
-            self.retired_leases += generation.inodes.len();
-            self.retired.push_back((now.after(RETENTION), client, generation));
+            self.retired_leases.fetch_add(generation.inodes.len(), Relaxed);
+            self.live_leases.fetch_sub(generation.inodes.len(), Relaxed);
+            lock(&self.retired).push_back((now.after(RETENTION), client, generation));
         }
     }
 
-    fn rotate(&mut self, client: ClientId, now: Nanos) {
-        self.last_generation += 1;
-        let new = Generation { number: self.last_generation, inodes: Vec::new() };
-        let Client { young, old } = self.client(client);
-        let retired = std::mem::replace(old, std::mem::replace(young, new));
+    fn rotate(&self, client: ClientId, Client { young, old }: &mut Client, now: Nanos) {
+        let retired = std::mem::replace(old, std::mem::replace(young, self.new_generation()));
         self.retire(client, retired, now);
     }
 
     /// Frees memory; call it for each poll. A nearly full table takes leases from the clients that have most.
-    pub fn trim(&mut self, client: ClientId, now: Nanos) {
-        let remaining = self.size().saturating_sub((1 + INODE_WEIGHT) * self.retired_leases);
-        let average = self.live_leases / self.clients.len().max(1);
-        let is_large = |known: &Client| known.young.inodes.len() + known.old.inodes.len() >= average;
-        if remaining > self.limits.size / 4 * 3 && self.clients.get(&client).is_some_and(is_large) {
-            self.rotate(client, now);
+    pub fn trim(&self, client: ClientId, now: Nanos) {
+        let remaining = self.size().saturating_sub((1 + INODE_WEIGHT) * self.retired_leases.load(Relaxed));
+        let average = self.live_leases.load(Relaxed) / self.client_count.load(Relaxed).max(1);
+        if remaining > self.limits.size / 4 * 3
+            && let Some(known) = self.clients.lock(client.0).get_mut(&client)
+            && known.young.inodes.len() + known.old.inodes.len() >= average
+        {
+            self.rotate(client, known, now);
         }
         for _ in 0..MAX_PURGE {
-            let Some((_, holder, generation)) = self.retired.front_mut().filter(|(due, ..)| *due <= now)
-            else {
+            let mut retired = lock(&self.retired);
+            let Some((_, holder, generation)) = retired.front_mut().filter(|(due, ..)| *due <= now) else {
                 return;
             };
             let (holder, number) = (*holder, generation.number);
             match generation.inodes.pop() {
                 Some(inode) => {
-                    self.retired_leases -= 1;
+                    drop(retired);
+                    self.retired_leases.fetch_sub(1, Relaxed);
                     self.remove_up_to(holder, inode, number);
                 }
-                None => drop(self.retired.pop_front()),
+                None => drop(retired.pop_front()),
             }
         }
     }
@@ -240,7 +236,7 @@ mod tests {
 
     #[test]
     fn a_scanning_client_does_not_displace_the_leases_of_another() {
-        let (mut table, quiet, scanning) = (RenewedLeases::new(LIMITS), ClientId(1), ClientId(2));
+        let (table, quiet, scanning) = (RenewedLeases::new(LIMITS), ClientId(1), ClientId(2));
         let generation = table.grant(quiet, InodeId(1), at(0)).unwrap();
         for nth in 0..10_000 {
             table.grant(scanning, InodeId(2 + nth), at(nth * 10));
@@ -256,7 +252,7 @@ mod tests {
     fn a_lease_is_recalled_until_long_after_its_last_renewal() {
         let mut retired = 0;
         for seed in 0..50 {
-            let (mut rng, mut table) = (ChaCha8Rng::seed_from_u64(seed), RenewedLeases::new(LIMITS));
+            let (mut rng, table) = (ChaCha8Rng::seed_from_u64(seed), RenewedLeases::new(LIMITS));
             // Each lease's generation, and when it was last granted or renewed.
             let mut held: HashMap<(ClientId, InodeId), (u64, Nanos)> = HashMap::new();
             for step in 0..2000 {

@@ -41,9 +41,9 @@ struct Mailbox {
     acknowledged: Arc<Notify>,
 }
 
+/// Polls and recalls lock this. Other requests normally need only [`Recaller::leases`].
 #[derive(Default)]
 struct State {
-    leases: Leases,
     mailboxes: HashMap<ClientId, Mailbox>,
     /// Clients that may hold leases from an earlier server and have not reported them yet.
     awaited: HashSet<ClientId>,
@@ -66,6 +66,7 @@ pub(crate) struct Recaller {
     settled: Instant,
     /// The time by which every live client has polled.
     all_polled_by: Nanos,
+    leases: Leases,
     state: Mutex<State>,
     /// Signalled when a client has reported its leases or a claim ends.
     changed: Notify,
@@ -122,12 +123,13 @@ impl Recaller {
     /// `awaited` are the clients that may hold leases from an earlier server.
     pub(crate) fn new(clock: Arc<dyn Clock>, is_new: bool, awaited: HashSet<ClientId>) -> Arc<Self> {
         let (now, instance) = (clock.monotonic(), clock.tick());
-        let state = State { leases: Leases::new(now), awaited, ..State::default() };
+        let state = State { awaited, ..State::default() };
         Arc::new(Self {
             clock,
             instance,
             settled: Instant::now() + LEASE,
             all_polled_by: if is_new { now } else { now.after(LIVENESS_TIMEOUT) },
+            leases: Leases::new(now),
             state: Mutex::new(state),
             changed: Notify::new(),
             brief_opens: BriefOpens::default(),
@@ -152,18 +154,18 @@ impl Recaller {
 
     /// Whether the client has no leases from this or any earlier server.
     pub(crate) fn is_absent(&self, client: ClientId) -> bool {
-        Instant::now() >= self.settled && !self.lock().leases.is_active(client, self.clock.monotonic())
+        Instant::now() >= self.settled && !self.leases.is_active(client, self.clock.monotonic())
     }
 
     /// Take this before reading a reply from the store.
     pub(crate) fn mark(&self) -> Mark {
-        self.lock().leases.mark()
+        self.leases.mark()
     }
 
     /// Whether another client may have cached or buffered data.
     pub(crate) fn has_others(&self, client: ClientId) -> bool {
         let now = self.clock.monotonic();
-        now < self.all_polled_by || self.lock().leases.has_others(client, now)
+        now < self.all_polled_by || self.leases.has_others(client, now)
     }
 
     /// Records a request, if it comes from a client of release 0.1.0.
@@ -177,10 +179,13 @@ impl Recaller {
     /// The liveness of the client.
     pub(crate) fn liveness(&self, client: ClientId) -> Liveness {
         let now = self.clock.monotonic();
-        let state = self.lock();
-        if state.leases.is_active(client, now) {
+        if self.leases.is_active(client, now) {
             Liveness::Alive
-        } else if state.legacy.get(&client).is_some_and(|last_seen| now.since(*last_seen) < LIVENESS_TIMEOUT)
+        } else if self
+            .lock()
+            .legacy
+            .get(&client)
+            .is_some_and(|last_seen| now.since(*last_seen) < LIVENESS_TIMEOUT)
         {
             Liveness::Legacy
         } else if now < self.all_polled_by {
@@ -197,7 +202,7 @@ impl Recaller {
         } else if caller.renews {
             self.grant_renewed(caller.client, [id], since).unwrap_or_default()
         } else {
-            let granted = self.lock().leases.grant(caller.client, id, since, self.clock.monotonic());
+            let granted = self.leases.grant(caller.client, id, since, self.clock.monotonic());
             Lease { millis: if granted { LEASE.as_millis() as u32 } else { 0 }, generation: 0 }
         }
     }
@@ -210,37 +215,36 @@ impl Recaller {
         inodes: impl IntoIterator<Item = InodeId>,
         since: Mark,
     ) -> Option<Lease> {
-        let (mut state, now) = (self.lock(), self.clock.monotonic());
+        let now = self.clock.monotonic();
         let mut generation = u64::MAX;
         for id in inodes {
-            generation = generation.min(state.leases.grant_renewed(client, id, since, now)?);
+            generation = generation.min(self.leases.grant_renewed(client, id, since, now)?);
         }
         Some(Lease { millis: LEASE.as_millis() as u32, generation })
     }
 
     /// Records that the client is about to read entries of the directory.
     pub(crate) fn visit(&self, client: ClientId, dir: InodeId) {
-        self.lock().leases.visit(client, dir, self.clock.monotonic());
+        self.leases.visit(client, dir, self.clock.monotonic());
     }
 
     /// Whether no other client has cached entries of a directory that was just delegated to `client`.
     pub(crate) fn is_unvisited(&self, client: ClientId, dir: InodeId) -> bool {
-        self.clock.monotonic() >= self.all_polled_by && !self.lock().leases.has_other_visitors(client, dir)
+        self.clock.monotonic() >= self.all_polled_by && !self.leases.has_other_visitors(client, dir)
     }
 
     /// Records a client's poll.
     pub(crate) fn poll(&self, client: ClientId, poll: &wire::WatchRequest) {
         let (mut state, now) = (self.lock(), self.clock.monotonic());
-        if !state.leases.is_active(client, now) {
+        if !self.leases.poll(client, now) {
             state.fenced.remove(&client);
             if now >= self.all_polled_by {
                 state.standings.entry(client).or_insert(Standing::Late);
             }
         }
-        state.leases.poll(client, now);
         if poll.instance == self.instance {
             let held: Vec<InodeId> = poll.held.iter().copied().map(InodeId).collect();
-            state.leases.inherit(client, &held, now);
+            self.leases.inherit(client, &held, now);
             if !poll.more && state.awaited.remove(&client) {
                 drop(state);
                 self.changed.notify_waiters();
@@ -258,8 +262,8 @@ impl Recaller {
         loop {
             let notified = arrived.notified();
             {
-                let (mut state, now) = (self.lock(), self.clock.monotonic());
-                let generations = state.leases.generations(client, now);
+                let (state, now) = (self.lock(), self.clock.monotonic());
+                let generations = self.leases.generations(client, now);
                 reply.generation = generations.map_or(0, |generations| generations.newest);
                 if !is_held {
                     return reply;
@@ -299,7 +303,7 @@ impl Recaller {
     /// Records that the client has shut down cleanly.
     pub(crate) fn leave(&self, client: ClientId) {
         let mut state = self.lock();
-        state.leases.leave(client, self.clock.monotonic());
+        self.leases.leave(client, self.clock.monotonic());
         if let Some(mailbox) = state.mailboxes.remove(&client) {
             mailbox.acknowledged.notify_waiters();
         }
@@ -361,7 +365,7 @@ impl Recaller {
                     if gone {
                         tracing::warn!(client = %pending.client, inode = %pending.inode, "a client did not respond to a recall: revoking its leases");
                         let mut state = self.lock();
-                        state.leases.leave(pending.client, self.clock.monotonic());
+                        self.leases.leave(pending.client, self.clock.monotonic());
                         state.mailboxes.remove(&pending.client);
                     }
                     unacknowledged.push(pending.inode);
@@ -413,7 +417,7 @@ impl Recaller {
 
     /// The clients that respond to recalls.
     pub(crate) fn clients(&self) -> Vec<ClientId> {
-        self.lock().leases.active_clients(self.clock.monotonic())
+        self.leases.active_clients(self.clock.monotonic())
     }
 
     /// Makes all clients return their unused reservations. False: some are still flushing, so ask again.
@@ -436,7 +440,7 @@ impl Recaller {
         let deadline = Instant::now() + RECALL_TIMEOUT;
         loop {
             let changed = self.changed.notified();
-            if !self.lock().leases.is_data_claimed(inode) {
+            if !self.leases.is_data_claimed(inode) {
                 return true;
             }
             if tokio::time::timeout_at(deadline, changed).await.is_err() {
@@ -447,7 +451,7 @@ impl Recaller {
 
     /// Starts a change on behalf of `client`.
     pub(crate) fn claim(self: &Arc<Self>, client: ClientId) -> Claim {
-        let id = self.lock().leases.begin();
+        let id = self.leases.begin();
         Claim {
             recaller: self.clone(),
             id,
@@ -505,9 +509,10 @@ impl Claim {
 
     /// The standing of the client that makes the change.
     pub(crate) fn standing(&self) -> Standing {
+        // In this order, because a poll between the two makes a dead client alive and late.
+        let is_dead = self.recaller.liveness(self.by) == Liveness::Dead;
         let stored = self.recaller.lock().standings.get(&self.by).copied();
-        let is_dead = || self.recaller.liveness(self.by) == Liveness::Dead;
-        stored.unwrap_or_else(|| if is_dead() { Standing::Late } else { Standing::Current })
+        stored.unwrap_or(if is_dead { Standing::Late } else { Standing::Current })
     }
 
     pub(crate) fn set_standing(&self, standing: Standing) {
@@ -521,7 +526,7 @@ impl Claim {
     pub(crate) fn touch(&mut self, inode: InodeId) {
         self.inodes.insert(inode);
         let now = self.recaller.clock.monotonic();
-        let holders = self.recaller.lock().leases.claim(self.id, self.by, inode, Invalidation::Inode, now);
+        let holders = self.recaller.leases.claim(self.id, self.by, inode, Invalidation::Inode, now);
         for client in holders {
             self.note(PendingRecall { client, inode, writes: false });
         }
@@ -537,7 +542,7 @@ impl Claim {
         });
         self.touch(inode);
         let now = self.recaller.clock.monotonic();
-        let holders = self.recaller.lock().leases.claim(self.id, self.by, inode, Invalidation::Entry, now);
+        let holders = self.recaller.leases.claim(self.id, self.by, inode, Invalidation::Entry, now);
         for client in holders {
             let forgotten = self.unnamed.get(&inode).and_then(|clients| clients.get(&client));
             if forgotten.is_none_or(|forgotten| *forgotten <= nth) {
@@ -548,7 +553,7 @@ impl Claim {
 
     /// Whether a change of `inode` would recall another client's lease.
     pub(crate) fn has_other_holders(&self, inode: InodeId) -> bool {
-        self.recaller.lock().leases.has_other_holders(self.by, inode)
+        self.recaller.leases.has_other_holders(self.by, inode)
     }
 
     /// Whether another client had cached a name of `inode`.
@@ -579,7 +584,7 @@ impl Claim {
     /// milliseconds, or 0.
     pub(crate) fn grant_to_creator(&self, inode: InodeId) -> u32 {
         let now = self.recaller.clock.monotonic();
-        let granted = self.recaller.lock().leases.grant_to_creator(self.by, inode, now);
+        let granted = self.recaller.leases.grant_to_creator(self.by, inode, now);
         if granted { LEASE.as_millis() as u32 } else { 0 }
     }
 
@@ -635,10 +640,13 @@ impl Claim {
 
     /// Records that a transaction that fenced writers has committed.
     pub(crate) fn fenced(&mut self) {
+        if self.fenced.is_empty() {
+            return;
+        }
         let (mut state, now) = (self.recaller.lock(), self.recaller.clock.monotonic());
         for (client, inode) in self.fenced.drain(..) {
             // A client that has returned may have written since.
-            if !state.leases.is_active(client, now) {
+            if !self.recaller.leases.is_active(client, now) {
                 state.fenced.entry(client).or_default().insert(inode);
             }
         }
@@ -650,7 +658,7 @@ impl Claim {
         if self.data.contains(&inode) {
             return;
         }
-        if self.recaller.lock().leases.claim_data(self.id, inode) {
+        if self.recaller.leases.claim_data(self.id, inode) {
             self.data.push(inode);
             // Writers that stopped earlier may have resumed since.
             self.stopped.retain(|(_, stopped)| *stopped != inode);
@@ -692,7 +700,7 @@ impl Claim {
             // A writer that was only stopped may have got a new lease since the recall.
             if self.inodes.contains(&pending.inode) {
                 let now = self.recaller.clock.monotonic();
-                self.recaller.lock().leases.invalidated(pending.client, pending.inode, now);
+                self.recaller.leases.invalidated(pending.client, pending.inode, now);
             }
             let names = self.names.get(&pending.inode).map_or(0, Vec::len);
             self.unnamed.entry(pending.inode).or_default().insert(pending.client, names);
@@ -720,7 +728,7 @@ impl Claim {
         if committed {
             self.fenced();
         }
-        let granted = self.recaller.lock().leases.end(self.id, self.by, &inodes, committed, returned, now);
+        let granted = self.recaller.leases.end(self.id, self.by, &inodes, committed, returned, now);
         self.recaller.changed.notify_waiters();
         granted
     }
