@@ -421,6 +421,12 @@ impl Fabric {
         }
     }
 
+    /// The speed of the fastest RDMA port that is up, in Gbit/s; 0 if it is unknown.
+    pub fn max_port_gbits(&self) -> f64 {
+        let speeds = self.rails().iter().filter_map(|rail| Some(rail.port().ok()?.speed));
+        f64::from(speeds.max().unwrap_or(0)) / 10.0
+    }
+
     /// The ports that may be used, up or down; the order stays.
     pub(crate) fn rails(&self) -> &[Arc<Rail>] {
         &self.0.rails

@@ -22,6 +22,7 @@ pub(crate) mod fuzzing;
 mod negotiate;
 mod rdma;
 mod region;
+mod registration_cache;
 mod striped;
 mod talk;
 mod tcp;
@@ -31,6 +32,7 @@ pub use accept::ChannelListener;
 pub use connect::connect_channel;
 pub use rdma::Common;
 pub use region::Region;
+pub use registration_cache::RegistrationCache;
 
 use crate::error::{HandshakeError, LinkError};
 use crate::fabric::{Fabric, FabricError};

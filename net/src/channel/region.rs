@@ -13,7 +13,7 @@ struct Entry {
     devices: Vec<(Arc<Device>, verbs::Region)>,
 }
 
-/// What is registered now. Few and long-lived: the callers' staging memory.
+/// What is registered now. Long-lived: the callers' staging memory, and the regions of the registration cache.
 static REGISTERED: RwLock<(u64, Vec<Entry>)> = RwLock::new((0, Vec::new()));
 
 /// Memory that payloads of channels may come from and go to without being copied, as long as this

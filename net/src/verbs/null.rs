@@ -1,7 +1,7 @@
 //! Null verbs: a stand-in for libibverbs, on which tests run the real RDMA code of RPC in one process.
 //!
 //! A request takes effect while it is posted. Keys, bounds, access rights, posted receives and the negotiated number of
-//! READs are checked as an adapter checks them. Memory windows, immediate data and lists of several pieces are missing.
+//! READs are checked as an adapter checks them. Memory windows and lists of several pieces are missing.
 //!
 //! The functions of [`API`] have the safety contracts of their namesakes in libibverbs.
 
@@ -115,6 +115,7 @@ struct Work {
     local: ibv_sge,
     inline: Option<[u8; MAX_INLINE_BYTES]>,
     remote: ibv_sge,
+    immediate: u32,
     /// Set when it has been executed.
     status: Option<c_uint>,
 }
@@ -258,6 +259,14 @@ impl Network {
         }
         if !self.adapters[adapter].settings.skip_payloads {
             copy(from, to);
+        }
+        if work.opcode == IBV_WR_RDMA_WRITE_WITH_IMM {
+            let Some((wr_id, _)) = self.queue_pair(peer).receives.pop_front() else {
+                return Some(RECEIVER_NOT_READY);
+            };
+            let (opcode, wc_flags) = (IBV_WC_RECV_RDMA_WITH_IMM, IBV_WC_WITH_IMM);
+            let (byte_len, imm_data) = (work.local.length, work.immediate);
+            self.complete(peer, ibv_wc { wr_id, opcode, wc_flags, byte_len, imm_data, ..ibv_wc::default() });
         }
         Some(IBV_WC_SUCCESS)
     }
@@ -533,7 +542,8 @@ unsafe extern "C" fn destroy_qp(qp: *mut ibv_qp) -> c_int {
 unsafe extern "C" fn post_send(qp: *mut ibv_qp, wr: *mut ibv_send_wr, _: *mut *mut ibv_send_wr) -> c_int {
     // SAFETY: a live queue pair and a complete request.
     let (number, wr) = unsafe { ((*qp).qp_num, &*wr) };
-    let is_known = [IBV_WR_SEND, IBV_WR_RDMA_READ, IBV_WR_RDMA_WRITE].contains(&wr.opcode);
+    let is_known =
+        [IBV_WR_SEND, IBV_WR_RDMA_READ, IBV_WR_RDMA_WRITE, IBV_WR_RDMA_WRITE_WITH_IMM].contains(&wr.opcode);
     if !is_known || wr.num_sge != 1 || !wr.next.is_null() {
         return libc::EOPNOTSUPP;
     }
@@ -559,6 +569,7 @@ unsafe extern "C" fn post_send(qp: *mut ibv_qp, wr: *mut ibv_send_wr, _: *mut *m
         local,
         inline,
         remote,
+        immediate: wr.imm_data,
         status: None,
     });
     network.progress(number);
