@@ -12,8 +12,8 @@
 //!
 //! A slot is written again only when every rank has consumed its previous step.
 //!
-//! Cost per rank for an all-reduce of S bytes over N ranks: (N-1)/N S copied in, S read and S/N
-//! written by the reduction (inputs of others from cache), S/N + (N-1)/N S copied out.
+//! Cost per rank for an all-reduce of S bytes over N ranks: (N-1)/N S copied in, S read and 2 S/N
+//! written by a sum in place (inputs of others from cache), (N-1)/N S copied out.
 
 use super::device::Node;
 use super::ring::Doorbell;
@@ -546,18 +546,27 @@ impl ArenaOp {
                 find_sources(share.start, user(self.inputs[0], range.start + share.start));
                 let slot = arena.segments[arena.rank].slot_output(step);
                 let stage = self.tree_stage(ranks);
-                // SAFETY: as above; dst is this rank's output slot, whose last readers are done.
-                unsafe { kernels::reduce_stage(tier, stage, slot, &srcs, &factors, share.len) };
-                arena.count(0, (ranks - 1) * share.len * size, ranks * share.len * size);
                 let wanted = self.mode == (Mode::AllReduce { whole: false })
                     || self.mode == (Mode::Reduce { root: arena.rank });
-                if wanted {
-                    // SAFETY: both hold share.len elements of the type that comes out.
+                // wrapping_add: it is null if the result is not wanted.
+                let dst = self.outputs[0].wrapping_add((range.start + share.start) * stage.to.size());
+                // In place, the sum has just loaded the lines that it overwrites.
+                if wanted && stage.from == stage.to && dst.cast_const() == srcs[arena.rank] {
+                    // SAFETY: as above; the last readers of this rank's output slot are done.
                     unsafe {
-                        let dst = self.outputs[0].add((range.start + share.start) * stage.to.size());
-                        kernels::copy(tier, slot, dst, share.len * stage.to.size(), self.streams(arena));
+                        kernels::reduce_stage_twice(tier, stage, [slot, dst], &srcs, &factors, share.len)
+                    };
+                } else {
+                    // SAFETY: as above.
+                    unsafe { kernels::reduce_stage(tier, stage, slot, &srcs, &factors, share.len) };
+                    if wanted {
+                        // SAFETY: both hold share.len elements of the type that comes out.
+                        unsafe {
+                            kernels::copy(tier, slot, dst, share.len * stage.to.size(), self.streams(arena))
+                        };
                     }
                 }
+                arena.count(0, (ranks - 1) * share.len * size, ranks * share.len * size);
             }
             Mode::ReduceScatter => {
                 let at = arena.rank * self.stride;

@@ -3,6 +3,7 @@
 
 use crate::common::{FileStore, Rank, world};
 use crate::devices::{DelayedDevice, start_on};
+use firefly_reduce::kernels::Tier;
 use firefly_reduce::{DType, Operation, RawBuf, ReduceOp, Stats, Store};
 use std::time::Duration;
 
@@ -28,6 +29,20 @@ fn passes(rank: &Rank, before: &Stats, after: &Stats, nodes: &str) -> (f64, f64)
         sums = (sums.0 + part(memory), sums.1 + part(wire));
     }
     sums
+}
+
+/// Per byte, the node reads and writes 3 to share the inputs, reads 4 to add them, writes the sum to a slot and to its
+/// owner's tensor, and reads and writes 3 to distribute it. Without vector code the owner copies the sum, which reads 1 more.
+#[test]
+fn an_all_reduce_on_one_node_of_four_passes_over_memory_18_times() {
+    world("an_all_reduce_on_one_node_of_four_passes_over_memory_18_times", "aaaa", |rank| {
+        let (group, mut data) = (rank.group("g"), vec![1.0f32; COUNT]);
+        let before = group.stats();
+        group.allreduce_f32(&mut data, ReduceOp::Sum).unwrap();
+        let (memory, _) = passes(rank, &before, &group.stats(), "aaaa");
+        assert_eq!(memory, if Tier::best() > Tier::Portable { 18.0 } else { 19.0 });
+        group.barrier().unwrap();
+    });
 }
 
 /// Per byte, the node reads and writes 7 to share the inputs, reads 8 and writes 1 to add them,
