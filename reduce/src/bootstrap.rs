@@ -20,6 +20,7 @@ use crate::shm::arena::Arena;
 use crate::shm::ring::{Doorbell, RingLink};
 use crate::shm::segment::Segment;
 use crate::store::{Store, StoreError};
+use crate::window::Window;
 use crate::wire::Wire;
 use firefly_net::{Channel, ChannelError, ChannelListener, ChannelOptions, connect_channel};
 use firefly_types::ClusterSecret;
@@ -293,6 +294,9 @@ pub(crate) fn form(config: &Config, store: &dyn Store) -> Result<Parts, ReduceEr
     let mut wire = Wire::new(rank, tag, links, now);
     wire.checksums = options.checksums;
     wire.common = common;
+    // A channel uses one port.
+    let gbits = config.link_gbits.or(regions.as_ref().map(firefly_net::Fabric::max_port_gbits));
+    wire.window = Window::of_link(gbits.unwrap_or(0.0));
     let mut engine =
         Engine::new(names, wire, arena, segment, local_peers, watches, config.heartbeat_timeout, now);
     engine.liveness = config.liveness;

@@ -64,6 +64,9 @@ pub struct Config {
     /// deaths.
     #[doc(hidden)]
     pub liveness: bool,
+    /// Replaces the measured speed of the link, in tests.
+    #[doc(hidden)]
+    pub link_gbits: Option<f64>,
 }
 
 impl Config {
@@ -85,6 +88,7 @@ impl Config {
             device: None,
             heartbeat_timeout: None,
             liveness: true,
+            link_gbits: None,
         }
     }
 }

@@ -33,8 +33,8 @@ const TICK: Duration = Duration::from_millis(20);
 /// How often deadlines are.
 const LOOK: Duration = Duration::from_millis(1);
 /// Links of a broken group stay open this long, so that peers read why it broke before they see
-/// the end of the connection. Nobody drives them any more, and a link touches memory only while
-/// it is driven.
+/// the end of the connection. Nobody drives them any more, and the registrations of the failed operations'
+/// memory are dropped, so they cannot touch it.
 const LINGER: Duration = Duration::from_millis(500);
 /// How often an operation that somebody waits for looks for its peers before it takes its place among those under
 /// way: about two microseconds.

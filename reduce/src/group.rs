@@ -17,7 +17,9 @@ use crate::placement::Placement;
 use crate::ready::await_ready;
 use crate::request::{Plan, Request, Shape};
 use crate::shm::segment::Segment;
-use crate::wire::{Carried, LinkFd, Reach};
+use crate::wire::{Carried, EAGER_BYTES, LinkFd, Reach};
+use firefly_net::Fabric;
+use firefly_net::channel::RegistrationCache;
 use firefly_types::lock;
 use rustix::event::{PollFd, PollFlags};
 use std::cell::Cell;
@@ -145,6 +147,8 @@ pub(crate) struct Group {
     crowded: bool,
     /// No other rank is on this node.
     alone: bool,
+    /// Set if any peer is reached by RDMA.
+    fabric: Option<Fabric>,
     failure: OnceLock<ReduceError>,
     timeout_ms: AtomicU64,
     counts: Counts,
@@ -174,6 +178,22 @@ fn guarded(engine: &mut Engine, what: impl FnOnce(&mut Engine) -> bool) -> bool 
     })
 }
 
+/// Registers the request's long-lived buffers. The returned callback revokes that if the operation fails, because the links
+/// of a broken group stay open for a while, and a peer's write must not arrive after the caller has its memory back.
+fn use_registrations(fabric: &Fabric, request: &Request<'_>, callback: Option<Callback>) -> Callback {
+    let buffers = request.input.iter().chain(request.output).filter(|buffer| buffer.count > 0);
+    let addresses: Vec<usize> = buffers.map(|buffer| buffer.ptr as usize).collect();
+    RegistrationCache::shared().note_use(fabric, &addresses);
+    Box::new(move |outcome| {
+        if outcome.is_err() {
+            RegistrationCache::shared().revoke(&addresses);
+        }
+        if let Some(callback) = callback {
+            callback(outcome);
+        }
+    })
+}
+
 impl Group {
     pub(crate) fn start(parts: Parts) -> Result<Arc<Self>, ReduceError> {
         let Parts { engine, doorbell, timeout, placement, options, crowded } = parts;
@@ -183,6 +203,7 @@ impl Group {
             shape: Shape::new(names.rank, placement, options),
             queue: Mutex::new(Queue { sequence: 0, items: VecDeque::new() }),
             segment: engine.segment.clone(),
+            fabric: engine.scratch.fabric().cloned(),
             engine: Mutex::new(engine),
             waker: Arc::new(Waker::new(doorbell)),
             serves_devices: AtomicBool::new(false),
@@ -270,6 +291,7 @@ impl Group {
     ) -> Result<Arc<OpState>, ReduceError> {
         self.check_process()?;
         let us = || self.names.us();
+        let fabric = self.fabric.as_ref().filter(|_| device.is_none());
         let plan = match device {
             None => request.plan(&self.shape),
             Some(device) => request.plan_on_device(&self.shape, device),
@@ -280,6 +302,10 @@ impl Group {
         }
         let bytes: usize =
             request.input.iter().chain(request.output).map(|b| b.count * request.dtype.size()).sum();
+        let callback = match fabric {
+            Some(fabric) if bytes > EAGER_BYTES => Some(use_registrations(fabric, request, callback)),
+            _ => callback,
+        };
         let timeout =
             options.timeout.unwrap_or_else(|| Duration::from_millis(self.timeout_ms.load(Ordering::Relaxed)));
         let inline = options.inline && !self.crowded && bytes <= INLINE_BYTES;

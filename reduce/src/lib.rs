@@ -62,6 +62,7 @@ mod split;
 mod status;
 mod store;
 mod traffic;
+mod window;
 mod wire;
 
 pub use comm::{Communicator, Config, Handle, Meeting, Pending, Scalar, secret_from_env};
@@ -70,6 +71,7 @@ pub use device::{Device, DeviceCopy, DeviceMemory, Ticket};
 pub use dtype::{DType, ReduceOp};
 pub use environment::{bind_address_from_env, node_key_from_env};
 pub use error::ReduceError;
+pub use firefly_net::channel::RegistrationCache;
 pub use group::{Stats, SubmitOptions};
 pub use op::Callback;
 pub use options::Options;

@@ -97,6 +97,10 @@ impl Scratch {
         Self { fabric, ..Self::default() }
     }
 
+    pub(crate) fn fabric(&self) -> Option<&Fabric> {
+        self.fabric.as_ref()
+    }
+
     /// `bytes` of memory aligned to 64, valid until the next call of `take` or `trim`.
     pub(crate) fn take(&mut self, bytes: usize) -> *mut u8 {
         if self.block.lines.bytes() < bytes {

@@ -16,6 +16,7 @@ use crate::ReduceError;
 use crate::blame::Waits;
 use crate::fork::{self, Guarded};
 use crate::header::{Descriptor, Header, MessageKind};
+use crate::window::Window;
 use firefly_net::{Channel, ChannelError, Common, Completion};
 use p2p::{PostedP2p, UnexpectedP2p};
 pub use peers::Reach;
@@ -147,6 +148,7 @@ pub(crate) struct Wire {
     in_flight: HashMap<(u32, u64), InFlight>,
     /// Payloads are checked: senders add checksums.
     pub(crate) checksums: bool,
+    pub(crate) window: Window,
     /// By link and token, as `in_flight`.
     expected: HashMap<(u32, u64), Expected>,
     next_token: u64,

@@ -364,6 +364,14 @@ ffr_status ffr_comm_device_memory(ffr_comm *comm, ffr_memory **out);
 size_t ffr_memory_regions(const ffr_memory *memory, ffr_buf *regions, size_t n);
 void ffr_memory_free(ffr_memory *memory); /* NULL is nothing */
 
+/* Long-lived buffers in host memory. From its third use by a group with RDMA links, a tracked allocation stays registered, and
+ * its payloads are not copied. It must be writable, must not overlap another tracked one, and must keep its pages until
+ * ffr_buffer_untrack: call that BEFORE free or munmap, or later operations at that address give wrong results. In a forked
+ * child of a process that has used them, these calls do nothing. */
+void ffr_buffer_track(void *ptr, size_t bytes);
+void ffr_buffer_untrack(void *ptr); /* ptr as it was tracked; any other does nothing */
+size_t ffr_buffer_tracked_bytes(void);
+
 /* Waits for completion, driving the group's progress on this thread. timeout_ms < 0: as long as
  * the operation's own timeout lets it. Returns the operation's status, or FFR_PENDING when
  * timeout_ms ran out first (the operation goes on). When it returns a final status, `done` has

@@ -3,11 +3,13 @@
 //! This file only translates: C structs to requests, outcomes to status numbers and text. No
 //! function unwinds into C; a panic of ours ends as `FFR_ERR_INTERNAL`.
 
+mod buffers;
 mod device;
 mod log;
 mod store;
 mod types;
 
+pub use buffers::*;
 pub use device::*;
 pub use types::*;
 

@@ -20,9 +20,9 @@ const CHUNK_BYTES: usize = 256 << 10;
 const LEAST_BYTES: usize = 32 << 10;
 /// So many chunks of each route are wanted at least, if they are not too small.
 const DEPTH: usize = 8;
-/// Chunks of each route whose contributions are under way at once: one is reduced, one sent on, and one
-/// arrives.
-const WINDOW: usize = 3;
+/// Chunks of each route whose contributions are in flight at least: one is reduced, one sent on, and one
+/// arrives. A fast link needs more.
+const MIN_WINDOW: usize = 3;
 
 /// Routes along the canonical tree at one time: so many members are at the top of a chunk. Pieces that follow have others.
 const FOLD_LANES: usize = 8;
@@ -34,6 +34,8 @@ pub(crate) struct Pipeline {
     /// Elements of a chunk, and how many chunks there are.
     chunk: usize,
     chunks: usize,
+    /// Chunks of each route whose contributions are in flight at once.
+    route_window: usize,
     memory: Lent,
     staging: *mut u8,
     /// By route, and at the end: contributions that those before it get.
@@ -69,6 +71,7 @@ impl Pipeline {
             part,
             routes,
             chunk,
+            route_window: MIN_WINDOW,
             memory: Lent::default(),
             staging: std::ptr::null_mut(),
             before,
@@ -112,13 +115,13 @@ impl Pipeline {
 
     /// Chunks whose contributions are under way at once.
     fn window(&self) -> usize {
-        (WINDOW * self.routes.len()).min(self.chunks)
+        (self.route_window * self.routes.len()).min(self.chunks)
     }
 
     /// Where a contribution to a chunk lands.
     fn place(&self, chunk: usize, contribution: usize) -> *mut u8 {
         let stride = (self.chunk * self.part.last.from.size()).next_multiple_of(64);
-        let (turn, lane) = (chunk / self.routes.len() % WINDOW, chunk % self.routes.len());
+        let (turn, lane) = (chunk / self.routes.len() % self.route_window, chunk % self.routes.len());
         let index = turn * self.contributions() + self.before[lane] + contribution;
         // SAFETY: begin() took a stride for each contribution to a chunk of the window.
         unsafe { self.staging.add(index * stride) }
@@ -136,7 +139,8 @@ impl Pipeline {
     pub(super) fn begin(&mut self, cx: &mut Context<'_>) {
         self.begun = true;
         let stride = (self.chunk * self.part.last.from.size()).next_multiple_of(64);
-        let turns = WINDOW.min(self.chunks.div_ceil(self.routes.len()));
+        self.route_window = cx.wire.window.turns(self.contributions() * stride).max(MIN_WINDOW);
+        let turns = self.route_window.min(self.chunks.div_ceil(self.routes.len()));
         let bytes = turns * self.contributions() * stride;
         self.staging = cx.staging(self.part.base, bytes, &mut self.memory);
         self.free = vec![false; self.chunks];

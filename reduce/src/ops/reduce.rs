@@ -232,6 +232,9 @@ impl WireReduce {
         self.begun = true;
         self.me = me;
         let (from, to) = (self.stage.from.size(), self.stage.to.size());
+        let others = self.contributions() - (self.firsts[me + 1] - self.firsts[me]);
+        self.window = cx.wire.window.turns(others * self.piece * from).max(self.window);
+        self.contributed.resize(self.window * self.contributions(), false);
         let window = self.window.min(self.pieces(me)) * self.contributions() * self.stride();
         let slice = self.slices[me];
         let passing = if slice.output.is_null() { slice.count * to } else { 0 };

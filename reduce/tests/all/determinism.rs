@@ -111,6 +111,25 @@ fn forced(rank: &crate::common::Rank, algorithm: Algorithm, group: &str) -> fire
     rank.create(&config).unwrap()
 }
 
+/// A rank without a known speed has the fixed window of 0.3.0.
+#[test]
+fn ranks_with_different_windows_get_the_same_result() {
+    world("ranks_with_different_windows_get_the_same_result", "abc", |rank| {
+        for algorithm in [Algorithm::Direct, Algorithm::Fold, Algorithm::Tree, Algorithm::Ring] {
+            let mut config = rank.config(algorithm.name());
+            config.options =
+                Some(Options { cutoffs: Cutoffs::always(algorithm), deterministic: false, checksums: false });
+            config.link_gbits = [None, Some(200.0), Some(800.0)][rank.rank as usize];
+            // More chunks than the two smaller windows hold. The sums are exact in any order.
+            let pattern = |factor: f32| (0..1021).map(|i| i as f32 * factor).collect::<Vec<_>>().repeat(8000);
+            let mut data = pattern(rank.rank as f32 + 1.0);
+            rank.create(&config).unwrap().allreduce(&mut data, ReduceOp::Sum).unwrap();
+            let wanted = &pattern(6.0)[..1021];
+            assert!(data.chunks(1021).all(|chunk| chunk == wanted), "{algorithm}");
+        }
+    });
+}
+
 #[test]
 fn the_bits_do_not_depend_on_the_algorithm_or_the_number_of_levels() {
     println!("seed {SEED}");
