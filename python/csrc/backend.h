@@ -10,6 +10,7 @@
 #include "comm.h"
 #include "monitored_barrier.h"
 #include "sparse.h"
+#include "tracking.h"
 
 namespace firefly {
 
@@ -82,6 +83,9 @@ class FireflyBackend : public c10d::Backend {
       : Backend(rank, size), name_(std::move(name)), timeoutMs_(timeout.count()),
         shared_(std::make_shared<Shared>()), holder_(std::make_shared<Holder>(comm, shared_)) {
     for (int kind = 0; kind < kKinds; kind++) titles_[kind] = interned(name_ + ":" + kKindNames[kind]);
+    ffr_stats peers{};
+    peers.struct_size = sizeof peers;
+    spansNodes_ = ffr_comm_stats(comm, &peers) == FFR_OK && peers.remote_peers > 0;
     init();
     Live::add(holder_);
   }
@@ -455,6 +459,7 @@ class FireflyBackend : public c10d::Backend {
     out["rdma_bytes_sent"] = s.rdma_bytes_sent;
     out["rdma_bytes_received"] = s.rdma_bytes_received;
     out["copied_bytes"] = s.copied_bytes;
+    out["tracked_bytes"] = ffr_buffer_tracked_bytes();
     out["reduced_bytes"] = s.reduced_bytes;
     const auto stager = holder_->stager();
     const uint64_t detours = stager ? stager->detours() : 0;
@@ -640,6 +645,9 @@ class FireflyBackend : public c10d::Backend {
       return submitStaged(*stager, type, calls, n, timeout, inputs);
     auto work = c10::make_intrusive<FireflyWork>(rank_, type, titles_[kind], optional(inputs), kind, n, shared_);
     prepare(*work, calls, n, timeout);
+    if (spansNodes_)
+      for (const Tensors* tensors : {&work->keep_, &work->results_})
+        for (const Tensor& tensor : *tensors) Tracking::track(tensor);
     work->ops_.reserve(n);
     for (size_t i = 0; i < n; i++) {
       ffr_args& args = calls[i].args;
@@ -711,6 +719,8 @@ class FireflyBackend : public c10d::Backend {
       for (auto& tensor : calls[i].results) work.results_.push_back(std::move(tensor));
       for (auto& copy : calls[i].back) work.back_.push_back(std::move(copy));
     }
+    for (const Tensors* tensors : {&work.keep_, &work.results_})
+      for (const Tensor& tensor : *tensors) work.storages_.push_back(tensor.storage());
     shared_->counters.started(work.kind_, bytes);
   }
 
@@ -736,6 +746,7 @@ class FireflyBackend : public c10d::Backend {
   const std::string name_;
   const uint64_t number_ = Failure::nextGroup();
   bool ncclOnDevices_ = false;
+  bool spansNodes_ = false;
   std::atomic<c10::DeviceIndex> usedDevice_{-1}; // by the last operation on one
   std::atomic<int64_t> timeoutMs_;
   std::shared_ptr<Shared> shared_;

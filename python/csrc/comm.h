@@ -18,7 +18,7 @@ namespace py = pybind11;
 
 inline void destroyComm(ffr_comm* comm) {
   if (insideDone) { // joins the progress thread, which may be this one
-    std::thread([comm] { ffr_comm_destroy(comm); }).detach();
+    Completions::run([comm] { ffr_comm_destroy(comm); }); // the exit waits for this
   } else if (Py_IsInitialized() && PyGILState_Check()) {
     py::gil_scoped_release noGil;
     ffr_comm_destroy(comm);

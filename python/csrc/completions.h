@@ -3,6 +3,7 @@
 #pragma once
 
 #include <Python.h>
+#include <pthread.h>
 #include <unistd.h>
 
 #include <atomic>
@@ -13,6 +14,7 @@
 #include <functional>
 #include <memory>
 #include <mutex>
+#include <set>
 #include <thread>
 #include <utility>
 #include <vector>
@@ -48,11 +50,22 @@ class Completions {
     run([&all] { all.clear(); });
   }
 
-  // Waits for all tasks, at most for `limit`. To be called before the interpreter exits.
+  // Waits for all tasks, at most for `limit`, and then raises SystemExit in those that run Python code. To be called
+  // without the GIL before the interpreter exits. From then on, Python ends a thread that asks for the GIL by unwinding its
+  // stack, and that aborts the process in torch's frames.
   static void finish(std::chrono::seconds limit) {
     Completions& all = instance();
+    const auto isFinished = [&] { return all.unfinished_ == 0; };
     std::unique_lock<std::mutex> lock(all.mutex_);
-    all.ended_.wait_for(lock, limit, [&] { return all.unfinished_ == 0; });
+    if (all.ended_.wait_for(lock, limit, isFinished)) return;
+    const auto threads = all.busyThreads_;
+    lock.unlock();
+    fprintf(stderr, "ffreduce: interrupting a future's callback that still runs at exit; wait for the future first\n");
+    const PyGILState_STATE gil = PyGILState_Ensure();
+    for (const unsigned long thread : threads) PyThreadState_SetAsyncExc(thread, PyExc_SystemExit);
+    PyGILState_Release(gil);
+    lock.lock();
+    all.ended_.wait_for(lock, limit, isFinished);
   }
 
  private:
@@ -79,6 +92,7 @@ class Completions {
 
   void work() {
     isCompletionThread_ = true;
+    const auto thread = static_cast<unsigned long>(pthread_self()); // as Python identifies it
     std::unique_lock<std::mutex> lock(mutex_);
     while (true) {
       if (tasks_.empty()) {
@@ -90,6 +104,7 @@ class Completions {
       }
       auto task = std::move(tasks_.front());
       tasks_.pop_front();
+      busyThreads_.insert(thread);
       lock.unlock();
       try {
         task();
@@ -101,6 +116,7 @@ class Completions {
       }
       task = nullptr; // outside the lock: its captures may need the GIL
       lock.lock();
+      busyThreads_.erase(thread);
       if (--unfinished_ == 0) ended_.notify_all();
     }
   }
@@ -111,6 +127,7 @@ class Completions {
   std::condition_variable wake_, ended_;
   std::deque<std::function<void()>> tasks_;
   std::vector<std::shared_ptr<void>> discarded_;
+  std::set<unsigned long> busyThreads_;
   bool idle_ = false, clearing_ = false;
   size_t unfinished_ = 0;
 };

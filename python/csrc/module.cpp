@@ -18,7 +18,7 @@
 //   completions.h  threads for callbacks and hooks
 //   buffers.h    tensors to buffers                sparse.h    all-reduce of sparse tensors
 //   copies.h     copies of device tensors          hazards.h   collectives that share device memory
-//   failure.h    the process's failed collective
+//   failure.h    the process's failed collective   tracking.h  tensor memory that may stay registered
 //   pieces.h     other device tensors, cut         staging.h   their way through host memory
 //   bootstrap.h  meeting through torch's store     monitored_barrier.h
 //   torch_versions.h  what differs between versions of torch

@@ -218,8 +218,8 @@ class PartedWork : public BaseWork {
   // Of inputs, once all is over. The thread that waits does it, so that their memory is free when it goes on.
   void letGo() {
     std::unique_lock<std::mutex> lock(errorMutex_);
-    if (keep_.empty() && back_.empty()) return;
-    auto held = std::make_pair(std::exchange(keep_, {}), std::exchange(back_, {}));
+    if (keep_.empty() && back_.empty() && storages_.empty()) return;
+    auto held = std::make_tuple(std::exchange(keep_, {}), std::exchange(back_, {}), std::exchange(storages_, {}));
     lock.unlock();
     Completions::discard(std::move(held));
   }
@@ -248,6 +248,8 @@ class PartedWork : public BaseWork {
   const int kind_;
   std::vector<uint64_t> extensions_;
   Tensors keep_;
+  // Of keep_ and the results. A tensor alone does not keep its memory, because `tensor.data = ...` replaces its storage.
+  c10::SmallVector<c10::Storage, 2> storages_;
   std::vector<std::pair<Tensor, Tensor>> back_; // Call::back
 
  private:
@@ -258,7 +260,7 @@ class PartedWork : public BaseWork {
   }
 
   std::atomic<size_t> pending_;
-  std::mutex errorMutex_; // firstError_ until the last part; then keep_ and back_
+  std::mutex errorMutex_; // firstError_ until the last part; then keep_, back_ and storages_
   std::exception_ptr firstError_;
 };
 

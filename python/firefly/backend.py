@@ -133,6 +133,7 @@ def stats(group: dist.ProcessGroup | None = None) -> dict:
     transport                 "shm", "rdma", "tcp", several joined by "+", or "none" (a group of one)
     shm_bytes_*, tcp_bytes_*, rdma_bytes_*  bytes moved through shared memory, TCP and RDMA
     copied_bytes  payload bytes copied in user space for network transfers
+    tracked_bytes             memory of this process's live tensors that may stay registered for RDMA
     reduced_bytes             input bytes that this rank has reduced
     memory_read, memory_written  passes over memory by this rank's threads and devices, in bytes
     ops_*                     operations submitted, completed, failed
