@@ -235,6 +235,11 @@ clients-test: torch release ## submitit, Hydra, Lightning, Snakemake, Dask, Pars
 torch-suite: torch release python ## torch's own distributed tests on ffreduce, at 2, 3 and 4 ranks, twice
 	$(PYTHON) python/suite/torch_suite.py $(ARGS)
 
+.PHONY: asan
+asan: setup-build torch ## The torch backend's tests under AddressSanitizer: make asan ARGS=python/tests/test_scale.py
+	RUSTC_WRAPPER=$(CURDIR)/tests/asan/rustc.sh cargo build --target-dir target/asan/build -p firefly-reduce-ffi
+	tests/asan/run.sh target/asan/build/debug $(PYTHON) $(ARGS)
+
 .PHONY: kill-matrix
 kill-matrix: setup-build ## Deaths and stops of ranks before, in and after every collective: all of them
 	FIREFLY_KILL_MATRIX=all cargo test --release -p firefly-reduce --test all kill_matrix -- --nocapture
@@ -254,7 +259,7 @@ test-oldest-torch: setup-build ## The Python tests on the oldest supported torch
 	tests/oldest-torch.sh
 
 .PHONY: test-all
-test-all: book lint-release test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test mishap-test vm-test slurm-test clients-test kill-matrix torch-suite ## The long runs too
+test-all: book lint-release test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test mishap-test vm-test slurm-test clients-test kill-matrix torch-suite asan ## The long runs too
 
 .PHONY: bench-client
 bench-client: setup-build ## Everyday work on the mount, and many library clients
