@@ -13,12 +13,19 @@ use futures::future::join_all;
 use prost::Message;
 use std::sync::Arc;
 
+#[cfg(all(test, debug_assertions))]
+mod cost_tests;
+
 type Begun = Result<(Arc<TargetHost>, Admitted), WireError>;
 
 pub(crate) async fn read(server: &Server, request: &Request) -> Result<Reply, WireError> {
-    let message: pb::ReadBatchRequest = wire::decode(&request.head)?;
+    serve(server, &request.head, request.reply_capacity).await
+}
+
+async fn serve(server: &Server, head: &[u8], reply_capacity: usize) -> Result<Reply, WireError> {
+    let message: pb::ReadBatchRequest = wire::decode(head)?;
     let context = wire::context(message.context.as_ref())?;
-    let most = request.reply_capacity.min(MAX_BATCH_BYTES as usize);
+    let most = reply_capacity.min(MAX_BATCH_BYTES as usize);
     let asked: u64 = message.reads.iter().map(|read| u64::from(read.length)).sum();
     if message.reads.len() > MAX_BATCH_READS || asked > most as u64 {
         return Err(bad(format!(

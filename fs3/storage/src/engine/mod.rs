@@ -55,6 +55,8 @@ mod leaf;
 mod log;
 mod lossy_disk;
 mod mem_disk;
+#[cfg(test)]
+pub(crate) mod null_disk;
 mod padding;
 mod pieces;
 mod plan;

@@ -13,6 +13,7 @@ use super::format::{PageKind, PagePtr, page_crc};
 use super::leaf::{BlockPtr, LEAF_BLOCKS, Leaf};
 use super::plan::{is_intact, plain_crc};
 use super::state::LeafAt;
+use firefly_types::costs::{Cost, count};
 use firefly_types::{ChunkId, lock};
 use fs3_core::target::{Digest, Meta};
 use std::ops::Range;
@@ -243,6 +244,7 @@ impl ReadPlan {
             let start = *index as usize * BLOCK_BYTES;
             let from = start.max(offset);
             let to = (start + BLOCK_BYTES).min(offset + out.len());
+            count(Cost::CopiedByte, to - from);
             out[from - offset..to - offset].copy_from_slice(&block[from - start..to - start]);
         }
         Ok(())

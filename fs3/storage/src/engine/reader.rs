@@ -42,6 +42,10 @@ enum Work {
 impl Job {
     /// The request of the kernel. It goes before the job does.
     fn entry(&mut self, arena: Option<&Arc<Arena>>) -> squeue::Entry {
+        #[cfg(test)]
+        if super::null_disk::is_enabled() {
+            return io_uring::opcode::Nop::new().build();
+        }
         match &mut self.work {
             Work::Buffer(buf, _) => ring::entry(buf, self.offset, false, arena),
             Work::Pieces(pieces, _) => ring::scatter(pieces, self.offset),
@@ -51,6 +55,8 @@ impl Job {
     /// Says how it went: as the kernel says in `completed`, or by reading here and now.
     fn end<D: Disk + ?Sized>(self, completed: Option<i32>, disk: &D) {
         let outcome = |wanted| completed.and_then(|result| ring::outcome(result, wanted));
+        #[cfg(test)]
+        let outcome = |wanted| if super::null_disk::is_enabled() { Some(Ok(())) } else { outcome(wanted) };
         // Nobody may wait any more.
         match self.work {
             Work::Buffer(mut buf, done) => {
@@ -252,6 +258,10 @@ impl Shared {
             jobs.in_flight.insert(jobs.next, job);
             jobs.next += 1;
             pushed = true;
+        }
+        #[cfg(test)]
+        if pushed {
+            super::null_disk::count_system_call();
         }
         if pushed && let Err(error) = self.ring.submit() {
             // Its entries stay in the queue and go with the next ones.
