@@ -19,6 +19,11 @@ pub static ZERO_UNIT_CRC: LazyLock<u32> = LazyLock::new(|| crc32c::crc32c(&[0; D
 static SHIFT_UNIT: LazyLock<[u32; 32]> =
     LazyLock::new(|| std::array::from_fn(|bit| crc32c::crc32c_combine(1 << bit, 0, DIGEST_UNIT)));
 
+/// `SHIFT_UNIT` for each value of each of a checksum's four bytes. Reads apply it twice for each block.
+static SHIFT_UNIT_BYTES: LazyLock<[[u32; 256]; 4]> = LazyLock::new(|| {
+    std::array::from_fn(|byte| std::array::from_fn(|value| apply(&SHIFT_UNIT, (value as u32) << (8 * byte))))
+});
+
 /// The operator of `SHIFT_UNIT`, applied 2^k times, for each k: a shift by any number of units takes
 /// as many steps as that number has bits.
 static SHIFT_POWERS: LazyLock<[[u32; 32]; 32]> = LazyLock::new(|| {
@@ -87,7 +92,8 @@ impl Digest {
 
 /// `crc` as if one unit of zero-checksum bytes followed.
 pub(crate) fn shift_unit(crc: u32) -> u32 {
-    apply(&SHIFT_UNIT, crc)
+    let (tables, [a, b, c, d]) = (&*SHIFT_UNIT_BYTES, crc.to_le_bytes().map(usize::from));
+    tables[0][a] ^ tables[1][b] ^ tables[2][c] ^ tables[3][d]
 }
 
 fn shift_units(crc: u32, units: u32) -> u32 {
