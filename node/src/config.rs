@@ -132,6 +132,10 @@ pub struct StorageSection {
     pub manager: String,
     /// Maximum size of each target. Default: limited only by the disk.
     pub capacity: Option<ByteSize>,
+    /// Memory for the block maps of all targets of the server. 1 GiB covers about 750 GiB of data. Default: 1/16
+    /// of the memory; beside an agent 1/128, up to 4 GiB. The default is at least 64 MiB.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub map_cache: Option<ByteSize>,
     /// Name of the machine. Replicas never share a host if the cluster has enough hosts. Default: the environment
     /// variable `FIREFLY_HOST`, else the host in `advertise`, else the machine's first address towards the manager.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -308,6 +312,7 @@ impl NodeConfig {
             advertise: None,
             manager: manager.to_string(),
             capacity: None,
+            map_cache: None,
             host: String::new(),
             rack: String::new(),
             zone: String::new(),

@@ -124,8 +124,14 @@ impl Node {
     }
 
     /// `file` is the configuration file, from which the server reloads its disks.
-    pub(crate) async fn storage(&self, section: StorageSection, file: &Path) -> Result<RoleTask> {
+    pub(crate) async fn storage(
+        &self,
+        section: StorageSection,
+        file: &Path,
+        has_agent: bool,
+    ) -> Result<RoleTask> {
         let (disks, location) = (section.checked_disks()?, section.location()?);
+        let map_cache_bytes = section.map_cache_bytes(firefly_types::memory::usable_bytes(), has_agent);
         let config = fs3_storage::StorageConfig {
             node_id: disks[0].node_id,
             listen: section.listen,
@@ -134,6 +140,7 @@ impl Node {
             data_dir: disks[0].data_dir.clone(),
             identity: self.identity(format!("storage {}", disks[0].node_id)),
             capacity_bytes: section.capacity.map_or(u64::MAX, |c| c.0),
+            map_cache_bytes,
         };
         let disks = crate::storage::watch_disks(file.to_owned(), disks);
         let running = fs3_storage::serve_disks(config, location, disks, self.stop.clone()).await?;

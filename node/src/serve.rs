@@ -210,7 +210,7 @@ async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Res
         endings.push(node.meta(section, config.storage.is_some() || config.agent.is_some()).await?);
     }
     if let Some(section) = config.storage {
-        endings.push(node.storage(section, file).await?);
+        endings.push(node.storage(section, file, config.agent.is_some()).await?);
     }
     if let Some(section) = config.scheduler {
         endings.push(node.scheduler(section, file).await?);

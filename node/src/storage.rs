@@ -18,6 +18,14 @@ const MAX_DISKS: usize = 256;
 const HOST_VARIABLE: &str = "FIREFLY_HOST";
 
 impl StorageSection {
+    /// The size of the map cache, on a machine with `memory_bytes`.
+    pub(crate) fn map_cache_bytes(&self, memory_bytes: u64, has_agent: bool) -> u64 {
+        // Jobs leave only a small reserve to all services. A single-machine cluster runs its agents in other processes.
+        let is_shared = has_agent || self.listen.ip().is_loopback();
+        let default = if is_shared { (memory_bytes / 128).min(4 << 30) } else { memory_bytes / 16 };
+        self.map_cache.map_or(default.max(64 << 20), |size| size.0)
+    }
+
     /// The node ID and directory of each disk.
     pub fn all_disks(&self) -> impl Iterator<Item = (u32, &Path)> {
         let single = self.node_id.zip(self.data_dir.as_deref());
@@ -112,6 +120,20 @@ mod tests {
         disks
             .map(|disks| disks.iter().map(|disk| disk.node_id.0).collect())
             .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn the_map_cache_follows_the_memory_and_stays_small_beside_jobs() {
+        let mib = |keys: &str, gib: u64, has_agent| {
+            toml::from_str::<StorageSection>(keys).unwrap().map_cache_bytes(gib << 30, has_agent) >> 20
+        };
+        let (remote, local) = ("listen = \"10.0.0.1:1\"", "listen = \"127.0.0.1:1\"");
+        assert_eq!(
+            [mib(remote, 512, false), mib(remote, 256, true), mib(remote, 2048, true)],
+            [32_768, 2048, 4096]
+        );
+        assert_eq!([mib(local, 256, false), mib(remote, 0, false)], [2048, 64]);
+        assert_eq!(mib(&format!("{remote}\nmap_cache = \"1MiB\""), 512, false), 1);
     }
 
     #[test]

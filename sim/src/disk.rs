@@ -6,7 +6,7 @@ use crate::network::{Body, Caller, Part, Said};
 use crate::node::{Batch, Place, Purpose, Replica};
 use crate::world::{Happens, World};
 use firefly_types::{ChunkId, ErrorKind, TargetId, WireError};
-use fs3_core::target::{Context, Event, Kind, Meta, Recovered, Update, WriteError, payload_crc};
+use fs3_core::target::{Context, Event, Kind, Meta, Recovered, Update, WriteError};
 use fs3_storage::engine::{BLOCK_BYTES, Done, EngineError, Io, IoKind, ReadPlan};
 use rand::RngExt;
 use std::ops::Range;
@@ -187,9 +187,7 @@ impl World {
         };
         let mut plan = replica.engine.plan_read(chunk, false, range.clone());
         if let Some(plan) = plan.as_mut().filter(|_| verifies) {
-            let length = plan.meta().length;
-            let range = range.start.min(length) as usize..range.end.min(length) as usize;
-            plan.hand_over(range.start, range.len());
+            plan.hand_over();
         }
         if plan.as_ref().map(|p| p.meta()) != grant.meta {
             let detail = format!("{target} {chunk}: {:?} and {:?}", grant.meta, plan.map(|p| p.meta()));
@@ -261,8 +259,7 @@ impl World {
                 }
                 let (plan, range) = (&job.plan, &job.range);
                 let answer = read.map(|bytes| {
-                    let crc = plan.crc(range.start as usize, range.len());
-                    let crc = crc.unwrap_or_else(|| payload_crc(bytes.as_ref()));
+                    let crc = plan.crc(range.start as usize, bytes.as_ref());
                     Said::Content { meta: Some(meta), bytes, crc, dirty }
                 });
                 self.respond(node, from, answer.map_err(|e| WireError::new(e.kind(), e.to_string())));

@@ -98,6 +98,7 @@ impl World {
                 data_dir: data.path().join(node_id.to_string()),
                 identity: identity.clone(),
                 capacity_bytes: u64::MAX,
+                map_cache_bytes: 64 << 20,
             };
             fs3_storage::serve(config.clone(), token.clone()).await.unwrap();
             storage.push((config, token));

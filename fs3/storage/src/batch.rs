@@ -1,28 +1,34 @@
 //! Many reads in one call. Each is checked and answered as if it had come alone; what they share is the
 //! way here and back, and that the disk hears of all at once.
 
-use crate::host::Admitted;
+use crate::engine::BlockRead;
+use crate::host::reads::{Admitted, read_and_repair, read_into_client};
 use crate::node::TargetHost;
-use crate::server::Server;
+use crate::server::{Server, Targets};
 use crate::wire::{self, bad};
-use firefly_net::{Reply, Request};
+use firefly_net::{BufMut, Landing, Payload, Reply, Request};
 use firefly_proto::storage as pb;
+use firefly_types::costs::{Cost, count};
 use firefly_types::{ChainVersion, TargetId, WireError};
 use fs3_core::target::{Context, MAX_BATCH_BYTES, MAX_BATCH_READS};
-use futures::future::join_all;
 use prost::Message;
-use std::sync::Arc;
 
 #[cfg(all(test, debug_assertions))]
 mod cost_tests;
 
-type Begun = Result<(Arc<TargetHost>, Admitted), WireError>;
+/// An admitted read, with the index of its target among those of the batch.
+type Entry = Result<(usize, Admitted), WireError>;
 
 pub(crate) async fn read(server: &Server, request: &Request) -> Result<Reply, WireError> {
-    serve(server, &request.head, request.reply_capacity).await
+    serve(server, &request.head, request.reply_capacity, |length| request.landing(length)).await
 }
 
-async fn serve(server: &Server, head: &[u8], reply_capacity: usize) -> Result<Reply, WireError> {
+async fn serve(
+    server: &Server,
+    head: &[u8],
+    reply_capacity: usize,
+    landing: impl Fn(usize) -> Option<Landing>,
+) -> Result<Reply, WireError> {
     let message: pb::ReadBatchRequest = wire::decode(head)?;
     let context = wire::context(message.context.as_ref())?;
     let most = reply_capacity.min(MAX_BATCH_BYTES as usize);
@@ -34,44 +40,91 @@ async fn serve(server: &Server, head: &[u8], reply_capacity: usize) -> Result<Re
             message.reads.len()
         )));
     }
-    let begun: Vec<Begun> = message.reads.iter().map(|read| begin(server, &context, read)).collect();
-    let lengths: Vec<usize> = begun.iter().map(|b| b.as_ref().map_or(0, |(_, a)| a.length)).collect();
-    // The only memory that it waits for: calls that hold some and wait for more could do so for ever.
-    let mut data = server.shared.pool.alloc(lengths.iter().sum()).await;
-    let mut rest = &mut data[..];
-    let reads = begun.into_iter().zip(&lengths).map(|(begun, length)| {
-        let (out, behind) = std::mem::take(&mut rest).split_at_mut(*length);
-        rest = behind;
-        finish(begun, out)
-    });
-    let results = join_all(reads).await;
-    // Those that failed leave no gap.
-    let (mut from, mut to) = (0, 0);
-    for (result, length) in results.iter().zip(&lengths) {
-        if result.is_ok() {
-            if from != to {
-                data.copy_within(from..from + length, to);
-            }
-            to += length;
+    let targets = server.shared.targets();
+    let (hosts, mut entries) = admit(server, &targets, &context, &message.reads);
+    let (mut reads, mut end) = (Vec::with_capacity(entries.len()), 0);
+    for (volume, admitted) in entries.iter_mut().flatten() {
+        if let Some((plan, range)) = &mut admitted.data {
+            let read = BlockRead::new(plan, range.clone(), *volume, end);
+            end = read.blocks().end;
+            reads.push(read);
         }
-        from += length;
     }
-    data.set_len(to);
-    let reply = pb::ReadBatchReply { results: results.into_iter().map(wire::read_result).collect() };
-    Ok(Reply { head: reply.encode_to_vec().into(), data: (to > 0).then(|| data.into()) })
+    let (data, crcs) = match read_into_client(&hosts, &mut reads, landing).await {
+        Some(landing) => (
+            Payload::Landed(landing),
+            reads.iter().map(|read| Ok(read.plan.stored_crc(&read.range))).collect(),
+        ),
+        None => {
+            // The only memory that it waits for: calls that hold some and wait for more could do so for ever.
+            let buffer = server.shared.pool.alloc(end).await;
+            let (mut buffer, _) = read_and_repair(&hosts, &mut reads, buffer).await;
+            let crcs = pack(&hosts, &reads, &mut buffer);
+            (buffer.into(), crcs)
+        }
+    };
+    let mut crcs = crcs.into_iter();
+    let results = entries.into_iter().map(|entry| {
+        wire::read_result(entry.and_then(|(_, Admitted { meta, dirty, data })| {
+            let crc = data.map_or(Ok(0), |_| crcs.next().expect("each read with data has a result"))?;
+            Ok(wire::read_reply(meta, dirty, crc))
+        }))
+    });
+    let reply = pb::ReadBatchReply { results: results.collect() };
+    Ok(Reply { head: reply.encode_to_vec().into(), data: Some(data).filter(|data| !data.is_empty()) })
 }
 
-fn begin(server: &Server, context: &Context, read: &pb::ReadRequest) -> Begun {
-    let host = server.host(TargetId(read.target_id))?;
-    let admitted = host.admit(context, ChainVersion(read.chain_version), &wire::wanted(read)?)?;
-    // The client asks the tail instead of using what may be outdated.
-    let admitted = if admitted.dirty { admitted.without_bytes() } else { admitted };
-    Ok((host, admitted))
+/// Admits the reads target by target, so that each target is locked once. Returns the targets and an entry for each read.
+fn admit<'a>(
+    server: &Server,
+    targets: &'a Targets,
+    context: &Context,
+    reads: &[pb::ReadRequest],
+) -> (Vec<&'a TargetHost>, Vec<Entry>) {
+    let mut order: Vec<(u32, usize)> =
+        reads.iter().enumerate().map(|(nth, read)| (read.target_id, nth)).collect();
+    order.sort_unstable();
+    let mut entries: Vec<Entry> = reads.iter().map(|_| Ok(Default::default())).collect();
+    let mut hosts = Vec::new();
+    for group in order.chunk_by(|a, b| a.0 == b.0) {
+        let target = TargetId(group[0].0);
+        let Some(host) = targets.get(target) else {
+            let error = server.unavailable(target);
+            group.iter().for_each(|(_, nth)| entries[*nth] = Err(error.clone()));
+            continue;
+        };
+        let mut gate = host.read_gate();
+        for (_, nth) in group {
+            let read = &reads[*nth];
+            entries[*nth] = wire::wanted(read).and_then(|wanted| {
+                let mut admitted = gate.admit(context, ChainVersion(read.chain_version), &wanted)?;
+                // The client asks the tail instead of using what may be outdated.
+                admitted.data.take_if(|_| admitted.dirty);
+                Ok((hosts.len(), admitted))
+            });
+        }
+        hosts.push(&**host);
+    }
+    (hosts, entries)
 }
 
-async fn finish(begun: Begun, out: &mut [u8]) -> Result<pb::ReadReply, WireError> {
-    let (host, admitted) = begun?;
-    let (meta, dirty) = (admitted.meta, admitted.dirty);
-    let crc = host.read_to(admitted, out).await?;
-    Ok(wire::read_reply(meta, dirty, crc))
+/// Closes the gaps that partial blocks and failed reads leave in `buffer`. Returns each read's CRC-32C or its error.
+fn pack(hosts: &[&TargetHost], reads: &[BlockRead<'_>], buffer: &mut BufMut) -> Vec<Result<u32, WireError>> {
+    let mut end = 0;
+    let crcs = reads.iter().map(|read| {
+        if let Some(error) = &read.error {
+            return Err(hosts[read.volume].unreadable(error));
+        }
+        let bytes = read.bytes();
+        let crc = read.plan.crc(read.range.start, &buffer[bytes.clone()]);
+        if bytes.start != end {
+            count(Cost::CopiedByte, bytes.len());
+            buffer.copy_within(bytes.clone(), end);
+        }
+        end += bytes.len();
+        Ok(crc)
+    });
+    let crcs = crcs.collect();
+    buffer.set_len(end);
+    crcs
 }

@@ -1,19 +1,20 @@
 //! One target at work: carries events into the machine and its actions out, to the disk, the wire
 //! and the callers. Decides nothing by itself.
 
+pub(crate) mod reads;
+
 use crate::checked::Checked;
 use crate::clock::now;
-use crate::engine::{BLOCK_BYTES, Disk, Done, Engine, EngineError, ReadPlan, Room, Usage};
+use crate::engine::{BLOCK_BYTES, Disk, Done, Engine, EngineError, ReadPlan, Usage};
 use crate::meter::{Meter, Metered};
 use crate::wire::{self, Address};
-use firefly_net::{Buf, BufPool, Call, Client, Landing, Payload, Said};
+use firefly_net::{Buf, Call, Client, Said};
 use firefly_proto::{methods::storage as method, storage as pb};
 use firefly_types::{Backoff, ChainId, ChainVersion, ChunkId, ErrorKind, TargetId, WireError, lock};
 use fs3_chunks::probes::Prober;
 use fs3_core::node;
 use fs3_core::target::{
     Action, Answer, Context, Event, Forward, Handle, Meta, Resync, Target, Update, UpdateStatus, WriteError,
-    payload_crc,
 };
 use prost::Message;
 use std::collections::HashMap;
@@ -69,45 +70,6 @@ pub(crate) struct Wanted {
     pub(crate) verifies: bool,
 }
 
-/// A read that may be served, of one version of the chunk.
-pub(crate) struct Admitted {
-    /// The chunk's state, if it exists.
-    pub(crate) meta: Option<Meta>,
-    /// A newer version is pending.
-    pub(crate) dirty: bool,
-    /// Bytes that it returns.
-    pub(crate) length: usize,
-    /// What to read, from which offset on.
-    read: Option<(ReadPlan, usize)>,
-}
-
-impl Admitted {
-    /// For who asks only about the chunk.
-    pub(crate) fn without_bytes(self) -> Self {
-        Self { length: 0, read: None, ..self }
-    }
-}
-
-/// Verified bytes of a chunk.
-pub(crate) struct Read {
-    pub(crate) bytes: Buf,
-    /// Their CRC-32C.
-    pub(crate) crc: u32,
-    /// Blocks that came from another replica.
-    repairs: u64,
-}
-
-/// Memory of a client on this machine.
-struct Unseen(Landing);
-
-// SAFETY: it stays mapped while the landing lives, and nothing in this process reads or writes it. What
-// its owner does there meanwhile is what it gets.
-unsafe impl Room for Unseen {
-    fn bytes(&mut self) -> (*mut u8, usize) {
-        (self.0.as_mut_ptr(), self.0.len())
-    }
-}
-
 /// Takes the answer to an event, in the thread that knows it.
 type Caller = Box<dyn FnOnce(Result<Answer, WireError>) -> Option<Said> + Send>;
 
@@ -160,6 +122,7 @@ impl<D: Disk + 'static> Host<D> {
         let disk = Arc::clone(&host);
         let thread =
             std::thread::Builder::new().name(format!("disk {}", host.id)).spawn(move || disk.run_disk())?;
+        tokio::spawn(Self::load_hints(Arc::downgrade(&host)));
         Ok((host, thread))
     }
 
@@ -243,9 +206,10 @@ impl<D: Disk + 'static> Host<D> {
     /// blocks repaired. A chunk that has gone meanwhile is in order.
     pub(crate) async fn check_chunk(self: &Arc<Self>, chunk: ChunkId) -> Result<(u64, u64), EngineError> {
         let Some(mut plan) = self.engine.plan_read(chunk, false, 0..u32::MAX) else { return Ok((0, 0)) };
+        self.engine.core().check_open()?;
         let length = plan.meta().length as usize;
         let pool = self.around.client().pool().clone();
-        let read = self.read_plan(&mut plan, 0, length, &pool).await?;
+        let read = self.read_plan(&mut plan, 0..length, &pool).await?;
         Ok((length as u64, read.repairs))
     }
 
@@ -567,7 +531,8 @@ impl<D: Disk + 'static> Host<D> {
     /// what is lost for good is copied as lost.
     fn read_whole(&self, id: u64, chunk: ChunkId, pending: bool, fills: bool) {
         let Some(host) = self.arc() else { return };
-        let plan = self.engine.plan_read(chunk, pending, 0..u32::MAX);
+        let plan =
+            self.engine.plan_read(chunk, pending, 0..u32::MAX).filter(|_| self.engine.failed().is_none());
         self.runtime.spawn(async move {
             let content = match plan {
                 None => None,
@@ -575,7 +540,7 @@ impl<D: Disk + 'static> Host<D> {
                     let meta = plan.meta();
                     let pool = host.around.client().pool().clone();
                     let read = loop {
-                        match host.read_plan(&mut plan, 0, meta.length as usize, &pool).await {
+                        match host.read_plan(&mut plan, 0..meta.length as usize, &pool).await {
                             Err(EngineError::Corrupt { index, .. }) if fills => plan.give_up(index),
                             read => break read,
                         }
@@ -591,31 +556,6 @@ impl<D: Disk + 'static> Host<D> {
             };
             host.step(Event::Content { chunk, id, content });
         });
-    }
-
-    /// Reads and verifies; a corrupt block is fetched from another replica, once each.
-    async fn read_plan(
-        &self,
-        plan: &mut ReadPlan,
-        offset: usize,
-        length: usize,
-        pool: &BufPool,
-    ) -> Result<Read, EngineError> {
-        let mut mended = Vec::new();
-        loop {
-            // Room for whole blocks, as the disk has them.
-            let buffer = pool.alloc(length.next_multiple_of(BLOCK_BYTES)).await;
-            let read = self.metered(length, self.engine.read_into(plan, offset, length, buffer)).await;
-            match read {
-                Ok(mut buffer) => {
-                    buffer.set_len(length);
-                    let crc = plan.crc(offset, length).unwrap_or_else(|| payload_crc(&buffer));
-                    return Ok(Read { bytes: buffer.freeze(), crc, repairs: mended.len() as u64 });
-                }
-                // Boxed, because every read would carry this large future.
-                Err(error) => Box::pin(self.mend(plan, error, &mut mended)).await?,
-            }
-        }
     }
 
     /// After a read that failed: `Ok` if it is worth another try. `mended`: the blocks that were put right
@@ -688,80 +628,7 @@ impl<D: Disk + 'static> Host<D> {
         false
     }
 
-    /// Whether a client's read may be served, and what it comes to.
-    pub(crate) fn admit(
-        &self,
-        context: &Context,
-        chain_version: ChainVersion,
-        wanted: &Wanted,
-    ) -> Result<Admitted, WireError> {
-        let Wanted { chunk, offset, length, verifies } = *wanted;
-        let (grant, plan) = {
-            let mut machine = lock(&self.machine);
-            let grant = machine.read(context, chain_version, chunk, now())?;
-            (grant, self.engine.plan_read(chunk, false, offset..offset.saturating_add(length)))
-        };
-        let (meta, dirty) = (grant.meta, grant.dirty);
-        let (Some(known), Some(mut plan)) = (meta, plan) else {
-            return Ok(Admitted { meta: None, dirty, length: 0, read: None });
-        };
-        if plan.meta() != known {
-            return Err(WireError::new(
-                ErrorKind::Internal,
-                format!(
-                    "the replication state and the engine disagree about chunk {chunk}: {known:?}, {:?}",
-                    plan.meta()
-                ),
-            ));
-        }
-        let (offset, length) = (offset as usize, known.length.saturating_sub(offset).min(length) as usize);
-        if verifies && length > 0 {
-            plan.hand_over(offset, length);
-        }
-        Ok(Admitted { meta, dirty, length, read: (length > 0).then_some((plan, offset)) })
-    }
-
-    /// Reads what was admitted, if there is anything: into the caller's own memory, if `landing` gives some,
-    /// or into the pool's. Gives the checksum, too.
-    pub(crate) async fn read(
-        &self,
-        admitted: Admitted,
-        pool: &BufPool,
-        landing: impl Fn(usize) -> Option<Landing>,
-    ) -> Result<Option<(Payload, u32)>, WireError> {
-        let Admitted { length, read: Some((mut plan, offset)), .. } = admitted else { return Ok(None) };
-        if plan.is_handed_over()
-            && let Some(blocks) = landing(length.next_multiple_of(BLOCK_BYTES))
-            // Errors are met again below, and dealt with there.
-            && let Ok(Some(_)) =
-                self.metered(length, self.engine.read_unseen(&mut plan, offset, length, Unseen(blocks))).await
-            && let Some(crc) = plan.crc(offset, length)
-            && let Some(landing) = landing(length)
-        {
-            return Ok(Some((Payload::Landed(landing), crc)));
-        }
-        let read = self.read_plan(&mut plan, offset, length, pool).await;
-        read.map(|read| Some((read.bytes.into(), read.crc))).map_err(|error| self.unreadable(&error))
-    }
-
-    /// The same into memory that is there, of the admitted length. Gives the checksum.
-    pub(crate) async fn read_to(&self, admitted: Admitted, out: &mut [u8]) -> Result<u32, WireError> {
-        let Some((mut plan, offset)) = admitted.read else { return Ok(0) };
-        let mut mended = Vec::new();
-        while let Err(error) = self.metered(out.len(), self.engine.read(&mut plan, offset, out)).await {
-            Box::pin(self.mend(&mut plan, error, &mut mended))
-                .await
-                .map_err(|error| self.unreadable(&error))?;
-        }
-        Ok(plan.crc(offset, out.len()).unwrap_or_else(|| payload_crc(out)))
-    }
-
-    fn metered<T>(&self, bytes: usize, read: impl Future<Output = T>) -> impl Future<Output = T> {
-        let metered = self.around.meter().begin(bytes);
-        futures::FutureExt::inspect(read, move |_| drop(metered))
-    }
-
-    fn unreadable(&self, error: &EngineError) -> WireError {
+    pub(crate) fn unreadable(&self, error: &EngineError) -> WireError {
         let message = format!("target {}: {error}; read from another replica", self.id);
         WireError::new(error.kind(), message)
     }

@@ -7,6 +7,11 @@ use std::time::{Duration, Instant};
 /// A request counts as this many bytes more than it moves, so that small requests do not make a disk look slow.
 const REQUEST_BYTES: u64 = 128 << 10;
 
+/// The work of a request that moves `bytes`.
+pub(crate) fn work_bytes(bytes: usize) -> u64 {
+    bytes as u64 + REQUEST_BYTES
+}
+
 #[derive(Default)]
 pub(crate) struct Meter(Mutex<State>);
 
@@ -23,10 +28,25 @@ pub(crate) struct Metered(Arc<Meter>, u64);
 
 impl Meter {
     pub(crate) fn begin(self: &Arc<Self>, bytes: usize) -> Metered {
+        self.start();
+        Metered(Arc::clone(self), work_bytes(bytes))
+    }
+
+    /// Marks the disk as busy until the matching [`Meter::finish`].
+    pub(crate) fn start(&self) {
         let mut state = lock(&self.0);
         state.in_flight += 1;
         state.busy_since.get_or_insert_with(Instant::now);
-        Metered(Arc::clone(self), bytes as u64 + REQUEST_BYTES)
+    }
+
+    pub(crate) fn finish(&self, work_bytes: u64) {
+        let mut state = lock(&self.0);
+        state.in_flight -= 1;
+        state.work_bytes += work_bytes;
+        if state.in_flight == 0 {
+            let busy = state.busy_since.take().map_or(Duration::ZERO, |since| since.elapsed());
+            state.busy += busy;
+        }
     }
 
     /// The busy time, including that of requests in flight, and the completed work.
@@ -38,12 +58,6 @@ impl Meter {
 
 impl Drop for Metered {
     fn drop(&mut self) {
-        let mut state = lock(&self.0.0);
-        state.in_flight -= 1;
-        state.work_bytes += self.1;
-        if state.in_flight == 0 {
-            let busy = state.busy_since.take().map_or(Duration::ZERO, |since| since.elapsed());
-            state.busy += busy;
-        }
+        self.0.finish(self.1);
     }
 }

@@ -226,6 +226,9 @@ impl Node {
     pub(crate) fn tick(&self) {
         for host in self.hosts() {
             host.step(target::Event::Tick);
+            if self.shared.map_cache.is_exceeded() {
+                host.trim_cache();
+            }
         }
         self.admission.tick();
     }
@@ -426,6 +429,7 @@ impl Node {
             is_full: error.is_full(),
             is_unusable: error.is_worthless(),
         })?;
+        self.shared.add_target(self.disk.node_id, Arc::clone(&running.host));
         lock(&self.open).insert(target, running);
         Ok(())
     }
@@ -439,12 +443,16 @@ impl Node {
         let disk = planted::disk(FileDisk::open(&self.dir(target))?, &self.disk.data_dir);
         let bug = planted::bug();
         let header = Header { cluster: self.shared.config.identity.cluster, target };
+        let map_cache_bytes = usize::try_from(self.shared.config.map_cache_bytes).unwrap_or(usize::MAX);
         let options = EngineOptions {
             capacity_bytes: self.shared.config.capacity_bytes,
+            // Changed leaves stay in memory until a checkpoint, so a small map cache must bound them too.
+            cache_bytes: EngineOptions::default().cache_bytes.min(map_cache_bytes),
             plant: bug.engine,
             ..EngineOptions::default()
         };
         let (engine, recovered) = Engine::open(disk, header, options, Way::Best)?;
+        engine.core().share_cache(Arc::clone(&self.shared.map_cache));
         tracing::info!(
             %target,
             chunks = recovered.committed.len(),
@@ -461,6 +469,7 @@ impl Node {
     /// Ends the target's thread and closes its files.
     fn close(&self, target: TargetId) -> Closed {
         let Some(Running { host, thread }) = lock(&self.open).remove(&target) else { return Closed::Intact };
+        self.shared.remove_target(self.disk.node_id, target);
         let (failure, is_damaged) = (host.stop(), host.is_damaged());
         if thread.join().is_err() {
             tracing::error!("a disk thread panicked");

@@ -35,6 +35,8 @@ pub struct StorageConfig {
     pub identity: Identity,
     /// Most bytes of blocks in each target. `u64::MAX`: what the disk takes.
     pub capacity_bytes: u64,
+    /// Memory for the block maps of all targets.
+    pub map_cache_bytes: u64,
 }
 
 /// Why a storage node did not start.

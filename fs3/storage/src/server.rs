@@ -2,11 +2,13 @@
 //! pool of memory and one copy of the routing table.
 
 use crate::StorageConfig;
+use crate::engine::CacheBudget;
 use crate::node::{Node, TargetHost};
 use firefly_metrics::Calls;
 use firefly_net::{BufPool, Client, Traffic};
 use firefly_proto::methods::STORAGE;
 use firefly_proto::mgmtd::{Location, RoutingTable};
+use firefly_types::costs::{Cost, count};
 use firefly_types::{ErrorKind, NodeId, TargetId, WireError};
 use fs3_chunks::probes::Prober;
 use std::collections::{BTreeMap, HashMap};
@@ -29,14 +31,50 @@ pub(crate) struct Shared {
     pub(crate) calls: Arc<Calls>,
     pub(crate) tables: watch::Sender<Arc<RoutingTable>>,
     budget: Arc<Semaphore>,
+    pub(crate) map_cache: Arc<CacheBudget>,
+    targets: RwLock<Arc<Targets>>,
+}
+
+/// An immutable snapshot of the routes and the open targets. A call takes it once, for all its reads.
+#[derive(Clone, Default)]
+pub(crate) struct Targets {
     /// The node and address of every target in the cluster.
-    routes: RwLock<HashMap<TargetId, (NodeId, Arc<str>)>>,
+    routes: Arc<HashMap<TargetId, (NodeId, Arc<str>)>>,
+    open: BTreeMap<(TargetId, NodeId), Arc<TargetHost>>,
+}
+
+impl Targets {
+    /// The target, if it is open on the disk that the routing table names.
+    pub(crate) fn get(&self, target: TargetId) -> Option<&Arc<TargetHost>> {
+        self.open.get(&(target, self.routes.get(&target)?.0))
+    }
 }
 
 impl Shared {
+    pub(crate) fn targets(&self) -> Arc<Targets> {
+        count(Cost::Lock, 1);
+        Arc::clone(&self.targets.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn change_targets(&self, change: impl FnOnce(&mut Targets)) {
+        change(Arc::make_mut(&mut self.targets.write().unwrap_or_else(PoisonError::into_inner)));
+    }
+
+    pub(crate) fn add_target(&self, node: NodeId, host: Arc<TargetHost>) {
+        self.change_targets(|targets| drop(targets.open.insert((host.id(), node), host)));
+    }
+
+    pub(crate) fn remove_target(&self, node: NodeId, target: TargetId) {
+        self.change_targets(|targets| drop(targets.open.remove(&(target, node))));
+    }
+
     pub(crate) fn address(&self, target: TargetId) -> Option<String> {
-        let routes = self.routes.read().unwrap_or_else(PoisonError::into_inner);
-        routes.get(&target).map(|(_, address)| address.to_string()).filter(|address| !address.is_empty())
+        let targets = self.targets();
+        targets
+            .routes
+            .get(&target)
+            .map(|(_, address)| address.to_string())
+            .filter(|address| !address.is_empty())
     }
 
     /// Passes a routing table to the disks. Each applies it at its own pace, so a hung disk holds up no other.
@@ -49,8 +87,8 @@ impl Shared {
                 (NodeId(target.node_id), Arc::clone(nodes.get(&target.node_id)?)),
             ))
         });
-        let routes = routes.collect();
-        *self.routes.write().unwrap_or_else(PoisonError::into_inner) = routes;
+        let routes = Arc::new(routes.collect());
+        self.change_targets(|targets| targets.routes = routes);
         self.prober.set_table(&table);
         self.tables.send_replace(Arc::new(table));
     }
@@ -73,6 +111,7 @@ impl Server {
     pub(crate) fn new(config: StorageConfig, location: Location, disks: usize) -> Self {
         let pool_bytes = POOL_BYTES.0 + POOL_BYTES.1 * disks.saturating_sub(1);
         let client = Client::of(config.identity.clone(), Traffic::Storage);
+        let map_cache = CacheBudget::new(usize::try_from(config.map_cache_bytes).unwrap_or(usize::MAX));
         let shared = Shared {
             prober: Prober::new(config.identity.clone(), client.clone()),
             client,
@@ -82,7 +121,8 @@ impl Server {
             calls: Arc::new(Calls::new(&STORAGE)),
             tables: watch::Sender::default(),
             budget: Arc::new(Semaphore::new(pool_bytes / 2)),
-            routes: RwLock::default(),
+            map_cache,
+            targets: RwLock::default(),
         };
         Self { shared: Arc::new(shared), disks: RwLock::default() }
     }
@@ -97,13 +137,7 @@ impl Server {
 
     /// The disk that holds a target.
     pub(crate) fn disk_of(&self, target: TargetId) -> Result<Arc<Node>, WireError> {
-        let node = self
-            .shared
-            .routes
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&target)
-            .map(|(node, _)| *node);
+        let node = self.shared.targets().routes.get(&target).map(|(node, _)| *node);
         let disk = node
             .and_then(|node| self.disks.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned());
         disk.ok_or_else(|| {
@@ -115,6 +149,13 @@ impl Server {
     }
 
     pub(crate) fn host(&self, target: TargetId) -> Result<Arc<TargetHost>, WireError> {
-        self.disk_of(target)?.host(target)
+        self.shared.targets().get(target).cloned().ok_or_else(|| self.unavailable(target))
+    }
+
+    /// The error for a target that a snapshot does not contain.
+    pub(crate) fn unavailable(&self, target: TargetId) -> WireError {
+        self.disk_of(target).and_then(|disk| disk.host(target)).err().unwrap_or_else(|| {
+            WireError::new(ErrorKind::Unavailable, format!("target {target} is opening or closing: retry"))
+        })
     }
 }

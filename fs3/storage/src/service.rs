@@ -133,7 +133,7 @@ impl StorageService {
         let wanted = wire::wanted(&message)?;
         let length = wanted.length.min(u32::try_from(request.reply_capacity).unwrap_or(u32::MAX));
         let wanted = Wanted { length, ..wanted };
-        let admitted = host.admit(&context, ChainVersion(message.chain_version), &wanted)?;
+        let admitted = host.read_gate().admit(&context, ChainVersion(message.chain_version), &wanted)?;
         let (meta, dirty) = (admitted.meta, admitted.dirty);
         let read = host.read(admitted, &self.server.shared.pool, |length| request.landing(length)).await?;
         let (data, crc) = read.map_or((None, 0), |(data, crc)| (Some(data), crc));

@@ -534,6 +534,51 @@ async fn many_reads_in_one_call_are_answered_one_by_one() {
     }
 }
 
+/// The disk writes such a batch to the memory of a client on the same machine, unless it has a hole.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_batch_of_whole_blocks_is_left_to_the_clients_check() {
+    let cluster = Cluster::start(1).await;
+    let mut client = cluster.client(1);
+    let mut whole = pattern(1, 100_000);
+    whole[40_960..49_152].fill(0);
+    client.write(0, 0, &whole[..40_960]).await;
+    client.write(0, 49_152, &whole[49_152..]).await;
+    // Whether each read has the right bytes. Its checksum must be that of the right bytes in any case.
+    let read = async |ranges: &[(usize, usize)]| -> Vec<bool> {
+        let request = |&(offset, length): &(usize, usize)| sp::ReadRequest {
+            chain_version: cluster.manager.chain().version.0,
+            target_id: 1,
+            chunk: Some(key(0)),
+            offset: offset as u32,
+            length: length as u32,
+            verifies: true,
+            ..sp::ReadRequest::default()
+        };
+        let reads = ranges.iter().map(request).collect();
+        let head = sp::ReadBatchRequest { context: Some(client.plain_context()), reads }.encode_to_vec();
+        let call =
+            client.try_call::<sp::ReadBatchReply>(TargetId(1), method::READ_BATCH, head, None, 1 << 20);
+        let (reply, data) = call.await.unwrap();
+        let mut data = &data[..];
+        let check = |(&(offset, length), result): (&(usize, usize), sp::ReadResult)| {
+            let expected = &whole[offset..whole.len().min(offset + length)];
+            assert_eq!(result.reply.unwrap().crc32c, crc32c::crc32c(expected));
+            data.split_off(..expected.len()).unwrap() == expected
+        };
+        let are_right = ranges.iter().zip(reply.results).map(check).collect();
+        assert!(data.is_empty());
+        are_right
+    };
+    let (block, blocks, hole, tail) = ((8192, 4096), (53_248, 16_384), (36_864, 16_384), (94_208, 8192));
+    for ranges in
+        [[block, blocks, block], [blocks, block, tail], [tail, block, blocks], [block, hole, blocks]]
+    {
+        assert_eq!(read(&ranges).await, [true; 3], "{ranges:?}");
+    }
+    corrupt_block(&cluster.target_dir(1), &whole[8192..9000]);
+    assert_eq!(read(&[blocks, block, tail]).await, [true, false, true]);
+}
+
 /// Waits until `condition` holds; a hang fails.
 async fn eventually(condition: impl Fn() -> bool) {
     let waiting = async {

@@ -180,6 +180,7 @@ pub(crate) fn serve(arguments: &[String]) {
                 data_dir: dir,
                 identity: identity("storage"),
                 capacity_bytes: u64::MAX,
+                map_cache_bytes: 64 << 20,
             };
             let running = fs3_storage::serve(config, stop).await.expect("the storage server starts");
             println!("{}", running.addr);

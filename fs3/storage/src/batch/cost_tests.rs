@@ -12,6 +12,7 @@ use firefly_proto::mgmtd;
 use firefly_types::costs::{Costs, CountingAllocator};
 use firefly_types::{ClusterId, ClusterSecret, NodeId, RoutingVersion};
 use fs3_core::target::{Event, Update, payload_crc};
+use std::sync::Arc;
 use std::time::Duration;
 
 #[global_allocator]
@@ -76,6 +77,7 @@ impl Fixture {
             data_dir: disk.data_dir.clone(),
             identity: Identity { cluster: ClusterId(7), secret, name: "test".into() },
             capacity_bytes: 64 << 20,
+            map_cache_bytes: 64 << 20,
         };
         let server = Server::new(config, Default::default(), 1);
         let node = Node::new(Arc::clone(&server.shared), disk.clone(), disks::open(&server, &disk));
@@ -145,7 +147,7 @@ impl Fixture {
     }
 
     async fn call(&self, head: &[u8]) -> Reply {
-        serve(&self.server, head, MAX_BATCH_BYTES as usize).await.unwrap()
+        serve(&self.server, head, MAX_BATCH_BYTES as usize, |_| None).await.unwrap()
     }
 
     /// The costs and the `io_uring_enter` calls of one batch, after another has filled the pools.
@@ -180,5 +182,44 @@ async fn a_batch_of_small_reads_has_exact_costs() {
     {
         println!("figure: server.{name}_per_read = {:.3}", count as f64 / f64::from(READS));
     }
-    assert_eq!((costs.allocations, system_calls, costs.locks, costs.copied_bytes), (2352, 36, 3056, 1 << 20));
+    assert_eq!((costs.allocations, system_calls, costs.locks, costs.copied_bytes), (24, 1, 11, 0));
+    let (double, system_calls) = fixture.measure(&fixture.request(2 * READS, 4096, 0)).await;
+    // The decoder doubles its list of reads once more.
+    assert_eq!((double, system_calls), (Costs { allocations: costs.allocations + 1, ..costs }, 1));
+    let (large, system_calls) = fixture.measure(&fixture.request(64, 64 << 10, 0)).await;
+    assert_eq!((large.locks, large.copied_bytes, system_calls), (costs.locks, 0, 1));
+}
+
+#[tokio::test]
+async fn unaligned_reads_cost_one_copy() {
+    let fixture = Fixture::start(2).await;
+    let request = fixture.request(64, 10_000, 77);
+    let (costs, system_calls) = fixture.measure(&request).await;
+    assert_eq!((costs.copied_bytes, system_calls), (64 * 10_000, 1));
+    let Reply { head, data: Some(Payload::Here(data)) } = fixture.call(&request.encode_to_vec()).await else {
+        panic!("the reply has no payload");
+    };
+    let (results, content) = (pb::ReadBatchReply::decode(head).unwrap().results, content());
+    for ((read, result), bytes) in request.reads.iter().zip(results).zip(data.chunks(10_000)) {
+        assert!(bytes == &content[read.offset as usize..][..10_000]);
+        assert_eq!(result.reply.unwrap().crc32c, payload_crc(bytes));
+    }
+}
+
+#[tokio::test]
+#[ignore = "a benchmark, which needs an optimised build"]
+async fn slow_cost_in_cpu_time() {
+    let fixture = Fixture::start(4).await;
+    let _null = null_disk::enable();
+    let cpu_time =
+        || Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime)).unwrap();
+    for (name, reads, length) in [("4k", 256, 4096), ("1m", 1, CHUNK_BYTES)] {
+        const BATCHES: u32 = 1000;
+        let (head, start) = (fixture.request(reads, length, 0).encode_to_vec(), cpu_time());
+        for _ in 0..BATCHES {
+            fixture.call(&head).await;
+        }
+        let micros = (cpu_time() - start).as_secs_f64() * 1e6 / f64::from(BATCHES * reads);
+        println!("figure: server.cpu_us_per_{name}_read = {micros:.2}");
+    }
 }

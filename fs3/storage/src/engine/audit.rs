@@ -5,7 +5,7 @@ use super::alloc::Allocator;
 use super::buffer::Payload;
 use super::core::{Core, EngineError, Op};
 use super::disk::Disk;
-use super::index::Map;
+use super::index::{LeafRef, Map};
 use super::leaf::Leaf;
 use super::state::LeafAt;
 use firefly_types::lock;
@@ -54,7 +54,7 @@ impl<B: Payload> Core<B> {
                 .plan_read(id, false, 0..entry.length)
                 .ok_or_else(|| wrong(format!("{id} is missing")))?;
             self.load_leaves(disk, &mut plan)?;
-            for (_, leaf) in plan.leaves.iter().filter(|_| !matches!(entry.map, Map::Block(_))) {
+            for (_, leaf) in &plan.leaves {
                 if let LeafAt::Loaded(leaf) = leaf {
                     leaf.blocks_without(&Leaf::default(), &mut data);
                 }
@@ -66,7 +66,7 @@ impl<B: Payload> Core<B> {
         state.alloc.available();
         let place = |block| [Extent { start: block, count: 1 }];
         for (id, entry) in state.index.iter() {
-            for (number, at) in entry.leaves().iter().enumerate() {
+            for (number, LeafRef { at, .. }) in entry.leaves().iter().enumerate() {
                 match at.block {
                     super::format::HOLE => {}
                     super::index::DIRTY => {

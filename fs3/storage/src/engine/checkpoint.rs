@@ -26,6 +26,7 @@ use super::buffer::{AlignedBuf, Payload};
 use super::core::{Core, Op, Plant, Shared};
 use super::disk::IoKind;
 use super::format::{LogRecord, PageKind, PagePtr, Superblock, page_crc};
+use super::index::LeafRef;
 use super::log::Log;
 use super::state::DirtyLeaf;
 use super::writer::Writer;
@@ -174,7 +175,7 @@ impl<B: Payload> Writer<B> {
             let at = pages.put(places.next(), PageKind::Leaf(id, number), leaf.encode());
             was.into_iter().for_each(|was| Extent::add(&mut replaced, was.block));
             let slot = state.index.leaves_mut(id).and_then(|leaves| leaves.get_mut(number as usize));
-            *slot.expect("a changed leaf belongs to a chunk") = at;
+            *slot.expect("a changed leaf belongs to a chunk") = LeafRef { at, hint: leaf.hint() };
             state.writing.insert((id, number), (at, leaf));
         }
 

@@ -1,14 +1,14 @@
 //! The engine as a value: operations and disk completions in, disk requests and results out.
 
-use super::alloc::{PAGE_BLOCKS, ReadEpoch};
+use super::alloc::PAGE_BLOCKS;
 use super::buffer::Payload;
+use super::cache::{CacheBudget, LeafCache};
 use super::disk::{Completion, Disk, Io, is_full};
 use super::format::{FormatError, Header, LogRecord};
-use super::index::{DIRTY, leaves_of};
-use super::leaf::LEAF_BLOCKS;
+use super::index::DIRTY;
 use super::plan::WriteOp;
 use super::read::ReadPlan;
-use super::state::{LeafAt, State};
+use super::state::State;
 use super::writer::Writer;
 use super::{BLOCK_BYTES, Extent};
 use firefly_types::{ChunkId, ErrorKind, lock};
@@ -130,6 +130,8 @@ pub enum Plant {
     ForgetLogEarly,
     /// A checkpoint stores blocks as used that nothing leads to.
     LeakLeaving,
+    /// Location hints are off by one block, and reads do not compare them with the leaf.
+    WrongHints,
 }
 
 /// Sizes.
@@ -148,6 +150,7 @@ pub struct EngineOptions {
     pub first_log_bytes: u64,
     /// Memory for leaves of block maps. A leaf is about 1 KiB for a MiB that was written at once, and
     /// up to 5 KiB for one overwritten at random. A checkpoint begins when half of it has changed.
+    /// The targets of a server share a larger cache for unchanged leaves.
     pub cache_bytes: usize,
     /// Payload that one group takes at most: bounds the latency that its flush adds.
     pub group_bytes: usize,
@@ -385,34 +388,17 @@ impl<B: Payload> Core<B> {
 
     /// Takes hold of a part of a chunk's committed or pending version for reading.
     pub fn plan_read(&self, id: ChunkId, pending: bool, range: Range<u32>) -> Option<ReadPlan> {
-        let mut shared = lock(&self.shared);
-        let state = &mut shared.state;
-        let meta = match (pending, state.pending.get(&id)) {
-            (true, next) => next?.meta(),
-            (false, _) => state.index.get(id)?.meta(),
-        };
-        let range = range.start..range.end.min(meta.length);
-        let bytes = LEAF_BLOCKS * BLOCK_BYTES as u32;
-        let last = if range.is_empty() { 0 } else { range.end.div_ceil(bytes).min(leaves_of(meta.length)) };
-        let leaves: Vec<(u32, LeafAt)> = (range.start / bytes..last)
-            .map(|number| {
-                let leaf = if pending { state.pending_leaf(id, number) } else { state.leaf(id, number) };
-                (number, leaf)
-            })
-            .collect();
-        let epoch = match self.options.plant {
-            Some(Plant::ReuseUnderReads) => Arc::new(ReadEpoch),
-            _ => state.alloc.epoch(),
-        };
-        Some(ReadPlan {
-            id,
-            meta,
-            leaves,
-            believe: self.believes(),
-            handed_over: false,
-            lost: Vec::new(),
-            _epoch: epoch,
-        })
+        self.planner().plan(id, pending, range)
+    }
+
+    /// Makes the leaf cache draw on a budget that other targets share, instead of [`EngineOptions::cache_bytes`].
+    pub(crate) fn share_cache(&self, budget: Arc<CacheBudget>) {
+        lock(&self.shared).state.cache = LeafCache::new(budget);
+    }
+
+    /// Evicts leaves if other targets need their share of the budget.
+    pub(crate) fn trim_cache(&self) {
+        lock(&self.shared).state.cache.trim();
     }
 
     /// Whether blocks vouch for themselves: a planted bug.

@@ -1,18 +1,19 @@
 //! The engine at work: the value of [`super::core`] with a disk under it.
 //!
-//! One thread of the caller's drives groups and checkpoints with [`Engine::turn`]; reads go through
-//! threads of their own. Both use io_uring where the disk is a file and the kernel allows it,
+//! One thread of the caller's drives groups and checkpoints with [`Engine::turn`]; reads start on
+//! the threads that ask for them. Both use io_uring where the disk is a file and the kernel allows it,
 //! and blocking calls elsewhere.
 
-use super::BLOCK_BYTES;
-use super::buffer::{AlignedBuf, Arena, Memory, Payload};
+use super::batch::BlockRead;
+use super::buffer::{Arena, Payload};
 use super::core::{Core, Done, EngineError, EngineOptions, Outstanding, Usage};
 use super::disk::{Disk, Io, IoKind};
 use super::format::Header;
-use super::pieces::{Own, Pieces, Room, takes_blocks};
-use super::read::{Fetch, ReadPlan};
-use super::reader::{Filled, Reader};
+use super::pieces::Own;
+use super::read::ReadPlan;
+use super::reader::{Reader, Volume, read_blocks, recycle, take_buffer};
 use super::ring::Ring;
+use crate::meter::Meter;
 use firefly_types::{ChunkId, lock};
 use fs3_core::target::{RecordPage, Recovered, Update};
 use rustix::event::EventfdFlags;
@@ -22,7 +23,6 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::sync::oneshot;
 
 /// Records of commits that nobody waits for go to disk after this at the latest.
 const LAZY: Duration = Duration::from_millis(50);
@@ -97,7 +97,7 @@ impl<D: Disk, B: Payload> Engine<D, B> {
         let disk = Arc::new(disk);
         let (core, recovered) = Core::open(&*disk, header, options)?;
         let refuse = way == Way::Threads;
-        let reader = Reader::start(Arc::clone(&disk), &header.target.to_string(), refuse)?;
+        let reader = Reader::start(disk.clone(), &header.target.to_string(), refuse)?;
         let event =
             rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).ok().map(Arc::new);
         let wake = Wake {
@@ -312,8 +312,7 @@ impl<D: Disk, B: Payload> Engine<D, B> {
 
     /// Which bytes of the planned range's blocks are no holes, in order.
     pub async fn stored(&self, plan: &mut ReadPlan) -> Result<Vec<Range<u32>>, EngineError> {
-        self.core.check_open()?;
-        self.load_leaves(plan).await?;
+        self.read(plan, 0, &mut []).await?;
         Ok(plan.stored())
     }
 
@@ -321,131 +320,20 @@ impl<D: Disk, B: Payload> Engine<D, B> {
     /// Every block that is touched is verified as a whole. Must run in a runtime of tokio with I/O.
     pub async fn read(&self, plan: &mut ReadPlan, offset: usize, out: &mut [u8]) -> Result<(), EngineError> {
         self.core.check_open()?;
-        self.load_leaves(plan).await?;
-        plan.fill_holes(offset, out);
-        let fetches = plan.fetches(offset, out.len());
-        let reads = self.reader.read(self.buffers(&fetches)).await;
-        for (fetch, filled) in fetches.iter().zip(reads) {
-            let (buf, result) = received(filled).await?;
-            match result {
-                Ok(()) => plan.deliver(fetch, &buf, offset, out)?,
-                Err(_) => self.read_apart(plan, fetch, offset, out).await?,
-            }
-            self.reader.recycle(buf);
+        let mut reads = [BlockRead::new(plan, offset..offset + out.len(), 0, 0)];
+        let buffer = take_buffer(reads[0].blocks().end);
+        let Own(buffer) = read_blocks(&[self.volume(None)], &mut reads, Own(buffer)).await;
+        if let Some(error) = reads[0].error.take() {
+            return Err(error);
         }
+        out.copy_from_slice(&buffer[reads[0].bytes()]);
+        recycle(buffer);
         Ok(())
     }
 
-    /// As [`Engine::read`], for the first `length` bytes of `memory`. The disk puts the blocks there without
-    /// a copy if `offset` is the beginning of one and `memory` has room for whole ones. An error keeps it.
-    pub async fn read_into<M: Memory>(
-        &self,
-        plan: &mut ReadPlan,
-        offset: usize,
-        length: usize,
-        mut memory: M,
-    ) -> Result<M, EngineError> {
-        // A single block is cheaper through registered memory.
-        if length > BLOCK_BYTES {
-            self.core.check_open()?;
-            self.load_leaves(plan).await?;
-            let (Own(back), is_placed) = self.place(plan, offset, length, Own(memory)).await?;
-            memory = back;
-            if is_placed {
-                plan.fill_holes(offset, &mut memory[..length]);
-                plan.check(offset, &memory[..length.next_multiple_of(BLOCK_BYTES)])?;
-                return Ok(memory);
-            }
-        }
-        self.read(plan, offset, &mut memory[..length]).await?;
-        Ok(memory)
-    }
-
-    /// Has the disk fill `room`, which nobody here looks at, if who gets the bytes verifies them. Gives
-    /// nothing where that is not possible or has failed: they are to be read in another way then.
-    pub async fn read_unseen<R: Room>(
-        &self,
-        plan: &mut ReadPlan,
-        offset: usize,
-        length: usize,
-        room: R,
-    ) -> Result<Option<R>, EngineError> {
-        self.core.check_open()?;
-        self.load_leaves(plan).await?;
-        if !plan.is_for_others(offset, length) {
-            return Ok(None);
-        }
-        let (room, is_placed) = self.place(plan, offset, length, room).await?;
-        Ok(is_placed.then_some(room))
-    }
-
-    /// Reads blocks to their places in `room`, which begins at `offset` of the chunk. Says whether that was
-    /// possible; in any case nothing is on its way there any more.
-    async fn place<R: Room>(
-        &self,
-        plan: &ReadPlan,
-        offset: usize,
-        length: usize,
-        room: R,
-    ) -> Result<(R, bool), EngineError> {
-        let mut room = Arc::new(room);
-        let wanted: Vec<(u64, Pieces)> = {
-            // Asked where it stays.
-            let (start, len) = Arc::get_mut(&mut room).expect("nobody else has it yet").bytes();
-            if !takes_blocks(start, len, offset, length) {
-                return Ok((Arc::into_inner(room).expect("nobody else has it yet"), false));
-            }
-            let fetches = plan.fetches(offset, length).into_iter();
-            let pieces =
-                |fetch: &Fetch| Pieces::new(fetch, offset, start, Arc::clone(&room) as _, &self.reader.waste);
-            fetches.map(|fetch| (fetch.offset(), pieces(&fetch))).collect()
-        };
-        let mut is_placed = true;
-        for read in self.reader.place(wanted).await {
-            is_placed &= matches!(read.await, Ok(Ok(())));
-        }
-        let room = Arc::into_inner(room).ok_or_else(|| EngineError::Failed("it is closed".into()))?;
-        Ok((room, is_placed))
-    }
-
-    fn buffers(&self, fetches: &[Fetch]) -> Vec<(u64, AlignedBuf)> {
-        fetches.iter().map(|fetch| (fetch.offset(), self.reader.buffer(fetch.bytes()))).collect()
-    }
-
-    /// One of several blocks cannot be read: find out which by reading them one by one.
-    async fn read_apart(
-        &self,
-        plan: &ReadPlan,
-        fetch: &Fetch,
-        offset: usize,
-        out: &mut [u8],
-    ) -> Result<(), EngineError> {
-        let fetches = plan.apart(fetch);
-        let reads = self.reader.read(self.buffers(&fetches)).await;
-        for (fetch, filled) in fetches.iter().zip(reads) {
-            let (buf, result) = received(filled).await?;
-            result.map_err(|_| plan.unreadable(fetch))?;
-            plan.deliver(fetch, &buf, offset, out)?;
-        }
-        Ok(())
-    }
-
-    async fn load_leaves(&self, plan: &mut ReadPlan) -> Result<(), EngineError> {
-        let missing = plan.missing();
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let wanted = missing
-            .iter()
-            .map(|at| (u64::from(at.block) * BLOCK_BYTES as u64, self.reader.buffer(BLOCK_BYTES)))
-            .collect();
-        let mut pages = Vec::with_capacity(missing.len());
-        for filled in self.reader.read(wanted).await {
-            let (page, result) = received(filled).await?;
-            result?;
-            pages.push(page);
-        }
-        plan.supply(&self.core, pages.iter().map(|page| &page[..]))
+    /// The engine's part in a batch of reads. `meter` measures its disk.
+    pub(crate) fn volume<'a>(&'a self, meter: Option<&'a Arc<Meter>>) -> Volume<'a, B> {
+        Volume { core: &self.core, reader: &self.reader, meter }
     }
 
     /// Puts a block right with bytes from another replica (see [`Core::repair`]).
@@ -489,8 +377,4 @@ impl<D: Disk, B: Payload> Engine<D, B> {
     pub fn core(&self) -> &Core<B> {
         &self.core
     }
-}
-
-async fn received(filled: oneshot::Receiver<Filled>) -> Result<Filled, EngineError> {
-    filled.await.map_err(|_| EngineError::Failed("it is closed".into()))
 }

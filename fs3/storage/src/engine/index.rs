@@ -6,11 +6,13 @@
 //! A million chunks of 1 MiB take about 60 MB.
 
 use super::BLOCK_BYTES;
+use super::cache::LeafKey;
 use super::format::{FormatError, HOLE, MAX_VERSION, PagePtr, Reader, damaged, put_chunk};
-use super::leaf::{BlockPtr, LEAF_BLOCKS};
+use super::leaf::{BlockPtr, Hint, LEAF_BLOCKS};
 use firefly_types::ChunkId;
 use fs3_core::target::{MAX_CHUNK_BYTES, Meta};
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 /// Bytes of records that a page holds.
 const ROOM: usize = BLOCK_BYTES - 2;
@@ -19,8 +21,21 @@ const STEP: usize = 16;
 
 /// `PagePtr::block` of a leaf whose newest state is in memory only.
 pub(super) const DIRTY: u32 = u32::MAX - 1;
-pub(super) const NO_LEAF: PagePtr = PagePtr { block: HOLE, crc: 0 };
-pub(super) const DIRTY_LEAF: PagePtr = PagePtr { block: DIRTY, crc: 0 };
+pub(super) const NO_LEAF: LeafRef = LeafRef::new(PagePtr { block: HOLE, crc: 0 });
+pub(super) const DIRTY_LEAF: LeafRef = LeafRef::new(PagePtr { block: DIRTY, crc: 0 });
+
+/// The pointer to a leaf, and the hint for exactly that leaf. The hint is not stored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct LeafRef {
+    pub(super) at: PagePtr,
+    pub(super) hint: Hint,
+}
+
+impl LeafRef {
+    const fn new(at: PagePtr) -> Self {
+        Self { at, hint: Hint::UNKNOWN }
+    }
+}
 
 /// Blocks of a chunk of this length.
 pub(super) fn blocks_of(length: u32) -> u32 {
@@ -37,8 +52,8 @@ pub(super) fn leaves_of(length: u32) -> u32 {
 pub(super) enum Map {
     /// A chunk of at most one block has its pointer here and no leaf.
     Block(Option<BlockPtr>),
-    One(PagePtr),
-    Many(Box<[PagePtr]>),
+    One(LeafRef),
+    Many(Box<[LeafRef]>),
 }
 
 /// A committed chunk.
@@ -61,7 +76,7 @@ impl Entry {
         Meta { version: self.version, length: self.length, digest: self.digest }
     }
 
-    pub(super) fn leaves(&self) -> &[PagePtr] {
+    pub(super) fn leaves(&self) -> &[LeafRef] {
         match &self.map {
             Map::Block(_) => &[],
             Map::One(leaf) => std::slice::from_ref(leaf),
@@ -69,7 +84,7 @@ impl Entry {
         }
     }
 
-    pub(super) fn leaves_mut(&mut self) -> &mut [PagePtr] {
+    pub(super) fn leaves_mut(&mut self) -> &mut [LeafRef] {
         match &mut self.map {
             Map::Block(_) => &mut [],
             Map::One(leaf) => std::slice::from_mut(leaf),
@@ -78,7 +93,7 @@ impl Entry {
     }
 
     /// A map for `length` bytes with these leaves, cut or extended with holes.
-    pub(super) fn map_for(length: u32, leaves: &[PagePtr]) -> Map {
+    pub(super) fn map_for(length: u32, leaves: &[LeafRef]) -> Map {
         let leaf = |i: usize| leaves.get(i).copied().unwrap_or(NO_LEAF);
         match leaves_of(length) {
             _ if blocks_of(length) <= 1 => Map::Block(None),
@@ -111,7 +126,7 @@ impl Entry {
             }
             Map::One(_) | Map::Many(_) => {
                 out.push(2);
-                for leaf in self.leaves() {
+                for LeafRef { at: leaf, .. } in self.leaves() {
                     debug_assert_ne!(leaf.block, DIRTY, "a leaf is written before what points to it");
                     out.extend(leaf.block.to_le_bytes());
                     out.extend(leaf.crc.to_le_bytes());
@@ -136,8 +151,10 @@ impl Entry {
                 Map::Block(Some(BlockPtr { block, crc, version }))
             }
             (2, false) => {
-                let leaves = (0..leaves_of(length)).map(|_| reader.page()).collect::<Result<Vec<_>, _>>()?;
-                if leaves.iter().any(|leaf| leaf.block == DIRTY) {
+                let leaves = (0..leaves_of(length))
+                    .map(|_| reader.page().map(LeafRef::new))
+                    .collect::<Result<Vec<_>, _>>()?;
+                if leaves.iter().any(|leaf| leaf.at.block == DIRTY) {
                     return Err(damaged(format!("a leaf of chunk {id} was never written")));
                 }
                 Self::map_for(length, &leaves)
@@ -217,18 +234,29 @@ impl Index {
     }
 
     pub(super) fn get(&self, id: ChunkId) -> Option<&Entry> {
-        let page = &self.pages[&self.key_for(id)?];
+        let (_, page) = self.pages.range(..=id).next_back()?;
         let at = page.entries.binary_search_by_key(&id, |(id, _)| *id).ok()?;
         Some(&page.entries[at].1)
     }
 
     /// Changes leaves of a chunk in place.
-    pub(super) fn leaves_mut(&mut self, id: ChunkId) -> Option<&mut [PagePtr]> {
+    pub(super) fn leaves_mut(&mut self, id: ChunkId) -> Option<&mut [LeafRef]> {
         let key = self.key_for(id)?;
         let page = self.pages.get_mut(&key)?;
         let at = page.entries.binary_search_by_key(&id, |(id, _)| *id).ok()?;
         page.dirty = true;
         Some(page.entries[at].1.leaves_mut())
+    }
+
+    /// Records the hint of the leaf at `at`, unless that leaf has been replaced. The page stays clean.
+    pub(super) fn set_hint(&mut self, (id, number): LeafKey, at: PagePtr, hint: Hint) {
+        if let Some((_, page)) = self.pages.range_mut(..=id).next_back()
+            && let Ok(position) = page.entries.binary_search_by_key(&id, |(id, _)| *id)
+            && let Some(leaf) = page.entries[position].1.leaves_mut().get_mut(number as usize)
+            && leaf.at == at
+        {
+            leaf.hint = hint;
+        }
     }
 
     pub(super) fn set(&mut self, id: ChunkId, entry: Entry) {
@@ -324,6 +352,13 @@ impl Index {
         self.pages.values().flat_map(|page| page.entries.iter().map(|(id, entry)| (*id, entry)))
     }
 
+    /// The chunks after `after`, or all.
+    pub(super) fn iter_after(&self, after: Option<ChunkId>) -> impl Iterator<Item = (ChunkId, &Entry)> + '_ {
+        let first = after.and_then(|id| self.key_for(id)).map_or(Bound::Unbounded, Bound::Included);
+        let entries = self.pages.range((first, Bound::Unbounded)).flat_map(|(_, page)| &page.entries);
+        entries.map(|(id, entry)| (*id, entry)).skip_while(move |(id, _)| Some(*id) <= after)
+    }
+
     /// Pages that a checkpoint has to write.
     pub(super) fn dirty_pages(&self) -> usize {
         self.pages.values().filter(|p| p.dirty).count()
@@ -372,7 +407,7 @@ pub(super) fn golden() -> Vec<u8> {
     use firefly_types::{DataId, Generation};
     let id = |index| ChunkId { data: DataId(1), generation: Generation(2), index };
     let block = BlockPtr { block: 5, crc: 0x0102_0304, version: 6 };
-    let leaves = [PagePtr { block: 7, crc: 0x1112_1314 }, NO_LEAF];
+    let leaves = [LeafRef::new(PagePtr { block: 7, crc: 0x1112_1314 }), NO_LEAF];
     let entry = |length, map| Entry { version: 9, length, digest: 0x2122_2324, map };
     let page = IndexPage::new(
         vec![
@@ -393,7 +428,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn entry(version: u64, length: u32) -> Entry {
-        let map = match Entry::map_for(length, &[PagePtr { block: 7, crc: 8 }]) {
+        let map = match Entry::map_for(length, &[LeafRef::new(PagePtr { block: 7, crc: 8 })]) {
             Map::Block(_) if length > 0 => Map::Block(Some(BlockPtr { block: 1, crc: 2, version })),
             map => map,
         };
@@ -420,6 +455,9 @@ mod tests {
                 prop_assert_eq!(index.chunks(), plain.len());
             }
             prop_assert!(index.iter().eq(plain.iter().map(|(id, e)| (*id, e))));
+            for (skipped, id) in plain.keys().enumerate().step_by(37) {
+                prop_assert!(index.iter_after(Some(*id)).eq(index.iter().skip(skipped + 1)));
+            }
             let mut written = Vec::new();
             index.write_dirty(|bytes| {
                 written.push(bytes);

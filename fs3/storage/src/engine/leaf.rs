@@ -46,6 +46,30 @@ impl Run {
     }
 }
 
+/// The longest part of a leaf that is contiguous in the volume. See [`super::hints`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Hint {
+    /// Its first block in the volume.
+    pub(super) block: u32,
+    /// Its first block, counted from the leaf's first.
+    first: u16,
+    count: u16,
+}
+
+impl Hint {
+    pub(super) const UNKNOWN: Self = Self { block: 0, first: 0, count: 0 };
+
+    pub(super) fn is_known(self) -> bool {
+        self.count > 0
+    }
+
+    /// The block of the volume for a block of the leaf, if the hint covers it.
+    pub(super) fn locate(self, index: u32) -> Option<u32> {
+        let offset = index.checked_sub(self.first.into())?;
+        (offset < self.count.into()).then(|| self.block + offset)
+    }
+}
+
 /// A part of a block map. Blocks that no run covers are holes: they read as zeros.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Leaf {
@@ -71,6 +95,17 @@ impl Leaf {
         let run = self.runs.get(at).filter(|r| u32::from(r.first) <= index)?;
         let block = run.block + (index - u32::from(run.first));
         Some(BlockPtr { block, crc: self.crcs[index as usize], version: run.version })
+    }
+
+    pub(super) fn hint(&self) -> Hint {
+        let is_contiguous =
+            |a: &Run, b: &Run| a.end() == u32::from(b.first) && a.block + u32::from(a.count) == b.block;
+        let extents = self.runs.chunk_by(is_contiguous).map(|runs| Hint {
+            block: runs[0].block,
+            first: runs[0].first,
+            count: runs.iter().map(|run| run.count).sum(),
+        });
+        extents.max_by_key(|hint| hint.count).unwrap_or(Hint::UNKNOWN)
     }
 
     /// Makes the blocks of `range` holes.
@@ -183,8 +218,9 @@ impl Leaf {
         }
         leaf.crcs = vec![0; leaf.runs.last().map_or(0, |r| r.end() as usize)];
         for run in &leaf.runs {
-            for crc in &mut leaf.crcs[usize::from(run.first)..run.end() as usize] {
-                *crc = reader.u32()?;
+            let stored = reader.take(usize::from(run.count) * 4)?.as_chunks().0;
+            for (crc, bytes) in leaf.crcs[usize::from(run.first)..].iter_mut().zip(stored) {
+                *crc = u32::from_le_bytes(*bytes);
             }
         }
         Ok(leaf)
@@ -221,6 +257,11 @@ mod tests {
                 }
                 for (i, expected) in plain.iter().enumerate() {
                     prop_assert_eq!(leaf.get(i as u32), *expected);
+                }
+                let hint = leaf.hint();
+                prop_assert_eq!(hint.is_known(), !leaf.is_empty());
+                for (i, expected) in (0..).zip(&plain).filter(|(i, _)| hint.locate(*i).is_some()) {
+                    prop_assert_eq!(hint.locate(i), expected.map(|ptr| ptr.block));
                 }
                 prop_assert_eq!(&Leaf::decode(&leaf.encode()).unwrap(), &leaf);
                 let mut freed = Vec::new();

@@ -17,7 +17,7 @@
 //!   written side by side and made durable by one flush. Why a power cut at any moment loses nothing
 //!   that was acknowledged and invents nothing: [`recovery`].
 //! * **Maps are paged** ([`state`], [`cache`]): memory holds the table of chunks ([`index`]) and a
-//!   bounded cache of map leaves, so a cold read costs two disk reads.
+//!   bounded cache of map leaves. A cold read fetches its leaf and its data together ([`hints`]).
 //! * **Checkpoints are incremental** ([`checkpoint`]): they write the pages that changed, beside the
 //!   groups that go on, and free the log behind them.
 //! * **Space is accounted to the block** ([`audit`]). The volume grows in steps that fit what it holds, and
@@ -29,8 +29,8 @@
 //!
 //! [`Core`] is a value without threads, clock or files: operations and disk completions go in, disk
 //! requests and results come out, in whatever order the disk completes them. [`Engine`] drives it
-//! on a real disk: one thread owns an io_uring for groups and checkpoints, reads share another whose
-//! completions a task of their runtime takes, and blocking calls stand in where io_uring is refused. [`MemDisk`] is a disk that loses power, for
+//! on a real disk: one thread owns an io_uring for groups and checkpoints, reads go in batches ([`batch`]) to
+//! the ring of the calling thread, and blocking calls stand in where io_uring is refused. [`MemDisk`] is a disk that loses power, for
 //! tests and the simulator; [`Plant`] lists bugs that those tests must find.
 //!
 //! # Limits
@@ -40,6 +40,7 @@
 
 mod alloc;
 mod audit;
+mod batch;
 mod buffer;
 mod cache;
 mod checkpoint;
@@ -50,6 +51,7 @@ mod file_disk;
 mod format;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
+mod hints;
 mod index;
 mod leaf;
 mod log;
@@ -66,6 +68,8 @@ mod recovery;
 mod ring;
 mod space;
 mod state;
+mod submission;
+mod thread_ring;
 mod writer;
 
 #[cfg(test)]
@@ -73,7 +77,9 @@ mod tests;
 
 pub use self::core::{Core, Done, EngineError, EngineOptions, Plant, Usage};
 pub use audit::Audit;
+pub(crate) use batch::BlockRead;
 pub use buffer::{AlignedBuf, Memory, Payload};
+pub(crate) use cache::CacheBudget;
 pub use disk::{Completion, Disk, Io, IoKind, is_full};
 pub use driver::{Driver, Engine, Way};
 pub use file_disk::{FileDisk, file_system_of, reserve_of};
@@ -83,8 +89,10 @@ pub use format::{
 pub use leaf::BlockPtr;
 pub use lossy_disk::LossyDisk;
 pub use mem_disk::{MemDisk, WriteFault};
-pub use pieces::Room;
+pub(crate) use pieces::{Own, Room};
+pub(crate) use read::Planner;
 pub use read::ReadPlan;
+pub(crate) use reader::{Volume, read_blocks};
 pub use recovery::is_empty;
 
 /// Bytes in a block: the unit of redirection, of checksums and of everything on the volume. Format 2

@@ -2,114 +2,218 @@
 //! each stretch of the volume, with a list of places.
 
 use super::BLOCK_BYTES;
-use super::buffer::{ALIGN, AlignedBuf, Memory};
+use super::buffer::{AlignedBuf, Memory};
 use super::disk::Disk;
-use super::read::{Fetch, GAP_BLOCKS};
-use std::any::Any;
 use std::io;
+use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::sync::Arc;
+use std::sync::{LazyLock, OnceLock};
+
+/// Blocks of others that are read along rather than begin another request. 64 KiB cost less than a
+/// request does.
+const GAP_BLOCKS: u32 = 16;
+/// Blocks that one request fetches at most.
+const REQUEST_BLOCKS: u32 = 512;
+
+/// Where the blocks that lie between wanted ones go. Only the kernel touches it.
+static WASTE: LazyLock<AlignedBuf> = LazyLock::new(|| AlignedBuf::zeroed(GAP_BLOCKS as usize * BLOCK_BYTES));
 
 /// Memory that a disk may fill.
 ///
 /// # Safety
 /// What `bytes` gives can be written to by the kernel for as long as the value lives, wherever that is
 /// moved, and nobody looks at it meanwhile who minds what it holds.
-pub unsafe trait Room: Send + Sync + 'static {
+pub(crate) unsafe trait Room: Send + Sync + 'static {
     /// Where it is, and how long.
     fn bytes(&mut self) -> (*mut u8, usize);
+
+    /// The same memory, if this process may touch it.
+    fn readable(&mut self) -> Option<&mut [u8]> {
+        None
+    }
 }
 
 /// Memory of this process.
-pub(super) struct Own<M>(pub(super) M);
+pub(crate) struct Own<M>(pub(crate) M);
 
 // SAFETY: it is exclusively this value's, which nobody looks into before the read has ended. That its
 // address does not change when it is moved is what makes it memory that is lent, not a value: an array
 // moves, so it is asked for its place only where it stays.
 unsafe impl<M: Memory> Room for Own<M> {
     fn bytes(&mut self) -> (*mut u8, usize) {
-        (self.0.as_mut_ptr(), self.0.len())
+        let len = self.0.len();
+        (self.0.as_mut_ptr(), len)
+    }
+
+    fn readable(&mut self) -> Option<&mut [u8]> {
+        Some(&mut self.0)
     }
 }
 
-/// Where the blocks that lie between wanted ones go.
-pub(super) struct Waste(AlignedBuf);
-
-impl Waste {
-    pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self(AlignedBuf::zeroed(GAP_BLOCKS as usize * BLOCK_BYTES)))
-    }
+/// What a request fetches.
+#[derive(Clone, Copy)]
+pub(super) enum Content {
+    /// The leaf at this position in the read's plan, into this page of the round.
+    Leaf { position: usize, page: usize },
+    /// Data blocks.
+    Blocks,
+    /// One block of a read that was split, with its index in the chunk.
+    Block { index: u32 },
 }
 
-/// Places for the bytes of one request.
-pub(super) struct Pieces {
-    places: Vec<libc::iovec>,
-    bytes: usize,
-    /// Whose the places are.
-    _owners: (Arc<dyn Any + Send + Sync>, Arc<Waste>),
+/// A read of consecutive blocks of a volume.
+pub(super) struct Request {
+    /// The indices of its volume and of its read in the batch.
+    pub(super) volume: usize,
+    pub(super) read: usize,
+    pub(super) content: Content,
+    /// Its first block in the volume.
+    pub(super) block: u32,
+    count: u32,
+    vectors: Range<usize>,
+    error: OnceLock<io::Error>,
 }
 
-// SAFETY: the places are the owners', which may be sent and shared.
-unsafe impl Send for Pieces {}
-
-/// Whether memory at `start` of `room` bytes takes the blocks of `length` bytes from `offset` on.
-pub(super) fn takes_blocks(start: *mut u8, room: usize, offset: usize, length: usize) -> bool {
-    let is_aligned = start.addr().is_multiple_of(ALIGN) && offset.is_multiple_of(BLOCK_BYTES);
-    is_aligned && room >= length.next_multiple_of(BLOCK_BYTES)
-}
-
-impl Pieces {
-    /// Places for `fetch` in the memory of `owner` that begins at `start` and holds the chunk from `offset`
-    /// on. It must take all of its blocks ([`takes_blocks`]).
-    pub(super) fn new(
-        fetch: &Fetch,
-        offset: usize,
-        start: *mut u8,
-        owner: Arc<dyn Any + Send + Sync>,
-        waste: &Arc<Waste>,
-    ) -> Self {
-        let mut places: Vec<libc::iovec> = Vec::with_capacity(1);
-        let mut at = fetch.block;
-        let mut end = std::ptr::null_mut();
-        for (index, ptr) in &fetch.wanted {
-            if ptr.block > at {
-                let len = (ptr.block - at) as usize * BLOCK_BYTES;
-                places.push(libc::iovec { iov_base: waste.0.start().cast(), iov_len: len });
-                end = std::ptr::null_mut();
-            }
-            let to = start.wrapping_add(*index as usize * BLOCK_BYTES - offset);
-            match places.last_mut() {
-                Some(last) if to == end => last.iov_len += BLOCK_BYTES,
-                _ => places.push(libc::iovec { iov_base: to.cast(), iov_len: BLOCK_BYTES }),
-            }
-            end = to.wrapping_add(BLOCK_BYTES);
-            at = ptr.block + 1;
-        }
-        Self { places, bytes: fetch.bytes(), _owners: (owner, Arc::clone(waste)) }
+impl Request {
+    pub(super) fn offset(&self) -> u64 {
+        u64::from(self.block) * BLOCK_BYTES as u64
     }
 
-    /// For the kernel.
-    pub(super) fn places(&self) -> &[libc::iovec] {
-        &self.places
-    }
-
-    /// Bytes of the request.
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.count as usize * BLOCK_BYTES
     }
 
-    /// Fills them here and now, from `offset` of the volume on.
-    pub(super) fn read<D: Disk + ?Sized>(&self, disk: &D, offset: u64) -> io::Result<()> {
-        let file = disk.file().ok_or(io::ErrorKind::Unsupported)?;
-        let offset = i64::try_from(offset).map_err(|_| io::ErrorKind::InvalidInput)?;
-        // SAFETY: each place may be written to while the owners live, which this holds.
-        let read = unsafe {
-            libc::preadv(file.as_raw_fd(), self.places.as_ptr(), self.places.len() as libc::c_int, offset)
-        };
-        match read {
-            n if n < 0 => Err(io::Error::last_os_error()),
-            n if n as usize == self.bytes => Ok(()),
-            _ => Err(io::ErrorKind::UnexpectedEof.into()),
+    pub(super) fn set_result(&self, result: io::Result<()>) {
+        if let Err(error) = result {
+            self.error.get_or_init(|| error);
         }
+    }
+
+    pub(super) fn error(&self) -> Option<io::Error> {
+        self.error.get().map(|error| io::Error::new(error.kind(), error.to_string()))
+    }
+}
+
+/// The requests of one round, with the memory that they fill.
+pub(super) struct Requests {
+    list: Vec<Request>,
+    vectors: Vec<libc::iovec>,
+    /// Whether this process may touch the memory.
+    is_readable: bool,
+}
+
+// SAFETY: the vectors are only addresses. Each use of them is an unsafe operation with its own conditions.
+unsafe impl Send for Requests {}
+// SAFETY: as above.
+unsafe impl Sync for Requests {}
+
+impl Requests {
+    pub(super) fn new(capacity: usize, is_readable: bool) -> Self {
+        Self { list: Vec::with_capacity(capacity), vectors: Vec::with_capacity(capacity), is_readable }
+    }
+
+    pub(super) fn list(&self) -> &[Request] {
+        &self.list
+    }
+
+    pub(super) fn vectors(&self, request: &Request) -> &[libc::iovec] {
+        &self.vectors[request.vectors.clone()]
+    }
+
+    /// Adds the request for a leaf. `owner` has the indices of the volume and the read.
+    pub(super) fn push_leaf(
+        &mut self,
+        owner: (usize, usize),
+        content: Content,
+        block: u32,
+        page: &mut [u8; BLOCK_BYTES],
+    ) {
+        self.push(owner, content, block, page.as_mut_ptr());
+    }
+
+    fn push(&mut self, (volume, read): (usize, usize), content: Content, block: u32, memory: *mut u8) {
+        let vectors = self.vectors.len()..self.vectors.len() + 1;
+        self.vectors.push(libc::iovec { iov_base: memory.cast(), iov_len: BLOCK_BYTES });
+        self.list.push(Request { volume, read, content, block, count: 1, vectors, error: OnceLock::new() });
+    }
+
+    /// Adds the requests for `blocks`, which are pairs of a block of the volume and its index in the chunk. The block
+    /// with the index `first` goes to `memory`. Nearby blocks share a request, unless `is_split`.
+    pub(super) fn push_data(
+        &mut self,
+        owner: (usize, usize),
+        blocks: &mut [(u32, u32)],
+        (first, memory): (u32, *mut u8),
+        is_split: bool,
+    ) {
+        blocks.sort_unstable();
+        let earlier = self.list.len();
+        for &(block, index) in blocks.iter() {
+            let to = memory.wrapping_add((index - first) as usize * BLOCK_BYTES);
+            let nearby = self.list[earlier..].last_mut().and_then(|last| {
+                let gap = block.checked_sub(last.block + last.count)?;
+                (!is_split && gap <= GAP_BLOCKS && block - last.block < REQUEST_BLOCKS).then_some((last, gap))
+            });
+            let Some((request, gap)) = nearby else {
+                self.push(
+                    owner,
+                    if is_split { Content::Block { index } } else { Content::Blocks },
+                    block,
+                    to,
+                );
+                continue;
+            };
+            if gap > 0 {
+                let iov_len = gap as usize * BLOCK_BYTES;
+                self.vectors.push(libc::iovec { iov_base: WASTE.start().cast(), iov_len });
+            }
+            match self.vectors.last_mut() {
+                Some(last) if gap == 0 && last.iov_base.wrapping_byte_add(last.iov_len) == to.cast() => {
+                    last.iov_len += BLOCK_BYTES;
+                }
+                _ => self.vectors.push(libc::iovec { iov_base: to.cast(), iov_len: BLOCK_BYTES }),
+            }
+            request.count += gap + 1;
+            request.vectors.end = self.vectors.len();
+        }
+    }
+
+    /// Carries out one request with a blocking call.
+    ///
+    /// # Safety
+    /// The request's memory must be alive, and nothing else may use it meanwhile.
+    pub(super) unsafe fn read_blocking<D: Disk + ?Sized>(
+        &self,
+        request: &Request,
+        disk: &D,
+    ) -> io::Result<()> {
+        let vectors = self.vectors(request);
+        if let Some(file) = disk.file() {
+            let (count, offset) = (vectors.len() as libc::c_int, request.offset() as libc::off_t);
+            loop {
+                // SAFETY: the caller guarantees that the kernel may write to the memory.
+                match unsafe { libc::preadv(file.as_raw_fd(), vectors.as_ptr(), count, offset) } {
+                    ..0 if io::Error::last_os_error().kind() == io::ErrorKind::Interrupted => {}
+                    ..0 => return Err(io::Error::last_os_error()),
+                    read if read as usize == request.bytes() => return Ok(()),
+                    _ => return Err(io::ErrorKind::UnexpectedEof.into()),
+                }
+            }
+        }
+        // Simulated disks have no file, and fill only contiguous memory.
+        if !self.is_readable {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        let mut buffer = AlignedBuf::zeroed(request.bytes());
+        disk.read(request.offset(), &mut buffer)?;
+        let mut rest = &buffer[..];
+        for vector in vectors {
+            let part = rest.split_off(..vector.iov_len).expect("the vectors add up to the request");
+            if vector.iov_base != WASTE.start().cast() {
+                // SAFETY: the memory is readable, and the caller guarantees exclusive use.
+                unsafe { vector.iov_base.cast::<u8>().copy_from_nonoverlapping(part.as_ptr(), part.len()) };
+            }
+        }
+        Ok(())
     }
 }

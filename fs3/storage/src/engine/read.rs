@@ -7,57 +7,99 @@
 use super::BLOCK_BYTES;
 use super::alloc::ReadEpoch;
 use super::buffer::{AlignedBuf, Payload};
-use super::core::{Core, EngineError};
+use super::cache::LeafKey;
+use super::core::{Core, EngineError, Plant, Shared};
 use super::disk::Disk;
 use super::format::{PageKind, PagePtr, page_crc};
+use super::index::{LeafRef, Map, leaves_of};
 use super::leaf::{BlockPtr, LEAF_BLOCKS, Leaf};
+use super::padding::remove_zeros;
 use super::plan::{is_intact, plain_crc};
 use super::state::LeafAt;
-use firefly_types::costs::{Cost, count};
 use firefly_types::{ChunkId, lock};
-use fs3_core::target::{Digest, Meta};
+use fs3_core::target::{Digest, Meta, payload_crc};
+use smallvec::SmallVec;
 use std::ops::Range;
-use std::sync::Arc;
-
-/// Blocks of others that are read along rather than begin another request. 64 KiB cost less than a
-/// request does.
-pub(super) const GAP_BLOCKS: u32 = 16;
-/// Blocks that one request fetches at most.
-const REQUEST_BLOCKS: u32 = 512;
+use std::sync::{Arc, MutexGuard};
 
 /// One version of a part of one chunk, kept from reuse while this lives.
 pub struct ReadPlan {
     pub(super) id: ChunkId,
     pub(super) meta: Meta,
-    pub(super) leaves: Vec<(u32, LeafAt)>,
-    pub(super) believe: bool,
+    /// A small read has at most two, and so needs no allocation.
+    pub(super) leaves: SmallVec<[(u32, LeafAt); 2]>,
+    /// The pointer of a committed chunk of one block, which has no leaf.
+    only_block: Option<BlockPtr>,
+    believe: bool,
+    /// See [`Plant::WrongHints`].
+    pub(super) trusts_hints: bool,
     /// The reader verifies.
-    pub(super) handed_over: bool,
+    handed_over: bool,
     /// Blocks that are read as zeros, because their content is lost.
-    pub(super) lost: Vec<u32>,
-    pub(super) _epoch: Arc<ReadEpoch>,
+    lost: Vec<u32>,
+    _epoch: Arc<ReadEpoch>,
 }
 
-/// Neighbouring blocks of the volume that are fetched together.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Fetch {
-    /// First block.
-    pub(super) block: u32,
-    /// Blocks.
-    pub(super) count: u32,
-    /// Those that are wanted: index in the chunk, pointer.
-    pub(super) wanted: Vec<(u32, BlockPtr)>,
+/// The engine's lock, held to plan several reads.
+pub(crate) struct Planner<'a, B> {
+    shared: MutexGuard<'a, Shared<B>>,
+    plant: Option<Plant>,
+    believe: bool,
 }
 
-impl Fetch {
-    /// Where it lies in the volume, bytes.
-    pub(super) fn offset(&self) -> u64 {
-        u64::from(self.block) * BLOCK_BYTES as u64
+impl<B> Planner<'_, B> {
+    /// See [`Core::plan_read`].
+    pub(crate) fn plan(&mut self, id: ChunkId, pending: bool, range: Range<u32>) -> Option<ReadPlan> {
+        let state = &mut self.shared.state;
+        let numbers = |meta: Meta| {
+            let (end, bytes) = (range.end.min(meta.length), LEAF_BLOCKS * BLOCK_BYTES as u32);
+            let last = if range.start < end { end.div_ceil(bytes).min(leaves_of(meta.length)) } else { 0 };
+            range.start / bytes..last
+        };
+        let (mut leaves, mut only_block) = (SmallVec::new(), None);
+        let meta = if pending {
+            let meta = state.pending.get(&id)?.meta();
+            leaves.extend(numbers(meta).map(|number| (number, state.pending_leaf(id, number))));
+            meta
+        } else {
+            let entry = state.index.get(id)?;
+            let meta = entry.meta();
+            match entry.map {
+                Map::Block(ptr) => only_block = ptr,
+                _ => leaves.extend(numbers(meta).map(|n| (n, LeafAt::Page(entry.leaves()[n as usize])))),
+            }
+            for (number, leaf) in &mut leaves {
+                if let LeafAt::Page(reference) = *leaf {
+                    *leaf = state.find_leaf((id, *number), reference);
+                }
+            }
+            meta
+        };
+        let trusts_hints = self.plant == Some(Plant::WrongHints);
+        for (_, leaf) in leaves.iter_mut().filter(|_| trusts_hints) {
+            if let LeafAt::Page(reference) = leaf {
+                reference.hint.block += 1;
+            }
+        }
+        let epoch = match self.plant {
+            Some(Plant::ReuseUnderReads) => Arc::new(ReadEpoch),
+            _ => state.alloc.epoch(),
+        };
+        Some(ReadPlan {
+            id,
+            meta,
+            leaves,
+            only_block,
+            believe: self.believe,
+            trusts_hints,
+            handed_over: false,
+            lost: Vec::new(),
+            _epoch: epoch,
+        })
     }
 
-    /// Bytes to be fetched.
-    pub(super) fn bytes(&self) -> usize {
-        self.count as usize * BLOCK_BYTES
+    pub(crate) fn check_open(&self) -> Result<(), EngineError> {
+        self.shared.failed.clone().map_or(Ok(()), |reason| Err(EngineError::Failed(reason)))
     }
 }
 
@@ -67,50 +109,49 @@ impl ReadPlan {
         self.meta
     }
 
-    /// Leaves that are on disk only.
-    pub(super) fn missing(&self) -> Vec<PagePtr> {
-        let at = |leaf: &LeafAt| match leaf {
-            LeafAt::Page(at) => Some(*at),
+    /// Leaves that are on disk only, with their positions in the plan.
+    pub(super) fn missing(&self) -> impl Iterator<Item = (usize, PagePtr)> {
+        self.leaves.iter().enumerate().filter_map(|(position, (_, leaf))| match leaf {
+            LeafAt::Page(reference) => Some((position, reference.at)),
             _ => None,
-        };
-        self.leaves.iter().filter_map(|(_, leaf)| at(leaf)).collect()
+        })
     }
 
-    /// Takes in pages of leaves, in the order of [`ReadPlan::missing`].
-    pub(super) fn supply<'a, B: Payload>(
+    /// Verifies the page of a missing leaf, and puts the leaf in the place of its reference.
+    pub(super) fn supply(
         &mut self,
-        core: &Core<B>,
-        pages: impl Iterator<Item = &'a [u8]>,
-    ) -> Result<(), EngineError> {
-        let mut missing = self.leaves.iter_mut().filter(|(_, leaf)| matches!(leaf, LeafAt::Page(_)));
-        for page in pages {
-            let Some((number, slot)) = missing.next() else { break };
-            let LeafAt::Page(at) = *slot else { break };
-            let corrupt = EngineError::CorruptMap { chunk: self.id, leaf: *number, block: at.block };
-            if page_crc(PageKind::Leaf(self.id, *number), page) != at.crc {
-                return Err(corrupt);
-            }
-            let leaf = Arc::new(Leaf::decode(page).map_err(|_| corrupt)?);
-            lock(&core.shared).state.cache.put((self.id, *number), at, Arc::clone(&leaf));
-            *slot = LeafAt::Loaded(leaf);
+        position: usize,
+        page: &[u8],
+    ) -> Result<(LeafKey, LeafRef, Arc<Leaf>), EngineError> {
+        let (number, slot) = &mut self.leaves[position];
+        let LeafAt::Page(reference) = *slot else { unreachable!("only missing leaves are fetched") };
+        let corrupt = EngineError::CorruptMap { chunk: self.id, leaf: *number, block: reference.at.block };
+        if page_crc(PageKind::Leaf(self.id, *number), page) != reference.at.crc {
+            return Err(corrupt);
         }
-        Ok(())
+        let leaf = Arc::new(Leaf::decode(page).map_err(|_| corrupt)?);
+        *slot = LeafAt::Loaded(Arc::clone(&leaf));
+        Ok(((self.id, *number), reference, leaf))
+    }
+
+    fn leaf_of(&self, index: u32) -> Option<&LeafAt> {
+        let position = (index / LEAF_BLOCKS).checked_sub(self.leaves.first()?.0)?;
+        Some(&self.leaves.get(position as usize)?.1)
     }
 
     /// Where a block of the chunk lies; `None` for a hole.
     fn pointer(&self, index: u32) -> Option<BlockPtr> {
-        let number = index / LEAF_BLOCKS;
-        let first = self.leaves.first()?.0;
-        match &self.leaves.get(number.checked_sub(first)? as usize)?.1 {
-            LeafAt::Loaded(leaf) => leaf.get(index % LEAF_BLOCKS),
-            LeafAt::Hole => None,
-            LeafAt::Page(_) => unreachable!("leaves are supplied before blocks are asked for"),
+        match self.leaf_of(index) {
+            Some(LeafAt::Loaded(leaf)) => leaf.get(index % LEAF_BLOCKS),
+            Some(LeafAt::Hole) => None,
+            Some(LeafAt::Page(_)) => unreachable!("leaves are supplied before blocks are asked for"),
+            None => self.only_block.filter(|_| index == 0),
         }
     }
 
     /// Bytes of the chunk that are no holes, in order. Leaves are there.
     pub(super) fn stored(&self) -> Vec<Range<u32>> {
-        let mut stored: Vec<Range<u32>> = Vec::new();
+        let mut stored: Vec<Range<u32>> = self.only_block.iter().map(|_| 0..self.meta.length).collect();
         for (number, leaf) in &self.leaves {
             let LeafAt::Loaded(leaf) = leaf else { continue };
             for blocks in leaf.stretches() {
@@ -145,194 +186,135 @@ impl ReadPlan {
         lost
     }
 
-    /// What to fetch for `length` bytes from `offset` on, which must lie within the chunk and the
-    /// range that was planned.
-    pub(super) fn fetches(&self, offset: usize, length: usize) -> Vec<Fetch> {
-        assert!(offset + length <= self.meta.length as usize, "a read past the chunk's end");
-        let blocks = (offset / BLOCK_BYTES) as u32..(offset + length).div_ceil(BLOCK_BYTES) as u32;
-        let mut wanted: Vec<(u32, BlockPtr)> =
-            blocks.filter_map(|index| Some((index, self.place(index)?))).collect();
-        wanted.sort_by_key(|(_, ptr)| ptr.block);
-        let mut fetches: Vec<Fetch> = Vec::new();
-        for (index, ptr) in wanted {
-            debug_assert!(
-                fetches.last().is_none_or(|l| l.block + l.count <= ptr.block),
-                "block {} twice in {:?}: {index}",
-                ptr.block,
-                self.id
-            );
-            if let Some(last) = fetches.last_mut()
-                && ptr.block - (last.block + last.count) <= GAP_BLOCKS
-                && ptr.block + 1 - last.block <= REQUEST_BLOCKS
-            {
-                last.count = ptr.block + 1 - last.block;
-                last.wanted.push((index, ptr));
-                continue;
+    fn location(&self, index: u32) -> Location {
+        match self.leaf_of(index) {
+            Some(LeafAt::Page(reference)) if !self.lost.contains(&index) => {
+                reference.hint.locate(index % LEAF_BLOCKS).map_or(Location::Unknown, Location::Block)
             }
-            fetches.push(Fetch { block: ptr.block, count: 1, wanted: vec![(index, ptr)] });
+            Some(LeafAt::Page(_)) => Location::Hole,
+            _ => self.place(index).map_or(Location::Hole, |ptr| Location::Block(ptr.block)),
         }
-        fetches
     }
 
-    /// Checks whole blocks that were put where they belong: `bytes` begin at `offset`, the beginning of one.
-    pub(super) fn check(&self, offset: usize, bytes: &[u8]) -> Result<(), EngineError> {
-        for (index, block) in (offset / BLOCK_BYTES..).zip(bytes.as_chunks::<BLOCK_BYTES>().0) {
-            if let Some(ptr) = self.place(index as u32) {
-                self.verify(index as u32, ptr, block)?;
+    /// Sets `blocks` to the stored blocks of a byte range, as pairs of a block of the volume and its index in the
+    /// chunk. Returns false if a leaf must be read first.
+    pub(super) fn locate(&self, range: &Range<usize>, blocks: &mut Vec<(u32, u32)>) -> bool {
+        blocks.clear();
+        blocks.reserve(block_range(range).len());
+        for index in block_range(range) {
+            match self.location(index) {
+                Location::Block(block) => blocks.push((block, index)),
+                Location::Hole => {}
+                Location::Unknown => return false,
             }
         }
-        Ok(())
+        true
     }
 
-    /// Whether nobody here needs to see the bytes of this range: who gets them verifies them, and there
-    /// are no holes to fill.
-    pub(super) fn is_for_others(&self, offset: usize, length: usize) -> bool {
-        let mut blocks = offset / BLOCK_BYTES..(offset + length).div_ceil(BLOCK_BYTES);
-        self.handed_over && !self.believe && blocks.all(|index| self.place(index as u32).is_some())
+    /// Leaves the verification of whole blocks to the receiver, who compares the bytes with [`ReadPlan::crc`]. The
+    /// partial blocks at the edges of a range are still verified here.
+    pub fn hand_over(&mut self) {
+        self.handed_over = !self.believe;
     }
 
-    /// Leaves it to who gets the bytes to compare them with [`ReadPlan::crc`]. Parts of blocks, which
-    /// have none, are verified here all the same.
-    pub fn hand_over(&mut self, offset: usize, length: usize) {
-        // The last block is padded with zeros, so its checksum also gives that of its bytes alone.
-        let is_tail = offset.is_multiple_of(BLOCK_BYTES) && offset + length == self.meta.length as usize;
-        self.handed_over = is_tail || is_whole(offset, length);
+    /// Whether the index's digest is the checksum that the receiver compares.
+    fn uses_digest(&self, range: &Range<usize>) -> bool {
+        self.handed_over && !range.is_empty() && *range == (0..self.meta.length as usize)
     }
 
-    /// Whether it was left to them.
-    pub fn is_handed_over(&self) -> bool {
+    /// Whether a read does without its missing leaves: hints locate all blocks, and the digest covers them.
+    pub(super) fn skips_leaves(&self, range: &Range<usize>) -> bool {
+        self.uses_digest(range)
+            && self.missing().next().is_some()
+            && block_range(range).all(|index| matches!(self.location(index), Location::Block(_)))
+    }
+
+    /// The blocks that a byte range covers completely. The padding of the chunk's last block does not count.
+    fn inner_blocks(&self, range: &Range<usize>) -> Range<u32> {
+        let is_tail = range.end == self.meta.length as usize;
+        let end = if is_tail { range.end.div_ceil(BLOCK_BYTES) } else { range.end / BLOCK_BYTES };
+        range.start.div_ceil(BLOCK_BYTES) as u32..end as u32
+    }
+
+    /// Whether the disk alone can deliver a range: the receiver verifies all of it, and no hole is known in it.
+    pub(crate) fn needs_no_cpu(&self, range: &Range<usize>) -> bool {
         self.handed_over
+            && self.inner_blocks(range) == block_range(range)
+            && block_range(range).all(|index| !matches!(self.location(index), Location::Hole))
     }
 
-    fn verify(&self, index: u32, ptr: BlockPtr, block: &[u8]) -> Result<(), EngineError> {
-        if self.believe || self.handed_over || is_intact(self.id, index, ptr, block) {
+    /// Fills the holes among the whole blocks of a range, and verifies the blocks that were not handed over.
+    pub(super) fn complete(&self, range: &Range<usize>, blocks: &mut [u8]) -> Result<(), EngineError> {
+        if self.skips_leaves(range) {
             return Ok(());
         }
-        Err(self.corrupt(index, ptr))
-    }
-
-    /// CRC-32C of whole blocks that were read, out of those in the map; `None` if a part of a block
-    /// is asked for and was not handed over.
-    pub fn crc(&self, offset: usize, length: usize) -> Option<u32> {
-        // Blocks that vouch for themselves (a planted bug) vouch for themselves to the client, too.
-        if self.believe {
-            return None;
-        }
-        if !self.handed_over && !is_whole(offset, length) {
-            return None;
-        }
-        let mut digest = Digest::default();
-        for index in offset / BLOCK_BYTES..(offset + length).div_ceil(BLOCK_BYTES) {
-            digest.push(plain_crc(self.id, index as u32, self.pointer(index as u32)));
-        }
-        Some(super::padding::remove_zeros(digest.finish(), length.next_multiple_of(BLOCK_BYTES) - length))
-    }
-
-    /// Checks what was fetched and puts it where it belongs in `out`, which begins at `offset` of the
-    /// chunk. Every block is verified as a whole.
-    pub(super) fn deliver(
-        &self,
-        fetch: &Fetch,
-        bytes: &[u8],
-        offset: usize,
-        out: &mut [u8],
-    ) -> Result<(), EngineError> {
-        for (index, ptr) in &fetch.wanted {
-            let at = (ptr.block - fetch.block) as usize * BLOCK_BYTES;
-            let block = &bytes[at..at + BLOCK_BYTES];
-            self.verify(*index, *ptr, block)?;
-            let start = *index as usize * BLOCK_BYTES;
-            let from = start.max(offset);
-            let to = (start + BLOCK_BYTES).min(offset + out.len());
-            count(Cost::CopiedByte, to - from);
-            out[from - offset..to - offset].copy_from_slice(&block[from - start..to - start]);
+        let handed_over = if self.handed_over { self.inner_blocks(range) } else { 0..0 };
+        for (index, block) in block_range(range).zip(blocks.as_chunks_mut::<BLOCK_BYTES>().0) {
+            match self.place(index) {
+                None => block.fill(0),
+                Some(_) if self.believe || handed_over.contains(&index) => {}
+                Some(ptr) if is_intact(self.id, index, ptr, block) => {}
+                Some(ptr) => return Err(self.corrupt(index, ptr)),
+            }
         }
         Ok(())
+    }
+
+    /// The CRC-32C that the bytes read from `offset` on must have. Only partial blocks are summed; the checksums of
+    /// the others come from the map.
+    pub fn crc(&self, offset: usize, bytes: &[u8]) -> u32 {
+        let range = offset..offset + bytes.len();
+        let inner = self.inner_blocks(&range);
+        // With the injected bug, blocks vouch for themselves to the client too.
+        if inner.is_empty() || self.believe {
+            return payload_crc(bytes);
+        }
+        let start = inner.start as usize * BLOCK_BYTES;
+        let end = range.end.min(inner.end as usize * BLOCK_BYTES);
+        let head = if start == offset { 0 } else { payload_crc(&bytes[..start - offset]) };
+        let crc = self.append_stored(head, &(start..end), self.uses_digest(&range));
+        if end == range.end { crc } else { crc32c::crc32c_append(crc, &bytes[end - offset..]) }
+    }
+
+    /// [`ReadPlan::crc`] for a range that [needs no CPU](ReadPlan::needs_no_cpu).
+    pub(crate) fn stored_crc(&self, range: &Range<usize>) -> u32 {
+        self.append_stored(0, range, self.uses_digest(range))
+    }
+
+    /// Continues `crc` with the stored checksums of a range without partial blocks.
+    fn append_stored(&self, crc: u32, range: &Range<usize>, uses_digest: bool) -> u32 {
+        let mut digest = Digest::resume(if uses_digest { self.meta.digest } else { crc });
+        if !uses_digest {
+            block_range(range).for_each(|index| digest.push(plain_crc(self.id, index, self.pointer(index))));
+        }
+        remove_zeros(digest.finish(), range.end.next_multiple_of(BLOCK_BYTES) - range.end)
     }
 
     fn corrupt(&self, index: u32, ptr: BlockPtr) -> EngineError {
         EngineError::Corrupt { chunk: self.id, index, block: ptr.block }
     }
-
-    /// Zeros the holes of `out`, which begins at `offset` of the chunk.
-    pub(super) fn fill_holes(&self, offset: usize, out: &mut [u8]) {
-        let (first, last) = (offset / BLOCK_BYTES, (offset + out.len()).div_ceil(BLOCK_BYTES));
-        for index in first..last {
-            if self.place(index as u32).is_none() {
-                let start = index * BLOCK_BYTES;
-                let (from, to) = (start.max(offset), (start + BLOCK_BYTES).min(offset + out.len()));
-                out[from - offset..to - offset].fill(0);
-            }
-        }
-    }
-
-    /// A fetch for each block of one that the disk could not do: to find out which it is.
-    pub(super) fn apart(&self, fetch: &Fetch) -> Vec<Fetch> {
-        let one = |(index, ptr): &(u32, BlockPtr)| Fetch {
-            block: ptr.block,
-            count: 1,
-            wanted: vec![(*index, *ptr)],
-        };
-        fetch.wanted.iter().map(one).collect()
-    }
-
-    /// The error that says that a single block cannot be read.
-    pub(super) fn unreadable(&self, fetch: &Fetch) -> EngineError {
-        let (index, ptr) = fetch.wanted[0];
-        self.corrupt(index, ptr)
-    }
 }
 
-/// Whether a range consists of whole blocks.
-fn is_whole(offset: usize, length: usize) -> bool {
-    offset.is_multiple_of(BLOCK_BYTES) && length.is_multiple_of(BLOCK_BYTES)
+enum Location {
+    Block(u32),
+    Hole,
+    /// The leaf is not in memory, and its hint does not cover the block.
+    Unknown,
+}
+
+/// The indices of the blocks that a byte range touches.
+pub(super) fn block_range(range: &Range<usize>) -> Range<u32> {
+    let end = if range.is_empty() { range.start / BLOCK_BYTES } else { range.end.div_ceil(BLOCK_BYTES) };
+    (range.start / BLOCK_BYTES) as u32..end as u32
 }
 
 impl<B: Payload> Core<B> {
-    /// Fills `out` from `offset` on, one request after the other.
-    pub fn read<D: Disk + ?Sized>(
-        &self,
-        disk: &D,
-        plan: &mut ReadPlan,
-        offset: usize,
-        out: &mut [u8],
-    ) -> Result<(), EngineError> {
-        self.check_open()?;
-        self.load_leaves(disk, plan)?;
-        plan.fill_holes(offset, out);
-        for fetch in plan.fetches(offset, out.len()) {
-            let mut buf = AlignedBuf::zeroed(fetch.bytes());
-            if disk.read(fetch.offset(), &mut buf).is_ok() {
-                plan.deliver(&fetch, &buf, offset, out)?;
-                continue;
-            }
-            for fetch in plan.apart(&fetch) {
-                let mut buf = AlignedBuf::zeroed(fetch.bytes());
-                disk.read(fetch.offset(), &mut buf).map_err(|_| plan.unreadable(&fetch))?;
-                plan.deliver(&fetch, &buf, offset, out)?;
-            }
-        }
-        Ok(())
+    pub(crate) fn planner(&self) -> Planner<'_, B> {
+        Planner { shared: lock(&self.shared), plant: self.options.plant, believe: self.believes() }
     }
 
-    pub(super) fn load_leaves<D: Disk + ?Sized>(
-        &self,
-        disk: &D,
-        plan: &mut ReadPlan,
-    ) -> Result<(), EngineError> {
-        for at in plan.missing() {
-            let mut page = AlignedBuf::zeroed(BLOCK_BYTES);
-            disk.read(u64::from(at.block) * BLOCK_BYTES as u64, &mut page)?;
-            plan.supply(self, std::iter::once(&page[..]))?;
-        }
-        Ok(())
-    }
-
-    pub(super) fn check_open(&self) -> Result<(), EngineError> {
-        match self.failed() {
-            Some(reason) => Err(EngineError::Failed(reason)),
-            None => Ok(()),
-        }
+    pub(crate) fn check_open(&self) -> Result<(), EngineError> {
+        self.planner().check_open()
     }
 
     /// Puts a block right with bytes from another replica. They are proven by the pointer, so it

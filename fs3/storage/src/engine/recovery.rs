@@ -28,6 +28,7 @@ use super::format::{
     self, FormatError, Header, LogRecord, PageKind, PagePtr, PendingRecord, Reader, Superblock, damaged,
     is_lost, page_crc, seal,
 };
+use super::index::LeafRef;
 use super::leaf::{BlockPtr, Leaf};
 use super::log::{Log, read_frames};
 use super::plan::is_intact;
@@ -373,7 +374,7 @@ impl<'a, D: Disk + ?Sized> Replay<'a, D> {
         Ok(match self.state.leaf(id, number) {
             LeafAt::Hole => Arc::default(),
             LeafAt::Loaded(leaf) => leaf,
-            LeafAt::Page(at) => {
+            LeafAt::Page(LeafRef { at, .. }) => {
                 let leaf = Arc::new(Leaf::decode(&self.page(at, PageKind::Leaf(id, number))?)?);
                 self.state.cache.put((id, number), at, Arc::clone(&leaf));
                 leaf

@@ -1,11 +1,10 @@
 //! io_uring: requests of the engine carried out by the kernel, completions in any order.
 //!
-//! The engine's thread owns a [`Ring`] of its own for groups and checkpoints. Reads share another
-//! one ([`super::reader`]). Both register the volume's file, and the memory of small requests.
+//! The engine's thread owns a [`Ring`] of its own for groups and checkpoints. It registers the volume's
+//! file, and the memory of small requests. Reads use other rings ([`super::thread_ring`]).
 
 use super::buffer::{AlignedBuf, Arena};
 use super::disk::{Completion, Disk, Io, IoKind};
-use super::pieces::Pieces;
 use io_uring::{IoUring, opcode, squeue, types};
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -14,14 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Requests that the kernel has at a time.
-pub(super) const DEPTH: u32 = 256;
+const DEPTH: u32 = 256;
 /// The registered file.
 const VOLUME: types::Fixed = types::Fixed(0);
 /// Completion of the request that watches for wake-ups.
 const WAKE: u64 = u64::MAX;
 
 /// Makes a ring with the file and the arena registered. Fails where io_uring is refused.
-pub(super) fn make(file: BorrowedFd<'_>, arena: &Arc<Arena>) -> io::Result<(IoUring, bool)> {
+fn make(file: BorrowedFd<'_>, arena: &Arc<Arena>) -> io::Result<(IoUring, bool)> {
     let ring = IoUring::new(DEPTH)?;
     ring.submitter().register_files(&[file.as_raw_fd()])?;
     let (base, len) = arena.whole();
@@ -34,12 +33,7 @@ pub(super) fn make(file: BorrowedFd<'_>, arena: &Arc<Arena>) -> io::Result<(IoUr
 }
 
 /// A request of the kernel to fill or write `buf`. The caller keeps the buffer until the completion.
-pub(super) fn entry(
-    buf: &mut AlignedBuf,
-    offset: u64,
-    write: bool,
-    arena: Option<&Arc<Arena>>,
-) -> squeue::Entry {
+fn entry(buf: &mut AlignedBuf, offset: u64, write: bool, arena: Option<&Arc<Arena>>) -> squeue::Entry {
     let len = u32::try_from(buf.len()).expect("no request has 4 GiB");
     let fixed = arena.is_some_and(|arena| buf.is_in(arena));
     match (write, fixed) {
@@ -48,12 +42,6 @@ pub(super) fn entry(
         (true, false) => opcode::Write::new(VOLUME, buf.as_ptr(), len).offset(offset).build(),
         (true, true) => opcode::WriteFixed::new(VOLUME, buf.as_ptr(), len, 0).offset(offset).build(),
     }
-}
-
-/// A request of the kernel to fill `pieces`. The caller keeps them until the completion.
-pub(super) fn scatter(pieces: &Pieces, offset: u64) -> squeue::Entry {
-    let places = pieces.places();
-    opcode::Readv::new(VOLUME, places.as_ptr(), places.len() as u32).offset(offset).build()
 }
 
 /// What a completion says: done, or to be done again in the plain way (interrupted, or cut short).

@@ -3,9 +3,9 @@
 
 use super::Extent;
 use super::alloc::Allocator;
-use super::cache::{LeafCache, LeafKey};
+use super::cache::{CacheBudget, LeafCache, LeafKey};
 use super::format::{Change, FormatError, HOLE, PagePtr, PendingRecord, damaged};
-use super::index::{DIRTY, DIRTY_LEAF, Entry, Index, Map, NO_LEAF, blocks_of, leaves_of};
+use super::index::{DIRTY, DIRTY_LEAF, Entry, Index, LeafRef, Map, NO_LEAF, blocks_of, leaves_of};
 use super::leaf::{LEAF_BLOCKS, Leaf};
 use firefly_types::ChunkId;
 use fs3_core::target::{Meta, RecordPage, Records, Recovered, RecoveredPending};
@@ -20,7 +20,7 @@ pub(super) enum LeafAt {
     /// In memory.
     Loaded(Arc<Leaf>),
     /// On disk.
-    Page(PagePtr),
+    Page(LeafRef),
 }
 
 /// A leaf that the last checkpoint does not have.
@@ -167,7 +167,7 @@ pub(super) struct State {
 impl State {
     pub(super) fn new(alloc: Allocator, cache_bytes: usize) -> Self {
         Self {
-            cache: LeafCache::new(cache_bytes),
+            cache: LeafCache::new(CacheBudget::new(cache_bytes)),
             bitmap: vec![None; alloc.pages() as usize],
             file_blocks: alloc.blocks(),
             alloc,
@@ -198,20 +198,21 @@ impl State {
             leaf.set(0, ptr.block, ptr.version, &[ptr.crc]);
             return LeafAt::Loaded(Arc::new(leaf));
         }
-        let at = entry.leaves().get(number as usize).copied().unwrap_or(NO_LEAF);
-        match at.block {
-            HOLE => LeafAt::Hole,
-            DIRTY => LeafAt::Loaded(Arc::clone(&self.dirty[&(id, number)].leaf)),
-            _ => self.leaf_page(id, number, at),
-        }
+        let reference = entry.leaves().get(number as usize).copied().unwrap_or(NO_LEAF);
+        self.find_leaf((id, number), reference)
     }
 
-    /// The leaf that lies, or will lie, at `at`.
-    pub(super) fn leaf_page(&mut self, id: ChunkId, number: u32, at: PagePtr) -> LeafAt {
-        if let Some((_, leaf)) = self.writing.get(&(id, number)).filter(|(place, _)| *place == at) {
+    /// The leaf that the index refers to.
+    pub(super) fn find_leaf(&mut self, key: LeafKey, reference: LeafRef) -> LeafAt {
+        match reference.at.block {
+            HOLE => return LeafAt::Hole,
+            DIRTY => return LeafAt::Loaded(Arc::clone(&self.dirty[&key].leaf)),
+            _ => {}
+        }
+        if let Some((_, leaf)) = self.writing.get(&key).filter(|(place, _)| *place == reference.at) {
             return LeafAt::Loaded(Arc::clone(leaf));
         }
-        self.cache.get((id, number), at).map_or(LeafAt::Page(at), LeafAt::Loaded)
+        self.cache.get(key, reference.at).map_or(LeafAt::Page(reference), LeafAt::Loaded)
     }
 
     /// Where the leaf of a chunk's pending version is.
@@ -300,10 +301,10 @@ impl State {
             return freed;
         }
         let old = self.index.get(id).cloned().unwrap_or_default();
-        let kept: &[PagePtr] = if record.whole { &[] } else { old.leaves() };
+        let kept: &[LeafRef] = if record.whole { &[] } else { old.leaves() };
         let mut map = Entry::map_for(record.length, kept);
         let stay = if record.whole || matches!(map, Map::Block(_)) { 0 } else { leaves_of(record.length) };
-        for (number, at) in old.leaves().iter().enumerate().skip(stay as usize) {
+        for (number, LeafRef { at, .. }) in old.leaves().iter().enumerate().skip(stay as usize) {
             self.drop_leaf((id, number as u32), *at);
         }
         let mut entry = Entry { version: record.version, length: record.length, digest: record.digest, map };
@@ -319,7 +320,7 @@ impl State {
             for (number, leaf) in leaves {
                 let key = (id, number);
                 let slot = &mut entry.leaves_mut()[number as usize];
-                let at = std::mem::replace(slot, if leaf.is_empty() { NO_LEAF } else { DIRTY_LEAF });
+                let at = std::mem::replace(slot, if leaf.is_empty() { NO_LEAF } else { DIRTY_LEAF }).at;
                 let was = self.unlink(key, at);
                 if leaf.is_empty() {
                     was.into_iter().for_each(|at| Extent::add(&mut self.later, at.block));
@@ -334,7 +335,7 @@ impl State {
 
     fn forget(&mut self, id: ChunkId) {
         if let Some(old) = self.index.remove(id) {
-            for (number, at) in old.leaves().iter().enumerate() {
+            for (number, LeafRef { at, .. }) in old.leaves().iter().enumerate() {
                 self.drop_leaf((id, number as u32), *at);
             }
         }

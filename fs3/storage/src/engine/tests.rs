@@ -5,6 +5,7 @@ mod faults;
 mod formats;
 mod model;
 mod planted;
+mod reads;
 mod real;
 mod space;
 
@@ -96,6 +97,28 @@ fn content(engine: &Engine, disk: &MemDisk, id: ChunkId) -> Option<Bytes> {
     let (meta, out) = read(engine, disk, id, false).unwrap()?;
     assert_eq!(meta.digest, Digest::of(&out), "the digest of {id} is that of its content");
     Some(out)
+}
+
+/// Restores the hints and takes away the cache, so that reads of stored leaves depend on hints.
+fn make_cold<D: Disk>(engine: &Engine, disk: &D) {
+    engine.share_cache(CacheBudget::new(0));
+    std::iter::successors(engine.load_hints(disk, None), |after| engine.load_hints(disk, Some(*after)))
+        .count();
+}
+
+/// Reads as a client that verifies the bytes itself. `None` if they fail its check.
+fn read_as_client<D: Disk>(
+    engine: &Engine,
+    disk: &D,
+    id: ChunkId,
+    range: std::ops::Range<usize>,
+) -> Result<Option<Bytes>, EngineError> {
+    let mut plan =
+        engine.plan_read(id, false, range.start as u32..range.end as u32).expect("the chunk exists");
+    plan.hand_over();
+    let mut out = vec![0xee; range.len()];
+    engine.read(disk, &mut plan, range.start, &mut out)?;
+    Ok((plan.crc(range.start, &out) == fs3_core::target::payload_crc(&out)).then_some(out))
 }
 
 /// What an update does, the plain way.

@@ -16,6 +16,7 @@ use super::checkpoint::Checkpoint;
 use super::core::{Core, Done, Op, Outstanding, Plant, Shared};
 use super::disk::{Completion, Io, IoKind};
 use super::format::{self, LogRecord, MAX_VERSION, PageKind, PagePtr, page_crc};
+use super::index::LeafRef;
 use super::leaf::Leaf;
 use super::log::Log;
 use super::plan::{Base, Plan, WriteOp, is_intact, plan};
@@ -398,7 +399,7 @@ impl<B: Payload> Writer<B> {
         match shared.state.leaf(chunk, number) {
             LeafAt::Hole => Some(Arc::default()),
             LeafAt::Loaded(leaf) => Some(leaf),
-            LeafAt::Page(at) => {
+            LeafAt::Page(LeafRef { at, .. }) => {
                 let buf = self.spare.take(BLOCK_BYTES);
                 let offset = u64::from(at.block) * BLOCK_BYTES as u64;
                 self.ask(IoKind::Read { offset, buf }, Waits::Leaf { item, part, number, at });

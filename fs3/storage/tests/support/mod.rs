@@ -336,6 +336,7 @@ impl Cluster {
             data_dir: self.data_dir(node),
             identity: self.identity.clone(),
             capacity_bytes: self.capacity_bytes,
+            map_cache_bytes: 64 << 20,
         };
         let stop = CancellationToken::new();
         let running = serve(config, stop.clone()).await.unwrap();

@@ -143,6 +143,9 @@ impl Run {
             disk.fail_after(None);
             let recovered;
             (engine, recovered) = Core::open(&disk, HEADER, self.options).map_err(|e| at(e.to_string()))?;
+            if self.seed % 4 == 2 {
+                make_cold(&engine, &disk);
+            }
             let audited = engine.audit(&disk).map_err(|e| at(e.to_string()));
             if !self.lying {
                 audited?;
@@ -171,6 +174,14 @@ impl Run {
                             || meta.digest != Digest::of(&bytes))
                     {
                         return Err(at(format!("{id} version {} has other content", meta.version)));
+                    }
+                }
+                if let Some(bytes) = history.at(committed).filter(|_| self.seed % 4 == 2) {
+                    for range in [0..bytes.len(), bytes.len() / 2..bytes.len()] {
+                        let held = read_as_client(&engine, &disk, *id, range.clone());
+                        if held.map_err(|e| at(e.to_string()))?.as_deref() != Some(&bytes[range]) {
+                            return Err(at(format!("a client cannot read version {committed} of {id}")));
+                        }
                     }
                 }
                 if let Some(version) = pending {

@@ -77,6 +77,9 @@ pub(super) fn with_fault(seed: u64, options: EngineOptions, fault: WriteFault) -
             };
         }
     }
+    if seed % 2 == 1 {
+        make_cold(&engine, &disk);
+    }
     for (id, states) in &chunks {
         let Some(mut plan) = engine.plan_read(*id, false, 0..u32::MAX) else { continue };
         let version = plan.meta().version;
@@ -84,6 +87,14 @@ pub(super) fn with_fault(seed: u64, options: EngineOptions, fault: WriteFault) -
         if version != *states.last_key_value().unwrap().0 {
             // The last frame of the log without its data, while the engine was closed.
             seen = true;
+        }
+        for range in [0..expected.len(), expected.len() / 3..expected.len()] {
+            match read_as_client(&engine, &disk, *id, range.clone()) {
+                Ok(Some(out)) if out == expected[range] => {}
+                Ok(Some(_)) => return Err(format!("seed {seed}: a client accepts other bytes of {id}")),
+                Ok(None) | Err(EngineError::Corrupt { .. } | EngineError::CorruptMap { .. }) => seen = true,
+                Err(error) => return Err(format!("seed {seed}: {error}")),
+            }
         }
         for (block, expected) in expected.chunks(4096).enumerate() {
             let mut out = vec![0; expected.len()];
@@ -470,8 +481,8 @@ fn a_corrupt_map_takes_the_target_out_before_anything_builds_on_it() {
     engine.run(&disk);
     drop(engine);
     let (engine, _) = open(&disk, SMALL);
-    let at = match engine.plan_read(chunk(0), false, 0..1).unwrap().missing()[..] {
-        [at] => at.block as usize * 4096,
+    let at = match engine.plan_read(chunk(0), false, 0..1).unwrap().missing().collect::<Vec<_>>()[..] {
+        [(_, at)] => at.block as usize * 4096,
         _ => panic!("the leaf is not on disk only"),
     };
     disk.edit(|volume| volume[at + 3] ^= 1);

@@ -28,6 +28,7 @@ fn every_planted_bug_is_found() {
         Plant::SuperblockFirst,
         Plant::ForgetLogEarly,
         Plant::LeakLeaving,
+        Plant::WrongHints,
     ] {
         match found_by_crashes(plant) {
             Some((seed, why)) => println!("{plant:?} found by seed {seed}: {why}"),

@@ -41,12 +41,7 @@ impl Driven {
         let mut plan = self.engine.plan_read(id, false, from..from + len as u32).unwrap();
         let mut out = vec![0; len];
         runtime.block_on(self.engine.read(&mut plan, from as usize, &mut out)).unwrap();
-        // The same into memory that the disk can fill itself, with the checksum out of the map.
-        let from = from as usize;
-        let memory = AlignedBuf::zeroed(len.next_multiple_of(BLOCK_BYTES));
-        let memory = runtime.block_on(self.engine.read_into(&mut plan, from, len, memory)).unwrap();
-        assert!(memory[..len] == out, "{len} bytes from {from} of chunk {id}");
-        assert!(plan.crc(from, len).is_none_or(|crc| crc == crc32c::crc32c(&out)));
+        assert_eq!(plan.crc(from as usize, &out), crc32c::crc32c(&out));
         out
     }
 
@@ -66,10 +61,13 @@ impl Driven {
             }
         }
         let mut plan = self.engine.plan_read(id, false, from..from + len as u32).unwrap();
-        plan.hand_over(from as usize, len);
-        let room = Aside(AlignedBuf::zeroed(len));
-        let read = self.engine.read_unseen(&mut plan, from as usize, len, room);
-        runtime.block_on(read).unwrap().map(|room| room.0.to_vec())
+        plan.hand_over();
+        let mut reads = [BlockRead::new(&mut plan, from as usize..from as usize + len, 0, 0)];
+        let room = Aside(AlignedBuf::zeroed(reads[0].blocks().end));
+        let room = runtime.block_on(read_blocks(&[self.engine.volume(None)], &mut reads, room));
+        let [read] = reads;
+        assert!(read.error.is_none());
+        read.plan.needs_no_cpu(&read.range).then(|| room.0.to_vec())
     }
 
     fn close(self) {
