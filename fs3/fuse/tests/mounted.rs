@@ -62,10 +62,10 @@ struct World {
 
 impl World {
     async fn start() -> World {
-        Self::with_chunk_bytes(ByteSize(64 << 10)).await
+        Self::with_layout(ByteSize(64 << 10), 2).await
     }
 
-    async fn with_chunk_bytes(chunk_bytes: ByteSize) -> World {
+    async fn with_layout(chunk_bytes: ByteSize, replicas: u32) -> World {
         // RUST_LOG shows what client, mount and servers do.
         let filter: Targets = std::env::var("RUST_LOG").unwrap_or_default().parse().unwrap_or_default();
         let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
@@ -80,6 +80,7 @@ impl World {
         let listen = ([127, 0, 0, 1], 0).into();
         let nodes = [3, 4, 5].map(NodeId);
         let settings = fs3_mgmtd::MgmtdSettings {
+            replication: Some(replicas),
             min_write_replicas: Some(1),
             chunk_bytes,
             ..fs3_mgmtd::MgmtdSettings::new(nodes.to_vec())

@@ -125,7 +125,7 @@ impl Kernel {
 /// Runs a test on this thread, with the servers on others.
 fn with_kernel(test: impl AsyncFnOnce(&mut Kernel)) {
     let servers = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let world = servers.block_on(World::with_chunk_bytes(ByteSize(MIB as u64)));
+    let world = servers.block_on(World::with_layout(ByteSize(MIB as u64), 2));
     let client = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     client.block_on(async { test(&mut Kernel::new(world.connect().await)).await });
 }

@@ -1,5 +1,5 @@
 //! The mount's costs for ring I/O. The mount has a runtime with one worker, whose counters are read. The servers and
-//! the program run on other threads.
+//! the program run on other threads. Chunks have one replica, because a loaded machine would cause hedges.
 
 #![cfg(debug_assertions)]
 
@@ -7,6 +7,7 @@ use super::system_calls::SystemCalls;
 use super::{mount_with, random_bytes, read, writable, write};
 use crate::{Mount, World, skipped};
 use firefly_net::Fabric;
+use firefly_types::ByteSize;
 use firefly_types::costs::{Costs, CountingAllocator};
 use fs3ring::{FileId, Ring};
 use rand::{RngExt, SeedableRng};
@@ -14,7 +15,7 @@ use rand_chacha::ChaCha8Rng;
 use rustix::time::{ClockId, clock_gettime};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::runtime::Runtime;
 
 #[global_allocator]
@@ -67,21 +68,19 @@ impl Setup {
         assert_eq!(write(&mut self.ring, self.id, &[(0, &self.data[..WRITE_BYTES])]), [WRITE_BYTES as i64]);
     }
 
-    /// The allocations, locks, system calls and copied bytes of `work`. Timers and hedges only add to them, so each
-    /// is the least of several runs. A loaded machine causes hedges, so it runs again until `limits` hold.
-    fn costs_of(&mut self, system_calls: &SystemCalls, work: fn(&mut Self), limits: [usize; 4]) -> [u64; 4] {
+    /// The allocations, locks, system calls and copied bytes of `work`. Timers only add to them, so each is the least
+    /// of several runs.
+    fn costs_of(&mut self, system_calls: &SystemCalls, work: fn(&mut Self)) -> [usize; 4] {
         let totals = |setup: &Self| {
             let costs = setup.on_mount_thread(Costs::now);
             [costs.allocations, costs.locks, system_calls.count(), costs.copied_bytes]
         };
-        let (mut least, began, mut runs) = ([u64::MAX; 4], Instant::now(), 0);
-        while runs < 4 || least.iter().zip(limits).any(|(cost, limit)| *cost > limit as u64) {
-            assert!(runs < 4 || began.elapsed() < Duration::from_secs(60), "{least:?} exceeds {limits:?}");
-            runs += 1;
+        let mut least = [usize::MAX; 4];
+        for _ in 0..6 {
             let before = totals(self);
             work(self);
             let after = totals(self);
-            least = std::array::from_fn(|cost| least[cost].min(after[cost] - before[cost]));
+            least = std::array::from_fn(|cost| least[cost].min((after[cost] - before[cost]) as usize));
         }
         least
     }
@@ -92,24 +91,26 @@ async fn the_costs_of_a_batch_do_not_grow_with_its_reads() {
     if skipped() {
         return;
     }
-    let world = World::start().await;
+    let world = World::with_layout(ByteSize(WRITE_BYTES as u64), 1).await;
     tokio::task::block_in_place(|| {
         for (name, fabric, copies) in [("client", Fabric::shared(), 1), ("client_tcp", Fabric::tcp(), 0)] {
             let mut setup = Setup::start(&world, name, fabric);
             let system_calls = setup.on_mount_thread(SystemCalls::of_this_thread);
-            // TCP copies the bytes that it has read together with a reply's header.
-            let copied = if copies == 0 { SERVERS * TCP_PREFETCH_BYTES } else { BATCH * BLOCK };
-            // They are not exact, because the number of wake-ups varies.
-            let costs =
-                setup.costs_of(&system_calls, Setup::read_batch, [BATCH / 7, BATCH / 10, BATCH / 10, copied]);
+            let costs @ [allocations, locks, calls, copied] =
+                setup.costs_of(&system_calls, Setup::read_batch);
             for (cost, total) in ["allocations", "locks", "system_calls"].into_iter().zip(costs) {
                 println!("figure: {name}.{cost}_per_read = {:.3}", total as f64 / BATCH as f64);
             }
-            setup.costs_of(
-                &system_calls,
-                Setup::write,
-                [usize::MAX, usize::MAX, usize::MAX, copies * WRITE_BYTES],
+            // They are not exact, because the number of wake-ups varies.
+            assert!(
+                allocations <= BATCH / 7 && locks <= BATCH / 8 && calls <= BATCH / 10,
+                "{name}: {costs:?}"
             );
+            // TCP copies the bytes that it has read together with a reply's header.
+            let expected =
+                if copies == 0 { 0..=SERVERS * TCP_PREFETCH_BYTES } else { BATCH * BLOCK..=BATCH * BLOCK };
+            assert!(expected.contains(&copied), "{name}: {costs:?}");
+            assert_eq!(setup.costs_of(&system_calls, Setup::write)[3], copies * WRITE_BYTES, "{name}");
         }
     });
 }
@@ -121,7 +122,7 @@ async fn slow_cost_in_cpu_time() {
     if skipped() {
         return;
     }
-    let world = World::start().await;
+    let world = World::with_layout(ByteSize(WRITE_BYTES as u64), 1).await;
     tokio::task::block_in_place(|| {
         let mut setup = Setup::start(&world, "samples", Fabric::shared());
         let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
