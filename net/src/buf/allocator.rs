@@ -66,7 +66,7 @@ impl Arenas {
 
 /// Released segments are always dropped after the lock of the arenas, because deregistration and unmapping are slow.
 pub(super) struct Allocator {
-    /// A thread never waits for its list. It uses the arenas while another thread empties the list.
+    /// A thread waits for its list only before the pool would grow. It uses the arenas while another thread empties it.
     lists: Box<[Mutex<FreeList>]>,
     arenas: Mutex<Arenas>,
 }
@@ -87,11 +87,14 @@ impl Allocator {
             list.bytes -= capacity;
             return Some(list.blocks.remove(index));
         }
-        {
+        let from_arenas = || {
             let mut arenas = lock(&self.arenas);
-            if let Some(extent) = arenas.extents.allocate(arena, capacity) {
-                return Some(arenas.block(extent));
-            }
+            arenas.extents.allocate(arena, capacity).map(|extent| arenas.block(extent))
+        };
+        // Batches vary in size, so this thread's own list often holds the memory, in blocks of other sizes.
+        let after_own_flush = || self.flush(self.own_list()).then(from_arenas).flatten();
+        if let Some(block) = from_arenas().or_else(after_own_flush) {
+            return Some(block);
         }
         // Blocks in the lists of other threads must not make the pool grow.
         self.flush_lists();
@@ -170,12 +173,19 @@ impl Allocator {
 
     fn flush_lists(&self) {
         for list in &self.lists {
-            // The list stays locked, so that a concurrent flush finds its blocks in the arenas.
-            let mut list = lock(list);
-            if std::mem::take(&mut list.bytes) > 0 {
-                self.return_to_arenas(list.blocks.drain(..));
-            }
+            self.flush(list);
         }
+    }
+
+    /// Returns a list's blocks to the arenas. False: it had none.
+    fn flush(&self, list: &Mutex<FreeList>) -> bool {
+        // The list stays locked, so that a concurrent flush finds its blocks in the arenas.
+        let mut list = lock(list);
+        let has_blocks = std::mem::take(&mut list.bytes) > 0;
+        if has_blocks {
+            self.return_to_arenas(list.blocks.drain(..));
+        }
+        has_blocks
     }
 
     /// Releases the segments that were idle since the previous call. Returns whether the pool is still large.
@@ -240,6 +250,16 @@ mod tests {
         assert_eq!(allocator.bytes(), 0);
         assert_eq!(allocator.allocate(4096).unwrap().shared_offset(), None);
         assert_eq!((allocator.bytes(), lock(&allocator.arenas).is_trimming), (128 << 10, false));
+    }
+
+    #[test]
+    #[cfg(debug_assertions)]
+    fn a_change_of_size_does_not_lock_the_lists_of_other_threads() {
+        let allocator = Allocator::new(512 * MIB);
+        allocator.free(allocator.allocate(2 * MIB).unwrap());
+        let start = firefly_types::costs::Costs::now();
+        allocator.free(allocator.allocate(2 * MIB - 4096).unwrap());
+        assert_eq!(firefly_types::costs::Costs::since(start).locks, 4);
     }
 
     #[test]
