@@ -488,6 +488,7 @@ async fn reads_continue_while_a_storage_server_restarts() {
     let content = random_bytes(&mut ChaCha8Rng::seed_from_u64(3), 3_000_000);
     std::fs::write(&path, &content).unwrap();
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
+    let (report, finished_rounds) = std::sync::mpsc::channel::<()>();
     let reading = std::thread::spawn(move || {
         let mut random = ChaCha8Rng::seed_from_u64(4);
         let file = File::open(&path).unwrap();
@@ -503,12 +504,16 @@ async fn reads_continue_while_a_storage_server_restarts() {
                 );
             }
             rounds += 1;
+            report.send(()).unwrap();
         }
         rounds
     });
     for node in 0..3 {
         world.restart_storage(node).await;
         tokio::time::sleep(Duration::from_millis(300)).await;
+        // The second round from now begins after the restart.
+        finished_rounds.try_iter().for_each(drop);
+        assert_eq!(tokio::task::block_in_place(|| finished_rounds.iter().take(2).count()), 2);
     }
     stop.send(()).unwrap();
     assert!(tokio::task::block_in_place(|| reading.join()).unwrap() > 3);
