@@ -38,6 +38,7 @@ SIZES = {
         torch.float16: [MIB, 16 * MIB, 64 * MIB],
     },
     "tcp": {torch.float32: [4 << 10, 64 << 10, MIB, 16 * MIB, 64 * MIB]},
+    "large": {torch.float32: [16 * MIB, 64 * MIB]},  # for data_path.py
 }
 # By name: the whole of the message, and this rank's part of it, to the operation.
 MOVES = {
