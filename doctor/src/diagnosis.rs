@@ -8,7 +8,8 @@ mod tests;
 
 use crate::finding::Finding;
 use crate::protocol::{PORT, Report};
-use crate::survey::{Machine, Silence};
+use crate::session::Silence;
+use crate::survey::Machine;
 use crate::words::list;
 
 /// The problems of these machines and of the paths between them, worst first.

@@ -116,7 +116,7 @@ impl Host {
     }
 }
 
-fn read(path: impl AsRef<Path>) -> String {
+pub(crate) fn read(path: impl AsRef<Path>) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).trim().to_owned()
 }
 

@@ -4,7 +4,9 @@
 //! * [`check_machine`] checks one machine.
 //! * Every `ff serve` runs [`serve`]. A [`Survey`] has these services check their machines and test each other, and
 //!   [`diagnose`] finds the faulty machines in the results. None of this needs the control plane.
+//! * [`bench`] compares the speed of fs3 with that of the disks and links beneath it.
 
+pub mod bench;
 mod diagnosis;
 mod echo;
 mod finding;
@@ -16,6 +18,7 @@ mod redact;
 mod service;
 #[cfg(test)]
 mod service_tests;
+mod session;
 pub mod status;
 mod survey;
 mod upstream;
@@ -25,8 +28,9 @@ pub use diagnosis::diagnose;
 pub use finding::{Finding, Severity};
 pub use host::Host;
 pub use machine::{Plan, check_machine, node_findings};
-pub use protocol::{PORT, Path, Port, PortKind, Report};
+pub use protocol::{MAX_RUN_TIME, PORT, Path, Port, PortKind, Report};
 pub use redact::Redactor;
-pub use service::{MAX_RUN_TIME, serve};
-pub use survey::{Clock, Machine, Silence, Survey};
+pub use service::serve;
+pub use session::Silence;
+pub use survey::{Clock, Machine, Survey};
 pub use upstream::check_upstream;

@@ -1,9 +1,9 @@
 //! The messages between `ff doctor` and the diagnostics service of each machine.
 //!
-//! A connection starts with [`CONTROL`] or [`ECHO`]. A control connection continues with TLS in reversed roles: the
-//! command is the TLS server, and thereby proves the cluster secret. A machine that has only a node key can verify
-//! that proof, and learns nothing from it. The machine then proves itself with its bearer token, as to any server.
-//! Requests and replies are JSON, each after its length.
+//! A connection starts with [`CONTROL`], [`ECHO`] or [`FLOW`]. A control connection continues with TLS in reversed
+//! roles: the command is the TLS server, and thereby proves the cluster secret. A machine that has only a node key can
+//! verify that proof, and learns nothing from it. The machine then proves itself with its bearer token, as to any
+//! server. Requests and replies are JSON, each after its length.
 
 use crate::finding::Finding;
 use serde::de::DeserializeOwned;
@@ -12,22 +12,27 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
 /// The TCP port of the diagnostics service.
 pub const PORT: u16 = 7407;
+/// The longest run of `ff doctor`, and of the measurements of a benchmark.
+pub const MAX_RUN_TIME: Duration = Duration::from_secs(600);
 
 /// The first bytes of a connection from `ff doctor`.
 pub(crate) const CONTROL: [u8; 8] = *b"FFDOC1C\n";
 /// The first bytes of a packet size test from another machine. A [`Ticket`] follows.
 pub(crate) const ECHO: [u8; 8] = *b"FFDOC1E\n";
+/// The first bytes of a throughput test from another machine. The [`Ticket`] of a benchmark follows.
+pub(crate) const FLOW: [u8; 8] = *b"FFDOC1F\n";
 
 const MAX_MESSAGE_BYTES: u32 = 8 << 20;
 /// The segment size of control connections, which must work on a path that drops large packets.
 const SMALL_SEGMENT_BYTES: u32 = 1000;
 
-/// A random number that admits packet size tests for the duration of one `ff doctor`.
+/// A random number that admits tests from other machines for the duration of one command.
 pub(crate) type Ticket = [u8; 16];
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -40,6 +45,8 @@ pub(crate) enum Request {
     Probe(ProbeOrder),
     /// The reply is the configuration and the recent log by name, without secrets.
     Collect,
+    /// The rest of the connection belongs to a benchmark, which has its own messages.
+    Benchmark { ticket: Ticket },
 }
 
 /// The kinds of ports. They differ in the machines that must reach them.

@@ -1,13 +1,16 @@
 //! The diagnostics service of `ff serve`. It has its own thread, so a check never delays a role, and a busy role never
 //! delays a check.
 
+use crate::bench::Benchmarks;
 use crate::host::Host;
 use crate::machine::missing_mount;
-use crate::protocol::{CONTROL, ECHO, Port, PortKind, ProbeOrder, Probed, Request, Ticket, receive, send};
+use crate::protocol::{
+    CONTROL, ECHO, FLOW, MAX_RUN_TIME, Port, PortKind, ProbeOrder, Probed, Request, Ticket, receive, send,
+};
+use crate::session::{Accepted, Acceptor};
 use crate::{echo, probe};
 use firefly_agent::requirements::JobPort;
 use firefly_net::Identity;
-use firefly_tls::ServerKey;
 use firefly_types::listen::with_max_backlog;
 use firefly_types::{clock, lock};
 use std::io;
@@ -19,16 +22,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::LocalSet;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 use tokio_util::sync::CancellationToken;
 
 /// The time that a connection gets without having proved the cluster secret.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Further such connections wait in the kernel.
 const MAX_GUESTS: usize = 1024;
-/// The longest run of `ff doctor`.
-pub const MAX_RUN_TIME: Duration = Duration::from_secs(600);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Threads for name lookups and checks.
 const MAX_BLOCKING_THREADS: usize = 32;
@@ -37,15 +36,17 @@ struct Service {
     host: Host,
     identity: Identity,
     listen: SocketAddr,
-    tls: TlsConnector,
+    acceptor: Acceptor,
+    benchmarks: Benchmarks,
     /// The tickets of the runs in progress.
     tickets: Mutex<Vec<Ticket>>,
 }
 
 /// Serves `ff doctor` at `listen` until `stop`. While the port is taken, the service waits for it.
 pub fn serve(host: Host, identity: Identity, listen: SocketAddr, stop: CancellationToken) {
-    let tls = Arc::new(firefly_tls::guest(Some(ServerKey::of(&identity.secret)))).into();
-    let service = Arc::new(Service { host, identity, listen, tls, tickets: Mutex::default() });
+    let (acceptor, benchmarks) = (Acceptor::new(&identity.secret), Benchmarks::default());
+    let service =
+        Arc::new(Service { host, identity, listen, acceptor, benchmarks, tickets: Mutex::default() });
     let run = move || {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         match builder.max_blocking_threads(MAX_BLOCKING_THREADS).enable_all().build() {
@@ -95,23 +96,24 @@ impl Service {
         }
     }
 
-    /// Answers a packet size test, or returns the connection of a peer that has proved the cluster secret.
-    async fn admit(&self, mut stream: TcpStream) -> io::Result<Option<TlsStream<TcpStream>>> {
+    /// Answers a test from another machine, or returns the connection of a peer that has proved the cluster secret.
+    async fn admit(&self, mut stream: TcpStream) -> io::Result<Option<Accepted>> {
         stream.set_nodelay(true)?;
         let (mut purpose, mut ticket) = ([0; CONTROL.len()], Ticket::default());
         stream.read_exact(&mut purpose).await?;
         if purpose == CONTROL {
-            return self.tls.connect(firefly_tls::name(), stream).await.map(Some);
+            return self.acceptor.accept(stream).await.map(Some);
         }
         stream.read_exact(&mut ticket).await?;
         if purpose == ECHO && lock(&self.tickets).contains(&ticket) {
             echo::answer(stream).await?;
+        } else if purpose == FLOW {
+            self.benchmarks.start_flow(stream, ticket)?;
         }
         Ok(None)
     }
 
-    async fn converse(&self, mut stream: TlsStream<TcpStream>) -> io::Result<()> {
-        send(&mut stream, &self.identity.secret.bearer_token()).await?;
+    async fn converse(&self, mut stream: Accepted) -> io::Result<()> {
         let mut _run = None;
         loop {
             match receive(&mut stream).await? {
@@ -126,6 +128,7 @@ impl Service {
                 Request::Collect => {
                     send(&mut stream, &self.host.collect(Some(&self.identity.secret)).await).await?;
                 }
+                Request::Benchmark { ticket } => return self.benchmarks.serve(stream, ticket, None).await,
             }
         }
     }

@@ -1,6 +1,7 @@
 //! The command's side and the service together, on loopback.
 
-use crate::protocol::{CONTROL, Port, PortKind, Request, send};
+use crate::protocol::{CONTROL, FLOW, Port, PortKind, Request, send};
+use crate::session::Connector;
 use crate::{Host, Machine, Plan, Silence, Survey, diagnose, echo, serve};
 use firefly_net::Identity;
 use firefly_tls::ServerKey;
@@ -95,4 +96,30 @@ async fn nothing_is_served_without_the_cluster_secret() {
     let _ = plain.read_to_end(&mut reply).await;
     assert!(!String::from_utf8_lossy(&reply).contains(&key.bearer_token()));
     assert!(survey(&secret, port, 1).await[0].report.is_some());
+}
+
+#[tokio::test]
+async fn one_benchmark_runs_at_a_time_and_its_flows_end_with_it() {
+    let (secret, port) = (ClusterSecret::generate(), free_port());
+    let _running = start(1, port, &secret, Host::default()).await;
+    let begin = async |ticket| {
+        let mut session = Connector::new(&secret).open(&ip(1).to_string(), port).await.unwrap();
+        let reply: Result<serde_json::Value, String> =
+            session.call(&Request::Benchmark { ticket }).await.unwrap();
+        reply.map(|_| session)
+    };
+    let flow = async |ticket: [u8; 16]| {
+        let mut stream = TcpStream::connect((ip(1), port)).await.unwrap();
+        stream.write_all(&[&FLOW[..], &ticket].concat()).await.unwrap();
+        stream.read_u8().await.map(|_| stream)
+    };
+    let first = begin([1; 16]).await.unwrap();
+    assert!(begin([2; 16]).await.is_err_and(|error| error.contains("another benchmark")));
+    assert!(flow([2; 16]).await.is_err());
+    let mut stream = flow([1; 16]).await.unwrap();
+
+    drop(first);
+    tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.unwrap();
+    assert!(flow([1; 16]).await.is_err());
+    assert!(begin([2; 16]).await.is_ok());
 }

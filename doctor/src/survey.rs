@@ -1,24 +1,14 @@
 //! The collection of facts from all machines, for `ff doctor`.
 
-use crate::probe::{CONNECT_TIMEOUT, cause, locate};
-use crate::protocol::{
-    CONTROL, Path, Port, PortKind, ProbeOrder, Probed, Report, Request, Target, Ticket,
-    connect_with_small_packets, receive, send,
-};
+use crate::protocol::{Path, Port, PortKind, ProbeOrder, Probed, Report, Request, Target, Ticket};
+use crate::session::{Connector, Session, Silence};
 use firefly_types::{ClusterSecret, clock};
 use futures::future::join_all;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::io;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 
 /// The longest wait for a machine's own checks, so that a stopped process leaves time to test the others.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,20 +17,6 @@ const COLLECT_TIMEOUT: Duration = Duration::from_secs(15);
 const CLOCK_SAMPLES: usize = 3;
 /// A machine cannot make the others open more connections to it.
 const MAX_PORTS: usize = 64;
-
-/// The reason why a machine was not examined.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Silence {
-    /// Nothing listens on the diagnostics port.
-    Refused,
-    /// The connection failed for this cause.
-    Unreachable(String),
-    /// The peer accepted the connection, but is not a service of this cluster.
-    Foreign,
-    /// The peer accepted the connection, and did not reply in time.
-    Stalled,
-}
 
 /// A machine's clock, relative to that of the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -107,14 +83,7 @@ pub struct Survey<'a> {
     pub collects_files: bool,
 }
 
-struct Session(TlsStream<TcpStream>);
-
 impl Session {
-    async fn call<T: DeserializeOwned>(&mut self, request: &Request) -> io::Result<T> {
-        send(&mut self.0, request).await?;
-        receive(&mut self.0).await
-    }
-
     async fn clock(&mut self) -> io::Result<Clock> {
         let mut best = Clock { ahead_ms: 0, error_ms: i64::MAX };
         for _ in 0..CLOCK_SAMPLES {
@@ -133,13 +102,13 @@ impl Session {
 impl Survey<'_> {
     /// Has each machine check itself, and then test its paths to the others.
     pub async fn run(self, machines: Vec<Machine>) -> Vec<Machine> {
-        let (tls, ticket) = (TlsAcceptor::from(Arc::new(firefly_tls::for_all(self.secret))), rand::random());
+        let (connector, ticket) = (Connector::new(self.secret), rand::random());
         let inspected =
-            join_all(machines.into_iter().map(|machine| self.inspect(machine, &tls, ticket))).await;
+            join_all(machines.into_iter().map(|machine| self.inspect(machine, &connector, ticket))).await;
         // The cluster may know one machine under a name and under an address.
         let mut seen = BTreeSet::new();
         let is_new = |(machine, session): &(Machine, Option<Session>)| {
-            let address = session.as_ref().and_then(|session| session.0.get_ref().0.peer_addr().ok());
+            let address = session.as_ref().and_then(|session| session.address());
             machine.report.as_ref().is_none_or(|report| seen.insert((report.system.clone(), address)))
         };
         let (machines, sessions): (Vec<_>, Vec<_>) = inspected.into_iter().filter(is_new).unzip();
@@ -155,11 +124,11 @@ impl Survey<'_> {
     async fn inspect(
         self,
         mut machine: Machine,
-        tls: &TlsAcceptor,
+        connector: &Connector<'_>,
         ticket: Ticket,
     ) -> (Machine, Option<Session>) {
         let attempt = async {
-            let mut session = self.open(&machine.host, tls).await?;
+            let mut session = connector.open(&machine.host, self.port).await?;
             let clock = session.clock().await.map_err(|_| Silence::Stalled)?;
             let report = session.call(&Request::Inspect { ticket }).await.map_err(|_| Silence::Stalled)?;
             Ok((session, clock, report))
@@ -173,28 +142,6 @@ impl Survey<'_> {
             }
             Err(silence) => (Machine { silence: Some(silence), ..machine }, None),
         }
-    }
-
-    async fn open(self, host: &str, tls: &TlsAcceptor) -> Result<Session, Silence> {
-        let connect = async {
-            let address = SocketAddr::new(locate(host).await?, self.port);
-            timeout(CONNECT_TIMEOUT, connect_with_small_packets(address)).await?
-        };
-        let mut stream = connect.await.map_err(|error: io::Error| match error.kind() {
-            ErrorKind::ConnectionRefused => Silence::Refused,
-            _ => Silence::Unreachable(cause(&error)),
-        })?;
-        let greet = async {
-            stream.write_all(&CONTROL).await?;
-            let mut stream = tls.accept(stream).await?;
-            io::Result::Ok((receive::<String>(&mut stream).await?, stream))
-        };
-        let (token, stream) = greet.await.map_err(|_| Silence::Foreign)?;
-        // Comparing MACs prevents a timing leak of how much of a token was right.
-        let expected = self.secret.prove(&[self.secret.bearer_token().as_bytes()]);
-        let is_node_key = self.secret.verify_key_token(&token).is_some_and(|key| key.grant.node.is_some());
-        let is_ours = is_node_key || self.secret.verify(&[token.as_bytes()], &expected);
-        if is_ours { Ok(Session(stream)) } else { Err(Silence::Foreign) }
     }
 
     fn order(self, from: &Machine, all: &[Machine], ticket: Ticket) -> ProbeOrder {

@@ -131,6 +131,15 @@ impl Lab {
         ip(&format!("link set p{server} mtu {mtu}"));
     }
 
+    /// Limits the server's link in both directions.
+    pub fn throttle(&self, server: u32, mbit: u32) {
+        let shape = format!("root tbf rate {mbit}mbit burst 64kb latency 20ms");
+        let inside = format!("nsenter --net={}", self.namespace(server).display());
+        let script =
+            format!("tc qdisc add dev p{server} {shape} && {inside} tc qdisc add dev s{server} {shape}");
+        assert!(Command::new("sh").args(["-c", &script]).status().expect("sh runs").success(), "{script}");
+    }
+
     /// Drops what the server sends from this TCP port, or ends that. It still receives there, and connects to others.
     pub fn mute_port(&self, server: u32, port: u16, is_muted: bool) {
         let verb = if is_muted { "add" } else { "del" };

@@ -106,7 +106,7 @@ fn run_locally(options: &TestOptions, json: bool) -> Result<ExitCode> {
     Ok(if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn choose(context: &Context, requested: &[NodeId]) -> Result<Vec<Node>> {
+pub(crate) async fn choose(context: &Context, requested: &[NodeId]) -> Result<Vec<Node>> {
     let reply = context.scheduler().await?.list_nodes(ListNodesRequest {}).await;
     let mut nodes = reply.map_err(|s| sentence(&s))?.into_inner().nodes;
     if let Some(missing) = requested.iter().find(|id| !nodes.iter().any(|node| node.node_id == id.0)) {
@@ -130,14 +130,14 @@ fn node_command(options: &TestOptions) -> Result<Vec<String>> {
     Ok(command)
 }
 
-fn program(arguments: &[&str]) -> Result<Vec<String>> {
+pub(crate) fn program(arguments: &[&str]) -> Result<Vec<String>> {
     let program = std::env::current_exe().context("cannot locate the ff executable")?;
     let program = program.to_str().context("the path of the ff executable is not valid UTF-8")?;
     Ok([program].iter().chain(arguments).map(|word| (*word).to_owned()).collect())
 }
 
 /// An exclusive job on `nodes` that any other job can preempt.
-fn job(command: Vec<String>, nodes: &[String], group: &str) -> Result<JobSpec> {
+pub(crate) fn job(command: Vec<String>, nodes: &[String], group: &str) -> Result<JobSpec> {
     Ok(JobSpec {
         name: "validate".into(),
         nodes: u32::try_from(nodes.len())?,

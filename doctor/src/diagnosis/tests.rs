@@ -1,7 +1,8 @@
 use super::diagnose;
 use crate::finding::{Finding, Severity};
 use crate::protocol::{PORT, Path, Port, PortKind, Report};
-use crate::survey::{Clock, Machine, Silence};
+use crate::session::Silence;
+use crate::survey::{Clock, Machine};
 use std::net::IpAddr;
 
 fn ip(n: usize) -> IpAddr {

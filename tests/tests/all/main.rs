@@ -7,6 +7,7 @@ mod addresses;
 mod adoption;
 mod arrays;
 mod backup;
+mod benchmark;
 mod bucket;
 mod cli;
 mod clones;

@@ -1,4 +1,9 @@
-//! `ff fs bench`: throughput and latency of I/O on a large file, on any file system.
+//! `ff fs bench`: throughput and latency of I/O on a large file, on any file system. With `--cluster`, of fs3 as a
+//! whole.
+
+mod cluster;
+mod jobs;
+mod report;
 
 use super::print;
 use super::threads::join;
@@ -17,16 +22,19 @@ use std::time::{Duration, Instant};
 #[derive(clap::Args, Clone, Debug)]
 pub struct BenchArgs {
     /// Directory to benchmark, on any file system. The test file is removed afterwards
-    pub dir: PathBuf,
+    #[arg(required_unless_present_any = ["cluster", "worker"], conflicts_with_all = ["cluster", "worker"])]
+    pub dir: Option<PathBuf>,
     /// Compare with another directory, such as one on a local disk. The runs are interleaved
-    #[arg(long, alias = "beside", value_name = "DIR")]
+    #[arg(long, alias = "beside", value_name = "DIR", conflicts_with = "cluster")]
     pub baseline: Option<PathBuf>,
-    /// Size of the test file
-    #[arg(long, default_value = "256MiB")]
+    /// Size of the test file. With --cluster, the limit for each disk and each client, by default 4GiB
+    #[arg(long, default_value = "256MiB", default_value_if("cluster", "true", "4GiB"))]
     pub size: ByteSize,
-    /// Duration of each random I/O phase
+    /// Duration of each random I/O phase. With --cluster, of every phase, at most 30
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=3600))]
     pub seconds: u32,
+    #[command(flatten)]
+    pub cluster: cluster::ClusterArgs,
 }
 
 const PAGE: usize = 4096;
@@ -190,7 +198,7 @@ impl Drop for Scratch {
     }
 }
 
-pub(super) fn bench(args: &BenchArgs, global: &Global) -> Result<()> {
+pub(super) async fn bench(args: &BenchArgs, global: &Global) -> Result<()> {
     if args.size.0 < SEQUENTIAL_BYTES as u64 {
         bail!(
             "--size {} is too small to measure: use at least {}",
@@ -198,8 +206,17 @@ pub(super) fn bench(args: &BenchArgs, global: &Global) -> Result<()> {
             ByteSize(SEQUENTIAL_BYTES as u64)
         );
     }
+    match &args.dir {
+        Some(dir) => bench_directory(dir, args, global),
+        None => {
+            cluster::run(&args.cluster, args.size, Duration::from_secs(args.seconds.into()), global).await
+        }
+    }
+}
+
+fn bench_directory(dir: &PathBuf, args: &BenchArgs, global: &Global) -> Result<()> {
     let scratch = |dir: &PathBuf| Scratch(dir.join(format!("bench.{}", std::process::id())));
-    let files: Vec<Scratch> = std::iter::once(&args.dir).chain(&args.baseline).map(scratch).collect();
+    let files: Vec<Scratch> = std::iter::once(dir).chain(&args.baseline).map(scratch).collect();
     let mut results = Vec::new();
     for phase in Phase::ALL {
         let run = |file: &Scratch| {
@@ -225,7 +242,7 @@ pub(super) fn bench(args: &BenchArgs, global: &Global) -> Result<()> {
         });
         let phases: Vec<Value> = phases.collect();
         return print(
-            &json!({ "dir": args.dir, "beside": args.baseline, "bytes": args.size.0, "phases": phases }),
+            &json!({ "dir": dir, "beside": args.baseline, "bytes": args.size.0, "phases": phases }),
         );
     }
     let mut columns = vec!["PHASE", "BYTES/S", "IOPS", "MEDIAN", "P99"];
@@ -264,7 +281,13 @@ mod tests {
     #[test]
     fn phases_are_measured_and_the_test_file_is_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let args = BenchArgs { dir: dir.path().into(), baseline: None, size: ByteSize(3 << 19), seconds: 1 };
+        let args = BenchArgs {
+            dir: None,
+            baseline: None,
+            size: ByteSize(3 << 19),
+            seconds: 1,
+            cluster: Default::default(),
+        };
         let file = Scratch(dir.path().join("file"));
         let written = Phase::Write.run(&file.0, &args).unwrap();
         assert_eq!((written.bytes, written.latencies.len()), (3 << 19, 2));

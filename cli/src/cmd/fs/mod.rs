@@ -172,7 +172,12 @@ pub enum FsCommand {
     /// Manage access keys: credentials that are limited to a directory, to reading or to one user
     #[command(subcommand)]
     Key(KeyCommand),
-    /// Benchmark read and write throughput and latency on a large file
+    /// Benchmark throughput and latency on a large file, or find the bottleneck of the whole cluster
+    ///
+    /// With --cluster, the command measures every disk and link, and then fs3 from a low-priority job on every idle
+    /// compute node. It names the bottleneck and writes a report. It needs the cluster secret, takes under a minute on
+    /// an idle cluster, and slows down running jobs meanwhile. Test files take at most a tenth of the free space, and
+    /// are always removed. Exits with code 1 if a measurement fails.
     Bench(BenchArgs),
     /// Benchmark metadata operations: create, stat, read and remove small files
     Mdtest(MdtestArgs),
@@ -294,7 +299,7 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
         FsCommand::ErasureCoding(command) => coding::run(command, global).await,
         FsCommand::Key(command) => key::run(command, global).await,
         FsCommand::Quota(command) => quota::run(command, global).await,
-        FsCommand::Bench(args) => bench::bench(&args, global),
+        FsCommand::Bench(args) => bench::bench(&args, global).await,
         FsCommand::Warmup { paths } => warmup::warmup(&paths, global),
         FsCommand::Mdtest(args) => mdtest::mdtest(&args, global),
         FsCommand::Chain(command) => cluster::chain(command, global).await,

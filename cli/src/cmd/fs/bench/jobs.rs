@@ -1,0 +1,180 @@
+//! The jobs whose ranks are the clients of `ff fs bench --cluster`.
+//!
+//! Each node has its own job, so that a busy or failing node does not stop the others. Its rank prints the address at
+//! which it takes orders.
+
+use crate::cmd::validate::{job, program};
+use anyhow::{Context as _, Result};
+use firefly_console::plural;
+use firefly_context::{Context, Global, MACHINE_STATE, sentence};
+use firefly_doctor::MAX_RUN_TIME;
+use firefly_doctor::bench::{Benchmark, Worker};
+use firefly_proto::scheduler::{GetJobRequest, Job, JobSpec, JobState, LogsRequest, Node, StopJobRequest};
+use firefly_types::{JobId, NodeId};
+use scheduler_client::{is_final, submit};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{sleep, timeout};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The time beyond `--wait` for a job that has its node, and is still starting.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time for the jobs to end by themselves, and again for the requests that stop the others.
+pub(super) const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) struct Jobs<'a> {
+    context: &'a Context,
+    /// The jobs that have no client yet, with the names of their nodes.
+    pending: Vec<(JobId, String)>,
+    running: Vec<JobId>,
+    pub(super) skipped: Vec<String>,
+    pub(super) failures: Vec<String>,
+}
+
+impl<'a> Jobs<'a> {
+    pub(super) fn new(context: &'a Context) -> Self {
+        Self { context, pending: Vec::new(), running: Vec::new(), skipped: Vec::new(), failures: Vec::new() }
+    }
+
+    /// Adds a client to `benchmark` for each node that becomes free within `wait`.
+    pub(super) async fn start(
+        &mut self,
+        nodes: Vec<Node>,
+        wait: Duration,
+        benchmark: &mut Benchmark<'_>,
+    ) -> Result<()> {
+        for node in nodes {
+            let id = NodeId(node.node_id).to_string();
+            let name = format!("{id} ({})", node.host);
+            if node.state != "ready" {
+                self.skipped.push(format!("node {name}: it is {}", node.state));
+                continue;
+            }
+            let spec = JobSpec {
+                name: "fs-bench".into(),
+                validates: false,
+                no_requeue: true,
+                time_limit_ms: u64::try_from(wait.saturating_add(START_TIMEOUT + MAX_RUN_TIME).as_millis())?,
+                ..job(program(&["fs", "bench", "--worker", &node.address])?, &[id], &node.group)?
+            };
+            match submit(self.context, spec).await {
+                Ok(id) => self.pending.push((id, name)),
+                Err(error) => self.failures.push(format!("cannot submit the job for node {name}: {error:#}")),
+            }
+        }
+        eprintln!("ff: starting a job on {}", plural(self.pending.len(), "node"));
+        let started = Instant::now();
+        while !self.pending.is_empty() {
+            sleep(POLL_INTERVAL).await;
+            let ready = self.poll(started.elapsed().checked_sub(wait)).await?;
+            self.failures.extend(benchmark.add_clients(ready).await);
+        }
+        Ok(())
+    }
+
+    /// Returns the workers that have started since the last call. `overtime` is the time since the end of `--wait`.
+    async fn poll(&mut self, overtime: Option<Duration>) -> Result<Vec<(String, SocketAddr)>> {
+        let mut ready = Vec::new();
+        for (id, name) in self.pending.clone() {
+            let job = self.get(id).await?;
+            let is_queued = matches!(job.state(), JobState::Pending | JobState::Held);
+            let lines = if is_queued { Vec::new() } else { self.output(id).await? };
+            if is_final(&job) {
+                let cause = lines.first().unwrap_or(&job.reason);
+                self.failures
+                    .push(format!("cannot start the client on {name}: {cause}; see `ff job logs {id}`"));
+            } else if let Some(address) = lines.iter().find_map(|line| line.parse().ok()) {
+                ready.push((name, address));
+                self.running.push(id);
+            } else if is_queued && overtime.is_some() {
+                self.skipped
+                    .push(format!("node {name}: it is busy ({}); a longer --wait may help", job.waits_for));
+                self.stop(id).await;
+            } else if overtime.is_some_and(|time| time > START_TIMEOUT) {
+                self.failures
+                    .push(format!("the client on {name} did not start in time; see `ff job status {id}`"));
+                self.stop(id).await;
+            } else {
+                continue;
+            }
+            self.pending.retain(|(other, _)| *other != id);
+        }
+        Ok(ready)
+    }
+
+    async fn get(&self, id: JobId) -> Result<Job> {
+        let reply = self.context.scheduler().await?.get_job(GetJobRequest { job: id.to_string() }).await;
+        Ok(reply.map_err(|status| sentence(&status))?.into_inner())
+    }
+
+    async fn output(&self, id: JobId) -> Result<Vec<String>> {
+        let request = LogsRequest { job: id.to_string(), ..LogsRequest::default() };
+        let reply = self.context.scheduler().await?.logs(request).await;
+        let (mut stream, mut lines) = (reply.map_err(|status| sentence(&status))?.into_inner(), Vec::new());
+        while let Some(line) = stream.message().await.map_err(|status| sentence(&status))? {
+            lines.extend((!line.is_system).then(|| String::from_utf8_lossy(&line.line).trim().to_owned()));
+        }
+        Ok(lines)
+    }
+
+    /// A failure is harmless: a worker without a command exits by itself.
+    async fn stop(&self, id: JobId) {
+        if let Ok(mut scheduler) = self.context.scheduler().await {
+            let reason = "the benchmark no longer needs it".into();
+            let _ = scheduler.stop_job(StopJobRequest { job: id.to_string(), reason }).await;
+        }
+    }
+
+    /// Waits for the jobs that have served, and stops the others.
+    pub(super) async fn finish(mut self) {
+        let wait = async {
+            while let Some(&id) = self.running.last() {
+                if self.get(id).await.is_ok_and(|job| is_final(&job)) {
+                    self.running.pop();
+                } else {
+                    sleep(POLL_INTERVAL).await;
+                }
+            }
+        };
+        let _ = timeout(FINISH_TIMEOUT, wait).await;
+        let left = self.pending.iter().map(|(id, _)| id).chain(&self.running);
+        let _ = timeout(FINISH_TIMEOUT, futures::future::join_all(left.map(|id| self.stop(*id)))).await;
+    }
+}
+
+/// Catches Ctrl-C and SIGTERM from now on. The future completes at the first of them.
+pub(super) fn termination() -> Result<impl Future<Output = ()>> {
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    Ok(async move {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    })
+}
+
+/// The rank of a job.
+pub(super) async fn serve_as_worker(host: &str, global: &Global) -> Result<()> {
+    // A job inherits the command's state directory, which this node may lack.
+    let state = global.state.clone().filter(|dir| dir.join("cluster.toml").exists());
+    let context = Context::open(&state.unwrap_or_else(|| MACHINE_STATE.into()), false)?;
+    context.open_network()?;
+    let worker = Worker::bind(context, host).await.with_context(|| format!("cannot listen at {host}"))?;
+    let termination = termination()?;
+    println!("{}", worker.address()?);
+    let suspend_flag = std::env::var_os("FIREFLY_CONTROL").map(|dir| Path::new(&dir).join("suspend"));
+    let preemption = async {
+        while !suspend_flag.as_ref().is_some_and(|flag| flag.exists()) {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let stop = async {
+        tokio::select! {
+            () = termination => {}
+            () = preemption => {}
+        }
+    };
+    worker.serve(stop).await
+}
