@@ -272,8 +272,15 @@ bench-faults: torch release python ## Hangs, stragglers, goodput and preemption 
 	@deploy/setup.sh checks trainers
 	.cache/trainers/bin/python tests/bench/faults.py --ff $(FF) --json .cache/bench/faults.json $(ARGS)
 
+.PHONY: bench-data-path
+bench-data-path: setup-build ## The targets of the data path: measured, and from the instruments
+	@deploy/setup.sh bench torch
+	cargo build --profile dist --workspace --lib --bins --bench data_path
+	$(MAKE) python LIB_DIR=$(DIST)
+	tests/bench/data_path.sh $(DIST)/ff $(PYTHON)
+
 .PHONY: bench
-bench: bench-client digits ## Figures, as ratios against peers in the same run
+bench: bench-data-path bench-client digits ## Figures, as ratios against peers in the same run
 	@deploy/setup.sh containers checks
 	@# Nothing may be compiled while a cluster is measured.
 	cargo build --profile dist --workspace --bench '*'

@@ -3,6 +3,7 @@
     data_path.py --ff FF [--rows ROW...] [--dir DIR] [--rounds 3] [--mib 1024] [--seconds 2] [--json FILE]
 
 ring        random reads through a ring beside fio, over shared memory and over TCP
+ring-array  the same for 4 KiB, with one Python call for each batch
 map-cache   the same for 4 KiB, when the servers' map caches cover 1 % of the data
 mount       unchanged programs on a mount
 load        cold loads of model weights
@@ -135,18 +136,22 @@ def fio_reads(file: Path, size: int, depth: int, seconds: float) -> Sample:
     return Sample(reads["runtime"] / 1000, cpu, reads["total_ios"])
 
 
-def ring_reads(file: Path, size: int, depth: int, seconds: float) -> Sample:
+def ring_reads(file: Path, size: int, depth: int, seconds: float, as_array: bool = False) -> Sample:
     """Submits a batch and waits for all of it, as a data loader does."""
+    import numpy as np
     from firefly.ring import Ring
 
-    blocks, reads = file.stat().st_size // size, 0
+    blocks, reads, generator = file.stat().st_size // size, 0, np.random.default_rng()
     with file.open("rb") as opened:
         ring = Ring(opened, entries=depth, size=depth * size)
         handle, cpu, began = ring.add(opened), machine_cpu_seconds(), time.perf_counter()
         while (elapsed := time.perf_counter() - began) < seconds:
-            for slot, block in enumerate(random.choices(range(blocks), k=depth)):
-                ring.read(handle, block * size, slot * size, size)
-            results = [result for _, result in ring.wait()]
+            if as_array:
+                results = ring.read_many(handle, generator.integers(blocks, size=depth) * size, size).tolist()
+            else:
+                for slot, block in enumerate(random.choices(range(blocks), k=depth)):
+                    ring.read(handle, block * size, slot * size, size)
+                results = [result for _, result in ring.wait()]
             if results != [size] * depth:
                 raise RuntimeError(f"reads of {size} bytes from {file} returned {set(results)}")
             reads += depth
@@ -156,12 +161,13 @@ def ring_reads(file: Path, size: int, depth: int, seconds: float) -> Sample:
 
 
 def compare_reads(
-    bed: Testbed, work: str, size: int, depth: int, min_rate: float, max_cpu: float | None
+    bed: Testbed, work: str, size: int, depth: int, min_rate: float, max_cpu: float | None, as_array: bool = False
 ) -> Iterator[Row]:
     rates: dict[str, list[float]] = defaultdict(list)
     costs: dict[str, list[float]] = defaultdict(list)
     for name in alternating(list(bed.data_files), bed.options.rounds):
-        sample = (fio_reads if name == "fio" else ring_reads)(bed.data_files[name], size, depth, bed.options.seconds)
+        reads = fio_reads if name == "fio" else partial(ring_reads, as_array=as_array)
+        sample = reads(bed.data_files[name], size, depth, bed.options.seconds)
         rates[name].append(sample.operations / sample.seconds)
         costs[name].append(sample.cpu_seconds / sample.operations * 1e6)
     # The targets apply to the default transport. TCP adds two copies in the kernel.
@@ -171,8 +177,12 @@ def compare_reads(
 
 
 def ring_rows(bed: Testbed) -> Iterator[Row]:
-    for size, *load in RING_LOADS:
-        yield from compare_reads(bed, f"ring, {size // KIB:,} KiB", size, *load)  # type: ignore[arg-type]
+    for size, depth, min_rate, max_cpu in RING_LOADS:
+        yield from compare_reads(bed, f"ring, {size // KIB:,} KiB", size, depth, min_rate, max_cpu)
+
+
+def ring_array_rows(bed: Testbed) -> Iterator[Row]:
+    return compare_reads(bed, "ring, 4 KiB, read_many", *RING_LOADS[0], as_array=True)
 
 
 def map_cache_rows(bed: Testbed) -> Iterator[Row]:
@@ -234,11 +244,12 @@ def all_reduce_rows(bed: Testbed) -> Iterator[Row]:
 GROUPS: Mapping[str, Callable[[Testbed], Iterator[Row]]] = {
     "all-reduce": all_reduce_rows,
     "ring": ring_rows,
+    "ring-array": ring_array_rows,
     "mount": mount_rows,
     "load": load_rows,
     "map-cache": map_cache_rows,
 }
-TABLE_ORDER = ["ring", "map-cache", "mount", "load", "all-reduce"]
+TABLE_ORDER = ["ring", "ring-array", "map-cache", "mount", "load", "all-reduce"]
 
 
 def measure(bed: Testbed) -> tuple[list[Row], list[str]]:
@@ -270,6 +281,8 @@ def main() -> None:
         raise SystemExit("cannot drop the caches: run this as root")
     # The cluster's processes are detached, so `timeout` must also reach the clean-up.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # A process pool ends its workers with that signal.
+    os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     with tempfile.TemporaryDirectory(prefix="data-path.", dir=options.dir) as work, ExitStack() as cleanup:
         rows, failed = measure(Testbed(options, Path(work).resolve(), cleanup))
         title = f"Measured: medians of {options.rounds} interleaved rounds, beside fio, the local disk or Gloo"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# All benches but those of client.sh: starts a cluster of its own, measures, takes it down.
+# All benches but those of client.sh and data_path.sh: starts a cluster of its own, measures, takes it down.
 #
 #   tests/bench/run.sh FF PYTHON [OUT_FOLDER]      tables on stdout, JSON files in OUT_FOLDER
 #
@@ -33,7 +33,6 @@ echo "load average before: $(cut -d' ' -f1-3 /proc/loadavg)"
 "$python" "$here/mpi.py" --ff "$ff" --json "$out/mpi.json"
 cargo bench --profile dist --workspace --bench kernels | tee "$out/kernels.txt"
 cargo bench --profile dist --workspace --bench coding | tee "$out/coding.txt"
-cargo bench --profile dist --workspace --bench data_path | tee "$out/data-path.txt"
 cargo bench --profile dist --workspace --bench fat_tree | tee "$out/fat-tree.txt"
 if [ "$(id -u)" = 0 ]; then
     "$python" "$here/links.py" --ff "$ff" --algorithms --json "$out/links.json"

@@ -186,7 +186,10 @@ async fn clients_with_one_port_spread_over_the_ports_of_a_server() {
     for client in &clients {
         server.read(client, 128 * KIB).await;
     }
-    assert_eq!(server.connections_by_port(&clients[0]).await, [100, 100], "small calls and bulk");
+    let connections = server.connections_by_port(&clients[0]).await;
+    assert_eq!(connections, [100, 100], "small calls and bulk");
+    let (busier, all) = (connections[0].max(connections[1]), connections[0] + connections[1]);
+    println!("figure: busier_port_percent = {}", 100 * busier / all);
 }
 
 #[tokio::test]
