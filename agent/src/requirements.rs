@@ -35,10 +35,15 @@ pub struct JobPort {
 impl JobPort {
     /// The kernel completes connections, although nothing accepts them.
     pub fn listen(ip: IpAddr) -> io::Result<Self> {
-        // The search starts elsewhere each time, so that a rule for part of the range is found eventually.
-        let mut claim = claim(firefly_types::clock::unix_ms(), 0, false)?;
-        claim.release_socket();
-        Ok(Self { _listener: with_max_backlog(TcpListener::bind((ip, claim.port()))?)?, claim })
+        const MAX_RETRIES: u32 = 8;
+        let listen = |attempt| -> io::Result<Self> {
+            // The search starts elsewhere each time, so that a rule for part of the range is found eventually.
+            let mut claim = claim(firefly_types::clock::unix_ms(), attempt, false)?;
+            claim.release_socket();
+            Ok(Self { _listener: with_max_backlog(TcpListener::bind((ip, claim.port()))?)?, claim })
+        };
+        // A child that another thread has forked keeps the released socket bound until its `exec`.
+        (1..=MAX_RETRIES).fold(listen(0), |result, attempt| result.or_else(|_| listen(attempt)))
     }
 
     pub fn port(&self) -> u16 {
