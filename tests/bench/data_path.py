@@ -9,8 +9,10 @@ mount       unchanged programs on a mount
 load        cold loads of model weights
 all-reduce  16 and 64 MiB on four ranks
 
-The script starts a cluster with two replicas on the disk of DIR, and removes it afterwards. It needs root, fio, and a
-Python with the firefly package of the same build. With the defaults it takes about six minutes.
+The floor of a row is the same work without fs3: null_fs.c for a mount, and fio in batches for a ring.
+
+The script starts a cluster with two replicas on the disk of DIR, and removes it afterwards. It needs root, fio,
+libfuse3, and a Python with the firefly package of the same build. With the defaults it takes about six minutes.
 """
 
 import argparse
@@ -63,9 +65,10 @@ class Row:
     firefly: Sequence[float]
     minimum: float | None = None
     maximum: float | None = None
+    floor: Sequence[float] = ()
 
-    def ratio(self) -> dict:
-        return spread([ours / theirs for ours, theirs in zip(self.firefly, self.baseline, strict=True)])
+    def ratio(self, values: Sequence[float] = ()) -> dict:
+        return spread([ours / theirs for ours, theirs in zip(values or self.firefly, self.baseline, strict=True)])
 
     def cells(self) -> list[str]:
         ratio, target, result = self.ratio(), "", ""
@@ -75,7 +78,8 @@ class Row:
             target, result = f"<= {self.maximum:g}", "met" if ratio["median"] <= self.maximum else "MISSED"
         medians = map(statistics.median, (self.baseline, self.firefly))
         values = [f"{value:,.0f}" if value >= 100 else f"{value:.3g}" for value in medians]
-        return [self.work, self.unit, *values, text(ratio), target, result]
+        floor = text(self.ratio(self.floor)) if self.floor else ""
+        return [self.work, self.unit, *values, text(ratio), floor, target, result]
 
 
 class Testbed:
@@ -102,6 +106,17 @@ class Testbed:
         return self._mount("mount", "auto")
 
     @cached_property
+    def places(self) -> dict[str, Path]:
+        """The local disk, fs3, and a FUSE mount whose server does nothing."""
+        program, null = self._work / "null_fs", self._work / "null"
+        run("cc", "-O2", "-I/usr/include/fuse3", "-o", program, Path(__file__).with_name("null_fs.c"), "-lfuse3")
+        null.mkdir()
+        run(program, null)
+        self._cleanup.callback(run, "umount", null)
+        read_ahead_setting(null).write_text(read_ahead_setting(self.mount).read_text())
+        return {"local": self.local, "fs3": self.mount, "floor": null}
+
+    @cached_property
     def data_files(self) -> dict[str, Path]:
         """One file on the local disk, and one in fs3 through both transports."""
         for directory in self.local, self.mount:
@@ -119,16 +134,23 @@ class Testbed:
         self.ff("status", "--wait")
 
 
+def read_ahead_setting(mount: Path) -> Path:
+    device = mount.stat().st_dev
+    return Path(f"/sys/class/bdi/{os.major(device)}:{os.minor(device)}/read_ahead_kb")
+
+
 def alternating(names: Sequence[str], rounds: int) -> Iterator[str]:
     """Every other round is reversed, so that a drift of the machine affects all alike."""
     for number in range(rounds):
         yield from reversed(names) if number % 2 else names
 
 
-def fio_reads(file: Path, size: int, depth: int, seconds: float) -> Sample:
+def fio_reads(file: Path, size: int, depth: int, seconds: float, in_batches: bool = False) -> Sample:
     command = ["fio", "--name=bench", f"--filename={file}", "--readonly", "--rw=randread", "--direct=1"]
     command += ["--ioengine=io_uring", f"--bs={size}", f"--iodepth={depth}", "--time_based"]
     command += [f"--runtime={seconds * 1000:.0f}ms", "--output-format=json"]
+    if in_batches:
+        command += [f"--iodepth_batch_{part}={depth}" for part in ("submit", "complete_min", "complete_max")]
     cpu = machine_cpu_seconds()
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     cpu = machine_cpu_seconds() - cpu
@@ -165,15 +187,17 @@ def compare_reads(
 ) -> Iterator[Row]:
     rates: dict[str, list[float]] = defaultdict(list)
     costs: dict[str, list[float]] = defaultdict(list)
-    for name in alternating(list(bed.data_files), bed.options.rounds):
-        reads = fio_reads if name == "fio" else partial(ring_reads, as_array=as_array)
-        sample = reads(bed.data_files[name], size, depth, bed.options.seconds)
+    readers = {name: partial(ring_reads, file, as_array=as_array) for name, file in bed.data_files.items()}
+    readers["fio"] = partial(fio_reads, bed.data_files["fio"])
+    readers["floor"] = partial(readers["fio"], in_batches=True)
+    for name in alternating(list(readers), bed.options.rounds):
+        sample = readers[name](size, depth, bed.options.seconds)
         rates[name].append(sample.operations / sample.seconds)
         costs[name].append(sample.cpu_seconds / sample.operations * 1e6)
     # The targets apply to the default transport. TCP adds two copies in the kernel.
     for name, minimum, maximum in ("shared memory", min_rate, max_cpu), ("TCP", None, None):
-        yield Row(f"{work}, {name}: rate", "reads/s", rates["fio"], rates[name], minimum=minimum)
-        yield Row(f"{work}, {name}: CPU time", "us/read", costs["fio"], costs[name], maximum=maximum)
+        yield Row(f"{work}, {name}: rate", "reads/s", rates["fio"], rates[name], minimum, None, rates["floor"])
+        yield Row(f"{work}, {name}: CPU time", "us/read", costs["fio"], costs[name], None, maximum, costs["floor"])
 
 
 def ring_rows(bed: Testbed) -> Iterator[Row]:
@@ -203,8 +227,12 @@ def du_rows(tree: Path) -> Iterator[tuple[str, Sample]]:
     yield "du, again", timed(1, du)
 
 
+def time_row(work: str, seconds: Mapping[str, Sequence[float]], maximum: float) -> Row:
+    return Row(work, "s", seconds["local"], seconds["fs3"], maximum=maximum, floor=seconds["floor"])
+
+
 def mount_rows(bed: Testbed) -> Iterator[Row]:
-    places = {"local": bed.local, "fs3": bed.mount}
+    places = bed.places
     for place in places.values():
         for package in everyday.PACKAGES:
             shutil.copytree(everyday.SITE / package, place / "tree" / package)
@@ -219,15 +247,15 @@ def mount_rows(bed: Testbed) -> Iterator[Row]:
             # The servers delete the data in the background.
             time.sleep(PAUSE_SECONDS)
     for work, maximum in MAX_MOUNT_TIMES.items():
-        yield Row(f"mount, {work}", "s", seconds[work]["local"], seconds[work]["fs3"], maximum=maximum)
+        yield time_row(f"mount, {work}", seconds[work], maximum)
 
 
 def load_rows(bed: Testbed) -> Iterator[Row]:
     from checkpoint import cold_load_seconds
 
-    seconds = cold_load_seconds({"local": bed.local, "fs3": bed.mount}, bed.options.mib, bed.options.rounds)
+    seconds = cold_load_seconds(bed.places, bed.options.mib, bed.options.rounds)
     for loader, maximum in MAX_LOAD_TIMES.items():
-        yield Row(f"cold load, {loader}", "s", seconds[loader]["local"], seconds[loader]["fs3"], maximum=maximum)
+        yield time_row(f"cold load, {loader}", seconds[loader], maximum)
 
 
 def all_reduce_rows(bed: Testbed) -> Iterator[Row]:
@@ -286,7 +314,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="data-path.", dir=options.dir) as work, ExitStack() as cleanup:
         rows, failed = measure(Testbed(options, Path(work).resolve(), cleanup))
         title = f"Measured: medians of {options.rounds} interleaved rounds, beside fio, the local disk or Gloo"
-        table(title, ["work", "unit", "baseline", "Firefly", "ratio", "target", ""], [row.cells() for row in rows])
+        head = ["work", "unit", "baseline", "Firefly", "ratio", "floor", "target", ""]
+        table(title, head, [row.cells() for row in rows])
         figures = [{**asdict(row), "ratio": row.ratio()} for row in rows]
         write(options.json, {"bench": "data_path", "figures": figures, "failed": failed})
     if failed:
