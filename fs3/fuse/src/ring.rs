@@ -339,6 +339,8 @@ impl Ring {
         if self.user != 0 {
             core.drop_privilege(id, file).await;
         }
+        // The kernel first writes back the pages that a shared mapping has changed. Later they would undo this write.
+        core.drop_page_range(id, if file.appends { file.length() } else { offset }, length).await;
         let _writing = core.changing(id);
         let written = match file.appends {
             true => file.append(&data, Durability::Direct).await,
