@@ -165,7 +165,10 @@ def _resolve(dataset: Any, indices: list[int]) -> tuple[Any, list[int]]:
 def read_samples(dataset: Any, indices: list[int]) -> Iterator:
     """Returns the samples lazily. Packed samples are first read in one request."""
     dataset, indices = _resolve(dataset, indices)
-    return dataset.read(indices) if isinstance(dataset, Records) else map(dataset.__getitem__, indices)
+    if not isinstance(dataset, Records):
+        return map(dataset.__getitem__, indices)
+    # A worker cannot pickle views, and torch would collate them as sequences of numbers.
+    return map(bytes, dataset.read(indices)) if dataset.views and dataset.decode is None else dataset.read(indices)
 
 
 def is_hugging_face_stream(dataset: Any) -> bool:

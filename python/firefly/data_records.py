@@ -148,7 +148,7 @@ class Records(Dataset[Any]):
 
         The two latest batches are kept. `Batches` calls it by itself.
         """
-        with suppress(IndexError, OSError, ValueError):
+        with suppress(IndexError, OSError, TypeError, ValueError):
             wanted = self._checked(indices)
             batch = self._prefetched.pop(wanted.tobytes(), None)
             for oldest in list(self._prefetched)[::-1][_MAX_PREFETCHED_BATCHES - 1 :]:
@@ -162,6 +162,8 @@ class Records(Dataset[Any]):
         _call(_library().ffd_check, self._handle, threads())
 
     def _checked(self, indices: Sequence[int]) -> np.ndarray:
+        if len(indices) and np.asarray(indices).dtype.kind == "f":
+            raise TypeError(f"{self.path}: the indices of samples must be integers, not floats")
         wanted = np.asarray(indices, np.int64).reshape(-1)
         wanted = np.where(wanted < 0, wanted + self._length, wanted)
         outside = (wanted < 0) | (wanted >= self._length)

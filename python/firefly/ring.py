@@ -3,11 +3,13 @@
 import ctypes
 import math
 import os
+import threading
 import time
 import weakref
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from ctypes import POINTER, byref, c_int, c_size_t, c_uint32, c_uint64, c_void_p
-from errno import EINTR
+from errno import EAGAIN, EINTR, EINVAL, ENOTSUP, ENOTTY, ENXIO
 from functools import cache
 from typing import Any, Protocol
 
@@ -35,9 +37,21 @@ def _library() -> ctypes.CDLL:
     )
 
 
-def _check(errno: int) -> None:
+_CAUSES = {
+    ("open a ring", ENOTSUP): "the file is on no fs3 mount with rings; use ordinary reads",
+    ("open a ring", EINVAL): "it can have 1 to 4096 entries, and up to 256 MiB",
+    ("add a file to the ring", ENOTTY): "the file is on no fs3 mount",
+    ("add a file to the ring", ENXIO): "the file is on another mount",
+    ("queue a request", EINVAL): "its range is outside the ring's memory, or too long",
+    ("queue a request", EAGAIN): "all entries are in use; call `wait` first",
+}
+_IN_USE = "cannot use the ring: another call is in progress; give each thread its own ring"
+
+
+def _check(operation: str, errno: int) -> None:
     if errno:
-        raise OSError(errno, os.strerror(errno))
+        cause = _CAUSES.get((operation, errno))
+        raise OSError(errno, f"cannot {operation}: {os.strerror(errno)}" + (f" ({cause})" if cause else ""))
 
 
 class _File(Protocol):
@@ -99,7 +113,7 @@ class Ring:
 
     def __init__(self, file: File, entries: int = 256, size: int = 8 << 20) -> None:
         handle, length = c_void_p(), c_size_t()
-        _check(_library().fs3_ring_open(_descriptor(file), entries, size, byref(handle)))
+        _check("open a ring", _library().fs3_ring_open(_descriptor(file), entries, size, byref(handle)))
         self._handle: c_void_p | None = handle
         self._start = _library().fs3_ring_memory(handle, byref(length))
         area = (ctypes.c_uint8 * length.value).from_address(self._start)
@@ -107,22 +121,48 @@ class Ring:
         # Arrays made of the memory hold `area`: the mapping lasts as long as the last of them.
         weakref.finalize(area, _library().fs3_ring_close, handle)
         self._pending = 0
+        # The library's calls release the GIL.
+        self._lock = threading.Lock()
 
-    def _open(self) -> c_void_p:
-        if self._handle is None:
+    def _acquire(self) -> tuple[c_void_p, np.ndarray]:
+        """Takes the lock. The returned memory keeps the handle alive, even if the ring is closed meanwhile."""
+        memory, handle = self.memory, self._handle
+        if handle is None:
             raise ValueError("the ring is closed")
-        return self._handle
+        if not self._lock.acquire(False):
+            raise RuntimeError(_IN_USE)
+        return handle, memory
+
+    @contextmanager
+    def _exclusive(self) -> Iterator[c_void_p]:
+        handle, _memory = self._acquire()
+        try:
+            yield handle
+        finally:
+            self._lock.release()
+
+    def _queue(self, function: Callable[..., int], file: int, offset: int, place: int, size: int, tag: int) -> None:
+        # ctypes would truncate these to 64 bits.
+        if not (0 <= offset < 2**63 and -(2**63) < place < 2**63 and -(2**63) < size < 2**63):
+            raise ValueError(f"cannot queue a request: offset {offset}, place {place} or size {size} is out of range")
+        # `_exclusive` would take longer than the call.
+        handle, _memory = self._acquire()
+        try:
+            _check("queue a request", function(handle, file, offset, self._start + place, size, tag))
+            self._pending += 1
+        finally:
+            self._lock.release()
 
     def add(self, file: File) -> int:
         """Registers an open file, and returns its handle for `read` and `write`, valid until the file is closed."""
         name = c_uint64()
-        _check(_library().fs3_ring_add(self._open(), _descriptor(file), byref(name)))
+        with self._exclusive() as handle:
+            _check("add a file to the ring", _library().fs3_ring_add(handle, _descriptor(file), byref(name)))
         return name.value
 
     def read(self, file: int, offset: int, place: int, size: int, tag: int = 0) -> None:
         """Queues a read of `size` bytes at `offset` of a file into `memory[place:]`."""
-        _check(_library().fs3_ring_read(self._open(), file, offset, self._start + place, size, tag))
-        self._pending += 1
+        self._queue(_library().fs3_ring_read, file, offset, place, size, tag)
 
     def read_many(
         self, file: ArrayLike, offsets: ArrayLike, sizes: ArrayLike, into: Any = None, places: ArrayLike | None = None
@@ -134,13 +174,14 @@ class Ring:
         into    a writable buffer, by default `memory`. Reads into any other pass through `memory` and overwrite it
         places  the byte position of each read in `into`; by default the reads follow each other
         """
-        # `memory` keeps the ring alive, even if a signal handler closes it.
-        handle, memory = self._open(), self.memory
-        target = _writable_bytes(memory if into is None else into)
-        if self._pending:
-            raise ValueError(f"cannot read: the ring has {self._pending} earlier requests; call `wait` first")
-        rows, transfer = _read_table(file, offsets, sizes, places), c_void_p()
-        counts = np.empty(len(rows), np.int64)
+        with self._exclusive() as handle:
+            target = _writable_bytes(self.memory if into is None else into)
+            if self._pending:
+                raise ValueError(f"cannot read: the ring has {self._pending} earlier requests; call `wait` first")
+            return self._read_rows(handle, _read_table(file, offsets, sizes, places), target)
+
+    def _read_rows(self, handle: c_void_p, rows: np.ndarray, target: np.ndarray) -> np.ndarray:
+        counts, transfer = np.empty(len(rows), np.int64), c_void_p()
         try:
             arguments = rows.ctypes.data, len(rows), target.ctypes.data, target.size, byref(transfer)
             call(ValueError, _library().ffr_prepare, handle, *arguments)
@@ -156,26 +197,27 @@ class Ring:
 
     def write(self, file: int, offset: int, place: int, size: int, tag: int = 0) -> None:
         """Queues a write of `memory[place:][:size]` to a file at `offset`. A completed write is durable."""
-        _check(_library().fs3_ring_write(self._open(), file, offset, self._start + place, size, tag))
-        self._pending += 1
+        self._queue(_library().fs3_ring_write, file, offset, place, size, tag)
 
     def wait(self, least: int | None = None, timeout: float | None = None) -> list[tuple[int, int]]:
         """Submits the queued requests, and waits for `least` completions (default: all) or for `timeout` seconds.
 
         Returns the tag of each completed request with its byte count, or with a negative errno.
         """
-        done, count = np.empty((max(self._pending, 1), 2), np.int64), c_size_t()
-        least = self._pending if least is None else least
-        end = None if timeout is None else time.monotonic() + timeout
-        while True:
-            left = -1 if end is None else max(0, math.ceil((end - time.monotonic()) * 1000))
-            wait, into = _library().fs3_ring_wait, done.ctypes.data
-            errno = wait(self._open(), least, left, into, len(done), byref(count))
-            # Retry after a signal whose handler did not raise, as Python's own calls do.
-            if errno != EINTR:
-                break
-        _check(errno)
-        self._pending -= count.value
+        with self._exclusive():
+            done, count = np.empty((max(self._pending, 1), 2), np.int64), c_size_t()
+            least = self._pending if least is None else least
+            end = None if timeout is None else time.monotonic() + timeout
+            while True:
+                if self._handle is None:
+                    raise ValueError("the ring is closed")
+                left = -1 if end is None else max(0, math.ceil((end - time.monotonic()) * 1000))
+                errno = _library().fs3_ring_wait(self._handle, least, left, done.ctypes.data, len(done), byref(count))
+                # Retry after a signal whose handler did not raise, as Python's own calls do.
+                if errno != EINTR:
+                    break
+            _check("wait for the ring", errno)
+            self._pending -= count.value
         return [(tag % 2**64, result) for tag, result in done[: count.value].tolist()]
 
     def close(self) -> None:

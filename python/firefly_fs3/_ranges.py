@@ -10,6 +10,11 @@ Range = tuple[Any, int | None, int | None]
 """A path, a start and an end."""
 
 
+def per_path(bounds: Any, count: int) -> list[int | None]:
+    """The bound of each range, from a list, a tuple or an array of them, or from one bound for all."""
+    return list(bounds) if isinstance(bounds, (list, tuple)) or getattr(bounds, "ndim", 0) else [bounds] * count
+
+
 def read_ranges(state: str | None, normalise: Callable[[Any], str], ranges: list[Range]) -> list[bytes | Exception]:
     """Returns the content or the error of each range."""
     results: list[bytes | Exception] = [b""] * len(ranges)

@@ -19,7 +19,7 @@ from fsspec.utils import stringify_path
 
 from . import _client, _paths
 from ._files import CachedReader, Reader
-from ._ranges import read_ranges
+from ._ranges import per_path, read_ranges
 from ._writer import Codec, Writer
 
 Info = dict[str, Any]
@@ -325,7 +325,7 @@ class Fs3FileSystem(AbstractFileSystem):
             raise NotImplementedError("cannot read ranges: fs3:// does not support `max_gap`")
         if not isinstance(paths, list):
             raise TypeError(f"cannot read ranges: `paths` must be a list, not {type(paths).__name__}")
-        starts, ends = (each if isinstance(each, list) else [each] * len(paths) for each in (starts, ends))
+        starts, ends = (per_path(bounds, len(paths)) for bounds in (starts, ends))
         if not len(paths) == len(starts) == len(ends):
             raise ValueError(f"cannot read ranges: got {len(paths)} paths, {len(starts)} starts and {len(ends)} ends")
         results = read_ranges(self.state, self._strip_protocol, list(zip(paths, starts, ends, strict=True)))

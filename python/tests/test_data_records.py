@@ -269,3 +269,15 @@ def test_commands(tmp_path, monkeypatch, capsys):
     ):
         code, said = command(*arguments)
         assert code == 1 and what in said
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_batches_deliver_undecoded_views_as_bytes(tmp_path, workers):
+    write_records(tmp_path / "packed", [b"ab", b"cd"])
+    batches = Batches(Records(tmp_path / "packed", views=True), 2, shuffle=False, num_workers=workers)
+    assert list(next(iter(batches))) == [b"ab", b"cd"]
+
+
+def test_a_fractional_index_is_refused(packed):
+    with pytest.raises(TypeError, match="must be integers"):
+        Records(packed[0])[1.9]

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import fsspec
 import fsspec_differential
+import numpy
 import pytest
 from firefly_fs3 import _client
 from fsspec.tests import abstract
@@ -467,6 +468,7 @@ def test_cat_ranges_equals_slices_and_reports_each_error(fs, root):
     ranges += [(f"{root}/large", 3, None), (f"{root}/large", -70_000, -1)]
     assert fs.cat_ranges(*map(list, zip(*ranges))) == [contents[path][start:end] for path, start, end in ranges]
     assert fs.cat_ranges([], [], []) == []
+    assert fs.cat_ranges([f"{root}/small"] * 2, numpy.array([1, 2]), (3, 5)) == [b"ma", b"all"]
 
     paths = [f"{root}/small", f"{root}/missing", root, "a\0b", f"{root}/large"]
     results = fs.cat_ranges(paths, 1, [3, 3, 3, 3, 2.5])

@@ -6,6 +6,7 @@ import mmap
 import os
 import random
 import signal
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import numpy
@@ -194,3 +195,45 @@ def test_samples_larger_than_the_ring_are_read_too(tmp_path):
     records = Records(tmp_path / "large", cache=False)
     for wanted in ([0, 1, 2], [0, 2, 3, 4]):
         assert records.__getitems__(wanted) == [samples[index].tobytes() for index in wanted]
+
+
+@pytest.mark.parametrize("offset", [0, 5])
+def test_an_older_change_of_a_mapping_does_not_undo_a_write(content, offset):
+    path, right = content
+    with path.open("r+b") as file, closing(opened(file)) as ring, mmap.mmap(file.fileno(), 0) as mapping:
+        mapping[8192:8193] = b"M"
+        ring.memory[:4] = ord("R")
+        ring.write(ring.add(file), 8192 + offset, 0, 4)
+        assert ring.wait() == [(0, 4)]
+    expected = bytearray(right)
+    expected[8192:8193] = b"M"
+    expected[8192 + offset : 8196 + offset] = b"RRRR"
+    assert path.read_bytes() == expected
+
+
+@pytest.mark.parametrize("offset", [-1, 2**64 + 2])
+def test_an_offset_out_of_range_is_refused(content, offset):
+    path, right = content
+    with path.open("r+b") as file, closing(opened(file)) as ring:
+        for request in ring.read, ring.write:
+            with pytest.raises(ValueError, match="out of range"):
+                request(ring.add(file), offset, 0, 4)
+        assert ring.wait() == []
+    assert path.read_bytes() == right
+
+
+def test_a_second_thread_gets_an_error(content):
+    path, right = content
+    with path.open("rb") as file, closing(opened(file)) as ring, ThreadPoolExecutor(1) as pool:
+        handle = ring.add(file)
+
+        class Offsets:
+            """`read_many` converts it in the middle of its call."""
+
+            def __array__(self, *_, **__):
+                with pytest.raises(RuntimeError, match="own ring"):
+                    pool.submit(ring.read_many, handle, [0], 4).result()
+                return numpy.array([8])
+
+        assert ring.read_many(handle, Offsets(), 4).tolist() == [4]
+        assert ring.memory[:4].tobytes() == right[8:12]
