@@ -28,7 +28,7 @@ pub enum NodeCommand {
     Steer(Steer),
     /// Test the CPUs, memory, disk and GPUs of nodes, and collectives between them
     ///
-    /// Each node is tested for a few seconds by an exclusive job, which any other job can preempt. A node
+    /// Each node is tested for a few seconds by an exclusive job of low priority. A node
     /// that fails is cordoned, and `ff node ls` shows the reason.
     ///
     /// A node that passes is uncordoned if health checks or faults had cordoned it. It stays cordoned if an

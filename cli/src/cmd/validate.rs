@@ -136,7 +136,7 @@ pub(crate) fn program(arguments: &[&str]) -> Result<Vec<String>> {
     Ok([program].iter().chain(arguments).map(|word| (*word).to_owned()).collect())
 }
 
-/// An exclusive job on `nodes` that any other job can preempt.
+/// An exclusive job on `nodes`, of low priority and preemptible.
 pub(crate) fn job(command: Vec<String>, nodes: &[String], group: &str) -> Result<JobSpec> {
     Ok(JobSpec {
         name: "validate".into(),

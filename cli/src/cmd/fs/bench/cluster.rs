@@ -10,7 +10,7 @@ use firefly_doctor::bench::{Benchmark, MAX_PHASE_TIME, Measurements, Worker};
 use firefly_types::{ByteSize, NodeId};
 use scheduler_client::Span;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -50,6 +50,10 @@ pub(super) async fn run(
         return Err(
             Usage(format!("with --cluster, --seconds is at most {}", MAX_PHASE_TIME.as_secs())).into()
         );
+    }
+    let directory = args.report.as_deref().and_then(Path::parent).filter(|path| *path != Path::new(""));
+    if let Some(directory) = directory.filter(|path| !path.is_dir()) {
+        bail!("cannot write the report: {} is no directory; create it first", directory.display());
     }
     let context = global.open()?;
     ensure!(
