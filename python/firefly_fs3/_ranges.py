@@ -12,7 +12,8 @@ Range = tuple[Any, int | None, int | None]
 
 def per_path(bounds: Any, count: int) -> list[int | None]:
     """The bound of each range, from a list, a tuple or an array of them, or from one bound for all."""
-    return list(bounds) if isinstance(bounds, (list, tuple)) or getattr(bounds, "ndim", 0) else [bounds] * count
+    is_array = getattr(bounds, "ndim", 0) > 0
+    return list(bounds) if is_array or isinstance(bounds, (list, tuple)) else [bounds] * count
 
 
 def read_ranges(state: str | None, normalise: Callable[[Any], str], ranges: list[Range]) -> list[bytes | Exception]:
