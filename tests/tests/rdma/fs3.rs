@@ -102,7 +102,14 @@ fn files_move_by_rdma_and_outlive_a_storage_server_killed_in_mid_write() {
         let theirs = server["there"]["connections"].as_array().unwrap();
         let ours = server["from_here"]["connections"].as_array().unwrap();
         assert!(!theirs.is_empty() && !ours.is_empty(), "{server:#}");
-        for connection in theirs.iter().chain(ours) {
+        // Servers probe each other over TCP. A probe is echoed, so it moves as many bytes in each direction.
+        let is_probe = |connection: &&serde_json::Value| {
+            let [sent, received] =
+                ["bytes_sent", "bytes_received"].map(|key| connection[key].as_u64().unwrap());
+            let peer = connection["name"].as_str().unwrap();
+            (peer.starts_with("storage") || peer.starts_with("meta")) && sent.abs_diff(received) <= 17 << 10
+        };
+        for connection in theirs.iter().filter(|connection| !is_probe(connection)).chain(ours) {
             assert_eq!(connection["transport"], "rdma", "{server:#}");
         }
     }
