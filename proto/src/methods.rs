@@ -2,7 +2,7 @@
 //! logs and metrics.
 
 /// Of the namespace and file locks, by the lower byte of the number. Empty: nobody uses it.
-pub static META: [&str; 0x35] = [
+pub static META: [&str; 0x3c] = [
     "",
     "lookup",
     "getattr",
@@ -56,6 +56,13 @@ pub static META: [&str; 0x35] = [
     "batch",
     "readinline",
     "stagingslots",
+    "createsnapshot",
+    "updatesnapshot",
+    "deletesnapshot",
+    "listsnapshots",
+    "diffsnapshots",
+    "setsnapshotschedule",
+    "listsnapshotschedules",
 ];
 
 /// Of chunks.
@@ -199,6 +206,13 @@ pub mod meta {
     pub const READ_INLINE: u16 = 0x0133;
     /// Allocates data ids for files that are written before they are created.
     pub const STAGING_SLOTS: u16 = 0x0134;
+    pub const CREATE_SNAPSHOT: u16 = 0x0135;
+    pub const UPDATE_SNAPSHOT: u16 = 0x0136;
+    pub const DELETE_SNAPSHOT: u16 = 0x0137;
+    pub const LIST_SNAPSHOTS: u16 = 0x0138;
+    pub const DIFF_SNAPSHOTS: u16 = 0x0139;
+    pub const SET_SNAPSHOT_SCHEDULE: u16 = 0x013a;
+    pub const LIST_SNAPSHOT_SCHEDULES: u16 = 0x013b;
 }
 
 /// File locks.
@@ -254,6 +268,7 @@ mod tests {
             (meta::BATCH, "batch"),
             (meta::READ_INLINE, "readinline"),
             (meta::STAGING_SLOTS, "stagingslots"),
+            (meta::LIST_SNAPSHOT_SCHEDULES, "listsnapshotschedules"),
             (0x0100 + META.len() as u16, "unknown method"),
         ] {
             assert_eq!(meta_name(number), name);

@@ -25,9 +25,11 @@ pub fn to_status(error: &WireError) -> Status {
         ErrorKind::Timeout => Code::DeadlineExceeded,
         ErrorKind::Stale | ErrorKind::Conflict => Code::Aborted,
         ErrorKind::Corrupt => Code::DataLoss,
-        ErrorKind::NotEmpty | ErrorKind::Loop | ErrorKind::Busy | ErrorKind::CrossDevice => {
-            Code::FailedPrecondition
-        }
+        ErrorKind::NotEmpty
+        | ErrorKind::Loop
+        | ErrorKind::Busy
+        | ErrorKind::CrossDevice
+        | ErrorKind::ReadOnly => Code::FailedPrecondition,
         ErrorKind::Unsupported => Code::Unimplemented,
         ErrorKind::Cancelled => Code::Cancelled,
         _ => Code::Internal,

@@ -116,6 +116,29 @@ impl Txn {
         self.merge(from, to, limit).map(|(pairs, _)| pairs)
     }
 
+    /// As [`Txn::snapshot_get`], without the transaction's own writes.
+    pub fn committed_get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+        check_key(key)?;
+        self.snapshot()?.get(key)
+    }
+
+    /// As [`Txn::snapshot_range`], without the transaction's own writes.
+    pub fn committed_range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Pairs, StoreError> {
+        let mut pairs = Pairs::new();
+        if from < to && limit > 0 {
+            self.snapshot()?.scan(from, to, &mut |key, value| {
+                pairs.push((key.to_vec(), value.to_vec()));
+                pairs.len() < limit
+            })?;
+        }
+        Ok(pairs)
+    }
+
+    /// The keys that the transaction has written or removed, in order.
+    pub fn written_keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.record.writes.keys().map(Vec::as_slice)
+    }
+
     /// Writes `value` to `key`. A key or value beyond its limit fails the commit.
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
         if value.len() > MAX_VALUE_BYTES {

@@ -65,10 +65,12 @@ pub enum ErrorKind {
     QuotaExceeded = 26,
     /// It cannot be moved there as it is, only copied (EXDEV).
     CrossDevice = 27,
+    /// The file is in a snapshot.
+    ReadOnly = 28,
 }
 
 impl ErrorKind {
-    const ALL: [ErrorKind; 27] = [
+    const ALL: [ErrorKind; 28] = [
         Self::Internal,
         Self::InvalidArgument,
         Self::NotFound,
@@ -96,6 +98,7 @@ impl ErrorKind {
         Self::AccessDenied,
         Self::QuotaExceeded,
         Self::CrossDevice,
+        Self::ReadOnly,
     ];
 
     /// The wire number.
@@ -145,6 +148,7 @@ impl ErrorKind {
             Self::Disconnected => 107,                        // ENOTCONN
             Self::QuotaExceeded => 122,                       // EDQUOT
             Self::CrossDevice => 18,                          // EXDEV
+            Self::ReadOnly => 30,                             // EROFS
         }
     }
 }
@@ -179,6 +183,7 @@ impl fmt::Display for ErrorKind {
             Self::AccessDenied => "access denied",
             Self::QuotaExceeded => "quota exceeded",
             Self::CrossDevice => "another device",
+            Self::ReadOnly => "read-only",
         })
     }
 }

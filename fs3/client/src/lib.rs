@@ -67,7 +67,10 @@ pub use delegation::fence::CallingThread;
 pub use eager::spawn_eagerly;
 pub use file::{Durability, File};
 pub use firefly_net::ExternalMemory;
-pub use firefly_proto::meta::{Entry, Inode, InodeKind, Name, Quota, Time};
+pub use firefly_proto::meta::{
+    CreateSnapshotRequest, Difference, Entry, Inode, InodeKind, Name, Quota, Snapshot, SnapshotHold, Time,
+    UpdateSnapshotRequest,
+};
 pub use fs::{Fs3, Page, ROOT, symlink_target};
 pub use fs3_chunks::batch::Placement;
 pub use fs3_chunks::{COPY_DEADLINE, ChunkClient, ClientOptions, ClientStats, FsError, RemovedFiles};

@@ -13,7 +13,7 @@ pub const SECOND: u32 = 3;
 /// The format of 0.3.0. It adds the records that detect lost data, batched changes and access keys.
 pub const THIRD: u32 = 4;
 
-/// The format of 0.4.0. The scheduler stores the specification of a job array once.
+/// The format of 0.4.0. It adds snapshots, and the scheduler stores the specification of a job array once.
 pub const FOURTH: u32 = 5;
 
 /// The format that servers report, and that `ff upgrade finish` enables. A feature tests for the format that added it.

@@ -271,6 +271,11 @@ impl Leases {
         self.renewed.remove_client(client, shard.now);
     }
 
+    /// Stops renewing the leases that the client has now, so that they end within [`LEASE`].
+    pub fn end_renewal(&self, client: ClientId, now: Nanos) {
+        self.if_active(client, now, |now| self.renewed.remove_client(client, now));
+    }
+
     /// Call it before reading a reply from the store.
     pub fn mark(&self) -> Mark {
         Mark(self.change_count.load(SeqCst))

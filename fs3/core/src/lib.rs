@@ -19,4 +19,5 @@ pub mod new_inode;
 pub mod node;
 pub mod placement;
 pub mod shares;
+pub mod snapshots;
 pub mod sparse;

@@ -182,7 +182,7 @@ impl Clients {
                     op.close_session(&inode, client, session)?;
                     closed.push(inode.id);
                 }
-                let effects = Effects::from(op);
+                let effects = Effects::complete(op)?;
                 Ok::<_, MetaError>((
                     closed,
                     self.txns.charge(tx, &keys::usage_base(), &effects, false)?,

@@ -8,12 +8,15 @@ use crate::limits::{MAX_REQUEST, MAX_SET_XATTR_REQUEST, check_limit, check_numbe
 use crate::ops::acl::AclKind;
 use crate::ops::dir_attr::DirAttr;
 use crate::ops::open::Written;
+use crate::ops::snapshot::lifecycle::{self, NewSnapshot};
 use crate::ops::{attr, clone, create, names, orphan, quota, readdir, rename, trash, xattr};
+use crate::schema::Limited;
 use firefly_proto::meta as wire;
 use firefly_proto::methods::meta as method;
 use firefly_types::InodeId;
 use firefly_types::key::VerifiedKey;
 use fs3_core::shares::Need;
+use fs3_core::snapshots::is_read_only;
 use prost::Message;
 use std::sync::Arc;
 
@@ -65,6 +68,8 @@ pub(crate) enum Question {
     ListFiles(wire::ListFilesRequest),
     ListNames(wire::ListNamesRequest),
     FindReferenced(wire::FindReferencedRequest),
+    ListSnapshots(wire::ListSnapshotsRequest),
+    DiffSnapshots(wire::DiffSnapshotsRequest),
 }
 
 /// A request that changes something.
@@ -139,6 +144,12 @@ pub(crate) enum Change {
     Restore(trash::Restore),
     /// Removes kept names for good: these of this directory, or the oldest.
     EmptyTrash(InodeId, Vec<trash::TrashKey>),
+    CreateSnapshot(NewSnapshot),
+    UpdateSnapshot(wire::UpdateSnapshotRequest),
+    DeleteSnapshot {
+        id: u64,
+        force: bool,
+    },
 }
 
 impl Change {
@@ -151,7 +162,51 @@ impl Change {
                 | Self::Link { .. }
                 | Self::SetXattr { .. }
                 | Self::StagingSlots(_)
+                | Self::CreateSnapshot(_)
         )
+    }
+
+    /// Whether it can give a tree a writer or a tail, and must therefore wait while a snapshot is taken. Deferred changes
+    /// can too, but the snapshot waits for them.
+    pub(crate) fn waits_for_snapshots(&self) -> bool {
+        match self {
+            Self::Create(new) => new.born.is_none(),
+            Self::Open(request) => request.write || request.truncate,
+            Self::SetAttr { change, .. } => change.length.is_some(),
+            Self::Link { .. } | Self::Rename(_) | Self::Restore(_) | Self::HoldNames { .. } => true,
+            Self::Clone(_) | Self::Fill(_) | Self::Adopt(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Whether it would change an inode in a snapshot. The steps of a batch are asked one by one.
+    pub(crate) fn modifies_snapshot(&self) -> bool {
+        let modified: &[InodeId] = match self {
+            Self::SetAttr { inode, .. }
+            | Self::SetXattr { inode, .. }
+            | Self::RemoveXattr { inode, .. }
+            | Self::HoldNames { inode, .. }
+            | Self::Unlink { parent: inode, .. }
+            | Self::RemoveTree { parent: inode, .. }
+            | Self::Create(create::New { parent: inode, .. })
+            | Self::Clone(clone::Copies { parent: inode, .. })
+            | Self::Fill(clone::Part { to: inode, .. })
+            | Self::CreateSnapshot(NewSnapshot { root: inode, .. })
+            | Self::EmptyTrash(inode, _) => &[*inode],
+            Self::Close { inode, written, .. } | Self::Sync { inode, written, .. }
+                if !written.is_nothing() =>
+            {
+                &[*inode]
+            }
+            Self::Open(request) if request.write || request.truncate => &[InodeId(request.inode_id)],
+            Self::RemoveNames(request) => &[InodeId(request.parent)],
+            Self::Link { inode, parent, .. } => &[*inode, *parent],
+            Self::Rename(wanted) => &[wanted.parent, wanted.new_parent],
+            Self::Restore(wanted) => &[wanted.removed.dir, wanted.parent],
+            Self::SetQuota(quota::Wanted { of: Limited::Directory(dir), .. }) => &[*dir],
+            _ => &[],
+        };
+        modified.iter().any(|id| is_read_only(*id))
     }
 
     /// Whether it empties an existing file, which may then need a new data id.
@@ -301,6 +356,27 @@ pub(crate) fn look(number: u16, head: &[u8], key: Option<&Arc<VerifiedKey>>) -> 
             let mut r: wire::FindReferencedRequest = decode(head)?;
             check_number("a data id count", r.data.len())?;
             question(r.caller.take(), Question::FindReferenced(r))
+        }
+        method::CREATE_SNAPSHOT => {
+            let mut r: wire::CreateSnapshotRequest = decode(head)?;
+            change(r.caller.take(), Change::CreateSnapshot(NewSnapshot::from_wire(r)?))
+        }
+        method::UPDATE_SNAPSHOT => {
+            let mut r: wire::UpdateSnapshotRequest = decode(head)?;
+            r.hold.as_ref().map_or(Ok(()), lifecycle::check_hold)?;
+            change(r.caller.take(), Change::UpdateSnapshot(r))
+        }
+        method::DELETE_SNAPSHOT => {
+            let r: wire::DeleteSnapshotRequest = decode(head)?;
+            change(r.caller, Change::DeleteSnapshot { id: r.id, force: r.force })
+        }
+        method::LIST_SNAPSHOTS => {
+            let mut r: wire::ListSnapshotsRequest = decode(head)?;
+            question(r.caller.take(), Question::ListSnapshots(r))
+        }
+        method::DIFF_SNAPSHOTS => {
+            let mut r: wire::DiffSnapshotsRequest = decode(head)?;
+            question(r.caller.take(), Question::DiffSnapshots(r))
         }
         method::LIST_QUOTAS => {
             let r: wire::ListQuotasRequest = decode(head)?;

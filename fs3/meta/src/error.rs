@@ -108,6 +108,29 @@ pub enum MetaError {
     /// It counts for another quota than what is in the new place.
     #[error("cannot move {0} to a directory with another quota: copy it instead")]
     OtherQuota(InodeId),
+    /// A change names an inode in a snapshot.
+    #[error("snapshots are read-only")]
+    ReadOnly,
+    /// No such snapshot.
+    #[error("snapshot {0} does not exist")]
+    NoSnapshot(u64),
+    /// The name of a snapshot is taken.
+    #[error("the directory already has a snapshot named {0:?}")]
+    SnapshotExists(String),
+    /// A snapshot is protected or has a hold.
+    #[error("cannot delete snapshot {name:?}: {why}")]
+    SnapshotInUse {
+        /// Its name.
+        name: String,
+        /// The obstacle, and the next step.
+        why: String,
+    },
+    /// A file must be frozen first, because a snapshot has its data. Never sent: the operation runs again.
+    #[error("a snapshot has the data of {0}")]
+    InSnapshot(InodeId),
+    /// A snapshot is being taken. Never sent: the operation runs again.
+    #[error("a snapshot is being taken")]
+    Paused,
     /// Not offered.
     #[error("{0}")]
     Unsupported(String),
@@ -208,6 +231,11 @@ impl MetaError {
             Self::Quota(_) => ErrorKind::QuotaExceeded,
             Self::NoQuota(_) => ErrorKind::NotFound,
             Self::OtherQuota(_) => ErrorKind::CrossDevice,
+            Self::ReadOnly => ErrorKind::ReadOnly,
+            Self::NoSnapshot(_) => ErrorKind::NotFound,
+            Self::SnapshotExists(_) => ErrorKind::AlreadyExists,
+            Self::SnapshotInUse { .. } => ErrorKind::Busy,
+            Self::InSnapshot(_) | Self::Paused => ErrorKind::Unavailable,
             Self::Unsupported(_) => ErrorKind::Unsupported,
             Self::StaleEpoch { .. } | Self::StaleAttempt { .. } | Self::StaleSequence { .. } => {
                 ErrorKind::Stale
@@ -237,6 +265,8 @@ impl MetaError {
                 | Self::Tail(_)
                 | Self::Small(_)
                 | Self::Shared(..)
+                | Self::InSnapshot(_)
+                | Self::Paused
                 | Self::NoCopy(..)
                 | Self::Conflict
                 | Self::Corrupt { .. }

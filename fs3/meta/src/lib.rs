@@ -25,10 +25,10 @@
 //!
 //! The modules form layers, and none imports from a higher one:
 //!
-//! 1. State in memory: `lease`, `capacity`, `readers`, `ids`, `cluster`.
+//! 1. State in memory: `lease`, `capacity`, `readers`, `ids`, `cluster`, `history`.
 //! 2. The steps of one transaction: `door`, `op`, `ops`, `access`, `delegation`.
 //! 3. The transaction context: `txn`.
-//! 4. Work that spans transactions or requests: `cache`, `clients`, `data`, `locks`, `maintenance`.
+//! 4. Work that spans transactions or requests: `cache`, `clients`, `data`, `locks`, `maintenance`, `snapshots`.
 //! 5. Composition and dispatch: `meta`, and around it `garbage`, `manager`, `service` and `serve`.
 
 mod access;
@@ -45,6 +45,7 @@ mod door;
 mod error;
 pub mod garbage;
 mod gate;
+mod history;
 mod ids;
 pub mod layout;
 mod lease;
@@ -61,6 +62,7 @@ mod scan;
 pub mod schema;
 mod serve;
 mod service;
+mod snapshots;
 mod txn;
 mod worker;
 

@@ -22,6 +22,7 @@ use crate::data::retention::Retention;
 use crate::door;
 use crate::error::MetaError;
 use crate::gate;
+use crate::history::TableCache;
 use crate::ids::Ids;
 use crate::lease::holders::LeaseHolders;
 use crate::lease::holds::Holds;
@@ -33,6 +34,7 @@ use crate::op::{Op, ROOT};
 use crate::perm::Cred;
 use crate::readers::Readers;
 use crate::schema::{Kind, Tally, Usage, keys};
+use crate::snapshots::Snapshots;
 use crate::txn::{SERVER, Transactor};
 use firefly_proto::methods::meta as method;
 use firefly_store::{Kv, transact};
@@ -77,6 +79,7 @@ pub struct Meta {
     locks: Locks,
     collector: Collector,
     orphans: Orphans,
+    snapshots: Snapshots,
     /// Off only in the test that shows what it is for.
     dedupe: AtomicBool,
 }
@@ -97,8 +100,8 @@ impl Meta {
             }
             let mut leaving = Readers::new(now, true).leaving(now);
             let mut claim = Recaller::new(clock.clone(), true, HashSet::new()).claim(SERVER);
-            let quotas = Quotas::default();
-            let mut op = Op::new(tx, &cred, 0, tick, &mut leaving, &mut claim, &quotas);
+            let (quotas, tables) = (Quotas::default(), TableCache::default());
+            let mut op = Op::new(tx, &cred, 0, tick, &mut leaving, &mut claim, (&quotas, &tables));
             let mut inode = op.new_inode(ROOT, Kind::Directory, root.uid, root.gid, root.mode);
             inode.parent = ROOT;
             op.save(&mut inode);
@@ -134,7 +137,14 @@ impl Meta {
             inline_budget: InlineBudget::new(),
             coder: Coder::new(txns.clone(), cluster.clone(), ids.clone(), data.clone()),
             locks: Locks::open(kv.clone(), clock.clone())?,
-            collector: Collector::new(kv.clone(), retention.clone()),
+            collector: Collector::new(txns.clone(), retention.clone()),
+            snapshots: Snapshots::new(
+                txns.clone(),
+                cluster.clone(),
+                ids.clone(),
+                data.clone(),
+                recaller.clone(),
+            ),
             orphans: Orphans::new(txns.clone(), cluster.clone(), ids.clone()),
             dedupe: AtomicBool::new(true),
             kv,

@@ -5,8 +5,10 @@
 use crate::capacity::quotas::Quotas;
 use crate::clock::stamp;
 use crate::error::MetaError;
+use crate::history::{Table, TableCache};
 use crate::ids::restore_boundary;
 use crate::lease::recalls::{Claim, Liveness};
+use crate::ops::snapshot::preserve;
 use crate::ops::{acl, coding, reclaim, restored, sharing};
 use crate::perm::Cred;
 use crate::readers::{BRIEF_READERS, Leaving, brief_session};
@@ -19,7 +21,9 @@ use firefly_proto::meta as wire;
 use firefly_store::{Pairs, Txn};
 use firefly_types::{ClientId, DataId, InodeId};
 use fs3_core::shares::Shares;
+use fs3_core::snapshots::is_read_only;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// The root directory.
 pub const ROOT: InodeId = InodeId(1);
@@ -71,6 +75,14 @@ pub(crate) struct Op<'a> {
     pub(crate) removed_attributes: usize,
     /// Directories whose entries the caller's access key is known to reach.
     pub(crate) reachable_dirs: BTreeSet<InodeId>,
+    pub(crate) tables: &'a TableCache,
+    /// [`Op::snapshots`], once it has been read.
+    pub(crate) table: Option<Arc<Table>>,
+    /// View numbers whose snapshots are known to contain them.
+    pub(crate) found_in_snapshots: BTreeSet<InodeId>,
+    /// It changes only how inodes are stored, so snapshots go on reading their live records.
+    pub(crate) is_invisible: bool,
+    pub(crate) deleted_snapshot: bool,
 }
 
 impl<'a> Op<'a> {
@@ -82,7 +94,7 @@ impl<'a> Op<'a> {
         tick: u64,
         leaving: &'a mut Leaving,
         claim: &'a mut Claim,
-        quotas: &'a Quotas,
+        (quotas, tables): (&'a Quotas, &'a TableCache),
     ) -> Self {
         Self {
             tx,
@@ -108,15 +120,21 @@ impl<'a> Op<'a> {
             has_condemned: false,
             removed_attributes: 0,
             reachable_dirs: BTreeSet::new(),
+            tables,
+            table: None,
+            found_in_snapshots: BTreeSet::new(),
+            is_invisible: false,
+            deleted_snapshot: false,
         }
     }
 
     /// The inode as stored: of a directory, without what changes with its content. The cheap read,
     /// for permission checks; it conflicts with less.
     pub(crate) fn stored(&mut self, id: InodeId) -> Result<InodeRecord, MetaError> {
-        match self.tx.get(&keys::inode(id))? {
+        match self.read(&keys::inode(id))? {
             Some(bytes) => {
-                let mut inode = acl::with_acl(self.tx, InodeRecord::decode(id, &bytes)?)?;
+                let mut inode = acl::with_acl(|key| self.read(key), InodeRecord::decode(id, &bytes)?)?;
+                self.translate_inode(&mut inode)?;
                 inode.codings = coding::codings(self.tx, &inode.shares)?;
                 let floor = self.version_floor()?;
                 if inode.kind != Kind::Directory && inode.version < floor {
@@ -149,7 +167,7 @@ impl<'a> Op<'a> {
     pub(crate) fn inode(&mut self, id: InodeId) -> Result<InodeRecord, MetaError> {
         let mut inode = self.stored(id)?;
         if inode.kind == Kind::Directory {
-            let times = match self.tx.get(&keys::dir_times(id))? {
+            let times = match self.read(&keys::dir_times(id))? {
                 Some(bytes) => DirTimes::decode(&bytes)?,
                 None => DirTimes::default(),
             };
@@ -205,7 +223,7 @@ impl<'a> Op<'a> {
     }
 
     fn dir_links(&mut self, dir: InodeId) -> Result<u32, MetaError> {
-        let Some(bytes) = self.tx.get(&keys::dir_links(dir))? else { return Ok(0) };
+        let Some(bytes) = self.read(&keys::dir_links(dir))? else { return Ok(0) };
         fixed("directory link count", &bytes).map(u32::from_be_bytes)
     }
 
@@ -222,7 +240,7 @@ impl<'a> Op<'a> {
 
     /// What `name` in `parent` points to.
     pub(crate) fn entry(&mut self, parent: InodeId, name: &[u8]) -> Result<Option<DentryRecord>, MetaError> {
-        self.tx.get(&keys::dentry(parent, name))?.map(|bytes| DentryRecord::decode(&bytes)).transpose()
+        self.read(&keys::dentry(parent, name))?.map(|bytes| DentryRecord::decode(&bytes)).transpose()
     }
 
     /// As [`Op::entry`], and it must exist.
@@ -272,13 +290,13 @@ impl<'a> Op<'a> {
     }
 
     /// Everything in a range, page by page.
-    pub(crate) fn all(&mut self, (mut from, to): keys::KeyRange) -> Result<Pairs, MetaError> {
+    pub(crate) fn all(&mut self, mut range: keys::KeyRange) -> Result<Pairs, MetaError> {
         let mut all = Vec::new();
         loop {
-            let page = self.tx.range(&from, &to, PAGE)?;
+            let page = self.read_range(&range, PAGE)?;
             let full = page.len() == PAGE;
             if let Some((last, _)) = page.last() {
-                from = keys::after(last);
+                range.0 = keys::after(last);
             }
             all.extend(page);
             if !full {
@@ -289,6 +307,10 @@ impl<'a> Op<'a> {
 
     /// Opens a session on `inode`.
     pub(crate) fn open_session(&mut self, inode: &InodeRecord, session: u64, write: bool) {
+        // Open files do not keep a snapshot.
+        if is_read_only(inode.id) {
+            return;
+        }
         let record = SessionRecord {
             client: self.client,
             epoch: self.epoch,
@@ -457,10 +479,16 @@ impl<'a> Op<'a> {
             self.tx.delete(&keys::dir_times(inode.id));
             self.tx.delete(&keys::dir_links(inode.id));
             self.end_sessions(inode.id)?;
-        } else {
-            self.end_backlinks(inode.id)?;
         }
-        for (key, _) in self.all(keys::xattrs(inode.id))? {
+        self.end_backlinks(inode.id)?;
+        let mut attributes = self.all(keys::xattrs(inode.id))?;
+        if !attributes.is_empty() && preserve::is_in_snapshot(self, inode.id)? {
+            // Their history records may not fit in this transaction.
+            attributes.clear();
+            self.tx.put(&keys::small_garbage(inode.id), &[]);
+            self.made_garbage = true;
+        }
+        for (key, _) in attributes {
             self.tx.delete(&key);
             self.removed_attributes += 1;
         }
@@ -548,7 +576,18 @@ impl<'a> Op<'a> {
         if inode.is_small() && !has_tail {
             return Ok(());
         }
-        reclaim::condemn(self, (inode.data, inode.generation), layout).map(drop)
+        preserve::inode(self, inode.id)?;
+        let own = (inode.data, inode.generation);
+        if preserve::is_pinned(self, inode)? {
+            self.tx.delete(&keys::holder(own, inode.id));
+            // A version drops the same chunks later. Without one, clones of it may still need some.
+            if self.tx.get(&keys::version_holder(own, inode.id))?.is_none() {
+                let mut dropped = preserve::references(inode);
+                dropped.retain(|data, _| *data == own);
+                return sharing::release(self, inode, dropped, &inode.codings);
+            }
+        }
+        reclaim::condemn(self, own, layout).map(drop)
     }
 
     /// There is a new inode.

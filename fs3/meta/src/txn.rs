@@ -7,9 +7,11 @@ use crate::chunk_store::ChunkRemover;
 use crate::clock::{Clock, stamp};
 use crate::error::MetaError;
 use crate::gate;
+use crate::history::TableCache;
 use crate::lease::holds::Holds;
 use crate::lease::recalls::{Claim, Recaller};
 use crate::op::Op;
+use crate::ops::snapshot::preserve;
 use crate::perm::Cred;
 use crate::readers::{Leaving, Readers};
 use crate::schema::{Tally, keys};
@@ -33,6 +35,8 @@ pub(crate) struct Transactor {
     chunk_store: OnceLock<Arc<dyn ChunkRemover>>,
     garbage: Notify,
     condemned: Notify,
+    deleted_snapshot: Notify,
+    tables: TableCache,
 }
 
 /// The state of an operation that outlives the attempts of its transaction. Drop it after the commit.
@@ -42,12 +46,21 @@ pub(crate) struct Frame<'a> {
     cred: &'a Cred,
     epoch: u64,
     quotas: &'a Quotas,
+    tables: &'a TableCache,
 }
 
 impl Frame<'_> {
     /// The operation for one attempt. Read-only operations have the tick 0.
     pub(crate) fn op<'a>(&'a mut self, tx: &'a mut Txn, tick: u64) -> Op<'a> {
-        Op::new(tx, self.cred, self.epoch, tick, &mut self.leaving, &mut self.claim, self.quotas)
+        Op::new(
+            tx,
+            self.cred,
+            self.epoch,
+            tick,
+            &mut self.leaving,
+            &mut self.claim,
+            (self.quotas, self.tables),
+        )
     }
 
     /// The operation for one attempt of a change.
@@ -64,11 +77,15 @@ pub(crate) struct Effects {
     pub(crate) usage: Tally,
     made_garbage: bool,
     has_condemned: bool,
+    deleted_snapshot: bool,
 }
 
-impl From<Op<'_>> for Effects {
-    fn from(Op { usage, made_garbage, has_condemned, .. }: Op<'_>) -> Self {
-        Self { usage, made_garbage, has_condemned }
+impl Effects {
+    /// Completes the transaction of an operation.
+    pub(crate) fn complete(mut op: Op<'_>) -> Result<Self, MetaError> {
+        preserve::written_keys(&mut op)?;
+        let Op { usage, made_garbage, has_condemned, deleted_snapshot, .. } = op;
+        Ok(Self { usage, made_garbage, has_condemned, deleted_snapshot })
     }
 }
 
@@ -82,8 +99,21 @@ impl Transactor {
         quotas: Arc<Quotas>,
         space: Arc<DiskSpace>,
     ) -> Self {
-        let (chunk_store, garbage, condemned) = Default::default();
-        Self { kv, clock, readers, recaller, holds, quotas, space, chunk_store, garbage, condemned }
+        let (chunk_store, garbage, condemned, deleted_snapshot, tables) = Default::default();
+        Self {
+            kv,
+            clock,
+            readers,
+            recaller,
+            holds,
+            quotas,
+            space,
+            chunk_store,
+            garbage,
+            condemned,
+            deleted_snapshot,
+            tables,
+        }
     }
 
     pub(crate) fn kv(&self) -> &dyn Kv {
@@ -111,7 +141,7 @@ impl Transactor {
     /// Begins an operation for a client's session.
     pub(crate) fn frame<'a>(&'a self, cred: &'a Cred, client: ClientId, epoch: u64) -> Frame<'a> {
         let leaving = self.readers.leaving(self.clock.monotonic());
-        Frame { claim: self.claim(client), leaving, cred, epoch, quotas: &self.quotas }
+        Frame { claim: self.claim(client), leaving, cred, epoch, quotas: &self.quotas, tables: &self.tables }
     }
 
     /// Runs a read-only step for the caller on one snapshot.
@@ -121,6 +151,15 @@ impl Transactor {
         step: impl FnOnce(&mut Op<'_>) -> Result<T, MetaError>,
     ) -> Result<T, MetaError> {
         step(&mut self.frame(&caller.cred, caller.client, caller.epoch).op(&mut self.kv.begin(), 0))
+    }
+
+    /// Runs a read-only step outside any client request.
+    pub(crate) fn read<T>(
+        &self,
+        cred: &Cred,
+        step: impl FnOnce(&mut Op<'_>) -> Result<T, MetaError>,
+    ) -> Result<T, MetaError> {
+        step(&mut self.frame(cred, SERVER, 0).op(&mut self.kv.begin().read_only(), 0))
     }
 
     /// Runs a transaction outside any client request, after recalling the leases that it invalidates.
@@ -136,7 +175,7 @@ impl Transactor {
                 let mut op = frame.change(tx, &*self.clock);
                 let done = step(&mut op)?;
                 op.claim.check()?;
-                let effects = Effects::from(op);
+                let effects = Effects::complete(op)?;
                 Ok((done, self.charge(tx, &keys::usage_base(), &effects, false)?, effects))
             });
             match done.await {
@@ -161,7 +200,10 @@ impl Transactor {
         let (root, mut leaving) = (Cred::root(), self.readers.leaving(self.clock.monotonic()));
         let _running = self.quotas.begin();
         transact(self.kv(), |tx| {
-            step(&mut Op::new(tx, &root, 0, self.clock.tick(), &mut leaving, claim, &self.quotas))
+            let mut op =
+                Op::new(tx, &root, 0, self.clock.tick(), &mut leaving, claim, (&self.quotas, &self.tables));
+            let done = step(&mut op)?;
+            Effects::complete(op).map(|_| done)
         })
         .await
     }
@@ -210,6 +252,14 @@ impl Transactor {
         if effects.has_condemned {
             self.condemned.notify_one();
         }
+        if effects.deleted_snapshot {
+            self.deleted_snapshot.notify_one();
+        }
+    }
+
+    /// Waits until a transaction has deleted a snapshot.
+    pub(crate) async fn wait_for_deleted_snapshot(&self) {
+        self.deleted_snapshot.notified().await;
     }
 
     /// Waits until a transaction has added to the garbage queue.

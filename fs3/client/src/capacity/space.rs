@@ -30,7 +30,7 @@ pub struct StatFs {
 impl StatFs {
     pub(crate) fn new(
         Space { used, free }: Space,
-        StatFsReply { inodes, logical_bytes, quota }: StatFsReply,
+        StatFsReply { inodes, logical_bytes, quota, .. }: StatFsReply,
     ) -> Self {
         let (total_bytes, free_inodes) = (used + free, free / BYTES_PER_INODE);
         let total = Self { total_bytes, free_bytes: free, inodes, free_inodes, logical_bytes };

@@ -28,7 +28,9 @@ impl Fs3 {
 
     async fn find_entry(&self, who: &Credentials, parent: u64, name: &[u8]) -> Result<Inode, FsError> {
         check_name(name)?;
+        // No listing has the directory of snapshots, so the cache cannot tell that it is absent.
         if is_plain_name(name)
+            && name != fs3_core::snapshots::DIRECTORY.as_bytes()
             && let Some(found) = self.lookup_cached(who, parent, name).await?
         {
             return Ok(with_disk_usage(&self.shared.io, found).await);

@@ -5,5 +5,6 @@ pub(crate) mod clone;
 mod key;
 mod locks;
 mod lookup;
+mod snapshots;
 mod sparse;
 mod xattr;

@@ -1,7 +1,8 @@
-//! Backlinks: the directory entries of a file, by inode. They trace a file up to an access key's directory.
+//! Backlinks: the directory entries of an inode, by inode. They trace a file up to an access key's directory, and any
+//! inode up to the root of a snapshot.
 //!
-//! Only files that a confined key has created or looked up have them, so other clients pay one read per changed
-//! entry. From then on, every new and removed entry of the file updates them. Directories have a parent instead.
+//! From the fourth format on, every entry gets one. Before it, only files that a confined key has created or looked up have
+//! them, and every new and removed entry of such a file updates them.
 
 use crate::access::is_confined;
 use crate::door::Question;
@@ -11,11 +12,12 @@ use crate::schema::{InodeRecord, Kind, keys};
 use firefly_proto::meta as wire;
 use firefly_store::Kv;
 use firefly_types::InodeId;
+use fs3_core::snapshots::is_read_only;
 use prost::Message;
 
 impl Op<'_> {
     fn has_backlinks(&mut self, id: InodeId) -> Result<bool, MetaError> {
-        Ok(self.tx.get(&keys::last_directory(id))?.is_some())
+        Ok(self.snapshots()?.links_all_entries() || self.tx.get(&keys::last_directory(id))?.is_some())
     }
 
     fn put_backlink(&mut self, id: InodeId, parent: InodeId, name: &[u8]) {
@@ -23,7 +25,7 @@ impl Op<'_> {
         self.tx.put(&keys::backlink(id, parent, name), &[]);
     }
 
-    /// Records an entry, if the caller's key needs that or the file has backlinks.
+    /// Records an entry, if the format, the caller's key or the file's other backlinks require that.
     pub(crate) fn add_backlink(
         &mut self,
         inode: &InodeRecord,
@@ -31,7 +33,9 @@ impl Op<'_> {
         name: &[u8],
     ) -> Result<(), MetaError> {
         let is_stored = inode.version > 0;
-        if inode.kind != Kind::Directory
+        if self.snapshots()?.links_all_entries() {
+            self.tx.put(&keys::backlink(inode.id, parent, name), &[]);
+        } else if inode.kind != Kind::Directory
             && (self.cred.grant().is_some_and(is_confined) || is_stored && self.has_backlinks(inode.id)?)
         {
             self.put_backlink(inode.id, parent, name);
@@ -102,6 +106,7 @@ pub(crate) fn missing(kv: &dyn Kv, question: &Question, reply: &[u8]) -> Result<
     let (tx, mut missing) = (kv.begin(), Vec::new());
     for (parent, name, id, kind) in entries {
         if kind != i32::from(wire::InodeKind::Directory)
+            && !is_read_only(InodeId(id))
             && tx.snapshot_get(&keys::backlink(InodeId(id), parent, &name))?.is_none()
         {
             missing.push((parent, name, InodeId(id)));

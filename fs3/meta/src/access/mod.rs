@@ -18,6 +18,7 @@ use crate::limits::MAX_DEPTH;
 use crate::op::{Op, ROOT};
 use crate::ops::acl::AclKind;
 use crate::ops::create::Born;
+use crate::ops::snapshot::view;
 use crate::ops::{names, xattr};
 use crate::perm::{Right, without_set_id};
 use crate::scan::Scan;
@@ -26,6 +27,7 @@ use firefly_proto::meta as wire;
 use firefly_proto::methods::locks as lock_method;
 use firefly_types::InodeId;
 use firefly_types::key::{KeyGrant, KeyUsers, Permit, VerifiedKey};
+use fs3_core::snapshots::{View, is_read_only};
 use prost::Message;
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -77,7 +79,8 @@ impl<'a> Op<'a> {
                 return Ok(false);
             }
             path.push(at);
-            if at == grant.root {
+            // In a snapshot, the way leads to the key's directory as it was, or through the snapshot's root to the live tree.
+            if View::split(at).1 == grant.root && View::split(at).0 != View::Listing {
                 break;
             }
             if at == ROOT || path.len() > MAX_DEPTH {
@@ -91,13 +94,20 @@ impl<'a> Op<'a> {
 
     /// Whether the caller may name this inode. One that does not exist counts, because the operation fails anyway.
     pub(crate) fn reaches(&mut self, id: InodeId) -> Result<bool, MetaError> {
-        let Some(grant) = self.grant().filter(|grant| is_confined(grant) && grant.root != id) else {
+        let Some(grant) = self.grant().filter(|grant| is_confined(grant) && grant.root != View::split(id).1)
+        else {
             return Ok(true);
         };
         let Some(inode) = if_exists(self.stored(id))? else { return Ok(true) };
         let parents = match inode.kind {
             Kind::Directory if id == ROOT => Vec::new(),
+            // The root of a snapshot and a list of snapshots are as visible as their live directory.
+            Kind::Directory if View::split(inode.parent).1 == View::split(id).1 => {
+                let live = View::split(id).1;
+                return Ok(if_exists(self.stored(live))?.is_some() && self.reaches(live)?);
+            }
             Kind::Directory => vec![inode.parent],
+            _ if is_read_only(id) => view::parents(self, id)?,
             _ => self.linking_directories(&inode)?,
         };
         for parent in parents {
@@ -165,7 +175,11 @@ impl<'a> Op<'a> {
             wire::DataTicket {
                 data_id,
                 read: if read { key.ticket(Permit::Read(data)) } else { 0 },
-                write: if write && data == inode.data { key.ticket(Permit::Write(data)) } else { 0 },
+                write: if write && data == inode.data && !is_read_only(inode.id) {
+                    key.ticket(Permit::Write(data))
+                } else {
+                    0
+                },
             }
         };
         all.into_iter().filter(|_| read || write).map(ticket).collect()
@@ -227,7 +241,10 @@ pub(crate) fn check_question(op: &mut Op<'_>, question: &Question) -> Result<Opt
             return Err(administration());
         }
         // These omit what the key does not reach.
-        Question::ReadInline(_) | Question::ListQuotas => return Ok(None),
+        Question::ReadInline(_)
+        | Question::ListQuotas
+        | Question::ListSnapshots(wire::ListSnapshotsRequest { inode_id: 0, .. })
+        | Question::DiffSnapshots(_) => return Ok(None),
         Question::Lookup { parent: inode, .. }
         | Question::GetAttr { inode, .. }
         | Question::StatFs { inode }
@@ -236,6 +253,7 @@ pub(crate) fn check_question(op: &mut Op<'_>, question: &Question) -> Result<Opt
         | Question::ListXattr { inode } => *inode,
         Question::ReadDir(wire::ReadDirRequest { inode_id, .. })
         | Question::OpenBriefly(wire::OpenRequest { inode_id, .. })
+        | Question::ListSnapshots(wire::ListSnapshotsRequest { inode_id, .. })
         | Question::ListTrash(wire::ListTrashRequest { inode_id, .. }) => InodeId(*inode_id),
     };
     if op.reaches(id)? {
@@ -296,6 +314,9 @@ fn list_only(
 
 /// Checks a change. The steps of a batch are checked as they run, because each may depend on those before it.
 pub(crate) fn check_change(op: &mut Op<'_>, change: &Change) -> Result<(), MetaError> {
+    if change.modifies_snapshot() {
+        return Err(MetaError::ReadOnly);
+    }
     let Some(grant) = op.grant() else { return Ok(()) };
     let only_reads = match change {
         Change::Open(request) => !request.write && !request.truncate,
@@ -327,6 +348,9 @@ pub(crate) fn check_change(op: &mut Op<'_>, change: &Change) -> Result<(), MetaE
             from_ref(&new.parent)
         }
         Change::Link { inode, parent, .. } => &[*inode, *parent],
+        Change::CreateSnapshot(new) => from_ref(&new.root),
+        // A snapshot that the key does not reach counts as absent.
+        Change::UpdateSnapshot(_) | Change::DeleteSnapshot { .. } => &[],
         Change::Rename(wanted) => &[wanted.parent, wanted.new_parent],
         Change::Clone(copies) => &copies.inodes(),
         Change::Fill(part) => &[part.from, part.to],

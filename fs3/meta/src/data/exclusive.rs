@@ -14,6 +14,7 @@ use crate::txn::SERVER;
 use firefly_store::transact;
 use firefly_types::{ClientId, InodeId};
 use fs3_core::shares::Need;
+use fs3_core::snapshots::is_read_only;
 
 impl FileData {
     /// Waits until a client may read and write the file's data.
@@ -82,6 +83,9 @@ impl FileData {
         id: InodeId,
         claim: &mut Claim,
     ) -> Result<Option<InodeRecord>, MetaError> {
+        if is_read_only(id) {
+            return Err(MetaError::ReadOnly);
+        }
         loop {
             match self.stop_all_writers(id, claim).await {
                 Err(MetaError::Recalling) => self.txns.settle(claim).await?,

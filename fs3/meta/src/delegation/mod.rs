@@ -22,6 +22,7 @@ use crate::schema::{Kind, Stamp};
 use firefly_proto::meta::{HoldNamesReply, RemoveNamesReply, RemoveNamesRequest};
 use firefly_types::InodeId;
 use fs3_core::leases::LEASE;
+use fs3_core::snapshots::is_read_only;
 
 /// A transaction ends after removing this many extended attributes, and the client requests the rest.
 pub(crate) const MAX_REMOVED_ATTRIBUTES: usize = 16_384;
@@ -67,7 +68,7 @@ pub(crate) fn open_unused(
     cluster: &ClusterLayout,
 ) -> Result<Vec<HoldNamesReply>, MetaError> {
     let mut granted = Vec::new();
-    for (id, session) in dirs {
+    for (id, session) in dirs.filter(|(id, _)| !is_read_only(*id)) {
         let client = op.client;
         if op.directory(id).is_ok_and(|dir| op.may_hold(&dir))
             && op.reaches(id)?

@@ -9,6 +9,7 @@ use crate::error::MetaError;
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId, Nanos, lock};
 use fs3_core::leases::{ClaimId, Invalidation, LEASE, LIVENESS_TIMEOUT, Leases, Mark};
+use fs3_core::snapshots::View;
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -71,6 +72,8 @@ pub(crate) struct Recaller {
     /// Signalled when a client has reported its leases or a claim ends.
     changed: Notify,
     brief_opens: BriefOpens,
+    /// The clients that may have renewed leases on the inodes of each snapshot, by its slot.
+    snapshot_readers: Mutex<HashMap<u16, BTreeSet<ClientId>>>,
 }
 
 /// A granted lease. The default is none.
@@ -133,6 +136,7 @@ impl Recaller {
             state: Mutex::new(state),
             changed: Notify::new(),
             brief_opens: BriefOpens::default(),
+            snapshot_readers: Mutex::default(),
         })
     }
 
@@ -197,7 +201,7 @@ impl Recaller {
 
     /// Grants the kind of lease that the caller supports, on an inode that no other client writes.
     pub(crate) fn grant(&self, caller: &Caller, id: InodeId, shares_data: bool, since: Mark) -> Lease {
-        if !caller.answers || (shares_data && !caller.knows_shares) {
+        if !caller.answers || View::split(id).0 == View::Listing || (shares_data && !caller.knows_shares) {
             Lease::default()
         } else if caller.renews {
             self.grant_renewed(caller.client, [id], since).unwrap_or_default()
@@ -218,9 +222,24 @@ impl Recaller {
         let now = self.clock.monotonic();
         let mut generation = u64::MAX;
         for id in inodes {
+            match View::split(id).0 {
+                View::Live => {}
+                View::Snapshot(slot) => {
+                    lock(&self.snapshot_readers).entry(slot).or_default().insert(client);
+                }
+                // Taking a snapshot would have to recall the list of every directory in the tree.
+                View::Listing => return None,
+            }
             generation = generation.min(self.leases.grant_renewed(client, id, since, now)?);
         }
         Some(Lease { millis: LEASE.as_millis() as u32, generation })
+    }
+
+    /// Lets the leases on a deleted snapshot expire. Its readers lose their other leases too, which is cheaper than a recall
+    /// for each inode.
+    pub(crate) fn end_snapshot_leases(&self, slot: u16) {
+        let readers = lock(&self.snapshot_readers).remove(&slot).unwrap_or_default();
+        readers.into_iter().for_each(|client| self.leases.end_renewal(client, self.clock.monotonic()));
     }
 
     /// Records that the client is about to read entries of the directory.
@@ -459,13 +478,13 @@ impl Recaller {
             inodes: BTreeSet::new(),
             to_recall: BTreeMap::new(),
             unacknowledged: HashSet::new(),
-            stopped: Vec::new(),
+            stopped: BTreeMap::new(),
             fenced: Vec::new(),
             revoked: BTreeMap::new(),
             delegations: Vec::new(),
             names: HashMap::new(),
             unnamed: HashMap::new(),
-            data: Vec::new(),
+            data: BTreeSet::new(),
             busy: None,
         }
     }
@@ -482,7 +501,7 @@ pub(crate) struct Claim {
     /// Inodes whose recall timed out at some client.
     unacknowledged: HashSet<InodeId>,
     /// Writers that have flushed and stopped.
-    stopped: Vec<(ClientId, InodeId)>,
+    stopped: BTreeMap<InodeId, Vec<ClientId>>,
     /// Dead writers, whose buffered writes are fenced once the change commits.
     fenced: Vec<(ClientId, InodeId)>,
     /// Dead writers whose requests in flight storage must refuse before the change commits, and whether it does.
@@ -493,7 +512,7 @@ pub(crate) struct Claim {
     /// How many of an inode's names each client has invalidated.
     unnamed: HashMap<InodeId, HashMap<ClientId, usize>>,
     /// Files to whose data this change has exclusive access.
-    data: Vec<InodeId>,
+    data: BTreeSet<InodeId>,
     /// A file to whose data another change has exclusive access.
     busy: Option<InodeId>,
 }
@@ -600,7 +619,9 @@ impl Claim {
     /// continues. Returns its liveness.
     pub(crate) fn stop(&mut self, client: ClientId, inode: InodeId) -> Liveness {
         let liveness = self.recaller.liveness(client);
-        if liveness == Liveness::Alive && !self.stopped.contains(&(client, inode)) {
+        if liveness == Liveness::Alive
+            && !self.stopped.get(&inode).is_some_and(|clients| clients.contains(&client))
+        {
             self.note(PendingRecall { client, inode, writes: true });
         }
         liveness
@@ -659,9 +680,9 @@ impl Claim {
             return;
         }
         if self.recaller.leases.claim_data(self.id, inode) {
-            self.data.push(inode);
+            self.data.insert(inode);
             // Writers that stopped earlier may have resumed since.
-            self.stopped.retain(|(_, stopped)| *stopped != inode);
+            self.stopped.remove(&inode);
         } else {
             self.busy = Some(inode);
         }
@@ -708,8 +729,9 @@ impl Claim {
         // A writer that did not answer may be back before the change runs again, with all that it had buffered.
         let has_stopped =
             |pending: &&PendingRecall| pending.writes && !unacknowledged.contains(&pending.inode);
-        self.stopped
-            .extend(to_recall.iter().filter(has_stopped).map(|pending| (pending.client, pending.inode)));
+        for pending in to_recall.iter().filter(has_stopped) {
+            self.stopped.entry(pending.inode).or_default().push(pending.client);
+        }
         Ok(())
     }
 

@@ -6,11 +6,16 @@
 use crate::chunk_store::{ChunkRemover, Garbage, Removed};
 use crate::data::retention::{Retention, Verdict};
 use crate::error::MetaError;
+use crate::history;
+use crate::op::Op;
 use crate::ops::coding;
+use crate::perm::Cred;
 use crate::scan::{PAGE, Scan};
 use crate::schema::{DroppedRecord, GarbageRecord, InodeRecord, keys};
-use firefly_store::{Kv, transact};
-use fs3_core::shares::{Data, Span, uncovered};
+use crate::txn::Transactor;
+use firefly_store::transact;
+use firefly_types::InodeId;
+use fs3_core::shares::{Data, Shares, Span, uncovered};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,6 +30,9 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 const MAX_INLINE_PER_TXN: usize = 64;
 pub(crate) const MAX_INLINE_PER_PASS: u64 = 16_384;
 
+/// A transaction takes no further file after this many bytes of extended attributes.
+const MAX_ATTRIBUTE_BYTES_PER_TXN: usize = 1 << 20;
+
 /// The result of one pass over the garbage queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pass {
@@ -38,14 +46,33 @@ pub struct Pass {
     pub failed: u64,
 }
 
+/// Removes the inline data and the remaining attributes of deleted files, until the transaction is full. Returns the number
+/// of files.
+fn remove_contents(op: &mut Op<'_>, files: &[InodeId]) -> Result<usize, MetaError> {
+    let mut bytes = 0;
+    for (done, id) in files.iter().enumerate() {
+        if bytes > MAX_ATTRIBUTE_BYTES_PER_TXN {
+            return Ok(done);
+        }
+        op.tx.delete(&keys::small_garbage(*id));
+        op.tx.delete(&keys::small(*id));
+        for (key, value) in op.all(keys::xattrs(*id))? {
+            // Each takes three writes with its history record.
+            bytes += value.len() + 3 * (key.len() + 32);
+            op.tx.delete(&key);
+        }
+    }
+    Ok(files.len())
+}
+
 pub(crate) struct Collector {
-    kv: Arc<dyn Kv>,
+    txns: Arc<Transactor>,
     retention: Arc<Retention>,
 }
 
 impl Collector {
-    pub(crate) fn new(kv: Arc<dyn Kv>, retention: Arc<Retention>) -> Self {
-        Self { kv, retention }
+    pub(crate) fn new(txns: Arc<Transactor>, retention: Arc<Retention>) -> Self {
+        Self { txns, retention }
     }
 
     /// Removes the entries that are older than `min_age` and not retained for the backup.
@@ -57,7 +84,7 @@ impl Collector {
         let mut pass = Pass::default();
         let (cutoffs, mut retained) = (self.retention.cutoffs(min_age), 0);
         let mut scan = Scan::new(keys::garbages());
-        while let Some(page) = scan.next_page(self.kv.as_ref())? {
+        while let Some(page) = scan.next_page(self.txns.kv())? {
             let mut due = Vec::with_capacity(page.len());
             for (key, value) in page {
                 let record = GarbageRecord::decode(&value)?;
@@ -106,7 +133,7 @@ impl Collector {
 
     async fn delete_keys(&self, gone: &[Vec<u8>]) -> Result<(), MetaError> {
         // The read turns a concurrent write of the key into a conflict. None is expected, because ids are never reused.
-        transact(self.kv.as_ref(), |tx| {
+        transact(self.txns.kv(), |tx| {
             for key in gone {
                 if tx.get(key)?.is_some() {
                     tx.delete(key);
@@ -122,22 +149,22 @@ impl Collector {
         let ((mut from, to), mut removed) = (keys::small_garbages(), 0);
         while removed < MAX_INLINE_PER_PASS {
             let (began, mut gone) = (Instant::now(), Vec::new());
-            let tx = self.kv.begin();
+            let tx = self.txns.kv().begin();
             for (key, _) in tx.snapshot_range(&from, &to, MAX_INLINE_PER_TXN)? {
-                let data = keys::small(keys::inode_number(&key)?);
+                let id = keys::inode_number(&key)?;
                 // This loads the data into the cache, so that the store's commit thread does not wait for the disk.
-                tx.snapshot_get(&data)?;
+                tx.snapshot_get(&keys::small(id))?;
                 // The read may have blocked this thread, and with it other requests.
                 tokio::task::yield_now().await;
-                from = keys::after(&key);
-                gone.extend([key, data]);
+                gone.push(id);
             }
             drop(tx);
             if gone.is_empty() {
                 break;
             }
-            self.delete_keys(&gone).await?;
-            removed += gone.len() as u64 / 2;
+            let count = self.txns.internal(&Cred::root(), |op| remove_contents(op, &gone)).await?;
+            from = keys::after(&keys::small_garbage(gone[count - 1]));
+            removed += count as u64;
             tokio::time::sleep(began.elapsed().min(MAX_PAUSE)).await;
         }
         Ok(removed)
@@ -146,7 +173,7 @@ impl Collector {
     /// The number of entries in the queue, up to `limit`.
     pub(crate) fn queue_length(&self, limit: usize) -> Result<usize, MetaError> {
         let (from, to) = keys::garbages();
-        Ok(self.kv.begin().snapshot_range(&from, &to, limit)?.len())
+        Ok(self.txns.kv().begin().snapshot_range(&from, &to, limit)?.len())
     }
 
     /// Deletes the chunks of shared data that files have dropped, unless another file refers to them. No
@@ -158,7 +185,7 @@ impl Collector {
     ) -> Result<(), MetaError> {
         let (cutoffs, mut retained) = (self.retention.cutoffs(min_age), 0);
         let mut scan = Scan::new(keys::all_dropped());
-        while let Some(page) = scan.next_page(self.kv.as_ref())? {
+        while let Some(page) = scan.next_page(self.txns.kv())? {
             for (key, value) in page {
                 let data = keys::data_id(&key)?;
                 let verdict = cutoffs.judge(keys::dropped_at(&key)?);
@@ -176,7 +203,7 @@ impl Collector {
                     tracing::warn!(error, "cannot delete unreferenced chunks; retrying later");
                     continue;
                 }
-                transact(self.kv.as_ref(), |tx| {
+                transact(self.txns.kv(), |tx| {
                     tx.delete(&key);
                     coding::note_last_holder(tx, data)
                 })
@@ -190,7 +217,7 @@ impl Collector {
     /// Which of these chunks of shared data no file refers to. Where none refers to any of the data, those are in the garbage
     /// queue as a whole. Chunks that another file dropped at the tick `first_kept` or later are left to that file's record.
     fn unneeded(&self, data: Data, mut spans: Vec<Span>, first_kept: u64) -> Result<Vec<Span>, MetaError> {
-        let mut tx = self.kv.begin();
+        let mut tx = self.txns.kv().begin();
         let mut scan = Scan::new(keys::holders(data));
         let mut has_holder = false;
         // Among thousands of clones, the first few usually still need the chunks.
@@ -200,10 +227,21 @@ impl Collector {
             has_holder = true;
             for (key, _) in &page {
                 let id = keys::holder_inode(key)?;
-                let Some(stored) = tx.get(&keys::inode(id))? else { continue };
-                let inode = InodeRecord::decode(id, &stored)?;
-                let held = inode.shares.iter().filter(|share| share.data == data).map(|share| share.span);
-                spans = spans.into_iter().flat_map(|span| uncovered(span, held.clone())).collect();
+                let mut held = Vec::new();
+                let mut add = |extents: &Shares| {
+                    held.extend(extents.iter().filter(|share| share.data == data).map(|share| share.span));
+                };
+                if *key == keys::version_holder(data, id) {
+                    history::versions(&tx, id)?.iter().for_each(|(_, version)| add(&version.extents()));
+                } else if let Some(stored) = tx.get(&keys::inode(id))? {
+                    let inode = InodeRecord::decode(id, &stored)?;
+                    // A file may still add chunks to its own data.
+                    if (inode.data, inode.generation) == data {
+                        return Ok(Vec::new());
+                    }
+                    add(&inode.shares);
+                }
+                spans = spans.into_iter().flat_map(|span| uncovered(span, held.iter().copied())).collect();
                 if spans.is_empty() {
                     break;
                 }

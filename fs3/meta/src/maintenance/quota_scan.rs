@@ -3,6 +3,7 @@
 
 use crate::capacity::quotas::Quotas;
 use crate::error::MetaError;
+use crate::op::Op;
 use crate::ops::quota::{count_page, move_inode, move_page};
 use crate::perm::Cred;
 use crate::schema::{Limited, QuotaRecord, Work, keys};
@@ -55,18 +56,24 @@ pub(crate) async fn count(txns: &Transactor, quotas: &Quotas) -> Result<(), Meta
     Ok(())
 }
 
+/// Snapshots count for no quota, so they need no copy of each inode.
+fn invisible<'a, 'b>(op: &'a mut Op<'b>) -> &'a mut Op<'b> {
+    op.is_invisible = true;
+    op
+}
+
 /// Moves a whole tree to another quota. It repeats until a pass changes nothing, to catch concurrent
 /// renames.
 async fn move_tree(txns: &Transactor, top: InodeId, (from, to): (u64, u64)) -> Result<(), MetaError> {
     let cred = Cred::root();
     loop {
-        let mut has_changed = txns.internal(&cred, |op| move_inode(op, top, (from, to))).await?;
+        let mut has_changed = txns.internal(&cred, |op| move_inode(invisible(op), top, (from, to))).await?;
         let mut dirs = vec![top];
         while let Some(dir) = dirs.pop() {
             let mut after = Some(Vec::new());
             while let Some(cursor) = after {
                 let (changed, subdirs, next) =
-                    txns.internal(&cred, |op| move_page(op, dir, (from, to), &cursor)).await?;
+                    txns.internal(&cred, |op| move_page(invisible(op), dir, (from, to), &cursor)).await?;
                 has_changed |= changed;
                 dirs.extend(subdirs);
                 after = next;

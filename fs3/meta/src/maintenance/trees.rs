@@ -96,7 +96,7 @@ impl Survey {
     fn depend_on(&mut self, tx: &mut Txn, id: InodeId) -> Result<InodeRecord, MetaError> {
         let key = keys::inode(id);
         let held = tx.get(&key)?.ok_or(MetaError::NoInode(id))?;
-        let inode = with_acl(tx, InodeRecord::decode(id, &held)?)?;
+        let inode = with_acl(|key| Ok(tx.get(key)?), InodeRecord::decode(id, &held)?)?;
         self.preconditions.push((key, Some(held)));
         Ok(inode)
     }

@@ -148,6 +148,11 @@ impl Meta {
         trees::delete_condemned(&self.txns, drop).await
     }
 
+    /// Ends expired holds on snapshots, and releases the records and data of deleted snapshots.
+    pub async fn remove_deleted_snapshots(&self) -> Result<(), MetaError> {
+        self.snapshots.remove_deleted(drop).await
+    }
+
     /// Purges expired trash entries. Returns their number.
     pub async fn expire_trash(&self) -> Result<u64, MetaError> {
         trash::expire(&self.txns).await

@@ -17,9 +17,11 @@ use crate::maintenance::orphans::PendingAdoption;
 use crate::maintenance::trash::prepare_restore;
 use crate::maintenance::trees;
 use crate::op::{ANSWERS, Op};
+use crate::ops::snapshot::lifecycle;
 use crate::ops::tree::{self, Survey};
 use crate::ops::{attr, clone, create, link, open, orphan, quota, rename, trash, xattr};
-use crate::schema::{InodeRecord, Kind, LaneReply, QuotaRecord, keys};
+use crate::schema::{InodeRecord, Kind, LaneReply, QuotaRecord, SnapshotRecord, keys};
+use crate::snapshots::barrier::Barrier;
 use crate::txn::{Effects, Frame};
 use firefly_proto::meta as wire;
 use firefly_store::{Txn, transact};
@@ -41,6 +43,7 @@ struct Inputs<'a> {
     proposal: Option<Proposal<'a>>,
     _allocating: Pin<'a>,
     adoption: Option<PendingAdoption<'a>>,
+    barrier: Option<Result<Barrier<'a>, MetaError>>,
 }
 
 /// The result of a change that has run.
@@ -83,7 +86,7 @@ impl Meta {
             self.recaller.settled().await;
         }
         // Some changes do work before their transaction, which checks again.
-        if caller.cred.key.is_some()
+        if (caller.cred.key.is_some() || change.modifies_snapshot())
             && let Err(error) = self.txns.inspect(caller, |op| access::check_change(op, change))
         {
             return replay(self.record_refusal(number, caller, error).await?);
@@ -124,8 +127,12 @@ impl Meta {
             change.inline_bytes().filter(|_| self.inline_budget.file_limit(self.kv(), &self.cluster) > 0);
         let takes_small = inline.inspect(|bytes| self.inline_budget.charge(*bytes)).is_some();
         let has_others = self.recaller.has_others(caller.client);
-        let (mut survey, mut proposal) = (Ok(Survey::default()), None);
+        let (mut survey, mut proposal, mut barrier) = (Ok(Survey::default()), None, None);
         match change {
+            // The transaction reports a refusal, because this may be the repetition of a request that has succeeded.
+            Change::CreateSnapshot(new) => {
+                barrier = Some(Box::pin(self.snapshots.barrier(&caller.cred, new)).await)
+            }
             Change::RemoveTree { parent, name } => {
                 survey = trees::survey(&self.txns, &caller.cred, *parent, name).await
             }
@@ -146,6 +153,7 @@ impl Meta {
             proposal,
             _allocating,
             adoption,
+            barrier,
         })
     }
 
@@ -211,7 +219,7 @@ impl Meta {
                 }
                 let mut op = frame.change(tx, &*self.clock);
                 let answer = self.execute(&mut op, caller, change, inputs)?;
-                effects = op.into();
+                effects = Effects::complete(op)?;
                 let taken =
                     self.txns.charge(tx, &keys::usage(caller.client, caller.channel), &effects, strict)?;
                 gate::record(tx, caller, number, LaneReply::Done(answer.bytes.clone()));
@@ -234,6 +242,12 @@ impl Meta {
                 MetaError::Tail(id) => drop(self.data.take_exclusive(id, &mut frame.claim).await?),
                 MetaError::Small(id) => drop(self.data.to_chains(id, &mut frame.claim).await?),
                 MetaError::Shared(id, need) => self.data.unshare(id, need, &mut frame.claim).await?,
+                MetaError::InSnapshot(id) => Box::pin(self.snapshots.freeze(&[id], &mut frame.claim)).await?,
+                MetaError::Paused => {
+                    // The barrier may need a file that an earlier attempt has claimed.
+                    frame.claim = self.txns.claim(caller.client);
+                    self.snapshots.unpaused().await;
+                }
                 MetaError::Quota(_) if reclaimed.is_none() => {
                     reclaimed = Some(self.reservations.reclaim(effects.usage.quotas.keys().copied()).await?);
                 }
@@ -254,6 +268,12 @@ impl Meta {
         op.knows_shares = caller.knows_shares;
         op.spare_data = inputs.fresh.data;
         access::check_change(op, change)?;
+        if change.waits_for_snapshots() {
+            self.snapshots.need_unpaused(op)?;
+        }
+        if let Some(Err(error)) = &inputs.barrier {
+            return Err(error.clone());
+        }
         if let Some(adoption) = &inputs.adoption {
             adoption.admit(op)?;
         }
@@ -354,6 +374,10 @@ fn opened(reply: &impl Message, inode: Option<&wire::Inode>) -> Answer {
     Answer { bytes: reply.encode_to_vec(), leased, ..Answer::default() }
 }
 
+fn snapshot_answer(snapshot: SnapshotRecord, now: u64) -> Answer {
+    plain(wire::SnapshotReply { snapshot: Some(lifecycle::to_wire(snapshot, now)) })
+}
+
 fn run<'a>(op: &mut Op<'a>, change: &'a Change, inputs: &Inputs<'_>) -> Result<Answer, MetaError> {
     let (fresh, step_ids, layout) = (inputs.fresh, &inputs.step_ids, &inputs.layout);
     Ok(match change {
@@ -427,6 +451,9 @@ fn run<'a>(op: &mut Op<'a>, change: &'a Change, inputs: &Inputs<'_>) -> Result<A
             xattr::remove(op, *inode, name)?;
             plain(wire::XattrReply {})
         }
+        Change::CreateSnapshot(new) => snapshot_answer(lifecycle::create(op, new)?, op.tick),
+        Change::UpdateSnapshot(request) => snapshot_answer(lifecycle::update(op, request)?, op.tick),
+        Change::DeleteSnapshot { id, force } => snapshot_answer(lifecycle::delete(op, *id, *force)?, op.tick),
         Change::SetQuota(wanted) => {
             let set = quota::set(op, wanted, inputs.proposal.as_ref().map_or(0, Proposal::number))?;
             Answer { quota: Some(set), ..plain(wire::SetQuotaReply {}) }

@@ -10,6 +10,7 @@ use crate::error::MetaError;
 use crate::gate;
 use crate::lease::recalls::Liveness;
 use crate::op::Op;
+use crate::ops::snapshot::{diff, lifecycle, preserve};
 use crate::ops::{inline, inventory, names, open, orphan, quota, sharing, statfs, trash, xattr};
 use crate::perm::Cred;
 use crate::schema::Kind;
@@ -56,6 +57,10 @@ impl Meta {
                 }
                 Err(MetaError::Shared(id, need)) => {
                     self.data.unshare(id, need, &mut self.txns.claim(caller.client)).await?;
+                    continue;
+                }
+                Err(MetaError::InSnapshot(id)) => {
+                    Box::pin(self.snapshots.freeze(&[id], &mut self.txns.claim(caller.client))).await?;
                     continue;
                 }
                 answer => answer?,
@@ -156,13 +161,17 @@ impl Meta {
                 }
                 wire::InodeReply { inode: Some(inode) }.encode_to_vec()
             }
-            Question::GetAttr { inode, settled, with_small, on_chains, need, .. } => {
+            Question::GetAttr { inode, settled, read_only, with_small, on_chains, need } => {
                 let record = op.inode(*inode)?;
                 if *on_chains {
                     inline::need_none(&record)?;
                 }
                 if *settled {
                     sharing::need_known(op, &record)?;
+                }
+                // A writer whose session has expired does not open the file again.
+                if *settled && !*read_only {
+                    preserve::need_writable(op, &record)?;
                 }
                 if let Some(need) = need.filter(|need| record.shares.next(*need, 1).is_some()) {
                     return Err(MetaError::Shared(record.id, need));
@@ -202,6 +211,10 @@ impl Meta {
             Question::ListFiles(request) => inventory::files(op, request)?.encode_to_vec(),
             Question::ListNames(request) => inventory::names(op, &request.cursor)?.encode_to_vec(),
             Question::FindReferenced(request) => inventory::referenced(op, &request.data)?.encode_to_vec(),
+            Question::ListSnapshots(request) => {
+                lifecycle::list(op, request, self.clock.tick())?.encode_to_vec()
+            }
+            Question::DiffSnapshots(request) => diff::page(op, request)?.encode_to_vec(),
             Question::GetXattr { inode, name } => {
                 wire::GetXattrReply { value: xattr::get(op, *inode, name)? }.encode_to_vec()
             }

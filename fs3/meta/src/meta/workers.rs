@@ -37,6 +37,7 @@ impl Workers {
         spawn(|w| w.meta.inline_budget.run(w.meta.kv(), w.inline_budget).boxed());
         spawn(|w| space::run(&w.manager, |bytes| w.meta.set_free_space(bytes)).boxed());
         spawn(|w| trees::run(&w.meta.txns, &w.report).boxed());
+        spawn(|w| w.meta.snapshots.run(&w.report).boxed());
         spawn(|w| inheritance::run(&w.meta.txns, &w.report).boxed());
         spawn(|w| w.meta.coder.run(&*w.chunks, w.coding_delay, &w.meta.retention, &w.report).boxed());
         spawn(|w| w.meta.coder.run_rebuilds(&*w.chunks, &w.report).boxed());

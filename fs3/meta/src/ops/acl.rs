@@ -4,12 +4,14 @@ use crate::error::MetaError;
 use crate::op::Op;
 use crate::perm::S_ISGID;
 use crate::schema::{InodeRecord, Kind, keys};
-use firefly_store::Txn;
 use fs3_core::acl::Acl;
 use std::sync::Arc;
 
 const ACCESS: &[u8] = b"system.posix_acl_access";
 const DEFAULT: &[u8] = b"system.posix_acl_default";
+
+/// The result of reading a key.
+type Value = Result<Option<Vec<u8>>, MetaError>;
 
 /// The two kinds of ACL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,8 +46,8 @@ impl AclKind {
         }
     }
 
-    fn read(self, tx: &mut Txn, inode: &InodeRecord) -> Result<Acl, MetaError> {
-        let stored = tx.get(&keys::xattr(inode.id, self.name()))?.unwrap_or_default();
+    fn read(self, get: impl FnOnce(&[u8]) -> Value, inode: &InodeRecord) -> Result<Acl, MetaError> {
+        let stored = get(&keys::xattr(inode.id, self.name()))?.unwrap_or_default();
         let what = "POSIX ACL";
         Acl::parse(&stored)
             .ok_or_else(|| MetaError::Corrupt { what, why: format!("the ACL of {} is invalid", inode.id) })
@@ -53,9 +55,12 @@ impl AclKind {
 }
 
 /// Loads the inode's access ACL, if it has one.
-pub(crate) fn with_acl(tx: &mut Txn, mut inode: InodeRecord) -> Result<InodeRecord, MetaError> {
+pub(crate) fn with_acl(
+    get: impl FnOnce(&[u8]) -> Value,
+    mut inode: InodeRecord,
+) -> Result<InodeRecord, MetaError> {
     if inode.lists.access {
-        inode.access = Some(Arc::new(AclKind::Access.read(tx, &inode)?));
+        inode.access = Some(Arc::new(AclKind::Access.read(get, &inode)?));
     }
     Ok(inode)
 }
@@ -119,7 +124,7 @@ pub(crate) fn inherit(
     if !dir.lists.default || inode.kind == Kind::Symlink {
         return Ok(());
     }
-    let default = AclKind::Default.read(op.tx, dir)?;
+    let default = AclKind::Default.read(|key| op.read(key), dir)?;
     let acl = default.for_new(asked);
     inode.mode = inode.mode & !0o777 | acl.mode();
     if !acl.is_mode() {

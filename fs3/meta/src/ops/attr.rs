@@ -1,5 +1,6 @@
 //! Changing an inode's attributes, by the rules of chmod, chown, utimensat and truncate.
 
+use super::snapshot::preserve;
 use super::{acl, inline, sharing};
 use crate::error::{MetaError, if_exists};
 use crate::ids;
@@ -11,6 +12,7 @@ use firefly_proto::meta::SetAttrRequest;
 use firefly_types::{Generation, InodeId};
 use fs3_core::access;
 use fs3_core::coding::CODED;
+use fs3_core::snapshots::is_read_only;
 
 /// A request that the door has looked at.
 #[derive(Clone, Debug, Default)]
@@ -121,6 +123,7 @@ fn set_length(op: &mut Op<'_>, inode: &mut InodeRecord, length: u64, opened: boo
     if inode.is_small() && length <= inode.length {
         inline::cut(op, inode, length)?;
     } else if length < inode.length {
+        preserve::need_writable(op, inode)?;
         sharing::cut(op, inode, length)?;
         op.leave_tail(inode);
     } else {
@@ -139,10 +142,13 @@ fn set_length(op: &mut Op<'_>, inode: &mut InodeRecord, length: u64, opened: boo
 /// The file gets new, empty data. Chunks of the old generation are nobody's from the moment that this commits, so no
 /// reader can meet half of the cut.
 pub(crate) fn replace_data(op: &mut Op<'_>, inode: &mut InodeRecord) -> Result<(), MetaError> {
+    preserve::inode(op, inode.id)?;
+    // A clone from a snapshot can make pinned data its own, and then take their next generation.
+    let was_pinned = preserve::is_pinned(op, inode)?;
     op.discard_data(inode)?;
     let next = inode.generation.0.checked_add(1).map(Generation).filter(|next| *next != CODED);
     (inode.data, inode.generation) = match next {
-        Some(next) if !ids::is_sealed(op.tx, inode.data)? => (inode.data, next),
+        Some(next) if !was_pinned && !ids::is_sealed(op.tx, inode.data)? => (inode.data, next),
         _ => {
             assert!(op.spare_data.0 != 0, "a request that empties a file has a spare data id");
             (op.spare_data, Generation(0))
@@ -209,7 +215,7 @@ fn set_owner(op: &mut Op<'_>, inode: &mut InodeRecord, change: &Change) -> Resul
 /// Files were read. Their versions stay, because their data are the same.
 pub(crate) fn accessed(op: &mut Op<'_>, ids: &[u64]) -> Result<(), MetaError> {
     let time = |stamp: Stamp| (stamp.seconds, stamp.nanos);
-    for id in ids.iter().copied().map(InodeId) {
+    for id in ids.iter().copied().map(InodeId).filter(|id| !is_read_only(*id)) {
         let Some(mut inode) = if_exists(op.stored(id))? else { continue };
         // Many nodes read a data set at once.
         if access::is_due(time(inode.atime), time(inode.mtime), time(inode.ctime), time(op.now))

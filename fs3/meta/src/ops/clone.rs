@@ -1,6 +1,7 @@
 //! Clones: copy-on-write copies of files and directories.
 
 use super::attr::{may_write, note_truncation};
+use super::snapshot::view;
 use super::{coding, inherit, inline, names, sharing};
 use crate::error::{MetaError, if_exists};
 use crate::ids::Numbers;
@@ -12,6 +13,7 @@ use crate::schema::{FileLayout, InodeRecord, Kind, SmallRecord, keys};
 use firefly_proto::meta::{CloneReply, CloneRequest, FillRequest};
 use firefly_types::{DataId, Generation, InodeId};
 use fs3_core::shares::{Need, Shares};
+use fs3_core::snapshots::is_read_only;
 
 /// A transaction ends after this many bytes of attributes and inline data, and the client requests the rest.
 /// A single inode may add another MiB.
@@ -20,7 +22,7 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 /// A validated clone request.
 #[derive(Clone, Debug)]
 pub(crate) struct Copies {
-    parent: InodeId,
+    pub(crate) parent: InodeId,
     originals: Vec<(InodeId, Vec<u8>)>,
 }
 
@@ -163,10 +165,11 @@ pub(crate) enum Contents {
 
 /// Freezes the file's contents, including all writes so far. Later writes go to `data`.
 pub(crate) fn freeze(op: &mut Op<'_>, from: &mut InodeRecord, data: DataId) -> Result<Contents, MetaError> {
-    let last = from.length.div_ceil(from.layout.chunk_bytes.max(1).into()).checked_sub(1);
-    let last = last.map(|last| u32::try_from(last).unwrap_or(u32::MAX));
-    let all = last.map(|last| from.shares.with_all((from.data, from.generation), last));
-    let has_own = !from.is_small() && all.as_ref().is_some_and(|all| *all != from.shares);
+    if is_read_only(from.id) {
+        return view::contents(op, from);
+    }
+    let all = from.extents();
+    let has_own = !all.is_empty() && all != from.shares;
     let mut is_written = false;
     for (key, session) in op.sessions(from.id)? {
         is_written |= session.write;
@@ -189,7 +192,9 @@ pub(crate) fn freeze(op: &mut Op<'_>, from: &mut InodeRecord, data: DataId) -> R
     if let Some(small) = inline::get(op, from)? {
         return Ok(Contents::Small(small));
     }
-    let Some(all) = all else { return Ok(Contents::Empty) };
+    if all.is_empty() {
+        return Ok(Contents::Empty);
+    }
     if from.shares.next(Need::Clone, 1).is_some() {
         return Err(MetaError::Shared(from.id, Need::Clone));
     }

@@ -3,6 +3,7 @@
 
 use super::clone::freeze;
 use super::sharing::{has_other_holder, refer};
+use super::snapshot::preserve;
 use super::{reclaim, restored};
 use crate::error::{MetaError, if_exists};
 use crate::layout::ClusterLayout;
@@ -141,6 +142,7 @@ pub(crate) fn begin(
     if restored::has_tail(op.tx, &inode)? {
         return Err(MetaError::Tail(id));
     }
+    op.is_invisible = true;
     freeze(op, &mut inode, rest)?;
     op.tx.put(&keys::coded(data), &encode_coded(&coded));
     Ok(Next::Code(Box::new(Job { file: inode, span, data, coded })))
@@ -178,6 +180,9 @@ pub(crate) fn finish(op: &mut Op<'_>, job: &Job) -> Result<bool, MetaError> {
         discard(op, job.data, &job.coded)?;
         return Ok(false);
     };
+    // Snapshots that read the live record follow the move, so that the replicas are freed.
+    op.is_invisible = true;
+    preserve::recall_views(op, inode.id)?;
     op.claim.take_data(inode.id);
     op.stop_writers(&mut inode, false)?;
     refer(op, &mut inode, shares)?;
@@ -198,6 +203,7 @@ pub(crate) fn apply_scheme(op: &mut Op<'_>, id: InodeId, after: &[u8]) -> Result
         return Ok(None);
     };
     op.settle_names(id)?;
+    op.is_invisible = true;
     let (first, end) = keys::dentries(id);
     let from = if after.is_empty() { first } else { keys::after(after) };
     let page = op.tx.range(&from, &end, PAGE)?;

@@ -12,6 +12,7 @@ use crate::op::{Op, ROOT};
 use crate::scan::PAGE;
 use crate::schema::{DentryRecord, InodeRecord, Kind, Settings, keys};
 use firefly_types::InodeId;
+use fs3_core::snapshots::is_read_only;
 
 fn marker(op: &mut Op<'_>, dir: InodeId) -> Result<Settings, MetaError> {
     op.tx.get(&keys::inherited(dir))?.map_or(Ok(Settings::default()), |bytes| Settings::decode(&bytes))
@@ -21,7 +22,7 @@ fn marker(op: &mut Op<'_>, dir: InodeId) -> Result<Settings, MetaError> {
 fn pending(op: &mut Op<'_>, dir: &InodeRecord) -> Result<Settings, MetaError> {
     let (mut pending, (from, to)) = (Settings::default(), keys::all_inherited());
     // Not a conflict with a concurrent move: this operation then counts as the earlier one.
-    if op.tx.snapshot_range(&from, &to, 1)?.is_empty() {
+    if is_read_only(dir.id) || op.tx.snapshot_range(&from, &to, 1)?.is_empty() {
         return Ok(pending);
     }
     // The worker does not descend below a directory that has a setting on.

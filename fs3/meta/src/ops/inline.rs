@@ -62,7 +62,7 @@ pub(crate) fn get(op: &mut Op<'_>, inode: &InodeRecord) -> Result<Option<SmallRe
     if !inode.is_small() {
         return Ok(None);
     }
-    let stored = op.tx.get(&keys::small(inode.id))?;
+    let stored = op.read(&keys::small(inode.id))?;
     let stored = stored.ok_or_else(|| MetaError::Corrupt {
         what: "inline data",
         why: format!("the record of {} is missing", inode.id),

@@ -21,6 +21,7 @@ pub(crate) mod reclaim;
 pub(crate) mod rename;
 pub(crate) mod restored;
 pub(crate) mod sharing;
+pub(crate) mod snapshot;
 pub(crate) mod statfs;
 pub(crate) mod trash;
 pub(crate) mod tree;

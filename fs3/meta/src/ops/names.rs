@@ -1,5 +1,6 @@
 //! Names: what is one, and finding what it points to.
 
+use super::snapshot::view::hidden_entry;
 use crate::error::MetaError;
 use crate::limits::{MAX_DEPTH, MAX_NAME, MAX_TARGET};
 use crate::op::{Op, ROOT};
@@ -69,7 +70,10 @@ pub(crate) fn lookup(op: &mut Op<'_>, parent: InodeId, name: &[u8]) -> Result<In
     let found = match name {
         b"." => parent,
         b".." => dir.parent,
-        _ => op.need_entry(parent, name)?.inode,
+        _ => match op.entry(parent, name)? {
+            Some(entry) => entry.inode,
+            None => hidden_entry(op, parent, name)?.ok_or_else(|| MetaError::no_entry(parent, name))?,
+        },
     };
     op.inode(found)
 }

@@ -8,6 +8,7 @@
 use super::attr::{may_write, replace_data};
 use super::holes::HoleReport;
 use super::inline;
+use super::snapshot::preserve;
 use crate::error::MetaError;
 use crate::limits::MAX_LENGTH;
 use crate::op::{ANSWERS, Op};
@@ -84,6 +85,7 @@ pub(crate) fn prepare(
         op.save(inode);
     } else if write {
         op.need_clean_tail(inode)?;
+        preserve::need_writable(op, inode)?;
     }
     Ok(())
 }

@@ -107,6 +107,7 @@ impl Op<'_> {
     pub(crate) fn add_request_fields(&mut self, inode: &InodeRecord, fields: &mut wire::Inode) {
         fields.is_limited |= self.quotas.find(Limited::User(inode.uid)).is_some();
         fields.tickets = self.tickets(inode);
+        fields.snapshot_id = self.snapshot_id(inode.id);
     }
 }
 
@@ -168,6 +169,7 @@ pub(crate) fn to_wire(record: &QuotaRecord, used: Usage) -> wire::Quota {
         used_bytes: positive(used.bytes),
         used_inodes: positive(used.inodes),
         counting: record.work != Work::Done,
+        snapshot_bytes: 0,
     }
 }
 

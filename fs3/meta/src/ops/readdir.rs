@@ -60,7 +60,7 @@ pub(crate) fn read(op: &mut Op<'_>, request: &ReadDirRequest, caches: bool) -> R
     let (start, to) = keys::dentries(dir.id);
     let from =
         if request.cursor.is_empty() { start } else { keys::after(&keys::dentry(dir.id, &request.cursor)) };
-    let found = op.tx.range(&from, &to, limit + 1)?;
+    let found = op.read_range(&(from, to), limit + 1)?;
     let mut page = Page { directory: dir, entries: Vec::new(), end: found.len() <= limit };
     let max_bytes = if caches { MAX_PREFETCH_BYTES } else { MAX_READDIR_BYTES };
     let mut bytes = 0;

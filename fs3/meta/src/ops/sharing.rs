@@ -1,13 +1,14 @@
 //! Reference tracking for shared data, and the release of chunks that a file no longer uses.
 
 use super::coding::{codings, discard};
+use super::snapshot::preserve;
 use super::{reclaim, restored};
 use crate::error::MetaError;
 use crate::op::Op;
 use crate::scan::PAGE;
 use crate::schema::{DroppedRecord, InodeRecord, keys};
 use firefly_types::InodeId;
-use fs3_core::coding::is_coded;
+use fs3_core::coding::{Codings, is_coded};
 use fs3_core::shares::{Data, Need, Shares, Span, uncovered};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Data that loses its last holder becomes garbage. If other holders remain, a worker determines which chunks
 /// they still need.
 pub(crate) fn refer(op: &mut Op<'_>, inode: &mut InodeRecord, shares: Shares) -> Result<(), MetaError> {
+    preserve::inode(op, inode.id)?;
     let before = std::mem::replace(&mut inode.shares, shares);
     let known = codings(op.tx, &before)?;
     inode.codings = codings(op.tx, &inode.shares)?;
@@ -32,6 +34,17 @@ pub(crate) fn refer(op: &mut Op<'_>, inode: &mut InodeRecord, shares: Shares) ->
     for share in before.lacking_in(&inode.shares) {
         dropped.entry(share.data).or_default().push(share.span);
     }
+    release(op, inode, dropped, &known)
+}
+
+/// Frees the chunks that a file or a version has stopped referring to, unless others need them. `known` has the placements of
+/// the erasure-coded ones.
+pub(crate) fn release(
+    op: &mut Op<'_>,
+    inode: &InodeRecord,
+    dropped: BTreeMap<Data, Vec<Span>>,
+    known: &Codings,
+) -> Result<(), MetaError> {
     for (data, spans) in dropped {
         if let Some(coded) = known.get(&data.0).filter(|_| is_coded(data)) {
             // Parity covers whole stripes, so coded data are only deleted as a whole.
@@ -67,6 +80,7 @@ pub(crate) fn take_back(
     may_swap: bool,
     is_in_backup: impl Fn(u64) -> bool,
 ) -> Result<bool, MetaError> {
+    preserve::inode(op, inode.id)?;
     let held: Vec<Span> =
         inode.shares.iter().filter(|share| share.data == data).map(|share| share.span).collect();
     let last = inode.length.div_ceil(inode.layout.chunk_bytes.max(1).into()).saturating_sub(1);

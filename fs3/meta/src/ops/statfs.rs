@@ -16,5 +16,6 @@ pub(crate) fn statfs(op: &mut Op<'_>, id: InodeId) -> Result<StatFsReply, MetaEr
         total.add(&Tally::decode(&value)?);
     }
     let positive = |n: i64| u64::try_from(n).unwrap_or(0);
-    Ok(StatFsReply { inodes: positive(total.all.inodes), logical_bytes: positive(total.all.bytes), quota })
+    let (inodes, logical_bytes) = (positive(total.all.inodes), positive(total.all.bytes));
+    Ok(StatFsReply { inodes, logical_bytes, quota, ..StatFsReply::default() })
 }

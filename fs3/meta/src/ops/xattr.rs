@@ -206,7 +206,7 @@ pub(crate) fn get(op: &mut Op<'_>, id: InodeId, name: &[u8]) -> Result<Vec<u8>, 
         }
         _ => {}
     }
-    op.tx.get(&keys::xattr(id, name))?.ok_or_else(|| no_attribute(id, name))
+    op.read(&keys::xattr(id, name))?.ok_or_else(|| no_attribute(id, name))
 }
 
 /// The names of all attributes that the caller may know of.

@@ -36,6 +36,13 @@ pub const DECODERS: &[Decoder] = &[
     record!(GarbageRecord: GarbageRecord { since: STAMP, layout: layout() }),
     record!(DroppedRecord: DroppedRecord { layout: layout(), spans: vec![(2, 3)] }),
     record!(KeptRecord: trash_entry()),
+    record!(HistoryRecord: HistoryRecord(None), HistoryRecord(Some(vec![1, 2]))),
+    record!(SnapshotRecord: SnapshotRecord {
+        exclude: vec!["a/b".into()],
+        excluded: vec![ID],
+        holds: vec![HoldRecord { name: "job".into(), uid: 1, expires: 2 }],
+        ..SnapshotRecord::default()
+    }),
     record!(Usage: Usage::default()),
     record!(QuotaRecord: QuotaRecord { of: Limited::Directory(ID), bytes: 3, inodes: 4, work: Work::Join(5) }),
     record!(Tally: Tally::default(), tally()),
@@ -135,6 +142,9 @@ fn key(key: &[u8]) -> bool {
         keys::entry_parent(key).is_ok(),
         keys::dentry_name(key).is_ok(),
         keys::xattr_name(key).is_ok(),
+        keys::versioned(key).is_some(),
+        keys::history_origin(key).is_ok(),
+        keys::changed_origin(key).is_ok(),
         keys::session_id(key).is_ok(),
         keys::tail_inode(key).is_ok(),
         keys::client_session_id(key).is_ok(),

@@ -39,6 +39,9 @@ mod tag {
     pub(super) const BACKLINK: u8 = b'b';
     pub(super) const LAST_DIRECTORY: u8 = b'l';
     pub(super) const STAGING: u8 = b'g';
+    pub(super) const SNAPSHOT: u8 = b'n';
+    pub(super) const HISTORY: u8 = b'h';
+    pub(super) const CHANGED: u8 = b'c';
 }
 
 /// Half-open range of keys.
@@ -155,7 +158,12 @@ pub fn backlink_parent(key: &[u8]) -> Result<InodeId, MetaError> {
     number(key, 10, "backlink key").map(InodeId)
 }
 
-/// The directory in which a file last gained or lost an entry. Exists for every file with backlinks.
+/// The name in a key of [`backlinks`].
+pub fn backlink_name(key: &[u8]) -> Result<&[u8], MetaError> {
+    key.get(18..).ok_or_else(|| short("backlink key"))
+}
+
+/// The directory in which a file last lost an entry. Before the fourth format, it exists for every file with backlinks.
 pub fn last_directory(id: InodeId) -> Vec<u8> {
     key(tag::LAST_DIRECTORY, &[&id.0.to_be_bytes()])
 }
@@ -246,6 +254,11 @@ pub fn client_sessions(client: ClientId) -> KeyRange {
     under(key(tag::CLIENT_SESSION, &[&client.0.to_be_bytes()]))
 }
 
+/// The sessions of all clients.
+pub fn all_client_sessions() -> KeyRange {
+    under(key(tag::CLIENT_SESSION, &[]))
+}
+
 /// The session in a key of [`client_sessions`].
 pub fn client_session_id(key: &[u8]) -> Result<u64, MetaError> {
     number(key, 10, "client session key")
@@ -327,6 +340,11 @@ pub fn data_id(key: &[u8]) -> Result<Data, MetaError> {
 /// The file refers to chunks of these data, which are nobody's own.
 pub fn holder((data, generation): Data, id: InodeId) -> Vec<u8> {
     key(tag::HOLDER, &[&data.0.to_be_bytes(), &generation.0.to_be_bytes(), &id.0.to_be_bytes()])
+}
+
+/// A version of the file in a snapshot refers to chunks of these data. It is among the [`holders`].
+pub fn version_holder(data: Data, id: InodeId) -> Vec<u8> {
+    [&holder(data, id)[..], &[1]].concat()
 }
 
 /// All files that refer to chunks of these data.
@@ -503,6 +521,103 @@ pub fn kept_until_name(key: &[u8]) -> Result<(u64, InodeId, u64, &[u8]), MetaErr
     Ok((number(key, 2, WHAT)?, InodeId(number(key, 10, WHAT)?), number(key, 18, WHAT)?, name))
 }
 
+/// A snapshot.
+pub fn snapshot(id: u64) -> Vec<u8> {
+    key(tag::SNAPSHOT, &[&id.to_be_bytes()])
+}
+
+/// All snapshots, oldest first.
+pub fn snapshots() -> KeyRange {
+    under(key(tag::SNAPSHOT, &[]))
+}
+
+/// A key whose former values snapshots keep.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Versioned<'a> {
+    /// An inode's record.
+    Inode(InodeId),
+    /// A directory's times or link count.
+    Directory(InodeId),
+    /// An inode's inline data or one of its extended attributes.
+    Contents(InodeId),
+    /// A directory and a name in it.
+    Entry(InodeId, &'a [u8]),
+    /// An inode, and the directory and name of its entry.
+    Backlink(InodeId, InodeId, &'a [u8]),
+}
+
+impl Versioned<'_> {
+    /// The first inode in the key.
+    pub fn inode(self) -> InodeId {
+        let (Self::Inode(id)
+        | Self::Directory(id)
+        | Self::Contents(id)
+        | Self::Entry(id, _)
+        | Self::Backlink(id, ..)) = self;
+        id
+    }
+}
+
+/// Classifies a key. `None`: snapshots do not contain it.
+pub fn versioned(key: &[u8]) -> Option<Versioned<'_>> {
+    let (&[b'm', kind], rest) = key.split_first_chunk()? else { return None };
+    let (id, rest) = rest.split_first_chunk().map(|(id, rest)| (InodeId(u64::from_be_bytes(*id)), rest))?;
+    Some(match kind {
+        tag::INODE => Versioned::Inode(id),
+        tag::DIR_TIMES | tag::DIR_LINKS => Versioned::Directory(id),
+        tag::SMALL | tag::XATTR => Versioned::Contents(id),
+        tag::DENTRY => Versioned::Entry(id, rest),
+        tag::BACKLINK => Versioned::Backlink(id, backlink_parent(key).ok()?, backlink_name(key).ok()?),
+        _ => return None,
+    })
+}
+
+/// The same [`versioned`] key or range bound for another inode.
+pub fn with_inode(key: &[u8], id: InodeId) -> Vec<u8> {
+    [&key[..2], &id.0.to_be_bytes(), key.get(10..).unwrap_or_default()].concat()
+}
+
+/// The value that a [`versioned`] key had in this snapshot. Names have no NUL, so these keys sort like the originals.
+pub fn history(original: &[u8], snapshot: u64) -> Vec<u8> {
+    key(tag::HISTORY, &[&original[1..], &[0], &snapshot.to_be_bytes()])
+}
+
+/// The history records of a key from this snapshot on.
+pub fn history_since(original: &[u8], snapshot: u64) -> KeyRange {
+    (history(original, snapshot), key(tag::HISTORY, &[&original[1..], &[1]]))
+}
+
+/// The history records of a range of one inode's keys, which may begin [`after`] a name.
+pub fn history_between(from: &[u8], to: &[u8]) -> KeyRange {
+    let first = match from.split_last() {
+        Some((0, before)) if before.len() > 10 => history_since(before, 0).1,
+        _ => key(tag::HISTORY, &[&from[1..]]),
+    };
+    (first, key(tag::HISTORY, &[&to[1..]]))
+}
+
+/// The original key and the snapshot in a key of [`history`].
+pub fn history_origin(key: &[u8]) -> Result<(Vec<u8>, u64), MetaError> {
+    let end = key.len().checked_sub(9).filter(|end| *end > 2).ok_or_else(|| short("history key"))?;
+    Ok(([b"m", &key[2..end]].concat(), number(key, end + 1, "history key")?))
+}
+
+/// A key of [`history`], by snapshot.
+pub fn changed(snapshot: u64, original: &[u8]) -> Vec<u8> {
+    key(tag::CHANGED, &[&snapshot.to_be_bytes(), &original[1..]])
+}
+
+/// All keys that have a history record for this snapshot.
+pub fn changed_keys(snapshot: u64) -> KeyRange {
+    under(key(tag::CHANGED, &[&snapshot.to_be_bytes()]))
+}
+
+/// The original key and the snapshot in a key of [`changed`].
+pub fn changed_origin(key: &[u8]) -> Result<(Vec<u8>, u64), MetaError> {
+    let snapshot = number(key, 2, "history index key")?;
+    Ok(([b"m", &key[10..]].concat(), snapshot))
+}
+
 fn number(key: &[u8], at: usize, what: &'static str) -> Result<u64, MetaError> {
     key.get(at..at + 8).and_then(|b| b.try_into().ok()).map(u64::from_be_bytes).ok_or_else(|| short(what))
 }
@@ -537,6 +652,12 @@ mod tests {
         assert_eq!(usage(ClientId(id.0), 3), joined(b'F', &[&n, &[0, 0, 0, 3]]));
         assert_eq!(garbage(DataId(id.0), Generation(3)), joined(b'G', &[&n, &[0, 0, 0, 3]]));
         assert_eq!(counter("inode"), b"mNinode");
+        let (entry, tag) = (dentry(id, b"a"), [0, 0, 0, 0, 0, 0, 0, 7]);
+        assert_eq!(snapshot(7), joined(b'n', &[&tag]));
+        assert_eq!(history(&entry, 7), joined(b'h', &[b"D", &n, b"a\0", &tag]));
+        assert_eq!(changed(7, &entry), joined(b'c', &[&tag, b"D", &n, b"a"]));
+        assert_eq!(history_origin(&history(&entry, 7)), Ok((entry.clone(), 7)));
+        assert_eq!(changed_origin(&changed(7, &entry)), Ok((entry, 7)));
         assert_eq!(tail(id), joined(b'B', &[&n]));
         assert_eq!(cleaned(id), joined(b'a', &[&n]));
         assert_eq!(small(id), joined(b'E', &[&n]));

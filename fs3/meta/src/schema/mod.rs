@@ -9,6 +9,7 @@ pub mod keys;
 pub mod quota;
 pub mod records;
 pub mod settings;
+pub mod snapshot;
 
 pub use quota::{Limited, QuotaRecord, Tally, Work};
 pub use records::{
@@ -16,6 +17,7 @@ pub use records::{
     KeptDirectory, KeptRecord, Kind, LaneRecord, LaneReply, Lists, SessionRecord, SmallRecord, Stamp, Usage,
 };
 pub use settings::Settings;
+pub use snapshot::{HistoryRecord, HoldRecord, SnapshotRecord};
 
 #[cfg(test)]
 mod tests;

@@ -54,11 +54,11 @@ impl Stamp {
         i128::from(self.seconds) * 1_000_000_000 + i128::from(self.nanos)
     }
 
-    fn put(self, w: &mut Writer) {
+    pub(super) fn put(self, w: &mut Writer) {
         w.i64(self.seconds).u32(self.nanos);
     }
 
-    fn take(r: &mut Reader<'_>) -> Result<Self, MetaError> {
+    pub(super) fn take(r: &mut Reader<'_>) -> Result<Self, MetaError> {
         let stamp = Self { seconds: r.i64()?, nanos: r.u32()? };
         if stamp.nanos >= 1_000_000_000 {
             return Err(r.bad("the nanoseconds exceed one second"));
@@ -353,6 +353,17 @@ impl InodeRecord {
         Ok(inode)
     }
 
+    /// Where the file's chunks are, in its own and in shared data. An inline or empty file has none.
+    pub fn extents(&self) -> Shares {
+        let chunks = self.length.div_ceil(self.layout.chunk_bytes.max(1).into());
+        match chunks.checked_sub(1).filter(|_| self.kind == Kind::File && !self.is_small()) {
+            Some(last) => {
+                self.shares.with_all((self.data, self.generation), u32::try_from(last).unwrap_or(u32::MAX))
+            }
+            None => Shares::default(),
+        }
+    }
+
     /// Bytes that count for quotas.
     pub fn counted_bytes(&self) -> i64 {
         if self.kind == Kind::File { i64::try_from(self.length).unwrap_or(i64::MAX) } else { 0 }
@@ -410,6 +421,7 @@ impl InodeRecord {
             inode_id: self.id.0,
             lease_generation: 0,
             tickets: Vec::new(),
+            snapshot_id: 0,
             kind: self.kind.to_wire() as i32,
             mode: self.mode,
             uid: self.uid,

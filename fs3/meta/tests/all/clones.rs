@@ -158,8 +158,9 @@ impl Fixture {
     }
 
     pub(crate) async fn get_attr(&self, inode_id: u64, own: Option<Chunks>) -> Result<Inode, MetaError> {
+        let (caller, read_only) = (self.client.same(), own.is_none());
         let request =
-            GetAttrRequest { caller: self.client.same(), inode_id, settled: true, own, ..Default::default() };
+            GetAttrRequest { caller, inode_id, settled: true, read_only, own, ..Default::default() };
         Ok(call::<_, InodeReply>(&self.meta, method::GET_ATTR, &request).await?.inode.unwrap())
     }
 

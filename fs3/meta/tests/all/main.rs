@@ -19,6 +19,7 @@ mod quotas;
 mod restore;
 mod served;
 mod settings;
+mod snapshots;
 mod sole_holder;
 mod trash;
 mod trees;

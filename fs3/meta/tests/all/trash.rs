@@ -55,7 +55,7 @@ impl Client {
 }
 
 fn totals(inodes: u64, logical_bytes: u64) -> StatFsReply {
-    StatFsReply { inodes, logical_bytes, quota: None }
+    StatFsReply { inodes, logical_bytes, ..Default::default() }
 }
 
 fn names(kept: &[KeptName]) -> Vec<&str> {

@@ -1,0 +1,51 @@
+//! The work on snapshots that spans transactions: the [barrier] that makes one an instant, the [index] of backlinks, and
+//! the [removal] of deleted ones. [`crate::history`] explains how they are stored.
+//!
+//! * Grant: a hold keeps a snapshot for a job or a backup.
+//! * Expiry: it ends with its lifetime, if it has one.
+//! * Recall: none. The snapshot's owner can force the deletion.
+//! * Failover: snapshots and holds are stored. A barrier is lost, and the client repeats its request.
+
+pub(crate) mod barrier;
+mod index;
+mod removal;
+
+use crate::cluster::Cluster;
+use crate::data::FileData;
+use crate::ids::Ids;
+use crate::lease::recalls::Recaller;
+use crate::txn::Transactor;
+use std::sync::Arc;
+use tokio::sync::{Mutex, watch};
+
+pub(crate) struct Snapshots {
+    txns: Arc<Transactor>,
+    cluster: Arc<Cluster>,
+    ids: Arc<Ids>,
+    data: Arc<FileData>,
+    recaller: Arc<Recaller>,
+    /// Held by the one barrier.
+    turn: Mutex<()>,
+    /// Changes that could add a writer to a tree wait while this is true.
+    is_paused: watch::Sender<bool>,
+}
+
+impl Snapshots {
+    pub(crate) fn new(
+        txns: Arc<Transactor>,
+        cluster: Arc<Cluster>,
+        ids: Arc<Ids>,
+        data: Arc<FileData>,
+        recaller: Arc<Recaller>,
+    ) -> Self {
+        Self {
+            txns,
+            cluster,
+            ids,
+            data,
+            recaller,
+            turn: Mutex::default(),
+            is_paused: watch::Sender::default(),
+        }
+    }
+}
