@@ -13,6 +13,7 @@ use crate::request::{
 };
 use crate::routing::{RoutingCache, open_session};
 use crate::shared::Shared;
+use crate::snapshot::is_read_only;
 use crate::stats::{ClientStats, Stats};
 use crate::transport::{self, Transport};
 use crate::write_buffer::WriteBuffer;
@@ -164,7 +165,7 @@ impl Fs3 {
     /// Attributes that a server sent, as this client sees them: with what has been written to the
     /// file here and is not published yet.
     pub fn as_seen(&self, attr: Inode) -> Inode {
-        match self.shared.find(attr.inode_id) {
+        match self.shared.find(attr.inode_id).filter(|open| open.is_same(&attr)) {
             Some(open) => {
                 open.learn(&attr);
                 Inode { lease_ms: attr.lease_ms, ..open.state().view() }
@@ -514,7 +515,7 @@ impl Fs3 {
     /// A program reads the file `attr`: within a second or two it gets a new access time, if it is due by the rules of
     /// `relatime`.
     pub fn accessed(&self, attr: &Inode) {
-        if !self.shared.leases.is_disabled() {
+        if !self.shared.leases.is_disabled() && !is_read_only(attr.inode_id) {
             self.shared.atimes.record(attr);
         }
     }
@@ -543,6 +544,7 @@ impl Fs3 {
     /// many names it had.
     pub async fn remove_tree(&self, who: &Credentials, parent: u64, name: &[u8]) -> Result<u64, FsError> {
         check_name(name)?;
+        self.check_writable_entry(who, parent, name).await?;
         let what = format!("removing {:?} recursively", shown(name));
         let request = |caller| RemoveTreeRequest { caller: Some(caller), parent, name: name.to_vec() };
         let reply: RemoveTreeReply = self
@@ -562,6 +564,7 @@ impl Fs3 {
         directory: bool,
     ) -> Result<(), FsError> {
         check_name(name)?;
+        self.check_writable_entry(who, parent, name).await?;
         if directory {
             self.delegations().count_removal();
         }
@@ -586,6 +589,7 @@ impl Fs3 {
     ) -> Result<(), FsError> {
         check_name(name)?;
         check_name(new_name)?;
+        self.check_writable_entry(who, parent, name).await?;
         let what = format!("renaming {:?} to {:?}", shown(name), shown(new_name));
         let entry = self.shared.meta.cache.entry(parent, name);
         let source = match entry {

@@ -11,6 +11,7 @@ use crate::connection::reply_inode;
 use crate::data::state::{DirtyAttrs, State};
 use crate::lease::{Lease, ReplyKind, RequestStamp};
 use crate::shared::Shared;
+use crate::snapshot::deleted_error;
 use crate::sparse::fallocate::PendingZeros;
 use crate::sparse::missing::to_wire;
 use crate::{Credentials, FsError};
@@ -26,6 +27,8 @@ use tokio::sync::{Notify, RwLock, RwLockReadGuard};
 
 pub(crate) struct OpenInode {
     pub(crate) id: u64,
+    /// 0 for a live file.
+    pub(crate) snapshot_id: u64,
     pub(crate) shared: Arc<Shared>,
     pub(crate) gate: RwLock<()>,
     pub(crate) publishing: tokio::sync::Mutex<()>,
@@ -59,6 +62,7 @@ impl OpenInode {
         let state = Mutex::new(State::new(attr, shared.io.tickets.holder())?);
         Ok(Self {
             id: attr.inode_id,
+            snapshot_id: attr.snapshot_id,
             shared,
             gate: RwLock::new(()),
             publishing: tokio::sync::Mutex::new(()),
@@ -76,6 +80,11 @@ impl OpenInode {
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
+    }
+
+    /// False: this file's snapshot was deleted, and the attributes are of a later one that has reused the view number.
+    pub(crate) fn is_same(&self, attr: &Inode) -> bool {
+        attr.snapshot_id == self.snapshot_id
     }
 
     pub(crate) fn has_dirty(&self) -> bool {
@@ -119,8 +128,10 @@ impl OpenInode {
 
     /// Attributes that an answer brought, with their lease.
     pub(crate) fn told(&self, attr: &Inode, asked: RequestStamp, answer: ReplyKind) {
-        self.learn(attr);
-        self.believe(attr, asked, answer);
+        if self.is_same(attr) {
+            self.learn(attr);
+            self.believe(attr, asked, answer);
+        }
     }
 
     fn believe(&self, attr: &Inode, asked: RequestStamp, answer: ReplyKind) {
@@ -153,6 +164,7 @@ impl OpenInode {
             }
             let (asked, read_only) = (leases.stamp(), !write && self.writers.load(Ordering::Acquire) == 0);
             let cached = if read_only { self.shared.meta.cache.attributes(self.id) } else { None };
+            let cached = cached.filter(|attr| self.is_same(attr));
             let is_cached = cached.is_some();
             let attr = match cached {
                 Some(attr) => attr,
@@ -179,11 +191,18 @@ impl OpenInode {
     }
 
     async fn fetch_attr(&self, wanted: GetAttrRequest) -> Result<Inode, FsError> {
-        self.shared.meta.cache.fetch_attr(&self.shared.meta.connection, wanted).await
+        match self.shared.meta.cache.fetch_attr(&self.shared.meta.connection, wanted).await {
+            Ok(attr) if !self.is_same(&attr) => Err(deleted_error(self.id)),
+            Err(error) if self.snapshot_id != 0 && error.kind() == ErrorKind::NotFound => {
+                Err(deleted_error(self.id))
+            }
+            result => result,
+        }
     }
 
     /// The attributes once nobody is truncating the file. The caller does not hold the gate.
     pub(crate) async fn settled_attributes(&self, read_only: bool) -> Result<Inode, FsError> {
+        let read_only = read_only || self.snapshot_id != 0;
         let wanted = GetAttrRequest { inode_id: self.id, settled: true, read_only, ..Default::default() };
         self.fetch_attr(wanted).await.map_err(|error| match error.kind() {
             // As long as the server counts on this client, it keeps what is open here.

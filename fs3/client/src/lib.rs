@@ -54,6 +54,7 @@ mod read_batch;
 mod readahead;
 mod request;
 mod shared;
+pub mod snapshot;
 mod sparse;
 mod watch;
 mod write_buffer;

@@ -128,14 +128,21 @@ impl Shared {
     /// The file as open in this client; its attributes become `attr` unless they are older.
     pub(crate) fn opened(self: &Arc<Self>, attr: &Inode) -> Result<Arc<OpenInode>, FsError> {
         let mut table = lock(&self.open);
-        if let Some(inode) = table.get(&attr.inode_id).and_then(Weak::upgrade) {
-            drop(table);
-            inode.learn(attr);
-            return Ok(inode);
+        let known = table.get(&attr.inode_id).and_then(Weak::upgrade);
+        let inode = match &known {
+            Some(inode) if inode.is_same(attr) => {
+                drop(table);
+                inode.learn(attr);
+                return Ok(inode.clone());
+            }
+            _ => OpenInode::new(self.clone(), attr).map(Arc::new),
+        };
+        if let Ok(inode) = &inode {
+            table.insert(attr.inode_id, Arc::downgrade(inode));
         }
-        let inode = Arc::new(OpenInode::new(self.clone(), attr)?);
-        table.insert(attr.inode_id, Arc::downgrade(&inode));
-        Ok(inode)
+        // Dropping the last reference to `known` locks the table.
+        drop(table);
+        inode
     }
 
     /// The last user of the file is gone.

@@ -48,7 +48,7 @@ pub(crate) fn attr_ttl(inode: &Inode, most: Duration) -> Duration {
 
 pub(crate) fn attr(inode: &Inode) -> FileAttr {
     FileAttr {
-        ino: INodeNo(inode.inode_id),
+        ino: INodeNo(fs3_client::snapshot::visible_inode(inode)),
         size: match inode.kind() {
             InodeKind::Symlink => fs3_client::symlink_target(inode).len() as u64,
             _ => inode.length,

@@ -5,6 +5,7 @@ use crate::fs::Core;
 use crate::kernel::{FileAttr, INodeNo, Notifier};
 use crate::known::{Changing, Name};
 use crate::page_cache::{Purpose, REPLY_DELIVERY_TIMEOUT};
+use fs3_client::snapshot::is_read_only;
 use fs3_client::{Cache, Inode, RequestStamp};
 use futures::future::BoxFuture;
 use std::ffi::OsStr;
@@ -27,7 +28,8 @@ impl Cache for KernelCache {
 
     fn invalidate<'a>(&'a self, inode: u64, names: &'a [fs3_client::Name]) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let Some(core) = self.0.upgrade() else { return };
+            // A view number is no node ID, and nothing that the kernel has of a snapshot can change.
+            let Some(core) = self.0.upgrade().filter(|_| !is_read_only(inode)) else { return };
             core.known.recalled(inode);
             core.changed_here();
             core.invalidate_recalled(inode).await;

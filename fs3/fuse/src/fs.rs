@@ -18,6 +18,7 @@ use crate::read_queue::{MAX_BATCHED_READ_BYTES, QueuedRead, Start};
 use crate::rename_race::RenameRaces;
 use crate::resizes::Resizes;
 use crate::ring_listener::Rings;
+use crate::snapshot_nodes::SnapshotNodes;
 use crate::stale_retry::StaleRetries;
 use firefly_types::costs::{Cost, count};
 use firefly_types::key::KeyUsers;
@@ -51,6 +52,7 @@ pub(crate) struct Core {
     pub(crate) locks: FileLocks,
     pub(crate) rename_races: RenameRaces,
     pub(crate) resizes: Resizes,
+    pub(crate) snapshot_nodes: SnapshotNodes,
     pub(crate) stale_retries: StaleRetries,
     pub(crate) rings: Rings,
     /// Where a new process asks for this mount.
@@ -81,6 +83,7 @@ impl Core {
             locations: Locations::default(),
             rename_races: RenameRaces::default(),
             resizes: Resizes::default(),
+            snapshot_nodes: SnapshotNodes::default(),
             stale_retries: StaleRetries::default(),
             rings: Rings::default(),
             door: OnceLock::new(),
@@ -307,7 +310,7 @@ impl Core {
             return Ok(());
         }
         // Other operations on an alias act on the real inode, without kernel caching: see `Request::is_alias`.
-        let ino @ INodeNo(id) = request.node().unalias().unwrap_or(request.node());
+        let Some(ino @ INodeNo(id)) = self.dispatch_snapshot(request, &operation)? else { return Ok(()) };
         let owned = |name: &OsStr| name.as_bytes().to_vec();
         let file = |fh: FileHandle| self.files.get(fh.0).ok_or(Errno::EBADF);
         let dir = |fh: FileHandle| self.dirs.get(fh.0).ok_or(Errno::EBADF);
@@ -501,6 +504,9 @@ impl Core {
 
     // Lookups of files are not counted. If the kernel forgets only some of them, which is rare, the file is read once more.
     fn forget(&self, node: INodeNo, lookups: u64) {
+        if node.is_in_snapshot() {
+            return self.snapshot_nodes.forget(node, lookups);
+        }
         self.locations.forget(node.0, lookups);
         self.known.pages.forget(node.unalias().unwrap_or(node).0);
     }

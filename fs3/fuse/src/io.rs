@@ -109,12 +109,21 @@ impl Core {
         }
     }
 
-    pub(crate) async fn open(&self, caller: Caller, id: u64, flags: i32, reply: ReplyOpen) {
-        let changing = (flags & libc::O_TRUNC != 0).then(|| self.changing(id));
-        let opened = match self.fs.open_cached(&caller.unchecked(&self.fs), id, open_mode(flags)) {
+    pub(crate) async fn open_file(
+        &self,
+        caller: Caller,
+        id: u64,
+        flags: i32,
+    ) -> Result<(Inode, File), FsError> {
+        match self.fs.open_cached(&caller.unchecked(&self.fs), id, open_mode(flags)) {
             Some(opened) => Ok(opened),
             None => self.fs.open_on_server(&caller.credentials(&self.fs), id, open_mode(flags)).await,
-        };
+        }
+    }
+
+    pub(crate) async fn open(&self, caller: Caller, id: u64, flags: i32, reply: ReplyOpen) {
+        let changing = (flags & libc::O_TRUNC != 0).then(|| self.changing(id));
+        let opened = self.open_file(caller, id, flags).await;
         drop(changing);
         match opened {
             Ok((inode, file)) => {

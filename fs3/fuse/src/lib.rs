@@ -15,6 +15,7 @@
 //!   the kernel's own.
 //! * Programs can read and write through memory that they share with the mount, without a system call for each (`rings`).
 //! * A new process can take a mount over while programs use it (`handover`).
+//! * Each directory that is in a snapshot has a hidden, read-only `.snapshots` (`snapshots`).
 //! * Not offered: file capabilities.
 
 mod attr;
@@ -37,6 +38,8 @@ mod rename_race;
 mod resizes;
 mod ring;
 mod ring_listener;
+mod snapshot_nodes;
+mod snapshots;
 mod stale_retry;
 
 pub use handover::{TakeOverError, take_over};

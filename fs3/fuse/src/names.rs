@@ -154,7 +154,7 @@ impl Core {
     }
 
     /// The user of the mount's key if it has one. Otherwise root, because the kernel has checked the permissions.
-    fn fixed_user(&self) -> Credentials {
+    pub(crate) fn fixed_user(&self) -> Credentials {
         if self.fs.has_fixed_user() { self.fs.effective(Credentials::ROOT) } else { Credentials::ROOT }
     }
 
@@ -175,6 +175,9 @@ impl Core {
                 }
             };
             self.stale_retries.lookup_took(thread, began.elapsed());
+            if fs3_client::snapshot::is_listing(inode.inode_id) {
+                return self.reply_snapshot_entry(INodeNo(parent), &inode, (asked, false), reply);
+            }
             let must_have = inode.kind() != InodeKind::Directory
                 && self.stale_retries.needs_real_inode(thread, name.hash());
             if !must_have || self.stays(&inode).await {
@@ -346,7 +349,7 @@ impl Core {
     }
 
     /// The directory with the entry at `offset` at hand, if there is one.
-    async fn listed<'a>(
+    pub(crate) async fn listed<'a>(
         &self,
         dir: &'a Dir,
         offset: u64,

@@ -69,7 +69,12 @@ impl Vfs {
 impl File {
     /// The current attributes.
     pub async fn metadata(&self) -> Result<Metadata> {
-        Ok((&self.vfs.client.getattr(self.inner.inode_id()).await.context("stat", &self.path)?).into())
+        let id = self.inner.inode_id();
+        // A later snapshot may reuse the number, and a file in a snapshot never changes.
+        if fs3_client::snapshot::is_read_only(id) {
+            return Ok((&self.inner.attributes()).into());
+        }
+        Ok((&self.vfs.client.getattr(id).await.context("stat", &self.path)?).into())
     }
 
     /// Reads `len` bytes, or fewer at the end of the file. One call returns at most 64 MiB.

@@ -70,7 +70,7 @@ impl From<&Inode> for Metadata {
                 InodeKind::Symlink => FileKind::Symlink,
                 _ => FileKind::Other,
             },
-            inode: inode.inode_id,
+            inode: fs3_client::snapshot::visible_inode(inode),
             size: inode.length,
             mode: inode.mode & MODE_BITS,
             uid: inode.uid,

@@ -7,6 +7,7 @@ use firefly_console::table::table;
 use firefly_context::Global;
 use firefly_types::ByteSize;
 use firefly_types::text::visible;
+use fs3_client::snapshot::visible_inode;
 use fs3_client::{Entry, Inode, InodeKind};
 use fs3_core::coding::CODED;
 use serde_json::{Value, json};
@@ -66,7 +67,7 @@ fn name_text(name: &[u8]) -> String {
 fn inode_json(name: Option<&[u8]>, inode: &Inode) -> Value {
     let time = |t: Option<&fs3_client::Time>| t.map(|t| json!({ "seconds": t.seconds, "nanos": t.nanos }));
     let mut value = json!({
-        "inode": inode.inode_id,
+        "inode": visible_inode(inode),
         "kind": kind_name(inode.kind()),
         "mode": format!("{:04o}", inode.mode),
         "uid": inode.uid,
@@ -160,7 +161,7 @@ pub(super) async fn stat(path: &str, global: &Global) -> Result<()> {
     let mut rows = vec![
         ("path", visible(path).into_owned()),
         ("kind", kind_name(inode.kind()).to_owned()),
-        ("inode", inode.inode_id.to_string()),
+        ("inode", visible_inode(&inode).to_string()),
         ("mode", format!("{} ({:04o})", mode_text(&inode), inode.mode)),
         ("owner", format!("{}:{}", inode.uid, inode.gid)),
         ("links", inode.nlink.to_string()),

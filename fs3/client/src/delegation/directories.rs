@@ -5,6 +5,7 @@ use super::fence::Fenced;
 use crate::cache::MetaCache;
 use crate::clock;
 use crate::lease::Leases;
+use crate::snapshot::is_read_only;
 use firefly_proto::meta::{HoldNamesReply, HoldNamesRequest};
 use firefly_proto::methods::meta as method;
 use firefly_types::Nanos;
@@ -142,6 +143,9 @@ impl Delegations {
 
     /// Counts a change that could not be deferred, and requests a delegation after enough of them.
     pub(crate) fn count(self: &Arc<Self>, id: u64, intent: Intent) {
+        if is_read_only(id) {
+            return;
+        }
         let (mut dirs, now) = (self.lock(), clock::now());
         let is_deleting_tree = dirs.recent_removals(now) >= MIN_CHANGES_IN_BURST as usize;
         let dir = dirs.states.entry(id).or_insert(Dir::Counting { since: now, changed: 0 });

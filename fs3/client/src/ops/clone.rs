@@ -4,6 +4,7 @@ use crate::cache::changes::Scope;
 use crate::connection::reply_inode;
 use crate::lease::ReplyKind;
 use crate::path::about;
+use crate::snapshot::{deleted_error, is_read_only, read_only_error};
 use crate::{Credentials, Entry, File, Fs3, FsError, Inode, InodeKind, ROOT, SetAttr, SetTime};
 use firefly_proto::meta::{CloneReply, CloneRequest, FillRequest, InodeReply, Original};
 use firefly_proto::methods::meta as method;
@@ -50,6 +51,10 @@ impl File {
             return Ok(None);
         }
         source.flush().await?;
+        if source.snapshot_id != 0 {
+            // The request names only the view number, which a later snapshot may have reused.
+            drop(source.enter(false).await?);
+        }
         let _alone = inode.gate.write().await;
         inode.flush().await?;
         self.report()?;
@@ -97,6 +102,12 @@ impl Fs3 {
                 .meta
                 .change("cloning files", method::CLONE, (who, Scope::Unknown), request)
                 .await?;
+            // Only the deletion of a snapshot removes its inodes. The clone would be incomplete.
+            let is_lost =
+                |(original, copy): &(&Original, &u64)| **copy == 0 && is_read_only(original.inode_id);
+            if let Some((original, _)) = batch.iter().zip(&reply.inode_ids).find(is_lost) {
+                return Err(deleted_error(original.inode_id));
+            }
             originals = match originals.get(reply.inode_ids.len()..) {
                 Some(left) if !reply.inode_ids.is_empty() => left,
                 _ => return Err(FsError::protocol(&"cloning files", "wrong number of inodes in the reply")),
@@ -120,23 +131,45 @@ impl Fs3 {
             Err(error) => return Err(about(to, error)),
             Ok(_) => return Err(FsError::invalid(ErrorKind::AlreadyExists, format!("{to}: already exists"))),
         }
+        if is_read_only(parent.inode_id) {
+            return Err(about(to, read_only_error()));
+        }
         let cloned = match original.kind() {
-            InodeKind::File => {
-                let one = [Original { inode_id: original.inode_id, name: name.into() }];
-                match self.clone_inodes(who, parent.inode_id, &one).await {
-                    Ok(copies) if copies == [0] => {
-                        Err(FsError::invalid(ErrorKind::NotFound, "the source was removed during the clone"))
-                    }
-                    copies => copies.map(|_| Cloned { names: 1, bytes: original.length }),
-                }
+            InodeKind::File | InodeKind::Directory => {
+                self.clone_to(who, &original, (parent.inode_id, name)).await
             }
-            InodeKind::Directory => self.clone_tree(who, &original, (parent.inode_id, name)).await,
             _ => Err(FsError::invalid(
                 ErrorKind::InvalidArgument,
                 "only regular files and directories can be cloned",
             )),
         };
         cloned.map_err(|error| about(from, error))
+    }
+
+    /// As [`Fs3::clone_path`], for an inode of any kind and a new entry.
+    pub async fn clone_to(
+        &self,
+        who: &Credentials,
+        original: &Inode,
+        entry: (u64, &str),
+    ) -> Result<Cloned, FsError> {
+        if original.kind() == InodeKind::Directory {
+            return self.clone_tree(who, original, entry).await;
+        }
+        self.clone_inode(who, original.inode_id, entry).await?;
+        Ok(Cloned { names: 1, bytes: if original.kind() == InodeKind::File { original.length } else { 0 } })
+    }
+
+    /// Clones one inode, and returns the new number. The clone of a directory is empty.
+    pub async fn clone_inode(
+        &self,
+        who: &Credentials,
+        id: u64,
+        (parent, name): (u64, &str),
+    ) -> Result<u64, FsError> {
+        let copies = self.clone_inodes(who, parent, &[Original { inode_id: id, name: name.into() }]).await?;
+        let copy = copies.first().copied().filter(|copy| *copy != 0);
+        copy.ok_or_else(|| FsError::invalid(ErrorKind::NotFound, "the source was removed during the clone"))
     }
 
     async fn clone_tree(

@@ -6,6 +6,7 @@ use crate::connection::reply_inode;
 use crate::data::torn_reads::MAX_READ_RETRIES;
 use crate::lease::{ReplyKind, RequestStamp};
 use crate::request::{check_name, is_plain_name, shown};
+use crate::snapshot::{DIRECTORY, is_listing, is_read_only};
 use crate::sparse::holes::with_disk_usage;
 use crate::{Credentials, Fs3, FsError, Page};
 use firefly_proto::meta::*;
@@ -29,8 +30,10 @@ impl Fs3 {
     async fn find_entry(&self, who: &Credentials, parent: u64, name: &[u8]) -> Result<Inode, FsError> {
         check_name(name)?;
         // No listing has the directory of snapshots, so the cache cannot tell that it is absent.
+        let may_be_listing = name == DIRECTORY.as_bytes() && !is_read_only(parent);
         if is_plain_name(name)
-            && name != fs3_core::snapshots::DIRECTORY.as_bytes()
+            && !may_be_listing
+            && !is_listing(parent)
             && let Some(found) = self.lookup_cached(who, parent, name).await?
         {
             return Ok(with_disk_usage(&self.shared.io, found).await);

@@ -1,6 +1,7 @@
 //! Requests about snapshots. Their files are read like any others, by their view numbers.
 
 use crate::cache::changes::Scope;
+use crate::snapshot::{DIRECTORY, is_listing, is_read_only, read_only_error};
 use crate::{Credentials, Fs3, FsError};
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
@@ -15,6 +16,18 @@ fn reply_snapshot(what: &str, reply: SnapshotReply) -> Result<Snapshot, FsError>
 }
 
 impl Fs3 {
+    /// Refuses to remove or rename an entry of a snapshot, or the hidden directory, which the server would not find.
+    pub(crate) async fn check_writable_entry(
+        &self,
+        who: &Credentials,
+        parent: u64,
+        name: &[u8],
+    ) -> Result<(), FsError> {
+        let is_hidden = name == DIRECTORY.as_bytes()
+            && Box::pin(self.lookup(who, parent, name)).await.is_ok_and(|found| is_listing(found.inode_id));
+        if is_hidden || is_read_only(parent) { Err(read_only_error()) } else { Ok(()) }
+    }
+
     /// Takes a snapshot. It has everything that any client did in the tree before the call, and nothing after it.
     pub async fn create_snapshot(
         &self,

@@ -7,6 +7,7 @@ use crate::kernel::SessionState;
 use crate::known::KnownState;
 use crate::locks::HeldLockState;
 use crate::rename_race::RenameRaceState;
+use crate::snapshot_nodes::DirectoryNode;
 use crate::stale_retry::StaleRetryState;
 use fs3_client::{ClientState, FileState, Quiesced, Successor};
 use prost::Message;
@@ -49,6 +50,8 @@ pub(super) struct OpenState {
     /// When the mount stopped reading requests, in nanoseconds of [`monotonic`].
     #[prost(uint64, tag = "7")]
     paused: u64,
+    #[prost(message, repeated, tag = "8")]
+    snapshot_nodes: Vec<DirectoryNode>,
 }
 
 /// The clock of [`Instant`], as a value that is comparable across processes.
@@ -94,6 +97,7 @@ impl OpenState {
         state.known = core.known.state(&inodes, paused);
         (state.stale_retries, state.rename_races) =
             (core.stale_retries.state(paused), core.rename_races.state());
+        state.snapshot_nodes = core.snapshot_nodes.state();
         state.paused = monotonic().saturating_sub(paused.elapsed()).as_nanos() as u64;
         Some(state)
     }
@@ -115,6 +119,7 @@ impl OpenState {
         core.known.inherit(self.known, paused);
         core.stale_retries.inherit(&self.stale_retries, paused);
         core.rename_races.inherit(self.rename_races);
+        core.snapshot_nodes.inherit(self.snapshot_nodes);
         Ok(paused)
     }
 }
@@ -147,7 +152,7 @@ mod tests {
         let fenced = field(1, &[&[8, 1, 16, 2], &field(3, &[b"\x03"]), &[32, 4]]);
         let fence =
             field(7, &[&fenced, &field(2, &[b"last"]), &field(3, &[b"first"]), &field(4, &[&[8, 5]])]);
-        let open: [&[u8]; 7] = [
+        let open: [&[u8]; 8] = [
             &field(1, &[&[8, 1], &file, &[24, 1, 32, 1]]),
             &field(2, &[&[8, 1, 16, 2], &listed]),
             &field(3, &[&[8, 1, 16, 2, 24, 1, 32, 4, 40, 1]]),
@@ -162,6 +167,7 @@ mod tests {
                 ],
             ),
             &[56, 7],
+            &field(8, &[&[8, 1, 16, 2, 24, 3, 32, 4, 40, 5, 48, 6]]),
         ];
         [
             field(1, &[b"fs3:a"]),
@@ -194,6 +200,7 @@ mod tests {
             "thread: 1, new_name: Some(2), is_stat: true, name: Some(4), is_past_first_name: true, missing: Some(6)",
             "thread: 1, last: [RecentLookup { inode: 1, name: Some(2), is_cached: true }]",
             "Aliases { inodes: [1], name: 2, which: 3 }) }], paused: 7",
+            "node: 1, parent: 2, inode: 3, snapshot_id: 4, index: 5, lookups: 6",
         ] {
             assert!(read.contains(expected), "{expected} is not in {read}");
         }
@@ -210,6 +217,7 @@ mod tests {
             }
             let Ok(state) = State::decode(&bytes[..]) else { continue };
             crate::known::Known::default().inherit(state.open.known, Instant::now());
+            crate::snapshot_nodes::SnapshotNodes::default().inherit(state.open.snapshot_nodes);
             for listed in state.open.dirs.into_iter().filter_map(|dir| Listed::from_state(dir.listed)) {
                 assert!(listed.from(1, 0).count() >= 2);
             }

@@ -122,6 +122,17 @@ impl ReplyEntry {
         );
     }
 
+    /// Replies with a node ID that differs from the inode number. False: the kernel has not received it.
+    pub(crate) fn node(
+        mut self,
+        node: INodeNo,
+        attr_ttl: &Duration,
+        entry_ttl: &Duration,
+        attr: &FileAttr,
+    ) -> bool {
+        self.0.send(Message::new().entry(node, 0, attr_ttl, entry_ttl, &self.0.ids.attr(attr)), &[])
+    }
+
     /// Replies with an uncached alias of the inode. See [`INodeNo::alias`] for `which`.
     pub(crate) fn alias(mut self, attr: &FileAttr, which: u8) {
         let zero = Duration::ZERO;
@@ -281,15 +292,15 @@ impl ReplyDirectoryPlus {
     /// As [`ReplyDirectory::add`], for an entry that [fits](Self::fits).
     pub(crate) fn add(
         &mut self,
-        ino: INodeNo,
+        node: INodeNo,
         offset: u64,
         name: &OsStr,
         ttl: &Duration,
         attr: &FileAttr,
         generation: Generation,
     ) {
-        let entry = Message::new().entry(attr.ino, generation.0, ttl, ttl, &self.0.responder.ids.attr(attr));
-        let is_full = self.0.entries.add(Some(&entry), ino, offset, attr.kind, name.as_bytes());
+        let entry = Message::new().entry(node, generation.0, ttl, ttl, &self.0.responder.ids.attr(attr));
+        let is_full = self.0.entries.add(Some(&entry), attr.ino, offset, attr.kind, name.as_bytes());
         debug_assert!(!is_full);
     }
 

@@ -10,6 +10,13 @@ const ALIAS_BIT: u64 = 1 << 62;
 const ALIAS_INDEX_SHIFT: u32 = 56;
 
 impl INodeNo {
+    /// Marks the node IDs of snapshots. They use all other bits, and have no aliases.
+    pub(crate) const SNAPSHOT_BIT: u64 = 1 << 63;
+
+    pub(crate) fn is_in_snapshot(self) -> bool {
+        self.0 & Self::SNAPSHOT_BIT != 0
+    }
+
     /// An alias: a number that the kernel treats as a different inode. Different values of `which`
     /// give different aliases.
     pub(crate) fn alias(self, which: u8) -> Self {
@@ -18,7 +25,8 @@ impl INodeNo {
 
     /// The real inode number, if this is an alias.
     pub(crate) fn unalias(self) -> Option<Self> {
-        (self.0 & ALIAS_BIT != 0).then_some(Self(self.0 & ((1 << ALIAS_INDEX_SHIFT) - 1)))
+        (self.0 & ALIAS_BIT != 0 && !self.is_in_snapshot())
+            .then_some(Self(self.0 & ((1 << ALIAS_INDEX_SHIFT) - 1)))
     }
 }
 
@@ -48,6 +56,7 @@ impl Errno {
     pub(crate) const EINVAL: Self = Self(libc::EINVAL);
     pub(crate) const EIO: Self = Self(libc::EIO);
     pub(crate) const EISDIR: Self = Self(libc::EISDIR);
+    pub(crate) const ENFILE: Self = Self(libc::ENFILE);
     pub(crate) const ENOENT: Self = Self(libc::ENOENT);
     pub(crate) const ENODATA: Self = Self(libc::ENODATA);
     pub(crate) const ENOSYS: Self = Self(libc::ENOSYS);
@@ -56,6 +65,7 @@ impl Errno {
     pub(crate) const EPROTO: Self = Self(libc::EPROTO);
     pub(crate) const EOPNOTSUPP: Self = Self(libc::EOPNOTSUPP);
     pub(crate) const ERANGE: Self = Self(libc::ERANGE);
+    pub(crate) const EROFS: Self = Self(libc::EROFS);
     pub(crate) const ESTALE: Self = Self(libc::ESTALE);
     pub(crate) const ETIMEDOUT: Self = Self(libc::ETIMEDOUT);
 
