@@ -14,6 +14,7 @@ mod mdtest;
 mod mounting;
 mod quota;
 pub(crate) mod recovery;
+mod snapshot;
 mod summary;
 mod threads;
 mod transfer;
@@ -28,6 +29,7 @@ pub use coding::CodingCommand;
 pub use key::KeyCommand;
 pub use mdtest::MdtestArgs;
 pub use quota::QuotaCommand;
+pub use snapshot::SnapshotCommand;
 pub use transfer::TransferOptions;
 pub use trash::TrashCommand;
 pub use workers::ScrubCommand;
@@ -160,6 +162,9 @@ pub enum FsCommand {
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<String>,
     },
+    /// Take read-only snapshots of directory trees, compare them, and restore files from them
+    #[command(subcommand)]
+    Snapshot(SnapshotCommand),
     /// Manage the trash and restore deleted files
     #[command(subcommand)]
     Trash(TrashCommand),
@@ -295,6 +300,7 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
         FsCommand::Cat { paths } => copying::cat(&paths, global).await,
         FsCommand::Clone { from, to } => copying::clone(&from, &to, global).await,
         FsCommand::Rm { recursive, paths } => looking::rm(&paths, recursive, global).await,
+        FsCommand::Snapshot(command) => snapshot::run(command, global).await,
         FsCommand::Trash(command) => trash::run(command, global).await,
         FsCommand::ErasureCoding(command) => coding::run(command, global).await,
         FsCommand::Key(command) => key::run(command, global).await,

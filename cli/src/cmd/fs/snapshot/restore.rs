@@ -1,0 +1,115 @@
+//! `ff fs snapshot restore`. No step replaces or removes an existing entry.
+
+use super::cause;
+use super::names::{absolute, components, directory, optional};
+use super::versions::History;
+use crate::cmd::fs::say;
+use anyhow::{Context as _, Result, bail};
+use firefly_console::plural;
+use firefly_context::Global;
+use firefly_types::ByteSize;
+use fs3_client::snapshot::is_read_only;
+use fs3_client::{Cloned, Inode, NAME_MAX};
+use fs3_vfs::{Replace, Vfs};
+use serde_json::json;
+
+async fn existing(fs: &Vfs, path: &str) -> Result<Option<Inode>> {
+    optional(fs.client().resolve(fs.credentials(), path.as_bytes(), false).await).map_err(cause)
+}
+
+/// A path beside `path` that ends in the suffix, and in a number if that is taken.
+async fn free_path(fs: &Vfs, path: &[&str], suffix: &str) -> Result<String> {
+    let Some((name, parents)) = path.split_last() else {
+        bail!("the root has no parent directory: use --to PATH")
+    };
+    for nth in 1.. {
+        let suffix = if nth == 1 { format!(".{suffix}") } else { format!(".{suffix}.{nth}") };
+        let name =
+            format!("{}{suffix}", &name[..name.floor_char_boundary(NAME_MAX.saturating_sub(suffix.len()))]);
+        let free = absolute(&[parents, &[&name]].concat());
+        if existing(fs, &free).await?.is_none() {
+            return Ok(free);
+        }
+    }
+    unreachable!("a directory has a limited number of entries")
+}
+
+/// Creates the missing parents of `path`. Those in `originals`, which are the innermost ones, get their former owners and
+/// permissions, so that a private file stays private.
+async fn create_parents(fs: &Vfs, path: &[&str], originals: &[Inode]) -> Result<()> {
+    for depth in 1..path.len() {
+        let dir = absolute(&path[..depth]);
+        if directory(fs, &dir).await?.is_some() {
+            continue;
+        }
+        let Some(original) = originals.iter().nth_back(path.len() - 1 - depth) else {
+            fs.create_dir(&dir, 0o777).await?;
+            continue;
+        };
+        let entry = (fs.locate(dir.as_ref()).await?.0, path[depth - 1]);
+        let created = fs.client().clone_inode(fs.credentials(), original.inode_id, entry).await;
+        created.map_err(cause).with_context(|| format!("cannot create the directory {dir}"))?;
+    }
+    Ok(())
+}
+
+async fn clone(fs: &Vfs, original: &Inode, to: &str) -> Result<Cloned> {
+    let (parent, name) = fs.client().parent_of(fs.credentials(), to).await?;
+    if is_read_only(parent.inode_id) {
+        bail!("{to} is in a snapshot: choose a path in the live tree");
+    }
+    let cloned = fs.client().clone_to(fs.credentials(), original, (parent.inode_id, name)).await;
+    cloned.map_err(cause).with_context(|| format!("cannot create {to}"))
+}
+
+/// Moves `restored` to `path`, and returns the new path of what was there.
+async fn swap(fs: &Vfs, path: &str, restored: &str) -> Result<String> {
+    let kept = free_path(fs, &components(path), "before-restore").await?;
+    fs.rename(path, &kept, Replace::No).await.with_context(|| format!("the restored copy is {restored}"))?;
+    let moved = fs.rename(restored, path, Replace::No).await;
+    moved.with_context(|| format!("the restored copy is {restored}, and the former {path} is {kept}"))?;
+    Ok(kept)
+}
+
+pub(super) async fn run(
+    fs: &Vfs,
+    (path, name): (&str, &str),
+    to: Option<&str>,
+    in_place: bool,
+    global: &Global,
+) -> Result<()> {
+    let history = History::of(fs, path).await?;
+    let Some(snapshot) = history.candidates().select(name)? else {
+        bail!("no snapshot of this name covers the path: see `ff fs snapshot versions {path}`");
+    };
+    let mut parents = history.resolve(snapshot).await.map_err(cause)?;
+    let Some(original) = parents.pop() else {
+        bail!("the snapshot does not have this path: see `ff fs snapshot versions {path}`");
+    };
+    let (path, present) = (absolute(&history.path), existing(fs, path).await?);
+    let mut destination = match (to, &present) {
+        (Some(to), _) if existing(fs, to).await?.is_some() => {
+            bail!("{to} already exists: choose another path")
+        }
+        (Some(to), _) => to.to_owned(),
+        (None, Some(_)) => free_path(fs, &history.path, &format!("restored-{}", snapshot.name)).await?,
+        (None, None) => create_parents(fs, &history.path, &parents).await.map(|()| path.clone())?,
+    };
+    let Cloned { names, bytes } = clone(fs, &original, &destination).await?;
+    let mut kept = None;
+    if in_place && present.is_some() {
+        kept = Some(swap(fs, &path, &destination).await?);
+        destination = path;
+    }
+    let output = json!({ "path": destination, "kept": kept, "names": names, "bytes": bytes });
+    say(global, &output, || {
+        let mut text = format!("restored {destination}: {}, {}", plural(names, "entry"), ByteSize(bytes));
+        if let (Some(kept), Some(present)) = (&kept, present) {
+            text += &format!("\nthe former {destination} is now {kept}");
+            if present.kind() == fs3_client::InodeKind::Directory {
+                text += "; its own snapshots, schedules, quotas and access keys moved with it";
+            }
+        }
+        text
+    })
+}
