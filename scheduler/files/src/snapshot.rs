@@ -66,7 +66,7 @@ impl Snapshot {
             spec.working_directory = std::env::current_dir()?.display().to_string();
         }
         let source = PathBuf::from(&spec.working_directory);
-        let failed = || format!("cannot take a snapshot of {}", source.display());
+        let failed = || format!("cannot take a code snapshot of {}", source.display());
         ensure!(
             !context.cluster.cluster_id.is_empty(),
             "{}: that needs cluster.toml and a user token, which a job's token cannot replace; pass --no-snapshot",
@@ -196,7 +196,10 @@ impl Snapshot {
 
     /// Keeps the snapshot of a job that may exist.
     pub async fn leave(self) {
-        eprintln!("ff: if the job does not exist, remove its snapshot {}", self.storage.describe(&self.path));
+        eprintln!(
+            "ff: if the job does not exist, remove its code snapshot {}",
+            self.storage.describe(&self.path)
+        );
         // The submission's error matters more.
         let _ = self.storage.close().await;
     }
@@ -210,7 +213,7 @@ impl Snapshot {
             None => fs.describe(&path),
         };
         eprintln!(
-            "ff: {job} runs in a snapshot ({summary}); files that it writes to relative paths go to {place}"
+            "ff: {job} runs in a code snapshot ({summary}); files that it writes to relative paths go to {place}"
         );
         let tidy = async {
             fs.write(path.with_extension("json"), &serde_json::to_vec(&Record { job: job.0, files })?)
@@ -222,7 +225,7 @@ impl Snapshot {
             anyhow::Ok(())
         };
         if let Err(error) = tidy.await.and(fs.close().await) {
-            eprintln!("ff: cannot remove old snapshots: {error:#}");
+            eprintln!("ff: cannot remove old code snapshots: {error:#}");
         }
     }
 }
