@@ -404,13 +404,23 @@ impl File {
         Ok(())
     }
 
+    /// Whether a recall was acknowledged since [`File::find_end`]. A snapshot or a clone may then have frozen the data.
+    fn was_stopped(&self) -> bool {
+        !self.inode.shared.leases.is_disabled() && self.inode.state().lease.is_revoked()
+    }
+
     /// Makes `offset .. offset + len` read as zeros, and extends the file unless `keep_size`.
     pub async fn zero_range(&self, offset: u64, len: u64, keep_size: bool) -> Result<(), FsError> {
-        self.find_end().await?;
-        let _alone = self.inode.gate.write().await;
-        self.check_write(offset, 0)?;
-        self.inode.order_write(&mut self.inode.state())?;
-        self.inode.prepare_hole(offset, offset.saturating_add(len)).await?;
+        let _alone = loop {
+            self.find_end().await?;
+            let alone = self.inode.gate.write().await;
+            self.check_write(offset, 0)?;
+            self.inode.order_write(&mut self.inode.state())?;
+            self.inode.prepare_hole(offset, offset.saturating_add(len)).await?;
+            if !self.was_stopped() {
+                break alone;
+            }
+        };
         // Nobody else opens the file for writing while the gate is held.
         let is_only_writer = self.inode.may_buffer();
         self.inode.flush_data().await;
@@ -428,17 +438,22 @@ impl File {
 
     /// Makes sure that the file is at least `end` bytes long. No room is kept for that: see [`Fs3::allocate`](crate::Fs3::allocate).
     pub async fn extend(&self, end: u64) -> Result<(), FsError> {
-        self.find_end().await?;
-        let _alone = self.inode.gate.write().await;
-        self.check_write(end, 0)?;
-        self.inode.order_write(&mut self.inode.state())?;
-        if end > self.length() {
+        loop {
+            self.find_end().await?;
+            let _alone = self.inode.gate.write().await;
+            self.check_write(end, 0)?;
+            self.inode.order_write(&mut self.inode.state())?;
+            if end <= self.length() {
+                return Ok(());
+            }
             self.inode.reserve(end).await?;
             self.inode.prepare(end, end).await?;
-            self.inode.flush_data().await;
-            self.inode.state().extended(end, end);
+            if !self.was_stopped() {
+                self.inode.flush_data().await;
+                self.inode.state().extended(end, end);
+                return Ok(());
+            }
         }
-        Ok(())
     }
 
     /// Ends the handle: flushes, publishes, closes the session at the meta server. Only the first

@@ -214,6 +214,12 @@ impl OpenInode {
         })
     }
 
+    /// Whether the file is in a snapshot and its lease has ended. The snapshot may have been deleted during a read, and its
+    /// data overwritten.
+    pub(crate) fn may_have_lost_snapshot(&self) -> bool {
+        fs3_core::snapshots::is_read_only(firefly_types::InodeId(self.id)) && !self.state().lease.is_cached()
+    }
+
     /// Whether a write may be buffered without asking anybody.
     pub(crate) fn may_buffer(&self) -> bool {
         let leases = &self.shared.leases;

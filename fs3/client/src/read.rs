@@ -181,6 +181,9 @@ impl File {
             let is_end_mixed = is_shared && fetched_len < len && self.inode.state().has_grown_since(asked);
             let is_torn = is_torn || is_end_mixed;
             torn += u32::from(is_torn);
+            if self.inode.may_have_lost_snapshot() {
+                self.inode.settled_attributes(true).await?;
+            }
             // Otherwise the file may have been cut since it was decided what to read.
             if leases.is_active_since(expiries) && (!is_torn || torn > MAX_READ_RETRIES) {
                 return Ok(data);

@@ -260,7 +260,8 @@ impl Batch<'_> {
         if let Some(error) = pending.error.take() {
             return self.sink.complete(index, Err(*error));
         }
-        if pending.is_deferred || !self.is_current || self.may_be_torn(index) {
+        let is_current = self.is_current && !self.ranges[index].file.inode.may_have_lost_snapshot();
+        if pending.is_deferred || !is_current || self.may_be_torn(index) {
             return self.deferred.push(index);
         }
         let overlay = std::mem::take(&mut self.pending[index].overlay);

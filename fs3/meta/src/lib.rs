@@ -68,6 +68,7 @@ mod worker;
 
 pub use data::coding::Pass as CodingPass;
 pub use error::MetaError;
+pub use history::SnapshotGuard;
 pub use maintenance::skip_numbers;
 pub use meta::{Meta, RootOwner};
 pub use op::ROOT;

@@ -144,6 +144,7 @@ impl Meta {
                 ids.clone(),
                 data.clone(),
                 recaller.clone(),
+                retention.clone(),
             ),
             orphans: Orphans::new(txns.clone(), cluster.clone(), ids.clone()),
             dedupe: AtomicBool::new(true),

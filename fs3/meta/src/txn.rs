@@ -116,6 +116,10 @@ impl Transactor {
         }
     }
 
+    pub(crate) fn tables(&self) -> &TableCache {
+        &self.tables
+    }
+
     pub(crate) fn kv(&self) -> &dyn Kv {
         self.kv.as_ref()
     }

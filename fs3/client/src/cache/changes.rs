@@ -288,7 +288,17 @@ impl Edit<'_> {
     /// Whether `who` may certainly remove or replace the entry of this inode, and nothing else depends on it.
     pub(crate) fn may_remove(&self, who: &Credentials, id: u64) -> bool {
         const STICKY: u32 = 0o1000;
-        let owner = self.state.table.peek(id, self.now).and_then(|node| Some(node.attr.as_ref()?.uid));
+        const MAX_DEFERRED_EXTENTS: usize = 16;
+        const MAX_DEFERRED_HOLES: usize = 256;
+        let attr = self.state.table.peek(id, self.now).and_then(|node| node.attr.as_ref());
+        // A batch is one transaction, which has records for each extent of a file and for its version in a snapshot.
+        if attr.is_some_and(|attr| {
+            attr.shares.len() > MAX_DEFERRED_EXTENTS
+                || attr.hole_map.as_ref().is_some_and(|holes| holes.bounds.len() > 2 * MAX_DEFERRED_HOLES)
+        }) {
+            return false;
+        }
+        let owner = attr.map(|attr| attr.uid);
         let is_allowed =
             self.dir.mode & STICKY == 0 || [Some(0), Some(self.dir.uid), owner].contains(&Some(who.uid));
         let is_changing = self.state.pins.get(&id).is_some_and(|pins| pins.in_flight > 0);

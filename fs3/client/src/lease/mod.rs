@@ -353,6 +353,11 @@ impl Lease {
         }
     }
 
+    /// Whether a recall or the client's expiry has ended it, as opposed to its own time.
+    pub(crate) fn is_revoked(&self) -> bool {
+        (self.cached, self.direct) == (Nanos::ZERO, Nanos::ZERO)
+    }
+
     pub(crate) fn is_direct(&self) -> bool {
         now() < self.direct
     }

@@ -166,8 +166,11 @@ impl<'a> Op<'a> {
             return Vec::new();
         };
         let (read, write) = self.data_rights(inode);
-        let mut all: Vec<u64> =
-            inode.shares.iter().map(|share| share.data.0.0).chain([inode.data.0]).collect();
+        let mut all: Vec<u64> = match is_read_only(inode.id) {
+            // The live file's later writes may go to the data that a version has as its own, but does not use.
+            true => inode.extents().iter().map(|share| share.data.0.0).collect(),
+            false => inode.shares.iter().map(|share| share.data.0.0).chain([inode.data.0]).collect(),
+        };
         all.sort_unstable();
         all.dedup();
         let ticket = |data_id| {

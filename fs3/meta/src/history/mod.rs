@@ -19,6 +19,24 @@ use firefly_store::{Pairs, Txn};
 use firefly_types::InodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// A mechanism that snapshots need. Tests disable each as a negative control.
+#[doc(hidden)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SnapshotGuard {
+    /// The barrier stops the writers of files.
+    FileBarrier,
+    /// The barrier recalls delegations.
+    DelegationBarrier,
+    /// The barrier stops writers whose session has expired.
+    SessionlessWriters,
+    /// A file is frozen before its first write.
+    Freeze,
+    /// A version holds its data.
+    VersionHolder,
+    /// A deleted snapshot keeps its contents until no lease or backup refers to it.
+    LateRelease,
+}
+
 /// All committed pairs of a range.
 fn committed(tx: &Txn, (mut from, to): KeyRange) -> Result<Pairs, MetaError> {
     let mut all = Vec::new();

@@ -4,7 +4,7 @@
 //! directory have history, and so have their backlinks. So the answer follows from a walk upwards, whatever was renamed
 //! or linked since, and no tree has to be marked or scanned.
 
-use super::{committed, links, records};
+use super::{SnapshotGuard, committed, links, records};
 use crate::error::MetaError;
 use crate::ids::{read_counter, write_counter};
 use crate::schema::keys::{self, Versioned};
@@ -12,15 +12,18 @@ use crate::schema::{DentryRecord, HistoryRecord, Kind, SnapshotRecord};
 use firefly_store::Txn;
 use firefly_types::{InodeId, lock};
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// The counter of the table's changes. It exists once every new entry gets a backlink.
 const VERSION: &str = "snapshot table";
 
-/// The cache of directories is emptied at this size, counted in directories plus their snapshots.
+/// The cache of members is emptied at this size, counted in inodes plus their snapshots.
 const MAX_CACHE_WEIGHT: usize = 1 << 21;
 
-/// Positions in [`Table::snapshots`], ascending.
+/// A file with more links is cached like a directory. Otherwise each change of it would read them all.
+const MAX_UNCACHED_LINKS: usize = 8;
+
+/// Positions in [`Table::preserved`], ascending.
 type Members = Arc<[usize]>;
 
 /// The snapshots that exist. Their holds and protection may be outdated.
@@ -29,26 +32,37 @@ pub(crate) struct Table {
     version: Option<u64>,
     /// Oldest first.
     snapshots: Vec<SnapshotRecord>,
+    /// The same with the deleted ones that are not released, whose contents must not change yet.
+    preserved: Vec<SnapshotRecord>,
     by_root: HashMap<InodeId, Vec<usize>>,
     by_slot: HashMap<u16, usize>,
-    /// The snapshots that contain each directory, and the weight of all.
-    directories: Mutex<(HashMap<InodeId, Members>, usize)>,
+    /// The snapshots that contain each directory or file with many links, and the weight of all.
+    members: Mutex<(HashMap<InodeId, Members>, usize)>,
 }
 
 /// The newest table that a transaction has read.
 #[derive(Default)]
-pub(crate) struct TableCache(Mutex<Arc<Table>>);
+pub(crate) struct TableCache {
+    newest: Mutex<Arc<Table>>,
+    /// Set only by tests.
+    pub(crate) disabled_guard: OnceLock<SnapshotGuard>,
+}
 
 impl TableCache {
+    pub(crate) fn is_disabled(&self, guard: SnapshotGuard) -> bool {
+        self.disabled_guard.get() == Some(&guard)
+    }
+
     /// The table as `tx` sees it. The transaction will conflict with a change of it.
     pub(crate) fn get(&self, tx: &mut Txn) -> Result<Arc<Table>, MetaError> {
-        let (version, known) = (read_counter(tx, VERSION)?, lock(&self.0).clone());
+        let (version, known) = (read_counter(tx, VERSION)?, lock(&self.newest).clone());
         if known.version == version {
             return Ok(known);
         }
         let mut snapshots = Table::stored(tx)?;
-        snapshots.retain(|snapshot| !snapshot.is_deleted);
-        let (table, mut cached) = (Arc::new(Table { version, ..Table::new(snapshots) }), lock(&self.0));
+        let releases_early = self.is_disabled(SnapshotGuard::LateRelease);
+        snapshots.retain(|snapshot| !(snapshot.is_released || releases_early && snapshot.is_deleted));
+        let (table, mut cached) = (Arc::new(Table { version, ..Table::new(snapshots) }), lock(&self.newest));
         if cached.version < version {
             *cached = table.clone();
         }
@@ -58,13 +72,16 @@ impl TableCache {
 
 impl Table {
     /// A table of these snapshots, oldest first.
-    pub(crate) fn new(snapshots: Vec<SnapshotRecord>) -> Self {
+    pub(crate) fn new(preserved: Vec<SnapshotRecord>) -> Self {
         let mut table = Self::default();
-        for (at, snapshot) in snapshots.iter().enumerate() {
+        for (at, snapshot) in preserved.iter().enumerate() {
             table.by_root.entry(snapshot.root).or_default().push(at);
-            table.by_slot.insert(snapshot.slot, at);
+            if !snapshot.is_deleted {
+                table.by_slot.insert(snapshot.slot, at);
+                table.snapshots.push(snapshot.clone());
+            }
         }
-        Self { snapshots, ..table }
+        Self { preserved, ..table }
     }
 
     /// The current records of all snapshots, also deleted ones, oldest first.
@@ -88,16 +105,21 @@ impl Table {
         &self.snapshots
     }
 
+    /// Whether no key needs a history.
+    pub(crate) fn preserves_nothing(&self) -> bool {
+        self.preserved.is_empty()
+    }
+
     pub(crate) fn by_slot(&self, slot: u16) -> Option<&SnapshotRecord> {
-        self.by_slot.get(&slot).map(|at| &self.snapshots[*at])
+        self.by_slot.get(&slot).map(|at| &self.preserved[*at])
     }
 
     pub(crate) fn by_id(&self, id: u64) -> Option<&SnapshotRecord> {
-        self.position(id).map(|at| &self.snapshots[at])
+        self.position(id).map(|at| &self.preserved[at]).filter(|snapshot| !snapshot.is_deleted)
     }
 
     fn position(&self, id: u64) -> Option<usize> {
-        self.snapshots.binary_search_by_key(&id, |snapshot| snapshot.id).ok()
+        self.preserved.binary_search_by_key(&id, |snapshot| snapshot.id).ok()
     }
 
     /// The snapshots that contain an inode, oldest first.
@@ -105,21 +127,35 @@ impl Table {
         self.containing_key(tx, Versioned::Inode(id))
     }
 
-    /// The snapshots that need the history of a key, oldest first.
+    /// The snapshots that contain a key, oldest first.
     pub(crate) fn containing_key(
         &self,
         tx: &Txn,
         key: Versioned<'_>,
     ) -> Result<Vec<&SnapshotRecord>, MetaError> {
-        let members = match key {
-            _ if self.snapshots.is_empty() => return Ok(Vec::new()),
+        let preserved = self.of_key(tx, key)?.into_iter().map(|at| &self.preserved[at]);
+        Ok(preserved.filter(|snapshot| !snapshot.is_deleted).collect())
+    }
+
+    /// The highest id below `end` of a snapshot that needs the history of a key. It may be deleted.
+    pub(crate) fn newest_preserving(
+        &self,
+        tx: &Txn,
+        key: Versioned<'_>,
+        end: u64,
+    ) -> Result<Option<u64>, MetaError> {
+        Ok(self.of_key(tx, key)?.into_iter().map(|at| self.preserved[at].id).rfind(|id| *id < end))
+    }
+
+    fn of_key(&self, tx: &Txn, key: Versioned<'_>) -> Result<Vec<usize>, MetaError> {
+        Ok(match key {
+            _ if self.preserved.is_empty() => return Ok(Vec::new()),
             Versioned::Directory(id) | Versioned::Entry(id, _) => self.of_directory(tx, id)?.to_vec(),
             Versioned::Inode(id) | Versioned::Contents(id) => self.of_inode(tx, id)?,
             Versioned::Backlink(id, parent, name) => {
                 self.with_entry(tx, &self.of_directory(tx, parent)?, (parent, name), id)?
             }
-        };
-        Ok(members.into_iter().map(|at| &self.snapshots[at]).collect())
+        })
     }
 
     /// The directories and names that lead to an inode in a snapshot. Its root has none.
@@ -141,7 +177,16 @@ impl Table {
     }
 
     fn cached(&self, id: InodeId) -> Option<Members> {
-        lock(&self.directories).0.get(&id).cloned()
+        lock(&self.members).0.get(&id).cloned()
+    }
+
+    fn cache(&self, id: InodeId, members: Members) {
+        let (cached, weight) = &mut *lock(&self.members);
+        if *weight > MAX_CACHE_WEIGHT {
+            (*cached, *weight) = Default::default();
+        }
+        *weight += 8 + members.len();
+        cached.insert(id, members);
     }
 
     fn of_inode(&self, tx: &Txn, id: InodeId) -> Result<Vec<usize>, MetaError> {
@@ -149,11 +194,16 @@ impl Table {
             return Ok(members.to_vec());
         }
         let mut members = self.by_root.get(&id).cloned().unwrap_or_default();
-        for (parent, name) in links(tx, id)? {
-            members.extend(self.with_entry(tx, &self.of_directory(tx, parent)?, (parent, &name), id)?);
+        let links = links(tx, id)?;
+        for (parent, name) in &links {
+            let mut candidates = self.of_directory(tx, *parent)?.to_vec();
+            candidates.retain(|at| members.binary_search(at).is_err());
+            members.extend(self.with_entry(tx, &candidates, (*parent, name), id)?);
+            members.sort_unstable();
         }
-        members.sort_unstable();
-        members.dedup();
+        if links.len() > MAX_UNCACHED_LINKS {
+            self.cache(id, members.as_slice().into());
+        }
         Ok(members)
     }
 
@@ -164,9 +214,9 @@ impl Table {
             return Ok(members);
         }
         let (mut members, mut visited) = (BTreeSet::new(), HashMap::<InodeId, Vec<bool>>::new());
-        let mut pending = vec![(id, Vec::from_iter(0..self.snapshots.len()))];
+        let mut pending = vec![(id, Vec::from_iter(0..self.preserved.len()))];
         while let Some((dir, mut candidates)) = pending.pop() {
-            let seen = visited.entry(dir).or_insert_with(|| vec![false; self.snapshots.len()]);
+            let seen = visited.entry(dir).or_insert_with(|| vec![false; self.preserved.len()]);
             candidates.retain(|at| !std::mem::replace(&mut seen[*at], true));
             if candidates.is_empty() {
                 continue;
@@ -175,18 +225,13 @@ impl Table {
                 members.extend(known.iter().filter(|at| candidates.binary_search(at).is_ok()));
                 continue;
             }
-            members.extend(candidates.extract_if(.., |at| self.snapshots[*at].root == dir));
+            members.extend(candidates.extract_if(.., |at| self.preserved[*at].root == dir));
             for (parent, name) in links(tx, dir)? {
                 pending.push((parent, self.with_entry(tx, &candidates, (parent, &name), dir)?));
             }
         }
         let members: Members = members.into_iter().collect();
-        let (directories, weight) = &mut *lock(&self.directories);
-        if *weight > MAX_CACHE_WEIGHT {
-            (*directories, *weight) = Default::default();
-        }
-        *weight += 8 + members.len();
-        directories.insert(id, members.clone());
+        self.cache(id, members.clone());
         Ok(members)
     }
 
@@ -207,7 +252,7 @@ impl Table {
             states.push((tag, value.map(|value| DentryRecord::decode(&value)).transpose()?));
         }
         let has_entry = |at: &usize| {
-            let snapshot = &self.snapshots[*at];
+            let snapshot = &self.preserved[*at];
             let (_, entry) = states[states.partition_point(|(tag, _)| *tag < snapshot.id)];
             entry.is_some_and(|entry| {
                 entry.inode == id && !(entry.kind == Kind::Directory && snapshot.excludes(name, id))

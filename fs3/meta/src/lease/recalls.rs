@@ -161,6 +161,11 @@ impl Recaller {
         Instant::now() >= self.settled && !self.leases.is_active(client, self.clock.monotonic())
     }
 
+    /// Whether the client has polled this server within the liveness timeout.
+    pub(crate) fn is_polling(&self, client: ClientId) -> bool {
+        self.leases.is_active(client, self.clock.monotonic())
+    }
+
     /// Take this before reading a reply from the store.
     pub(crate) fn mark(&self) -> Mark {
         self.leases.mark()

@@ -5,6 +5,7 @@ use crate::chunk_store::ChunkRemover;
 use crate::data::coding;
 use crate::delegation::staging;
 use crate::error::MetaError;
+use crate::history::SnapshotGuard;
 use crate::layout::ClusterLayout;
 use crate::maintenance::{collector, inheritance, quota_scan, term, trash, trees};
 use crate::perm::Cred;
@@ -76,6 +77,12 @@ impl Meta {
     #[doc(hidden)]
     pub fn switch_off_orphan_check(&self) {
         self.orphans.switch_off_check();
+    }
+
+    /// Negative control for tests: snapshots lack one of their mechanisms.
+    #[doc(hidden)]
+    pub fn switch_off_snapshot_guard(&self, guard: SnapshotGuard) {
+        self.txns.tables().disabled_guard.get_or_init(|| guard);
     }
 
     /// Starts a term that is higher than any before. Only the leader can commit it.

@@ -237,6 +237,17 @@ impl Meta {
                 Err(error) => error,
             };
             match error {
+                // It may have one file and wait for another that a barrier has, which in turn waits for the first.
+                MetaError::Recalling if frame.claim.is_busy() && change.waits_for_snapshots() => {
+                    let is_paused = tokio::select! {
+                        biased;
+                        () = self.snapshots.paused() => true,
+                        settled = self.txns.settle(&mut frame.claim) => settled.map(|()| false)?,
+                    };
+                    if is_paused {
+                        frame.claim = self.txns.claim(caller.client);
+                    }
+                }
                 MetaError::Recalling => self.txns.settle(&mut frame.claim).await?,
                 // Only the transaction that met the tail may know which writer left it.
                 MetaError::Tail(id) => drop(self.data.take_exclusive(id, &mut frame.claim).await?),

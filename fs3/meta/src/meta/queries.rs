@@ -16,6 +16,7 @@ use crate::perm::Cred;
 use crate::schema::Kind;
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId};
+use fs3_core::snapshots::is_read_only;
 use prost::Message;
 
 /// A listing that changes more often is returned without all its backlinks. The next lookup of an entry adds its own.
@@ -39,6 +40,9 @@ impl Meta {
                 self.readers.enter(InodeId(request.inode_id), self.clock.monotonic()).await;
             }
             Question::GetAttr { inode, settled: true, read_only, .. } => {
+                if !*read_only && !is_read_only(*inode) {
+                    self.snapshots.register_writer(caller, *inode).await?;
+                }
                 self.data.settle_data(caller, *inode, *read_only).await?;
             }
             Question::StatFs { .. } | Question::ListQuotas => {

@@ -14,6 +14,9 @@ use fs3_core::access;
 use fs3_core::coding::CODED;
 use fs3_core::snapshots::is_read_only;
 
+/// An update of access times ends once its versions for snapshots weigh as much as this many removed attributes.
+const MAX_VERSION_WEIGHT: usize = 16_384;
+
 /// A request that the door has looked at.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Change {
@@ -216,6 +219,10 @@ fn set_owner(op: &mut Op<'_>, inode: &mut InodeRecord, change: &Change) -> Resul
 pub(crate) fn accessed(op: &mut Op<'_>, ids: &[u64]) -> Result<(), MetaError> {
     let time = |stamp: Stamp| (stamp.seconds, stamp.nanos);
     for id in ids.iter().copied().map(InodeId).filter(|id| !is_read_only(*id)) {
+        // The next read reports the other files again.
+        if op.removed_attributes >= MAX_VERSION_WEIGHT {
+            break;
+        }
         let Some(mut inode) = if_exists(op.stored(id))? else { continue };
         // Many nodes read a data set at once.
         if access::is_due(time(inode.atime), time(inode.mtime), time(inode.ctime), time(op.now))
@@ -224,6 +231,7 @@ pub(crate) fn accessed(op: &mut Op<'_>, ids: &[u64]) -> Result<(), MetaError> {
         {
             inode.atime = op.now;
             op.claim.touch(id);
+            preserve::inode(op, id)?;
             op.tx.put(&keys::inode(id), &inode.encode());
         }
     }

@@ -39,6 +39,7 @@ mod tag {
     pub(super) const BACKLINK: u8 = b'b';
     pub(super) const LAST_DIRECTORY: u8 = b'l';
     pub(super) const STAGING: u8 = b'g';
+    pub(super) const SESSIONLESS_WRITER: u8 = b'w';
     pub(super) const SNAPSHOT: u8 = b'n';
     pub(super) const HISTORY: u8 = b'h';
     pub(super) const CHANGED: u8 = b'c';
@@ -257,6 +258,21 @@ pub fn client_sessions(client: ClientId) -> KeyRange {
 /// The sessions of all clients.
 pub fn all_client_sessions() -> KeyRange {
     under(key(tag::CLIENT_SESSION, &[]))
+}
+
+/// A client writes to the file although its session has expired. The value is the tick of a recent request.
+pub fn sessionless_writer(id: InodeId, client: ClientId) -> Vec<u8> {
+    key(tag::SESSIONLESS_WRITER, &[&id.0.to_be_bytes(), &client.0.to_be_bytes()])
+}
+
+/// All writers without a session.
+pub fn sessionless_writers() -> KeyRange {
+    under(key(tag::SESSIONLESS_WRITER, &[]))
+}
+
+/// The file and the client in a key of [`sessionless_writers`].
+pub fn sessionless_writer_parts(key: &[u8]) -> Result<(InodeId, ClientId), MetaError> {
+    Ok((InodeId(number(key, 2, "writer key")?), ClientId(number(key, 10, "writer key")?)))
 }
 
 /// The session in a key of [`client_sessions`].

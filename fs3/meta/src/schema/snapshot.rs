@@ -34,8 +34,10 @@ pub struct SnapshotRecord {
     pub is_temporary: bool,
     /// It cannot be deleted.
     pub is_protected: bool,
-    /// Only its history records are left.
+    /// No request can read it any more.
     pub is_deleted: bool,
+    /// It is deleted, and no lease or backup refers to it. Its data may change, and only its history records are left.
+    pub is_released: bool,
     /// Its users, also expired ones.
     pub holds: Vec<HoldRecord>,
 }
@@ -91,8 +93,10 @@ impl SnapshotRecord {
         for id in &self.excluded {
             w.u64(id.0);
         }
-        let flags =
-            u8::from(self.is_temporary) | u8::from(self.is_protected) << 1 | u8::from(self.is_deleted) << 2;
+        let flags = u8::from(self.is_temporary)
+            | u8::from(self.is_protected) << 1
+            | u8::from(self.is_deleted) << 2
+            | u8::from(self.is_released) << 3;
         w.bytes(self.rule.as_bytes()).u8(flags).u32(self.holds.len() as u32);
         for hold in &self.holds {
             w.bytes(hold.name.as_bytes()).u32(hold.uid).u64(hold.expires);
@@ -117,10 +121,11 @@ impl SnapshotRecord {
             ..Self::default()
         };
         let flags = r.u8()?;
-        if flags > 7 {
+        if flags > 15 {
             return Err(r.bad(format!("unknown flags {flags}")));
         }
-        [record.is_temporary, record.is_protected, record.is_deleted] = [1, 2, 4].map(|bit| flags & bit != 0);
+        [record.is_temporary, record.is_protected, record.is_deleted, record.is_released] =
+            [1, 2, 4, 8].map(|bit| flags & bit != 0);
         record.holds = list(&mut r, |r| Ok(HoldRecord { name: text(r)?, uid: r.u32()?, expires: r.u64()? }))?;
         r.end()?;
         Ok(record)

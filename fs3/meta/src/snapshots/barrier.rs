@@ -10,7 +10,7 @@
 
 use super::Snapshots;
 use crate::error::{MetaError, if_exists};
-use crate::history::Table;
+use crate::history::{SnapshotGuard, Table};
 use crate::lease::recalls::{Claim, Liveness};
 use crate::op::Op;
 use crate::ops::clone;
@@ -21,19 +21,23 @@ use crate::schema::{Kind, keys};
 use crate::txn::SERVER;
 use firefly_store::transact;
 use firefly_types::{ClientId, InodeId};
+use fs3_core::shares::Need;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::{MutexGuard, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// The longest wait for writers to flush. Clients wait longer for the reply.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// After this time, the second step starts no further round, and lets the writers continue.
+/// After this time, the second step gives up, and lets the writers continue.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Files that are frozen in one transaction. Each may have 256 extents and a large hole map.
 const MAX_FILES_PER_TXN: usize = 128;
+
+/// Stands for the number of a writer's session if that has expired.
+const NO_SESSION: u64 = 0;
 
 /// An inode whose stored state may be incomplete.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,6 +71,11 @@ impl Snapshots {
         if *self.is_paused.borrow() { Err(MetaError::Paused) } else { Ok(()) }
     }
 
+    pub(crate) async fn paused(&self) {
+        // The sender is a field of `self`, so the wait cannot fail.
+        let _ = self.is_paused.subscribe().wait_for(|is_paused| *is_paused).await;
+    }
+
     pub(crate) async fn unpaused(&self) {
         // The sender is a field of `self`, so the wait cannot fail.
         let _ = self.is_paused.subscribe().wait_for(|is_paused| !is_paused).await;
@@ -80,7 +89,7 @@ impl Snapshots {
         let flushed = self.flush(cred, new).await?;
         let _turn = self.turn.lock().await;
         self.is_paused.send_replace(true);
-        let (_pause, began) = (Pause(&self.is_paused), Instant::now());
+        let (_pause, deadline) = (Pause(&self.is_paused), Instant::now() + PAUSE_TIMEOUT);
         transact(self.txns.kv(), Table::invalidate).await?;
         let (mut claim, mut stopped) = (self.txns.claim(SERVER), BTreeSet::new());
         loop {
@@ -89,13 +98,12 @@ impl Snapshots {
             if round.is_empty() {
                 return Ok(Barrier { _claims: [claim, flushed], _pause, _turn });
             }
-            if began.elapsed() > PAUSE_TIMEOUT {
-                return Err(MetaError::Unavailable(
-                    "the writers in the directory did not stop in time: try again".into(),
-                ));
-            }
             while recall(&mut claim, &round, Claim::take_data).is_err() {
-                self.txns.settle(&mut claim).await?;
+                // A writer may be unresponsive, or need a paused change before it can stop.
+                timeout_at(deadline, self.txns.settle(&mut claim)).await.map_err(|_| {
+                    let why = "the writers in the directory did not stop in time";
+                    MetaError::Unavailable(format!("cannot take a snapshot: {why}; try again"))
+                })??;
             }
             let inodes: BTreeSet<InodeId> = round.iter().map(|one| one.inode).collect();
             for page in Vec::from_iter(inodes).chunks(MAX_FILES_PER_TXN) {
@@ -109,15 +117,23 @@ impl Snapshots {
         let (mut claim, began, writers) =
             (self.txns.claim(SERVER), Instant::now(), self.unsettled(cred, new)?);
         while recall(&mut claim, &writers, Claim::touch).is_err() {
-            match claim.settle().await {
+            match self.txns.settle(&mut claim).await {
                 Err(error) if began.elapsed() > FLUSH_TIMEOUT => return Err(error),
-                _ => {}
+                // The claim counts a failed revocation as done.
+                Err(_) => claim = self.txns.claim(SERVER),
+                Ok(()) => {}
             }
         }
-        // Fencing a client and cutting a tail take requests to other servers, which should not lengthen the pause.
+        claim.fenced();
+        // Fencing a client, cutting a tail and merging extents take requests to other servers, which should not lengthen
+        // the pause.
         for Unsettled { inode, writer, .. } in writers.into_iter().filter(|one| one.is_file) {
             if writer.is_none_or(|(client, _)| self.recaller.liveness(client) == Liveness::Dead) {
                 self.data.take_exclusive(inode, &mut self.txns.claim(SERVER)).await?;
+            }
+            let file = self.txns.read(cred, |op| if_exists(op.stored(inode)))?;
+            if file.is_some_and(|file| file.shares.next(Need::Clone, 1).is_some()) {
+                self.data.unshare(inode, Need::Clone, &mut self.txns.claim(SERVER)).await?;
             }
         }
         Ok(claim)
@@ -140,12 +156,21 @@ impl Snapshots {
             for (key, _) in op.all(keys::tails())? {
                 candidates.push((keys::tail_inode(&key)?, None));
             }
+            if !op.tables.is_disabled(SnapshotGuard::SessionlessWriters) {
+                for (key, _) in op.all(keys::sessionless_writers())? {
+                    let (inode, client) = keys::sessionless_writer_parts(&key)?;
+                    candidates.push((inode, Some((client, NO_SESSION))));
+                }
+            }
             let mut found = Vec::new();
             for (inode, writer) in candidates {
                 if !tree.containing(op.tx, inode)?.is_empty() {
                     found.push(Unsettled { inode, is_file: op.stored(inode)?.kind == Kind::File, writer });
                 }
             }
+            let guard =
+                |is_file| if is_file { SnapshotGuard::FileBarrier } else { SnapshotGuard::DelegationBarrier };
+            found.retain(|one| !op.tables.is_disabled(guard(one.is_file)));
             Ok(found)
         })
     }
@@ -189,8 +214,12 @@ fn recall(
         if *is_file {
             take_file(claim, *inode);
         }
-        if let Some((client, _)) = writer {
-            claim.stop(*client, *inode);
+        // Freezing a file fences only the dead writers that have a session. Inode 0 stands for the client alone.
+        if let Some((client, session)) = writer
+            && claim.stop(*client, *inode) == Liveness::Dead
+            && *session == NO_SESSION
+        {
+            claim.fence(*client, InodeId(0));
         }
     }
     claim.check()

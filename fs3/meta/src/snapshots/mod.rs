@@ -9,12 +9,15 @@
 pub(crate) mod barrier;
 mod index;
 mod removal;
+mod sessionless;
 
 use crate::cluster::Cluster;
 use crate::data::FileData;
+use crate::data::retention::Retention;
 use crate::ids::Ids;
 use crate::lease::recalls::Recaller;
 use crate::txn::Transactor;
+use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 
@@ -24,6 +27,9 @@ pub(crate) struct Snapshots {
     ids: Arc<Ids>,
     data: Arc<FileData>,
     recaller: Arc<Recaller>,
+    retention: Arc<Retention>,
+    /// When this server first saw each deleted snapshot that is not released.
+    deletion_ticks: std::sync::Mutex<HashMap<u64, u64>>,
     /// Held by the one barrier.
     turn: Mutex<()>,
     /// Changes that could add a writer to a tree wait while this is true.
@@ -37,6 +43,7 @@ impl Snapshots {
         ids: Arc<Ids>,
         data: Arc<FileData>,
         recaller: Arc<Recaller>,
+        retention: Arc<Retention>,
     ) -> Self {
         Self {
             txns,
@@ -44,6 +51,8 @@ impl Snapshots {
             ids,
             data,
             recaller,
+            retention,
+            deletion_ticks: Default::default(),
             turn: Mutex::default(),
             is_paused: watch::Sender::default(),
         }

@@ -1,6 +1,7 @@
 //! The worker that frees the space of deleted snapshots. It also ends expired holds and completes the index.
 
 use super::Snapshots;
+use crate::data::retention::Verdict;
 use crate::delegation::MAX_REMOVED_ATTRIBUTES;
 use crate::error::MetaError;
 use crate::history::Table;
@@ -11,6 +12,8 @@ use crate::scan::PAGE;
 use crate::schema::{SnapshotRecord, keys};
 use crate::worker::{WorkerStatus, working};
 use firefly_control::{Report, Status};
+use firefly_store::transact;
+use firefly_types::lock;
 use fs3_core::format;
 use fs3_core::leases::LEASE;
 use std::time::Duration;
@@ -52,25 +55,46 @@ impl Snapshots {
                 self.txns.internal(&root, |op| lifecycle::expire_holds(op, snapshot.id)).await?;
             }
         }
-        let deleted: Vec<_> = stored()?.into_iter().filter(|snapshot| snapshot.is_deleted).collect();
-        if deleted.is_empty() {
-            return Ok(());
-        }
-        progress(0);
-        // Afterwards a file can change the data in place, so no lease on the snapshot may be left. The second round covers
-        // the replies that were in flight.
-        for _ in 0..2 {
-            deleted.iter().for_each(|snapshot| self.recaller.end_snapshot_leases(snapshot.slot));
-            sleep(LEASE).await;
+        self.expire_sessionless_writers().await?;
+        let mut deleted = stored()?;
+        deleted.retain(|snapshot| snapshot.is_deleted && !snapshot.is_released);
+        if !deleted.is_empty() {
+            progress(0);
+            self.release(&deleted).await?;
         }
         let mut total = 0;
-        for snapshot in &deleted {
+        for snapshot in stored()?.iter().filter(|snapshot| snapshot.is_released) {
             while let released @ 1.. =
                 throttled(self.txns.internal(&root, |op| release_page(op, snapshot))).await?
             {
                 total += released;
                 progress(total);
             }
+        }
+        Ok(())
+    }
+
+    /// Lets files change the data of these deleted snapshots in place, once nothing can read them any more.
+    async fn release(&self, deleted: &[SnapshotRecord]) -> Result<(), MetaError> {
+        let now = self.txns.clock().tick();
+        // The second round covers the replies that were in flight.
+        for _ in 0..2 {
+            deleted.iter().for_each(|snapshot| self.recaller.end_snapshot_leases(snapshot.slot));
+            sleep(LEASE).await;
+        }
+        for snapshot in deleted {
+            // A restore of the store brings the snapshot back, unless the backup has its deletion.
+            let deleted_by = *lock(&self.deletion_ticks).entry(snapshot.id).or_insert(now);
+            if self.retention.cutoffs(Duration::ZERO).judge(deleted_by) == Verdict::Retain {
+                continue;
+            }
+            let record = SnapshotRecord { is_released: true, ..snapshot.clone() }.encode();
+            transact(self.txns.kv(), |tx| {
+                tx.put(&keys::snapshot(snapshot.id), &record);
+                Table::invalidate(tx)
+            })
+            .await?;
+            lock(&self.deletion_ticks).remove(&snapshot.id);
         }
         Ok(())
     }

@@ -86,12 +86,15 @@ fn difference(path: Vec<u8>, old: Option<DentryRecord>, new: Option<DentryRecord
     wire::Difference { path, old_inode, new_inode, old_kind, new_kind }
 }
 
-/// Every change of data or of extended attributes also sets the change time.
+/// Every change of data or of extended attributes also sets the change time. The exception is a writer that crashes, which is
+/// counted among the truncations.
 fn is_modified(old: &InodeRecord, new: &InodeRecord) -> bool {
     let visible = |inode: &InodeRecord| {
         (inode.ctime, inode.mtime, inode.length, inode.mode, inode.uid, inode.gid, inode.nlink, inode.keeps())
     };
-    visible(old) != visible(new) || (old.kind == Kind::Directory && old.layout != new.layout)
+    visible(old) != visible(new)
+        || old.truncates != new.truncates
+        || (old.kind == Kind::Directory && old.layout != new.layout)
 }
 
 struct Comparison<'a> {

@@ -181,9 +181,14 @@ pub(crate) fn create(op: &mut Op<'_>, new: &NewSnapshot) -> Result<SnapshotRecor
 
 /// Whether the caller may know of the snapshot.
 fn is_visible(op: &mut Op<'_>, snapshot: &SnapshotRecord) -> Result<bool, MetaError> {
-    let exists = if_exists(op.stored(snapshot.root))?.is_some();
-    Ok(op.cred.grant().is_none()
-        || if exists { op.reaches(snapshot.root)? } else { op.cred.uid == snapshot.uid })
+    let Some(grant) = op.cred.grant() else { return Ok(true) };
+    if if_exists(op.stored(snapshot.root))?.is_some() {
+        return op.reaches(snapshot.root);
+    }
+    // Only the path tells where a removed directory was. Keys for different directories can have the same user.
+    let Some(top) = if_exists(op.directory(grant.root))? else { return Ok(false) };
+    let is_below = grant.root == ROOT || snapshot.path.starts_with(&[&path_of(op, top)?[..], b"/"].concat());
+    Ok(is_below && op.cred.uid == snapshot.uid)
 }
 
 /// The current record of a snapshot that exists, without its expired holds.

@@ -5,7 +5,7 @@
 //! must not change in place, so the file is frozen before it is opened for writing or shortened.
 
 use crate::error::MetaError;
-use crate::history;
+use crate::history::{self, SnapshotGuard};
 use crate::op::Op;
 use crate::ops::{coding, sharing};
 use crate::schema::keys::{self, Versioned};
@@ -22,7 +22,7 @@ const BYTES_PER_ATTRIBUTE: usize = 128;
 /// every transaction on the namespace.
 pub(crate) fn written_keys(op: &mut Op<'_>) -> Result<(), MetaError> {
     let is_versioned = |key: &&[u8]| keys::versioned(key).is_some();
-    if !op.tx.written_keys().any(|key| is_versioned(&key)) || op.snapshots()?.snapshots().is_empty() {
+    if !op.tx.written_keys().any(|key| is_versioned(&key)) || op.snapshots()?.preserves_nothing() {
         return Ok(());
     }
     let written: Vec<Vec<u8>> = op.tx.written_keys().filter(is_versioned).map(<[u8]>::to_vec).collect();
@@ -47,12 +47,12 @@ fn other_key(
     new: Option<Vec<u8>>,
 ) -> Result<(), MetaError> {
     let table = op.snapshots()?;
-    let Some(newest) = table.containing_key(op.tx, versioned)?.pop() else { return Ok(()) };
-    match history::first_tag(op.tx, key, newest.id)? {
+    let Some(newest) = table.newest_preserving(op.tx, versioned, u64::MAX)? else { return Ok(()) };
+    match history::first_tag(op.tx, key, newest)? {
         None => {
             let old = op.tx.committed_get(key)?;
             if old != new {
-                history::put(op.tx, key, newest.id, &HistoryRecord(old));
+                history::put(op.tx, key, newest, &HistoryRecord(old));
             }
         }
         // Otherwise each temporary file would leave a record.
@@ -71,14 +71,16 @@ fn other_key(
 /// The newest snapshot that still reads the inode's live record.
 fn dependent_snapshot(op: &mut Op<'_>, id: InodeId) -> Result<Option<u64>, MetaError> {
     let table = op.snapshots()?;
-    let Some(newest) = table.containing(op.tx, id)?.pop() else { return Ok(None) };
-    Ok(history::first_tag(op.tx, &keys::inode(id), newest.id)?.is_none().then_some(newest.id))
+    let Some(newest) = table.newest_preserving(op.tx, Versioned::Inode(id), u64::MAX)? else {
+        return Ok(None);
+    };
+    Ok(history::first_tag(op.tx, &keys::inode(id), newest)?.is_none().then_some(newest))
 }
 
 /// Stores the inode's state from before this transaction, if a snapshot needs it. Call it before the file drops a reference
 /// to data.
 pub(crate) fn inode(op: &mut Op<'_>, id: InodeId) -> Result<(), MetaError> {
-    if op.is_invisible || op.snapshots()?.snapshots().is_empty() {
+    if op.is_invisible || op.snapshots()?.preserves_nothing() {
         return Ok(());
     }
     let key = keys::inode(id);
@@ -86,7 +88,9 @@ pub(crate) fn inode(op: &mut Op<'_>, id: InodeId) -> Result<(), MetaError> {
     let Some(tag) = dependent_snapshot(op, id)? else { return Ok(()) };
     let version = InodeRecord::decode(id, &stored)?;
     for data in references(&version).into_keys() {
-        op.tx.put(&keys::version_holder(data, id), &[]);
+        if !op.tables.is_disabled(SnapshotGuard::VersionHolder) {
+            op.tx.put(&keys::version_holder(data, id), &[]);
+        }
         if data == own_data(&version) {
             op.tx.put(&keys::holder(data, id), &[]);
         }
@@ -118,6 +122,7 @@ pub(crate) fn is_pinned(op: &mut Op<'_>, inode: &InodeRecord) -> Result<bool, Me
 /// Fails if the file must be frozen before its chunks change.
 pub(crate) fn need_writable(op: &mut Op<'_>, inode: &InodeRecord) -> Result<(), MetaError> {
     if references(inode).contains_key(&own_data(inode))
+        && !op.tables.is_disabled(SnapshotGuard::Freeze)
         && (is_pinned(op, inode)? || dependent_snapshot(op, inode.id)?.is_some())
     {
         return Err(MetaError::InSnapshot(inode.id));
@@ -144,11 +149,10 @@ pub(crate) fn release(op: &mut Op<'_>, deleted: &SnapshotRecord, key: &[u8]) -> 
     let (Some(stored), Some(versioned)) = (stored, keys::versioned(key)) else { return Ok(()) };
     let record = HistoryRecord::decode(&stored)?;
     op.removed_attributes += stored.len() / BYTES_PER_ATTRIBUTE;
-    let containing = table.containing_key(op.tx, versioned)?;
-    if let Some(older) = containing.into_iter().rfind(|snapshot| snapshot.id < deleted.id)
-        && history::first_tag(op.tx, key, older.id)?.is_none_or(|tag| tag > deleted.id)
+    if let Some(older) = table.newest_preserving(op.tx, versioned, deleted.id)?
+        && history::first_tag(op.tx, key, older)?.is_none_or(|tag| tag > deleted.id)
     {
-        history::put(op.tx, key, older.id, &record);
+        history::put(op.tx, key, older, &record);
     } else if let (Versioned::Inode(id), Some(value)) = (versioned, record.0) {
         release_data(op, &InodeRecord::decode(id, &value)?)?;
     }
