@@ -7,11 +7,11 @@ use firefly_types::ErrorKind;
 use fs3_core::format;
 use std::sync::Arc;
 
-const ACCESS: &[u8] = b"system.posix_acl_access";
+pub(crate) const ACCESS: &[u8] = b"system.posix_acl_access";
 const DEFAULT: &[u8] = b"system.posix_acl_default";
 
 /// An ACL with the owner, the owning group, the mask, others, and one named user.
-fn acl(bits: [u8; 4], (uid, rights): (u32, u8)) -> Vec<u8> {
+pub(crate) fn acl(bits: [u8; 4], (uid, rights): (u32, u8)) -> Vec<u8> {
     let entry =
         |tag: u16, rights: u8, id: u32| [&tag.to_le_bytes()[..], &[rights, 0], &id.to_le_bytes()].concat();
     let none = u32::MAX;

@@ -562,3 +562,54 @@ async fn a_staging_slot_serves_one_file_of_its_own_client_until_a_restore() {
     fs3_meta::skip_numbers(kv.as_ref()).await.unwrap();
     assert_eq!(create(&mut owner, &slots[1], 9).await, Some((false, 0)));
 }
+
+#[tokio::test]
+async fn a_key_sees_no_more_in_a_snapshot_than_in_the_live_tree() {
+    let mut fixture = crate::clones::Fixture::new().await;
+    let meta = fixture.meta.clone();
+    let own = place(&meta, &mut fixture.client, ROOT, b"own").await;
+    let other = place(&meta, &mut fixture.client, ROOT, b"other").await;
+    let removed = fixture.client.mkdir(&meta, other.dir, b"removed").await.unwrap();
+    let foreign = fixture.snapshot(removed, "foreign", &[]).await.unwrap();
+    fixture.client.unlink(&meta, other.dir, b"removed", true).await.unwrap();
+    fixture.write(own.file, 0, b"public").await.unwrap();
+    let old = fixture.snapshot(ROOT, "old", &[]).await.unwrap();
+    for file in [own.file, other.file] {
+        fixture.write(file, 0, b"secret").await.unwrap();
+        chmod(&meta, &mut fixture.client, file, (0, 0o600)).await;
+    }
+    let new = fixture.snapshot(ROOT, "new", &[]).await.unwrap();
+    let view = |live| old.root - ROOT + live;
+
+    let (key, mut client) = keyed(&meta, own.dir, user(1000), false);
+    let outside = Place { dir: view(other.dir), file: view(other.file) };
+    for (number, _, request) in requests(&mut client, outside, own) {
+        let reply = key.handle(number, &request).await;
+        assert!(reply.is_err(), "method {number:#x}");
+    }
+    let live_data = client.getattr(&key, own.file).await.unwrap().data_id;
+    let tickets = client.getattr(&key, view(own.file)).await.unwrap().tickets;
+    assert!(
+        matches!(&tickets[..], [ticket] if ticket.data_id != live_data && ticket.write == 0),
+        "{tickets:?}"
+    );
+    let request =
+        DiffSnapshotsRequest { caller: client.same(), from: old.id, to: new.id, cursor: Vec::new() };
+    let reply: DiffSnapshotsReply = call(&key, method::DIFF_SNAPSHOTS, &request).await.unwrap();
+    assert_eq!(
+        BTreeSet::from_iter(reply.differences.iter().map(|one| &one.path[..])),
+        [&b"own/f"[..]].into()
+    );
+
+    // The snapshot of a removed directory is of this key's user, but was outside its directory.
+    let (key, mut client) = keyed(&meta, own.dir, user(0), false);
+    let request = ListSnapshotsRequest { caller: client.same(), ..Default::default() };
+    let reply: ListSnapshotsReply = call(&key, method::LIST_SNAPSHOTS, &request).await.unwrap();
+    assert_eq!(reply.snapshots, []);
+    client.caller.channel += 1;
+    let request = DeleteSnapshotRequest { caller: client.next(), id: foreign.id, force: true };
+    assert_eq!(
+        kind(call::<_, SnapshotReply>(&key, method::DELETE_SNAPSHOT, &request).await),
+        ErrorKind::NotFound
+    );
+}

@@ -1,5 +1,6 @@
 //! Snapshots: each stays what the live tree was, whatever happens later, and leaves nothing behind.
 
+use crate::acl::{ACCESS, acl};
 use crate::clones::{CHUNK, Fixture};
 use crate::common::{Client, ROOT, call, count, kind, small};
 use firefly_proto::meta::*;
@@ -18,7 +19,9 @@ struct Seen {
     is_directory: bool,
     attributes: (u32, Option<Time>, Option<Time>),
     data: Vec<u8>,
-    xattr: Option<Vec<u8>>,
+    holes: Option<ByteRanges>,
+    /// An extended attribute and the ACL.
+    xattrs: [Option<Vec<u8>>; 2],
 }
 
 type Tree = BTreeMap<String, Seen>;
@@ -89,9 +92,11 @@ impl Fixture {
             } else {
                 data = self.read(id).await;
             }
-            let xattr = self.client.getxattr(&self.meta, id, b"user.a").await.ok();
+            let xattr = async |name| self.client.getxattr(&self.meta, id, name).await.ok();
+            let xattrs =
+                [xattr(b"user.a").await, if inode.has_access_list { xattr(ACCESS).await } else { None }];
             let attributes = (inode.mode, inode.mtime, inode.ctime);
-            tree.insert(path, Seen { id, is_directory, attributes, data, xattr });
+            tree.insert(path, Seen { id, is_directory, attributes, data, holes: inode.hole_map, xattrs });
         }
         tree
     }
@@ -135,7 +140,20 @@ async fn change(fixture: &mut Fixture, rng: &mut ChaCha8Rng, live: &Tree, source
     let file = live.values().filter(|seen| !seen.is_directory).choose(rng);
     let bytes = vec![rng.random_range(1..=255); rng.random_range(1..3 * CHUNK)];
     let client = &mut fixture.client;
-    let result = match (rng.random_range(0..16), file) {
+    let result = match (rng.random_range(0..19), file) {
+        (16, _) => client.setxattr(&meta, any.id, ACCESS, &acl([7, 5, 7, 5], (bytes[0].into(), 4)), 0).await,
+        (17, _) => match client.removed(&meta, dir).await.unwrap().pop() {
+            Some(kept) => {
+                client.restore_as(&meta, (dir, &kept.name, kept.removed), (dir, name.as_bytes())).await
+            }
+            None => Ok(()),
+        },
+        (18, Some(file)) => {
+            // The file outlives its last name.
+            let session = client.open(&meta, file.id, false).await.unwrap().session;
+            let unlinked = client.unlink(&meta, parent, old_name, false).await;
+            client.close(&meta, file.id, session, None).await.and(unlinked)
+        }
         (0..2, _) => client.mkdir(&meta, dir, name.as_bytes()).await.map(drop),
         (2..4, _) | (_, None) => client.create(&meta, dir, name.as_bytes()).await.map(drop),
         (4..6, _) => client.rename(&meta, (parent, old_name), (dir, name.as_bytes()), 0).await,
@@ -181,6 +199,16 @@ async fn snapshots_of_any_directories_never_change_and_leak_nothing() {
         let (mut rng, mut fixture) = (ChaCha8Rng::seed_from_u64(seed), Fixture::new().await);
         let mut taken: Vec<(Snapshot, Tree)> = Vec::new();
         fixture.meta.set_inline_limit(CHUNK);
+        let meta = fixture.meta.clone();
+        if seed % 2 == 1 {
+            fixture.client.setxattr(&meta, ROOT, b"fs3.trash", b"24h", 0).await.unwrap();
+        }
+        fixture
+            .client
+            .limit(&meta, Quota { inode_id: ROOT, bytes: 1 << 30, ..Quota::default() })
+            .await
+            .unwrap();
+        meta.count_for_quotas().await.unwrap();
         for step in 0..160 {
             let live = fixture.tree(ROOT).await;
             match rng.random_range(0..16) {
@@ -253,7 +281,9 @@ async fn snapshots_of_any_directories_never_change_and_leak_nothing() {
                 fixture.client.unlink(&fixture.meta, ROOT, &name, false).await.unwrap();
             }
         }
+        while fixture.client.empty(&fixture.meta, 0, Vec::new()).await.unwrap() > 0 {}
         fixture.run_workers(seed).await;
+        assert_eq!(fixture.client.used(&fixture.meta).await, [(1, 0)], "seed {seed}");
         assert!(fixture.is_empty(), "seed {seed}");
         assert_eq!(b"nhcblE".map(|tag| count(&*fixture.kv, tag)), [0; 6], "seed {seed}");
     }
@@ -305,4 +335,68 @@ async fn snapshots_are_hidden_read_only_and_belong_to_their_owner() {
 
     let own = fixture.client.mkdir(&meta, inner, b".snapshots").await.unwrap();
     assert_eq!(user.lookup(&meta, inner, b".snapshots").await.unwrap().inode_id, own);
+}
+
+#[tokio::test(start_paused = true)]
+async fn holds_and_protection_keep_a_snapshot() {
+    const SECOND: u64 = 1_000_000_000;
+    let mut fixture = Fixture::new().await;
+    let (meta, mut user) = (fixture.meta.clone(), Client::new(9, 0, 1000));
+    let update = async |client: &mut Client, request| {
+        let request = UpdateSnapshotRequest { caller: client.next(), ..request };
+        call::<_, SnapshotReply>(&meta, method::UPDATE_SNAPSHOT, &request).await
+    };
+    let hold = |lifetime_s| Some(SnapshotHold { name: "job".into(), lifetime_s, uid: 0 });
+    let id = fixture.snapshot(ROOT, "kept", &[]).await.unwrap().id;
+    let protect = |on| UpdateSnapshotRequest { id, is_protected: Some(on), ..Default::default() };
+    update(&mut fixture.client, protect(true)).await.unwrap();
+    assert_eq!(kind(update(&mut user, protect(false)).await), ErrorKind::PermissionDenied);
+    let forced = DeleteSnapshotRequest { caller: fixture.client.next(), id, force: true };
+    assert!(call::<_, SnapshotReply>(&meta, method::DELETE_SNAPSHOT, &forced).await.is_err());
+    update(&mut fixture.client, UpdateSnapshotRequest { hold: hold(10), ..protect(false) }).await.unwrap();
+    let release = UpdateSnapshotRequest { id, release: "job".into(), ..Default::default() };
+    assert_eq!(kind(update(&mut user, release).await), ErrorKind::PermissionDenied);
+    assert!(fixture.delete_snapshot(id).await.is_err());
+
+    let (caller, name) = (user.next(), "temporary".into());
+    let request =
+        CreateSnapshotRequest { caller, inode_id: ROOT, name, hold: hold(20), ..Default::default() };
+    let create = async || call::<_, SnapshotReply>(&meta, method::CREATE_SNAPSHOT, &request).await.unwrap();
+    let temporary = create().await.snapshot.unwrap();
+    assert_eq!(create().await.snapshot.unwrap(), temporary, "a repeated request gets the same reply");
+    fixture.clock.set(fixture.clock.now() + 15 * SECOND);
+    fixture.delete_snapshot(id).await.unwrap();
+    meta.remove_deleted_snapshots().await.unwrap();
+    user.getattr(&meta, temporary.root).await.unwrap();
+    fixture.clock.set(fixture.clock.now() + 15 * SECOND);
+    meta.remove_deleted_snapshots().await.unwrap();
+    assert_eq!(count(&*fixture.kv, b'n'), 0);
+}
+
+#[tokio::test]
+async fn the_backlink_index_follows_concurrent_changes() {
+    const FILES: usize = 1100;
+    let mut fixture = Fixture::new().await;
+    let (meta, mut other) = (fixture.meta.clone(), Client::new(9, 0, 0));
+    let (file, name) = (fixture.make("0", b"").await, |nth: usize| nth.to_string().into_bytes());
+    for nth in 1..FILES {
+        other.link(&meta, file, ROOT, &name(nth)).await.unwrap();
+    }
+    assert_eq!(count(&*fixture.kv, b'b'), 0, "the store is as an upgrade leaves it");
+    let renames = async {
+        for nth in (0..FILES).step_by(50) {
+            other.rename(&meta, (ROOT, &name(nth)), (ROOT, &name(2 * FILES - nth)), 0).await.unwrap();
+            tokio::task::yield_now().await;
+        }
+    };
+    let empty = fixture.client.mkdir(&meta, ROOT, b"empty").await.unwrap();
+    tokio::join!(fixture.snapshot(empty, "first", &[]), renames).0.unwrap();
+    assert_eq!(count(&*fixture.kv, b'b'), FILES + 1);
+
+    // This would take minutes if each change of a file read all its links.
+    let snapshot = fixture.snapshot(ROOT, "all", &[]).await.unwrap();
+    for entry in fixture.entries(ROOT).await.into_iter().filter(|entry| entry.inode_id == file) {
+        other.unlink(&meta, ROOT, &entry.name, false).await.unwrap();
+    }
+    assert_eq!(other.getattr(&meta, snapshot.root - ROOT + file).await.unwrap().nlink as usize, FILES);
 }

@@ -48,7 +48,12 @@ impl Client {
         Ok(())
     }
 
-    async fn empty(&mut self, meta: &Arc<Meta>, dir: u64, names: Vec<KeptName>) -> Result<u64, MetaError> {
+    pub(crate) async fn empty(
+        &mut self,
+        meta: &Arc<Meta>,
+        dir: u64,
+        names: Vec<KeptName>,
+    ) -> Result<u64, MetaError> {
         let request = EmptyTrashRequest { caller: self.next(), inode_id: dir, names };
         Ok(call::<_, EmptyTrashReply>(meta, method::EMPTY_TRASH, &request).await?.removed)
     }
