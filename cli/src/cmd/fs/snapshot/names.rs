@@ -56,7 +56,7 @@ fn unique_name(snapshot: &Snapshot) -> String {
 /// Snapshots that one path leads to.
 #[derive(Default)]
 pub(super) struct Candidates<'a> {
-    /// Each with whether its directory is on that path now.
+    /// Each with whether the path leads to it in the live tree, and not only as its recorded path.
     pub(super) snapshots: Vec<(&'a Snapshot, bool)>,
 }
 

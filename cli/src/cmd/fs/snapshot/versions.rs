@@ -20,7 +20,7 @@ const MAX_SHOWN_NAMES: usize = 4;
 /// A snapshot that may have a path.
 struct Source {
     snapshot: Snapshot,
-    /// The snapshot's directory is on the path now.
+    /// The snapshot contains a directory that is on the path now.
     is_live: bool,
     /// Where to start: a directory in the snapshot, and the number of the path's components that lead to it.
     starts: Vec<(u64, usize)>,
@@ -75,6 +75,7 @@ impl<'a> History<'a> {
                     is_live: true,
                     starts: Vec::new(),
                 });
+                source.is_live = true;
                 if !source.starts.contains(&start) {
                     source.starts.push(start);
                 }
