@@ -369,9 +369,10 @@ impl InodeRecord {
         if self.kind == Kind::File { i64::try_from(self.length).unwrap_or(i64::MAX) } else { 0 }
     }
 
-    /// Whether parts of the file may never have been written, or were punched out.
+    /// Whether parts of the file may never have been written, or were punched out. The flag stays set when writes fill
+    /// the last hole, so a stored hole map overrides it.
     pub fn has_holes(&self) -> bool {
-        self.kind == Kind::File && self.rdev == 1
+        self.kind == Kind::File && self.rdev == 1 && !(self.stores_holes && self.holes.ranges().is_empty())
     }
 
     /// Says so of a file.

@@ -1,8 +1,9 @@
 //! Erasure coding: which files are encoded and when, and the release of their chunks.
 
 use crate::clones::{CHUNK, Fixture};
-use crate::common::{ROOT, count, kind};
-use firefly_proto::meta::{Chunks, Coded, SetAttrRequest};
+use crate::common::{ROOT, call, count, kind};
+use firefly_proto::meta::{ByteRanges, Chunks, Coded, InodeReply, SetAttrRequest, SyncRequest};
+use firefly_proto::methods::meta as method;
 use firefly_types::ErrorKind;
 use fs3_core::coding::CODED;
 use fs3_meta::CodingPass;
@@ -13,7 +14,7 @@ const CODING: &[u8] = b"fs3.coding";
 
 impl Fixture {
     /// The number of the file's encoded chunks, and their placements.
-    async fn coded(&self, id: u64) -> (u32, Vec<Coded>) {
+    pub(crate) async fn coded(&self, id: u64) -> (u32, Vec<Coded>) {
         let inode = self.get_attr(id, None).await.unwrap();
         let coded = inode.shares.iter().filter(|share| share.generation == CODED.0);
         (coded.map(|share| share.last - share.first + 1).sum(), inode.coded)
@@ -153,4 +154,19 @@ async fn only_schemes_with_chains_can_be_set() {
     fixture.write(id, 4 * CHUNK, &[1; 4 * CHUNK]).await.unwrap();
     assert_eq!(meta.code_files(&*chains, Duration::ZERO).await.unwrap(), CodingPass::default());
     assert_eq!(fixture.coded(id).await.0, 4);
+}
+
+#[tokio::test]
+async fn a_file_that_was_sized_first_is_encoded_once_its_last_hole_is_filled() {
+    let (mut fixture, length) = (Fixture::new().await, 4 * CHUNK as u64);
+    let inode_id = fixture.make("file", b"").await;
+    fixture.truncate(inode_id, length).await.unwrap();
+    fixture.write(inode_id, 0, &[7; 4 * CHUNK]).await.unwrap();
+    for (end, has_holes, chunks) in [(length - 1, true, 0), (length, false, 4)] {
+        let filled = Some(ByteRanges { bounds: vec![0, end] });
+        let request = SyncRequest { caller: fixture.client.next(), inode_id, filled, ..Default::default() };
+        let reply: InodeReply = call(&fixture.meta, method::SYNC, &request).await.unwrap();
+        fixture.code().await;
+        assert_eq!((reply.inode.unwrap().has_holes, fixture.coded(inode_id).await.0), (has_holes, chunks));
+    }
 }
