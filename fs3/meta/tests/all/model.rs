@@ -605,7 +605,9 @@ impl<T: Target> World<T> {
         let hidden = &self.model.hidden;
         let held: BTreeSet<u64> =
             self.model.kept.iter().map(|k| k.id).filter(|id| !hidden.contains_key(id)).collect();
-        assert_eq!(count(kv, b'S'), self.model.sessions.len() + held.len());
+        // An open that runs twice shows only here.
+        let sessions = self.model.sessions.len() + held.len();
+        assert_eq!(count(kv, b'S'), sessions, "the server says that other sessions are open");
         assert_eq!([count(kv, b'U'), count(kv, b'V')], [self.model.kept.len(); 2]);
         assert_eq!(count(kv, b'K'), self.model.sessions.len());
         assert_eq!(count(kv, b'D'), self.model.nodes.values().map(|n| n.names.len()).sum::<usize>());
