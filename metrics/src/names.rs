@@ -80,6 +80,10 @@ metrics! {
         MISPLACED Gauge "firefly_misplaced_chains" [] "Chains and erasure-coding groups that share a host, rack or zone needlessly"
         ROUTING_SENT Counter "firefly_routing_sent_bytes_total" [] "Bytes of routing tables and their differences that the manager has sent"
     }
+    /// Metadata server (leader only)
+    META {
+        SNAPSHOT_BYTES Gauge "firefly_fs_snapshot_bytes" [] "File data that only snapshots refer to, before replication, at the last count"
+    }
     /// Storage server
     STORAGE {
         TARGET_USED Gauge "firefly_target_used_bytes" ["target"] "Bytes stored in a target"

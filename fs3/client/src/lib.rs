@@ -72,6 +72,7 @@ pub use firefly_proto::meta::{
     CreateSnapshotRequest, Difference, Entry, Inode, InodeKind, Name, Quota, Snapshot, SnapshotHold, Time,
     UpdateSnapshotRequest,
 };
+pub use firefly_proto::meta::{SnapshotRule, SnapshotSchedule};
 pub use fs::{Fs3, Page, ROOT, symlink_target};
 pub use fs3_chunks::batch::Placement;
 pub use fs3_chunks::{COPY_DEADLINE, ChunkClient, ClientOptions, ClientStats, FsError, RemovedFiles};

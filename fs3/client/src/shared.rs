@@ -3,6 +3,7 @@
 use crate::FsError;
 use crate::budget::Budget;
 use crate::cache::MetaCache;
+use crate::capacity::full_disk::FullDisk;
 use crate::capacity::reservations::Reservations;
 use crate::capacity::space::SpaceCache;
 use crate::capacity::space_grant::SpaceGrant;
@@ -50,6 +51,7 @@ pub(crate) struct Shared {
     /// The serial of the next hold. It starts at the time, so it keeps growing when another process takes over the session.
     pub(crate) hold_serials: AtomicU64,
     pub(crate) space: SpaceCache,
+    pub(crate) full_disk: FullDisk,
     pub(crate) space_grant: Arc<SpaceGrant>,
     pub(crate) reservations: Arc<Reservations>,
     pub(crate) staging: Arc<Slots>,
@@ -101,6 +103,7 @@ impl Shared {
                 atimes: PendingAtimes::default(),
                 hold_serials: AtomicU64::new(UNIX_EPOCH.elapsed().map_or(1, |time| time.as_nanos() as u64)),
                 space: SpaceCache::default(),
+                full_disk: FullDisk::default(),
                 space_grant,
                 reservations,
                 staging: Slots::new(connection.clone()),

@@ -252,6 +252,11 @@ impl Coded {
         self.length
     }
 
+    /// The file offsets that are covered.
+    pub fn offsets(&self) -> std::ops::Range<u64> {
+        u64::from(self.first) * u64::from(self.chunk_bytes)..self.length
+    }
+
     /// All chains that may store its chunks.
     pub fn chains(&self) -> &[ChainId] {
         &self.chains

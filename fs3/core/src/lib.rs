@@ -18,6 +18,7 @@ pub mod format;
 pub mod new_inode;
 pub mod node;
 pub mod placement;
+pub mod schedule;
 pub mod shares;
 pub mod snapshots;
 pub mod sparse;

@@ -9,6 +9,7 @@ use crate::ops::acl::AclKind;
 use crate::ops::dir_attr::DirAttr;
 use crate::ops::open::Written;
 use crate::ops::snapshot::lifecycle::{self, NewSnapshot};
+use crate::ops::snapshot::schedule::NewSchedule;
 use crate::ops::{attr, clone, create, names, orphan, quota, readdir, rename, trash, xattr};
 use crate::schema::Limited;
 use firefly_proto::meta as wire;
@@ -70,6 +71,9 @@ pub(crate) enum Question {
     FindReferenced(wire::FindReferencedRequest),
     ListSnapshots(wire::ListSnapshotsRequest),
     DiffSnapshots(wire::DiffSnapshotsRequest),
+    ListSchedules {
+        after: InodeId,
+    },
 }
 
 /// A request that changes something.
@@ -150,6 +154,7 @@ pub(crate) enum Change {
         id: u64,
         force: bool,
     },
+    SetSchedule(NewSchedule),
 }
 
 impl Change {
@@ -163,7 +168,7 @@ impl Change {
                 | Self::SetXattr { .. }
                 | Self::StagingSlots(_)
                 | Self::CreateSnapshot(_)
-        )
+        ) || matches!(self, Self::SetSchedule(new) if !new.rules.is_empty())
     }
 
     /// Whether it can give a tree a writer or a tail, and must therefore wait while a snapshot is taken. Deferred changes
@@ -192,6 +197,7 @@ impl Change {
             | Self::Clone(clone::Copies { parent: inode, .. })
             | Self::Fill(clone::Part { to: inode, .. })
             | Self::CreateSnapshot(NewSnapshot { root: inode, .. })
+            | Self::SetSchedule(NewSchedule { dir: inode, .. })
             | Self::EmptyTrash(inode, _) => &[*inode],
             Self::Close { inode, written, .. } | Self::Sync { inode, written, .. }
                 if !written.is_nothing() =>
@@ -377,6 +383,14 @@ pub(crate) fn look(number: u16, head: &[u8], key: Option<&Arc<VerifiedKey>>) -> 
         method::DIFF_SNAPSHOTS => {
             let mut r: wire::DiffSnapshotsRequest = decode(head)?;
             question(r.caller.take(), Question::DiffSnapshots(r))
+        }
+        method::SET_SNAPSHOT_SCHEDULE => {
+            let r: wire::SetSnapshotScheduleRequest = decode(head)?;
+            change(r.caller, Change::SetSchedule(NewSchedule::from_wire(r.schedule.unwrap_or_default())?))
+        }
+        method::LIST_SNAPSHOT_SCHEDULES => {
+            let r: wire::ListSnapshotSchedulesRequest = decode(head)?;
+            question(r.caller, Question::ListSchedules { after: InodeId(r.after) })
         }
         method::LIST_QUOTAS => {
             let r: wire::ListQuotasRequest = decode(head)?;

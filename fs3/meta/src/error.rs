@@ -182,7 +182,7 @@ pub enum MetaError {
     #[error("{0} shares its data")]
     Shared(InodeId, Need),
     /// Shared data of a file could not be copied for it.
-    #[error("cannot copy the shared data of {0}: {1}")]
+    #[error("cannot copy the data that {0} shares with a clone or snapshot: {1}")]
     NoCopy(InodeId, WireError),
     /// Concurrent transactions won again and again.
     #[error("the transaction conflicted repeatedly with concurrent changes: try again")]
@@ -196,7 +196,9 @@ pub enum MetaError {
         why: String,
     },
     /// What is left of the store's disk is for removals.
-    #[error("the metadata server's disk is nearly full: delete files, or free space on that disk")]
+    #[error(
+        "the metadata server's disk is nearly full: delete files or snapshots, or free space on that disk"
+    )]
     NoRoom,
     /// The store failed.
     #[error("the store failed: {message}")]

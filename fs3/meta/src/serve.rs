@@ -291,8 +291,13 @@ async fn start(
     });
     let routing = Arc::new(AtomicU64::new(0));
     let ended = Arc::new(Mutex::new(EndedSessions::default()));
-    let told = report.clone();
-    let offer = firefly_metrics::register_collector(move || std::future::ready(told.samples("meta")));
+    let (told, namespace) = (report.clone(), Arc::downgrade(&meta));
+    let offer = firefly_metrics::register_collector(move || {
+        let mut samples = told.samples("meta");
+        let bytes = namespace.upgrade().map(|meta| meta.snapshot_bytes());
+        samples.extend(bytes.map(|bytes| firefly_metrics::names::SNAPSHOT_BYTES.counts(&[], bytes)));
+        std::future::ready(samples)
+    });
     tasks.spawn(manager::heartbeats(
         manager.clone(),
         meta.clone(),

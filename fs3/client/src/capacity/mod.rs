@@ -7,6 +7,7 @@
 //! | Recalled by | A request that would exceed the quota | Nothing. The client drops it when storage refuses a write. |
 //! | Failover | The client reports its reservations, and returns the unused part | The new leader's grant replaces it |
 
+pub(crate) mod full_disk;
 pub(crate) mod reservations;
 pub(crate) mod space;
 pub(crate) mod space_grant;

@@ -25,21 +25,25 @@ pub struct StatFs {
     pub free_inodes: u64,
     /// Sum of the file sizes.
     pub logical_bytes: u64,
+    /// File data that only snapshots refer to, at the last count. Under a quota, only the data that counted for it.
+    pub snapshot_bytes: u64,
 }
 
 impl StatFs {
     pub(crate) fn new(
         Space { used, free }: Space,
-        StatFsReply { inodes, logical_bytes, quota, .. }: StatFsReply,
+        StatFsReply { inodes, logical_bytes, quota, snapshot_bytes }: StatFsReply,
     ) -> Self {
         let (total_bytes, free_inodes) = (used + free, free / BYTES_PER_INODE);
-        let total = Self { total_bytes, free_bytes: free, inodes, free_inodes, logical_bytes };
+        let total =
+            Self { total_bytes, free_bytes: free, inodes, free_inodes, logical_bytes, snapshot_bytes };
         quota.map_or(total, |quota| total.within(&quota))
     }
 
     /// The figures as limited by a quota.
     fn within(self, quota: &Quota) -> Self {
-        let mut within = Self { logical_bytes: quota.used_bytes, ..self };
+        let mut within =
+            Self { logical_bytes: quota.used_bytes, snapshot_bytes: quota.snapshot_bytes, ..self };
         if quota.bytes > 0 {
             within.free_bytes = self.free_bytes.min(quota.bytes.saturating_sub(quota.used_bytes));
             within.total_bytes = quota.used_bytes + within.free_bytes;
@@ -84,7 +88,7 @@ mod tests {
     #[test]
     fn a_quota_shows_its_limits_unless_the_disks_have_less() {
         let disks =
-            StatFs { total_bytes: 1000, free_bytes: 600, inodes: 9, free_inodes: 90, logical_bytes: 400 };
+            StatFs { total_bytes: 1000, free_bytes: 600, inodes: 9, free_inodes: 90, ..StatFs::default() };
         let quota = Quota { bytes: 300, used_bytes: 100, used_inodes: 3, ..Quota::default() };
         let within = disks.within(&quota);
         assert_eq!((within.total_bytes, within.free_bytes, within.inodes), (300, 200, 9));

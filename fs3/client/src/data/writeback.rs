@@ -225,7 +225,10 @@ impl OpenInode {
             let result = self.store_in_pieces(update, &payload, truncate_epoch).await;
             if !is_full(&result) || !self.wait_for_space(*first_refusal.get_or_insert_with(clock::now)).await
             {
-                return result;
+                let Err(error) = result else { return result };
+                return Err(
+                    Box::pin(self.shared.full_disk.explain(&self.shared.meta.connection, error)).await
+                );
             }
         }
     }

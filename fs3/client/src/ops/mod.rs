@@ -5,6 +5,7 @@ pub(crate) mod clone;
 mod key;
 mod locks;
 mod lookup;
+mod snapshot_schedules;
 mod snapshots;
 mod sparse;
 mod xattr;

@@ -17,7 +17,8 @@ impl Fs3 {
         if missing > free {
             let message =
                 format!("cannot allocate {missing} bytes: only {free} bytes of disk space are free");
-            return Err(FsError::invalid(ErrorKind::NoSpace, message));
+            let error = FsError::invalid(ErrorKind::NoSpace, message);
+            return Err(self.shared.full_disk.explain(&self.shared.meta.connection, error).await);
         }
         file.extend(if keep_size { 0 } else { end }).await?;
         file.inode.preallocate(offset..end.min(file.length()), free).await

@@ -246,6 +246,7 @@ pub(crate) fn check_question(op: &mut Op<'_>, question: &Question) -> Result<Opt
         // These omit what the key does not reach.
         Question::ReadInline(_)
         | Question::ListQuotas
+        | Question::ListSchedules { .. }
         | Question::ListSnapshots(wire::ListSnapshotsRequest { inode_id: 0, .. })
         | Question::DiffSnapshots(_) => return Ok(None),
         Question::Lookup { parent: inode, .. }
@@ -352,6 +353,7 @@ pub(crate) fn check_change(op: &mut Op<'_>, change: &Change) -> Result<(), MetaE
         }
         Change::Link { inode, parent, .. } => &[*inode, *parent],
         Change::CreateSnapshot(new) => from_ref(&new.root),
+        Change::SetSchedule(new) => from_ref(&new.dir),
         // A snapshot that the key does not reach counts as absent.
         Change::UpdateSnapshot(_) | Change::DeleteSnapshot { .. } => &[],
         Change::Rename(wanted) => &[wanted.parent, wanted.new_parent],

@@ -45,14 +45,18 @@ impl InlineBudget {
         self.used.fetch_add(bytes as u64, Relaxed);
     }
 
-    /// Sets the total limit, and counts what is stored.
+    /// Sets the total limit, and counts what is stored, also for snapshots.
     pub(crate) async fn count(&self, kv: &dyn Kv, limit: u64) -> Result<(), MetaError> {
         self.total_limit.store(limit, Relaxed);
         let (before, mut stored) = (self.used.load(Relaxed), 0);
-        let mut scan = Scan::new(keys::all_small());
-        while let Some(page) = scan.next_page(kv)? {
-            stored += page.iter().map(|(_, value)| value.len() as u64).sum::<u64>();
-            tokio::task::yield_now().await;
+        let live = keys::all_small();
+        let history = keys::history_between(&live.0, &live.1);
+        // In this order, data that move to the history during the count are not missed.
+        for mut scan in [live, history].map(Scan::new) {
+            while let Some(page) = scan.next_page(kv)? {
+                stored += page.iter().map(|(_, value)| value.len() as u64).sum::<u64>();
+                tokio::task::yield_now().await;
+            }
         }
         let _ = self.used.fetch_update(Relaxed, Relaxed, |used| Some(stored + used.saturating_sub(before)));
         Ok(())

@@ -37,6 +37,16 @@ pub enum SnapshotGuard {
     LateRelease,
 }
 
+/// The file data that only the history refers to, in bytes before replication and parity.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotSpace {
+    pub(crate) total: u64,
+    /// By snapshot id: the data that no other snapshot refers to. Snapshots that were not counted have no entry.
+    pub(crate) exclusive: BTreeMap<u64, u64>,
+    /// By quota number.
+    pub(crate) quotas: BTreeMap<u64, u64>,
+}
+
 /// All committed pairs of a range.
 fn committed(tx: &Txn, (mut from, to): KeyRange) -> Result<Pairs, MetaError> {
     let mut all = Vec::new();
@@ -71,6 +81,17 @@ pub(crate) fn versions(tx: &Txn, id: InodeId) -> Result<Vec<(u64, InodeRecord)>,
     let stored =
         records(tx, &keys::inode(id))?.into_iter().filter_map(|(tag, record)| Some((tag, record.0?)));
     stored.map(|(tag, value)| Ok((tag, InodeRecord::decode(id, &value)?))).collect()
+}
+
+/// The first inode after `after` that has a history record for its key. `key_of` is such as [`keys::inode`].
+pub(crate) fn next_inode(
+    tx: &Txn,
+    key_of: fn(InodeId) -> Vec<u8>,
+    after: InodeId,
+) -> Result<Option<InodeId>, MetaError> {
+    let [from, to] = [after, InodeId(u64::MAX)].map(|id| keys::history_since(&key_of(id), 0).1);
+    let first = tx.committed_range(&from, &to, 1)?.pop();
+    first.map(|(key, _)| keys::inode_number(&keys::history_origin(&key)?.0)).transpose()
 }
 
 /// The first `limit` pairs of a range of one inode's entries or attributes in a snapshot.

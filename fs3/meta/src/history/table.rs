@@ -158,6 +158,19 @@ impl Table {
         })
     }
 
+    /// The history records of a key, oldest first, each with its tag and the ids of the snapshots that read it.
+    pub(crate) fn history(
+        &self,
+        tx: &Txn,
+        key: &[u8],
+    ) -> Result<Vec<(u64, HistoryRecord, Vec<u64>)>, MetaError> {
+        let Some(versioned) = keys::versioned(key) else { return Ok(Vec::new()) };
+        let mut ids = self.containing_key(tx, versioned)?.into_iter().map(|snapshot| snapshot.id).peekable();
+        let with_readers =
+            |(tag, record)| (tag, record, std::iter::from_fn(|| ids.next_if(|id| *id <= tag)).collect());
+        Ok(records(tx, key)?.into_iter().map(with_readers).collect())
+    }
+
     /// The directories and names that lead to an inode in a snapshot. Its root has none.
     pub(crate) fn links_in(
         &self,

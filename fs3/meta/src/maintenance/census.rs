@@ -1,4 +1,4 @@
-//! The census: the set of all data that files refer to, read from one snapshot of the store. It proves that data are orphaned
+//! The census: the set of all data that files and their versions refer to, read from one snapshot of the store. It proves that data are orphaned
 //! without a reverse index, which older stores lack and every create would have to write.
 //!
 //! Data that are unreferenced in the snapshot can get a reference in only three ways:
@@ -9,14 +9,14 @@
 //! | a new generation, by truncation | ids below the horizon are sealed before the snapshot: truncation takes a new id |
 //! | adoption (`fsck --salvage`) | each one is counted in the store; a census that has missed one is discarded |
 //!
-//! Clones and erasure coding only pass on references that exist. So a census stays valid, and one scan serves many requests.
+//! Clones, snapshots and erasure coding only pass on references that exist. So a census stays valid, and one scan serves many requests.
 
 use crate::delegation::staging::data_horizon;
 use crate::error::MetaError;
 use crate::ids::{Ids, read_counter, seal, write_counter};
 use crate::op::Op;
 use crate::ops::reclaim;
-use crate::schema::{InodeRecord, Kind, keys};
+use crate::schema::{HistoryRecord, InodeRecord, Kind, keys};
 use crate::txn::Transactor;
 use firefly_store::{Txn, transact};
 use firefly_types::{DataId, Nanos, lock};
@@ -69,10 +69,19 @@ impl DataSet {
     }
 }
 
+/// A live inode, or a version in the history.
+fn decode_inode(key: &[u8], value: &[u8]) -> Result<Option<InodeRecord>, MetaError> {
+    if let Some(live) = keys::versioned(key) {
+        return InodeRecord::decode(live.inode(), value).map(Some);
+    }
+    let id = keys::inode_number(&keys::history_origin(key)?.0)?;
+    HistoryRecord::decode(value)?.0.map(|version| InodeRecord::decode(id, &version)).transpose()
+}
+
 /// A census, complete or in progress.
 pub(super) struct Census {
-    /// The snapshot and the next key to read, until the scan is complete. The lock only makes the census `Sync`.
-    scan: Option<(std::sync::Mutex<Txn>, Vec<u8>)>,
+    /// The snapshot and the unread key ranges, until the scan is complete. The lock only makes the census `Sync`.
+    scan: Option<(std::sync::Mutex<Txn>, Vec<keys::KeyRange>)>,
     referenced: DataSet,
     /// Data that this census has had deleted. They must not be adopted, even after they have left the garbage queue.
     condemned: DataSet,
@@ -148,20 +157,23 @@ impl Census {
 
     /// Reads the next page of inodes. Returns false when the scan is complete.
     fn scan_page(&mut self) -> Result<bool, MetaError> {
-        let Some((snapshot, from)) = &mut self.scan else { return Ok(false) };
-        let page = lock(snapshot).snapshot_range(from, &keys::inodes().1, SCAN_PAGE)?;
-        for (key, value) in &page {
-            let inode = InodeRecord::decode(keys::inode_number(key)?, value)?;
-            if inode.kind == Kind::File {
-                self.referenced.insert((inode.data, inode.generation));
-                inode.shares.iter().for_each(|share| self.referenced.insert(share.data));
+        let Some((snapshot, ranges)) = &mut self.scan else { return Ok(false) };
+        while let Some((from, to)) = ranges.last_mut() {
+            let page = lock(snapshot).snapshot_range(from, to, SCAN_PAGE)?;
+            for (key, value) in &page {
+                if let Some(inode) = decode_inode(key, value)?.filter(|inode| inode.kind == Kind::File) {
+                    self.referenced.insert((inode.data, inode.generation));
+                    inode.shares.iter().for_each(|share| self.referenced.insert(share.data));
+                }
             }
+            if let Some((last, _)) = page.get(SCAN_PAGE - 1) {
+                *from = keys::after(last);
+                return Ok(true);
+            }
+            ranges.pop();
         }
-        match page.last().filter(|_| page.len() == SCAN_PAGE) {
-            Some((last, _)) => *from = keys::after(last),
-            None => self.scan = None,
-        }
-        Ok(self.scan.is_some())
+        self.scan = None;
+        Ok(false)
     }
 }
 
@@ -197,10 +209,10 @@ impl CensusSlot {
     async fn begin(txns: &Transactor, ids: &Ids) -> Result<Census, MetaError> {
         let horizon = data_horizon(txns.kv(), ids)?;
         transact(txns.kv(), |tx| seal(tx, horizon)).await?;
-        let mut snapshot = txns.kv().begin();
+        let (mut snapshot, live) = (txns.kv().begin(), keys::inodes());
         Ok(Census {
             adoptions: read_counter(&mut snapshot, ADOPTIONS)?.unwrap_or(0),
-            scan: Some((snapshot.into(), keys::inodes().0)),
+            scan: Some((snapshot.into(), vec![keys::history_between(&live.0, &live.1), live])),
             referenced: DataSet::default(),
             condemned: DataSet::default(),
             horizon,

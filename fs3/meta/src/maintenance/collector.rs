@@ -11,17 +11,21 @@ use crate::op::Op;
 use crate::ops::coding;
 use crate::perm::Cred;
 use crate::scan::{PAGE, Scan};
-use crate::schema::{DroppedRecord, GarbageRecord, InodeRecord, keys};
+use crate::schema::{DroppedRecord, FileLayout, GarbageRecord, InodeRecord, keys};
 use crate::txn::Transactor;
-use firefly_store::transact;
+use firefly_store::{Txn, transact};
 use firefly_types::InodeId;
 use fs3_core::shares::{Data, Shares, Span, uncovered};
+use futures::{FutureExt, StreamExt, stream};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Files whose chunks are removed together: enough to hide round trips, and few enough to leave the disks to clients.
 pub(crate) const MAX_GROUP_FILES: usize = PAGE;
+
+/// Files whose dropped chunks are removed at a time.
+const MAX_CONCURRENT_REMOVALS: usize = 8;
 
 /// The longest pause between two groups, for storage servers that are very slow.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
@@ -63,6 +67,17 @@ fn remove_contents(op: &mut Op<'_>, files: &[InodeId]) -> Result<usize, MetaErro
         }
     }
     Ok(files.len())
+}
+
+/// Deletes chunks of shared data. Returns whether all are gone.
+async fn remove_spans(chunks: &dyn ChunkRemover, data: Data, spans: Vec<Span>, layout: &FileLayout) -> bool {
+    let mut removed = Ok(());
+    for span in spans {
+        removed = removed.and(chunks.remove_some(data, span, layout).await);
+    }
+    removed
+        .inspect_err(|error| tracing::warn!(error, "cannot delete unreferenced chunks; retrying later"))
+        .is_ok()
 }
 
 pub(crate) struct Collector {
@@ -186,6 +201,8 @@ impl Collector {
         let (cutoffs, mut retained) = (self.retention.cutoffs(min_age), 0);
         let mut scan = Scan::new(keys::all_dropped());
         while let Some(page) = scan.next_page(self.txns.kv())? {
+            let (began, is_full, mut removals) =
+                (tokio::time::Instant::now(), page.len() == PAGE, Vec::new());
             for (key, value) in page {
                 let data = keys::data_id(&key)?;
                 let verdict = cutoffs.judge(keys::dropped_at(&key)?);
@@ -194,20 +211,28 @@ impl Collector {
                     continue;
                 }
                 let DroppedRecord { layout, spans } = DroppedRecord::decode(&value)?;
-                let mut removed = Ok(());
-                for span in self.unneeded(data, spans, cutoffs.first_kept())? {
-                    self.retention.note_deletion(verdict);
-                    removed = removed.and(chunks.remove_some(data, span, &layout).await);
-                }
-                if let Err(error) = removed {
-                    tracing::warn!(error, "cannot delete unreferenced chunks; retrying later");
-                    continue;
-                }
-                transact(self.txns.kv(), |tx| {
-                    tx.delete(&key);
-                    coding::note_last_holder(tx, data)
-                })
-                .await?;
+                let spans = self.unneeded(data, spans, cutoffs.first_kept())?;
+                spans.iter().for_each(|_| self.retention.note_deletion(verdict));
+                removals.push(
+                    async move { remove_spans(chunks, data, spans, &layout).await.then_some((key, data)) }
+                        .boxed(),
+                );
+            }
+            let done: Vec<_> = stream::iter(removals).buffered(MAX_CONCURRENT_REMOVALS).collect().await;
+            let done: Vec<(Vec<u8>, Data)> = done.into_iter().flatten().collect();
+            if !done.is_empty() {
+                // One commit for the page, because a deleted snapshot can leave a record for each of millions of files.
+                let forget = |tx: &mut Txn| {
+                    done.iter().try_for_each(|(key, data)| {
+                        tx.delete(key);
+                        coding::note_last_holder(tx, *data)
+                    })
+                };
+                transact(self.txns.kv(), forget).await?;
+            }
+            if is_full {
+                // Leave half of the time to clients.
+                tokio::time::sleep(began.elapsed().min(MAX_PAUSE)).await;
             }
         }
         self.retention.set_retained_chunks(retained);

@@ -9,7 +9,7 @@ use crate::history::SnapshotGuard;
 use crate::layout::ClusterLayout;
 use crate::maintenance::{collector, inheritance, quota_scan, term, trash, trees};
 use crate::perm::Cred;
-use firefly_control::Space;
+use firefly_control::{Space, Status};
 use firefly_types::{ChainId, ClientId, SessionEpoch};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -158,6 +158,16 @@ impl Meta {
     /// Ends expired holds on snapshots, and releases the records and data of deleted snapshots.
     pub async fn remove_deleted_snapshots(&self) -> Result<(), MetaError> {
         self.snapshots.remove_deleted(drop).await
+    }
+
+    /// Takes the scheduled snapshots that are due, and deletes expired ones. Returns the status of that worker.
+    pub async fn apply_snapshot_schedules(&self) -> Result<Status, MetaError> {
+        self.snapshots.apply_schedules().await
+    }
+
+    /// Counts the space that snapshots hold, however large their history is.
+    pub async fn count_snapshot_space(&self) -> Result<(), MetaError> {
+        self.snapshots.count_space(false).await
     }
 
     /// Purges expired trash entries. Returns their number.

@@ -17,7 +17,7 @@ use crate::maintenance::orphans::PendingAdoption;
 use crate::maintenance::trash::prepare_restore;
 use crate::maintenance::trees;
 use crate::op::{ANSWERS, Op};
-use crate::ops::snapshot::lifecycle;
+use crate::ops::snapshot::{lifecycle, schedule};
 use crate::ops::tree::{self, Survey};
 use crate::ops::{attr, clone, create, link, open, orphan, quota, rename, trash, xattr};
 use crate::schema::{InodeRecord, Kind, LaneReply, QuotaRecord, SnapshotRecord, keys};
@@ -133,6 +133,7 @@ impl Meta {
             Change::CreateSnapshot(new) => {
                 barrier = Some(Box::pin(self.snapshots.barrier(&caller.cred, new)).await)
             }
+            Change::SetSchedule(_) => Box::pin(self.snapshots.need_index()).await?,
             Change::RemoveTree { parent, name } => {
                 survey = trees::survey(&self.txns, &caller.cred, *parent, name).await
             }
@@ -316,6 +317,9 @@ impl Meta {
             // Reservations were granted under the old limits. A client that answers late still gets the recall.
             self.recaller.recall_quotas(wire::QuotaRecall::default()).await;
         }
+        if let Change::SetSchedule(new) = change {
+            self.snapshots.note_schedule_change(new.dir);
+        }
         if let Change::HoldNames { .. } = change {
             // After the commit, no other client gets a lease on a name in the directory.
             let mut granted = door::decode(&reply)?;
@@ -465,6 +469,10 @@ fn run<'a>(op: &mut Op<'a>, change: &'a Change, inputs: &Inputs<'_>) -> Result<A
         Change::CreateSnapshot(new) => snapshot_answer(lifecycle::create(op, new)?, op.tick),
         Change::UpdateSnapshot(request) => snapshot_answer(lifecycle::update(op, request)?, op.tick),
         Change::DeleteSnapshot { id, force } => snapshot_answer(lifecycle::delete(op, *id, *force)?, op.tick),
+        Change::SetSchedule(new) => {
+            schedule::set(op, new)?;
+            plain(wire::SetSnapshotScheduleReply {})
+        }
         Change::SetQuota(wanted) => {
             let set = quota::set(op, wanted, inputs.proposal.as_ref().map_or(0, Proposal::number))?;
             Answer { quota: Some(set), ..plain(wire::SetQuotaReply {}) }

@@ -10,7 +10,7 @@ use crate::error::MetaError;
 use crate::gate;
 use crate::lease::recalls::Liveness;
 use crate::op::Op;
-use crate::ops::snapshot::{diff, lifecycle, preserve};
+use crate::ops::snapshot::{diff, lifecycle, preserve, schedule};
 use crate::ops::{inline, inventory, names, open, orphan, quota, sharing, statfs, trash, xattr};
 use crate::perm::Cred;
 use crate::schema::Kind;
@@ -45,8 +45,13 @@ impl Meta {
                 }
                 self.data.settle_data(caller, *inode, *read_only).await?;
             }
-            Question::StatFs { .. } | Question::ListQuotas => {
-                self.quotas.discount_unlinked(self.kv()).await?
+            Question::StatFs { .. } => self.quotas.discount_unlinked(self.kv()).await?,
+            Question::ListQuotas => {
+                self.quotas.discount_unlinked(self.kv()).await?;
+                Box::pin(self.snapshots.refresh_space()).await;
+            }
+            Question::ListSnapshots(request) if request.with_space && request.after == 0 => {
+                Box::pin(self.snapshots.refresh_space()).await
             }
             Question::Room { inode, length } => self.prepare_max_length(caller, *inode, *length).await?,
             _ => {}
@@ -203,8 +208,10 @@ impl Meta {
                 }
             }
             Question::ReadInline(ids) => inline::read_many(op, ids)?.encode_to_vec(),
-            Question::StatFs { inode } => statfs::statfs(op, *inode)?.encode_to_vec(),
-            Question::ListQuotas => quota::list(op)?.encode_to_vec(),
+            Question::StatFs { inode } => {
+                statfs::statfs(op, *inode, &self.snapshots.space())?.encode_to_vec()
+            }
+            Question::ListQuotas => quota::list(op, &self.snapshots.space())?.encode_to_vec(),
             Question::Room { inode, length } => {
                 wire::RoomReply { length: quota::max_length(op, *inode, *length)? }.encode_to_vec()
             }
@@ -216,7 +223,10 @@ impl Meta {
             Question::ListNames(request) => inventory::names(op, &request.cursor)?.encode_to_vec(),
             Question::FindReferenced(request) => inventory::referenced(op, &request.data)?.encode_to_vec(),
             Question::ListSnapshots(request) => {
-                lifecycle::list(op, request, self.clock.tick())?.encode_to_vec()
+                lifecycle::list(op, request, self.clock.tick(), &self.snapshots.space())?.encode_to_vec()
+            }
+            Question::ListSchedules { after } => {
+                schedule::list(op, *after, |dir| self.snapshots.schedule_failure(dir))?.encode_to_vec()
             }
             Question::DiffSnapshots(request) => diff::page(op, request)?.encode_to_vec(),
             Question::GetXattr { inode, name } => {

@@ -38,6 +38,8 @@ impl Workers {
         spawn(|w| space::run(&w.manager, |bytes| w.meta.set_free_space(bytes)).boxed());
         spawn(|w| trees::run(&w.meta.txns, &w.report).boxed());
         spawn(|w| w.meta.snapshots.run(&w.report).boxed());
+        spawn(|w| w.meta.snapshots.run_schedules(&w.report).boxed());
+        spawn(|w| w.meta.snapshots.run_space_count(&w.report).boxed());
         spawn(|w| inheritance::run(&w.meta.txns, &w.report).boxed());
         spawn(|w| w.meta.coder.run(&*w.chunks, w.coding_delay, &w.meta.retention, &w.report).boxed());
         spawn(|w| w.meta.coder.run_rebuilds(&*w.chunks, &w.report).boxed());
@@ -47,6 +49,11 @@ impl Workers {
 impl Meta {
     pub(crate) fn coder(&self) -> &Coder {
         &self.coder
+    }
+
+    /// The file data that only snapshots refer to, at the last count.
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
+        self.snapshots.space().total
     }
 
     /// Ends expired grants and removes what their holders have left. Each pass of the garbage worker begins with this.

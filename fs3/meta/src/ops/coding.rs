@@ -61,10 +61,10 @@ pub(crate) fn note_last_holder(tx: &mut Txn, data: Data) -> Result<(), MetaError
     Ok(())
 }
 
-/// The file's shares, with those marked as coded that other files hold too. Their replicas would stay, so encoding them
-/// would only add to the space in use.
-fn skipping_clones(op: &mut Op<'_>, inode: &InodeRecord) -> Result<Shares, MetaError> {
-    let mut shares: Vec<Share> = inode.shares.iter().copied().collect();
+/// Extents of the file, with those marked as coded that other files or versions hold too. Their replicas would stay, so
+/// encoding them would only add to the space in use.
+fn skipping_clones(op: &mut Op<'_>, inode: &InodeRecord, extents: &Shares) -> Result<Shares, MetaError> {
+    let mut shares: Vec<Share> = extents.iter().copied().collect();
     for share in &mut shares {
         if !is_coded(share.data) && has_other_holder(op, share.data, inode.id)? {
             share.data.1 = CODED;
@@ -125,7 +125,10 @@ pub(crate) fn begin(
     let chunk_bytes = u64::from(inode.layout.chunk_bytes.max(1));
     let is_eligible = inode.nlink > 0 && !inode.has_holes() && !inode.is_small();
     let last = inode.length.div_ceil(chunk_bytes).checked_sub(1).filter(|_| is_eligible);
-    let skipped = skipping_clones(op, &inode)?;
+    // Versions can hold the file's own data too. A file with too many extents is copied before it is encoded.
+    let extents =
+        Shares::new(inode.extents().iter().copied().collect()).unwrap_or_else(|| inode.shares.clone());
+    let skipped = skipping_clones(op, &inode, &extents)?;
     let next = inode.layout.coding.zip(last).and_then(|(scheme, last)| {
         let last = u32::try_from(last).unwrap_or(u32::MAX);
         Some((scheme, scheme.next(&skipped, last, cluster.copies)?))
@@ -169,7 +172,7 @@ pub(crate) fn finish(op: &mut Op<'_>, job: &Job) -> Result<bool, MetaError> {
     };
     // The file may have taken its data back and changed them in place, or it may have been cloned.
     let is_replaceable = inode.truncates == job.file.truncates && {
-        let skipped = skipping_clones(op, &inode)?;
+        let skipped = skipping_clones(op, &inode, &inode.shares)?;
         skipped
             .lacking_in(&inode.shares)
             .iter()

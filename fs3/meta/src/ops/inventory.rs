@@ -1,19 +1,29 @@
 //! Read-only listings of the whole namespace for the file system check: files, names and references to data.
 //!
-//! Each page is one snapshot. Two pages are not, so the client verifies whatever it concludes from several.
+//! Each page is one state of the store. Two pages are not, so the client verifies whatever it concludes from several.
+//!
+//! The versions of files in snapshots are listed only on request, because clients of 0.3.0 would misjudge them. A client asks
+//! for them with a view number as the cursor.
 
+use super::snapshot::schedule::live_path;
 use super::{coding, inline};
-use crate::error::MetaError;
-use crate::op::Op;
-use crate::schema::{DentryRecord, InodeRecord, KeptRecord, Kind, SessionRecord, keys};
+use crate::error::{MetaError, if_exists};
+use crate::history;
+use crate::limits::MAX_DEPTH;
+use crate::op::{Op, ROOT};
+use crate::schema::{DentryRecord, HistoryRecord, InodeRecord, KeptRecord, Kind, SessionRecord, keys};
 use firefly_proto::meta as wire;
 use firefly_types::{DataId, Generation, InodeId};
 use fs3_core::coding::is_coded;
+use fs3_core::snapshots::{DIRECTORY, View, is_read_only};
 use prost::Message;
 use std::collections::BTreeSet;
 
 /// Records in one page. The server's thread is busy with a page for a few milliseconds.
 const MAX_RECORDS: usize = 2048;
+
+/// Inodes in one page of versions. Each takes several reads.
+const MAX_VERSIONED_INODES: usize = 256;
 
 /// A page of files ends after so many encoded bytes, so that it fits in the head of a frame.
 const MAX_REPLY_BYTES: usize = 256 << 10;
@@ -24,12 +34,34 @@ const MAX_INLINE_BYTES: u64 = 4 << 20;
 /// The operation, for a permission error.
 const CHECK: &str = "check the file system";
 
+/// The size of a page of files.
+#[derive(Default)]
+struct PageSize {
+    reply_bytes: usize,
+    inline_bytes: u64,
+}
+
+impl PageSize {
+    fn add(&mut self, file: &wire::ListedFile, check_inline: bool) {
+        self.reply_bytes += file.encoded_len();
+        let inline = file.inode.as_ref().filter(|inode| check_inline && inode.is_small);
+        self.inline_bytes += inline.map_or(0, |inode| inode.length);
+    }
+
+    fn is_full(&self) -> bool {
+        self.reply_bytes > MAX_REPLY_BYTES || self.inline_bytes > MAX_INLINE_BYTES
+    }
+}
+
 /// One page of regular files.
 pub(crate) fn files(
     op: &mut Op<'_>,
     request: &wire::ListFilesRequest,
 ) -> Result<wire::ListFilesReply, MetaError> {
     op.cred.need_root(CHECK)?;
+    if is_read_only(InodeId(request.after)) {
+        return if request.limit == 1 { one_version(op, request) } else { versions(op, request) };
+    }
     let limit = if request.limit == 0 { MAX_RECORDS } else { MAX_RECORDS.min(request.limit as usize) };
     let from = keys::after(&keys::inode(InodeId(request.after)));
     let page = op.tx.snapshot_range(&from, &keys::inodes().1, limit)?;
@@ -37,40 +69,90 @@ pub(crate) fn files(
     let (Some((first, _)), Some((last, _))) = (page.first(), page.last()) else { return Ok(reply) };
     let (first, last) = (keys::inode_number(first)?, keys::inode_number(last)?);
     let (written, tails) = (written(op, first, last)?, tails(op, first, last)?);
-    let (mut reply_bytes, mut inline_bytes) = (0, 0);
+    let mut size = PageSize::default();
     for (key, value) in &page {
-        if reply_bytes > MAX_REPLY_BYTES || inline_bytes > MAX_INLINE_BYTES {
+        if size.is_full() {
             return Ok(reply);
         }
         let id = keys::inode_number(key)?;
         (reply.next, reply.inodes) = (id.0, reply.inodes + 1);
-        let (inode, checked) = match InodeRecord::decode(id, value) {
-            Ok(inode) if inode.kind != Kind::File => continue,
-            Ok(mut inode) => {
-                inline_bytes += if request.check_inline && inode.is_small() { inode.length } else { 0 };
-                let checked = complete(op, &mut inode, request.check_inline);
-                (
-                    wire::Inode { atime: None, mtime: None, ctime: None, btime: None, ..inode.to_wire() },
-                    checked,
-                )
-            }
-            Err(error) => (wire::Inode { inode_id: id.0, ..wire::Inode::default() }, Err(error)),
-        };
-        let damage = match checked {
-            Ok(()) => String::new(),
-            // One damaged record must not hide the state of all other files.
-            Err(error @ MetaError::Corrupt { .. }) => error.to_string(),
-            Err(error) => return Err(error),
-        };
-        let (has_writer, has_tail) = (written.contains(&id), tails.contains(&id));
-        let file = wire::ListedFile { inode: Some(inode), has_writer, has_tail, damage };
-        reply_bytes += file.encoded_len();
-        reply.files.push(file);
+        if let Some(file) = listed(op, id, value, request.check_inline)? {
+            let (has_writer, has_tail) = (written.contains(&id), tails.contains(&id));
+            size.add(&file, request.check_inline);
+            reply.files.push(wire::ListedFile { has_writer, has_tail, ..file });
+        }
     }
     if page.len() < limit {
         reply.next = 0;
     }
     Ok(reply)
+}
+
+/// One page of the versions of files, by live inode and then by age. Each has its view number in the newest snapshot that
+/// reads it. In this order, the deletion of a snapshot moves no version of another snapshot behind the cursor.
+fn versions(op: &mut Op<'_>, request: &wire::ListFilesRequest) -> Result<wire::ListFilesReply, MetaError> {
+    let (table, (view, mut id)) = (op.snapshots()?, View::split(InodeId(request.after)));
+    let mut listed_through = match view {
+        View::Snapshot(slot) => table.by_slot(slot).map_or(0, |snapshot| snapshot.id),
+        View::Live | View::Listing => u64::MAX,
+    };
+    let (mut reply, mut size) = (wire::ListFilesReply::default(), PageSize::default());
+    loop {
+        for (_, HistoryRecord(value), readers) in table.history(op.tx, &keys::inode(id))? {
+            let newest = readers.last().filter(|newest| **newest > listed_through);
+            let (Some(value), Some(snapshot)) = (value, newest.and_then(|id| table.by_id(*id))) else {
+                continue;
+            };
+            let number = snapshot.view().of(id);
+            if let Some(file) = listed(op, number, &value, request.check_inline)? {
+                size.add(&file, request.check_inline);
+                reply.files.push(file);
+            }
+            if size.is_full() {
+                return Ok(wire::ListFilesReply { next: number.0, ..reply });
+            }
+        }
+        reply.inodes += 1;
+        if reply.inodes as usize == MAX_VERSIONED_INODES {
+            return Ok(wire::ListFilesReply { next: View::Listing.of(id).0, ..reply });
+        }
+        let Some(next) = history::next_inode(op.tx, keys::inode, id)? else { return Ok(reply) };
+        (id, listed_through) = (next, 0);
+    }
+}
+
+/// The file whose view number follows the cursor, if its snapshot still exists.
+fn one_version(op: &mut Op<'_>, request: &wire::ListFilesRequest) -> Result<wire::ListFilesReply, MetaError> {
+    let id = InodeId(request.after.saturating_add(1));
+    let file = match if_exists(op.read(&keys::inode(id)))?.flatten() {
+        Some(value) => listed(op, id, &value, request.check_inline)?,
+        None => None,
+    };
+    Ok(wire::ListFilesReply { files: file.into_iter().collect(), ..Default::default() })
+}
+
+/// An inode's record as it is listed. `None`: it is no regular file.
+fn listed(
+    op: &mut Op<'_>,
+    id: InodeId,
+    value: &[u8],
+    check_inline: bool,
+) -> Result<Option<wire::ListedFile>, MetaError> {
+    let (inode, checked) = match InodeRecord::decode(id, value) {
+        Ok(inode) if inode.kind != Kind::File => return Ok(None),
+        Ok(mut inode) => {
+            let checked = complete(op, &mut inode, check_inline);
+            (wire::Inode { atime: None, mtime: None, ctime: None, btime: None, ..inode.to_wire() }, checked)
+        }
+        Err(error) => (wire::Inode { inode_id: id.0, ..wire::Inode::default() }, Err(error)),
+    };
+    let damage = match checked {
+        Ok(()) => String::new(),
+        // One damaged record must not hide the state of all other files.
+        Err(error @ MetaError::Corrupt { .. }) => error.to_string(),
+        Err(error) => return Err(error),
+    };
+    Ok(Some(wire::ListedFile { inode: Some(inode), damage, ..Default::default() }))
 }
 
 /// Adds the placement of erasure-coded data, and verifies inline data if that is wanted.
@@ -103,9 +185,34 @@ fn tails(op: &mut Op<'_>, first: InodeId, last: InodeId) -> Result<BTreeSet<Inod
     found.iter().map(|(key, _)| keys::tail_inode(key)).collect()
 }
 
+/// One path of an inode in a snapshot, without the leading slash. `None`: the snapshot is deleted.
+fn path_in_snapshot(op: &mut Op<'_>, id: InodeId) -> Result<Option<Vec<u8>>, MetaError> {
+    let (table, (View::Snapshot(slot), mut at)) = (op.snapshots()?, View::split(id)) else { return Ok(None) };
+    let (Some(snapshot), mut parts) = (table.by_slot(slot), Vec::new()) else { return Ok(None) };
+    while at != snapshot.root {
+        let link = table.links_in(op.tx, snapshot, at)?.into_iter().next();
+        let Some((parent, name)) = link.filter(|_| parts.len() < MAX_DEPTH) else { return Ok(None) };
+        parts.push(name);
+        at = parent;
+    }
+    parts.extend([snapshot.name.as_str().into(), DIRECTORY.into()]);
+    let root = live_path(op, at).ok().flatten().unwrap_or_else(|| snapshot.path.clone());
+    parts.extend(root.strip_prefix(b"/").filter(|root| !root.is_empty()).map(<[u8]>::to_vec));
+    parts.reverse();
+    Ok(Some(parts.join(&b'/')))
+}
+
 /// One page of names. The trash follows the directory entries because its keys sort after theirs.
+///
+/// A cursor that is a view number, big-endian, asks for that inode alone. Its whole path is then one name in the root.
 pub(crate) fn names(op: &mut Op<'_>, cursor: &[u8]) -> Result<wire::ListNamesReply, MetaError> {
     op.cred.need_root(CHECK)?;
+    let number = <[u8; 8]>::try_from(cursor).map(|bytes| InodeId(u64::from_be_bytes(bytes)));
+    if let Some(id) = number.ok().filter(|id| is_read_only(*id)) {
+        let name = |name| wire::ListedName { parent: ROOT.0, name, inode_id: id.0, ..Default::default() };
+        let names = path_in_snapshot(op, id)?.map(name).into_iter().collect();
+        return Ok(wire::ListNamesReply { names, next: Vec::new() });
+    }
     let trash = keys::whole_trash();
     let is_in_trash = cursor >= trash.0.as_slice();
     let (first, end) = if is_in_trash { trash.clone() } else { keys::all_dentries() };

@@ -5,6 +5,7 @@
 //! directory fails with EXDEV, so that `mv` copies it. User quotas go by the inode's owner.
 
 use crate::error::{MetaError, if_exists};
+use crate::history::SnapshotSpace;
 use crate::op::Op;
 use crate::scan::PAGE;
 use crate::schema::{DentryRecord, InodeRecord, KeptRecord, Kind, Limited, QuotaRecord, Usage, Work, keys};
@@ -155,7 +156,7 @@ pub(crate) fn set(op: &mut Op<'_>, wanted: &Wanted, number: u64) -> Result<(u64,
 }
 
 /// The wire form of a quota.
-pub(crate) fn to_wire(record: &QuotaRecord, used: Usage) -> wire::Quota {
+pub(crate) fn to_wire(number: u64, record: &QuotaRecord, used: Usage, space: &SnapshotSpace) -> wire::Quota {
     let (inode_id, uid) = match record.of {
         Limited::Directory(inode) => (inode.0, 0),
         Limited::User(uid) => (0, uid),
@@ -169,21 +170,21 @@ pub(crate) fn to_wire(record: &QuotaRecord, used: Usage) -> wire::Quota {
         used_bytes: positive(used.bytes),
         used_inodes: positive(used.inodes),
         counting: record.work != Work::Done,
-        snapshot_bytes: 0,
+        snapshot_bytes: space.quotas.get(&number).copied().unwrap_or(0),
     }
 }
 
 /// The quotas of existing directories, and the user quotas that the caller may see.
-pub(crate) fn list(op: &mut Op<'_>) -> Result<wire::ListQuotasReply, MetaError> {
+pub(crate) fn list(op: &mut Op<'_>, space: &SnapshotSpace) -> Result<wire::ListQuotasReply, MetaError> {
     let mut quotas = Vec::new();
-    for (_, record, used) in op.quotas.all() {
+    for (number, record, used) in op.quotas.all() {
         let is_visible = match record.of {
             Limited::User(uid) => op.cred.is_root() || uid == op.cred.uid,
             // Otherwise the directory is in the trash or deleted.
             Limited::Directory(inode) => op.tx.get(&keys::inode(inode))?.is_some() && op.sees(inode)?,
         };
         if is_visible {
-            quotas.push(to_wire(&record, used));
+            quotas.push(to_wire(number, &record, used, space));
         }
     }
     Ok(wire::ListQuotasReply { quotas })

@@ -43,6 +43,12 @@ pub const DECODERS: &[Decoder] = &[
         holds: vec![HoldRecord { name: "job".into(), uid: 1, expires: 2 }],
         ..SnapshotRecord::default()
     }),
+    record!(ScheduleRecord: ScheduleRecord {
+        uid: 1,
+        path: b"/a".to_vec(),
+        rules: vec![fs3_core::schedule::Rule { name: "hourly".into(), interval_s: 3600, keep: 24 }],
+        exclude: vec!["b".into()],
+    }),
     record!(Usage: Usage::default()),
     record!(QuotaRecord: QuotaRecord { of: Limited::Directory(ID), bytes: 3, inodes: 4, work: Work::Join(5) }),
     record!(Tally: Tally::default(), tally()),

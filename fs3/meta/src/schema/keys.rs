@@ -43,6 +43,7 @@ mod tag {
     pub(super) const SNAPSHOT: u8 = b'n';
     pub(super) const HISTORY: u8 = b'h';
     pub(super) const CHANGED: u8 = b'c';
+    pub(super) const SCHEDULE: u8 = b't';
 }
 
 /// Half-open range of keys.
@@ -87,7 +88,7 @@ pub fn inodes() -> KeyRange {
     under(key(tag::INODE, &[]))
 }
 
-/// The inode in a key of [`inodes`], [`sessions`], [`all_inherited`] or [`small_garbages`].
+/// The inode in a key of [`inodes`], [`sessions`], [`all_inherited`], [`small_garbages`] or [`schedules`].
 pub fn inode_number(key: &[u8]) -> Result<InodeId, MetaError> {
     number(key, 2, "inode key").map(InodeId)
 }
@@ -547,6 +548,16 @@ pub fn snapshots() -> KeyRange {
     under(key(tag::SNAPSHOT, &[]))
 }
 
+/// A directory's snapshot schedule.
+pub fn schedule(dir: InodeId) -> Vec<u8> {
+    key(tag::SCHEDULE, &[&dir.0.to_be_bytes()])
+}
+
+/// All snapshot schedules.
+pub fn schedules() -> KeyRange {
+    under(key(tag::SCHEDULE, &[]))
+}
+
 /// A key whose former values snapshots keep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Versioned<'a> {
@@ -674,6 +685,9 @@ mod tests {
         assert_eq!(changed(7, &entry), joined(b'c', &[&tag, b"D", &n, b"a"]));
         assert_eq!(history_origin(&history(&entry, 7)), Ok((entry.clone(), 7)));
         assert_eq!(changed_origin(&changed(7, &entry)), Ok((entry, 7)));
+        assert_eq!(schedule(id), joined(b't', &[&n]));
+        assert_eq!(backlink(id, InodeId(7), b"a"), joined(b'b', &[&n, &tag, b"a"]));
+        assert_eq!(last_directory(id), joined(b'l', &[&n]));
         assert_eq!(tail(id), joined(b'B', &[&n]));
         assert_eq!(cleaned(id), joined(b'a', &[&n]));
         assert_eq!(small(id), joined(b'E', &[&n]));
@@ -682,6 +696,7 @@ mod tests {
         let held = holder(data, InodeId(9));
         assert_eq!(held, joined(b'H', &[&n, &[0, 0, 0, 3], &nth(9)]));
         assert_eq!((data_id(&held), holder_inode(&held)), (Ok(data), Ok(InodeId(9))));
+        assert_eq!(version_holder(data, InodeId(9)), [&held[..], &[1]].concat());
         let left = dropped(data, 10, InodeId(9));
         assert_eq!(left, joined(b'Y', &[&n, &[0, 0, 0, 3], &nth(10), &nth(9)]));
         assert_eq!((data_id(&left), dropped_at(&left)), (Ok(data), Ok(10)));

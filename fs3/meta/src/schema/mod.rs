@@ -17,7 +17,7 @@ pub use records::{
     KeptDirectory, KeptRecord, Kind, LaneRecord, LaneReply, Lists, SessionRecord, SmallRecord, Stamp, Usage,
 };
 pub use settings::Settings;
-pub use snapshot::{HistoryRecord, HoldRecord, SnapshotRecord};
+pub use snapshot::{HistoryRecord, HoldRecord, ScheduleRecord, SnapshotRecord};
 
 #[cfg(test)]
 mod tests;

@@ -5,6 +5,7 @@ use super::codec::{Reader, Writer};
 use super::records::V1;
 use crate::error::MetaError;
 use firefly_types::InodeId;
+use fs3_core::schedule::Rule;
 use fs3_core::snapshots::{View, matches};
 
 /// A snapshot.
@@ -127,6 +128,48 @@ impl SnapshotRecord {
         [record.is_temporary, record.is_protected, record.is_deleted, record.is_released] =
             [1, 2, 4, 8].map(|bit| flags & bit != 0);
         record.holds = list(&mut r, |r| Ok(HoldRecord { name: text(r)?, uid: r.u32()?, expires: r.u64()? }))?;
+        r.end()?;
+        Ok(record)
+    }
+}
+
+/// A directory's snapshot schedule.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ScheduleRecord {
+    /// The owner of its snapshots.
+    pub uid: u32,
+    /// The directory's path when the schedule was set.
+    pub path: Vec<u8>,
+    /// At least one.
+    pub rules: Vec<Rule>,
+    /// As in [`SnapshotRecord`].
+    pub exclude: Vec<String>,
+}
+
+impl ScheduleRecord {
+    /// As stored.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut w = Writer::new(V1);
+        w.u32(self.uid).bytes(&self.path).u32(self.rules.len() as u32);
+        for rule in &self.rules {
+            w.bytes(rule.name.as_bytes()).u64(rule.interval_s).u32(rule.keep);
+        }
+        w.u32(self.exclude.len() as u32);
+        for item in &self.exclude {
+            w.bytes(item.as_bytes());
+        }
+        w.finish()
+    }
+
+    /// From the store.
+    pub fn decode(bytes: &[u8]) -> Result<Self, MetaError> {
+        let mut r = Reader::new("snapshot schedule", bytes, V1)?;
+        let record = Self {
+            uid: r.u32()?,
+            path: r.bytes()?,
+            rules: list(&mut r, |r| Ok(Rule { name: text(r)?, interval_s: r.u64()?, keep: r.u32()? }))?,
+            exclude: list(&mut r, text)?,
+        };
         r.end()?;
         Ok(record)
     }

@@ -274,3 +274,39 @@ fn a_staging_slot_has_its_documented_key() {
     assert_eq!(key, b"mg\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\x03");
     assert_eq!(keys::staging_data(&key).unwrap(), DataId(0x0102));
 }
+
+#[test]
+fn golden_snapshot_records() {
+    let snapshot = SnapshotRecord {
+        id: 1,
+        slot: 2,
+        root: InodeId(3),
+        path: b"/a".to_vec(),
+        name: "n".into(),
+        created: Stamp { seconds: 4, nanos: 5 },
+        uid: 6,
+        exclude: vec!["x/".into()],
+        excluded: vec![InodeId(7)],
+        rule: "r".into(),
+        is_temporary: true,
+        is_deleted: true,
+        holds: vec![HoldRecord { name: "h".into(), uid: 8, expires: 9 }],
+        ..SnapshotRecord::default()
+    };
+    let bytes = hex("01 0100000000000000 02000000 0300000000000000 02000000 2f61 01000000 6e \
+         0400000000000000 05000000 06000000 01000000 02000000 782f 01000000 0700000000000000 \
+         01000000 72 05 01000000 01000000 68 08000000 0900000000000000");
+    assert_eq!((snapshot.encode(), SnapshotRecord::decode(&bytes)), (bytes, Ok(snapshot)));
+
+    for (record, text) in
+        [(HistoryRecord(None), "01 00"), (HistoryRecord(Some(vec![7])), "01 01 01000000 07")]
+    {
+        assert_eq!((record.encode(), HistoryRecord::decode(&hex(text))), (hex(text), Ok(record)));
+    }
+
+    let rules = vec![fs3_core::schedule::Rule { name: "r".into(), interval_s: 3600, keep: 24 }];
+    let schedule = ScheduleRecord { uid: 6, path: b"/a".to_vec(), rules, exclude: vec!["x".into()] };
+    let bytes =
+        hex("01 06000000 02000000 2f61 01000000 01000000 72 100e000000000000 18000000 01000000 01000000 78");
+    assert_eq!((schedule.encode(), ScheduleRecord::decode(&bytes)), (bytes, Ok(schedule)));
+}

@@ -31,7 +31,7 @@ impl Snapshots {
     }
 
     /// Completes the index, unless that takes long.
-    pub(super) async fn need_index(&self) -> Result<(), MetaError> {
+    pub(crate) async fn need_index(&self) -> Result<(), MetaError> {
         self.cluster.need_format(format::FOURTH).await?;
         let began = Instant::now();
         while self.index_page().await?.is_some() {

@@ -1,15 +1,18 @@
-//! The work on snapshots that spans transactions: the [barrier] that makes one an instant, the [index] of backlinks, and
-//! the [removal] of deleted ones. [`crate::history`] explains how they are stored.
+//! The work on snapshots that spans transactions: the [barrier] that makes one an instant, the [index] of backlinks, the
+//! [removal] of deleted ones, [schedules] and the count of their [space]. [`crate::history`] explains how they are stored.
 //!
 //! * Grant: a hold keeps a snapshot for a job or a backup.
 //! * Expiry: it ends with its lifetime, if it has one.
 //! * Recall: none. The snapshot's owner can force the deletion.
-//! * Failover: snapshots and holds are stored. A barrier is lost, and the client repeats its request.
+//! * Failover: snapshots, holds and schedules are stored. A barrier is lost, and the client repeats its request. The new
+//!   leader counts the space again, and retries failed schedules at once.
 
 pub(crate) mod barrier;
 mod index;
 mod removal;
+mod schedules;
 mod sessionless;
+mod space;
 
 use crate::cluster::Cluster;
 use crate::data::FileData;
@@ -17,9 +20,19 @@ use crate::data::retention::Retention;
 use crate::ids::Ids;
 use crate::lease::recalls::Recaller;
 use crate::txn::Transactor;
+use schedules::ScheduleState;
+use space::SpaceState;
 use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, sleep};
+
+/// Leaves half of the time to clients.
+async fn throttled<T>(step: impl Future<Output = T>) -> T {
+    let (began, done) = (Instant::now(), step.await);
+    sleep(began.elapsed()).await;
+    done
+}
 
 pub(crate) struct Snapshots {
     txns: Arc<Transactor>,
@@ -34,6 +47,8 @@ pub(crate) struct Snapshots {
     turn: Mutex<()>,
     /// Changes that could add a writer to a tree wait while this is true.
     is_paused: watch::Sender<bool>,
+    schedules: ScheduleState,
+    space: SpaceState,
 }
 
 impl Snapshots {
@@ -46,6 +61,8 @@ impl Snapshots {
         retention: Arc<Retention>,
     ) -> Self {
         Self {
+            schedules: ScheduleState::new(txns.clock().monotonic()),
+            space: SpaceState::default(),
             txns,
             cluster,
             ids,

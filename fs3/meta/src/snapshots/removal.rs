@@ -1,6 +1,6 @@
 //! The worker that frees the space of deleted snapshots. It also ends expired holds and completes the index.
 
-use super::Snapshots;
+use super::{Snapshots, throttled};
 use crate::data::retention::Verdict;
 use crate::delegation::MAX_REMOVED_ATTRIBUTES;
 use crate::error::MetaError;
@@ -17,17 +17,10 @@ use firefly_types::lock;
 use fs3_core::format;
 use fs3_core::leases::LEASE;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 /// The interval between checks for expired holds, and after a failure.
 const INTERVAL: Duration = Duration::from_secs(5);
-
-/// Leaves half of the time to clients.
-async fn throttled<T>(step: impl Future<Output = T>) -> T {
-    let (began, done) = (Instant::now(), step.await);
-    sleep(began.elapsed()).await;
-    done
-}
 
 /// Returns the number of history records that it has released. With none left, it removes the snapshot's record.
 fn release_page(op: &mut Op<'_>, deleted: &SnapshotRecord) -> Result<u64, MetaError> {

@@ -53,7 +53,7 @@ async fn names_are_bytes_within_limits() {
 }
 
 /// A store whose disk is short of room when it is told so.
-struct Short(MemKv, AtomicBool);
+pub(crate) struct Short(pub(crate) MemKv, pub(crate) AtomicBool);
 
 impl Kv for Short {
     fn begin(&self) -> Txn {

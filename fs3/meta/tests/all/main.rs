@@ -19,6 +19,8 @@ mod quotas;
 mod restore;
 mod served;
 mod settings;
+mod snapshot_schedules;
+mod snapshot_space;
 mod snapshots;
 mod sole_holder;
 mod trash;

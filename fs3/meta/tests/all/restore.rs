@@ -46,7 +46,7 @@ impl Fixture {
     }
 
     /// Without `is_marked`, the store is not told that it was restored.
-    async fn restore(&mut self, backup: &Pairs, is_marked: bool) {
+    pub(crate) async fn restore(&mut self, backup: &Pairs, is_marked: bool) {
         self.kv = Arc::new(MemKv::new());
         let mut tx = self.kv.begin();
         backup.iter().for_each(|(key, value)| tx.put(key, value));

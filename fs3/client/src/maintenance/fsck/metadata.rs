@@ -8,8 +8,9 @@ use firefly_proto::meta::{
     StatFsRequest,
 };
 use firefly_proto::methods::meta as method;
-use firefly_types::{DataId, ErrorKind, Generation};
+use firefly_types::{DataId, ErrorKind, Generation, InodeId};
 use fs3_core::shares::Data;
+use fs3_core::snapshots::{View, is_read_only};
 use prost::Message;
 use std::collections::BTreeSet;
 
@@ -92,7 +93,7 @@ impl<'a> Metadata<'a> {
     }
 }
 
-/// A cursor over all files.
+/// A cursor over all files, and then over their versions in snapshots.
 pub(super) struct FilePages {
     /// `None` after the last page.
     after: Option<u64>,
@@ -107,7 +108,12 @@ impl FilePages {
     pub(super) async fn next(&mut self, metadata: &Metadata<'_>) -> Result<Option<ListFilesReply>, FsError> {
         let Some(after) = self.after else { return Ok(None) };
         let page = metadata.files(after, 0, self.check_inline).await?;
-        self.after = Some(page.next).filter(|next| *next != 0);
+        self.after = match page.next {
+            0 if is_read_only(InodeId(after)) => None,
+            // A server without snapshots has no inode after this number.
+            0 => Some(View::Listing.of(InodeId(0)).0),
+            next => Some(next),
+        };
         Ok(Some(page))
     }
 }

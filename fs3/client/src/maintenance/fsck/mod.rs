@@ -1,6 +1,6 @@
 //! The file system check: compares the metadata with the chunks on all serving replicas, in both directions, on a live cluster.
 //!
-//! 1. `metadata` lists all files. Each reference from a file to a data id and generation goes into an external sort (`sorter`).
+//! 1. `metadata` lists all files and their versions in snapshots. Each reference from a file to a data id and generation goes into an external sort (`sorter`).
 //! 2. `listing` merges the chunk lists of all targets in the same order, and `compare` joins the two streams.
 //! 3. The streams are no snapshot, so the join yields only suspects. `verify` examines each again and drops those that a
 //!    concurrent write, truncation, removal, clone or erasure coding explains.

@@ -4,6 +4,8 @@ use super::metadata::Metadata;
 use super::report::FileName;
 use crate::{FsError, ROOT};
 use firefly_proto::meta::ListedName;
+use firefly_types::InodeId;
+use fs3_core::snapshots::is_read_only;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Directories that are remembered in case a wanted file is below them. With more, each level of a path may take another pass.
@@ -15,6 +17,10 @@ pub(super) async fn find(
     inodes: &BTreeSet<u64>,
 ) -> Result<BTreeMap<u64, FileName>, FsError> {
     let mut resolver = Resolver::new(inodes, MAX_CACHED_DIRECTORIES);
+    for id in inodes.iter().filter(|id| is_read_only(InodeId(**id))) {
+        // The server knows the paths in snapshots.
+        metadata.names(&id.to_be_bytes()).await?.names.into_iter().for_each(|name| resolver.offer(name));
+    }
     while resolver.needs_pass() {
         let mut cursor = Vec::new();
         loop {

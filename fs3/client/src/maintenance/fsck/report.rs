@@ -1,13 +1,14 @@
 //! Results and progress of the check.
 
 use crate::{FsError, Orphan};
-use firefly_types::{ChainId, ChunkId, TargetId};
+use firefly_types::{ChainId, ChunkId, InodeId, TargetId};
+use fs3_core::snapshots::is_read_only;
 use std::fmt;
 
 /// Everything that one check found. Each finding was verified after the scan.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Regular files that were examined.
+    /// Regular files that were examined, with their versions in snapshots.
     pub files: u64,
     /// Chunks that were listed; the replicas of a chunk count once.
     pub chunks: u64,
@@ -61,11 +62,16 @@ pub struct FileName {
     pub path: Option<String>,
     /// The file or a directory above it is in the trash; `path` is where it was.
     pub is_in_trash: bool,
-    /// Its inode number.
+    /// Its inode number; a view number for a version in a snapshot.
     pub inode_id: u64,
 }
 
 impl FileName {
+    /// Whether it is a version in a snapshot. `path` then leads through `.snapshots`.
+    pub fn is_in_snapshot(&self) -> bool {
+        is_read_only(InodeId(self.inode_id))
+    }
+
     pub(super) fn unresolved(inode_id: u64) -> Self {
         Self { inode_id, ..Self::default() }
     }

@@ -5,10 +5,11 @@ use crate::coding::codings_of;
 use crate::data::state::{layout_of, shares_of};
 use crate::{FsError, hole_map};
 use firefly_proto::meta::ListedFile;
-use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, TargetId};
+use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, InodeId, TargetId};
 use fs3_core::coding::{Coded, Codings, is_coded};
 use fs3_core::layout::Layout;
 use fs3_core::shares::{Data, Shares, Span, uncovered};
+use fs3_core::snapshots::is_read_only;
 use fs3_core::sparse::HoleMap;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,6 +80,8 @@ pub(super) struct FileMap {
     holes: HoleMap,
     /// Bytes past the length are expected.
     may_have_excess: bool,
+    /// It is a version in a snapshot, so its own data are shared too.
+    is_version: bool,
 }
 
 impl FileMap {
@@ -95,6 +98,7 @@ impl FileMap {
             codings: codings_of(inode, &shares)?,
             holes: hole_map(inode),
             may_have_excess: file.has_writer || file.has_tail,
+            is_version: is_read_only(InodeId(inode.inode_id)),
             layout,
             shares,
         })
@@ -164,7 +168,7 @@ impl FileMap {
             }
         }
         // Shared data may be longer for another file.
-        if data == self.own && !self.may_have_excess {
+        if data == self.own && !self.may_have_excess && !self.is_version {
             findings.excess_bytes += self.excess(data, stored);
         }
     }

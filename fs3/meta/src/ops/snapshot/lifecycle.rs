@@ -1,7 +1,7 @@
 //! The creation, listing, protection, holds and deletion of snapshots.
 
 use crate::error::{MetaError, if_exists};
-use crate::history::Table;
+use crate::history::{SnapshotSpace, Table};
 use crate::ids::{clock_id, read_counter, write_counter};
 use crate::limits::{MAX_READDIR_BYTES, MAX_TARGET, check_limit};
 use crate::op::{Op, ROOT};
@@ -307,6 +307,7 @@ pub(crate) fn list(
     op: &mut Op<'_>,
     request: &wire::ListSnapshotsRequest,
     now: u64,
+    space: &SnapshotSpace,
 ) -> Result<wire::ListSnapshotsReply, MetaError> {
     let (table, dir) = (op.snapshots()?, InodeId(request.inode_id));
     let containing = table.containing(op.tx, dir)?;
@@ -320,7 +321,9 @@ pub(crate) fn list(
             return Ok(wire::ListSnapshotsReply { snapshots, end: false });
         }
         if is_listed {
-            snapshots.push(to_wire(snapshot, now));
+            let is_wanted = request.with_space && !snapshot.is_deleted;
+            let exclusive_bytes = space.exclusive.get(&snapshot.id).copied().filter(|_| is_wanted);
+            snapshots.push(wire::Snapshot { exclusive_bytes, ..to_wire(snapshot, now) });
             bytes += snapshots.last().map_or(0, Message::encoded_len);
         }
     }

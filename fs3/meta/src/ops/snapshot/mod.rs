@@ -3,6 +3,7 @@
 pub(crate) mod diff;
 pub(crate) mod lifecycle;
 pub(crate) mod preserve;
+pub(crate) mod schedule;
 pub(crate) mod view;
 
 use crate::error::MetaError;
