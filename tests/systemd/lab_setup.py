@@ -61,6 +61,7 @@ def a_user_works_from_a_laptop(operator: Operator) -> None:
 
 
 def the_backups_have_files_and_secret(operator: Operator) -> None:
+    operator.follow("Snapshots")
     operator.follow("Backups")
     machine = operator.lab.machines["gpu1"]
     machine.run("tar -tf /mnt/nfs/ann.tar.gz ann/hosts.txt; tar -tf /root/firefly-etc.tar.gz firefly/secret")

@@ -158,6 +158,11 @@ fn start_steps(dir: &Path, configurations: &[(Host, NodeConfig)]) -> Vec<String>
     if configurations.iter().any(|(_, config)| config.members().next().is_some()) {
         steps.insert(0, format!("ff --state {} store add", dir.display()));
     }
+    if configurations.iter().any(|(_, config)| config.meta.is_some()) {
+        let schedule = "fs snapshot schedule set / --hourly 24 --daily 7";
+        steps
+            .push(format!("ff --state {} {schedule}    # recommended: see docs/snapshots.md", dir.display()));
+    }
     steps
 }
 

@@ -14,6 +14,7 @@ use firefly_doctor::status::{Facts, Group, Membership, Part, Problem, Verdict, j
 use firefly_local::LocalCluster;
 use firefly_local::supervise::Restarts;
 use firefly_proto::mgmtd::RoutingTable;
+use firefly_types::ByteSize;
 use firefly_types::text::visible;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -75,6 +76,7 @@ impl Status {
             })).collect::<Vec<_>>(),
             "chains": facts.routing().map(ChainHealth::of),
             "disks": facts.routing().map(disks),
+            "snapshot_bytes": facts.routing().map(|_| facts.snapshot_bytes()),
             "redundancy": facts.routing().map(Redundancy::of),
             "problems": verdict.problems.iter().map(ToString::to_string).collect::<Vec<_>>(),
             "next_failure": verdict.next_failure,
@@ -100,6 +102,9 @@ impl Status {
                     "chains: {whole} healthy, {degraded} degraded, {down} down (replication {replication})"
                 );
                 print_disks(routing);
+                if let bytes @ 1.. = facts.snapshot_bytes() {
+                    println!("snapshots: {} of file data that no live file has", ByteSize(bytes));
+                }
                 recovery::describe(&manager.recovery).iter().for_each(|line| println!("{line}"));
             }
             (Part::Down(cause), _) if facts.has_file_system => println!("chains: unknown: {cause}"),

@@ -118,6 +118,14 @@ impl Facts {
         }
     }
 
+    /// The file data that only snapshots refer to, as the metadata server's worker has last counted them.
+    pub fn snapshot_bytes(&self) -> u64 {
+        let servers = self.manager.up().into_iter().flat_map(|manager| &manager.workers.servers);
+        let counts =
+            servers.flat_map(|server| &server.workers).filter(|worker| worker.name == "snapshot space");
+        counts.map(|worker| worker.done).max().unwrap_or(0)
+    }
+
     /// The routing table, if the cluster has a file system and its manager replies.
     pub fn routing(&self) -> Option<&RoutingTable> {
         self.manager.up().filter(|_| self.has_file_system).map(|manager| &manager.routing)

@@ -8,6 +8,7 @@ use firefly_control::disks::{Disk, Redundancy, disks};
 use firefly_control::{ChainHealth, host_of};
 use firefly_proto::mgmtd::{NodeRole, RoutingTable, WorkerState};
 use firefly_proto::scheduler::Node;
+use firefly_types::ByteSize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -255,7 +256,14 @@ fn disk(facts: &Facts, table: &RoutingTable, disk: &Disk) -> Option<Problem> {
         }
         _ => {
             let fill = disk.fill().filter(|fill| *fill > MAX_FILL)?;
-            attention(format!("{name} is {:.0} % full", fill * 100.0), "add disks, or delete files")
+            let what = format!("{name} is {:.0} % full", fill * 100.0);
+            match facts.snapshot_bytes() {
+                0 => attention(what, "add disks, or delete files"),
+                bytes => attention(
+                    format!("{what}, and snapshots hold {}", ByteSize(bytes)),
+                    "add disks, or delete files and snapshots: `ff fs snapshot list` shows what each would free",
+                ),
+            }
         }
     })
 }

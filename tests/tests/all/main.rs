@@ -53,6 +53,7 @@ mod rings;
 mod sessions;
 mod several_machines;
 mod slurm;
+mod snapshot_maintenance;
 mod snapshots;
 mod space;
 mod state_directory;

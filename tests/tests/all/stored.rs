@@ -58,6 +58,18 @@ fn check_features(cluster: &Cluster, mount: &Path) {
     assert_ne!(cat_with_key("/features/staged").code, 0, "the key reaches beyond its directory");
 }
 
+/// Takes a snapshot of the stored files, and then changes and deletes all of them.
+fn check_snapshots(cluster: &Cluster, mount: &Path) {
+    std::fs::remove_file(mount.join("new")).unwrap();
+    cluster.ff(&["fs", "snapshot", "create", "/", "stored"]).ok();
+    std::fs::write(mount.join("large"), "other").unwrap();
+    for entry in std::fs::read_dir(mount).unwrap() {
+        cluster.ff(&["fs", "rm", "-r", entry.unwrap().file_name().to_str().unwrap()]).ok();
+    }
+    check_files(&mount.join(".snapshots/stored"));
+    cluster.ff(&["fs", "fsck"]).ok();
+}
+
 /// Names and states of the jobs, in the order of the names.
 fn jobs(cluster: &Cluster) -> Vec<(String, String)> {
     let reported: serde_json::Value =
@@ -151,5 +163,6 @@ fn clusters_of_earlier_releases_open_with_every_file_and_job() {
         std::fs::write(mount.join("new"), "text").unwrap();
         cluster.unmount();
         assert_eq!(std::fs::read_to_string(cluster.dir().join("mnt0/new")).unwrap(), "text");
+        check_snapshots(&cluster, &cluster.dir().join("mnt0"));
     }
 }

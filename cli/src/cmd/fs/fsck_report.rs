@@ -66,7 +66,7 @@ fn mismatch_row(mismatch: &ReplicaMismatch) -> [String; 3] {
     });
     let mut file = mismatch.files.first().map(FileName::to_string).unwrap_or_default();
     if mismatch.files.len() > 1 {
-        file += &format!(" and {} clones", mismatch.files.len() - 1);
+        file += &format!(" and {} clones or versions", mismatch.files.len() - 1);
     }
     let example = format!("chunk {}: {}", mismatch.chunk.index, replicas.collect::<Vec<_>>().join("; "));
     [file, format!("{} on {}", mismatch.chunks, mismatch.chain), example]
@@ -99,7 +99,11 @@ fn readable(report: &Report) -> impl Iterator<Item = &DamagedFile> {
 /// Prints everything except orphaned data.
 pub(super) fn show(report: &Report) {
     let advice = "these files have lost data: restore them from a backup, or remove them";
-    section(["FILE", "LENGTH", "DAMAGE"], lost(report).map(file_row), advice);
+    let (versions, live): (Vec<_>, Vec<_>) = lost(report).partition(|file| file.name.is_in_snapshot());
+    section(["FILE", "LENGTH", "DAMAGE"], live.into_iter().map(file_row), advice);
+    let advice =
+        "these versions have lost data, also in the older snapshots that have them: delete those snapshots";
+    section(["FILE IN A SNAPSHOT", "LENGTH", "DAMAGE"], versions.into_iter().map(file_row), advice);
     let advice = "replicas differ: `ff fs target replace TARGET` rebuilds the wrong one from the others";
     section(["FILE", "CHUNKS", "REPLICAS"], report.mismatches.iter().map(mismatch_row), advice);
     let advice = "these files are readable; `ff fs workers` shows whether missing chunks are being rebuilt";
@@ -127,7 +131,9 @@ pub(super) fn show(report: &Report) {
 }
 
 fn name_json(name: &FileName) -> Value {
-    json!({ "path": name.path, "inode": name.inode_id, "in_trash": name.is_in_trash })
+    json!({
+        "path": name.path, "inode": name.inode_id, "in_trash": name.is_in_trash, "in_snapshot": name.is_in_snapshot(),
+    })
 }
 
 fn file_json(DamagedFile { name, length, findings }: &DamagedFile) -> Value {
@@ -135,6 +141,7 @@ fn file_json(DamagedFile { name, length, findings }: &DamagedFile) -> Value {
     let missing = missing.map(|m| json!({ "offset": m.offset, "bytes": m.bytes, "chain": m.chain.get() }));
     json!({
         "path": name.path, "inode": name.inode_id, "in_trash": name.is_in_trash, "length": length,
+        "in_snapshot": name.is_in_snapshot(),
         "metadata_error": findings.metadata_error, "missing_chunks": findings.missing_chunks,
         "missing_bytes": findings.missing_bytes, "first_missing": missing.collect::<Vec<_>>(),
         "degraded_stripes": findings.degraded_stripes, "excess_bytes": findings.excess_bytes,

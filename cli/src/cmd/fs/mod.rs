@@ -4,6 +4,7 @@ mod bench;
 pub(crate) mod cluster;
 mod coding;
 mod copying;
+mod df;
 mod disks;
 mod fsck;
 mod fsck_report;
@@ -103,6 +104,14 @@ pub enum FsCommand {
     /// Count the files, directories and bytes in a directory tree
     Summary {
         /// Directory to summarise
+        #[arg(default_value = "/")]
+        path: String,
+    },
+    /// Show the size, the free space and the space that snapshots hold
+    ///
+    /// Under a quota, the figures are those of the quota.
+    Df {
+        /// A directory of the file system
         #[arg(default_value = "/")]
         path: String,
     },
@@ -294,6 +303,7 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
         FsCommand::Ls { path, long } => looking::ls(&path, long, global).await,
         FsCommand::Stat { path } => looking::stat(&path, global).await,
         FsCommand::Summary { path } => summary::summary(&path, global).await,
+        FsCommand::Df { path } => df::run(&path, global).await,
         FsCommand::Info { path } => summary::info(&path, global).await,
         FsCommand::Put { options, paths } => transfer::run(Direction::Put, &paths, options, global).await,
         FsCommand::Get { options, paths } => transfer::run(Direction::Get, &paths, options, global).await,

@@ -134,6 +134,7 @@ async fn list(fs: &Vfs, global: &Global) -> Result<()> {
                 "path": (quota.inode_id != 0).then_some(name), "uid": (quota.inode_id == 0).then_some(quota.uid),
                 "bytes": limit(quota.bytes), "files": limit(quota.inodes),
                 "used_bytes": quota.used_bytes, "used_files": quota.used_inodes, "counting": quota.counting,
+                "snapshot_bytes": quota.snapshot_bytes,
             })
         };
         return print(&quotas.iter().map(entry).collect());
@@ -142,7 +143,7 @@ async fn list(fs: &Vfs, global: &Global) -> Result<()> {
         println!("no quotas; set one with `ff fs quota set`");
         return Ok(());
     }
-    let mut out = table(&["QUOTA", "USED", "MAX SIZE", "FILES", "MAX FILES", "STATE"]);
+    let mut out = table(&["QUOTA", "USED", "MAX SIZE", "FILES", "MAX FILES", "IN SNAPSHOTS", "STATE"]);
     for (name, quota) in quotas {
         let limit = |max: u64, text: String| if max == 0 { "-".to_owned() } else { text };
         out.add_row([
@@ -151,6 +152,7 @@ async fn list(fs: &Vfs, global: &Global) -> Result<()> {
             limit(quota.bytes, ByteSize(quota.bytes).to_string()),
             quota.used_inodes.to_string(),
             limit(quota.inodes, quota.inodes.to_string()),
+            ByteSize(quota.snapshot_bytes).to_string(),
             state(&quota).to_owned(),
         ]);
     }

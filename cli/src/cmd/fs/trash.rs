@@ -127,7 +127,7 @@ async fn set_retention(fs: &Vfs, path: &str, keep: Option<Duration>, global: &Gl
 }
 
 /// A duration in the largest unit that divides it, such as `7d`.
-fn format_retention(time: Duration) -> String {
+pub(super) fn format_retention(time: Duration) -> String {
     let seconds = time.as_secs();
     let units = [(86_400, "d"), (3600, "h"), (60, "m")];
     let (unit, letter) =

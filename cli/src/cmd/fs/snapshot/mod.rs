@@ -4,6 +4,7 @@ mod diff;
 mod list;
 mod names;
 mod restore;
+mod schedule;
 mod versions;
 
 use super::{connect, say};
@@ -102,6 +103,9 @@ pub enum SnapshotCommand {
         #[arg(long, conflicts_with = "to")]
         in_place: bool,
     },
+    /// Manage schedules, which take and delete snapshots automatically
+    #[command(subcommand)]
+    Schedule(schedule::ScheduleCommand),
 }
 
 /// Runs `ff fs snapshot …`.
@@ -119,6 +123,7 @@ pub(super) async fn run(command: SnapshotCommand, global: &Global) -> Result<()>
         SnapshotCommand::Diff { dir, from, to, recursive } => {
             diff::run(&fs, &dir, [&from, &to], recursive, global).await
         }
+        SnapshotCommand::Schedule(command) => schedule::run(&fs, command, global).await,
         SnapshotCommand::Versions { path } => versions::run(&fs, &path, global).await,
         SnapshotCommand::Restore { path, name, to, in_place } => {
             let restored = restore::run(&fs, (&path, &name), to.as_deref(), in_place, global).await;
