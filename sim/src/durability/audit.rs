@@ -1,19 +1,22 @@
 //! Checks of `fsck` reports against the workload's files.
 
 use super::{Rule, Violation, Workload};
+use firefly_types::InodeId;
 use fs3_client::fsck::Report;
 use fs3_client::{Credentials, Fs3, FsError};
+use fs3_core::snapshots::is_read_only;
 use std::collections::BTreeSet;
 
 async fn fsck(fs: &Fs3) -> Result<Report, FsError> {
     fs.fsck(&Credentials::ROOT, &|_| ()).await
 }
 
-/// The paths that have lost data, without those in the trash.
+/// The paths that have lost data, without those in the trash and in snapshots.
 fn damaged_paths(report: &Report) -> BTreeSet<String> {
     let damaged =
         report.damaged_files.iter().filter(|file| file.findings.has_loss() && !file.name.is_in_trash);
-    damaged.filter_map(|file| file.name.path.clone()).collect()
+    let live = damaged.filter(|file| !is_read_only(InodeId(file.name.inode_id)));
+    live.filter_map(|file| file.name.path.clone()).collect()
 }
 
 impl Workload {

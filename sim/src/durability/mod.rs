@@ -50,6 +50,8 @@ pub enum Rule {
     FsckSparesSoundFiles,
     /// `gc` leaves no orphaned data.
     NoOrphansAfterGc,
+    /// A snapshot never changes, stays readable, and leaves no record after its deletion.
+    ImmutableSnapshots,
 }
 
 /// A rule that was broken.

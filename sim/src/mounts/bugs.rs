@@ -7,7 +7,7 @@ use firefly_proto::meta::*;
 use firefly_proto::methods::{locks, meta as method};
 use firefly_types::key::VerifiedKey;
 use firefly_types::{ErrorKind, lock};
-use fs3_meta::{Meta, MetaError};
+use fs3_meta::{Meta, MetaError, SnapshotGuard};
 use prost::Message;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -120,7 +120,16 @@ pub enum Bug {
     CommitTime,
     /// A write gets the time of its commit.
     FlushTime,
+    /// The metadata server lacks one of the mechanisms of snapshots.
+    Without(SnapshotGuard),
 }
+
+/// The bugs that runs with [`super::Options::snapshots`] must find. The other guards have directed tests.
+pub const SNAPSHOT_BUGS: &[Bug] = &[
+    Bug::Without(SnapshotGuard::FileBarrier),
+    Bug::Without(SnapshotGuard::Freeze),
+    Bug::Without(SnapshotGuard::VersionHolder),
+];
 
 /// The bugs that runs with [`super::Options::pauses`] must find.
 pub const PAUSE_BUGS: &[Bug] = &[
@@ -184,6 +193,7 @@ impl Bug {
     pub fn named(name: &str) -> Option<Bug> {
         BUGS.iter()
             .chain(PAUSE_BUGS)
+            .chain(SNAPSHOT_BUGS)
             .chain(RECOVERY_BUGS.iter().map(|(bug, _)| bug))
             .copied()
             .find(|bug| format!("{bug:?}") == name)

@@ -107,7 +107,7 @@ pub(super) struct Cluster {
     pub(super) network: Arc<Network>,
     pub(super) storage: Arc<Storage>,
     pub(super) counts: Counts,
-    kv: Arc<dyn Kv>,
+    pub(super) kv: Arc<dyn Kv>,
     server: Mutex<Option<Server>>,
     clients: AtomicU64,
     /// The access keys of nodes. The other nodes have the cluster secret.
@@ -247,7 +247,19 @@ impl Cluster {
         if self.options.bug == Some(Bug::UncheckedGc) {
             meta.switch_off_orphan_check();
         }
+        if let Some(Bug::Without(guard)) = self.options.bug {
+            meta.switch_off_snapshot_guard(guard);
+        }
         let mut tasks = JoinSet::new();
+        if self.options.snapshots {
+            let meta = meta.clone();
+            tasks.spawn(async move {
+                loop {
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                    meta.remove_deleted_snapshots().await.expect("the in-memory store does not fail");
+                }
+            });
+        }
         let (age, interval) = (Duration::from_secs(10), Duration::from_secs(2));
         tasks.spawn(garbage::run(
             meta.clone(),

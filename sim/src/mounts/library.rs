@@ -190,7 +190,7 @@ impl Library {
                 let entries = fs.list_inode(&CALLER, self.resolve(path).await?.inode_id).await?;
                 Reply::Names(entries.iter().map(|e| String::from_utf8_lossy(&e.name).into_owned()).collect())
             }
-            Call::Death => unreachable!("no program does this"),
+            Call::Snapshot | Call::Death => unreachable!("no program does this"),
         })
     }
 

@@ -28,6 +28,7 @@ mod pauses;
 mod program;
 mod protocol;
 mod recovery;
+mod snapshots;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -36,7 +37,7 @@ mod trace;
 mod uncommitted;
 
 use crate::posix::{Verdict, check, overlapping_holds};
-pub use bugs::{BUGS, Bug, PAUSE_BUGS, RECOVERY_BUGS};
+pub use bugs::{BUGS, Bug, PAUSE_BUGS, RECOVERY_BUGS, SNAPSHOT_BUGS};
 use cluster::Cluster;
 use firefly_types::Nanos;
 use fs3_client::Fs3;
@@ -47,6 +48,7 @@ use library::Library;
 use program::{Absence, Mix, Program, Record, System};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use snapshots::Snapshots;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -107,6 +109,8 @@ pub struct Options {
     pub bug: Option<Bug>,
     /// Programs clone files, and files are erasure-coded.
     pub clones: bool,
+    /// Snapshots are taken, read, cloned and deleted beside the programs or the durability workload.
+    pub snapshots: bool,
     /// Runs the durability workload with lost chunks, restores and the operator's commands instead.
     pub recovery: bool,
     /// Runs the [pause workload](crate::pauses) instead.
@@ -171,6 +175,10 @@ async fn simulate(options: Options) -> Outcome {
         )
     };
     program(&nodes[0], 8, 0).prepare().await;
+    let snapshots = match options.snapshots {
+        true => Some(Snapshots::with_history(&cluster, record.clone()).await),
+        false => None,
+    };
     let uncommitted = Uncommitted::watch(nodes.iter().map(|node| (node.number, node.fs.clone())).collect());
     let until = time::elapsed() + WORKLOAD_DURATION;
     let mut programs = Vec::new();
@@ -185,12 +193,32 @@ async fn simulate(options: Options) -> Outcome {
             pause_with_deferred_changes(&cluster, &nodes[0], until).await;
         }
     };
-    tokio::join!(join_all(programs), faults, pause);
+    let users: Vec<_> = nodes.iter().map(|node| (node.fs.clone(), node.killed.clone())).collect();
+    let work = async {
+        tokio::join!(join_all(programs), faults, pause);
+    };
+    match &snapshots {
+        Some(snapshots) => {
+            let take_snapshots = async {
+                // The first snapshot recalls the delegations, which clients then avoid for a while.
+                while mix == Mix::Names && nodes[0].fs.uncommitted_changes() == 0 && time::elapsed() < until {
+                    sleep(Duration::from_millis(2)).await;
+                }
+                snapshots.run(&users, until).await;
+            };
+            tokio::join!(work, take_snapshots);
+        }
+        None => work.await,
+    }
     cluster.network.calm();
     sleep(SETTLE_TIME).await;
     for node in nodes.iter().filter(|node| !node.killed.is_cancelled()) {
         program(node, 9, 0).read_all().await;
     }
+    let snapshot_violation = match snapshots {
+        Some(snapshots) => snapshots.finish().await.err(),
+        None => None,
+    };
     let away = cluster.absences();
     away.iter().for_each(|away| record.death(away.node, away.begin, away.end));
     let hidden: Vec<Absence> = away.into_iter().chain(cluster.late()).collect();
@@ -212,6 +240,7 @@ async fn simulate(options: Options) -> Outcome {
     let shared =
         overlapping_holds(&record.holds()).map(|both| format!("two programs held the same lock: {both:?}"));
     let (violation, is_undecided) = match check(&history) {
+        _ if snapshot_violation.is_some() => (snapshot_violation, false),
         _ if shared.is_some() => (shared, false),
         Verdict::Fits => (None, false),
         Verdict::Broken(mismatch) => (Some(mismatch.to_string()), false),

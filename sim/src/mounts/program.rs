@@ -112,7 +112,7 @@ fn is_by_record(inode: u64) -> bool {
 }
 
 impl Record {
-    fn push(&self, operation: Operation) {
+    pub(super) fn push(&self, operation: Operation) {
         lock(&self.0).operations.push(operation);
     }
 

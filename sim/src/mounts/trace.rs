@@ -43,6 +43,8 @@ pub(super) fn call(node: u32, number: u16, head: &[u8], answer: &Result<Vec<u8>,
         method::RECALLED => pair::<RecalledRequest, RecalledReply>(head, reply),
         method::HOLD => pair::<HoldRequest, InodeReply>(head, reply),
         method::HOLD_NAMES => pair::<HoldNamesRequest, HoldNamesReply>(head, reply),
+        method::CREATE_SNAPSHOT => pair::<CreateSnapshotRequest, SnapshotReply>(head, reply),
+        method::DELETE_SNAPSHOT => pair::<DeleteSnapshotRequest, SnapshotReply>(head, reply),
         method::BATCH => {
             let step = |step: &BatchStep| match step.method as u16 {
                 method::NEW_FILE => pair::<NewFileRequest, ()>(&step.request, &[]),

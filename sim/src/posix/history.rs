@@ -1,6 +1,6 @@
 //! Histories: the calls of programs and their results.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// Nanoseconds on a clock that all programs of a history share.
@@ -8,6 +8,9 @@ pub type Time = u64;
 
 /// A descriptor id, unique within a history and independent of the system's descriptor number.
 pub type Fd = u64;
+
+/// All paths below a directory. A file has its inode number and contents, and a directory has `None`.
+pub type Tree = BTreeMap<String, Option<(u64, Vec<u8>)>>;
 
 /// An error number of Linux.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -179,6 +182,8 @@ pub enum Call {
         /// The directory.
         path: String,
     },
+    /// `ff fs snapshot create` of the directory under test. Its result may have been read at any later time.
+    Snapshot,
     /// Not a call: the node crashed between `begin` and `end`, and lost its caches. A restart on the same
     /// machine counts as a new node.
     Death,
@@ -210,6 +215,8 @@ pub enum Reply {
     Directory,
     /// A directory's entries, without "." and "..".
     Names(BTreeSet<String>),
+    /// The contents of a snapshot.
+    Tree(Tree),
     /// The call failed without any effect.
     Failed(Errno),
     /// The result is unknown: the program or its node crashed, or the error is ambiguous (EIO, EINTR, a
@@ -346,6 +353,7 @@ impl fmt::Display for Call {
             Call::MakeDir { path } => write!(f, "mkdir {path:?}"),
             Call::RemoveDir { path } => write!(f, "rmdir {path:?}"),
             Call::List { path } => write!(f, "list {path:?}"),
+            Call::Snapshot => write!(f, "snapshot"),
             Call::Death => write!(f, "the node crashes"),
         }
     }
@@ -364,6 +372,10 @@ impl fmt::Display for Reply {
             }
             Reply::Directory => write!(f, "a directory"),
             Reply::Names(names) => write!(f, "{names:?}"),
+            Reply::Tree(tree) => tree.iter().try_for_each(|(path, file)| match file {
+                Some((inode, bytes)) => write!(f, "{path:?} is inode {inode}, {}; ", format_bytes(bytes)),
+                None => write!(f, "{path:?} is a directory; "),
+            }),
             Reply::Failed(errno) => write!(f, "{errno:?}"),
             Reply::Unknown => write!(f, "unknown result"),
         }

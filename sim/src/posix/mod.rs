@@ -15,6 +15,6 @@ mod report;
 mod steps;
 
 pub use check::{Verdict, check};
-pub use history::{Attributes, Call, Errno, Fd, History, OpenFlags, Operation, Reply, Time};
+pub use history::{Attributes, Call, Errno, Fd, History, OpenFlags, Operation, Reply, Time, Tree};
 pub use locks::{Hold, overlapping_holds};
 pub use report::Mismatch;

@@ -1,7 +1,7 @@
 //! The sequential model of a file system: the effect of each step, and the check of its observation.
 
 use super::content::{Content, Fit, Writers};
-use super::history::{Attributes, Call, Errno, Fd, OpenFlags};
+use super::history::{Attributes, Call, Errno, Fd, OpenFlags, Tree};
 use super::steps::{Act, Step, parent};
 use std::collections::BTreeMap;
 use std::collections::hash_map::DefaultHasher;
@@ -369,6 +369,7 @@ impl State {
                 }
             }
             Act::Listed { path, is_there } => fits(self.node(path).is_some() == *is_there),
+            Act::Snapshot { tree, .. } => self.equals(tree),
             Act::Refused { call, errno } => {
                 fits(!errno.depends_on_state() || self.errors(call).contains(errno))
             }
@@ -383,6 +384,34 @@ impl State {
             }
             act => self.change_names(act),
         }
+    }
+
+    /// Checks all names and contents at once.
+    fn equals(&self, tree: &Tree) -> Fit<State> {
+        if !self.names.keys().eq(tree.keys()) {
+            return Fit::No;
+        }
+        let mut settled: Option<State> = None;
+        for (node, found) in self.names.values().zip(tree.values()) {
+            let (file, (inode, bytes)) = match (node, found) {
+                (Node::Directory, None) => continue,
+                (Node::File(file), Some(found)) => (*file, found),
+                _ => return Fit::No,
+            };
+            let number = |state: &State| state.name_inode(file, *inode);
+            let contents = |state: &State| {
+                state.seen(file, state.files[&file].content.read(0, bytes.len() as u64 + 1, bytes))
+            };
+            for check in [&number as &dyn Fn(&State) -> Fit<State>, &contents] {
+                match check(settled.as_ref().unwrap_or(self)) {
+                    Fit::No => return Fit::No,
+                    Fit::Same => {}
+                    // Each of these checks leaves one state.
+                    Fit::Then(mut states) => settled = states.pop(),
+                }
+            }
+        }
+        settled.map_or(Fit::Same, then)
     }
 
     /// `needs_end` means that the effect depends on the file's length.
@@ -518,7 +547,7 @@ impl State {
                 Some((file, _)) => touched.push(Touched::File(file)),
                 None => touched.push(Touched::Everything),
             },
-            Act::Death => touched.push(Touched::Everything),
+            Act::Snapshot { .. } | Act::Death => touched.push(Touched::Everything),
             _ => {}
         }
         touched
@@ -550,6 +579,7 @@ impl State {
             | Act::MakeDir { path }
             | Act::RemoveDir { path } => at(path),
             Act::Rename { from, to } => format!("{}, {}", at(from), at(to)),
+            Act::Snapshot { .. } => Vec::from_iter(self.names.keys().map(|path| at(path))).join("; "),
             Act::Link { fd, to } | Act::Copy { fd, to } => {
                 format!("the file is {}, {}", content(self.opened(*fd)), at(to))
             }

@@ -90,7 +90,12 @@ pub(super) fn explain(history: &History, steps: &[Step], group: &[usize], stuck:
 fn changes(call: &Call) -> bool {
     !matches!(
         call,
-        Call::Read { .. } | Call::Stat { .. } | Call::StatOpen { .. } | Call::List { .. } | Call::Sync { .. }
+        Call::Read { .. }
+            | Call::Stat { .. }
+            | Call::StatOpen { .. }
+            | Call::List { .. }
+            | Call::Sync { .. }
+            | Call::Snapshot
     )
 }
 

@@ -4,7 +4,7 @@
 //! before its file is examined or truncated, and a long read proceeds page by page. Each such part takes
 //! effect at its own moment within the operation.
 
-use super::history::{Attributes, Call, Errno, Fd, History, OpenFlags, Operation, Reply, Time};
+use super::history::{Attributes, Call, Errno, Fd, History, OpenFlags, Operation, Reply, Time, Tree};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// An atomic effect or observation.
@@ -108,6 +108,11 @@ pub(super) enum Act {
     /// The directory can be listed.
     CanList {
         path: String,
+    },
+    /// The whole tree is this. `absent` has the history's other paths.
+    Snapshot {
+        tree: Tree,
+        absent: Vec<String>,
     },
     Refused {
         call: Call,
@@ -291,6 +296,13 @@ fn acts(
             acts.extend(seen.into_iter().map(|path| Act::Listed { path, is_there: true }));
             acts
         }
+        (Call::Snapshot, Reply::Tree(tree)) => {
+            let absent = entries.values().flatten().filter(|path| !tree.contains_key(**path));
+            vec![Act::Snapshot {
+                tree: tree.clone(),
+                absent: absent.map(|path| (*path).to_owned()).collect(),
+            }]
+        }
         (Call::Death, _) => vec![Act::Death],
         (call, reply) => panic!("operation {nth} of a history: {call} cannot have the result {reply}"),
     };
@@ -383,6 +395,7 @@ impl Act {
             | Act::Listed { path, .. } => vec![path],
             Act::Link { to, .. } | Act::Copy { to, .. } => vec![to],
             Act::Rename { from, to } => vec![from, to],
+            Act::Snapshot { tree, absent } => tree.keys().chain(absent).map(String::as_str).collect(),
             Act::Refused { call, .. } => call.paths(),
             _ => vec![],
         }

@@ -3,7 +3,7 @@
 use crate::deterministic::on_own_thread;
 use crate::seeds::run_on_all_cores;
 use crate::world::{first, variable};
-use firefly_sim::mounts::{BUGS, Bug, Options, Outcome, PAUSE_BUGS, run};
+use firefly_sim::mounts::{BUGS, Bug, Options, Outcome, PAUSE_BUGS, SNAPSHOT_BUGS, run};
 use std::collections::BTreeMap;
 
 /// States that a run over many seeds must have visited.
@@ -66,6 +66,33 @@ fn promises_hold_in_runs_with_clones() {
         "FIREFLY_SIM_CLONES=1 ",
         &["chunks copied on write", "degraded stripes", "unreferenced shared chunks"],
     );
+}
+
+/// Two runs of five also have clones and erasure coding.
+fn with_snapshots(seed: u64) -> Options {
+    Options { seed, snapshots: true, clones: seed % 5 < 2, ..Options::default() }
+}
+
+#[test]
+fn promises_hold_in_runs_with_snapshots() {
+    let from = variable("FIREFLY_SIM_FROM").unwrap_or(0);
+    let seeds = from..from + variable("FIREFLY_SIM_SEEDS").unwrap_or(16);
+    all_hold(
+        &run_on_all_cores(seeds, |seed| simulate(with_snapshots(seed)), |_| false),
+        "FIREFLY_SIM_SNAPSHOTS=1 ",
+        &["snapshots taken", "snapshots read again", "snapshots deleted", "files cloned from snapshots"],
+    );
+}
+
+#[test]
+fn every_missing_guard_of_snapshots_is_found() {
+    for bug in SNAPSHOT_BUGS {
+        let run = |seed| simulate(Options { bug: Some(*bug), ..with_snapshots(seed) });
+        let outcomes = run_on_all_cores(0..300, run, |outcome| outcome.violation.is_some());
+        let found = outcomes.iter().find_map(|(seed, outcome)| Some((seed, outcome.violation.as_ref()?)));
+        let (seed, violation) = found.unwrap_or_else(|| panic!("{bug:?} was not found in 300 runs"));
+        println!("{bug:?}, seed {seed}: {}", violation.lines().next().unwrap_or_default());
+    }
 }
 
 #[test]
@@ -159,7 +186,11 @@ fn replay() {
     tracing_subscriber::fmt().with_max_level(tracing_subscriber::filter::LevelFilter::DEBUG).init();
     let clones = variable("FIREFLY_SIM_CLONES").is_some() || bug().is_some_and(Bug::needs_clones);
     let pauses = variable("FIREFLY_SIM_PAUSES").is_some();
-    let outcome = simulate(Options { seed, bug: bug(), clones, pauses, verbose: true, recovery: false });
+    let options = match variable("FIREFLY_SIM_SNAPSHOTS") {
+        Some(_) => with_snapshots(seed),
+        None => Options { seed, clones, pauses, ..Options::default() },
+    };
+    let outcome = simulate(Options { bug: bug(), verbose: true, ..options });
     println!("{} calls, {:#?}", outcome.calls, outcome.reached);
     if let Some(violation) = outcome.violation {
         panic!("seed {seed}: {violation}");

@@ -68,6 +68,19 @@ fn durability_promises_hold_through_loss_and_restore() {
     }
 }
 
+#[test]
+fn promises_of_snapshots_hold_through_restores() {
+    let from = variable("FIREFLY_SIM_FROM").unwrap_or(0);
+    let seeds = from..from + variable("FIREFLY_SIM_SEEDS").unwrap_or(6);
+    let outcomes = search(seeds, Options { snapshots: true, ..options(0) }, |_| false);
+    let summary = |(seed, outcome): &(u64, Outcome)| {
+        Some((*seed, outcome.violation.as_ref()?.lines().next()?.to_owned()))
+    };
+    let violations: Vec<_> = outcomes.iter().filter_map(summary).collect();
+    assert!(violations.is_empty(), "replay with FIREFLY_SIM_SNAPSHOTS=1: {violations:#?}");
+    assert!(outcomes.iter().any(|(_, outcome)| outcome.reached.contains_key("snapshots read again")));
+}
+
 /// In 1182, switching a file to its encoded data fails repeatedly, which once leaked each attempt's chunks. In the others, a
 /// client commits a write after a restore that has undone the write's chunks.
 #[test]
@@ -103,7 +116,8 @@ fn every_injected_bug_breaks_its_rule() {
 fn replay() {
     let Some(seed) = variable("FIREFLY_SIM_SEED") else { return };
     tracing_subscriber::fmt().with_max_level(tracing_subscriber::filter::LevelFilter::DEBUG).init();
-    let outcome = simulate(Options { bug: bug(), verbose: true, ..options(seed) });
+    let snapshots = variable("FIREFLY_SIM_SNAPSHOTS").is_some();
+    let outcome = simulate(Options { bug: bug(), snapshots, verbose: true, ..options(seed) });
     println!("{:#?}", outcome.reached);
     if let Some(violation) = outcome.violation {
         panic!("seed {seed}: {violation}");

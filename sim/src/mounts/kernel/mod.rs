@@ -200,7 +200,9 @@ impl Kernel {
             Call::Rename { from, to } => {
                 self.retry_stale(async |revalidate| self.rename(from, to, revalidate).await).await?;
             }
-            Call::Clone { .. } => unreachable!("programs of this node do not clone"),
+            Call::Clone { .. } | Call::Snapshot => {
+                unreachable!("programs of this node only make system calls")
+            }
             Call::Link { from, to } => {
                 self.retry_stale(async |revalidate| self.link(from, to, revalidate).await).await?
             }

@@ -5,9 +5,10 @@ mod operator;
 mod store;
 
 use super::cluster::{CHUNK_BYTES, Cluster, scheme};
+use super::snapshots::Snapshots;
 use super::time::elapsed;
 use super::{Options, Outcome};
-use crate::durability::{CODED, Checkpoint, Settings, Violation, Workload};
+use crate::durability::{CODED, Checkpoint, Rule, Settings, Violation, Workload};
 use fs3_client::{Credentials, Fs3};
 use operator::Operator;
 use rand::{RngExt, SeedableRng};
@@ -18,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use store::BackedUpStore;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 /// Programs work for this long in simulated time: several times the delay of the garbage worker.
 const WORKLOAD_DURATION: Duration = Duration::from_secs(50);
@@ -132,11 +134,23 @@ impl Run {
         let console = self.cluster.client(3).await;
         let storage = self.cluster.chunk_client().await;
         let mut fork = || ChaCha8Rng::seed_from_u64(rng.random());
+        let snapshots = match self.cluster.options.snapshots {
+            true => Some(Snapshots::new(&self.cluster).await),
+            false => None,
+        };
+        let take_snapshots = async {
+            if let Some(snapshots) = &snapshots {
+                let users = Vec::from_iter(clients.iter().map(|fs| (fs.clone(), CancellationToken::new())));
+                snapshots.run(&users, WORKLOAD_DURATION).await;
+            }
+            Ok(())
+        };
         tokio::try_join!(
             biased;
             self.workload.run(clients, &storage, MAX_PAUSE, is_over),
             self.inject_faults(fork()),
             operator.work(&console, fork(), is_over),
+            take_snapshots,
         )?;
         self.cluster.network.calm();
         if has_restores(self.cluster.options.seed) {
@@ -145,6 +159,9 @@ impl Run {
                 // The final flush fails for a file that the restore has undone. The client ends all the same.
                 let _ = client.shutdown().await;
             }
+        }
+        if let Some(snapshots) = snapshots {
+            snapshots.finish().await.map_err(|detail| Violation::new(Rule::ImmutableSnapshots, detail))?;
         }
         operator.audit(&*self.cluster.client(4).await).await
     }
@@ -158,7 +175,7 @@ pub(super) async fn run(options: Options) -> Outcome {
     let settings = Settings {
         seed: rng.random(),
         chunk_bytes: CHUNK_BYTES as usize,
-        loss_rate: if has_losses(options.seed) { 0.05 } else { 0.0 },
+        loss_rate: if has_losses(options.seed) && !options.snapshots { 0.05 } else { 0.0 },
         loses_coded_chunks: true,
     };
     let workload = Workload::prepare(&clients[0], settings).await.expect("the cluster is healthy");
