@@ -190,14 +190,19 @@ def torch_requests(ff: Path, mount: Path, work: Path) -> list[float]:
         shutil.rmtree(mount / "site")
 
 
-def measure(places: dict[str, Path], rounds: int, only: str) -> dict[str, dict[str, list[Sample]]]:
-    archive = places["local"] / "tree.tar"
+def make_archive(archive: Path) -> int:
+    """Returns the number of its files."""
     # Without byte code in the tree, an import would measure the compiler.
     run(sys.executable, "-E", "-c", f"import {', '.join(PACKAGES)}")
     with tarfile.open(archive, "w") as tar:
         for package in PACKAGES:
             tar.add(SITE / package, package)
-        files = sum(member.isfile() for member in tar.getmembers())
+        return sum(member.isfile() for member in tar.getmembers())
+
+
+def measure(places: dict[str, Path], rounds: int, only: str) -> dict[str, dict[str, list[Sample]]]:
+    archive = places["local"] / "tree.tar"
+    files = make_archive(archive)
     groups = {"tree": lambda top: tree_rows(top, archive, files), "images": image_rows, "large": large_rows}
     samples: dict[str, dict[str, list[Sample]]] = defaultdict(lambda: defaultdict(list))
     for number in range(rounds):

@@ -46,6 +46,11 @@ fi
 "$python" "$here/shadow.py" --json "$out/shadow.json"
 "$python" "$here/creates.py" --ff "$ff" --folder "$work" --json "$out/creates.json"
 "$python" "$here/fsck.py" --ff "$ff" --folder "$work" --json "$out/fsck.json"
+if [ "$(id -u)" = 0 ]; then
+    "$python" "$here/snapshots.py" --ff "$ff" ${OLD_FF:+--old-ff "$OLD_FF"} --directory "$work" --json "$out/snapshots.json"
+else
+    echo "snapshots were not measured: mounts need root" >&2
+fi
 "$python" "$here/survive.py" --ff "$ff" --json "$out/survive.json"
 "$python" "$here/trainers.py" --json "$out/trainers.json"
 "$python" "$here/probe.py" --json "$out/probe.json"
