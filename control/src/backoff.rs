@@ -1,11 +1,16 @@
-//! Backoff for a loop that retries forever. It logs once at the start of an outage and once at its end.
+//! Backoff for a loop that retries forever. It logs the start and the end of an outage, and its latest cause
+//! at intervals.
 
 use firefly_types::{Backoff, WireError};
 use std::time::{Duration, Instant};
 
+/// The first error of an outage is often not the one that makes it last.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
 #[derive(Default)]
 pub(crate) struct OutageBackoff {
     since: Option<Instant>,
+    last_logged: Option<Instant>,
     tries: u32,
 }
 
@@ -15,6 +20,11 @@ impl OutageBackoff {
         if self.tries == 0 {
             tracing::warn!(wanted, %error, "a request to the manager failed; retrying");
             self.since = Some(Instant::now());
+            self.last_logged = self.since;
+        } else if self.last_logged.is_some_and(|last| last.elapsed() >= LOG_INTERVAL) {
+            let (seconds, tries) = (self.since.map_or(0, |since| since.elapsed().as_secs()), self.tries);
+            tracing::warn!(wanted, %error, seconds, tries, "requests to the manager are still failing; retrying");
+            self.last_logged = Some(Instant::now());
         }
         self.tries = self.tries.saturating_add(1);
         Backoff::CLUSTER.delay(self.tries, Duration::ZERO, rand::random()).unwrap_or(Backoff::CLUSTER.most)

@@ -44,8 +44,8 @@ pub(crate) struct Members {
     learned: Mutex<BTreeMap<u64, String>>,
     /// The file that saves them for the next start.
     cache_file: Option<PathBuf>,
-    /// The addresses to which the configured ones were redirected at the last search.
-    redirected: Mutex<Vec<String>>,
+    /// The addresses in files at the last search: redirects, and those that other links have saved.
+    from_files: Mutex<Vec<String>>,
 }
 
 impl Members {
@@ -69,26 +69,27 @@ impl Members {
         if discovery.is_some() {
             configured.clear();
         }
-        let learned =
-            cache_file.as_ref().and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default();
-        let learned = Mutex::new(learned.lines().filter_map(read_line).collect());
-        Ok(Self { configured, discovery, learned, cache_file, redirected: Mutex::default() })
+        let learned = Mutex::new(read_cache(cache_file.as_deref()));
+        Ok(Self { configured, discovery, learned, cache_file, from_files: Mutex::default() })
     }
 
-    /// All addresses, after reading the redirects again.
+    /// All addresses, after reading the files again. Another link may have refreshed its list later than this one.
     pub(crate) fn candidates(&self) -> Vec<String> {
         let dirs =
             self.cache_file.as_deref().and_then(Path::parent).into_iter().chain([Path::new(MACHINE_DIR)]);
         let redirected =
             dirs.flat_map(|dir| self.configured.iter().filter_map(|address| redirect(dir, address)));
-        *lock(&self.redirected) = redirected.collect();
+        let known = lock(&self.learned).clone();
+        let saved = read_cache(self.cache_file.as_deref()).into_values();
+        let saved = saved.filter(|address| !known.values().any(|other| other == address));
+        *lock(&self.from_files) = redirected.chain(saved).collect();
         self.all()
     }
 
     /// All addresses.
     pub(crate) fn all(&self) -> Vec<String> {
         let mut all = self.configured.clone();
-        for address in lock(&self.learned).values().chain(lock(&self.redirected).iter()) {
+        for address in lock(&self.learned).values().chain(lock(&self.from_files).iter()) {
             if !all.contains(address) {
                 all.push(address.clone());
             }
@@ -122,6 +123,11 @@ impl Members {
 fn fingerprint(addresses: &[String]) -> u64 {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
     addresses.join(",").bytes().fold(0xcbf2_9ce4_8422_2325, step)
+}
+
+fn read_cache(file: Option<&Path>) -> BTreeMap<u64, String> {
+    let text = file.and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default();
+    text.lines().filter_map(read_line).collect()
 }
 
 fn read_line(line: &str) -> Option<(u64, String)> {
@@ -167,6 +173,14 @@ mod tests {
             ["one:1", "later:7400"],
             "damaged"
         );
+    }
+
+    #[test]
+    fn a_search_uses_the_addresses_that_another_link_has_learned() {
+        let dir = tempfile::tempdir().unwrap();
+        let [late, other] = [(); 2].map(|()| Members::remembered("one:1", Some(dir.path())).unwrap());
+        other.learn(vec![server(1, "one:1"), server(2, "two:1")]);
+        assert_eq!(late.candidates(), ["one:1", "two:1"]);
     }
 
     #[test]

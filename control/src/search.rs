@@ -22,6 +22,9 @@ use tonic::transport::{Channel, Endpoint, Uri};
 /// How long a search runs before it asks the followers for their leader, and the pause between two such requests.
 const REFERRAL_DELAY: Duration = Duration::from_millis(250);
 
+/// The hosts of a single-machine cluster.
+const LOCAL_HOSTS: [&str; 3] = ["127.0.0.1", "::1", "localhost"];
+
 /// The reason why no leader was found.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{why}")]
@@ -61,8 +64,9 @@ pub(crate) async fn search(
 ) -> Result<Leader, Unreachable> {
     let until = Instant::now() + timeout;
     let mut tries = JoinSet::new();
-    // The members of a single-machine cluster never move.
-    let may_move = addresses.iter().any(|address| host_of(address) != host_of(&addresses[0]));
+    // The members of a single-machine cluster never move. Elsewhere, even a single address may be that of a follower:
+    // the group may have grown, and changed its leader, since the last refresh of the list.
+    let may_move = addresses.iter().any(|address| !LOCAL_HOSTS.contains(&host_of(address)));
     for address in &addresses {
         tries.spawn(retry_dial(address.clone(), caller.clone(), until));
         if may_move {

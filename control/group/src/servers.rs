@@ -21,13 +21,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The servers of a group.
 pub struct Servers {
     store: Weak<Store>,
+    /// Empty until the members are known. Clients forget each member that a reply omits.
     known: watch::Receiver<Vec<Server>>,
 }
 
 impl Servers {
     /// Tracks the members of `store`'s group. `own` is this member. Must be called within a runtime.
     pub fn new(store: &Arc<Store>, own: Server, secret: &ClusterSecret) -> Self {
-        let (sender, known) = watch::channel(vec![own.clone()]);
+        let (sender, known) = watch::channel(Vec::new());
         tokio::spawn(poll_members(Arc::downgrade(store), own, secret.clone(), sender));
         Self { store: Arc::downgrade(store), known }
     }
@@ -40,7 +41,9 @@ impl Directory for Servers {
             let store = self.store.upgrade().ok_or_else(|| refused(StoreError::Closed))?;
             // A partitioned leader still considers itself the leader for a moment.
             store.assured().await.map_err(refused)?;
-            Ok(self.known.borrow().clone())
+            let mut known = self.known.clone();
+            let servers = known.wait_for(|servers| !servers.is_empty()).await.map(|servers| servers.clone());
+            servers.map_err(|_| refused(StoreError::Closed))
         })
     }
 }
@@ -65,6 +68,13 @@ async fn poll_members(
                 }
             }
             let before = known.borrow().clone();
+            if before.is_empty() {
+                // A member that is down delays the queries, just when clients search for its successor.
+                let address = |id| if id == own.id { own.address.clone() } else { String::new() };
+                known.send_replace(
+                    members.iter().map(|it| Server { id: it.id, address: address(it.id) }).collect(),
+                );
+            }
             let queries =
                 members.iter().map(|member| query(member, &own, clients.get(&member.address), &before));
             known.send_replace(join_all(queries).await);

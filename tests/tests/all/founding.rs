@@ -2,7 +2,7 @@
 
 use firefly_tests::machine::{Machine, run};
 use firefly_tests::netns::Lab;
-use firefly_tests::{Ran, eventually, ff, ran};
+use firefly_tests::{Ran, eventually, ff, observe, ran};
 use serde_json::Value;
 use std::fs;
 use std::path::PathBuf;
@@ -120,6 +120,25 @@ fn a_group_is_founded_once_and_a_failed_member_restarts_in_place() {
     for store in ["manager", "meta", "scheduler/store"] {
         assert!(!site.data(0).join(store).exists(), "{store}");
     }
+}
+
+#[test]
+fn a_server_that_knows_only_the_founder_finds_the_new_leader() {
+    let Some(_lab) = Lab::enter(&[]) else { return };
+    let mut site = Site::start(&["storage", CONTROL, "manager", "manager"]);
+    // As on a machine that has joined a cluster of one, and has not refreshed its list since the group grew.
+    site.machines[0].crash();
+    let config = site.machines[0].config();
+    let complete = fs::read_to_string(&config).unwrap();
+    let founder_only = complete.replace(",127.0.0.3:7400,127.0.0.4:7400", "");
+    assert_ne!(founder_only, complete);
+    fs::write(&config, founder_only).unwrap();
+    site.ff(&["store", "add"]).ok();
+    eventually("the leader has changed", || site.ff(&["store", "transfer-leader", "manager", "2"]).code == 0);
+    site.machines[0].boot();
+    eventually("the disk is in service", || {
+        observe(site.ff(&["status"]).out).contains("disks: 1 of 1 in service")
+    });
 }
 
 #[test]
