@@ -2,6 +2,7 @@
 
 use super::limits::{Setting, Version};
 use crate::config::JobLimits;
+use firefly_types::memory::{lower_to_cgroup_limits, total_bytes};
 use std::fs;
 use std::path::PathBuf;
 
@@ -25,16 +26,10 @@ impl Machine {
     /// Reads the kernel's totals, and lowers them to the limits of these cgroups and their ancestors.
     pub(crate) fn read(cgroups: &[PathBuf]) -> Self {
         let lowest = |total: u64, files: &[&str]| {
-            let ancestors = cgroups.iter().flat_map(|dir| dir.ancestors());
-            let paths = ancestors.flat_map(|dir| files.iter().map(|file| dir.join(file)));
-            paths.filter_map(|path| fs::read_to_string(path).ok()?.trim().parse().ok()).fold(total, u64::min)
+            cgroups.iter().fold(total, |total, dir| lower_to_cgroup_limits(total, dir, files))
         };
-        let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-        let kib = meminfo
-            .lines()
-            .find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse::<u64>().ok());
         Self {
-            memory_bytes: lowest(kib.unwrap_or(0) * 1024, &["memory.max", "memory.limit_in_bytes"]),
+            memory_bytes: lowest(total_bytes(), &["memory.max", "memory.limit_in_bytes"]),
             cores: super::cores(),
             processes: lowest(kernel_processes(), &["pids.max"]),
         }

@@ -25,7 +25,7 @@ pub(super) fn describe() -> Hardware {
         kernel: read("/proc/sys/kernel/osrelease"),
         cpu: field("/proc/cpuinfo", "model name"),
         cores: cores(),
-        memory_bytes: field("/proc/meminfo", "MemTotal").trim_end_matches(" kB").parse().unwrap_or(0) * 1024,
+        memory_bytes: firefly_types::memory::total_bytes(),
         rdma_ports: ports.filter_map(|port| port_rate(&port.name).map(|rate| (port.name, rate))).collect(),
     }
 }
