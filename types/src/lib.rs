@@ -15,6 +15,7 @@ pub mod backoff;
 pub mod clock;
 pub mod config;
 pub mod costs;
+pub mod crc;
 pub mod error;
 pub mod founding;
 pub mod fuzzing;

@@ -1,31 +1,7 @@
 //! CRC-32C of pieces whose ranges are summed by several threads, in any order.
 
+use firefly_types::crc::shift;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
-
-/// The CRC-32C polynomial. As in a CRC, the highest bit is the coefficient of x⁰.
-const POLYNOMIAL: u32 = 0x82f6_3b78;
-
-/// Entry `n` is the factor that moves a CRC past 2ⁿ bytes.
-const SHIFTS: [u32; 64] = {
-    let mut shifts = [1 << (31 - 8); 64];
-    let mut n = 1;
-    while n < shifts.len() {
-        shifts[n] = multiply(shifts[n - 1], shifts[n - 1]);
-        n += 1;
-    }
-    shifts
-};
-
-/// The product of two polynomials, modulo the CRC's.
-const fn multiply(mut left: u32, mut right: u32) -> u32 {
-    let mut product = 0;
-    while left != 0 {
-        product ^= right * (left >> 31);
-        left <<= 1;
-        right = (right >> 1) ^ (POLYNOMIAL * (right & 1));
-    }
-    product
-}
 
 /// The checksums of pieces. A CRC is linear, so each range adds its term without a lock.
 pub(crate) struct Checksums(Vec<(usize, AtomicU32)>);
@@ -36,14 +12,9 @@ impl Checksums {
     }
 
     /// Adds the CRC of the range of a piece that ends at `end`. Each byte must be added exactly once.
-    pub(crate) fn add(&self, piece: usize, end: usize, mut crc: u32) {
+    pub(crate) fn add(&self, piece: usize, end: usize, crc: u32) {
         let (length, sum) = &self.0[piece];
-        let mut following = length - end;
-        while following != 0 {
-            crc = multiply(crc, SHIFTS[following.trailing_zeros() as usize]);
-            following &= following - 1;
-        }
-        sum.fetch_xor(crc, Relaxed);
+        sum.fetch_xor(shift(crc, (length - end) as u64), Relaxed);
     }
 
     pub(crate) fn finish(self) -> Vec<u32> {

@@ -1,5 +1,6 @@
 //! Checksums that replicas compare: CRC-32C (Castagnoli; RFC 3720 appendix B.4).
 
+use firefly_types::crc::{append_zeros, shift};
 use std::sync::LazyLock;
 
 /// A chunk's checksum is taken over its content padded with zeros to a multiple of this, so that
@@ -14,25 +15,11 @@ pub fn payload_crc(bytes: &[u8]) -> u32 {
 /// CRC-32C of one unit of zeros: what a hole contributes.
 pub static ZERO_UNIT_CRC: LazyLock<u32> = LazyLock::new(|| crc32c::crc32c(&[0; DIGEST_UNIT]));
 
-/// Where each single bit of a checksum ends up after one more unit of bytes: shifting a CRC is
-/// linear over GF(2), so this is the whole operator.
-static SHIFT_UNIT: LazyLock<[u32; 32]> =
-    LazyLock::new(|| std::array::from_fn(|bit| crc32c::crc32c_combine(1 << bit, 0, DIGEST_UNIT)));
-
-/// `SHIFT_UNIT` for each value of each of a checksum's four bytes. Reads apply it twice for each block.
+/// The shift by one unit, for each value of each of a checksum's four bytes. Reads apply it twice for each block.
 static SHIFT_UNIT_BYTES: LazyLock<[[u32; 256]; 4]> = LazyLock::new(|| {
-    std::array::from_fn(|byte| std::array::from_fn(|value| apply(&SHIFT_UNIT, (value as u32) << (8 * byte))))
-});
-
-/// The operator of `SHIFT_UNIT`, applied 2^k times, for each k: a shift by any number of units takes
-/// as many steps as that number has bits.
-static SHIFT_POWERS: LazyLock<[[u32; 32]; 32]> = LazyLock::new(|| {
-    let mut powers = [*SHIFT_UNIT; 32];
-    for k in 1..32 {
-        let half = powers[k - 1];
-        powers[k] = std::array::from_fn(|bit| apply(&half, half[bit]));
-    }
-    powers
+    std::array::from_fn(|byte| {
+        std::array::from_fn(|value| shift((value as u32) << (8 * byte), unit_bytes(1)))
+    })
 });
 
 /// Builds a chunk's checksum from the checksums of its units, in order.
@@ -47,22 +34,13 @@ impl Digest {
 
     /// Appends `units` units of zeros.
     pub fn push_zeros(&mut self, units: u32) {
-        // The checksum of n units of zeros, by doubling: of two stretches, the first is shifted by
-        // the length of the second.
-        let (mut zeros, mut stretch) = (0, *ZERO_UNIT_CRC);
-        for k in 0..32 {
-            if units >> k & 1 != 0 {
-                zeros = apply(&SHIFT_POWERS[k], zeros) ^ stretch;
-            }
-            stretch ^= apply(&SHIFT_POWERS[k], stretch);
-        }
-        self.0 = shift_units(self.0, units) ^ zeros;
+        self.0 = append_zeros(self.0, unit_bytes(units));
     }
 
     /// Exchanges the unit that has `behind` units after it: `old` and `new` are its checksums.
     /// The rest of the content need not be known, since a checksum is linear.
     pub fn replace(&mut self, behind: u32, old: u32, new: u32) {
-        self.0 ^= shift_units(old ^ new, behind);
+        self.0 ^= shift(old ^ new, unit_bytes(behind));
     }
 
     /// Continues from a checksum that [`Digest::finish`] gave.
@@ -96,19 +74,8 @@ pub(crate) fn shift_unit(crc: u32) -> u32 {
     tables[0][a] ^ tables[1][b] ^ tables[2][c] ^ tables[3][d]
 }
 
-fn shift_units(crc: u32, units: u32) -> u32 {
-    (0..32).filter(|k| units >> k & 1 != 0).fold(crc, |crc, k| apply(&SHIFT_POWERS[k], crc))
-}
-
-/// A linear operator, given by what becomes of each bit.
-fn apply(operator: &[u32; 32], crc: u32) -> u32 {
-    let mut out = 0;
-    let mut rest = crc;
-    while rest != 0 {
-        out ^= operator[rest.trailing_zeros() as usize];
-        rest &= rest - 1;
-    }
-    out
+fn unit_bytes(units: u32) -> u64 {
+    u64::from(units) * DIGEST_UNIT as u64
 }
 
 /// Binds a unit's CRC-32C to where it belongs: the CRC-32C of `seal` followed by the unit.
@@ -154,6 +121,16 @@ mod tests {
             content[at * DIGEST_UNIT + 9] ^= 0x31;
             digest.replace(8 - at as u32, old, unit(&content, at));
             assert_eq!(digest.finish(), Digest::of(&content), "unit {at}");
+        }
+    }
+
+    #[test]
+    fn any_padding_is_removed() {
+        let mut block: Vec<u8> = (0..4096).map(|at| (at % 251) as u8 + 1).collect();
+        for length in (0..=4096).rev() {
+            block[length..].fill(0);
+            let unpadded = firefly_types::crc::remove_zeros(payload_crc(&block), 4096 - length as u64);
+            assert_eq!(unpadded, payload_crc(&block[..length]));
         }
     }
 

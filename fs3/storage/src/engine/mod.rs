@@ -59,7 +59,6 @@ mod lossy_disk;
 mod mem_disk;
 #[cfg(test)]
 pub(crate) mod null_disk;
-mod padding;
 mod pieces;
 mod plan;
 mod read;

@@ -13,9 +13,9 @@ use super::disk::Disk;
 use super::format::{PageKind, PagePtr, page_crc};
 use super::index::{LeafRef, Map, leaves_of};
 use super::leaf::{BlockPtr, LEAF_BLOCKS, Leaf};
-use super::padding::remove_zeros;
 use super::plan::{is_intact, plain_crc};
 use super::state::LeafAt;
+use firefly_types::crc::remove_zeros;
 use firefly_types::{ChunkId, lock};
 use fs3_core::target::{Digest, Meta, payload_crc};
 use smallvec::SmallVec;
@@ -287,7 +287,7 @@ impl ReadPlan {
         if !uses_digest {
             block_range(range).for_each(|index| digest.push(plain_crc(self.id, index, self.pointer(index))));
         }
-        remove_zeros(digest.finish(), range.end.next_multiple_of(BLOCK_BYTES) - range.end)
+        remove_zeros(digest.finish(), (range.end.next_multiple_of(BLOCK_BYTES) - range.end) as u64)
     }
 
     fn corrupt(&self, index: u32, ptr: BlockPtr) -> EngineError {
