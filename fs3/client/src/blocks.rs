@@ -90,7 +90,7 @@ pub(crate) fn block_bytes(chunk_bytes: u32) -> u32 {
 }
 
 impl Blocks {
-    /// The block, and whether it is new, or `None` if the budget has no room for it. A block ahead of its reader has a `share`.
+    /// The block, and whether it is new, or `None` if it would exceed the budget. A block ahead of its reader has a `share`.
     pub(crate) fn get(
         &mut self,
         block: Part,

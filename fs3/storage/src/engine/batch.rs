@@ -104,10 +104,15 @@ pub(super) fn leaf_bytes(reads: &[BlockRead<'_>]) -> usize {
     reads.iter().map(|read| read.leaves_to_fetch().count() * BLOCK_BYTES).sum()
 }
 
-/// Lists the requests of the next round. They point into `room` and into `pages`, which has [`leaf_bytes`] bytes.
-pub(super) fn start_round(reads: &mut [BlockRead<'_>], room: &mut impl Room, pages: &mut [u8]) -> Requests {
-    let mut requests = Requests::new(reads.len() + pages.len() / BLOCK_BYTES, room.readable().is_some());
-    let (start, room_bytes) = room.bytes();
+/// Lists the requests of the next round. They point into `destination` and into `pages`, which has [`leaf_bytes`] bytes.
+pub(super) fn start_round(
+    reads: &mut [BlockRead<'_>],
+    destination: &mut impl Room,
+    pages: &mut [u8],
+) -> Requests {
+    let mut requests =
+        Requests::new(reads.len() + pages.len() / BLOCK_BYTES, destination.readable().is_some());
+    let (start, destination_bytes) = destination.bytes();
     let mut pages = pages.as_chunks_mut::<BLOCK_BYTES>().0.iter_mut().enumerate();
     let mut located = Vec::new();
     for (nth, read) in reads.iter_mut().enumerate().filter(|(_, read)| !read.is_done()) {
@@ -122,7 +127,7 @@ pub(super) fn start_round(reads: &mut [BlockRead<'_>], room: &mut impl Room, pag
         if !located.is_empty() {
             let memory = start.wrapping_add(read.position);
             assert!(
-                read.blocks().end <= room_bytes && memory.addr().is_multiple_of(ALIGN),
+                read.blocks().end <= destination_bytes && memory.addr().is_multiple_of(ALIGN),
                 "a read needs aligned memory for whole blocks"
             );
             let first = block_range(&read.range).start;
@@ -136,7 +141,7 @@ pub(super) fn start_round(reads: &mut [BlockRead<'_>], room: &mut impl Room, pag
 pub(super) fn finish_round(
     reads: &mut [BlockRead<'_>],
     requests: &Requests,
-    room: &mut impl Room,
+    destination: &mut impl Room,
     pages: &[u8],
 ) -> Vec<LoadedLeaf> {
     let mut loaded = Vec::with_capacity(pages.len() / BLOCK_BYTES);
@@ -165,7 +170,7 @@ pub(super) fn finish_round(
             }
         }
     }
-    let mut memory = room.readable();
+    let mut memory = destination.readable();
     for read in reads.iter_mut().filter(|read| read.stage == Stage::DataInFlight) {
         read.stage = Stage::Done;
         if let Some(memory) = &mut memory {
@@ -206,18 +211,18 @@ impl<B: Payload> Core<B> {
         disk: &D,
         read: &mut BlockRead<'_>,
     ) -> Result<AlignedBuf, EngineError> {
-        let mut room = Own(AlignedBuf::zeroed(read.blocks().end));
+        let mut destination = Own(AlignedBuf::zeroed(read.blocks().end));
         while !read.is_done() {
             let reads = std::slice::from_mut(read);
             let mut pages = AlignedBuf::zeroed(leaf_bytes(reads));
-            let requests = start_round(reads, &mut room, &mut pages);
+            let requests = start_round(reads, &mut destination, &mut pages);
             for request in requests.list() {
-                // SAFETY: the requests point into `room` and `pages`, which nothing else uses meanwhile.
+                // SAFETY: the requests point into `destination` and `pages`, which nothing else uses meanwhile.
                 request.set_result(unsafe { requests.read_blocking(request, disk) });
             }
-            self.cache_leaves(&finish_round(reads, &requests, &mut room, &pages));
+            self.cache_leaves(&finish_round(reads, &requests, &mut destination, &pages));
         }
-        read.error.take().map_or(Ok(room.0), Err)
+        read.error.take().map_or(Ok(destination.0), Err)
     }
 
     pub(super) fn cache_leaves(&self, leaves: &[LoadedLeaf]) {
