@@ -3,10 +3,8 @@
 use crate::features::Feature;
 use crate::shim::port::{Claim, claim};
 use crate::{cgroup, container, gpu};
-use firefly_types::listen::with_max_backlog;
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, TcpListener};
 
 pub use gpu::gpu_fault;
 
@@ -27,26 +25,28 @@ pub fn unavailable_features() -> BTreeMap<String, String> {
 }
 
 /// A listener on a port from the range of jobs, for a test of firewalls. No job gets the port meanwhile.
-pub struct JobPort {
-    _listener: TcpListener,
-    claim: Claim,
-}
+pub struct JobPort(Claim);
 
 impl JobPort {
     /// The kernel completes connections, although nothing accepts them.
-    pub fn listen(ip: IpAddr) -> io::Result<Self> {
-        const MAX_RETRIES: u32 = 8;
-        let listen = |attempt| -> io::Result<Self> {
-            // The search starts elsewhere each time, so that a rule for part of the range is found eventually.
-            let mut claim = claim(firefly_types::clock::unix_ms(), attempt, false)?;
-            claim.release_socket();
-            Ok(Self { _listener: with_max_backlog(TcpListener::bind((ip, claim.port()))?)?, claim })
-        };
-        // A child that another thread has forked keeps the released socket bound until its `exec`.
-        (1..=MAX_RETRIES).fold(listen(0), |result, attempt| result.or_else(|_| listen(attempt)))
+    pub fn listen() -> io::Result<Self> {
+        // The search starts elsewhere each time, so that a rule for part of the range is found eventually.
+        let claim = claim(firefly_types::clock::unix_ms(), 0, false)?;
+        // Binding again could fail: a child that another thread has forked keeps a socket bound until its `exec`.
+        claim.listen()?;
+        Ok(Self(claim))
     }
 
     pub fn port(&self) -> u16 {
-        self.claim.port()
+        self.0.port()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_job_port_completes_connections() {
+        let port = super::JobPort::listen().unwrap();
+        std::net::TcpStream::connect(("127.0.0.1", port.port())).unwrap();
     }
 }

@@ -157,7 +157,7 @@ impl<'a> Run<'a> {
     fn start(service: &'a Service, ticket: Ticket) -> Self {
         lock(&service.tickets).push(ticket);
         let ip = Some(service.listen.ip()).filter(|_| service.host.plan.agent);
-        let rendezvous = ip.and_then(|ip| JobPort::listen(ip).ok());
+        let rendezvous = ip.and_then(|_| JobPort::listen().ok());
         let ephemeral =
             ip.and_then(|ip| std::net::TcpListener::bind((ip, 0)).and_then(with_max_backlog).ok());
         Self { service, ticket, rendezvous, ephemeral }

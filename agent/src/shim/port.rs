@@ -33,6 +33,11 @@ impl Claim {
         self.port
     }
 
+    /// Listens on the port, at all addresses.
+    pub(crate) fn listen(&self) -> io::Result<()> {
+        self.sockets.iter().try_for_each(|socket| firefly_types::listen::with_max_backlog(socket).map(drop))
+    }
+
     /// Leaves the port to the rank; the claim on its number stays.
     pub(crate) fn release_socket(&mut self) {
         self.sockets.clear();
