@@ -60,7 +60,7 @@ mod verbs;
 pub use buf::{BUF_ALIGN, Buf, BufMut, BufPool, ExternalMemory};
 pub use channel::{
     Channel, ChannelCounters, ChannelError, ChannelListener, ChannelOptions, Common, Completion,
-    HEADER_BYTES, Incoming, MOST_SOCKETS, Near, Region, connect_channel,
+    HEADER_BYTES, Incoming, MOST_SOCKETS, Near, Region, WIRE_HEADER, connect_channel,
 };
 pub use error::{CallError, HandshakeError, LinkError, WorkError};
 pub use fabric::{
@@ -80,6 +80,21 @@ pub use scatter::{Exposure, Scatter};
 /// # Errors
 /// The system gives no threads.
 pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
-    tokio::runtime::Builder::new_multi_thread().worker_threads(cores.div_ceil(2)).enable_all().build()
+    runtime_with(cores().div_ceil(2))
+}
+
+/// The runtime of a server that has its machine to itself, with a worker for every core.
+///
+/// # Errors
+/// The system gives no threads.
+pub fn dedicated_runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    runtime_with(cores())
+}
+
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, |cores| cores.get())
+}
+
+fn runtime_with(workers: usize) -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(workers).enable_all().build()
 }

@@ -82,6 +82,8 @@ pub struct Stats {
     pub tcp_bytes_sent: u64,
     /// Bytes taken from TCP, headers included.
     pub tcp_bytes_received: u64,
+    /// The heartbeats and probes among the TCP bytes of both directions. They grow with time, not with the data.
+    pub tcp_liveness_bytes: u64,
     /// Bytes given to RDMA devices, headers and steering included.
     pub rdma_bytes_sent: u64,
     /// Bytes that RDMA devices have delivered, headers and steering included.
@@ -592,6 +594,7 @@ impl Group {
             stats.shm_bytes_received = shm.1 + arena.read;
             stats.tcp_bytes_sent = tcp.0;
             stats.tcp_bytes_received = tcp.1;
+            stats.tcp_liveness_bytes = wire.tcp_liveness_bytes;
             stats.rdma_bytes_sent = rdma.0;
             stats.rdma_bytes_received = rdma.1;
             stats.copied_bytes = copied;

@@ -160,6 +160,8 @@ pub(crate) struct Wire {
     unexpected_p2p: VecDeque<UnexpectedP2p>,
     events: Vec<Event>,
     completions: Vec<Completion>,
+    /// The bytes of heartbeats and probes on TCP links, in both directions.
+    pub(crate) tcp_liveness_bytes: u64,
     /// A failure that a peer reported.
     notice: Option<ReduceError>,
 }
@@ -284,7 +286,15 @@ impl Wire {
         }
     }
 
+    fn count_liveness(&mut self, rank: u32, kind: MessageKind) {
+        let is_liveness = matches!(kind, MessageKind::Probe | MessageKind::Heartbeat);
+        if is_liveness && self.peer(rank).link.transport() == "tcp" {
+            self.tcp_liveness_bytes += firefly_net::WIRE_HEADER as u64;
+        }
+    }
+
     fn post_control(&mut self, rank: u32, header: Header) {
+        self.count_liveness(rank, header.kind);
         self.post(rank, &header, std::ptr::null(), 0, InFlight::Nothing);
     }
 
@@ -474,6 +484,7 @@ impl Wire {
 
     /// Decides where a message's payload lands.
     fn arrive(&mut self, rank: u32, header: Header, payload: usize) -> Result<(), ReduceError> {
+        self.count_liveness(rank, header.kind);
         let key = (header.sequence, header.part);
         let carries = matches!(
             header.kind,

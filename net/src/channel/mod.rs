@@ -33,6 +33,7 @@ pub use connect::connect_channel;
 pub use rdma::Common;
 pub use region::Region;
 pub use registration_cache::RegistrationCache;
+pub use wire::WIRE_HEADER;
 
 use crate::error::{HandshakeError, LinkError};
 use crate::fabric::{Fabric, FabricError};

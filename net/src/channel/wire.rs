@@ -14,7 +14,7 @@ use super::{ChannelError, HEADER_BYTES};
 pub(super) const MAGIC: [u8; 4] = *b"FFCH";
 const PREFIX: usize = 16;
 /// Bytes in front of a payload.
-pub(super) const WIRE_HEADER: usize = PREFIX + HEADER_BYTES;
+pub const WIRE_HEADER: usize = PREFIX + HEADER_BYTES;
 /// Larger than any tensor in one message; catches a stream out of step.
 pub(super) const MAX_LEN: u64 = 1 << 40;
 

@@ -14,8 +14,9 @@ const COUNT: usize = 2 << 20;
 /// the network.
 fn passes(rank: &Rank, before: &Stats, after: &Stats, nodes: &str) -> (f64, f64) {
     let by_memory = (after.memory_read - before.memory_read) + (after.memory_written - before.memory_written);
-    let sent = after.tcp_bytes_sent - before.tcp_bytes_sent;
-    let by_wire = sent + after.tcp_bytes_received - before.tcp_bytes_received;
+    // A loaded machine takes longer, and so sends more heartbeats.
+    let wire = |stats: &Stats| stats.tcp_bytes_sent + stats.tcp_bytes_received - stats.tcp_liveness_bytes;
+    let by_wire = wire(after).saturating_sub(wire(before));
     let notes = FileStore(rank.dir.clone());
     notes.set(&format!("passes {}", rank.rank), format!("{by_memory} {by_wire}").as_bytes()).unwrap();
     let mut sums = (0.0, 0.0);
