@@ -24,7 +24,10 @@ use tracing_subscriber::util::SubscriberInitExt;
 type Running<'a> = Pin<Box<dyn Future<Output = anyhow::Result<ExitCode>> + 'a>>;
 
 fn run_to_end(command: Running<'_>) -> anyhow::Result<ExitCode> {
-    let runtime = firefly_net::runtime()?;
+    run_on(firefly_net::runtime()?, command)
+}
+
+fn run_on(runtime: tokio::runtime::Runtime, command: Running<'_>) -> anyhow::Result<ExitCode> {
     let result = runtime.block_on(command);
     // Tasks that serve connections never end by themselves.
     runtime.shutdown_background();
@@ -117,7 +120,10 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
             } else {
                 "warn"
             });
-            run_to_end(Box::pin(run_async(command, &cli.global)))
+            let is_dedicated = matches!(&command, Command::Serve(args) if args.is_dedicated_storage());
+            let runtime =
+                if is_dedicated { firefly_net::dedicated_runtime() } else { firefly_net::runtime() };
+            run_on(runtime?, Box::pin(run_async(command, &cli.global)))
         }
     }
 }

@@ -133,7 +133,8 @@ pub struct StorageSection {
     /// Maximum size of each target. Default: limited only by the disk.
     pub capacity: Option<ByteSize>,
     /// Memory for the block maps of all targets of the server. 1 GiB covers about 750 GiB of data. Default: 1/16
-    /// of the memory; beside an agent 1/128, up to 4 GiB. The default is at least 64 MiB.
+    /// of the memory; beside an agent 1/128, up to 4 GiB. The default is at least 64 MiB. 0 turns the cache off: nearly
+    /// every read then also fetches its part of the map from the disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_cache: Option<ByteSize>,
     /// Name of the machine. Replicas never share a host if the cluster has enough hosts. Default: the environment

@@ -40,6 +40,15 @@ pub struct ServeArgs {
     pub ready_file: Option<PathBuf>,
 }
 
+impl ServeArgs {
+    /// Whether the node is a storage server that has its machine to itself. [`run`] reports an invalid configuration.
+    pub fn is_dedicated_storage(&self) -> bool {
+        NodeConfig::load(&self.config).is_ok_and(|config| {
+            config.storage.is_some_and(|storage| storage.is_dedicated(config.agent.is_some()))
+        })
+    }
+}
+
 /// Runs `ff serve`.
 pub async fn run(args: &ServeArgs) -> Result<()> {
     let written = NodeConfig::load(&args.config)?;

@@ -18,10 +18,15 @@ const MAX_DISKS: usize = 256;
 const HOST_VARIABLE: &str = "FIREFLY_HOST";
 
 impl StorageSection {
+    /// Whether no jobs run on the server's machine. A single-machine cluster runs its agents in other processes.
+    pub(crate) fn is_dedicated(&self, has_agent: bool) -> bool {
+        !has_agent && !self.listen.ip().is_loopback()
+    }
+
     /// The size of the map cache, on a machine with `memory_bytes`.
     pub(crate) fn map_cache_bytes(&self, memory_bytes: u64, has_agent: bool) -> u64 {
-        // Jobs leave only a small reserve to all services. A single-machine cluster runs its agents in other processes.
-        let is_shared = has_agent || self.listen.ip().is_loopback();
+        // Jobs leave only a small reserve to all services.
+        let is_shared = !self.is_dedicated(has_agent);
         let default = if is_shared { (memory_bytes / 128).min(4 << 30) } else { memory_bytes / 16 };
         self.map_cache.map_or(default.max(64 << 20), |size| size.0)
     }
