@@ -31,7 +31,7 @@ pub(super) struct TestFile {
     client: Arc<Fs3>,
     file: File,
     max_bytes: u64,
-    /// Each request holds it shared. A write that arrived after the close would leave an orphaned chunk.
+    /// Each request holds it shared. A write that began after the close would leave an orphaned chunk.
     is_open: RwLock<bool>,
 }
 

@@ -42,6 +42,8 @@ pub(crate) struct OpenInode {
     /// Handles that are open for writing.
     pub(crate) writers: AtomicUsize,
     pub(crate) background_flushes: AtomicUsize,
+    /// Direct writes that are still in flight after their cancellation.
+    pub(crate) cancelled_writes: AtomicUsize,
     pub(crate) pending_zeros: PendingZeros,
     /// It is among those that [`Shared::flush_in_background`] looks at.
     pub(crate) is_buffering: AtomicBool,
@@ -72,6 +74,7 @@ impl OpenInode {
             quieted: Notify::new(),
             writers: AtomicUsize::new(0),
             background_flushes: AtomicUsize::new(0),
+            cancelled_writes: AtomicUsize::new(0),
             pending_zeros: PendingZeros::default(),
             is_buffering: AtomicBool::new(false),
             state,

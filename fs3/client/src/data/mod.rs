@@ -11,6 +11,7 @@
 mod admission;
 pub(crate) mod atime;
 pub(crate) mod background_flush;
+mod cancellation;
 mod create;
 pub(crate) mod read_pattern;
 pub(crate) mod read_runs;

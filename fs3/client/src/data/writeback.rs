@@ -23,6 +23,13 @@ const WRITE_UNIT: usize = 1 << 20;
 /// The storage servers' block size.
 const MIN_PIECE_BYTES: u32 = 4096;
 
+/// A direct write to one chunk that is ready to be sent.
+struct PieceWrite {
+    update: Update,
+    payload: Buf,
+    truncate_epoch: u64,
+}
+
 fn is_full(result: &Result<(), FsError>) -> bool {
     result.as_ref().is_err_and(|error| error.kind() == ErrorKind::NoSpace)
 }
@@ -105,6 +112,7 @@ impl OpenInode {
     /// With `follow`, it continues while a writer keeps filling the chunk, because no other
     /// writeback would start.
     async fn send_chunk(&self, index: u32, follow: bool) {
+        self.wait_for_cancelled_writes().await;
         let mut needed = None;
         loop {
             let changed = self.changed.notified();
@@ -315,6 +323,7 @@ impl OpenInode {
     /// buffered because they are inline and travel with the attributes. If the file is no longer
     /// inline at that commit, the caller must flush again.
     pub(crate) async fn flush_data(&self) -> bool {
+        self.wait_for_cancelled_writes().await;
         let (dirty, length, truncate_epoch) = {
             let state = self.state();
             if !state.is_on_chains() {
@@ -361,11 +370,21 @@ impl OpenInode {
     }
 
     /// Writes without buffering, for `O_DIRECT` and `O_SYNC`. The caller holds the gate.
-    pub(crate) async fn write_through(&self, offset: u64, data: &Source<'_>) -> Result<(), FsError> {
+    pub(crate) async fn write_through(
+        self: &Arc<Self>,
+        offset: u64,
+        data: &Source<'_>,
+    ) -> Result<(), FsError> {
         let pieces: Vec<Piece> = self.state().layout.pieces(offset, data.len() as u64)?.collect();
         let mut sends: Vec<BoxFuture<'_, _>> = Vec::with_capacity(pieces.len());
         for piece in &pieces {
-            sends.push(Box::pin(self.write_piece(piece, data, (piece.file_offset - offset) as usize)));
+            sends.push(Box::pin(async move {
+                let begun = self.begin_piece(piece, data, (piece.file_offset - offset) as usize).await?;
+                let (inode, piece, epoch) = (self.clone(), *piece, begun.truncate_epoch);
+                let range = piece.file_offset..piece.file_offset + u64::from(piece.len);
+                let write = Box::pin(async move { inode.send_piece(&piece, begun).await });
+                self.run_to_completion(range, epoch, write).await
+            }));
         }
         let mut result = Ok(());
         for (piece, sent) in pieces.iter().zip(all(sends).await) {
@@ -385,6 +404,15 @@ impl OpenInode {
         data: &Source<'_>,
         from: usize,
     ) -> Result<(), FsError> {
+        self.send_piece(piece, self.begin_piece(piece, data, from).await?).await
+    }
+
+    async fn begin_piece(
+        &self,
+        piece: &Piece,
+        data: &Source<'_>,
+        from: usize,
+    ) -> Result<PieceWrite, FsError> {
         // Older buffered bytes of this chunk must not overwrite these later.
         self.flush_chunk(piece.index).await;
         let io = &self.shared.io;
@@ -393,15 +421,19 @@ impl OpenInode {
             Source::Pooled(data) => data.slice(range),
             data => io.payload(&data[range]).await,
         };
-        let (update, truncate_epoch) = {
-            let mut state = self.state();
-            self.order_write(&mut state)?;
-            state.forget_blocks(piece);
-            state.reads.note_write(piece.file_offset, piece.file_offset + u64::from(piece.len));
-            let update = state.update_of(UpdateKind::Write, piece);
-            (update, state.truncate_epoch)
-        };
-        let result = self.write(update, payload, truncate_epoch).await;
+        let mut state = self.state();
+        self.order_write(&mut state)?;
+        state.forget_blocks(piece);
+        state.reads.note_write(piece.file_offset, piece.file_offset + u64::from(piece.len));
+        Ok(PieceWrite {
+            update: state.update_of(UpdateKind::Write, piece),
+            payload,
+            truncate_epoch: state.truncate_epoch,
+        })
+    }
+
+    async fn send_piece(&self, piece: &Piece, write: PieceWrite) -> Result<(), FsError> {
+        let result = self.write(write.update, write.payload, write.truncate_epoch).await;
         self.state().forget_blocks(piece);
         result
     }

@@ -4,6 +4,7 @@ use crate::fakes::{CHUNK, Cluster};
 use firefly_types::ErrorKind;
 use fs3_client::{Credentials, Durability, Fs3, OpenMode, ROOT};
 use std::sync::Arc;
+use std::time::Duration;
 
 const ME: Credentials = Credentials::ROOT;
 
@@ -35,6 +36,38 @@ async fn a_swallowed_reply_repeats_the_request_and_not_the_update() {
     // The lane goes on with the next number.
     file.write_at(0, b"next", Durability::Direct).await.unwrap();
     assert_eq!(cluster.storage.state.lock().unwrap().applied.values().sum::<u32>(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cancelled_direct_write_ends_before_a_later_write_and_before_the_close() {
+    let cluster = Cluster::start().await;
+    let fs = cluster.connect().await;
+    let storage = || cluster.storage.state.lock().unwrap();
+    for (name, closes) in [("rewritten", false), ("closed", true)] {
+        let (file, arrival) = (new_file(&fs, name).await, tokio_util::sync::CancellationToken::new());
+        file.write_at(0, b"first", Durability::Direct).await.unwrap();
+        let applied = || storage().applied.values().sum::<u32>();
+        let before = applied();
+        storage().delay_update = Some(arrival.clone());
+        let sent = async {
+            while storage().delay_update.is_some() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::select! {
+            result = file.write_at(0, b"stale", Durability::Direct) => panic!("it was not delayed: {result:?}"),
+            () = sent => {}
+        }
+        let mut next = std::pin::pin!(async {
+            if closes { file.close().await } else { file.write_at(0, b"newer", Durability::Direct).await }
+        });
+        // The client's own retry may complete the delayed write first.
+        if tokio::time::timeout(Duration::from_millis(50), &mut next).await.is_err() {
+            arrival.cancel();
+            next.await.unwrap();
+        }
+        assert_eq!(applied() - before, if closes { 1 } else { 2 }, "{name}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -63,6 +63,8 @@ pub struct StorageState {
     /// They are of a release that knows no batches.
     pub is_disabled: bool,
     pub fail_updates: Option<ErrorKind>,
+    /// The next update waits for this before it is applied.
+    pub delay_update: Option<CancellationToken>,
     pub most_parallel: u32,
     parallel: u32,
     pub update_sizes: Vec<u32>,
@@ -137,6 +139,10 @@ impl Storage {
             let mut state = self.state.lock().unwrap();
             state.parallel += 1;
             state.most_parallel = state.most_parallel.max(state.parallel);
+        }
+        let delay = self.state.lock().unwrap().delay_update.take();
+        if let Some(delay) = delay {
+            delay.cancelled().await;
         }
         tokio::task::yield_now().await;
         let (swallow, result) = {
