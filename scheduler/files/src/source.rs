@@ -50,6 +50,8 @@ fn local_path(text: &str) -> Option<(&str, Option<&str>)> {
         text.starts_with(['/', '.'])
             || [".tar", ".sqsh", ".squashfs"].iter().any(|end| text.ends_with(end))
             || Path::new(text).is_file()
+            // Other directories may happen to be named like an image.
+            || Path::new(text).join("oci-layout").is_file()
     };
     let mut tagged = text.match_indices(':').map(|(at, _)| (&text[..at], Some(&text[at + 1..])));
     // A file that happens to be named like an image must not hide the registry's.
@@ -178,6 +180,17 @@ mod tests {
         for reference in ["host:5000/a@sha256:0", "host:5000/a:1"] {
             assert_eq!(without_redundant_tag(reference), reference);
         }
+    }
+
+    #[test]
+    fn a_relative_directory_is_a_path_if_it_has_an_oci_layout() {
+        let dir = tempfile::Builder::new().prefix("img").tempdir_in(".").unwrap();
+        let path = format!("{}/oci", dir.path().file_name().unwrap().display());
+        std::fs::create_dir(&path).unwrap();
+        assert_eq!(local_path(&path), None);
+        std::fs::write(format!("{path}/oci-layout"), "").unwrap();
+        assert_eq!(local_path(&path), Some((&*path, None)));
+        assert_eq!(local_path(&format!("{path}:v2")), Some((&*path, Some("v2"))));
     }
 
     #[test]
