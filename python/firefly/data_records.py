@@ -136,11 +136,7 @@ class Records(Dataset[Any]):
 
     def read(self, indices: Sequence[int]) -> Iterator[Any]:
         """Reads several samples in one request. The iterator decodes them lazily."""
-        wanted = self._checked(indices)
-        batch = self._prefetched.pop(wanted.tobytes(), None)
-        if batch is None or batch.process != os.getpid():
-            batch = _Batch(self._handle, wanted, prefetch=False)
-        contents = batch.contents(self.views)
+        contents = self._take_batch(self._checked(indices), prefetch=False).contents(self.views)
         return iter(contents) if self.decode is None else map(self.decode, contents)
 
     def prefetch(self, indices: Sequence[int]) -> None:
@@ -150,27 +146,35 @@ class Records(Dataset[Any]):
         """
         with suppress(IndexError, OSError, TypeError, ValueError):
             wanted = self._checked(indices)
-            batch = self._prefetched.pop(wanted.tobytes(), None)
-            for oldest in list(self._prefetched)[::-1][_MAX_PREFETCHED_BATCHES - 1 :]:
+            key = wanted.tobytes()
+            # Evict first, so that the new batch can reuse the memory.
+            others = [other for other in list(self._prefetched) if other != key]
+            for oldest in others[::-1][_MAX_PREFETCHED_BATCHES - 1 :]:
                 self._prefetched.pop(oldest, None)
-            if batch is None or batch.process != os.getpid():
-                batch = _Batch(self._handle, wanted, prefetch=True)
-            self._prefetched[wanted.tobytes()] = batch
+            self._prefetched[key] = self._take_batch(wanted, prefetch=True)
 
     def check(self) -> None:
         """Reads all samples, and raises an error if one is corrupt."""
         _call(_library().ffd_check, self._handle, threads())
 
+    def _take_batch(self, wanted: np.ndarray, *, prefetch: bool) -> _Batch:
+        """Removes the batch from the prefetched ones, or starts it. A forked process cannot use its parent's."""
+        batch = self._prefetched.pop(wanted.tobytes(), None)
+        if batch is None or batch.process != os.getpid():
+            return _Batch(self._handle, wanted, prefetch=prefetch)
+        return batch
+
     def _checked(self, indices: Sequence[int]) -> np.ndarray:
-        if len(indices) and np.asarray(indices).dtype.kind == "f":
+        given = np.asarray(indices).reshape(-1)
+        if given.size and given.dtype.kind == "f":
             raise TypeError(f"{self.path}: the indices of samples must be integers, not floats")
-        wanted = np.asarray(indices, np.int64).reshape(-1)
-        wanted = np.where(wanted < 0, wanted + self._length, wanted)
-        outside = (wanted < 0) | (wanted >= self._length)
+        # Compared before the conversion, which would wrap a large unsigned index.
+        outside = (given < -self._length) | (given >= self._length)
         if outside.any():
             index = indices[int(outside.argmax())]
             raise IndexError(f"{self.path}: sample {index} is out of range for {self._length} samples")
-        return wanted
+        wanted = given.astype(np.int64, copy=False)
+        return np.where(wanted < 0, wanted + self._length, wanted)
 
     def __getstate__(self) -> dict[str, Any]:
         options = {"path": self.path, "decode": self.decode, "cache": self.cache, "views": self.views}
