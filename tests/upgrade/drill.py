@@ -4,7 +4,7 @@
 
 `FF` are the binaries of the two releases. Roles are replaced one after the other by `ff up --restart`, as an operator would, while
 fio writes and verifies, a job of two ranks trains, short jobs are submitted and files are made, renamed and read, on a mount of
-each release. Needs root, FUSE and fio.
+each release. The ring library of each release, which is beside its `FF`, writes and reads on both mounts. Needs root, FUSE and fio.
 """
 
 import argparse
@@ -17,8 +17,11 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from pathlib import Path
+
+from ring import BLOCK, BLOCKS, Ring
 
 MAX_LATENCY_S = 2.0
 """The maximum latency of a call, in seconds."""
@@ -103,6 +106,24 @@ def use_files(monitor: Monitor, name: str, directory: Path) -> None:
         time.sleep(0.05)
 
 
+def use_ring(monitor: Monitor, name: str, ff: str, path: Path, mounts: list[Path]) -> None:
+    """Writes through the ring of `ff`'s release. Reads back through it, and on all `mounts`, which may become more."""
+
+    def round_trip(ring: Ring) -> None:
+        content = os.urandom(BLOCKS * BLOCK)
+        ring.write(content)
+        assert ring.read() == content, f"the ring has read the wrong contents of {path}"
+        for mount in mounts:
+            assert (mount / path.name).read_bytes() == content, f"{mount / path.name} has the wrong contents"
+
+    try:
+        with closing(Ring(str(Path(ff).resolve().with_name("libfs3ring.so")), path)) as ring:
+            while not monitor.stop.wait(0.2):
+                monitor.call(name, partial(round_trip, ring))
+    except OSError as error:
+        monitor.record(name, 0, monitor.phase, error)
+
+
 def submit(monitor: Monitor, programs: dict[str, str], state: Path) -> None:
     """Submits short jobs, alternating between the two releases' binaries."""
 
@@ -159,6 +180,16 @@ def main() -> None:
         ]
         for user in users:
             user.start()
+        mounted: list[Path] = []
+
+        def start_rings(name: str, mount: Path) -> None:
+            mounted.append(mount)
+            for ring, ff in ("old", before), ("new", now):
+                arguments = (monitor, f"{name}: {ring} ring", ff, mount / f"{ring}-ring-{mount.name}", mounted)
+                users.append(threading.Thread(target=use_ring, args=arguments))
+                users[-1].start()
+
+        start_rings("old mount", mounts["before"])
 
         def run_phase(phase: str, *words: str) -> None:
             monitor.phase = phase
@@ -179,6 +210,7 @@ def main() -> None:
         run(now, state, "fs", "mount", str(mounts["now"]))
         users.append(threading.Thread(target=use_files, args=(monitor, "new mount", mounts["now"] / "others")))
         users[-1].start()
+        start_rings("new mount", mounts["now"])
         time.sleep(5)
         assert can_roll_back() == has_older_format, "the upgrade was finalised without `ff upgrade finish`"
         run_phase("rollback", "up", "--restart", "--with", before)

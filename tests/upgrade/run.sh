@@ -11,12 +11,13 @@ case $release in
 esac
 
 before=$PWD/.cache/releases/$release
-if [ ! -x "$before/ff" ]; then
+if [ ! -x "$before/ff" ] || [ ! -f "$before/libfs3ring.so" ]; then
     source=$(mktemp -d)
     trap 'rm -rf "$source"' EXIT
     git archive "$release" | tar -x -C "$source"
-    (cd "$source" && cargo build --release -p firefly-cli --target-dir "$source/target")
+    (cd "$source" && cargo build --release -p firefly-cli -p fs3-ring --target-dir "$source/target")
     install -D --strip "$source/target/release/ff" "$before/ff"
+    install --strip "$source/target/release/libfs3ring.so" "$before"
 fi
-cargo build --release -p firefly-cli
+cargo build --release -p firefly-cli -p fs3-ring
 python3 tests/upgrade/drill.py --before "$before/ff" --now target/release/ff "$@"
