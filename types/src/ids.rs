@@ -3,6 +3,11 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
+/// A text that is not an ID. It holds the prefix of the expected kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected an ID such as {0}3")]
+pub struct ParseIdError(&'static str);
+
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident($inner:ty), $prefix:literal) => {
         $(#[$doc])*
@@ -36,11 +41,11 @@ macro_rules! id {
         }
 
         impl std::str::FromStr for $name {
-            type Err = std::num::ParseIntError;
+            type Err = ParseIdError;
 
             /// Accepts the displayed form and the bare number.
             fn from_str(s: &str) -> Result<Self, Self::Err> {
-                s.strip_prefix($prefix).unwrap_or(s).parse().map(Self)
+                s.strip_prefix($prefix).unwrap_or(s).parse().map(Self).map_err(|_| ParseIdError($prefix))
             }
         }
     };
@@ -172,7 +177,7 @@ mod tests {
         assert_eq!(job.to_string(), "j42");
         assert_eq!("j42".parse(), Ok(job));
         assert_eq!("42".parse(), Ok(job));
-        assert!("n42".parse::<JobId>().is_err());
+        assert_eq!("n42".parse::<JobId>().unwrap_err().to_string(), "expected an ID such as j3");
         let cluster = ClusterId(0xfeed);
         assert_eq!(cluster.to_string().parse(), Ok(cluster));
     }

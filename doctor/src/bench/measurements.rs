@@ -115,6 +115,8 @@ pub struct Links {
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Measurements {
     pub replication: u32,
+    /// The chains that lack replicas or are down, before the benchmark.
+    pub degraded_chains: usize,
     pub machines: Vec<Machine>,
     pub disks: Vec<Disk>,
     pub clients: Vec<Client>,

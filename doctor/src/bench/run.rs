@@ -8,7 +8,7 @@ use crate::protocol::{PORT, Request, Ticket};
 use crate::session::{Connector, Session, Silence};
 use anyhow::Result;
 use firefly_context::Context;
-use firefly_control::host_of;
+use firefly_control::{ChainHealth, host_of};
 use firefly_proto::mgmtd::RoutingTable;
 use futures::future::join_all;
 use serde::de::DeserializeOwned;
@@ -133,6 +133,8 @@ impl<'a> Benchmark<'a> {
         progress: impl Fn(&str),
     ) -> Result<Measurements> {
         self.results.replication = table.replication;
+        let ChainHealth { degraded, down, .. } = ChainHealth::of(table);
+        self.results.degraded_chains = degraded + down;
         let machine_of = self.add_machines(table, names).await?;
         let before = watch_cpus(&mut self.services, IDLE_SAMPLE_TIME).await;
         self.results.machines.iter_mut().zip(before).for_each(|(machine, busy)| machine.cpu_before = busy);

@@ -9,6 +9,7 @@ mod tests;
 use super::measurements::{Flow, Measurements, Workload};
 use crate::finding::Finding;
 use crate::words::list;
+use firefly_console::plural;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -69,6 +70,8 @@ pub struct Comparison {
     /// The lowest limits that hold.
     pub disks: Option<Limit>,
     pub network: Option<Limit>,
+    /// The lowest limit that fs3 has exceeded, and that therefore does not count.
+    pub dropped: Option<Limit>,
     /// The rate of fs3 relative to the lower of those.
     pub efficiency: Option<f64>,
     pub bottleneck: Bottleneck,
@@ -119,8 +122,10 @@ impl fmt::Display for Bottleneck {
 /// Compares fs3 with the hardware, and finds the parts that are slower than their peers.
 pub fn judge(measured: &Measurements) -> Verdict {
     let links = link_rates(measured);
-    let workloads = Workload::ALL.map(|workload| compare(measured, &links, workload)).into();
-    Verdict { workloads, findings: findings(measured, &links), links }
+    let workloads: Vec<_> = Workload::ALL.map(|workload| compare(measured, &links, workload)).into();
+    let mut findings = findings(measured, &links);
+    findings.extend(caveats(measured, &links, &workloads));
+    Verdict { workloads, links, findings }
 }
 
 /// A machine's best round counts, because a slow peer spoils only some rounds.
@@ -290,7 +295,8 @@ fn compare(measured: &Measurements, links: &[LinkRates], workload: Workload) -> 
         }
         None => avoided.map_or(Bottleneck::Software, |limit| Bottleneck::Suspect(limit.resource.clone())),
     };
-    Comparison { workload, fs3, disks, network, efficiency, bottleneck }
+    let dropped = avoided.filter(|limit| fs3.is_some_and(|fs3| fs3 > limit.rate * MAX_EXCESS)).cloned();
+    Comparison { workload, fs3, disks, network, dropped, efficiency, bottleneck }
 }
 
 /// The indices of the slow rates, each with its rate and the median. Of two rates, the higher is the median.
@@ -366,4 +372,41 @@ fn findings(measured: &Measurements, links: &[LinkRates]) -> Vec<Finding> {
             .push(Finding::note("load", problem, "repeat the benchmark on an idle cluster").on(list(&busy)));
     }
     findings
+}
+
+/// The circumstances that the reader needs to interpret the tables.
+fn caveats(measured: &Measurements, links: &[LinkRates], workloads: &[Comparison]) -> Vec<Finding> {
+    let mut caveats = Vec::new();
+    if measured.degraded_chains > 0 {
+        let chains = plural(measured.degraded_chains, "chain");
+        let problem =
+            format!("replicas are missing in {chains}, so the results are not those of a healthy cluster");
+        caveats.push(Finding::warning(
+            "chains",
+            problem,
+            "repeat the benchmark when `ff status --check` passes",
+        ));
+    }
+    for &Comparison { workload, ref dropped, .. } in workloads {
+        let Some(Limit { resource, rate }) = dropped else { continue };
+        let (name, rate) = (workload.name(), workload.format(*rate));
+        let problem = format!(
+            "fs3 ({name}) exceeded the limit of {rate} for {resource}, so the table omits that limit: fs3 avoided a \
+             slow part, a cache served it, or other load slowed the raw test"
+        );
+        caveats.push(Finding::note(
+            "limit",
+            problem,
+            "repeat the benchmark on an idle cluster, with a larger --size",
+        ));
+    }
+    let nominal = measured.machines.iter().zip(links).filter(|(_, link)| link.is_nominal);
+    let nominal: Vec<&String> = nominal.map(|(machine, _)| &machine.name).collect();
+    if !nominal.is_empty() {
+        let problem = "RDMA links are not measured: the network limit uses the ports' nominal rates, and misses a \
+                       faulty cable or a congested switch";
+        let fix = "measure RDMA with `ff reduce doctor` in a job, or with `ib_write_bw`";
+        caveats.push(Finding::note("rdma", problem, fix).on(list(&nominal)));
+    }
+    caveats
 }

@@ -31,10 +31,15 @@ pub struct BenchArgs {
     #[arg(long, default_value = "256MiB", default_value_if("cluster", "true", "4GiB"))]
     pub size: ByteSize,
     /// Duration of each random I/O phase. With --cluster, of every phase, at most 30
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=3600))]
+    #[arg(long, default_value_t = 3, value_parser = parse_seconds)]
     pub seconds: u32,
     #[command(flatten)]
     pub cluster: cluster::ClusterArgs,
+}
+
+fn parse_seconds(text: &str) -> Result<u32, &'static str> {
+    let seconds = text.parse().ok().filter(|seconds| (1..=3600).contains(seconds));
+    seconds.ok_or("a phase lasts a whole number of seconds, from 1 to 3600, or to 30 with --cluster")
 }
 
 const PAGE: usize = 4096;

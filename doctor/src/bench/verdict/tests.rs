@@ -175,3 +175,22 @@ fn missing_or_contradictory_measurements_blame_nothing() {
         assert!(matches!(read(&measured).bottleneck, Bottleneck::Unknown(_)), "change {number}");
     }
 }
+
+#[test]
+fn degraded_chains_dropped_limits_and_nominal_links_are_explained() {
+    let mut measured = cluster(&[1000.0; 8], &[100.0; 4], 4, 190.0);
+    measured.degraded_chains = 3;
+    measured.machines[7].hardware =
+        Some(Hardware { rdma_ports: [("mlx5_0".into(), 1000.0)].into(), ..Hardware::default() });
+    measured.clients[3].uses_rdma = true;
+    measured.clients.iter_mut().for_each(|client| _ = client.rates.insert(Workload::Read, 150.0));
+    assert_eq!(blamed(&measured), ["chains ", "limit ", "rdma m7"]);
+    let Verdict { workloads, findings, .. } = judge(&measured);
+    assert!(findings[0].problem.contains("3 chains"), "{}", findings[0]);
+    assert!(
+        findings[1].problem.contains("(read, 1 MiB) exceeded the limit of 400B/s for the disks"),
+        "{}",
+        findings[1]
+    );
+    assert_eq!((&workloads[1].disks, rounded(workloads[1].dropped.clone())), (&None, Some(400.0)));
+}

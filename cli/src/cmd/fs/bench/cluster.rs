@@ -23,7 +23,7 @@ pub struct ClusterArgs {
     /// Compare fs3 on all nodes with the raw disks and links, instead of testing a directory
     #[arg(long)]
     cluster: bool,
-    /// With --cluster: the compute nodes that act as clients [default: all]
+    /// With --cluster: the IDs of the compute nodes that act as clients, as in `ff node ls` [default: all]
     #[arg(long, value_name = "NODE,...", value_delimiter = ',', conflicts_with = "dir")]
     nodes: Vec<NodeId>,
     /// With --cluster: the time to wait for busy nodes before starting without them [default: 30s]
