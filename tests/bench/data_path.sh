@@ -17,6 +17,11 @@ mkdir -p "$out"
     cargo test -p fs3-fuse --test mounted -- --nocapture cost
     cargo test --profile sim -p fs3-storage --lib -- --nocapture --ignored slow_cost
     cargo test --profile sim -p fs3-fuse --test mounted -- --nocapture --ignored slow_cost
+    if command -v valgrind >/dev/null; then
+        runner="target.'cfg(unix)'.runner = ['$python', '$here/instructions.py']"
+        cargo test --config "$runner" --profile sim -p fs3-storage --lib
+        cargo test --config "$runner" --profile sim -p fs3-fuse --test mounted
+    fi
 } >"$out/instruments.txt"
 
 code=0

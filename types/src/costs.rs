@@ -64,6 +64,22 @@ impl Costs {
     }
 }
 
+/// Runs under callgrind count the calling thread's instructions from here to [`end_instruction_count`].
+/// `tests/bench/instructions.py` finds both functions by name.
+#[cfg(debug_assertions)]
+#[inline(never)]
+pub fn start_instruction_count() {
+    // Identical functions would be merged.
+    std::hint::black_box(1_u8);
+}
+
+/// See [`start_instruction_count`].
+#[cfg(debug_assertions)]
+#[inline(never)]
+pub fn end_instruction_count() {
+    std::hint::black_box(2_u8);
+}
+
 /// The system allocator, with a count of allocations. A test program installs it with `#[global_allocator]`.
 pub struct CountingAllocator;
 

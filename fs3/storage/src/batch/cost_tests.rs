@@ -9,7 +9,7 @@ use crate::engine::null_disk;
 use crate::node::Node;
 use firefly_net::{Identity, Payload};
 use firefly_proto::mgmtd;
-use firefly_types::costs::{Costs, CountingAllocator};
+use firefly_types::costs::{Costs, CountingAllocator, end_instruction_count, start_instruction_count};
 use firefly_types::{ClusterId, ClusterSecret, NodeId, RoutingVersion};
 use fs3_core::target::{Event, Update, payload_crc};
 use std::sync::Arc;
@@ -222,4 +222,21 @@ async fn slow_cost_in_cpu_time() {
         let micros = (cpu_time() - start).as_secs_f64() * 1e6 / f64::from(BATCHES * reads);
         println!("figure: server.cpu_us_per_{name}_read = {micros:.2}");
     }
+}
+
+#[tokio::test]
+#[ignore = "a measurement for tests/bench/instructions.py, in an optimised build"]
+async fn slow_instructions_per_read() {
+    const BATCHES: u32 = 10;
+    const READS: u32 = 256;
+    let fixture = Fixture::start(4).await;
+    let _null = null_disk::enable();
+    let head = fixture.request(READS, 4096, 0).encode_to_vec();
+    fixture.call(&head).await;
+    start_instruction_count();
+    for _ in 0..BATCHES {
+        fixture.call(&head).await;
+    }
+    end_instruction_count();
+    println!("counted: {} reads on the server", BATCHES * READS);
 }
