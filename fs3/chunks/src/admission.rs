@@ -5,39 +5,30 @@
 
 use crate::FsError;
 use crate::chunkio::ChunkIo;
+use crate::latency::DiskLoad;
 use crate::window::{Permit, Window};
 use firefly_types::lock;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Counts a read towards its disk's load until it is dropped.
-struct DiskLoad<'a>(&'a ChunkIo, u32);
-
-impl Drop for DiskLoad<'_> {
-    fn drop(&mut self) {
-        lock(&self.0.latencies).end(self.1);
-    }
-}
-
 /// A read's right to be sent.
-pub(crate) struct Admission<'a> {
+pub(crate) struct Admission {
     disk: Arc<Window>,
     permits: [Permit; 2],
-    _load: DiskLoad<'a>,
+    _load: DiskLoad,
 }
 
 impl ChunkIo {
     /// Waits until `bytes` may be read from the disk `node`. `None`: another read from that disk has failed or was
     /// overtaken meanwhile, so the caller should choose a replica again.
-    pub(crate) async fn admit_read(&self, node: u32, bytes: u32) -> Option<Admission<'_>> {
-        let disk = lock(&self.latencies).begin(node);
-        let load = DiskLoad(self, node);
+    pub(crate) async fn admit_read(&self, node: u32, bytes: u32) -> Option<Admission> {
+        let (disk, load) = lock(&self.latencies).begin(node);
         let permits = [disk.acquire(bytes.into()).await?, self.reads.acquire(bytes.into()).await?];
         Some(Admission { disk, permits, _load: load })
     }
 }
 
-impl Admission<'_> {
+impl Admission {
     /// Runs the read, and adapts the windows to its result.
     pub(crate) async fn run<T>(self, read: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
         let sent = Instant::now();

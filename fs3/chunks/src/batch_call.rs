@@ -73,13 +73,15 @@ impl BatchCall<'_> {
         // The first read's disk stands for the server.
         let (io, node) = (self.io, self.route(batch.reads[0]).node);
         let admission = io.admit_read(node, batch.bytes).await?;
-        let give_up = || -> Option<BoxFuture<'_, _>> {
-            batch.reads.iter().all(|read| self.route(*read).has_alternative).then_some(())?;
-            Some(Box::pin(std::future::ready(Some(Ok(None)))))
-        };
+        let give_up = || -> Option<BoxFuture<'_, _>> { Some(Box::pin(std::future::ready(Some(Ok(None))))) };
         let kind = if batch.reads.len() == 1 { Kind::of(batch.bytes) } else { Kind::Batch };
         let call = std::pin::pin!(async { self.call(batch, scatter).await.map(Some) });
-        io.hedged(node, kind, admission.run(call), give_up).await.unwrap_or_else(|error| {
+        let result = if batch.reads.iter().all(|read| self.route(*read).has_alternative) {
+            io.hedged(node, kind, admission.run(call), give_up).await
+        } else {
+            io.unhedged(node, kind, admission.run(call)).await
+        };
+        result.unwrap_or_else(|error| {
             tracing::debug!(%error, reads = batch.reads.len(), "batched read failed; retrying each read separately");
             add(&io.stats.retries, 1);
             batch.reads.iter().for_each(|read| io.failed(self.route(*read).replica.target, error.kind()));

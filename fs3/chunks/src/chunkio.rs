@@ -29,7 +29,7 @@ use fs3_core::layout::Layout;
 use fs3_core::target::payload_crc;
 use futures::future::BoxFuture;
 use prost::Message;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -61,7 +61,6 @@ pub struct ChunkIo {
     /// Memory for degraded reads, in KiB. Each holds several buffers while it waits for another, so together they must
     /// not fill the pool.
     pub(crate) reconstructions: Semaphore,
-    suspects: Mutex<HashMap<TargetId, Instant>>,
     pub(crate) latencies: Mutex<Latencies>,
     /// Payload bytes that may still be sent without credit.
     pub free_bytes: Semaphore,
@@ -132,9 +131,8 @@ pub enum ReadOutcome {
     Damaged,
 }
 
-/// The health of the replicas. It holds two locks.
+/// The health of the replicas. It holds a lock.
 pub(crate) struct Ranking<'a> {
-    suspects: MutexGuard<'a, HashMap<TargetId, Instant>>,
     pub(crate) latencies: MutexGuard<'a, Latencies>,
     now: Instant,
 }
@@ -142,7 +140,8 @@ pub(crate) struct Ranking<'a> {
 impl Ranking<'_> {
     /// Replicas with a lower rank are asked first.
     pub(crate) fn rank(&self, routing: &Routing, target: TargetId) -> impl Ord + use<> {
-        let is_suspect = self.suspects.get(&target).is_some_and(|since| self.now - *since < SUSPECT_FOR);
+        let is_suspect =
+            self.latencies.suspects.get(&target).is_some_and(|since| self.now - *since < SUSPECT_FOR);
         (is_suspect, self.latencies.rank(routing.node_of(target), self.now))
     }
 }
@@ -167,7 +166,6 @@ impl ChunkIo {
             reads: window(MIN_READ_WINDOW, INITIAL_READ_WINDOW, options.reads_in_flight),
             updates: window(MIN_UPDATE_WINDOW, MIN_UPDATE_WINDOW, options.update_lanes),
             reconstructions: Semaphore::new((max_bytes >> 10) as usize),
-            suspects: Mutex::default(),
             latencies: Mutex::default(),
             free_bytes: Semaphore::new(FREE_BYTES),
             // Different clients begin with different replicas.
@@ -219,14 +217,14 @@ impl ChunkIo {
     }
 
     fn suspect(&self, target: TargetId) {
-        let mut suspects = self.suspects.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let suspects = &mut lock(&self.latencies).suspects;
         let now = Instant::now();
         suspects.retain(|_, since| now.duration_since(*since) < SUSPECT_FOR);
         suspects.insert(target, now);
     }
 
     pub(crate) fn is_suspect(&self, target: TargetId) -> bool {
-        let suspects = self.suspects.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let suspects = &lock(&self.latencies).suspects;
         suspects.get(&target).is_some_and(|since| since.elapsed() < SUSPECT_FOR)
     }
 
@@ -249,7 +247,7 @@ impl ChunkIo {
     }
 
     pub(crate) fn ranking(&self) -> Ranking<'_> {
-        Ranking { suspects: lock(&self.suspects), latencies: lock(&self.latencies), now: Instant::now() }
+        Ranking { latencies: lock(&self.latencies), now: Instant::now() }
     }
 
     /// Bytes `offset .. offset + length` of a chunk as far as it has any: a shorter answer means

@@ -43,6 +43,13 @@ impl ChunkIo {
         }
     }
 
+    /// Awaits a read that has no alternative, and so needs no timer.
+    pub(crate) async fn unhedged<T>(&self, node: u32, kind: Kind, read: impl Future<Output = T>) -> T {
+        let (began, result) = (Instant::now(), read.await);
+        lock(&self.latencies).answered(node, kind, began, Instant::now());
+        result
+    }
+
     fn may_hedge(&self, node: u32, began: Instant) -> bool {
         let mut latencies = lock(&self.latencies);
         latencies.is_silent(node, began, Instant::now()) || latencies.may_hedge()

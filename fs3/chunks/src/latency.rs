@@ -1,6 +1,7 @@
 //! Which disks answer reads quickly, and when a second replica is asked as well. Decisions without a clock or a task.
 
 use crate::window::{Bounds, Window};
+use firefly_types::TargetId;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,9 +38,14 @@ impl Kind {
     }
 }
 
+/// Counts a read towards its disk's load until it is dropped, which needs no lock.
+pub(crate) struct DiskLoad {
+    _count: Arc<()>,
+}
+
 struct Disk {
-    /// Includes the reads that wait for a window.
-    in_flight: usize,
+    /// Each read holds a reference, including those that wait for a window.
+    load: Arc<()>,
     /// When its penalty began, and how long it lasts.
     penalty: Option<(Instant, Duration)>,
     last_answer: Option<Instant>,
@@ -48,7 +54,7 @@ struct Disk {
 
 impl Default for Disk {
     fn default() -> Self {
-        Self { in_flight: 0, penalty: None, last_answer: None, window: Window::new(DISK_WINDOW) }
+        Self { load: Arc::default(), penalty: None, last_answer: None, window: Window::new(DISK_WINDOW) }
     }
 }
 
@@ -63,6 +69,8 @@ struct Answer {
 pub(crate) struct Latencies {
     /// By node id.
     disks: HashMap<u32, Disk>,
+    /// The targets that have failed lately, and when.
+    pub(crate) suspects: HashMap<TargetId, Instant>,
     /// Moving averages, by [`Kind`].
     usual: [Option<Duration>; 3],
     /// The last answer, and the last one from another disk than that.
@@ -75,7 +83,10 @@ impl Latencies {
     /// Replicas are asked in the order of this: disks without a penalty first, then those with fewer reads in flight.
     pub(crate) fn rank(&self, node: u32, now: Instant) -> (bool, usize) {
         self.disks.get(&node).map_or((false, 0), |disk| {
-            (disk.penalty.is_some_and(|(since, length)| now < since + length), disk.in_flight)
+            (
+                disk.penalty.is_some_and(|(since, length)| now < since + length),
+                Arc::strong_count(&disk.load) - 1,
+            )
         })
     }
 
@@ -85,10 +96,9 @@ impl Latencies {
     }
 
     /// A read begins. Returns its disk's window.
-    pub(crate) fn begin(&mut self, node: u32) -> Arc<Window> {
+    pub(crate) fn begin(&mut self, node: u32) -> (Arc<Window>, DiskLoad) {
         let disk = self.disks.entry(node).or_default();
-        disk.in_flight += 1;
-        disk.window.clone()
+        (disk.window.clone(), DiskLoad { _count: disk.load.clone() })
     }
 
     /// The time after which the disk's read that began at `began` should be hedged.
@@ -98,11 +108,6 @@ impl Latencies {
         // If other disks are as slow, the queue is on the client's link. The average lags behind that.
         let other = self.latest.iter().flatten().find(|answer| answer.node != node && answer.at >= began);
         other.map_or(usual, |answer| usual.max(answer.latency * HEDGE_FACTOR))
-    }
-
-    /// A read has ended, in any way.
-    pub(crate) fn end(&mut self, node: u32) {
-        self.disks.entry(node).and_modify(|disk| disk.in_flight -= 1);
     }
 
     /// Whether the disk was overtaken after `began`, and has stopped answering. It can have more reads in flight than the
@@ -163,9 +168,9 @@ mod tests {
         let at = |millis| start + Duration::from_millis(millis);
         latencies.answered(1, Kind::Large, at(0), at(10));
         assert_eq!(latencies.hedge_delay(2, Kind::Large, at(20)), Duration::from_millis(40));
-        latencies.begin(2);
+        let read = latencies.begin(2);
         assert!(latencies.rank(1, at(20)) < latencies.rank(2, at(20)));
-        latencies.end(2);
+        drop(read);
         latencies.overtaken(2, at(20), at(100));
         latencies.overtaken(2, at(30), at(110));
         assert_eq!([1099, 1100].map(|now| latencies.rank(2, at(now)).0), [true, false]);

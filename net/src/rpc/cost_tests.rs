@@ -128,7 +128,7 @@ async fn calls_have_exact_costs() {
         costs_of(async || server.read(&client, MIB).await).await,
         costs_of(async || server.write(&client, WRITE, MIB).await).await,
     ];
-    let expected = [(11, 22), (12, 26), (16, 29)];
+    let expected = [(11, 20), (12, 24), (16, 27)];
     assert_eq!(costs, expected.map(|(allocations, locks)| Costs { allocations, locks, ..Costs::default() }));
 }
 

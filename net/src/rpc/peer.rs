@@ -16,6 +16,7 @@ use crate::link::{Counters, LinkOptions, tcp};
 use firefly_types::{Backoff, lock};
 use rand::RngExt;
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -42,13 +43,13 @@ pub(super) struct Dialer {
 
 impl Dialer {
     /// Connects to `peer` as `want` says. Says with the connection why it is TCP if a rail was
-    /// wanted: it does not reach the server. Tells `lanes` about the speed of a TCP link.
+    /// wanted: it does not reach the server. Tells `routes` about the speed of a TCP link.
     async fn dial(
         &self,
         peer: &str,
         want: Want,
         class: Class,
-        lanes: &Mutex<Plan>,
+        routes: &Mutex<Routes>,
     ) -> Result<(Arc<Connection>, Option<String>), CallError> {
         let unreachable = |source| CallError::Unreachable { peer: peer.to_owned(), source };
         let mut stream = tokio::time::timeout(self.options.connect_time, TcpStream::connect(peer))
@@ -97,7 +98,7 @@ impl Dialer {
             (Link::Verbs(..), Want::Rail(rail)) => LocalLink::of_rail(&self.options.fabric.rails()[rail]),
             _ => addresses
                 .and_then(|(local, peer)| LocalLink::of_tcp(local.ip(), peer.ip()))
-                .inspect(|local_link| lock(lanes).set_link_lanes(local_link.tcp_lanes())),
+                .inspect(|local_link| lock(routes).plan.set_link_lanes(local_link.tcp_lanes())),
         };
         if let Some(local_link) = local_link {
             self.incast.add_link(&local_link);
@@ -145,17 +146,42 @@ struct LaneState {
 
 #[derive(Default)]
 struct Lane {
-    state: Mutex<LaneState>,
     /// Held while dialling, so that callers wait for one try instead of each making one.
     dialling: tokio::sync::Mutex<()>,
     tries: AtomicU64,
+}
+
+/// The plan and the state of each lane. They share a lock, so that a call takes only one to choose its connection.
+struct Routes {
+    plan: Plan,
+    lanes: Vec<LaneState>,
+}
+
+impl Routes {
+    /// The connection of `lane` to `peer`, if it is alive.
+    fn current(&mut self, lane: usize, peer: &str) -> Option<Current> {
+        let state = &mut self.lanes[lane];
+        if let Some(ended) = state.current.take_if(|current| !current.connection.is_live())
+            && let (Want::Rail(rail), true) = (ended.want, ended.connection.device_failed())
+        {
+            let why = ended.connection.over().unwrap_or_default();
+            tracing::warn!(peer, rail, %why, "a rail failed; its calls use another path");
+            self.plan.failed(rail, why, Instant::now(), jitter());
+        }
+        state.current.clone()
+    }
+
+    /// Whether `lane` is down and may be dialled in passing.
+    fn is_due(&mut self, lane: usize, peer: &str, now: Instant) -> bool {
+        self.current(lane, peer).is_none() && self.lanes[lane].retry_at.is_none_or(|at| at <= now)
+    }
 }
 
 /// One server, and what leads to it.
 pub(super) struct Peer {
     pub(super) address: String,
     dialer: Arc<Dialer>,
-    plan: Mutex<Plan>,
+    routes: Mutex<Routes>,
     lanes: Vec<Lane>,
     closed: AtomicBool,
 }
@@ -168,10 +194,11 @@ impl Peer {
         let (rails, why_none) = dialer.carriers.rails_to(address);
         let plan = Plan::new(transport, rails, why_none, tcp_lanes);
         let lanes = (0..plan.most_lanes()).map(|_| Lane::default()).collect();
+        let states = (0..plan.most_lanes()).map(|_| LaneState::default()).collect();
         Peer {
             address: address.to_owned(),
             dialer,
-            plan: Mutex::new(plan),
+            routes: Mutex::new(Routes { plan, lanes: states }),
             lanes,
             closed: AtomicBool::new(false),
         }
@@ -189,7 +216,7 @@ impl Peer {
         PeerInfo {
             address: self.address.clone(),
             connections: live.collect(),
-            why_not_rdma: lock(&self.plan).why_not(),
+            why_not_rdma: lock(&self.routes).plan.why_not(),
         }
     }
 
@@ -205,55 +232,48 @@ impl Peer {
     /// Ends all connections. With `for_good`, no other is made.
     pub(super) fn close(&self, reason: &str, for_good: bool) {
         self.closed.fetch_or(for_good, Ordering::SeqCst);
-        for lane in &self.lanes {
-            if let Some(current) = lock(&lane.state).current.take() {
-                current.connection.close(reason);
-            }
-        }
+        let taken: Vec<Current> =
+            lock(&self.routes).lanes.iter_mut().filter_map(|lane| lane.current.take()).collect();
+        taken.iter().for_each(|current| current.connection.close(reason));
     }
 
     /// The connection of `lane` if it lives.
     fn current(&self, lane: usize) -> Option<Current> {
-        let mut state = lock(&self.lanes[lane].state);
-        let current = state.current.as_ref()?;
-        if current.connection.is_live() {
-            return Some(current.clone());
-        }
-        let ended = state.current.take()?;
-        drop(state);
-        if let (Want::Rail(rail), true) = (ended.want, ended.connection.device_failed()) {
-            let why = ended.connection.over().unwrap_or_default();
-            tracing::warn!(peer = self.address, rail, %why, "a rail failed; its calls use another path");
-            lock(&self.plan).failed(rail, why, Instant::now(), jitter());
-        }
-        None
+        lock(&self.routes).current(lane, &self.address)
+    }
+
+    /// The least loaded connection for `class`. If none is alive, the error has the lanes of that class.
+    fn choose(self: &Arc<Self>, class: Class, now: Instant) -> Result<Arc<Connection>, Range<usize>> {
+        let (mut routes, peer) = (lock(&self.routes), self.address.as_str());
+        let lanes = routes.plan.lanes(class, now);
+        let mut live_count = 0;
+        let live = lanes.clone().filter_map(|lane| Some((lane, routes.current(lane, peer)?)));
+        let Some((lane, current)) =
+            live.inspect(|_| live_count += 1).min_by_key(|(_, c)| c.connection.load())
+        else {
+            return Err(lanes);
+        };
+        let load = current.connection.load();
+        // If all live lanes are busy, one more may carry the next call.
+        let is_busy = class == Class::Bulk && live_count < lanes.len() && load > 0;
+        let idle = lanes.into_iter().find(|lane| is_busy && routes.is_due(*lane, peer, now));
+        let idle = idle.filter(|idle| routes.plan.is_worth_opening(*idle, load));
+        let outdated = routes.plan.want(lane, now).is_ok_and(|want| want != current.want).then_some(lane);
+        drop(routes);
+        idle.into_iter().chain(outdated).for_each(|lane| self.dial_aside(lane));
+        Ok(current.connection)
     }
 
     /// A live connection for a call of `class`, dialled if there is none.
     pub(super) async fn connection(self: &Arc<Self>, class: Class) -> Result<Arc<Connection>, CallError> {
         let now = Instant::now();
-        let lanes = lock(&self.plan).lanes(class, now);
-        let mut live_count = 0;
-        let live = lanes.clone().filter_map(|lane| Some((lane, self.current(lane)?)));
-        if let Some((lane, current)) =
-            live.inspect(|_| live_count += 1).min_by_key(|(_, c)| c.connection.load())
-        {
-            if class == Class::Bulk && live_count < lanes.len() && current.connection.load() > 0 {
-                // All that live are busy: one more may carry the next call.
-                if let Some(idle) = lanes.clone().find(|lane| self.is_due(*lane, now))
-                    && lock(&self.plan).is_worth_opening(idle, current.connection.load())
-                {
-                    self.dial_aside(idle);
-                }
-            }
-            if lock(&self.plan).want(lane, now).is_ok_and(|want| want != current.want) {
-                self.dial_aside(lane);
-            }
-            return Ok(current.connection);
-        }
+        let lanes = match self.choose(class, now) {
+            Ok(connection) => return Ok(connection),
+            Err(lanes) => lanes,
+        };
         let lane = lanes.clone().find(|lane| self.is_due(*lane, now)).unwrap_or(lanes.start);
         let spare = || self.live().into_iter().min_by_key(|c| c.connection.load()).map(|c| c.connection);
-        let known = lock(&self.lanes[lane].state).known;
+        let known = lock(&self.routes).lanes[lane].known;
         if let Some(spare) = spare().filter(|_| known) {
             // A lane was lost: the others stand in while it comes back.
             if self.is_due(lane, now) {
@@ -267,9 +287,8 @@ impl Peer {
         }
     }
 
-    /// Whether `lane` is down and may be dialled in passing.
     fn is_due(&self, lane: usize, now: Instant) -> bool {
-        self.current(lane).is_none() && lock(&self.lanes[lane].state).retry_at.is_none_or(|at| at <= now)
+        lock(&self.routes).is_due(lane, &self.address, now)
     }
 
     /// Dials `lane` while nobody waits for it.
@@ -292,16 +311,18 @@ impl Peer {
         let _one = lane.dialling.lock().await;
         let mut old = self.current(number);
         if let Some(current) = &old
-            && lock(&self.plan).want(number, Instant::now()).is_ok_and(|want| want == current.want)
+            && lock(&self.routes).plan.want(number, Instant::now()).is_ok_and(|want| want == current.want)
         {
             return Ok(current.connection.clone());
         }
-        if let Some((_, error)) = lock(&lane.state).failure.as_ref().filter(|(n, _)| *n > came) {
+        if let Some((_, error)) = lock(&self.routes).lanes[number].failure.as_ref().filter(|(n, _)| *n > came)
+        {
             return Err(copy(error));
         }
         let this = lane.tries.fetch_add(1, Ordering::SeqCst) + 1;
         let dialled = self.dial_by_plan(number).await;
-        let mut state = lock(&lane.state);
+        let mut routes = lock(&self.routes);
+        let state = &mut routes.lanes[number];
         match dialled {
             Ok(current) if self.closed.load(Ordering::SeqCst) => {
                 current.connection.close("the client was dropped");
@@ -314,7 +335,7 @@ impl Peer {
                 }
                 // One that stood in ends when its last answer has come: nothing new goes to it.
                 *state = LaneState { known: true, current: Some(current.clone()), ..LaneState::default() };
-                drop(state);
+                drop(routes);
                 if let Some(old) = old.take() {
                     old.connection.retire();
                 }
@@ -333,18 +354,18 @@ impl Peer {
     /// Tries the ways that the plan knows until one works or there is no other.
     async fn dial_by_plan(&self, lane: usize) -> Result<Current, CallError> {
         loop {
-            let wanted = lock(&self.plan).want(lane, Instant::now());
+            let wanted = lock(&self.routes).plan.want(lane, Instant::now());
             let want = wanted.map_err(|why| self.no_way(why))?;
             let class = if lane == 0 { Class::Small } else { Class::Bulk };
-            match (self.dialer.dial(&self.address, want, class, &self.plan).await, want) {
+            match (self.dialer.dial(&self.address, want, class, &self.routes).await, want) {
                 (Ok((connection, None)), Want::Rail(rail)) => {
-                    lock(&self.plan).worked(rail);
+                    lock(&self.routes).plan.worked(rail);
                     return Ok(Current { want, connection });
                 }
                 (Ok((connection, Some(why))), Want::Rail(rail)) => {
                     tracing::info!(peer = self.address, rail, %why, "a rail cannot reach a server");
                     let next = {
-                        let mut plan = lock(&self.plan);
+                        let plan = &mut lock(&self.routes).plan;
                         plan.failed(rail, why.clone(), Instant::now(), jitter());
                         plan.want(lane, Instant::now())
                     };
@@ -359,7 +380,7 @@ impl Peer {
                     Want::Rail(rail),
                 ) => {
                     tracing::warn!(peer = self.address, rail, %reason, "a rail cannot reach a server");
-                    lock(&self.plan).failed(rail, reason, Instant::now(), jitter());
+                    lock(&self.routes).plan.failed(rail, reason, Instant::now(), jitter());
                 }
                 (Err(error), _) => return Err(error),
             }

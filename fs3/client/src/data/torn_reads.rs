@@ -7,6 +7,8 @@
 use crate::inode::OpenInode;
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 /// Retries of a torn read. After that it may return part of a write, as on other file systems.
 pub(crate) const MAX_READ_RETRIES: u32 = 3;
@@ -20,6 +22,8 @@ pub(crate) struct ActiveReads {
     last_id: u64,
     /// By number. The reads of one batch share an entry.
     active: BTreeMap<u64, ActiveRead>,
+    /// While this is unchanged, a read needs no lock to know that it is not torn.
+    write_count: Arc<AtomicU64>,
 }
 
 struct ActiveRead {
@@ -38,6 +42,7 @@ impl ActiveReads {
 
     /// Marks the reads that overlap a range which is being written to storage.
     pub(crate) fn note_write(&mut self, from: u64, to: u64) {
+        self.write_count.fetch_add(1, SeqCst);
         for read in self.active.values_mut().filter(|read| from < read.to && read.from < to) {
             let mut write = from..to;
             if read.writes.len() == MAX_RECORDED_WRITES {
@@ -60,20 +65,31 @@ impl ActiveReads {
 pub(crate) struct ReadGuard<'a> {
     inode: &'a OpenInode,
     number: u64,
+    write_count: Arc<AtomicU64>,
+    /// The count when the read began.
+    writes_before: u64,
 }
 
 impl<'a> ReadGuard<'a> {
     /// `reads` must belong to `inode`.
     pub(crate) fn begin(inode: &'a OpenInode, reads: &mut ActiveReads, from: u64, to: u64) -> Self {
-        Self { inode, number: reads.begin(from, to) }
+        let (write_count, writes_before) = (reads.write_count.clone(), reads.write_count.load(SeqCst));
+        Self { inode, number: reads.begin(from, to), write_count, writes_before }
+    }
+
+    fn has_met_a_write(&self) -> bool {
+        self.write_count.load(SeqCst) != self.writes_before
     }
 
     pub(crate) fn may_be_torn(&self) -> bool {
-        self.inode.state().reads.may_be_torn(self.number)
+        self.has_met_a_write() && self.inode.state().reads.may_be_torn(self.number)
     }
 
     /// The writes that make it so. For a guard that spans many reads, only those that overlap them may be torn.
     pub(crate) fn writes(&self) -> Vec<Range<u64>> {
+        if !self.has_met_a_write() {
+            return Vec::new();
+        }
         self.inode.state().reads.active[&self.number].writes.clone()
     }
 }

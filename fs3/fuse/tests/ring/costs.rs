@@ -8,7 +8,7 @@ use super::{mount_with, random_bytes, read, writable, write};
 use crate::{Mount, World, skipped};
 use firefly_net::Fabric;
 use firefly_types::ByteSize;
-use firefly_types::costs::{Costs, CountingAllocator};
+use firefly_types::costs::{Costs, CountingAllocator, end_instruction_count, start_instruction_count};
 use fs3ring::{FileId, Ring};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -93,7 +93,9 @@ async fn the_costs_of_a_batch_do_not_grow_with_its_reads() {
     }
     let world = World::with_layout(ByteSize(WRITE_BYTES as u64), 1).await;
     tokio::task::block_in_place(|| {
-        for (name, fabric, copies) in [("client", Fabric::shared(), 1), ("client_tcp", Fabric::tcp(), 0)] {
+        let cases =
+            [("client", Fabric::shared(), 1, BATCH / 15), ("client_tcp", Fabric::tcp(), 0, BATCH / 8)];
+        for (name, fabric, copies, max_locks) in cases {
             let mut setup = Setup::start(&world, name, fabric);
             let system_calls = setup.on_mount_thread(SystemCalls::of_this_thread);
             let costs @ [allocations, locks, calls, copied] =
@@ -103,7 +105,7 @@ async fn the_costs_of_a_batch_do_not_grow_with_its_reads() {
             }
             // They are not exact, because the number of wake-ups varies.
             assert!(
-                allocations <= BATCH / 7 && locks <= BATCH / 8 && calls <= BATCH / 10,
+                allocations <= BATCH / 7 && locks <= max_locks && calls <= BATCH / 10,
                 "{name}: {costs:?}"
             );
             // TCP copies the bytes that it has read together with a reply's header.
@@ -131,5 +133,24 @@ async fn slow_cost_in_cpu_time() {
         (0..BATCHES).for_each(|_| setup.read_batch());
         let micros = (setup.on_mount_thread(cpu_time) - start).as_secs_f64() * 1e6 / (BATCHES * BATCH) as f64;
         println!("figure: client.cpu_us_per_4k_read = {micros:.3}");
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a measurement for tests/bench/instructions.py, in an optimised build"]
+async fn slow_instructions_per_read() {
+    const BATCHES: usize = 4;
+    if skipped() {
+        return;
+    }
+    let world = World::with_layout(ByteSize(WRITE_BYTES as u64), 1).await;
+    tokio::task::block_in_place(|| {
+        // TCP copies in the kernel, so this counts no copy, as with RDMA.
+        let mut setup = Setup::start(&world, "samples", Fabric::tcp());
+        setup.read_batch();
+        setup.on_mount_thread(start_instruction_count);
+        (0..BATCHES).for_each(|_| setup.read_batch());
+        setup.on_mount_thread(end_instruction_count);
+        println!("counted: {} reads on the client", BATCHES * BATCH);
     });
 }
