@@ -20,7 +20,6 @@ mkdir -p "$out"
     if command -v valgrind >/dev/null; then
         runner="target.'cfg(unix)'.runner = ['$python', '$here/instructions.py']"
         cargo test --config "$runner" --profile sim -p fs3-storage --lib
-        cargo test --config "$runner" --profile sim -p fs3-fuse --test mounted
     fi
 } >"$out/instruments.txt"
 

@@ -1,10 +1,12 @@
-"""The instructions per read on one side, counted by callgrind. The output is input for instruments.py.
+"""The storage server's instructions per read, counted by callgrind. The output is input for instruments.py.
 
     instructions.py TEST_PROGRAM
 
-TEST_PROGRAM is an optimised build, with debug assertions, of the unit tests of fs3-storage or of fs3-fuse's test
-`mounted`. Only the user-space instructions of one thread count, between the two markers of types/src/costs.rs.
-Valgrind lacks AVX-512, so checksums can take more instructions than on the real CPU. Version 3.27 works, and 3.19 aborts.
+TEST_PROGRAM is an optimised build, with debug assertions, of the unit tests of fs3-storage. Only the user-space
+instructions of one thread count, between the two markers of types/src/costs.rs. Valgrind lacks AVX-512, so checksums
+can take more instructions than on the real CPU.
+
+The mount's test cannot run here: it serves its own mount, and valgrind stops all other threads during a `stat`.
 """
 
 import argparse
@@ -53,8 +55,6 @@ def main() -> None:
         callgrind = [
             *("valgrind", "--quiet", "--tool=callgrind", "--separate-threads=yes", f"--callgrind-out-file={scratch}/out"),
             *("--zero-before=*start_instruction_count*", "--dump-before=*end_instruction_count*"),
-            # Valgrind runs one thread at a time, and the process serves its own mount.
-            *("--fair-sched=yes", "--sim-hints=fuse-compatible"),
         ]
         command = [*callgrind, program, "--nocapture", "--ignored", TEST]
         test = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)

@@ -8,7 +8,7 @@ use super::{mount_with, random_bytes, read, writable, write};
 use crate::{Mount, World, skipped};
 use firefly_net::Fabric;
 use firefly_types::ByteSize;
-use firefly_types::costs::{Costs, CountingAllocator, end_instruction_count, start_instruction_count};
+use firefly_types::costs::{Costs, CountingAllocator};
 use fs3ring::{FileId, Ring};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -133,24 +133,5 @@ async fn slow_cost_in_cpu_time() {
         (0..BATCHES).for_each(|_| setup.read_batch());
         let micros = (setup.on_mount_thread(cpu_time) - start).as_secs_f64() * 1e6 / (BATCHES * BATCH) as f64;
         println!("figure: client.cpu_us_per_4k_read = {micros:.3}");
-    });
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a measurement for tests/bench/instructions.py, in an optimised build"]
-async fn slow_instructions_per_read() {
-    const BATCHES: usize = 4;
-    if skipped() {
-        return;
-    }
-    let world = World::with_layout(ByteSize(WRITE_BYTES as u64), 1).await;
-    tokio::task::block_in_place(|| {
-        // TCP copies in the kernel, so this counts no copy, as with RDMA.
-        let mut setup = Setup::start(&world, "samples", Fabric::tcp());
-        setup.read_batch();
-        setup.on_mount_thread(start_instruction_count);
-        (0..BATCHES).for_each(|_| setup.read_batch());
-        setup.on_mount_thread(end_instruction_count);
-        println!("counted: {} reads on the client", BATCHES * BATCH);
     });
 }
