@@ -3,10 +3,11 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = ["cluster", "fs3_mgmtd", "fs3_meta", "fs3_locks", "fs3_storage", "scheduler", "store"]
         .map(|name| format!("proto/firefly/{name}.proto"));
-    // A container is also part of job files, and of what agents tell their shims.
+    // Containers and pins are also part of job files, and of what agents tell their shims.
     let serde = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default, deny_unknown_fields)]";
     tonic_prost_build::configure()
         .type_attribute(".firefly.scheduler.v1.Container", serde)
+        .type_attribute(".firefly.scheduler.v1.Pin", serde)
         // Release 0.3.0 refuses unknown keys.
         .field_attribute(
             ".firefly.scheduler.v1.Container.entrypoint",

@@ -189,6 +189,8 @@ pub(crate) struct Prepare {
     pub(crate) snapshot: String,
     #[serde(default)]
     pub(crate) submitted_unix_ms: u64,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) pins: Vec<firefly_proto::scheduler::Pin>,
     /// Its Python processes get the probe.
     #[serde(default)]
     pub(crate) probe: bool,

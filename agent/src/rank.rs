@@ -386,6 +386,7 @@ impl Ranks {
             ports: spec.ports,
             idle_timeout_ms: spec.idle_timeout_ms,
             snapshot: spec.snapshot,
+            pins: spec.pins,
             submitted_unix_ms: order.submitted_unix_ms,
             probe: order.probe,
         };

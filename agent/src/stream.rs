@@ -82,6 +82,7 @@ pub(crate) async fn attach(
         can_suspend: true,
         can_run_images,
         has_entrypoints: true,
+        has_pins: true,
         has_sessions: true,
         has_stacks: true,
         unavailable: unavailable.clone().into_iter().collect(),

@@ -7,6 +7,7 @@
 #![allow(clippy::doc_markdown, reason = "generated items carry the .proto comments")]
 
 pub mod methods;
+mod pins;
 pub mod status;
 
 /// Cluster manager of fs3.

@@ -20,6 +20,7 @@ mod layer;
 mod mount_cache;
 mod ownership;
 mod pending;
+mod pins;
 mod runtime;
 mod support;
 mod syscalls;
@@ -29,6 +30,7 @@ pub(crate) use bases::Bases;
 pub(crate) use helper::helper_main;
 pub(crate) use mount_cache::keep_images_mounted;
 pub(crate) use pending::Pending;
+pub(crate) use pins::{Location, PendingPins, PinNamespace, helper_main as pin_helper_main};
 pub(crate) use support::{unsupported_reason, unwritable_reason};
 
 use crate::cleaner;

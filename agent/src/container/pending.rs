@@ -3,6 +3,7 @@
 use super::bases::{Base, Bases};
 use super::environment::{self, Variables};
 use super::helper::{Holder, REQUEST_VARIABLE, Reply, Request};
+use super::pins::PinNamespace;
 use super::volume::Limiter;
 use super::{Context, Namespace};
 use crate::state_file;
@@ -31,6 +32,7 @@ impl Pending {
         container: Option<&Container>,
         directory: &str,
         env: &Variables,
+        pinned: Option<&PinNamespace>,
     ) -> Result<Self, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("the agent of this node does not run as root".into());
@@ -47,6 +49,8 @@ impl Pending {
             .env_clear()
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.env(REQUEST_VARIABLE, serde_json::to_string(&request).context("encode the request")?);
+        // The container then copies the mounts of the snapshots.
+        pinned.map(|pinned| pinned.enter_before(&mut command)).transpose()?;
         // SAFETY: the function makes only async-signal-safe system calls.
         unsafe { command.pre_exec(|| sys::become_rank(None, c"/")) };
         #[allow(clippy::zombie_processes, reason = "the shim reaps all of its children")]

@@ -12,7 +12,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) fn use_snapshot(prepare: &mut Prepare, found: Option<PathBuf>) -> Result<(), String> {
     let path = found.ok_or_else(|| {
         format!(
-            "cannot find the job's snapshot {}: it was removed, or this node has no mount of the file system's root or \
+            "cannot find the job's code snapshot {}: it was removed, or this node has no mount of the file system's root or \
              of `shared_dir`",
             prepare.snapshot
         )

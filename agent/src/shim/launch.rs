@@ -7,7 +7,7 @@ use super::meter::IoMeter;
 use super::spawn::{self, Failure, Spawned};
 use super::streams::Output;
 use crate::cgroup::{self, RankCgroup};
-use crate::container::Namespace;
+use crate::container::{Namespace, PinNamespace};
 use crate::files::{self, Prepare, Start};
 use crate::gpu::numa::Binding;
 use crate::secrets::Secrets;
@@ -157,6 +157,7 @@ pub(super) fn spawn(
     start: &Start,
     dir: &Path,
     namespace: Option<&Namespace>,
+    pinned: Option<&PinNamespace>,
 ) -> Result<Child, Failure> {
     let fail = |code, message: String| Failure { code, message };
     let credentials = user::credentials(prepare).map_err(|e| fail(126, e))?;
@@ -233,7 +234,7 @@ pub(super) fn spawn(
     } else {
         connect_pipes(&mut command, prepare).map_err(no_pipes)?
     };
-    confine(&mut command, prepare, directory, namespace).map_err(|e| fail(126, e))?;
+    confine(&mut command, prepare, directory, namespace, pinned).map_err(|e| fail(126, e))?;
     if has_terminal {
         // SAFETY: the function makes one system call.
         unsafe { command.pre_exec(sys::take_terminal) };
@@ -277,13 +278,15 @@ pub(super) fn directory(
     }
 }
 
-/// Makes a command start as the job's user, within the job's limits, and in its container.
+/// Makes a command start as the job's user, within the job's limits, with its pinned data, and in its container.
 pub(super) fn confine(
     command: &mut Command,
     prepare: &Prepare,
     directory: &str,
     namespace: Option<&Namespace>,
+    pinned: Option<&PinNamespace>,
 ) -> Result<(), String> {
+    pinned.map(|pinned| pinned.enter_before(command)).transpose()?;
     let credentials = user::credentials(prepare)?;
     let place = CString::new(directory).map_err(|_| "the working directory contains a NUL")?;
     let procs_files = prepare.cell.as_ref().map(RankCgroup::procs_files).transpose();

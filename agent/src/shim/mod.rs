@@ -17,6 +17,7 @@ mod network;
 mod output;
 mod output_file;
 mod path_helper;
+mod pins;
 pub(crate) mod port;
 mod preemption;
 mod sessions;
@@ -28,7 +29,7 @@ mod termination;
 mod time_warning;
 
 use crate::cgroup::RankCgroup;
-use crate::container::{self, Namespace, Pending};
+use crate::container::{self, Namespace, Pending, PendingPins, PinNamespace};
 use crate::files::{self, Prepare, Start, State, Status, Stop, Suspend};
 use crate::observe::{delivery, stacks};
 use crate::secrets::Secrets;
@@ -78,6 +79,7 @@ pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ! {
         (Some(flag), Some(dir), None) if flag == "--dir" => PathBuf::from(dir),
         (Some(flag), None, None) if flag == "--container" => container::helper_main(),
         (Some(flag), None, None) if flag == "--paths" => path_helper::helper_main(),
+        (Some(flag), None, None) if flag == "--pins" => container::pin_helper_main(),
         (Some(flag), None, None) if flag == "--stacks" => stacks::helper_main(),
         (Some(flag), None, None) if flag == "--stop-all" => {
             crate::shutdown::stop_ranks();
@@ -110,6 +112,10 @@ pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ! {
     std::process::exit(code)
 }
 
+fn no_container(cause: String) -> String {
+    format!("cannot start the container: {cause}")
+}
+
 struct Shim {
     dir: PathBuf,
     state_dir: PathBuf,
@@ -127,6 +133,10 @@ struct Shim {
     command: Option<Spawned>,
     /// The rendezvous port of rank 0, and the job's named ports.
     claims: Vec<port::Claim>,
+    /// The helper that mounts the rank's pinned snapshots.
+    pinning: Option<PendingPins>,
+    /// When their mounts were last checked.
+    pins_checked: Instant,
     /// The rank's container, while it is being built and afterwards.
     building: Option<Pending>,
     namespace: Option<Namespace>,
@@ -196,6 +206,8 @@ impl Shim {
             paths: None,
             command: None,
             claims: Vec::new(),
+            pinning: None,
+            pins_checked: Instant::now(),
             building: None,
             namespace: None,
             sessions: Sessions::open(dir),
@@ -278,6 +290,7 @@ impl Shim {
                     }
                 }
                 if self.paths.is_none()
+                    && self.pinning.is_none()
                     && self.building.is_none()
                     && let Some(start) = state_file::read::<Start>(&self.dir.join("start.json"))?
                     && !self.launch(&start)?
@@ -293,6 +306,13 @@ impl Shim {
                 self.check_idle();
             }
             exit = children::reap(self.status.process)?.or(exit);
+            if let Some(message) = self.check_pins(exit.is_some()) {
+                self.kill_all();
+                let deadline = self.flush_deadline();
+                self.streams.drain(deadline);
+                self.fail(126, message);
+                return Ok(());
+            }
             if let Some(exit) = exit.filter(|_| !self.waits_for_descendants()) {
                 self.status.exit_boot_ns = u64::try_from(sys::boottime().as_nanos()).unwrap_or(0);
                 self.kill_all();
@@ -329,27 +349,50 @@ impl Shim {
         Ok(())
     }
 
-    /// Takes the job's paths as they are opened, and then has its container built. Returns the state of the paths.
+    /// Takes the job's paths as they are opened, and then has its pins mounted and its container built. Returns the state of the paths.
     fn prepare_further(&mut self) -> Result<Progress, String> {
-        let no_container = |cause| format!("cannot start the container: {cause}");
         if let Some(paths) = &mut self.paths {
             let progress = paths.poll(&mut self.prepare, &mut self.streams)?;
             if progress != Progress::Done {
                 return Ok(progress);
             }
             self.paths = None;
-            if let Some(container) = &self.prepare.container {
-                let started = Pending::start(
-                    &self.dir,
-                    Some(container),
-                    &self.prepare.working_directory,
-                    &self.prepare.env,
-                );
-                self.building = Some(started.map_err(no_container)?);
+            match self.prepare.pins.is_empty() {
+                true => self.start_container()?,
+                false => self.pinning = Some(PendingPins::start(&self.prepare)?),
             }
+        }
+        if let Some((locations, pinned)) = self.pinning.as_mut().and_then(PendingPins::poll).transpose()? {
+            let lines = pins::apply(&mut self.prepare, &locations, pinned.is_some())?;
+            if pinned.is_none() {
+                self.prepare.warnings.extend(lines);
+            } else if self.prepare.rank == 0 {
+                lines.iter().for_each(|line| self.streams.log(line));
+            }
+            (self.pinning, self.sessions.pinned) = (None, pinned);
+            self.start_container()?;
         }
         self.poll_container().map_err(no_container)?;
         Ok(Progress::Done)
+    }
+
+    fn start_container(&mut self) -> Result<(), String> {
+        let Prepare { container: Some(container), working_directory, env, .. } = &self.prepare else {
+            return Ok(());
+        };
+        let started =
+            Pending::start(&self.dir, Some(container), working_directory, env, self.sessions.pinned.as_ref());
+        self.building = Some(started.map_err(no_container)?);
+        Ok(())
+    }
+
+    /// The reason for ending the rank, if a pinned path may lead to live data. `is_last`: its command has exited.
+    fn check_pins(&mut self, is_last: bool) -> Option<String> {
+        if !is_last && self.pins_checked.elapsed() < TICK {
+            return None;
+        }
+        self.pins_checked = Instant::now();
+        self.sessions.pinned.as_ref().and_then(PinNamespace::lost_path).map(pins::lost_message)
     }
 
     fn poll_container(&mut self) -> Result<(), String> {
@@ -411,6 +454,7 @@ impl Shim {
         fds.extend(paths.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN)));
         fds.extend(self.ear.iter().map(|ear| PollFd::new(ear.file(), PollFlags::IN)));
         fds.extend(self.building.iter().map(|helper| PollFd::new(&helper.output, PollFlags::IN)));
+        fds.extend(self.pinning.iter().map(|helper| PollFd::new(&helper.output, PollFlags::IN)));
         if self.status.state == State::Running {
             fds.extend(self.sessions.descriptors().map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
         }
@@ -442,7 +486,8 @@ impl Shim {
         }
         self.deliver_probe();
         memory_watch::start(&self.prepare, &self.dir);
-        match launch::spawn(&self.prepare, &self.secrets, start, &self.dir, self.namespace.as_ref()) {
+        let (namespace, pinned) = (self.namespace.as_ref(), self.sessions.pinned.as_ref());
+        match launch::spawn(&self.prepare, &self.secrets, start, &self.dir, namespace, pinned) {
             Ok(child) => {
                 self.env = child.env;
                 self.idle =

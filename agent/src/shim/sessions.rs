@@ -5,7 +5,7 @@
 //! connection (`crate::steps::session`). Only root and the job's user can connect.
 
 use super::launch;
-use crate::container::{Bases, Namespace, Pending};
+use crate::container::{Bases, Namespace, Pending, PinNamespace};
 use crate::files::{self, Prepare};
 use crate::observe::delivery;
 use crate::sys::{self, Process};
@@ -47,6 +47,8 @@ pub(super) struct Sessions {
     has_started_one: bool,
     image_server: Option<Process>,
     pub(super) bases: Bases,
+    /// The namespace with the rank's pinned snapshots.
+    pub(super) pinned: Option<PinNamespace>,
 }
 
 impl Sessions {
@@ -136,8 +138,16 @@ impl Sessions {
             delivery::set_path(&mut entry.env, None);
             namespace.add_variables(&mut entry.env, container, true);
             delivery::set_path(&mut entry.env, delivery::directory(env));
-            return spawn(&client.stream, prepare, &entry.env, Some(&namespace), namespace.prefix(container))
-                .map(Some);
+            let pinned = self.pinned.as_ref();
+            return spawn(
+                &client.stream,
+                prepare,
+                &entry.env,
+                Some(&namespace),
+                pinned,
+                namespace.prefix(container),
+            )
+            .map(Some);
         }
         let Some(mut entry) = client.read_entry()? else { return Ok(None) };
         if entry.changes_images {
@@ -146,7 +156,7 @@ impl Sessions {
         } else if entry.container.is_none() {
             let mut merged = env.clone().into_iter().chain(entry.env).collect();
             delivery::set_path(&mut merged, delivery::directory(env));
-            let session = spawn(&client.stream, prepare, &merged, own, &[])?;
+            let session = spawn(&client.stream, prepare, &merged, own, self.pinned.as_ref(), &[])?;
             self.interactive.retain(|process| sys::exists(*process));
             self.interactive.push(session);
             return Ok(Some(session));
@@ -155,9 +165,14 @@ impl Sessions {
             let cause = format!("the job has exceeded the limit of {MAX_CONTAINERS} on this node");
             return Err(failed(&entry, &cause));
         }
-        let helper =
-            Pending::start(&self.rank_dir, entry.container.as_ref(), &prepare.working_directory, &entry.env)
-                .map_err(|cause| failed(&entry, &cause))?;
+        let helper = Pending::start(
+            &self.rank_dir,
+            entry.container.as_ref(),
+            &prepare.working_directory,
+            &entry.env,
+            self.pinned.as_ref(),
+        )
+        .map_err(|cause| failed(&entry, &cause))?;
         client.building = Some((entry, helper));
         Ok(None)
     }
@@ -202,6 +217,7 @@ fn spawn(
     prepare: &Prepare,
     env: &BTreeMap<String, String>,
     namespace: Option<&Namespace>,
+    pinned: Option<&PinNamespace>,
     entrypoint: &[String],
 ) -> Result<Process, String> {
     let failed = |error: io::Error| format!("cannot start a process in the job: {error}");
@@ -211,7 +227,7 @@ fn spawn(
         .stdin(OwnedFd::from(stream.try_clone().map_err(failed)?))
         .stdout(Stdio::null())
         .stderr(Stdio::null());
-    launch::confine(&mut command, prepare, &launch::directory(prepare, env, namespace), namespace)?;
+    launch::confine(&mut command, prepare, &launch::directory(prepare, env, namespace), namespace, pinned)?;
     let spawned = super::spawn::start(command, |error| failed(error).into());
     Ok(sys::identify(spawned.map_err(|failure| failure.message)?.pid))
 }

@@ -37,6 +37,7 @@ const LOOKS_THROUGH: Duration = Duration::from_secs(25);
 /// A connected client.
 pub struct Fs3 {
     pub(crate) shared: Arc<Shared>,
+    pub(crate) pins: crate::pins::Pins,
 }
 
 /// A page of a directory.
@@ -96,7 +97,7 @@ impl Fs3 {
         let received = watch::begin(&shared).await?;
         tokio::spawn(watch::run(Arc::downgrade(&shared), received, shared.listens.clone()));
         tokio::spawn(Shared::publish_periodically(Arc::downgrade(&shared), every, stop));
-        Ok(Arc::new(Self { shared }))
+        Ok(Arc::new(Self { shared, pins: Default::default() }))
     }
 
     /// Flushes what waits and ends the session. Handles that are still open fail afterwards.

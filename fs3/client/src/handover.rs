@@ -134,7 +134,7 @@ impl Fs3 {
         shared.leases.inherit(&state.leased);
         shared.meta.delegations.fence().inherit(state.fence.clone().unwrap_or_default());
         shared.meta.cache.set_limit(self.shared.meta.cache.limit());
-        Ok(Successor { fs: Arc::new(Self { shared }), gate })
+        Ok(Successor { fs: Arc::new(Self { shared, pins: Default::default() }), gate })
     }
 }
 

@@ -49,6 +49,7 @@ mod metaio;
 mod ops;
 mod overlay;
 pub mod path;
+mod pins;
 mod read;
 mod read_batch;
 mod readahead;
@@ -73,6 +74,7 @@ pub use firefly_proto::meta::{
     UpdateSnapshotRequest,
 };
 pub use firefly_proto::meta::{SnapshotRule, SnapshotSchedule};
+pub use firefly_proto::scheduler::Pin;
 pub use fs::{Fs3, Page, ROOT, symlink_target};
 pub use fs3_chunks::batch::Placement;
 pub use fs3_chunks::{COPY_DEADLINE, ChunkClient, ClientOptions, ClientStats, FsError, RemovedFiles};
@@ -84,6 +86,7 @@ pub use maintenance::fsck;
 pub use maintenance::orphans::Orphan;
 pub use maintenance::trash::Trash;
 pub use ops::clone::Cloned;
+pub use pins::pin_of;
 pub use read::{Data, FileRange};
 pub use read_batch::RangeSink;
 pub use request::{NAME_MAX, NewNode, OpenMode, SetAttr, SetTime};

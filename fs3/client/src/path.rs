@@ -54,7 +54,7 @@ impl Fs3 {
         };
         let mut rest = reversed(path);
         let mut trail = vec![self.getattr(ROOT).await?];
-        let mut links = 0;
+        let (mut links, mut names) = (0, Vec::new());
         while let Some(part) = rest.pop() {
             if part == b".." {
                 if trail.len() > 1 {
@@ -63,6 +63,14 @@ impl Fs3 {
                 continue;
             }
             let parent = trail.last().map_or(ROOT, |i| i.inode_id);
+            if self.pins.get().is_some() {
+                names.truncate(trail.len() - 1);
+                names.push(part.clone());
+                if let Some(pinned) = Box::pin(self.pinned_directory(who, &names, rest.last())).await? {
+                    trail.push(pinned);
+                    continue;
+                }
+            }
             let inode = self.lookup(who, parent, &part).await?;
             if inode.kind() == InodeKind::Symlink && (follow || !rest.is_empty()) {
                 links += 1;

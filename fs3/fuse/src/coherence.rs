@@ -162,9 +162,10 @@ impl Core {
     }
 
     /// Makes the kernel revalidate every entry at its next use. False: the kernel does not support
-    /// it.
+    /// it, or a job has pinned a directory. The kernel would drop that job's mount with its entry.
     fn invalidate_all_entries(&self) -> bool {
-        self.notifier().is_some_and(|notifier| notifier.inc_epoch().is_ok())
+        !self.snapshot_nodes.has_pinned()
+            && self.notifier().is_some_and(|notifier| notifier.inc_epoch().is_ok())
     }
 
     /// Brings the kernel's pages and file size up to this version ([`crate::page_cache`]).

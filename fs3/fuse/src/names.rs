@@ -507,6 +507,16 @@ impl Core {
             let error = self.fs.check_committed().await.err().map(|error| error.to_string());
             return reply_bytes(error.unwrap_or_default().as_bytes(), size, reply);
         }
+        if name == fs3_client::Pin::XATTR.as_bytes() {
+            match self.fs.getattr(id).await.map(|inode| fs3_client::pin_of(&inode)) {
+                Ok(Some(pin)) => {
+                    self.snapshot_nodes.mark_pinned(pin.snapshot_id);
+                    return reply_bytes(pin.identity().as_bytes(), size, reply);
+                }
+                Ok(None) => {}
+                Err(error) => return reply.error(errno(&error)),
+            }
+        }
         match self.fs.getxattr(&caller.credentials(&self.fs), id, name).await {
             Ok(value) => reply_bytes(&value, size, reply),
             Err(error) => reply.error(errno(&error)),

@@ -58,6 +58,8 @@ struct Snapshot {
     /// Any inode of it.
     member: Target,
     directories: usize,
+    /// A job may have mounted it over a live directory.
+    is_pinned: bool,
 }
 
 #[derive(Default)]
@@ -87,7 +89,7 @@ impl State {
         if self.indexes.insert(dir.snapshot_id, dir.index).is_none() {
             self.last_index = dir.index.min(MAX_INDEX);
         }
-        let new = Snapshot { member: dir.target(), directories: 0 };
+        let new = Snapshot { member: dir.target(), directories: 0, is_pinned: false };
         self.snapshots.entry(dir.index).or_insert(new).directories += 1;
     }
 }
@@ -162,6 +164,20 @@ impl SnapshotNodes {
     pub(crate) fn inherit(&self, directories: Vec<DirectoryNode>) {
         let mut state = lock(&self.0);
         directories.into_iter().for_each(|dir| state.insert(dir));
+        // The handover state does not say which are.
+        state.snapshots.values_mut().for_each(|snapshot| snapshot.is_pinned = true);
+    }
+
+    /// Counts a snapshot as pinned until the kernel forgets it.
+    pub(crate) fn mark_pinned(&self, snapshot_id: u64) {
+        let State { indexes, snapshots, .. } = &mut *lock(&self.0);
+        if let Some(snapshot) = indexes.get(&snapshot_id).and_then(|index| snapshots.get_mut(index)) {
+            snapshot.is_pinned = true;
+        }
+    }
+
+    pub(crate) fn has_pinned(&self) -> bool {
+        lock(&self.0).snapshots.values().any(|snapshot| snapshot.is_pinned)
     }
 }
 

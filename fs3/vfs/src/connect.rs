@@ -5,7 +5,7 @@ use anyhow::Context as _;
 use firefly_context::{Context, Global};
 use firefly_net::{Client, Fabric, NetOptions, Traffic, Transport};
 use fs3_client::transport;
-use fs3_client::{ClientOptions, Credentials, Fs3};
+use fs3_client::{ClientOptions, Credentials, Fs3, Pin};
 use rustix::io::Errno;
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -30,6 +30,14 @@ pub fn process_credentials() -> Result<Credentials> {
 fn process_umask() -> Option<u32> {
     let status = firefly_types::procfs::read("/proc/self/status").ok()?;
     u32::from_str_radix(status.lines().find_map(|line| line.strip_prefix("Umask:"))?.trim(), 8).ok()
+}
+
+/// The pins of the job that this process runs in, unless that job belongs to another cluster.
+fn job_pins(context: &Context) -> anyhow::Result<Option<Vec<Pin>>> {
+    let source = std::env::var("FIREFLY_MOUNT_SOURCE").ok();
+    let is_same_cluster = source.is_none_or(|source| source.contains(&context.cluster.cluster_id));
+    let text = std::env::var(Pin::VARIABLE).ok().filter(|text| is_same_cluster && !text.is_empty());
+    text.map(|text| serde_json::from_str(&text)).transpose().context(Pin::VARIABLE)
 }
 
 impl Vfs {
@@ -65,7 +73,10 @@ impl Vfs {
             network =
                 transport::over(Client::with_options(options.identity.clone(), settings), network.manager());
         }
-        Ok((context, Self::new(Fs3::connect_through(network, options).await?, process_credentials()?)))
+        let pins = job_pins(&context)?;
+        let client = Fs3::connect_through(network, options).await?;
+        pins.into_iter().for_each(|pins| client.set_pins(pins));
+        Ok((context, Self::new(client, process_credentials()?)))
     }
 
     /// The same connection with the current user and groups of this process. Reading its umask takes longer, and

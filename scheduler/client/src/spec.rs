@@ -311,15 +311,22 @@ pub struct SpecArgs {
     #[arg(long, value_name = "SOURCE[:TARGET[:ro]]", help_heading = "Environment")]
     pub mount: Vec<Mount>,
 
-    /// Run in a copy of the working directory, so that later edits do not affect the job
+    /// Run in a code snapshot, a copy of the working directory, so that later edits do not affect the job
     ///
     /// Files that .gitignore excludes are not copied. See docs/code-snapshots.md.
     #[arg(long, overrides_with = "no_snapshot", help_heading = "Environment")]
     pub snapshot: bool,
 
-    /// Run in the working directory itself, even if the site takes snapshots by default
+    /// Run in the working directory itself, even if the site takes code snapshots by default
     #[arg(long, help_heading = "Environment")]
     pub no_snapshot: bool,
+
+    /// Read this directory of fs3 from a snapshot, in every attempt and rerun. May be repeated
+    ///
+    /// The job sees the snapshot, read-only, at the directory's usual path. DIR is a path on a mount, or an fs3:// URL.
+    /// DIR/.snapshots/NAME selects an existing snapshot. See docs/jobs.md.
+    #[arg(long, value_name = "DIR", help_heading = "Environment")]
+    pub pin: Vec<String>,
 
     /// Reserve a free port, which the job finds in FIREFLY_PORT_<NAME>, for `ff job forward`. May be repeated
     #[arg(long, value_name = "NAME", help_heading = "Interactive jobs")]
@@ -678,6 +685,7 @@ impl SpecArgs {
             ports: self.port.clone(),
             idle_timeout_ms: millis(self.idle_timeout),
             snapshot: if self.snapshot { crate::NEW_SNAPSHOT.into() } else { String::new() },
+            pins: self.pin.iter().cloned().map(crate::pins::requested_pin).collect(),
             ..JobSpec::default()
         };
         self.nodes.unwrap_or_default().apply(&mut spec);
@@ -761,6 +769,7 @@ impl SpecArgs {
             notify: notify,
             mail_user: mail_address,
             port: ports,
+            pin: pins,
             idle_timeout: idle_timeout_ms,
             on_hang: on_hang,
             hang_timeout: hang_timeout_ms,
@@ -839,6 +848,8 @@ pub fn is_own(name: &str) -> bool {
         || scheduler_core::RESERVED.contains(&name)
         || scheduler_job::network_defaults::is_default(name)
         || name.starts_with(variables::PORT_PREFIX)
+        || name.starts_with(variables::PIN_PREFIX)
+        || name == firefly_proto::scheduler::Pin::VARIABLE
         || name.starts_with("SLURM_")
         || name == "SLURMD_NODENAME"
 }

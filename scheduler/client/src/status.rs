@@ -97,6 +97,7 @@ pub fn to_json(job: &Job) -> serde_json::Value {
         "image": spec.container.as_ref().map(|container| &container.image),
         "image_digest": spec.container.as_ref().map(|container| &container.digest),
         "snapshot": Some(&spec.snapshot).filter(|path| !path.is_empty()).map(|path| format!("/{path}")),
+        "pins": spec.pins,
         "git_commit": spec.labels.get("git_commit"),
         "ports": spec.ports,
         "goodput": job.goodput.as_ref().map(crate::goodput::to_json),

@@ -6,7 +6,7 @@ use crate::status::{state_word, to_json, why};
 use anyhow::Result;
 use firefly_context::{Context, STATE_VARIABLE, Usage, sentence};
 use firefly_proto::scheduler::{
-    GetJobRequest, Job, JobSpec, JobState, LogsRequest, SubmitReply, SubmitRequest,
+    GetJobRequest, Job, JobSpec, JobState, LogsRequest, Pin, SubmitReply, SubmitRequest,
 };
 use firefly_types::text::visible;
 use firefly_types::{Backoff, ErrorKind, JobId, NodeId};
@@ -151,6 +151,7 @@ fn needs_current_scheduler(spec: &JobSpec) -> bool {
     let has_new_dependency = spec.any_dependency || spec.after.iter().any(|d| d.start || d.corresponding);
     let has_new_feature = spec.container.is_some()
         || !spec.snapshot.is_empty()
+        || !spec.pins.is_empty()
         || !spec.ports.is_empty()
         || spec.idle_timeout_ms > 0;
     has_new_dependency || has_new_feature || spec.tasks > 0 || !spec.secret_env.is_empty()
@@ -175,6 +176,14 @@ fn fault_action_check(request: &SubmitRequest) -> Option<SubmitRequest> {
         [&spec.on_hang, &spec.on_idle_gpus].iter().any(|action| !["", "report"].contains(&action.as_str()));
     spec.on_hang = "invalid".into();
     acts.then_some(check)
+}
+
+/// If the job has pins, an invalid copy that only a scheduler without pins accepts.
+fn pin_probe(request: &SubmitRequest) -> Option<SubmitRequest> {
+    request.spec.as_ref()?.pins.first()?;
+    let mut probe = request.clone();
+    probe.spec.as_mut()?.pins = vec![Pin::default()];
+    Some(probe)
 }
 
 /// Prints a reply's warnings, and returns its job.
@@ -203,6 +212,7 @@ fn refusal(status: &tonic::Status) -> anyhow::Error {
 
 /// Fails if the scheduler would refuse the job. Submits nothing.
 pub async fn check(context: &Context, mut spec: JobSpec) -> Result<SubmitReply> {
+    crate::pins::resolve(context, &mut spec)?;
     resolve_image(context, &mut spec).await?;
     let reply = context.scheduler().await?.check_job(request(context, spec)).await;
     let reply = reply.map_err(|status| refusal(&status))?.into_inner();
@@ -219,8 +229,9 @@ async fn resolve_image(context: &Context, spec: &mut JobSpec) -> Result<()> {
     }
 }
 
-/// Submits a job, after taking its snapshot if it asks for one.
+/// Submits a job, after taking its code snapshot if it asks for one.
 pub async fn submit(context: &Context, mut spec: JobSpec) -> Result<JobId> {
+    crate::pins::resolve(context, &mut spec)?;
     resolve_image(context, &mut spec).await?;
     if spec.snapshot != NEW_SNAPSHOT {
         return send(context, spec).await;
@@ -244,7 +255,7 @@ async fn send(context: &Context, spec: JobSpec) -> Result<JobId> {
         let reply = scheduler.check_job(SubmitRequest::default()).await;
         if reply.is_err_and(|status| matches!(status.code(), Code::Unimplemented | Code::PermissionDenied)) {
             anyhow::bail!(
-                "cannot submit the job: the scheduler does not support images, snapshots, ports, idle timeouts, \
+                "cannot submit the job: the scheduler does not support images, code snapshots, ports, idle timeouts, \
                  secret variables, uneven task counts or this kind of dependency; upgrade it, or leave those out"
             );
         }
@@ -264,6 +275,16 @@ async fn send(context: &Context, spec: JobSpec) -> Result<JobId> {
             "cannot submit the job: the scheduler runs release 0.3.0, which would ignore --on-hang and \
              --on-idle-gpus; upgrade it, or leave those out"
         );
+    }
+    if let Some(probe) = pin_probe(&request) {
+        match scheduler.check_job(probe).await {
+            Ok(_) => anyhow::bail!(
+                "cannot submit the job: the scheduler runs release 0.3.0, which would ignore --pin; upgrade it, or \
+                 leave that out"
+            ),
+            Err(status) if !status.message().contains("invalid pins") => return Err(refusal(&status)),
+            Err(_) => {}
+        }
     }
     let started = Instant::now();
     let mut tries = 0;

@@ -66,6 +66,7 @@ fn info(id: u32, nodes: u32) -> NodeInfo {
         can_suspend: true,
         can_run_images: true,
         has_entrypoints: true,
+        has_pins: true,
         has_sessions: true,
     }
 }

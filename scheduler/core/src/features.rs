@@ -1,4 +1,4 @@
-//! The options of a job that only some nodes support: images, entrypoints, ports, idle timeouts and snapshots.
+//! The options of a job that only some nodes support: images, entrypoints, ports, idle timeouts, code snapshots and pins.
 //!
 //! An agent ignores fields that it does not know, so such a job must never be placed on a node that lacks them.
 
@@ -9,8 +9,9 @@ use firefly_types::text::is_invisible;
 use serde::{Deserialize, Serialize};
 
 const MAX_PORTS: usize = 16;
+const MAX_PINS: usize = 16;
 const MAX_PORT_NAME_BYTES: usize = 32;
-/// The size limit of a container's options and the snapshot's path together.
+/// The size limit of a container's options and the code snapshot's path together.
 const MAX_TEXT_BYTES: usize = 16 << 10;
 
 /// The container of a job. `Container` in `scheduler.proto` describes the fields.
@@ -29,19 +30,30 @@ pub struct Container {
     pub entrypoint: bool,
 }
 
+/// A directory that a job reads from a snapshot. `Pin` in `scheduler.proto` describes the fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Pin {
+    pub path: String,
+    pub snapshot: String,
+    pub snapshot_id: u64,
+    pub inode: u64,
+}
+
 /// What a job requires of its nodes' agents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Features {
     images: bool,
     entrypoint: bool,
     sessions: bool,
+    pins: bool,
 }
 
 impl Features {
     pub(crate) fn of(spec: &JobSpec) -> Self {
         let sessions = !spec.ports.is_empty() || spec.idle_timeout_ms > 0 || !spec.snapshot.is_empty();
         let entrypoint = spec.container.as_ref().is_some_and(|container| container.entrypoint);
-        Self { images: spec.container.is_some(), entrypoint, sessions }
+        Self { images: spec.container.is_some(), entrypoint, sessions, pins: !spec.pins.is_empty() }
     }
 
     /// Whether some nodes may be unsuitable.
@@ -55,8 +67,10 @@ impl Features {
             Some("images require an agent of release 0.3.0 that runs as root, crun or runc, and mkfs.ext4")
         } else if self.entrypoint && !node.has_entrypoints {
             Some("an image's entrypoint requires an agent of release 0.4.0")
+        } else if self.pins && !node.has_pins {
+            Some("--pin requires an agent of release 0.4.0")
         } else if self.sessions && !node.has_sessions {
-            Some("ports, idle timeouts and snapshots require an agent of release 0.3.0")
+            Some("ports, idle timeouts and code snapshots require an agent of release 0.3.0")
         } else {
             None
         }
@@ -65,6 +79,18 @@ impl Features {
 
 pub(crate) fn validate(spec: &JobSpec) -> Result<(), Refusal> {
     let refuse = |what: String| Err(Refusal::Invalid(what));
+    let is_path = |path: &str| {
+        path.starts_with('/')
+            && !path.chars().any(is_invisible)
+            && !path.split('/').any(|name| matches!(name, "." | ".."))
+    };
+    let is_valid = |pin: &Pin| is_path(&pin.path) && (pin.snapshot.is_empty() || is_path(&pin.snapshot));
+    if spec.pins.len() > MAX_PINS || !spec.pins.iter().all(is_valid) {
+        // By the first two words, clients tell the scheduler from release 0.3.0, which ignores pins.
+        return refuse(format!(
+            "invalid pins: give at most {MAX_PINS} paths on fs3, without '.', '..' or control characters"
+        ));
+    }
     let mut texts = vec![&spec.snapshot];
     if let Some(container) = &spec.container {
         if container.digest.is_empty() {
@@ -82,7 +108,10 @@ pub(crate) fn validate(spec: &JobSpec) -> Result<(), Refusal> {
         return refuse(format!("{text:?} contains a control character: remove it"));
     }
     if spec.snapshot.starts_with('/') || spec.snapshot.contains("..") {
-        return refuse(format!("invalid snapshot {:?}: take one with `ff run --snapshot`", spec.snapshot));
+        return refuse(format!(
+            "invalid code snapshot {:?}: take one with `ff run --snapshot`",
+            spec.snapshot
+        ));
     }
     let is_name = |name: &String| {
         name.len() <= MAX_PORT_NAME_BYTES
@@ -125,7 +154,12 @@ mod tests {
             (with_mount("/".repeat(MAX_TEXT_BYTES)), "exceed the limit"),
             (JobSpec { ports: vec!["8888".into()], ..plain.clone() }, "invalid ports"),
             (JobSpec { ports: vec!["a=b".into()], ..plain.clone() }, "invalid ports"),
-            (JobSpec { snapshot: "/root".into(), ..plain.clone() }, "invalid snapshot"),
+            (JobSpec { snapshot: "/root".into(), ..plain.clone() }, "invalid code snapshot"),
+            (JobSpec { pins: vec![Pin::default()], ..plain.clone() }, "invalid pins"),
+            (
+                JobSpec { pins: vec![Pin { path: "/a/../b".into(), ..Pin::default() }], ..plain.clone() },
+                "invalid pins",
+            ),
             (JobSpec { idle_timeout_ms: 1, nodes: 2, ..plain.clone() }, "one rank"),
         ] {
             let error = spec.validate().unwrap_err().to_string();
@@ -150,6 +184,17 @@ mod tests {
         let why = b.core.explain(job, b.now).unwrap();
         assert_eq!((why.binding, why.change), (crate::Binding::TooFewNodes, crate::Change::MoreNodes(1)));
         set_runtime(&mut b, true);
+        assert_eq!(b.core.job(job).unwrap().attempt().unwrap().seats[0].node, NodeId(2));
+    }
+
+    #[test]
+    fn a_job_with_a_pin_avoids_agents_that_would_ignore_it() {
+        let mut b = bench(2, Policy::default());
+        let spec = JobSpec { pins: vec![Pin { path: "/data".into(), ..Pin::default() }], ..gang(1, "a", 0) };
+        assert!(b.core.check_submission(&spec, b.now).unwrap_err().to_string().contains("0.4.0"));
+        let info = NodeInfo { has_pins: true, ..b.core.node(NodeId(2)).unwrap().record.info.clone() };
+        b.step(Event::Hello { node: NodeId(2), info, inventory: Vec::new() });
+        let job = b.submit_spec(spec);
         assert_eq!(b.core.job(job).unwrap().attempt().unwrap().seats[0].node, NodeId(2));
     }
 

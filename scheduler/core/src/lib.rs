@@ -218,7 +218,7 @@ pub use fault_actions::{
     HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction, Observation, RepeatedFailure,
 };
 pub use faults::{Fault, Maintenance};
-pub use features::Container;
+pub use features::{Container, Pin};
 pub use forecast::ExpectedStart;
 pub use job::{
     Attempt, EndCause, Exit, Job, JobState, Opportunistic, RankSlot, RankState, Seat, Stage, Suspend,

@@ -56,7 +56,10 @@ pub struct NodeInfo {
     /// Whether its agent passes a job's command to the image's entrypoint on request.
     #[serde(default, skip_serializing_if = "crate::spec::is_default")]
     pub has_entrypoints: bool,
-    /// Whether its agent supports sessions, ports, idle timeouts and snapshots.
+    /// Whether its agent gives a job its pinned snapshots.
+    #[serde(default, skip_serializing_if = "crate::spec::is_default")]
+    pub has_pins: bool,
+    /// Whether its agent supports sessions, ports, idle timeouts and code snapshots.
     #[serde(default, skip_serializing_if = "crate::spec::is_default")]
     pub has_sessions: bool,
     /// The identity of its machine, as text. Empty if it is unknown.

@@ -3,7 +3,7 @@
 use crate::amount::Amount;
 use crate::event::Refusal;
 use crate::fault_actions::{HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction};
-use crate::features::{Container, Features};
+use crate::features::{Container, Features, Pin};
 use crate::node::Node;
 use crate::policy::Policy;
 use firefly_types::JobId;
@@ -229,7 +229,10 @@ pub struct JobSpec {
     /// The job is ended after so many milliseconds without activity. 0: never.
     #[serde(skip_serializing_if = "is_default")]
     pub idle_timeout_ms: u64,
-    /// The snapshot of the working directory in which the job runs, as a path from the root of fs3.
+    /// The directories of fs3 that the job reads from snapshots.
+    #[serde(skip_serializing_if = "is_default")]
+    pub pins: Vec<Pin>,
+    /// The code snapshot of the working directory in which the job runs, as a path from the root of fs3.
     #[serde(skip_serializing_if = "is_default")]
     pub snapshot: String,
     /// The probe is not loaded into the job's Python processes.

@@ -575,7 +575,7 @@ impl Core {
                             .missing_on(&node.record.info)
                             .is_some() =>
                         {
-                            "; its agent does not support the job's image, ports or snapshot"
+                            "; its agent does not support the job's image, ports, pins or code snapshot"
                         }
                         _ if !job.spec.wants(node) => "; excluded by the job's node list",
                         _ if closing.contains(&id) => "; its maintenance begins before this job would end",

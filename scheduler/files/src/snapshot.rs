@@ -179,7 +179,7 @@ impl Snapshot {
         }
         if let Some((name, path)) = local.first() {
             eprintln!(
-                "ff: warning: the link {name:?} leads out of the snapshot to {path:?}, which the job's nodes must \
+                "ff: warning: the link {name:?} leads out of the code snapshot to {path:?}, which the job's nodes must \
                  have (such links: {})",
                 local.len()
             );

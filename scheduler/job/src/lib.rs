@@ -20,7 +20,7 @@ pub mod variables;
 
 pub use bind_mount::Mount;
 pub use masking::Masker;
-pub use mounts::mount_points;
+pub use mounts::{locate_on_mount, mount_points, trusted_mounts};
 pub use output_names::{OutputNames, OutputSource};
 pub use script::BatchCommand;
 pub use tasks::TaskLayout;

@@ -15,6 +15,8 @@ pub const SECRET_NAMES: &str = "FIREFLY_SECRET_ENV";
 pub const UNSET_VARIABLES: &str = "FIREFLY_UNSET";
 /// The start of the variables that hold a job's named ports.
 pub const PORT_PREFIX: &str = "FIREFLY_PORT_";
+/// The start of the variables that hold the path of each pinned directory, by its number.
+pub const PIN_PREFIX: &str = "FIREFLY_PIN_";
 /// The variable that selects the GPUs of a CUDA program. Unset means all, and empty means none.
 pub const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
 /// The variable that selects the order of the indices in [`VISIBLE_DEVICES`].

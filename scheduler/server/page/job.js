@@ -83,6 +83,7 @@ function settings(job) {
     ["Dependent jobs", job.follows.length && job.follows.map((/** @type {string} */ label) => [jobLink(label), " "])],
     ["Working directory", job.folder],
     ["Code snapshot", job.snapshot],
+    ["Pinned snapshots", job.pins?.join(", ")],
     ["Commit", job.commit],
     ["Image digest", job.image_digest],
   ]);

@@ -134,12 +134,22 @@ macro_rules! container {
     };
 }
 
+pub(crate) fn pin_from(wire::Pin { path, snapshot, snapshot_id, inode }: wire::Pin) -> scheduler_core::Pin {
+    scheduler_core::Pin { path, snapshot, snapshot_id, inode }
+}
+
+pub(crate) fn pin_to(pin: &scheduler_core::Pin) -> wire::Pin {
+    let scheduler_core::Pin { path, snapshot, snapshot_id, inode } = pin.clone();
+    wire::Pin { path, snapshot, snapshot_id, inode }
+}
+
 pub(crate) fn spec_from(spec: wire::JobSpec) -> JobSpec {
     let after = spec.after.into_iter().map(dependency_from).collect();
     let terminal = spec.terminal.map(|t| (t.rows, t.columns));
     let container = spec.container.map(|from| Box::new(container!(scheduler_core::Container, from)));
     let (command, env) = (spec.command, spec.env.into_iter().collect());
-    wishes!(JobSpec, spec, { command, env, after, terminal, container, hint_ms: spec.expected_ms, encrypted_env: BTreeMap::new(), origin: None })
+    let pins = spec.pins.into_iter().map(pin_from).collect();
+    wishes!(JobSpec, spec, { command, env, after, terminal, container, pins, hint_ms: spec.expected_ms, encrypted_env: BTreeMap::new(), origin: None })
 }
 
 /// What it names by `job` is found by whoever knows the jobs.
@@ -188,7 +198,8 @@ fn spec_to(spec: &JobSpec, core: &Core, detail: Detail) -> wire::JobSpec {
     let terminal = spec.terminal.map(|(rows, columns)| wire::Terminal { rows, columns });
     let secret_env = spec.encrypted_env.keys().cloned().collect();
     let container = spec.container.clone().map(|from| container!(wire::Container, from));
-    wishes!(wire::JobSpec, spec, { command, env, after, terminal, container, secret_env, expected_ms: spec.hint_ms })
+    let pins = spec.pins.iter().map(pin_to).collect();
+    wishes!(wire::JobSpec, spec, { command, env, after, terminal, container, pins, secret_env, expected_ms: spec.hint_ms })
 }
 
 pub(crate) fn state_to(state: JobState) -> wire::JobState {
@@ -501,6 +512,7 @@ pub(crate) fn info_from(hello: &wire::AgentHello) -> NodeInfo {
         can_suspend: hello.can_suspend,
         can_run_images: hello.can_run_images,
         has_entrypoints: hello.has_entrypoints,
+        has_pins: hello.has_pins,
         has_sessions: hello.has_sessions,
         machine: hello.machine.clone(),
     }
@@ -788,6 +800,7 @@ mod tests {
             idle_gpus_timeout_ms: 42,
             no_probe: true,
             snapshot: "q".into(),
+            pins: vec![wire::Pin { path: "r".into(), snapshot: "s".into(), snapshot_id: 43, inode: 44 }],
             terminal: Some(wire::Terminal { rows: 20, columns: 21 }),
         };
         let core = Core::new(scheduler_core::Policy::default());

@@ -43,6 +43,7 @@ mod machines;
 mod metrics;
 mod notify;
 mod page;
+mod pins;
 mod privacy;
 mod progress;
 mod refused_copies;

@@ -15,6 +15,7 @@ use crate::logs::{JobLogs, LogOwner};
 use crate::metrics::{self, Counts};
 use crate::notify::Notifier;
 use crate::page::Site;
+use crate::pins::Pins;
 use crate::service::Service;
 use crate::stacks::Stacks;
 use crate::traces::Traces;
@@ -125,6 +126,15 @@ pub async fn serve_on(
     };
     let (handle, actor) = actor::spawn(state, stop.clone());
     tokio::spawn(sweep_logs(handle.clone(), logs.clone(), config.log_bytes_per_user, stop.clone()));
+    let pins = config.files.clone().zip(keys.clone()).and_then(|(manager, keys)| {
+        let cluster = config.cluster.as_ref()?.cluster_id.parse().ok()?;
+        let identity =
+            firefly_net::Identity { cluster, secret: config.secret.clone(), name: "scheduler".into() };
+        Some(Pins::new(manager, identity, keys, handle.clone()))
+    });
+    if let Some(pins) = &pins {
+        tokio::spawn(stop.clone().run_until_cancelled_owned(pins.clone().maintain()));
+    }
     let (inputs, traces, tunnels) = (Inputs::default(), Traces::default(), Tunnels::default());
     let service = Arc::new(Service {
         inputs: inputs.clone(),
@@ -137,6 +147,7 @@ pub async fn serve_on(
         policy_over: config.policy_over.clone(),
         numbering: tokio::sync::Mutex::default(),
         gate: gate.clone(),
+        pins,
         page: config.page.clone(),
         cluster: config.cluster.clone(),
         stop: stop.clone(),

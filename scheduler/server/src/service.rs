@@ -10,6 +10,7 @@ use crate::input::{Feed, Inputs};
 use crate::listing;
 use crate::logs::JobLogs;
 use crate::page::Page;
+use crate::pins::Pins;
 use crate::privacy::redact;
 use crate::relay;
 use crate::select::Selection;
@@ -53,6 +54,8 @@ pub(crate) struct Service {
     /// Held while a maintenance window gets its number.
     pub(crate) numbering: tokio::sync::Mutex<()>,
     pub(crate) gate: Gate,
+    /// `None` without a manager of fs3.
+    pub(crate) pins: Option<Arc<Pins>>,
     pub(crate) page: Option<Page>,
     pub(crate) cluster: Option<wire::ClusterInfo>,
     pub(crate) stop: CancellationToken,
@@ -204,10 +207,16 @@ impl Scheduler for Service {
         request: Request<wire::SubmitRequest>,
     ) -> Result<Response<wire::SubmitReply>, Status> {
         let caller = Caller::of(&request)?;
-        let Submission { spec, key, warnings } = self.submission(request.into_inner(), &caller).await?;
+        let Submission { mut spec, key, warnings } = self.submission(request.into_inner(), &caller).await?;
         let act = AuditEntry { owner: spec.user.clone(), ..caller.act("submit", "", &spec.name) };
-        let event = Event::Submit { spec, key };
-        match self.answered(event, act).await? {
+        let hold = Pins::take(self.pins.as_ref(), &mut spec).await?;
+        // After an error of the actor, the job may be stored, so the hold must stay.
+        let answer = self.actor.event(Event::Submit { spec, key }, Some(act)).await?;
+        if let Some(hold) = hold {
+            hold.end().await;
+        }
+        match answer {
+            Answer::Refused(refusal) => Err(convert::status(refusal.kind(), refusal.to_string())),
             Answer::Job(id) => {
                 Ok(Response::new(wire::SubmitReply { job_id: id.0, warnings, ..Default::default() }))
             }

@@ -49,6 +49,7 @@ impl Machine {
             can_suspend: true,
             can_run_images: true,
             has_entrypoints: true,
+            has_pins: true,
             has_sessions: true,
             tmp_bytes: 0,
             machine: String::new(),

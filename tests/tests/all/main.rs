@@ -46,6 +46,7 @@ mod operations;
 mod outages;
 mod packages;
 mod parts;
+mod pins;
 mod quickstart;
 mod quotas;
 mod rclone;

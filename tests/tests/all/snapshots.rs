@@ -46,7 +46,12 @@ fn a_job_runs_the_code_of_its_submission() {
         echo new > code; ff job resume $job >&2; ff job wait $job >&2; ff job logs $job";
     for (dir, is_local) in [(&*mount, false), (cluster.dir(), true)] {
         let ran = script(&cluster, dir, text);
-        assert_eq!(ran.err.contains("the link \"data\" leads out of the snapshot"), is_local, "{}", ran.err);
+        assert_eq!(
+            ran.err.contains("the link \"data\" leads out of the code snapshot"),
+            is_local,
+            "{}",
+            ran.err
+        );
         assert!(ran.err.contains(&format!("go to {}/.firefly/", mount.display())), "{}", ran.err);
         assert_eq!(ran.ok(), "set\nset\nold\n");
     }

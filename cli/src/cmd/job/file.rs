@@ -5,7 +5,7 @@ mod values;
 use crate::cmd::run::Wanted;
 use anyhow::{Context as _, Result};
 use firefly_context::{STATE_VARIABLE, Usage};
-use firefly_proto::scheduler::{Container, JobSpec};
+use firefly_proto::scheduler::{Container, JobSpec, Pin};
 use firefly_types::ByteSize;
 use scheduler_client::{Array, NEW_SNAPSHOT, Nodes, Predecessor, Span, SpecArgs};
 use scheduler_compat::hai::HaiJob;
@@ -131,7 +131,9 @@ pub(super) struct JobFile {
     idle_gpus_timeout_ms: u64,
     #[serde(default, skip_serializing_if = "is_default", alias = "no-probe")]
     no_probe: bool,
-    /// `true` for a new snapshot, or the path of an existing one.
+    #[serde(default, skip_serializing_if = "is_default", alias = "pin")]
+    pins: Vec<OrText<Pin>>,
+    /// `true` for a new code snapshot, or the path of an existing one.
     #[serde(default, skip_serializing_if = "is_default")]
     snapshot: Option<OrText<bool>>,
     // These three are short for keys of `container`.
@@ -300,6 +302,7 @@ impl From<JobSpec> for JobFile {
             idle_gpus_timeout: None,
             idle_gpus_timeout_ms: spec.idle_gpus_timeout_ms,
             no_probe: spec.no_probe,
+            pins: spec.pins.into_iter().map(OrText::Plain).collect(),
             snapshot: (!spec.snapshot.is_empty()).then_some(OrText::Text(spec.snapshot)),
             image: None,
             mounts: Vec::new(),
@@ -334,6 +337,10 @@ impl JobFile {
             let mount = mount.parse::<scheduler_job::Mount>()?.to_string();
             container.as_mut().ok_or("`mounts` requires `image`")?.mounts.push(mount);
         }
+        let pin = |pin| match pin {
+            OrText::Plain(pin) => pin,
+            OrText::Text(path) => scheduler_client::requested_pin(path),
+        };
         let mut spec = JobSpec {
             after: after?,
             container,
@@ -346,6 +353,7 @@ impl JobFile {
                 .idle_gpus_timeout
                 .map_or(self.idle_gpus_timeout_ms, Span::nonzero_millis),
             no_probe: self.no_probe,
+            pins: self.pins.into_iter().map(pin).collect(),
             snapshot: match self.snapshot.unwrap_or_default() {
                 OrText::Plain(false) => String::new(),
                 OrText::Plain(true) => NEW_SNAPSHOT.into(),
@@ -532,6 +540,12 @@ mod tests {
             on_idle_gpus: "stop".into(),
             idle_gpus_timeout_ms: 42,
             no_probe: true,
+            pins: vec![Pin {
+                path: "/a".into(),
+                snapshot: "/a/.snapshots/s".into(),
+                snapshot_id: 43,
+                inode: 44,
+            }],
             snapshot: ".firefly/snapshots/1".into(),
             secret_env: vec!["B".into()],
             labels: [("comment".to_owned(), "c".to_owned())].into(),

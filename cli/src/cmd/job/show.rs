@@ -129,7 +129,19 @@ pub(super) fn print_status(job: &Job) {
     }
     if !spec.snapshot.is_empty() {
         let commit = spec.labels.get("git_commit").map(|commit| format!(", commit {}", visible(commit)));
-        println!("  snapshot  /{} on fs3{}", visible(&spec.snapshot), commit.unwrap_or_default());
+        println!(
+            "  code      code snapshot /{} on fs3{}",
+            visible(&spec.snapshot),
+            commit.unwrap_or_default()
+        );
+    }
+    for pin in &spec.pins {
+        println!(
+            "  pinned    {} to the snapshot {} (id {})",
+            visible(&pin.path),
+            visible(&pin.snapshot),
+            pin.snapshot_id
+        );
     }
     if !spec.ports.is_empty() {
         println!("  ports     {} (see `ff job forward`)", spec.ports.join(", "));

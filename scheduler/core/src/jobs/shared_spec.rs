@@ -75,6 +75,7 @@ pub(crate) fn bytes_of(spec: &JobSpec) -> u64 {
         spec.container.iter().flat_map(|c| c.mounts.iter().chain(&c.keep_env).chain([&c.workdir]));
     let paths = [&spec.working_directory, &spec.output, &spec.error, &spec.snapshot, &spec.array_numbers];
     let texts = maps.flat_map(|(name, value)| [name, value]).chain(lists).chain(container).chain(paths);
+    let texts = texts.chain(spec.pins.iter().flat_map(|pin| [&pin.path, &pin.snapshot]));
     let text_bytes: usize = texts.map(|text| text.len() + TEXT_OVERHEAD_BYTES).sum();
     (text_bytes + spec.after.len() * size_of::<Dependency>()) as u64
 }

@@ -128,6 +128,8 @@ pub(super) type Seen = BTreeMap<&'static str, u64>;
 pub(super) struct World {
     /// Whether jobs with images need the entrypoint. Only that is then missing on [`NODE_WITHOUT_RUNTIME`].
     uses_entrypoints: bool,
+    /// Whether jobs have pins instead of images. [`NODE_WITHOUT_RUNTIME`] lacks those too.
+    uses_pins: bool,
     rng: ChaCha8Rng,
     /// Observations have their own generator, so that most known seeds keep their histories.
     observer: ChaCha8Rng,
@@ -173,6 +175,7 @@ impl World {
             policy,
             variant: seed,
             uses_entrypoints: seed % 2 == 1,
+            uses_pins: seed % 4 == 2,
             planted,
             disk: BTreeMap::new(),
             nodes: nodes.collect(),
@@ -327,9 +330,13 @@ impl World {
                 if self.ever_exited.contains(&key) && self.ever_started.contains(&key) {
                     return Err(format!("{key} is ordered again after its end"));
                 }
-                let has_image = self.on_disk(key.job).is_some_and(|job| job.spec.container.is_some());
-                if has_image && node == NODE_WITHOUT_RUNTIME {
-                    return Err(format!("{key} needs an image, but is placed on a node that cannot run it"));
+                let needs_feature = self
+                    .on_disk(key.job)
+                    .is_some_and(|job| job.spec.container.is_some() || !job.spec.pins.is_empty());
+                if needs_feature && node == NODE_WITHOUT_RUNTIME {
+                    return Err(format!(
+                        "{key} needs an image or a pin, but is placed on a node that cannot run it"
+                    ));
                 }
                 self.books.prepared(key)?;
                 self.sized(key)?;
@@ -426,6 +433,7 @@ impl World {
             can_suspend: node.can_suspend,
             can_run_images: id != NODE_WITHOUT_RUNTIME || self.uses_entrypoints,
             has_entrypoints: id != NODE_WITHOUT_RUNTIME,
+            has_pins: id != NODE_WITHOUT_RUNTIME,
             ..NodeInfo::default()
         };
         self.step(Event::Hello { node: id, info, inventory }, true).map(|_| ())
@@ -867,7 +875,11 @@ impl World {
         };
         if spec.max_restarts == 1 && spec.priority % 2 == 1 && nodes < NODES {
             let (digest, entrypoint) = ("sha256:0".into(), self.uses_entrypoints);
-            spec.container = Some(Box::new(crate::Container { digest, entrypoint, ..Default::default() }));
+            let container = crate::Container { digest, entrypoint, ..Default::default() };
+            match self.uses_pins {
+                true => spec.pins.push(crate::Pin { path: "/data".into(), ..Default::default() }),
+                false => spec.container = Some(Box::new(container)),
+            }
         }
         if self.rng.random_ratio(1, 6)
             && let Some(job) = self.pick_job()

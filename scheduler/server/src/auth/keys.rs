@@ -64,9 +64,14 @@ impl Keys {
 
     /// Adds the managers' addresses, and whether they have a file system.
     pub(crate) fn describe_files(&self, cluster: &mut ClusterInfo) {
-        let table = self.table.borrow();
         cluster.managers = self.manager.addresses();
-        cluster.without_fs3 = table.version > 0 && table.nodes.is_empty();
+        cluster.without_fs3 = self.lacks_file_system();
+    }
+
+    /// Whether the manager is known to have no file system.
+    pub(crate) fn lacks_file_system(&self) -> bool {
+        let table = self.table.borrow();
+        table.version > 0 && table.nodes.is_empty()
     }
 
     /// Fails unless the key is valid.

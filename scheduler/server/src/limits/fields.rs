@@ -74,7 +74,9 @@ limits! {
         snapshot: PATH,
         on_hang: NAME,
         on_idle_gpus: NAME,
+        pins: Entries(16, Nested),
     }
+    Pin { path: PATH, snapshot: PATH }
     Container {
         image: PATH,
         digest: NAME,

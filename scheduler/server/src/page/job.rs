@@ -49,6 +49,7 @@ pub(super) fn details(view: View<'_>, wanted: &str, caller: &Caller) -> Result<V
         "commit": spec.labels.get("git_commit"),
         "attempt": single.map(|job| job.epoch().0),
         "snapshot": spec.snapshot,
+        "pins": spec.pins.iter().map(|pin| &pin.snapshot).collect::<Vec<_>>(),
         "ports": spec.ports,
         "can_enter": single.is_some_and(|job| job.state == JobState::Running) && is_owner(caller, &spec),
         "ranks_per_node": spec.ranks_per_node,
