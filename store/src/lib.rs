@@ -65,7 +65,7 @@ mod wire;
 mod workers;
 mod writes;
 
-pub use backup::{Backup, BackupPlace, BackupStatus};
+pub use backup::{Backup, BackupPlace, BackupStatus, ObjectStore};
 pub use error::StoreError;
 pub use health::{DiskState, Link, MemberStatus, Probe, Report};
 pub use kv::{Kv, transact};

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Once};
 use std::time::{Duration, Instant};
 use ureq::Agent;
+use ureq::http::StatusCode;
 use ureq::tls::{Certificate, RootCerts, TlsConfig, TlsProvider};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -55,6 +56,8 @@ pub(super) struct Bucket {
     /// Ends with a `/`, or is empty.
     prefix: String,
     keys: Option<PathBuf>,
+    /// The text of a credentials file. It replaces `keys`.
+    access: Option<String>,
     retry: Retry,
     /// Rebuilt after a failure, because the keys or the endpoint may have been corrected.
     client: Mutex<Option<Arc<Client>>>,
@@ -153,7 +156,11 @@ impl Bucket {
     pub(super) fn new(name: String, prefix: &str, keys: Option<PathBuf>, retry: Retry) -> Self {
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
         let (client, has_contact) = Default::default();
-        Self { name, prefix, keys, retry, client, has_contact, versioning_notice: Once::new() }
+        Self { name, prefix, keys, access: None, retry, client, has_contact, versioning_notice: Once::new() }
+    }
+
+    pub(super) fn with_access(self, access: Option<String>) -> Self {
+        Self { access, ..self }
     }
 
     fn client(&self) -> io::Result<Arc<Client>> {
@@ -161,7 +168,10 @@ impl Bucket {
         if let Some(client) = &*client {
             return Ok(client.clone());
         }
-        let access = Access::find(self.keys.as_deref(), variable, |path| std::fs::read_to_string(path));
+        let access = match &self.access {
+            Some(text) => Access::find(Some("the stored S3 access".as_ref()), variable, |_| Ok(text.clone())),
+            None => Access::find(self.keys.as_deref(), variable, |path| std::fs::read_to_string(path)),
+        };
         let new = Arc::new(Client::new(&self.name, access.map_err(wrong)?, self.retry.idle_timeout)?);
         Ok(client.insert(new).clone())
     }
@@ -202,7 +212,7 @@ impl Bucket {
     /// The names of the subdirectories.
     pub(super) fn parts(&self) -> io::Result<Vec<String>> {
         let mut parts = Vec::new();
-        self.each_page("", |page| {
+        self.each_page(None, "", |page| {
             parts.extend(page.common_prefixes.iter().filter_map(|common| self.relative(&common.prefix)));
         })?;
         Ok(parts)
@@ -212,13 +222,55 @@ impl Bucket {
         key.strip_prefix(&self.prefix).map(|name| name.trim_end_matches('/').to_owned())
     }
 
-    fn each_page(&self, after: &str, mut visit: impl FnMut(&ListObjectsV2Response)) -> io::Result<()> {
+    /// The objects at any depth below a directory, with their sizes.
+    pub(super) fn list_tree(&self, directory: &str) -> io::Result<Vec<(String, u64)>> {
+        let mut objects = Vec::new();
+        self.each_page(Some(directory), "", |page| {
+            objects.extend(page.contents.iter().map(|object| (self.relative(&object.key), object.size)));
+        })?;
+        let sized = |(name, size): (Option<String>, Option<u64>)| name.zip(size);
+        let objects: Option<_> = objects.into_iter().map(sized).collect();
+        objects.ok_or_else(|| wrong("the server's listing lacks the name or the size of an object"))
+    }
+
+    /// Returns fewer bytes only at the end of the object.
+    pub(super) fn read_range(&self, name: &str, offset: u64, length: u64) -> io::Result<Vec<u8>> {
+        let (key, range) =
+            (format!("{}{name}", self.prefix), format!("bytes={offset}-{}", offset + length - 1));
+        self.request(|client| {
+            let url = client.bucket.get_object(Some(&client.credentials), &key).sign(SIGNATURE_LIFETIME);
+            match client.agent.get(url.as_str()).header("range", &range).call() {
+                Ok(response) if response.status() == StatusCode::RANGE_NOT_SATISFIABLE => Ok(Vec::new()),
+                // A proxy's page, or a whole object from a server that ignores ranges.
+                Ok(response) if response.status() == StatusCode::OK => match receive(Ok(response))? {
+                    reply if reply.has_etag && offset == 0 && reply.body.len() as u64 <= length => {
+                        Ok(reply.body)
+                    }
+                    _ => Err(Failure::not_s3()),
+                },
+                response => Ok(receive(response)?.body),
+            }
+        })
+    }
+
+    /// Lists the top level, or with `tree` everything below that directory.
+    fn each_page(
+        &self,
+        tree: Option<&str>,
+        after: &str,
+        mut visit: impl FnMut(&ListObjectsV2Response),
+    ) -> io::Result<()> {
         let mut token = None::<String>;
         loop {
             let page = self.request(|client| {
                 let mut list = client.bucket.list_objects_v2(Some(&client.credentials));
-                list.with_prefix(self.prefix.as_str());
-                list.with_delimiter("/");
+                match tree {
+                    Some(directory) => list.with_prefix(format!("{}{directory}/", self.prefix)),
+                    None => {
+                        list.with_prefix(self.prefix.as_str());
+                        list.with_delimiter("/");
+                    }
+                }
                 match &token {
                     Some(token) => list.with_continuation_token(token.as_str()),
                     None if after.is_empty() => {}
@@ -256,7 +308,7 @@ impl Files for Bucket {
 
     fn list(&self, after: &str) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::new();
-        self.each_page(after, |page| {
+        self.each_page(None, after, |page| {
             let objects = page.contents.iter();
             entries.extend(
                 objects.filter_map(|object| {

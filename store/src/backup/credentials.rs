@@ -141,6 +141,21 @@ impl Access {
         let certificates = value(&["AWS_CA_BUNDLE"], "ca_bundle").map(PathBuf::from);
         Ok(Self { endpoint, region, key, secret, token, is_in_host, certificates })
     }
+
+    /// The settings as the text of a credentials file.
+    pub(super) fn to_text(&self) -> String {
+        let values = [
+            ("aws_access_key_id", Some(self.key.clone())),
+            ("aws_secret_access_key", Some(self.secret.clone())),
+            ("aws_session_token", self.token.clone()),
+            ("endpoint_url", self.endpoint.clone()),
+            ("region", Some(self.region.clone())),
+            ("addressing_style", self.is_in_host.map(|is| if is { "virtual" } else { "path" }.into())),
+            ("ca_bundle", self.certificates.as_ref().map(|path| path.display().to_string())),
+        ];
+        let lines = values.into_iter().filter_map(|(key, value)| Some(format!("{key} = {}\n", value?)));
+        format!("[default]\n{}", lines.collect::<String>())
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The location of a backup: a directory, or a bucket of an S3 server.
 
-use super::bucket::{Bucket, Retry};
+use super::bucket::{Bucket, Retry, variable};
+use super::credentials::Access;
 use super::directory::Directory;
 use super::files::Files;
 use crate::StoreError;
@@ -103,6 +104,16 @@ impl BackupPlace {
             *keys = Some(file.to_owned());
         }
         self
+    }
+
+    /// The endpoint and credentials that this process would use, as the text of a credentials file. `None` for a directory.
+    ///
+    /// # Errors
+    /// If there are no credentials.
+    pub fn s3_access(&self) -> Result<Option<String>, StoreError> {
+        let Self::Bucket { keys, .. } = self else { return Ok(None) };
+        let access = Access::find(keys.as_deref(), variable, |path| std::fs::read_to_string(path));
+        Ok(Some(access.map_err(StoreError::Backup)?.to_text()))
     }
 
     /// The names of the locations within this one.

@@ -25,6 +25,7 @@ pub(crate) mod fuzzing;
 mod keeper;
 mod location;
 mod mounts;
+mod objects;
 mod response;
 mod restore;
 mod run;
@@ -33,6 +34,7 @@ mod verify;
 pub use keeper::BackupStatus;
 pub(crate) use keeper::{Keeper, Source};
 pub use location::BackupPlace;
+pub use objects::ObjectStore;
 pub use restore::Backup;
 
 use firefly_types::clock::unix_ms as now;
