@@ -136,6 +136,7 @@ for part in "$@"; do
             need tar tar
             need xz xz-utils
             need mkfs.xfs xfsprogs
+            need restic restic
             install_missing
             cargo nextest --version >/dev/null 2>&1 || { say "building cargo-nextest"; cargo install --quiet --locked cargo-nextest; }
             ;;

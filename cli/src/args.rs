@@ -6,8 +6,8 @@ mod compatibility;
 mod reference;
 
 use crate::cmd::{
-    audit, cluster, csi, dashboard, diagnose, down, fs, image, init, job, login, machine, node, reduce, run,
-    sim, status, store, token, up, upgrade,
+    audit, backup, cluster, csi, dashboard, diagnose, down, fs, image, init, job, login, machine, node,
+    reduce, run, sim, status, store, token, up, upgrade,
 };
 use clap::{Parser, Subcommand};
 use firefly_context::Global;
@@ -51,6 +51,9 @@ pub enum Command {
     /// Mount the file system, copy files and manage storage
     #[command(subcommand)]
     Fs(fs::FsCommand),
+    /// Back up and restore files
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
     Run(Box<run::RunArgs>),
     /// Benchmark collectives and diagnose the network between ranks
     #[command(subcommand)]

@@ -3,8 +3,8 @@
 use clap::{CommandFactory, Parser};
 use firefly_cli::args::{Cli, Command};
 use firefly_cli::cmd::{
-    audit, cluster, csi, dashboard, diagnose, down, fs, image, init, job, login, machine, node, reduce, run,
-    sim, status, store, token, up, upgrade,
+    audit, backup, cluster, csi, dashboard, diagnose, down, fs, image, init, job, login, machine, node,
+    reduce, run, sim, status, store, token, up, upgrade,
 };
 use firefly_console::out;
 use firefly_context::{Global, Usage};
@@ -129,7 +129,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
 }
 
 /// What libraries say of each frame would bury the rest at the level `debug`. Whoever wants it names them.
-const LIBRARIES: &str = "h2=info,hyper=info,hyper_util=info,tower=info,tonic=info,rustls=info";
+const LIBRARIES: &str = "h2=info,hyper=info,hyper_util=info,tower=info,tonic=info,rustls=info,rustic_core=off";
 
 /// Requests to S3 servers are signed in their addresses: those must not be logged, whatever is asked for.
 const SIGNED: &str = "ureq=info,ureq_proto=info";
@@ -163,6 +163,7 @@ async fn run_async(command: Command, global: &Global) -> anyhow::Result<ExitCode
         Command::Fs(command) => fs::run(command, global).await?,
         Command::Run(args) => return run::run(*args, global).await,
         Command::Job(command) => return job::run(command, global).await,
+        Command::Backup(command) => backup::run(command, global).await?,
         Command::Image(command) => image::run(command, global).await?,
         Command::Node(command) => return node::run(command, global).await,
         Command::Store(command) => store::run(command, global).await?,

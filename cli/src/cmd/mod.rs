@@ -1,6 +1,7 @@
 //! The commands, one file each.
 
 pub mod audit;
+pub mod backup;
 pub mod cluster;
 pub mod csi;
 pub mod dashboard;

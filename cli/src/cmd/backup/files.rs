@@ -1,0 +1,317 @@
+//! The `ff backup` commands that work directly on a repository.
+
+use super::options::{PartArgs, RepositoryArgs};
+use crate::date::moment;
+use anyhow::{Context as _, Result, bail, ensure};
+use firefly_console::plural;
+use firefly_console::table::table;
+use firefly_context::Global;
+use firefly_types::ByteSize;
+use fs3_backup::{
+    Backup, CheckOptions, Client, Failure, ForgetOptions, Repository, RestoreOptions, RunOptions, RunReport,
+};
+use fs3_vfs::Vfs;
+use serde::Serialize;
+use serde_json::json;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+/// An error message lists this many files or problems. `--json` has more.
+const MAX_SHOWN: usize = 20;
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct RunArgs {
+    /// Directory in the file system
+    dir: String,
+    #[command(flatten)]
+    repository: RepositoryArgs,
+    /// Leave out directories: a path below DIR if it has a slash, otherwise a name in which * stands for any text
+    #[arg(long, value_name = "PATTERN")]
+    exclude: Vec<String>,
+    /// Add a label, by which `ff backup forget` can select the backup
+    #[arg(long)]
+    tag: Vec<String>,
+    /// Visit every directory, and upload whatever the repository lacks
+    #[arg(long)]
+    full: bool,
+    #[command(flatten)]
+    parts: PartArgs,
+}
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct RestoreArgs {
+    /// Files and directories, by their paths at the time of the backup. Default: all
+    paths: Vec<PathBuf>,
+    #[command(flatten)]
+    repository: RepositoryArgs,
+    /// Read more paths from a local file, separated by newlines or NUL bytes
+    #[arg(long, value_name = "FILE")]
+    paths_from: Option<PathBuf>,
+    /// ID of the backup. Default: the newest complete one that contains the first path
+    #[arg(long, value_name = "ID")]
+    backup: Option<String>,
+    /// New path of the one restored file or directory. Default: the original path
+    #[arg(long, value_name = "PATH")]
+    to: Option<PathBuf>,
+    /// Continue an interrupted restore: skip files with the backup's size and modification time
+    #[arg(long)]
+    resume: bool,
+    /// Replace existing files, each when its new version is complete
+    #[arg(long)]
+    overwrite: bool,
+    #[command(flatten)]
+    parts: PartArgs,
+}
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct CheckArgs {
+    /// Sample the newest complete backup that contains this directory
+    dir: Option<String>,
+    #[command(flatten)]
+    repository: RepositoryArgs,
+    /// ID of the backup to sample
+    #[arg(long, value_name = "ID", conflicts_with = "dir")]
+    backup: Option<String>,
+    /// Number of files to sample
+    #[arg(long, value_name = "FILES", default_value_t = 100)]
+    sample: usize,
+    /// Also download and verify all data
+    #[arg(long)]
+    read_data: bool,
+    /// Do not compare the sample with the snapshot, so that no cluster is needed
+    #[arg(long)]
+    no_compare: bool,
+}
+
+#[derive(clap::Args, Clone, Debug)]
+#[command(group(clap::ArgGroup::new("selection").required(true).multiple(true)))]
+pub struct ForgetArgs {
+    /// IDs of the backups to remove, in place of the rules
+    #[arg(group = "selection")]
+    #[arg(conflicts_with_all = ["keep_last", "keep_hourly", "keep_daily", "keep_weekly", "keep_monthly"])]
+    ids: Vec<String>,
+    #[command(flatten)]
+    repository: RepositoryArgs,
+    /// Keep the newest N backups
+    #[arg(long, value_name = "N", group = "selection")]
+    keep_last: Option<u32>,
+    /// Keep the newest backup of each of the last N hours that have one
+    #[arg(long, value_name = "N", group = "selection")]
+    keep_hourly: Option<u32>,
+    /// The same for days, in UTC
+    #[arg(long, value_name = "N", group = "selection")]
+    keep_daily: Option<u32>,
+    /// The same for weeks
+    #[arg(long, value_name = "N", group = "selection")]
+    keep_weekly: Option<u32>,
+    /// The same for months
+    #[arg(long, value_name = "N", group = "selection")]
+    keep_monthly: Option<u32>,
+    /// Consider only the backups of this directory
+    #[arg(long, value_name = "DIR")]
+    path: Option<PathBuf>,
+    /// Consider only the backups with this label
+    #[arg(long)]
+    tag: Option<String>,
+    /// Only show what would be removed
+    #[arg(long)]
+    dry_run: bool,
+}
+
+fn say(global: &Global, value: &impl Serialize, text: impl FnOnce() -> String) -> Result<()> {
+    println!("{}", if global.json { serde_json::to_string_pretty(value)? } else { text() });
+    Ok(())
+}
+
+/// A path in the file system, with a leading slash and without a trailing one.
+fn absolute(path: impl AsRef<Path>) -> PathBuf {
+    Path::new("/").join(path).components().collect()
+}
+
+/// Runs `work` with a client and the cluster's ID, and ends the session.
+async fn with_client<T>(global: &Global, work: impl AsyncFnOnce(&Client, String) -> Result<T>) -> Result<T> {
+    let (context, fs) = Vfs::connect_command(global, "ff backup").await?;
+    let client = Client { fs: fs.client().clone(), who: fs.credentials().clone() };
+    let (result, closed) = (work(&client, context.cluster.cluster_id.clone()).await, fs.shutdown().await);
+    let value = result?;
+    closed?;
+    Ok(value)
+}
+
+fn indented(lines: impl Iterator<Item = String>) -> String {
+    lines.take(MAX_SHOWN).map(|line| format!("\n  {line}")).collect()
+}
+
+fn failure_lines(failures: &[Failure]) -> String {
+    indented(failures.iter().map(|Failure { path, error }| format!("{}: {error}", path.escape_debug())))
+}
+
+fn backup_table(backups: &[Backup]) -> String {
+    let mut table = table(&["ID", "TIME", "DIRECTORY", "STATE", "TAGS"]);
+    for backup in backups {
+        let state = match backup.failure_count {
+            0 => "complete".into(),
+            count => format!("incomplete: lacks {}", plural(count, "file")),
+        };
+        table.add_row([
+            backup.short_id(),
+            &moment(backup.time_ms),
+            &backup.path,
+            &state,
+            &backup.tags.join(","),
+        ]);
+    }
+    table.to_string()
+}
+
+pub(super) async fn init(repository: &RepositoryArgs, global: &Global) -> Result<()> {
+    let destination = repository.destination()?;
+    Repository::init(&destination).await?;
+    let place = destination.place.to_string();
+    say(global, &json!({ "repository": place }), || {
+        format!("created a repository in {place}; keep its password outside the cluster")
+    })
+}
+
+pub(super) async fn run(args: RunArgs, global: &Global) -> Result<()> {
+    let RunArgs { dir: path, repository, exclude, tag: tags, full, parts } = args;
+    let (part, repository) = (parts.part()?, repository.open().await?);
+    let report = with_client(global, async |client, cluster| {
+        let options = RunOptions { path, exclude, tags, cluster, full, ..RunOptions::default() };
+        match &part {
+            Some(part) => repository.run_as_part(client, &options, part).await,
+            None => repository.run(client, &options).await.map(Some),
+        }
+    });
+    let Some(report) = report.await? else {
+        return say(global, &json!({ "backup": null }), || {
+            "this part is uploaded; part 0 finishes the backup".into()
+        });
+    };
+    let RunReport { backup, transfer, .. } = &report;
+    say(global, &report, || {
+        let (files, read) = (plural(transfer.files_read, "file"), ByteSize(transfer.bytes_read));
+        let (id, added) = (backup.short_id(), ByteSize(transfer.bytes_added));
+        format!("backup {id} of {}: read {files} ({read}), added {added}", backup.path)
+    })?;
+    let (count, lines) = (plural(backup.failure_count, "file"), failure_lines(&backup.failures));
+    ensure!(
+        backup.complete,
+        "backup {} is incomplete, because {count} could not be read:{lines}",
+        backup.short_id()
+    );
+    Ok(())
+}
+
+pub(super) async fn list(repository: &RepositoryArgs, global: &Global) -> Result<()> {
+    let listing = repository.open().await?.list().await?;
+    say(global, &listing, || backup_table(&listing.backups))?;
+    let lines = indented(listing.damaged.iter().cloned());
+    ensure!(
+        lines.is_empty(),
+        "some backups cannot be read; run `ff backup repair-repository` if they are damaged:{lines}"
+    );
+    Ok(())
+}
+
+fn read_paths(file: &Path) -> Result<Vec<PathBuf>> {
+    let list = std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
+    let separator = if list.contains(&0) { 0 } else { b'\n' };
+    let paths = list.split(|byte| *byte == separator).filter(|path| !path.is_empty());
+    let paths: Vec<_> = paths.map(|path| OsStr::from_bytes(path).into()).collect();
+    // An empty selection would restore everything.
+    ensure!(!paths.is_empty(), "{} lists no paths", file.display());
+    Ok(paths)
+}
+
+pub(super) async fn restore(args: RestoreArgs, global: &Global) -> Result<()> {
+    let RestoreArgs { mut paths, repository, paths_from, backup, to, resume, overwrite, parts } = args;
+    paths.extend(paths_from.as_deref().map(read_paths).transpose()?.into_iter().flatten());
+    let (paths, to) = (paths.iter().map(absolute).collect(), to.map(absolute));
+    let options = RestoreOptions { paths, to, resume, overwrite, part: parts.part()? };
+    let (repository, first) =
+        (repository.open().await?, options.paths.first().map(|path| path.to_string_lossy()));
+    let backup = repository.find(backup.as_deref(), first.as_deref()).await?;
+    let report =
+        with_client(global, async |client, _| repository.restore(client, &backup, &options).await).await?;
+    say(global, &report, || {
+        let (files, bytes) = (plural(report.files, "file"), ByteSize(report.bytes));
+        let skipped = if resume { format!("; {} were there already", report.skipped) } else { String::new() };
+        format!(
+            "restored {files} ({bytes}) from backup {} of {}{skipped}",
+            backup.short_id(),
+            moment(backup.time_ms)
+        )
+    })?;
+    if !report.failures.is_empty() {
+        bail!("cannot restore {}:{}", plural(report.failures.len(), "path"), failure_lines(&report.failures));
+    }
+    Ok(())
+}
+
+pub(super) async fn check(args: CheckArgs, global: &Global) -> Result<()> {
+    let (repository, dir) = (args.repository.open().await?, args.dir.map(absolute));
+    let backup = repository.find(args.backup.as_deref(), dir.as_deref().and_then(Path::to_str)).await?;
+    let options = CheckOptions { sample: args.sample, read_data: args.read_data };
+    let report = match args.no_compare {
+        true => repository.check(None, &backup, &options).await?,
+        false => {
+            with_client(global, async |client, _| repository.check(Some(client), &backup, &options).await)
+                .await?
+        }
+    };
+    say(global, &report, || {
+        let (id, sampled) = (backup.short_id(), plural(report.sampled, "file"));
+        format!("read {sampled} of backup {id}, and compared {} with its snapshot", report.compared)
+    })?;
+    let (count, lines) =
+        (plural(report.problems.len(), "problem"), indented(report.problems.iter().cloned()));
+    ensure!(
+        lines.is_empty(),
+        "the check found {count}; run `ff backup repair-repository --read-data`:{lines}"
+    );
+    Ok(())
+}
+
+pub(super) async fn forget(args: ForgetArgs, global: &Global) -> Result<()> {
+    let (repository, mut ids) = (args.repository.open().await?, Vec::new());
+    for id in &args.ids {
+        ids.push(repository.find(Some(id), None).await?.id);
+    }
+    let options = ForgetOptions {
+        keep_last: args.keep_last.unwrap_or(0),
+        keep_hourly: args.keep_hourly.unwrap_or(0),
+        keep_daily: args.keep_daily.unwrap_or(0),
+        keep_weekly: args.keep_weekly.unwrap_or(0),
+        keep_monthly: args.keep_monthly.unwrap_or(0),
+        path: args.path.map(|path| absolute(path).to_string_lossy().into()),
+        cluster: None,
+        tag: args.tag,
+        ids,
+        dry_run: args.dry_run,
+    };
+    let report = repository.forget(&options).await?;
+    say(global, &report, || {
+        let verb = if args.dry_run { "would remove" } else { "removed" };
+        let summary =
+            format!("{verb} {}, {} kept", plural(report.removed.len(), "backup"), report.kept.len());
+        if report.removed.is_empty() {
+            summary
+        } else {
+            format!("{}\n{summary}", backup_table(&report.removed))
+        }
+    })
+}
+
+pub(super) async fn repair(repository: &RepositoryArgs, read_data: bool, global: &Global) -> Result<()> {
+    let lost = repository.open().await?.repair(read_data).await?;
+    say(global, &json!({ "lost": lost }), || match lost.len() {
+        0 => "no object is damaged or missing".into(),
+        count => format!(
+            "{} damaged or missing; run `ff backup run` and then `ff backup check`:{}",
+            plural(count, "object"),
+            indented(lost.iter().cloned())
+        ),
+    })
+}

@@ -1,0 +1,56 @@
+//! `ff backup`: backups of files in a restic repository.
+
+mod files;
+mod options;
+
+use anyhow::Result;
+use firefly_context::Global;
+use options::RepositoryArgs;
+
+#[derive(clap::Subcommand, Clone, Debug)]
+pub enum BackupCommand {
+    /// Create an encrypted repository
+    ///
+    /// Keep the password outside the cluster. Without it, nobody can read the backups.
+    Init(RepositoryArgs),
+    /// Back up a directory from a temporary snapshot
+    ///
+    /// Only the changes since the last complete backup are read. If a file cannot be read, the backup is
+    /// marked incomplete and the exit code is 1.
+    Run(files::RunArgs),
+    /// List the backups in a repository
+    List(RepositoryArgs),
+    /// Restore files into the file system
+    ///
+    /// The destination must be missing or an empty directory, unless --resume or --overwrite is given.
+    Restore(files::RestoreArgs),
+    /// Verify the repository, and compare a random sample of files with the backup's snapshot
+    Check(files::CheckArgs),
+    /// Remove old backups, and free their space
+    ///
+    /// The rules apply to each directory's complete backups, and their results add up. The newest complete
+    /// backup always stays, unless it is named by its ID.
+    Forget(files::ForgetArgs),
+    /// Set damaged objects of the repository aside, so that the next backup uploads their data again
+    RepairRepository {
+        #[command(flatten)]
+        repository: RepositoryArgs,
+        /// Download and verify all data
+        #[arg(long)]
+        read_data: bool,
+    },
+}
+
+pub async fn run(command: BackupCommand, global: &Global) -> Result<()> {
+    match command {
+        BackupCommand::Init(repository) => files::init(&repository, global).await,
+        BackupCommand::Run(args) => files::run(args, global).await,
+        BackupCommand::List(repository) => files::list(&repository, global).await,
+        BackupCommand::Restore(args) => files::restore(args, global).await,
+        BackupCommand::Check(args) => files::check(args, global).await,
+        BackupCommand::Forget(args) => files::forget(args, global).await,
+        BackupCommand::RepairRepository { repository, read_data } => {
+            files::repair(&repository, read_data, global).await
+        }
+    }
+}

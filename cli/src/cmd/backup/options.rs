@@ -1,0 +1,101 @@
+//! The options that several `ff backup` commands share.
+
+use anyhow::{Context as _, Result, bail};
+use firefly_context::Usage;
+use firefly_store::BackupPlace;
+use firefly_types::ByteSize;
+use fs3_backup::{Destination, Part, Repository};
+use std::path::PathBuf;
+
+const PASSWORD_VARIABLE: &str = "FIREFLY_BACKUP_PASSWORD";
+
+/// The repository of a command.
+#[derive(clap::Args, Clone, Debug)]
+pub struct RepositoryArgs {
+    /// The repository: a directory, or s3://BUCKET/PREFIX
+    #[arg(long, value_name = "LOCATION", env = "FIREFLY_BACKUP_REPO")]
+    repo: BackupPlace,
+    /// File with the repository's password. Default: the variable FIREFLY_BACKUP_PASSWORD
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// File with the S3 endpoint and credentials, in the format of ~/.aws/credentials
+    #[arg(long, value_name = "FILE")]
+    credentials_file: Option<PathBuf>,
+    /// Limit on this process's bytes per second, such as 100MiB
+    #[arg(long, value_name = "SIZE")]
+    limit_rate: Option<ByteSize>,
+}
+
+impl RepositoryArgs {
+    fn password(&self) -> Result<String> {
+        let text = match &self.password_file {
+            Some(file) => std::fs::read_to_string(file)
+                .with_context(|| format!("cannot read the password file {}", file.display()))?,
+            None => std::env::var(PASSWORD_VARIABLE).unwrap_or_default(),
+        };
+        // restic trims a password file too, so both programs read the same password from it.
+        match text.trim() {
+            "" => bail!(Usage(format!(
+                "the repository's password is missing: use --password-file or {PASSWORD_VARIABLE}"
+            ))),
+            password if password.contains('\n') => {
+                bail!(Usage("the repository's password must be one line".into()))
+            }
+            password => Ok(password.to_owned()),
+        }
+    }
+
+    pub(super) fn destination(&self) -> Result<Destination> {
+        if self.limit_rate.is_some_and(|rate| rate.0 < 1024) {
+            bail!(Usage("--limit-rate must be at least 1KiB; omit it for no limit".into()));
+        }
+        let place = self.credentials_file.iter().fold(self.repo.clone(), |place, file| place.with_keys(file));
+        let bytes_per_second = self.limit_rate.map(|rate| rate.0);
+        Ok(Destination { place, password: self.password()?, s3_access: None, bytes_per_second })
+    }
+
+    pub(super) async fn open(&self) -> Result<Repository> {
+        Repository::open(&self.destination()?).await
+    }
+}
+
+/// The division of the work among several processes.
+#[derive(clap::Args, Clone, Debug)]
+pub(super) struct PartArgs {
+    /// Share the work with the other ranks of this job
+    #[arg(long, conflicts_with = "part")]
+    spread: bool,
+    /// Be part I of N processes, counted from 0. Part 0 waits for the others and finishes the work
+    #[arg(long, value_name = "I/N", value_parser = parse_part, requires = "run_id")]
+    part: Option<(u32, u32)>,
+    /// With --part: any text that all parts have in common, and that no earlier attempt has used
+    #[arg(long, value_name = "ID", requires = "part")]
+    run_id: Option<String>,
+}
+
+fn parse_part(text: &str) -> Result<(u32, u32), String> {
+    let numbers = text.split_once('/').and_then(|(index, count)| index.parse().ok().zip(count.parse().ok()));
+    numbers
+        .filter(|(index, count)| index < count)
+        .ok_or_else(|| "expected I/N with I below N, such as 0/4".into())
+}
+
+impl PartArgs {
+    pub(super) fn part(&self) -> Result<Option<Part>> {
+        if !self.spread {
+            return Ok(self.part.zip(self.run_id.clone()).map(|((index, count), run)| Part {
+                run,
+                index,
+                count,
+            }));
+        }
+        let variable = |name| {
+            std::env::var(name)
+                .map_err(|_| Usage(format!("--spread works only in a job, and {name} is not set")))
+        };
+        let run = format!("{} {}", variable("FIREFLY_JOB_ID")?, variable("FIREFLY_EPOCH")?);
+        let (index, count) = parse_part(&format!("{}/{}", variable("RANK")?, variable("WORLD_SIZE")?))
+            .map_err(|_| Usage("--spread needs a RANK below WORLD_SIZE".into()))?;
+        Ok(Some(Part { run, index, count }))
+    }
+}

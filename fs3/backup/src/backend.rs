@@ -1,0 +1,284 @@
+//! The storage interface of `rustic_core`, implemented on a backup location.
+
+use crate::throttle::Throttle;
+use anyhow::{Context as _, Result, bail};
+use bytes::Bytes;
+use firefly_store::ObjectStore;
+use firefly_types::clock::unix_ms;
+use firefly_types::lock;
+use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
+use sha2::{Digest as _, Sha256};
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::JoinHandle;
+use std::time::Instant;
+
+/// The library uploads one pack at a time, which does not fill a link to S3.
+const MAX_UPLOADS: usize = 4;
+/// Small files are neighbours in their pack, so a restore reads them in aligned blocks of this size.
+const BLOCK_BYTES: u32 = 1 << 20;
+const MAX_CACHED_BLOCKS: usize = 32;
+
+/// The ID of a blob or an object with this content.
+pub(crate) fn hash(bytes: &[u8]) -> Id {
+    Id::new(Sha256::digest(bytes).into())
+}
+
+pub(crate) fn object_name(directory: &str, id: &Id) -> String {
+    let hex = id.to_hex();
+    match directory {
+        "config" => directory.into(),
+        "data" => format!("data/{}/{}", &hex.as_str()[..2], hex.as_str()),
+        _ => format!("{directory}/{}", hex.as_str()),
+    }
+}
+
+/// A backup location. Its errors name the object.
+pub(crate) struct Location {
+    pub(crate) name: String,
+    pub(crate) objects: ObjectStore,
+    pub(crate) throttle: Throttle,
+}
+
+impl Location {
+    fn wait(&self, bytes: usize) {
+        std::thread::sleep(self.throttle.delay(bytes as u64, Instant::now()));
+    }
+
+    /// Skips files whose name is not an ID, such as unfinished ones.
+    pub(crate) fn list(&self, directory: &str) -> Result<Vec<(Id, u32)>> {
+        let objects = self.objects.list(directory);
+        let objects = objects.with_context(|| format!("cannot list {}/{directory}", self.name))?;
+        let parse = |(name, size): (String, u64)| {
+            let id = name.rsplit('/').next()?.parse().ok()?;
+            (object_name(directory, &id) == name).then_some((id, u32::try_from(size).unwrap_or(u32::MAX)))
+        };
+        Ok(objects.into_iter().filter_map(parse).collect())
+    }
+
+    pub(crate) fn read(&self, name: &str, offset: u32, length: u32) -> Result<Bytes> {
+        let bytes = self.objects.read_range(name, offset.into(), length.into());
+        let bytes = bytes.with_context(|| format!("cannot read {}/{name}", self.name))?;
+        if name.starts_with("data/") {
+            self.wait(bytes.len());
+        }
+        Ok(bytes.into())
+    }
+
+    /// `None`: the object does not exist.
+    pub(crate) fn read_optional(&self, name: &str) -> Result<Option<Bytes>> {
+        let is_missing = |error: &std::io::Error| error.kind() == std::io::ErrorKind::NotFound;
+        match self.read(name, 0, u32::MAX) {
+            Err(error) if error.downcast_ref().is_some_and(is_missing) => Ok(None),
+            bytes => bytes.map(Some),
+        }
+    }
+
+    pub(crate) fn write(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        self.objects.write(name, bytes).with_context(|| format!("cannot write {}/{name}", self.name))
+    }
+
+    pub(crate) fn remove(&self, name: &str) -> Result<()> {
+        self.objects.remove(name).with_context(|| format!("cannot remove {}/{name}", self.name))
+    }
+}
+
+/// Whether an operation may continue. All its threads share this.
+pub(crate) struct Health {
+    failure: OnceLock<String>,
+    /// Wall-clock time, because other processes judge the lock's age by it, and it advances during a suspend.
+    lock_deadline_ms: AtomicU64,
+}
+
+impl Health {
+    pub(crate) fn new() -> Self {
+        Self { failure: OnceLock::new(), lock_deadline_ms: AtomicU64::new(u64::MAX) }
+    }
+
+    /// Stops the operation. The first cause is kept.
+    pub(crate) fn fail(&self, cause: String) {
+        let _ = self.failure.set(cause);
+    }
+
+    pub(crate) fn set_lock_deadline(&self, unix_ms: u64) {
+        self.lock_deadline_ms.store(unix_ms, Ordering::Relaxed);
+    }
+
+    pub(crate) fn check(&self) -> Result<()> {
+        if unix_ms() > self.lock_deadline_ms.load(Ordering::Relaxed) {
+            self.fail("the lock on the repository was not renewed in time; run the command again".into());
+        }
+        match self.failure.get() {
+            Some(cause) => bail!("{cause}"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// How a session sees the repository.
+#[derive(Default)]
+pub(crate) struct View {
+    /// Objects that exist only in memory.
+    pub(crate) overlay: Vec<(FileType, Id, Bytes)>,
+    /// Drop the backups that the library saves.
+    pub(crate) discards_backups: bool,
+    /// List only these packs, and no index files.
+    pub(crate) only_packs: Option<Vec<(Id, u32)>>,
+    /// Read small blobs in cached blocks.
+    pub(crate) caches_blocks: bool,
+}
+
+type Block = Arc<Mutex<Option<Bytes>>>;
+
+pub(crate) struct Backend {
+    location: Arc<Location>,
+    health: Arc<Health>,
+    view: View,
+    uploads: Mutex<VecDeque<JoinHandle<()>>>,
+    blocks: Mutex<VecDeque<((Id, u32), Block)>>,
+    /// The ID of the backup that was saved. The library does not return it.
+    pub(crate) saved_backup: OnceLock<Id>,
+}
+
+fn to_library<T>(result: Result<T>) -> RusticResult<T> {
+    result.map_err(|error| RusticError::new(ErrorKind::Backend, format!("{error:#}")))
+}
+
+impl Backend {
+    pub(crate) fn new(location: Arc<Location>, health: Arc<Health>, view: View) -> Self {
+        let (uploads, blocks, saved_backup) = Default::default();
+        Self { location, health, view, uploads, blocks, saved_backup }
+    }
+
+    fn in_overlay(&self, kind: FileType, id: &Id) -> Option<&Bytes> {
+        self.view.overlay.iter().find(|object| (object.0, &object.1) == (kind, id)).map(|object| &object.2)
+    }
+
+    /// Waits until at most `remaining` uploads are in flight, and then runs `next` before another one can start.
+    fn after_uploads(
+        &self,
+        remaining: usize,
+        next: impl FnOnce(&mut VecDeque<JoinHandle<()>>) -> Result<()>,
+    ) -> RusticResult<()> {
+        let mut uploads = lock(&self.uploads);
+        let finished = uploads.len().saturating_sub(remaining);
+        if uploads.drain(..finished).filter_map(|upload| upload.join().err()).count() > 0 {
+            self.health.fail("an upload thread panicked".into());
+        }
+        let result = self.health.check().and_then(|()| next(&mut uploads));
+        to_library(result.inspect_err(|error| self.health.fail(format!("{error:#}"))))
+    }
+
+    fn block(&self, pack: &Id, start: u32) -> Result<Bytes> {
+        let block = {
+            let mut blocks = lock(&self.blocks);
+            let cached = blocks.iter().position(|(key, _)| *key == (*pack, start));
+            let entry = cached.and_then(|at| blocks.remove(at)).unwrap_or(((*pack, start), Block::default()));
+            blocks.truncate(MAX_CACHED_BLOCKS);
+            blocks.push_front(entry.clone());
+            entry.1
+        };
+        let mut block = lock(&block);
+        match &*block {
+            Some(bytes) => Ok(bytes.clone()),
+            None => {
+                Ok(block.insert(self.location.read(&object_name("data", pack), start, BLOCK_BYTES)?).clone())
+            }
+        }
+    }
+
+    fn read_range(&self, kind: FileType, id: &Id, offset: u32, length: u32) -> Result<Bytes> {
+        let (name, within) = (object_name(kind.dirname(), id), offset % BLOCK_BYTES);
+        let (bytes, start) = match self.in_overlay(kind, id) {
+            Some(bytes) => (bytes.clone(), offset),
+            None if self.view.caches_blocks && length <= BLOCK_BYTES - within => {
+                (self.block(id, offset - within)?, within)
+            }
+            None => (self.location.read(&name, offset, length)?, 0),
+        };
+        let end = start as usize + length as usize;
+        if bytes.len() < end {
+            bail!("{}/{name} is truncated", self.location.name);
+        }
+        Ok(bytes.slice(start as usize..end))
+    }
+}
+
+impl ReadBackend for Backend {
+    fn location(&self) -> String {
+        self.location.name.clone()
+    }
+
+    fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
+        let mut listed = match (kind, &self.view.only_packs) {
+            // An existing configuration is always in the overlay.
+            (FileType::Config, _) | (FileType::Index, Some(_)) => Vec::new(),
+            (FileType::Pack, Some(packs)) => packs.clone(),
+            _ => to_library(self.location.list(kind.dirname()))?,
+        };
+        let overlay = self.view.overlay.iter().filter(|object| object.0 == kind);
+        listed.extend(overlay.map(|(_, id, bytes)| (*id, bytes.len() as u32)));
+        Ok(listed)
+    }
+
+    fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
+        if let Some(bytes) = self.in_overlay(kind, id) {
+            return Ok(bytes.clone());
+        }
+        let name = object_name(kind.dirname(), id);
+        to_library(self.location.read(&name, 0, u32::MAX).and_then(|bytes| {
+            if hash(&bytes) != *id {
+                bail!("{}/{name} is damaged: its checksum is wrong", self.location.name);
+            }
+            Ok(bytes)
+        }))
+    }
+
+    fn read_partial(
+        &self,
+        kind: FileType,
+        id: &Id,
+        _: bool,
+        offset: u32,
+        length: u32,
+    ) -> RusticResult<Bytes> {
+        to_library(self.read_range(kind, id, offset, length))
+    }
+
+    fn warmup_path(&self, kind: FileType, id: &Id) -> String {
+        object_name(kind.dirname(), id)
+    }
+}
+
+impl WriteBackend for Backend {
+    fn write_bytes(&self, kind: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
+        let (name, bytes) = (object_name(kind.dirname(), id), content.slice().concat());
+        match kind {
+            FileType::Pack => self.after_uploads(MAX_UPLOADS - 1, |uploads| {
+                self.location.wait(bytes.len());
+                let (location, health) = (self.location.clone(), self.health.clone());
+                uploads.push_back(std::thread::spawn(move || {
+                    if let Err(error) = location.write(&name, &bytes) {
+                        health.fail(format!("{error:#}"));
+                    }
+                }));
+                Ok(())
+            }),
+            FileType::Snapshot if self.view.discards_backups => self.after_uploads(0, |_| Ok(())),
+            // An index must not name a pack that is still in flight.
+            _ => self.after_uploads(0, |_| {
+                self.location.write(&name, &bytes)?;
+                if kind == FileType::Snapshot {
+                    let _ = self.saved_backup.set(*id);
+                }
+                Ok(())
+            }),
+        }
+    }
+
+    fn remove(&self, kind: FileType, id: &Id, _: bool) -> RusticResult<()> {
+        self.after_uploads(0, |_| Ok(()))?;
+        to_library(self.location.remove(&object_name(kind.dirname(), id)))
+    }
+}

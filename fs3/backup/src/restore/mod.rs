@@ -1,0 +1,284 @@
+//! The restore of a backup into fs3.
+//!
+//! One thread walks the backup and creates the directories, and workers write the files. Directories get their attributes
+//! last, because new entries change their times and inherit their ACLs.
+
+mod writer;
+
+use crate::browse::Browser;
+use crate::catalog::{Backup, Failure, in_parallel};
+use crate::content::Client;
+use crate::lock::Lock;
+use crate::parts::{Message, Part, Share};
+use crate::repository::{Operation, Repository};
+use anyhow::{Context as _, Result, bail, ensure};
+use firefly_types::{ErrorKind, lock};
+use fs3_client::{Inode, InodeKind};
+use rustic_core::repofile::Node;
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Mutex;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use writer::{Target, Writer};
+
+/// A small file takes a few round trips, so many must be in flight.
+const WORKERS: usize = 32;
+
+/// The selection and the destination of a restore.
+#[derive(Clone, Debug, Default)]
+pub struct RestoreOptions {
+    /// Files and directories, by their absolute paths at the time of the backup. Empty: the backup's directory.
+    pub paths: Vec<PathBuf>,
+    /// The new path of the one selected file or directory. `None`: the original paths.
+    pub to: Option<PathBuf>,
+    /// Accept an existing destination, and skip the files that have the size and modification time of the backup.
+    pub resume: bool,
+    /// Accept an existing destination, and replace its files atomically.
+    pub overwrite: bool,
+    /// Restore only a share of the files. It requires `resume` or `overwrite`.
+    pub part: Option<Part>,
+}
+
+/// The result of a restore.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RestoreReport {
+    /// Restored entries other than directories.
+    pub files: u64,
+    /// Bytes written.
+    pub bytes: u64,
+    /// Entries that had been restored already.
+    pub skipped: u64,
+    /// What was not restored.
+    pub failures: Vec<Failure>,
+}
+
+/// A selected entry, and the path that it gets.
+struct Selected {
+    /// The nodes from the backup's directory down to the entry.
+    lineage: Vec<Node>,
+    destination: PathBuf,
+}
+
+/// What the walk leaves for the end.
+#[derive(Default)]
+struct Remainder {
+    directories: Vec<(Target, Inode)>,
+    /// The names of files with several links, by inode number.
+    links: HashMap<u64, Vec<Target>>,
+}
+
+struct Restore<'a> {
+    writer: Writer<'a>,
+    share: Share,
+}
+
+fn bytes(path: &Path) -> &[u8] {
+    path.as_os_str().as_bytes()
+}
+
+impl Restore<'_> {
+    /// Checks all paths before anything is written.
+    fn select(&self) -> Result<Vec<Selected>> {
+        let Writer { browser, options, .. } = self.writer;
+        let mut paths =
+            if options.paths.is_empty() { vec![browser.path.clone()] } else { options.paths.clone() };
+        ensure!(options.to.is_none() || paths.len() == 1, "only one path can be restored under another name");
+        paths.sort();
+        paths.dedup_by(|path, above| path.starts_with(above));
+        let mut selected = Vec::new();
+        for path in paths {
+            let destination = Path::new("/").join(options.to.as_ref().unwrap_or(&path));
+            let shown = destination.display();
+            ensure!(
+                !destination.components().any(|part| part == Component::ParentDir),
+                "{shown} contains `..`"
+            );
+            match browser.lineage(&path).and_then(|found| found.context("it is not in the backup")) {
+                Ok(lineage) => {
+                    let is_directory = lineage.last().is_some_and(Node::is_dir);
+                    if !options.resume && !options.overwrite && !self.is_free(&destination, is_directory)? {
+                        bail!(
+                            "cannot restore to {shown}: it exists; choose another path with --to, continue a \
+                             restore with --resume, or replace files with --overwrite"
+                        );
+                    }
+                    selected.push(Selected { lineage, destination });
+                }
+                Err(error) => self.writer.fail(&path, &error),
+            }
+        }
+        Ok(selected)
+    }
+
+    fn is_free(&self, path: &Path, is_directory: bool) -> Result<bool> {
+        let Client { fs, who } = self.writer.client;
+        self.writer.operation.runtime.block_on(async {
+            match fs.resolve(who, bytes(path), false).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
+                Ok(inode) if is_directory && inode.kind() == InodeKind::Directory => {
+                    Ok(fs.readdir(who, inode.inode_id, &[], 1, false).await?.entries.is_empty())
+                }
+                found => Ok(found.map(|_| false)?),
+            }
+        })
+    }
+
+    /// Creates the directories above a selected entry. In place, those that the backup has get their attributes.
+    fn ancestors(&self, selected: Selected, remainder: &mut Remainder) -> Result<Target> {
+        let (Selected { mut lineage, destination }, writer) = (selected, &self.writer);
+        let node = lineage.pop().context("the path is empty")?;
+        if writer.options.to.is_some() {
+            lineage.clear();
+        }
+        let path = destination.ancestors().nth(lineage.len() + 1).unwrap_or(Path::new("/"));
+        let Client { fs, who } = writer.client;
+        let mut parent = writer.operation.runtime.block_on(fs.create_dirs(who, bytes(path), 0o755))?.inode_id;
+        let paths: Vec<_> = destination.ancestors().skip(1).take(lineage.len()).collect();
+        for (node, above) in lineage.into_iter().zip(paths.into_iter().rev()) {
+            let target = Target { parent, path: above.to_owned(), node };
+            let inode = writer.directory(&target)?;
+            parent = inode.inode_id;
+            if writer::is_unfinished(&inode) {
+                writer.set_layout(&target, &inode, None);
+                remainder.directories.push((target, inode));
+            }
+        }
+        Ok(Target { parent, path: destination, node })
+    }
+
+    fn walk(&self, selected: Vec<Selected>, files: SyncSender<Target>) -> Result<Remainder> {
+        let (writer, mut remainder) = (&self.writer, Remainder::default());
+        let mut directories: Vec<(Target, Option<Node>)> = Vec::new();
+        let visit = |target: Target, above: Option<&Node>, links: &mut HashMap<u64, Vec<Target>>| {
+            let meta = &target.node.meta;
+            if target.node.is_dir() {
+                return Some((target, above.cloned()));
+            } else if self.share.has(meta.inode) && meta.links > 1 {
+                links.entry(meta.inode).or_default().push(target);
+            } else if self.share.has(meta.inode) {
+                // It fails only after a panic of all workers, which their scope reports.
+                let _ = files.send(target);
+            }
+            None
+        };
+        for selected in selected {
+            let path = selected.destination.clone();
+            match self.ancestors(selected, &mut remainder) {
+                Ok(target) => directories.extend(visit(target, None, &mut remainder.links)),
+                Err(error) => writer.fail(&path, &error),
+            }
+        }
+        while let Some((target, above)) = directories.pop() {
+            writer.operation.health.check()?;
+            let entered = writer
+                .directory(&target)
+                .and_then(|inode| Ok((inode, writer.browser.children(&target.node)?)));
+            let Ok((inode, children)) = entered.inspect_err(|error| writer.fail(&target.path, error)) else {
+                continue;
+            };
+            writer.set_layout(&target, &inode, above.as_ref());
+            let first = directories.len();
+            for node in children.iter() {
+                let (name, parent) = (node.name(), inode.inode_id);
+                let path = target.path.join(&name);
+                ensure!(path.file_name() == Some(&*name), "the backup has the invalid name {name:?}");
+                let child = Target { parent, path, node: node.clone() };
+                directories.extend(visit(child, Some(&target.node), &mut remainder.links));
+            }
+            // The packs have the files in the order of their names.
+            directories[first..].reverse();
+            remainder.directories.push((target, inode));
+        }
+        Ok(remainder)
+    }
+
+    /// Restores this share's files, and returns the directories.
+    fn files(&self, selected: Vec<Selected>) -> Result<Vec<(Target, Inode)>> {
+        let (sender, receiver) = sync_channel(4 * WORKERS);
+        let receiver = Mutex::new(receiver);
+        let Remainder { directories, links } = std::thread::scope(|scope| {
+            for _ in 0..WORKERS {
+                scope.spawn(|| {
+                    let next = || lock(&receiver).recv().ok();
+                    std::iter::from_fn(next).for_each(|target| self.writer.names(&[target]));
+                });
+            }
+            self.walk(selected, sender)
+        })?;
+        in_parallel(&Vec::from_iter(links.into_values()), WORKERS, |names| self.writer.names(names));
+        self.writer.operation.health.check().map(|()| directories)
+    }
+}
+
+fn restore(
+    operation: &Operation,
+    client: &Client,
+    backup: &Backup,
+    options: &RestoreOptions,
+) -> Result<RestoreReport> {
+    let single = Part { run: String::new(), index: 0, count: 1 };
+    let part = options.part.as_ref().unwrap_or(&single);
+    ensure!(
+        part.count == 1 || options.resume || options.overwrite,
+        "a restore in parts needs --resume or --overwrite, because each part finds the files of the others"
+    );
+    let _lock = Lock::for_reading(operation, &part.lock_name(part.index));
+    let browser = &Browser::open(operation, backup)?;
+    let writer = Writer { operation, client, browser, options, report: Mutex::default() };
+    let restore = Restore { writer, share: part.share()? };
+    let (directories, writer) = (restore.files(restore.select()?)?, &restore.writer);
+    let result_of = |index| {
+        let RestoreOptions { paths, to, .. } = options;
+        Message::new(&format!("restore {} {index}/{} {} {paths:?} {to:?}", part.run, part.count, backup.id))
+    };
+    if part.index > 0 {
+        let report = lock(&writer.report).clone();
+        return result_of(part.index).write(operation, &report).map(|()| report);
+    }
+    for index in 1..part.count {
+        let other: Option<RestoreReport> = result_of(index).wait(operation, &part.lock_name(index))?;
+        let other =
+            other.with_context(|| format!("part {index} has not finished; restore again with --resume"))?;
+        result_of(index).remove(operation);
+        let mut report = lock(&writer.report);
+        report.files += other.files;
+        report.bytes += other.bytes;
+        report.skipped += other.skipped;
+        report.failures.extend(other.failures);
+    }
+    in_parallel(&directories, WORKERS, |(target, inode)| writer.finish_directory(target, inode));
+    let restored =
+        directories.iter().map(|(target, inode)| (target.node.meta.inode, (inode.inode_id, &*target.path)));
+    let is_everything = options.paths.iter().all(|path| path == Path::new("/")) && options.to.is_none();
+    let failures =
+        operation.runtime.block_on(backup.record.limits.apply(client, &restored.collect(), is_everything));
+    let mut report = lock(&writer.report).clone();
+    report.failures.extend(failures.into_iter().map(|(path, error)| Failure::new(path, error)));
+    let is_selected = |lacking: &&Failure| {
+        let overlaps =
+            |path: &PathBuf| Path::new(&lacking.path).starts_with(path) || path.starts_with(&lacking.path);
+        options.paths.is_empty() || options.paths.iter().any(overlaps)
+    };
+    report.failures.extend(backup.failures.iter().filter(is_selected).map(|Failure { path, error }| {
+        Failure { path: path.clone(), error: format!("the backup lacks it: {error}") }
+    }));
+    report.failures.sort();
+    report.failures.dedup();
+    Ok(report)
+}
+
+impl Repository {
+    /// Restores files into fs3. Files that fail are in the report, and the others are restored.
+    pub async fn restore(
+        &self,
+        client: &Client,
+        backup: &Backup,
+        options: &RestoreOptions,
+    ) -> Result<RestoreReport> {
+        let (mut client, backup, options) = (client.clone(), backup.clone(), options.clone());
+        client.who.umask = 0;
+        self.operate(move |operation| restore(operation, &client, &backup, &options)).await
+    }
+}

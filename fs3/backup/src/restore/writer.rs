@@ -1,0 +1,286 @@
+//! The creation of single files and directories from their nodes.
+
+use super::{RestoreOptions, RestoreReport};
+use crate::browse::Browser;
+use crate::catalog::{Failure, in_parallel};
+use crate::content::Client;
+use crate::node;
+use crate::repository::Operation;
+use anyhow::{Context as _, Result, bail, ensure};
+use firefly_types::{ErrorKind, lock};
+use fs3_client::{
+    Durability, File, FsError, Inode, InodeKind, NewNode, OpenMode, SetAttr, SetTime, symlink_target,
+};
+use rustic_core::repofile::{Node, NodeType};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+/// Until it has its attributes, an entry is private and has the sticky bit. A resumed restore recognises it by that.
+const UNFINISHED_FILE: u32 = 0o1600;
+const UNFINISHED_DIRECTORY: u32 = 0o1700;
+/// A larger file gets its name only when it is complete. That costs two more requests.
+const MAX_DIRECT_BYTES: u64 = 1 << 20;
+/// Chunks of one file that are downloaded and decrypted at once.
+const PARALLEL_CHUNKS: usize = 4;
+
+const LAYOUT: &[u8] = b"fs3.layout";
+const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
+const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
+const WRITE: OpenMode = OpenMode { write: true, read: false, execute: false, truncate: false };
+const RENAME_NO_REPLACE: u32 = 1;
+
+/// An entry to create.
+pub(super) struct Target {
+    pub(super) parent: u64,
+    pub(super) path: PathBuf,
+    pub(super) node: Node,
+}
+
+impl Target {
+    fn name(&self) -> &[u8] {
+        self.path.file_name().unwrap_or_default().as_bytes()
+    }
+}
+
+pub(super) fn is_unfinished(inode: &Inode) -> bool {
+    inode.mode & 0o1777
+        == if inode.kind() == InodeKind::Directory { UNFINISHED_DIRECTORY } else { UNFINISHED_FILE }
+}
+
+fn is_restored(inode: &Inode, node: &Node) -> bool {
+    let has_content = match node.node_type {
+        NodeType::File => inode.length == node.meta.size,
+        NodeType::Symlink { .. } => symlink_target(inode) == node.node_type.to_link().as_os_str().as_bytes(),
+        _ => true,
+    };
+    has_content && inode.kind() == node::kind(node) && inode.mtime == Some(node::to_time(node.meta.mtime))
+}
+
+fn temporary_name() -> Vec<u8> {
+    format!(".ff-restore-{:016x}", rand::random::<u64>()).into_bytes()
+}
+
+pub(super) struct Writer<'a> {
+    pub(super) operation: &'a Operation,
+    pub(super) client: &'a Client,
+    pub(super) browser: &'a Browser,
+    pub(super) options: &'a RestoreOptions,
+    pub(super) report: Mutex<RestoreReport>,
+}
+
+impl Writer<'_> {
+    fn wait<T>(&self, request: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
+        self.operation.runtime.block_on(request)
+    }
+
+    pub(super) fn fail(&self, path: &Path, error: &anyhow::Error) {
+        // Every further file would wait for the same timeout.
+        if matches!(error.downcast_ref::<FsError>(), Some(FsError::GaveUp { .. })) {
+            self.operation.health.fail(format!("cannot restore {}: {error:#}", path.display()));
+        }
+        lock(&self.report).failures.push(Failure::new(path, error));
+    }
+
+    /// Creates a directory, unless it exists. A symbolic link in its place is not followed.
+    pub(super) fn directory(&self, target: &Target) -> Result<Inode> {
+        let Client { fs, who } = self.client;
+        if target.name().is_empty() {
+            return Ok(self.wait(fs.resolve_directory(who, b"/"))?);
+        }
+        let inode = match self.wait(fs.mkdir(who, target.parent, target.name(), UNFINISHED_DIRECTORY)) {
+            // The name may exist although the caller may not write to the parent.
+            Err(error) => self.wait(fs.lookup(who, target.parent, target.name())).map_err(|_| error)?,
+            Ok(inode) => inode,
+        };
+        ensure!(inode.kind() == InodeKind::Directory, "it exists and is not a directory; move it away");
+        Ok(inode)
+    }
+
+    /// The layout applies to new files only, so it is set before they are written. `above` is the restored parent.
+    pub(super) fn set_layout(&self, target: &Target, inode: &Inode, above: Option<&Node>) {
+        let (Client { fs, who }, id) = (self.client, inode.inode_id);
+        let layout = |node| node::xattrs(node).into_iter().find(|(name, _)| name == LAYOUT);
+        // Setting it is repeated with the other attributes, which reports a failure. An inherited one may be gone already.
+        let _ = match (layout(&target.node), above.and_then(layout)) {
+            (Some((_, value)), _) => self.wait(fs.setxattr(who, id, LAYOUT, &value, 0)),
+            (None, Some(_)) => self.wait(fs.removexattr(who, id, LAYOUT)),
+            (None, None) => Ok(()),
+        };
+    }
+
+    pub(super) fn finish_directory(&self, target: &Target, inode: &Inode) {
+        if let Err(error) =
+            self.operation.health.check().and_then(|()| self.set_attributes(inode, &target.node))
+        {
+            self.fail(&target.path, &error);
+        }
+    }
+
+    /// Only root restores owners and privileged attributes. A refused extended attribute does not stop the others.
+    fn set_attributes(&self, inode: &Inode, node: &Node) -> Result<()> {
+        let (Client { fs, who }, id, meta) = (self.client, inode.inode_id, &node.meta);
+        let (is_root, mode, mut xattrs) = (who.uid == 0, node::mode(node), node::xattrs(node));
+        xattrs.retain(|(name, _)| {
+            is_root || !(name.starts_with(b"trusted.") || name.starts_with(b"security."))
+        });
+        let is_member = |gid: &u32| is_root || *gid == who.gid || who.groups.contains(gid);
+        let (uid, gid) = (meta.uid.filter(|_| is_root), meta.gid.filter(is_member));
+        let mut change = SetAttr { uid, gid, ..SetAttr::default() };
+        // A change of owner clears the set-ID bits and capabilities, so it comes before them.
+        if mode & 0o6000 != 0 || !xattrs.is_empty() {
+            self.wait(fs.setattr(who, id, &std::mem::take(&mut change)))?;
+        }
+        for (name, is_inherited) in
+            [(ACCESS_ACL, inode.has_access_list), (DEFAULT_ACL, inode.has_default_list)]
+        {
+            if is_inherited {
+                self.wait(fs.removexattr(who, id, name))?;
+            }
+        }
+        // The access ACL sets the mode, which may forbid further changes.
+        xattrs.sort_by_key(|(name, _)| name == ACCESS_ACL);
+        let mut result = Ok(());
+        for (name, value) in xattrs {
+            let set = self.wait(fs.setxattr(who, id, &name, &value, 0));
+            result =
+                result.and(set.with_context(|| format!("cannot set {}", String::from_utf8_lossy(&name))));
+        }
+        // A set-ID bit for another owner than the original one would grant that owner's rights.
+        let lost = |id: Option<u32>, expected, bit| if id == expected { 0 } else { bit };
+        let lost_bits =
+            lost(uid.or(Some(inode.uid)), meta.uid, 0o4000) | lost(gid.or(Some(inode.gid)), meta.gid, 0o2000);
+        change.mode = (!node.is_symlink()).then_some(mode & !lost_bits);
+        (change.atime, change.mtime) =
+            [meta.atime, meta.mtime].map(|time| Some(SetTime::At(node::to_time(time)))).into();
+        self.wait(fs.setattr(who, id, &change))?;
+        result
+    }
+
+    /// Restores one file under all of these names.
+    pub(super) fn names(&self, targets: &[Target]) {
+        let Client { fs, who } = self.client;
+        let intact = |target: &Target| {
+            let inode = self.wait(fs.lookup(who, target.parent, target.name())).ok()?;
+            is_restored(&inode, &target.node).then_some(inode.inode_id)
+        };
+        // A missing name becomes a link to one that is there already.
+        let mut restored =
+            if self.options.resume && targets.len() > 1 { targets.iter().find_map(intact) } else { None };
+        for target in targets {
+            if self.operation.health.check().is_err() {
+                return;
+            }
+            match self.name(target, restored) {
+                Ok(inode) => restored = Some(inode),
+                Err(error) => self.fail(&target.path, &error),
+            }
+        }
+    }
+
+    /// Restores one name, as a link to `restored` if that is given. Returns the inode number.
+    fn name(&self, target: &Target, restored: Option<u64>) -> Result<u64> {
+        let (Client { fs, who }, RestoreOptions { resume, overwrite, .. }) = (self.client, self.options);
+        let existing =
+            match (*resume || *overwrite).then(|| self.wait(fs.lookup(who, target.parent, target.name()))) {
+                Some(Err(error)) if error.kind() == ErrorKind::NotFound => None,
+                found => found.transpose()?,
+            };
+        if let Some(inode) = &existing {
+            if *resume && is_restored(inode, &target.node) && restored.is_none_or(|id| id == inode.inode_id) {
+                lock(&self.report).skipped += 1;
+                return Ok(inode.inode_id);
+            } else if inode.kind() == InodeKind::Directory {
+                bail!("a directory has its name; move that away");
+            } else if !overwrite && !is_unfinished(inode) {
+                bail!("it exists and differs from the backup; use --overwrite to replace it");
+            }
+        }
+        let id = match restored {
+            Some(id) => self.link(id, target, existing.is_some()).map(|()| id)?,
+            None if target.node.is_file() => self.regular_file(target, existing.is_some())?,
+            None => self.special_file(target, existing.is_some())?,
+        };
+        lock(&self.report).files += 1;
+        Ok(id)
+    }
+
+    fn link(&self, id: u64, target: &Target, replaces: bool) -> Result<()> {
+        let Client { fs, who } = self.client;
+        let name = if replaces { temporary_name() } else { target.name().to_vec() };
+        self.wait(fs.link(who, id, target.parent, &name))?;
+        if replaces { self.rename(&name, target, true, Ok(())) } else { Ok(()) }
+    }
+
+    /// Gives a temporary entry its name if it is `prepared`, and removes it after any failure.
+    fn rename(&self, temporary: &[u8], target: &Target, replaces: bool, prepared: Result<()>) -> Result<()> {
+        let (Client { fs, who }, parent) = (self.client, target.parent);
+        let flags = if replaces { 0 } else { RENAME_NO_REPLACE };
+        let rename = || self.wait(fs.rename(who, (parent, temporary), (parent, target.name()), flags));
+        prepared.and_then(|()| Ok(rename()?)).inspect_err(|_| {
+            let _ = self.wait(fs.unlink(who, parent, temporary, false));
+        })
+    }
+
+    fn special_file(&self, target: &Target, replaces: bool) -> Result<u64> {
+        let (Client { fs, who }, node) = (self.client, &target.node);
+        let mut new = NewNode { kind: node::kind(node), mode: UNFINISHED_FILE, ..NewNode::default() };
+        match node.node_type {
+            NodeType::Symlink { .. } => {
+                (new.mode, new.symlink) = (0o777, node.node_type.to_link().as_os_str().as_bytes().to_vec());
+            }
+            NodeType::Dev { device } | NodeType::Chardev { device } => new.rdev = device.try_into()?,
+            _ => {}
+        }
+        let temporary = temporary_name();
+        let inode = self.wait(fs.make(who, target.parent, &temporary, &new))?;
+        self.rename(&temporary, target, replaces, self.set_attributes(&inode, node)).map(|()| inode.inode_id)
+    }
+
+    fn regular_file(&self, target: &Target, replaces: bool) -> Result<u64> {
+        let (Client { fs, who }, Target { parent, node, .. }) = (self.client, target);
+        let is_direct = !replaces && node.meta.size <= MAX_DIRECT_BYTES;
+        // An empty name creates an unnamed file, which leaves nothing behind if this process is killed.
+        let name = if is_direct { target.name() } else { b"" };
+        let (inode, file) = self.wait(fs.create(who, *parent, name, UNFINISHED_FILE, is_direct, WRITE))?;
+        let written = self.write_content(&file, node).and_then(|()| {
+            if is_direct {
+                self.wait(file.close())?;
+                return self.set_attributes(&inode, node);
+            }
+            self.wait(file.fsync())?;
+            self.set_attributes(&inode, node)?;
+            self.link(inode.inode_id, target, replaces)
+        });
+        let closed = self.wait(file.close());
+        if written.is_err() && is_direct {
+            let _ = self.wait(fs.unlink(who, *parent, name, false));
+        }
+        written.and(closed.map_err(Into::into)).map(|()| inode.inode_id)
+    }
+
+    fn write_content(&self, file: &File, node: &Node) -> Result<()> {
+        let (holes, mut chunks) = (node::holes(node)?, self.browser.chunks(node)?);
+        chunks.retain(|(range, _)| !node::data_ranges(range.clone(), &holes).is_empty());
+        for group in chunks.chunks(PARALLEL_CHUNKS) {
+            self.operation.health.check()?;
+            let contents = in_parallel(group, PARALLEL_CHUNKS, |(_, id)| self.browser.chunk(id));
+            for ((range, _), bytes) in group.iter().zip(contents) {
+                let bytes = bytes?;
+                ensure!(
+                    bytes.len() as u64 == range.end - range.start,
+                    "the index has the wrong length of a chunk"
+                );
+                for data in node::data_ranges(range.clone(), &holes) {
+                    let part = &bytes[(data.start - range.start) as usize..(data.end - range.start) as usize];
+                    self.wait(file.write_at(data.start, part, Durability::Buffered))?;
+                    lock(&self.report).bytes += part.len() as u64;
+                }
+            }
+        }
+        if file.length() < node.meta.size {
+            self.wait(file.extend(node.meta.size))?;
+        }
+        Ok(())
+    }
+}
