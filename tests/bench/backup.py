@@ -27,9 +27,9 @@ MAX_INCREMENTAL_RATIO = 0.05
 
 
 def run(*words: object) -> None:
-    passwords = {"FIREFLY_BACKUP_PASSWORD": "benchmark", "RESTIC_PASSWORD": "benchmark"}
+    environment = os.environ | {"RESTIC_PASSWORD": "benchmark"}
     command = [str(word) for word in words]
-    subprocess.run(command, check=True, env=os.environ | passwords, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
+    subprocess.run(command, check=True, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
 
 
 def timed(*words: object) -> float:

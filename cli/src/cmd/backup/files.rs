@@ -269,7 +269,7 @@ pub(super) async fn check(args: CheckArgs, global: &Global) -> Result<()> {
         (plural(report.problems.len(), "problem"), indented(report.problems.iter().cloned()));
     ensure!(
         lines.is_empty(),
-        "the check found {count}; run `ff backup repair-repository --read-data`:{lines}"
+        "the check found {count}; run `ff backup repair-repository --read-data` and a new backup, and then forget the backups that have lost data:{lines}"
     );
     Ok(())
 }

@@ -7,7 +7,8 @@ use firefly_types::ByteSize;
 use fs3_backup::{Destination, Part, Repository};
 use std::path::PathBuf;
 
-const PASSWORD_VARIABLE: &str = "FIREFLY_BACKUP_PASSWORD";
+/// Not a `FIREFLY_` variable, because `ff run` would store that in clear with every job.
+const PASSWORD_VARIABLE: &str = "RESTIC_PASSWORD";
 
 /// The repository of a command.
 #[derive(clap::Args, Clone, Debug)]
@@ -15,7 +16,7 @@ pub struct RepositoryArgs {
     /// The repository: a directory, or s3://BUCKET/PREFIX
     #[arg(long, value_name = "LOCATION", env = "FIREFLY_BACKUP_REPO")]
     repo: BackupPlace,
-    /// File with the repository's password. Default: the variable FIREFLY_BACKUP_PASSWORD
+    /// File with the repository's password. Default: the variable RESTIC_PASSWORD
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
     /// File with the S3 endpoint and credentials, in the format of ~/.aws/credentials
