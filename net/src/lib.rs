@@ -55,6 +55,7 @@ pub mod rpc;
 mod scatter;
 mod shared;
 mod socket;
+mod unix_socket;
 mod verbs;
 
 pub use buf::{BUF_ALIGN, Buf, BufMut, BufPool, ExternalMemory};
@@ -72,6 +73,7 @@ pub use rpc::{
     Payload, PeerInfo, Reply, Request, Response, Said, Server, ServerOptions, ServerStats, Service,
 };
 pub use scatter::{Exposure, Scatter};
+pub use unix_socket::UnixSocket;
 
 /// The runtime of a process whose work is to move bytes. A worker for every other core: more of them wake
 /// each other for what one of them would have done meanwhile, which took half of the time of small reads, and

@@ -15,7 +15,7 @@
 //!
 //! Durable writes are copied out of the client's memory before anything is done with them: what a client changed
 //! between checksum and disk would look like a broken disk, and the next replica needs the bytes, too. Small calls
-//! stay on TCP, where they are a quarter cheaper. Who holds the cluster's secret on a machine can already read and
+//! stay on TCP, since they have no payload to share. Who holds the cluster's secret on a machine can already read and
 //! write all data, so sharing payload memory with a server gives away nothing.
 
 use super::tcp::{self, ReadHalf, TcpRx, TcpTx, WriteHalf};
@@ -24,13 +24,12 @@ use crate::buf::{Buf, BufMut};
 use crate::error::LinkError;
 use crate::landing::ClientMemory;
 use crate::rpc::frame::{FrameKind, Header};
+use crate::unix_socket::{Reader, UnixSocket, Writer};
 use firefly_types::costs::{Cost, count};
 use rustix::fd::{BorrowedFd, OwnedFd};
 use rustix::fs::SealFlags;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
-use tokio::net::UnixStream;
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
 /// Payloads up to this length travel with their message: that costs less than another system call.
 const INLINE: usize = 16 << 10;
@@ -200,32 +199,32 @@ pub(crate) fn is_memory(file: &OwnedFd) -> bool {
 }
 
 /// Both halves of a link.
-pub(crate) type Halves = (TcpTx<OwnedWriteHalf>, TcpRx<OwnedReadHalf>);
+pub(crate) type Halves = (TcpTx<Writer>, TcpRx<Reader>);
 
 /// The halves of a link of a client, whose server has its memory.
-pub(crate) fn client(stream: UnixStream, options: LinkOptions) -> Halves {
+pub(crate) fn client(stream: UnixSocket, options: LinkOptions) -> Halves {
     let (read, write) = stream.into_split();
     tcp::link(read, write, Memory::Ours, options)
 }
 
 /// The halves of a link of a server, which has its client's memory.
-pub(crate) fn server(stream: UnixStream, memory: OwnedFd, options: LinkOptions) -> Halves {
+pub(crate) fn server(stream: UnixSocket, memory: OwnedFd, options: LinkOptions) -> Halves {
     let (read, write) = stream.into_split();
     tcp::link(read, write, Memory::Theirs(Arc::new(ClientMemory::new(memory))), options)
 }
 
-impl ReadHalf for OwnedReadHalf {
+impl ReadHalf for Reader {
     fn socket(&self) -> Option<BorrowedFd<'_>> {
         // The end of the peer closes the stream, and no cable can be pulled.
         None
     }
 }
 
-impl WriteHalf for OwnedWriteHalf {
+impl WriteHalf for Writer {
     const NAME: &'static str = "local";
 
     fn try_write_vectored(&self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
-        OwnedWriteHalf::try_write_vectored(self, pieces)
+        self.socket.try_write(pieces)
     }
 }
 

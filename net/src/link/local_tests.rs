@@ -5,7 +5,8 @@ use crate::rpc::tests::rpc_contract;
 fn pair() -> (Halves, Halves) {
     let memory =
         crate::shared::Memory::get().expect("this kernel has memfd").file().try_clone_to_owned().unwrap();
-    let (ours, theirs) = UnixStream::pair().unwrap();
+    let (ours, theirs) = tokio::net::UnixStream::pair().unwrap();
+    let [ours, theirs] = [ours, theirs].map(|stream| UnixSocket::new(stream).unwrap());
     (client(ours, LinkOptions::of_tests()), server(theirs, memory, LinkOptions::of_tests()))
 }
 

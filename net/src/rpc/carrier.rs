@@ -24,6 +24,7 @@ use crate::handshake::Agreed;
 use crate::link::verbs::{Draft, PROBE_TIME};
 use crate::link::{LinkOptions, local, tcp, tls, verbs};
 use crate::shared;
+use crate::unix_socket::UnixSocket;
 use crate::verbs::negotiate::{End, Frame, PREFIX, Place};
 use crate::verbs::pairing::pair;
 use crate::verbs::{ActiveRail, Rail};
@@ -154,7 +155,7 @@ impl Carriers {
     /// What a connection to the peer of `stream` tries for a lane that wants `want`.
     pub(super) fn plan(&self, want: Want, class: Class, stream: &TcpStream) -> Plan {
         let must = self.fabric.options().transport == Transport::Rdma || self.fabric.invalid().is_some();
-        // Small calls have no payload to share, and TCP wakes their peers less often.
+        // Small calls have no payload to share.
         let local = class == Class::Bulk
             && self.may_share()
             && self.is_near(stream)
@@ -189,6 +190,7 @@ impl Carriers {
         // Through shared memory, a client could change a payload after the server has checked it.
         if hello[0] & OFFER_LOCAL != 0 && self.may_share() && key.is_none() {
             if let Some((stream, memory)) = near::accept(&mut stream).await.map_err(ended)? {
+                let stream = UnixSocket::new(stream).map_err(ended)?;
                 return Ok(Made { link: Link::Local(local::server(stream, memory, options)), why_tcp: None });
             }
             return Ok(Made { link: Link::Tcp(tcp::split(stream, options)), why_tcp: None });
@@ -339,6 +341,7 @@ impl Plan {
         if self.local
             && let Some(near) = near::dial(&mut stream).await.map_err(ended)?
         {
+            let near = UnixSocket::new(near).map_err(ended)?;
             return Ok(Made { link: Link::Local(local::client(near, options)), why_tcp: self.why_tcp });
         }
         let (why, device) = match &self.rail {
