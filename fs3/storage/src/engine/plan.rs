@@ -14,6 +14,9 @@ use std::sync::Arc;
 /// Blocks that one request writes at most: the disk works on one while the next is composed.
 const REQUEST_BLOCKS: u32 = 256;
 
+/// So many whole blocks cost more to copy and sum again than a disk request for the partial block after them.
+const MIN_LENT_BLOCKS: usize = 16;
+
 /// A write that waits for its turn.
 #[derive(Debug)]
 pub(super) struct WriteOp<B> {
@@ -101,6 +104,12 @@ fn in_place(edits: &[Edit]) -> Option<Range<usize>> {
     let whole =
         |(i, edit): (usize, &Edit)| edit.fill == (0..BLOCK_BYTES) && edit.from == from + i * BLOCK_BYTES;
     edits.iter().enumerate().all(whole).then(|| from..from + edits.len() * BLOCK_BYTES)
+}
+
+/// The payload's own memory for these blocks, or for all but the last, which is partial at the end of most files.
+fn lend<B: Payload>(edits: &[Edit], payload: &B) -> Option<AlignedBuf> {
+    let without_last = || in_place(edits.split_last()?.1).filter(|_| edits.len() > MIN_LENT_BLOCKS);
+    AlignedBuf::lent(payload, in_place(edits).or_else(without_last)?)
 }
 
 /// What one update does to the map.
@@ -245,11 +254,18 @@ impl Plan {
         }
         let mut writes = Vec::new();
         let mut edits = &self.edits[..];
-        for extent in taken.iter().flat_map(|extent| extent.pieces(REQUEST_BLOCKS)) {
+        let (mut extents, mut last_block) =
+            (taken.iter().flat_map(|extent| extent.pieces(REQUEST_BLOCKS)), None);
+        while let Some(mut extent) = last_block.take().or_else(|| extents.next()) {
+            // Whole blocks go to the disk from where the network put them.
+            let lent =
+                op.update.payload.as_ref().and_then(|payload| lend(&edits[..extent.count as usize], payload));
+            if lent.as_ref().is_some_and(|lent| lent.len() < extent.count as usize * BLOCK_BYTES) {
+                extent.count -= 1;
+                last_block = Some(Extent { start: extent.start + extent.count, count: 1 });
+            }
             let (part, rest) = edits.split_at(extent.count as usize);
             edits = rest;
-            // Whole blocks go to the disk from where the network put them.
-            let lent = in_place(part).and_then(|range| AlignedBuf::lent(op.update.payload.as_ref()?, range));
             let is_lent = lent.is_some();
             let mut out = lent.unwrap_or_else(|| buffer(extent.count as usize * BLOCK_BYTES));
             for (i, edit) in part.iter().enumerate() {

@@ -117,7 +117,7 @@ impl Ring {
             self.push(entry.user_data(io.id))?;
             self.in_flight.insert(io.id, io);
         }
-        entered(self.ring.submit())
+        if self.ring.submission().is_empty() { Ok(()) } else { entered(self.ring.submit()) }
     }
 
     fn push(&mut self, entry: squeue::Entry) -> io::Result<()> {

@@ -1,5 +1,6 @@
 //! The engine against a model, over disks that lose power, fill up and fail.
 
+mod copies;
 mod crash;
 mod faults;
 mod formats;
