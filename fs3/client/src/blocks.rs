@@ -1,5 +1,5 @@
 //! Read-ahead: blocks of a file that were fetched before they were asked for. For a program that reads in order they
-//! are whole megabytes; for one that reads in equal steps, just what it will read.
+//! are up to a megabyte; for one that reads in equal steps, just what it will read.
 //!
 //! Coherence: a block is forgotten when a write to its range is buffered and again when that write
 //! has reached storage. So as long as a block is in the map, every write that it may lack is still
@@ -22,9 +22,6 @@ const MOST_BLOCK: u32 = 1 << 20;
 /// Age at which a block is fetched anew.
 const MOST_AGE: Duration = Duration::from_secs(1);
 
-/// How far behind a reader blocks of other readers are left alone.
-const BEHIND: u64 = 16 * MOST_BLOCK as u64;
-
 pub(crate) type Cell = Arc<Fetch>;
 
 /// The data of a block, once they have arrived.
@@ -44,6 +41,11 @@ impl Fetch {
     /// The time since the request, for the first reader only.
     pub(crate) fn first_use(&self) -> Option<Duration> {
         (!self.is_used.swap(true, Relaxed)).then(|| self.requested.elapsed())
+    }
+
+    /// For a block that is smaller than the others of its stream, so that its latency is not comparable.
+    pub(crate) fn ignore_latency(&self) {
+        self.is_used.store(true, Relaxed);
     }
 }
 
@@ -90,24 +92,33 @@ pub(crate) fn block_bytes(chunk_bytes: u32) -> u32 {
 }
 
 impl Blocks {
-    /// The block, and whether it is new, or `None` if it would exceed the budget. A block ahead of its reader has a `share`.
-    pub(crate) fn get(
+    /// A fresh block within `slot` that has all of `needed`. `is_reached`: a reader is about to use it.
+    pub(crate) fn find(
+        &mut self,
+        slot: &Range<u64>,
+        needed: Range<u64>,
+        is_reached: bool,
+    ) -> Option<(Part, Cell)> {
+        let starts = Part { start: slot.start, bytes: 0 }..=Part { start: needed.start, bytes: u32::MAX };
+        let mut candidates = self.held.range_mut(starts);
+        let (part, held) = candidates
+            .find(|(part, held)| (needed.end..=slot.end).contains(&part.end()) && held.is_fresh())?;
+        held.share.take_if(|_| is_reached);
+        Some((*part, held.cell.clone()))
+    }
+
+    /// A new block, or `None` if the budget has no memory for it. A block ahead of its reader has a `share`.
+    pub(crate) fn add(
         &mut self,
         block: Part,
         budget: &ReadAhead,
         share: Option<&Arc<Share>>,
-    ) -> Option<(Cell, bool)> {
-        if let Some(held) = self.held.get_mut(&block)
-            && held.is_fresh()
-        {
-            held.share.take_if(|_| share.is_none());
-            return Some((held.cell.clone(), false));
-        }
+    ) -> Option<Cell> {
         self.held.remove(&block);
         let permit = budget.reserve(block.bytes)?;
         let cell = Cell::default();
         self.held.insert(block, Block { cell: cell.clone(), share: share.cloned(), _permit: permit });
-        Some((cell, true))
+        Some(cell)
     }
 
     /// Takes the block out that has all of `part`, if there is one.
@@ -129,10 +140,9 @@ impl Blocks {
         self.held.get(&part).is_some_and(Block::is_fresh)
     }
 
-    /// A sequential reader has passed this range. Earlier blocks may be ahead of another reader.
-    pub(crate) fn passed(&mut self, range: Range<u64>) {
-        let is_passed = |block: &Part| range.start <= block.start && block.end() <= range.end;
-        self.held.retain(|block, _| !is_passed(block) || block.end() + BEHIND <= range.end);
+    /// Drops the blocks within a range that a reader has finished.
+    pub(crate) fn release(&mut self, range: Range<u64>) {
+        self.held.retain(|block, _| block.start < range.start || range.end < block.end());
     }
 
     pub(crate) fn expire(&mut self) {

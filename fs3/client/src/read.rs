@@ -4,7 +4,7 @@ use crate::FsError;
 use crate::blocks::{Blocks, Cell, Part, block_bytes};
 use crate::chunkio::Wanted;
 use crate::data::read_pattern::Prediction;
-use crate::data::read_runs::{Runs, SEQUENTIAL_SLACK};
+use crate::data::read_window::{PlannedBlocks, Window};
 use crate::data::torn_reads::{MAX_READ_RETRIES, ReadGuard};
 use crate::file::File;
 use crate::inode::Access;
@@ -17,7 +17,7 @@ use firefly_types::{ChainId, ChunkId, lock};
 use fs3_core::coding::Codings;
 use fs3_core::layout::{Layout, Piece};
 use fs3_core::shares::Shares;
-use std::ops::{Deref, Range, RangeInclusive};
+use std::ops::{Deref, Range};
 use std::sync::Arc;
 
 /// Where a program reads in order so many bytes at a time past its caches, it waits for each: the next ones are fetched meanwhile.
@@ -218,18 +218,19 @@ impl File {
             shares: state.shares.clone(),
             codings: state.codings.clone(),
             layout: state.layout.clone(),
-            blocks: Vec::new(),
-            ahead: Vec::new(),
+            blocks: PlannedBlocks::default(),
         };
         if place == Place::Chains && !direct {
             let (shared, mut readahead) = (&self.inode.shared, lock(&self.readahead));
             let (pattern, stream) = &mut *readahead;
             let depth = shared.readahead.depth(stream, shared.io.reads.limit());
+            let slot_bytes = block_bytes(plan.layout.chunk_bytes()).into();
+            let window = Window { read: offset..end, slot_bytes, file_length: length };
             match pattern.predict(offset..end, depth) {
-                Prediction::Unknown => self.plan_prefetched(&mut plan, &mut state.blocks, length),
+                Prediction::Unknown => plan.blocks = window.prefetched(&mut state.blocks),
                 Prediction::Sequential => {
-                    let share = shared.readahead.share(stream);
-                    self.plan_in_order(&mut plan, &mut state.blocks, length, (&pattern.runs, depth), &share);
+                    let budget = (&shared.readahead, &shared.readahead.share(stream));
+                    plan.blocks = window.sequential(pattern, &mut state.blocks, budget, depth);
                 }
                 Prediction::Strided(next) => {
                     let share = shared.readahead.share(stream);
@@ -238,46 +239,6 @@ impl File {
             }
         }
         Ok(Some((plan, reading)))
-    }
-
-    /// Uses the blocks that were read ahead for another thread, if they hold all of the read.
-    fn plan_prefetched(&self, plan: &mut Plan, blocks: &mut Blocks, length: u64) {
-        let parts = plan.block_numbers().map(|number| plan.block(number, length));
-        if parts.clone().all(|part| blocks.contains(part)) {
-            let cell = |part| Some((part, blocks.get(part, &self.inode.shared.readahead, None)?.0));
-            plan.blocks = parts.map(cell).collect::<Option<_>>().unwrap_or_default();
-        }
-    }
-
-    fn plan_in_order(
-        &self,
-        plan: &mut Plan,
-        blocks: &mut Blocks,
-        length: u64,
-        (runs, depth): (&Runs, u64),
-        share: &Arc<Share>,
-    ) {
-        let (shared, bytes) = (&self.inode.shared, block_bytes(plan.layout.chunk_bytes()));
-        let block = u64::from(bytes);
-        let (first, last) = plan.block_numbers().into_inner();
-        blocks.passed(runs.start()..(first * block).saturating_sub(SEQUENTIAL_SLACK));
-        // Nothing is read ahead for the first read of a file: most small files are read once.
-        let ahead = if plan.offset == 0 { 0 } else { (depth / runs.streams() / block).max(1) };
-        for number in first..=(last + ahead).min((length - 1) / block) {
-            let part = plan.block(number, length);
-            // Another thread has read it.
-            if number > last && runs.covers(part.start..part.end().min(length)) {
-                continue;
-            }
-            match blocks.get(part, &shared.readahead, (number > last).then_some(share)) {
-                Some((cell, _)) if number <= last => plan.blocks.push((part, cell)),
-                Some((cell, true)) => plan.ahead.push((part, cell)),
-                Some(_) => {}
-                // No room: those asked for are read directly, those ahead are left out.
-                None if number <= last => return plan.blocks.clear(),
-                None => return,
-            }
-        }
     }
 
     fn plan_steps(
@@ -289,12 +250,14 @@ impl File {
         share: &Arc<Share>,
     ) -> Result<(), FsError> {
         let parts = plan.pieces.iter().map(Part::from);
-        plan.blocks = parts.map(|part| blocks.take(part).unwrap_or((part, Cell::default()))).collect();
+        plan.blocks.used = parts.map(|part| blocks.take(part).unwrap_or((part, Cell::default()))).collect();
         for range in next.into_iter().filter(|range| range.start < length) {
             for piece in plan.layout.pieces(range.start, range.end.min(length) - range.start)? {
                 let part = Part::from(&piece);
-                if let Some((cell, true)) = blocks.get(part, &self.inode.shared.readahead, Some(share)) {
-                    plan.ahead.push((part, cell));
+                if !blocks.contains(part)
+                    && let Some(cell) = blocks.add(part, &self.inode.shared.readahead, Some(share))
+                {
+                    plan.blocks.ahead.push((part, cell));
                 }
             }
         }
@@ -305,7 +268,7 @@ impl File {
         let io = &self.inode.shared.io;
         match plan.pieces_to_fetch() {
             [] => {}
-            _ if !plan.blocks.is_empty() => return self.fetch_blocks(plan, write).await,
+            _ if !plan.blocks.used.is_empty() => return self.fetch_blocks(plan, write).await,
             [piece] => match io.read(&plan.wanted_piece(piece)).await? {
                 data if data.len() == plan.len && plan.overlay.patches.is_empty() => {
                     return Ok(Fetched::Shared(data));
@@ -335,7 +298,7 @@ impl File {
             Ok(plan.wanted(index, plan.layout.chain_of(index), (offset, part.bytes)))
         };
         // All but the first in the background: the rest of a long read, and those ahead.
-        for (part, cell) in plan.blocks.iter().skip(1).chain(&plan.ahead) {
+        for (part, cell) in plan.blocks.used.iter().skip(1).chain(&plan.blocks.ahead) {
             if !cell.data.initialized() {
                 let wanted = place(*part)?;
                 let (cell, shared) = (cell.clone(), shared.clone());
@@ -346,7 +309,7 @@ impl File {
             }
         }
         let mut first_half: Option<Buf> = None;
-        for (part, cell) in &plan.blocks {
+        for (part, cell) in &plan.blocks.used {
             let wanted = place(*part)?;
             let is_hit = cell.data.initialized();
             add(&shared.stats.readahead_hits, is_hit.into());
@@ -358,7 +321,7 @@ impl File {
             let from = plan.offset.max(start);
             let to = (plan.offset + plan.len as u64).min(part.end());
             let held_to = to.min(start + data.len() as u64);
-            if plan.overlay.patches.is_empty() && held_to == to && plan.blocks.len() <= 2 {
+            if plan.overlay.patches.is_empty() && held_to == to && plan.blocks.used.len() <= 2 {
                 let slice = data.slice((from - start) as usize..(to - start) as usize);
                 match first_half.take() {
                     Some(first) => return Ok(Fetched::Split([first, slice])),
@@ -401,24 +364,10 @@ struct Plan {
     shares: Arc<Shares>,
     codings: Arc<Codings>,
     layout: Arc<Layout>,
-    /// Of read-ahead: those that hold what is read, or none; and those that are to be fetched for later reads.
-    blocks: Vec<(Part, Cell)>,
-    ahead: Vec<(Part, Cell)>,
+    blocks: PlannedBlocks,
 }
 
 impl Plan {
-    /// The blocks of sequential read-ahead that the read touches.
-    fn block_numbers(&self) -> RangeInclusive<u64> {
-        let block = u64::from(block_bytes(self.layout.chunk_bytes()));
-        self.offset / block..=(self.offset + self.len as u64 - 1) / block
-    }
-
-    /// One of these blocks, in a file of this length. A small file takes a small buffer.
-    fn block(&self, number: u64, length: u64) -> Part {
-        let block = u64::from(block_bytes(self.layout.chunk_bytes()));
-        Part { start: number * block, bytes: block.min(length.next_power_of_two()) as u32 }
-    }
-
     fn wanted(&self, index: u32, chain: ChainId, part: (u32, u32)) -> Wanted {
         let own = || (self.data.0.into(), self.data.1.into());
         let (data, generation) = self.shares.find(index).unwrap_or_else(own);

@@ -54,12 +54,21 @@ pub(crate) struct Stream {
 
 impl ReadAhead {
     pub(crate) fn new(options: &ClientOptions) -> Self {
+        Self::with_limits(options.readahead_bytes as u64, options.readahead_per_file as u64)
+    }
+
+    pub(crate) fn with_limits(max_bytes: u64, max_depth: u64) -> Self {
         Self {
-            free: Arc::new(Semaphore::new(options.readahead_bytes)),
-            max_bytes: options.readahead_bytes as u64,
-            max_depth: options.readahead_per_file as u64,
+            free: Arc::new(Semaphore::new(max_bytes as usize)),
+            max_bytes,
+            max_depth,
             streams: Arc::default(),
         }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn reserved_bytes(&self) -> u64 {
+        self.max_bytes - self.free.available_permits() as u64
     }
 
     /// Memory for a block, if it is free.
@@ -114,8 +123,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn readahead() -> ReadAhead {
-        let free = Arc::new(Semaphore::new(0));
-        ReadAhead { free, max_bytes: 256 * MIB, max_depth: 64 * MIB, streams: Arc::default() }
+        ReadAhead::with_limits(256 * MIB, 64 * MIB)
     }
 
     #[test]

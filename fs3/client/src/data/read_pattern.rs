@@ -1,5 +1,6 @@
 //! Detection of sequential and strided reads on one file handle, for read-ahead.
 
+use super::read_history::History;
 use super::read_runs::{Runs, SEQUENTIAL_SLACK};
 use std::ops::Range;
 
@@ -7,6 +8,9 @@ use std::ops::Range;
 /// kernel sends a stream's reads in parallel. Small samples read in order are further apart.
 /// [`SEQUENTIAL_SLACK`] also limits that distance.
 const SEQUENTIAL_SLACK_READS: u64 = 8;
+
+/// A read that continues so many contiguous bytes is sequential, in whatever order those were read.
+const MIN_DENSE_BYTES: u64 = 8 << 20;
 
 /// The kernel reads whole pages, so equal strides can differ by up to a page.
 const PAGE: u64 = 4096;
@@ -26,7 +30,10 @@ pub(crate) enum Prediction {
 
 #[derive(Default)]
 pub(crate) struct ReadPattern {
-    pub(crate) runs: Runs,
+    pub(super) runs: Runs,
+    pub(super) history: History,
+    /// The range of the history that contains the last read.
+    pub(super) contiguous: Range<u64>,
     last: Range<u64>,
     /// Offset of the first read in the strided run.
     first: u64,
@@ -39,22 +46,39 @@ pub(crate) struct ReadPattern {
 }
 
 impl ReadPattern {
+    /// Whether the bytes on both sides of the last read were read before it.
+    pub(super) fn has_filled_gap(&self) -> bool {
+        self.contiguous.start < self.last.start && self.last.end < self.contiguous.end
+    }
+
+    /// As [`Runs::expected_range`], unless the run is part of a longer range that the handle has read.
+    pub(super) fn expected_range(&self) -> Option<Range<u64>> {
+        self.runs
+            .expected_range()
+            .filter(|run| self.contiguous.end - self.contiguous.start <= run.end - run.start)
+    }
+
     /// Records a read and predicts the next ones, up to `max_bytes` in total.
     pub(crate) fn predict(&mut self, read: Range<u64>, max_bytes: u64) -> Prediction {
         let last = std::mem::replace(&mut self.last, read.clone());
         let (len, stride) = (read.end - read.start, distance(last.start, read.start));
+        self.contiguous = self.history.record(&read);
         // A fresh handle's first read at 0 counts as sequential, a jump does not.
         let follows_last =
             read.start.abs_diff(last.end) <= SEQUENTIAL_SLACK.min(SEQUENTIAL_SLACK_READS * len);
-        if self.runs.record(&read, follows_last) || follows_last {
+        let is_stream = self.runs.record(&read, follows_last);
+        if self.has_filled_gap() {
+            self.runs.block();
+        }
+        if is_stream || follows_last || read.start - self.contiguous.start >= MIN_DENSE_BYTES {
             self.strides = 0;
             return Prediction::Sequential;
         }
         let mean_stride = distance(self.first, last.start) / i128::from(self.strides.max(1));
         let deviation = stride.abs_diff(mean_stride).max(len.abs_diff(self.longest).into());
         if self.strides == 0 || deviation > PAGE.into() {
-            let runs = std::mem::take(&mut self.runs);
-            *self = Self { runs, last: read, first: last.start, strides: 1, longest: len, ..Self::default() };
+            (self.first, self.strides, self.longest) = (last.start, 1, len);
+            (self.predicted, self.has_jitter) = (0, false);
             return Prediction::Unknown;
         }
         self.strides += 1;
