@@ -13,6 +13,7 @@ use crate::kernel::{
 use crate::known::Known;
 use crate::locations::Locations;
 use crate::locks::FileLocks;
+use crate::mappings::Mappings;
 use crate::mount::MountOptions;
 use crate::read_queue::{MAX_BATCHED_READ_BYTES, QueuedRead, Start};
 use crate::rename_race::RenameRaces;
@@ -50,6 +51,7 @@ pub(crate) struct Core {
     pub(crate) known: Known,
     pub(crate) locations: Locations,
     pub(crate) locks: FileLocks,
+    pub(crate) mappings: Mappings,
     pub(crate) rename_races: RenameRaces,
     pub(crate) resizes: Resizes,
     pub(crate) snapshot_nodes: SnapshotNodes,
@@ -81,6 +83,7 @@ impl Core {
             dirs: Handles::default(),
             known: Known::default(),
             locations: Locations::default(),
+            mappings: Mappings::default(),
             rename_races: RenameRaces::default(),
             resizes: Resizes::default(),
             snapshot_nodes: SnapshotNodes::default(),
@@ -535,7 +538,10 @@ impl Core {
 
     /// Starts the read on this thread, unless it joins a batch.
     fn start_read(self: &Arc<Self>, id: u64, file: Arc<Opened>, read: Read, reply: ReplyData) {
-        let (core, Read { fh, offset, size, flags }) = (self.clone(), read);
+        let (core, Read { fh, offset, size, flags, fills_page_cache }) = (self.clone(), read);
+        if fills_page_cache {
+            self.mappings.record_page_read(id);
+        }
         let direct = flags.0 & libc::O_DIRECT != 0;
         // A batch has no read-ahead, and does not wait for locks to be confirmed.
         if !direct || size > MAX_BATCHED_READ_BYTES || self.locks.unconfirmed_session(id, fh.0).is_some() {

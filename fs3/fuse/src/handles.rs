@@ -1,5 +1,6 @@
 //! Open files and directories by the number that the kernel repeats.
 
+use crate::mappings::{Mappable, Mappings};
 use crate::read_queue::ReadQueue;
 use fs3_client::{Entry, File, Page, RequestStamp};
 use std::collections::HashMap;
@@ -57,13 +58,16 @@ pub(crate) struct Opened {
     /// O_APPEND, which the kernel repeats with each of its own writes.
     pub(crate) appends: bool,
     pub(crate) reads: ReadQueue,
+    _mappable: Option<Mappable>,
 }
 
 impl Opened {
-    /// `flags`: of open(2).
-    pub(crate) fn new(file: File, flags: i32) -> Self {
+    /// `flags`: of open(2). `may_have_pages`: as in [`Mappings::register`].
+    pub(crate) fn new(file: File, flags: i32, mappings: &Mappings, may_have_pages: bool) -> Self {
         let may_read = flags & libc::O_ACCMODE != libc::O_WRONLY;
-        Self { file, may_read, appends: flags & libc::O_APPEND != 0, reads: ReadQueue::default() }
+        let _mappable =
+            (may_read && file.writable()).then(|| mappings.register(file.inode_id(), may_have_pages));
+        Self { file, may_read, appends: flags & libc::O_APPEND != 0, reads: ReadQueue::default(), _mappable }
     }
 }
 

@@ -109,6 +109,11 @@ impl Core {
         }
     }
 
+    pub(crate) fn add_handle(&self, file: File, flags: i32, answer: FopenFlags) -> FileHandle {
+        let is_cached = !answer.contains(FopenFlags::FOPEN_DIRECT_IO);
+        FileHandle(self.files.add(Opened::new(file, flags, &self.mappings, is_cached)))
+    }
+
     pub(crate) async fn open_file(
         &self,
         caller: Caller,
@@ -145,7 +150,7 @@ impl Core {
                 } else {
                     self.opened(&inode, &file, flags).await
                 };
-                reply.opened(FileHandle(self.files.add(Opened::new(file, flags))), answer);
+                reply.opened(self.add_handle(file, flags, answer), answer);
             }
             Err(error) => reply.error(self.refused(caller.thread(), Intent::Use, &error)),
         }
@@ -167,7 +172,7 @@ impl Core {
                 self.stale_retries.finished(caller.thread());
                 self.changed_here();
                 let answer = self.opened(&inode, &file, flags).await;
-                let handle = FileHandle(self.files.add(Opened::new(file, flags)));
+                let handle = self.add_handle(file, flags, answer);
                 // The kernel takes one time for both.
                 let created = |attr: &FileAttr, attr_ttl: &Duration, entry_ttl: &Duration| {
                     reply.created(attr_ttl.min(entry_ttl), attr, handle, answer);

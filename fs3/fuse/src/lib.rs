@@ -29,6 +29,7 @@ mod kernel;
 mod known;
 mod locations;
 mod locks;
+mod mappings;
 mod metrics;
 mod mount;
 mod names;

@@ -11,17 +11,16 @@ use crate::kernel::{Errno, Notifier, RING_READ, RING_WRITE};
 use firefly_metrics::Call;
 use firefly_types::costs::{self, Cost};
 use firefly_types::lock;
-use fs3_client::{Durability, ExternalMemory, FileRange, FsError, Placement, RangeSink};
+use fs3_client::{Durability, ExternalMemory, FileRange, FsError, Placement, RangeSink, UnixSocket};
 use fs3ring::layout::{Completion, MAX_IO_BYTES, READ, Submission, WRITE};
 use fs3ring::memory::Shared;
 use rustix::process::{Pid, PidfdFlags};
 use std::collections::{BTreeMap, HashSet};
-use std::io::ErrorKind;
+use std::io::IoSlice;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 use tokio::io::unix::AsyncFd;
-use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Sequential reads of at least this size get read-ahead, which costs a copy.
@@ -37,7 +36,7 @@ pub(crate) struct Ring {
     shared: Arc<Shared>,
     /// The data area. Calls that were abandoned keep it mapped.
     memory: ExternalMemory,
-    pub(crate) stream: UnixStream,
+    pub(crate) stream: UnixSocket,
     pub(crate) user: u32,
     /// Readable when the program has exited; its children may keep the socket open. `None`: the
     /// process is not visible from here.
@@ -132,7 +131,7 @@ fn count(core: &Core, kind: u64, arrived: Instant, done: &[Completion]) {
 }
 
 impl Ring {
-    pub(crate) fn new(shared: Shared, stream: UnixStream, user: u32, process: Option<i32>) -> Self {
+    pub(crate) fn new(shared: Shared, stream: UnixSocket, user: u32, process: Option<i32>) -> Self {
         let process = process.and_then(Pid::from_raw);
         let process =
             process.and_then(|process| rustix::process::pidfd_open(process, PidfdFlags::empty()).ok());
@@ -226,13 +225,10 @@ impl Ring {
                 None => std::future::pending().await,
             }
         };
+        let mut wakeups = [0; 256];
         tokio::select! {
-            ready = self.stream.readable() => ready.is_ok(),
-            () = exited => return false,
-        };
-        match self.stream.try_read(&mut [0; 256]) {
-            Ok(bytes) => bytes > 0,
-            Err(error) => error.kind() == ErrorKind::WouldBlock,
+            read = self.stream.read(&mut wakeups) => read.is_ok_and(|bytes| bytes > 0),
+            () = exited => false,
         }
     }
 
@@ -340,7 +336,9 @@ impl Ring {
             core.drop_privilege(id, file).await;
         }
         // The kernel first writes back the pages that a shared mapping has changed. Later they would undo this write.
-        core.drop_page_range(id, if file.appends { file.length() } else { offset }, length).await;
+        if core.mappings.may_have_dirty_pages(id) {
+            core.drop_page_range(id, if file.appends { file.length() } else { offset }, length).await;
+        }
         let _writing = core.changing(id);
         let written = match file.appends {
             true => file.append(&data, Durability::Direct).await,
@@ -390,7 +388,7 @@ impl Ring {
         }
         if self.shared.complete(*completed) {
             // A full socket already wakes the program.
-            let _ = self.stream.try_write(&[1]);
+            let _ = self.stream.try_write(&[IoSlice::new(&[1])]);
         }
     }
 }

@@ -8,7 +8,7 @@
 use crate::fs::Core;
 use crate::kernel::{Errno, FileHandle};
 use crate::ring::Ring;
-use fs3_client::CallingThread;
+use fs3_client::{CallingThread, UnixSocket};
 use fs3ring::layout::{Address, Admission, Hello, Layout, Secret, Welcome, ioctls};
 use fs3ring::memory::Shared;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
@@ -203,6 +203,10 @@ async fn serve(core: Arc<Core>, mut stream: UnixStream, limits: Limits) {
         return refuse(&stream, Errno::EINVAL);
     };
     let Ok(peer) = stream.peer_cred() else { return };
+    let stream = match UnixSocket::new(stream) {
+        Ok(stream) => stream,
+        Err(error) => return tracing::warn!(%error, "cannot register the socket of a ring"),
+    };
     let secret: Secret = rand::random();
     let (ring, memory) = match Shared::create(layout) {
         Ok((shared, memory)) => (Arc::new(Ring::new(shared, stream, peer.uid(), peer.pid())), memory),
@@ -243,13 +247,13 @@ impl Drop for Open<'_> {
     }
 }
 
-fn refuse(stream: &UnixStream, errno: Errno) {
+fn refuse(stream: &impl AsFd, errno: Errno) {
     // A peer that has left needs no reply.
     let _ = send(stream, Welcome { errno: errno.code(), ring: Secret::default() }, None);
 }
 
 /// Sends the first message, which always fits in the socket buffer.
-fn send(stream: &UnixStream, welcome: Welcome, memory: Option<OwnedFd>) -> io::Result<()> {
+fn send(stream: &impl AsFd, welcome: Welcome, memory: Option<OwnedFd>) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     let descriptors = memory.as_ref().map(|memory| [memory.as_fd()]);

@@ -6,7 +6,7 @@
 use crate::attr::{attr, errno, inode_errno};
 use crate::caller::Caller;
 use crate::fs::{Core, open_mode};
-use crate::handles::{Dir, Listed, Listing, Opened};
+use crate::handles::{Dir, Listed, Listing};
 use crate::kernel::{
     Errno, FileAttr, FileHandle, FopenFlags, Generation, INodeNo, Operation, ReadDir, ReplyAttr, ReplyData,
     ReplyDirectory, ReplyDirectoryPlus, ReplyEntry, ReplyOpen, ReplyXattr, Request,
@@ -186,7 +186,7 @@ impl Core {
                 let is_direct = flags & libc::O_DIRECT != 0;
                 let answer =
                     if is_direct { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::FOPEN_KEEP_CACHE };
-                reply.opened(FileHandle(self.files.add(Opened::new(file, flags))), answer);
+                reply.opened(self.add_handle(file, flags, answer), answer);
             }
             Err(error) => reply.error(inode_errno(&error)),
         }

@@ -106,7 +106,9 @@ impl OpenState {
     pub(super) fn restore(self, core: &Core, client: &Successor) -> io::Result<Instant> {
         for OpenFile { handle, file, may_read, appends } in self.files {
             let file = client.file(&file).map_err(io::Error::other)?;
-            core.files.put(handle, Opened { file, may_read, appends, reads: Default::default() });
+            let access = if may_read { libc::O_RDWR } else { libc::O_WRONLY };
+            let flags = access | if appends { libc::O_APPEND } else { 0 };
+            core.files.put(handle, Opened::new(file, flags, &core.mappings, true));
         }
         for OpenDir { handle, inode, listed } in self.dirs {
             let listed = Listed::from_state(listed)

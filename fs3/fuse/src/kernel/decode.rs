@@ -35,6 +35,7 @@ mod set {
 const GETATTR_FH: u32 = 1 << 0;
 const FSYNC_FDATASYNC: u32 = 1 << 0;
 const LK_FLOCK: u32 = 1 << 0;
+const READ_LOCKOWNER: u32 = 1 << 1;
 const IOCTL_DIR: u32 = 1 << 4;
 
 /// `fuse_in_header`.
@@ -75,6 +76,8 @@ pub(crate) struct Read {
     pub(crate) offset: u64,
     pub(crate) size: u32,
     pub(crate) flags: OpenFlags,
+    /// False only for a direct read, which names its lock owner.
+    pub(crate) fills_page_cache: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -336,8 +339,8 @@ impl<'a> Fields<'a> {
     /// File and directory reads have the same layout.
     fn read(&mut self) -> Result<Read, Malformed> {
         let (fh, offset, size) = (self.handle()?, self.u64()?, self.u32()?);
-        let (_read_flags, _owner, flags) = (self.u32()?, self.owner()?, self.open_flags()?);
-        Ok(Read { fh, offset, size, flags })
+        let (read_flags, _owner, flags) = (self.u32()?, self.owner()?, self.open_flags()?);
+        Ok(Read { fh, offset, size, flags, fills_page_cache: read_flags & READ_LOCKOWNER == 0 })
     }
 
     fn read_dir(&mut self) -> Result<ReadDir, Malformed> {

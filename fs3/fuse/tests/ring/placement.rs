@@ -161,3 +161,37 @@ async fn a_ring_write_invalidates_only_the_pages_that_it_changes() {
         assert_eq!((dropped, bytes), (vec![2, 3], [1, 2, 2]));
     });
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dirty_page_of_a_mapping_does_not_undo_a_write_whoever_has_read_that_page() {
+    if skipped() {
+        return;
+    }
+    let world = World::start().await;
+    let mounts = [world.mount().await, world.mount().await];
+    tokio::task::block_in_place(|| {
+        for reader in ["earlier handle", "other handle", "mapping"] {
+            // On another mount, because a file that is written here is opened without the page cache.
+            std::fs::write(mounts[0].path().join(reader), b"......").unwrap();
+            let path = mounts[1].path().join(reader);
+            let cached = std::fs::File::open(&path).unwrap();
+            let read_if = |name| (reader == name).then(|| cached.read_exact_at(&mut [0], 0).unwrap());
+            read_if("earlier handle");
+            let (file, access) = (writable(&path), ProtFlags::READ | ProtFlags::WRITE);
+            // SAFETY: the kernel chooses the address.
+            let mapping =
+                unsafe { rustix::mm::mmap(std::ptr::null_mut(), 1, access, MapFlags::SHARED, &file, 0) };
+            let mapping = mapping.unwrap();
+            read_if("other handle");
+            // SAFETY: the byte is within the mapping.
+            unsafe { mapping.cast::<u8>().write_volatile(b'M') };
+            let mut ring = Ring::open(&file, 1, 1).unwrap();
+            let id = ring.add(&file).unwrap();
+            assert_eq!(write(&mut ring, id, &[(2, b"RR")]), [2]);
+            // SAFETY: nothing uses the mapping afterwards.
+            unsafe { rustix::mm::munmap(mapping, 1) }.unwrap();
+            file.sync_all().unwrap();
+            assert_eq!(std::fs::read(mounts[0].path().join(reader)).unwrap(), b"M.RR..", "{reader}");
+        }
+    });
+}
