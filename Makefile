@@ -246,7 +246,7 @@ kill-matrix: setup-build ## Deaths and stops of ranks before, in and after every
 
 .PHONY: test-slow
 test-slow: test ## make test, then the slow Rust and Python tests, packaging among them
-	@deploy/setup.sh deb faults mpi notebooks trainers
+	@deploy/setup.sh backups deb faults mpi notebooks trainers
 	@# With the wrapper of `make test`, cargo reuses that build.
 	RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/tests/rustc-and-clippy.sh \
 		cargo nextest run --profile slow --run-ignored only --workspace

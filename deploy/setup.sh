@@ -9,6 +9,7 @@
 #   deploy/setup.sh fuzz     cargo-fuzz, and a C++ compiler for libFuzzer      (a minute)
 #   deploy/setup.sh book     mdBook, in .cache                                 (seconds with conda)
 #   deploy/setup.sh deb      what makes a Debian package                       (seconds)
+#   deploy/setup.sh backups  restic, borg and rsync                            (seconds)
 #   deploy/setup.sh faults   nftables and libfaketime                          (seconds)
 #   deploy/setup.sh wheels   GCC 11, which compiles the wheels of a release    (seconds)
 #   deploy/setup.sh python-3.12  that Python, in .cache                        (seconds)
@@ -154,6 +155,12 @@ for part in "$@"; do
                     cargo install --quiet --debug --locked --root .cache/book mdbook
                 fi
             fi
+            ;;
+        backups)
+            need restic restic
+            need borg borgbackup
+            need rsync rsync
+            install_missing
             ;;
         faults)
             need nft nftables

@@ -24,6 +24,7 @@ mod etcd;
 mod faults;
 mod file_locks;
 mod founding;
+mod fs_snapshots;
 mod fsck;
 mod goodput;
 mod image_sources;

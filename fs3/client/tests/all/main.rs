@@ -6,3 +6,4 @@ mod fakes;
 mod faults;
 mod files;
 mod locks;
+mod snapshots;
