@@ -7,6 +7,7 @@
 
 mod faults;
 mod site;
+mod snapshots;
 
 use faults::{FAULTS, Nemesis};
 use firefly_sim::durability::{CODED, Settings, Violation, Workload};
@@ -64,7 +65,7 @@ fn acknowledged_data_survive_disk_faults_and_operator_commands() {
         FAULTS.into_iter().filter(|fault| format!("{fault:?}").starts_with(&only)).collect();
     assert!(!faults.is_empty(), "FIREFLY_FAULTS_ONLY={only} matches none of {FAULTS:?}");
     println!(
-        "repeat with FIREFLY_FAULTS_SEED={seed} cargo test -p firefly-tests --test all durability:: -- --ignored"
+        "repeat with FIREFLY_FAULTS_SEED={seed} cargo test -p firefly-tests --test all durability::acknowledged -- --ignored"
     );
 
     let mut rng = ChaCha8Rng::seed_from_u64(seed);

@@ -64,7 +64,11 @@ impl Site {
     }
 
     pub(super) fn client(&self) -> Arc<Fs3> {
-        self.runtime.block_on(Fs3::connect(self.client_options())).expect("the manager runs")
+        self.runtime.block_on(self.connect())
+    }
+
+    pub(super) async fn connect(&self) -> Arc<Fs3> {
+        Fs3::connect(self.client_options()).await.expect("the manager runs")
     }
 
     pub(super) fn chunk_client(&self) -> ChunkClient {
@@ -91,7 +95,7 @@ impl Site {
     }
 
     /// A manager that has just started still shows the chains of its predecessor, so it must also know the current processes.
-    fn is_healthy(&self) -> bool {
+    pub(super) fn is_healthy(&self) -> bool {
         let nodes = self.json(&["fs", "node", "ls"]);
         let is_current = |server: &u32| {
             let incarnation = std::fs::read_to_string(self.directory(&role(*server)).join("incarnation"));
