@@ -17,6 +17,8 @@ use std::collections::BTreeSet;
 /// Half of the slots, so that thousands of snapshots are taken before a slot is reused.
 const MAX_SNAPSHOTS: usize = 4096;
 const MAX_SNAPSHOTS_PER_USER: usize = 1024;
+/// Jobs can take many, and must leave some to schedules and backups.
+const MAX_TEMPORARY_SNAPSHOTS: usize = 2048;
 const MAX_EXCLUSIONS: usize = 32;
 const MAX_EXCLUSION_BYTES: usize = 512;
 const MAX_HOLDS: usize = 128;
@@ -121,6 +123,14 @@ pub(crate) fn draft(op: &mut Op<'_>, new: &NewSnapshot) -> Result<SnapshotRecord
     }
     let own = table.snapshots().iter().filter(|other| other.uid == op.cred.uid && !op.cred.is_root());
     check_limit("a user's snapshot count", own.count() + 1, MAX_SNAPSHOTS_PER_USER)?;
+    if new.hold.is_some() && !op.cred.is_root() {
+        let temporary = table.snapshots().iter().filter(|other| other.is_temporary);
+        check_limit(
+            "a count of snapshots for jobs and backups",
+            temporary.count() + 1,
+            MAX_TEMPORARY_SNAPSHOTS,
+        )?;
+    }
     check_limit("a snapshot count", table.snapshots().len() + 1, MAX_SNAPSHOTS)?;
     let mut excluded = Vec::new();
     for path in new.exclude.iter().filter(|item| item.contains('/')) {
