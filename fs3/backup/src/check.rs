@@ -2,7 +2,7 @@
 
 use crate::backend::View;
 use crate::browse::Browser;
-use crate::catalog::{Backup, in_parallel};
+use crate::catalog::{Backup, Listing, in_parallel};
 use crate::content::{Client, Content};
 use crate::lock::{Access, Lock};
 use crate::node;
@@ -13,6 +13,7 @@ use fs3_client::Inode;
 use rand::seq::IteratorRandom as _;
 use rustic_core::repofile::Node;
 use serde::Serialize;
+use std::collections::{BTreeSet, HashSet};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -46,7 +47,38 @@ fn structure(operation: &Operation, read_data: bool) -> Result<Vec<String>> {
     let results = operation.session(View::default())?.check(options).concise()?;
     // Warnings are about unindexed packs, which any running or killed backup has. The level's type is not exported.
     let errors = results.0.iter().filter(|(level, _)| format!("{level:?}") != "Warn");
-    Ok(errors.map(|(_, error)| error.to_string().split_whitespace().collect::<Vec<_>>().join(" ")).collect())
+    let describe = |text: String| {
+        // The library's advice is about its own program.
+        text.split(" To repair:").next().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")
+    };
+    let problems: BTreeSet<_> = errors.map(|(_, error)| describe(error.to_string())).collect();
+    let damaged = if problems.is_empty() { Vec::new() } else { damaged_backups(operation)? };
+    Ok(damaged.into_iter().chain(problems).collect())
+}
+
+/// One line for each backup that refers to a blob which the index lacks. The library names only the files.
+fn damaged_backups(operation: &Operation) -> Result<Vec<String>> {
+    let indexed = operation.indexed(View::default())?;
+    let (mut intact, mut lines) = (HashSet::<rustic_core::TreeId>::new(), Vec::new());
+    for backup in Listing::read(operation)?.backups {
+        let (mut pending, mut visited, mut is_intact) = (vec![backup.file.tree], HashSet::new(), true);
+        while let Some(id) = pending.pop().filter(|_| is_intact) {
+            if !intact.contains(&id) && visited.insert(id) {
+                let nodes = indexed.get_tree(&id).map(|tree| tree.nodes);
+                is_intact = nodes.is_ok();
+                for node in nodes.unwrap_or_default() {
+                    is_intact &= node.content.iter().flatten().all(|id| indexed.get_index_entry(id).is_ok());
+                    pending.extend(node.subtree);
+                }
+            }
+        }
+        if is_intact {
+            intact.extend(visited);
+        } else {
+            lines.push(format!("backup {} of {} has lost data", backup.short_id(), backup.path));
+        }
+    }
+    Ok(lines)
 }
 
 /// Chooses files with equal probability. Their paths are relative to the backup's directory.

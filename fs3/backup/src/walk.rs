@@ -150,12 +150,11 @@ impl Walk {
                     let mut versions = frame.parts.iter().filter_map(|nodes| find(nodes, &node));
                     versions.find(|stored| node::is_same_version(stored, &node))
                 };
-                send(match unchanged.or_else(in_part) {
-                    // The archiver reads it only if the repository has lost one of its chunks.
-                    Some(stored) => {
-                        let reader = stored.is_file().then(|| self.reader(path, inode, None));
-                        Pending::Ready(Ok(Item::leaf(&parent, stored.clone(), reader)))
-                    }
+                let has_chunks = |stored: &&Node| {
+                    stored.content.iter().flatten().all(|id| self.indexed.get_index_entry(id).is_ok())
+                };
+                send(match unchanged.or_else(in_part).filter(has_chunks) {
+                    Some(stored) => Pending::Ready(Ok(Item::leaf(&parent, stored.clone(), None))),
                     None => Pending::Fetching(
                         self.operation.runtime.spawn(self.clone().fetch(parent, node, inode)),
                     ),
@@ -203,11 +202,6 @@ impl Walk {
         lock(&self.outcome.failures).push(Failure::new(&in_fs3, error));
     }
 
-    async fn open(&self, inode: &Inode) -> Result<Arc<Content>> {
-        self.outcome.files_read.fetch_add(1, Ordering::Relaxed);
-        Ok(Arc::new(Content::open(&self.client, inode).await?))
-    }
-
     async fn read(&self, content: &Content, range: Range<u64>) -> Result<Vec<u8>> {
         let bytes = content.data_bytes(range.clone());
         let delay = self.throttle.delay(bytes, Instant::now());
@@ -217,11 +211,6 @@ impl Walk {
         self.operation.health.check()?;
         self.outcome.bytes_read.fetch_add(bytes, Ordering::Relaxed);
         content.read(range).await
-    }
-
-    fn reader(self: &Arc<Self>, path: PathBuf, inode: Inode, content: Option<Arc<Content>>) -> Reader {
-        let (in_flight, chunk) = Default::default();
-        Box::new(FileReader { walk: self.clone(), path, inode, content, requested: 0, in_flight, chunk })
     }
 
     /// The items of a new or changed file. One that cannot be read has none.
@@ -240,7 +229,8 @@ impl Walk {
             let reader = node.is_file().then(|| Box::new(io::empty()) as Reader);
             return Ok(leaf(node, reader));
         }
-        let content = self.open(&inode).await?;
+        self.outcome.files_read.fetch_add(1, Ordering::Relaxed);
+        let content = Arc::new(Content::open(&self.client, &inode).await?);
         node::add_holes(&mut node, &content.holes);
         let hole_bytes = size - content.data_bytes(0..size);
         ensure!(hole_bytes <= MAX_HOLE_BYTES, "its holes exceed the limit of 16 TiB; shorten the file");
@@ -257,7 +247,9 @@ impl Walk {
                 return Ok(Box::new([placeholder(parent, &name), first, second].into_iter()));
             }
         } else if hole_bytes < MIN_ASSEMBLED_HOLE_BYTES {
-            return Ok(leaf(node, Some(self.reader(path, inode, Some(content)))));
+            let (in_flight, chunk) = Default::default();
+            let reader = FileReader { walk: self.clone(), path, content, requested: 0, in_flight, chunk };
+            return Ok(leaf(node, Some(Box::new(reader))));
         } else if self.share.is_none() {
             lock(&self.outcome.assembled).insert(path.clone(), None);
             let (walk, chunks, zeros) = (self.clone(), Vec::new(), HashMap::new());
@@ -269,12 +261,11 @@ impl Walk {
     }
 }
 
-/// The content of a file, which is requested at the first read.
+/// The content of a file, which is requested only from the first read on.
 struct FileReader {
     walk: Arc<Walk>,
     path: PathBuf,
-    inode: Inode,
-    content: Option<Arc<Content>>,
+    content: Arc<Content>,
     requested: u64,
     in_flight: VecDeque<JoinHandle<Result<Vec<u8>>>>,
     chunk: Cursor<Vec<u8>>,
@@ -283,11 +274,7 @@ struct FileReader {
 impl FileReader {
     /// Empty at the end of the file.
     fn next_chunk(&mut self) -> Result<Vec<u8>> {
-        let runtime = &self.walk.operation.runtime;
-        let content = match &self.content {
-            Some(content) => content,
-            None => self.content.insert(runtime.block_on(self.walk.open(&self.inode))?),
-        };
+        let (runtime, content) = (&self.walk.operation.runtime, &self.content);
         while self.in_flight.len() < READ_AHEAD_CHUNKS && self.requested < content.size {
             let range = self.requested..content.size.min(self.requested + CHUNK_BYTES);
             let (walk, content) = (self.walk.clone(), content.clone());

@@ -226,6 +226,10 @@ fn restore(
     );
     let _lock = Lock::for_reading(operation, &part.lock_name(part.index));
     let browser = &Browser::open(operation, backup)?;
+    // Small files are then committed in batches. Several parts would only take the directories from each other.
+    if part.count == 1 {
+        client.fs.defer_changes();
+    }
     let writer = Writer { operation, client, browser, options, report: Mutex::default() };
     let restore = Restore { writer, share: part.share()? };
     let (directories, writer) = (restore.files(restore.select()?)?, &restore.writer);
@@ -249,6 +253,7 @@ fn restore(
         report.failures.extend(other.failures);
     }
     in_parallel(&directories, WORKERS, |(target, inode)| writer.finish_directory(target, inode));
+    operation.runtime.block_on(client.fs.sync_directories()).context("cannot commit the restored files")?;
     let restored =
         directories.iter().map(|(target, inode)| (target.node.meta.inode, (inode.inode_id, &*target.path)));
     let is_everything = options.paths.iter().all(|path| path == Path::new("/")) && options.to.is_none();
@@ -270,7 +275,8 @@ fn restore(
 }
 
 impl Repository {
-    /// Restores files into fs3. Files that fail are in the report, and the others are restored.
+    /// Restores files into fs3. Files that fail are in the report, and the others are restored. It turns on
+    /// [`fs3_client::Fs3::defer_changes`] for the connection.
     pub async fn restore(
         &self,
         client: &Client,
