@@ -22,6 +22,7 @@ mod doctor;
 mod durability;
 mod etcd;
 mod faults;
+mod file_backup;
 mod file_locks;
 mod founding;
 mod fs_snapshots;

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// Removes the file's bytes from `offset` on from storage, bypassing the metadata server.
-fn destroy_from(cluster: &Cluster, path: &str, offset: u64) {
+pub(crate) fn destroy_from(cluster: &Cluster, path: &str, offset: u64) {
     let options = crate::faults::client(cluster);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let fs = Fs3::connect(options.clone()).await.unwrap();
