@@ -281,7 +281,11 @@ impl Core {
         if job.state.is_final() {
             return out.refuse(Refusal::NotNow(format!("cannot hold {}: it has already ended", job.label())));
         }
-        job.hold = Some(if reason.is_empty() { "held by a user".to_owned() } else { reason });
+        let reason = if reason.is_empty() { "held by a user".to_owned() } else { reason };
+        if job.state == JobState::Held {
+            job.reason.clone_from(&reason);
+        }
+        job.hold = Some(reason);
         job.version += 1;
         out.dirty_jobs.insert(id);
         out.answer = Some(Answer::Job(id));

@@ -71,6 +71,7 @@ pub(crate) struct Checkpoint {
 pub(crate) enum Fact {
     Core(Record),
     Saved(Checkpoint),
+    RemoveSaved(JobId),
     Goodput(GoodputUpdate),
     /// An empty record removes the stored one.
     Diagnosis(JobId, scheduler_diagnosis::Record),
@@ -231,6 +232,7 @@ impl Journal {
                 Fact::Core(Record::RemoveMaintenance(id)) => (WINDOW, id.to_be_bytes().to_vec()),
                 Fact::Core(Record::Numbered(_)) => (NUMBER, Vec::new()),
                 Fact::Saved(saved) => (SAVED, saved.job.0.to_be_bytes().to_vec()),
+                Fact::RemoveSaved(id) => (SAVED, id.0.to_be_bytes().to_vec()),
                 Fact::Goodput(GoodputUpdate::Job(record)) => (GOODPUT, record.job.0.to_be_bytes().to_vec()),
                 Fact::Goodput(GoodputUpdate::RemoveJob(id)) => (GOODPUT, id.0.to_be_bytes().to_vec()),
                 Fact::Goodput(GoodputUpdate::Archive(a)) => {
@@ -246,6 +248,7 @@ impl Journal {
                 fact,
                 Fact::Core(Record::RemoveJob(_) | Record::RemoveNode(_) | Record::RemoveMaintenance(_))
                     | Fact::Goodput(GoodputUpdate::RemoveJob(_))
+                    | Fact::RemoveSaved(_)
                     | Fact::RemoveToken(_)
                     | Fact::RemoveAct(_)
             );
@@ -264,7 +267,7 @@ impl Journal {
                 Some(Fact::Token(token)) => encode(&*token)?,
                 Some(Fact::Act(act)) => encode(&*act)?,
                 // What is removed has come as `None`.
-                Some(Fact::RemoveToken(_) | Fact::RemoveAct(_)) | None => Vec::new(),
+                Some(Fact::RemoveSaved(_) | Fact::RemoveToken(_) | Fact::RemoveAct(_)) | None => Vec::new(),
             };
             self.put(key, &bytes, &mut batch).await?;
         }
