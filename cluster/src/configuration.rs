@@ -3,7 +3,7 @@
 use crate::files::{self, DATA_DIR, DESCRIPTION, NODE, config_path};
 use anyhow::{Context as _, Result};
 use firefly_context::ClusterDescription;
-use firefly_node::{DiskSection, MachinePlan, NodeConfig};
+use firefly_node::{DiskSection, MachinePlan, NodeConfig, RoleSettings};
 use firefly_proto::cluster::{Admission, Machine, Parts};
 use firefly_registry::layout::Role;
 use firefly_store::BackupPlace;
@@ -60,6 +60,9 @@ impl Configuration {
         };
         let mut node = plan.config();
         (node.net, node.shared_dir) = (description.net.clone(), description.shared_dir.clone());
+        if !description.role_settings.is_empty() {
+            RoleSettings::parse(&description.role_settings)?.apply(&mut node);
+        }
         let mount_point = crate::mount::parse_mount_point(&settings.mount_point).map_err(anyhow::Error::msg);
         let mount_point =
             file_system.then_some(mount_point).transpose().context("the cluster's mount point is invalid")?;

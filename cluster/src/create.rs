@@ -6,11 +6,12 @@ use crate::journal::{Journal, Phase};
 use crate::options::{self, DEFAULT_MOUNT_POINT, MachineArgs, Part};
 use crate::report::Report;
 use crate::{disks, invite, mount, setup};
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use firefly_context::{ClusterDescription, Context, Global};
 use firefly_node::CONFIG_DIR;
 use firefly_node::DEFAULT_PORT_BASE;
 use firefly_proto::cluster::{CreateRequest, Settings};
+use firefly_recovery::{RecoverArgs, Source};
 use firefly_registry::{JoinToken, Registry};
 use firefly_store::BackupPlace;
 use firefly_types::secret::{from_hex, to_hex};
@@ -47,6 +48,8 @@ pub struct CreateArgs {
     /// Number of further machines that can use the join command within its hour. 0 prints none
     #[arg(long, default_value_t = 2, value_name = "N")]
     machines: u32,
+    #[command(flatten)]
+    recovery: RecoverArgs,
 }
 
 /// Runs `ff cluster create`.
@@ -56,6 +59,7 @@ pub async fn create(args: &CreateArgs, global: &Global) -> Result<Report> {
     let journal = match Journal::load_for_setup()?.filter(|journal| !journal.is_blank()) {
         Some(journal) if journal.create_request.is_none() => return Err(journal.belongs_elsewhere()),
         Some(journal) if journal.phase == Phase::Configured => {
+            check_recovery(args, &journal)?;
             check_settings(args, &stored_request(&journal)?.settings.unwrap_or_default())?;
             setup::check_repeat(&journal, &args.machine)?;
             if args.machine.dry_run {
@@ -66,7 +70,8 @@ pub async fn create(args: &CreateArgs, global: &Global) -> Result<Report> {
             journal
         }
         unfinished => {
-            let (mut journal, secret, configuration) = prepare(args, unfinished)?;
+            let source = open_source(args, unfinished.as_ref()).await?;
+            let (mut journal, secret, configuration) = prepare(args, unfinished, source.as_ref())?;
             if args.machine.dry_run {
                 let first =
                     format!("create a cluster on {} ({})", journal.name, configuration.machine.address);
@@ -74,6 +79,9 @@ pub async fn create(args: &CreateArgs, global: &Global) -> Result<Report> {
             }
             journal.save()?;
             setup::install(&journal, &configuration, &secret.to_text())?;
+            if let Some(source) = &source {
+                source.seed(configuration.node.stores().map(|(role, dir, _)| (role, dir))).await?;
+            }
             configuration.found_groups(true)?;
             journal.enter(Phase::Configured)?;
             journal
@@ -95,7 +103,44 @@ pub async fn create(args: &CreateArgs, global: &Global) -> Result<Report> {
             .await?,
         );
     }
+    if args.recovery.recover.is_some() {
+        report
+            .line("\nThe files are not back yet. Join the other machines, and then run `ff backup recover`.");
+    }
     Ok(report)
+}
+
+/// Fails if the command asks for a recovery on a machine whose cluster did not begin as one.
+fn check_recovery(args: &CreateArgs, journal: &Journal) -> Result<()> {
+    let Some(file) = &args.recovery.recover else { return Ok(()) };
+    let is_same = |id: &String| args.recovery.backup_id.as_ref().is_none_or(|wanted| id.starts_with(wanted));
+    if !journal.recovered_backup.as_ref().is_some_and(is_same)
+        || firefly_recovery::read_secret(file)? != ClusterSecret::load(&config_path(SECRET))?
+    {
+        bail!(
+            "cannot recover on this machine: it belongs to cluster {}. Use a new machine, or clear this one with `ff \
+             cluster leave --force`",
+            journal.cluster_id
+        );
+    }
+    Ok(())
+}
+
+/// The backups of a recovery. An `unfinished` attempt has chosen the file backup.
+async fn open_source(args: &CreateArgs, unfinished: Option<&Journal>) -> Result<Option<Source>> {
+    let chosen = unfinished.and_then(|journal| journal.recovered_backup.clone());
+    let Some(file) = &args.recovery.recover else {
+        ensure!(
+            chosen.is_none(),
+            "a recovery was interrupted on this machine: repeat the command with --recover"
+        );
+        return Ok(None);
+    };
+    ensure!(args.only != Some(Part::Scheduler), "cannot recover files with --only scheduler: omit it");
+    unfinished.map_or(Ok(()), |journal| check_recovery(args, journal))?;
+    let mut options = args.recovery.clone();
+    options.backup_id = chosen.or(options.backup_id);
+    Ok(Some(Source::open(file, &options, args.backup.as_ref()).await?))
 }
 
 fn stored_request(journal: &Journal) -> Result<CreateRequest> {
@@ -134,12 +179,13 @@ fn check_settings(args: &CreateArgs, stored: &Settings) -> Result<()> {
 fn prepare(
     args: &CreateArgs,
     unfinished: Option<Journal>,
+    source: Option<&Source>,
 ) -> Result<(Journal, ClusterSecret, Configuration)> {
     let (mut journal, secret) = match unfinished {
         Some(journal) => (journal, ClusterSecret::load(&config_path(SECRET))?),
         None => {
             disks::check_data_dir(None)?;
-            let secret = ClusterSecret::generate();
+            let secret = source.map_or_else(ClusterSecret::generate, |source| source.secret().clone());
             let mut journal = Journal::new(JoinToken::generate(&secret).server_key.to_string());
             journal.cluster_id = ClusterId(rand::random()).to_string();
             (journal, secret)
@@ -150,16 +196,28 @@ fn prepare(
     let uses_default = args.machine.disks.is_empty() && parts.file_system;
     let dirs = if uses_default { vec![disks::default_disk()] } else { args.machine.disks.clone() };
     candidate.disks = disks::inspect(&dirs, &journal.cluster_id)?;
-    let description = ClusterDescription {
+    let mut description = ClusterDescription {
         cluster_id: journal.cluster_id.clone(),
         shared_dir: args.shared_dir.as_deref().map(std::path::absolute).transpose()?,
         ..ClusterDescription::default()
     };
+    let (mut mount_point, mut backup) = (args.mount.clone(), backup_location(args)?);
+    if let Some(source) = source {
+        source.describe(&mut description);
+        journal.recovered_backup = Some(source.backup().id.clone());
+        // Jobs name their files by these paths.
+        if let Some(former) = source.mount_point().filter(|_| args.mount == DEFAULT_MOUNT_POINT) {
+            mount_point = former.display().to_string();
+        }
+        if let Some(former) = source.control_plane_location().filter(|_| backup.is_empty()) {
+            backup = former.to_string();
+        }
+    }
     let settings = Settings {
         description: toml::to_string(&description)?,
         port_base: args.port_base.into(),
-        mount_point: args.mount.clone(),
-        backup: backup_location(args)?,
+        mount_point,
+        backup,
         parts: Some(parts),
         ..Settings::default()
     };

@@ -41,6 +41,9 @@ pub(crate) struct Journal {
     /// On the first machine: its `CreateRequest` in hexadecimal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) create_request: Option<String>,
+    /// On the first machine of a recovery: the ID of the file backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) recovered_backup: Option<String>,
     /// The running node lacks a role that `enable` has added.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) needs_restart: bool,
@@ -66,6 +69,7 @@ impl Journal {
             name: String::new(),
             id: 0,
             create_request: None,
+            recovered_backup: None,
             needs_restart: false,
             disks: Vec::new(),
             keeps_data: false,

@@ -66,6 +66,10 @@ pub struct ClusterDescription {
     /// given. Default: false.
     #[serde(default, skip_serializing_if = "is_default")]
     pub snapshot_code: bool,
+    /// Set by a recovery: the lost cluster's scheduling policy and metadata settings, as TOML. `ff cluster join` copies
+    /// them into the configuration of each new machine.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub role_settings: String,
 }
 
 impl ClusterDescription {

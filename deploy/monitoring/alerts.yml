@@ -112,6 +112,13 @@ groups:
         annotations:
           summary: "The backup of the {{ $labels.role }} may not be restorable"
           runbook: docs/troubleshooting.md#backup-unhealthy
+      - alert: FireflyFileBackupUnhealthy
+        expr: max(firefly_file_backup_unhealthy) == 1
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "The scheduled file backup or its check has failed, is overdue or has never succeeded"
+          runbook: docs/troubleshooting.md#file-backup-unhealthy
       - alert: FireflyWorkerBlocked
         expr: firefly_worker_blocked == 1
         for: 1h

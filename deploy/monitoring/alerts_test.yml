@@ -110,6 +110,24 @@ tests:
               runbook: docs/troubleshooting.md#backup-loses-data
   - interval: 1m
     input_series:
+      # A failover does not restart the wait.
+      - series: 'firefly_file_backup_unhealthy{instance="a"}'
+        values: "0x4 1x15 stale"
+      - series: 'firefly_file_backup_unhealthy{instance="b"}'
+        values: "_x20 1x30"
+    alert_rule_test:
+      - alertname: FireflyFileBackupUnhealthy
+        eval_time: 30m
+        exp_alerts: []
+      - alertname: FireflyFileBackupUnhealthy
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "The scheduled file backup or its check has failed, is overdue or has never succeeded"
+              runbook: docs/troubleshooting.md#file-backup-unhealthy
+  - interval: 1m
+    input_series:
       - series: 'firefly_backup_unhealthy{role="meta"}'
         values: "0x4 1x30"
       - series: 'firefly_backup_unhealthy{role="manager"}'

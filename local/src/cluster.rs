@@ -84,6 +84,11 @@ impl LocalCluster {
     /// Lays out a new cluster: secret, addresses, one configuration per role. Starts nothing.
     /// Refuses a folder with other content and ports that are taken, before anything is written.
     pub fn create(&self, shape: &Shape) -> Result<()> {
+        self.complete(&self.lay_out(shape, &ClusterSecret::generate())?)
+    }
+
+    /// The first step of [`LocalCluster::create`]. Nothing can start the cluster until [`LocalCluster::complete`].
+    pub fn lay_out(&self, shape: &Shape, secret: &ClusterSecret) -> Result<ClusterDescription> {
         if shape.storage_servers == 0 || shape.replication == 0 || shape.replication > shape.storage_servers {
             bail!(
                 "replication {} needs at least as many storage servers, but {} were requested",
@@ -111,7 +116,6 @@ impl LocalCluster {
             let dir = self.state().join(dir);
             fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         }
-        let secret = ClusterSecret::generate();
         write_private(&self.state().join("secret"), &format!("{}\n", secret.to_hex()))?;
 
         let cluster_id = ClusterId(rand::random()).to_string();
@@ -174,10 +178,14 @@ impl LocalCluster {
         for (name, config) in &configs {
             fs::write(self.config_path(name), toml::to_string_pretty(config)?)?;
         }
-        let description = ClusterDescription { cluster_id, manager, scheduler, ..Default::default() };
+        Ok(ClusterDescription { cluster_id, manager, scheduler, ..Default::default() })
+    }
+
+    /// The last step of [`LocalCluster::create`].
+    pub fn complete(&self, description: &ClusterDescription) -> Result<()> {
         self.record_location()?;
         // Last: its presence says that the layout is complete.
-        fs::write(self.state().join("cluster.toml"), toml::to_string_pretty(&description)?)?;
+        fs::write(self.state().join("cluster.toml"), toml::to_string_pretty(description)?)?;
         Ok(())
     }
 

@@ -68,6 +68,12 @@ metrics! {
         BACKUP_AGE Gauge "firefly_backup_age_seconds" ["role"] "Age of the role's backup"
         BACKUP_UNHEALTHY Gauge "firefly_backup_unhealthy" ["role"] "1 if the backup of the leader is incomplete, damaged, unreachable or lagging; 0 if it is healthy or not configured"
     }
+    /// Scheduled file backups (leader of the metadata servers)
+    FILE_BACKUPS {
+        FILE_BACKUP_AGE Gauge "firefly_file_backup_age_seconds" [] "Age of the last complete file backup; absent until there is one"
+        FILE_BACKUP_CHECK_AGE Gauge "firefly_file_backup_check_age_seconds" [] "Age of the last check of the file backup that passed; absent until there is one"
+        FILE_BACKUP_UNHEALTHY Gauge "firefly_file_backup_unhealthy" [] "1 if the file backup or its check has failed, is overdue or has never succeeded; absent without a schedule"
+    }
     /// Manager (leader only)
     MANAGER {
         CHAINS Gauge "firefly_chains" ["health"] "Replication chains by health: whole (healthy), degraded (replicas are missing or resyncing), down (no replica is serving)"

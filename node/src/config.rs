@@ -164,7 +164,10 @@ pub struct DiskSection {
 }
 
 /// Writes only values that differ from the defaults, so that a later release can improve them.
-fn serialize_changed_values<S: Serializer>(policy: &Policy, serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn serialize_changed_values<S: Serializer>(
+    policy: &Policy,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     let table = |policy: &Policy| toml::Table::try_from(policy).map_err(serde::ser::Error::custom);
     let defaults = table(&Policy::default())?;
     let changed: toml::Table =

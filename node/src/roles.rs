@@ -4,7 +4,7 @@ use crate::config::{
     AgentSection, ManagerSection, MetaSection, NodeConfig, SchedulerSection, StorageSection,
 };
 use crate::control_role::{ControlRole, RoleTask, StartRole, StoreConfig, Term};
-use crate::site;
+use crate::{file_backup, site};
 use anyhow::Result;
 use firefly_context::SOURCE_PREFIX;
 use firefly_control::{Directory, Link, follow_routing};
@@ -105,18 +105,25 @@ impl Node {
         // A single-machine cluster runs its other roles in other processes.
         let options = config.settings.store(!is_shared && !config.listen.ip().is_loopback());
         let (store, site) = (self.store(&role, &config.data_dir, options), self.site.clone());
+        let cluster_dir = self.cluster_dir.clone();
         let prepare =
             move |role: &ControlRole, store: &Arc<Store>, closing: &CancellationToken| -> StartRole {
                 if let Some(site) = &site {
                     role.register_in_etcd(site, store, watch::channel(String::new()).1, closing);
                 }
-                let config = config.clone();
+                let (config, cluster_dir) = (config.clone(), cluster_dir.clone());
                 Box::new(move |Term { store, stop, .. }| {
+                    let backups = file_backup::trigger(Arc::downgrade(&store), cluster_dir.clone());
                     let running =
                         fs3_meta::serve_on(store, config.clone(), fs3_meta::cluster_chunks(&config), stop);
                     Box::pin(async move {
                         let running = running.await?;
-                        Ok(Box::pin(async move { Ok(running.stopped().await?) }) as RoleTask)
+                        Ok(Box::pin(async move {
+                            tokio::select! {
+                                stopped = running.stopped() => Ok(stopped?),
+                                never = backups => match never {},
+                            }
+                        }) as RoleTask)
                     })
                 })
             };

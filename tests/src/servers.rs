@@ -29,13 +29,10 @@ pub fn ports<const N: usize>() -> [u16; N] {
     [(); N].map(|()| held.take().port())
 }
 
-fn is_listening(port: u16) -> bool {
-    TcpStream::connect(("127.0.0.1", port)).is_ok()
-}
-
 /// An S3 server (SeaweedFS) with a bucket `backups`.
 pub struct S3 {
     weed: PathBuf,
+    ip: &'static str,
     dir: PathBuf,
     /// Ports of the master, volume server, filer and S3 gateway, each followed by its gRPC port.
     ports: [u16; 8],
@@ -48,6 +45,11 @@ impl S3 {
 
     /// Starts a server with its data in `dir`. `None` if the program is not installed.
     pub fn start(dir: &Path) -> Option<Self> {
+        Self::start_on("127.0.0.1", dir)
+    }
+
+    /// As [`S3::start`], on another address of this thread's network namespace.
+    pub fn start_on(ip: &'static str, dir: &Path) -> Option<Self> {
         let weed = program("weed")?;
         std::fs::create_dir_all(dir.join("data")).expect("its directory");
         let (key, secret) = Self::KEYS;
@@ -55,12 +57,12 @@ impl S3 {
             "name": "tests", "credentials": [{ "accessKey": key, "secretKey": secret }], "actions": ["Admin"],
         }] });
         std::fs::write(dir.join("keys.json"), keys.to_string()).expect("its keys");
-        let mut server = Self { weed, dir: dir.to_owned(), ports: ports(), child: None };
+        let mut server = Self { weed, ip, dir: dir.to_owned(), ports: ports(), child: None };
         server.up();
         let [master, master_grpc, ..] = server.ports;
         eventually("the bucket", || {
             let mut shell = Command::new(&server.weed);
-            shell.arg("shell").arg(format!("-master=127.0.0.1:{master}.{master_grpc}")).current_dir(dir);
+            shell.arg("shell").arg(format!("-master={ip}:{master}.{master_grpc}")).current_dir(dir);
             let mut shell =
                 shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
             shell.stdin.take().unwrap().write_all(b"s3.bucket.create -name backups\n").unwrap();
@@ -71,14 +73,20 @@ impl S3 {
 
     /// The endpoint URL.
     pub fn endpoint(&self) -> String {
-        format!("http://127.0.0.1:{}", self.ports[6])
+        format!("http://{}:{}", self.ip, self.ports[6])
     }
 
     /// Starts the server, always on the same address.
     pub fn up(&mut self) {
         let [master, master_grpc, volume, volume_grpc, filer, filer_grpc, s3, s3_grpc] = self.ports;
         let mut server = Command::new(&self.weed);
-        server.args(["-logtostderr=true", "server", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-dir=data"]);
+        server.args([
+            "-logtostderr=true",
+            "server",
+            &format!("-ip={}", self.ip),
+            &format!("-ip.bind={}", self.ip),
+            "-dir=data",
+        ]);
         server.args([
             "-master.telemetry=false",
             "-master.volumeSizeLimitMB=64",
@@ -102,7 +110,7 @@ impl S3 {
         let log = std::fs::File::create(self.dir.join("log")).expect("its log");
         server.current_dir(&self.dir).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         self.child = Some(server.spawn().expect("the S3 server starts"));
-        eventually("the S3 server answers", || is_listening(s3));
+        eventually("the S3 server answers", || TcpStream::connect((self.ip, s3)).is_ok());
     }
 
     /// Kills the server.

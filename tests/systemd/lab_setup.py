@@ -64,7 +64,9 @@ def the_backups_have_files_and_secret(operator: Operator) -> None:
     operator.follow("Snapshots")
     operator.follow("Backups")
     machine = operator.lab.machines["gpu1"]
-    machine.run("tar -tf /mnt/nfs/ann.tar.gz ann/hosts.txt; tar -tf /root/firefly-etc.tar.gz firefly/secret")
+    machine.run("ff backup restore /ann/hosts.txt --to /ann/restored.txt")
+    machine.run("cd /mnt/fs3/ann; cmp hosts.txt restored.txt")
+    machine.run('grep -qF "$(cat /etc/firefly/secret)" /root/firefly-recovery.toml')
 
 
 def dropped_packets(machine: LabMachine) -> int:

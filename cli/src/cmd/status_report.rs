@@ -9,7 +9,7 @@ use firefly_context::Context;
 use firefly_context::process::ProcessRecord;
 use firefly_control::ChainHealth;
 use firefly_control::disks::{Redundancy, disks};
-use firefly_doctor::status::backups::RoleBackup;
+use firefly_doctor::status::backups::{RoleBackup, describe_age};
 use firefly_doctor::status::{Facts, Group, Membership, Part, Problem, Verdict, judge};
 use firefly_local::LocalCluster;
 use firefly_local::supervise::Restarts;
@@ -82,6 +82,7 @@ impl Status {
             "next_failure": verdict.next_failure,
             "recovery": facts.manager.up().map(|manager| recovery::to_json(&manager.recovery)),
             "backups": facts.backups,
+            "file_backup": facts.file_backup.up(),
             "network": facts.network.up(),
             "agents": facts.scheduler.up().map(|nodes| nodes.iter().map(|n| json!({
                 "node_id": n.node_id, "host": n.host, "state": n.state,
@@ -120,6 +121,19 @@ impl Status {
             Part::Absent => println!("scheduler: none in this cluster"),
         }
         print_backups(facts);
+        match &facts.file_backup {
+            Part::Up(health) => println!(
+                "file backup: {}, in {}; last check: {}",
+                describe_age(health.age_s),
+                visible(&health.location),
+                describe_age(health.check_age_s)
+            ),
+            Part::Down(cause) => println!("file backup: unknown: {cause}"),
+            Part::Absent if facts.has_file_system => {
+                println!("file backup: not scheduled; see `ff backup schedule set --help`")
+            }
+            Part::Absent => {}
+        }
         if let Some(address) = self.processes.iter().find_map(|(name, _)| self.metrics(name)) {
             let directory = self.local.metrics();
             println!(
@@ -205,7 +219,7 @@ fn print_backups(facts: &Facts) {
     }
     if !facts.roles_without_backup.is_empty() {
         println!(
-            "backup: none for {}; see docs/backup-and-restore.md",
+            "backup: none for {}; see docs/control-plane-backup.md",
             facts.roles_without_backup.join(", ")
         );
     }

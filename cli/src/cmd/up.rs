@@ -1,5 +1,7 @@
 //! `ff up`: a cluster on this machine.
 
+mod recovery;
+
 use anyhow::{Context as _, Result, bail};
 use firefly_console::plural;
 use firefly_context::process::SUPERVISOR;
@@ -52,6 +54,8 @@ pub struct UpArgs {
     /// Restart the roles with this `ff` binary, for example to roll back an upgrade
     #[arg(long, alias = "with", value_name = "FILE", requires = "restart")]
     pub binary: Option<PathBuf>,
+    #[command(flatten)]
+    pub recovery: firefly_recovery::RecoverArgs,
 }
 
 /// How long `ff up` waits for the data to be served, and for the agents to reach the scheduler.
@@ -70,16 +74,23 @@ pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
                 cluster.state().display()
             );
         }
+        recovery::check_repeat(&cluster, &args.recovery)?;
         take_home(&cluster, args, global.json).await?;
     } else {
         let usual = Shape::default();
-        cluster.create(&Shape {
+        let shape = Shape {
             port_base: args.port_base.unwrap_or(usual.port_base),
             storage_servers: args.storage_servers.unwrap_or(usual.storage_servers),
             replication: args.replication.unwrap_or(usual.replication),
             agents: args.agents.unwrap_or(usual.agents),
             control: args.control.as_deref().map_or(Ok(usual.control), str::parse)?,
-        })?;
+        };
+        match &args.recovery.recover {
+            Some(file) => {
+                recovery::create(&cluster, &shape, file, &args.recovery, args.backup.as_ref()).await?
+            }
+            None => cluster.create(&shape)?,
+        }
     }
     if let Some(place) = &args.backup {
         let place = match place {
@@ -113,7 +124,10 @@ pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
         if let Some(address) = web_ui::address(&cluster.context()?).await {
             println!("web UI: {address} (log in with `ff dashboard`)");
         }
-        println!("next: ff status; ff fs mount DIR; ff run -n 2 -- hostname; ff down");
+        match args.recovery.recover {
+            Some(_) => println!("next: ff fs mount DIR, where it was before; ff backup recover"),
+            None => println!("next: ff status; ff fs mount DIR; ff run -n 2 -- hostname; ff down"),
+        }
     }
     Ok(())
 }

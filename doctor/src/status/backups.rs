@@ -1,14 +1,15 @@
-//! The age and health of control plane backups, for `ff status` and `ff store status`.
+//! The age and health of backups, for `ff status` and `ff store status`.
 
 use super::network::MYSELF;
 use bytes::Bytes;
 use firefly_context::Context;
-use firefly_control::Link;
+use firefly_control::{Link, unix_seconds};
 use firefly_net::{Call, Client, ClientOptions, Fabric};
 use firefly_proto::methods::meta::GET_BACKUP;
 use firefly_proto::mgmtd::{NodeInfo, NodeRole};
 use firefly_proto::store::backups_client::BackupsClient;
 use firefly_proto::store::{Backup, GetBackupReply, GetBackupRequest};
+use firefly_recovery_core::{Attributes, Health, State};
 use firefly_store::BackupStatus;
 use prost::Message;
 use std::time::Duration;
@@ -34,6 +35,17 @@ fn is_old(age_ms: u64) -> bool {
     Duration::from_millis(age_ms) > BackupStatus::MAX_HEALTHY_AGE
 }
 
+/// The age of a backup or a check as text.
+pub fn describe_age(seconds: Option<u64>) -> String {
+    match seconds {
+        None => "none yet".to_owned(),
+        Some(s @ 0..100) => format!("{s} s old"),
+        Some(s @ 100..6_000) => format!("{} min old", s / 60),
+        Some(s @ 6_000..172_800) => format!("{} h old", s / 3_600),
+        Some(s) => format!("{} days old", s / 86_400),
+    }
+}
+
 impl RoleBackup {
     fn new(role: &'static str, Backup { place, age_ms, why }: Backup) -> Self {
         let healthy = why.is_empty() && age_ms.is_some_and(|ms| !is_old(ms));
@@ -53,13 +65,7 @@ impl RoleBackup {
 
     /// The age as text, with the reason if the backup is unhealthy.
     pub fn describe(&self) -> String {
-        let age = match self.age_ms.map(|ms| ms / 1000) {
-            None => "none yet".to_owned(),
-            Some(s @ 0..100) => format!("{s} s old"),
-            Some(s @ 100..6_000) => format!("{} min old", s / 60),
-            Some(s @ 6_000..172_800) => format!("{} h old", s / 3_600),
-            Some(s) => format!("{} days old", s / 86_400),
-        };
+        let age = describe_age(self.age_ms.map(|ms| ms / 1000));
         match &self.why {
             Some(why) => format!("{age}: {why}"),
             None => age,
@@ -81,8 +87,8 @@ pub(super) async fn query_role(role: &'static str, link: Option<&Link>) -> Optio
     Some(reply(role, answer.ok()?.ok()?.into_inner()))
 }
 
-/// Asks the live metadata server among `nodes`. `None` if it does not reply.
-pub(super) async fn query_meta(context: &Context, nodes: &[NodeInfo]) -> Option<Reply> {
+/// Asks the live metadata server among `nodes`, also for the scheduled file backup. `None` if it does not reply.
+pub(super) async fn query_meta(context: &Context, nodes: &[NodeInfo]) -> Option<(Reply, Option<Health>)> {
     let node = nodes.iter().find(|node| node.role() == NodeRole::Meta && node.alive)?;
     // It may be open already.
     let _ = context.open_network();
@@ -95,7 +101,10 @@ pub(super) async fn query_meta(context: &Context, nodes: &[NodeInfo]) -> Option<
     let client = Client::with_options(context.identity(MYSELF).ok()?, options);
     let call =
         Call { method: GET_BACKUP, head: Bytes::new(), send: None, recv: None, timeout: REQUEST_TIMEOUT };
-    Some(reply("meta", GetBackupReply::decode(client.call(&node.address, call).await.ok()?.head).ok()?))
+    let head = client.call(&node.address, call).await.ok()?.head;
+    let (answer, files) = (GetBackupReply::decode(head.clone()).ok()?, Attributes::decode(head).ok()?);
+    let files = State::decode(&files.timetable, &files.history);
+    Some((reply("meta", answer), files.map(|state| state.health(unix_seconds()))))
 }
 
 /// Queries every role. `nodes` comes from the routing table. Omits roles that have no backup or do not reply.
@@ -109,5 +118,5 @@ pub async fn query_all(context: &Context, nodes: &[NodeInfo]) -> Vec<RoleBackup>
     };
     let (manager, meta, scheduler) =
         tokio::time::timeout(2 * REQUEST_TIMEOUT, queries).await.unwrap_or_default();
-    [manager, meta, scheduler].into_iter().filter_map(|reply| reply?.1).collect()
+    [manager, meta.map(|(reply, _)| reply), scheduler].into_iter().filter_map(|reply| reply?.1).collect()
 }

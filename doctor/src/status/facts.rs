@@ -98,6 +98,8 @@ pub struct Facts {
     pub network: Part<Network>,
     pub backups: Vec<RoleBackup>,
     pub roles_without_backup: Vec<&'static str>,
+    /// The scheduled backup of file contents.
+    pub file_backup: Part<firefly_recovery_core::Health>,
     /// The addresses of servers that seem to be down, with the result of a connection.
     pub reach: BTreeMap<String, Reach>,
     /// The names by address of the machines that have joined with `ff cluster`.

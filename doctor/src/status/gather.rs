@@ -48,7 +48,13 @@ pub async fn gather(context: &Context, groups: impl Future<Output = Vec<Group>>)
             reach(down.chain(facts.manager_addresses.iter().filter(|_| link.is_none())))
         );
         let addresses = present_addresses(&facts.manager_addresses, link.as_ref()).await;
-        (manager, addresses, network, [own, meta], reach, registry)
+        let (meta, files) = meta.unzip();
+        let files = match files {
+            Some(files) => files.map_or(Part::Absent, Part::Up),
+            None if facts.has_file_system => Part::Down("the metadata server does not respond".into()),
+            None => Part::Absent,
+        };
+        (manager, addresses, network, ([own, meta], files), reach, registry)
     };
     let of_scheduler = async {
         let (link, nodes) = ask(cluster.has_scheduler(), context.scheduler_link(), compute_nodes).await;
@@ -59,7 +65,14 @@ pub async fn gather(context: &Context, groups: impl Future<Output = Vec<Group>>)
     let (of_manager, of_scheduler, groups) = tokio::join!(of_manager, of_scheduler, groups);
     let (backups, backup, reach, registry);
     (facts.scheduler, facts.scheduler_addresses, backup, reach) = of_scheduler;
-    (facts.manager, facts.manager_addresses, facts.network, backups, facts.reach, registry) = of_manager;
+    (
+        facts.manager,
+        facts.manager_addresses,
+        facts.network,
+        (backups, facts.file_backup),
+        facts.reach,
+        registry,
+    ) = of_manager;
     facts.is_registry_unknown = cluster.has_manager() && registry.is_none();
     facts.registry = registry.unwrap_or_default();
     for (role, backup) in backups.into_iter().chain([backup]).flatten() {

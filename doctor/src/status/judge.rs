@@ -73,6 +73,9 @@ pub fn judge(facts: &Facts) -> Verdict {
         let what = format!("the backup of the {} is {state}: {}", role_name(backup.role), backup.describe());
         attention(what, "see docs/troubleshooting.md#backup-unhealthy")
     }));
+    let file_backup = facts.file_backup.up().into_iter().flat_map(|health| &health.problems);
+    problems
+        .extend(file_backup.map(|what| attention(what, "see docs/troubleshooting.md#file-backup-unhealthy")));
     Verdict { problems, next_failure: next_failure(facts) }
 }
 

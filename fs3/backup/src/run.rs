@@ -30,6 +30,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const RUN_HOLD: &str = "a running backup";
+/// The repository's ID follows.
+const BASE_HOLD: &str = "the next backup to repository";
 /// The snapshot of a killed run is deleted after this time.
 const RUN_HOLD_LIFETIME: Duration = Duration::from_secs(15 * 60);
 const HOLD_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
@@ -122,6 +124,17 @@ impl Client {
         if let Err(error) = self.fs.update_snapshot(&self.who, &change).await {
             tracing::debug!(%error, snapshot = id, "cannot release a backup's hold");
         }
+    }
+
+    /// Gives up the snapshots that a directory's last backups have kept. A further backup then compares all files.
+    pub async fn release_bases(&self, directory: u64) -> Result<()> {
+        for snapshot in self.fs.snapshots(&self.who, Some(directory), false).await? {
+            let holds = snapshot.holds.iter().filter(|_| snapshot.inode_id == directory);
+            for hold in holds.filter(|hold| hold.name.starts_with(BASE_HOLD)) {
+                self.release(snapshot.id, &hold.name).await;
+            }
+        }
+        Ok(())
     }
 
     /// `None`: it was deleted.
@@ -322,7 +335,7 @@ impl<'a> Run<'a> {
 
     async fn keep_as_base(&self) -> Result<()> {
         let (client, own) = (self.client, &self.snapshot);
-        let name = format!("the next backup to repository {}", self.operation.repository.id);
+        let name = format!("{BASE_HOLD} {}", self.operation.repository.id);
         client.hold(own.id, &name, Duration::ZERO).await?;
         for other in client.fs.snapshots(&client.who, Some(own.inode_id), false).await? {
             let is_held = other.holds.iter().any(|hold| hold.name == name);

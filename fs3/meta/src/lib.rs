@@ -29,7 +29,7 @@
 //! 2. The steps of one transaction: `door`, `op`, `ops`, `access`, `delegation`.
 //! 3. The transaction context: `txn`.
 //! 4. Work that spans transactions or requests: `cache`, `clients`, `data`, `locks`, `maintenance`, `snapshots`.
-//! 5. Composition and dispatch: `meta`, and around it `garbage`, `manager`, `service` and `serve`.
+//! 5. Composition and dispatch: `meta`, and around it `garbage`, `manager`, `offline`, `service` and `serve`.
 
 mod access;
 mod cache;
@@ -54,6 +54,7 @@ pub mod locks;
 mod maintenance;
 mod manager;
 mod meta;
+pub mod offline;
 mod op;
 mod ops;
 mod perm;

@@ -2,10 +2,12 @@
 
 use crate::access::need_member;
 use crate::meta::Meta;
+use crate::offline::root_attribute;
 use firefly_metrics::Calls;
 use firefly_net::{Reply, Request, Service};
 use firefly_proto::methods::meta::GET_BACKUP;
 use firefly_proto::methods::{META, meta_name};
+use firefly_recovery_core::{Attributes, HISTORY_ATTRIBUTE, TIMETABLE_ATTRIBUTE};
 use firefly_types::WireError;
 use futures::future::BoxFuture;
 use prost::Message;
@@ -56,8 +58,11 @@ impl Service for MetaService {
                     let reasons: Vec<String> = status.why.take().into_iter().chain([notice]).collect();
                     status.why = Some(reasons.join("; "));
                 }
+                let read = |name| root_attribute(self.meta.kv(), name).map_err(|error| error.to_wire());
+                let files =
+                    Attributes { timetable: read(TIMETABLE_ATTRIBUTE)?, history: read(HISTORY_ATTRIBUTE)? };
                 let reply = firefly_group::backup_reply(status);
-                return Ok(Reply::head(reply.encode_to_vec()));
+                return Ok(Reply::head([reply.encode_to_vec(), files.encode_to_vec()].concat()));
             }
             match self.meta.handle_for(request.key.as_ref(), request.method, &request.head).await {
                 Ok(reply) => Ok(Reply::head(reply)),

@@ -235,6 +235,29 @@ async fn skip_at(kv: &dyn Kv, now: Duration) -> Result<(), MgmtdError> {
     .await
 }
 
+/// The access keys in a manager's store.
+pub fn access_keys(txn: &mut Txn) -> Result<Vec<KeyEntry>, MgmtdError> {
+    let entry = |(_, bytes): (_, Vec<u8>)| {
+        KeyEntry::from_wire(decode("an access key", &bytes)?).map_err(|e| MgmtdError::Corrupt(e.message))
+    };
+    under(txn, ACCESS_KEY)?.into_iter().map(entry).collect()
+}
+
+/// Prepares an empty store for a cluster that has the secret of a lost one. Only `keys` are valid in it. A key's ID is a
+/// routing version, so the versions continue beyond all that the lost cluster has used.
+pub async fn seed(kv: &dyn Kv, keys: &[KeyEntry]) -> Result<(), MgmtdError> {
+    for entry in keys {
+        let mut txn = kv.begin();
+        set(&mut txn, ACCESS_KEY, &entry.grant.id.to_be_bytes(), Some(entry.to_wire()));
+        txn.commit().await?;
+    }
+    let routing_version = keys.iter().map(|key| key.grant.id).max().unwrap_or(0);
+    let mut txn = kv.begin();
+    txn.put(COUNTERS, &CountersRecord { routing_version, ..Default::default() }.encode_to_vec());
+    txn.commit().await?;
+    skip(kv).await
+}
+
 const CLUSTER: &[u8] = b"cluster";
 const COUNTERS: &[u8] = b"counters";
 const CHAIN: &[u8] = b"chain/";
@@ -532,7 +555,11 @@ pub async fn load_or_create(
             Ok(tables)
         }
         None => {
-            let tables = first()?;
+            let mut tables = first()?;
+            if let Some(seeded) = counters(&mut txn)? {
+                tables.routing_version = RoutingVersion(seeded.routing_version);
+                tables.keys = access_keys(&mut txn)?.into_iter().map(|key| (key.grant.id, key)).collect();
+            }
             txn.put(CLUSTER, &wanted.encode_to_vec());
             let counters = CountersRecord {
                 routing_version: tables.routing_version.0,
@@ -640,10 +667,7 @@ fn load(txn: &mut Txn) -> Result<Tables, MgmtdError> {
     if let Some(tasks) = txn.get(TASKS)? {
         tables.tasks = decode("tasks", &tasks)?;
     }
-    for (_, bytes) in under(txn, ACCESS_KEY)? {
-        let entry = KeyEntry::from_wire(decode("an access key", &bytes)?).map_err(|e| corrupt(e.message))?;
-        tables.keys.insert(entry.grant.id, entry);
-    }
+    tables.keys = access_keys(txn)?.into_iter().map(|key| (key.grant.id, key)).collect();
     for (id, bytes) in under(txn, GRAVE)? {
         let target = TargetId(id_in(&id, "key of a retired target")?);
         let record: GraveRecord = decode(format_args!("retired target {target}"), &bytes)?;

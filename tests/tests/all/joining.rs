@@ -9,7 +9,7 @@ use std::fs;
 const CREATE: &str = "ff cluster create --disks /mnt/disk1";
 
 /// The join command in the output of `create` or `invite`.
-fn command_in(output: &str) -> String {
+pub(crate) fn command_in(output: &str) -> String {
     let line = output.lines().map(str::trim).find(|line| line.starts_with("ff cluster join "));
     line.unwrap_or_else(|| panic!("no join command in: {output}")).to_owned()
 }
@@ -18,7 +18,7 @@ fn invite(host: &Host, options: &str) -> String {
     command_in(&host.run(&format!("ff cluster invite {options}")).ok())
 }
 
-fn ask(host: &Host, command: &str) -> Value {
+pub(crate) fn ask(host: &Host, command: &str) -> Value {
     serde_json::from_str(&host.run(&format!("ff --json {command}")).ok()).unwrap()
 }
 

@@ -52,6 +52,7 @@ mod pins;
 mod quickstart;
 mod quotas;
 mod rclone;
+mod recovery;
 mod rings;
 mod sessions;
 mod several_machines;

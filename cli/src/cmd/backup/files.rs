@@ -166,7 +166,7 @@ fn backup_table(backups: &[Backup]) -> String {
 }
 
 pub(super) async fn init(repository: &RepositoryArgs, global: &Global) -> Result<()> {
-    let destination = repository.destination()?;
+    let destination = repository.destination(global).await?;
     Repository::init(&destination).await?;
     let place = destination.place.to_string();
     say(global, &json!({ "repository": place }), || {
@@ -176,7 +176,7 @@ pub(super) async fn init(repository: &RepositoryArgs, global: &Global) -> Result
 
 pub(super) async fn run(args: RunArgs, global: &Global) -> Result<()> {
     let RunArgs { dir: path, repository, exclude, tag: tags, full, parts } = args;
-    let (part, repository) = (parts.part()?, repository.open().await?);
+    let (part, repository) = (parts.part()?, repository.open(global).await?);
     let report = with_client(global, async |client, cluster| {
         let options = RunOptions { path, exclude, tags, cluster, full, ..RunOptions::default() };
         match &part {
@@ -205,7 +205,7 @@ pub(super) async fn run(args: RunArgs, global: &Global) -> Result<()> {
 }
 
 pub(super) async fn list(repository: &RepositoryArgs, global: &Global) -> Result<()> {
-    let listing = repository.open().await?.list().await?;
+    let listing = repository.open(global).await?.list().await?;
     say(global, &listing, || backup_table(&listing.backups))?;
     let lines = indented(listing.damaged.iter().cloned());
     ensure!(
@@ -231,7 +231,7 @@ pub(super) async fn restore(args: RestoreArgs, global: &Global) -> Result<()> {
     let (paths, to) = (paths.iter().map(absolute).collect(), to.map(absolute));
     let options = RestoreOptions { paths, to, resume, overwrite, part: parts.part()? };
     let (repository, first) =
-        (repository.open().await?, options.paths.first().map(|path| path.to_string_lossy()));
+        (repository.open(global).await?, options.paths.first().map(|path| path.to_string_lossy()));
     let backup = repository.find(backup.as_deref(), first.as_deref()).await?;
     let report =
         with_client(global, async |client, _| repository.restore(client, &backup, &options).await).await?;
@@ -251,7 +251,7 @@ pub(super) async fn restore(args: RestoreArgs, global: &Global) -> Result<()> {
 }
 
 pub(super) async fn check(args: CheckArgs, global: &Global) -> Result<()> {
-    let (repository, dir) = (args.repository.open().await?, args.dir.map(absolute));
+    let (repository, dir) = (args.repository.open(global).await?, args.dir.map(absolute));
     let backup = repository.find(args.backup.as_deref(), dir.as_deref().and_then(Path::to_str)).await?;
     let options = CheckOptions { sample: args.sample, read_data: args.read_data };
     let report = match args.no_compare {
@@ -275,7 +275,7 @@ pub(super) async fn check(args: CheckArgs, global: &Global) -> Result<()> {
 }
 
 pub(super) async fn forget(args: ForgetArgs, global: &Global) -> Result<()> {
-    let (repository, mut ids) = (args.repository.open().await?, Vec::new());
+    let (repository, mut ids) = (args.repository.open(global).await?, Vec::new());
     for id in &args.ids {
         ids.push(repository.find(Some(id), None).await?.id);
     }
@@ -305,7 +305,7 @@ pub(super) async fn forget(args: ForgetArgs, global: &Global) -> Result<()> {
 }
 
 pub(super) async fn repair(repository: &RepositoryArgs, read_data: bool, global: &Global) -> Result<()> {
-    let lost = repository.open().await?.repair(read_data).await?;
+    let lost = repository.open(global).await?.repair(read_data).await?;
     say(global, &json!({ "lost": lost }), || match lost.len() {
         0 => "no object is damaged or missing".into(),
         count => format!(

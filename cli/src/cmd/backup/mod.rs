@@ -2,13 +2,30 @@
 
 mod files;
 mod options;
+mod recover;
+mod schedule;
 
 use anyhow::Result;
 use firefly_context::Global;
+use firefly_recovery::{Cluster, RepairOptions};
 use options::RepositoryArgs;
 
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum BackupCommand {
+    /// Set up, show and run the scheduled backups of all files
+    #[command(subcommand)]
+    Schedule(schedule::ScheduleCommand),
+    Recover(recover::RecoverArgs),
+    /// Restore the files that `ff fs fsck` reports as damaged
+    ///
+    /// A file that has changed since the backup is only reported, unless --accept-older is given. The exit code
+    /// is 1 if a file stays damaged.
+    Repair {
+        #[command(flatten)]
+        repository: RepositoryArgs,
+        #[command(flatten)]
+        options: RepairOptions,
+    },
     /// Create an encrypted repository
     ///
     /// Keep the password outside the cluster. Without it, nobody can read the backups.
@@ -43,6 +60,19 @@ pub enum BackupCommand {
 
 pub async fn run(command: BackupCommand, global: &Global) -> Result<()> {
     match command {
+        BackupCommand::Schedule(command) => {
+            Cluster::with(global, async |cluster| schedule::run(command, cluster, global).await).await
+        }
+        BackupCommand::Recover(args) => {
+            Cluster::with(global, async |cluster| recover::recover(&args, cluster, global).await).await
+        }
+        BackupCommand::Repair { repository, options } => {
+            let repository = repository.open(global).await?;
+            Cluster::with(global, async |cluster| {
+                recover::repair(&options, &repository, cluster, global).await
+            })
+            .await
+        }
         BackupCommand::Init(repository) => files::init(&repository, global).await,
         BackupCommand::Run(args) => files::run(args, global).await,
         BackupCommand::List(repository) => files::list(&repository, global).await,

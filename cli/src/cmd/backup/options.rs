@@ -1,7 +1,8 @@
 //! The options that several `ff backup` commands share.
 
 use anyhow::{Context as _, Result, bail};
-use firefly_context::Usage;
+use firefly_context::{Global, Usage};
+use firefly_recovery::Cluster;
 use firefly_store::BackupPlace;
 use firefly_types::ByteSize;
 use fs3_backup::{Destination, Part, Repository};
@@ -13,9 +14,12 @@ const PASSWORD_VARIABLE: &str = "RESTIC_PASSWORD";
 /// The repository of a command.
 #[derive(clap::Args, Clone, Debug)]
 pub struct RepositoryArgs {
-    /// The repository: a directory, or s3://BUCKET/PREFIX
+    /// The repository: a directory, or s3://BUCKET/PREFIX. Default: that of the scheduled backups
     #[arg(long, value_name = "LOCATION", env = "FIREFLY_BACKUP_REPO")]
-    repo: BackupPlace,
+    repo: Option<BackupPlace>,
+    /// Take the repository and its credentials from this recovery file
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["password_file", "credentials_file"])]
+    recovery_file: Option<PathBuf>,
     /// File with the repository's password. Default: the variable RESTIC_PASSWORD
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
@@ -46,17 +50,30 @@ impl RepositoryArgs {
         }
     }
 
-    pub(super) fn destination(&self) -> Result<Destination> {
+    pub(super) async fn destination(&self, global: &Global) -> Result<Destination> {
         if self.limit_rate.is_some_and(|rate| rate.0 < 1024) {
             bail!(Usage("--limit-rate must be at least 1KiB; omit it for no limit".into()));
         }
-        let place = self.credentials_file.iter().fold(self.repo.clone(), |place, file| place.with_keys(file));
-        let bytes_per_second = self.limit_rate.map(|rate| rate.0);
-        Ok(Destination { place, password: self.password()?, s3_access: None, bytes_per_second })
+        let destination = match (&self.recovery_file, &self.repo) {
+            (Some(file), moved) => firefly_recovery::read_destination(file, moved.as_ref())?,
+            (None, Some(repo)) => Destination {
+                place: self.credentials_file.iter().fold(repo.clone(), |place, file| place.with_keys(file)),
+                password: self.password()?,
+                s3_access: None,
+                bytes_per_second: None,
+            },
+            (None, None) => {
+                let scheduled = Cluster::with(global, async |cluster| cluster.destination().await).await;
+                scheduled.context(Usage(
+                    "--repo is missing, and the cluster's schedule cannot replace it".into(),
+                ))?
+            }
+        };
+        Ok(Destination { bytes_per_second: self.limit_rate.map(|rate| rate.0), ..destination })
     }
 
-    pub(super) async fn open(&self) -> Result<Repository> {
-        Repository::open(&self.destination()?).await
+    pub(super) async fn open(&self, global: &Global) -> Result<Repository> {
+        Repository::open(&self.destination(global).await?).await
     }
 }
 

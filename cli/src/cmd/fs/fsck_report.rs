@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 const MAX_ROWS: usize = 50;
 
 /// Runs the check with a progress bar, which indicatif draws only if stderr is a terminal.
-pub(super) async fn check(fs: &Fs3, who: &Credentials, global: &Global) -> Result<Report> {
+pub(crate) async fn check(fs: &Fs3, who: &Credentials, global: &Global) -> Result<Report> {
     let bar = if global.json { ProgressBar::hidden() } else { ProgressBar::new(0) };
     bar.set_style(ProgressStyle::with_template("{msg:24} {bar:32} {human_pos}/{human_len} {elapsed}")?);
     let show = |Progress { phase, done, total }| {

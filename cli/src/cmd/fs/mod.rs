@@ -7,7 +7,7 @@ mod copying;
 mod df;
 mod disks;
 mod fsck;
-mod fsck_report;
+pub(crate) mod fsck_report;
 mod key;
 mod live_stats;
 mod looking;

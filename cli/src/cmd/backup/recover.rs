@@ -1,0 +1,129 @@
+//! `ff backup recover` and `ff backup repair`.
+
+use crate::cmd::fs::fsck_report;
+use crate::date::moment;
+use anyhow::{Result, ensure};
+use firefly_console::plural;
+use firefly_context::Global;
+use firefly_recovery::{Cluster, JobReport, Losses, RepairOptions, Repaired, Verdict};
+use firefly_types::text::visible;
+use fs3_backup::Repository;
+use serde_json::json;
+use std::path::{Path, PathBuf};
+
+/// Finish the recovery of a lost cluster: restore all files, list what is missing, and release the jobs
+///
+/// Run it after `ff cluster create --recover` and the joins of the other machines, or after `ff up --recover` and `ff fs
+/// mount`. If it is interrupted, repeat it.
+#[derive(clap::Args, Clone, Debug)]
+pub struct RecoverArgs {
+    /// Write the complete list of missing and outdated files here
+    #[arg(long, value_name = "FILE", default_value = "firefly-recovery-report.txt")]
+    report: PathBuf,
+    /// Finish although some files cannot be restored
+    #[arg(long)]
+    skip_damaged: bool,
+}
+
+pub(super) async fn recover(args: &RecoverArgs, cluster: &Cluster, global: &Global) -> Result<()> {
+    let outcome = firefly_recovery::finish(cluster, &args.report, args.skip_damaged).await?;
+    if global.json {
+        println!("{:#}", json!(outcome));
+        return Ok(());
+    }
+    let backup = format!("backup {:.8} of {} UTC", outcome.backup, moment(outcome.backup_unix_ms));
+    match outcome.restored_files {
+        Some(files) => println!("Restored {} from {backup}.", plural(files, "file")),
+        None => println!("The files of {backup} were restored earlier."),
+    }
+    outcome.losses.iter().for_each(|losses| print_losses(losses, &args.report));
+    print_jobs(&outcome.jobs);
+    println!("\nNote: snapshots, the trash and job logs are not in a backup.");
+    outcome.notes.iter().for_each(|note| println!("Note: {}.", visible(note)));
+    println!(
+        "Backups continue on their schedule. Users log in again with their tokens, at the new addresses."
+    );
+    Ok(())
+}
+
+fn print_losses(losses: &Losses, report: &Path) {
+    println!(
+        "\nCompared with the metadata of {} UTC ({} has all paths):",
+        moment(losses.unix_ms),
+        report.display()
+    );
+    for (paths, heading) in [
+        (&losses.missing, "missing, because they were created or moved later, or excluded"),
+        (&losses.outdated, "outdated, because they were changed later"),
+        (&losses.undeleted, "back, although they were deleted or moved later"),
+    ] {
+        println!("  {} {heading}", paths.count);
+        paths.examples.iter().for_each(|path| println!("    {path}"));
+    }
+}
+
+fn print_jobs(JobReport { released, held, ended }: &JobReport) {
+    println!("\nReleased {}.", plural(released.len(), "job"));
+    for (job, step) in released {
+        step.iter().for_each(|step| println!("  {job} resumes from step {step}"));
+    }
+    if !held.is_empty() {
+        println!("These jobs stay held. Submit them again, or run `ff job resume JOB`:");
+        held.iter().for_each(|(job, cause)| println!("  {job}: {}", visible(cause)));
+    }
+    if !ended.is_empty() {
+        println!(
+            "These jobs ended after the file backup, so their last output is missing: {}",
+            ended.join(", ")
+        );
+    }
+}
+
+pub(super) async fn repair(
+    options: &RepairOptions,
+    repository: &Repository,
+    cluster: &Cluster,
+    global: &Global,
+) -> Result<()> {
+    let client = cluster.client();
+    let report = fsck_report::check(&client.fs, &client.who, global).await?;
+    let (backup, files) = firefly_recovery::repair(cluster, repository, &report, options).await?;
+    if global.json {
+        let (dry_run, complete) = (options.dry_run, report.is_complete());
+        println!(
+            "{:#}",
+            json!({ "backup": backup.id, "dry_run": dry_run, "complete": complete, "files": files })
+        );
+    } else {
+        let restored = if options.dry_run { "would be restored" } else { "restored" };
+        println!(
+            "{}; using backup {:.8} of {} UTC",
+            plural(files.len(), "damaged file"),
+            backup.id,
+            moment(backup.time_ms)
+        );
+        for Repaired { path, verdict, error } in &files {
+            let result = match verdict {
+                Verdict::Restored => restored.to_owned(),
+                Verdict::RestoredOlder => format!("{restored} in an OLDER version"),
+                Verdict::Changed => {
+                    "changed since the backup; --accept-older restores the older version".into()
+                }
+                Verdict::NotInBackup => "not in the backup".into(),
+                Verdict::NotLive => "skipped, because it is deleted or in a snapshot".into(),
+                Verdict::Failed => format!("failed: {}", error.as_deref().unwrap_or_default()),
+            };
+            println!("{}: {}", visible(path), visible(&result));
+        }
+    }
+    let is_left =
+        |file: &&Repaired| matches!(file.verdict, Verdict::Changed | Verdict::NotInBackup | Verdict::Failed);
+    let left = files.iter().filter(is_left).count();
+    ensure!(left == 0, "cannot repair {}", plural(left, "file"));
+    ensure!(
+        report.unchecked_chains.is_empty(),
+        "cannot examine all files, because {} had no serving replica: see `ff fs fsck` and docs/disk-recovery.md",
+        plural(report.unchecked_chains.len(), "chain")
+    );
+    Ok(())
+}

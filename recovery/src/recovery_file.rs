@@ -1,0 +1,118 @@
+//! The recovery file: the secrets that a recovery needs. All that changes over time is in the backups, so the file stays
+//! valid until the location or its credentials change.
+
+use crate::schedule::{Access, absolute};
+use anyhow::{Context as _, Result, bail};
+use firefly_store::BackupPlace;
+use firefly_types::ClusterSecret;
+use fs3_backup::Destination;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::path::Path;
+
+const MAX_FILE_BYTES: u64 = 1 << 20;
+const HEADER: &str = "\
+# Firefly recovery file. Keep it secret, and keep it outside the cluster.
+# It gives full access to the cluster and its backups. Without it, the backups cannot be read.
+#
+# To recover on new machines:   ff cluster create --recover THIS_FILE
+# On a single machine:          ff up --recover THIS_FILE
+# restic reads the backups with the location and the password below.
+
+";
+
+#[derive(Serialize, Deserialize)]
+struct Contents {
+    cluster_secret: String,
+    #[serde(flatten)]
+    access: Access,
+}
+
+pub(crate) fn read(path: &Path) -> Result<(ClusterSecret, Access)> {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes));
+    read.with_context(|| format!("cannot read the recovery file {}", path.display()))?;
+    // The parser's message would quote a secret.
+    let parse =
+        |Contents { cluster_secret, access }| Some((ClusterSecret::from_hex(&cluster_secret)?, access));
+    toml::from_slice(&bytes).ok().and_then(parse).with_context(|| {
+        format!(
+            "{} is not an intact recovery file: use the one from `ff backup schedule set`",
+            path.display()
+        )
+    })
+}
+
+/// As [`read`], for a repository that may have `moved`. Its S3 credentials then come from the standard sources.
+pub(crate) fn read_at(path: &Path, moved: Option<&BackupPlace>) -> Result<(ClusterSecret, Access)> {
+    let (secret, access) = read(path)?;
+    let Some(location) = moved.map(absolute).transpose()?.filter(|moved| *moved != access.location) else {
+        return Ok((secret, access));
+    };
+    Ok((secret, Access { s3_credentials: location.s3_access()?, location, ..access }))
+}
+
+/// The repository of a recovery file.
+pub fn read_destination(path: &Path, moved: Option<&BackupPlace>) -> Result<Destination> {
+    Ok(read_at(path, moved)?.1.destination(None))
+}
+
+/// The cluster secret in a recovery file.
+pub fn read_secret(path: &Path) -> Result<ClusterSecret> {
+    Ok(read(path)?.0)
+}
+
+/// Writes the file with mode 0600. It replaces only one that has the same secret and password.
+pub(crate) fn write(path: &Path, secret: &ClusterSecret, access: &Access) -> Result<()> {
+    let is_outdated_copy =
+        |(old, of): (ClusterSecret, Access)| old == *secret && of.password == access.password;
+    if fs::symlink_metadata(path).is_ok() && !read(path).is_ok_and(is_outdated_copy) {
+        bail!(
+            "cannot write the recovery file {}: it exists, and other backups may need it; choose another name",
+            path.display()
+        );
+    }
+    let text = toml::to_string_pretty(&Contents { cluster_secret: secret.to_hex(), access: access.clone() })?;
+    let write = || {
+        let path = std::path::absolute(path)?;
+        let dir = path.parent().unwrap_or(&path);
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        write!(file, "{HEADER}{text}")?;
+        file.as_file().sync_all()?;
+        file.persist(&path)?;
+        File::open(dir)?.sync_all()
+    };
+    write().with_context(|| format!("cannot write the recovery file {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::MetadataExt;
+
+    #[test]
+    fn the_file_is_private_and_never_replaces_another_password() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, secret) = (dir.path().join("recovery"), ClusterSecret::from_bytes([1; 32]));
+        let s3_credentials = Some("[default]\nregion = r\n".into());
+        let access =
+            Access { location: "s3://one/two".parse().unwrap(), password: "pw".into(), s3_credentials };
+        write(&path, &secret, &access).unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+        let fields = format!(
+            "cluster_secret = \"{}\"\nlocation = \"s3://one/two\"\npassword = \"pw\"\ns3_credentials = \"\"\"\n\
+             [default]\nregion = r\n\"\"\"\n",
+            "01".repeat(32)
+        );
+        assert_eq!(fs::read_to_string(&path).unwrap(), format!("{HEADER}{fields}"));
+        let moved = Access { location: "/backup".parse().unwrap(), s3_credentials: None, ..access };
+        write(&path, &secret, &moved).unwrap();
+        assert!(write(&path, &secret, &Access { password: "other".into(), ..moved.clone() }).is_err());
+        assert!(write(&path, &ClusterSecret::generate(), &moved).is_err());
+        assert!(read(&path).unwrap() == (secret, moved));
+
+        fs::write(&path, "password = \"hidden").unwrap();
+        assert!(!format!("{:#}", read(&path).err().unwrap()).contains("hidden"));
+    }
+}
