@@ -4,13 +4,13 @@ use crate::cluster::Cluster;
 use crate::control_plane::{MAX_CONTROL_PLANE_LAG_MS, RoleBackup, close};
 use crate::jobs::{self, JobReport};
 use crate::losses::{self, Losses};
-use crate::manifest::select;
+use crate::manifest::{Choice, select};
 use crate::schedule::{Access, Origin};
 use anyhow::{Context as _, Result, bail, ensure};
 use firefly_console::plural;
 use firefly_context::routing;
 use firefly_types::text::visible;
-use fs3_backup::{Backup, Repository, RestoreOptions};
+use fs3_backup::{Backup, Failure, Repository, RestoreOptions};
 use serde::Serialize;
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -25,6 +25,12 @@ pub struct Outcome {
     pub backup_unix_ms: u64,
     /// The files that this command restored. `None` if an earlier one had restored all.
     pub restored_files: Option<u64>,
+    /// The files that an earlier attempt had restored.
+    pub skipped_files: u64,
+    /// The paths that the backup has, but that this command could not restore.
+    pub lost: Vec<Failure>,
+    /// Files that existed with other contents, and were not replaced.
+    pub kept: Vec<String>,
     /// `None` if they are unknown, or were reported earlier.
     pub losses: Option<Losses>,
     pub jobs: JobReport,
@@ -49,7 +55,7 @@ pub async fn finish(cluster: &Cluster, report: &Path, skips_damaged: bool) -> Re
             lock = cluster.lock(true).await?;
         }
     }
-    let (origin, mut schedule) = read().await?;
+    let (mut origin, mut schedule) = read().await?;
     let mut outcome = Outcome {
         backup: origin.backup.clone(),
         backup_unix_ms: origin.backup_ms,
@@ -63,16 +69,20 @@ pub async fn finish(cluster: &Cluster, report: &Path, skips_damaged: bool) -> Re
         })?;
         let mut file = BufWriter::new(file);
         let repository = Repository::open(&schedule.access.destination(None)).await?;
-        let (backup, manifest) = select(&repository, &cluster.context.secret, Some(&origin.backup)).await?;
+        let (backup, manifest) =
+            select(&repository, &cluster.context.secret, Choice::Id(&origin.backup)).await?;
         let options = RestoreOptions { resume: true, ..RestoreOptions::default() };
         let restored = repository.restore(&cluster.client(), &backup, &options).await;
         let restored = restored.context("the recovery is not finished; repeat this command to continue")?;
         for failure in &restored.failures {
-            writeln!(file, "not restored\t{}\t{}", visible(&failure.path), visible(&failure.error))?;
+            writeln!(file, "lost\t{}\t{}", visible(&failure.path), visible(&failure.error))?;
+        }
+        for path in &restored.kept {
+            writeln!(file, "kept\t{}", visible(path))?;
         }
         file.flush()?;
         if let Some(first) = restored.failures.first() {
-            let (count, report) = (plural(restored.failures.len(), "file"), report.display());
+            let (count, report) = (plural(restored.failures.len(), "path"), report.display());
             let what = format!(
                 "cannot restore {count}, such as {}: {} ({report} lists them)",
                 first.path, first.error
@@ -80,9 +90,11 @@ pub async fn finish(cluster: &Cluster, report: &Path, skips_damaged: bool) -> Re
             if !skips_damaged {
                 bail!("{what}. Fix the cause and repeat this command, or give them up with --skip-damaged");
             }
-            outcome.notes.push(what);
+            // A repetition of the command still reports the loss.
+            origin.notes.push(format!("the recovery could not restore {count}"));
         }
-        outcome.restored_files = Some(restored.files);
+        (outcome.restored_files, outcome.skipped_files) = (Some(restored.files), restored.skipped);
+        (outcome.lost, outcome.kept) = (restored.failures, restored.kept);
         match list_losses(&origin, &schedule.access, &repository, &backup, file).await {
             Ok(losses) => outcome.losses = Some(losses),
             Err(error) => {

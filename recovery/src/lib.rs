@@ -10,6 +10,7 @@
 //! * Until all files are restored, the successor holds the lost cluster's jobs and takes no file backup.
 //! * One runner works at a time, under a lock on the root directory.
 
+mod branches;
 mod cluster;
 mod control_plane;
 mod finish;
@@ -30,9 +31,9 @@ pub use finish::{Outcome, finish};
 pub use jobs::JobReport;
 pub use losses::{Losses, Paths};
 pub use parts::run_part;
-pub use recovery_file::{read_destination, read_secret};
+pub use recovery_file::{open_repository, read_destination, read_secret};
 pub use repair::{RepairOptions, Repaired, Verdict, repair};
 pub use runner::{Selection, run};
 pub use schedule::{Keep, Settings};
-pub use setup::{ScheduleArgs, set_schedule};
+pub use setup::{ScheduleArgs, check_outside, set_schedule};
 pub use source::{RecoverArgs, Source};

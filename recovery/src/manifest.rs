@@ -1,6 +1,7 @@
 //! The description of the cluster that each scheduled backup carries, and the choice among those backups.
 
-use crate::schedule::{Settings, TAG};
+use crate::branches::{Branch, BranchPoint, competitors};
+use crate::schedule::{Schedule, Settings, TAG};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Context, StateDir, routing, visit_jobs};
 use firefly_node::{NodeConfig, RoleSettings};
@@ -23,6 +24,8 @@ const SCHEDULER_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Manifest {
     /// The same for a cluster and its successors, and different for other clusters in the repository.
     pub(crate) lineage: String,
+    /// `None` if the cluster was not created by a recovery.
+    pub(crate) source: Option<BranchPoint>,
     pub(crate) schedule: Settings,
     pub(crate) managers: String,
     /// Empty in a cluster without a scheduler.
@@ -56,7 +59,7 @@ fn configurations(context: &Context) -> Vec<NodeConfig> {
 
 impl Manifest {
     /// Call it before the snapshot is taken, so that the snapshot has the checkpoints.
-    pub(crate) async fn collect(context: &Context, schedule: &Settings) -> Result<Self> {
+    pub(crate) async fn collect(context: &Context, schedule: &Schedule) -> Result<Self> {
         let (cluster, configs) = (&context.cluster, configurations(context));
         let meta = configs.iter().find_map(|config| config.meta.as_ref()).context(
             "cannot read the cluster's settings: run this on a machine with a metadata server, whose configuration \
@@ -89,7 +92,12 @@ impl Manifest {
         }
         Ok(Self {
             lineage: lineage(&context.secret),
-            schedule: schedule.clone(),
+            source: schedule.origin.as_ref().map(|origin| BranchPoint {
+                backup: origin.backup.clone(),
+                cluster: origin.cluster.clone(),
+                time_ms: origin.backup_ms,
+            }),
+            schedule: schedule.settings.clone(),
             managers: context.manager_link().await?.addresses().join(","),
             schedulers,
             control_plane: configs.iter().find_map(|config| config.backup.clone()),
@@ -104,21 +112,75 @@ impl Manifest {
     }
 }
 
-/// The newest complete scheduled backup of the cluster with this secret, or the one whose ID starts with `id`.
+/// The backup to select.
+#[derive(Clone, Copy)]
+pub(crate) enum Choice<'a> {
+    /// The newest one, unless several clusters have competing histories.
+    Newest,
+    /// The newest one of the cluster with this ID.
+    NewestOf(&'a str),
+    /// The one whose ID starts with this.
+    Id(&'a str),
+}
+
+/// Fails unless the newest backup continues the histories of all clusters. `backups` has the newest first.
+fn refuse_competing(backups: &[(Manifest, Backup)]) -> Result<()> {
+    let Some((_, newest)) = backups.first() else { return Ok(()) };
+    let mut branches = BTreeMap::new();
+    for (manifest, backup) in backups {
+        let branch = Branch { newest_ms: backup.time_ms, source: None };
+        let branch = branches.entry(backup.cluster.as_str()).or_insert(branch);
+        // `ff backup schedule off` removes the record, so later backups lack it.
+        branch.source = branch.source.or(manifest.source.as_ref());
+    }
+    let others = competitors(&branches, &newest.cluster);
+    if others.is_empty() {
+        return Ok(());
+    }
+    let describe = |cluster: &str| {
+        let (_, backup) = backups.iter().find(|(_, backup)| backup.cluster == cluster)?;
+        let source =
+            branches[cluster].source.map(|source| format!(", recovered from backup {:.8}", source.backup));
+        Some(format!(
+            "\n  {}  {}  cluster {cluster}{}",
+            backup.short_id(),
+            backup.time(),
+            source.unwrap_or_default()
+        ))
+    };
+    let candidates: String =
+        [newest.cluster.as_str()].into_iter().chain(others).filter_map(describe).collect();
+    bail!(
+        "cannot choose a backup: several clusters have backups with different histories, as after a rehearsal or a \
+         recovery from an older backup. Choose one with --backup-id ID. The newest of each cluster:{candidates}"
+    )
+}
+
+/// A complete scheduled backup of the cluster with this secret, or of one of its successors.
 pub(crate) async fn select(
     repository: &Repository,
     secret: &ClusterSecret,
-    id: Option<&str>,
+    choice: Choice<'_>,
 ) -> Result<(Backup, Manifest)> {
+    let (id, cluster) = match choice {
+        Choice::Newest => (None, None),
+        Choice::NewestOf(cluster) => (None, Some(cluster)),
+        Choice::Id(id) => (Some(id), None),
+    };
     let (listing, lineage) = (repository.list().await?, lineage(secret));
     let described =
         |backup: Backup| Some((serde_json::from_str::<Manifest>(&backup.description).ok()?, backup));
-    let mut candidates = (listing.backups.into_iter().rev())
+    let candidates: Vec<_> = (listing.backups.into_iter().rev())
         .filter(|backup| backup.complete && backup.tags.iter().any(|tag| tag == TAG))
         .filter(|backup| id.is_none_or(|id| backup.id.starts_with(id)))
+        .filter(|backup| cluster.is_none_or(|cluster| backup.cluster == cluster))
         .filter_map(described)
-        .filter(|(manifest, _)| manifest.lineage == lineage);
-    let Some((manifest, backup)) = candidates.next() else {
+        .filter(|(manifest, _)| manifest.lineage == lineage)
+        .collect();
+    if matches!(choice, Choice::Newest) {
+        refuse_competing(&candidates)?;
+    }
+    let Some((manifest, backup)) = candidates.into_iter().next() else {
         let wanted = id.map(|id| format!(" with the ID {id}")).unwrap_or_default();
         bail!(
             "the repository has no complete scheduled backup of this cluster{wanted}: `ff backup list` shows its \

@@ -5,7 +5,7 @@ use crate::schedule::{Access, absolute};
 use anyhow::{Context as _, Result, bail};
 use firefly_store::BackupPlace;
 use firefly_types::ClusterSecret;
-use fs3_backup::Destination;
+use fs3_backup::{Destination, Repository};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -56,6 +56,18 @@ pub(crate) fn read_at(path: &Path, moved: Option<&BackupPlace>) -> Result<(Clust
 /// The repository of a recovery file.
 pub fn read_destination(path: &Path, moved: Option<&BackupPlace>) -> Result<Destination> {
     Ok(read_at(path, moved)?.1.destination(None))
+}
+
+/// Opens the repository that a recovery file names. If it is missing, a new one would not help.
+pub async fn open_repository(destination: &Destination) -> Result<Repository> {
+    if !Repository::exists(destination).await? {
+        bail!(
+            "cannot find the file backup: there is no repository in {}; check that it is mounted, or give its new \
+             location with --repo",
+            destination.place
+        );
+    }
+    Repository::open(destination).await
 }
 
 /// The cluster secret in a recovery file.

@@ -75,7 +75,7 @@ pub async fn repair(
     options: &RepairOptions,
 ) -> Result<(Backup, Vec<Repaired>)> {
     let backup = match &options.backup_id {
-        Some(id) => repository.find(Some(id), None).await?,
+        Some(id) => repository.find(Some(id), None, Some(&cluster.context.cluster.cluster_id)).await?,
         None => {
             let is_own =
                 |backup: &Backup| backup.complete && backup.cluster == cluster.context.cluster.cluster_id;

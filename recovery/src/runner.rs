@@ -1,7 +1,7 @@
 //! The runner of the scheduled tasks.
 
 use crate::cluster::{Cluster, NO_SCHEDULE, UNFINISHED};
-use crate::manifest::{Manifest, select};
+use crate::manifest::{Choice, Manifest, select};
 use crate::parts;
 use crate::schedule::{Keep, Schedule, TAG};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -14,6 +14,7 @@ use std::time::Duration;
 
 /// The number of files that a check restores.
 const SAMPLE_FILES: usize = 100;
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The tasks to run.
@@ -40,7 +41,11 @@ pub async fn run(cluster: &Cluster, selection: Selection, report: impl Fn(Task, 
         cluster.record(&state.history).await?;
         let outcome = tokio::select! {
             outcome = perform(cluster, &state, task) => outcome,
-            cause = cancellation(cluster, &lock, state.timetable.generation) => return Err(cause),
+            cause = cancellation(cluster, &lock, state.timetable.generation) => {
+                // The process would otherwise exit before the task has released its lock and its snapshot.
+                let _ = tokio::time::timeout(CLEANUP_TIMEOUT, fs3_backup::wait_for_operations()).await;
+                return Err(cause);
+            }
         };
         ensure!(!lock.is_lost(), lock_lost());
         let error = outcome.as_ref().err().map(|error| format!("{error:#}"));
@@ -106,7 +111,7 @@ async fn back_up(cluster: &Cluster, schedule: &Schedule, repository: &Repository
         path: "/".into(),
         exclude: settings.exclude.iter().map(|pattern| relative(pattern)).collect(),
         tags: vec![TAG.into()],
-        description: serde_json::to_string(&Manifest::collect(context, settings).await?)?,
+        description: serde_json::to_string(&Manifest::collect(context, schedule).await?)?,
         cluster: context.cluster.cluster_id.clone(),
         ..RunOptions::default()
     };
@@ -128,7 +133,8 @@ async fn back_up(cluster: &Cluster, schedule: &Schedule, repository: &Repository
 }
 
 async fn check(cluster: &Cluster, repository: &Repository) -> Result<String> {
-    let (backup, _) = select(repository, &cluster.context.secret, None).await?;
+    let own = Choice::NewestOf(&cluster.context.cluster.cluster_id);
+    let (backup, _) = select(repository, &cluster.context.secret, own).await?;
     let options = CheckOptions { sample: SAMPLE_FILES, ..CheckOptions::default() };
     let found = repository.check(Some(&cluster.client()), &backup, &options).await?;
     if let Some(first) = found.problems.first() {

@@ -68,6 +68,9 @@ pub(crate) struct Origin {
     /// The ID and the time of the file backup.
     pub(crate) backup: String,
     pub(crate) backup_ms: u64,
+    /// The ID of the cluster that made that backup.
+    #[serde(default)]
+    pub(crate) cluster: String,
     /// The control plane's backup of the lost cluster, if it was used.
     pub(crate) control_plane: Option<BackupPlace>,
     /// The start of the recovery. Jobs that were submitted later are the successor's own.

@@ -4,7 +4,7 @@ use crate::cluster::{Cluster, UNFINISHED};
 use crate::recovery_file;
 use crate::schedule::{Access, Schedule, Settings, absolute};
 use anyhow::{Context as _, Result, ensure};
-use firefly_context::routing;
+use firefly_context::{Context, routing};
 use firefly_store::BackupPlace;
 use firefly_types::clock::unix_ms;
 use firefly_types::{ByteSize, ClusterSecret};
@@ -57,7 +57,7 @@ pub struct ScheduleArgs {
     /// Directory to omit: a path such as /scratch, or a name at any depth, with * as a wildcard. Repeat it for several.
     /// It replaces the earlier list, and '' clears that
     #[arg(long, value_name = "PATTERN")]
-    exclude: Vec<String>,
+    pub exclude: Vec<String>,
     /// Number of nodes that share the work [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     nodes: Option<u32>,
@@ -120,13 +120,13 @@ impl ScheduleArgs {
 }
 
 /// Fails if `path` would be lost with the cluster: on one of its mounts, or in its state directory.
-fn check_outside(cluster: &Cluster, path: &Path) -> Result<()> {
+pub fn check_outside(context: &Context, path: &Path) -> Result<()> {
     let path = std::path::absolute(path)?;
     let existing = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok()).unwrap_or_default();
     let device = |path: &Path| std::fs::metadata(path).map(|metadata| metadata.dev()).ok();
-    let mounts = scheduler_job::mount_points(&cluster.context.cluster.mount_source());
+    let mounts = scheduler_job::mount_points(&context.cluster.mount_source());
     let is_inside = mounts.iter().any(|mount| device(mount) == device(&existing))
-        || cluster.context.state.canonicalize().is_ok_and(|state| existing.starts_with(state));
+        || context.state.canonicalize().is_ok_and(|state| existing.starts_with(state));
     ensure!(
         !is_inside,
         "cannot use {}: it would be lost with the cluster; choose a path outside it",
@@ -152,7 +152,7 @@ pub async fn set_schedule(cluster: &Cluster, args: &ScheduleArgs) -> Result<()> 
         "cannot schedule backups: a new location or new credentials need a new recovery file; add --recovery-file FILE"
     );
     if let BackupPlace::Folder(dir) = &access.location {
-        check_outside(cluster, dir)?;
+        check_outside(&cluster.context, dir)?;
     }
     let destination = access.destination(None);
     let lacks_repository = is_new && !Repository::exists(&destination).await?;
@@ -161,7 +161,7 @@ pub async fn set_schedule(cluster: &Cluster, args: &ScheduleArgs) -> Result<()> 
         Repository::open(&destination).await.context(hint)?;
     }
     if let Some(file) = &args.recovery_file {
-        check_outside(cluster, file)?;
+        check_outside(&cluster.context, file)?;
         recovery_file::write(file, secret, &access)?;
     }
     if lacks_repository {

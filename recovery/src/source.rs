@@ -2,7 +2,7 @@
 
 use crate::control_plane::{MAX_CONTROL_PLANE_LAG_MS, RoleBackup, close};
 use crate::jobs::HOLD_REASON;
-use crate::manifest::{Manifest, select};
+use crate::manifest::{Choice, Manifest, select};
 use crate::recovery_file;
 use crate::schedule::{Access, Origin, Schedule, absolute};
 use anyhow::{Context as _, Result, bail};
@@ -97,8 +97,9 @@ impl Source {
     /// Finds the backups, and changes nothing. `moved` is a further location to search for the control plane's backup.
     pub async fn open(file: &Path, args: &RecoverArgs, moved: Option<&BackupPlace>) -> Result<Self> {
         let (secret, access) = recovery_file::read_at(file, args.repo.as_ref())?;
-        let repository = Repository::open(&access.destination(None)).await?;
-        let (backup, manifest) = select(&repository, &secret, args.backup_id.as_deref()).await?;
+        let repository = recovery_file::open_repository(&access.destination(None)).await?;
+        let choice = args.backup_id.as_deref().map_or(Choice::Newest, Choice::Id);
+        let (backup, manifest) = select(&repository, &secret, choice).await?;
         refuse_living(&manifest.managers, &secret).await?;
         let mut control_plane = Ok(None);
         for root in moved.into_iter().chain(&manifest.control_plane).filter(|_| !args.files_only) {
@@ -238,6 +239,7 @@ impl Source {
         let origin = Origin {
             backup: self.backup.id.clone(),
             backup_ms: self.backup.time_ms,
+            cluster: self.backup.cluster.clone(),
             control_plane: self.control_plane_location().map(|root| root.join(&self.backup.cluster)),
             started_ms: unix_ms(),
             has_files: false,

@@ -142,6 +142,11 @@ impl Backup {
     pub fn short_id(&self) -> &str {
         &self.id[..8]
     }
+
+    /// The time of its snapshot, for a message.
+    pub fn time(&self) -> String {
+        self.file.time.timestamp().strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
+    }
 }
 
 /// The backups of a repository.
@@ -170,7 +175,7 @@ impl Listing {
         Ok(listing)
     }
 
-    fn select(self, id: Option<&str>, path: Option<&str>) -> Result<Backup> {
+    fn select(self, id: Option<&str>, path: Option<&str>, cluster: Option<&str>) -> Result<Backup> {
         if let Some(id) = id {
             let mut matching = self.backups.into_iter().filter(|backup| backup.id.starts_with(id));
             return match (matching.next(), matching.next()) {
@@ -185,8 +190,13 @@ impl Listing {
             );
         }
         let contains = |backup: &Backup| path.is_none_or(|path| Path::new(path).starts_with(&backup.path));
-        let complete: Vec<_> =
+        let mut complete: Vec<_> =
             self.backups.into_iter().filter(|backup| backup.complete && contains(backup)).collect();
+        // A rehearsal of a recovery writes its backups to the same repository.
+        let is_own = |backup: &Backup| Some(backup.cluster.as_str()) == cluster;
+        if complete.iter().any(is_own) {
+            complete.retain(is_own);
+        }
         if path.is_none() && complete.iter().any(|backup| backup.path != complete[0].path) {
             bail!(
                 "the repository has backups of several directories; name a path, or a backup with --backup"
@@ -231,8 +241,9 @@ impl Repository {
         self.operate(Listing::read).await
     }
 
-    /// The backup whose ID starts with `id`, or else the newest complete one that contains `path`.
-    pub async fn find(&self, id: Option<&str>, path: Option<&str>) -> Result<Backup> {
-        self.list().await?.select(id, path)
+    /// The backup whose ID starts with `id`, or else the newest complete one that contains `path`. Backups of `cluster` take
+    /// precedence over those of others.
+    pub async fn find(&self, id: Option<&str>, path: Option<&str>, cluster: Option<&str>) -> Result<Backup> {
+        self.list().await?.select(id, path, cluster)
     }
 }

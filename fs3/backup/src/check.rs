@@ -6,7 +6,7 @@ use crate::catalog::{Backup, Listing, in_parallel};
 use crate::content::{Client, Content};
 use crate::lock::{Access, Lock};
 use crate::node;
-use crate::repository::{Concise as _, Operation, Repository};
+use crate::repository::{Concise as _, Operation, Repository, reword};
 use anyhow::{Result, ensure};
 use firefly_types::ErrorKind;
 use fs3_client::Inode;
@@ -41,23 +41,33 @@ pub struct CheckReport {
     pub problems: Vec<String>,
 }
 
+/// One line for a problem that the library has found.
+fn describe(text: &str) -> String {
+    // The text of a nested error has several paragraphs, and may end with a backtrace.
+    let text = match text.split_once("`rustic_core` experienced") {
+        Some((context, nested)) => {
+            let message = nested.split_once("Message:\n").and_then(|(_, rest)| rest.lines().next());
+            format!("{}{}", context.replace(" : ", ": "), reword(message.unwrap_or_default()))
+        }
+        None => text.replace(": Hash mismatch.", " is damaged: its checksum is wrong."),
+    };
+    // The library's advice is about its own program.
+    text.split(" To repair:").next().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
 /// The problems of the index, the packs and the trees of all backups.
 fn structure(operation: &Operation, read_data: bool) -> Result<Vec<String>> {
     let options = rustic_core::CheckOptions::default().read_data(read_data);
     let results = operation.session(View::default())?.check(options).concise()?;
     // Warnings are about unindexed packs, which any running or killed backup has. The level's type is not exported.
     let errors = results.0.iter().filter(|(level, _)| format!("{level:?}") != "Warn");
-    let describe = |text: String| {
-        // The library's advice is about its own program.
-        text.split(" To repair:").next().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")
-    };
-    let problems: BTreeSet<_> = errors.map(|(_, error)| describe(error.to_string())).collect();
+    let problems: BTreeSet<_> = errors.map(|(_, error)| describe(&error.to_string())).collect();
     let damaged = if problems.is_empty() { Vec::new() } else { damaged_backups(operation)? };
     Ok(damaged.into_iter().chain(problems).collect())
 }
 
 /// One line for each backup that refers to a blob which the index lacks. The library names only the files.
-fn damaged_backups(operation: &Operation) -> Result<Vec<String>> {
+pub(crate) fn damaged_backups(operation: &Operation) -> Result<Vec<String>> {
     let indexed = operation.indexed(View::default())?;
     let (mut intact, mut lines) = (HashSet::<rustic_core::TreeId>::new(), Vec::new());
     for backup in Listing::read(operation)?.backups {

@@ -15,7 +15,7 @@
 //!
 //! 1. `throttle`, `node`, `content`: rates, the conversion of attributes, and reads from fs3.
 //! 2. `backend`, `repository`, `lock`, `catalog`, `browse`: the repository.
-//! 3. `archive`, `walk`, `assemble`, `parts`, `limits`: the steps of a run.
+//! 3. `archive`, `walk`, `assemble`, `parts`, `limits`, `salvage`: the steps of a run and of a repair.
 //! 4. `run`, `restore`, `check`, `maintenance`: the operations.
 
 mod archive;
@@ -33,6 +33,7 @@ mod parts;
 mod repository;
 mod restore;
 mod run;
+mod salvage;
 mod throttle;
 mod walk;
 
@@ -40,8 +41,8 @@ pub use browse::{Browser, Entry};
 pub use catalog::{Backup, Failure, Listing};
 pub use check::{CheckOptions, CheckReport};
 pub use content::Client;
-pub use maintenance::{ForgetOptions, ForgetReport};
+pub use maintenance::{ForgetOptions, ForgetReport, RepairReport};
 pub use parts::Part;
-pub use repository::{Destination, Repository};
+pub use repository::{Destination, Repository, wait_for_operations};
 pub use restore::{RestoreOptions, RestoreReport};
 pub use run::{Method, Plan, RunOptions, RunReport, Transfer};

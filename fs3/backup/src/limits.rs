@@ -3,6 +3,7 @@
 
 use crate::content::Client;
 use anyhow::{Context as _, Result};
+use firefly_types::ByteSize;
 use fs3_client::{FsError, Quota, SnapshotRule, SnapshotSchedule};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -17,7 +18,7 @@ struct QuotaRecord {
     inodes: u64,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct ScheduleRecord {
     inode: u64,
     /// The name, the interval in seconds, and the number of snapshots to keep.
@@ -30,6 +31,28 @@ impl From<SnapshotSchedule> for ScheduleRecord {
         let rules = rules.into_iter().map(|rule| (rule.name, rule.interval_s, rule.keep)).collect();
         Self { inode: inode_id, rules, exclude }
     }
+}
+
+impl ScheduleRecord {
+    fn describe(&self) -> String {
+        let rules = self.rules.iter().map(|(name, _, keep)| format!("{keep} {name}"));
+        let exclusions = self.exclude.iter().map(|pattern| format!("without {pattern}"));
+        rules.chain(exclusions).collect::<Vec<_>>().join(", ")
+    }
+}
+
+fn describe_quota((bytes, inodes): (u64, u64)) -> String {
+    let bytes = if bytes == 0 { "unlimited bytes".into() } else { ByteSize(bytes).to_string() };
+    let files = if inodes == 0 { "unlimited".into() } else { inodes.to_string() };
+    format!("{bytes} and {files} files")
+}
+
+/// The result of [`Limits::apply`].
+#[derive(Default)]
+pub(crate) struct Applied<'a> {
+    /// One line for each quota or schedule that has changed.
+    pub(crate) changes: Vec<String>,
+    pub(crate) failures: Vec<(&'a Path, FsError)>,
 }
 
 /// Directories are identified by the inode numbers in the backup's nodes. Those outside the backup match none.
@@ -58,27 +81,50 @@ impl Limits {
         client: &Client,
         restored: &HashMap<u64, (u64, &'a Path)>,
         with_users: bool,
-    ) -> Vec<(&'a Path, FsError)> {
-        let (Client { fs, who }, mut failures) = (client, Vec::new());
-        let users = with_users.then_some((0, Path::new("/")));
+    ) -> Result<Applied<'a>> {
+        let (Client { fs, who }, mut applied) = (client, Applied::default());
+        if restored.is_empty() {
+            return Ok(applied);
+        }
+        let (users, present) = (with_users.then_some((0, Path::new("/"))), Self::read(client, "/").await?);
         // Only root may set quotas.
         for &QuotaRecord { inode, uid, bytes, inodes } in self.quotas.iter().filter(|_| who.uid == 0) {
             let Some((inode_id, path)) = (if inode == 0 { users } else { restored.get(&inode).copied() })
             else {
                 continue;
             };
-            let set =
-                fs.set_quota(who, Quota { inode_id, uid, bytes, inodes, ..Quota::default() }, false).await;
-            failures.extend(set.err().map(|error| (path, error)));
+            let old =
+                present.quotas.iter().find(|old| old.inode == inode_id && (inode != 0 || old.uid == uid));
+            let old = old.map(|old| (old.bytes, old.inodes));
+            if old == Some((bytes, inodes)) {
+                continue;
+            }
+            let subject = if inode == 0 { format!("user {uid}") } else { path.display().to_string() };
+            let (old, new) = (old.map_or("none".into(), describe_quota), describe_quota((bytes, inodes)));
+            match fs.set_quota(who, Quota { inode_id, uid, bytes, inodes, ..Quota::default() }, false).await {
+                Ok(()) => applied.changes.push(format!("the quota of {subject} from {old} to {new}")),
+                Err(error) => applied.failures.push((path, error)),
+            }
         }
-        for ScheduleRecord { inode, rules, exclude } in self.schedules.clone() {
-            let Some(&(inode_id, path)) = restored.get(&inode) else { continue };
+        for record in &self.schedules {
+            let Some(&(inode_id, path)) = restored.get(&record.inode) else { continue };
+            let record = ScheduleRecord { inode: inode_id, ..record.clone() };
+            let old = present.schedules.iter().find(|old| old.inode == inode_id);
+            if old == Some(&record) {
+                continue;
+            }
+            let (old, new) = (old.map_or("none".into(), ScheduleRecord::describe), record.describe());
+            let ScheduleRecord { rules, exclude, .. } = record;
             let rules =
                 rules.into_iter().map(|(name, interval_s, keep)| SnapshotRule { name, interval_s, keep });
             let schedule =
                 SnapshotSchedule { inode_id, rules: rules.collect(), exclude, ..Default::default() };
-            failures.extend(fs.set_snapshot_schedule(who, &schedule).await.err().map(|error| (path, error)));
+            let change = format!("the snapshot schedule of {} from {old} to {new}", path.display());
+            match fs.set_snapshot_schedule(who, &schedule).await {
+                Ok(_) => applied.changes.push(change),
+                Err(error) => applied.failures.push((path, error)),
+            }
         }
-        failures
+        Ok(applied)
     }
 }

@@ -16,6 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use tokio::runtime::Handle;
+use tokio::sync::RwLock;
 
 /// Files are cut at fixed offsets, so that the chunks of a hole are known without reading it.
 pub(crate) const CHUNK_BYTES: u64 = 4 << 20;
@@ -28,6 +29,26 @@ pub(crate) const REPAIR_ADVICE: &str = "if the object is damaged, run `ff backup
 pub(crate) type Session = rustic_core::Repository<OpenStatus>;
 pub(crate) type Indexed = rustic_core::Repository<IndexedFullStatus>;
 
+/// Each operation's thread holds this for reading.
+static RUNNING: RwLock<()> = RwLock::const_new(());
+
+/// Waits until all operations of this process have ended. One whose future was dropped continues until it has released its
+/// lock and its snapshot.
+pub async fn wait_for_operations() {
+    drop(RUNNING.write().await);
+}
+
+/// Replaces the library's message about a blob that cannot be decrypted or decompressed.
+pub(crate) fn reword(message: &str) -> String {
+    match message.strip_prefix("error processing Pack:").and_then(|rest| rest.split(' ').next()) {
+        Some(pack) => format!("pack {pack} is damaged; run `ff backup repair-repository --read-data`"),
+        None if message.starts_with("Data decryption failed") => {
+            "it is damaged, and cannot be decrypted".into()
+        }
+        None => message.trim_end_matches('.').into(),
+    }
+}
+
 /// The conversion of the library's errors, whose own text has several paragraphs.
 pub(crate) trait Concise<T> {
     fn concise(self) -> Result<T>;
@@ -38,7 +59,7 @@ impl<T> Concise<T> for RusticResult<T> {
         self.map_err(|error| {
             let text = error.display_log();
             let text = text.strip_prefix("Error: ").unwrap_or(&text);
-            anyhow!("{}", text.split(" (kind: ").next().unwrap_or(text).trim_end_matches('.'))
+            anyhow!("{}", reword(text.split(" (kind: ").next().unwrap_or(text)))
         })
     }
 }
@@ -166,7 +187,9 @@ impl Repository {
         let health = Arc::new(Health::new());
         let _cancellation = Cancellation(health.clone());
         let operation = Operation { repository: self.clone(), health, runtime: Handle::current() };
+        let running = RUNNING.read().await;
         tokio::task::spawn_blocking(move || {
+            let _running = running;
             // The library replaces the cause of a failed write with that of a closed channel.
             work(&operation).or_else(|error| operation.health.check().and(Err(error)))
         })

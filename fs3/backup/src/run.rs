@@ -18,7 +18,7 @@ use crate::throttle::Throttle;
 use crate::walk::Walk;
 use anyhow::{Context as _, Result, ensure};
 use firefly_types::lock;
-use fs3_client::{CreateSnapshotRequest, Snapshot, SnapshotHold, UpdateSnapshotRequest};
+use fs3_client::{CreateSnapshotRequest, InodeKind, Snapshot, SnapshotHold, UpdateSnapshotRequest};
 use rustic_core::TreeId;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
@@ -150,7 +150,13 @@ fn take_snapshot(operation: &Operation, client: &Client, options: &RunOptions, p
         operation.repository.has_fixed_chunks,
         "cannot back up to {name}: another program created the repository; create one with `ff backup init`"
     );
-    let directory = operation.runtime.block_on(fs.resolve_directory(who, options.path.as_bytes()))?.inode_id;
+    let (path, found) = (&options.path, fs.resolve(who, options.path.as_bytes(), true));
+    let found = operation.runtime.block_on(found).with_context(|| format!("cannot back up {path}"))?;
+    ensure!(
+        found.kind() == InodeKind::Directory,
+        "cannot back up {path}: it is not a directory; give the directory that contains it"
+    );
+    let directory = found.inode_id;
     adopt_packs(operation)?;
     let request = CreateSnapshotRequest {
         inode_id: directory,
@@ -220,7 +226,7 @@ impl<'a> Run<'a> {
         // A diff omits what its caller may not list, and another user's backup may have that.
         let Some(old) = old.filter(|old| old.uid == self.snapshot.uid) else { return Ok(None) };
         let differences = runtime.block_on(client.fs.diff_snapshots(&client.who, old.id, self.snapshot.id));
-        let Ok(differences) = differences.inspect_err(|error| tracing::warn!(%error, "comparing all files"))
+        let Ok(differences) = differences.inspect_err(|error| tracing::info!(%error, "comparing all files"))
         else {
             return Ok(None);
         };

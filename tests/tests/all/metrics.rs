@@ -3,7 +3,9 @@
 
 use firefly_endpoint::discovered_address;
 use firefly_local::Shape;
-use firefly_metrics::names::{ALL, BACKUP_AGE, PROBE_UNANSWERED};
+use firefly_metrics::names::{
+    ALL, BACKUP_AGE, FILE_BACKUP_AGE, FILE_BACKUP_CHECK_AGE, FILE_BACKUP_UNHEALTHY, PROBE_UNANSWERED,
+};
 use firefly_tests::{Cluster, eventually, observe, project};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,6 +60,11 @@ fn endpoints(cluster: &Cluster) -> BTreeMap<String, String> {
     files
         .filter_map(|file| Some((file.file_stem()?.to_str()?.to_owned(), discovered_address(&file)?)))
         .collect()
+}
+
+/// The metrics of one of the cluster's processes.
+pub(crate) fn scrape(cluster: &Cluster, process: &str) -> String {
+    get(&endpoints(cluster)[process], "/metrics", "*/*").1
 }
 
 /// Lines without their values.
@@ -117,7 +124,9 @@ fn every_process_exports_the_documented_metrics_and_no_user_data() {
     }
     let missing = known.iter().filter(|name| !exported.contains(**name) && !name.starts_with("DCGM"));
     // There is no backup here, and no other host to probe.
-    assert_eq!(missing.collect::<Vec<_>>(), [&BACKUP_AGE.name, &PROBE_UNANSWERED.name]);
+    let absent =
+        [&BACKUP_AGE, &FILE_BACKUP_AGE, &FILE_BACKUP_CHECK_AGE, &FILE_BACKUP_UNHEALTHY, &PROBE_UNANSWERED];
+    assert_eq!(missing.collect::<Vec<_>>(), absent.map(|metric| &metric.name));
     let managers: Vec<&str> =
         ["manager", "manager-2", "manager-3"].map(|name| readiness[name].trim()).to_vec();
     assert_eq!(managers.iter().filter(|printed| **printed == "manager: leads").count(), 1, "{managers:?}");

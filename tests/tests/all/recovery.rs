@@ -94,6 +94,7 @@ fn a_schedule_repairs_damaged_files_and_recovers_a_single_machine() {
     assert_eq!(cluster.status()["file_backup"], Value::Null);
     let set = |args: &[&str]| cluster.ff(&[&["backup", "schedule", "set"], args].concat());
     set(&[repository, "--exclude", "/a/*"]).fails(1, "cannot exclude");
+    set(&[repository, "--exclude", mount.join("k").to_str().unwrap()]).fails(1, "use /k");
     set(&[repository]).fails(1, "--recovery-file");
     set(&[repository, "--recovery-file", mount.join("file").to_str().unwrap()])
         .fails(1, "lost with the cluster");
@@ -101,6 +102,10 @@ fn a_schedule_repairs_damaged_files_and_recovers_a_single_machine() {
     set(&[repository, "--recovery-file", file, "--nodes", "2"]).ok();
     let is_backed_up = || cluster.status()["file_backup"]["healthy"] == true;
     eventually_within(BACKUP_TIMEOUT, "the first backup and its check", is_backed_up);
+    let metrics = crate::metrics::scrape(&cluster, "meta");
+    for line in ["age_seconds ", "check_age_seconds ", "unhealthy 0"] {
+        assert!(metrics.contains(&format!("\nfirefly_file_backup_{line}")), "{metrics}");
+    }
     let backed_up = describe(&mount);
 
     let mtime = fs::metadata(mount.join("changed")).unwrap().modified().unwrap();
@@ -129,8 +134,13 @@ fn a_schedule_repairs_damaged_files_and_recovers_a_single_machine() {
     successor.ff(&recover).fails(1, "it is running");
     cluster.ff(&recover).fails(1, "it holds a cluster");
     cluster.ff(&["backup", "recover"]).fails(1, "not created by a recovery");
+    let older = json_of(&cluster, &["backup", "list"])["backups"][0]["id"].take();
+    cluster.ff(&["backup", "schedule", "run"]).ok();
+    let newer = json_of(&cluster, &["backup", "list"])["backups"][1]["id"].take();
+    let [older, newer] = [&older, &newer].map(|id| &id.as_str().unwrap()[..8]);
     drop(cluster);
-    successor.ff(&recover).ok();
+    successor.ff(&[&recover[..], &["--repo", report]].concat()).fails(1, "location with --repo");
+    successor.ff(&[&recover[..], &["--backup-id", older]].concat()).ok();
     successor.ff(&["status", "--check"]).fails(1, "ff backup recover");
     successor.ff(&["backup", "schedule", "run"]).fails(1, "not finished");
     let notes = successor.ff(&["backup", "recover", "--report", report]).ok();
@@ -140,6 +150,15 @@ fn a_schedule_repairs_damaged_files_and_recovers_a_single_machine() {
     fs::remove_file(mount.join("intact")).unwrap();
     successor.ff(&["backup", "recover", "--report", report]).ok();
     assert!(!mount.join("intact").exists(), "a finished recovery must not restore files again");
+
+    // The successor's backup is the newest, but it lacks the original cluster's last changes.
+    successor.ff(&["backup", "schedule", "run"]).ok();
+    assert!(successor.ff(&["backup", "list"]).ok().contains("CLUSTER"));
+    let third = Cluster::laid_out(&shape);
+    fs::remove_dir_all(third.local.state()).unwrap();
+    let refused = third.ff(&recover);
+    assert!(refused.err.contains(&format!("recovered from backup {older}\n  {newer}")), "{}", refused.err);
+    refused.fails(1, "--backup-id");
 }
 
 /// Trains one epoch at a time, up to the number in the file `$1`. `$0` is the directory of its checkpoints.

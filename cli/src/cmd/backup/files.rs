@@ -1,14 +1,18 @@
 //! The `ff backup` commands that work directly on a repository.
 
 use super::options::{PartArgs, RepositoryArgs};
+use crate::cmd::mount_paths::{client_of, refuse_mount_paths, warn_about_exclusions};
 use crate::date::moment;
 use anyhow::{Context as _, Result, bail, ensure};
 use firefly_console::plural;
 use firefly_console::table::table;
-use firefly_context::Global;
+use firefly_context::{Context, Global};
+use firefly_store::BackupPlace;
 use firefly_types::ByteSize;
+use firefly_types::text::visible;
 use fs3_backup::{
-    Backup, CheckOptions, Client, Failure, ForgetOptions, Repository, RestoreOptions, RunOptions, RunReport,
+    Backup, CheckOptions, Client, Failure, ForgetOptions, Method, RepairReport, Repository, RestoreOptions,
+    RunOptions, RunReport,
 };
 use fs3_vfs::Vfs;
 use serde::Serialize;
@@ -129,11 +133,14 @@ fn absolute(path: impl AsRef<Path>) -> PathBuf {
     Path::new("/").join(path).components().collect()
 }
 
-/// Runs `work` with a client and the cluster's ID, and ends the session.
-async fn with_client<T>(global: &Global, work: impl AsyncFnOnce(&Client, String) -> Result<T>) -> Result<T> {
+/// Runs `work` with a client, and ends the session.
+async fn with_client<T>(
+    global: &Global,
+    work: impl AsyncFnOnce(&Client, &Context) -> Result<T>,
+) -> Result<T> {
     let (context, fs) = Vfs::connect_command(global, "ff backup").await?;
-    let client = Client { fs: fs.client().clone(), who: fs.credentials().clone() };
-    let (result, closed) = (work(&client, context.cluster.cluster_id.clone()).await, fs.shutdown().await);
+    let client = client_of(&fs);
+    let (result, closed) = (work(&client, &context).await, fs.shutdown().await);
     let value = result?;
     closed?;
     Ok(value)
@@ -148,25 +155,27 @@ fn failure_lines(failures: &[Failure]) -> String {
 }
 
 fn backup_table(backups: &[Backup]) -> String {
-    let mut table = table(&["ID", "TIME", "DIRECTORY", "STATE", "TAGS"]);
+    let has_several_clusters = backups.iter().any(|backup| backup.cluster != backups[0].cluster);
+    let columns = if has_several_clusters { 6 } else { 5 };
+    let mut table = table(&["ID", "TIME", "DIRECTORY", "STATE", "TAGS", "CLUSTER"][..columns]);
     for backup in backups {
         let state = match backup.failure_count {
             0 => "complete".into(),
             count => format!("incomplete: lacks {}", plural(count, "file")),
         };
-        table.add_row([
-            backup.short_id(),
-            &moment(backup.time_ms),
-            &backup.path,
-            &state,
-            &backup.tags.join(","),
-        ]);
+        let (time, tags) = (moment(backup.time_ms), backup.tags.join(","));
+        let row: [&str; 6] = [backup.short_id(), &time, &backup.path, &state, &tags, &backup.cluster];
+        table.add_row(row[..columns].to_vec());
     }
     table.to_string()
 }
 
 pub(super) async fn init(repository: &RepositoryArgs, global: &Global) -> Result<()> {
     let destination = repository.destination(global).await?;
+    // The command also works on a machine without a cluster.
+    if let (BackupPlace::Folder(dir), Ok(context)) = (&destination.place, global.open()) {
+        firefly_recovery::check_outside(&context, dir)?;
+    }
     Repository::init(&destination).await?;
     let place = destination.place.to_string();
     say(global, &json!({ "repository": place }), || {
@@ -177,7 +186,10 @@ pub(super) async fn init(repository: &RepositoryArgs, global: &Global) -> Result
 pub(super) async fn run(args: RunArgs, global: &Global) -> Result<()> {
     let RunArgs { dir: path, repository, exclude, tag: tags, full, parts } = args;
     let (part, repository) = (parts.part()?, repository.open(global).await?);
-    let report = with_client(global, async |client, cluster| {
+    let report = with_client(global, async |client, context| {
+        refuse_mount_paths(context, client, &[&path]).await?;
+        warn_about_exclusions(client, &path, &exclude).await;
+        let cluster = context.cluster.cluster_id.clone();
         let options = RunOptions { path, exclude, tags, cluster, full, ..RunOptions::default() };
         match &part {
             Some(part) => repository.run_as_part(client, &options, part).await,
@@ -189,11 +201,12 @@ pub(super) async fn run(args: RunArgs, global: &Global) -> Result<()> {
             "this part is uploaded; part 0 finishes the backup".into()
         });
     };
-    let RunReport { backup, transfer, .. } = &report;
+    let RunReport { backup, transfer, method } = &report;
     say(global, &report, || {
         let (files, read) = (plural(transfer.files_read, "file"), ByteSize(transfer.bytes_read));
         let (id, added) = (backup.short_id(), ByteSize(transfer.bytes_added));
-        format!("backup {id} of {}: read {files} ({read}), added {added}", backup.path)
+        let compared = if *method == Method::Walk { "compared all files, " } else { "" };
+        format!("backup {id} of {}: {compared}read {files} ({read}), added {added}", backup.path)
     })?;
     let (count, lines) = (plural(backup.failure_count, "file"), failure_lines(&backup.failures));
     ensure!(
@@ -228,31 +241,57 @@ fn read_paths(file: &Path) -> Result<Vec<PathBuf>> {
 pub(super) async fn restore(args: RestoreArgs, global: &Global) -> Result<()> {
     let RestoreArgs { mut paths, repository, paths_from, backup, to, resume, overwrite, parts } = args;
     paths.extend(paths_from.as_deref().map(read_paths).transpose()?.into_iter().flatten());
+    let given: Vec<_> = paths.iter().chain(&to).cloned().collect();
     let (paths, to) = (paths.iter().map(absolute).collect(), to.map(absolute));
     let options = RestoreOptions { paths, to, resume, overwrite, part: parts.part()? };
     let (repository, first) =
         (repository.open(global).await?, options.paths.first().map(|path| path.to_string_lossy()));
-    let backup = repository.find(backup.as_deref(), first.as_deref()).await?;
-    let report =
-        with_client(global, async |client, _| repository.restore(client, &backup, &options).await).await?;
+    let (backup, report) = with_client(global, async |client, context| {
+        refuse_mount_paths(context, client, &given).await?;
+        let cluster = Some(context.cluster.cluster_id.as_str());
+        let backup = repository.find(backup.as_deref(), first.as_deref(), cluster).await?;
+        let report = repository.restore(client, &backup, &options).await?;
+        Ok((backup, report))
+    })
+    .await?;
     say(global, &report, || {
         let (files, bytes) = (plural(report.files, "file"), ByteSize(report.bytes));
-        let skipped = if resume { format!("; {} were there already", report.skipped) } else { String::new() };
-        format!(
-            "restored {files} ({bytes}) from backup {} of {}{skipped}",
-            backup.short_id(),
-            moment(backup.time_ms)
-        )
+        let destination = match (&options.to, &options.paths[..]) {
+            (Some(path), _) | (None, [path]) => path.display().to_string(),
+            (None, []) => backup.path.clone(),
+            (None, _) => "their original paths".into(),
+        };
+        let (id, time) = (backup.short_id(), moment(backup.time_ms));
+        let mut text = format!("restored {files} ({bytes}) to {destination} from backup {id} of {time}");
+        if resume {
+            text += &format!("; {} were there already", report.skipped);
+        }
+        if report.attributes_restored > 0 {
+            text += &format!(
+                "\nrestored the attributes of {}",
+                plural(report.attributes_restored, "existing file")
+            );
+        }
+        for change in &report.changed_settings {
+            text += &format!("\nchanged {}", visible(change));
+        }
+        text
     })?;
-    if !report.failures.is_empty() {
-        bail!("cannot restore {}:{}", plural(report.failures.len(), "path"), failure_lines(&report.failures));
+    let error = "it exists and differs from the backup; use --overwrite to replace it";
+    let kept = report.kept.into_iter().map(|path| Failure { path, error: error.into() });
+    let failures: Vec<_> = report.failures.into_iter().chain(kept).collect();
+    if !failures.is_empty() {
+        bail!("cannot restore {}:{}", plural(failures.len(), "path"), failure_lines(&failures));
     }
     Ok(())
 }
 
 pub(super) async fn check(args: CheckArgs, global: &Global) -> Result<()> {
     let (repository, dir) = (args.repository.open(global).await?, args.dir.map(absolute));
-    let backup = repository.find(args.backup.as_deref(), dir.as_deref().and_then(Path::to_str)).await?;
+    let cluster = global.open().ok().map(|context| context.cluster.cluster_id.clone());
+    let backup = repository
+        .find(args.backup.as_deref(), dir.as_deref().and_then(Path::to_str), cluster.as_deref())
+        .await?;
     let options = CheckOptions { sample: args.sample, read_data: args.read_data };
     let report = match args.no_compare {
         true => repository.check(None, &backup, &options).await?,
@@ -277,7 +316,7 @@ pub(super) async fn check(args: CheckArgs, global: &Global) -> Result<()> {
 pub(super) async fn forget(args: ForgetArgs, global: &Global) -> Result<()> {
     let (repository, mut ids) = (args.repository.open(global).await?, Vec::new());
     for id in &args.ids {
-        ids.push(repository.find(Some(id), None).await?.id);
+        ids.push(repository.find(Some(id), None, None).await?.id);
     }
     let options = ForgetOptions {
         keep_last: args.keep_last.unwrap_or(0),
@@ -305,13 +344,33 @@ pub(super) async fn forget(args: ForgetArgs, global: &Global) -> Result<()> {
 }
 
 pub(super) async fn repair(repository: &RepositoryArgs, read_data: bool, global: &Global) -> Result<()> {
-    let lost = repository.open(global).await?.repair(read_data).await?;
-    say(global, &json!({ "lost": lost }), || match lost.len() {
-        0 => "no object is damaged or missing".into(),
-        count => format!(
-            "{} damaged or missing; run `ff backup run` and then `ff backup check`:{}",
-            plural(count, "object"),
-            indented(lost.iter().cloned())
-        ),
+    let report = repository.open(global).await?.repair(read_data).await?;
+    let RepairReport { lost, salvaged_blobs, damaged_backups } = &report;
+    say(global, &report, || {
+        let mut text = match lost.len() {
+            0 if read_data => "no object is damaged or missing".into(),
+            0 => "the index and the list of backups are intact, and no pack is missing or truncated".into(),
+            count => {
+                format!("{} damaged or missing:{}", plural(count, "object"), indented(lost.iter().cloned()))
+            }
+        };
+        if *salvaged_blobs > 0 {
+            text +=
+                &format!("\ncopied {} from damaged packs to new ones", plural(salvaged_blobs, "intact blob"));
+        }
+        if !damaged_backups.is_empty() {
+            text += &format!(
+                "\ndata are missing from {}; run `ff backup run` to upload what fs3 still has, and then `ff backup \
+                 check`:{}",
+                plural(damaged_backups.len(), "backup"),
+                indented(damaged_backups.iter().cloned())
+            );
+        } else if !lost.is_empty() {
+            text += "\nno remaining backup lacks data";
+        }
+        if !read_data {
+            text += "\nthe contents of the packs were not verified; add --read-data for that";
+        }
+        text
     })
 }

@@ -48,7 +48,7 @@ pub enum BackupCommand {
     /// The rules apply to each directory's complete backups, and their results add up. The newest complete
     /// backup always stays, unless it is named by its ID.
     Forget(files::ForgetArgs),
-    /// Set damaged objects of the repository aside, so that the next backup uploads their data again
+    /// Set damaged objects of the repository aside and keep their intact data, so that the next backup uploads the rest
     RepairRepository {
         #[command(flatten)]
         repository: RepositoryArgs,

@@ -73,7 +73,11 @@ impl RepositoryArgs {
     }
 
     pub(super) async fn open(&self, global: &Global) -> Result<Repository> {
-        Repository::open(&self.destination(global).await?).await
+        let destination = self.destination(global).await?;
+        match self.recovery_file {
+            Some(_) => firefly_recovery::open_repository(&destination).await,
+            None => Repository::open(&destination).await,
+        }
     }
 }
 

@@ -5,11 +5,14 @@ use crate::date::moment;
 use anyhow::{Result, ensure};
 use firefly_console::plural;
 use firefly_context::Global;
-use firefly_recovery::{Cluster, JobReport, Losses, RepairOptions, Repaired, Verdict};
+use firefly_recovery::{Cluster, JobReport, Losses, Outcome, RepairOptions, Repaired, Verdict};
 use firefly_types::text::visible;
 use fs3_backup::Repository;
 use serde_json::json;
 use std::path::{Path, PathBuf};
+
+/// The report file has the other paths.
+const MAX_SHOWN: usize = 10;
 
 /// Finish the recovery of a lost cluster: restore all files, list what is missing, and release the jobs
 ///
@@ -32,11 +35,18 @@ pub(super) async fn recover(args: &RecoverArgs, cluster: &Cluster, global: &Glob
         return Ok(());
     }
     let backup = format!("backup {:.8} of {} UTC", outcome.backup, moment(outcome.backup_unix_ms));
+    print_lost(&outcome, &args.report);
     match outcome.restored_files {
+        Some(files) if outcome.skipped_files > 0 => println!(
+            "Restored {} from {backup}, in addition to {} from an earlier attempt.",
+            plural(files, "file"),
+            outcome.skipped_files
+        ),
         Some(files) => println!("Restored {} from {backup}.", plural(files, "file")),
         None => println!("The files of {backup} were restored earlier."),
     }
     outcome.losses.iter().for_each(|losses| print_losses(losses, &args.report));
+    print_kept(&outcome);
     print_jobs(&outcome.jobs);
     println!("\nNote: snapshots, the trash and job logs are not in a backup.");
     outcome.notes.iter().for_each(|note| println!("Note: {}.", visible(note)));
@@ -46,9 +56,35 @@ pub(super) async fn recover(args: &RecoverArgs, cluster: &Cluster, global: &Glob
     Ok(())
 }
 
+fn print_lost(Outcome { lost, .. }: &Outcome, report: &Path) {
+    if !lost.is_empty() {
+        println!(
+            "LOST: {} could not be restored ({} lists all):",
+            plural(lost.len(), "path"),
+            report.display()
+        );
+        for failure in lost.iter().take(MAX_SHOWN) {
+            println!("  {}: {}", visible(&failure.path), visible(&failure.error));
+        }
+        println!(
+            "An older backup may have them: see `ff backup list`, and `ff backup restore PATH --backup ID`.\n"
+        );
+    }
+}
+
+fn print_kept(Outcome { kept, backup, .. }: &Outcome) {
+    if !kept.is_empty() {
+        println!("\nKept {} that had changed in this cluster:", plural(kept.len(), "file"));
+        kept.iter().take(MAX_SHOWN).for_each(|path| println!("  {}", visible(path)));
+        println!(
+            "For the backup's version, run `ff backup restore PATH --backup {backup:.8} --to NEW-PATH`."
+        );
+    }
+}
+
 fn print_losses(losses: &Losses, report: &Path) {
     println!(
-        "\nCompared with the metadata of {} UTC ({} has all paths):",
+        "\nChanges after the backup, according to the metadata of {} UTC ({} has all paths):",
         moment(losses.unix_ms),
         report.display()
     );

@@ -8,6 +8,7 @@ mod writer;
 use crate::browse::Browser;
 use crate::catalog::{Backup, Failure, in_parallel};
 use crate::content::Client;
+use crate::limits::Applied;
 use crate::lock::Lock;
 use crate::parts::{Message, Part, Share};
 use crate::repository::{Operation, Repository};
@@ -50,7 +51,13 @@ pub struct RestoreReport {
     pub bytes: u64,
     /// Entries that had been restored already.
     pub skipped: u64,
-    /// What was not restored.
+    /// Those of the skipped entries that got the backup's attributes back.
+    pub attributes_restored: u64,
+    /// Existing files that differ from the backup, and were not replaced.
+    pub kept: Vec<String>,
+    /// One line for each quota or snapshot schedule that the restore changed.
+    pub changed_settings: Vec<String>,
+    /// What could not be restored.
     pub failures: Vec<Failure>,
 }
 
@@ -250,6 +257,8 @@ fn restore(
         report.files += other.files;
         report.bytes += other.bytes;
         report.skipped += other.skipped;
+        report.attributes_restored += other.attributes_restored;
+        report.kept.extend(other.kept);
         report.failures.extend(other.failures);
     }
     in_parallel(&directories, WORKERS, |(target, inode)| writer.finish_directory(target, inode));
@@ -257,9 +266,11 @@ fn restore(
     let restored =
         directories.iter().map(|(target, inode)| (target.node.meta.inode, (inode.inode_id, &*target.path)));
     let is_everything = options.paths.iter().all(|path| path == Path::new("/")) && options.to.is_none();
-    let failures =
-        operation.runtime.block_on(backup.record.limits.apply(client, &restored.collect(), is_everything));
+    let Applied { changes, failures } =
+        operation.runtime.block_on(backup.record.limits.apply(client, &restored.collect(), is_everything))?;
     let mut report = lock(&writer.report).clone();
+    report.changed_settings = changes;
+    report.kept.sort();
     report.failures.extend(failures.into_iter().map(|(path, error)| Failure::new(path, error)));
     let is_selected = |lacking: &&Failure| {
         let overlaps =

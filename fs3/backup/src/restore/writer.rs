@@ -12,6 +12,7 @@ use fs3_client::{
     Durability, File, FsError, Inode, InodeKind, NewNode, OpenMode, SetAttr, SetTime, symlink_target,
 };
 use rustic_core::repofile::{Node, NodeType};
+use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -117,15 +118,45 @@ impl Writer<'_> {
         }
     }
 
-    /// Only root restores owners and privileged attributes. A refused extended attribute does not stop the others.
+    /// Only root restores privileged extended attributes.
+    fn may_set(&self, name: &[u8]) -> bool {
+        self.client.who.uid == 0 || !(name.starts_with(b"trusted.") || name.starts_with(b"security."))
+    }
+
+    /// The node's owner and group, as far as the user may set them.
+    fn owner(&self, node: &Node) -> (Option<u32>, Option<u32>) {
+        let who = &self.client.who;
+        let is_member = |gid: &u32| who.uid == 0 || *gid == who.gid || who.groups.contains(gid);
+        (node.meta.uid.filter(|_| who.uid == 0), node.meta.gid.filter(is_member))
+    }
+
+    /// Gives a skipped file the backup's attributes. An equal file keeps its change time, so the next backup skips it.
+    fn reset_attributes(&self, inode: &Inode, node: &Node) -> Result<()> {
+        let (Client { fs, who }, id, (uid, gid)) = (self.client, inode.inode_id, self.owner(node));
+        let present = self.operation.runtime.block_on(self.client.xattrs(id))?;
+        let [present, wanted] = [present, node::xattrs(node)].map(|xattrs| {
+            xattrs.into_iter().filter(|(name, _)| self.may_set(name)).collect::<BTreeMap<_, _>>()
+        });
+        let has_owner = uid.is_none_or(|uid| uid == inode.uid) && gid.is_none_or(|gid| gid == inode.gid);
+        let has_mode = node.is_symlink() || (inode.mode ^ node::mode(node)) & 0o7777 == 0;
+        if has_owner && has_mode && present == wanted {
+            return Ok(());
+        }
+        // `set_attributes` removes the ACL.
+        for name in present.keys().filter(|name| !wanted.contains_key(*name) && *name != ACCESS_ACL) {
+            self.wait(fs.removexattr(who, id, name))?;
+        }
+        self.set_attributes(inode, node)?;
+        lock(&self.report).attributes_restored += 1;
+        Ok(())
+    }
+
+    /// A refused extended attribute does not stop the others.
     fn set_attributes(&self, inode: &Inode, node: &Node) -> Result<()> {
         let (Client { fs, who }, id, meta) = (self.client, inode.inode_id, &node.meta);
-        let (is_root, mode, mut xattrs) = (who.uid == 0, node::mode(node), node::xattrs(node));
-        xattrs.retain(|(name, _)| {
-            is_root || !(name.starts_with(b"trusted.") || name.starts_with(b"security."))
-        });
-        let is_member = |gid: &u32| is_root || *gid == who.gid || who.groups.contains(gid);
-        let (uid, gid) = (meta.uid.filter(|_| is_root), meta.gid.filter(is_member));
+        let (mode, mut xattrs) = (node::mode(node), node::xattrs(node));
+        xattrs.retain(|(name, _)| self.may_set(name));
+        let (uid, gid) = self.owner(node);
         let mut change = SetAttr { uid, gid, ..SetAttr::default() };
         // A change of owner clears the set-ID bits and capabilities, so it comes before them.
         if mode & 0o6000 != 0 || !xattrs.is_empty() {
@@ -172,14 +203,15 @@ impl Writer<'_> {
                 return;
             }
             match self.name(target, restored) {
-                Ok(inode) => restored = Some(inode),
+                Ok(inode) => restored = inode.or(restored),
                 Err(error) => self.fail(&target.path, &error),
             }
         }
     }
 
-    /// Restores one name, as a link to `restored` if that is given. Returns the inode number.
-    fn name(&self, target: &Target, restored: Option<u64>) -> Result<u64> {
+    /// Restores one name, as a link to `restored` if that is given. Returns the inode number, or `None` if another file
+    /// keeps the name.
+    fn name(&self, target: &Target, restored: Option<u64>) -> Result<Option<u64>> {
         let (Client { fs, who }, RestoreOptions { resume, overwrite, .. }) = (self.client, self.options);
         let existing =
             match (*resume || *overwrite).then(|| self.wait(fs.lookup(who, target.parent, target.name()))) {
@@ -188,12 +220,16 @@ impl Writer<'_> {
             };
         if let Some(inode) = &existing {
             if *resume && is_restored(inode, &target.node) && restored.is_none_or(|id| id == inode.inode_id) {
+                if *overwrite {
+                    self.reset_attributes(inode, &target.node)?;
+                }
                 lock(&self.report).skipped += 1;
-                return Ok(inode.inode_id);
+                return Ok(Some(inode.inode_id));
             } else if inode.kind() == InodeKind::Directory {
                 bail!("a directory has its name; move that away");
             } else if !overwrite && !is_unfinished(inode) {
-                bail!("it exists and differs from the backup; use --overwrite to replace it");
+                lock(&self.report).kept.push(target.path.display().to_string());
+                return Ok(None);
             }
         }
         let id = match restored {
@@ -202,7 +238,7 @@ impl Writer<'_> {
             None => self.special_file(target, existing.is_some())?,
         };
         lock(&self.report).files += 1;
-        Ok(id)
+        Ok(Some(id))
     }
 
     fn link(&self, id: u64, target: &Target, replaces: bool) -> Result<()> {

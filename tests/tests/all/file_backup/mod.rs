@@ -92,6 +92,8 @@ fn every_kind_of_file_is_restored_by_ff_and_by_restic() {
     let Some(site) = has_restic().then(Site::start) else { return };
     fill(&site);
     site.cluster.ff(&["fs", "quota", "set", "/data/sub", "--files", "301"]).ok();
+    let mount = site.mount.display();
+    site.backup(&format!("init --repo {mount}/repo")).fails(1, "lost with the cluster");
     site.json("init");
     assert_eq!(site.json("run /data")["method"], "first");
     site.shell("echo more >> data/sub/deep/link");
@@ -99,10 +101,35 @@ fn every_kind_of_file_is_restored_by_ff_and_by_restic() {
     assert_eq!(work(&site.json("run /data")), json!(["diff", 3, 2]));
     assert_eq!(snapshots(&site).len(), 1);
 
+    site.backup(&format!("restore --to {mount}/copy")).fails(1, "use /copy");
     site.json("restore --to /copy");
+    site.shell("chmod 600 copy/like-a-tree; chown 7 copy/closed");
+    set_xattr(&site.mount.join("copy/sparse"), b"user.added", b"later");
+    site.cluster.ff(&["fs", "quota", "set", "/copy/sub", "--files", "302"]).ok();
+    let again = site.json("restore --to /copy --resume --overwrite");
+    assert_eq!(json!([again["files"], again["attributes_restored"]]), json!([0, 3]));
+    assert!(again["changed_settings"][0].as_str().unwrap().contains("302 files to"), "{again}");
     site.assert_equal("data", "copy");
     let quotas = site.cluster.ff(&["fs", "quota", "ls"]).ok();
     assert!(quotas.lines().any(|line| line.contains("/copy/sub") && line.contains("301")), "{quotas}");
+    assert_restic_restores(&site);
+
+    // The largest pack starts with the blob of one small file, and has those of other files.
+    let pack = &site.objects("data")[0];
+    let mut bytes = fs::read(pack).unwrap();
+    bytes[20] ^= 1;
+    fs::write(pack, bytes).unwrap();
+    let restore = |to: &str| {
+        let report: Value = serde_json::from_str(&site.backup(&format!("restore --to {to}")).out).unwrap();
+        assert_eq!(report["failures"].as_array().unwrap().len(), 1, "{report}");
+        report
+    };
+    let before = restore("/before");
+    assert!(before["failures"][0]["error"].as_str().unwrap().contains("is damaged"), "{before}");
+    let repaired = site.json("repair-repository --read-data");
+    assert_eq!(repaired["damaged_backups"].as_array().unwrap().len(), 2, "{repaired}");
+    assert_eq!(restore("/after")["files"], before["files"]);
+    site.json("run /data");
     assert_restic_restores(&site);
 }
 

@@ -31,7 +31,6 @@ pub(super) fn to_json(snapshot: &Snapshot) -> Value {
         "rule": (!snapshot.rule.is_empty()).then_some(&snapshot.rule),
         "protected": snapshot.is_protected,
         "temporary": snapshot.is_temporary,
-        "deleted": snapshot.is_deleted,
         "holds": holds.collect::<Value>(),
         "exclusive_bytes": snapshot.exclusive_bytes,
     })
@@ -53,7 +52,6 @@ async fn current_path(fs: &Vfs, snapshot: &Snapshot) -> Result<Option<String>> {
 
 fn notes(snapshot: &Snapshot, current: Option<&str>) -> String {
     let flags = [
-        (snapshot.is_deleted, "being deleted"),
         (snapshot.is_protected, "protected"),
         (snapshot.is_temporary, "temporary"),
         (current.is_none(), "directory deleted"),
@@ -76,6 +74,7 @@ async fn select(fs: &Vfs, dir: Option<&str>) -> Result<Vec<(Snapshot, Option<Str
     if dir.is_some() && live.is_some() {
         found.extend(client.snapshots(who, live, true).await?.into_iter().map(|one| (one.id, (one, true))));
     }
+    found.retain(|_, (snapshot, _)| !snapshot.is_deleted);
     let (mut paths, mut selected) = (HashMap::new(), Vec::new());
     for (snapshot, contains_dir) in found.into_values() {
         let current = match paths.entry(snapshot.inode_id) {

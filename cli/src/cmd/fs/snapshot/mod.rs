@@ -7,9 +7,10 @@ mod restore;
 mod schedule;
 mod versions;
 
-use super::{connect, say};
+use super::say;
+use crate::cmd::mount_paths::{client_of, refuse_mount_paths, warn_about_exclusions};
 use anyhow::{Context as _, Result, anyhow, bail};
-use firefly_context::Global;
+use firefly_context::{Context, Global};
 use fs3_client::path::join;
 use fs3_client::snapshot::{DIRECTORY, is_listing, is_read_only};
 use fs3_client::{CreateSnapshotRequest, FsError, InodeKind, UpdateSnapshotRequest};
@@ -108,9 +109,35 @@ pub enum SnapshotCommand {
     Schedule(schedule::ScheduleCommand),
 }
 
+async fn check_paths(command: &SnapshotCommand, context: &Context, fs: &Vfs) -> Result<()> {
+    use {SnapshotCommand as Command, schedule::ScheduleCommand as Schedule};
+    let (paths, exclude): (Vec<&String>, &[String]) = match command {
+        Command::Create { dir, exclude, .. } | Command::Schedule(Schedule::Set { dir, exclude, .. }) => {
+            (vec![dir], exclude)
+        }
+        Command::List { dir } | Command::Schedule(Schedule::Show { dir }) => (dir.iter().collect(), &[]),
+        Command::Delete { snapshot, .. } | Command::Protect(snapshot) | Command::Unprotect(snapshot) => {
+            (vec![&snapshot.dir], &[])
+        }
+        Command::Diff { dir, .. } | Command::Schedule(Schedule::Remove { dir }) => (vec![dir], &[]),
+        Command::Versions { path } => (vec![path], &[]),
+        Command::Restore { path, to, .. } => ([path].into_iter().chain(to).collect(), &[]),
+    };
+    let client = client_of(fs);
+    refuse_mount_paths(context, &client, &paths).await?;
+    if let Some(dir) = paths.first() {
+        warn_about_exclusions(&client, dir, exclude).await;
+    }
+    Ok(())
+}
+
 /// Runs `ff fs snapshot …`.
 pub(super) async fn run(command: SnapshotCommand, global: &Global) -> Result<()> {
-    let fs = connect(global, "snapshot").await?;
+    let (context, fs) = Vfs::connect_command(global, "ff fs snapshot").await?;
+    if let Err(error) = check_paths(&command, &context, &fs).await {
+        let _ = fs.shutdown().await;
+        return Err(error);
+    }
     let result = match command {
         SnapshotCommand::Create { dir, name, exclude, protect } => {
             let new = CreateSnapshotRequest { name, exclude, is_protected: protect, ..Default::default() };
@@ -173,8 +200,17 @@ async fn delete(
 ) -> Result<()> {
     let id = names::find(fs, dir, name).await?.id;
     let snapshot = fs.client().delete_snapshot(fs.credentials(), id, force).await.map_err(cause)?;
+    // The deletion has succeeded, even if this fails.
+    let namesakes = names::namesakes(fs, dir, &snapshot).await.unwrap_or_default();
     say(global, &list::to_json(&snapshot), || {
-        format!("deleted snapshot {name:?} of {dir}; its disk space is reclaimed in the background")
+        let mut text =
+            format!("deleted snapshot {name:?} of {dir}; its disk space is reclaimed in the background");
+        for other in &namesakes {
+            text += &format!(
+                "\nsnapshot {other} has the same name, and remains: it is of another directory that was at {dir}"
+            );
+        }
+        text
     })
 }
 

@@ -112,6 +112,18 @@ pub(super) async fn find(fs: &Vfs, dir: &str, name: &str) -> Result<Snapshot> {
     }
 }
 
+/// The unique names of the other snapshots that have the name of `of`, and were taken at the path `dir`.
+pub(super) async fn namesakes(fs: &Vfs, dir: &str, of: &Snapshot) -> Result<Vec<String>> {
+    let (path, mut names) = (absolute(&components(dir)), Vec::new());
+    for other in fs.client().snapshots(fs.credentials(), None, false).await? {
+        let is_namesake = other.id != of.id && other.name == of.name && recorded_path(&other) == path;
+        if is_namesake && !other.is_deleted && is_own(fs, &other).await {
+            names.push(unique_name(&other));
+        }
+    }
+    Ok(names)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -108,6 +108,13 @@ pub(super) async fn run(
             text += &format!("\nthe former {destination} is now {kept}");
             if present.kind() == fs3_client::InodeKind::Directory {
                 text += "; its own snapshots, schedules, quotas and access keys moved with it";
+                if !snapshot.exclude.is_empty() {
+                    text += &format!(
+                        "\nthe snapshot excludes {}: such directories stay in {kept}, so move them back before \
+                         you delete it",
+                        snapshot.exclude.join(", ")
+                    );
+                }
             }
         }
         text
