@@ -129,10 +129,6 @@ pub(super) fn diff_versions_and_restore(cluster: &Cluster, mount: &Path) {
     assert_eq!(column(&json(cluster, "list /r/added"), "current_path"), json!(["/r"]));
     assert_eq!(json(cluster, "restore /r/dir old --to /dir")["names"], 4);
     shell(mount, "rm -r r");
-    // A deleted snapshot is listed until its space is freed.
-    firefly_tests::eventually("the removal of the inner snapshot", || {
-        json(cluster, "list /q").as_array().unwrap().len() == 3
-    });
     let listed = json(cluster, "list /q");
     assert_eq!(column(&listed, "protected"), json!([true, false, false]));
     assert_eq!(column(&listed, "current_path"), json!([null, null, null]));
