@@ -284,7 +284,7 @@ mod tests {
             Backup::from_file(Id::random(), file.unwrap()).unwrap()
         });
         let removed = retain(backups.collect(), &options).unwrap().removed;
-        let is_removed = |hour| removed.iter().any(|backup| backup.time_ms == hour * 3_600_000);
+        let is_removed = |hour: u64| removed.iter().any(|backup| backup.time_ms == hour * 3_600_000);
         history.chars().zip(0..).map(|(kind, hour)| if is_removed(hour) { '-' } else { kind }).collect()
     }
 
