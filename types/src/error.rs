@@ -214,7 +214,7 @@ mod tests {
     fn kinds_keep_their_wire_numbers() {
         // Pinned: a number is never given to another kind.
         let codes: Vec<u16> = ErrorKind::ALL.iter().map(|k| k.code()).collect();
-        assert_eq!(codes, (1..=27).collect::<Vec<u16>>());
+        assert_eq!(codes, (1..=28).collect::<Vec<u16>>());
         for kind in ErrorKind::ALL {
             assert_eq!(ErrorKind::from_code(kind.code()), kind);
         }
