@@ -182,7 +182,9 @@ async fn a_batch_of_small_reads_has_exact_costs() {
     {
         println!("figure: server.{name}_per_read = {:.3}", count as f64 / f64::from(READS));
     }
-    assert_eq!((costs.allocations, system_calls, costs.locks, costs.copied_bytes), (24, 1, 11, 0));
+    // The count differs by one between builds with other optimisations and features of the dependencies.
+    assert!(matches!(costs.allocations, 23 | 24), "{costs:?}");
+    assert_eq!((system_calls, costs.locks, costs.copied_bytes), (1, 11, 0));
     let (double, system_calls) = fixture.measure(&fixture.request(2 * READS, 4096, 0)).await;
     // The decoder doubles its list of reads once more.
     assert_eq!((double, system_calls), (Costs { allocations: costs.allocations + 1, ..costs }, 1));
