@@ -125,7 +125,10 @@ fn start(
     let manager = Link::open(&config.manager, &config.identity.secret)?;
     let service = Arc::new(StorageService { server: Arc::clone(&server), tasks: Tasks::new() });
     let offers = metrics::offer(&service);
+    // A single worker shares nothing, so a shard would only add a hand-off to each update.
+    let workers = tokio::runtime::Handle::current().metrics().num_workers();
     let options = ServerOptions {
+        shards: if workers > 1 { workers } else { 0 },
         pool: server.shared.pool.clone(),
         traffic: Traffic::Storage,
         ..ServerOptions::default()

@@ -52,6 +52,10 @@ impl Service for StorageService {
         true
     }
 
+    fn runs_on_shard(&self, method: u16) -> bool {
+        matches!(method, method::READ | method::READ_BATCH)
+    }
+
     fn calls(&self) -> Option<&Calls> {
         Some(&self.server.shared.calls)
     }

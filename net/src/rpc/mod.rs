@@ -39,6 +39,7 @@ mod peer;
 mod port_balance;
 mod server;
 mod serving;
+mod shards;
 
 pub use client::{Client, ClientOptions};
 pub use frame::{MAX_HEAD, MAX_PAYLOAD};
@@ -123,6 +124,12 @@ pub trait Service: Send + Sync + 'static {
     /// it must not wait or work for long. Calls with much payload in the reply are not offered.
     fn begin(&self, request: Request, later: Later) -> Option<(Request, Later)> {
         Some((request, later))
+    }
+
+    /// Whether the connection's [shard](ServerOptions::shards) runs the method. Others run on the runtime of [`Server::run`], so
+    /// that they can work for long, and start tasks that outlive the server.
+    fn runs_on_shard(&self, _method: u16) -> bool {
+        false
     }
 
     /// Whether holders of access keys may connect. The service must then check [`Request::key`] in every call.

@@ -4,6 +4,7 @@
 use super::carrier::{Carriers, Link};
 use super::info::NetInfo;
 use super::serving::{ASKING_BYTES, ASKING_UNIT, Serving, carry};
+use super::shards::Shards;
 use super::{HANDSHAKE_TIME, Identity, NetStats, STALL_TIME, Service, drive_handshake, ended};
 use crate::buf::{BufPool, Heads};
 use crate::error::HandshakeError;
@@ -12,13 +13,15 @@ use crate::handshake::{self, Purpose, Responder, Terms};
 use crate::link::tls::{self, Tls};
 use crate::link::{Counters, LinkOptions, tcp};
 use firefly_types::lock;
+use futures::FutureExt;
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -48,6 +51,8 @@ pub struct ServerOptions {
     pub traffic: Traffic,
     /// How peers are reached. Default: the process's.
     pub fabric: Fabric,
+    /// Threads that divide the connections among them. Default 0: the runtime of [`Server::run`] serves all.
+    pub shards: usize,
 }
 
 impl Default for ServerOptions {
@@ -60,6 +65,7 @@ impl Default for ServerOptions {
             grant_time: Duration::from_secs(10),
             traffic: Traffic::Control,
             fabric: Fabric::shared(),
+            shards: 0,
         }
     }
 }
@@ -103,6 +109,8 @@ pub(super) struct Shared {
     pub(super) asking: Arc<Semaphore>,
     /// Connections by number, for those who ask.
     pub(super) live: Mutex<HashMap<u64, Arc<Serving>>>,
+    /// With shards: the runtime for the calls that do not run on them.
+    pub(super) main_runtime: OnceLock<Handle>,
 }
 
 impl Shared {
@@ -113,7 +121,18 @@ impl Shared {
             if service.accepts_keys() { tls.map(|tls| tls.accepting_keys(&identity.secret)) } else { tls };
         let (heads, totals, live) = (Heads::default(), Arc::default(), Mutex::default());
         let asking = Arc::new(Semaphore::new(ASKING_BYTES / ASKING_UNIT));
-        Shared { carriers, tls, identity, service, options, heads, totals, asking, live }
+        Shared {
+            carriers,
+            tls,
+            identity,
+            service,
+            options,
+            heads,
+            totals,
+            asking,
+            live,
+            main_runtime: OnceLock::new(),
+        }
     }
 
     pub(super) fn info(&self) -> NetInfo {
@@ -126,6 +145,7 @@ impl Shared {
 /// Serves calls on one address.
 pub struct Server {
     listener: std::net::TcpListener,
+    shards: Shards,
     shared: Arc<Shared>,
 }
 
@@ -146,7 +166,8 @@ impl Server {
         // std sets SO_REUSEADDR, so a restarted server gets its port back at once.
         let listener = std::net::TcpListener::bind(addr).and_then(firefly_types::listen::with_max_backlog)?;
         listener.set_nonblocking(true)?;
-        Ok(Server { listener, shared: Arc::new(Shared::new(identity, service, options)) })
+        let shards = Shards::start(options.shards)?;
+        Ok(Server { listener, shards, shared: Arc::new(Shared::new(identity, service, options)) })
     }
 
     /// The address that clients dial.
@@ -172,7 +193,11 @@ impl Server {
     /// Serves until `stop` is cancelled, then answers what is in flight (for a few seconds at
     /// most) and returns. Needs a tokio runtime.
     pub async fn run(self, stop: CancellationToken) {
-        let Server { listener, shared } = self;
+        let Server { listener, shards, shared } = self;
+        let main_runtime = Handle::current();
+        if shared.options.shards > 0 {
+            shared.main_runtime.get_or_init(|| main_runtime.clone());
+        }
         let listener = match TcpListener::from_std(listener) {
             Ok(listener) => listener,
             Err(e) => {
@@ -189,7 +214,8 @@ impl Server {
                 Some(_) = connections.join_next() => continue,
                 () = stop.cancelled() => break,
             };
-            match accepted {
+            // The socket leaves this runtime's epoll instance, for that of its shard.
+            match accepted.and_then(|(stream, addr)| Ok((stream.into_std()?, addr))) {
                 Ok((stream, addr)) => {
                     // Over the limit the newest waits unread in the kernel: those before it either
                     // prove themselves or are closed within `handshake_time`.
@@ -197,14 +223,9 @@ impl Server {
                         room = handshakes.clone().acquire_owned() => room.expect("never closed"),
                         () = stop.cancelled() => break,
                     };
-                    connections.spawn(serve(
-                        shared.clone(),
-                        stream,
-                        addr,
-                        room,
-                        members.clone(),
-                        stop.clone(),
-                    ));
+                    let (runtime, load) = shards.least_loaded().unzip();
+                    let served = serve(shared.clone(), stream, addr, room, members.clone(), stop.clone());
+                    connections.spawn_on(served.map(|()| drop(load)), runtime.unwrap_or(&main_runtime));
                 }
                 Err(e) => {
                     // Out of descriptors, or the peer was gone already. Accepting again at once
@@ -216,12 +237,13 @@ impl Server {
         }
         drop(listener);
         while connections.join_next().await.is_some() {}
+        shards.stop().await;
     }
 }
 
 async fn serve(
     shared: Arc<Shared>,
-    mut stream: TcpStream,
+    stream: std::net::TcpStream,
     addr: SocketAddr,
     room: OwnedSemaphorePermit,
     members: Arc<Semaphore>,
@@ -243,9 +265,11 @@ async fn serve(
         heads: heads.clone(),
         class: shared.options.fabric.options().class(shared.options.traffic),
     };
-    if let Err(e) = tcp::configure(&stream, &link) {
-        return refuse(HandshakeError::Ended(e.to_string()));
-    }
+    let configure = |stream| tcp::configure(&stream, &link).map(|()| stream);
+    let mut stream = match TcpStream::from_std(stream).and_then(configure) {
+        Ok(stream) => stream,
+        Err(e) => return refuse(HandshakeError::Ended(e.to_string())),
+    };
     let mut machine = match &member {
         Ok(_) => Responder::new(terms.clone(), handshake::nonce()),
         Err(_) => Responder::full(terms.clone()),

@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -283,7 +284,9 @@ impl Serving {
             place,
         };
         let mut room = Some(incoming.room);
+        let elsewhere = self.shared.main_runtime.get().filter(|_| !self.shared.service.runs_on_shard(method));
         if !incoming.header.ask {
+            let _context = elsewhere.map(Handle::enter);
             let later = Later(Some((answer, room.take())));
             let service = &self.shared.service;
             match std::panic::catch_unwind(AssertUnwindSafe(|| service.begin(request, later))) {
@@ -305,12 +308,16 @@ impl Serving {
         });
         // Many small calls are answered without waiting for anything: a task for each would cost
         // more than they do. One that does wait, or moves much, must not hold up the next.
-        if !bulk && let Poll::Ready(result) = futures::poll!(&mut handling) {
+        if !bulk
+            && elsewhere.is_none()
+            && let Poll::Ready(result) = futures::poll!(&mut handling)
+        {
             answer.send(result, false);
             return;
         }
         let asks = incoming.header.ask;
         let me = self.clone();
+        let _context = elsewhere.map(Handle::enter);
         tokio::spawn(async move {
             if asks {
                 answer.asking = Some(me.ask(answer.reply_capacity).await);
