@@ -31,6 +31,7 @@ mod redirects;
 mod report;
 mod retry;
 mod routing;
+pub mod sealing;
 mod search;
 mod session;
 mod shutdown;

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use firefly_store::ObjectStore;
 use firefly_types::clock::unix_ms;
 use firefly_types::lock;
+use ring::digest::{SHA256, digest};
 use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
-use sha2::{Digest as _, Sha256};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -20,9 +20,14 @@ const MAX_UPLOADS: usize = 4;
 const BLOCK_BYTES: u32 = 1 << 20;
 const MAX_CACHED_BLOCKS: usize = 32;
 
+/// On processors without SHA instructions, `ring` is faster than the library's own `sha2`.
+pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
+    digest(&SHA256, bytes).as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
 /// The ID of a blob or an object with this content.
 pub(crate) fn hash(bytes: &[u8]) -> Id {
-    Id::new(Sha256::digest(bytes).into())
+    Id::new(sha256(bytes))
 }
 
 pub(crate) fn object_name(directory: &str, id: &Id) -> String {

@@ -1,13 +1,12 @@
 //! The copy of a damaged pack's intact blobs into a new pack.
 
-use crate::backend::{View, hash, object_name};
+use crate::backend::{View, hash, object_name, sha256};
 use crate::repository::Operation;
 use anyhow::Result;
 use bytes::Bytes;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{BlobType, IndexBlob, IndexFile, IndexPack};
 use rustic_core::{FileType, Id};
-use sha2::{Digest as _, Sha256};
 
 fn index_of(pack: IndexPack) -> IndexFile {
     IndexFile { packs: vec![pack], ..IndexFile::default() }
@@ -32,7 +31,7 @@ pub(crate) fn salvage(operation: &Operation, pack: &IndexPack, bytes: &Bytes) ->
     let (mut content, mut header, mut blobs) = (Vec::new(), Vec::new(), Vec::new());
     for mut blob in pack.blobs.iter().copied() {
         let Ok(plain) = reader.cat_blob(blob.tpe, blob.id.to_hex().as_str()) else { continue };
-        let digest: [u8; 32] = Sha256::digest(&plain).into();
+        let digest = sha256(&plain);
         let (start, length) = (blob.location.offset as usize, blob.location.length as usize);
         let Some(sealed) = bytes.get(start..start + length).filter(|_| Id::new(digest) == *blob.id) else {
             continue;

@@ -1,35 +1,24 @@
 //! Encryption of a job's secret environment variables. The journal, its backups and the event log hold only
 //! ciphertext.
 
+use firefly_control::sealing::{seal, unseal};
 use firefly_types::ClusterSecret;
-use firefly_types::secret::{from_hex, to_hex};
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use firefly_types::secret::to_hex;
 use scheduler_core::JobSpec;
 
-/// The length of a value's random salt in hexadecimal digits.
-const SALT_DIGITS: usize = 64;
-
-/// Each value has a key of its own, so the nonce can be constant. The key binds the value to its owner and name.
-fn key(secret: &ClusterSecret, salt: &str, user: &str, name: &str) -> Option<(LessSafeKey, Nonce)> {
-    let parts = ["firefly job variable v1", salt, user, "\0", name].map(str::as_bytes);
-    let key = UnboundKey::new(&CHACHA20_POLY1305, &secret.prove(&parts)).ok()?;
-    Some((LessSafeKey::new(key), Nonce::assume_unique_for_key([0; _])))
+/// The key binds the value to its owner and name.
+fn key(secret: &ClusterSecret, salt: &[u8], user: &str, name: &str) -> [u8; 32] {
+    secret.prove(&["firefly job variable v1", &to_hex(salt), user, "\0", name].map(str::as_bytes))
 }
 
 pub(crate) fn encrypt(secret: &ClusterSecret, user: &str, name: &str, value: &str) -> Option<String> {
-    let salt = ClusterSecret::generate().to_hex();
-    let (key, nonce) = key(secret, &salt, user, name)?;
-    let mut bytes = value.as_bytes().to_vec();
-    key.seal_in_place_append_tag(nonce, Aad::empty(), &mut bytes).ok()?;
-    Some(salt + &to_hex(&bytes))
+    seal(|salt| key(secret, salt, user, name), value.into())
 }
 
 /// The value of a job's secret variable. `None` if it has none, or if the cluster secret has changed.
 pub(crate) fn decrypt(secret: &ClusterSecret, spec: &JobSpec, name: &str) -> Option<String> {
-    let (salt, hex) = spec.encrypted_env.get(name)?.split_at_checked(SALT_DIGITS)?;
-    let (key, nonce) = key(secret, salt, &spec.user, name)?;
-    let mut bytes = from_hex(hex, usize::MAX)?;
-    String::from_utf8(key.open_in_place(nonce, Aad::empty(), &mut bytes).ok()?.to_vec()).ok()
+    let value = unseal(|salt| key(secret, salt, &spec.user, name), spec.encrypted_env.get(name)?)?;
+    String::from_utf8(value).ok()
 }
 
 #[cfg(test)]
