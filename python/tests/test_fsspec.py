@@ -721,3 +721,19 @@ def test_a_stopped_cluster_is_an_error_and_not_a_stale_read(tmp_path):
         connected.cat_file("/file")
     done = python("import fsspec, sys; fsspec.filesystem('fs3', state=sys.argv[1]).exists('/')", tmp_path)
     assert "ConnectionError" in done.stderr and "ff status" in done.stderr
+
+
+def test_a_snapshot_is_readable_hidden_and_read_only(state, fs, root):
+    fs.pipe(f"{root}/file", DATA)
+    ff(state, "fs", "snapshot", "create", root, "one")
+    fs.pipe(f"{root}/file", b"new")
+    old = f"{root}/.snapshots/one/file"
+    assert fs.cat_file(old) == DATA
+    assert fs.cat_ranges([old, old], [1, 2 << 20], [5, 3 << 20]) == [DATA[1:5], DATA[2 << 20 :]]
+    assert fs.find(root) == [f"{root}/file"]
+    assert fs.find(f"{root}/.snapshots") == [old]
+    with pytest.raises(OSError) as refused:
+        fs.pipe(old, b"other")
+    assert refused.value.errno == errno.EROFS
+    ff(state, "fs", "snapshot", "delete", root, "one")
+    assert not fs.exists(old)

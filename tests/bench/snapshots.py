@@ -16,10 +16,11 @@ from collections import defaultdict
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 import everyday
-from common import spread, table, text, write
+from common import PAUSE_SECONDS, drop_caches, spread, table, text, write
 from fsck import Cluster
 
 DIRECTORY_FILES = 1000
@@ -27,7 +28,8 @@ SNAPSHOTS = 50
 CHANGES = 100
 WRITER_PAUSE_SECONDS = 0.01
 SPACE_TIMEOUT_SECONDS = 60
-SPACE_TOLERANCE_BYTES = 1 << 20
+BLOCK_MAP_SHARE = 0.006
+"""A file's block maps take about 0.4 % of its size. They count only from a storage server's next checkpoint on."""
 
 Figures = dict[str, dict]
 
@@ -149,6 +151,10 @@ def everyday_work(ff: Path, old_ff: Path | None, work: Path, rounds: int) -> Fig
                     seconds[row, name].append(sample.seconds)
                     if (row, name) == ("untar", many):
                         snapshot(cluster, "create", "/", f"round-{number}")
+                remove = partial(everyday.run, "sh", "-c", 'rm -r "$0/tree" && sync "$0"', top)
+                seconds["rm -r of newer files", name].append(everyday.timed(files, remove).seconds)
+                # The servers delete the data in the background.
+                time.sleep(PAUSE_SECONDS)
                 row, sample = next(everyday.large_rows(top))
                 seconds[row, name].append(sample.seconds)
                 (top / "large").unlink()
@@ -167,9 +173,19 @@ def used_bytes(mount: Path) -> int:
     return (usage.f_blocks - usage.f_bfree) * usage.f_frsize
 
 
+def wait_for_space(mount: Path, limit: float) -> tuple[int, float]:
+    """Returns the used bytes once they are within the limit, and the time until then."""
+    began = time.perf_counter()
+    while (used := used_bytes(mount)) > limit:
+        if time.perf_counter() - began > SPACE_TIMEOUT_SECONDS:
+            raise SystemExit(f"{used} bytes are still used after {SPACE_TIMEOUT_SECONDS} s; the limit is {limit:.0f}")
+    return used, time.perf_counter() - began
+
+
 def reading_and_space(ff: Path, work: Path, rounds: int) -> Figures:
     with running(ff, work / "space") as (cluster, [mount]):
         live, overwrite = mount / "large", ["--rw=write", "--bs=1m", "--end_fsync=1"]
+        empty = used_bytes(mount)
         everyday.fio(live, *overwrite)
         before = used_bytes(mount)
         snapshot(cluster, "create", "/", "one")
@@ -179,17 +195,41 @@ def reading_and_space(ff: Path, work: Path, rounds: int) -> Figures:
             order = paths if number % 2 == 0 else reversed(paths)
             seconds = {path: everyday.fio(path, "--readonly", "--rw=read", "--bs=1m").seconds for path in order}
             ratios.append(seconds[paths[0]] / seconds[paths[1]])
-        held = used = used_bytes(mount)
+        held = used_bytes(mount)
         snapshot(cluster, "delete", "/", "one")
-        began = time.perf_counter()
-        while used > before + SPACE_TOLERANCE_BYTES and time.perf_counter() - began < SPACE_TIMEOUT_SECONDS:
-            used = used_bytes(mount)
-        return {
+        used, seconds_to_free = wait_for_space(mount, before * (1 + BLOCK_MAP_SHARE))
+        live.unlink()
+        left, _ = wait_for_space(mount, empty + before * BLOCK_MAP_SHARE / 10)
+        figures = {
             "read speed in a snapshot relative to the live file (target >= 0.95)": spread(ratios),
             "space with a snapshot of an overwritten file, relative to before": spread([held / before]),
             "space after deleting all snapshots, relative to before (target 1)": spread([used / before]),
-            "time until then (s)": spread([time.perf_counter() - began]),
+            "time until then (s)": spread([seconds_to_free]),
+            "space that is left after deleting the file too (KiB)": spread([(left - empty) / 1024]),
         }
+        return figures | small_reads(cluster, mount, rounds)
+
+
+def small_reads(cluster: Cluster, mount: Path, rounds: int) -> Figures:
+    """Each file is opened by its absolute path."""
+    live, names = mount / "images", [f"{nth}.jpg" for nth in range(everyday.IMAGES)]
+    live.mkdir()
+    everyday.write_images([live / name for name in names])
+    snapshot(cluster, "create", "/", "images")
+    tops, seconds = [live, mount / ".snapshots" / "images" / "images"], defaultdict[tuple[str, Path], list[float]](list)
+    for number in range(2 * rounds + 1):
+        for top in tops if number % 2 == 0 else reversed(tops):
+            drop_caches()
+            read = partial(everyday.read_images, [top / name for name in names])
+            for when in ("cold", "again"):
+                seconds[when, top].append(everyday.timed(len(names), read).seconds)
+                time.sleep(PAUSE_SECONDS if when == "cold" else 0)
+    return {
+        f"read speed of small files in a snapshot, {when} (target >= 0.95)": spread(
+            [theirs / ours for theirs, ours in zip(*(seconds[when, top] for top in tops), strict=True)]
+        )
+        for when in ("cold", "again")
+    }
 
 
 def main() -> None:

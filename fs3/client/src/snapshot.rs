@@ -5,14 +5,14 @@ use firefly_proto::meta::{Inode, InodeKind};
 use firefly_types::{ErrorKind, InodeId};
 use fs3_core::snapshots::{self, MAX_SLOT, View};
 
-pub use fs3_core::snapshots::{DIRECTORY, MAX_INODE};
+pub use fs3_core::snapshots::{DIRECTORY, MAX_INODE, PATH_TTL};
 
 /// Whether the inode is in a snapshot, or is a [`DIRECTORY`].
 pub fn is_read_only(id: u64) -> bool {
     snapshots::is_read_only(InodeId(id))
 }
 
-/// Whether the inode is a [`DIRECTORY`]. Its entries are never cached.
+/// Whether the inode is a [`DIRECTORY`]. No lease covers its entries.
 pub fn is_listing(id: u64) -> bool {
     View::split(InodeId(id)).0 == View::Listing
 }

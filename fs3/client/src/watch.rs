@@ -126,7 +126,7 @@ async fn handle_recall(shared: &Shared, recall: &Recall) {
     }
     // Order matters: a concurrent open either sees the recall or is found below.
     shared.leases.recall(id);
-    meta.delegations.recall(id).await;
+    meta.delegations.recall(id, recall.is_internal).await;
     meta.deferred_closes.flush_inode(id).await;
     if let Some(open) = shared.find(id) {
         open.stop().await;

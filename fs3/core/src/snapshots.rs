@@ -4,9 +4,14 @@
 //! leases and caches tell the versions of a file apart without knowing about snapshots.
 
 use firefly_types::InodeId;
+use std::time::Duration;
 
 /// The hidden directory that lists the snapshots of its parent.
 pub const DIRECTORY: &str = ".snapshots";
+
+/// How long a mount may cache the entry of a [`DIRECTORY`] and the entries in it, counted from its request. No lease covers
+/// them, so a change of such an entry is acknowledged only after this time.
+pub const PATH_TTL: Duration = Duration::from_millis(100);
 
 /// Snapshots require that all live inode numbers are below this.
 pub const MAX_INODE: u64 = 1 << 50;

@@ -13,7 +13,7 @@ use crate::kernel::{
 };
 use crate::snapshot_nodes::Target;
 use firefly_types::ErrorKind;
-use fs3_client::snapshot::{deleted_error, is_listing};
+use fs3_client::snapshot::{PATH_TTL, deleted_error, is_listing};
 use fs3_client::{FsError, Inode, InodeKind, RequestStamp};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
@@ -139,7 +139,7 @@ impl Core {
 
     /// The TTLs of the attributes, and of an entry inside a snapshot.
     fn snapshot_ttls(&self, inode: &Inode, asked: RequestStamp) -> (Duration, Duration) {
-        // Each path through `.snapshots` looks it up, which refreshes the attributes.
+        // Paths through `.snapshots` look it up again and again, which refreshes the attributes.
         if is_listing(inode.inode_id) {
             return (self.options.attr_ttl, Duration::ZERO);
         }
@@ -148,17 +148,18 @@ impl Core {
         (attr_ttl, self.options.entry_ttl.min(remaining))
     }
 
-    /// Replies to a lookup in the node `parent`. `is_cacheable` is false for a snapshot's name, which no lease covers.
+    /// Replies to a lookup in the node `parent`. `is_leased` is false for `.snapshots` and for a snapshot's name.
     pub(crate) fn reply_snapshot_entry(
         &self,
         parent: INodeNo,
         inode: &Inode,
-        (asked, is_cacheable): (RequestStamp, bool),
+        (asked, is_leased): (RequestStamp, bool),
         reply: ReplyEntry,
     ) {
         let Some(node) = self.snapshot_nodes.add(parent, inode) else { return reply.error(Errno::ENFILE) };
         let (attr_ttl, entry_ttl) = self.snapshot_ttls(inode, asked);
-        let entry_ttl = if is_cacheable { entry_ttl } else { Duration::ZERO };
+        let path_ttl = self.options.entry_ttl.min(PATH_TTL.saturating_sub(asked.elapsed()));
+        let entry_ttl = if is_leased { entry_ttl } else { path_ttl };
         if !reply.node(node, &attr_ttl, &entry_ttl, &attr(inode)) {
             self.snapshot_nodes.forget(node, 1);
         }

@@ -83,6 +83,8 @@ pub(crate) struct Op<'a> {
     /// It changes only how inodes are stored, so snapshots go on reading their live records.
     pub(crate) is_invisible: bool,
     pub(crate) deleted_snapshot: bool,
+    /// It hides a `.snapshots` directory or a snapshot's name behind a new one.
+    pub(crate) hides_snapshot: bool,
 }
 
 impl<'a> Op<'a> {
@@ -125,6 +127,7 @@ impl<'a> Op<'a> {
             found_in_snapshots: BTreeSet::new(),
             is_invisible: false,
             deleted_snapshot: false,
+            hides_snapshot: false,
         }
     }
 
@@ -256,6 +259,7 @@ impl<'a> Op<'a> {
         inode: &InodeRecord,
     ) -> Result<(), MetaError> {
         self.claim.touch(parent);
+        self.hides_snapshot |= name == fs3_core::snapshots::DIRECTORY.as_bytes();
         let entry = DentryRecord { inode: inode.id, kind: inode.kind };
         self.tx.put(&keys::dentry(parent, name), &entry.encode());
         self.add_backlink(inode, parent, name)

@@ -78,14 +78,17 @@ pub(crate) struct Effects {
     made_garbage: bool,
     has_condemned: bool,
     deleted_snapshot: bool,
+    /// A path through `.snapshots` now leads elsewhere, or nowhere.
+    pub(crate) changed_snapshot_path: bool,
 }
 
 impl Effects {
     /// Completes the transaction of an operation.
     pub(crate) fn complete(mut op: Op<'_>) -> Result<Self, MetaError> {
         preserve::written_keys(&mut op)?;
-        let Op { usage, made_garbage, has_condemned, deleted_snapshot, .. } = op;
-        Ok(Self { usage, made_garbage, has_condemned, deleted_snapshot })
+        let Op { usage, made_garbage, has_condemned, deleted_snapshot, hides_snapshot, .. } = op;
+        let changed_snapshot_path = deleted_snapshot || hides_snapshot;
+        Ok(Self { usage, made_garbage, has_condemned, deleted_snapshot, changed_snapshot_path })
     }
 }
 

@@ -269,6 +269,30 @@ fn erasure_coded_targets_on_a_replaced_disk_are_rebuilt_without_a_command() {
 
 #[test]
 #[ignore = "slow: make test-all"]
+fn slow_data_that_only_a_snapshot_has_survive_a_rebuild_and_a_drain() {
+    let lab = Lab::laid_out(4, 1);
+    lab.heal();
+    lab.write("/file", 1);
+    lab.write_coded(2);
+    lab.0.ff(&["fs", "snapshot", "create", "/", "one"]).ok();
+    lab.0.ff(&["fs", "rm", "/file"]).ok();
+    lab.0.ff(&["fs", "rm", "/coded/file"]).ok();
+    lab.kill(3);
+    fs::remove_dir_all(lab.dir(3)).unwrap();
+    lab.heal();
+    for target in ["t1", "t2"] {
+        lab.0.ff(&["fs", "target", "drain", target, "--wait"]).ok();
+    }
+    lab.heal();
+    lab.0.ff(&["fs", "fsck"]).ok();
+    // Reads now depend on the rebuilt disk.
+    lab.lose(4);
+    lab.check("/.snapshots/one/file", 1);
+    lab.check("/.snapshots/one/coded/file", 2);
+}
+
+#[test]
+#[ignore = "slow: make test-all"]
 fn slow_a_restored_manager_adopts_the_targets_made_since_its_backup() {
     let lab = Lab::laid_out(4, 1);
     let (backup, lagging) = (lab.0.dir().join("backup"), lab.0.dir().join("lagging"));

@@ -36,6 +36,11 @@ const NO_REPLACE: u32 = 1;
 /// Longest wait for a directory's changes in flight before its entries are fetched.
 const MAX_DRAIN_TIME: Duration = Duration::from_millis(20);
 
+/// Other mounts may have cached the hidden directory of that name, and only the server can wait for them.
+fn may_defer_name(name: &[u8]) -> bool {
+    is_plain_name(name) && name != crate::snapshot::DIRECTORY.as_bytes()
+}
+
 /// A new inode in the directory, as the server will create it.
 fn new_inode(edit: &Edit<'_>, who: &Credentials, inode_id: u64, kind: InodeKind, mode: u32) -> Inode {
     let (dir, time) = (&edit.dir, Some(edit.time));
@@ -103,7 +108,7 @@ impl Delegations {
         mode: u32,
     ) -> Option<(Held, Edit<'_>)> {
         let (held, edit) = self.edit_entries(dirs, who, dir)?;
-        let is_valid = is_plain_name(name) && mode & !MODE_BITS == 0 && edit.entry(name) == Slot::Absent;
+        let is_valid = may_defer_name(name) && mode & !MODE_BITS == 0 && edit.entry(name) == Slot::Absent;
         let is_simple =
             held.chunk_bytes > 0 && !edit.dir.has_default_list && !self.space_grant.is_store_low();
         (is_valid && is_simple).then_some((held, edit))
@@ -271,7 +276,7 @@ impl Delegations {
         let mut dirs = self.lock();
         let new_held = self
             .held(&mut dirs, new_parent)
-            .filter(|_| is_plain_name(new_name) && flags & !NO_REPLACE == 0)?;
+            .filter(|_| may_defer_name(new_name) && flags & !NO_REPLACE == 0)?;
         let (held, mut edit) = self.edit_entries(&mut dirs, who, parent)?;
         let (id, kind) = self.removable(&edit, held, who, name)?;
         let is_file = kind != InodeKind::Directory;

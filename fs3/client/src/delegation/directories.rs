@@ -22,6 +22,9 @@ const BURST_WINDOW: Duration = Duration::from_secs(1);
 /// Time without a new delegation after another node wanted the directory.
 const RECALL_BACKOFF: Duration = Duration::from_secs(10);
 
+/// The same after the server wanted it for a snapshot. New deferred changes would lengthen that snapshot's pause.
+const INTERNAL_RECALL_BACKOFF: Duration = Duration::from_millis(200);
+
 /// A delegation without changes for this long is returned.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -195,9 +198,9 @@ impl Delegations {
         while self.flush().await.is_err() {}
     }
 
-    /// Commits and returns the delegation, because another node is about to change the directory.
-    pub(crate) async fn recall(self: &Arc<Self>, id: u64) {
-        let until = clock::now().after(RECALL_BACKOFF);
+    /// Commits and returns the delegation, because another node or the server is about to change the directory.
+    pub(crate) async fn recall(self: &Arc<Self>, id: u64, is_internal: bool) {
+        let until = clock::now().after(if is_internal { INTERNAL_RECALL_BACKOFF } else { RECALL_BACKOFF });
         match self.lock().states.get_mut(&id) {
             Some(Dir::Held(held)) => held.is_ending = true,
             // An acquisition in flight sees this and returns the delegation.

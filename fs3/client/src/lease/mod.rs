@@ -50,6 +50,13 @@ pub struct RequestStamp {
     recalls: u64,
 }
 
+impl RequestStamp {
+    /// The time since the request was sent.
+    pub fn elapsed(&self) -> Duration {
+        now().since(self.at)
+    }
+}
+
 #[derive(Default)]
 struct RecallLog {
     count: u64,

@@ -20,9 +20,6 @@ const VERSION: &str = "snapshot table";
 /// The cache of members is emptied at this size, counted in inodes plus their snapshots.
 const MAX_CACHE_WEIGHT: usize = 1 << 21;
 
-/// A file with more links is cached like a directory. Otherwise each change of it would read them all.
-const MAX_UNCACHED_LINKS: usize = 8;
-
 /// Positions in [`Table::preserved`], ascending.
 type Members = Arc<[usize]>;
 
@@ -36,7 +33,7 @@ pub(crate) struct Table {
     preserved: Vec<SnapshotRecord>,
     by_root: HashMap<InodeId, Vec<usize>>,
     by_slot: HashMap<u16, usize>,
-    /// The snapshots that contain each directory or file with many links, and the weight of all.
+    /// The snapshots that contain each recently used inode, and the weight of all. One change asks several times.
     members: Mutex<(HashMap<InodeId, Members>, usize)>,
 }
 
@@ -207,16 +204,13 @@ impl Table {
             return Ok(members.to_vec());
         }
         let mut members = self.by_root.get(&id).cloned().unwrap_or_default();
-        let links = links(tx, id)?;
-        for (parent, name) in &links {
-            let mut candidates = self.of_directory(tx, *parent)?.to_vec();
+        for (parent, name) in links(tx, id)? {
+            let mut candidates = self.of_directory(tx, parent)?.to_vec();
             candidates.retain(|at| members.binary_search(at).is_err());
-            members.extend(self.with_entry(tx, &candidates, (*parent, name), id)?);
+            members.extend(self.with_entry(tx, &candidates, (parent, &name), id)?);
             members.sort_unstable();
         }
-        if links.len() > MAX_UNCACHED_LINKS {
-            self.cache(id, members.as_slice().into());
-        }
+        self.cache(id, members.as_slice().into());
         Ok(members)
     }
 

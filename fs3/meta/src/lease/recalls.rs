@@ -6,6 +6,7 @@ use super::brief_opens::BriefOpens;
 use crate::caller::Caller;
 use crate::clock::Clock;
 use crate::error::MetaError;
+use crate::txn::SERVER;
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId, Nanos, lock};
 use fs3_core::leases::{ClaimId, Invalidation, LEASE, LIVENESS_TIMEOUT, Leases, Mark};
@@ -718,8 +719,8 @@ impl Claim {
             // Writers that are stopped now could resume before this change has the data.
             return if self.recaller.wait_for_data(inode).await { Ok(()) } else { Err(late("changing")) };
         }
-        let unacknowledged =
-            self.recaller.recall_and_wait(&to_recall, &wire::Recall::default(), &self.names).await;
+        let kind = wire::Recall { is_internal: self.by == SERVER, ..Default::default() };
+        let unacknowledged = self.recaller.recall_and_wait(&to_recall, &kind, &self.names).await;
         let unacknowledged = unacknowledged.ok_or_else(|| late("flushing its writes to"))?;
         self.unacknowledged.extend(&unacknowledged);
         for pending in &to_recall {

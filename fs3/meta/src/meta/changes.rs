@@ -57,6 +57,7 @@ struct Answer {
     inline: Option<wire::Small>,
     /// A quota that it has set, with its number.
     quota: Option<(u64, QuotaRecord)>,
+    changed_snapshot_path: bool,
 }
 
 enum Outcome {
@@ -93,7 +94,7 @@ impl Meta {
         }
         let inputs = self.prepare(caller, change).await?;
         let mut frame = self.txns.frame(&caller.cred, caller.client, caller.epoch);
-        let _running = self.quotas.begin();
+        let running = self.quotas.begin();
         let outcome = self.commit(number, caller, change, &inputs, &mut frame).await?;
         // Again: a change that waited for long must not leave a record of a client that has expired meanwhile.
         self.clients.note(caller.client, self.clock.monotonic());
@@ -104,10 +105,18 @@ impl Meta {
         if let Change::Sync { inode, release: Some(serial), .. } = change {
             self.holds.release(*inode, Holder { client: caller.client, serial: *serial });
         }
-        match outcome {
-            Outcome::Ran(answer) => self.complete(caller, change, inputs, answer, frame.claim).await,
-            Outcome::Recorded(reply) => replay(reply),
+        let answer = match outcome {
+            Outcome::Ran(answer) => answer,
+            Outcome::Recorded(reply) => return replay(reply),
+        };
+        let changed_snapshot_path = answer.changed_snapshot_path;
+        let reply = self.complete(caller, change, inputs, answer, frame.claim).await;
+        // Only now, because the inputs of a new snapshot pause its writers.
+        if changed_snapshot_path {
+            drop(running);
+            self.snapshots.paths.expired().await;
         }
+        reply
     }
 
     async fn prepare(&self, caller: &Caller, change: &Change) -> Result<Inputs<'_>, MetaError> {
@@ -224,7 +233,8 @@ impl Meta {
                 let taken =
                     self.txns.charge(tx, &keys::usage(caller.client, caller.channel), &effects, strict)?;
                 gate::record(tx, caller, number, LaneReply::Done(answer.bytes.clone()));
-                Ok((Outcome::Ran(answer), Some(taken)))
+                let changed_snapshot_path = effects.changed_snapshot_path;
+                Ok((Outcome::Ran(Answer { changed_snapshot_path, ..answer }), Some(taken)))
             });
             let error = match attempt.await {
                 Ok((outcome, taken)) => {

@@ -45,6 +45,7 @@ impl Meta {
                 }
                 self.data.settle_data(caller, *inode, *read_only).await?;
             }
+            Question::Lookup { parent, name } => self.snapshots.paths.note_lookup(*parent, name),
             Question::StatFs { .. } => self.quotas.discount_unlinked(self.kv()).await?,
             Question::ListQuotas => {
                 self.quotas.discount_unlinked(self.kv()).await?;

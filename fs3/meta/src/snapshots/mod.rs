@@ -9,6 +9,7 @@
 
 pub(crate) mod barrier;
 mod index;
+mod paths;
 mod removal;
 mod schedules;
 mod sessionless;
@@ -20,6 +21,7 @@ use crate::data::retention::Retention;
 use crate::ids::Ids;
 use crate::lease::recalls::Recaller;
 use crate::txn::Transactor;
+use paths::CachedPaths;
 use schedules::ScheduleState;
 use space::SpaceState;
 use std::collections::HashMap;
@@ -47,6 +49,7 @@ pub(crate) struct Snapshots {
     turn: Mutex<()>,
     /// Changes that could add a writer to a tree wait while this is true.
     is_paused: watch::Sender<bool>,
+    pub(crate) paths: CachedPaths,
     schedules: ScheduleState,
     space: SpaceState,
 }
@@ -63,6 +66,7 @@ impl Snapshots {
         Self {
             schedules: ScheduleState::new(txns.clock().monotonic()),
             space: SpaceState::default(),
+            paths: CachedPaths::new(),
             txns,
             cluster,
             ids,

@@ -42,13 +42,17 @@ fn release_page(op: &mut Op<'_>, deleted: &SnapshotRecord) -> Result<u64, MetaEr
 impl Snapshots {
     /// Ends expired holds, and removes all deleted snapshots. It reports the number of released records to `progress`.
     pub(crate) async fn remove_deleted(&self, progress: impl Fn(u64)) -> Result<(), MetaError> {
-        let (root, stored) = (Cred::root(), || Table::stored(&self.txns.kv().begin()));
-        for snapshot in stored()?.into_iter().filter(|snapshot| !snapshot.is_deleted) {
-            if snapshot.holds.iter().any(|hold| hold.expires <= self.txns.clock().tick()) {
-                self.txns.internal(&root, |op| lifecycle::expire_holds(op, snapshot.id)).await?;
-            }
-        }
         self.expire_sessionless_writers().await?;
+        let (root, stored) = (Cred::root(), || Table::stored(&self.txns.kv().begin()));
+        let (snapshots, now) = (stored()?, self.txns.clock().tick());
+        let has_expired_hold =
+            |snapshot: &SnapshotRecord| snapshot.holds.iter().any(|hold| hold.expires <= now);
+        if !snapshots.iter().any(|snapshot| snapshot.is_deleted || has_expired_hold(snapshot)) {
+            return Ok(());
+        }
+        for snapshot in snapshots.iter().filter(|snapshot| has_expired_hold(snapshot)) {
+            self.txns.internal(&root, |op| lifecycle::expire_holds(op, snapshot.id)).await?;
+        }
         let mut deleted = stored()?;
         deleted.retain(|snapshot| snapshot.is_deleted && !snapshot.is_released);
         if !deleted.is_empty() {

@@ -48,7 +48,7 @@ fn users_browse_compare_and_restore_snapshots() {
     mount::programs_tell_versions_apart(&cluster, &p_there);
     mount::changes_are_refused(&p_there);
     mount::every_kind_of_read_works(&p_here, &p_there);
-    mount::relative_paths_are_cached(&cluster, &here, &there);
+    mount::paths_are_cached(&cluster, &here, &there);
     mount::each_path_keeps_its_place(&cluster, &there);
     mount::a_real_entry_wins(&p_here, &p_there);
     commands::the_library_follows_the_same_rules(&cluster, &p_there);

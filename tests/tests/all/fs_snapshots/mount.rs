@@ -2,6 +2,7 @@
 
 use super::{shell, snapshot, try_shell};
 use firefly_tests::{Cluster, eventually};
+use fs3_client::Credentials;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::{DirEntryExt, FileExt, MetadataExt, OpenOptionsExt};
@@ -103,20 +104,22 @@ pub(super) fn every_kind_of_read_works(here: &Path, there: &Path) {
     try_shell(0, here, "flock -n big true; flock -n .snapshots/one/big true").fails(1, "flock -n .snapshots");
 }
 
-pub(super) fn relative_paths_are_cached(cluster: &Cluster, here: &Path, there: &Path) {
-    shell(here, "mkdir many; cd many; for n in $(seq 50); do echo $n >$n; done");
-    snapshot(cluster, "create /many s").ok();
-    let requests = || {
+pub(super) fn paths_are_cached(cluster: &Cluster, here: &Path, there: &Path) {
+    let requests = |mount| {
         let script = "python3 -c 'import os; print(os.getxattr(\".\", \"user.firefly.stats\").decode())'";
-        let stats: serde_json::Value = serde_json::from_str(&shell(there, script)).unwrap();
+        let stats: serde_json::Value = serde_json::from_str(&shell(mount, script)).unwrap();
         stats["meta_calls"].as_u64().unwrap()
     };
+    shell(here, "mkdir many; cd many; for n in $(seq 50); do echo $n >$n; done");
+    snapshot(cluster, "create /many s").ok();
     // Polls count too.
-    eventually("reading 50 files needs fewer than 10 requests", || {
-        let before = requests();
-        assert_eq!(shell(there, "cd many/.snapshots/s; cat *").lines().count(), 50);
-        requests() - before < 10
-    });
+    for script in ["cd many/.snapshots/s; cat *", "cat many/.snapshots/s/*"] {
+        eventually("reading 50 files needs fewer than 10 requests", || {
+            let before = requests(there);
+            assert_eq!(shell(there, script).lines().count(), 50);
+            requests(there) - before < 10
+        });
+    }
 }
 
 pub(super) fn each_path_keeps_its_place(cluster: &Cluster, mount: &Path) {
@@ -165,8 +168,14 @@ pub(super) fn a_deleted_snapshot_is_never_read_again(cluster: &Cluster, here: &P
     let path = there.join(".snapshots/one");
     let (file, dir) = (File::open(path.join("big")).unwrap(), File::open(path.join("a")).unwrap());
     assert_eq!(shell(there, "cat .snapshots/one/f"), "1\n");
-    snapshot(cluster, "delete /p one").ok();
-    assert!(!path.exists());
+    // The start of `ff` would outlast the cached path.
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let (fs, who) = (cluster.client().await, Credentials::ROOT);
+        let id = fs.stat_path(&who, "/p/.snapshots/one", false).await.unwrap().snapshot_id;
+        assert!(path.exists());
+        fs.delete_snapshot(&who, id, false).await.unwrap();
+        assert!(!path.exists());
+    });
     snapshot(cluster, "create /p one").ok();
     for p in [here, there] {
         assert_eq!(shell(p, "cat .snapshots/one/f; head -c1 .snapshots/one/big"), "3\nX");

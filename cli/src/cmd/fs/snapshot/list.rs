@@ -72,7 +72,9 @@ async fn select(fs: &Vfs, dir: Option<&str>) -> Result<Vec<(Snapshot, Option<Str
     let mut found: BTreeMap<u64, (Snapshot, bool)> = BTreeMap::new();
     found.extend(client.snapshots(who, None, true).await?.into_iter().map(|one| (one.id, (one, false))));
     if dir.is_some() && live.is_some() {
-        found.extend(client.snapshots(who, live, true).await?.into_iter().map(|one| (one.id, (one, true))));
+        for one in client.snapshots(who, live, false).await? {
+            found.entry(one.id).or_insert((one, true)).1 = true;
+        }
     }
     found.retain(|_, (snapshot, _)| !snapshot.is_deleted);
     let (mut paths, mut selected) = (HashMap::new(), Vec::new());

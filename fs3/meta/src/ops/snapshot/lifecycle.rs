@@ -176,7 +176,11 @@ pub(crate) fn create(op: &mut Op<'_>, new: &NewSnapshot) -> Result<SnapshotRecor
     snapshot.path = path_of(op, dir)?;
     // With the clock, a restore of the store does not reuse the ids that it has lost.
     snapshot.id = (read_counter(op.tx, LAST_ID)?.unwrap_or(0) + 1).max(clock_id(op.tick));
-    let used: BTreeSet<u16> = Table::stored(op.tx)?.iter().map(|other| other.slot).collect();
+    let (table, stored) = (op.snapshots()?, Table::stored(op.tx)?);
+    // The deletion of the name's last bearer may not have been acknowledged yet.
+    let mut rivals = stored.iter().filter(|other| other.is_deleted).chain(table.containing(op.tx, new.root)?);
+    op.hides_snapshot = rivals.any(|other| other.name == new.name);
+    let used: BTreeSet<u16> = stored.iter().map(|other| other.slot).collect();
     let last = read_counter(op.tx, LAST_SLOT)?.unwrap_or(0) as u16;
     snapshot.slot =
         (last + 1..=MAX_SLOT).chain(1..=last).find(|slot| !used.contains(slot)).ok_or_else(|| {
