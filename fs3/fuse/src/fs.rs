@@ -5,12 +5,13 @@ use crate::caller::Caller;
 use crate::handles::{Dir, Files, Handles, Opened};
 use crate::io::answer_open;
 use crate::kernel::{
-    Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoCtl, KernelConfig, Notifier, Operation,
-    Read, ReadDir, ReplyAttr, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
-    ReplyGetLk, ReplyIoctl, ReplyLseek, ReplyOpen, ReplySetLk, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
-    SetAttr, TimeOrNow, Write, WriteFlags, forgotten,
+    Errno, FileHandle, Filesystem, INodeNo, InitFlags, IoCtl, KernelConfig, Notifier, Operation, Read,
+    ReadDir, ReplyAttr, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyGetLk,
+    ReplyIoctl, ReplyLseek, ReplyOpen, ReplySetLk, ReplyStatfs, ReplyWrite, ReplyXattr, Request, SetAttr,
+    TimeOrNow, Write, WriteFlags, forgotten,
 };
 use crate::known::Known;
+use crate::listing_cache::ListingCache;
 use crate::locations::Locations;
 use crate::locks::FileLocks;
 use crate::mappings::Mappings;
@@ -49,6 +50,7 @@ pub(crate) struct Core {
     pub(crate) files: Files,
     pub(crate) dirs: Handles<Dir>,
     pub(crate) known: Known,
+    pub(crate) listings: ListingCache,
     pub(crate) locations: Locations,
     pub(crate) locks: FileLocks,
     pub(crate) mappings: Mappings,
@@ -82,6 +84,7 @@ impl Core {
             files: Files::default(),
             dirs: Handles::default(),
             known: Known::default(),
+            listings: ListingCache::default(),
             locations: Locations::default(),
             mappings: Mappings::default(),
             rename_races: RenameRaces::default(),
@@ -274,7 +277,7 @@ impl Filesystem for Core {
 
     fn abandon(self: Arc<Self>, fh: FileHandle, is_directory: bool) {
         if is_directory {
-            self.dirs.remove(fh.0);
+            self.release_directory(fh);
         } else if let Some(file) = self.files.remove(fh.0) {
             self.clone().run_here(async move { self.release(fh, &file, None).await });
         }
@@ -405,16 +408,10 @@ impl Core {
                     answer_open(synced, reply);
                 });
             }
-            Operation::OpenDir if self.checks_permissions() => {
+            Operation::OpenDir => {
                 let reply = ReplyOpen::to(self.clone(), request, true);
-                self.run_here(async move {
-                    match core.check_access(caller, id, libc::R_OK as u8).await {
-                        Ok(()) => core.open_directory(id, reply),
-                        Err(error) => reply.error(crate::attr::inode_errno(&error)),
-                    }
-                });
+                self.run_here(async move { core.opendir(caller, id, reply).await });
             }
-            Operation::OpenDir => self.open_directory(id, ReplyOpen::to(core, request, true)),
             Operation::ReadDir(ReadDir { fh, offset, size }) => {
                 let (dir, reply) = (dir(fh)?, ReplyDirectory::to(request, size));
                 self.run_here(async move { core.readdir(&dir, offset, reply).await });
@@ -424,7 +421,7 @@ impl Core {
                 self.run_here(async move { core.readdirplus(&dir, offset, reply).await });
             }
             Operation::ReleaseDir(fh) => {
-                self.dirs.remove(fh.0);
+                self.release_directory(fh);
                 ReplyEmpty::to(request).ok();
             }
             Operation::FSyncDir => {
@@ -529,11 +526,6 @@ impl Core {
             mtime: change.mtime.map(time),
             opened: change.fh.and_then(|fh| self.files.get(fh.0)).is_some_and(|file| file.writable()),
         }
-    }
-
-    fn open_directory(&self, id: u64, reply: ReplyOpen) {
-        let dir = Dir { id, listed: tokio::sync::Mutex::default() };
-        reply.opened(FileHandle(self.dirs.add(dir)), FopenFlags::empty());
     }
 
     /// Starts the read on this thread, unless it joins a batch.

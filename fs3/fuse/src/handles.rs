@@ -82,6 +82,8 @@ impl Deref for Opened {
 /// An open directory.
 pub(crate) struct Dir {
     pub(crate) id: u64,
+    /// It uses the kernel's [cache](crate::listing_cache).
+    pub(crate) is_cached: bool,
     pub(crate) listed: tokio::sync::Mutex<Listed>,
 }
 

@@ -27,6 +27,7 @@ mod handover;
 mod io;
 mod kernel;
 mod known;
+mod listing_cache;
 mod locations;
 mod locks;
 mod mappings;

@@ -6,10 +6,11 @@ use crate::fs::Core;
 use crate::handles::{Dir, Fetched, Listed, Listing};
 use crate::io::answer;
 use crate::kernel::{
-    Errno, FileAttr, FileType, Generation, INodeNo, Notifier, ReplyAttr, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyXattr,
+    Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, Notifier, ReplyAttr, ReplyData,
+    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyXattr,
 };
 use crate::known::{Changing, Name, hash};
+use crate::listing_cache::Version;
 use crate::page_cache::Purpose;
 use crate::rename_race::LookupResult;
 use crate::stale_retry::Intent;
@@ -164,6 +165,7 @@ impl Core {
     }
 
     pub(crate) async fn lookup(&self, thread: u32, parent: u64, name: &[u8], reply: ReplyEntry) {
+        self.listings.note_lookup(parent);
         let (name, pause) = (Name { parent, name }, self.rename_races.recent_pause(thread));
         let (asked, began, inode, must_have) = loop {
             let (asked, began) = (self.fs.asking(), Instant::now());
@@ -228,6 +230,12 @@ impl Core {
             && !self.locations.relocate(&self.fs, dir).await
         {
             return reply.error(Errno::ESTALE);
+        }
+        if let Ok(dir) = &found
+            && self.has_outdated_listing(dir)
+            && self.listings.may_drop(id, self.listing_version(dir))
+        {
+            self.drop_listing(id, self.listing_version(dir)).await;
         }
         let result = match (found, handle.and_then(|h| self.files.get(h))) {
             // The server has forgotten a file that is removed; who has it open may still ask.
@@ -348,6 +356,49 @@ impl Core {
         self.entry(caller.thread(), linked, Name { parent, name }, asked, reply).await;
     }
 
+    fn listing_version(&self, directory: &Inode) -> Version {
+        Version::of(directory, self.fs.stats().lost_changes)
+    }
+
+    /// Whether the kernel must ask for these attributes again, and then drop the directory's cached listing.
+    pub(crate) fn has_outdated_listing(&self, inode: &Inode) -> bool {
+        inode.kind() == InodeKind::Directory
+            && self.listings.is_outdated(inode.inode_id, || self.listing_version(inode))
+    }
+
+    async fn drop_listing(&self, id: u64, version: Version) {
+        self.drop_pages(id).await;
+        self.listings.note_dropped(id, version);
+    }
+
+    pub(crate) async fn opendir(&self, caller: Caller, id: u64, reply: ReplyOpen) {
+        if self.checks_permissions()
+            && let Err(error) = self.check_access(caller, id, libc::R_OK as u8).await
+        {
+            return reply.error(inode_errno(&error));
+        }
+        let mut flags = FopenFlags::empty();
+        // The first read reports an error.
+        if self.listings.is_wanted(id)
+            && let Ok(directory) = self.fs.getattr(id).await
+        {
+            let version = self.listing_version(&directory);
+            flags = self.listings.open(id, version);
+            // Some kernels keep a directory's pages without being asked to.
+            if flags == FopenFlags::FOPEN_CACHE_DIR {
+                self.drop_listing(id, version).await;
+            }
+        }
+        let dir = Dir { id, is_cached: !flags.is_empty(), listed: tokio::sync::Mutex::default() };
+        reply.opened(FileHandle(self.dirs.add(dir)), flags);
+    }
+
+    pub(crate) fn release_directory(&self, handle: FileHandle) {
+        if let Some(dir) = self.dirs.remove(handle.0).filter(|dir| dir.is_cached) {
+            self.listings.close(dir.id);
+        }
+    }
+
     /// The directory with the entry at `offset` at hand, if there is one.
     pub(crate) async fn listed<'a>(
         &self,
@@ -389,6 +440,7 @@ impl Core {
     }
 
     pub(crate) async fn readdir(&self, dir: &Dir, offset: u64, mut reply: ReplyDirectory) {
+        self.listings.note_names_only(dir.id, offset);
         let listed = match self.listed(dir, offset, false).await {
             Ok(listed) => listed,
             // A directory that was removed while it is open has no entries.

@@ -3,6 +3,7 @@
 #[cfg(debug_assertions)]
 mod data_path;
 mod handover;
+mod listings;
 mod moves;
 mod ring;
 

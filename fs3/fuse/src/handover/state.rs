@@ -79,6 +79,8 @@ struct OpenDir {
     inode: u64,
     #[prost(message, required, tag = "3")]
     listed: ListedState,
+    #[prost(bool, tag = "4")]
+    is_cached: bool,
 }
 
 impl OpenState {
@@ -92,7 +94,8 @@ impl OpenState {
             inodes.insert(open.inode_id());
         }
         for (handle, dir) in core.dirs.all() {
-            state.dirs.push(OpenDir { handle, inode: dir.id, listed: dir.listed.try_lock().ok()?.state() });
+            let listed = dir.listed.try_lock().ok()?.state();
+            state.dirs.push(OpenDir { handle, inode: dir.id, listed, is_cached: dir.is_cached });
         }
         state.known = core.known.state(&inodes, paused);
         (state.stale_retries, state.rename_races) =
@@ -110,10 +113,13 @@ impl OpenState {
             let flags = access | if appends { libc::O_APPEND } else { 0 };
             core.files.put(handle, Opened::new(file, flags, &core.mappings, true));
         }
-        for OpenDir { handle, inode, listed } in self.dirs {
+        for OpenDir { handle, inode, listed, is_cached } in self.dirs {
             let listed = Listed::from_state(listed)
                 .ok_or_else(|| invalid("invalid directory listing position in the handover state"))?;
-            core.dirs.put(handle, Dir { id: inode, listed: listed.into() });
+            if is_cached {
+                core.listings.inherit(inode);
+            }
+            core.dirs.put(handle, Dir { id: inode, is_cached, listed: listed.into() });
         }
         core.locks.inherit(&self.held_locks, &client.lock_session());
         let paused = Instant::now() - monotonic().saturating_sub(Duration::from_nanos(self.paused));
