@@ -72,6 +72,13 @@ async fn attempt<T>(request: impl Future<Output = Result<T>>) -> Option<T> {
     outcome.inspect_err(|error| tracing::warn!("cannot use other nodes for the backup: {error:#}")).ok()
 }
 
+/// Stops the jobs of a backup that was cancelled.
+pub(crate) async fn cancel(context: &Context) {
+    if context.cluster.has_scheduler() {
+        attempt(stop(context)).await;
+    }
+}
+
 /// Runs the first part here and the others in jobs, as far as that is possible.
 pub(crate) async fn distribute(
     cluster: &Cluster,

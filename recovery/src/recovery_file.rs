@@ -127,4 +127,30 @@ mod tests {
         fs::write(&path, "password = \"hidden").unwrap();
         assert!(!format!("{:#}", read(&path).err().unwrap()).contains("hidden"));
     }
+
+    #[test]
+    fn an_editor_may_save_the_file_and_no_damage_reveals_a_secret() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, secret) = (dir.path().join("recovery"), ClusterSecret::from_bytes([1; 32]));
+        let access = Access {
+            location: "s3://one/two".parse().unwrap(),
+            password: "hidden".into(),
+            s3_credentials: None,
+        };
+        write(&path, &secret, &access).unwrap();
+        let text = fs::read_to_string(&path).unwrap();
+        let parse = |bytes: &[u8]| fs::write(&path, bytes).map(|()| read(&path)).unwrap();
+        for saved in [text.replace('\n', "\r\n"), format!("\u{feff}{text}"), text.trim_end().to_owned()] {
+            assert!(parse(saved.as_bytes()).unwrap() == (secret.clone(), access.clone()), "{saved:?}");
+        }
+        let fields = &text.as_bytes()[HEADER.len()..];
+        for at in 0..fields.len() {
+            let replaced = [0, b'"', b'\n', b'\\', b'[', 0xff]
+                .map(|byte| [&fields[..at], &[byte], &fields[at + 1..]].concat());
+            for damaged in replaced.iter().map(Vec::as_slice).chain([&fields[..at]]) {
+                let error = parse(damaged).err().map(|error| format!("{error:#}"));
+                assert!(error.is_none_or(|error| error.ends_with("`ff backup schedule set`")), "{damaged:?}");
+            }
+        }
+    }
 }

@@ -42,6 +42,10 @@ pub async fn run(cluster: &Cluster, selection: Selection, report: impl Fn(Task, 
         let outcome = tokio::select! {
             outcome = perform(cluster, &state, task) => outcome,
             cause = cancellation(cluster, &lock, state.timetable.generation) => {
+                // Without the lock, the jobs may be those of another runner.
+                if !lock.is_lost() {
+                    parts::cancel(&cluster.context).await;
+                }
                 // The process would otherwise exit before the task has released its lock and its snapshot.
                 let _ = tokio::time::timeout(CLEANUP_TIMEOUT, fs3_backup::wait_for_operations()).await;
                 return Err(cause);

@@ -157,7 +157,7 @@ pub async fn set_schedule(cluster: &Cluster, args: &ScheduleArgs) -> Result<()> 
     let destination = access.destination(None);
     let lacks_repository = is_new && !Repository::exists(&destination).await?;
     if is_new && !lacks_repository {
-        let hint = "the location has a repository already, whose password --password-file must give";
+        let hint = "cannot use the existing repository: give its --recovery-file, or its --password-file";
         Repository::open(&destination).await.context(hint)?;
     }
     if let Some(file) = &args.recovery_file {

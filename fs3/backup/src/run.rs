@@ -343,9 +343,10 @@ impl<'a> Run<'a> {
         let (client, own) = (self.client, &self.snapshot);
         let name = format!("{BASE_HOLD} {}", self.operation.repository.id);
         client.hold(own.id, &name, Duration::ZERO).await?;
-        for other in client.fs.snapshots(&client.who, Some(own.inode_id), false).await? {
+        for other in client.fs.snapshots(&client.who, None, false).await? {
             let is_held = other.holds.iter().any(|hold| hold.name == name);
-            if is_held && other.inode_id == own.inode_id && other.id < own.id {
+            // The directory may have been renamed, or replaced by another one.
+            if is_held && (other.inode_id == own.inode_id || other.path == own.path) && other.id < own.id {
                 client.release(other.id, &name).await;
             }
         }

@@ -1,5 +1,6 @@
 //! Scheduled file backups, the repair of damaged files, and the recovery from total loss.
 
+use crate::file_backup::site::{assert_same, describe, set_xattr};
 use crate::joining::{ask, command_in};
 use crate::missing_data::destroy_from;
 use firefly_local::Shape;
@@ -8,72 +9,13 @@ use firefly_tests::netns::{HUB, Lab};
 use firefly_tests::servers::S3;
 use firefly_tests::{Cluster, digits, eventually, eventually_within, ran};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
-use std::ffi::CString;
 use std::fs;
-use std::hash::{DefaultHasher, Hash, Hasher};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(300);
-
-fn xattrs(path: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
-    let path = CString::new(path.as_os_str().as_bytes()).unwrap();
-    let read = |name: Option<&CString>| {
-        let mut bytes = vec![0u8; 65536];
-        // SAFETY: the strings end with NUL, and the buffer has the given length.
-        let length = unsafe {
-            match name {
-                Some(name) => {
-                    libc::lgetxattr(path.as_ptr(), name.as_ptr(), bytes.as_mut_ptr().cast(), bytes.len())
-                }
-                None => libc::llistxattr(path.as_ptr(), bytes.as_mut_ptr().cast(), bytes.len()),
-            }
-        };
-        bytes.truncate(length.try_into().unwrap());
-        bytes
-    };
-    let names = read(None);
-    let names = names.split(|byte| *byte == 0).filter(|name| !name.is_empty());
-    let names = names.filter(|name| !name.starts_with(b"trusted.firefly.backup."));
-    names.map(|name| (name.to_vec(), read(Some(&CString::new(name).unwrap())))).collect()
-}
-
-/// The contents and attributes of everything below `root`, by path.
-fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
-    describe_with(root, true)
-}
-
-/// Only fs3 has directory settings, so they are optional.
-fn describe_with(root: &Path, has_settings: bool) -> BTreeMap<PathBuf, String> {
-    let (mut all, mut stack) = (BTreeMap::new(), vec![PathBuf::new()]);
-    while let Some(relative) = stack.pop() {
-        let path = root.join(&relative);
-        let (stat, mut contents) = (fs::symlink_metadata(&path).unwrap(), DefaultHasher::new());
-        if stat.is_dir() {
-            stack.extend(fs::read_dir(&path).unwrap().map(|entry| relative.join(entry.unwrap().file_name())));
-        } else if stat.is_file() {
-            (fs::read(&path).unwrap(), stat.nlink()).hash(&mut contents);
-        } else {
-            fs::read_link(&path).ok().hash(&mut contents);
-        }
-        let mut xattrs = xattrs(&path);
-        xattrs.retain(|name, _| has_settings || !name.starts_with(b"fs3."));
-        let attributes = (stat.mode(), stat.uid(), stat.gid(), stat.mtime(), stat.mtime_nsec());
-        all.insert(relative, format!("{attributes:?} {:x} {xattrs:?}", contents.finish()));
-    }
-    all
-}
-
-#[track_caller]
-fn assert_same(expected: &BTreeMap<PathBuf, String>, found: &BTreeMap<PathBuf, String>) {
-    for path in expected.keys().chain(found.keys()) {
-        assert_eq!(expected.get(path), found.get(path), "{}", path.display());
-    }
-}
 
 fn json_of(cluster: &Cluster, args: &[&str]) -> Value {
     serde_json::from_str(&cluster.ff(&[&["--json"], args].concat()).out).unwrap()
@@ -106,7 +48,7 @@ fn a_schedule_repairs_damaged_files_and_recovers_a_single_machine() {
     for line in ["age_seconds ", "check_age_seconds ", "unhealthy 0"] {
         assert!(metrics.contains(&format!("\nfirefly_file_backup_{line}")), "{metrics}");
     }
-    let backed_up = describe(&mount);
+    let backed_up = describe(&mount, true);
 
     let mtime = fs::metadata(mount.join("changed")).unwrap().modified().unwrap();
     for name in ["changed", "new"] {
@@ -123,7 +65,7 @@ fn a_schedule_repairs_damaged_files_and_recovers_a_single_machine() {
     assert_eq!(verdicts(&[]), json!(["changed", "not_in_backup", "restored"]));
     assert_eq!(verdicts(&["--accept-older"]), json!(["restored_older", "not_in_backup"]));
     fs::remove_file(mount.join("new")).unwrap();
-    let mut repaired = describe(&mount);
+    let mut repaired = describe(&mount, true);
     repaired.insert(PathBuf::new(), backed_up[Path::new("")].clone());
     assert_same(&backed_up, &repaired);
 
@@ -146,7 +88,7 @@ fn a_schedule_repairs_damaged_files_and_recovers_a_single_machine() {
     let notes = successor.ff(&["backup", "recover", "--report", report]).ok();
     assert!(notes.contains("tokens, access keys and jobs are lost"), "{notes}");
     let mount = successor.mount();
-    assert_same(&backed_up, &describe(&mount));
+    assert_same(&backed_up, &describe(&mount, true));
     fs::remove_file(mount.join("intact")).unwrap();
     successor.ff(&["backup", "recover", "--report", report]).ok();
     assert!(!mount.join("intact").exists(), "a finished recovery must not restore files again");
@@ -180,14 +122,6 @@ chown -R 2001:2002 ann; chmod 2750 ann; chmod 4711 ann/large; touch -d '2001-02-
 ff fs quota set /ann --files 1000 --wait; ff fs quota set --user 2001 --files 2000 --wait; ff fs trash on /bob
 mkdir /run/image; echo 1 > /run/image/version; mksquashfs /run/image /run/image.sqsh -quiet
 ff image import /run/image.sqsh train:1"#;
-
-fn set_xattr(path: &Path, name: &str, value: &[u8]) {
-    let (path, name) = (CString::new(path.as_os_str().as_bytes()).unwrap(), CString::new(name).unwrap());
-    // SAFETY: the strings end with NUL, and the value has the given length.
-    let result =
-        unsafe { libc::setxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) };
-    assert_eq!(result, 0);
-}
 
 /// An ACL that lets user 2003 read.
 fn acl() -> Vec<u8> {
@@ -235,9 +169,9 @@ fn slow_a_cluster_recovers_from_total_loss_on_other_machines() {
     }
     first.run("ff job policy --reload").ok();
     first.run(FILES).ok();
-    set_xattr(&first.path("/mnt/fs3/ann/large"), "user.origin", b"\0camera");
+    set_xattr(&first.path("/mnt/fs3/ann/large"), b"user.origin", b"\0camera");
     for name in ["system.posix_acl_access", "system.posix_acl_default"] {
-        set_xattr(&first.path("/mnt/fs3/ann/shared"), name, &acl());
+        set_xattr(&first.path("/mnt/fs3/ann/shared"), name.as_bytes(), &acl());
     }
     let samples = firefly_demo::digits::parse_csv_gz(&digits).unwrap();
     firefly_demo::digits::write(&samples[..160], &first.path("/mnt/fs3/digits"), |_| ()).unwrap();
@@ -265,7 +199,7 @@ fn slow_a_cluster_recovers_from_total_loss_on_other_machines() {
     let parts = jobs.as_array().unwrap().iter().filter(|job| job["name"] == "ff-backup");
     assert_eq!(parts.map(|job| job["state"].clone()).collect::<Value>(), json!(["succeeded", "succeeded"]));
     let [backed_up, without_settings] = [true, false].map(|has_settings| {
-        let mut all = describe_with(&first.path("/mnt/fs3"), has_settings);
+        let mut all = describe(&first.path("/mnt/fs3"), has_settings);
         all.retain(|path, _| !path.starts_with("scratch"));
         all
     });
@@ -318,7 +252,7 @@ fn slow_a_cluster_recovers_from_total_loss_on_other_machines() {
     assert_eq!(ask(first, "job status j1")["state"], "held");
     let outcome = ask(first, "backup recover --report /run/report");
 
-    assert_same(&backed_up, &describe(&new[1].path("/mnt/fs3")));
+    assert_same(&backed_up, &describe(&new[1].path("/mnt/fs3"), true));
     assert!(fs::metadata(first.path("/mnt/fs3/ann/sparse")).unwrap().blocks() < 8192, "the hole is filled");
     assert_eq!(settings(first), old_settings);
     assert!(new[1].run("cat /etc/firefly/node.toml").ok().contains("user = \"ann\""));
@@ -356,7 +290,7 @@ fn slow_a_cluster_recovers_from_total_loss_on_other_machines() {
         ("AWS_SECRET_ACCESS_KEY", secret),
     ]);
     ran(restic).ok();
-    assert_same(&without_settings, &describe(&scratch.path().join("restic/fs3")));
+    assert_same(&without_settings, &describe(&scratch.path().join("restic/fs3"), false));
 
     train_until(6);
     first.run(&format!("ff job wait j1; ff run {}", trainer("/mnt/fs3/uninterrupted"))).ok();

@@ -50,9 +50,7 @@ pub(super) async fn recover(args: &RecoverArgs, cluster: &Cluster, global: &Glob
     print_jobs(&outcome.jobs);
     println!("\nNote: snapshots, the trash and job logs are not in a backup.");
     outcome.notes.iter().for_each(|note| println!("Note: {}.", visible(note)));
-    println!(
-        "Backups continue on their schedule. Users log in again with their tokens, at the new addresses."
-    );
+    println!("Backups continue on their schedule. Users must log in again, at the new addresses.");
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! The creation of single files and directories from their nodes.
 
 use super::{RestoreOptions, RestoreReport};
+use crate::backend::hash;
 use crate::browse::Browser;
 use crate::catalog::{Failure, in_parallel};
 use crate::content::Client;
@@ -18,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 /// Until it has its attributes, an entry is private and has the sticky bit. A resumed restore recognises it by that.
+const STICKY_BIT: u32 = 0o1000;
 const UNFINISHED_FILE: u32 = 0o1600;
 const UNFINISHED_DIRECTORY: u32 = 0o1700;
 /// A larger file gets its name only when it is complete. That costs two more requests.
@@ -31,6 +33,9 @@ const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 const WRITE: OpenMode = OpenMode { write: true, read: false, execute: false, truncate: false };
 const RENAME_NO_REPLACE: u32 = 1;
 
+/// Parts of a file, each with its offset.
+type Pieces = Vec<(u64, bytes::Bytes)>;
+
 /// An entry to create.
 pub(super) struct Target {
     pub(super) parent: u64,
@@ -42,11 +47,17 @@ impl Target {
     fn name(&self) -> &[u8] {
         self.path.file_name().unwrap_or_default().as_bytes()
     }
+
+    /// The same in each run, so that a resumed restore finds what a killed one has left.
+    fn temporary_name(&self) -> Vec<u8> {
+        let meta = &self.node.meta;
+        let version = format!("/{} {:?}", meta.inode, meta.ctime);
+        format!(".ff-restore-{}", hash(&[self.name(), version.as_bytes()].concat())).into_bytes()
+    }
 }
 
-pub(super) fn is_unfinished(inode: &Inode) -> bool {
-    inode.mode & 0o1777
-        == if inode.kind() == InodeKind::Directory { UNFINISHED_DIRECTORY } else { UNFINISHED_FILE }
+pub(super) fn is_unfinished(directory: &Inode) -> bool {
+    directory.mode & 0o1777 == UNFINISHED_DIRECTORY
 }
 
 fn is_restored(inode: &Inode, node: &Node) -> bool {
@@ -56,10 +67,6 @@ fn is_restored(inode: &Inode, node: &Node) -> bool {
         _ => true,
     };
     has_content && inode.kind() == node::kind(node) && inode.mtime == Some(node::to_time(node.meta.mtime))
-}
-
-fn temporary_name() -> Vec<u8> {
-    format!(".ff-restore-{:016x}", rand::random::<u64>()).into_bytes()
 }
 
 pub(super) struct Writer<'a> {
@@ -227,7 +234,7 @@ impl Writer<'_> {
                 return Ok(Some(inode.inode_id));
             } else if inode.kind() == InodeKind::Directory {
                 bail!("a directory has its name; move that away");
-            } else if !overwrite && !is_unfinished(inode) {
+            } else if !overwrite && !self.is_interrupted(inode, &target.node)? {
                 lock(&self.report).kept.push(target.path.display().to_string());
                 return Ok(None);
             }
@@ -241,15 +248,58 @@ impl Writer<'_> {
         Ok(Some(id))
     }
 
+    /// Whether a killed restore has left this small file. Its attributes only suggest that, so it must also have no data that
+    /// the backup lacks.
+    fn is_interrupted(&self, inode: &Inode, node: &Node) -> Result<bool> {
+        // An ACL replaces the other bits of the mode.
+        let lacks_attributes = inode.mode & STICKY_BIT != 0;
+        let lacks_data = inode.length < node.meta.size && inode.mtime == Some(node::to_time(node.meta.mtime));
+        let is_small_file =
+            node.is_file() && inode.kind() == InodeKind::File && node.meta.size <= MAX_DIRECT_BYTES;
+        if !is_small_file || !(lacks_attributes || lacks_data) {
+            return Ok(false);
+        } else if inode.length == 0 || inode.length > node.meta.size {
+            return Ok(inode.length == 0);
+        }
+        let mut wanted = vec![0; node.meta.size as usize];
+        for pieces in self.pieces(node)? {
+            for (offset, bytes) in pieces? {
+                wanted[offset as usize..][..bytes.len()].copy_from_slice(&bytes);
+            }
+        }
+        let (_, file) =
+            self.wait(self.client.fs.open(&self.client.who, inode.inode_id, OpenMode::default()))?;
+        Ok(wanted.starts_with(&self.wait(file.read_at(0, wanted.len() + 1, true))?))
+    }
+
+    /// Creates an entry under the target's temporary name.
+    fn with_temporary_name<T>(
+        &self,
+        target: &Target,
+        create: impl Fn(&[u8]) -> Result<T, FsError>,
+    ) -> Result<T, FsError> {
+        let (Client { fs, who }, name) = (self.client, target.temporary_name());
+        match create(&name) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                self.wait(fs.unlink(who, target.parent, &name, false)).and_then(|()| create(&name))
+            }
+            created => created,
+        }
+    }
+
     fn link(&self, id: u64, target: &Target, replaces: bool) -> Result<()> {
         let Client { fs, who } = self.client;
-        let name = if replaces { temporary_name() } else { target.name().to_vec() };
-        self.wait(fs.link(who, id, target.parent, &name))?;
-        if replaces { self.rename(&name, target, true, Ok(())) } else { Ok(()) }
+        let link = |name: &[u8]| self.wait(fs.link(who, id, target.parent, name)).map(drop);
+        if !replaces {
+            return Ok(link(target.name())?);
+        }
+        self.with_temporary_name(target, link)?;
+        self.rename(target, true, Ok(()))
     }
 
     /// Gives a temporary entry its name if it is `prepared`, and removes it after any failure.
-    fn rename(&self, temporary: &[u8], target: &Target, replaces: bool, prepared: Result<()>) -> Result<()> {
+    fn rename(&self, target: &Target, replaces: bool, prepared: Result<()>) -> Result<()> {
+        let temporary = &target.temporary_name()[..];
         let (Client { fs, who }, parent) = (self.client, target.parent);
         let flags = if replaces { 0 } else { RENAME_NO_REPLACE };
         let rename = || self.wait(fs.rename(who, (parent, temporary), (parent, target.name()), flags));
@@ -268,20 +318,23 @@ impl Writer<'_> {
             NodeType::Dev { device } | NodeType::Chardev { device } => new.rdev = device.try_into()?,
             _ => {}
         }
-        let temporary = temporary_name();
-        let inode = self.wait(fs.make(who, target.parent, &temporary, &new))?;
-        self.rename(&temporary, target, replaces, self.set_attributes(&inode, node)).map(|()| inode.inode_id)
+        let inode =
+            self.with_temporary_name(target, |name| self.wait(fs.make(who, target.parent, name, &new)))?;
+        self.rename(target, replaces, self.set_attributes(&inode, node)).map(|()| inode.inode_id)
     }
 
     fn regular_file(&self, target: &Target, replaces: bool) -> Result<u64> {
         let (Client { fs, who }, Target { parent, node, .. }) = (self.client, target);
         let is_direct = !replaces && node.meta.size <= MAX_DIRECT_BYTES;
+        let mut pieces = self.pieces(node)?.peekable();
+        // Later creates commit after this one, so the file must not stay open during a download.
+        pieces.peek();
         // An empty name creates an unnamed file, which leaves nothing behind if this process is killed.
         let name = if is_direct { target.name() } else { b"" };
         let (inode, file) = self.wait(fs.create(who, *parent, name, UNFINISHED_FILE, is_direct, WRITE))?;
-        let written = self.write_content(&file, node).and_then(|()| {
+        let written = self.write_content(&file, node, pieces).and_then(|()| {
             if is_direct {
-                self.wait(file.close())?;
+                // Before the close, so that one commit has the file with its contents and attributes.
                 return self.set_attributes(&inode, node);
             }
             self.wait(file.fsync())?;
@@ -289,18 +342,22 @@ impl Writer<'_> {
             self.link(inode.inode_id, target, replaces)
         });
         let closed = self.wait(file.close());
+        let written = written.and(closed.map_err(Into::into));
         if written.is_err() && is_direct {
             let _ = self.wait(fs.unlink(who, *parent, name, false));
         }
-        written.and(closed.map_err(Into::into)).map(|()| inode.inode_id)
+        written.map(|()| inode.inode_id)
     }
 
-    fn write_content(&self, file: &File, node: &Node) -> Result<()> {
+    /// The data of a file, a few chunks at a time.
+    fn pieces(&self, node: &Node) -> Result<impl Iterator<Item = Result<Pieces>>> {
         let (holes, mut chunks) = (node::holes(node)?, self.browser.chunks(node)?);
         chunks.retain(|(range, _)| !node::data_ranges(range.clone(), &holes).is_empty());
-        for group in chunks.chunks(PARALLEL_CHUNKS) {
+        Ok((0..chunks.len()).step_by(PARALLEL_CHUNKS).map(move |first| {
             self.operation.health.check()?;
+            let group = &chunks[first..chunks.len().min(first + PARALLEL_CHUNKS)];
             let contents = in_parallel(group, PARALLEL_CHUNKS, |(_, id)| self.browser.chunk(id));
+            let mut pieces = Pieces::new();
             for ((range, _), bytes) in group.iter().zip(contents) {
                 let bytes = bytes?;
                 ensure!(
@@ -308,10 +365,24 @@ impl Writer<'_> {
                     "the index has the wrong length of a chunk"
                 );
                 for data in node::data_ranges(range.clone(), &holes) {
-                    let part = &bytes[(data.start - range.start) as usize..(data.end - range.start) as usize];
-                    self.wait(file.write_at(data.start, part, Durability::Buffered))?;
-                    lock(&self.report).bytes += part.len() as u64;
+                    let within = (data.start - range.start) as usize..(data.end - range.start) as usize;
+                    pieces.push((data.start, bytes.slice(within)));
                 }
+            }
+            Ok(pieces)
+        }))
+    }
+
+    fn write_content(
+        &self,
+        file: &File,
+        node: &Node,
+        pieces: impl Iterator<Item = Result<Pieces>>,
+    ) -> Result<()> {
+        for pieces in pieces {
+            for (offset, bytes) in pieces? {
+                self.wait(file.write_at(offset, &bytes, Durability::Buffered))?;
+                lock(&self.report).bytes += bytes.len() as u64;
             }
         }
         if file.length() < node.meta.size {

@@ -11,9 +11,11 @@ use super::new_file::{NewFile, PendingCreate};
 use crate::Credentials;
 use crate::cache::changes::Edit;
 use crate::request::{SetAttr, SetTime, setattr_request};
-use firefly_proto::meta::{BatchStep, Inode, Time};
+use firefly_proto::meta::{BatchStep, Inode, InodeKind, Time};
 use firefly_proto::methods::meta as method;
 use std::sync::Arc;
+
+const STICKY_BIT: u32 = 0o1000;
 
 impl Delegations {
     /// Applies a change to `attr`, if the server is certain to accept it and has nothing more to do. Returns the
@@ -24,7 +26,9 @@ impl Delegations {
             || (who.uid == attr.uid
                 && keeps_owner
                 && change.gid.is_none_or(|gid| gid == attr.gid || who.is_in(gid)));
-        let has_special_bits = (attr.mode | change.mode.unwrap_or(0)) & !PERMISSION_BITS != 0;
+        // Only a directory's sticky bit has a meaning.
+        let plain_bits = PERMISSION_BITS | if attr.kind() == InodeKind::File { STICKY_BIT } else { 0 };
+        let has_special_bits = (attr.mode | change.mode.unwrap_or(0)) & !plain_bits != 0;
         let changes_rights = change.mode.is_some() || change.uid.is_some() || change.gid.is_some();
         let explicit =
             |time: Option<SetTime>| time.map(|time| if let SetTime::At(at) = time { at } else { now });

@@ -1,6 +1,6 @@
 //! `ff backup`: round trips, incremental runs, parts, damage, and restic as the second reader.
 
-mod site;
+pub(crate) mod site;
 
 use firefly_tests::servers::S3;
 use firefly_tests::{eventually, ff, ran};
@@ -239,9 +239,13 @@ fn slow_a_restore_replaces_files_only_on_request() {
     site.json("run /");
     let before = describe(&site.mount.join("data"), true);
     site.backup("restore /data").fails(1, "it exists");
-    site.shell("cd data; echo edited > setuid; rm -r sub/deep acl; echo part > closed; chmod 1600 closed");
+    site.shell("cd data; rm -r sub/deep acl; printf y > closed; chmod 1644 closed");
+    // The mode alone does not make it the remains of a killed restore.
+    site.shell("echo > data/setuid; chmod 1600 data/setuid");
+    // A killed restore can also leave a small file with its attributes, and without its data.
+    site.shell("cd data; touch -r like-a-tree ../time; : > like-a-tree; touch -r ../time like-a-tree");
     site.backup("restore --resume").fails(1, "/data/setuid: it exists and differs");
-    assert_eq!(fs::read(site.mount.join("data/setuid")).unwrap(), b"edited\n");
+    assert_eq!(fs::read(site.mount.join("data/setuid")).unwrap(), b"\n");
 
     // The new file must not inherit the directory's default ACL.
     site.shell("echo damaged > data/acl/without");
@@ -355,6 +359,56 @@ fn slow_a_killed_run_is_resumed_and_locks_keep_pruning_away() {
     site.json("forget --keep-last 1");
     assert_eq!(site.objects("snapshots").len(), 2);
     assert_restic_restores(&site);
+}
+
+#[test]
+#[ignore = "it runs many commands, and each derives the key"]
+fn slow_a_killed_restore_is_resumed_without_remains() {
+    let site = Site::start();
+    site.shell(
+        "mkdir data; cd data; for i in {1..300}; do echo $i | tee $i-acl > $i-plain; ln -s $i $i-link; done",
+    );
+    for number in 1..=300 {
+        set_xattr(&site.mount.join(format!("data/{number}-acl")), b"system.posix_acl_access", &acl());
+    }
+    site.json("init");
+    site.json("run /data");
+    for entries in [100, 300, 500] {
+        let mut restore = spawn(site.command("restore --to /copy --resume"));
+        let restored = || fs::read_dir(site.mount.join("copy")).map_or(0, Iterator::count);
+        while restored() < entries && restore.try_wait().unwrap().is_none() {}
+        restore.kill().and_then(|()| restore.wait()).unwrap();
+    }
+    site.json("restore --to /copy --resume");
+    site.assert_equal("data", "copy");
+
+    // No later backup can use the snapshot of a directory that was replaced.
+    site.shell("rm -r data; mkdir data");
+    site.json("run /data");
+    assert_eq!(snapshots(&site).len(), 1);
+}
+
+#[test]
+#[ignore = "it throttles a backup"]
+fn slow_a_backup_continues_when_servers_are_killed() {
+    let Some(site) = has_restic().then(Site::start) else { return };
+    fill(&site);
+    fs::write(site.mount.join("data/file"), random_bytes(1, 40 * MIB)).unwrap();
+    site.json("init");
+    let before = describe(&site.mount.join("data"), true);
+    let mut run = spawn(site.command("run /data --limit-rate 2MiB"));
+    eventually("the snapshot", || !snapshots(&site).is_empty());
+    // Only the snapshot has the old data now.
+    fs::write(site.mount.join("data/file"), "new").unwrap();
+    for role in ["meta", "storage-3", "manager"] {
+        assert!(run.try_wait().unwrap().is_none(), "the backup has ended before {role} was killed");
+        assert!(site.cluster.local.kill_role(role).unwrap());
+        site.cluster.up();
+    }
+    assert!(run.wait().unwrap().success());
+    site.json("restore --to /copy");
+    assert_same(&before, &describe(&site.mount.join("copy"), true));
+    assert_eq!(site.json("run /data")["method"], "diff");
 }
 
 #[test]

@@ -111,7 +111,7 @@ fn c_string(bytes: &[u8]) -> CString {
 }
 
 #[track_caller]
-pub(super) fn set_xattr(path: &Path, name: &[u8], value: &[u8]) {
+pub(crate) fn set_xattr(path: &Path, name: &[u8], value: &[u8]) {
     let (path, name) = (c_string(path.as_os_str().as_bytes()), c_string(name));
     // SAFETY: both strings are NUL-terminated, and the length is that of the value.
     let set = unsafe { libc::lsetxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) };
@@ -168,14 +168,16 @@ pub(super) fn paths_below(top: &Path) -> Vec<PathBuf> {
     found
 }
 
-pub(super) type Description = BTreeMap<PathBuf, String>;
+pub(crate) type Description = BTreeMap<PathBuf, String>;
 
 /// Everything that a backup keeps. `with_fs3` includes what restic does not restore: holes and fs3's own attributes.
-pub(super) fn describe(top: &Path, with_fs3: bool) -> Description {
+pub(crate) fn describe(top: &Path, with_fs3: bool) -> Description {
     let mut first_names = HashMap::new();
     let describe = |path: PathBuf| {
         let (stat, relative) = (path.symlink_metadata().unwrap(), path.strip_prefix(top).unwrap().to_owned());
         let mut xattrs = xattrs(&path);
+        // The state of the backup schedule.
+        xattrs.retain(|name, _| !name.as_bytes().starts_with(b"trusted.firefly.backup."));
         xattrs.retain(|name, _| with_fs3 || name.to_str().is_ok_and(|name| !name.starts_with("fs3.")));
         let content = stat.is_file().then(|| (stat.len(), content_hash(&path, with_fs3)));
         let first_name = first_names.entry(stat.ino()).or_insert(relative.clone());
@@ -187,7 +189,7 @@ pub(super) fn describe(top: &Path, with_fs3: bool) -> Description {
 }
 
 #[track_caller]
-pub(super) fn assert_same(a: &Description, b: &Description) {
+pub(crate) fn assert_same(a: &Description, b: &Description) {
     let differing = a.keys().chain(b.keys()).filter(|path| a.get(*path) != b.get(*path));
     let lines: Vec<_> =
         differing.map(|path| format!("{path:?}:\n  {:?}\n  {:?}", a.get(path), b.get(path))).collect();
