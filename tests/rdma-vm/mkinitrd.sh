@@ -8,7 +8,7 @@ tree=$(mktemp -d)
 # Users other than root go through it, too.
 chmod 755 "$tree"
 trap 'rm -rf "$tree"' EXIT
-mkdir -p "$tree"/{bin,usr/bin,proc,sys,dev,tmp,run,share,mod,lib64,etc}
+mkdir -p "$tree"/{bin,usr/bin,proc,sys,dev,tmp,var/tmp,run,share,mod,lib64,etc}
 # Debian merges /lib into /usr/lib; so does this tree.
 lib=usr/lib/x86_64-linux-gnu
 mkdir -p "$tree/$lib/libibverbs"

@@ -171,10 +171,14 @@ impl Cluster {
     /// Whether every chain has all its copies.
     pub fn is_whole(&self) -> bool {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-        runtime.block_on(async {
-            let mut manager = self.local.context().unwrap().manager().await.unwrap();
-            observe(ChainHealth::of(&routing(&mut manager).await.unwrap())).is_whole()
-        })
+        let fetch = async || routing(&mut self.local.context().unwrap().manager().await.ok()?).await.ok();
+        let mut table = None;
+        // On a busy machine, a manager that has just started can miss the timeout of a connection.
+        eventually("the manager answers", || {
+            table = runtime.block_on(fetch());
+            table.is_some()
+        });
+        observe(ChainHealth::of(&table.expect("an answer"))).is_whole()
     }
 
     /// What `ff status` says, for programs.
