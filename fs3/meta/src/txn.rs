@@ -9,7 +9,7 @@ use crate::error::MetaError;
 use crate::gate;
 use crate::history::TableCache;
 use crate::lease::holds::Holds;
-use crate::lease::recalls::{Claim, Recaller};
+use crate::lease::recalls::{Claim, Recaller, SERVER};
 use crate::op::Op;
 use crate::ops::snapshot::preserve;
 use crate::perm::Cred;
@@ -19,9 +19,6 @@ use firefly_store::{Kv, Txn, transact};
 use firefly_types::ClientId;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
-
-/// The client id of the server's own transactions.
-pub(crate) const SERVER: ClientId = ClientId(0);
 
 pub(crate) struct Transactor {
     kv: Arc<dyn Kv>,

@@ -6,7 +6,6 @@ use super::brief_opens::BriefOpens;
 use crate::caller::Caller;
 use crate::clock::Clock;
 use crate::error::MetaError;
-use crate::txn::SERVER;
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId, Nanos, lock};
 use fs3_core::leases::{ClaimId, Invalidation, LEASE, LIVENESS_TIMEOUT, Leases, Mark};
@@ -17,6 +16,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+
+/// The client id of the server's own transactions.
+pub(crate) const SERVER: ClientId = ClientId(0);
 
 /// How long a poll is held open when there is nothing to recall. Well below a client's request timeout.
 const POLL_TIME: Duration = Duration::from_secs(1);

@@ -11,14 +11,13 @@
 use super::Snapshots;
 use crate::error::{MetaError, if_exists};
 use crate::history::{SnapshotGuard, Table};
-use crate::lease::recalls::{Claim, Liveness};
+use crate::lease::recalls::{Claim, Liveness, SERVER};
 use crate::op::Op;
 use crate::ops::clone;
 use crate::ops::snapshot::lifecycle::{self, NewSnapshot};
 use crate::perm::Cred;
 use crate::scan::Scan;
 use crate::schema::{Kind, keys};
-use crate::txn::SERVER;
 use firefly_store::transact;
 use firefly_types::{ClientId, InodeId};
 use fs3_core::shares::Need;
