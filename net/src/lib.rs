@@ -69,8 +69,9 @@ pub use fabric::{
 };
 pub use landing::Landing;
 pub use rpc::{
-    Call, Client, ClientOptions, ConnectionInfo, Identity, Later, MAX_HEAD, MAX_PAYLOAD, NetInfo, NetStats,
-    Payload, PeerInfo, Reply, Request, Response, Said, Server, ServerOptions, ServerStats, Service,
+    Call, Client, ClientOptions, ClientShard, ConnectionInfo, Identity, Later, MAX_HEAD, MAX_PAYLOAD,
+    NetInfo, NetStats, Payload, PeerInfo, Reply, Request, Response, Said, Server, ServerOptions, ServerStats,
+    Service,
 };
 pub use scatter::{Exposure, Scatter};
 pub use unix_socket::UnixSocket;

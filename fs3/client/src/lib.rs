@@ -68,7 +68,7 @@ pub use delegation::fence::CallingThread;
 #[doc(hidden)]
 pub use eager::spawn_eagerly;
 pub use file::{Durability, File};
-pub use firefly_net::{ExternalMemory, UnixSocket};
+pub use firefly_net::{ClientShard, ExternalMemory, UnixSocket};
 pub use firefly_proto::meta::{
     CreateSnapshotRequest, Difference, Entry, Inode, InodeKind, Name, Quota, Snapshot, SnapshotHold, Time,
     UpdateSnapshotRequest,

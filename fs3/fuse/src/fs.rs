@@ -148,6 +148,11 @@ impl Core {
         self.runtime.spawn(self.counted(Box::pin(operation)));
     }
 
+    /// As [`Core::run`], on the runtime of the calling task, which may be a shard.
+    pub(crate) fn run_on_shard(self: &Arc<Self>, operation: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.counted(Box::pin(operation)));
+    }
+
     /// Counts the operation as running until it ends. It keeps the current caller.
     fn counted(self: &Arc<Self>, operation: BoxFuture<'static, ()>) -> impl Future<Output = ()> + use<> {
         struct Running(Arc<Core>);

@@ -3,11 +3,14 @@
 //! The program can write anything to the shared memory at any time. So each value is copied out
 //! once and then validated, and the mount keeps its state in private memory. A program's I/O in
 //! flight is limited by the size of its ring, and the mount never waits for the program.
+//!
+//! A ring is served on one [shard](fs3_client::ClientShard), if the mount has any. Batches of small reads stay there.
 
 use crate::attr::errno;
 use crate::fs::Core;
 use crate::handles::Opened;
 use crate::kernel::{Errno, Notifier, RING_READ, RING_WRITE};
+use crate::read_queue::MAX_BATCHED_READ_BYTES;
 use firefly_metrics::Call;
 use firefly_types::costs::{self, Cost};
 use firefly_types::lock;
@@ -303,7 +306,10 @@ impl Ring {
         }
         if !batched.is_empty() {
             let (ring, on) = (self.clone(), core.clone());
-            core.run(async move { ring.read_batch(&on, &batched, arrived, budget).await });
+            let is_small = batched.iter().all(|read| read.submission.length <= MAX_BATCHED_READ_BYTES.into());
+            let reads = async move { ring.read_batch(&on, &batched, arrived, budget).await };
+            // The cost of a large read is in its bytes, which several threads and connections move faster than one.
+            if is_small { core.run_on_shard(reads) } else { core.run(reads) }
         }
     }
 

@@ -8,7 +8,7 @@
 use crate::fs::Core;
 use crate::kernel::{Errno, FileHandle};
 use crate::ring::Ring;
-use fs3_client::{CallingThread, UnixSocket};
+use fs3_client::{CallingThread, ClientShard, UnixSocket};
 use fs3ring::layout::{Address, Admission, Hello, Layout, Secret, Welcome, ioctls};
 use fs3ring::memory::Shared;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
@@ -18,12 +18,13 @@ use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixListener};
+use std::os::unix::net::{self, SocketAddr, UnixListener};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::io::unix::AsyncFd;
 use tokio::net::UnixStream;
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, RwLockWriteGuard};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -153,14 +154,14 @@ impl Core {
 async fn next(
     listener: &Listener,
     connected: &Arc<RwLock<()>>,
-) -> io::Result<(UnixStream, OwnedRwLockReadGuard<()>)> {
+) -> io::Result<(net::UnixStream, OwnedRwLockReadGuard<()>)> {
     loop {
         let mut ready = listener.readable().await?;
         let guard = connected.clone().read_owned().await;
         if let Ok(accepted) = ready.try_io(|listener| listener.get_ref().accept()) {
             let (stream, _) = accepted?;
             stream.set_nonblocking(true)?;
-            return Ok((UnixStream::from_std(stream)?, guard));
+            return Ok((stream, guard));
         }
     }
 }
@@ -169,29 +170,40 @@ async fn accept(core: Weak<Core>, listener: Arc<Listener>, connected: Arc<RwLock
     // Dropped with this task, which closes all connections.
     let mut served = JoinSet::new();
     loop {
-        tokio::select! {
-                    accepted = next(&listener, &connected) => match accepted {
-                        // Connections that have not sent a hello count too.
-                        Ok((stream, guard)) if served.len() < limits.rings => {
-                            let Some(core) = core.upgrade() else { return };
-                            served.spawn(async move {
-        serve(core, stream, limits).await;
-        drop(guard);
-        });
-                        }
-                        Ok(_) => tracing::warn!(rings = limits.rings, "refused a ring: the mount has reached its limit of rings"),
-                        Err(error) => {
-                            tracing::warn!(%error, "cannot accept a ring connection");
-                            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                        }
-                    },
-                    Some(_) = served.join_next() => {}
-                }
+        let accepted = tokio::select! {
+            accepted = next(&listener, &connected) => accepted,
+            Some(_) = served.join_next() => continue,
+        };
+        match accepted {
+            // Connections that have not sent a hello count too.
+            Ok((stream, guard)) if served.len() < limits.rings => {
+                let Some(core) = core.upgrade() else { return };
+                let shard = ClientShard::least_loaded();
+                let runtime = shard.as_ref().map_or_else(Handle::current, |shard| shard.runtime().clone());
+                let connection = async move {
+                    serve(core, stream, limits).await;
+                    drop((shard, guard));
+                };
+                served.spawn_on(connection, &runtime);
+            }
+            Ok(_) => tracing::warn!(
+                rings = limits.rings,
+                "refused a ring: the mount has reached its limit of rings"
+            ),
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a ring connection");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            }
+        }
     }
 }
 
 /// Serves one connection from its hello to its end.
-async fn serve(core: Arc<Core>, mut stream: UnixStream, limits: Limits) {
+async fn serve(core: Arc<Core>, stream: net::UnixStream, limits: Limits) {
+    let mut stream = match UnixStream::from_std(stream) {
+        Ok(stream) => stream,
+        Err(error) => return tracing::warn!(%error, "cannot register the socket of a ring"),
+    };
     let mut hello = [0; 24];
     if !matches!(tokio::time::timeout(HELLO_TIMEOUT, stream.read_exact(&mut hello)).await, Ok(Ok(_))) {
         return;

@@ -73,6 +73,28 @@ fn queue_pairs(fabric: &Fabric) -> u64 {
     fabric.rails()[0].device.counters.queue_pairs.load(Ordering::Relaxed)
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs RDMA devices: tests/rdma-vm/run.sh"]
+async fn shards_on_both_sides_have_their_own_queue_pairs() {
+    let (a, b) = devices();
+    let (ours, theirs) = (fabric(Transport::Rdma, &a), fabric(Transport::Rdma, &b));
+    let options = ServerOptions { fabric: theirs, shards: 2, ..Default::default() };
+    let (server, client) = (start_at(home(), TestService::new(), options), client(ours));
+    let shards = [(); 2].map(|()| crate::ClientShard::least_loaded().unwrap());
+    let readers = shards.iter().map(|shard| {
+        let (client, peer) = (client.clone(), server.peer.clone());
+        shard.runtime().spawn(async move {
+            futures::future::try_join_all([100, 4096, 300_000, 100].map(|len| echo(&client, &peer, len)))
+                .await
+        })
+    });
+    for result in futures::future::join_all(readers).await {
+        result.unwrap().unwrap();
+    }
+    assert_eq!((client.transport(&server.peer), client.peers()[0].connections.len()), (Some("rdma"), 2));
+    server.stop().await;
+}
+
 #[tokio::test]
 #[ignore = "needs RDMA devices: tests/rdma-vm/run.sh"]
 async fn rdma_is_used_where_both_sides_have_it() {

@@ -7,6 +7,7 @@ use super::incast::Incast;
 use super::info::{INFO_METHOD, NetInfo, PeerInfo};
 use super::lanes::Class;
 use super::peer::{Dialer, Peer};
+use super::shards::{MAX_CLIENT_SHARDS, current_client_shard};
 use super::{Call, HANDSHAKE_TIME, Identity, NetStats, Response, SMALL, STALL_TIME};
 use crate::buf::{BufPool, Heads};
 use crate::error::CallError;
@@ -66,10 +67,16 @@ impl Default for ClientOptions {
     }
 }
 
+/// The servers that one client shard knows, or all other threads. The alignment keeps the locks in separate cache lines.
+#[derive(Default)]
+#[repr(align(128))]
+struct Peers(Mutex<HashMap<String, Arc<Peer>>>);
+
 struct Inner {
     dialer: Arc<Dialer>,
     pool: BufPool,
-    peers: Mutex<HashMap<String, Arc<Peer>>>,
+    /// Those of all other threads, and then those of each client shard.
+    peers: [Peers; 1 + MAX_CLIENT_SHARDS],
     calls: AtomicU64,
 }
 
@@ -110,7 +117,7 @@ impl Client {
             connections: AtomicU64::new(0),
             refused: AtomicU64::new(0),
         };
-        let (peers, calls) = (Mutex::default(), AtomicU64::new(0));
+        let (peers, calls) = (Default::default(), AtomicU64::new(0));
         Client { inner: Arc::new(Inner { dialer: Arc::new(dialer), pool, peers, calls }) }
     }
 
@@ -133,7 +140,11 @@ impl Client {
     }
 
     fn known(&self) -> Vec<Arc<Peer>> {
-        lock(&self.inner.peers).values().cloned().collect()
+        self.inner.peers.iter().flat_map(|peers| Vec::from_iter(lock(&peers.0).values().cloned())).collect()
+    }
+
+    fn known_at(&self, address: &str) -> impl Iterator<Item = Arc<Peer>> {
+        self.inner.peers.iter().filter_map(move |peers| lock(&peers.0).get(address).cloned())
     }
 
     /// Receive memory still held for calls that timed out or were dropped.
@@ -145,14 +156,24 @@ impl Client {
     /// What carries the connections to `peer` ("rdma", "tcp", "tls"), if there is one: "rdma" only if all
     /// of them use it.
     pub fn transport(&self, peer: &str) -> Option<&'static str> {
-        let peer = lock(&self.inner.peers).get(peer).cloned()?;
-        peer.live().into_iter().map(|current| current.connection.about.transport).max()
+        self.known_at(peer)
+            .flat_map(|peer| peer.live())
+            .map(|current| current.connection.about.transport)
+            .max()
     }
 
     /// The servers that this client knows, and what leads to each.
     pub fn peers(&self) -> Vec<PeerInfo> {
         let mut peers: Vec<PeerInfo> = self.known().iter().map(|peer| peer.info()).collect();
         peers.sort_by(|a, b| a.address.cmp(&b.address));
+        peers.dedup_by(|later, first| {
+            let is_same = later.address == first.address;
+            if is_same {
+                first.connections.append(&mut later.connections);
+                first.why_not_rdma = first.why_not_rdma.take().or(later.why_not_rdma.take());
+            }
+            is_same
+        });
         peers
     }
 
@@ -183,8 +204,7 @@ impl Client {
     /// Ends the connections to `peer`, if there are any: calls in flight fail, quarantined buffers
     /// come free, the next call connects anew.
     pub fn disconnect(&self, peer: &str) {
-        let peer = lock(&self.inner.peers).get(peer).cloned();
-        if let Some(peer) = peer {
+        for peer in self.known_at(peer) {
             peer.close("it was closed on this side", false);
         }
     }
@@ -217,8 +237,10 @@ impl Client {
     }
 
     async fn attempt(&self, peer: &str, mut call: Call) -> Result<Response, CallError> {
-        let class = if call.bytes() <= SMALL { Class::Small } else { Class::Bulk };
-        let way = self.peer(peer);
+        // A shard's connections are only for reads, and those of all sizes share one.
+        let shard = current_client_shard().filter(|_| call.recv.is_some());
+        let class = if call.bytes() <= SMALL && shard.is_none() { Class::Small } else { Class::Bulk };
+        let way = self.peer(peer, shard);
         // A connection may turn out to be over before anything was sent; then another one is
         // tried. More than a few in a row means that the server accepts and closes.
         for _ in 0..way.tries() {
@@ -238,15 +260,15 @@ impl Client {
         Err(CallError::Disconnected { peer: peer.to_owned(), reason })
     }
 
-    fn peer(&self, address: &str) -> Arc<Peer> {
-        let mut peers = lock(&self.inner.peers);
+    fn peer(&self, address: &str, shard: Option<usize>) -> Arc<Peer> {
+        let mut peers = lock(&self.inner.peers[shard.map_or(0, |number| 1 + number)].0);
         if let Some(peer) = peers.get(address) {
             return peer.clone();
         }
         if peers.len() >= MAX_PEERS {
             peers.retain(|_, peer| Arc::strong_count(peer) > 1 || peer.is_live());
         }
-        let peer = Arc::new(Peer::new(address, self.inner.dialer.clone()));
+        let peer = Arc::new(Peer::new(address, self.inner.dialer.clone(), shard.is_some()));
         peers.insert(address.to_owned(), peer.clone());
         peer
     }
@@ -255,8 +277,8 @@ impl Client {
 impl Drop for Inner {
     fn drop(&mut self) {
         // The tasks of a connection hold it, so it would outlive its client.
-        for peer in lock(&self.peers).values() {
-            peer.close("the client was dropped", true);
+        for peers in &self.peers {
+            lock(&peers.0).values().for_each(|peer| peer.close("the client was dropped", true));
         }
     }
 }

@@ -49,6 +49,8 @@ pub(super) struct Plan {
     tcp_lanes: usize,
     /// The number of TCP lanes that fill the link, once it is known.
     link_lanes: usize,
+    /// The limit of `link_lanes`.
+    max_link_lanes: usize,
 }
 
 impl Plan {
@@ -64,12 +66,18 @@ impl Plan {
             why_none,
             tcp_lanes: tcp_lanes.max(1),
             link_lanes: 0,
+            max_link_lanes: MAX_TCP_LANES,
         }
+    }
+
+    /// The plan for the calls of one thread, which cannot fill more than one TCP connection.
+    pub(super) fn for_one_thread(self) -> Plan {
+        Plan { tcp_lanes: 1, max_link_lanes: 1, ..self }
     }
 
     /// Records the number of TCP lanes that fill the link to the peer.
     pub(super) fn set_link_lanes(&mut self, lanes: usize) {
-        self.link_lanes = lanes.min(MAX_TCP_LANES);
+        self.link_lanes = lanes.min(self.max_link_lanes);
     }
 
     /// Whether `lane` is worth opening when the least loaded lane has `load` bytes in flight.

@@ -46,6 +46,7 @@ pub use frame::{MAX_HEAD, MAX_PAYLOAD};
 pub use info::{ConnectionInfo, NetInfo, PeerInfo};
 pub use server::{Server, ServerOptions, ServerStats};
 pub use serving::{Later, Said};
+pub use shards::ClientShard;
 
 use crate::buf::{Buf, BufMut};
 use crate::error::HandshakeError;

@@ -187,12 +187,13 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    pub(super) fn new(address: &str, dialer: Arc<Dialer>) -> Peer {
+    pub(super) fn new(address: &str, dialer: Arc<Dialer>, is_of_shard: bool) -> Peer {
         let fabric = &dialer.options.fabric;
         let transport = fabric.options().transport;
         let tcp_lanes = dialer.options.tcp_lanes;
         let (rails, why_none) = dialer.carriers.rails_to(address);
         let plan = Plan::new(transport, rails, why_none, tcp_lanes);
+        let plan = if is_of_shard { plan.for_one_thread() } else { plan };
         let lanes = (0..plan.most_lanes()).map(|_| Lane::default()).collect();
         let states = (0..plan.most_lanes()).map(|_| LaneState::default()).collect();
         Peer {

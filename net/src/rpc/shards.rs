@@ -3,26 +3,46 @@
 //! A shard is a single-threaded runtime. It has its own epoll instance, its connections' completion queues, and whatever the
 //! service keeps per thread. A call that [runs on it](super::Service::runs_on_shard) never meets another core. An idle shard
 //! sleeps in epoll.
+//!
+//! A server has its own [`Shards`]. All clients of a process share the threads behind [`ClientShard`].
 
+use firefly_types::lock;
+use std::cell::Cell;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
+/// Each client shard has a connection to every server that it reads from, and a server accepts 16,384.
+pub(super) const MAX_CLIENT_SHARDS: usize = 8;
+
+/// They never end, because a client could not notice that the tasks of its connections were dropped.
+static CLIENT_SHARDS: Mutex<Vec<Shard>> = Mutex::new(Vec::new());
+
+thread_local! {
+    static CLIENT_SHARD: Cell<Option<usize>> = const { Cell::new(None) };
+}
+
+/// The number of the client shard that this thread is.
+pub(super) fn current_client_shard() -> Option<usize> {
+    CLIENT_SHARD.get()
+}
+
 struct Shard {
     runtime: Handle,
-    /// Each connection has a clone.
+    /// Each connection of a server, or each [`ClientShard`], has a clone.
     load: Arc<()>,
     stop: oneshot::Sender<()>,
     thread: JoinHandle<()>,
 }
 
 impl Shard {
-    fn start(number: usize) -> io::Result<Self> {
+    fn start(name: String, client_shard: Option<usize>) -> io::Result<Self> {
         let ((stop, stopped), (started, handle)) = (oneshot::channel(), std::sync::mpsc::channel());
         // The thread builds its runtime, because one must not be dropped in an asynchronous context.
-        let thread = std::thread::Builder::new().name(format!("shard-{number}")).spawn(move || {
+        let thread = std::thread::Builder::new().name(name).spawn(move || {
+            CLIENT_SHARD.set(client_shard);
             match Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => {
                     let _ = started.send(Ok(runtime.handle().clone()));
@@ -33,6 +53,45 @@ impl Shard {
         })?;
         Ok(Self { runtime: handle.recv().map_err(io::Error::other)??, load: Arc::default(), stop, thread })
     }
+
+    fn users(&self) -> usize {
+        Arc::strong_count(&self.load) - 1
+    }
+}
+
+/// A reader's place on a thread whose reads have their own connections. That thread sends each read of any
+/// [`Client`](super::Client), and receives its reply.
+pub struct ClientShard {
+    runtime: Handle,
+    _load: Arc<()>,
+}
+
+impl ClientShard {
+    /// The shard with the fewest readers. Another one starts if all have some, up to one for each worker of the current
+    /// runtime. `None`: that has one worker, which needs no shards, or no thread can be started.
+    pub fn least_loaded() -> Option<Self> {
+        let max_count = Handle::current().metrics().num_workers().min(MAX_CLIENT_SHARDS);
+        if max_count == 1 {
+            return None;
+        }
+        let mut shards = lock(&CLIENT_SHARDS);
+        let number = shards.len();
+        if number < max_count && shards.iter().all(|shard| shard.users() > 0) {
+            match Shard::start(format!("reader-{number}"), Some(number)) {
+                Ok(shard) => shards.push(shard),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot start another thread for reads; using the existing ones")
+                }
+            }
+        }
+        let shard = shards.iter().min_by_key(|shard| shard.users())?;
+        Some(Self { runtime: shard.runtime.clone(), _load: shard.load.clone() })
+    }
+
+    /// The runtime for the reader's tasks. They must not block.
+    pub fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
 }
 
 /// The shards of a server. Their threads end when this is dropped.
@@ -40,12 +99,15 @@ pub(super) struct Shards(Vec<Shard>);
 
 impl Shards {
     pub(super) fn start(count: usize) -> io::Result<Self> {
-        (0..count).map(Shard::start).collect::<io::Result<_>>().map(Self)
+        (0..count)
+            .map(|number| Shard::start(format!("shard-{number}"), None))
+            .collect::<io::Result<_>>()
+            .map(Self)
     }
 
     /// The runtime for a new connection, and a guard that counts the connection. `None`: there are no shards.
     pub(super) fn least_loaded(&self) -> Option<(&Handle, Arc<()>)> {
-        let shard = self.0.iter().min_by_key(|shard| Arc::strong_count(&shard.load))?;
+        let shard = self.0.iter().min_by_key(|shard| shard.users())?;
         Some((&shard.runtime, shard.load.clone()))
     }
 
@@ -61,7 +123,8 @@ impl Shards {
 #[cfg(test)]
 mod tests {
     use super::super::tests::{LONG, call, identity};
-    use super::super::{Client, Reply, Request, Server, ServerOptions, Service};
+    use super::super::{Call, Client, Reply, Request, Server, ServerOptions, Service};
+    use super::ClientShard;
     use firefly_types::WireError;
     use futures::future::BoxFuture;
     use std::sync::Arc;
@@ -108,5 +171,53 @@ mod tests {
         }
         stop.cancel();
         tokio::time::timeout(LONG, running).await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_runtime_with_one_worker_has_no_client_shards() {
+        assert!(ClientShard::least_loaded().is_none());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+    async fn each_client_shard_reads_on_one_connection_of_its_own() {
+        let server = Server::bind(([127, 0, 0, 1], 0).into(), identity(1), Arc::new(ThreadNames)).unwrap();
+        let (peer, stop) = (server.local_addr().to_string(), CancellationToken::new());
+        tokio::spawn(server.run(stop.clone()));
+        let client = Client::new(identity(1));
+        // Returns the name of the calling thread.
+        let calls = async |shard: &ClientShard, sizes: &'static [usize]| {
+            let (client, peer) = (client.clone(), peer.clone());
+            let task = shard.runtime().spawn(async move {
+                let one = async |size: usize| {
+                    let recv = if size > 0 { Some(client.pool().alloc(size).await) } else { None };
+                    client.call(&peer, Call { recv, ..call(ON_SHARD, b"") }).await.unwrap();
+                };
+                futures::future::join_all(sizes.iter().copied().map(one)).await;
+                std::thread::current().name().unwrap().to_owned()
+            });
+            task.await.unwrap()
+        };
+        let connections = || client.peers().iter().map(|peer| peer.connections.len()).collect::<Vec<_>>();
+        let mut shards: Vec<_> = (0..4).map(|_| ClientShard::least_loaded().unwrap()).collect();
+        for _ in 0..2 {
+            for (number, shard) in shards.iter().enumerate() {
+                let sizes = &[4096, 4 << 20, 4 << 20, 4096];
+                assert_eq!(calls(shard, sizes).await, format!("reader-{}", number % 3));
+                calls(shard, sizes).await;
+            }
+            assert_eq!(connections(), [3]);
+            client.disconnect(&peer);
+            assert_eq!((connections(), client.transport(&peer)), (vec![0], None));
+        }
+
+        // Calls that read nothing share a connection, whatever their thread.
+        for shard in &shards {
+            calls(shard, &[0]).await;
+        }
+        assert_eq!(connections(), [1]);
+
+        shards.remove(2);
+        assert_eq!(calls(&ClientShard::least_loaded().unwrap(), &[]).await, "reader-2");
+        stop.cancel();
     }
 }

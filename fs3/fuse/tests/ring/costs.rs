@@ -12,10 +12,11 @@ use firefly_types::costs::{Costs, CountingAllocator};
 use fs3ring::{FileId, Ring};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use rustix::time::{ClockId, clock_gettime};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Barrier};
+use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
 #[global_allocator]
@@ -28,7 +29,7 @@ const TCP_PREFETCH_BYTES: usize = 8 << 10;
 const WRITE_BYTES: usize = 64 << 10;
 const FILE_BYTES: usize = 2 << 20;
 
-/// A mount whose work runs on one thread, with a ring on one file.
+/// A mount with its own runtime, and a ring on one file.
 struct Setup {
     ring: Ring,
     id: FileId,
@@ -40,8 +41,9 @@ struct Setup {
 }
 
 impl Setup {
-    fn start(world: &World, name: &str, fabric: Fabric) -> Self {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    fn start(world: &World, name: &str, fabric: Fabric, workers: usize) -> Self {
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(workers).enable_all().build();
         let (runtime, mut random) = (runtime.unwrap(), ChaCha8Rng::seed_from_u64(1));
         let (mount, data) =
             (runtime.block_on(mount_with(world, fabric)), random_bytes(&mut random, FILE_BYTES));
@@ -96,7 +98,7 @@ async fn the_costs_of_a_batch_do_not_grow_with_its_reads() {
         let cases =
             [("client", Fabric::shared(), 1, BATCH / 15), ("client_tcp", Fabric::tcp(), 0, BATCH / 8)];
         for (name, fabric, copies, max_locks) in cases {
-            let mut setup = Setup::start(&world, name, fabric);
+            let mut setup = Setup::start(&world, name, fabric, 1);
             let system_calls = setup.on_mount_thread(SystemCalls::of_this_thread);
             let costs @ [allocations, locks, calls, copied] =
                 setup.costs_of(&system_calls, Setup::read_batch);
@@ -118,20 +120,38 @@ async fn the_costs_of_a_batch_do_not_grow_with_its_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a measurement for `make bench`, in an optimised build"]
-async fn slow_cost_in_cpu_time() {
-    const BATCHES: usize = 200;
+async fn small_reads_of_a_ring_do_not_need_the_workers_of_its_mount() {
+    const WORKERS: usize = 3;
     if skipped() {
         return;
     }
     let world = World::with_layout(ByteSize(WRITE_BYTES as u64), 1).await;
     tokio::task::block_in_place(|| {
-        let mut setup = Setup::start(&world, "samples", Fabric::shared());
-        let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
-        setup.read_batch();
-        let start = setup.on_mount_thread(cpu_time);
-        (0..BATCHES).for_each(|_| setup.read_batch());
-        let micros = (setup.on_mount_thread(cpu_time) - start).as_secs_f64() * 1e6 / (BATCHES * BATCH) as f64;
-        println!("figure: client.cpu_us_per_4k_read = {micros:.3}");
+        for (name, fabric) in [("shared", Fabric::shared()), ("tcp", Fabric::tcp())] {
+            let mut setup = Setup::start(&world, name, fabric, WORKERS);
+            // The workers renew the mount's lease, so a run that was slow for other reasons is repeated.
+            let is_independent = (0..5).any(|_| {
+                setup.read_batch();
+                let (blocked, released) =
+                    (Arc::new(Barrier::new(WORKERS + 1)), Arc::new(AtomicBool::new(false)));
+                let block = |_| {
+                    let (blocked, released) = (blocked.clone(), released.clone());
+                    setup.runtime.spawn(async move {
+                        blocked.wait();
+                        let start = Instant::now();
+                        while !released.load(Relaxed) && start.elapsed() < Duration::from_secs(1) {
+                            std::thread::sleep(Duration::from_millis(1));
+                        }
+                        released.load(Relaxed)
+                    })
+                };
+                let workers: Vec<_> = (0..WORKERS).map(block).collect();
+                blocked.wait();
+                setup.read_batch();
+                released.store(true, Relaxed);
+                workers.into_iter().all(|worker| setup.runtime.block_on(worker).unwrap())
+            });
+            assert!(is_independent, "{name}: each batch waited for a worker");
+        }
     });
 }

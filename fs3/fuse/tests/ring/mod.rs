@@ -445,7 +445,7 @@ fn example(directory: &Path) -> (PathBuf, PathBuf) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_ring_of_a_killed_program_is_freed() {
+async fn a_paused_program_delays_nobody_and_its_ring_is_freed_when_it_is_killed() {
     if skipped() {
         return;
     }
@@ -469,7 +469,17 @@ async fn the_ring_of_a_killed_program_is_freed() {
         );
         let hello = Hello { entries: 32, bytes: 32 * 4096 };
         let mut endless = start("1000");
-        until("a ring", || mapped(hello) == 1);
+        let reads = mount.fs.stats().reads;
+        until("the program reads", || mapped(hello) == 1 && mount.fs.stats().reads > reads + 100);
+        let pid = rustix::process::Pid::from_child(&endless);
+        rustix::process::kill_process(pid, rustix::process::Signal::STOP).unwrap();
+        // A truncation waits for the reads of its file. With so many rings, one shares the program's shard.
+        run(&mount.path(), "printf new > f");
+        let file = File::open(mount.path().join("f")).unwrap();
+        for mut ring in [(); 16].map(|()| Ring::open(&file, 1, 4096).unwrap()) {
+            let id = ring.add(&file).unwrap();
+            assert_eq!(read_one(&mut ring, id, 0, 100), b"new");
+        }
         endless.kill().unwrap();
         endless.wait().unwrap();
         until("the killed program's ring is gone", || mapped(hello) == 0);
