@@ -22,7 +22,7 @@ use fs3_core::target::payload_crc;
 use futures::future::BoxFuture;
 use prost::Message;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tokio::sync::{Notify, RwLock, RwLockReadGuard};
 
 pub(crate) struct OpenInode {
@@ -30,6 +30,8 @@ pub(crate) struct OpenInode {
     /// 0 for a live file.
     pub(crate) snapshot_id: u64,
     pub(crate) shared: Arc<Shared>,
+    /// For writebacks that outlive their callers.
+    pub(crate) this: Weak<Self>,
     pub(crate) gate: RwLock<()>,
     pub(crate) publishing: tokio::sync::Mutex<()>,
     /// This client has left holes in the file.
@@ -60,9 +62,10 @@ pub(crate) enum Access {
 }
 
 impl OpenInode {
-    pub(crate) fn new(shared: Arc<Shared>, attr: &Inode) -> Result<Self, FsError> {
+    pub(crate) fn new(shared: Arc<Shared>, attr: &Inode) -> Result<Arc<Self>, FsError> {
         let state = Mutex::new(State::new(attr, shared.io.tickets.holder())?);
-        Ok(Self {
+        Ok(Arc::new_cyclic(|this| Self {
+            this: this.clone(),
             id: attr.inode_id,
             snapshot_id: attr.snapshot_id,
             shared,
@@ -78,7 +81,7 @@ impl OpenInode {
             pending_zeros: PendingZeros::default(),
             is_buffering: AtomicBool::new(false),
             state,
-        })
+        }))
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {

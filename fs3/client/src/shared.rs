@@ -138,7 +138,7 @@ impl Shared {
                 inode.learn(attr);
                 return Ok(inode.clone());
             }
-            _ => OpenInode::new(self.clone(), attr).map(Arc::new),
+            _ => OpenInode::new(self.clone(), attr),
         };
         if let Ok(inode) = &inode {
             table.insert(attr.inode_id, Arc::downgrade(inode));

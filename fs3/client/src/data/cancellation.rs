@@ -1,4 +1,4 @@
-//! Direct writes whose callers have dropped them.
+//! Direct writes and writebacks whose callers have dropped them.
 //!
 //! A request that was sent cannot be recalled. If it arrived late, it could undo a newer write or a truncation, or
 //! leave an orphaned chunk of a deleted file. So the write continues in a task, and later writes and flushes wait for it.
@@ -11,6 +11,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
 type Write = BoxFuture<'static, Result<(), FsError>>;
+
+/// Moves an unfinished writeback to the runtime. `None`: it has ended.
+struct WritebackGuard<'a, T: Send + 'static>(&'a OpenInode, Option<BoxFuture<'static, T>>);
+
+impl<T: Send + 'static> Drop for WritebackGuard<'_, T> {
+    fn drop(&mut self) {
+        if let Some(writeback) = self.1.take().filter(|_| !std::thread::panicking()) {
+            self.0.shared.runtime.spawn(writeback);
+        }
+    }
+}
 
 struct WriteGuard<'a> {
     inode: &'a Arc<OpenInode>,
@@ -31,6 +42,14 @@ impl OpenInode {
         let mut guard = WriteGuard { inode: self, range, truncate_epoch, write: None };
         let result = guard.write.insert(write).await;
         guard.write = None;
+        result
+    }
+
+    /// Runs a writeback to its end, even if this future is dropped. Later flushes wait for its chunk as for any in flight.
+    pub(super) async fn complete_writeback<T: Send + 'static>(&self, writeback: BoxFuture<'static, T>) -> T {
+        let mut guard = WritebackGuard(self, None);
+        let result = guard.1.insert(writeback).await;
+        guard.1 = None;
         result
     }
 

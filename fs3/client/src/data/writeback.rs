@@ -150,25 +150,34 @@ impl OpenInode {
                 changed.await;
                 continue;
             };
-            self.send(&extents, template, truncate_epoch).await;
-            {
-                let mut state = self.state();
-                // Invalidate read-ahead before the bytes leave the buffer: see `blocks`.
-                state.forget_chunk(index);
-                if let Some(buffer) = state.chunks.get_mut(&index) {
-                    buffer.inflight = None;
-                    buffer.completed += 1;
-                    if follow && buffer.dirty.longest() >= WRITE_UNIT {
-                        needed = Some(buffer.started + 1);
-                    }
-                    if buffer.dirty.is_empty() {
-                        state.chunks.remove(&index);
-                    }
-                }
+            let inode = self.this.upgrade().expect("the caller holds the inode");
+            let writeback = Box::pin(async move {
+                inode.send(&extents, template, truncate_epoch).await;
+                inode.end_writeback(index, extents.bytes())
+            });
+            if let Some(next) = self.complete_writeback(writeback).await.filter(|_| follow) {
+                needed = Some(next);
             }
-            self.shared.budget.give(extents.bytes());
-            self.changed.notify_waiters();
         }
+    }
+
+    /// Frees a chunk's bytes in flight. Returns the number of its next writeback, if that is due.
+    fn end_writeback(&self, index: u32, bytes: usize) -> Option<u64> {
+        let (mut state, mut next) = (self.state(), None);
+        // Invalidate read-ahead before the bytes leave the buffer: see `blocks`.
+        state.forget_chunk(index);
+        if let Some(buffer) = state.chunks.get_mut(&index) {
+            buffer.inflight = None;
+            buffer.completed += 1;
+            next = (buffer.dirty.longest() >= WRITE_UNIT).then_some(buffer.started + 1);
+            if buffer.dirty.is_empty() {
+                state.chunks.remove(&index);
+            }
+        }
+        drop(state);
+        self.shared.budget.give(bytes);
+        self.changed.notify_waiters();
+        next
     }
 
     /// Updates a chunk while the client is active. An expired client must pause, because others may

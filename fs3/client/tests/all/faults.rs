@@ -71,6 +71,34 @@ async fn a_cancelled_direct_write_ends_before_a_later_write_and_before_the_close
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cancelled_fsync_does_not_block_the_next() {
+    let cluster = Cluster::start().await;
+    let fs = cluster.connect().await;
+    let storage = || cluster.storage.state.lock().unwrap();
+    let (file, arrival) = (new_file(&fs, "f").await, tokio_util::sync::CancellationToken::new());
+    file.write_at(0, b"first", Durability::Direct).await.unwrap();
+    storage().delay_update = Some(arrival.clone());
+    file.write_at(0, b"older", Durability::Buffered).await.unwrap();
+    let sent = async {
+        while storage().delay_update.is_some() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::select! {
+        result = file.fsync() => panic!("it was not delayed: {result:?}"),
+        () = sent => {}
+    }
+    file.write_at(0, b"new", Durability::Buffered).await.unwrap();
+    arrival.cancel();
+    tokio::time::timeout(Duration::from_secs(30), file.fsync())
+        .await
+        .expect("the chunk stays in flight")
+        .unwrap();
+    assert_eq!(fs.stats().dirty_bytes, 0);
+    assert_eq!(cluster.connect().await.read_file(&ME, "/f").await.unwrap(), b"newer");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_create_whose_reply_is_lost_succeeds_once() {
     let cluster = Cluster::start().await;
     let fs = cluster.connect().await;
