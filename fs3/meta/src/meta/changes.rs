@@ -105,12 +105,17 @@ impl Meta {
         if let Change::Sync { inode, release: Some(serial), .. } = change {
             self.holds.release(*inode, Holder { client: caller.client, serial: *serial });
         }
-        let answer = match outcome {
-            Outcome::Ran(answer) => answer,
-            Outcome::Recorded(reply) => return replay(reply),
+        let (changed_snapshot_path, reply) = match outcome {
+            Outcome::Ran(answer) => (
+                answer.changed_snapshot_path,
+                self.complete(caller, change, inputs, answer, frame.claim).await,
+            ),
+            // The first attempt may still be waiting.
+            Outcome::Recorded(reply) => {
+                drop((inputs, frame.claim));
+                (change.may_change_snapshot_path(), replay(reply))
+            }
         };
-        let changed_snapshot_path = answer.changed_snapshot_path;
-        let reply = self.complete(caller, change, inputs, answer, frame.claim).await;
         // Only now, because the inputs of a new snapshot pause its writers.
         if changed_snapshot_path {
             drop(running);

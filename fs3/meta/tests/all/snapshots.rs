@@ -6,11 +6,13 @@ use crate::common::{Client, ROOT, call, count, kind, small};
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
 use firefly_types::ErrorKind;
+use fs3_core::snapshots::PATH_TTL;
 use fs3_meta::MetaError;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
+use tokio::time::Instant;
 
 /// What a program can see of an inode.
 #[derive(Clone, PartialEq, Debug)]
@@ -399,4 +401,17 @@ async fn the_backlink_index_follows_concurrent_changes() {
         other.unlink(&meta, ROOT, &entry.name, false).await.unwrap();
     }
     assert_eq!(other.getattr(&meta, snapshot.root - ROOT + file).await.unwrap().nlink as usize, FILES);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_deletion_also_waits_for_cached_paths() {
+    let mut fixture = Fixture::new().await;
+    let id = fixture.snapshot(ROOT, "s", &[]).await.unwrap().id;
+    fixture.client.lookup(&fixture.meta, ROOT, b".snapshots").await.unwrap();
+    let (request, start) =
+        (DeleteSnapshotRequest { caller: fixture.client.next(), id, force: false }, Instant::now());
+    let delete = || call::<_, SnapshotReply>(&fixture.meta, method::DELETE_SNAPSHOT, &request);
+    assert!(tokio::time::timeout(PATH_TTL / 2, delete()).await.is_err());
+    delete().await.unwrap();
+    assert!(start.elapsed() >= PATH_TTL);
 }
