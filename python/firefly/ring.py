@@ -2,11 +2,13 @@
 
 import ctypes
 import math
+import operator
 import os
+import struct
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from ctypes import POINTER, byref, c_int, c_size_t, c_uint32, c_uint64, c_void_p
 from errno import EAGAIN, EINTR, EINVAL, ENOTSUP, ENOTTY, ENXIO
@@ -27,8 +29,6 @@ def _library() -> ctypes.CDLL:
         ("fs3_ring_open", c_int, (c_int, c_uint32, c_size_t, POINTER(c_void_p))),
         ("fs3_ring_memory", c_void_p, (c_void_p, POINTER(c_size_t))),
         ("fs3_ring_add", c_int, (c_void_p, c_int, POINTER(c_uint64))),
-        ("fs3_ring_read", c_int, (c_void_p, c_uint64, c_uint64, c_void_p, c_size_t, c_uint64)),
-        ("fs3_ring_write", c_int, (c_void_p, c_uint64, c_uint64, c_void_p, c_size_t, c_uint64)),
         ("fs3_ring_wait", c_int, (c_void_p, c_size_t, c_int, c_void_p, c_size_t, POINTER(c_size_t))),
         ("fs3_ring_close", None, (c_void_p,)),
         ("ffr_prepare", c_int, (c_void_p, c_void_p, c_size_t, c_uint64, c_uint64, POINTER(c_void_p), Text)),
@@ -45,6 +45,7 @@ _CAUSES = {
     ("queue a request", EINVAL): "its range is outside the ring's memory, or too long",
     ("queue a request", EAGAIN): "all entries are in use; call `wait` first",
 }
+_pack_request = struct.Struct("=QQqqqQ").pack
 _IN_USE = "cannot use the ring: another call is in progress; give each thread its own ring"
 
 
@@ -115,12 +116,14 @@ class Ring:
         handle, length = c_void_p(), c_size_t()
         _check("open a ring", _library().fs3_ring_open(_descriptor(file), entries, size, byref(handle)))
         self._handle: c_void_p | None = handle
-        self._start = _library().fs3_ring_memory(handle, byref(length))
-        area = (ctypes.c_uint8 * length.value).from_address(self._start)
+        start = _library().fs3_ring_memory(handle, byref(length))
+        area = (ctypes.c_uint8 * length.value).from_address(start)
         self.memory = np.frombuffer(memoryview(area), np.uint8)
         # Arrays made of the memory hold `area`: the mapping lasts as long as the last of them.
         weakref.finalize(area, _library().fs3_ring_close, handle)
         self._pending = 0
+        # It has no argument types, because their conversion would take longer than all the rest of `read`.
+        self._queue_packed = _library().ffr_queue
         # The library's calls release the GIL.
         self._lock = threading.Lock()
 
@@ -141,14 +144,20 @@ class Ring:
         finally:
             self._lock.release()
 
-    def _queue(self, function: Callable[..., int], file: int, offset: int, place: int, size: int, tag: int) -> None:
-        # ctypes would truncate these to 64 bits.
+    def _queue(self, is_write: bool, file: int, offset: int, place: int, size: int, tag: int) -> None:
         if not (0 <= offset < 2**63 and -(2**63) < place < 2**63 and -(2**63) < size < 2**63):
             raise ValueError(f"cannot queue a request: offset {offset}, place {place} or size {size} is out of range")
+        try:
+            request = _pack_request(is_write, file, offset, place, size, tag)
+        except struct.error:
+            # Negative handles and tags wrap around, as in C. What is no integer raises a TypeError.
+            file, offset, place, size, tag = map(operator.index, (file, offset, place, size, tag))
+            request = _pack_request(is_write, file % 2**64, offset, place, size, tag % 2**64)
         # `_exclusive` would take longer than the call.
         handle, _memory = self._acquire()
         try:
-            _check("queue a request", function(handle, file, offset, self._start + place, size, tag))
+            if errno := self._queue_packed(handle, request):
+                _check("queue a request", errno)
             self._pending += 1
         finally:
             self._lock.release()
@@ -162,7 +171,7 @@ class Ring:
 
     def read(self, file: int, offset: int, place: int, size: int, tag: int = 0) -> None:
         """Queues a read of `size` bytes at `offset` of a file into `memory[place:]`."""
-        self._queue(_library().fs3_ring_read, file, offset, place, size, tag)
+        self._queue(False, file, offset, place, size, tag)
 
     def read_many(
         self, file: ArrayLike, offsets: ArrayLike, sizes: ArrayLike, into: Any = None, places: ArrayLike | None = None
@@ -197,7 +206,7 @@ class Ring:
 
     def write(self, file: int, offset: int, place: int, size: int, tag: int = 0) -> None:
         """Queues a write of `memory[place:][:size]` to a file at `offset`. A completed write is durable."""
-        self._queue(_library().fs3_ring_write, file, offset, place, size, tag)
+        self._queue(True, file, offset, place, size, tag)
 
     def wait(self, least: int | None = None, timeout: float | None = None) -> list[tuple[int, int]]:
         """Submits the queued requests, and waits for `least` completions (default: all) or for `timeout` seconds.
@@ -218,7 +227,7 @@ class Ring:
                     break
             _check("wait for the ring", errno)
             self._pending -= count.value
-        return [(tag % 2**64, result) for tag, result in done[: count.value].tolist()]
+        return list(struct.iter_unpack("=Qq", done[: count.value].tobytes()))
 
     def close(self) -> None:
         """Closes the ring. Its memory is released when no array refers to it any more."""

@@ -1,8 +1,9 @@
-//! The C functions behind `firefly.ring.Ring.read_many`. They follow the conventions in `lib.rs`.
+//! The C functions behind `firefly.ring.Ring`, beside those of `fs3_ring.h`. They follow the conventions in `lib.rs`.
 
 use std::io::{self, ErrorKind};
 
 use fs3ring::Ring;
+use fs3ring::ffi::{fs3_ring_read, fs3_ring_write};
 use rustix::io::Errno;
 
 use crate::data::Memory;
@@ -61,6 +62,24 @@ fn ring_error(error: io::Error) -> Error {
         _ => Errno::IO,
     });
     Error { kind: Kind::System(errno.raw_os_error()), text: error.to_string() }
+}
+
+/// As `fs3_ring_read` or `fs3_ring_write`, with the arguments in one array, because ctypes is slow to convert each. They
+/// are a flag for writes, the file, the offset, the place in the ring's memory, the size and the tag.
+///
+/// # Safety
+/// `ring` is open, and no other thread uses it. `request` is valid, but need not be aligned.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn ffr_queue(ring: *mut Ring, request: *const [u64; 6]) -> i32 {
+    // SAFETY: the caller's promise. The functions check the range before they use it.
+    unsafe {
+        let [is_write, file, offset, place, size, tag] = request.read_unaligned();
+        let at = (*ring).memory().wrapping_add(place as usize);
+        match is_write {
+            0 => fs3_ring_read(ring, file, offset, at, size as usize, tag),
+            _ => fs3_ring_write(ring, file, offset, at, size as usize, tag),
+        }
+    }
 }
 
 /// Prepares `count` reads into the buffer of `bytes` bytes at `into`. Each has a file, an offset, a size and a place.
