@@ -1,7 +1,7 @@
 //! The diagnostics service of `ff serve`. It has its own thread, so a check never delays a role, and a busy role never
 //! delays a check.
 
-use crate::bench::Benchmarks;
+use crate::bench::{Benchmarks, Role};
 use crate::host::Host;
 use crate::machine::missing_mount;
 use crate::protocol::{
@@ -128,7 +128,9 @@ impl Service {
                 Request::Collect => {
                     send(&mut stream, &self.host.collect(Some(&self.identity.secret)).await).await?;
                 }
-                Request::Benchmark { ticket } => return self.benchmarks.serve(stream, ticket, None).await,
+                Request::Benchmark { ticket } => {
+                    return self.benchmarks.serve(stream, ticket, Role::Service(&self.identity)).await;
+                }
             }
         }
     }

@@ -94,7 +94,7 @@ pub struct Client {
     pub rates: PerWorkload,
 }
 
-/// TCP traffic between two machines, which are indices into [`Measurements::machines`].
+/// Traffic between two machines, which are indices into [`Measurements::machines`].
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Flow {
     pub from: usize,
@@ -120,7 +120,10 @@ pub struct Measurements {
     pub machines: Vec<Machine>,
     pub disks: Vec<Disk>,
     pub clients: Vec<Client>,
+    /// Over TCP.
     pub links: Links,
+    /// Between the machines that have RDMA ports.
+    pub rdma_links: Links,
     /// The parts that were left out on purpose, each with the reason.
     pub skipped: Vec<String>,
     /// The parts that should have been measured, each with the error.

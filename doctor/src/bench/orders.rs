@@ -2,7 +2,7 @@
 
 use super::measurements::{Hardware, PerWorkload, Workload};
 use serde::{Deserialize, Serialize};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -36,6 +36,10 @@ pub(super) enum Task {
     Disks(Vec<(PathBuf, u64)>),
     /// Receives from these diagnostics services. The reply has a [`Reply`] with the rate for each.
     Receive(Vec<SocketAddr>),
+    /// Listens at this IP address for the rest of the session. The reply is the address for [`Task::ReceiveRdma`].
+    OfferRdma(IpAddr),
+    /// As [`Task::Receive`], over RDMA.
+    ReceiveRdma(Vec<SocketAddr>),
     /// Creates a test file of at most this size in fs3. The reply says whether the client uses RDMA.
     CreateFile(u64),
     /// Runs a workload on that file. The reply is the rate.

@@ -1,6 +1,6 @@
 //! The command's side of a benchmark. A machine that fails is recorded and dropped, and the others continue.
 
-use super::measurements::{Client, Disk, Flow, Machine, Measurements, Workload};
+use super::measurements::{Client, Disk, Flow, Links, Machine, Measurements, Workload};
 use super::orders::{DRAIN_TIMEOUT, DiskRates, Greeting, Order, Reply, Task};
 use super::plan;
 use super::station::Worker;
@@ -47,6 +47,12 @@ impl Peer {
             (None, Some(format!("cannot measure {what} on {}: {cause}", self.name)));
         None
     }
+}
+
+/// A transport's addresses of the machines that take part in a link test, by index.
+struct Sources {
+    is_rdma: bool,
+    addresses: BTreeMap<usize, SocketAddr>,
 }
 
 /// A worker's place.
@@ -243,43 +249,78 @@ impl<'a> Benchmark<'a> {
     }
 
     async fn measure_links(&mut self, progress: impl Fn(&str)) {
-        let all: Vec<usize> =
-            (0..self.services.len()).filter(|at| self.service_address(*at).is_some()).collect();
-        if all.len() < 2 {
+        let addresses = (0..self.services.len()).filter_map(|at| Some((at, self.service_address(at)?)));
+        let tcp = Sources { is_rdma: false, addresses: addresses.collect() };
+        if tcp.addresses.len() < 2 {
             return;
         }
         progress("the links");
+        self.results.links = self.measure_rounds(&tcp).await;
+        let rdma = self.offer_rdma(tcp).await;
+        if rdma.addresses.len() >= 2 {
+            progress("the RDMA links");
+            self.results.rdma_links = self.measure_rounds(&rdma).await;
+        }
+    }
+
+    /// Makes the machines of `tcp` that have RDMA ports listen.
+    async fn offer_rdma(&mut self, tcp: Sources) -> Sources {
+        let (tcp, machines) = (&tcp, &self.results.machines);
+        let offers = self.services.iter_mut().enumerate().map(async |(at, service)| {
+            machines[at].hardware.as_ref().filter(|hardware| !hardware.rdma_ports.is_empty())?;
+            let task = Task::OfferRdma(tcp.addresses.get(&at)?.ip());
+            Some((at, service.order::<SocketAddr>("the RDMA links", task, Duration::ZERO).await?))
+        });
+        Sources { is_rdma: true, addresses: join_all(offers).await.into_iter().flatten().collect() }
+    }
+
+    async fn measure_rounds(&mut self, sources: &Sources) -> Links {
+        let (all, mut links) = (Vec::from_iter(sources.addresses.keys().copied()), Links::default());
         for pairs in plan::rings(&all) {
-            let flows = self.measure_round(&pairs).await;
-            self.results.links.rings.push(flows);
+            links.rings.push(self.measure_round(sources, &pairs).await);
         }
         let Measurements { machines, clients, .. } = &self.results;
         let storage: Vec<usize> = all.iter().copied().filter(|at| machines[*at].data_share > 0.0).collect();
         let clients: Vec<usize> =
             all.into_iter().filter(|at| clients.iter().any(|c| c.machine == *at)).collect();
-        self.results.links.to_clients = self.measure_round(&plan::across(&storage, &clients)).await;
-        self.results.links.to_storage = self.measure_round(&plan::across(&clients, &storage)).await;
+        links.to_clients = self.measure_round(sources, &plan::across(&storage, &clients)).await;
+        links.to_storage = self.measure_round(sources, &plan::across(&clients, &storage)).await;
+        links
     }
 
-    async fn measure_round(&mut self, pairs: &[(usize, usize)]) -> Vec<Flow> {
+    async fn measure_round(&mut self, sources: &Sources, pairs: &[(usize, usize)]) -> Vec<Flow> {
         let mut senders = vec![Vec::new(); self.services.len()];
-        for &(from, to) in pairs {
-            senders[to].extend(self.service_address(from).map(|address| (from, address)));
+        for &(from, to) in pairs.iter().filter(|(from, _)| self.services[*from].session.is_some()) {
+            senders[to].push(from);
         }
-        let orders = self.services.iter_mut().zip(&senders).map(|(service, senders)| {
-            let task = Task::Receive(senders.iter().map(|(_, address)| *address).collect());
-            service.order::<Vec<Reply<f64>>>("the links", task, self.phase_time)
+        let task = if sources.is_rdma { Task::ReceiveRdma } else { Task::Receive };
+        let phase_time = self.phase_time;
+        let orders = self.services.iter_mut().zip(&senders).map(async |(service, senders)| {
+            senders.first()?;
+            let task = task(senders.iter().map(|from| sources.addresses[from]).collect());
+            service.order::<Vec<Reply<f64>>>("the links", task, phase_time).await
         });
         let mut flows = Vec::new();
         for (to, replies) in join_all(orders).await.into_iter().enumerate() {
-            for (&(from, _), reply) in senders[to].iter().zip(replies.unwrap_or_default()) {
+            for (&from, reply) in senders[to].iter().zip(replies.unwrap_or_default()) {
                 let [sender, receiver] = [from, to].map(|at| &self.services[at].name);
-                let failure =
-                    |cause| format!("cannot send from {sender} to {receiver}: {cause}; run `ff doctor`");
-                match reply.map_err(failure) {
-                    Ok(rate) => flows.push(Flow { from, to, rate }),
-                    Err(failure) if self.results.failures.contains(&failure) => {}
-                    Err(failure) => self.results.failures.push(failure),
+                let (list, text) = match reply {
+                    Ok(rate) => {
+                        flows.push(Flow { from, to, rate });
+                        continue;
+                    }
+                    // Machines on separate fabrics are no fault: fs3 uses TCP between them.
+                    Err(cause) if sources.is_rdma => (
+                        &mut self.results.skipped,
+                        format!("RDMA from {sender} to {receiver}: {cause}; run `ff doctor`"),
+                    ),
+                    Err(cause) => (
+                        &mut self.results.failures,
+                        format!("cannot send from {sender} to {receiver}: {cause}; run `ff doctor`"),
+                    ),
+                };
+                if !list.contains(&text) {
+                    list.push(text);
                 }
             }
         }

@@ -2,12 +2,13 @@
 
 use super::files::{self, TestFile};
 use super::orders::{DRAIN_TIMEOUT, Greeting, MAX_PHASE_TIME, Order, Reply, Task};
-use super::{disk, hardware, link};
+use super::{disk, hardware, link, rdma};
 use crate::probe::locate;
 use crate::protocol::{CONTROL, Request, Ticket, receive, send};
 use crate::session::{Accepted, Acceptor};
 use anyhow::{Context as _, Result, anyhow};
 use firefly_context::Context;
+use firefly_net::{Client, Identity, Traffic};
 use firefly_types::lock;
 use futures::StreamExt;
 use futures::future::{join_all, try_join_all};
@@ -29,6 +30,15 @@ const MAX_STREAMS: usize = 16;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The process that executes the orders.
+#[derive(Clone, Copy)]
+pub(crate) enum Role<'a> {
+    /// A diagnostics service.
+    Service(&'a Identity),
+    /// A [`Worker`].
+    Client(&'a ClientState),
+}
+
 /// The sessions of the benchmark that runs on this machine. The cluster may know it under several addresses.
 #[derive(Default)]
 pub(crate) struct Benchmarks(Mutex<Vec<(Ticket, CancellationToken)>>);
@@ -45,14 +55,9 @@ impl Benchmarks {
         Ok(())
     }
 
-    /// Executes orders until the command disconnects. Only a [`Worker`] has a `client`.
-    pub(crate) async fn serve(
-        &self,
-        mut stream: Accepted,
-        ticket: Ticket,
-        client: Option<&ClientState>,
-    ) -> io::Result<()> {
-        let station = Station { ticket, stop: CancellationToken::new(), client };
+    /// Executes orders until the command disconnects.
+    pub(crate) async fn serve(&self, mut stream: Accepted, ticket: Ticket, role: Role<'_>) -> io::Result<()> {
+        let station = Station { ticket, stop: CancellationToken::new(), role };
         let _stop_threads = station.stop.clone().drop_guard();
         if !self.register(ticket, &station.stop) {
             return send(&mut stream, &Reply::<()>::Err("another benchmark is running there".into())).await;
@@ -91,13 +96,16 @@ async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Re
 struct Station<'a> {
     ticket: Ticket,
     stop: CancellationToken,
-    client: Option<&'a ClientState>,
+    role: Role<'a>,
 }
 
 impl Station<'_> {
     async fn execute(&self, Order { task, duration }: Order) -> Result<Value> {
         let (duration, ticket) = (duration.min(MAX_PHASE_TIME), self.ticket);
-        let client = self.client.context("this process is no fs3 client");
+        let (identity, client) = match self.role {
+            Role::Service(identity) => (Ok(identity), Err(anyhow!("this process is no fs3 client"))),
+            Role::Client(client) => (Err(anyhow!("this process is no diagnostics service")), Ok(client)),
+        };
         Ok(match task {
             Task::WatchCpus => json!(hardware::watch_cpus(duration).await),
             Task::Disks(disks) => {
@@ -115,6 +123,15 @@ impl Station<'_> {
                     let stream =
                         |_| self.on_thread(move |stop| link::receive(source, ticket, duration, stop));
                     reply(try_join_all((0..streams).map(stream)).await.map(|rates| rates.iter().sum::<f64>()))
+                });
+                json!(join_all(flows).await)
+            }
+            Task::OfferRdma(ip) => json!(rdma::offer(ip, identity?, &self.stop).await?),
+            Task::ReceiveRdma(sources) => {
+                let client = Client::of(identity?.clone(), Traffic::Storage);
+                let flows = sources.iter().map(async |source| {
+                    let flow = rdma::receive(&client, *source, sources.len(), duration);
+                    reply(within(duration + DRAIN_TIMEOUT, flow).await)
                 });
                 json!(join_all(flows).await)
             }
@@ -173,7 +190,7 @@ impl Worker {
             let (stream, ticket) =
                 within(COMMAND_TIMEOUT, self.accept()).await.context("no command has connected")?;
             // Every session ends with a closed connection.
-            let _ = Benchmarks::default().serve(stream, ticket, Some(&self.client)).await;
+            let _ = Benchmarks::default().serve(stream, ticket, Role::Client(&self.client)).await;
             Ok(())
         };
         let result = tokio::select! {

@@ -6,7 +6,7 @@
 #[cfg(test)]
 mod tests;
 
-use super::measurements::{Flow, Measurements, Workload};
+use super::measurements::{Flow, Links, Measurements, Workload};
 use crate::finding::Finding;
 use crate::words::list;
 use firefly_console::plural;
@@ -82,7 +82,9 @@ pub struct Comparison {
 pub struct LinkRates {
     pub send: Option<f64>,
     pub receive: Option<f64>,
-    /// The rates are those that its RDMA ports report, because fs3 does not use TCP there.
+    /// fs3 uses RDMA there, so these are not the rates of TCP.
+    pub is_rdma: bool,
+    /// The rates are those that its RDMA ports report, because the link was not measured.
     pub is_nominal: bool,
 }
 
@@ -129,26 +131,26 @@ pub fn judge(measured: &Measurements) -> Verdict {
 }
 
 /// A machine's best round counts, because a slow peer spoils only some rounds.
-fn link_rates(measured: &Measurements) -> Vec<LinkRates> {
-    let rounds = measured.links.rings.iter().chain([&measured.links.to_clients, &measured.links.to_storage]);
-    let best = |end: &dyn Fn(&Flow) -> bool| {
-        let total = |round: &Vec<Flow>| {
-            round.iter().filter(|flow| end(flow)).map(|flow| flow.rate).reduce(|a, b| a + b)
-        };
-        rounds.clone().filter_map(total).reduce(f64::max)
+fn best_rate(links: &Links, is_own: impl Fn(&Flow) -> bool) -> Option<f64> {
+    let total = |round: &Vec<Flow>| {
+        round.iter().filter(|flow| is_own(flow)).map(|flow| flow.rate).reduce(|a, b| a + b)
     };
+    links.rings.iter().chain([&links.to_clients, &links.to_storage]).filter_map(total).reduce(f64::max)
+}
+
+fn link_rates(measured: &Measurements) -> Vec<LinkRates> {
     let has_rdma_clients = measured.clients.iter().any(|client| client.uses_rdma);
     let rates = measured.machines.iter().enumerate().map(|(at, machine)| {
         let nominal: f64 = machine.hardware.iter().flat_map(|hardware| hardware.rdma_ports.values()).sum();
         let mut own_clients = measured.clients.iter().filter(|client| client.machine == at);
-        if has_rdma_clients && nominal > 0.0 && own_clients.all(|client| client.uses_rdma) {
-            return LinkRates { send: Some(nominal), receive: Some(nominal), is_nominal: true };
+        let is_rdma = has_rdma_clients && nominal > 0.0 && own_clients.all(|client| client.uses_rdma);
+        let links = if is_rdma { &measured.rdma_links } else { &measured.links };
+        let (send, receive) =
+            (best_rate(links, |flow| flow.from == at), best_rate(links, |flow| flow.to == at));
+        if is_rdma && send.and(receive).is_none() {
+            return LinkRates { send: Some(nominal), receive: Some(nominal), is_rdma, is_nominal: true };
         }
-        LinkRates {
-            send: best(&|flow| flow.from == at),
-            receive: best(&|flow| flow.to == at),
-            is_nominal: false,
-        }
+        LinkRates { send, receive, is_rdma, is_nominal: false }
     });
     rates.collect()
 }
@@ -242,10 +244,11 @@ fn network_limits(measured: &Measurements, links: &[LinkRates], workload: Worklo
     let clients = (0..machines.len()).filter(|at| client_shares[*at] > 0.0);
     limits.add(Resource::ClientLinks, clients.map(|at| part(at, workload == Workload::Write)), false);
 
-    let round =
-        if workload == Workload::Write { &measured.links.to_storage } else { &measured.links.to_clients };
+    let rounds = if links[0].is_rdma { &measured.rdma_links } else { &measured.links };
+    let round = if workload == Workload::Write { &rounds.to_storage } else { &rounds.to_clients };
+    let is_comparable = links.iter().all(|link| link.is_rdma == links[0].is_rdma && !link.is_nominal);
     let total: f64 = round.iter().map(|flow| flow.rate).sum();
-    if links.iter().all(|link| !link.is_nominal) && total < MIN_SATURATION * unhindered_rate(round, links) {
+    if is_comparable && total < MIN_SATURATION * unhindered_rate(round, links) {
         let rate = total / (0..machines.len()).map(as_client).sum::<f64>();
         limits.all.push(Limit { resource: Resource::Switches, rate });
     }
@@ -403,9 +406,9 @@ fn caveats(measured: &Measurements, links: &[LinkRates], workloads: &[Comparison
     let nominal = measured.machines.iter().zip(links).filter(|(_, link)| link.is_nominal);
     let nominal: Vec<&String> = nominal.map(|(machine, _)| &machine.name).collect();
     if !nominal.is_empty() {
-        let problem = "RDMA links are not measured: the network limit uses the ports' nominal rates, and misses a \
+        let problem = "the RDMA link was not measured: the network limit uses the ports' nominal rates, and misses a \
                        faulty cable or a congested switch";
-        let fix = "measure RDMA with `ff reduce doctor` in a job, or with `ib_write_bw`";
+        let fix = "run `ff doctor`, or measure the link with `ib_write_bw`";
         caveats.push(Finding::note("rdma", problem, fix).on(list(&nominal)));
     }
     caveats

@@ -1,7 +1,7 @@
-#: about files with copies on two machines, one of which loses its power in mid-write
+#: about files with copies on two machines, the cluster benchmark, and a loss of power in mid-write
 #: topology pair
 #: needs system ff
-#: limit 180
+#: limit 300
 #: alone yes
 if [ "$NODE" = 2 ]; then
     until [ -e "$SHARE/sync/storage-4.toml" ]; do sleep 0.1; done

@@ -176,6 +176,18 @@ async fn calls_to_a_machine_that_dies_end_with_an_error_and_those_to_others_go_o
     running.await.unwrap();
 }
 
+fn benchmark_measures_rdma_links(cluster: &Cluster) {
+    let file = cluster.dir().join("report.json");
+    let path = file.to_str().unwrap();
+    let text =
+        cluster.ff(&["fs", "bench", "--cluster", "--size", "2MiB", "--seconds", "1", "--report", path]).ok();
+    println!("{text}");
+    assert_eq!(text.matches("RDMA, measured").count(), 2);
+    let report: serde_json::Value = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
+    let flows = report["measurements"]["rdma_links"]["rings"][0].as_array().unwrap();
+    assert_eq!(flows.iter().filter(|flow| flow["rate"].as_f64().unwrap() > 0.0).count(), 2, "{report:#}");
+}
+
 /// A chain's two copies are on two machines; one loses its power in mid-write.
 #[test]
 #[ignore = "the first of two machines: tests/rdma-vm/run.sh pair-fs3"]
@@ -239,6 +251,7 @@ fn files_outlive_the_machine_that_holds_their_other_copies() {
     let packets = after.rdma_packets - before.rdma_packets + after.rdma_received - before.rdma_received;
     println!("{total} bytes in two copies; {packets} packets of at most {PACKET_BYTES}");
     assert!(packets * PACKET_BYTES >= 2 * total);
+    benchmark_measures_rdma_links(&cluster);
 
     let piece = content(&mut rng, 400_000);
     let pieces = 16;

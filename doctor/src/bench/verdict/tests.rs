@@ -147,6 +147,12 @@ fn rdma_is_not_compared_with_the_tcp_network() {
     measured.clients.iter_mut().for_each(|client| client.uses_rdma = true);
     assert_eq!(rounded(read(&measured).network), Some(2000.0));
     assert_eq!(read(&measured).bottleneck, Bottleneck::Software);
+
+    // Measured rates replace the nominal ones, and show a slow link that the ports do not.
+    measured.rdma_links = cluster(&[500.0; 4], &[1e6; 2], 2, 19.0).links;
+    assert_eq!((rounded(read(&measured).network), blamed(&measured)), (Some(1000.0), vec![]));
+    measured.rdma_links = cluster(&[500.0, 100.0, 500.0, 500.0], &[1e6; 2], 2, 19.0).links;
+    assert_eq!(blamed(&measured), ["link m1"]);
 }
 
 #[test]

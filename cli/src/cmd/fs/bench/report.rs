@@ -96,7 +96,11 @@ impl Report {
         let disks = measured.disks.iter().map(|disk| row(measured.disk_name(disk), &disk.rates));
         print_table(&header("disk"), disks.collect());
         let links = measured.machines.iter().zip(&verdict.links).map(|(machine, link)| {
-            let source = if link.is_nominal { "RDMA, nominal" } else { "TCP, measured" };
+            let source = match (link.is_nominal, link.is_rdma) {
+                (true, _) => "RDMA, nominal",
+                (false, true) => "RDMA, measured",
+                (false, false) => "TCP, measured",
+            };
             let [send, receive] = [link.send, link.receive].map(|rate| cell(Workload::Read, rate));
             vec![machine.name.clone(), send, receive, source.into()]
         });
