@@ -79,7 +79,7 @@ fn a_link_that_goes_down_in_mid_write_is_replaced_by_tcp_and_used_again_when_it_
     let mount = cluster.mount();
     let piece = content(&mut rng, 700_000);
     let pieces = 20;
-    let before = Wire::now();
+    let (idle_rate, before) = (Wire::idle_tcp_rate(), Wire::now());
     let (progress, seen) = mpsc::channel();
     let writer = std::thread::spawn({
         let (path, piece) = (mount.join("long"), piece.clone());
@@ -93,7 +93,7 @@ fn a_link_that_goes_down_in_mid_write_is_replaced_by_tcp_and_used_again_when_it_
         }
     });
     assert!(seen.iter().any(|i| i == 4), "the writer came to its fifth piece");
-    Wire::now().moved_by_rdma(before, "before the link went", 4 * piece.len() as u64);
+    Wire::now().moved_by_rdma(before, idle_rate, "before the link went", 4 * piece.len() as u64);
     let before = Wire::now();
     set_link("down");
     let reached = seen.try_iter().last().unwrap_or(4);

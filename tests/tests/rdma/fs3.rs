@@ -5,6 +5,7 @@ use firefly_local::Shape;
 use firefly_net::{NetOptions, Transport};
 use firefly_tests::{Cluster, eventually};
 use firefly_types::ByteSize;
+use fs3ring::Ring;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;
@@ -72,6 +73,37 @@ pub(crate) fn check(path: &Path, expected: &[u8]) {
     }
 }
 
+/// The device itself fills and reads the ring's memory. The file's blocks end up reversed.
+fn ring_reads_and_writes(path: &Path, content: &mut [u8], idle_rate: f64) {
+    const BLOCK: usize = 20_000;
+    const BLOCKS: usize = 10;
+    const ROUNDS: usize = 20;
+    let file = File::options().read(true).write(true).open(path).unwrap();
+    let mut ring = Ring::open(&file, BLOCKS as u32, BLOCKS * BLOCK).unwrap();
+    let id = ring.add(&file).unwrap();
+    let finish = |ring: &mut Ring| {
+        ring.wait(BLOCKS, None).unwrap();
+        let results: Vec<i64> = std::iter::from_fn(|| ring.take()).map(|done| done.result).collect();
+        assert_eq!(results, [BLOCK as i64; BLOCKS]);
+    };
+    let reversed = content[..BLOCKS * BLOCK].chunks(BLOCK).rev().collect::<Vec<_>>().concat();
+    let (before, mut found) = (Wire::now(), vec![0; reversed.len()]);
+    for _ in 0..ROUNDS {
+        ring.fill(0, &vec![0; reversed.len()]);
+        for block in 0..BLOCKS {
+            ring.read(id, (block * BLOCK) as u64, (BLOCKS - 1 - block) * BLOCK, BLOCK, 0).unwrap();
+        }
+        finish(&mut ring);
+        ring.copy(0, &mut found);
+        assert!(found == reversed);
+    }
+    Wire::now().moved_by_rdma(before, idle_rate, "reading by ring", (ROUNDS * reversed.len()) as u64);
+    (0..BLOCKS).for_each(|block| ring.write(id, (block * BLOCK) as u64, block * BLOCK, BLOCK, 0).unwrap());
+    finish(&mut ring);
+    content[..reversed.len()].copy_from_slice(&reversed);
+    check(path, content);
+}
+
 #[test]
 #[ignore = "needs an RDMA device with several addresses: tests/rdma-vm/run.sh fs3"]
 fn files_move_by_rdma_and_outlive_a_storage_server_killed_in_mid_write() {
@@ -80,6 +112,7 @@ fn files_move_by_rdma_and_outlive_a_storage_server_killed_in_mid_write() {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut cluster = cluster_on_rdma(&NetOptions::default());
     let mount = cluster.mount();
+    let idle_rate = Wire::idle_tcp_rate();
 
     // Written: to the head of a chain, and from there to the second copy.
     let mut files = BTreeMap::new();
@@ -91,7 +124,7 @@ fn files_move_by_rdma_and_outlive_a_storage_server_killed_in_mid_write() {
         files.insert(name, bytes);
     }
     let total = files.values().map(|f| f.len() as u64).sum::<u64>();
-    Wire::now().moved_by_rdma(before, "writing two copies", 2 * total);
+    Wire::now().moved_by_rdma(before, idle_rate, "writing two copies", 2 * total);
 
     // The servers and the command line say the same.
     let status = cluster.status();
@@ -120,7 +153,8 @@ fn files_move_by_rdma_and_outlive_a_storage_server_killed_in_mid_write() {
     for (name, bytes) in &files {
         check(&cold.join(name), bytes);
     }
-    Wire::now().moved_by_rdma(before, "reading", total);
+    Wire::now().moved_by_rdma(before, idle_rate, "reading", total);
+    ring_reads_and_writes(&cold.join("f0"), files.get_mut("f0").unwrap(), idle_rate);
     cluster.unmount();
 
     // A server dies while pieces are on their way to it; what was acknowledged stays.
@@ -151,7 +185,7 @@ fn files_move_by_rdma_and_outlive_a_storage_server_killed_in_mid_write() {
     eventually("every chain is healthy again", || cluster.is_whole());
     let missed = ((pieces - 1 - reached) * piece.len()) as u64;
     // Two copies on three servers: each holds two thirds of the data.
-    Wire::now().moved_by_rdma(before, "filling the server again", missed / 2);
+    Wire::now().moved_by_rdma(before, idle_rate, "filling the server again", missed / 2);
     let cold = cluster.mount();
     for (name, bytes) in &files {
         check(&cold.join(name), bytes);
@@ -166,11 +200,12 @@ fn with_transport_tcp_nothing_moves_by_rdma() {
     let mut cluster = cluster_on_rdma(&NetOptions { transport: Transport::Tcp, ..NetOptions::default() });
     let mount = cluster.mount();
     let bytes = content(&mut rng, 3_000_000);
-    let before = Wire::now();
+    let (idle_rate, before) = (Wire::idle_tcp_rate(), Wire::now());
     write(&mount.join("f"), &bytes);
     let cold = cluster.mount();
     check(&cold.join("f"), &bytes);
     let after = Wire::now();
     assert_eq!(after.rdma_packets, before.rdma_packets);
+    assert!(after.extra_tcp_bytes(before, idle_rate) > 2 * bytes.len() as u64);
     assert!(after.tcp_bytes - before.tcp_bytes > 3 * bytes.len() as u64);
 }

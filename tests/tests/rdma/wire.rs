@@ -1,5 +1,7 @@
 //! What the kernel has counted on the RDMA device and on loopback: not our word for it.
 
+use std::time::{Duration, Instant};
+
 /// Payload of one packet: the network's MTU admits the largest that RDMA knows.
 pub(crate) const PACKET_BYTES: u64 = 4096;
 
@@ -12,6 +14,7 @@ pub(crate) struct Wire {
     pub(crate) rdma_received: u64,
     /// Bytes that TCP moved between the addresses of this machine.
     pub(crate) tcp_bytes: u64,
+    at: Instant,
 }
 
 fn number(path: &str) -> u64 {
@@ -32,7 +35,24 @@ impl Wire {
             rdma_packets: number("/sys/class/infiniband/rxe0/ports/1/hw_counters/sent_pkts"),
             rdma_received: number("/sys/class/infiniband/rxe0/ports/1/hw_counters/rcvd_pkts"),
             tcp_bytes: number("/sys/class/net/lo/statistics/tx_bytes"),
+            at: Instant::now(),
         }
+    }
+
+    /// The TCP bytes per second of an idle cluster. Its probes and heartbeats alone exceed the payload of a test if the
+    /// emulation is slow.
+    pub(crate) fn idle_tcp_rate() -> f64 {
+        let before = Self::now();
+        std::thread::sleep(Duration::from_secs(10));
+        let rate = (Self::now().tcp_bytes - before.tcp_bytes) as f64 / before.at.elapsed().as_secs_f64();
+        println!("idle: {rate:.0} bytes per second by TCP");
+        rate
+    }
+
+    /// The TCP bytes since `before` that an idle cluster would not have moved.
+    pub(crate) fn extra_tcp_bytes(self, before: Self, idle_rate: f64) -> u64 {
+        let idle = idle_rate * (self.at - before.at).as_secs_f64();
+        (self.tcp_bytes - before.tcp_bytes).saturating_sub(idle as u64)
     }
 
     /// Asserts that since `before` at least `bytes` were sent by RDMA.
@@ -43,12 +63,12 @@ impl Wire {
         assert!(rdma >= bytes, "{what}: {bytes} bytes of payload, and at most {rdma} went by RDMA");
     }
 
-    /// Asserts that since `before` at least `bytes` moved by RDMA, and by TCP only what control
-    /// takes.
+    /// Asserts that since `before` at least `bytes` moved by RDMA, and by TCP little more than at
+    /// [`Wire::idle_tcp_rate`].
     #[track_caller]
-    pub(crate) fn moved_by_rdma(self, before: Self, what: &str, bytes: u64) {
+    pub(crate) fn moved_by_rdma(self, before: Self, idle_rate: f64, what: &str, bytes: u64) {
         self.sent_by_rdma(before, what, bytes);
-        let tcp = self.tcp_bytes - before.tcp_bytes;
+        let tcp = self.extra_tcp_bytes(before, idle_rate);
         println!("{what}: {tcp} bytes by TCP");
         assert!(tcp < bytes / 4, "{what}: {bytes} bytes of payload, and {tcp} bytes went by TCP");
     }
