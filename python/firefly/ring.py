@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from ctypes import POINTER, byref, c_int, c_size_t, c_uint32, c_uint64, c_void_p
-from errno import EAGAIN, EINTR, EINVAL, ENOTSUP, ENOTTY, ENXIO
+from errno import EAGAIN, EINTR, EINVAL, ENOTSUP, ENOTTY, ENXIO, EPERM
 from functools import cache
 from typing import Any, Protocol
 
@@ -44,7 +44,10 @@ _CAUSES = {
     ("add a file to the ring", ENXIO): "the file is on another mount",
     ("queue a request", EINVAL): "its range is outside the ring's memory, or too long",
     ("queue a request", EAGAIN): "all entries are in use; call `wait` first",
+    ("queue a request", EPERM): "the ring belongs to the parent process; open another after a fork",
+    ("wait for the ring", EPERM): "the ring belongs to the parent process; open another after a fork",
 }
+_MAX_C_INT = 2**31 - 1
 _pack_request = struct.Struct("=QQqqqQ").pack
 _IN_USE = "cannot use the ring: another call is in progress; give each thread its own ring"
 
@@ -63,7 +66,16 @@ File = int | _File
 
 
 def _descriptor(file: File) -> int:
-    return file if isinstance(file, int) else file.fileno()
+    if isinstance(file, int):
+        return file
+    if not hasattr(file, "fileno"):
+        raise TypeError(f"cannot use a {type(file).__name__} with a ring: pass an open file or its descriptor")
+    return file.fileno()
+
+
+def _count(number: int) -> int:
+    """ctypes would wrap a number that is too large or negative. It becomes the largest one instead."""
+    return number if 0 <= operator.index(number) < _MAX_C_INT else _MAX_C_INT
 
 
 def _read_table(file: ArrayLike, offsets: ArrayLike, sizes: ArrayLike, places: ArrayLike | None) -> np.ndarray:
@@ -103,7 +115,7 @@ def _writable_bytes(into: Any) -> np.ndarray:
 class Ring:
     """A request queue and buffer that this process shares with the mount that holds `file`.
 
-    entries  the maximum number of requests in flight, at most 4096
+    entries  the maximum number of requests in flight, at most 4096. It is rounded up to a power of two
     size     the size of `memory` in bytes, at most 256 MiB
 
     An OSError with errno ENOTSUP means that the file does not support rings; use ordinary reads instead.
@@ -114,7 +126,8 @@ class Ring:
 
     def __init__(self, file: File, entries: int = 256, size: int = 8 << 20) -> None:
         handle, length = c_void_p(), c_size_t()
-        _check("open a ring", _library().fs3_ring_open(_descriptor(file), entries, size, byref(handle)))
+        errno = _library().fs3_ring_open(_descriptor(file), _count(entries), _count(size), byref(handle))
+        _check("open a ring", errno)
         self._handle: c_void_p | None = handle
         start = _library().fs3_ring_memory(handle, byref(length))
         area = (ctypes.c_uint8 * length.value).from_address(start)
@@ -215,12 +228,12 @@ class Ring:
         """
         with self._exclusive():
             done, count = np.empty((max(self._pending, 1), 2), np.int64), c_size_t()
-            least = self._pending if least is None else least
+            least = self._pending if least is None else _count(least)
             end = None if timeout is None else time.monotonic() + timeout
             while True:
                 if self._handle is None:
                     raise ValueError("the ring is closed")
-                left = -1 if end is None else max(0, math.ceil((end - time.monotonic()) * 1000))
+                left = -1 if end is None else math.ceil(min(max(0, end - time.monotonic()) * 1000, _MAX_C_INT))
                 errno = _library().fs3_ring_wait(self._handle, least, left, done.ctypes.data, len(done), byref(count))
                 # Retry after a signal whose handler did not raise, as Python's own calls do.
                 if errno != EINTR:

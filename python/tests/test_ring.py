@@ -51,6 +51,14 @@ def test_reads_land_in_the_shared_memory(content):
         for tag, returned in (numpy.int64(7), 7), (2**64 - 1, 2**64 - 1), (numpy.int64(-2), 2**64 - 2):
             ring.read(name, numpy.uint32(5), numpy.int64(1), 3, tag)
             assert ring.wait() == [(returned, 3)] and ring.memory[1:4].tobytes() == right[5:8]
+        for limits in {"timeout": float("inf")}, {"timeout": 2**31}, {"least": 2**64}:
+            ring.read(name, 0, 0, 1 << 17)
+            assert ring.wait(**limits) == [(0, 1 << 17)]
+        for entries, size in (2**32 + 2, 1), (1, 2**64 + 1):
+            with pytest.raises(OSError, match="4096 entries"):
+                Ring(file, entries, size)
+        with pytest.raises(TypeError, match="an open file"):
+            Ring(str(path))
         with pytest.raises(TypeError):
             ring.read(name, 1.5, 0, 1)
         for place, size in (-1, 1), (1, -1):
