@@ -240,6 +240,11 @@ asan: setup-build torch ## The torch backend's tests under AddressSanitizer: mak
 	RUSTC_WRAPPER=$(CURDIR)/tests/asan/rustc.sh cargo build --target-dir target/asan/build -p firefly-reduce-ffi
 	tests/asan/run.sh target/asan/build/debug $(PYTHON) $(ARGS)
 
+.PHONY: valgrind
+valgrind: torch release python ## The unsafe code of the data path, and a real mount, under valgrind's memcheck; needs root
+	@deploy/setup.sh checks test valgrind
+	RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/tests/rustc-and-clippy.sh $(PYTHON) tests/valgrind/memcheck.py $(FF)
+
 .PHONY: kill-matrix
 kill-matrix: setup-build ## Deaths and stops of ranks before, in and after every collective: all of them
 	FIREFLY_KILL_MATRIX=all cargo test --release -p firefly-reduce --test all kill_matrix -- --nocapture
@@ -259,7 +264,7 @@ test-oldest-torch: setup-build ## The Python tests on the oldest supported torch
 	tests/oldest-torch.sh
 
 .PHONY: test-all
-test-all: book lint-release test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test mishap-test vm-test slurm-test clients-test kill-matrix torch-suite asan ## The long runs too
+test-all: book lint-release test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test mishap-test vm-test slurm-test clients-test kill-matrix torch-suite asan valgrind ## The long runs too
 
 .PHONY: bench-client
 bench-client: setup-build ## Everyday work on the mount, and many library clients
@@ -274,7 +279,7 @@ bench-faults: torch release python ## Hangs, stragglers, goodput and preemption 
 
 .PHONY: bench-data-path
 bench-data-path: setup-build ## The targets of the data path: measured, and from the instruments
-	@deploy/setup.sh bench torch
+	@deploy/setup.sh bench test torch valgrind
 	cargo build --profile dist --workspace --lib --bins --bench data_path
 	$(MAKE) python LIB_DIR=$(DIST)
 	tests/bench/data_path.sh $(DIST)/ff $(PYTHON)

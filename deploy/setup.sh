@@ -15,6 +15,7 @@
 #   deploy/setup.sh python-3.12  that Python, in .cache                        (seconds)
 #   deploy/setup.sh old-runtime  glibc 2.34 and the libraries of GCC 11, in .cache (seconds)
 #   deploy/setup.sh actionlint  actionlint and shellcheck, in .cache           (seconds)
+#   deploy/setup.sh valgrind  a current valgrind, in .cache                    (seconds)
 #   deploy/setup.sh digits   pip, which fetches the digits                     (seconds)
 #   deploy/setup.sh bench    fio, iperf3, tc, Open MPI, podman                 (a minute)
 #   deploy/setup.sh servers  an S3 server, rclone and etcd, in .cache          (half a minute)
@@ -180,6 +181,12 @@ for part in "$@"; do
             need objdump binutils
             install_missing
             from_conda old-runtime sysroot_linux-64=2.34 libgcc-ng=11.2 libstdcxx-ng=11.2
+            ;;
+        valgrind)
+            # Debian's does not know the system calls that create a mount. Memcheck needs the C library's symbols.
+            need /usr/share/doc/libc6-dbg libc6-dbg
+            install_missing
+            from_conda valgrind 'valgrind>=3.24'
             ;;
         actionlint) from_conda actionlint actionlint shellcheck ;;
         digits)

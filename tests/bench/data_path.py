@@ -9,7 +9,8 @@ mount       unchanged programs on a mount
 load        cold loads of model weights
 all-reduce  16 and 64 MiB on four ranks
 
-The floor of a row is the same work without fs3: null_fs.c for a mount, and fio in batches for a ring.
+The floor of a row is the same work without fs3: null_fs.c for a mount, and fio in batches for a ring. "Ours" is
+the share of the time above the floor.
 
 The script starts a cluster with two replicas on the disk of DIR, and removes it afterwards. It needs root, fio,
 libfuse3, and a Python with the firefly package of the same build. With the defaults it takes about six minutes.
@@ -70,6 +71,11 @@ class Row:
     def ratio(self, values: Sequence[float] = ()) -> dict:
         return spread([ours / theirs for ours, theirs in zip(values or self.firefly, self.baseline, strict=True)])
 
+    def own_share(self) -> float:
+        """The share of Firefly's time that the floor does not need."""
+        ours, floor = self.ratio()["median"], self.ratio(self.floor)["median"]
+        return max(0.0, 1 - (ours / floor if self.unit.endswith("/s") else floor / ours))
+
     def cells(self) -> list[str]:
         ratio, target, result = self.ratio(), "", ""
         if self.minimum is not None:
@@ -78,8 +84,8 @@ class Row:
             target, result = f"<= {self.maximum:g}", "met" if ratio["median"] <= self.maximum else "MISSED"
         medians = map(statistics.median, (self.baseline, self.firefly))
         values = [f"{value:,.0f}" if value >= 100 else f"{value:.3g}" for value in medians]
-        floor = text(self.ratio(self.floor)) if self.floor else ""
-        return [self.work, self.unit, *values, text(ratio), floor, target, result]
+        floor = [text(self.ratio(self.floor)), f"{self.own_share():.0%}"] if self.floor else ["", ""]
+        return [self.work, self.unit, *values, text(ratio), *floor, target, result]
 
 
 class Testbed:
@@ -314,7 +320,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="data-path.", dir=options.dir) as work, ExitStack() as cleanup:
         rows, failed = measure(Testbed(options, Path(work).resolve(), cleanup))
         title = f"Measured: medians of {options.rounds} interleaved rounds, beside fio, the local disk or Gloo"
-        head = ["work", "unit", "baseline", "Firefly", "ratio", "floor", "target", ""]
+        head = ["work", "unit", "baseline", "Firefly", "ratio", "floor", "ours", "target", ""]
         table(title, head, [row.cells() for row in rows])
         figures = [{**asdict(row), "ratio": row.ratio()} for row in rows]
         write(options.json, {"bench": "data_path", "figures": figures, "failed": failed})

@@ -10,17 +10,16 @@ out=$(realpath -m "${3:-.cache/bench}")
 here=$(dirname "$(realpath "$0")")
 mkdir -p "$out"
 
-# These compile, so they must end before anything is timed. The counters exist only with debug assertions.
+# The counters and the null disk exist only in test builds. With this wrapper, cargo reuses that of `make test`.
+nextest() { RUSTC_WORKSPACE_WRAPPER=$here/../rustc-and-clippy.sh cargo nextest "$@"; }
+costs='test(/cost/) & (package(firefly-net) | package(fs3-storage) | package(fs3-fuse))'
+storage_tests=$(nextest list --workspace --tests --list-type binaries-only --message-format json |
+    "$python" -c 'import json, sys; print(json.load(sys.stdin)["rust-binaries"]["fs3-storage"]["binary-path"])')
 {
     cargo bench --profile dist --workspace --bench data_path
-    cargo test -p firefly-net -p fs3-storage --lib -- --nocapture cost
-    cargo test -p fs3-fuse --test mounted -- --nocapture cost
-    cargo test --profile sim -p fs3-storage --lib -- --nocapture --ignored slow_cost
-    cargo test --profile sim -p fs3-fuse --test mounted -- --nocapture --ignored slow_cost
-    if command -v valgrind >/dev/null; then
-        runner="target.'cfg(unix)'.runner = ['$python', '$here/instructions.py']"
-        cargo test --config "$runner" --profile sim -p fs3-storage --lib
-    fi
+    nextest run --workspace --tests --no-capture --run-ignored all -E "$costs"
+    "$python" "$here/../valgrind/instructions.py" server "$storage_tests"
+    "$python" "$here/../valgrind/instructions.py" mount "$ff"
 } >"$out/instruments.txt"
 
 code=0

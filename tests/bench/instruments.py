@@ -2,7 +2,7 @@
 
     instruments.py OUTPUT... [--measured FILE] [--json FILE]
 
-OUTPUT is the output of the cargo commands in data_path.sh. Tests print `figure: NAME = NUMBER`, and the model of one
+OUTPUT is the output of the commands in data_path.sh. Tests print `figure: NAME = NUMBER`, and the model of one
 client prints a table. A figure that is missing there is shown as not measured.
 """
 

@@ -209,7 +209,7 @@ async fn unaligned_reads_cost_one_copy() {
 }
 
 #[tokio::test]
-#[ignore = "a benchmark, which needs an optimised build"]
+#[ignore = "a measurement for tests/bench/data_path.sh"]
 async fn slow_cost_in_cpu_time() {
     let fixture = Fixture::start(4).await;
     let _null = null_disk::enable();
@@ -227,7 +227,7 @@ async fn slow_cost_in_cpu_time() {
 }
 
 #[tokio::test]
-#[ignore = "a measurement for tests/bench/instructions.py, in an optimised build"]
+#[ignore = "a measurement for tests/valgrind/instructions.py"]
 async fn slow_instructions_per_read() {
     const BATCHES: u32 = 10;
     const READS: u32 = 256;
