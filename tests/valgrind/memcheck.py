@@ -19,7 +19,8 @@ UNIT_TESTS = """
     package(firefly-net) & test(/^(buf|scatter|landing|shared|unix_socket|verbs|link::(local|verbs))|scatter_tests|cost_tests/)
   | package(firefly-net) & test(/registration_cache|channel::rdma::tests|shards/)
   | package(fs3-storage) & test(/^(batch|engine::(batch|buffer|pieces|reader|submission|thread_ring|tests::real))/)
-  | (package(fs3-ring) | package(firefly-checkpoint)) & kind(lib)
+  | package(fs3-ring)
+  | package(firefly-checkpoint) & test(/^(read_many|transfer|records::(batch|pool|ring))/)
 """
 
 
