@@ -65,7 +65,7 @@ impl Costs {
 }
 
 /// Runs under callgrind count the calling thread's instructions from here to [`end_instruction_count`].
-/// `tests/bench/instructions.py` finds both functions by name.
+/// `tests/valgrind/instructions.py` finds both functions by name.
 #[cfg(debug_assertions)]
 #[inline(never)]
 pub fn start_instruction_count() {
