@@ -12,7 +12,6 @@ mod segment;
 
 pub use external::ExternalMemory;
 
-pub(crate) use extents::HUGE_PAGE_BYTES;
 pub(crate) use segment::Registration;
 
 use crate::scatter::Scatter;

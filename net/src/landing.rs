@@ -4,12 +4,11 @@
 //! which it has to be mapped ([`Landing`]). Nothing in this process looks at such a mapping or writes to it,
 //! only the kernel does: to it a page that cannot be had is an error, and to a process it would be the end.
 
-use crate::buf::{BUF_ALIGN, HUGE_PAGE_BYTES};
+use crate::buf::BUF_ALIGN;
+use crate::huge_pages::{HUGE_PAGE_BYTES, map_aligned};
 use crate::link::Window;
-use firefly_types::costs::{Cost, count};
 use firefly_types::lock;
 use rustix::fd::OwnedFd;
-use rustix::mm::{MapFlags, ProtFlags};
 use std::collections::HashMap;
 use std::fmt;
 use std::io;
@@ -78,13 +77,7 @@ impl ClientMemory {
 
 impl Map {
     fn new(file: &OwnedFd, offset: u64, len: usize) -> io::Result<Map> {
-        count(Cost::Mapping, 1);
-        let access = ProtFlags::READ | ProtFlags::WRITE;
-        // SAFETY: a new mapping at an address of the kernel's choice touches nothing that exists.
-        let at =
-            unsafe { rustix::mm::mmap(std::ptr::null_mut(), len, access, MapFlags::SHARED, file, offset) }?;
-        let at = NonNull::new(at.cast()).ok_or_else(|| io::Error::from(io::ErrorKind::OutOfMemory))?;
-        Ok(Map { at, len })
+        Ok(Map { at: map_aligned(file, offset, len)?, len })
     }
 }
 

@@ -49,6 +49,7 @@ pub mod fabric;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod handshake;
+mod huge_pages;
 mod landing;
 mod link;
 pub mod rpc;

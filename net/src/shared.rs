@@ -4,17 +4,17 @@
 //! No offset is ever used twice. So whoever still holds the descriptor when a piece is given back can
 //! reach nothing that somebody else was given: at worst it fills a hole that nobody maps.
 
-use firefly_types::costs::{Cost, count};
+use crate::huge_pages;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags};
-use rustix::mm::{Advice, MapFlags, ProtFlags};
+use rustix::mm::Advice;
 use std::io;
 use std::ptr::NonNull;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Smaller buffers stay in private memory: their bytes travel with the messages.
-pub(crate) const LEAST: usize = 64 << 10;
+pub(crate) const LEAST: usize = 20 << 10;
 /// Length of the file, which is all holes at first: room for a hundred GB/s for a year.
 const FILE_BYTES: u64 = 1 << 61;
 
@@ -74,16 +74,10 @@ impl Memory {
     /// A new piece of `len` bytes, a positive multiple of the page size. Its offset is a multiple of
     /// `alignment`.
     pub(crate) fn piece(&'static self, len: usize, alignment: usize) -> io::Result<Piece> {
-        count(Cost::Mapping, 1);
         let align = |offset: u64| offset.next_multiple_of(alignment as u64);
         let offset =
             align(self.next.update(Ordering::Relaxed, Ordering::Relaxed, |next| align(next) + len as u64));
-        // SAFETY: a new mapping at an address of the kernel's choice touches nothing that exists.
-        let at = unsafe {
-            let access = ProtFlags::READ | ProtFlags::WRITE;
-            rustix::mm::mmap(std::ptr::null_mut(), len, access, MapFlags::SHARED, &self.file, offset)
-        }?;
-        let at = NonNull::new(at.cast()).ok_or_else(|| io::Error::from(io::ErrorKind::OutOfMemory))?;
+        let at = huge_pages::map_aligned(&self.file, offset, len)?;
         let piece = Piece { memory: self, at, len, offset };
         // SAFETY: the range was mapped just now. A child that is forked does without it.
         unsafe { rustix::mm::madvise(at.as_ptr().cast(), len, Advice::LinuxDontFork) }?;

@@ -87,6 +87,13 @@ impl Allocator {
             list.bytes -= capacity;
             return Some(list.blocks.remove(index));
         }
+        let block = self.allocate_from_arenas(arena, capacity)?;
+        // This can take milliseconds, so the arenas are not locked meanwhile.
+        block.segment.prepare(block.extent.offset..block.extent.offset + capacity);
+        Some(block)
+    }
+
+    fn allocate_from_arenas(self: &Arc<Self>, arena: Arena, capacity: usize) -> Option<Block> {
         let from_arenas = || {
             let mut arenas = lock(&self.arenas);
             arenas.extents.allocate(arena, capacity).map(|extent| arenas.block(extent))

@@ -3,10 +3,9 @@
 //! Blocks are cut from the smallest free extent that fits, and freed neighbours merge. So memory that held blocks of
 //! one size serves any other size without a new mapping or registration.
 
+use crate::huge_pages::HUGE_PAGE_BYTES;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The size of a transparent huge page.
-pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 const MIN_SEGMENT_BYTES: usize = 128 << 10;
 /// A registration pins the whole segment on the caller's thread, which must not take long.
 const MAX_SEGMENT_BYTES: usize = 32 << 20;
@@ -107,6 +106,9 @@ impl<M> Extents<M> {
         released.extend(self.release(self.limit.saturating_sub(step.max(len)), |_| true));
         // A whole number of blocks, so that requests of one size can fill the pool to its limit.
         let size = (step.min(self.limit.saturating_sub(self.bytes)) / len).max(1) * len;
+        // Far below the limit, whole huge pages matter more. Near it, segments are large and have few small pages.
+        let rounded = size.next_multiple_of(HUGE_PAGE_BYTES);
+        let size = if arena.is_shared && self.bytes + rounded <= self.limit / 4 { rounded } else { size };
         let (memory, free) = (map(size)?, BTreeMap::new());
         let id = self.next_segment;
         self.next_segment += 1;
@@ -220,13 +222,27 @@ mod tests {
     }
 
     #[test]
-    fn an_arena_exceeds_its_blocks_by_at_most_an_eighth() {
+    fn an_arena_exceeds_its_blocks_by_at_most_an_eighth_or_a_huge_page() {
         let mut extents = Extents::new(512 * MIB);
         for blocks in 1..=512 {
             take(&mut extents, ARENA, MIB);
-            assert!(extents.bytes() <= blocks * MIB * 9 / 8);
+            assert!(extents.bytes() <= (blocks * MIB * 9 / 8).next_multiple_of(HUGE_PAGE_BYTES));
         }
-        assert_eq!((extents.bytes(), extents.segments.len()), (512 * MIB, 51));
+        assert_eq!((extents.bytes(), extents.segments.len()), (512 * MIB, 43));
+    }
+
+    #[test]
+    fn shared_segments_have_whole_huge_pages_unless_the_pool_is_small() {
+        for (limit, is_shared, len, segment) in [
+            (512 * MIB, true, 20 * KIB, 2 * MIB),
+            (512 * MIB, true, 3 * MIB, 4 * MIB),
+            (512 * MIB, false, 4 * KIB, 128 * KIB),
+            (4 * MIB, true, MIB, MIB),
+        ] {
+            let mut extents = Extents::new(limit);
+            take(&mut extents, Arena { is_shared, ..ARENA }, len);
+            assert_eq!(extents.bytes(), segment);
+        }
     }
 
     #[test]
@@ -261,8 +277,8 @@ mod tests {
         burst(&mut extents, 8, MIB);
         assert!(extents.release_idle(0).is_empty());
         burst(&mut extents, 3, MIB);
-        assert_eq!(extents.release_idle(0), [MIB; 5]);
-        assert_eq!(extents.release_idle(2 * MIB), [MIB]);
+        assert_eq!(extents.release_idle(0), [2 * MIB; 2]);
+        assert_eq!(extents.release_idle(2 * MIB), [2 * MIB]);
     }
 
     proptest! {

@@ -1,13 +1,14 @@
 //! A segment: one mapping of payload memory, and its registrations with RDMA devices.
 
-use super::extents::HUGE_PAGE_BYTES;
+use crate::huge_pages::{self, HUGE_PAGE_BYTES};
 use crate::shared::{Memory, Piece};
 use firefly_types::costs::{Cost, count};
 use firefly_types::lock;
 use rustix::mm::{Advice, MapFlags, ProtFlags};
 use std::any::Any;
+use std::ops::Range;
 use std::ptr::NonNull;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, Once, OnceLock};
 
 /// A device's handle on registered memory. Dropping it ends the registration.
 pub(crate) type Registration = Arc<dyn Any + Send + Sync>;
@@ -23,7 +24,8 @@ struct Entry {
 enum Mapping {
     /// The segment itself.
     Private,
-    Shared(Piece),
+    /// With the attempt to allocate each whole huge page.
+    Shared(Piece, Box<[Once]>),
     External {
         _owner: Box<dyn Any + Send + Sync>,
     },
@@ -68,7 +70,9 @@ impl Segment {
             // SAFETY: the range was just mapped, and the advice changes no content. A refusal only costs speed.
             let _ = unsafe { rustix::mm::madvise(address.as_ptr().cast(), len, Advice::LinuxHugepage) };
         }
-        Some(Segment::new(address, len, piece.map_or(Mapping::Private, Mapping::Shared)))
+        let shared =
+            |piece| Mapping::Shared(piece, (0..len / HUGE_PAGE_BYTES).map(|_| Once::new()).collect());
+        Some(Segment::new(address, len, piece.map_or(Mapping::Private, shared)))
     }
 
     /// Memory that stays mapped while `owner` lives.
@@ -78,6 +82,22 @@ impl Segment {
 
     fn new(address: NonNull<u8>, len: usize, mapping: Mapping) -> Segment {
         Segment { address, len, mapping, registrations: OnceLock::new(), registering: Mutex::default() }
+    }
+
+    /// Gives a range of shared memory its huge pages. It must precede the first use, because pinned pages cannot move.
+    pub(super) fn prepare(&self, range: Range<usize>) {
+        let Mapping::Shared(_, pages) = &self.mapping else { return };
+        let pages = pages.iter().enumerate().take(range.end.div_ceil(HUGE_PAGE_BYTES));
+        for (number, page) in pages.skip(range.start / HUGE_PAGE_BYTES) {
+            page.call_once(|| {
+                if let Err(error) =
+                    // SAFETY: a piece is such a mapping, and only its whole huge pages are listed.
+                    unsafe { huge_pages::allocate(self.address.add(number * HUGE_PAGE_BYTES)) }
+                {
+                    tracing::debug!(%error, "cannot allocate a huge page for payloads; using small pages");
+                }
+            });
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -90,7 +110,7 @@ impl Segment {
 
     /// Its offset in the process's shared memory, if it is there.
     pub(super) fn shared_offset(&self) -> Option<u64> {
-        if let Mapping::Shared(piece) = &self.mapping { Some(piece.offset()) } else { None }
+        if let Mapping::Shared(piece, _) = &self.mapping { Some(piece.offset()) } else { None }
     }
 
     /// Its registration with `device`. The first use makes it with `register(address, length)`.
@@ -107,6 +127,7 @@ impl Segment {
         if let Some(entry) = slot.get() {
             return Ok(&entry.registration);
         }
+        self.prepare(0..self.len);
         let entry =
             Entry { device, registration: register(self.address(), self.len)?, next: OnceLock::new() };
         Ok(&slot.get_or_init(|| Box::new(entry)).registration)
