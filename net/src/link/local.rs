@@ -15,7 +15,8 @@
 //!
 //! Durable writes are copied out of the client's memory before anything is done with them: what a client changed
 //! between checksum and disk would look like a broken disk, and the next replica needs the bytes, too. Small calls
-//! stay on TCP, since they have no payload to share. Who holds the cluster's secret on a machine can already read and
+//! other than reads stay on TCP, since they have no payload to share.
+//! Who holds the cluster's secret on a machine can already read and
 //! write all data, so sharing payload memory with a server gives away nothing.
 
 use super::tcp::{self, ReadHalf, TcpRx, TcpTx, WriteHalf};
@@ -31,6 +32,8 @@ use rustix::fs::SealFlags;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 
+/// The transport's name in status reports.
+pub(crate) const NAME: &str = "local";
 /// Payloads up to this length travel with their message: that costs less than another system call.
 const INLINE: usize = 16 << 10;
 /// Bytes of places in one message at most.
@@ -221,7 +224,7 @@ impl ReadHalf for Reader {
 }
 
 impl WriteHalf for Writer {
-    const NAME: &'static str = "local";
+    const NAME: &'static str = NAME;
 
     fn try_write_vectored(&self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
         self.socket.try_write(pieces)

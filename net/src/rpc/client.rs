@@ -239,8 +239,11 @@ impl Client {
     async fn attempt(&self, peer: &str, mut call: Call) -> Result<Response, CallError> {
         // A shard's connections are only for reads, and those of all sizes share one.
         let shard = current_client_shard().filter(|_| call.recv.is_some());
-        let class = if call.bytes() <= SMALL && shard.is_none() { Class::Small } else { Class::Bulk };
         let way = self.peer(peer, shard);
+        // A local link costs less than TCP, and has no long payloads in its stream that a read could wait behind.
+        let is_local_read = call.recv.is_some() && call.send.is_none() && way.is_local();
+        let is_small = call.bytes() <= SMALL && shard.is_none() && !is_local_read;
+        let class = if is_small { Class::Small } else { Class::Bulk };
         // A connection may turn out to be over before anything was sent; then another one is
         // tried. More than a few in a row means that the server accepts and closes.
         for _ in 0..way.tries() {

@@ -51,6 +51,20 @@ async fn a_server_on_this_machine_shares_memory_if_both_like() {
     plain.stop().await;
 }
 
+#[tokio::test]
+async fn small_reads_use_the_local_link_once_it_exists() {
+    for (fabric, expected) in [(auto(), &["local"][..]), (Fabric::tcp(), &["tcp", "tcp"])] {
+        let (server, client) = (server(TestService::new(), auto()), client(fabric));
+        for len in [1 << 20, 4096] {
+            let recv = client.pool().try_alloc(len);
+            client.call(&server.peer, Call { recv, ..call(ECHO, b"") }).await.unwrap();
+        }
+        let connections = client.peers().remove(0).connections;
+        assert_eq!(connections.iter().map(|c| c.transport.as_str()).collect::<Vec<_>>(), expected);
+        server.stop().await;
+    }
+}
+
 /// Answers with a file's beginning, which the kernel puts where the caller wants it, if that is possible.
 struct Reads {
     file: std::fs::File,

@@ -12,7 +12,7 @@ use crate::buf::Heads;
 use crate::error::{CallError, HandshakeError};
 use crate::handshake::{self, Agreed, Initiator, Purpose, Terms};
 use crate::link::tls::{self, Tls};
-use crate::link::{Counters, LinkOptions, tcp};
+use crate::link::{Counters, LinkOptions, local, tcp};
 use firefly_types::{Backoff, lock};
 use rand::RngExt;
 use std::io;
@@ -184,6 +184,7 @@ pub(super) struct Peer {
     routes: Mutex<Routes>,
     lanes: Vec<Lane>,
     closed: AtomicBool,
+    is_local: AtomicBool,
 }
 
 impl Peer {
@@ -202,7 +203,13 @@ impl Peer {
             routes: Mutex::new(Routes { plan, lanes: states }),
             lanes,
             closed: AtomicBool::new(false),
+            is_local: AtomicBool::new(false),
         }
+    }
+
+    /// Whether the newest bulk connection shares memory with the server.
+    pub(super) fn is_local(&self) -> bool {
+        self.is_local.load(Ordering::Relaxed)
     }
 
     /// Tries of a call before its caller is told that each new connection ends at once.
@@ -333,6 +340,9 @@ impl Peer {
                 if let Some(old) = old.take_if(|old| old.want == current.want) {
                     current.connection.close("it is no better than the existing connection");
                     return Ok(old.connection);
+                }
+                if number > 0 {
+                    self.is_local.store(current.connection.about.transport == local::NAME, Ordering::Relaxed);
                 }
                 // One that stood in ends when its last answer has come: nothing new goes to it.
                 *state = LaneState { known: true, current: Some(current.clone()), ..LaneState::default() };
