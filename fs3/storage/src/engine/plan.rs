@@ -268,6 +268,7 @@ impl Plan {
             edits = rest;
             let is_lent = lent.is_some();
             let mut out = lent.unwrap_or_else(|| buffer(extent.count as usize * BLOCK_BYTES));
+            let mut difference = Digest::default();
             for (i, edit) in part.iter().enumerate() {
                 let range = i * BLOCK_BYTES..(i + 1) * BLOCK_BYTES;
                 let seal = seal(chunk, edit.index, op.version);
@@ -284,7 +285,11 @@ impl Plan {
                     true => *ZERO_UNIT_CRC,
                     false => plain_crc(chunk, edit.index, base.get(edit.index)),
                 };
-                digest.replace(units - 1 - edit.index, before, plain);
+                // A shift to the chunk's end costs more than a block's checksum, so consecutive blocks share one.
+                difference.push(before ^ plain);
+                if part.get(i + 1).is_none_or(|next| next.index != edit.index + 1) {
+                    digest.replace(units - 1 - edit.index, 0, std::mem::take(&mut difference).finish());
+                }
                 let block = extent.start + i as u32;
                 match changes.last_mut() {
                     Some(run)
