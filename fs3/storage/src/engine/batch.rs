@@ -99,7 +99,35 @@ impl<'a> BlockRead<'a> {
     }
 }
 
-/// The bytes that the next round needs for leaves.
+/// A read's need for a leaf.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LeafUse {
+    volume: usize,
+    block: u32,
+    read: usize,
+    /// The leaf's position in the read's plan.
+    position: usize,
+}
+
+impl LeafUse {
+    /// The uses of a round with `pages`, grouped by leaf.
+    fn list(reads: &[BlockRead<'_>], pages: &[u8]) -> Vec<Self> {
+        let mut uses = Vec::with_capacity(pages.len() / BLOCK_BYTES);
+        for (nth, read) in reads.iter().enumerate().take_while(|_| !pages.is_empty()) {
+            for (position, at) in read.leaves_to_fetch() {
+                uses.push(Self { volume: read.volume, block: at.block, read: nth, position });
+            }
+        }
+        uses.sort_unstable();
+        uses
+    }
+
+    fn has_same_leaf(&self, other: &Self) -> bool {
+        (self.volume, self.block) == (other.volume, other.block)
+    }
+}
+
+/// The most bytes that the next round needs for leaves.
 pub(super) fn leaf_bytes(reads: &[BlockRead<'_>]) -> usize {
     reads.iter().map(|read| read.leaves_to_fetch().count() * BLOCK_BYTES).sum()
 }
@@ -113,13 +141,13 @@ pub(super) fn start_round(
     let mut requests =
         Requests::new(reads.len() + pages.len() / BLOCK_BYTES, destination.readable().is_some());
     let (start, destination_bytes) = destination.bytes();
-    let mut pages = pages.as_chunks_mut::<BLOCK_BYTES>().0.iter_mut().enumerate();
+    // Leaves come first, each once, in the order of their pages.
+    let uses = LeafUse::list(reads, pages);
+    for (uses, page) in uses.chunk_by(LeafUse::has_same_leaf).zip(pages.as_chunks_mut().0) {
+        requests.push_leaf((uses[0].volume, uses[0].read), uses[0].block, page);
+    }
     let mut located = Vec::new();
     for (nth, read) in reads.iter_mut().enumerate().filter(|(_, read)| !read.is_done()) {
-        for (position, at) in read.leaves_to_fetch() {
-            let (page, memory) = pages.next().expect("there is a page for each leaf");
-            requests.push_leaf((read.volume, nth), Content::Leaf { position, page }, at.block, memory);
-        }
         if !read.plan.locate(&read.range, &mut located) {
             continue;
         }
@@ -145,22 +173,27 @@ pub(super) fn finish_round(
     pages: &[u8],
 ) -> Vec<LoadedLeaf> {
     let mut loaded = Vec::with_capacity(pages.len() / BLOCK_BYTES);
+    let (uses, fetched) =
+        (LeafUse::list(reads, pages), requests.list().iter().zip(pages.chunks(BLOCK_BYTES)));
+    for (uses, (request, page)) in uses.chunk_by(LeafUse::has_same_leaf).zip(fetched) {
+        for &LeafUse { volume, read, position, .. } in uses {
+            let read = &mut reads[read];
+            match request.error().map_or_else(|| read.plan.supply(position, page), |error| Err(error.into()))
+            {
+                Ok((key, reference, leaf)) => {
+                    if reference.hint != leaf.hint() && !read.plan.trusts_hints {
+                        read.discard_data();
+                    }
+                    loaded.push(LoadedLeaf { volume, key, at: reference.at, leaf });
+                }
+                Err(error) => read.fail(error),
+            }
+        }
+    }
     for request in requests.list() {
         let read = &mut reads[request.read];
         match (request.content, request.error()) {
-            (Content::Leaf { .. }, Some(error)) => read.fail(error.into()),
-            (Content::Leaf { position, page }, None) => {
-                match read.plan.supply(position, &pages[page * BLOCK_BYTES..][..BLOCK_BYTES]) {
-                    Ok((key, reference, leaf)) => {
-                        if reference.hint != leaf.hint() && !read.plan.trusts_hints {
-                            read.discard_data();
-                        }
-                        loaded.push(LoadedLeaf { volume: read.volume, key, at: reference.at, leaf });
-                    }
-                    Err(error) => read.fail(error),
-                }
-            }
-            (Content::Blocks | Content::Block { .. }, None) => {}
+            (Content::Leaf, _) | (_, None) => {}
             (Content::Blocks, Some(_)) => {
                 read.is_split = true;
                 read.discard_data();

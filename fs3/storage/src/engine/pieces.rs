@@ -53,8 +53,8 @@ unsafe impl<M: Memory> Room for Own<M> {
 /// What a request fetches.
 #[derive(Clone, Copy)]
 pub(super) enum Content {
-    /// The leaf at this position in the read's plan, into this page of the round.
-    Leaf { position: usize, page: usize },
+    /// A leaf, for all reads of the round that need it.
+    Leaf,
     /// Data blocks.
     Blocks,
     /// One block of a read that was split, with its index in the chunk.
@@ -121,14 +121,8 @@ impl Requests {
     }
 
     /// Adds the request for a leaf. `owner` has the indices of the volume and the read.
-    pub(super) fn push_leaf(
-        &mut self,
-        owner: (usize, usize),
-        content: Content,
-        block: u32,
-        page: &mut [u8; BLOCK_BYTES],
-    ) {
-        self.push(owner, content, block, page.as_mut_ptr());
+    pub(super) fn push_leaf(&mut self, owner: (usize, usize), block: u32, page: &mut [u8; BLOCK_BYTES]) {
+        self.push(owner, Content::Leaf, block, page.as_mut_ptr());
     }
 
     fn push(&mut self, (volume, read): (usize, usize), content: Content, block: u32, memory: *mut u8) {

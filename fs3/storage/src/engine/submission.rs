@@ -153,7 +153,7 @@ impl Ticket {
 
     #[cfg(test)]
     fn is_null(&self) -> bool {
-        self.submission.is_null && !matches!(self.request().content, super::pieces::Content::Leaf { .. })
+        self.submission.is_null && !matches!(self.request().content, super::pieces::Content::Leaf)
     }
 
     /// The request for io_uring. The ticket lives on in its `user_data`.

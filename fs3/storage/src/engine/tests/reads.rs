@@ -1,6 +1,7 @@
 //! Batched reads: location hints, checksums of partial blocks, disk errors, and the rings of the serving threads.
 
 use super::*;
+use crate::engine::buffer::AlignedBuf;
 use crate::engine::leaf::Leaf;
 use crate::engine::thread_ring::COMPLETION_ENTRIES;
 use crate::meter::Meter;
@@ -113,6 +114,29 @@ async fn a_cold_read_costs_one_disk_latency_after_a_restart() {
     make_cold(engine.core(), &**engine.disk());
     for (index, range) in [(1, 2 * MIB + 4096..2 * MIB + 8192), (1, MIB - 77..MIB + 5000), (2, 0..110_000)] {
         assert_eq!(submissions(index, range).await, 1, "with the hints from the scan");
+    }
+}
+
+#[tokio::test]
+async fn cold_reads_of_a_batch_fetch_each_leaf_once() {
+    let engine = start(FaultyDisk::default(), &[MIB, MIB]);
+    let (core, disk) = (engine.core(), &**engine.disk());
+    make_cold(core, disk);
+    let (_, leaf) = engine.plan_read(chunk(1), false, 0..1).unwrap().missing().next().unwrap();
+    let range = |nth: usize| nth * 8 * BLOCK_BYTES..(nth * 8 + 1) * BLOCK_BYTES;
+    for has_bad_leaf in [false, true] {
+        let mut plans: Vec<_> =
+            (0..20).map(|nth| engine.plan_read(chunk(nth % 2), false, 0..MIB as u32).unwrap()).collect();
+        let read = |(nth, plan)| BlockRead::new(plan, range(nth), 0, nth * BLOCK_BYTES);
+        let mut reads: Vec<_> = plans.iter_mut().enumerate().map(read).collect();
+        let (before, memory) = (disk.inner.counters().0, Own(AlignedBuf::zeroed(20 * BLOCK_BYTES)));
+        let Own(memory) = read_blocks(&[engine.volume(None)], &mut reads, memory).await;
+        assert_eq!(disk.inner.counters().0 - before, if has_bad_leaf { 21 } else { 22 });
+        for (nth, read) in reads.iter().enumerate() {
+            assert_eq!(read.error.is_some(), has_bad_leaf && nth % 2 == 1);
+            assert!(read.error.is_some() || memory[read.bytes()] == pattern(nth as u32 % 2, MIB)[range(nth)]);
+        }
+        disk.bad_offset.store(u64::from(leaf.block) * BLOCK_BYTES as u64, Ordering::Relaxed);
     }
 }
 
