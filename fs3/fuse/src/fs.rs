@@ -153,6 +153,16 @@ impl Core {
         tokio::spawn(self.counted(Box::pin(operation)));
     }
 
+    /// Whether the calling task runs on a shard.
+    pub(crate) fn is_on_shard(&self) -> bool {
+        tokio::runtime::Handle::current().id() != self.runtime.id()
+    }
+
+    /// The number of threads behind [`Core::run`].
+    pub(crate) fn workers(&self) -> usize {
+        self.runtime.metrics().num_workers()
+    }
+
     /// Counts the operation as running until it ends. It keeps the current caller.
     fn counted(self: &Arc<Self>, operation: BoxFuture<'static, ()>) -> impl Future<Output = ()> + use<> {
         struct Running(Arc<Core>);

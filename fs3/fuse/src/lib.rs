@@ -19,6 +19,7 @@
 //! * Not offered: file capabilities.
 
 mod attr;
+mod batch_split;
 mod caller;
 mod coherence;
 mod fs;

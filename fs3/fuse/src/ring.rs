@@ -7,6 +7,7 @@
 //! A ring is served on one [shard](fs3_client::ClientShard), if the mount has any. Batches of small reads stay there.
 
 use crate::attr::errno;
+use crate::batch_split::split;
 use crate::fs::Core;
 use crate::handles::Opened;
 use crate::kernel::{Errno, Notifier, RING_READ, RING_WRITE};
@@ -304,12 +305,29 @@ impl Ring {
         if !refused.is_empty() {
             self.complete(refused);
         }
-        if !batched.is_empty() {
+        self.begin_reads(core, batched, arrived, budget);
+    }
+
+    /// Starts batched reads. The cost of a large read is in its bytes, so those go to several threads.
+    fn begin_reads(
+        self: &Arc<Self>,
+        core: &Arc<Core>,
+        reads: Vec<CheckedRequest>,
+        arrived: Instant,
+        mut budget: OwnedSemaphorePermit,
+    ) {
+        let (lengths, workers) = (reads.iter().map(|read| read.submission.length), core.workers());
+        let is_small = lengths.clone().all(|length| length <= MAX_BATCHED_READ_BYTES.into());
+        let parts = split(lengths, workers + usize::from(core.is_on_shard()));
+        // Other rings share the shard, so it takes large reads only when each worker has a part.
+        let (uses_shard, mut reads) = (is_small || parts.len() > workers, reads.into_iter());
+        for (nth, count) in parts.into_iter().enumerate() {
+            let part: Vec<_> = reads.by_ref().take(count).collect();
+            let cost: u64 = part.iter().map(|read| REQUEST_OVERHEAD_BYTES + read.submission.length).sum();
+            let budget = budget.split(cost as usize).expect("the budget covers each valid request");
             let (ring, on) = (self.clone(), core.clone());
-            let is_small = batched.iter().all(|read| read.submission.length <= MAX_BATCHED_READ_BYTES.into());
-            let reads = async move { ring.read_batch(&on, &batched, arrived, budget).await };
-            // The cost of a large read is in its bytes, which several threads and connections move faster than one.
-            if is_small { core.run_on_shard(reads) } else { core.run(reads) }
+            let task = async move { ring.read_batch(&on, &part, arrived, budget).await };
+            if nth == 0 && uses_shard { core.run_on_shard(task) } else { core.run(task) }
         }
     }
 

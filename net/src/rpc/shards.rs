@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::{Builder, Handle, RuntimeFlavor};
 use tokio::sync::oneshot;
 
 /// Each client shard has a connection to every server that it reads from, and a server accepts 16,384.
@@ -68,12 +68,13 @@ pub struct ClientShard {
 
 impl ClientShard {
     /// The shard with the fewest readers. Another one starts if all have some, up to one for each worker of the current
-    /// runtime. `None`: that has one worker, which needs no shards, or no thread can be started.
+    /// runtime. `None`: that is single-threaded, or no thread can be started.
     pub fn least_loaded() -> Option<Self> {
-        let max_count = Handle::current().metrics().num_workers().min(MAX_CLIENT_SHARDS);
-        if max_count == 1 {
+        let runtime = Handle::current();
+        if runtime.runtime_flavor() == RuntimeFlavor::CurrentThread {
             return None;
         }
+        let max_count = runtime.metrics().num_workers().min(MAX_CLIENT_SHARDS);
         let mut shards = lock(&CLIENT_SHARDS);
         let number = shards.len();
         if number < max_count && shards.iter().all(|shard| shard.users() > 0) {
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_runtime_with_one_worker_has_no_client_shards() {
+    async fn a_single_threaded_runtime_has_no_client_shards() {
         assert!(ClientShard::least_loaded().is_none());
     }
 

@@ -1,12 +1,14 @@
-//! The mount's costs for ring I/O. The mount has a runtime with one worker, whose counters are read. The servers and
-//! the program run on other threads. Chunks have one replica, because a loaded machine would cause hedges.
+//! The mount's costs for ring I/O. The mount has a runtime with one worker, and one shard. Their counters are added. The
+//! servers and the program run on other threads. Chunks have one replica, because a loaded machine would cause hedges.
+//!
+//! All mounts of a process share the shards, so each test needs its own process, as under nextest.
 
 #![cfg(debug_assertions)]
 
 use super::system_calls::SystemCalls;
 use super::{mount_with, random_bytes, read, writable, write};
 use crate::{Mount, World, skipped};
-use firefly_net::Fabric;
+use firefly_net::{ClientShard, Fabric};
 use firefly_types::ByteSize;
 use firefly_types::costs::{Costs, CountingAllocator};
 use fs3ring::{FileId, Ring};
@@ -54,8 +56,11 @@ impl Setup {
         Self { id: ring.add(&file).unwrap(), ring, _file: file, data, random, _mount: mount, runtime }
     }
 
-    fn on_mount_thread<T: Send + 'static>(&self, work: fn() -> T) -> T {
-        self.runtime.block_on(self.runtime.spawn(async move { work() })).unwrap()
+    /// Runs `work` on the worker and on the shard.
+    fn on_mount_threads<T: Send + 'static>(&self, work: fn() -> T) -> [T; 2] {
+        let shard = self.runtime.block_on(async { ClientShard::least_loaded().unwrap() });
+        [self.runtime.handle(), shard.runtime()]
+            .map(|thread| self.runtime.block_on(thread.spawn(async move { work() })).unwrap())
     }
 
     fn read_batch(&mut self) {
@@ -72,10 +77,15 @@ impl Setup {
 
     /// The allocations, locks, system calls and copied bytes of `work`. Timers only add to them, so each is the least
     /// of several runs.
-    fn costs_of(&mut self, system_calls: &SystemCalls, work: fn(&mut Self)) -> [usize; 4] {
+    fn costs_of(&mut self, system_calls: &[SystemCalls; 2], work: fn(&mut Self)) -> [usize; 4] {
         let totals = |setup: &Self| {
-            let costs = setup.on_mount_thread(Costs::now);
-            [costs.allocations, costs.locks, system_calls.count(), costs.copied_bytes]
+            let [worker, shard] = setup.on_mount_threads(Costs::now);
+            [
+                worker.allocations + shard.allocations,
+                worker.locks + shard.locks,
+                system_calls.iter().map(SystemCalls::count).sum(),
+                worker.copied_bytes + shard.copied_bytes,
+            ]
         };
         let mut least = [usize::MAX; 4];
         for _ in 0..6 {
@@ -99,7 +109,7 @@ async fn the_costs_of_a_batch_do_not_grow_with_its_reads() {
             [("client", Fabric::shared(), 1, BATCH / 15), ("client_tcp", Fabric::tcp(), 0, BATCH / 8)];
         for (name, fabric, copies, max_locks) in cases {
             let mut setup = Setup::start(&world, name, fabric, 1);
-            let system_calls = setup.on_mount_thread(SystemCalls::of_this_thread);
+            let system_calls = setup.on_mount_threads(SystemCalls::of_this_thread);
             let costs @ [allocations, locks, calls, copied] =
                 setup.costs_of(&system_calls, Setup::read_batch);
             for (cost, total) in ["allocations", "locks", "system_calls"].into_iter().zip(costs) {
@@ -115,6 +125,27 @@ async fn the_costs_of_a_batch_do_not_grow_with_its_reads() {
                 if copies == 0 { 0..=SERVERS * TCP_PREFETCH_BYTES } else { BATCH * BLOCK..=BATCH * BLOCK };
             assert!(expected.contains(&copied), "{name}: {costs:?}");
             assert_eq!(setup.costs_of(&system_calls, Setup::write)[3], copies * WRITE_BYTES, "{name}");
+        }
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_reads_of_a_batch_are_divided_among_threads() {
+    if skipped() {
+        return;
+    }
+    let world = World::with_layout(ByteSize(WRITE_BYTES as u64), 1).await;
+    tokio::task::block_in_place(|| {
+        let mut setup = Setup::start(&world, "file", Fabric::shared(), 1);
+        for len in [64 << 10, 1 << 20] {
+            let reads: Vec<_> = (0..BATCH * BLOCK / len).map(|nth| ((nth * BLOCK) as u64, len)).collect();
+            let before = setup.on_mount_threads(Costs::now);
+            for ((offset, _), bytes) in reads.iter().zip(read(&mut setup.ring, setup.id, &reads)) {
+                assert!(bytes.unwrap() == setup.data[*offset as usize..][..len], "offset {offset}");
+            }
+            for (before, after) in before.iter().zip(setup.on_mount_threads(Costs::now)) {
+                assert!((after.copied_bytes - before.copied_bytes) as usize >= BATCH * BLOCK / 2, "{len}");
+            }
         }
     });
 }

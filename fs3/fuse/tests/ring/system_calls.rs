@@ -11,11 +11,20 @@ use std::sync::atomic::{AtomicI32, AtomicU64, Ordering::SeqCst};
 const RECEIVE: libc::Ioctl = 0xc050_2100_u32 as _;
 const SEND: libc::Ioctl = 0xc018_2101_u32 as _;
 
+#[derive(Clone)]
 pub(super) struct SystemCalls(Arc<AtomicU64>);
 
 impl SystemCalls {
     /// Counts until this thread ends. It needs root.
     pub(super) fn of_this_thread() -> Self {
+        thread_local! {
+            // A thread can have only one listener.
+            static OWN: SystemCalls = SystemCalls::install();
+        }
+        OWN.with(Self::clone)
+    }
+
+    fn install() -> Self {
         let (count, listener) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicI32::new(-1)));
         // SAFETY: it takes no arguments.
         let thread = unsafe { libc::gettid() } as u32;
