@@ -188,6 +188,8 @@ impl Change {
     pub(crate) fn may_change_snapshot_path(&self) -> bool {
         match self {
             Self::CreateSnapshot(_) | Self::DeleteSnapshot { .. } => true,
+            // Any of the entries that they create may have that name.
+            Self::Clone(_) | Self::Restore(_) => true,
             Self::Create(create::New { name, .. })
             | Self::Link { name, .. }
             | Self::Rename(rename::Move { new_name: name, .. }) => {
