@@ -10,8 +10,8 @@ import time
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from ctypes import POINTER, byref, c_int, c_size_t, c_uint32, c_uint64, c_void_p
-from errno import EAGAIN, EINTR, EINVAL, ENOTSUP, ENOTTY, ENXIO, EPERM
+from ctypes import POINTER, byref, c_char_p, c_int, c_size_t, c_uint32, c_uint64, c_void_p
+from errno import EAGAIN, EINTR, EINVAL, ENOTCONN, ENOTSUP, ENOTTY, ENXIO, EPERM
 from functools import cache
 from typing import Any, Protocol
 
@@ -31,6 +31,8 @@ def _library() -> ctypes.CDLL:
         ("fs3_ring_add", c_int, (c_void_p, c_int, POINTER(c_uint64))),
         ("fs3_ring_wait", c_int, (c_void_p, c_size_t, c_int, c_void_p, c_size_t, POINTER(c_size_t))),
         ("fs3_ring_close", None, (c_void_p,)),
+        ("ffr_queue", c_int, (c_void_p, c_char_p, c_size_t)),
+        ("ffr_pending", c_size_t, (c_void_p,)),
         ("ffr_prepare", c_int, (c_void_p, c_void_p, c_size_t, c_uint64, c_uint64, POINTER(c_void_p), Text)),
         ("ffr_run", c_int, (c_void_p, c_void_p, c_void_p, Text)),
         ("ffr_free", c_int, (c_void_p, c_void_p)),
@@ -42,13 +44,15 @@ _CAUSES = {
     ("open a ring", EINVAL): "it can have 1 to 4096 entries, and up to 256 MiB",
     ("add a file to the ring", ENOTTY): "the file is on no fs3 mount",
     ("add a file to the ring", ENXIO): "the file is on another mount",
-    ("queue a request", EINVAL): "its range is outside the ring's memory, or too long",
+    ("queue a request", EINVAL): "its range is outside the ring's memory, or longer than 64 MiB",
     ("queue a request", EAGAIN): "all entries are in use; call `wait` first",
     ("queue a request", EPERM): "the ring belongs to the parent process; open another after a fork",
+    ("wait for the ring", ENOTCONN): "the mount has ended; mount again, then reopen the files and the ring",
     ("wait for the ring", EPERM): "the ring belongs to the parent process; open another after a fork",
 }
 _MAX_C_INT = 2**31 - 1
-_pack_request = struct.Struct("=QQqqqQ").pack
+_MAX_REQUEST_BYTES = 64 << 20
+_pack_request = struct.Struct("=6Q").pack
 _IN_USE = "cannot use the ring: another call is in progress; give each thread its own ring"
 
 
@@ -134,46 +138,53 @@ class Ring:
         self.memory = np.frombuffer(memoryview(area), np.uint8)
         # Arrays made of the memory hold `area`: the mapping lasts as long as the last of them.
         weakref.finalize(area, _library().fs3_ring_close, handle)
-        self._pending = 0
-        # It has no argument types, because their conversion would take longer than all the rest of `read`.
-        self._queue_packed = _library().ffr_queue
+        self._size, self._max_request_bytes = length.value, min(length.value, _MAX_REQUEST_BYTES)
+        # Requests that the library has not got yet. The ring has a free entry for each.
+        self._backlog: list[bytes] = []
+        self._entries = self._max_backlog = operator.index(entries)
         # The library's calls release the GIL.
         self._lock = threading.Lock()
+        _rings.add(self)
 
-    def _acquire(self) -> tuple[c_void_p, np.ndarray]:
-        """Takes the lock. The returned memory keeps the handle alive, even if the ring is closed meanwhile."""
-        memory, handle = self.memory, self._handle
+    @contextmanager
+    def _exclusive(self) -> Iterator[c_void_p]:
+        """Takes the lock, and passes the backlog to the library."""
+        # The memory keeps the handle alive, even if the ring is closed meanwhile.
+        _memory, handle = self.memory, self._handle
         if handle is None:
             raise ValueError("the ring is closed")
         if not self._lock.acquire(False):
             raise RuntimeError(_IN_USE)
-        return handle, memory
-
-    @contextmanager
-    def _exclusive(self) -> Iterator[c_void_p]:
-        handle, _memory = self._acquire()
         try:
+            self._max_backlog = 0
+            if count := len(self._backlog):
+                requests, queue = b"".join(self._backlog[:count]), _library().ffr_queue
+                del self._backlog[:count]
+                _check("queue a request", queue(handle, requests, count))
             yield handle
         finally:
-            self._lock.release()
+            # A signal handler can raise after any call.
+            try:
+                self._max_backlog = self._entries - _library().ffr_pending(handle)
+            finally:
+                self._lock.release()
 
     def _queue(self, is_write: bool, file: int, offset: int, place: int, size: int, tag: int) -> None:
-        if not (0 <= offset < 2**63 and -(2**63) < place < 2**63 and -(2**63) < size < 2**63):
-            raise ValueError(f"cannot queue a request: offset {offset}, place {place} or size {size} is out of range")
+        # A call of the library would cost as much CPU time as a small read. So valid requests are collected here.
         try:
             request = _pack_request(is_write, file, offset, place, size, tag)
-        except struct.error:
-            # Negative handles and tags wrap around, as in C. What is no integer raises a TypeError.
-            file, offset, place, size, tag = map(operator.index, (file, offset, place, size, tag))
-            request = _pack_request(is_write, file % 2**64, offset, place, size, tag % 2**64)
-        # `_exclusive` would take longer than the call.
-        handle, _memory = self._acquire()
-        try:
-            if errno := self._queue_packed(handle, request):
-                _check("queue a request", errno)
-            self._pending += 1
-        finally:
-            self._lock.release()
+            is_valid = offset < 2**63 and size <= self._max_request_bytes and place <= self._size - size
+        except (struct.error, OverflowError):
+            is_valid = False
+        if is_valid and len(self._backlog) < self._max_backlog:
+            self._backlog.append(request)
+            return
+        if not (0 <= offset < 2**63 and -(2**63) < place < 2**63 and -(2**63) < size < 2**63):
+            raise ValueError(f"cannot queue a request: offset {offset}, place {place} or size {size} is out of range")
+        # Negative numbers wrap around, as in C. What is no integer raises a TypeError.
+        numbers = [operator.index(number) % 2**64 for number in (file, offset, place, size, tag)]
+        with self._exclusive() as handle:
+            _check("queue a request", _library().ffr_queue(handle, _pack_request(is_write, *numbers), 1))
 
     def add(self, file: File) -> int:
         """Registers an open file, and returns its handle for `read` and `write`, valid until the file is closed."""
@@ -198,8 +209,8 @@ class Ring:
         """
         with self._exclusive() as handle:
             target = _writable_bytes(self.memory if into is None else into)
-            if self._pending:
-                raise ValueError(f"cannot read: the ring has {self._pending} earlier requests; call `wait` first")
+            if pending := _library().ffr_pending(handle):
+                raise ValueError(f"cannot read: the ring has {pending} earlier requests; call `wait` first")
             return self._read_rows(handle, _read_table(file, offsets, sizes, places), target)
 
     def _read_rows(self, handle: c_void_p, rows: np.ndarray, target: np.ndarray) -> np.ndarray:
@@ -226,9 +237,10 @@ class Ring:
 
         Returns the tag of each completed request with its byte count, or with a negative errno.
         """
-        with self._exclusive():
-            done, count = np.empty((max(self._pending, 1), 2), np.int64), c_size_t()
-            least = self._pending if least is None else _count(least)
+        with self._exclusive() as handle:
+            pending = _library().ffr_pending(handle)
+            done, count = np.empty((max(pending, 1), 2), np.int64), c_size_t()
+            least = pending if least is None else _count(least)
             end = None if timeout is None else time.monotonic() + timeout
             while True:
                 if self._handle is None:
@@ -239,9 +251,24 @@ class Ring:
                 if errno != EINTR:
                     break
             _check("wait for the ring", errno)
-            self._pending -= count.value
         return list(struct.iter_unpack("=Qq", done[: count.value].tobytes()))
 
     def close(self) -> None:
         """Closes the ring. Its memory is released when no array refers to it any more."""
         self._handle, self.memory = None, np.empty(0, np.uint8)
+        self._disable_backlog()
+
+    def _disable_backlog(self) -> None:
+        """Makes each request take the path that reports errors."""
+        self._entries = self._max_backlog = 0
+
+
+_rings: weakref.WeakSet[Ring] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for ring in _rings:
+        ring._disable_backlog()
+
+
+os.register_at_fork(after_in_child=_after_fork)

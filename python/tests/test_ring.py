@@ -73,6 +73,24 @@ def test_reads_land_in_the_shared_memory(content):
         ring.wait()
 
 
+def test_a_refused_request_leaves_the_earlier_ones_queued(content):
+    path, right = content
+    with path.open("rb") as file, closing(opened(file)) as ring:
+        name = ring.add(file)
+        for tag in range(32):
+            # Arithmetic in such a type would overflow.
+            ring.read(name, tag * 200, tag * 200, numpy.uint8(200) if tag == 9 else 200, tag)
+            if tag == 20:
+                with pytest.raises(OSError, match="outside the ring's memory"):
+                    ring.read(name, 0, numpy.int32(2**31 - 1), numpy.int32(2))
+        with pytest.raises(BlockingIOError, match="call `wait` first"):
+            ring.read(name, 0, 0, 1)
+        assert sorted(ring.wait()) == [(tag, 200) for tag in range(32)]
+        assert ring.memory[:6400].tobytes() == right[:6400]
+    with pytest.raises(ValueError, match="closed"):
+        ring.read(name, 0, 0, 1)
+
+
 @pytest.mark.parametrize("target", ["memory", "part of memory", "bytearray", "matrix", "mmap"])
 def test_an_array_of_reads_lands_in_any_buffer(content, target):
     """More reads than entries, some at and past the end. Outside the ring, also more bytes than it has."""
@@ -249,6 +267,8 @@ def test_a_second_thread_gets_an_error(content):
             def __array__(self, *_, **__):
                 with pytest.raises(RuntimeError, match="own ring"):
                     pool.submit(ring.read_many, handle, [0], 4).result()
+                with pytest.raises(RuntimeError, match="own ring"):
+                    pool.submit(ring.read, handle, 0, 0, 4).result()
                 return numpy.array([8])
 
         assert ring.read_many(handle, Offsets(), 4).tolist() == [4]

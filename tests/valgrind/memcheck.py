@@ -20,10 +20,10 @@ EXPECTED_REPORT = re.compile(r"writev\(vector\[1\]\).*Address 0x0 is", re.DOTALL
 """The deliberate null pointer of `Channel::notify_without_data`. A suppression cannot name the address."""
 UNIT_TESTS = """
     package(firefly-net) & test(/^(buf|scatter|landing|shared|unix_socket|verbs|link::(local|verbs))|scatter_tests|cost_tests/)
-  | package(firefly-net) & test(/registration_cache|channel::rdma::tests|shards/)
+  | package(firefly-net) & test(/huge_pages|registration_cache|channel::rdma::tests|shards/)
   | package(fs3-storage) & test(/^(batch|engine::(batch|buffer|pieces|reader|submission|thread_ring|tests::real))/)
   | package(fs3-ring)
-  | package(firefly-checkpoint) & test(/^(read_many|transfer|records::(batch|pool|ring))/)
+  | package(firefly-checkpoint) & test(/^(ring|transfer|records::(batch|pool|ring))/)
 """
 
 

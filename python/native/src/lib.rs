@@ -13,8 +13,8 @@ mod in_memory;
 mod link;
 mod load;
 mod names;
-mod read_many;
 pub mod records;
+mod ring;
 mod save;
 mod transfer;
 

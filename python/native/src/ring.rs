@@ -64,22 +64,34 @@ fn ring_error(error: io::Error) -> Error {
     Error { kind: Kind::System(errno.raw_os_error()), text: error.to_string() }
 }
 
-/// As `fs3_ring_read` or `fs3_ring_write`, with the arguments in one array, because ctypes is slow to convert each. They
-/// are a flag for writes, the file, the offset, the place in the ring's memory, the size and the tag.
+/// As `fs3_ring_read` or `fs3_ring_write` for each of `count` requests, because a call through ctypes costs more than a
+/// small read. A request has a flag for writes, the file, the offset, the place in the ring's memory, the size and the
+/// tag. It stops at the first error.
 ///
 /// # Safety
-/// `ring` is open, and no other thread uses it. `request` is valid, but need not be aligned.
+/// `ring` is open, and no other thread uses it. `requests` are valid, but need not be aligned.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn ffr_queue(ring: *mut Ring, request: *const [u64; 6]) -> i32 {
+unsafe extern "C" fn ffr_queue(ring: *mut Ring, requests: *const [u64; 6], count: usize) -> i32 {
     // SAFETY: the caller's promise. The functions check the range before they use it.
-    unsafe {
-        let [is_write, file, offset, place, size, tag] = request.read_unaligned();
+    let queue = |index| unsafe {
+        let [is_write, file, offset, place, size, tag] = requests.add(index).read_unaligned();
         let at = (*ring).memory().wrapping_add(place as usize);
         match is_write {
             0 => fs3_ring_read(ring, file, offset, at, size as usize, tag),
             _ => fs3_ring_write(ring, file, offset, at, size as usize, tag),
         }
-    }
+    };
+    (0..count).map(queue).find(|errno| *errno != 0).unwrap_or(0)
+}
+
+/// The requests that were queued, and whose completions have not been taken.
+///
+/// # Safety
+/// `ring` is open, and no other thread uses it.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn ffr_pending(ring: *const Ring) -> usize {
+    // SAFETY: the caller's promise.
+    unsafe { &*ring }.pending()
 }
 
 /// Prepares `count` reads into the buffer of `bytes` bytes at `into`. Each has a file, an offset, a size and a place.
