@@ -9,8 +9,8 @@ mount       unchanged programs on a mount
 load        cold loads of model weights
 all-reduce  16 and 64 MiB on four ranks
 
-The floor of a row is the same work without fs3: null_fs.c for a mount, and fio in batches for a ring. "Ours" is
-the share of the time above the floor.
+The floor of a row is the same work without fs3: null_fs.c for a mount, fio in batches and with huge pages for a ring,
+and one copy of each tensor for an all-reduce. "Ours" is the share of the time above the floor.
 
 The script starts a cluster with two replicas on the disk of DIR, and removes it afterwards. It needs root, fio,
 libfuse3, and a Python with the firefly package of the same build. With the defaults it takes about six minutes.
@@ -151,14 +151,17 @@ def alternating(names: Sequence[str], rounds: int) -> Iterator[str]:
         yield from reversed(names) if number % 2 else names
 
 
-def fio_reads(file: Path, size: int, depth: int, seconds: float, in_batches: bool = False) -> Sample:
+def fio_reads(file: Path, size: int, depth: int, seconds: float, is_floor: bool = False) -> Sample:
     command = ["fio", "--name=bench", f"--filename={file}", "--readonly", "--rw=randread", "--direct=1"]
     command += ["--ioengine=io_uring", f"--bs={size}", f"--iodepth={depth}", "--time_based"]
     command += [f"--runtime={seconds * 1000:.0f}ms", "--output-format=json"]
-    if in_batches:
+    environment = dict(os.environ)
+    if is_floor:
+        # fs3 reads into huge pages, which makes large disk requests cheaper.
+        environment["GLIBC_TUNABLES"] = "glibc.malloc.hugetlb=1"
         command += [f"--iodepth_batch_{part}={depth}" for part in ("submit", "complete_min", "complete_max")]
     cpu = machine_cpu_seconds()
-    output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    output = subprocess.run(command, capture_output=True, text=True, check=True, env=environment).stdout
     cpu = machine_cpu_seconds() - cpu
     reads = json.loads(output[output.index("{") :])["jobs"][0]["read"]
     return Sample(reads["runtime"] / 1000, cpu, reads["total_ios"])
@@ -195,7 +198,7 @@ def compare_reads(
     costs: dict[str, list[float]] = defaultdict(list)
     readers = {name: partial(ring_reads, file, as_array=as_array) for name, file in bed.data_files.items()}
     readers["fio"] = partial(fio_reads, bed.data_files["fio"])
-    readers["floor"] = partial(readers["fio"], in_batches=True)
+    readers["floor"] = partial(readers["fio"], is_floor=True)
     for name in alternating(list(readers), bed.options.rounds):
         sample = readers[name](size, depth, bed.options.seconds)
         rates[name].append(sample.operations / sample.seconds)
@@ -270,8 +273,10 @@ def all_reduce_rows(bed: Testbed) -> Iterator[Row]:
     # A round takes only a fraction of a second, so more of them are cheap.
     samples, _ = on_ranks(4, reduce.rank_main, "large", 2 * bed.options.rounds + 1)
     for dtype, size in dict.fromkeys(key[:2] for key in samples):
-        gloo, ours = ([size / seconds / 1e9 for seconds, _ in samples[dtype, size, by]] for by in ("gloo", "ffreduce"))
-        yield Row(f"all-reduce, {size // MIB} MiB, 4 ranks", "GB/s", gloo, ours, minimum=MIN_ALL_REDUCE_SPEED)
+        gloo, ours, copy = (
+            [size / seconds / 1e9 for seconds, _ in samples[dtype, size, by]] for by in ("gloo", "ffreduce", "copy")
+        )
+        yield Row(f"all-reduce, {size // MIB} MiB, 4 ranks", "GB/s", gloo, ours, MIN_ALL_REDUCE_SPEED, floor=copy)
 
 
 # In the order of execution. All-reduce needs no cluster, and the small map cache would slow down later rows.

@@ -23,6 +23,7 @@ model=$(cargo build --profile dist --workspace --lib --bins --bench data_path --
     nextest run --workspace --tests --no-capture -E "$costs"
     "$storage_tests" --nocapture --ignored slow_cost
     "$python" "$here/../valgrind/instructions.py" server "$storage_tests"
+    "$python" "$here/../valgrind/instructions.py" servers "$ff"
     "$python" "$here/../valgrind/instructions.py" mount "$ff"
 } >"$out/instruments.txt"
 

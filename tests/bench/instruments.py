@@ -39,6 +39,7 @@ TARGETS: list[tuple[str, str, str, float]] = [
         (f"batched 4 KiB read, {side}: CPU time in us", f"{side}.cpu_us_per_4k_read", "<=", 1.5)
         for side in ("server", "client")
     ),
+    ("batched 4 KiB read, real server with its network: instructions", "real_server.instructions_per_read", "<=", 4000),
     ("payload copies over RDMA: ring read", "copies.ring_read", "<=", 0),
     ("payload copies over RDMA: ring write", "copies.ring_write", "<=", 0),
     ("payload copies over RDMA: mount write", "copies.mount_write", "<=", 1),

@@ -2,8 +2,9 @@
  *
  *   null_fs MOUNTPOINT
  *
- * It gives the kernel the same cache times and request sizes as fs3, so a program costs about the same requests. One
- * thread serves them. It is only for data_path.py: it frees a file's data at the unlink, and never frees an inode. */
+ * It gives the kernel the same cache times, request sizes and permission checks as fs3, so a program costs about the
+ * same requests. One thread serves them. It is only for data_path.py: it frees a file's data at the unlink, and never
+ * frees an inode. */
 #define _GNU_SOURCE
 #define FUSE_USE_VERSION 34
 #include <errno.h>
@@ -179,7 +180,8 @@ int main(int argc, char **argv) {
         .create = on_create, .unlink = on_remove, .rmdir = on_remove, .rename = on_rename, .read = on_read,
         .link = on_link, .write = on_write, .flush = on_flush, .readdirplus = on_readdirplus,
     };
-    struct fuse_args arguments = FUSE_ARGS_INIT(1, argv);
+    char *options[] = {argv[0], "-odefault_permissions"};
+    struct fuse_args arguments = FUSE_ARGS_INIT(2, options);
     struct fuse_session *session = fuse_session_new(&arguments, &operations, sizeof operations, NULL);
     if (argc != 2 || !session || fuse_session_mount(session, argv[1]) || fuse_daemonize(0)) return 1;
     return fuse_session_loop(session) != 0;

@@ -12,13 +12,13 @@ TIMEOUT_SECONDS = 300
 
 
 @contextmanager
-def cluster(ff: Path) -> Iterator[Path]:
-    """Yields the state directory of a cluster with three storage servers and two replicas."""
+def cluster(ff: Path, wrapper: Sequence[str] = ()) -> Iterator[Path]:
+    """Yields the state directory of a cluster with three storage servers and two replicas. `wrapper` runs `ff up`."""
     with tempfile.TemporaryDirectory() as work:
         state = Path(work) / "state"
         up = ["up", "--port-base", "0", "--storage-servers", "3", "--replication", "2"]
         try:
-            subprocess.run([ff, "--state", state, *up], stdout=subprocess.DEVNULL, check=True)
+            subprocess.run([*wrapper, ff, "--state", state, *up], stdout=subprocess.DEVNULL, check=True)
             yield state
         finally:
             subprocess.run([ff, "--state", state, "down"], stdout=subprocess.DEVNULL, check=False)
