@@ -45,6 +45,11 @@ impl BufPool {
         BufPool { pages, total_pages, allocator: Allocator::new(total_pages as usize * BUF_ALIGN) }
     }
 
+    /// Keeps new segments as small as possible, because RDMA devices will pin them.
+    pub(crate) fn expect_pinning(&self) {
+        self.allocator.expect_pinning();
+    }
+
     /// The most bytes this pool holds.
     pub fn limit(&self) -> usize {
         self.total_pages as usize * BUF_ALIGN

@@ -121,6 +121,10 @@ impl Allocator {
         Some(arenas.block(extent))
     }
 
+    pub(super) fn expect_pinning(&self) {
+        lock(&self.arenas).extents.is_pinned = true;
+    }
+
     /// Frees a block for reuse.
     pub(super) fn free(&self, block: Block) {
         let is_listable = !block.is_excess

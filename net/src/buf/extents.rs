@@ -45,6 +45,8 @@ struct Segment<M> {
 /// The segments of one pool. `M` is a segment's memory, which methods return when they release it.
 pub(super) struct Extents<M> {
     limit: usize,
+    /// RDMA devices pin whole segments, so rounding one up would waste the memory lock limit.
+    pub(super) is_pinned: bool,
     bytes: usize,
     segments: BTreeMap<u64, Segment<M>>,
     free: BTreeSet<Extent>,
@@ -53,7 +55,14 @@ pub(super) struct Extents<M> {
 
 impl<M> Extents<M> {
     pub(super) fn new(limit: usize) -> Self {
-        Extents { limit, bytes: 0, segments: BTreeMap::new(), free: BTreeSet::new(), next_segment: 0 }
+        Extents {
+            limit,
+            is_pinned: false,
+            bytes: 0,
+            segments: BTreeMap::new(),
+            free: BTreeSet::new(),
+            next_segment: 0,
+        }
     }
 
     /// The size of all segments.
@@ -108,7 +117,8 @@ impl<M> Extents<M> {
         let size = (step.min(self.limit.saturating_sub(self.bytes)) / len).max(1) * len;
         // Far below the limit, whole huge pages matter more. Near it, segments are large and have few small pages.
         let rounded = size.next_multiple_of(HUGE_PAGE_BYTES);
-        let size = if arena.is_shared && self.bytes + rounded <= self.limit / 4 { rounded } else { size };
+        let may_round = arena.is_shared && !self.is_pinned && self.bytes + rounded <= self.limit / 4;
+        let size = if may_round { rounded } else { size };
         let (memory, free) = (map(size)?, BTreeMap::new());
         let id = self.next_segment;
         self.next_segment += 1;
@@ -219,6 +229,16 @@ mod tests {
         for extent in (0..blocks).map(|_| take(extents, ARENA, len)).collect::<Vec<_>>() {
             assert_eq!(extents.free(extent), None);
         }
+    }
+
+    #[test]
+    fn a_pinned_arena_exceeds_its_blocks_by_at_most_an_eighth() {
+        let mut extents = Extents { is_pinned: true, ..Extents::new(512 * MIB) };
+        for blocks in 1..=512 {
+            take(&mut extents, ARENA, MIB);
+            assert!(extents.bytes() <= blocks * MIB * 9 / 8);
+        }
+        assert_eq!((extents.bytes(), extents.segments.len()), (512 * MIB, 51));
     }
 
     #[test]

@@ -105,6 +105,9 @@ impl Client {
 
     /// A client that takes payload memory from `pool`.
     pub fn with_pool(identity: Identity, options: ClientOptions, pool: BufPool) -> Client {
+        if !options.fabric.rails().is_empty() {
+            pool.expect_pinning();
+        }
         let incast = Incast::new(options.reply_bytes);
         let dialer = Dialer {
             tls: options.fabric.options().tls.then(|| Tls::new(&identity.secret)),

@@ -166,6 +166,9 @@ impl Server {
         // std sets SO_REUSEADDR, so a restarted server gets its port back at once.
         let listener = std::net::TcpListener::bind(addr).and_then(firefly_types::listen::with_max_backlog)?;
         listener.set_nonblocking(true)?;
+        if !options.fabric.rails().is_empty() {
+            options.pool.expect_pinning();
+        }
         let shards = Shards::start(options.shards)?;
         Ok(Server { listener, shards, shared: Arc::new(Shared::new(identity, service, options)) })
     }
