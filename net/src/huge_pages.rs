@@ -23,23 +23,21 @@ static IS_ENABLED: LazyLock<bool> = LazyLock::new(|| {
         .is_ok_and(|modes| !modes.contains("[never]"))
 });
 
-/// Maps `len` bytes of `file` for reading and writing, at an address where a huge page can start.
+/// Maps `len` bytes of `file` for reading and writing, at an address where a huge page can start. If another
+/// thread takes that address first, the mapping gets any other, and small pages.
 pub(crate) fn map_aligned(file: impl AsFd, offset: u64, len: usize) -> io::Result<NonNull<u8>> {
     count(Cost::Mapping, 1);
     let (reserved_len, access) = (len + HUGE_PAGE_BYTES, ProtFlags::READ | ProtFlags::WRITE);
-    // SAFETY: the kernel chooses a free range for the reservation, and all other calls stay within it.
-    unsafe {
+    // SAFETY: only the reservation is unmapped, and the kernel places both mappings in free ranges.
+    let mapped = unsafe {
         let reserved =
             mmap_anonymous(std::ptr::null_mut(), reserved_len, ProtFlags::empty(), MapFlags::PRIVATE)?;
-        let head = reserved.addr().next_multiple_of(HUGE_PAGE_BYTES) - reserved.addr();
-        let start = reserved.byte_add(head);
-        let mapped = mmap(start, len, access, MapFlags::SHARED | MapFlags::FIXED, file, offset);
-        let used = if mapped.is_ok() { len } else { 0 };
-        // A failure only leaves address space reserved.
-        let _ = munmap(reserved, head);
-        let _ = munmap(start.byte_add(used), reserved_len - head - used);
-        NonNull::new(mapped?.cast()).ok_or_else(|| io::ErrorKind::OutOfMemory.into())
-    }
+        munmap(reserved, reserved_len)?;
+        // Only a hint: after a failure with `MAP_FIXED`, the range may or may not still be reserved.
+        let hint = reserved.map_addr(|address| address.next_multiple_of(HUGE_PAGE_BYTES));
+        mmap(hint, len, access, MapFlags::SHARED, file, offset)?
+    };
+    NonNull::new(mapped.cast()).ok_or_else(|| io::ErrorKind::OutOfMemory.into())
 }
 
 /// Allocates the huge page at `start`. After an error, its range works with small pages.
