@@ -172,7 +172,7 @@ impl Runner {
             let problem =
                 format!("its store {dir} has failed: {cause}. It restarts by itself once that is fixed");
             match &self.host {
-                Some(host) => host.set_problem(problem),
+                Some(host) => host.report_failure(problem),
                 None => self.set_problem(problem),
             }
             self.started.cancel();

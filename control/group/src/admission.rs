@@ -30,12 +30,12 @@ impl Host {
         let mut refusal = None;
         loop {
             match self.start() {
-                Start::Open => return,
+                Start::Open => break,
                 Start::Found => match check().await {
-                    Ok(()) => return,
-                    Err(why) => self.set_problem(why),
+                    Ok(()) => break,
+                    Err(why) => self.report_wait(why),
                 },
-                Start::Wait => self.set_problem(refusal.clone().unwrap_or_else(|| self.awaited())),
+                Start::Wait => self.report_wait(refusal.clone().unwrap_or_else(|| self.awaited())),
             }
             tokio::select! {
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
@@ -48,13 +48,13 @@ impl Host {
                     let is_founder = outcome.is_ok();
                     // An order whose sender has given up no longer counts: its evidence may be old.
                     if order.send(outcome).is_ok() && is_founder {
-                        return;
+                        break;
                     }
                 }
                 Ok(()) = contacts.changed() => {
                     let address = contacts.borrow_and_update().clone();
                     match self.admission(&address).await {
-                        Admission::Join => return,
+                        Admission::Join => break,
                         Admission::Lost => refusal = Some(self.lost()),
                         Admission::ReservedId => {
                             refusal = Some("member ID 1 cannot be added to a group: set a new `member.id`".to_owned());
@@ -65,6 +65,7 @@ impl Host {
                 }
             }
         }
+        self.end_wait();
     }
 
     async fn admission(&self, sender: &str) -> Admission {

@@ -57,6 +57,14 @@ pub fn has_store(dir: &Path) -> bool {
     dir.join("state.redb").exists()
 }
 
+/// Why a member takes no part in its group.
+#[derive(Clone, Default, PartialEq, Eq)]
+struct Problem {
+    text: String,
+    /// Its store has failed. Otherwise it waits for admission.
+    is_failure: bool,
+}
+
 /// A member's server. It outlives the store, so that a member without data or with a failed disk can say so.
 pub struct Host {
     pub(crate) role: &'static str,
@@ -68,7 +76,7 @@ pub struct Host {
     files: Option<PathBuf>,
     /// A weak reference lets a stopping server close its store despite open connections.
     store: Mutex<Weak<Store>>,
-    problem: Mutex<String>,
+    problem: Mutex<Problem>,
     /// The address of the last member whose message found no open store.
     pub(crate) contact: watch::Sender<String>,
     order: mpsc::Sender<Order>,
@@ -139,7 +147,7 @@ impl Host {
         let store = opened.unwrap_or_else(|error| Err(StoreError::Failed(error.to_string())))?;
         tracing::info!(role = self.role, id, address, "the store is a member of a Raft group");
         *lock(&self.store) = Arc::downgrade(&store);
-        lock(&self.problem).clear();
+        *lock(&self.problem) = Problem::default();
         tokio::spawn(probes::run(Arc::downgrade(&store), id, address, self.secret.clone()));
         Ok(store)
     }
@@ -151,14 +159,30 @@ impl Host {
 
     /// Why this member takes no part in its group; empty if it does.
     pub fn problem(&self) -> String {
-        lock(&self.problem).clone()
+        lock(&self.problem).text.clone()
     }
 
-    /// Reports why this member takes no part in its group, until its store is next opened.
-    pub fn set_problem(&self, problem: String) {
+    /// Reports a failure of the store, until it is next opened.
+    pub fn report_failure(&self, text: String) {
+        self.set_problem(Problem { text, is_failure: true });
+    }
+
+    /// Reports why the store may not be created yet, until [`Host::end_wait`].
+    pub(crate) fn report_wait(&self, text: String) {
+        self.set_problem(Problem { text, is_failure: false });
+    }
+
+    pub(crate) fn end_wait(&self) {
+        let mut problem = lock(&self.problem);
+        if !problem.is_failure {
+            problem.text.clear();
+        }
+    }
+
+    fn set_problem(&self, problem: Problem) {
         let mut known = lock(&self.problem);
         if *known != problem {
-            tracing::warn!("{} member {}: {problem}", self.role, self.id);
+            tracing::warn!("{} member {}: {}", self.role, self.id, problem.text);
             *known = problem;
         }
     }
@@ -172,12 +196,13 @@ impl Host {
     }
 
     async fn view(&self) -> ListMembersReply {
+        let Problem { text, is_failure } = lock(&self.problem).clone();
         let mut view = ListMembersReply {
             own_id: self.id,
             own_server: self.server.clone(),
             role: self.role.to_owned(),
             own_address: self.address.clone(),
-            problem: self.problem(),
+            problem: text,
             ..ListMembersReply::default()
         };
         if let Ok(store) = self.store()
@@ -196,7 +221,7 @@ impl Host {
             view.is_empty = view.group == 0 && view.members.is_empty();
         } else if !has_store(&self.dir) {
             view.is_empty = true;
-        } else if !view.problem.is_empty() {
+        } else if is_failure {
             view.set_own_disk(MemberDisk::Failed);
         }
         view
@@ -380,6 +405,27 @@ mod tests {
     }
 
     const ANY: &str = "127.0.0.1:0";
+
+    #[tokio::test]
+    async fn a_member_reports_a_failed_disk_only_after_a_failure() {
+        let (dir, stop) = (tempfile::tempdir().unwrap(), CancellationToken::new());
+        let settings = MemberSettings { id: 2, listen: ANY.parse().unwrap(), advertise: None };
+        let host = Host::bind("meta", dir.path(), None, &settings, "", &secret(), &stop).await.unwrap();
+        let create_store = async {
+            until(async || host.problem().contains("waits to be added")).await;
+            // The state of a store that is being created or restored: it has a file, but is not open.
+            std::fs::write(dir.path().join("state.redb"), "").unwrap();
+            assert_ne!(host.view().await.own_disk(), MemberDisk::Failed);
+        };
+        tokio::join!(host.admitted(async || Ok(())), create_store);
+        // With a problem, the leader would give up on a member whose disk is only slow.
+        assert_eq!(host.view().await.problem, "");
+
+        host.report_failure("I/O error".to_owned());
+        host.admitted(async || Ok(())).await;
+        let view = host.view().await;
+        assert_eq!((view.own_disk(), view.problem.as_str()), (MemberDisk::Failed, "I/O error"));
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_first_member_that_has_lost_its_data_does_not_start_a_new_group() {
