@@ -13,7 +13,7 @@ use super::core::{Core, EngineError};
 use super::disk::Disk;
 use super::format::PagePtr;
 use super::leaf::Leaf;
-use super::pieces::{Content, Own, Requests, Room};
+use super::pieces::{Content, LeafUse, Own, Requests, Room};
 use super::read::{ReadPlan, block_range};
 use firefly_types::costs::{Cost, count};
 use firefly_types::lock;
@@ -99,32 +99,16 @@ impl<'a> BlockRead<'a> {
     }
 }
 
-/// A read's need for a leaf.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct LeafUse {
-    volume: usize,
-    block: u32,
-    read: usize,
-    /// The leaf's position in the read's plan.
-    position: usize,
-}
-
-impl LeafUse {
-    /// The uses of a round with `pages`, grouped by leaf.
-    fn list(reads: &[BlockRead<'_>], pages: &[u8]) -> Vec<Self> {
-        let mut uses = Vec::with_capacity(pages.len() / BLOCK_BYTES);
-        for (nth, read) in reads.iter().enumerate().take_while(|_| !pages.is_empty()) {
-            for (position, at) in read.leaves_to_fetch() {
-                uses.push(Self { volume: read.volume, block: at.block, read: nth, position });
-            }
+/// The uses of leaves in a round with `pages`, grouped by leaf.
+fn leaf_uses(reads: &[BlockRead<'_>], pages: &[u8]) -> Vec<LeafUse> {
+    let mut uses = Vec::with_capacity(pages.len() / BLOCK_BYTES);
+    for (nth, read) in reads.iter().enumerate().take_while(|_| !pages.is_empty()) {
+        for (position, at) in read.leaves_to_fetch() {
+            uses.push(LeafUse { volume: read.volume, block: at.block, read: nth, position });
         }
-        uses.sort_unstable();
-        uses
     }
-
-    fn has_same_leaf(&self, other: &Self) -> bool {
-        (self.volume, self.block) == (other.volume, other.block)
-    }
+    uses.sort_unstable();
+    uses
 }
 
 /// The most bytes that the next round needs for leaves.
@@ -141,11 +125,7 @@ pub(super) fn start_round(
     let mut requests =
         Requests::new(reads.len() + pages.len() / BLOCK_BYTES, destination.readable().is_some());
     let (start, destination_bytes) = destination.bytes();
-    // Leaves come first, each once, in the order of their pages.
-    let uses = LeafUse::list(reads, pages);
-    for (uses, page) in uses.chunk_by(LeafUse::has_same_leaf).zip(pages.as_chunks_mut().0) {
-        requests.push_leaf((uses[0].volume, uses[0].read), uses[0].block, page);
-    }
+    requests.push_leaves(leaf_uses(reads, pages), pages);
     let mut located = Vec::new();
     for (nth, read) in reads.iter_mut().enumerate().filter(|(_, read)| !read.is_done()) {
         if !read.plan.locate(&read.range, &mut located) {
@@ -173,9 +153,7 @@ pub(super) fn finish_round(
     pages: &[u8],
 ) -> Vec<LoadedLeaf> {
     let mut loaded = Vec::with_capacity(pages.len() / BLOCK_BYTES);
-    let (uses, fetched) =
-        (LeafUse::list(reads, pages), requests.list().iter().zip(pages.chunks(BLOCK_BYTES)));
-    for (uses, (request, page)) in uses.chunk_by(LeafUse::has_same_leaf).zip(fetched) {
+    for ((request, uses), page) in requests.leaves().zip(pages.chunks(BLOCK_BYTES)) {
         for &LeafUse { volume, read, position, .. } in uses {
             let read = &mut reads[read];
             match request.error().map_or_else(|| read.plan.supply(position, page), |error| Err(error.into()))

@@ -94,10 +94,27 @@ impl Request {
     }
 }
 
+/// A read's need for a leaf.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LeafUse {
+    pub(super) volume: usize,
+    pub(super) block: u32,
+    pub(super) read: usize,
+    /// The leaf's position in the read's plan.
+    pub(super) position: usize,
+}
+
+impl LeafUse {
+    fn has_same_leaf(&self, other: &Self) -> bool {
+        (self.volume, self.block) == (other.volume, other.block)
+    }
+}
+
 /// The requests of one round, with the memory that they fill.
 pub(super) struct Requests {
     list: Vec<Request>,
     vectors: Vec<libc::iovec>,
+    leaf_uses: Vec<LeafUse>,
     /// Whether this process may touch the memory.
     is_readable: bool,
 }
@@ -109,7 +126,12 @@ unsafe impl Sync for Requests {}
 
 impl Requests {
     pub(super) fn new(capacity: usize, is_readable: bool) -> Self {
-        Self { list: Vec::with_capacity(capacity), vectors: Vec::with_capacity(capacity), is_readable }
+        Self {
+            list: Vec::with_capacity(capacity),
+            vectors: Vec::with_capacity(capacity),
+            leaf_uses: Vec::new(),
+            is_readable,
+        }
     }
 
     pub(super) fn list(&self) -> &[Request] {
@@ -120,9 +142,19 @@ impl Requests {
         &self.vectors[request.vectors.clone()]
     }
 
-    /// Adds the request for a leaf. `owner` has the indices of the volume and the read.
-    pub(super) fn push_leaf(&mut self, owner: (usize, usize), block: u32, page: &mut [u8; BLOCK_BYTES]) {
-        self.push(owner, Content::Leaf, block, page.as_mut_ptr());
+    /// Adds one request for each leaf of the sorted `uses`, into consecutive `pages`. They precede all other requests.
+    pub(super) fn push_leaves(&mut self, uses: Vec<LeafUse>, pages: &mut [u8]) {
+        debug_assert!(self.list.is_empty());
+        for (uses, page) in uses.chunk_by(LeafUse::has_same_leaf).zip(pages.as_chunks_mut::<BLOCK_BYTES>().0)
+        {
+            self.push((uses[0].volume, uses[0].read), Content::Leaf, uses[0].block, page.as_mut_ptr());
+        }
+        self.leaf_uses = uses;
+    }
+
+    /// The request and the uses of each leaf, in the order of their pages.
+    pub(super) fn leaves(&self) -> impl Iterator<Item = (&Request, &[LeafUse])> {
+        self.list.iter().zip(self.leaf_uses.chunk_by(LeafUse::has_same_leaf))
     }
 
     fn push(&mut self, (volume, read): (usize, usize), content: Content, block: u32, memory: *mut u8) {
