@@ -12,23 +12,23 @@ use std::sync::atomic::Ordering::SeqCst;
 
 type Write = BoxFuture<'static, Result<(), FsError>>;
 
-/// Moves an unfinished writeback to the runtime. `None`: it has ended.
-struct WritebackGuard<'a, T: Send + 'static>(&'a OpenInode, Option<BoxFuture<'static, T>>);
+/// Holds a future and its cancellation handler until the future has ended.
+struct Guard<T, F: FnOnce(BoxFuture<'static, T>)>(Option<(BoxFuture<'static, T>, F)>);
 
-impl<T: Send + 'static> Drop for WritebackGuard<'_, T> {
+impl<T, F: FnOnce(BoxFuture<'static, T>)> Drop for Guard<T, F> {
     fn drop(&mut self) {
-        if let Some(writeback) = self.1.take().filter(|_| !std::thread::panicking()) {
-            self.0.shared.runtime.spawn(writeback);
+        if let Some((future, on_cancel)) = self.0.take().filter(|_| !std::thread::panicking()) {
+            on_cancel(future);
         }
     }
 }
 
-struct WriteGuard<'a> {
-    inode: &'a Arc<OpenInode>,
-    range: Range<u64>,
-    truncate_epoch: u64,
-    /// `None` when it has ended.
-    write: Option<Write>,
+/// Awaits `future`. If the caller stops waiting, `on_cancel` gets the unfinished future.
+async fn guarded<T>(future: BoxFuture<'static, T>, on_cancel: impl FnOnce(BoxFuture<'static, T>)) -> T {
+    let mut guard = Guard(None);
+    let result = guard.0.insert((future, on_cancel)).0.as_mut().await;
+    guard.0 = None;
+    result
 }
 
 impl OpenInode {
@@ -39,18 +39,12 @@ impl OpenInode {
         truncate_epoch: u64,
         write: Write,
     ) -> Result<(), FsError> {
-        let mut guard = WriteGuard { inode: self, range, truncate_epoch, write: None };
-        let result = guard.write.insert(write).await;
-        guard.write = None;
-        result
+        guarded(write, |write| self.continue_write(range, truncate_epoch, write)).await
     }
 
     /// Runs a writeback to its end, even if this future is dropped. Later flushes wait for its chunk as for any in flight.
     pub(super) async fn complete_writeback<T: Send + 'static>(&self, writeback: BoxFuture<'static, T>) -> T {
-        let mut guard = WritebackGuard(self, None);
-        let result = guard.1.insert(writeback).await;
-        guard.1 = None;
-        result
+        guarded(writeback, |writeback| drop(self.shared.runtime.spawn(writeback))).await
     }
 
     pub(super) async fn wait_for_cancelled_writes(&self) {
@@ -61,15 +55,11 @@ impl OpenInode {
             }
         }
     }
-}
 
-impl Drop for WriteGuard<'_> {
-    fn drop(&mut self) {
-        let Some(write) = self.write.take().filter(|_| !std::thread::panicking()) else { return };
-        let (inode, Range { start, end }, epoch) =
-            (self.inode.clone(), self.range.clone(), self.truncate_epoch);
+    fn continue_write(self: &Arc<Self>, Range { start, end }: Range<u64>, epoch: u64, write: Write) {
+        let inode = self.clone();
         inode.cancelled_writes.fetch_add(1, SeqCst);
-        self.inode.shared.runtime.spawn(async move {
+        self.shared.runtime.spawn(async move {
             let result = write.await;
             let mut state = inode.state();
             match result {
