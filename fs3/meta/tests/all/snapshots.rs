@@ -415,3 +415,17 @@ async fn a_repeated_deletion_also_waits_for_cached_paths() {
     delete().await.unwrap();
     assert!(start.elapsed() >= PATH_TTL);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_clone_that_hides_snapshots_also_waits_for_cached_paths() {
+    let mut fixture = Fixture::new().await;
+    let originals = vec![Original { inode_id: fixture.make("file", b"").await, name: ".snapshots".into() }];
+    fixture.snapshot(ROOT, "s", &[]).await.unwrap();
+    fixture.client.lookup(&fixture.meta, ROOT, b".snapshots").await.unwrap();
+    let (request, start) =
+        (CloneRequest { caller: fixture.client.next(), parent: ROOT, originals }, Instant::now());
+    let clone = || call::<_, CloneReply>(&fixture.meta, method::CLONE, &request);
+    assert!(tokio::time::timeout(PATH_TTL / 2, clone()).await.is_err());
+    clone().await.unwrap();
+    assert!(start.elapsed() >= PATH_TTL);
+}
