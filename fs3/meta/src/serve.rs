@@ -250,7 +250,8 @@ async fn start(
     meta.set_chunk_store(chunks.clone());
     // Until the manager has said it.
     meta.set_format(0);
-    let service = Arc::new(MetaService::new(meta.clone()));
+    let stop = stop.child_token();
+    let service = Arc::new(MetaService::new(meta.clone()).until(stop.clone()));
     let report = Arc::new(Report::default());
     report.set_calls(service.counted());
     let server = Server::bind(config.listen, config.identity, service)
@@ -267,7 +268,6 @@ async fn start(
 
     let mut tasks = JoinSet::new();
     // A server that refuses every change would look alive: it ends, and whoever watches it starts it again.
-    let stop = stop.child_token();
     let failure = Arc::new(OnceLock::new());
     let (ends, why) = (stop.clone(), failure.clone());
     tasks.spawn(async move {

@@ -35,13 +35,14 @@ enum Fault {
     PartitionServer,
     KillManager,
     KillMeta,
+    RestartMeta,
     StopMeta,
     KillMount,
     StopMount,
     PartitionMount,
 }
 
-const FAULTS: [Fault; 10] = [
+const FAULTS: [Fault; 11] = [
     Fault::Nothing,
     Fault::KillMeta,
     Fault::KillMount,
@@ -52,6 +53,7 @@ const FAULTS: [Fault; 10] = [
     Fault::PartitionServer,
     Fault::StopMeta,
     Fault::StopServer,
+    Fault::RestartMeta,
 ];
 
 struct Node {
@@ -124,6 +126,11 @@ impl Mounts {
                 assert!(self.rig.local.kill_role(role).unwrap());
                 std::thread::sleep(duration / 4);
                 self.rig.start_role(role);
+            }
+            Fault::RestartMeta => {
+                signal_role(&self.rig, libc::SIGTERM);
+                eventually("the metadata server has exited", || self.rig.local.running("meta").is_none());
+                self.rig.start_role("meta");
             }
             Fault::StopMeta => {
                 signal_role(&self.rig, libc::SIGSTOP);

@@ -1,7 +1,7 @@
 //! The server as a whole: a manager that tells chains and hears heartbeats, calls over TCP, the
 //! real store, a restart.
 
-use crate::common::{Client as Who, ROOT, Target};
+use crate::common::{Client as Who, ROOT, Target, call};
 use firefly_control::{CheckToken, accept_connections, directory};
 use firefly_net::{Call, CallError, Client, Identity};
 use firefly_proto::meta::*;
@@ -26,6 +26,7 @@ use tonic::{Request, Response, Status};
 struct FakeManager {
     heard: Arc<Mutex<Vec<HeartbeatRequest>>>,
     news: Arc<Notify>,
+    format_version: u32,
 }
 
 #[tonic::async_trait]
@@ -55,6 +56,7 @@ impl Manager for FakeManager {
             version: 3,
             chunk_bytes: 1 << 20,
             stripe_chains: vec![5, 6],
+            format_version: self.format_version,
             ..Default::default()
         }))
     }
@@ -124,8 +126,8 @@ fn identity(name: &str) -> Identity {
     Identity { cluster: ClusterId(7), secret: ClusterSecret::from_bytes([7; 32]), name: name.into() }
 }
 
-async fn start_manager(stop: CancellationToken) -> (FakeManager, String) {
-    let manager = FakeManager::default();
+async fn start_manager(format_version: u32, stop: CancellationToken) -> (FakeManager, String) {
+    let manager = FakeManager { format_version, ..Default::default() };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let service = ManagerServer::with_interceptor(manager.clone(), CheckToken::new(&identity("").secret));
@@ -187,7 +189,7 @@ impl Target for Remote {
 async fn a_meta_server_serves_and_comes_back() {
     let dir = tempfile::tempdir().unwrap();
     let manager_stop = CancellationToken::new();
-    let (manager, manager_address) = start_manager(manager_stop.clone()).await;
+    let (manager, manager_address) = start_manager(0, manager_stop.clone()).await;
     let removed = Arc::new(Removed::default());
 
     let stop = CancellationToken::new();
@@ -275,6 +277,41 @@ async fn a_meta_server_serves_and_comes_back() {
     stop.cancel();
     running.stopped().await.unwrap();
     manager_stop.cancel();
+}
+
+#[tokio::test]
+async fn a_stop_ends_the_calls_that_wait_for_other_clients() {
+    let (dir, stop) = (tempfile::tempdir().unwrap(), CancellationToken::new());
+    let (_, manager) = start_manager(fs3_core::format::NEWEST, stop.clone()).await;
+    let config = config(dir.path(), &manager);
+    let running = serve_with(config, Arc::new(Removed::default()), stop.clone()).await.unwrap();
+    let meta = Remote { net: Client::new(identity("a test")), address: running.addr.to_string() };
+    let [mut writer, mut other] = [1, 2].map(|id| Who::new(id, 1, 0));
+    (writer.caller.leases, other.caller.leases) = (true, true);
+    let mut poll = WatchRequest { caller: writer.same(), ..Default::default() };
+    let file = writer.create(&meta, ROOT, b"file").await.unwrap().inode.unwrap().inode_id;
+    let WatchReply { instance, .. } = call(&meta, method::WATCH, &poll).await.unwrap();
+    (poll.instance, poll.received) = (instance, instance);
+    let open = |caller| OpenRequest { caller, inode_id: file, write: true, ..Default::default() };
+    let _: OpenReply = call(&meta, method::OPEN, &open(writer.next())).await.unwrap();
+
+    // A query and a change each send the writer a recall, which it never acknowledges.
+    let lookup = LookupRequest { caller: other.same(), parent: ROOT, name: b"file".to_vec() };
+    let requests =
+        [(method::LOOKUP, lookup.encode_to_vec()), (method::OPEN, open(other.next()).encode_to_vec())];
+    let calls = futures::future::join_all(requests.map(|(method, head)| {
+        let timeout = Duration::from_secs(10);
+        meta.net.call(&meta.address, Call { method, head: head.into(), send: None, recv: None, timeout })
+    }));
+    let stopping = async {
+        while call::<_, WatchReply>(&meta, method::WATCH, &poll).await.unwrap().recalls.len() < 2 {}
+        stop.cancel();
+    };
+    for result in tokio::join!(calls, stopping).0 {
+        let Err(CallError::Remote(error)) = result else { panic!("the server did not refuse the call") };
+        assert!(error.kind.is_retryable() && error.message.contains("is stopping"), "{error}");
+    }
+    running.stopped().await.unwrap();
 }
 
 #[tokio::test]
