@@ -196,6 +196,7 @@ for part in "$@"; do
         bench)
             need fio fio
             need /usr/include/fuse3/fuse_lowlevel.h libfuse3-dev
+            need /usr/include/liburing.h liburing-dev
             need iperf3 iperf3
             need tc iproute2
             need podman podman

@@ -9,11 +9,12 @@ mount       unchanged programs on a mount
 load        cold loads of model weights
 all-reduce  16 and 64 MiB on four ranks
 
-The floor of a row is the same work without fs3: null_fs.c for a mount, fio in batches and with huge pages for a ring,
-and one copy of each tensor for an all-reduce. "Ours" is the share of the time above the floor.
+The floor of a row is the same work without fs3: null_fs.c for a mount, null_ring.c on the local disk for a ring, and one
+copy of each tensor for an all-reduce. "Ours" is the share of the time above the floor. A "null server" row shows
+null_ring.c without the disk.
 
 The script starts a cluster with two replicas on the disk of DIR, and removes it afterwards. It needs root, fio,
-libfuse3, and a Python with the firefly package of the same build. With the defaults it takes about six minutes.
+libfuse3, liburing, and a Python with the firefly package of the same build. The defaults take about seven minutes.
 """
 
 import argparse
@@ -115,7 +116,8 @@ class Testbed:
     def places(self) -> dict[str, Path]:
         """The local disk, fs3, and a FUSE mount whose server does nothing."""
         program, null = self._work / "null_fs", self._work / "null"
-        run("cc", "-O2", "-I/usr/include/fuse3", "-o", program, Path(__file__).with_name("null_fs.c"), "-lfuse3")
+        sources = [Path(__file__).with_name(name) for name in ("null_fs.c", "null_ring.c")]
+        run("cc", "-O2", "-pthread", "-I/usr/include/fuse3", "-o", program, *sources, "-lfuse3", "-luring")
         null.mkdir()
         run(program, null)
         self._cleanup.callback(run, "umount", null)
@@ -124,14 +126,18 @@ class Testbed:
 
     @cached_property
     def data_files(self) -> dict[str, Path]:
-        """One file on the local disk, and one in fs3 through both transports."""
+        """One file on the local disk, one in fs3 through both transports, and the two of null_ring.c."""
         for directory in self.local, self.mount:
             with open(directory / "data", "wb") as file:
                 file.writelines(os.urandom(MIB) for _ in range(self.options.mib))
                 file.flush()
                 os.fsync(file.fileno())
         places = {"fio": self.local, "shared memory": self.mount, "TCP": self._mount("tcp", "tcp")}
-        return {name: directory / "data" for name, directory in places.items()}
+        files = {name: directory / "data" for name, directory in places.items()}
+        for name, source in ("floor", str(files["fio"])), ("null server", ""):
+            files[name] = self.places["floor"] / name
+            files[name].write_text(source)
+        return files
 
     def restart_with_map_cache(self, size: int) -> None:
         for config in (self._work / "state" / "conf").glob("storage-*.toml"):
@@ -151,28 +157,23 @@ def alternating(names: Sequence[str], rounds: int) -> Iterator[str]:
         yield from reversed(names) if number % 2 else names
 
 
-def fio_reads(file: Path, size: int, depth: int, seconds: float, is_floor: bool = False) -> Sample:
+def fio_reads(file: Path, size: int, depth: int, seconds: float) -> Sample:
     command = ["fio", "--name=bench", f"--filename={file}", "--readonly", "--rw=randread", "--direct=1"]
     command += ["--ioengine=io_uring", f"--bs={size}", f"--iodepth={depth}", "--time_based"]
     command += [f"--runtime={seconds * 1000:.0f}ms", "--output-format=json"]
-    environment = dict(os.environ)
-    if is_floor:
-        # fs3 reads into huge pages, which makes large disk requests cheaper.
-        environment["GLIBC_TUNABLES"] = "glibc.malloc.hugetlb=1"
-        command += [f"--iodepth_batch_{part}={depth}" for part in ("submit", "complete_min", "complete_max")]
     cpu = machine_cpu_seconds()
-    output = subprocess.run(command, capture_output=True, text=True, check=True, env=environment).stdout
+    output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     cpu = machine_cpu_seconds() - cpu
     reads = json.loads(output[output.index("{") :])["jobs"][0]["read"]
     return Sample(reads["runtime"] / 1000, cpu, reads["total_ios"])
 
 
-def ring_reads(file: Path, size: int, depth: int, seconds: float, as_array: bool = False) -> Sample:
+def ring_reads(file: Path, mib: int, size: int, depth: int, seconds: float, as_array: bool = False) -> Sample:
     """Submits a batch and waits for all of it, as a data loader does."""
     import numpy as np
     from firefly.ring import Ring
 
-    blocks, reads, generator = file.stat().st_size // size, 0, np.random.default_rng()
+    blocks, reads, generator = mib * MIB // size, 0, np.random.default_rng()
     with file.open("rb") as opened:
         ring = Ring(opened, entries=depth, size=depth * size)
         handle, cpu, began = ring.add(opened), machine_cpu_seconds(), time.perf_counter()
@@ -196,9 +197,9 @@ def compare_reads(
 ) -> Iterator[Row]:
     rates: dict[str, list[float]] = defaultdict(list)
     costs: dict[str, list[float]] = defaultdict(list)
-    readers = {name: partial(ring_reads, file, as_array=as_array) for name, file in bed.data_files.items()}
-    readers["fio"] = partial(fio_reads, bed.data_files["fio"])
-    readers["floor"] = partial(readers["fio"], is_floor=True)
+    files = bed.data_files
+    readers = {name: partial(ring_reads, file, bed.options.mib, as_array=as_array) for name, file in files.items()}
+    readers["fio"] = partial(fio_reads, files["fio"])
     for name in alternating(list(readers), bed.options.rounds):
         sample = readers[name](size, depth, bed.options.seconds)
         rates[name].append(sample.operations / sample.seconds)
@@ -207,6 +208,8 @@ def compare_reads(
     for name, minimum, maximum in ("shared memory", min_rate, max_cpu), ("TCP", None, None):
         yield Row(f"{work}, {name}: rate", "reads/s", rates["fio"], rates[name], minimum, None, rates["floor"])
         yield Row(f"{work}, {name}: CPU time", "us/read", costs["fio"], costs[name], None, maximum, costs["floor"])
+    yield Row(f"{work}, null server: rate", "reads/s", rates["fio"], rates["null server"])
+    yield Row(f"{work}, null server: CPU time", "us/read", costs["fio"], costs["null server"])
 
 
 def ring_rows(bed: Testbed) -> Iterator[Row]:
@@ -224,7 +227,7 @@ def map_cache_rows(bed: Testbed) -> Iterator[Row]:
     size, depth, *_ = RING_LOADS[0]
     # The mounts reconnect during their first reads.
     for name in "shared memory", "TCP":
-        ring_reads(bed.data_files[name], size, depth, bed.options.seconds / 2)
+        ring_reads(bed.data_files[name], bed.options.mib, size, depth, bed.options.seconds / 2)
     yield from compare_reads(bed, "ring, 4 KiB, 1 % map cache", size, depth, MIN_COLD_MAP_RATE, None)
 
 

@@ -4,7 +4,9 @@
  *
  * It gives the kernel the same cache times, request sizes and permission checks as fs3, so a program costs about the
  * same requests. One thread serves them. It is only for data_path.py: it frees a file's data at the unlink, and never
- * frees an inode. */
+ * frees an inode.
+ *
+ * It also serves rings. For them, a file contains the path of the local file to read; see null_ring.h. */
 #define _GNU_SOURCE
 #define FUSE_USE_VERSION 34
 #include <errno.h>
@@ -13,6 +15,8 @@
 #include <stdlib.h>
 #include <string.h>
 #include <time.h>
+
+#include "null_ring.h"
 
 #define TTL_SECONDS 1.0
 #define MAX_IO_BYTES (1 << 20)
@@ -174,15 +178,23 @@ static void on_readdirplus(fuse_req_t request, fuse_ino_t inode, size_t bytes, o
     free(reply);
 }
 
+static void on_ioctl(fuse_req_t request, fuse_ino_t inode, int command, void *argument, struct fuse_file_info *file,
+                     unsigned flags, const void *input, size_t input_bytes, size_t output_bytes) {
+    uint64_t reply[8] = {0};
+    int error = null_ring_ioctl(command, node(inode)->data, node(inode)->attributes.st_size, reply);
+    error ? fuse_reply_err(request, error) : fuse_reply_ioctl(request, 0, reply, output_bytes);
+}
+
 int main(int argc, char **argv) {
     static const struct fuse_lowlevel_ops operations = {
         .init = on_init, .lookup = on_lookup, .getattr = on_getattr, .setattr = on_setattr, .mkdir = on_mkdir,
         .create = on_create, .unlink = on_remove, .rmdir = on_remove, .rename = on_rename, .read = on_read,
-        .link = on_link, .write = on_write, .flush = on_flush, .readdirplus = on_readdirplus,
+        .link = on_link, .write = on_write, .flush = on_flush, .readdirplus = on_readdirplus, .ioctl = on_ioctl,
     };
     char *options[] = {argv[0], "-odefault_permissions"};
     struct fuse_args arguments = FUSE_ARGS_INIT(2, options);
     struct fuse_session *session = fuse_session_new(&arguments, &operations, sizeof operations, NULL);
     if (argc != 2 || !session || fuse_session_mount(session, argv[1]) || fuse_daemonize(0)) return 1;
+    null_ring_start();
     return fuse_session_loop(session) != 0;
 }
