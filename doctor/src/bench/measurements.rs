@@ -115,7 +115,7 @@ pub struct Links {
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Measurements {
     pub replication: u32,
-    /// The chains that lack replicas or are down, before the benchmark.
+    /// The chains that lack replicas or are down before the benchmark, or that change during it, whichever are more.
     pub degraded_chains: usize,
     pub machines: Vec<Machine>,
     pub disks: Vec<Disk>,

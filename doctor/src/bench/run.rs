@@ -7,7 +7,7 @@ use super::station::Worker;
 use crate::protocol::{PORT, Request, Ticket};
 use crate::session::{Connector, Session, Silence};
 use anyhow::Result;
-use firefly_context::Context;
+use firefly_context::{Context, routing};
 use firefly_control::{ChainHealth, host_of};
 use firefly_proto::mgmtd::RoutingTable;
 use futures::future::join_all;
@@ -139,8 +139,6 @@ impl<'a> Benchmark<'a> {
         progress: impl Fn(&str),
     ) -> Result<Measurements> {
         self.results.replication = table.replication;
-        let ChainHealth { degraded, down, .. } = ChainHealth::of(table);
-        self.results.degraded_chains = degraded + down;
         let machine_of = self.add_machines(table, names).await?;
         let before = watch_cpus(&mut self.services, IDLE_SAMPLE_TIME).await;
         self.results.machines.iter_mut().zip(before).for_each(|(machine, busy)| machine.cpu_before = busy);
@@ -149,9 +147,26 @@ impl<'a> Benchmark<'a> {
         self.measure_links(&progress).await;
         progress("fs3");
         self.measure_files(table).await;
+        self.check_chains(table).await;
         let peers = self.services.into_iter().chain(self.workers);
         self.results.failures.extend(peers.filter_map(|peer| peer.failure));
         Ok(self.results)
+    }
+
+    /// A server that has failed and returned since `before` shows only in the versions of its chains.
+    async fn check_chains(&mut self, before: &RoutingTable) {
+        let ChainHealth { degraded, down, .. } = ChainHealth::of(before);
+        let versions = |table: &RoutingTable| {
+            BTreeSet::from_iter(table.chains.iter().map(|chain| (chain.chain_id, chain.version)))
+        };
+        let changed = match async { routing(&mut self.context.manager().await?).await }.await {
+            Ok(after) => versions(before).difference(&versions(&after)).count(),
+            Err(error) => {
+                self.results.failures.push(format!("cannot check the chains after the benchmark: {error:#}"));
+                0
+            }
+        };
+        self.results.degraded_chains = changed.max(degraded + down);
     }
 
     /// Connects to the machines that have disks or clients. Returns their indices by host.

@@ -382,8 +382,9 @@ fn caveats(measured: &Measurements, links: &[LinkRates], workloads: &[Comparison
     let mut caveats = Vec::new();
     if measured.degraded_chains > 0 {
         let chains = plural(measured.degraded_chains, "chain");
-        let problem =
-            format!("replicas are missing in {chains}, so the results are not those of a healthy cluster");
+        let problem = format!(
+            "replicas were missing or changed in {chains}, so the results are not those of a healthy cluster"
+        );
         caveats.push(Finding::warning(
             "chains",
             problem,

@@ -57,6 +57,7 @@ fn two_nodes_are_compared_with_the_disk_and_nothing_remains() {
     cluster.ff(&arguments(&file, &["--nodes", "n9"])).fails(2, "no node n9");
     cluster.ff(&arguments(&file, &["--nodes", "nope"])).fails(2, "expected an ID such as n3");
     cluster.ff(&arguments(&file, &["--seconds", "0"])).fails(2, "a whole number of seconds, from 1");
+    cluster.ff(&arguments(cluster.dir(), &[])).fails(1, "is a directory; name a file");
 
     let report = parsed(&cluster, &arguments(&file, &["--seconds", "1"]));
     assert_eq!(report, read(&file));
@@ -97,6 +98,26 @@ impl Writing {
         let log = std::io::read_to_string(self.1).unwrap();
         (self.0.wait().unwrap().code(), log)
     }
+}
+
+#[test]
+#[ignore = "runs two benchmarks"]
+fn slow_a_server_that_fails_during_the_run_is_reported() {
+    let cluster = Cluster::start();
+    let file = cluster.dir().join("report.json");
+    let degraded_chains = || read(&file)["measurements"]["degraded_chains"].as_u64().unwrap();
+    cluster.ff(&arguments(&file, &["--seconds", "1"])).ok();
+    assert_eq!(degraded_chains(), 0);
+    assert_nothing_remains(&cluster);
+
+    let running = Writing::start(&cluster, &file);
+    // The command must not finish before the manager has noticed the failure.
+    running.signal(libc::SIGSTOP);
+    assert!(cluster.local.kill_role("storage-3").unwrap());
+    eventually("a target is offline", || cluster.ff(&["fs", "target", "ls"]).ok().contains("offline"));
+    running.signal(libc::SIGCONT);
+    let (_, log) = running.end();
+    assert!(degraded_chains() > 0, "{log}");
 }
 
 #[test]

@@ -55,6 +55,9 @@ pub(super) async fn run(
     if let Some(directory) = directory.filter(|path| !path.is_dir()) {
         bail!("cannot write the report: {} is no directory; create it first", directory.display());
     }
+    if let Some(directory) = args.report.as_deref().filter(|path| path.is_dir()) {
+        bail!("cannot write the report: {} is a directory; name a file in it", directory.display());
+    }
     let context = global.open()?;
     ensure!(
         !context.has_token && context.secret.grant().is_none(),
