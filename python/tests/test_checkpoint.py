@@ -8,6 +8,7 @@ import select
 import signal
 import time
 import warnings
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -616,3 +617,19 @@ def test_safetensors_export_and_import(tmp_path):
         return equal(snapshot(model, optimizer), expected[: len(model.state_dict())])
 
     assert run(2, body) == [True] * 2
+
+
+@pytest.mark.parametrize("url", ["fs3://run", Path("fs3://run"), "s3://bucket/run"])
+def test_a_url_is_not_taken_for_a_local_directory(url):
+    for use in Checkpoints, StorageReader, lambda path: StorageWriter(path, 1), StorageWriter("run", 1).reset:
+        with pytest.raises(ValueError, match="cannot use a URL"):
+            use(url)
+
+
+def test_an_invalid_step_loads_no_other_checkpoint(tmp_path):
+    checkpoints, state = Checkpoints(tmp_path, shadow=False), {"tensor": torch.ones(1)}
+    checkpoints.save(2, state)
+    for step in -5, 2**64 + 2, "2":
+        with pytest.raises(ValueError, match="`step` must be a non-negative integer or None"):
+            checkpoints.load(state, step)
+    assert [checkpoints.load(state, step) for step in (np.int64(2), -1)] == [2, 2]

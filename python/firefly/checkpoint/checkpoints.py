@@ -22,6 +22,7 @@ import torch.distributed as dist
 
 from firefly import _trace
 from firefly._failure import clear_failure
+from firefly._paths import local_path
 
 from . import native
 from .in_memory import FoundSnapshot, InMemoryCheckpoints
@@ -56,7 +57,7 @@ class Checkpoints:
         """
         if not isinstance(keep, int) or keep < 1:
             raise ValueError(f"`keep` must be an integer of at least 1, got {keep!r}")
-        self.folder, self.keep = os.path.abspath(folder), keep
+        self.folder, self.keep = os.path.abspath(local_path(folder)), keep
         self._group = group
         self.saved: int | None = None
         """The last step that was loaded from the directory or committed to it."""
@@ -160,7 +161,7 @@ class Checkpoints:
         if ranks.rank == 0:
             try:
                 found = native.find(self.folder, step)
-            except OSError as error:
+            except (OSError, ValueError) as error:
                 problem = error
         lock = found and found.lock
         try:

@@ -31,6 +31,7 @@ from torch.distributed.checkpoint.planner import (
 )
 from torch.futures import Future
 
+from .._paths import local_path
 from . import native
 from .layout import Box, CheckpointError, Content, Index, Path, Place, Stored, name_of
 from .memory import Memory
@@ -45,13 +46,13 @@ class StorageWriter(storage.StorageWriter):
     """Writes a checkpoint of `step` to the directory `folder`, and retains the latest `keep` checkpoints."""
 
     def __init__(self, folder: str | os.PathLike[str], step: int, keep: int = 3) -> None:
-        self.folder, self.step, self.keep = os.path.abspath(folder), step, keep
+        self.folder, self.step, self.keep = os.path.abspath(local_path(folder)), step, keep
         self._memory = Memory()
         self._place: dict[str, int] = {}
 
     def reset(self, checkpoint_id: str | os.PathLike[str] | None = None) -> None:
         if checkpoint_id is not None:
-            self.folder = os.path.abspath(checkpoint_id)
+            self.folder = os.path.abspath(local_path(checkpoint_id))
 
     def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
         if not kwargs.get("use_collectives", True):
@@ -111,14 +112,14 @@ class StorageReader(storage.StorageReader):
     """
 
     def __init__(self, folder: str | os.PathLike[str], step: int | None = None) -> None:
-        self.folder, self.step = os.path.abspath(folder), step
+        self.folder, self.step = os.path.abspath(local_path(folder)), step
         self._index: Index | None = None
         self._values: dict[str, Any] = {}
         self._lock: io.FileIO | None = None
 
     def reset(self, checkpoint_id: str | os.PathLike[str] | None = None) -> None:
         if checkpoint_id is not None:
-            self.folder = os.path.abspath(checkpoint_id)
+            self.folder = os.path.abspath(local_path(checkpoint_id))
 
     def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
         found = native.find(self.folder, self.step)

@@ -93,6 +93,9 @@ class Found(NamedTuple):
 
 def find(folder: str, step: int | None) -> Found | None:
     """The latest checkpoint, or the latest of `step`."""
+    # ctypes would wrap a larger number. -1 has always meant the latest.
+    if step is not None and not (hasattr(step, "__index__") and -1 <= int(step) < 1 << 63):
+        raise ValueError(f"cannot load from {folder}: `step` must be a non-negative integer or None, got {step!r}")
     found = np.zeros(3, np.int64)
     _call(_library.ffc_open, os.fsencode(folder), -1 if step is None else step, found.ctypes.data)
     run, at, file = map(int, found)

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from .._paths import local_path
 from . import native
 from .foreign import fill, full_box, misfit, read_files
 from .layout import SAFETENSORS, CheckpointError, Held, Index, name_of
@@ -26,7 +27,7 @@ def export_safetensors(
 
     Call it in one process. It needs memory for two copies of the largest tensor.
     """
-    folder, file = os.path.abspath(folder), os.fspath(file)
+    folder, file = os.path.abspath(local_path(folder)), local_path(file)
     found = native.find(folder, step)
     if found is None:
         raise CheckpointError(f"{folder} has no checkpoint" + ("" if step is None else f" of step {step}"))
@@ -91,7 +92,7 @@ def import_safetensors(
     tensors are renamed and fused as in `from_pretrained`. Each rank reads only its parts. Either everything is loaded
     or nothing is changed.
     """
-    paths = [os.fspath(file) for file in ([files] if isinstance(files, (str, os.PathLike)) else files)]
+    paths = [local_path(file) for file in ([files] if isinstance(files, (str, os.PathLike)) else files)]
     stored = read_files(paths)
     finish: list[Callable[[], None]] = []
     if isinstance(model, nn.Module):
