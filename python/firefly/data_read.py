@@ -23,7 +23,7 @@ from torch.utils.data._utils import worker
 
 from . import _trace
 from .data_order import Order, Turns, batch_at, share
-from .data_records import Records
+from .data_records import detached, reads_batches
 from .data_state import probe_indices
 
 
@@ -122,7 +122,7 @@ class MapReader(Reader):
         return self.known[positions]
 
     def prefetch(self, request: Request, positions: range) -> None:
-        if request.following is None or not isinstance(_resolve(self.dataset, [])[0], Records):
+        if request.following is None or not reads_batches(_resolve(self.dataset, [])[0]):
             return
         number, rank = request.following
         following = share(self.batch(request._replace(number=number)), rank, request.ranks)
@@ -165,9 +165,9 @@ def _resolve(dataset: Any, indices: list[int]) -> tuple[Any, list[int]]:
 def read_samples(dataset: Any, indices: list[int]) -> Iterator:
     """Returns the samples lazily. Packed samples are first read in one request."""
     dataset, indices = _resolve(dataset, indices)
-    if not isinstance(dataset, Records):
-        return map(dataset.__getitem__, indices)
     # A worker cannot pickle views, and torch would collate them as sequences of numbers.
+    if not reads_batches(dataset):
+        return map(detached, map(dataset.__getitem__, indices))
     return map(bytes, dataset.read(indices)) if dataset.views and dataset.decode is None else dataset.read(indices)
 
 

@@ -16,6 +16,7 @@ import numpy as np
 from torch.utils.data import Dataset
 
 from ._native import Text, call, functions, threads
+from ._paths import local_path
 
 __all__ = ["Records", "write_records"]
 
@@ -61,7 +62,7 @@ def write_records(
     if parts is None and part:
         raise ValueError("`part` needs `parts`")
     writer = c_void_p()
-    _call(_library().ffd_create, os.fsencode(path), part, parts or 0, byref(writer))
+    _call(_library().ffd_create, os.fsencode(local_path(path)), part, parts or 0, byref(writer))
     number, complete = 0, False
     try:
         for number, sample in enumerate(samples, 1):
@@ -91,7 +92,11 @@ class _Batch:
     def contents(self, views: bool) -> list[bytes] | list[memoryview]:
         """Waits for the samples. Call it only once."""
         ranges = np.empty((self._count + 1, 2), np.uint64)
-        _call(_library().ffd_wait, self._handle, views, ranges.ctypes.data)
+        while True:
+            # A signal returns control to Python, so that its handler can run.
+            with suppress(InterruptedError):
+                _call(_library().ffd_wait, self._handle, views, ranges.ctypes.data)
+                break
         (address, size), *samples = ranges.tolist()
         # The views refer to the array, and the array refers to this object.
         self.__array_interface__ = {"version": 3, "typestr": "|u1", "shape": (size,), "data": (address, True)}
@@ -114,7 +119,7 @@ class Records(Dataset[Any]):
     def __init__(
         self, path: Path, decode: Callable[[Any], Any] | None = None, *, cache: bool | None = None, views: bool = False
     ) -> None:
-        self.path, self.decode, self.cache, self.views = os.fspath(path), decode, cache, views
+        self.path, self.decode, self.cache, self.views = local_path(path), decode, cache, views
         self._prefetched: dict[bytes, _Batch] = {}
         memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         largest = memory // 2 if cache is None else 2**64 - 1 if cache else 0
@@ -132,6 +137,9 @@ class Records(Dataset[Any]):
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
         """Returns a batch for torch's DataLoader."""
+        # A subclass that overrides both methods applies its changes itself.
+        if not reads_batches(self) and type(self).__getitems__ is Records.__getitems__:
+            return [self[index] for index in indices]
         return list(self.read(indices))
 
     def read(self, indices: Sequence[int]) -> Iterator[Any]:
@@ -166,8 +174,9 @@ class Records(Dataset[Any]):
 
     def _checked(self, indices: Sequence[int]) -> np.ndarray:
         given = np.asarray(indices).reshape(-1)
-        if given.size and given.dtype.kind == "f":
-            raise TypeError(f"{self.path}: the indices of samples must be integers, not floats")
+        # numpy keeps integers beyond 64 bits as objects.
+        if given.dtype.kind not in "iu" and (others := [one for one in given.tolist() if not _is_integer(one)]):
+            raise TypeError(f"{self.path}: the indices of samples must be integers, not {type(others[0]).__name__}s")
         # Compared before the conversion, which would wrap a large unsigned index.
         outside = (given < -self._length) | (given >= self._length)
         if outside.any():
@@ -178,11 +187,32 @@ class Records(Dataset[Any]):
 
     def __getstate__(self) -> dict[str, Any]:
         options = {"path": self.path, "decode": self.decode, "cache": self.cache, "views": self.views}
-        return {**options, "identity": self._identity}
+        state: dict[str, Any] = {**options, "identity": self._identity}
+        if not reads_batches(self):
+            # The `__getitem__` of a subclass may depend on other arguments of its constructor.
+            own = {*options, "_prefetched", "_handle", "_length", "_identity"}
+            state["attributes"] = {name: value for name, value in vars(self).items() if name not in own}
+        return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Reopens the files in a worker that was spawned instead of forked."""
-        self.__init__(state["path"], state["decode"], cache=state["cache"])  # type: ignore[misc]
-        self.views = state.get("views", False)
+        owner = Records if "attributes" in state else type(self)
+        owner.__init__(self, state["path"], state["decode"], cache=state["cache"])
+        vars(self).update(state.get("attributes", {}), views=state.get("views", False))
         if self._identity != state["identity"]:
             raise ValueError(f"{self.path}: the data set changed since this process's parent opened it")
+
+
+def _is_integer(value: object) -> bool:
+    return hasattr(value, "__index__") and not isinstance(value, bool)
+
+
+def reads_batches(dataset: object) -> bool:
+    """Whether `dataset.read` returns the same samples as indexing, which a subclass may have overridden."""
+    return isinstance(dataset, Records) and type(dataset).__getitem__ is Records.__getitem__
+
+
+def detached(sample: Any) -> Any:
+    """Converts a view of packed samples to bytes, and returns anything else as it is."""
+    is_view = isinstance(sample, memoryview) and isinstance(getattr(sample.obj, "base", None), _Batch)
+    return bytes(sample) if is_view else sample

@@ -237,6 +237,8 @@ class Ring:
 
         Returns the tag of each completed request with its byte count, or with a negative errno.
         """
+        if timeout is not None and math.isnan(timeout):
+            raise ValueError("cannot wait for the ring: `timeout` is NaN; pass a number of seconds or None")
         with self._exclusive() as handle:
             pending = _library().ffr_pending(handle)
             done, count = np.empty((max(pending, 1), 2), np.int64), c_size_t()

@@ -16,7 +16,7 @@ import pytest
 import torch
 from firefly.checkpoint.native import crc32c
 from firefly.data import Batches, Records, write_records
-from torch.utils.data import DataLoader, Subset
+from torch.utils.data import ConcatDataset, DataLoader, Subset
 
 
 def samples_of(seed, number=1200, largest=300):
@@ -281,3 +281,59 @@ def test_batches_deliver_undecoded_views_as_bytes(tmp_path, workers):
 def test_a_fractional_index_is_refused(packed):
     with pytest.raises(TypeError, match="must be integers"):
         Records(packed[0])[1.9]
+
+
+@pytest.mark.parametrize("write", [write_records, write_ffrecord])
+@pytest.mark.parametrize("index", [0, 999], ids=["cached index page", "new index page"])
+def test_a_file_that_is_overwritten_while_it_is_open_is_refused(tmp_path, write, index):
+    for name in "old", "new":
+        write(tmp_path / name, [name.encode()] * 1000)
+    records = Records(tmp_path / "old")
+    assert records[0] == b"old"
+    (tmp_path / "old").write_bytes((tmp_path / "new").read_bytes())
+    for _ in range(2):
+        with pytest.raises(ValueError, match="was overwritten while it was open"):
+            records[index]
+
+
+class Suffixed(Records):
+    def __init__(self, path, suffix):
+        super().__init__(path)
+        self.suffix = suffix
+
+    def __getitem__(self, index):
+        return super().__getitem__(index) + self.suffix
+
+
+class SuffixedBatches(Suffixed):
+    def __getitems__(self, indices):
+        return [sample + self.suffix for sample in super().__getitems__(indices)]
+
+
+@pytest.mark.parametrize("subclass", [Suffixed, SuffixedBatches])
+def test_loaders_apply_the_transform_of_a_subclass_once(tmp_path, subclass):
+    write_records(tmp_path / "packed", [b"a", b"b"])
+    records = subclass(tmp_path / "packed", b"!")
+    for dataset in records, Subset(records, [0, 1]), pickle.loads(pickle.dumps(records)):
+        for loader in Batches, DataLoader:
+            assert list(loader(dataset, 2, shuffle=False)) == [[b"a!", b"b!"]]
+
+
+def test_views_behind_a_wrapper_are_delivered_as_bytes(tmp_path):
+    write_records(tmp_path / "packed", [b"one"])
+    dataset = ConcatDataset([Records(tmp_path / "packed", views=True)] * 2)
+    for workers in 0, 1:
+        assert list(Batches(dataset, 2, num_workers=workers)) == [[b"one", b"one"]]
+
+
+def test_masks_slices_urls_and_fifos_are_refused(tmp_path):
+    write_records(tmp_path / "packed", [b"a", b"b"])
+    for indices, kind in (torch.tensor([True, False]), "bools"), ([slice(1)], "slices"):
+        with pytest.raises(TypeError, match=f"must be integers, not {kind}"):
+            Records(tmp_path / "packed").read(indices)
+    for use in Records, lambda path: write_records(path, []):
+        with pytest.raises(ValueError, match="cannot use a URL"):
+            use("fs3://packed")
+    os.mkfifo(tmp_path / "fifo")
+    with pytest.raises(ValueError, match="not a regular file"):
+        Records(tmp_path / "fifo")

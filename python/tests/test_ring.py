@@ -48,6 +48,8 @@ def test_reads_land_in_the_shared_memory(content):
                 read = ring.memory[tag * 4096 :][:size]
                 assert read.tobytes() == right[offsets[tag] :][:4096]
         assert ring.wait(1, timeout=0.01) == []
+        with pytest.raises(ValueError, match="`timeout` is NaN"):
+            ring.wait(timeout=float("nan"))
         for tag, returned in (numpy.int64(7), 7), (2**64 - 1, 2**64 - 1), (numpy.int64(-2), 2**64 - 2):
             ring.read(name, numpy.uint32(5), numpy.int64(1), 3, tag)
             assert ring.wait() == [(returned, 3)] and ring.memory[1:4].tobytes() == right[5:8]

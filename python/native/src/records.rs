@@ -68,6 +68,7 @@ pub unsafe extern "C" fn ffd_start(
 
 /// Waits for a batch. The first row of `ranges` receives the address and the size of its memory, which is valid until
 /// `ffd_forget`. The others receive the start and the end of each sample in it. Set `keep` to hold the memory for long.
+/// After EINTR, call it again.
 ///
 /// # Safety
 /// `batch` comes from `ffd_start` in this process, and `ranges` has one row more than it has samples.

@@ -45,6 +45,12 @@ fn validate(rows: &[[u64; 4]], capacity: usize) -> Result<Vec<Read>> {
     }
 }
 
+fn read_failure(index: usize, errno: i32) -> String {
+    let is_closed = errno == Errno::BADF.raw_os_error();
+    let hint = if is_closed { "; pass a handle from `add`, and keep its file open for reading" } else { "" };
+    format!("read {index} failed: {}{hint}", io::Error::from_raw_os_error(errno))
+}
+
 fn prepare(ring: &Ring, rows: &[[u64; 4]], into: Memory) -> Result<(Vec<Read>, Option<Memory>)> {
     let mut reads = validate(rows, into.bytes)?;
     let start = (into.at as usize).wrapping_sub(ring.memory() as usize);
@@ -55,7 +61,7 @@ fn prepare(ring: &Ring, rows: &[[u64; 4]], into: Memory) -> Result<(Vec<Read>, O
     Ok((reads, None))
 }
 
-fn ring_error(error: io::Error) -> Error {
+pub(crate) fn ring_error(error: io::Error) -> Error {
     let errno = Errno::from_io_error(&error).unwrap_or(match error.kind() {
         ErrorKind::NotConnected => Errno::NOTCONN,
         ErrorKind::PermissionDenied => Errno::PERM,
@@ -138,7 +144,7 @@ unsafe extern "C" fn ffr_run(
             } else {
                 errno
             }),
-            text: format!("read {index} failed: {}", io::Error::from_raw_os_error(errno)),
+            text: read_failure(index, errno),
         }),
         None => Ok(()),
     });

@@ -9,6 +9,7 @@ use super::reading::{Extent, Records, Source, plan, threads};
 use super::ring::{Part, RingBatch};
 use crate::data::{ALIGNMENT, Memory};
 use crate::error::{Error, Kind, Result};
+use crate::ring::ring_error;
 
 /// Memory that is aligned for direct I/O, and not initialised.
 struct Buffer {
@@ -135,7 +136,7 @@ impl Batch {
             Reads::Copied(buffer) => return Ok(buffer.memory),
             Reads::Ring(ring) => ring,
         };
-        let Some(memory) = ring.finish() else {
+        let Some(memory) = ring.finish().map_err(ring_error)? else {
             // Ordinary reads yield a precise error.
             *self = Batch::start_on_threads(&self.plan, false)?;
             return self.finish(is_kept);

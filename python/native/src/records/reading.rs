@@ -44,6 +44,8 @@ pub(super) struct Source {
     format: Format,
     /// A fingerprint of the file's contents.
     identity: u32,
+    /// The header at the time of the open. It has the checksum of the index, which has those of the samples.
+    header: Vec<u8>,
 }
 
 fn wrong(path: &Path, what: &str) -> Error {
@@ -52,6 +54,10 @@ fn wrong(path: &Path, what: &str) -> Error {
 
 impl Source {
     fn open(path: PathBuf) -> Result<Source> {
+        // Opening a FIFO would block.
+        if !fs::metadata(&path).map_err(at(&path))?.is_file() {
+            return Err(wrong(&path, "contains no packed samples: it is not a regular file"));
+        }
         let file = File::open(&path).map_err(at(&path))?;
         let length = file.metadata().map_err(at(&path))?.len();
         let mut start = [0; HEADER];
@@ -68,7 +74,9 @@ impl Source {
         // Exclude the header's own checksum, because a CRC over data and its CRC is constant.
         let known = if matches!(format, Format::Ours(_)) { HEADER - 4 } else { FFRECORD_HEADER };
         let identity = crc32c::crc32c_append(crc32c::crc32c(&length.to_le_bytes()), &start[..known]);
-        let source = Source { path, file, direct: None, first: 0, first_page: 0, length, format, identity };
+        let header = start[..known].to_vec();
+        let source =
+            Source { path, file, direct: None, first: 0, first_page: 0, length, format, identity, header };
         if let Format::FfRecord(ffrecord) = source.format
             && ffrecord.samples > 0
             && source.entries(0)?[0].offset != ffrecord.data()
@@ -101,6 +109,22 @@ impl Source {
         Ok(bytes)
     }
 
+    /// An index page and its samples also agree if both come from another data set that was copied over this one.
+    fn check_unchanged(&self) -> Result<()> {
+        if self.bytes(0, self.header.len())? == self.header {
+            return Ok(());
+        }
+        Err(wrong(
+            &self.path,
+            "was overwritten while it was open: open it again, and replace data sets by renaming",
+        ))
+    }
+
+    /// The error for a failed check: `what`, unless the whole file has changed.
+    fn corruption(&self, what: &str) -> Error {
+        self.check_unchanged().err().unwrap_or_else(|| wrong(&self.path, what))
+    }
+
     fn read_error(&self, error: io::Error) -> Error {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => wrong(&self.path, "was truncated while it was open"),
@@ -125,7 +149,7 @@ impl Source {
         };
         entries.ok_or_else(|| {
             let (first, last) = (self.first + first, self.first + first + count as u64 - 1);
-            wrong(&self.path, &format!("is damaged: its index is invalid for samples {first} to {last}"))
+            self.corruption(&format!("is damaged: its index is invalid for samples {first} to {last}"))
         })
     }
 
@@ -150,7 +174,7 @@ impl Source {
                     == u64::from(u32::from_le_bytes(self.bytes(0, 4)?.try_into().expect("four bytes")))
             }
         };
-        if right { Ok(()) } else { Err(wrong(&self.path, "is damaged: its index has a wrong checksum")) }
+        if right { Ok(()) } else { Err(self.corruption("is damaged: its index has a wrong checksum")) }
     }
 
     fn check(&self, content: &[u8]) -> u32 {
@@ -180,7 +204,7 @@ impl Source {
     }
 
     pub(super) fn damaged(&self, sample: u64) -> Error {
-        wrong(&self.path, &format!("sample {sample} is damaged: checksum mismatch"))
+        self.corruption(&format!("sample {sample} is damaged: checksum mismatch"))
     }
 }
 
@@ -294,12 +318,16 @@ impl Records {
         let cached: Vec<_> = groups.iter().map(|group| self.index.get(number(group[0]))).collect();
         let missing = groups.iter().zip(&cached).filter(|(_, page)| page.is_none());
         let missing: Vec<_> = missing.map(|(group, _)| group[0]).collect();
+        let mut touched: Vec<usize> = missing.iter().map(|place| place.0).collect();
+        touched.dedup();
         let sources = self.sources.clone();
         let tasks = Tasks::start(missing.len(), threads(missing.len()).saturating_sub(1), move |each| {
             let (source, page, _) = missing[each];
             Ok(Arc::new(Page::new(&sources[source].entries(page)?)))
         });
         let mut read = tasks.finish()?.into_iter();
+        // After the pages, because a copy overwrites the header first.
+        touched.into_iter().try_for_each(|source| self.sources[source].check_unchanged())?;
         let mut found = Vec::with_capacity(places.len());
         for (group, page) in groups.into_iter().zip(cached) {
             let page = page.unwrap_or_else(|| {

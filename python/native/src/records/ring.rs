@@ -108,17 +108,16 @@ impl Open {
 }
 
 impl RingBatch {
-    /// Waits for the reads, and returns their memory. `None`: a read has failed or is short.
-    pub(super) fn finish(&mut self) -> Option<Memory> {
-        let ring = &mut self.open.as_mut()?.ring;
-        while let Err(error) = self.transfer.finish(ring) {
-            if error.kind() != ErrorKind::Interrupted {
-                return None;
-            }
+    /// Waits for the reads, and returns their memory. `None`: a read has failed or is short. It fails only after a signal,
+    /// and can then be called again.
+    pub(super) fn finish(&mut self) -> io::Result<Option<Memory>> {
+        let Some(Open { ring, .. }) = &mut self.open else { return Ok(None) };
+        if let Err(error) = self.transfer.finish(ring) {
+            return if error.kind() == ErrorKind::Interrupted { Err(error) } else { Ok(None) };
         }
         let is_complete =
             self.transfer.failure.is_none() && self.transfer.counts.iter().sum::<usize>() == self.bytes;
-        is_complete.then(|| Memory { at: ring.memory(), bytes: self.bytes })
+        Ok(is_complete.then(|| Memory { at: ring.memory(), bytes: self.bytes }))
     }
 }
 
