@@ -119,7 +119,7 @@ impl Core {
         // Order matters: a concurrent change either invalidates these attributes or is seen below.
         self.known.told(inode);
         let is_changing = self.known.is_changing(inode.inode_id);
-        let is_outdated = self.known.pages.replied(inode, is_changing) || self.has_outdated_listing(inode);
+        let is_outdated = self.known.pages.replied(inode, is_changing);
         if is_changing || is_outdated || self.locations.is_misplaced(inode) {
             return Duration::ZERO;
         }

@@ -11,7 +11,6 @@ use crate::kernel::{
     TimeOrNow, Write, WriteFlags, forgotten,
 };
 use crate::known::Known;
-use crate::listing_cache::ListingCache;
 use crate::locations::Locations;
 use crate::locks::FileLocks;
 use crate::mappings::Mappings;
@@ -50,7 +49,6 @@ pub(crate) struct Core {
     pub(crate) files: Files,
     pub(crate) dirs: Handles<Dir>,
     pub(crate) known: Known,
-    pub(crate) listings: ListingCache,
     pub(crate) locations: Locations,
     pub(crate) locks: FileLocks,
     pub(crate) mappings: Mappings,
@@ -84,7 +82,6 @@ impl Core {
             files: Files::default(),
             dirs: Handles::default(),
             known: Known::default(),
-            listings: ListingCache::default(),
             locations: Locations::default(),
             mappings: Mappings::default(),
             rename_races: RenameRaces::default(),
@@ -292,7 +289,7 @@ impl Filesystem for Core {
 
     fn abandon(self: Arc<Self>, fh: FileHandle, is_directory: bool) {
         if is_directory {
-            self.release_directory(fh);
+            self.dirs.remove(fh.0);
         } else if let Some(file) = self.files.remove(fh.0) {
             self.clone().run_here(async move { self.release(fh, &file, None).await });
         }
@@ -436,7 +433,7 @@ impl Core {
                 self.run_here(async move { core.readdirplus(&dir, offset, reply).await });
             }
             Operation::ReleaseDir(fh) => {
-                self.release_directory(fh);
+                self.dirs.remove(fh.0);
                 ReplyEmpty::to(request).ok();
             }
             Operation::FSyncDir => {

@@ -28,7 +28,7 @@ mod handover;
 mod io;
 mod kernel;
 mod known;
-mod listing_cache;
+mod listing;
 mod locations;
 mod locks;
 mod mappings;

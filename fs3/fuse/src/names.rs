@@ -3,14 +3,14 @@
 use crate::attr::{attr, errno, generation, inode_errno, kind};
 use crate::caller::Caller;
 use crate::fs::Core;
-use crate::handles::{Dir, Fetched, Listed, Listing};
+use crate::handles::Dir;
 use crate::io::answer;
 use crate::kernel::{
     Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, Notifier, ReplyAttr, ReplyData,
     ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyXattr,
 };
 use crate::known::{Changing, Name, hash};
-use crate::listing_cache::Version;
+use crate::listing::{Fetched, Listed, Listing};
 use crate::page_cache::Purpose;
 use crate::rename_race::LookupResult;
 use crate::stale_retry::Intent;
@@ -165,7 +165,6 @@ impl Core {
     }
 
     pub(crate) async fn lookup(&self, thread: u32, parent: u64, name: &[u8], reply: ReplyEntry) {
-        self.listings.note_lookup(parent);
         let (name, pause) = (Name { parent, name }, self.rename_races.recent_pause(thread));
         let (asked, began, inode, must_have) = loop {
             let (asked, began) = (self.fs.asking(), Instant::now());
@@ -230,12 +229,6 @@ impl Core {
             && !self.locations.relocate(&self.fs, dir).await
         {
             return reply.error(Errno::ESTALE);
-        }
-        if let Ok(dir) = &found
-            && self.has_outdated_listing(dir)
-            && self.listings.may_drop(id, self.listing_version(dir))
-        {
-            self.drop_listing(id, self.listing_version(dir)).await;
         }
         let result = match (found, handle.and_then(|h| self.files.get(h))) {
             // The server has forgotten a file that is removed; who has it open may still ask.
@@ -356,47 +349,14 @@ impl Core {
         self.entry(caller.thread(), linked, Name { parent, name }, asked, reply).await;
     }
 
-    fn listing_version(&self, directory: &Inode) -> Version {
-        Version::of(directory, self.fs.stats().lost_changes)
-    }
-
-    /// Whether the kernel must ask for these attributes again, and then drop the directory's cached listing.
-    pub(crate) fn has_outdated_listing(&self, inode: &Inode) -> bool {
-        inode.kind() == InodeKind::Directory
-            && self.listings.is_outdated(inode.inode_id, || self.listing_version(inode))
-    }
-
-    async fn drop_listing(&self, id: u64, version: Version) {
-        self.drop_pages(id).await;
-        self.listings.note_dropped(id, version);
-    }
-
     pub(crate) async fn opendir(&self, caller: Caller, id: u64, reply: ReplyOpen) {
         if self.checks_permissions()
             && let Err(error) = self.check_access(caller, id, libc::R_OK as u8).await
         {
             return reply.error(inode_errno(&error));
         }
-        let mut flags = FopenFlags::empty();
-        // The first read reports an error.
-        if self.listings.is_wanted(id)
-            && let Ok(directory) = self.fs.getattr(id).await
-        {
-            let version = self.listing_version(&directory);
-            flags = self.listings.open(id, version);
-            // Some kernels keep a directory's pages without being asked to.
-            if flags == FopenFlags::FOPEN_CACHE_DIR {
-                self.drop_listing(id, version).await;
-            }
-        }
-        let dir = Dir { id, is_cached: !flags.is_empty(), listed: tokio::sync::Mutex::default() };
-        reply.opened(FileHandle(self.dirs.add(dir)), flags);
-    }
-
-    pub(crate) fn release_directory(&self, handle: FileHandle) {
-        if let Some(dir) = self.dirs.remove(handle.0).filter(|dir| dir.is_cached) {
-            self.listings.close(dir.id);
-        }
+        let dir = Dir { id, listed: tokio::sync::Mutex::default() };
+        reply.opened(FileHandle(self.dirs.add(dir)), FopenFlags::empty());
     }
 
     /// The directory with the entry at `offset` at hand, if there is one.
@@ -409,38 +369,32 @@ impl Core {
         let mut listed = dir.listed.lock().await;
         if offset == 0 {
             // rewinddir: what has changed meanwhile must show.
-            *listed = Listed::default();
+            listed.rewind();
         }
-        // The first two are "." and "..".
-        let index = usize::try_from(offset).unwrap_or(usize::MAX).saturating_sub(2);
         let mut limit = PAGE;
-        if index < listed.first {
-            listed.go_back(index);
-        } else if plus && index < listed.next() && !self.is_fresh(&listed) {
+        if plus
+            && listed
+                .entry_after(offset)
+                .is_some_and(|entry| entry.inode.is_none() || !self.is_fresh(&listed))
+        {
             // Attributes that the kernel is told must not be older than what this mount did.
-            listed.forget_from(index);
+            listed.drop_page();
             limit = SMALL_PAGE;
         }
-        while !listed.end && (listed.next() <= index || listed.parent == 0) {
+        while let Some((start, cursor)) = listed.missing_page(offset) {
             let fetched =
                 Fetched { at: std::time::Instant::now(), changes: self.changes(), asked: self.fs.asking() };
-            let cursor = listed.cursor().to_vec();
             let page = self.fs.readdir(&Credentials::ROOT, dir.id, &cursor, limit, plus).await?;
-            listed.turn(page, cursor, fetched);
+            listed.set_page(start, page, Some(fetched));
         }
         Ok(listed)
     }
 
     fn is_fresh(&self, listed: &Listed) -> bool {
-        let attributes = listed.entries.first().is_some_and(|entry| entry.inode.is_some());
-        let recent = listed
-            .fetched
-            .is_some_and(|f| f.changes == self.changes() && f.at.elapsed() < self.options.attr_ttl);
-        attributes && recent
+        listed.fetched.is_some_and(|f| f.changes == self.changes() && f.at.elapsed() < self.options.attr_ttl)
     }
 
     pub(crate) async fn readdir(&self, dir: &Dir, offset: u64, mut reply: ReplyDirectory) {
-        self.listings.note_names_only(dir.id, offset);
         let listed = match self.listed(dir, offset, false).await {
             Ok(listed) => listed,
             // A directory that was removed while it is open has no entries.

@@ -6,11 +6,12 @@
 use crate::attr::{attr, errno, inode_errno};
 use crate::caller::Caller;
 use crate::fs::{Core, open_mode};
-use crate::handles::{Dir, Listed, Listing};
+use crate::handles::Dir;
 use crate::kernel::{
     Errno, FileAttr, FileHandle, FopenFlags, Generation, INodeNo, Operation, ReadDir, ReplyAttr, ReplyData,
     ReplyDirectory, ReplyDirectoryPlus, ReplyEntry, ReplyOpen, ReplyXattr, Request,
 };
+use crate::listing::{Listed, Listing};
 use crate::snapshot_nodes::Target;
 use firefly_types::ErrorKind;
 use fs3_client::snapshot::{PATH_TTL, deleted_error, is_listing};

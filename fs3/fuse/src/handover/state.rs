@@ -2,9 +2,10 @@
 
 use super::wire::invalid;
 use crate::fs::Core;
-use crate::handles::{Dir, Listed, ListedState, Opened};
+use crate::handles::{Dir, Opened};
 use crate::kernel::SessionState;
 use crate::known::KnownState;
+use crate::listing::{Listed, ListedState};
 use crate::locks::HeldLockState;
 use crate::rename_race::RenameRaceState;
 use crate::snapshot_nodes::DirectoryNode;
@@ -79,8 +80,7 @@ struct OpenDir {
     inode: u64,
     #[prost(message, required, tag = "3")]
     listed: ListedState,
-    #[prost(bool, tag = "4")]
-    is_cached: bool,
+    // Tag 4 is reserved: 0.4.0 marks handles that use the kernel's listing cache.
 }
 
 impl OpenState {
@@ -95,7 +95,7 @@ impl OpenState {
         }
         for (handle, dir) in core.dirs.all() {
             let listed = dir.listed.try_lock().ok()?.state();
-            state.dirs.push(OpenDir { handle, inode: dir.id, listed, is_cached: dir.is_cached });
+            state.dirs.push(OpenDir { handle, inode: dir.id, listed });
         }
         state.known = core.known.state(&inodes, paused);
         (state.stale_retries, state.rename_races) =
@@ -113,13 +113,10 @@ impl OpenState {
             let flags = access | if appends { libc::O_APPEND } else { 0 };
             core.files.put(handle, Opened::new(file, flags, &core.mappings, true));
         }
-        for OpenDir { handle, inode, listed, is_cached } in self.dirs {
+        for OpenDir { handle, inode, listed } in self.dirs {
             let listed = Listed::from_state(listed)
                 .ok_or_else(|| invalid("invalid directory listing position in the handover state"))?;
-            if is_cached {
-                core.listings.inherit(inode);
-            }
-            core.dirs.put(handle, Dir { id: inode, is_cached, listed: listed.into() });
+            core.dirs.put(handle, Dir { id: inode, listed: listed.into() });
         }
         core.locks.inherit(&self.held_locks, &client.lock_session());
         let paused = Instant::now() - monotonic().saturating_sub(Duration::from_nanos(self.paused));
@@ -151,8 +148,16 @@ mod tests {
         let failure = field(4, &[&[8, 7], &field(2, &[b"why"]), &[24, 1]]);
         let file = field(2, &[&field(1, &[&[8, 9]]), &[16, 2, 24, 1], &failure]);
         let begun = field(4, &[&[8, 4], &field(2, &[b"\x05"])]);
-        let listed =
-            field(3, &[&[8, 1], &field(2, &[&[16, 9]]), &field(3, &[b"\x03"]), &begun, &[40, 1, 48, 6]]);
+        let listed = field(
+            3,
+            &[
+                &[8, 1],
+                &field(2, &[&[16, 9]]),
+                &field(3, &[b"\x03"]),
+                &begun,
+                &[40, 1, 48, 6, 58, 1, 7, 64, 8],
+            ],
+        );
         let attributes = field(2, &[&[8, 1, 16, 2, 24, 3, 32, 4], &field(5, &[&[8, 5]])]);
         let known =
             field(4, &[&[8, 9], &attributes, &[24, 1], &field(4, &[&[8, 4, 16, 5]]), &field(5, &[&[8, 9]])]);
@@ -201,7 +206,7 @@ mod tests {
             "loss: \"last\", unsynced: Some(\"first\"), lost_names: [Name { parent: 5, name: [] }] }) }, rings: [4]",
             "session: 2, writes: true, failure: Some(Failure { kind: 7, message: \"why\", is_reported: true })",
             "handle: 1, inode: 2, listed: ListedState { first: 1",
-            "before: [3], begun: [Begun { first: 4, cursor: [5] }], end: true, parent: 6",
+            "before: [3], begun: [Begun { first: 4, cursor: [5] }], end: true, parent: 6, cursors: [[7]], skipped: 8",
             "file: 1, inode: 2, whole: true, owner: 4, is_lost: true",
             "data: 1, generation: 2, version: 3, length: 4",
             "recalled: true, names: [Believed { hash: 4, millis: 5 }]",

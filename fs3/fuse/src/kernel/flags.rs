@@ -36,7 +36,6 @@ bitflags! {
     pub(crate) struct FopenFlags: u32 {
         const FOPEN_DIRECT_IO = 1 << 0;
         const FOPEN_KEEP_CACHE = 1 << 1;
-        const FOPEN_CACHE_DIR = 1 << 3;
         const FOPEN_PARALLEL_DIRECT_WRITES = 1 << 6;
     }
 
