@@ -21,6 +21,9 @@ use std::time::{Duration, Instant};
 /// a degraded read costs several reads.
 const DEGRADED_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The check for a lost stripe reads all its chunks, so most retries skip it.
+const ATTEMPTS_PER_LOSS_CHECK: u32 = 8;
+
 /// Bytes of each chunk that are encoded per step.
 const ENCODE_BYTES: u32 = 1 << 20;
 
@@ -30,8 +33,10 @@ const CHECKSUM_BLOCK: u32 = 4096;
 /// The reason why a chunk of a stripe cannot be read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ShardError {
-    /// It is missing, or its server does not respond.
+    /// Its server does not respond.
     Unavailable,
+    /// Its server does not have it.
+    Missing,
     /// Its data fail their checksum on disk.
     Corrupt,
 }
@@ -116,10 +121,30 @@ impl ChunkIo {
                 retry.done();
                 return Ok(bytes);
             }
+            if (retry.attempts() + 1).is_multiple_of(ATTEMPTS_PER_LOSS_CHECK)
+                && self.is_lost(coded, part).await
+            {
+                let message = format!(
+                    "{what}: more than {} chunks of its erasure-coded stripe are missing or corrupt; run `ff fs fsck` to \
+                     list the damaged files",
+                    coded.scheme().parity()
+                );
+                return Err(FsError::invalid(ErrorKind::Corrupt, message));
+            }
             retry
                 .again(stripe_unavailable(&what, coded), self.routing().wait_newer(version, MOST_PATIENCE))
                 .await?;
         }
+    }
+
+    /// Whether the range would stay unreadable even if all servers returned.
+    async fn is_lost(&self, coded: &Coded, part: StripeRange) -> bool {
+        let mut lost = 0;
+        for position in 0..coded.scheme().width() {
+            let read = self.read_shard(coded, part, position).await;
+            lost += u32::from(matches!(read, Err(ShardError::Missing | ShardError::Corrupt)));
+        }
+        lost > coded.scheme().parity()
     }
 
     /// As [`Self::read_shard`], but avoids a slow disk by reconstructing its chunk.
@@ -195,6 +220,7 @@ impl ChunkIo {
         };
         match admission.run(read).await {
             Ok(ReadOutcome::Clean(data)) if data.len() == length as usize => return Ok(data),
+            Ok(ReadOutcome::Clean(_)) => return Err(ShardError::Missing),
             Ok(_) => {}
             Err(error) if error.kind() == ErrorKind::Corrupt => return Err(ShardError::Corrupt),
             Err(error) => self.failed(replica.target, error.kind()),

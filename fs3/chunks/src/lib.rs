@@ -32,6 +32,7 @@ pub mod stats;
 mod tasks;
 pub mod tickets;
 pub mod transport;
+pub mod waits;
 pub mod window;
 pub mod witness;
 

@@ -2,6 +2,7 @@
 
 use crate::FsError;
 use crate::stats::{Stats, add};
+use crate::waits::WaitId;
 use firefly_control::Session;
 use firefly_types::Backoff;
 use std::fmt::Display;
@@ -16,12 +17,28 @@ pub struct Retry<'a> {
     /// The time limit counts from here.
     progressed: Instant,
     attempts: u32,
+    max_timeout: Duration,
+    wait: Option<WaitId>,
 }
 
 impl<'a> Retry<'a> {
     pub fn new(what: &'a (dyn Display + Sync), stats: &'a Stats, session: &'a Session) -> Self {
         let start = Instant::now();
-        Self { what, stats, session, start, progressed: start, attempts: 0 }
+        Self {
+            what,
+            stats,
+            session,
+            start,
+            progressed: start,
+            attempts: 0,
+            max_timeout: Duration::MAX,
+            wait: None,
+        }
+    }
+
+    /// Caps the client's timeout for this operation.
+    pub fn limit(&mut self, max_timeout: Duration) {
+        self.max_timeout = max_timeout;
     }
 
     /// The server is busy but makes progress, so the time limit begins again.
@@ -49,8 +66,8 @@ impl<'a> Retry<'a> {
             return Err(FsError::Remote { what: self.what.to_string(), error: error.clone() });
         }
         let elapsed = self.start.elapsed();
-        let Some(delay) = Backoff::CLUSTER.delay(self.attempts, self.progressed.elapsed(), rand::random())
-        else {
+        let policy = Backoff { total: self.stats.waits.timeout().min(self.max_timeout), ..Backoff::CLUSTER };
+        let Some(delay) = policy.delay(self.attempts, self.progressed.elapsed(), rand::random()) else {
             self.stats.paused(elapsed);
             return Err(FsError::GaveUp {
                 what: self.what.to_string(),
@@ -61,6 +78,7 @@ impl<'a> Retry<'a> {
             });
         };
         tracing::debug!(error = %failure, attempt = self.attempts, ?delay, "retrying");
+        self.wait = Some(self.stats.waits.record(self.wait, self.start, failure.to_string()));
         tokio::select! {
             biased;
             () = tokio::time::sleep(delay) => {}
@@ -76,6 +94,14 @@ impl<'a> Retry<'a> {
     pub fn done(&self) {
         if self.attempts > 0 {
             self.stats.paused(self.start.elapsed());
+        }
+    }
+}
+
+impl Drop for Retry<'_> {
+    fn drop(&mut self) {
+        if let Some(wait) = self.wait {
+            self.stats.waits.end(wait);
         }
     }
 }

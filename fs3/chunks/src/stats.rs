@@ -1,5 +1,6 @@
 //! Counters of one client.
 
+use crate::waits::Waits;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -51,6 +52,7 @@ pub struct Stats {
     pub(crate) longest_pause_nanos: AtomicU64,
     pub readahead_hits: AtomicU64,
     pub(crate) routing_updates: AtomicU64,
+    pub waits: Waits,
 }
 
 pub fn add(counter: &AtomicU64, n: u64) {

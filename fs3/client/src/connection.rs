@@ -27,6 +27,9 @@ use tokio_util::sync::CancellationToken;
 /// Inodes per acknowledgement, which must fit in a request.
 pub(crate) const MAX_ACKNOWLEDGED: usize = 2048;
 
+/// The server forgets a silent client's changes after a day. A later retry could run one twice.
+const MAX_CHANGE_TIMEOUT: Duration = Duration::from_secs(23 * 3600);
+
 static ROOT: Credentials = Credentials::ROOT;
 
 /// The reply to a change, and the inodes that it touched if they are known.
@@ -154,7 +157,7 @@ impl Connection {
         request: impl Fn(Caller) -> Q + Sync,
     ) -> Result<R, FsError> {
         let head = || request(self.caller(who, (0, 0))).encode_to_vec();
-        let reply = self.call(timeout, what, method, &head).await?;
+        let reply = self.call(timeout, Duration::MAX, what, method, &head).await?;
         decode(&what, &reply)
     }
 
@@ -197,7 +200,7 @@ impl Connection {
         request: impl Fn(Caller) -> Q + Sync,
     ) -> Result<Changed<R>, FsError> {
         let head = || request(self.caller(who, (lane.channel(), lane.sequence()))).encode_to_vec();
-        let reply = self.call(timeout, what, method, &head).await?;
+        let reply = self.call(timeout, MAX_CHANGE_TIMEOUT, what, method, &head).await?;
         let trailer: ChangeTrailer = decode(&what, &reply)?;
         Ok((decode(&what, &reply)?, trailer.touched.map(|touched| touched.inode_ids)))
     }
@@ -217,21 +220,24 @@ impl Connection {
     fn call<'a>(
         &'a self,
         timeout: Duration,
+        max_total: Duration,
         what: &'a str,
         method: u16,
         head: &'a (dyn Fn() -> Vec<u8> + Sync),
     ) -> BoxFuture<'a, Result<Bytes, FsError>> {
-        Box::pin(self.call_with_retries(timeout, what, method, head))
+        Box::pin(self.call_with_retries(timeout, max_total, what, method, head))
     }
 
     async fn call_with_retries(
         &self,
         timeout: Duration,
+        max_total: Duration,
         what: &str,
         method: u16,
         head: &(dyn Fn() -> Vec<u8> + Sync),
     ) -> Result<Bytes, FsError> {
         let (mut retry, mut nth) = (Retry::new(&what, &self.stats, &self.session), 0);
+        retry.limit(max_total);
         let missing =
             |missing: &str| FsError::NoServer { what: what.to_owned(), missing: missing.to_owned() };
         loop {

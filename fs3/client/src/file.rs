@@ -30,6 +30,14 @@ pub enum Durability {
     Synced,
 }
 
+/// The state of a file and its client when a program began to overwrite data.
+#[derive(Clone, Copy, Debug)]
+pub struct WriteStart {
+    /// `None`: the client had expired.
+    expiries: Option<u64>,
+    truncate_version: u64,
+}
+
 /// An open file. Handles of one file share its state within one client.
 pub struct File {
     pub(crate) inode: Arc<OpenInode>,
@@ -184,14 +192,45 @@ impl File {
         durability: Durability,
     ) -> Result<(), FsError> {
         let Some(offset) = offset else { return self.append_from(data, durability).await.map(drop) };
+        let start = self.write_start();
         let (_shared, access) = self.ready(offset, data.len(), is_unbuffered(&data, durability)).await?;
-        self.write_gated(offset, data, durability, access).await
+        self.write_gated(start, offset, data, durability, access).await
     }
 
     /// As [`File::write_at`], from memory of [`Fs3::buffer`](crate::Fs3::buffer): what goes to storage at
     /// once is sent from where it lies, without a copy.
     pub async fn write_buf(&self, offset: u64, data: &Buf, durability: Durability) -> Result<(), FsError> {
         self.write(Some(offset), Source::Pooled(data), durability).await
+    }
+
+    /// Call it before an overwrite waits for anything, and [`File::check_not_fenced`] afterwards.
+    pub fn write_start(&self) -> WriteStart {
+        let leases = &self.inode.shared.leases;
+        let expiries = Some(leases.expiries()).filter(|_| leases.is_active());
+        WriteStart { expiries, truncate_version: self.inode.state().attr.truncate_version }
+    }
+
+    fn has_expired_since(&self, start: WriteStart) -> bool {
+        start.expiries != Some(self.inode.shared.leases.expiries())
+    }
+
+    /// Fails if another node has taken the file over while this client was unreachable. The overwrite is older than that
+    /// node's data, and must not replace them.
+    pub async fn check_not_fenced(&self, start: WriteStart) -> Result<(), FsError> {
+        if self.has_expired_since(start) {
+            drop(Box::pin(self.inode.enter(true)).await?);
+        }
+        self.compare_with(start)
+    }
+
+    /// As [`File::check_not_fenced`], when the attributes are current.
+    fn compare_with(&self, start: WriteStart) -> Result<(), FsError> {
+        if self.has_expired_since(start) && self.inode.state().attr.truncate_version != start.truncate_version
+        {
+            self.report()?;
+            return Err(self.inode.lost_writes_error());
+        }
+        Ok(())
     }
 
     /// Lets a write begin. `direct`: it goes to the chains at once.
@@ -239,7 +278,7 @@ impl File {
                     continue;
                 }
             }
-            self.write_gated(offset, data, durability, access).await?;
+            self.write_gated(self.write_start(), offset, data, durability, access).await?;
             return Ok(offset);
         }
     }
@@ -249,7 +288,9 @@ impl File {
     async fn append_held(&self, data: Source<'_>, durability: Durability) -> Result<u64, FsError> {
         let appended = async {
             let offset = self.length();
-            self.write_gated(offset, data, durability, Access::Direct).await.map(|()| offset)
+            self.write_gated(self.write_start(), offset, data, durability, Access::Direct)
+                .await
+                .map(|()| offset)
         };
         let offset = self.inode.held(appended).await?;
         self.report()?;
@@ -258,6 +299,7 @@ impl File {
 
     async fn write_gated(
         &self,
+        start: WriteStart,
         offset: u64,
         data: Source<'_>,
         durability: Durability,
@@ -269,6 +311,7 @@ impl File {
         }
         let (len, end) = (data.len(), offset + data.len() as u64);
         self.inode.reserve(end).await?;
+        self.compare_with(start)?;
         if is_unbuffered(&data, durability) {
             match data {
                 Source::Owned(buffer) => {
@@ -280,10 +323,10 @@ impl File {
         }
         let has_space = self.inode.take_space(len);
         if len <= MOST_AT_ONCE {
-            self.buffer(offset, data).await?;
+            self.buffer(start, offset, data).await?;
         } else {
             for (nth, part) in data.chunks(MOST_AT_ONCE).enumerate() {
-                self.buffer(offset + (nth * MOST_AT_ONCE) as u64, Source::Borrowed(part)).await?;
+                self.buffer(start, offset + (nth * MOST_AT_ONCE) as u64, Source::Borrowed(part)).await?;
             }
         }
         if durability > Durability::Direct || access == Access::Direct || !has_space {
@@ -299,11 +342,12 @@ impl File {
     }
 
     /// Buffers up to [`MOST_AT_ONCE`] bytes, once the limit on dirty data allows it.
-    async fn buffer(&self, offset: u64, data: Source<'_>) -> Result<(), FsError> {
+    async fn buffer(&self, start: WriteStart, offset: u64, data: Source<'_>) -> Result<(), FsError> {
         let budget = &self.inode.shared.budget;
         if !budget.try_take(data.len()) {
             self.inode.shared.flush_in_background();
             budget.take(data.len()).await;
+            self.compare_with(start).inspect_err(|_| budget.give(data.len()))?;
         }
         self.inode.buffer(offset, data)
     }
@@ -411,6 +455,7 @@ impl File {
 
     /// Makes `offset .. offset + len` read as zeros, and extends the file unless `keep_size`.
     pub async fn zero_range(&self, offset: u64, len: u64, keep_size: bool) -> Result<(), FsError> {
+        let start = self.write_start();
         let _alone = loop {
             self.find_end().await?;
             let alone = self.inode.gate.write().await;
@@ -421,6 +466,7 @@ impl File {
                 break alone;
             }
         };
+        self.compare_with(start)?;
         // Nobody else opens the file for writing while the gate is held.
         let is_only_writer = self.inode.may_buffer();
         self.inode.flush_data().await;

@@ -129,6 +129,27 @@ impl Fs3 {
         self.shared.write_buffers.take()
     }
 
+    /// Sets how long calls wait for an unavailable cluster before they fail. The default is 30 s, and [`Duration::MAX`]
+    /// waits without a limit.
+    pub fn set_timeout(&self, timeout: Duration) {
+        self.shared.stats.waits.set_timeout(timeout);
+    }
+
+    /// The call that has waited longest for the cluster, if any is waiting.
+    pub fn longest_wait(&self) -> Option<crate::Wait> {
+        self.shared.stats.waits.longest()
+    }
+
+    /// Whether the metadata server has responded within the last few seconds.
+    pub fn is_connected(&self) -> bool {
+        self.shared.leases.is_active()
+    }
+
+    /// Waits for [`Fs3::is_connected`], up to the timeout.
+    pub async fn wait_connected(&self) -> Result<(), FsError> {
+        self.shared.wait_active().await
+    }
+
     /// Counters since the connection.
     pub fn stats(&self) -> ClientStats {
         self.shared.stats.snapshot(self.shared.budget.in_use() as u64)

@@ -49,6 +49,8 @@ pub(crate) struct OpenInode {
     pub(crate) pending_zeros: PendingZeros,
     /// It is among those that [`Shared::flush_in_background`] looks at.
     pub(crate) is_buffering: AtomicBool,
+    /// During an outage, periodic flushes would otherwise pile up.
+    pub(crate) has_periodic_flush: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -80,6 +82,7 @@ impl OpenInode {
             cancelled_writes: AtomicUsize::new(0),
             pending_zeros: PendingZeros::default(),
             is_buffering: AtomicBool::new(false),
+            has_periodic_flush: AtomicBool::new(false),
             state,
         }))
     }
@@ -152,7 +155,7 @@ impl OpenInode {
     pub(crate) async fn enter(&self, write: bool) -> Result<(RwLockReadGuard<'_, ()>, Access), FsError> {
         let leases = &self.shared.leases;
         loop {
-            leases.wait_active().await?;
+            self.shared.wait_active().await?;
             let gate = self.gate.read().await;
             let lease = self.state().lease;
             if leases.is_disabled() || lease.is_writable() || (!write && lease.is_cached()) {
@@ -286,7 +289,7 @@ impl OpenInode {
         let ask = |caller| HoldRequest { caller: Some(caller), inode_id: self.id, serial };
         let leases = &self.shared.leases;
         let reply: InodeReply = loop {
-            self.quietly(leases.wait_active()).await?;
+            self.quietly(self.shared.wait_active()).await?;
             let (expiries, sent) = (leases.expiries(), leases.stamp());
             let reply = self.quietly(self.shared.meta.connection.ask(what, method::HOLD, ask)).await?;
             // Otherwise the hold may have ended while the reply was in flight.

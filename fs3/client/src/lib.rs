@@ -67,7 +67,7 @@ pub use capacity::space::StatFs;
 pub use delegation::fence::CallingThread;
 #[doc(hidden)]
 pub use eager::spawn_eagerly;
-pub use file::{Durability, File};
+pub use file::{Durability, File, WriteStart};
 pub use firefly_net::{ClientShard, ExternalMemory, UnixSocket};
 pub use firefly_proto::meta::{
     CreateSnapshotRequest, Difference, Entry, Inode, InodeKind, Name, Quota, Snapshot, SnapshotHold, Time,
@@ -77,6 +77,7 @@ pub use firefly_proto::meta::{SnapshotRule, SnapshotSchedule};
 pub use firefly_proto::scheduler::Pin;
 pub use fs::{Fs3, Page, ROOT, symlink_target};
 pub use fs3_chunks::batch::Placement;
+pub use fs3_chunks::waits::Wait;
 pub use fs3_chunks::{COPY_DEADLINE, ChunkClient, ClientOptions, ClientStats, FsError, RemovedFiles};
 pub use fs3_chunks::{attempt, routing, transport};
 pub use handover::{ClientState, FileState, Quiesced, Successor};

@@ -123,6 +123,11 @@ impl Shared {
         })
     }
 
+    /// Waits until the client is active, up to its timeout.
+    pub(crate) async fn wait_active(&self) -> Result<(), FsError> {
+        self.leases.wait_active(|| self.stats.waits.timeout()).await
+    }
+
     /// The file, if some handle of this client has it open.
     pub(crate) fn find(&self, id: u64) -> Option<Arc<OpenInode>> {
         lock(&self.open).get(&id)?.upgrade()
@@ -226,11 +231,12 @@ impl Shared {
             shared.meta.delegations.fence().prune();
             for inode in shared.all_open() {
                 inode.state().blocks.expire();
-                if inode.has_dirty() {
+                if inode.has_dirty() && !inode.has_periodic_flush.swap(true, Ordering::AcqRel) {
                     shared.runtime.spawn(async move {
                         if let Err(error) = inode.flush().await {
                             tracing::warn!(inode = inode.id, %error, "cannot commit the file size; retrying");
                         }
+                        inode.has_periodic_flush.store(false, Ordering::Release);
                     });
                 }
             }

@@ -1,10 +1,10 @@
 //! The poll loop. It passes renewals, recalls, expiries and failovers on to each mechanism.
 
+use crate::FsError;
 use crate::lease::Lease;
 use crate::lease::poll::{PendingAcks, poll};
 use crate::parallel::all;
 use crate::shared::Shared;
-use crate::{FsError, clock};
 use firefly_proto::meta::{QuotaRecall, Recall, WatchReply, WatchRequest};
 use firefly_types::{Backoff, ErrorKind};
 use futures::FutureExt;
@@ -15,10 +15,10 @@ use tokio_util::sync::CancellationToken;
 
 /// Polls the metadata server once, so that the client is active from the start. Returns the server's instance.
 pub(crate) async fn begin(shared: &Shared) -> Result<u64, FsError> {
-    let (connection, sent) = (&shared.meta.connection, clock::now());
+    let connection = &shared.meta.connection;
     if shared.options.leases {
         match poll(connection, WatchRequest::default()).await {
-            Ok(reply) => {
+            Ok((sent, reply)) => {
                 apply_limits(shared, &reply);
                 shared.meta.cache.renew(sent, &reply);
                 shared.leases.renew(sent, &reply);
@@ -53,14 +53,13 @@ pub(crate) async fn run(shared: Weak<Shared>, mut instance: u64, stop: Cancellat
     });
     let (mut failures, mut received, mut is_writing) = (0, instance, false);
     loop {
-        let sent = clock::now();
         let request = WatchRequest { instance, received, is_writing, ..Default::default() };
         let reply = tokio::select! {
             reply = poll(&meta.connection, request) => reply,
             () = stop.cancelled() => return,
         };
         let Some(shared) = shared.upgrade() else { return };
-        let reply = match reply {
+        let (sent, reply) = match reply {
             Ok(reply) => reply,
             Err(FsError::Remote { error, .. }) if error.kind == ErrorKind::PermissionDenied => {
                 shared.session.revoke(error.clone());

@@ -203,5 +203,6 @@ impl Core {
 pub(crate) fn connect(core: &Arc<Core>) {
     // The mount outlives its programs, so it can commit their changes after they have exited.
     core.fs.defer_changes();
+    core.fs.set_timeout(core.options.timeout.unwrap_or(Duration::MAX));
     core.fs.set_cache(Arc::new(KernelCache(Arc::downgrade(core))));
 }

@@ -15,6 +15,7 @@ use crate::locations::Locations;
 use crate::locks::FileLocks;
 use crate::mappings::Mappings;
 use crate::mount::MountOptions;
+use crate::outage::{MAX_WAITING_WRITES, not_fenced, unless_cancelled, when_connected};
 use crate::read_queue::{MAX_BATCHED_READ_BYTES, QueuedRead, Start};
 use crate::rename_race::RenameRaces;
 use crate::resizes::Resizes;
@@ -29,8 +30,10 @@ use futures::future::BoxFuture;
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
+use tokio::sync::Semaphore;
 
 /// Largest read or write, bytes: what this kernel's limit of pages per request allows, and one
 /// read-ahead block.
@@ -62,6 +65,7 @@ pub(crate) struct Core {
     runtime: tokio::runtime::Handle,
     notifier: OnceLock<Notifier>,
     running: AtomicUsize,
+    waiting_writes: Arc<Semaphore>,
     changes: AtomicU64,
     maps_direct: AtomicBool,
     has_lists: AtomicBool,
@@ -93,6 +97,7 @@ impl Core {
             runtime,
             notifier: OnceLock::new(),
             running: AtomicUsize::new(0),
+            waiting_writes: Arc::new(Semaphore::new(MAX_WAITING_WRITES)),
             changes: AtomicU64::new(0),
             maps_direct: AtomicBool::new(false),
             has_lists: AtomicBool::new(false),
@@ -180,6 +185,29 @@ impl Core {
     /// has to wake up for it.
     pub(crate) fn run_here(self: &Arc<Self>, operation: impl Future<Output = ()> + Send + 'static) {
         fs3_client::spawn_eagerly(&self.runtime, Box::pin(self.counted(Box::pin(operation))));
+    }
+
+    /// As [`Core::run_here`], for a request that needs the cluster. During an [outage](crate::outage), it starts later.
+    pub(crate) fn serve(
+        self: &Arc<Self>,
+        request: &Request,
+        operation: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let mut operation: BoxFuture<'static, ()> = Box::pin(operation);
+        if !self.fs.is_connected() {
+            operation = Box::pin(when_connected(self.fs.clone(), request.clone(), None, operation));
+        }
+        fs3_client::spawn_eagerly(&self.runtime, Box::pin(self.counted(operation)));
+    }
+
+    /// As [`Core::serve`], on the runtime, for a request that writes or syncs data.
+    fn serve_write(
+        self: &Arc<Self>,
+        request: &Request,
+        operation: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let limit = Some(self.waiting_writes.clone());
+        self.run(when_connected(self.fs.clone(), request.clone(), limit, Box::pin(operation)));
     }
 
     pub(crate) fn notifier(&self) -> Option<&Notifier> {
@@ -334,12 +362,12 @@ impl Core {
         let dir = |fh: FileHandle| self.dirs.get(fh.0).ok_or(Errno::EBADF);
         let make = |core: Arc<Self>, name, umask, node| {
             let (caller, name, reply) = (caller.with_umask(umask), owned(name), ReplyEntry::to(request));
-            self.run_here(async move { core.make(caller, id, &name, node, reply).await });
+            self.serve(request, async move { core.make(caller, id, &name, node, reply).await });
         };
         match operation {
             Operation::Lookup { name } => {
                 let (name, reply) = (owned(name), ReplyEntry::to(request));
-                self.run_here(async move { core.lookup(caller.thread(), id, &name, reply).await });
+                self.serve(request, async move { core.lookup(caller.thread(), id, &name, reply).await });
             }
             Operation::Forget { lookups } => self.forget(request.node(), lookups),
             Operation::BatchForget { nodes } => {
@@ -347,19 +375,29 @@ impl Core {
             }
             Operation::GetAttr { fh } => {
                 let reply = ReplyAttr::to(request);
-                self.run_here(async move { core.getattr(caller, id, fh.map(|fh| fh.0), reply).await });
+                self.serve(request, async move { core.getattr(caller, id, fh.map(|fh| fh.0), reply).await });
             }
             Operation::SetAttr(change) => {
+                let unfenced = change.size.and(change.fh).and_then(|fh| self.files.get(fh.0)).map(not_fenced);
                 let (change, reply) = (self.attribute_change(request, change), ReplyAttr::to(request));
-                self.run_here(async move { core.setattr(caller, id, change, reply).await });
+                self.serve(request, async move {
+                    if let Some(unfenced) = unfenced
+                        && let Err(errno) = unfenced.await
+                    {
+                        return reply.error(errno);
+                    }
+                    core.setattr(caller, id, change, reply).await;
+                });
             }
             Operation::Access { rights } => {
                 let reply = ReplyEmpty::to(request);
-                self.run_here(async move { answer_open(core.check_access(caller, id, rights).await, reply) });
+                self.serve(request, async move {
+                    answer_open(core.check_access(caller, id, rights).await, reply)
+                });
             }
             Operation::ReadLink => {
                 let reply = ReplyData::to(request);
-                self.run_here(async move { core.readlink(id, reply).await });
+                self.serve(request, async move { core.readlink(id, reply).await });
             }
             Operation::SymLink { name, target } => {
                 make(
@@ -380,30 +418,30 @@ impl Core {
             Operation::Unlink { name } | Operation::RmDir { name } => {
                 let is_directory = matches!(operation, Operation::RmDir { .. });
                 let (name, reply) = (owned(name), ReplyEmpty::to(request));
-                self.run_here(async move { core.unlink(caller, id, &name, is_directory, reply).await });
+                self.serve(request, async move { core.unlink(caller, id, &name, is_directory, reply).await });
             }
             Operation::Rename { name, parent, newname, flags } => {
                 let (from, to, reply) = (owned(name), owned(newname), ReplyEmpty::to(request));
-                self.run_here(async move {
+                self.serve(request, async move {
                     core.rename(caller, (id, &from), (parent.0, &to), flags.bits(), reply).await;
                 });
             }
             Operation::Link { node, name } => {
                 let (name, reply) = (owned(name), ReplyEntry::to(request));
-                self.run_here(async move { core.link(caller, node.0, id, &name, reply).await });
+                self.serve(request, async move { core.link(caller, node.0, id, &name, reply).await });
             }
             Operation::Open { flags } => {
                 let reply = ReplyOpen::to(self.clone(), request, false);
-                self.run_here(async move { core.open(caller, id, flags.0, reply).await });
+                self.serve(request, async move { core.open(caller, id, flags.0, reply).await });
             }
             Operation::Create { name, mode, umask, flags } => {
                 let (caller, name) = (caller.with_umask(umask), owned(name));
                 let reply = ReplyOpen::to(self.clone(), request, false);
-                self.run_here(
-                    async move { core.create(caller, id, &name, mode & 0o7777, flags.0, reply).await },
-                );
+                self.serve(request, async move {
+                    core.create(caller, id, &name, mode & 0o7777, flags.0, reply).await
+                });
             }
-            Operation::Read(read) => self.start_read(id, file(read.fh)?, read, ReplyData::to(request)),
+            Operation::Read(read) => self.start_read(request.clone(), id, file(read.fh)?, read),
             Operation::Write(write) => self.start_write(request, write.map(Source::Borrowed)),
             Operation::Flush { fh, owner } => {
                 let (file, reply) = (file(fh)?, ReplyEmpty::to(request));
@@ -415,22 +453,22 @@ impl Core {
             }
             Operation::FSync { fh, datasync } => {
                 let (file, reply) = (file(fh)?, ReplyEmpty::to(request));
-                self.run(async move {
+                self.serve_write(request, async move {
                     let synced = if datasync { file.fdatasync().await } else { file.fsync().await };
                     answer_open(synced, reply);
                 });
             }
             Operation::OpenDir => {
                 let reply = ReplyOpen::to(self.clone(), request, true);
-                self.run_here(async move { core.opendir(caller, id, reply).await });
+                self.serve(request, async move { core.opendir(caller, id, reply).await });
             }
             Operation::ReadDir(ReadDir { fh, offset, size }) => {
                 let (dir, reply) = (dir(fh)?, ReplyDirectory::to(request, size));
-                self.run_here(async move { core.readdir(&dir, offset, reply).await });
+                self.serve(request, async move { core.readdir(&dir, offset, reply).await });
             }
             Operation::ReadDirPlus(ReadDir { fh, offset, size }) => {
                 let (dir, reply) = (dir(fh)?, ReplyDirectoryPlus::to(request, size));
-                self.run_here(async move { core.readdirplus(&dir, offset, reply).await });
+                self.serve(request, async move { core.readdirplus(&dir, offset, reply).await });
             }
             Operation::ReleaseDir(fh) => {
                 self.dirs.remove(fh.0);
@@ -438,15 +476,20 @@ impl Core {
             }
             Operation::FSyncDir => {
                 let reply = ReplyEmpty::to(request);
-                self.run(async move { answer_open(core.fs.sync_directories().await, reply) });
+                self.serve_write(
+                    request,
+                    async move { answer_open(core.fs.sync_directories().await, reply) },
+                );
             }
             Operation::StatFs => {
                 let reply = ReplyStatfs::to(request);
-                self.run(async move { core.statfs(id, reply).await });
+                self.serve(request, async move { core.statfs(id, reply).await });
             }
             Operation::SetXAttr { name, value, flags } => {
                 let (name, value, reply) = (owned(name), value.to_vec(), ReplyEmpty::to(request));
-                self.run(async move { core.setxattr(caller, id, &name, &value, flags as u32, reply).await });
+                self.serve(request, async move {
+                    core.setxattr(caller, id, &name, &value, flags as u32, reply).await
+                });
             }
             // The kernel asks before many writes and permission checks, so this must not need the server.
             Operation::GetXAttr { name, .. } if self.has_no_xattr(id, name.as_bytes()) => {
@@ -454,19 +497,21 @@ impl Core {
             }
             Operation::GetXAttr { name, size } => {
                 let (name, reply) = (owned(name), ReplyXattr::to(request));
-                self.run(async move { core.getxattr(caller, id, &name, size, reply).await });
+                let is_local = crate::names::is_mount_xattr(id, &name);
+                let get = async move { core.getxattr(caller, id, &name, size, reply).await };
+                if is_local { self.run(get) } else { self.serve(request, get) }
             }
             Operation::ListXAttr { size } => {
                 let reply = ReplyXattr::to(request);
-                self.run(async move { core.listxattr(caller, id, size, reply).await });
+                self.serve(request, async move { core.listxattr(caller, id, size, reply).await });
             }
             Operation::RemoveXAttr { name } => {
                 let (name, reply) = (owned(name), ReplyEmpty::to(request));
-                self.run(async move { core.removexattr(caller, id, &name, reply).await });
+                self.serve(request, async move { core.removexattr(caller, id, &name, reply).await });
             }
             Operation::GetLk(lock) => {
                 let reply = ReplyGetLk::to(request);
-                self.run(async move { core.getlk(ino, lock, reply).await });
+                self.serve(request, async move { core.getlk(ino, lock, reply).await });
             }
             Operation::SetLk { fh, lock, wait } => {
                 let (reply, request) = (ReplySetLk::to(request), request.clone());
@@ -474,23 +519,32 @@ impl Core {
             }
             Operation::FAllocate { fh, offset, length, mode } => {
                 let (file, reply) = (file(fh)?, ReplyEmpty::to(request));
-                self.run(async move { core.fallocate(caller, id, &file, offset, length, mode, reply).await });
+                let unfenced = not_fenced(file.clone());
+                self.serve_write(request, async move {
+                    match unfenced.await {
+                        Ok(()) => core.fallocate(caller, id, &file, offset, length, mode, reply).await,
+                        Err(errno) => reply.error(errno),
+                    }
+                });
             }
             Operation::Lseek { fh, offset, whence } => {
                 let (file, reply) = (file(fh)?, ReplyLseek::to(request));
-                self.run(async move { crate::io::lseek(&file, offset, whence, reply).await });
+                self.serve(request, async move { crate::io::lseek(&file, offset, whence, reply).await });
             }
             Operation::CopyFileRange(range) => {
                 let (from, to) = (file(range.from)?, file(range.to)?);
                 if range.offset != range.offset_to || range.ino.unalias().is_some() {
                     return Err(Errno::EOPNOTSUPP);
                 }
-                let reply = ReplyWrite::to(request);
-                self.run(async move {
+                let (reply, unfenced) = (ReplyWrite::to(request), not_fenced(to.clone()));
+                self.serve_write(request, async move {
                     if !core.locks_are_valid(range.ino.0, range.to.0).await {
                         return reply.error(Errno::EIO);
                     }
-                    core.copy_range(&from, &to, range, reply).await;
+                    match unfenced.await {
+                        Ok(()) => core.copy_range(&from, &to, range, reply).await,
+                        Err(errno) => reply.error(errno),
+                    }
                 });
             }
             Operation::IoCtl(IoCtl { fh, command, data }) => {
@@ -541,7 +595,8 @@ impl Core {
     }
 
     /// Starts the read on this thread, unless it joins a batch.
-    fn start_read(self: &Arc<Self>, id: u64, file: Arc<Opened>, read: Read, reply: ReplyData) {
+    fn start_read(self: &Arc<Self>, request: Request, id: u64, file: Arc<Opened>, read: Read) {
+        let reply = ReplyData::to(&request);
         let (core, Read { fh, offset, size, flags, fills_page_cache }) = (self.clone(), read);
         if fills_page_cache {
             self.mappings.record_page_read(id);
@@ -553,12 +608,12 @@ impl Core {
                 if !core.locks_are_valid(id, fh.0).await {
                     return reply.error(Errno::EIO);
                 }
-                core.read(&file, offset, size, direct, reply).await;
+                unless_cancelled(&request, pin!(core.read(&file, offset, size, direct, reply))).await;
             });
         }
         match file.reads.add(QueuedRead { offset, size, reply }) {
             Start::Single(QueuedRead { reply, .. }) => self.run_here(async move {
-                core.read(&file, offset, size, direct, reply).await;
+                unless_cancelled(&request, pin!(core.read(&file, offset, size, direct, reply))).await;
                 file.reads.end();
             }),
             Start::Batch => self.run(async move { file.reads.read_batch(&core.fs, &file).await }),
@@ -601,9 +656,16 @@ impl Core {
                 (self.clone(), None, borrowed.to_vec())
             }
         };
-        self.run(async move {
+        // An append overwrites nothing.
+        let unfenced = offset.map(|_| not_fenced(file.clone()));
+        self.serve_write(request, async move {
             if !core.locks_are_valid(id, fh.0).await {
                 return reply.error(Errno::EIO);
+            }
+            if let Some(unfenced) = unfenced
+                && let Err(errno) = unfenced.await
+            {
+                return reply.error(errno);
             }
             let data = buffer.map_or(Source::Borrowed(&copy), Source::Owned);
             core.write_data(caller, id, &file, offset, data, durability, kill, reply).await;

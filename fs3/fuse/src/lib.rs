@@ -9,8 +9,8 @@
 //!   the file is read again.
 //! * The kernel's page cache is kept across opens only while the file's version is the same, and
 //!   never holds dirty data (write-back is off) except for shared mappings.
-//! * A program that is killed while it waits for the mount ends at once, whatever the cluster does;
-//!   other signals wait for the answer.
+//! * A program that is killed while it waits for the mount ends at once, whatever the cluster does.
+//!   Otherwise, requests wait until the cluster returns (`outage`).
 //! * Locks (flock, fcntl) of files are the meta server's and hold on all mounts. Those of directories are
 //!   the kernel's own.
 //! * Programs can read and write through memory that they share with the mount, without a system call for each (`rings`).
@@ -35,6 +35,7 @@ mod mappings;
 mod metrics;
 mod mount;
 mod names;
+mod outage;
 mod page_cache;
 mod read_queue;
 mod rename_race;

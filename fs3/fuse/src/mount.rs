@@ -27,6 +27,8 @@ pub struct MountOptions {
     pub relatime: bool,
     /// `close` does not wait until the file is durable, as on a local disk. Default no.
     pub relaxed_close: bool,
+    /// How long a call waits for an unavailable cluster before it fails. Default: no limit.
+    pub timeout: Option<Duration>,
     /// Let users other than root in; their rights are checked. Default yes.
     pub allow_other: bool,
     /// Honour set-user-id bits and device nodes. Default no, as for every mount that other
@@ -52,6 +54,7 @@ impl Default for MountOptions {
             no_exec: false,
             relatime: false,
             relaxed_close: false,
+            timeout: None,
             allow_other: true,
             suid_and_devices: false,
             replaces: false,

@@ -11,6 +11,7 @@ use crate::batch_split::split;
 use crate::fs::Core;
 use crate::handles::Opened;
 use crate::kernel::{Errno, Notifier, RING_READ, RING_WRITE};
+use crate::outage::not_fenced;
 use crate::read_queue::MAX_BATCHED_READ_BYTES;
 use firefly_metrics::Call;
 use firefly_types::costs::{self, Cost};
@@ -162,6 +163,15 @@ impl Ring {
         self.shared.layout().data().len() as u64
     }
 
+    fn max_cost(&self) -> u64 {
+        self.bytes() + u64::from(self.shared.layout().entries()) * REQUEST_OVERHEAD_BYTES
+    }
+
+    /// Waits until no request is in flight.
+    pub(crate) async fn drained(&self) {
+        drop(self.budget.acquire_many(self.max_cost() as u32).await);
+    }
+
     /// Registers an open file. Occasionally prunes the others with `is_open`.
     pub(crate) fn admit(&self, file: u64, is_open: impl Fn(u64) -> bool) {
         let mut files = lock(&self.files);
@@ -174,7 +184,7 @@ impl Ring {
     /// Serves submissions until the program exits or closes the ring.
     pub(crate) async fn serve(self: &Arc<Self>, core: &Arc<Core>) {
         let entries = self.shared.layout().entries();
-        let max_cost = self.bytes() + u64::from(entries) * REQUEST_OVERHEAD_BYTES;
+        let max_cost = self.max_cost();
         let (mut taken, mut previous) = (0_u32, None);
         loop {
             let new = self.shared.submitted().wrapping_sub(taken);
@@ -350,8 +360,8 @@ impl Ring {
     async fn write(&self, core: &Core, request: &CheckedRequest) -> Completion {
         let CheckedRequest { file, submission } = request;
         let &Submission { offset, buffer_offset, length, .. } = submission;
-        let id = file.inode_id();
-        if !core.locks_are_valid(id, submission.file).await {
+        let (id, unfenced) = (file.inode_id(), not_fenced(file.clone()));
+        if !core.locks_are_valid(id, submission.file).await || (!file.appends && unfenced.await.is_err()) {
             return completion(submission, Err(Errno::EIO));
         }
         let data = self.memory.payload(buffer_offset as usize..(buffer_offset + length) as usize);

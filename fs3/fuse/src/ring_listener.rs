@@ -245,6 +245,8 @@ async fn serve(core: Arc<Core>, stream: net::UnixStream, limits: Limits) {
         return tracing::debug!(%error, "the program disconnected before its ring was set up");
     }
     CallingThread(peer.pid().unwrap_or(0) as u32).run(ring.serve(&core)).await;
+    // Requests that wait for the cluster keep the memory, so it still counts towards the limits.
+    ring.drained().await;
 }
 
 /// Unregisters a ring when dropped.

@@ -82,11 +82,11 @@ impl Core {
         match *operation {
             Operation::Lookup { name } => {
                 let (name, reply) = (name.as_bytes().to_vec(), ReplyEntry::to(request));
-                self.run_here(async move { core.snapshot_lookup(node, target, &name, reply).await });
+                self.serve(request, async move { core.snapshot_lookup(node, target, &name, reply).await });
             }
             Operation::GetAttr { .. } => {
                 let (asked, reply) = (self.fs.asking(), ReplyAttr::to(request));
-                self.run_here(async move {
+                self.serve(request, async move {
                     match core.snapshot_inode(target).await {
                         Ok(inode) => reply.attr(&core.snapshot_ttls(&inode, asked).0, &attr(&inode)),
                         Err(error) => reply.error(inode_errno(&error)),
@@ -95,7 +95,7 @@ impl Core {
             }
             Operation::ReadLink => {
                 let reply = ReplyData::to(request);
-                self.run_here(async move {
+                self.serve(request, async move {
                     match core.snapshot_inode(target).await {
                         Ok(inode) => reply.data(fs3_client::symlink_target(&inode)),
                         Err(error) => reply.error(inode_errno(&error)),
@@ -104,17 +104,20 @@ impl Core {
             }
             Operation::Open { flags } => {
                 let (caller, reply) = (Caller::of(request), ReplyOpen::to(self.clone(), request, false));
-                self.run_here(async move { core.snapshot_open(caller, target, flags.0, reply).await });
+                self.serve(request, async move { core.snapshot_open(caller, target, flags.0, reply).await });
             }
             Operation::ReadDir(ReadDir { fh, offset, size }) => {
                 let (dir, reply) = (dir(fh)?, ReplyDirectory::to(request, size));
-                self.run_here(async move { core.snapshot_readdir(node, target, &dir, offset, reply).await });
+                self.serve(
+                    request,
+                    async move { core.snapshot_readdir(node, target, &dir, offset, reply).await },
+                );
             }
             Operation::ReadDirPlus(ReadDir { fh, offset, size }) => {
                 let (dir, reply) = (dir(fh)?, ReplyDirectoryPlus::to(request, size));
-                self.run_here(
-                    async move { core.snapshot_readdirplus(node, target, &dir, offset, reply).await },
-                );
+                self.serve(request, async move {
+                    core.snapshot_readdirplus(node, target, &dir, offset, reply).await
+                });
             }
             Operation::GetXAttr { name, .. }
                 if is_listing(target.inode) || self.has_no_xattr(target.inode, name.as_bytes()) =>
@@ -124,9 +127,9 @@ impl Core {
             Operation::GetXAttr { name, size } => {
                 let (caller, name) = (Caller::of(request), name.as_bytes().to_vec());
                 let reply = ReplyXattr::to(request);
-                self.run_here(
-                    async move { core.snapshot_getxattr(caller, target, &name, size, reply).await },
-                );
+                self.serve(request, async move {
+                    core.snapshot_getxattr(caller, target, &name, size, reply).await
+                });
             }
             _ => return Ok(Some(INodeNo(target.inode))),
         }

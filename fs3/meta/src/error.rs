@@ -245,7 +245,9 @@ impl MetaError {
             Self::Unavailable(_) | Self::Recalling | Self::Tail(_) | Self::Small(_) | Self::Shared(..) => {
                 ErrorKind::Unavailable
             }
-            Self::NoCopy(_, error) if error.kind == ErrorKind::NoSpace => ErrorKind::NoSpace,
+            Self::NoCopy(_, error) if matches!(error.kind, ErrorKind::NoSpace | ErrorKind::Corrupt) => {
+                error.kind
+            }
             Self::NoCopy(..) => ErrorKind::Unavailable,
             Self::Conflict => ErrorKind::Conflict,
             Self::Corrupt { .. } => ErrorKind::Corrupt,

@@ -16,7 +16,7 @@ pub mod users;
 pub use firefly_mountinfo::MountEntry;
 pub use fstab::mounts_at_boot;
 pub use mount::{
-    How, MountProcess, MountStats, Operation, Unmounted, commit, is_mounted, mount_process, mounts, place,
-    stats, unmount, unmount_all,
+    How, MountProcess, MountStats, Operation, Unmounted, Waiting, commit, is_mounted, mount_process, mounts,
+    place, stats, unmount, unmount_all,
 };
 pub use serve::{serve_mount, start_mount, state_and_program};

@@ -11,6 +11,7 @@ use firefly_types::ByteSize;
 use serde::{Deserialize, Serialize};
 use std::ffi::CString;
 use std::fs;
+use std::num::NonZeroU32;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -36,6 +37,9 @@ pub struct How {
     /// Memory for cached attributes, directory listings and small files [default: 128MiB]
     #[arg(long, value_name = "SIZE")]
     pub metadata_cache: Option<ByteSize>,
+    /// Fail a call after it has waited this long for an unavailable cluster [default: wait without a limit]
+    #[arg(long, value_name = "SECONDS")]
+    pub timeout: Option<NonZeroU32>,
     /// No effect: mounts of 0.3.0 could receive FUSE requests through io_uring
     #[arg(long, hide = true)]
     pub io_uring: bool,
@@ -84,9 +88,12 @@ impl How {
             *is_set = line.split(|byte| *byte == 0).any(|word| word == flag.as_bytes());
         }
         // The value follows the flag after `=` or as the next argument.
-        let mut words =
-            line.split(|byte| matches!(byte, 0 | b'=')).skip_while(|word| *word != b"--metadata-cache");
-        how.metadata_cache = words.nth(1).and_then(|size| str::from_utf8(size).ok()?.parse().ok());
+        let value = |flag: &[u8]| {
+            let mut words = line.split(|byte| matches!(byte, 0 | b'=')).skip_while(|word| *word != flag);
+            str::from_utf8(words.nth(1)?).ok()
+        };
+        how.metadata_cache = value(b"--metadata-cache").and_then(|size| size.parse().ok());
+        how.timeout = value(b"--timeout").and_then(|seconds| seconds.parse().ok());
         Ok(how)
     }
 }
@@ -118,6 +125,7 @@ pub(crate) fn mount_command(
         .arg(mountpoint);
     command.args(how.flags().into_iter().filter(|(_, is_set)| **is_set).map(|(flag, _)| flag));
     command.args(how.metadata_cache.map(|size| format!("--metadata-cache={}", size.0)));
+    command.args(how.timeout.map(|seconds| format!("--timeout={seconds}")));
     Ok((command, log))
 }
 
@@ -283,6 +291,16 @@ pub struct MountStats {
     pub io_uring: bool,
     /// What programs asked for.
     pub operations: Vec<Operation>,
+    /// The call that has waited longest for the cluster, if any is waiting.
+    pub waiting: Option<Waiting>,
+}
+
+/// A call that waits for the cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Waiting {
+    pub seconds: u64,
+    /// The operation and its last failure.
+    pub reason: String,
 }
 
 /// What programs asked for of one kind.
@@ -302,12 +320,16 @@ pub struct Operation {
 }
 
 /// Name of the extended attribute on a mount's root that holds its counters as JSON.
-const STATS_XATTR: &str = "user.firefly.stats";
+const STATS_XATTR: &str = "system.firefly.stats";
+
+/// The only name up to 0.4.0. Reading it waits for the cluster.
+const OLD_STATS_XATTR: &str = "user.firefly.stats";
 
 /// Reads the counters of the mount at `mountpoint`.
 pub fn stats(mountpoint: &Path) -> Result<MountStats> {
     let mut value = vec![0u8; 64 << 10];
-    let length = rustix::fs::getxattr(mountpoint, STATS_XATTR, &mut value).with_context(|| {
+    let mut read = |name| rustix::fs::getxattr(mountpoint, name, &mut value);
+    let length = read(STATS_XATTR).or_else(|_| read(OLD_STATS_XATTR)).with_context(|| {
         format!("cannot read the statistics of {}: is it an fs3 mount?", mountpoint.display())
     })?;
     serde_json::from_slice(&value[..length]).context("the mount returned malformed statistics")

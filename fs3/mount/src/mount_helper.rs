@@ -56,6 +56,12 @@ impl Request {
                                 let invalid = |error| Usage(format!("metadata_cache={size}: {error}"));
                                 how.metadata_cache = Some(size.parse().map_err(invalid)?);
                             }
+                            ("hard", _) => how.timeout = None,
+                            ("timeout", seconds) => {
+                                let invalid =
+                                    |_| Usage(format!("timeout={seconds}: not a positive number of seconds"));
+                                how.timeout = Some(seconds.parse().map_err(invalid)?);
+                            }
                             ("io_uring", _) => (how.io_uring, how.no_io_uring) = (true, false),
                             ("no_io_uring", _) => (how.io_uring, how.no_io_uring) = (false, true),
                             ("retry", minutes) => {
@@ -71,7 +77,7 @@ impl Request {
                             (other, _) => {
                                 return Err(Usage(format!(
                                     "unknown fs3 mount option {other:?}; supported options are ro, noexec, \
-                                     relatime, relaxed_close, metadata_cache=SIZE and retry=MINUTES"
+                                     relatime, relaxed_close, metadata_cache=SIZE, timeout=SECONDS and retry=MINUTES"
                                 )));
                             }
                         }
@@ -166,6 +172,13 @@ mod tests {
         let metadata_cache = Some(firefly_types::ByteSize(1 << 30));
         let expected = How { relaxed_close: true, io_uring: true, metadata_cache, ..How::default() };
         assert_eq!(request.unwrap().unwrap().how, expected);
+        let timeout = |option| {
+            called(&format!("mount.fs3 /etc/firefly /data -o {option}"))
+                .unwrap()
+                .map(|request| request.how.timeout.map(u32::from))
+        };
+        assert_eq!([timeout("timeout=30"), timeout("hard")], [Ok(Some(30)), Ok(None)]);
+        assert!(timeout("timeout=0").unwrap_err().contains("timeout=0"));
         let error = called("mount.fs3 /etc/firefly /data -o metadata_cache=lots").unwrap().unwrap_err();
         assert!(error.contains("metadata_cache=lots"), "{error}");
         for invalid in ["mount.fs3 /data", "mount.fs3 a b -o quota", "mount.fs3 a b -o retry=x"] {

@@ -92,6 +92,7 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
         no_exec,
         relatime,
         relaxed_close,
+        timeout: how.timeout.map(|seconds| Duration::from_secs(seconds.get().into())),
         replaces,
         ..Default::default()
     };

@@ -40,6 +40,17 @@ fn job_pins(context: &Context) -> anyhow::Result<Option<Vec<Pin>>> {
     text.map(|text| serde_json::from_str(&text)).transpose().context(Pin::VARIABLE)
 }
 
+/// The timeout of calls that the environment asks for.
+fn requested_timeout() -> anyhow::Result<Option<Duration>> {
+    let Some(text) = std::env::var("FIREFLY_FS_TIMEOUT").ok().filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    let seconds = text.trim().parse().ok().with_context(|| {
+        format!("FIREFLY_FS_TIMEOUT is {text:?}: set it to a whole number of seconds, or to 0 for no limit")
+    })?;
+    Ok(Some(if seconds == 0 { Duration::MAX } else { Duration::from_secs(seconds) }))
+}
+
 impl Vfs {
     /// Connects to the cluster that the state directory describes. With `None`, it finds the directory as `ff` does.
     /// `name` identifies the program in the servers' logs.
@@ -73,8 +84,9 @@ impl Vfs {
             network =
                 transport::over(Client::with_options(options.identity.clone(), settings), network.manager());
         }
-        let pins = job_pins(&context)?;
+        let (pins, timeout) = (job_pins(&context)?, requested_timeout()?);
         let client = Fs3::connect_through(network, options).await?;
+        timeout.into_iter().for_each(|timeout| client.set_timeout(timeout));
         pins.into_iter().for_each(|pins| client.set_pins(pins));
         Ok((context, Self::new(client, process_credentials()?)))
     }

@@ -6,7 +6,7 @@ use firefly_console::table::table;
 use firefly_context::{Global, StateDir};
 use firefly_types::ByteSize;
 use fs3_mount::remount::{self, Takeover};
-use fs3_mount::{MountEntry, place, state_and_program, users};
+use fs3_mount::{MountEntry, Waiting, place, state_and_program, users};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -96,7 +96,7 @@ pub(super) fn stats(only: Option<&Path>, global: &Global) -> Result<()> {
         return Ok(());
     }
     let mut out = table(&["MOUNT", "READ", "WRITTEN", "RETRIES", "LONGEST PAUSE", "TRANSPORT"]);
-    for (dir, s) in found {
+    for (dir, s) in &found {
         out.add_row([
             dir.display().to_string(),
             ByteSize(s.bytes_read).to_string(),
@@ -107,5 +107,10 @@ pub(super) fn stats(only: Option<&Path>, global: &Global) -> Result<()> {
         ]);
     }
     println!("{out}");
+    for (dir, stats) in found {
+        if let Some(Waiting { seconds, reason }) = stats.waiting {
+            println!("{} has waited {seconds} s for the cluster: {reason}", dir.display());
+        }
+    }
     Ok(())
 }

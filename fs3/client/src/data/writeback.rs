@@ -192,7 +192,7 @@ impl OpenInode {
         let leases = &self.shared.leases;
         self.pass_barrier().await?;
         loop {
-            leases.wait_active().await?;
+            self.shared.wait_active().await?;
             {
                 let state = self.state();
                 // The file was cloned meanwhile. A clone waits for writes in flight, unless this
@@ -287,7 +287,7 @@ impl OpenInode {
         FsError::invalid(
             ErrorKind::Internal,
             format!(
-                "buffered writes to inode {} were lost: another node changed the file while this \
+                "unsynced writes to inode {} were lost: another node changed the file while this \
                  client was unreachable",
                 self.id
             ),
@@ -422,6 +422,8 @@ impl OpenInode {
         data: &Source<'_>,
         from: usize,
     ) -> Result<PieceWrite, FsError> {
+        // Before any wait, so that a fence in the meantime voids this write.
+        let truncate_epoch = self.state().truncate_epoch;
         // Older buffered bytes of this chunk must not overwrite these later.
         self.flush_chunk(piece.index).await;
         let io = &self.shared.io;
@@ -434,11 +436,7 @@ impl OpenInode {
         self.order_write(&mut state)?;
         state.forget_blocks(piece);
         state.reads.note_write(piece.file_offset, piece.file_offset + u64::from(piece.len));
-        Ok(PieceWrite {
-            update: state.update_of(UpdateKind::Write, piece),
-            payload,
-            truncate_epoch: state.truncate_epoch,
-        })
+        Ok(PieceWrite { update: state.update_of(UpdateKind::Write, piece), payload, truncate_epoch })
     }
 
     async fn send_piece(&self, piece: &Piece, write: PieceWrite) -> Result<(), FsError> {

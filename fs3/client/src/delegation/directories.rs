@@ -3,12 +3,12 @@
 use super::Delegations;
 use super::fence::Fenced;
 use crate::cache::MetaCache;
-use crate::clock;
 use crate::lease::Leases;
 use crate::snapshot::is_read_only;
+use crate::{FsError, clock};
 use firefly_proto::meta::{HoldNamesReply, HoldNamesRequest};
 use firefly_proto::methods::meta as method;
-use firefly_types::Nanos;
+use firefly_types::{ErrorKind, Nanos};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -252,10 +252,13 @@ impl Delegations {
         }
         let request =
             |caller| HoldNamesRequest { caller: Some(caller), inode_id: id, prefetch: prefetch.clone() };
-        let reply = self
-            .connection
-            .change::<_, HoldNamesReply>("acquiring a directory delegation", method::HOLD_NAMES, request)
-            .await;
+        let what = "acquiring a directory delegation";
+        let reply = tokio::select! {
+            biased;
+            // After an outage, a retry could overtake those changes.
+            () = self.leases.expired() => Err(FsError::invalid(ErrorKind::Timeout, "the metadata server does not respond")),
+            reply = self.connection.change::<_, HoldNamesReply>(what, method::HOLD_NAMES, request) => reply,
+        };
         if reply.is_ok() && !self.cache.has_listing(id) {
             self.prefetch_page(id, &[]).await;
         }

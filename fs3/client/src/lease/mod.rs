@@ -23,12 +23,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// How long a recall is remembered. No request takes longer.
+/// How long a recall is remembered. The reply to an older request carries no lease.
 const RECALL_RETENTION: Duration = Duration::from_secs(120);
-
-/// How long a read or write waits for an expired client to become active. It matches a call with
-/// its retries.
-const RENEWAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A cache on top of this client, such as the kernel's above a mount.
 pub trait Cache: Send + Sync + 'static {
@@ -62,6 +58,8 @@ struct RecallLog {
     count: u64,
     /// The recall count at the last failover. Replies to earlier requests carry no lease.
     all: u64,
+    /// The newest recall that is no longer in `inodes`.
+    forgotten: u64,
     /// The number and time of each inode's newest recall.
     inodes: HashMap<u64, (u64, Nanos)>,
 }
@@ -69,7 +67,8 @@ struct RecallLog {
 impl RecallLog {
     /// Whether the inode was recalled after the request was sent.
     fn is_newer(&self, inode: u64, sent: RequestStamp) -> bool {
-        self.all > sent.recalls || self.inodes.get(&inode).is_some_and(|(nth, _)| *nth > sent.recalls)
+        self.all.max(self.forgotten) > sent.recalls
+            || self.inodes.get(&inode).is_some_and(|(nth, _)| *nth > sent.recalls)
     }
 }
 
@@ -150,7 +149,7 @@ impl Leases {
     }
 
     /// Waits until the client is active.
-    pub(crate) async fn wait_active(&self) -> Result<(), FsError> {
+    pub(crate) async fn wait_active(&self, timeout: impl Fn() -> Duration) -> Result<(), FsError> {
         let begun = Instant::now();
         loop {
             let renewed = self.renewed.notified();
@@ -160,7 +159,7 @@ impl Leases {
             if let Some(error) = self.revoked.get() {
                 return Err(error.clone());
             }
-            if tokio::time::timeout_at(begun + RENEWAL_TIMEOUT, renewed).await.is_err() {
+            if tokio::time::timeout(timeout().saturating_sub(begun.elapsed()), renewed).await.is_err() {
                 return Err(FsError::NoServer {
                     what: "reading or writing a file".into(),
                     missing: "the metadata server does not respond".into(),
@@ -258,7 +257,9 @@ impl Leases {
         let nth = recalled.count;
         recalled.inodes.insert(inode, (nth, now));
         if recalled.inodes.len().is_power_of_two() {
-            recalled.inodes.retain(|_, (_, at)| now.since(*at) < RECALL_RETENTION);
+            let RecallLog { inodes, forgotten, .. } = &mut *recalled;
+            let old = inodes.extract_if(|_, (_, at)| now.since(*at) >= RECALL_RETENTION);
+            *forgotten = old.map(|(_, (nth, _))| nth).fold(*forgotten, u64::max);
         }
     }
 

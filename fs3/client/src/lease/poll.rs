@@ -3,10 +3,10 @@
 use super::Leases;
 use crate::cache::MetaCache;
 use crate::connection::{Connection, MAX_ACKNOWLEDGED};
-use crate::{Credentials, FsError};
+use crate::{Credentials, FsError, clock};
 use firefly_proto::meta::{Recall, WatchReply, WatchRequest};
 use firefly_proto::methods::meta as method;
-use firefly_types::lock;
+use firefly_types::{Nanos, lock};
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -19,11 +19,19 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Inodes per reclaim message. A message holds 64 KiB, and an inode number takes up to ten bytes.
 const RECLAIM_BATCH_SIZE: usize = 4096;
 
-pub(crate) async fn poll(connection: &Connection, request: WatchRequest) -> Result<WatchReply, FsError> {
-    let request = |caller| WatchRequest { caller: Some(caller), ..request.clone() };
-    connection
-        .ask_as(&Credentials::ROOT, POLL_TIMEOUT, "polling for lease recalls", method::WATCH, request)
-        .await
+/// Also returns when the last attempt was sent. After an outage, a renewal from the first one would be over already.
+pub(crate) async fn poll(
+    connection: &Connection,
+    request: WatchRequest,
+) -> Result<(Nanos, WatchReply), FsError> {
+    let sent = Mutex::default();
+    let request = |caller| {
+        *lock(&sent) = clock::now();
+        WatchRequest { caller: Some(caller), ..request.clone() }
+    };
+    let what = "polling the metadata server";
+    let reply = connection.ask_as(&Credentials::ROOT, POLL_TIMEOUT, what, method::WATCH, request).await?;
+    Ok((*lock(&sent), reply))
 }
 
 impl Leases {

@@ -8,7 +8,7 @@ use firefly_proto::meta::{
     LockRenewReply, LockRenewRequest,
 };
 use firefly_proto::methods::locks as method;
-use firefly_types::{Backoff, ErrorKind, Nanos};
+use firefly_types::{ErrorKind, Nanos};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -100,8 +100,11 @@ impl Locks {
         self.start_renewals();
         self.wanted.notify_one();
         let mut session = self.session_id.subscribe();
-        let known =
-            tokio::time::timeout(Backoff::CLUSTER.total, session.wait_for(|session| *session != 0)).await;
+        let known = tokio::time::timeout(
+            self.connection.stats.waits.timeout(),
+            session.wait_for(|session| *session != 0),
+        )
+        .await;
         Some(*known.ok()?.ok()?)
     }
 

@@ -23,6 +23,13 @@ pub(crate) const TICK: Duration = Duration::from_millis(250);
 /// killed, and nobody sees the result of close(2).
 const EXIT_CLOSE_TICKS: u32 = 120;
 
+/// SIGINT interrupts only a request that has waited this long. On a local disk, it would interrupt none.
+const MIN_INTERRUPTED_WAIT: Duration = Duration::from_secs(5);
+
+/// Operations that change nothing, so that a program may repeat them after EINTR.
+const READ_ONLY_OPERATIONS: [&str; 9] =
+    ["lookup", "getattr", "readlink", "read", "statfs", "getxattr", "listxattr", "readdir", "readdirplus"];
+
 /// The bit that turns a request's id into the id of its interrupt.
 const INTERRUPT: u64 = 1;
 
@@ -291,12 +298,21 @@ impl Channel {
         Ok(())
     }
 
+    fn fail_on_sigint(&self, unique: u64, pid: u32, is_repeatable: impl FnOnce(u32) -> bool) {
+        let opcode = self.pending().interrupted_after(unique, MIN_INTERRUPTED_WAIT);
+        if opcode.is_some_and(is_repeatable) && signals::has_sigint(pid) {
+            self.fail(unique, Errno::EINTR);
+        }
+    }
+
     /// Fails a request with EINTR if its thread will never see the reply. The operation itself
     /// continues.
     fn release(&self, suspect: Suspect) {
         let Suspect { unique, pid, age } = suspect;
         match signals::thread_state(pid) {
-            ThreadState::Running => {}
+            ThreadState::Running => self.fail_on_sigint(unique, pid, |opcode| {
+                OPERATIONS.get(opcode as usize).is_some_and(|name| READ_ONLY_OPERATIONS.contains(name))
+            }),
             ThreadState::Exiting if age < EXIT_CLOSE_TICKS => {}
             ThreadState::Killed | ThreadState::Exiting => {
                 self.fail(unique, Errno::EINTR);
@@ -375,6 +391,17 @@ impl Request {
     /// invalidated explicitly.
     pub(crate) fn is_alias(&self) -> bool {
         self.header.node.unalias().is_some()
+    }
+
+    /// Whether the program still waits for the reply.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.channel.pending().contains(self.header.unique)
+    }
+
+    /// Lets SIGINT end a request that has had no effect yet. Returns whether the request has ended, for any reason.
+    pub(crate) fn cancel_on_signal(&self) -> bool {
+        self.channel.fail_on_sigint(self.header.unique, self.header.pid, |_| true);
+        !self.is_pending()
     }
 
     /// Whether [`Request::interrupted`] would resolve at once.

@@ -2,7 +2,7 @@
 
 use firefly_metrics::Call;
 use std::collections::HashMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 /// Interval for checking a request without an interrupt. The kernel reports only the first signal,
@@ -77,6 +77,16 @@ impl PendingRequests {
     /// Whether a signal has reached the waiting thread, or the request is answered.
     pub(crate) fn is_interrupted(&self, unique: u64) -> bool {
         self.0.get(&unique).is_none_or(|waiter| waiter.interrupted)
+    }
+
+    pub(crate) fn contains(&self, unique: u64) -> bool {
+        self.0.contains_key(&unique)
+    }
+
+    /// The opcode of a request that a signal has reached, if it has waited for at least `duration`.
+    pub(crate) fn interrupted_after(&self, unique: u64, duration: Duration) -> Option<u32> {
+        let waiter = self.0.get(&unique)?;
+        (waiter.interrupted && waiter.call.since.elapsed() >= duration).then_some(waiter.call.opcode)
     }
 
     /// Removes a request. Only the caller that gets `Some` may reply.

@@ -43,6 +43,13 @@ fn is_killed(status: &str) -> bool {
     !traced && pending & !(harmless | mask("SigBlk") | mask("SigIgn") | mask("SigCgt")) != 0
 }
 
+/// Whether SIGINT is pending for the thread. Programs do not expect other signals to fail a file operation.
+pub(crate) fn has_sigint(thread: u32) -> bool {
+    let status = firefly_types::procfs::read(&format!("/proc/{thread}/status")).unwrap_or_default();
+    let mask = |name| mask(&status, name);
+    (mask("SigPnd") | mask("ShdPnd")) & !mask("SigBlk") & bit(libc::SIGINT) != 0
+}
+
 /// The waitpid(2) status from /proc/TID/stat. `None`: the thread is not exiting.
 fn exit_status(stat: &str) -> Option<i32> {
     // The name in parentheses may contain any character.
