@@ -2,8 +2,9 @@
 //! poll that the client repeats, so no state depends on a connection.
 //!
 //! * Grant: a POSIX or `flock` lock, within the client's lock session.
-//! * Expiry: the session ends when its client is unresponsive for [`SESSION_TIMEOUT`]. The client stops using its locks
-//!   earlier, because it measures from the time at which it sent its last answered request.
+//! * Expiry: the session ends when its client is unresponsive for [`SESSION_TIMEOUT`] and another client wants one of its
+//!   locks. The client stops using its locks earlier, because it measures from the time at which it sent its last answered
+//!   request.
 //! * Recall: none.
 //! * Failover: the table is lost, and clients have [`GRACE_PERIOD`] to reclaim their locks. Two facts are stored for this: the
 //!   time since which locks have been granted (a client that did not reclaim from the previous server has none), and the
@@ -32,8 +33,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// A client that is unresponsive for this long loses its lock session and its locks.
+/// A client that is unresponsive for this long loses its lock session and its locks at the first conflict.
 pub const SESSION_TIMEOUT: Duration = Duration::from_secs(4);
+/// Without a conflict, it loses them after this time.
+const MAX_SILENCE: Duration = Duration::from_secs(24 * 3600);
 /// Grace period after a start, in which clients can reclaim their locks. They notice a restart within a
 /// second or two.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -56,6 +59,8 @@ struct State {
     desk: LockServer,
     waiting: HashMap<(ClientId, u32), Waiting>,
     last_seen: HashMap<ClientId, Nanos>,
+    /// Silence counts up to here, because only a check discounts this server's own stalls.
+    last_check: Nanos,
 }
 
 /// The locks of a running server.
@@ -106,7 +111,8 @@ impl Locks {
         let recovers = number(kv.begin().get(&keys::locks_since())?)?.is_some();
         let (opened, now) = (clock.tick(), clock.monotonic());
         let desk = LockServer::new(opened, recovers);
-        let state = Mutex::new(State { desk, waiting: HashMap::new(), last_seen: HashMap::new() });
+        let state =
+            Mutex::new(State { desk, waiting: HashMap::new(), last_seen: HashMap::new(), last_check: now });
         let stored = tokio::sync::Mutex::new(recovers);
         Ok(Self { kv, clock, state, opened, grace_until: now.after(GRACE_PERIOD), stored })
     }
@@ -147,7 +153,9 @@ impl Locks {
             method::RENEW => {
                 let r: wire::LockRenewRequest = decode(head)?;
                 let client = self.admit(r.caller)?.client;
-                let known = self.state().desk.session(client) == Some(r.tenure);
+                let state = self.state();
+                let known =
+                    state.desk.session(client) == Some(r.tenure) && state.last_seen.contains_key(&client);
                 wire::LockRenewReply { known }.encode_to_vec()
             }
             method::LOCK => {
@@ -229,6 +237,9 @@ impl Locks {
         let deadline = PollDeadline::new(r.hold_ms);
         loop {
             self.recover().await?;
+            if let (Operation::Lock { spec, .. }, false) = (&ask, r.cancel) {
+                self.expire_holders(r.tenure, spec).await?;
+            }
             let unblocked = {
                 let mut state = self.state();
                 let answer = if r.cancel {
@@ -289,6 +300,7 @@ impl Locks {
             |answer: wire::LockAnswer| wire::LockFindReply { answer: answer.into(), ..Default::default() };
         loop {
             self.recover().await?;
+            self.expire_holders(r.tenure, &want).await?;
             let found = self.state().desk.find(client, r.tenure, &want);
             match found {
                 Ok(None) => return Ok(answer(wire::LockAnswer::Done)),
@@ -312,6 +324,30 @@ impl Locks {
             }
         }
         self.forget_if_unused().await
+    }
+
+    /// Expires the unresponsive clients whose locks conflict with `wanted`.
+    async fn expire_holders(&self, tenure: u64, wanted: &LockSpec) -> Result<(), MetaError> {
+        loop {
+            let holder = {
+                let mut state = self.state();
+                let Ok(Some(found)) = state.desk.find(wanted.owner.client, tenure, wanted) else {
+                    return Ok(());
+                };
+                let holder = found.owner.client;
+                if state
+                    .last_seen
+                    .get(&holder)
+                    .is_some_and(|seen| state.last_check.since(*seen) < SESSION_TIMEOUT)
+                {
+                    return Ok(());
+                }
+                // It may return while the revocation is being stored, and must not renew its session then.
+                state.last_seen.remove(&holder);
+                holder
+            };
+            self.expire_client(holder).await?;
+        }
     }
 
     /// Releases the locks of an unresponsive client.
@@ -383,21 +419,23 @@ impl Locks {
     }
 
     pub(crate) async fn expire_clients(&self, stop: CancellationToken) {
-        let mut last_check = self.clock.monotonic();
         loop {
             tokio::select! {
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
                 () = stop.cancelled() => return,
             }
             let now = self.clock.monotonic();
-            // A stall of this server must not count against its clients.
-            let stalled = now.since(last_check).saturating_sub(2 * CHECK_INTERVAL);
-            last_check = now;
             let expired: Vec<ClientId> = {
                 let mut state = self.state();
+                // A stall of this server must not count against its clients.
+                let stalled = now
+                    .since(std::mem::replace(&mut state.last_check, now))
+                    .saturating_sub(2 * CHECK_INTERVAL);
                 state.last_seen.values_mut().for_each(|last_seen| *last_seen = last_seen.after(stalled));
+                let timeout =
+                    |client| if state.desk.locks_of(client) > 0 { MAX_SILENCE } else { SESSION_TIMEOUT };
                 let expired =
-                    state.last_seen.iter().filter(|(_, last_seen)| now.since(**last_seen) >= SESSION_TIMEOUT);
+                    state.last_seen.iter().filter(|(client, seen)| now.since(**seen) >= timeout(**client));
                 expired.map(|(client, _)| *client).collect()
             };
             for client in expired {
@@ -421,7 +459,8 @@ impl PollDeadline {
     async fn wait(&self, unblocked: Option<CancellationToken>) -> bool {
         let wakeup = async {
             match unblocked {
-                Some(unblocked) => unblocked.cancelled().await,
+                // The holder may become unresponsive meanwhile.
+                Some(unblocked) => _ = tokio::time::timeout(CHECK_INTERVAL, unblocked.cancelled()).await,
                 // The grace period is still running.
                 None => tokio::time::sleep(Duration::from_millis(50)).await,
             }
