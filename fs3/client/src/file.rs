@@ -54,6 +54,7 @@ impl File {
         // A failure before this open is for the handles of that time to report.
         let seen_error = AtomicU64::new(inode.error_count());
         inode.writers.fetch_add(usize::from(writes), Ordering::AcqRel);
+        inode.shared.meta.delegations.note_read(inode.id);
         // An open file does not keep its snapshot, so it needs no session.
         let hold = if inode.snapshot_id == 0 { hold } else { Hold::Session(0) };
         Self {

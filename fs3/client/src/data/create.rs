@@ -2,6 +2,7 @@
 
 use super::state::{DirtyAttrs, State};
 use crate::delegation::LossHandler;
+use crate::delegation::fence::Fenced;
 use crate::delegation::new_file::{Lifecycle, NewFile, PendingCreate};
 use crate::inode::OpenInode;
 use crate::lease::Lease;
@@ -52,13 +53,21 @@ impl NewFile for OpenInode {
 }
 
 impl LossHandler for Shared {
-    fn discard_dependent_writes(&self, position: u64, changed: &HashSet<u64>, loss: &str) {
+    fn discard_dependent_writes(
+        &self,
+        position: u64,
+        changed: &HashSet<u64>,
+        fenced: &HashSet<Fenced>,
+        loss: &str,
+    ) {
+        let is_fenced = |writer: &Fenced| *writer == Fenced::NO_SESSION || fenced.contains(writer);
         for file in self.all_open() {
             if changed.contains(&file.id) {
                 // The next reply replaces attributes that only this client has.
                 file.state().attr.version = 0;
             }
-            if file.state().barrier > position {
+            let can_depend = changed.contains(&file.id) || file.state().barrier_writers.iter().any(is_fenced);
+            if can_depend && file.state().barrier > position {
                 let message = format!("{loss}; later writes to this file are lost too");
                 file.discard_writes(None, FsError::invalid(ErrorKind::Internal, message));
             }

@@ -7,6 +7,7 @@ use crate::chunkio::Update;
 use crate::clock;
 use crate::coding::codings_of;
 use crate::data::torn_reads::ActiveReads;
+use crate::delegation::fence::Fenced;
 use crate::delegation::new_file::Lifecycle;
 use crate::extents::Extents;
 use crate::lease::{Lease, RequestStamp};
@@ -41,6 +42,8 @@ pub(crate) struct State {
     pub(crate) lifecycle: Lifecycle,
     /// The journal's steps before this position must commit before the file's writes, which may depend on them.
     pub(super) barrier: u64,
+    /// The sessions whose writes wait for the barrier.
+    pub(super) barrier_writers: Vec<Fenced>,
     /// The committed inline data, and their inode version.
     inline_data: Option<(u64, Arc<[u8]>)>,
     /// Writes go to the chains, even if none of them is committed yet.
@@ -160,6 +163,7 @@ impl State {
             tickets,
             lifecycle: Lifecycle::Committed,
             barrier: 0,
+            barrier_writers: Vec::new(),
             inline_data: None,
             goes_to_chains: false,
             stored_end: None,

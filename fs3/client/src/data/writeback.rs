@@ -4,6 +4,7 @@ use crate::FsError;
 use crate::chunkio::Update;
 use crate::clock;
 use crate::data::state::State;
+use crate::delegation::fence::Fenced;
 use crate::extents::Extents;
 use crate::inode::OpenInode;
 use crate::parallel::all;
@@ -38,15 +39,21 @@ impl OpenInode {
     /// Orders a write behind the deferred changes so far. It fails behind a lost one.
     pub(crate) fn order_write(&self, state: &mut State) -> Result<(), FsError> {
         let (delegations, is_new) = (&self.shared.meta.delegations, state.lifecycle.is_pending());
+        // Before the fence, which a loss raises first.
+        let (journal, finished) = (delegations.journal(), delegations.journal().finished());
         delegations.fence().check_write()?;
+        if state.barrier <= finished {
+            state.barrier_writers.clear();
+        }
         // Otherwise files that are written in parallel could never carry their data in their creates.
-        state.barrier =
-            if is_new { delegations.journal().end_of_names() } else { delegations.journal().end() };
+        state.barrier = if is_new { journal.end_of_names() } else { journal.end() };
+        let writer = (state.barrier > finished).then(Fenced::caller);
+        state.barrier_writers.extend(writer.filter(|writer| !state.barrier_writers.contains(writer)));
         Ok(())
     }
 
-    /// Waits until the changes that precede the file's writes are committed. If one is lost, the writes are discarded
-    /// and the truncation epoch changes.
+    /// Waits until the changes that precede the file's writes are committed. If one is lost, dependent writes are
+    /// discarded and the truncation epoch changes.
     pub(crate) async fn pass_barrier(&self) -> Result<(), FsError> {
         let barrier = self.state().barrier;
         self.shared.meta.delegations.flush_to(barrier).await

@@ -1,7 +1,8 @@
 //! The fence: refusals after the loss of changes that programs were told had succeeded.
 //!
 //! A program's next change may depend on a lost one: a `done` marker on a rename, or anything on a lock directory. So
-//! a loss makes changes fail for a while. The program then runs into an error, and so do its cleanup handlers.
+//! a loss makes the changes of its session fail for a while. The program then runs into an error, and so do its cleanup
+//! handlers. The same holds for sessions that have seen a lost change. All others continue.
 
 use crate::{FsError, clock};
 use firefly_proto::meta::Name;
@@ -58,8 +59,8 @@ fn session_exists(id: i32) -> bool {
 /// What a fence stops.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Fenced {
-    /// Every change.
-    Node,
+    /// The changes of unknown callers, such as the writeback of a shared mapping. They may belong to a fenced session.
+    Unknown,
     /// The changes of one session, which includes the commands of a script. All unknown callers share session 0.
     Session(i32),
     /// Changes in a directory. The first read fails too.
@@ -69,6 +70,8 @@ pub(crate) enum Fenced {
 }
 
 impl Fenced {
+    pub(crate) const NO_SESSION: Self = Self::Session(0);
+
     pub(crate) fn caller() -> Self {
         Self::Session(session_of(CallingThread::current().0 as i32))
     }
@@ -78,7 +81,7 @@ impl Fenced {
 pub(crate) struct Fence {
     /// Saves the lock while there are no entries.
     is_raised: AtomicBool,
-    /// The node or a session is fenced. A directory can stay fenced for ever, which must not slow writes down.
+    /// A caller is fenced. A directory can stay fenced for ever, which must not slow writes down.
     stops_writes: AtomicBool,
     state: Mutex<State>,
 }
@@ -107,7 +110,7 @@ pub(crate) struct FenceState {
     lost_names: Vec<Name>,
 }
 
-/// A [`Fenced`], and its end. Without a session or a directory, it is the node.
+/// A [`Fenced`], and its end. Without a session or a directory, it is [`Fenced::Unknown`].
 #[derive(Clone, PartialEq, prost::Message)]
 struct EntryState {
     #[prost(int32, optional, tag = "1")]
@@ -127,7 +130,7 @@ fn error(loss: &str) -> FsError {
 impl Fence {
     fn update_flags(&self, entries: &HashMap<Fenced, Option<Nanos>>) {
         self.is_raised.store(!entries.is_empty(), Ordering::Release);
-        let stops_writes = entries.keys().any(|entry| matches!(entry, Fenced::Node | Fenced::Session(_)));
+        let stops_writes = entries.keys().any(|entry| matches!(entry, Fenced::Unknown | Fenced::Session(_)));
         self.stops_writes.store(stops_writes, Ordering::Release);
     }
 
@@ -144,7 +147,7 @@ impl Fence {
             match entry {
                 Fenced::Name(parent, name) => state.lost_names.push(Name { parent, name }),
                 // Programs that have lost nothing must not meet it hours later.
-                Fenced::Node => drop(state.entries.insert(entry, Some(until))),
+                Fenced::Unknown => drop(state.entries.insert(entry, Some(until))),
                 _ => drop(state.entries.insert(entry, None)),
             }
         }
@@ -165,7 +168,9 @@ impl Fence {
             return Ok(());
         }
         let (mut state, now, mut is_refused) = (lock(&self.state), clock::now(), false);
-        for entry in [Fenced::Node, Fenced::caller()].into_iter().chain(affected()) {
+        let caller = Fenced::caller();
+        let unknown = (caller == Fenced::NO_SESSION).then_some(Fenced::Unknown);
+        for entry in unknown.into_iter().chain([caller]).chain(affected()) {
             let until =
                 state.entries.get_mut(&entry).map(|until| *until.get_or_insert(now.after(FENCE_TIME)));
             is_refused |= until.is_some_and(|until| now < until);
@@ -224,7 +229,7 @@ impl Fence {
         let (State { entries, loss, unsynced, lost_names }, now) = (&*lock(&self.state), clock::now());
         let export = |(entry, until): (&Fenced, &Option<Nanos>)| {
             let (session, directory, name) = match entry.clone() {
-                Fenced::Node => (None, None, None),
+                Fenced::Unknown => (None, None, None),
                 Fenced::Session(id) => (Some(id), None, None),
                 Fenced::Directory(dir) => (None, Some(dir), None),
                 Fenced::Name(dir, name) => (None, Some(dir), Some(name)),
@@ -241,7 +246,7 @@ impl Fence {
             let entry = match (directory, name) {
                 (Some(dir), Some(name)) => Fenced::Name(dir, name),
                 (Some(dir), None) => Fenced::Directory(dir),
-                (None, _) => session.map_or(Fenced::Node, Fenced::Session),
+                (None, _) => session.map_or(Fenced::Unknown, Fenced::Session),
             };
             (entry, remaining_ms.map(|ms| clock::now().after(Duration::from_millis(ms.into()))))
         };
@@ -282,9 +287,9 @@ mod tests {
     #[test]
     fn an_unused_directory_keeps_its_report_but_leaves_the_write_path() {
         let fence = Fence::default();
-        fence.raise("loss".into(), vec![Fenced::Node, Fenced::Directory(7)]);
+        fence.raise("loss".into(), vec![Fenced::Unknown, Fenced::Directory(7)]);
         assert!(fence.check_write().is_err());
-        lock(&fence.state).entries.insert(Fenced::Node, Some(Nanos::ZERO));
+        lock(&fence.state).entries.insert(Fenced::Unknown, Some(Nanos::ZERO));
         assert!(entries(&fence) == [Fenced::Directory(7)] && !fence.stops_writes.load(Ordering::Acquire));
         assert!(fence.report(7).is_err());
     }
@@ -297,7 +302,7 @@ mod tests {
             new
         };
         let (fence, name) = (Fence::default(), || Fenced::Name(7, b"lock".to_vec()));
-        fence.raise("loss".into(), vec![Fenced::Node, Fenced::Session(5), Fenced::Directory(7), name()]);
+        fence.raise("loss".into(), vec![Fenced::Unknown, Fenced::Session(5), Fenced::Directory(7), name()]);
         let fence = hand_over(fence);
         assert!(fence.check_write().is_err() && fence.report(7).is_err() && fence.sync().is_err());
         let fence = hand_over(fence);

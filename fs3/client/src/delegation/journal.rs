@@ -17,7 +17,7 @@ use firefly_proto::meta::{BatchReply, BatchRequest, BatchStep, Inode, NewFileReq
 use firefly_proto::methods::meta as method;
 use firefly_types::{ErrorKind, Nanos, lock};
 use prost::Message;
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -47,8 +47,15 @@ type Created = oneshot::Sender<Result<Inode, FsError>>;
 
 /// The owner of the open files.
 pub(crate) trait LossHandler: Send + Sync {
-    /// Discards the writes that are ordered behind the lost step at `position`. The lost steps had `changed` these inodes.
-    fn discard_dependent_writes(&self, position: u64, changed: &HashSet<u64>, loss: &str);
+    /// Discards the writes that are ordered behind the lost step at `position`, if they can depend on the loss. The lost
+    /// steps had `changed` these inodes.
+    fn discard_dependent_writes(
+        &self,
+        position: u64,
+        changed: &HashSet<u64>,
+        fenced: &HashSet<Fenced>,
+        loss: &str,
+    );
 }
 
 /// One operation.
@@ -198,6 +205,8 @@ pub(crate) struct Journal {
     added: AtomicU64,
     /// Its value after the last step that is no file's create.
     added_names: AtomicU64,
+    /// The number of steps that were committed or lost. It changes only under the lock.
+    finished: AtomicU64,
     /// Callers that wait for a commit.
     waiters: AtomicUsize,
     wakeup: Notify,
@@ -209,14 +218,15 @@ pub(crate) struct Journal {
 #[derive(Default)]
 struct Queue {
     steps: VecDeque<Step>,
-    /// The numbers of steps that have left the queue, and that were committed or lost.
+    /// The number of steps that have left the queue.
     taken: u64,
-    finished: u64,
     /// The steps before this position are to be sent.
     due: u64,
     is_sending: bool,
     /// How often the retries of a batch have ended, and the last error.
     outages: (u64, Option<FsError>),
+    /// Sessions that have read an inode with deferred changes, and the journal's end at that time.
+    readers: HashMap<(Fenced, u64), u64>,
 }
 
 impl Queue {
@@ -249,8 +259,14 @@ impl Drop for Hurry<'_> {
 impl Journal {
     /// The number of operations that are not committed.
     pub(crate) fn pending(&self) -> u64 {
-        let queue = lock(&self.queue);
-        self.end() - queue.finished
+        // In this order, because both grow.
+        let finished = self.finished();
+        self.end() - finished
+    }
+
+    /// The position of the first step that is neither committed nor lost.
+    pub(crate) fn finished(&self) -> u64 {
+        self.finished.load(Ordering::Acquire)
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -310,14 +326,14 @@ impl Journal {
     /// Waits until the steps before `end` are committed or lost. The files among them must be closing.
     pub(crate) async fn wait_for(&self, end: u64) -> Result<(), FsError> {
         let outages = match &*lock(&self.queue) {
-            queue if queue.finished >= end => return Ok(()),
+            _ if self.finished() >= end => return Ok(()),
             queue => queue.outages.0,
         };
         let _hurry = self.hurry();
         loop {
             let progress = self.progress.notified();
             match &*lock(&self.queue) {
-                queue if queue.finished >= end => return Ok(()),
+                _ if self.finished() >= end => return Ok(()),
                 Queue { outages: (count, Some(error)), .. } if *count > outages => return Err(error.clone()),
                 _ => {}
             }
@@ -349,12 +365,23 @@ impl Journal {
     fn finish(&self, steps: Vec<Step>, mut result: impl FnMut() -> Result<Inode, FsError>) {
         let count = steps.len() as u64;
         steps.into_iter().for_each(|mut step| step.notify(&mut result));
-        lock(&self.queue).finished += count;
+        let mut queue = lock(&self.queue);
+        let finished = self.finished.fetch_add(count, Ordering::AcqRel) + count;
+        queue.readers.retain(|_, end| *end > finished);
+        drop(queue);
         self.progress.notify_waiters();
     }
 }
 
 impl Delegations {
+    /// Records that the caller has seen the inode, and so can depend on its deferred changes.
+    pub(crate) fn note_read(&self, id: u64) {
+        if self.journal.pending() > 0 && self.cache.has_deferred(id) {
+            let reader = (Fenced::caller(), id);
+            lock(&self.journal.queue).readers.insert(reader, self.journal.end());
+        }
+    }
+
     /// Adds an operation other than a file's create.
     pub(super) fn append(self: &Arc<Self>, edit: Edit<'_>, request: BatchStep, summary: Summary) {
         let (mut queue, position) =
@@ -463,25 +490,28 @@ impl Delegations {
     fn lose(&self, mut steps: Vec<Step>, error: &FsError) {
         // No step is added while this is locked.
         let mut dirs = self.lock();
-        let first = {
+        let readers = {
             let mut queue = lock(&self.journal.queue);
             let count = queue.steps.len();
             steps.extend(queue.take(count));
-            queue.finished
+            std::mem::take(&mut queue.readers)
         };
         add(&self.connection.stats.lost_changes, steps.len() as u64);
         let cause =
             if let FsError::Remote { error, .. } = error { error.to_string() } else { error.to_string() };
         let what = steps[0].describe(&self.leases);
         let loss = format!("cannot commit {what}: {cause} (lost changes: {})", steps.len());
-        // Another node has proceeded without this one. Any program here may rely on a lock that it does not have.
-        let node = (error.kind() == ErrorKind::PermissionDenied).then_some(Fenced::Node);
-        self.fence.raise(loss.clone(), steps.iter().flat_map(Step::fenced).chain(node).collect());
+        let changed: HashSet<u64> = steps.iter().flat_map(|step| step.pinned.ids()).copied().collect();
+        let readers = readers.into_keys().filter(|(_, id)| changed.contains(id)).map(|(session, _)| session);
+        // Another node has proceeded without this one, so a caller may rely on a lock that it does not have.
+        let unknown = (error.kind() == ErrorKind::PermissionDenied).then_some(Fenced::Unknown);
+        let fenced: HashSet<Fenced> =
+            steps.iter().flat_map(Step::fenced).chain(readers).chain(unknown).collect();
+        self.fence.raise(loss.clone(), fenced.iter().cloned().collect());
         self.end_all(&mut dirs);
         self.cache.clear();
-        let changed: HashSet<u64> = steps.iter().flat_map(|step| step.pinned.ids()).copied().collect();
         if let Some(handler) = self.loss_handler.upgrade() {
-            handler.discard_dependent_writes(first, &changed, &loss);
+            handler.discard_dependent_writes(self.journal.finished(), &changed, &fenced, &loss);
         }
         self.journal.finish(steps, || Err(error.clone()));
     }

@@ -23,6 +23,12 @@ impl Fs3 {
     /// The inode that `name` in `parent` leads to.
     pub async fn lookup(&self, who: &Credentials, parent: u64, name: &[u8]) -> Result<Inode, FsError> {
         let found = self.find_entry(who, parent, name).await;
+        match &found {
+            // Paths lead through a directory whatever its entries are.
+            Ok(inode) if inode.kind() == InodeKind::Directory => {}
+            Ok(inode) => self.shared.meta.delegations.note_read(inode.inode_id),
+            Err(_) => self.shared.meta.delegations.note_read(parent),
+        }
         // Afterwards, because the lookup may be what detects a loss.
         self.shared.meta.delegations.fence().report(parent).and(found)
     }
@@ -154,6 +160,7 @@ impl Fs3 {
                     meta.cache.fetch_page(&meta.connection, who, request).await?
                 }
             };
+        meta.delegations.note_read(id);
         meta.delegations.fence().report(id)?;
         for entry in &mut entries {
             entry.inode = entry.inode.take().map(|attr| self.as_seen(attr));
