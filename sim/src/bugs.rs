@@ -34,6 +34,7 @@ pub const BUGS: &[Bug] = &[
     Bug::Target(Mutation::IgnoreLease),
     Bug::Target(Mutation::ServeUnresolved),
     Bug::Target(Mutation::ServeHandedOver),
+    Bug::Target(Mutation::ServeDuringResyncWrite),
     Bug::Target(Mutation::FillOmitsPending),
     Bug::Target(Mutation::ForgetRemovals),
     Bug::Target(Mutation::KeepRemoved),

@@ -415,6 +415,24 @@ impl World {
         }
         if let (Ok(written), true) = (result, self.at_once.remove(&(place, id))) {
             self.watch_commit(place, chunk, written.version);
+            self.probe_read(place, chunk);
+        }
+    }
+
+    /// A real server admits reads between the engine's commit and the event that reports it. Here both are one step, so
+    /// no client's read can come between them.
+    fn probe_read(&mut self, Place { node, target, .. }: Place, chunk: ChunkId) {
+        let now = self.nodes[node].clock(self.now);
+        let Some(replica) = self.nodes[node].replica(target) else { return };
+        let Some(chain) = replica.machine.chain().filter(|chain| chain.serving.contains(&target)) else {
+            return;
+        };
+        let grant = replica.machine.read(&Context::default(), chain.version, chunk, now);
+        let stored = replica.engine.plan_read(chunk, false, 0..0).map(|plan| plan.meta());
+        self.reach("resync writes that end after the promotion");
+        if let Some(grant) = grant.ok().filter(|grant| grant.meta != stored) {
+            let detail = format!("{target} {chunk}: {:?} and {stored:?}", grant.meta);
+            self.truth.fail("the state machine and the engine agree", Some(chunk), detail);
         }
     }
 

@@ -33,6 +33,8 @@ pub struct ReadRound {
     /// The replica at `at` has sent us to the tail.
     via_tail: bool,
     corrupt: usize,
+    /// The replicas whose failure no retry can fix, including the corrupt ones.
+    failed: usize,
 }
 
 impl ReadRound {
@@ -44,7 +46,7 @@ impl ReadRound {
             order.rotate_left(turn % serving);
             order.sort_by_key(|place| rank(*place));
         }
-        Self { order, at: 0, via_tail: false, corrupt: 0 }
+        Self { order, at: 0, via_tail: false, corrupt: 0, failed: 0 }
     }
 
     /// The replica that [`ReadRound::new`] would ask first, without its allocation.
@@ -57,6 +59,7 @@ impl ReadRound {
         match self.order.get(self.at) {
             Some(_) if self.via_tail => Next::Ask(self.order.len() - 1),
             Some(place) => Next::Ask(*place),
+            None if self.failed == self.order.len() && self.corrupt < self.failed => Next::GiveUp,
             None => Next::Wait,
         }
     }
@@ -72,13 +75,18 @@ impl ReadRound {
         match answer {
             Answer::Dirty if self.next() != Next::Ask(self.order.len() - 1) => self.via_tail = true,
             Answer::Failed(ErrorKind::Stale) if has_news => self.at = self.order.len(),
-            Answer::Failed(kind) if kind != ErrorKind::Corrupt && !kind.is_retryable() => {
+            // These are about the request, so every replica would say the same.
+            Answer::Failed(
+                ErrorKind::InvalidArgument | ErrorKind::PermissionDenied | ErrorKind::AccessDenied,
+            ) => {
                 return Next::GiveUp;
             }
             _ => {
                 // The tail speaks for itself, not for the replica that sent us there.
                 let is_own = !self.via_tail;
                 self.corrupt += usize::from(is_own && answer == Answer::Failed(ErrorKind::Corrupt));
+                self.failed +=
+                    usize::from(is_own && matches!(answer, Answer::Failed(kind) if !kind.is_retryable()));
                 self.at += 1;
                 self.via_tail = false;
             }
@@ -136,6 +144,16 @@ mod tests {
         round.answered(Answer::Failed(ErrorKind::Corrupt), false);
         assert_eq!(round.answered(Answer::Failed(ErrorKind::Corrupt), false), Next::Wait);
         assert!(round.is_corrupt_everywhere());
+    }
+
+    #[test]
+    fn a_read_fails_only_after_every_replica_has_failed() {
+        use ErrorKind::{Corrupt, Internal, Timeout};
+        for (second, next) in [(Internal, Next::GiveUp), (Corrupt, Next::GiveUp), (Timeout, Next::Wait)] {
+            let mut round = ReadRound::new(2, 0, |_| false);
+            assert_eq!(round.answered(Answer::Failed(Internal), false), Next::Ask(1));
+            assert_eq!(round.answered(Answer::Failed(second), false), next);
+        }
     }
 
     #[test]

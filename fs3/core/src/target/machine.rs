@@ -197,6 +197,13 @@ impl<B: Clone> Target<B> {
         let Some(pending) = self.active.get(&chunk).and_then(|a| a.pending.as_ref()) else {
             return Ok(ReadGrant { meta, dirty: false });
         };
+        // The engine commits such a write by itself, so it may be ahead of `committed` already.
+        if pending.at_once && self.options.mutation != Some(Mutation::ServeDuringResyncWrite) {
+            return Err(error(
+                ErrorKind::Unavailable,
+                format!("chunk {chunk}: a resync write is in flight; retry"),
+            ));
+        }
         if matches!(successor, Successor::Serving(_)) {
             return Ok(ReadGrant { meta, dirty: true });
         }

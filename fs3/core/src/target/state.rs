@@ -23,6 +23,8 @@ pub enum Mutation {
     ServeUnresolved,
     /// A tail serves what a target that it fills may have replaced, being promoted meanwhile.
     ServeHandedOver,
+    /// A promoted target serves a chunk whose last resync write is still in flight.
+    ServeDuringResyncWrite,
     /// Filling a target leaves out chunks that were pending when it began.
     FillOmitsPending,
     /// A target forgets what was removed, so a late forward may bring it back.
