@@ -359,7 +359,10 @@ impl File {
         let is_known = || {
             let state = self.inode.state();
             let is_recorded = durability == Durability::Direct || !state.filled.has_unreported_chunk();
-            state.is_on_chains() && end <= state.attr.length && is_recorded
+            state.is_on_chains()
+                && end <= state.attr.length
+                && is_recorded
+                && !self.inode.has_seen_times.load(Ordering::Acquire)
         };
         match durability {
             Durability::Buffered => Ok(()),

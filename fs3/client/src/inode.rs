@@ -51,6 +51,8 @@ pub(crate) struct OpenInode {
     pub(crate) is_buffering: AtomicBool,
     /// During an outage, periodic flushes would otherwise pile up.
     pub(crate) has_periodic_flush: AtomicBool,
+    /// Another node may have seen the stored times. The next synced write commits new ones, or a crash would hide it from rsync.
+    pub(crate) has_seen_times: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -83,6 +85,7 @@ impl OpenInode {
             pending_zeros: PendingZeros::default(),
             is_buffering: AtomicBool::new(false),
             has_periodic_flush: AtomicBool::new(false),
+            has_seen_times: AtomicBool::new(true),
             state,
         }))
     }
@@ -418,6 +421,7 @@ impl OpenInode {
             let reply = reply.inspect_err(|error| self.refused(&news, error))?;
             if self.published(reply.inode.as_ref(), &news, asked)? {
                 self.state().commits.1 = number;
+                self.has_seen_times.fetch_and(news.mtime.is_none(), Ordering::AcqRel);
                 return Ok(());
             }
         }
@@ -585,7 +589,7 @@ impl OpenInode {
     /// Flushes data, then publishes what a reader needs to find them.
     pub(crate) async fn flush_content(&self) -> Result<(), FsError> {
         let waits = self.flush_data().await;
-        let is_known = self.state().has_committed_extent();
+        let is_known = self.state().has_committed_extent() && !self.has_seen_times.load(Ordering::Acquire);
         if waits || !is_known { self.flush().await } else { Ok(()) }
     }
 }

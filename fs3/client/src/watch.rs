@@ -100,6 +100,9 @@ pub(crate) async fn run(shared: Weak<Shared>, mut instance: u64, stop: Cancellat
             let (shared, acks, recall) = (shared.clone(), acks.clone(), recall.clone());
             tokio::spawn(async move {
                 handle_recall(&shared, &recall).await;
+                if let Some(open) = shared.find(recall.inode_id) {
+                    open.has_seen_times.store(true, Ordering::Release);
+                }
                 acks.add(&recall);
             });
         }
