@@ -87,7 +87,7 @@ pub trait ChunkRemover: Send + Sync + 'static {
         generation: Generation,
         layout: &'a FileLayout,
         length: u64,
-    ) -> BoxFuture<'a, Result<(), String>>;
+    ) -> BoxFuture<'a, Result<(), WireError>>;
 
     /// Copies chunks of one file's data to the same positions in another's. Both are on the chains of `layout`, unless the
     /// source is `coded`. Repeating it is harmless as long as nobody writes there.
@@ -143,7 +143,7 @@ pub trait ChunkRemover: Send + Sync + 'static {
         generation: Generation,
         layout: &'a FileLayout,
         bytes: &'a [u8],
-    ) -> BoxFuture<'a, Result<(), String>>;
+    ) -> BoxFuture<'a, Result<(), WireError>>;
 }
 
 /// Removes chunks as any other client would, through `fs3-chunks`.
@@ -172,6 +172,15 @@ impl ClusterChunks {
         };
         self.client.get_or_try_init(connect).await.map_err(|e| e.to_string())
     }
+
+    async fn client_for(&self, layout: &FileLayout) -> Result<(&ChunkClient, Layout), WireError> {
+        let client = self.client().await.map_err(|why| WireError::new(ErrorKind::Unavailable, why))?;
+        Ok((client, chunk_layout(layout).map_err(|why| WireError::new(ErrorKind::Corrupt, why))?))
+    }
+}
+
+fn wire_error(error: fs3_chunks::FsError) -> WireError {
+    WireError::new(error.kind(), error.to_string())
 }
 
 pub(crate) fn chunk_layout(layout: &FileLayout) -> Result<Layout, String> {
@@ -237,10 +246,10 @@ impl ChunkRemover for ClusterChunks {
         generation: Generation,
         layout: &'a FileLayout,
         length: u64,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), WireError>> {
         Box::pin(async move {
-            let (client, layout) = (self.client().await?, chunk_layout(layout)?);
-            client.cut(data, generation, &layout, length).await.map_err(|e| e.to_string())
+            let (client, layout) = self.client_for(layout).await?;
+            client.cut(data, generation, &layout, length).await.map_err(wire_error)
         })
     }
 
@@ -252,10 +261,8 @@ impl ChunkRemover for ClusterChunks {
         layout: &'a FileLayout,
     ) -> BoxFuture<'a, Result<(), WireError>> {
         Box::pin(async move {
-            let unavailable = |why: String| WireError::new(ErrorKind::Unavailable, why);
-            let client = self.client().await.map_err(unavailable)?;
-            let layout = chunk_layout(layout).map_err(unavailable)?;
-            client.copy(from, coded, to, &layout).await.map_err(|e| WireError::new(e.kind(), e.to_string()))
+            let (client, layout) = self.client_for(layout).await?;
+            client.copy(from, coded, to, &layout).await.map_err(wire_error)
         })
     }
 
@@ -302,10 +309,10 @@ impl ChunkRemover for ClusterChunks {
         generation: Generation,
         layout: &'a FileLayout,
         bytes: &'a [u8],
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), WireError>> {
         Box::pin(async move {
-            let (client, layout) = (self.client().await?, chunk_layout(layout)?);
-            client.write(data, generation, &layout, bytes).await.map_err(|e| e.to_string())
+            let (client, layout) = self.client_for(layout).await?;
+            client.write(data, generation, &layout, bytes).await.map_err(wire_error)
         })
     }
 }

@@ -184,6 +184,9 @@ pub enum MetaError {
     /// Shared data of a file could not be copied for it.
     #[error("cannot copy the data that {0} shares with a clone or snapshot: {1}")]
     NoCopy(InodeId, WireError),
+    /// Storage has failed an operation that the server runs for a file.
+    #[error("cannot {0} {1}: {2}")]
+    Storage(&'static str, InodeId, WireError),
     /// Concurrent transactions won again and again.
     #[error("the transaction conflicted repeatedly with concurrent changes: try again")]
     Conflict,
@@ -245,10 +248,12 @@ impl MetaError {
             Self::Unavailable(_) | Self::Recalling | Self::Tail(_) | Self::Small(_) | Self::Shared(..) => {
                 ErrorKind::Unavailable
             }
-            Self::NoCopy(_, error) if matches!(error.kind, ErrorKind::NoSpace | ErrorKind::Corrupt) => {
-                error.kind
-            }
-            Self::NoCopy(..) => ErrorKind::Unavailable,
+            // Mounts retry for ever, so full disks and lost data must not look like an outage.
+            Self::NoCopy(_, error) | Self::Storage(.., error) => match error.kind {
+                ErrorKind::NoSpace => ErrorKind::NoSpace,
+                ErrorKind::Corrupt | ErrorKind::NotFound => ErrorKind::Corrupt,
+                _ => ErrorKind::Unavailable,
+            },
             Self::Conflict => ErrorKind::Conflict,
             Self::Corrupt { .. } => ErrorKind::Corrupt,
             Self::Store { kind, .. } => *kind,
@@ -272,6 +277,7 @@ impl MetaError {
                 | Self::InSnapshot(_)
                 | Self::Paused
                 | Self::NoCopy(..)
+                | Self::Storage(..)
                 | Self::Conflict
                 | Self::Corrupt { .. }
                 | Self::Store { .. }

@@ -363,7 +363,7 @@ impl ChunkRemover for Storage {
         generation: Generation,
         layout: &'a FileLayout,
         length: u64,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), WireError>> {
         let (data, generation, chunk_bytes) = (data.get(), generation.get(), u64::from(layout.chunk_bytes));
         Box::pin(async move {
             tokio::time::sleep(self.network.delay()).await;
@@ -468,7 +468,7 @@ impl ChunkRemover for Storage {
         generation: Generation,
         layout: &'a FileLayout,
         bytes: &'a [u8],
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), WireError>> {
         Box::pin(async move {
             tokio::time::sleep(self.network.delay()).await;
             self.counts.add("inline files moved to their chains");

@@ -136,9 +136,7 @@ impl FileData {
             let shared = restored::shared_end(inode).filter(|_| is_restored);
             for (data, generation) in shared.into_iter().chain([(inode.data, inode.generation)]) {
                 let cut = chunk_store.cut(data, generation, &inode.layout, length).await;
-                cut.map_err(|error| {
-                    MetaError::Unavailable(format!("cannot truncate {} yet: {error}", inode.id))
-                })?;
+                cut.map_err(|error| MetaError::Storage("truncate", inode.id, error))?;
             }
         }
         let (key, generation) = (keys::tail(inode.id), inode.generation.0.to_be_bytes());

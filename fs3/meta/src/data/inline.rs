@@ -34,9 +34,7 @@ impl FileData {
         let (_, stored) = self.txns.with_claim(claim, |op| move_step(op, id, None)).await?;
         if let Some(chunks) = self.txns.chunk_store() {
             let written = chunks.write(inode.data, inode.generation, &inode.layout, &stored.data).await;
-            written.map_err(|error| {
-                MetaError::Unavailable(format!("cannot move the inline data of {id} to chunks yet: {error}"))
-            })?;
+            written.map_err(|error| MetaError::Storage("move the inline data of", id, error))?;
         }
         Ok(self.txns.with_claim(claim, |op| move_step(op, id, Some(&stored))).await?.0)
     }

@@ -56,7 +56,7 @@ impl ChunkRemover for Chains {
         generation: Generation,
         _: &'a FileLayout,
         length: u64,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), WireError>> {
         let (of, last) = ((data.0, generation.0), (length as usize / CHUNK) as u32);
         self.keep(|data, index| data != of || index <= last);
         if let Some(chunk) = self.chunks.lock().unwrap().get_mut(&(of.0, of.1, last)) {
@@ -130,7 +130,7 @@ impl ChunkRemover for Chains {
         _: Generation,
         _: &'a FileLayout,
         _: &'a [u8],
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), WireError>> {
         unreachable!("no small file moves here")
     }
 }

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex};
 #[derive(Default)]
 struct Chains {
     files: Mutex<BTreeMap<(u64, u32), Vec<u8>>>,
-    fails: AtomicBool,
+    failure: Mutex<Option<ErrorKind>>,
 }
 
 impl ChunkRemover for Chains {
@@ -38,7 +38,7 @@ impl ChunkRemover for Chains {
         generation: Generation,
         _: &'a FileLayout,
         length: u64,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), firefly_types::WireError>> {
         if let Some(bytes) = self.files.lock().unwrap().get_mut(&(data.0, generation.0)) {
             bytes.truncate(length as usize);
         }
@@ -51,13 +51,15 @@ impl ChunkRemover for Chains {
         generation: Generation,
         _: &'a FileLayout,
         bytes: &'a [u8],
-    ) -> BoxFuture<'a, Result<(), String>> {
-        let fails = self.fails.load(Relaxed);
+    ) -> BoxFuture<'a, Result<(), firefly_types::WireError>> {
+        let failure = *self.failure.lock().unwrap();
         // A failed write may have stored part of its data.
-        let some = if fails { &bytes[..bytes.len() / 2] } else { bytes };
+        let some = if failure.is_some() { &bytes[..bytes.len() / 2] } else { bytes };
         let before = self.files.lock().unwrap().insert((data.0, generation.0), some.to_vec());
         assert!(before.is_none_or(|bytes| bytes.is_empty()), "there was something");
-        Box::pin(async move { if fails { Err("the disk is away".into()) } else { Ok(()) } })
+        Box::pin(async move {
+            failure.map_or(Ok(()), |kind| Err(firefly_types::WireError::new(kind, "injected")))
+        })
     }
 }
 
@@ -229,14 +231,17 @@ async fn a_failed_move_leaves_the_file_unchanged() {
     let mut fixture = Fixture::new().await;
     let inode = fixture.small(b"a", b"some text").await;
     let wanted = GetAttrRequest { inode_id: inode.inode_id, on_chains: true, ..Default::default() };
-    fixture.chains.fails.store(true, Relaxed);
-    assert_eq!(kind(fixture.look(wanted.clone()).await), ErrorKind::Unavailable);
+    // A mount retries only an outage.
+    for failure in [ErrorKind::NoSpace, ErrorKind::Corrupt, ErrorKind::Unavailable] {
+        *fixture.chains.failure.lock().unwrap() = Some(failure);
+        assert_eq!(kind(fixture.look(wanted.clone()).await), failure);
+    }
     assert_eq!(stored_small(&*fixture.kv)[&inode.inode_id], b"some text");
     // The partially written chunk stays invisible, even if the file is shorter by then.
     assert_eq!(fixture.on_chains(&inode).unwrap(), b"some");
     let set = SetAttrRequest { inode_id: inode.inode_id, length: Some(2), ..Default::default() };
     fixture.client.setattr(&fixture.meta.clone(), set).await.unwrap();
-    fixture.chains.fails.store(false, Relaxed);
+    *fixture.chains.failure.lock().unwrap() = None;
     fixture.look(wanted).await.unwrap();
     assert_eq!(fixture.on_chains(&inode).unwrap(), b"so");
 }

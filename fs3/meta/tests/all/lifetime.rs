@@ -48,7 +48,7 @@ impl ChunkRemover for FakeChunks {
         generation: Generation,
         _: &'a FileLayout,
         length: u64,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), firefly_types::WireError>> {
         self.cuts.lock().unwrap().push((data.0, generation.0, length));
         Box::pin(async { Ok(()) })
     }
@@ -59,7 +59,7 @@ impl ChunkRemover for FakeChunks {
         _: Generation,
         _: &'a FileLayout,
         _: &'a [u8],
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), firefly_types::WireError>> {
         unreachable!("no file is small here")
     }
 }

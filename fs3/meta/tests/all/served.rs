@@ -107,7 +107,7 @@ impl ChunkRemover for Removed {
         _: Generation,
         _: &'a FileLayout,
         _: u64,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), WireError>> {
         Box::pin(async { Ok(()) })
     }
 
@@ -117,7 +117,7 @@ impl ChunkRemover for Removed {
         _: Generation,
         _: &'a FileLayout,
         _: &'a [u8],
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), WireError>> {
         unreachable!("no file is small here")
     }
 }
