@@ -178,7 +178,7 @@ faults: setup-build ## Real processes under faults, with a history checker: make
 	cargo build $(END_TO_END) --bins
 	FIREFLY_FAULTS_SECONDS=$(SECONDS) FIREFLY_FAULTS_SEED=$(SEED) FIREFLY_FAULTS_ROUNDS=$(ROUNDS) \
 		cargo test $(END_TO_END) --test all -- --include-ignored --nocapture nemesis:: mounts:: durability:: outages:: \
-		--test-threads=1
+		differential:: --test-threads=1
 
 .PHONY: fuzz
 fuzz: setup-build ## Fuzz the decoders and parsers: make fuzz FUZZ_SECONDS=600 FUZZ_TARGETS=scripts

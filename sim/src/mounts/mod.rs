@@ -23,6 +23,8 @@ mod library;
 mod limits;
 mod network;
 #[cfg(test)]
+mod outages;
+#[cfg(test)]
 mod page_cache;
 mod pauses;
 mod program;

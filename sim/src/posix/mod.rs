@@ -9,6 +9,7 @@
 mod check;
 mod content;
 mod history;
+mod listings;
 mod locks;
 mod model;
 mod report;
@@ -16,5 +17,6 @@ mod steps;
 
 pub use check::{Verdict, check};
 pub use history::{Attributes, Call, Errno, Fd, History, OpenFlags, Operation, Reply, Time, Tree};
+pub use listings::Lifetimes;
 pub use locks::{Hold, overlapping_holds};
 pub use report::Mismatch;

@@ -121,6 +121,15 @@ fn files_survive_the_loss_of_any_two_servers_and_use_two_thirds_of_the_space() {
     assert!(fs::read(here.join("data/set")).unwrap() == text);
     cluster.up();
 
+    // A mount does not wait for a stripe that has lost three chunks.
+    eventually("every chain serves again", || cluster.is_whole());
+    for server in ["storage-3", "storage-4", "storage-8"] {
+        damage(&cluster.local.state().join(server));
+    }
+    let mut rest = vec![0; text.len() - 12 * MIB as usize];
+    let read = File::open(cluster.mount().join("data/set")).unwrap().read_exact_at(&mut rest, 12 * MIB);
+    assert_eq!(read.unwrap_err().raw_os_error(), Some(libc::EIO));
+
     // Back to replication, and then deleted.
     cluster.ff(&["fs", "coding", "off", "/data"]).ok();
     fs::write(here.join("data/set"), &text).unwrap();

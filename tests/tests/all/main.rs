@@ -17,6 +17,7 @@ mod containers;
 mod control;
 mod credentials;
 mod csi;
+mod differential;
 mod disks;
 mod doctor;
 mod durability;

@@ -3,6 +3,7 @@
 mod caching;
 mod fence;
 mod handover;
+mod waiting;
 
 use firefly_local::Shape;
 use firefly_tests::{Cluster, eventually};

@@ -339,7 +339,7 @@ impl Kernel {
                 let (next, name) = fields.entry();
                 offset = next;
                 if name != "." && name != ".." {
-                    names.insert(name);
+                    assert!(names.insert(name), "a listing repeats a name");
                 }
             }
             if offset == before {

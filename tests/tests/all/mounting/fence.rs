@@ -3,11 +3,49 @@
 use super::*;
 use std::io::ErrorKind::AlreadyExists;
 
+/// A shell in a session of its own.
+struct Shell(Child);
+
+impl Shell {
+    fn start(at: &Path) -> Self {
+        let mut command = Command::new("setsid");
+        Self(
+            command.arg("bash").current_dir(at).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap(),
+        )
+    }
+
+    fn succeeds(&mut self, line: &str) -> bool {
+        writeln!(self.0.stdin.as_mut().unwrap(), "{line} && printf y || printf n").unwrap();
+        let mut answer = [0];
+        std::io::Read::read_exact(self.0.stdout.as_mut().unwrap(), &mut answer).unwrap();
+        answer == *b"y"
+    }
+}
+
+impl Drop for Shell {
+    fn drop(&mut self) {
+        let _ = self.0.wait();
+    }
+}
+
 #[test]
 fn a_program_whose_lock_file_is_lost_changes_nothing_while_others_continue() {
     let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let mut cluster = cluster();
     let (other, holder) = (cluster.mount(), cluster.mount());
+    let [mut unrelated, mut watcher] = [(); 2].map(|()| Shell::start(&holder));
+    // A redirection for each line would close the file, and so commit the earlier changes.
+    let mut logger = Command::new("setsid");
+    logger.args(["tee", "log"]).current_dir(&holder).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let (mut logger, mut logged) = (logger.spawn().unwrap(), 0);
+    let mut log = || {
+        logger.stdin.as_mut().unwrap().write_all(b"x").unwrap();
+        logged += 1;
+        eventually("the log has grown", || {
+            fs::metadata(holder.join("log")).is_ok_and(|log| log.len() == logged)
+        });
+    };
+    log();
     let mut data = File::create(holder.join("data")).unwrap();
     // The mount commits an open file within a second, so the pause can come too late.
     let (lock, _file) = (0..20)
@@ -16,6 +54,8 @@ fn a_program_whose_lock_file_is_lost_changes_nothing_while_others_continue() {
             (0..40).for_each(|nth| fs::create_dir_all(holder.join(&dir).join(nth.to_string())).unwrap());
             let lock = dir.join("lock");
             let file = File::create_new(holder.join(&lock)).unwrap();
+            assert!(watcher.succeeds(&format!("test ! -e {attempt}/absent")));
+            log();
             cluster.signal_mount(libc::SIGSTOP);
             let taken = File::create_new(other.join(&lock)).map(drop).map_err(|error| error.kind());
             cluster.signal_mount(libc::SIGCONT);
@@ -25,16 +65,9 @@ fn a_program_whose_lock_file_is_lost_changes_nothing_while_others_continue() {
         .expect("the create was never deferred");
     let lost_changes = || fs3_mount::stats(&holder).unwrap().lost_changes;
     eventually("the mount counts the loss", || lost_changes() > 0);
-    eventually("another session can change files again", || {
-        let mut touch = Command::new("setsid");
-        touch
-            .args(["--wait", "touch"])
-            .arg(holder.join("unrelated"))
-            .stderr(Stdio::null())
-            .status()
-            .unwrap()
-            .success()
-    });
+    assert!(unrelated.succeeds("mkdir unrelated") && !watcher.succeeds("mkdir watched"));
+    assert!(logger.wait().unwrap().success());
+    assert_eq!(fs::read(other.join("log")).unwrap().len() as u64, logged);
 
     let umount_copy = || {
         let copy = cluster.dir().join("copy");
