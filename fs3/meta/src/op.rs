@@ -382,12 +382,24 @@ impl<'a> Op<'a> {
     /// Names in `dir` are about to be looked at by a change. Whoever else has answered for removals in it carries them out
     /// first, and answers for no more.
     pub(crate) fn settle_names(&mut self, dir: InodeId) -> Result<(), MetaError> {
+        // Other pending recalls change no entry, so a request with many steps collects them in one pass.
+        if self.recall_delegations(dir)? { self.claim.check() } else { Ok(()) }
+    }
+
+    /// Adds other clients' delegations of `dir` to the claim. Returns whether a holder may still have deferred changes.
+    pub(crate) fn recall_delegations(&mut self, dir: InodeId) -> Result<bool, MetaError> {
+        let mut is_pending = false;
         for (key, session) in self.sessions(dir)? {
-            if session.client != self.client && self.claim.stop(session.client, dir) == Liveness::Dead {
+            if session.client == self.client {
+                continue;
+            }
+            is_pending |= !self.claim.has_stopped(session.client, dir);
+            if self.claim.stop(session.client, dir) == Liveness::Dead {
                 self.claim.revoke_delegation((session.client, dir, keys::session_id(&key)?));
+                is_pending = true;
             }
         }
-        self.claim.check()
+        Ok(is_pending)
     }
 
     /// There may be bytes on storage beyond the file's length.

@@ -14,6 +14,7 @@ use crate::op::Op;
 use crate::ops::snapshot::preserve;
 use crate::perm::Cred;
 use crate::readers::{Leaving, Readers};
+use crate::scan::PAGE;
 use crate::schema::{Tally, keys};
 use firefly_store::{Kv, Txn, transact};
 use firefly_types::ClientId;
@@ -216,10 +217,12 @@ impl Transactor {
     pub(crate) async fn settle(&self, claim: &mut Claim) -> Result<(), MetaError> {
         self.holds.end_expired(&self.recaller);
         // In a transaction of its own, because a change that is refused has also seen the directory without the holder's changes.
-        for (holder, dir, session) in claim.take_delegations() {
+        for page in claim.take_delegations().chunks(PAGE) {
             transact(self.kv.as_ref(), |tx| {
-                tx.delete(&keys::session(dir, session));
-                tx.delete(&keys::client_session(holder, session));
+                for &(holder, dir, session) in page {
+                    tx.delete(&keys::session(dir, session));
+                    tx.delete(&keys::client_session(holder, session));
+                }
                 Ok::<_, MetaError>(())
             })
             .await?;

@@ -368,7 +368,7 @@ impl Recaller {
         to_recall: &[PendingRecall],
         kind: &wire::Recall,
         names: &HashMap<InodeId, Vec<wire::Name>>,
-    ) -> Option<Vec<InodeId>> {
+    ) -> Option<BTreeSet<InodeId>> {
         let recall = |pending: &PendingRecall| wire::Recall {
             names: names.get(&pending.inode).cloned().unwrap_or_default(),
             ..kind.clone()
@@ -404,7 +404,7 @@ impl Recaller {
                 let _ = tokio::time::timeout(Duration::from_millis(50), changed).await;
             }
         }
-        Some(unacknowledged)
+        Some(unacknowledged.into_iter().collect())
     }
 
     /// Whether the client is dead and its writes to the file have not been fenced yet.
@@ -627,12 +627,14 @@ impl Claim {
     /// continues. Returns its liveness.
     pub(crate) fn stop(&mut self, client: ClientId, inode: InodeId) -> Liveness {
         let liveness = self.recaller.liveness(client);
-        if liveness == Liveness::Alive
-            && !self.stopped.get(&inode).is_some_and(|clients| clients.contains(&client))
-        {
+        if liveness == Liveness::Alive && !self.has_stopped(client, inode) {
             self.note(PendingRecall { client, inode, writes: true });
         }
         liveness
+    }
+
+    pub(crate) fn has_stopped(&self, client: ClientId, inode: InodeId) -> bool {
+        self.stopped.get(&inode).is_some_and(|clients| clients.contains(&client))
     }
 
     /// Declares that the change fences a dead client's writes to the file. Returns false if they are already

@@ -92,10 +92,10 @@ impl Meta {
         {
             return replay(self.record_refusal(number, caller, error).await?);
         }
-        let inputs = self.prepare(caller, change).await?;
+        let mut inputs = self.prepare(caller, change).await?;
         let mut frame = self.txns.frame(&caller.cred, caller.client, caller.epoch);
         let running = self.quotas.begin();
-        let outcome = self.commit(number, caller, change, &inputs, &mut frame).await?;
+        let outcome = self.commit(number, caller, change, &mut inputs, &mut frame).await?;
         // Again: a change that waited for long must not leave a record of a client that has expired meanwhile.
         self.clients.note(caller.client, self.clock.monotonic());
         // Also for a recorded reply, because the first attempt may have ended before the truncation.
@@ -219,7 +219,7 @@ impl Meta {
         number: u16,
         caller: &Caller,
         change: &Change,
-        inputs: &Inputs<'_>,
+        inputs: &mut Inputs<'_>,
         frame: &mut Frame<'_>,
     ) -> Result<Outcome, MetaError> {
         let strict = !change.is_acknowledged();
@@ -252,6 +252,11 @@ impl Meta {
                 }
                 Err(error) => error,
             };
+            // Each later file could need another attempt. So the clone ends with this one, and the client requests the rest.
+            if let (Change::Clone(copies), MetaError::Tail(id) | MetaError::Shared(id, _)) = (change, &error)
+            {
+                inputs.copies.truncate(copies.inodes().iter().take_while(|other| *other != id).count() + 1);
+            }
             match error {
                 // It may have one file and wait for another that a barrier has, which in turn waits for the first.
                 MetaError::Recalling if frame.claim.is_busy() && change.waits_for_snapshots() => {

@@ -81,7 +81,7 @@ impl Op<'_> {
     fn mark(&mut self, inode: &mut InodeRecord, quota: u64) -> Result<(), MetaError> {
         if inode.kind == Kind::Directory {
             // A client with a delegation reserves new files from the quota that the directory had.
-            self.settle_names(inode.id)?;
+            self.recall_delegations(inode.id)?;
         }
         // Clients cache an inode's quota with its attributes.
         self.claim.touch(inode.id);

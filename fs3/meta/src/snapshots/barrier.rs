@@ -186,7 +186,7 @@ impl Snapshots {
             for (id, data) in inodes.iter().zip(&spare) {
                 match if_exists(op.inode(*id))? {
                     Some(mut file) if file.kind == Kind::File => drop(clone::freeze(op, &mut file, *data)?),
-                    Some(_) => op.settle_names(*id)?,
+                    Some(_) => _ = op.recall_delegations(*id)?,
                     None => {}
                 }
             }
