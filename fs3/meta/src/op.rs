@@ -15,14 +15,15 @@ use crate::readers::{BRIEF_READERS, Leaving, brief_session};
 use crate::scan::PAGE;
 use crate::schema::codec::fixed;
 use crate::schema::{
-    DentryRecord, DirTimes, FileLayout, InodeRecord, Kind, Limited, Lists, SessionRecord, Stamp, Tally, keys,
+    DentryRecord, DirTimes, FileLayout, InodeRecord, Kind, Limited, Lists, SessionRecord, Settings, Stamp,
+    Tally, keys,
 };
 use firefly_proto::meta as wire;
 use firefly_store::{Pairs, Txn};
 use firefly_types::{ClientId, DataId, InodeId};
 use fs3_core::shares::Shares;
 use fs3_core::snapshots::is_read_only;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The root directory.
@@ -75,6 +76,10 @@ pub(crate) struct Op<'a> {
     pub(crate) removed_attributes: usize,
     /// Directories whose entries the caller's access key is known to reach.
     pub(crate) reachable_dirs: BTreeSet<InodeId>,
+    /// Directories whose entries it is known not to reach.
+    pub(crate) unreachable_dirs: BTreeSet<InodeId>,
+    /// The settings that the subdirectories of each directory have yet to inherit.
+    pub(crate) pending_settings: BTreeMap<InodeId, Settings>,
     pub(crate) tables: &'a TableCache,
     /// [`Op::snapshots`], once it has been read.
     pub(crate) table: Option<Arc<Table>>,
@@ -122,6 +127,8 @@ impl<'a> Op<'a> {
             has_condemned: false,
             removed_attributes: 0,
             reachable_dirs: BTreeSet::new(),
+            unreachable_dirs: BTreeSet::new(),
+            pending_settings: BTreeMap::new(),
             tables,
             table: None,
             found_in_snapshots: BTreeSet::new(),

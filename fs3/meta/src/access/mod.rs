@@ -71,19 +71,24 @@ impl<'a> Op<'a> {
 
     /// Whether the entries of directory `id` are within the key's reach.
     fn reaches_into(&mut self, grant: &KeyGrant, id: InodeId) -> Result<bool, MetaError> {
-        let (mut path, mut at) = (Vec::new(), id);
+        let (mut path, mut at, cred) = (Vec::new(), id, self.cred);
         while !self.reachable_dirs.contains(&at) {
-            let Some(dir) = if_exists(self.directory(at))? else { return Ok(false) };
             // Any other key could name a user who may search it.
-            if matches!(grant.users, KeyUsers::One { .. }) && !self.cred.has(&dir, Right::Execute) {
+            let may_search = |dir: &InodeRecord| {
+                !matches!(grant.users, KeyUsers::One { .. }) || cred.has(dir, Right::Execute)
+            };
+            let is_outside = self.unreachable_dirs.contains(&at) || path.last() == Some(&ROOT);
+            let Some(dir) = if_exists(self.directory(at))?.filter(|dir| !is_outside && may_search(dir))
+            else {
+                self.unreachable_dirs.extend(path);
                 return Ok(false);
-            }
+            };
             path.push(at);
             // In a snapshot, the way leads to the key's directory as it was, or through the snapshot's root to the live tree.
             if View::split(at).1 == grant.root && View::split(at).0 != View::Listing {
                 break;
             }
-            if at == ROOT || path.len() > MAX_DEPTH {
+            if path.len() > MAX_DEPTH {
                 return Ok(false);
             }
             at = dir.parent;

@@ -95,6 +95,8 @@ pub(crate) fn run<'a>(
     let (standing, mut files) = (op.claim.standing(), Vec::new());
     for (step, ids) in batch.0.iter().zip(ids) {
         (op.cred, op.tick, op.ctime) = (&step.cred, ids.tick, step.time);
+        // The last step may have changed a mode.
+        op.unreachable_dirs.clear();
         access::check_change(op, &step.change)?;
         match &step.change {
             Change::Create(new @ create::New { born: Some(born), .. }) => {

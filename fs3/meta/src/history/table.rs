@@ -214,12 +214,24 @@ impl Table {
         Ok(members)
     }
 
-    /// Each of two directories may have been below the other. So the walk follows the snapshots in which it is at an
-    /// ancestor, and visits a directory once for each.
     fn of_directory(&self, tx: &Txn, id: InodeId) -> Result<Members, MetaError> {
         if let Some(members) = self.cached(id) {
             return Ok(members);
         }
+        let (members, path) = self.walk_up(tx, id)?;
+        // Callers go on to ancestors and siblings. From the top down, each of these walks ends at a cached parent.
+        for dir in path.into_iter().rev().filter(|dir| self.cached(*dir).is_none()) {
+            self.walk_up(tx, dir)?;
+        }
+        Ok(members)
+    }
+
+    /// Caches the snapshots that contain a directory. Also returns the uncached directories on the way.
+    ///
+    /// Each of two directories may have been below the other. So the walk follows the snapshots in which it is at an
+    /// ancestor, and visits a directory once for each.
+    fn walk_up(&self, tx: &Txn, id: InodeId) -> Result<(Members, Vec<InodeId>), MetaError> {
+        let mut path = Vec::new();
         let (mut members, mut visited) = (BTreeSet::new(), HashMap::<InodeId, Vec<bool>>::new());
         let mut pending = vec![(id, Vec::from_iter(0..self.preserved.len()))];
         while let Some((dir, mut candidates)) = pending.pop() {
@@ -232,6 +244,7 @@ impl Table {
                 members.extend(known.iter().filter(|at| candidates.binary_search(at).is_ok()));
                 continue;
             }
+            path.push(dir);
             members.extend(candidates.extract_if(.., |at| self.preserved[*at].root == dir));
             for (parent, name) in links(tx, dir)? {
                 pending.push((parent, self.with_entry(tx, &candidates, (parent, &name), dir)?));
@@ -239,7 +252,7 @@ impl Table {
         }
         let members: Members = members.into_iter().collect();
         self.cache(id, members.clone());
-        Ok(members)
+        Ok((members, path))
     }
 
     /// Those of the snapshots in which the entry leads to `id`, and that do not exclude it.

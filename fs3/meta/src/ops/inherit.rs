@@ -22,20 +22,25 @@ fn marker(op: &mut Op<'_>, dir: InodeId) -> Result<Settings, MetaError> {
 fn pending(op: &mut Op<'_>, dir: &InodeRecord) -> Result<Settings, MetaError> {
     let (mut pending, (from, to)) = (Settings::default(), keys::all_inherited());
     // Not a conflict with a concurrent move: this operation then counts as the earlier one.
-    if is_read_only(dir.id) || op.tx.snapshot_range(&from, &to, 1)?.is_empty() {
+    if dir.id == ROOT || is_read_only(dir.id) || op.tx.snapshot_range(&from, &to, 1)?.is_empty() {
         return Ok(pending);
     }
-    // The worker does not descend below a directory that has a setting on.
-    let (mut nearer, mut at, mut parent) = (Settings::of(dir), dir.id, dir.parent);
-    for _ in 0..MAX_DEPTH {
-        if at == ROOT {
+    let (mut path, mut next) = (Vec::new(), Some(dir.parent));
+    while let Some(at) = next.filter(|_| path.len() < MAX_DEPTH) {
+        if let Some(known) = op.pending_settings.get(&at) {
+            pending = *known;
             break;
         }
-        pending = pending.or(marker(op, parent)?.except(nearer));
-        let Some(above) = if_exists(op.directory(parent))? else { break };
-        (nearer, at, parent) = (nearer.or(Settings::of(&above)), above.id, above.parent);
+        let above = if_exists(op.directory(at))?;
+        path.push((at, above.as_ref().map(Settings::of).unwrap_or_default()));
+        next = above.filter(|_| at != ROOT).map(|above| above.parent);
     }
-    Ok(pending)
+    // The worker does not descend below a directory that has a setting on.
+    for (at, own) in path.into_iter().rev() {
+        pending = marker(op, at)?.or(pending.except(own));
+        op.pending_settings.insert(at, pending);
+    }
+    Ok(pending.except(Settings::of(dir)))
 }
 
 /// The settings that hold in a directory.
@@ -77,6 +82,9 @@ pub(crate) fn enter(op: &mut Op<'_>, inode: &mut InodeRecord, to: &InodeRecord) 
         Kind::Directory => {
             let settings = settings_in(op, inode, to)?;
             turn_on(op, inode, settings)?;
+            if op.pending_settings.contains_key(&inode.id) {
+                op.pending_settings.clear();
+            }
         }
         // A setting that is still pending for `to` reaches its files when it reaches `to`.
         Kind::File if inode.layout.coding != to.layout.coding => {

@@ -10,6 +10,7 @@ use crate::op::Op;
 use crate::perm::Right;
 use crate::schema::keys::{self, Versioned};
 use crate::schema::{DentryRecord, InodeRecord, Kind, SnapshotRecord};
+use bytes::Bytes;
 use firefly_proto::meta as wire;
 use firefly_types::InodeId;
 use std::collections::{BTreeSet, HashMap};
@@ -24,16 +25,13 @@ const MAX_REPLY_BYTES: usize = 2 * MAX_READDIR_BYTES;
 struct Side<'a> {
     table: &'a Table,
     snapshot: &'a SnapshotRecord,
-    /// The paths of directories. `None`: it is not in the snapshot, or the caller may not list it.
-    paths: HashMap<InodeId, Option<Vec<u8>>>,
-}
-
-fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
-    if dir.is_empty() { name.to_vec() } else { [dir, b"/", name].concat() }
+    /// The paths of directories, with a slash after each name. `None`: it is not in the snapshot, or the caller may not
+    /// list it.
+    paths: HashMap<InodeId, Option<Bytes>>,
 }
 
 impl Side<'_> {
-    fn directory_path(&mut self, op: &mut Op<'_>, dir: InodeId) -> Result<Option<Vec<u8>>, MetaError> {
+    fn directory_path(&mut self, op: &mut Op<'_>, dir: InodeId) -> Result<Option<Bytes>, MetaError> {
         let (mut below, mut at) = (Vec::new(), dir);
         let mut path = loop {
             if let Some(known) = self.paths.get(&at) {
@@ -41,18 +39,21 @@ impl Side<'_> {
             }
             if at == self.snapshot.root {
                 below.push((at, Vec::new()));
-                break Some(Vec::new());
+                break Some(Bytes::new());
             }
             let Some((parent, name)) = self.table.links_in(op.tx, self.snapshot, at)?.pop() else {
                 break None;
             };
-            below.push((std::mem::replace(&mut at, parent), name));
+            below.push((std::mem::replace(&mut at, parent), [&name[..], b"/"].concat()));
         };
+        // All these paths share one buffer, because a copy for each would be quadratic in the depth.
+        let names = below.iter().rev().map(|(_, name)| &name[..]);
+        let deepest = Bytes::from(Vec::from_iter(path.as_deref().into_iter().chain(names)).concat());
         for (id, name) in below.into_iter().rev() {
             if path.is_some() {
                 let inode = op.stored(self.snapshot.view().of(id))?;
                 let may_list = op.cred.has(&inode, Right::Read) && op.cred.has(&inode, Right::Execute);
-                path = path.filter(|_| may_list).map(|path| join(&path, &name));
+                path = path.filter(|_| may_list).map(|path| deepest.slice(..path.len() + name.len()));
             }
             self.paths.insert(id, path.clone());
         }
@@ -62,11 +63,11 @@ impl Side<'_> {
 
     fn inode_paths(&mut self, op: &mut Op<'_>, id: InodeId) -> Result<BTreeSet<Vec<u8>>, MetaError> {
         if id == self.snapshot.root {
-            return Ok(self.directory_path(op, id)?.into_iter().collect());
+            return Ok(self.directory_path(op, id)?.into_iter().map(Vec::from).collect());
         }
         let mut paths = BTreeSet::new();
         for (parent, name) in self.table.links_in(op.tx, self.snapshot, id)? {
-            paths.extend(self.directory_path(op, parent)?.map(|dir| join(&dir, &name)));
+            paths.extend(self.directory_path(op, parent)?.map(|dir| [&dir[..], &name[..]].concat()));
         }
         Ok(paths)
     }
@@ -109,7 +110,7 @@ impl Comparison<'_> {
         // A directory that has another path now is below an entry that differs.
         if self.new.directory_path(op, dir)?.as_ref() == Some(&path) {
             let (old, new) = (self.old.entry(op, dir, name)?, self.new.entry(op, dir, name)?);
-            self.found.extend((old != new).then(|| difference(join(&path, name), old, new)));
+            self.found.extend((old != new).then(|| difference([&path[..], name].concat(), old, new)));
         }
         Ok(())
     }
