@@ -4,6 +4,7 @@ use crate::txn::BoxFuture;
 use crate::{BackupStatus, StoreError, Txn};
 use firefly_types::Backoff;
 use std::time::{Duration, Instant};
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// A transactional, serializable key-value store.
 pub trait Kv: Send + Sync + 'static {
@@ -42,6 +43,35 @@ const CONFLICT_BACKOFF: Backoff = Backoff {
     total: Duration::from_secs(10),
 };
 
+/// A transaction with more lookups and scanned pairs would delay the other tasks of its thread.
+const MAX_INLINE_READS: usize = 8192;
+
+/// Runs long synchronous work while another thread takes over the runtime's tasks. On a single-threaded runtime, such as a
+/// simulator's, it only runs the work.
+pub async fn offload<T>(work: impl FnOnce() -> T) -> T {
+    if !Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread) {
+        return work();
+    }
+    // An RPC handler runs in its connection's task until it first waits, and would block the requests behind it.
+    tokio::task::yield_now().await;
+    tokio::task::block_in_place(work)
+}
+
+/// Runs `f` on a transaction from `begin`, without committing it. If `f` reads too much, its reads fail, and it runs again
+/// under [`offload`]. Short transactions therefore need no thread switch.
+pub async fn attempt<T>(begin: impl Fn() -> Txn, mut f: impl FnMut(&mut Txn) -> T) -> (Txn, T) {
+    let mut run = move |max_reads| {
+        let mut txn = begin();
+        txn.max_reads = max_reads;
+        let result = f(&mut txn);
+        (txn, result)
+    };
+    if let Some(done) = Some(run(MAX_INLINE_READS)).filter(|(txn, _)| !txn.exceeds_max_reads()) {
+        return done;
+    }
+    offload(move || run(usize::MAX)).await
+}
+
 /// Runs `f` in a transaction and commits it, again from the start whenever it loses against a
 /// concurrent one (for at most 10 s). `f` may run several times: it must have no effects but on
 /// the transaction and its result. An error of `f` drops the transaction.
@@ -53,8 +83,8 @@ where
     let started = Instant::now();
     let mut attempt = 0;
     loop {
-        let mut txn = kv.begin();
-        let lost = match f(&mut txn) {
+        let (txn, result) = self::attempt(|| kv.begin(), &mut f).await;
+        let lost = match result {
             Ok(value) => match txn.commit().await {
                 Ok(_) => return Ok(value),
                 Err(StoreError::Conflict) => E::from(StoreError::Conflict),

@@ -68,7 +68,7 @@ mod writes;
 pub use backup::{Backup, BackupPlace, BackupStatus, ObjectStore};
 pub use error::StoreError;
 pub use health::{DiskState, Link, MemberStatus, Probe, Report};
-pub use kv::{Kv, transact};
+pub use kv::{Kv, attempt, offload, transact};
 pub use log::disk::{Disk, DiskFile, RealDisk};
 pub use mem::MemKv;
 pub use peers::{Membership, Peers};

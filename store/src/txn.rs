@@ -3,6 +3,7 @@
 
 use crate::record::TxnRecord;
 use crate::{MAX_KEY_BYTES, MAX_VALUE_BYTES, StoreError};
+use std::cell::Cell;
 use std::future::Future;
 use std::ops::Bound;
 use std::pin::Pin;
@@ -49,6 +50,10 @@ pub struct Txn {
     error: Option<StoreError>,
     conflicted: bool,
     is_read_only: bool,
+    /// Lookups and scanned pairs so far.
+    reads: Cell<usize>,
+    /// Further reads fail.
+    pub(crate) max_reads: usize,
 }
 
 impl Txn {
@@ -61,7 +66,16 @@ impl Txn {
             Err(error) => (Err(error), 0),
         };
         let record = TxnRecord { read_version, ..Default::default() };
-        Self { snapshot, committer, record, error: None, conflicted: false, is_read_only: false }
+        Self {
+            snapshot,
+            committer,
+            record,
+            error: None,
+            conflicted: false,
+            is_read_only: false,
+            reads: Cell::new(0),
+            max_reads: usize::MAX,
+        }
     }
 
     /// Stops recording reads, which makes them cheaper. A commit with writes then fails.
@@ -127,6 +141,7 @@ impl Txn {
         let mut pairs = Pairs::new();
         if from < to && limit > 0 {
             self.snapshot()?.scan(from, to, &mut |key, value| {
+                self.count_read();
                 pairs.push((key.to_vec(), value.to_vec()));
                 pairs.len() < limit
             })?;
@@ -186,7 +201,19 @@ impl Txn {
         }
     }
 
+    pub(crate) fn exceeds_max_reads(&self) -> bool {
+        self.reads.get() > self.max_reads
+    }
+
+    fn count_read(&self) {
+        self.reads.update(|reads| reads + 1);
+    }
+
     fn snapshot(&self) -> Result<&dyn Snapshot, StoreError> {
+        self.count_read();
+        if self.exceeds_max_reads() {
+            return Err(StoreError::Conflict);
+        }
         self.snapshot.as_deref().map_err(Clone::clone)
     }
 
@@ -222,6 +249,7 @@ impl Txn {
         let mut own = self.record.writes.range::<[u8], _>(bounds).peekable();
         let writes = &self.record.writes;
         self.snapshot()?.scan(from, to, &mut |key, value| {
+            self.count_read();
             while let Some((k, v)) = own.next_if(|(k, _)| k.as_slice() < key) {
                 if pairs.len() == limit {
                     return false;

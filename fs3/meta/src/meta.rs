@@ -213,10 +213,12 @@ impl Meta {
             self.cluster.need_format(format::THIRD).await?;
         }
         if Locks::serves(number) {
-            let authorize = || {
+            let authorize = async {
                 let Some(key) = key else { return Ok(()) };
                 let (caller, locks) = access::lock_targets(key, number, head)?;
-                self.txns.inspect(&caller, |op| locks.iter().try_for_each(|lock| op.need_lock_rights(lock)))
+                self.txns
+                    .inspect(&caller, |op| locks.iter().try_for_each(|lock| op.need_lock_rights(lock)))
+                    .await
             };
             return self.locks.handle(number, head, authorize).await;
         }
@@ -234,7 +236,7 @@ impl Meta {
             }
             door::Asked::Caching(caller, mut caching) => {
                 if key.is_some() {
-                    self.txns.inspect(&caller, |op| access::check_caching(op, &mut caching))?;
+                    self.txns.inspect(&caller, |op| access::check_caching(op, &mut caching)).await?;
                 }
                 self.caching(&caller, &caching).await
             }

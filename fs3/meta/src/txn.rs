@@ -16,7 +16,7 @@ use crate::perm::Cred;
 use crate::readers::{Leaving, Readers};
 use crate::scan::PAGE;
 use crate::schema::{Tally, keys};
-use firefly_store::{Kv, Txn, transact};
+use firefly_store::{Kv, Txn, attempt, transact};
 use firefly_types::ClientId;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
@@ -149,13 +149,14 @@ impl Transactor {
         Frame { claim: self.claim(client), leaving, cred, epoch, quotas: &self.quotas, tables: &self.tables }
     }
 
-    /// Runs a read-only step for the caller on one snapshot.
-    pub(crate) fn inspect<T>(
+    /// Runs a read-only step for the caller on one snapshot. It may run twice.
+    pub(crate) async fn inspect<T>(
         &self,
         caller: &Caller,
-        step: impl FnOnce(&mut Op<'_>) -> Result<T, MetaError>,
+        mut step: impl FnMut(&mut Op<'_>) -> Result<T, MetaError>,
     ) -> Result<T, MetaError> {
-        step(&mut self.frame(&caller.cred, caller.client, caller.epoch).op(&mut self.kv.begin(), 0))
+        let run = |tx: &mut Txn| step(&mut self.frame(&caller.cred, caller.client, caller.epoch).op(tx, 0));
+        attempt(|| self.kv.begin().read_only(), run).await.1
     }
 
     /// Runs a read-only step outside any client request.
@@ -173,6 +174,8 @@ impl Transactor {
         cred: &Cred,
         mut step: impl FnMut(&mut Op<'_>) -> Result<T, MetaError>,
     ) -> Result<T, MetaError> {
+        // Workers call this in loops, and a transaction without writes never waits.
+        tokio::task::yield_now().await;
         let _running = self.quotas.begin();
         let mut frame = self.frame(cred, SERVER, 0);
         loop {

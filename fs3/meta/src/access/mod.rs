@@ -390,9 +390,11 @@ fn need_preallocated(op: &mut Op<'_>, born: &Born) -> Result<(), MetaError> {
 pub(crate) fn check_caching(op: &mut Op<'_>, caching: &mut Caching) -> Result<(), MetaError> {
     let Some(grant) = op.grant() else { return Ok(()) };
     let mut keep = |ids: &mut Vec<u64>| {
-        for id in std::mem::take(ids) {
-            ids.extend(op.sees(InodeId(id))?.then_some(id));
+        let mut visible = Vec::new();
+        for id in ids.iter().copied() {
+            visible.extend(op.sees(InodeId(id))?.then_some(id));
         }
+        *ids = visible;
         Ok(())
     };
     match caching {

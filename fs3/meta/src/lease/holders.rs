@@ -8,7 +8,7 @@ use firefly_store::{Kv, transact};
 use firefly_types::{ClientId, lock};
 use std::collections::HashSet;
 use std::sync::Mutex;
-use tokio::sync::{RwLock, RwLockReadGuard};
+use tokio::sync::RwLock;
 
 /// An in-memory copy of the stored list.
 pub(crate) struct LeaseHolders {
@@ -34,22 +34,27 @@ impl LeaseHolders {
         lock(&self.known).clone()
     }
 
-    /// Adds the client to the stored list. It can get leases while the guard is held or while it is live.
+    /// Adds the client to the stored list, and calls `activate` while it cannot be removed. A known client waits for no
+    /// commit.
     pub(crate) async fn remember(
         &self,
         kv: &dyn Kv,
         client: ClientId,
-    ) -> Result<RwLockReadGuard<'_, ()>, MetaError> {
-        let guard = self.removing.read().await;
-        if !lock(&self.known).contains(&client) {
-            transact(kv, |tx| {
-                tx.put(&keys::present(client), &[]);
-                Ok::<_, MetaError>(())
-            })
-            .await?;
-            lock(&self.known).insert(client);
+        activate: impl FnOnce(),
+    ) -> Result<(), MetaError> {
+        if let Some(_known) = Some(lock(&self.known)).filter(|known| known.contains(&client)) {
+            activate();
+            return Ok(());
         }
-        Ok(guard)
+        let _guard = self.removing.read().await;
+        transact(kv, |tx| {
+            tx.put(&keys::present(client), &[]);
+            Ok::<_, MetaError>(())
+        })
+        .await?;
+        lock(&self.known).insert(client);
+        activate();
+        Ok(())
     }
 
     /// Removes clients from the stored list.
@@ -58,20 +63,16 @@ impl LeaseHolders {
         kv: &dyn Kv,
         is_gone: impl Fn(ClientId) -> bool,
     ) -> Result<(), MetaError> {
-        let all = |known: &HashSet<ClientId>| -> Vec<ClientId> {
-            known.iter().copied().filter(|client| is_gone(*client)).take(PAGE).collect()
-        };
-        if all(&lock(&self.known)).is_empty() {
+        if !lock(&self.known).iter().any(|client| is_gone(*client)) {
             return Ok(());
         }
         let _guard = self.removing.write().await;
-        let gone = all(&lock(&self.known));
+        // First in memory, so that a client that returns meanwhile is stored again.
+        let gone: Vec<_> = lock(&self.known).extract_if(|client| is_gone(*client)).take(PAGE).collect();
         transact(kv, |tx| {
             gone.iter().for_each(|client| tx.delete(&keys::present(*client)));
             Ok::<_, MetaError>(())
         })
-        .await?;
-        lock(&self.known).retain(|client| !gone.contains(client));
-        Ok(())
+        .await
     }
 }

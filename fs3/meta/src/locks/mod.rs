@@ -131,10 +131,10 @@ impl Locks {
         &self,
         number: u16,
         head: &[u8],
-        authorize: impl FnOnce() -> Result<(), MetaError>,
+        authorize: impl Future<Output = Result<(), MetaError>>,
     ) -> Result<Vec<u8>, MetaError> {
         check_limit("a request size", head.len(), MAX_REQUEST)?;
-        authorize()?;
+        authorize.await?;
         Ok(match number {
             method::JOIN => {
                 let r: wire::LockJoinRequest = decode(head)?;

@@ -36,6 +36,8 @@ pub(crate) async fn survey(
     };
     let mut dirs = vec![DentryRecord::decode(&entry)?.inode];
     while let Some(dir) = dirs.pop() {
+        // Empty directories have no page to yield after.
+        tokio::task::consume_budget().await;
         survey.note_trash(&mut txns.kv().begin(), dir)?;
         let mut scan = Scan::new(keys::dentries(dir));
         let (mut is_first, mut is_others_sticky) = (true, false);

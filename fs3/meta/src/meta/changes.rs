@@ -88,7 +88,7 @@ impl Meta {
         }
         // Some changes do work before their transaction, which checks again.
         if (caller.cred.key.is_some() || change.modifies_snapshot())
-            && let Err(error) = self.txns.inspect(caller, |op| access::check_change(op, change))
+            && let Err(error) = self.txns.inspect(caller, |op| access::check_change(op, change)).await
         {
             return replay(self.record_refusal(number, caller, error).await?);
         }

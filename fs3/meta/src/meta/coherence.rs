@@ -30,7 +30,7 @@ impl Meta {
             }
             Caching::Watch(poll) => self.watch(caller.client, poll).await?.encode_to_vec(),
             Caching::Recalled { ids, open } => {
-                self.note_brief_opens(caller, open)?;
+                self.note_brief_opens(caller, open).await?;
                 self.readers.opened_under_lease(open, self.clock.monotonic());
                 self.recaller.recalled(caller.client, ids);
                 wire::RecalledReply {}.encode_to_vec()
@@ -53,7 +53,7 @@ impl Meta {
             }
             Caching::Hold { inode, serial } => {
                 let inode = self.data.hold(*inode, Holder { client: caller.client, serial: *serial }).await?;
-                let inode = self.txns.inspect(caller, |op| Ok(op.show(&inode)))?;
+                let inode = self.txns.inspect(caller, |op| Ok(op.show(&inode))).await?;
                 wire::InodeReply { inode: Some(inode) }.encode_to_vec()
             }
         })
@@ -65,9 +65,7 @@ impl Meta {
         client: ClientId,
         poll: &wire::WatchRequest,
     ) -> Result<wire::WatchReply, MetaError> {
-        let remembered = self.lease_holders.remember(self.kv(), client).await?;
-        self.recaller.poll(client, poll);
-        drop(remembered);
+        self.lease_holders.remember(self.kv(), client, || self.recaller.poll(client, poll)).await?;
         let recalls = self.recaller.recalls(client, poll).await;
         // The poll was held, and only the current leader may renew leases.
         self.kv.assured().await?;
@@ -82,10 +80,10 @@ impl Meta {
     }
 
     /// Records files that a client with a restricted key has open without a session.
-    pub(super) fn note_brief_opens(&self, caller: &Caller, ids: &[u64]) -> Result<(), MetaError> {
+    pub(super) async fn note_brief_opens(&self, caller: &Caller, ids: &[u64]) -> Result<(), MetaError> {
         if !caller.cred.grant().is_some_and(is_restricted) {
             return Ok(());
         }
-        self.txns.inspect(caller, |op| access::note_brief_opens(op, ids))
+        self.txns.inspect(caller, |op| access::note_brief_opens(op, ids)).await
     }
 }

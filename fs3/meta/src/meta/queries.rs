@@ -16,6 +16,7 @@ use crate::perm::Cred;
 use crate::schema::Kind;
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId};
+use fs3_core::leases::Mark;
 use fs3_core::snapshots::is_read_only;
 use prost::Message;
 
@@ -60,7 +61,7 @@ impl Meta {
         let has_others = self.recaller.has_others(caller.client);
         let mut looked = Writers::new();
         loop {
-            let (reply, mut writers) = match self.answer(caller, question, has_others) {
+            let (reply, mut writers) = match self.answer(caller, question, has_others).await {
                 Err(MetaError::Small(id)) => {
                     self.data.to_chains(id, &mut self.txns.claim(caller.client)).await?;
                     continue;
@@ -109,7 +110,7 @@ impl Meta {
 
     /// Answers from one snapshot, which holds everything acknowledged before. Also returns who may have written to
     /// the file without having published that.
-    fn answer(
+    async fn answer(
         &self,
         caller: &Caller,
         question: &Question,
@@ -130,12 +131,24 @@ impl Meta {
             self.recaller.visit(caller.client, dir);
         }
         let since = self.recaller.mark();
-        let mut tx = self.kv.begin().read_only();
-        gate::pass(&mut tx, caller, false)?;
+        self.txns
+            .inspect(caller, |op| self.read_answer(op, caller, question, (dir, prefetch), since, has_others))
+            .await
+    }
+
+    /// The transaction of [`Meta::answer`]. It reads entries of the directories `dir` and `prefetch`.
+    fn read_answer(
+        &self,
+        op: &mut Op<'_>,
+        caller: &Caller,
+        question: &Question,
+        (dir, prefetch): (Option<InodeId>, &[u64]),
+        since: Mark,
+        has_others: bool,
+    ) -> Result<(Result<Vec<u8>, MetaError>, Writers), MetaError> {
+        gate::pass(op.tx, caller, false)?;
         let now = self.clock.monotonic();
         self.clients.note(caller.client, now);
-        let mut frame = self.txns.frame(&caller.cred, caller.client, caller.epoch);
-        let op = &mut frame.op(&mut tx, 0);
         op.knows_shares = caller.knows_shares;
         if let Some(reply) = access::check_question(op, question)? {
             return Ok((Ok(reply), Writers::new()));
@@ -252,10 +265,10 @@ impl Meta {
             question,
             Question::GetAttr { settled: true, .. } | Question::OpenBriefly(_) | Question::Room { .. }
         ) {
-            self.txns.inspect(caller, |op| access::check_question(op, question))?;
+            self.txns.inspect(caller, |op| access::check_question(op, question)).await?;
         }
         if let Question::OpenBriefly(request) = question {
-            self.note_brief_opens(caller, &[request.inode_id])?;
+            self.note_brief_opens(caller, &[request.inode_id]).await?;
         }
         let mut attempts = 1;
         loop {
@@ -280,7 +293,7 @@ impl Meta {
     /// own publication must finish first, or its bytes would count twice.
     async fn prepare_max_length(&self, caller: &Caller, id: InodeId, length: u64) -> Result<(), MetaError> {
         let (max_length, inode) =
-            self.txns.inspect(caller, |op| Ok((quota::max_length(op, id, length)?, op.stored(id)?)))?;
+            self.txns.inspect(caller, |op| Ok((quota::max_length(op, id, length)?, op.stored(id)?))).await?;
         if max_length < length && caller.answers {
             self.recaller.flush_writers(&[(caller.client, inode.to_wire())]).await;
             self.reservations.reclaim(self.quotas.numbers(inode.quota, inode.uid)).await?;

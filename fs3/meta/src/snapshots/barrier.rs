@@ -18,7 +18,7 @@ use crate::ops::snapshot::lifecycle::{self, NewSnapshot};
 use crate::perm::Cred;
 use crate::scan::Scan;
 use crate::schema::{Kind, keys};
-use firefly_store::transact;
+use firefly_store::{offload, transact};
 use firefly_types::{ClientId, InodeId};
 use fs3_core::shares::Need;
 use std::collections::BTreeSet;
@@ -92,7 +92,7 @@ impl Snapshots {
         transact(self.txns.kv(), Table::invalidate).await?;
         let (mut claim, mut stopped) = (self.txns.claim(SERVER), BTreeSet::new());
         loop {
-            let mut round = self.unsettled(cred, new)?;
+            let mut round = offload(|| self.unsettled(cred, new)).await?;
             round.retain(|one| stopped.insert(*one));
             if round.is_empty() {
                 return Ok(Barrier { _claims: [claim, flushed], _pause, _turn });
@@ -114,7 +114,7 @@ impl Snapshots {
     /// The first step. No writer gets a lease again until the claim is dropped.
     async fn flush(&self, cred: &Cred, new: &NewSnapshot) -> Result<Claim, MetaError> {
         let (mut claim, began, writers) =
-            (self.txns.claim(SERVER), Instant::now(), self.unsettled(cred, new)?);
+            (self.txns.claim(SERVER), Instant::now(), offload(|| self.unsettled(cred, new)).await?);
         while recall(&mut claim, &writers, Claim::touch).is_err() {
             match self.txns.settle(&mut claim).await {
                 Err(error) if began.elapsed() > FLUSH_TIMEOUT => return Err(error),
@@ -130,6 +130,7 @@ impl Snapshots {
             if writer.is_none_or(|(client, _)| self.recaller.liveness(client) == Liveness::Dead) {
                 self.data.take_exclusive(inode, &mut self.txns.claim(SERVER)).await?;
             }
+            tokio::task::consume_budget().await;
             let file = self.txns.read(cred, |op| if_exists(op.stored(inode)))?;
             if file.is_some_and(|file| file.shares.next(Need::Clone, 1).is_some()) {
                 self.data.unshare(inode, Need::Clone, &mut self.txns.claim(SERVER)).await?;

@@ -38,7 +38,7 @@ impl Snapshots {
             let file = if_exists(op.stored(id))?.filter(|inode| inode.kind == Kind::File);
             Ok(age.is_none_or(|age| age >= RENEWAL_AGE) && file.is_some_and(|file| op.data_rights(&file).1))
         };
-        if !self.recaller.is_polling(caller.client) || !self.txns.inspect(caller, needs_record)? {
+        if !self.recaller.is_polling(caller.client) || !self.txns.inspect(caller, needs_record).await? {
             return Ok(());
         }
         let record = |op: &mut Op<'_>| {

@@ -12,6 +12,7 @@ use crate::schema::keys;
 use crate::worker::WorkerStatus;
 use count::Count;
 use firefly_control::{Activity, Report, Status};
+use firefly_store::offload;
 use firefly_types::{ByteSize, lock};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -68,7 +69,9 @@ impl Snapshots {
         }
         let (mut count, mut steps) = (self.txns.read(&root, |op| Ok(Count::new(&*op.snapshots()?)))?, 0);
         let space = loop {
-            let step = async { self.txns.read(&root, |op| count.step(op)) };
+            let mut read = || self.txns.read(&root, |op| count.step(op));
+            // One file can take a walk through any number of ancestors.
+            let step = async { if self.has_snapshots()? { offload(read).await } else { read() } };
             if let Some(space) = if is_request { step.await } else { throttled(step).await }? {
                 break space;
             }
