@@ -184,21 +184,6 @@ impl Change {
         }
     }
 
-    /// Whether it can delete or hide a snapshot, whose path mounts may have cached.
-    pub(crate) fn may_change_snapshot_path(&self) -> bool {
-        match self {
-            Self::CreateSnapshot(_) | Self::DeleteSnapshot { .. } => true,
-            // Any of the entries that they create may have that name.
-            Self::Clone(_) | Self::Restore(_) => true,
-            Self::Create(create::New { name, .. })
-            | Self::Link { name, .. }
-            | Self::Rename(rename::Move { new_name: name, .. }) => {
-                name == fs3_core::snapshots::DIRECTORY.as_bytes()
-            }
-            _ => false,
-        }
-    }
-
     /// Whether it would change an inode in a snapshot. The steps of a batch are asked one by one.
     pub(crate) fn modifies_snapshot(&self) -> bool {
         let modified: &[InodeId] = match self {

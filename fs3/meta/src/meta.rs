@@ -4,6 +4,7 @@
 mod admin;
 mod changes;
 mod coherence;
+mod in_flight;
 mod queries;
 pub(crate) mod workers;
 
@@ -40,6 +41,7 @@ use firefly_proto::methods::meta as method;
 use firefly_store::{Kv, transact};
 use firefly_types::key::VerifiedKey;
 use fs3_core::format;
+use in_flight::InFlight;
 use prost::Message;
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -64,6 +66,7 @@ pub struct Meta {
     ids: Arc<Ids>,
     txns: Arc<Transactor>,
     clients: Clients,
+    in_flight: InFlight,
     readers: Arc<Readers>,
     recaller: Arc<Recaller>,
     lease_holders: LeaseHolders,
@@ -132,6 +135,7 @@ impl Meta {
         let data = Arc::new(data);
         Ok(Arc::new(Self {
             clients: Clients::new(txns.clone(), quotas.clone(), now),
+            in_flight: InFlight::default(),
             listings: ListingCache::default(),
             reservations: Reservations::new(kv.clone(), clock.clone(), quotas.clone(), recaller.clone()),
             inline_budget: InlineBudget::new(),

@@ -57,11 +57,10 @@ struct Answer {
     inline: Option<wire::Small>,
     /// A quota that it has set, with its number.
     quota: Option<(u64, QuotaRecord)>,
-    changed_snapshot_path: bool,
 }
 
 enum Outcome {
-    Ran(Answer),
+    Ran(Answer, Effects),
     Recorded(LaneReply),
 }
 
@@ -83,6 +82,7 @@ impl Meta {
         self.recaller.note_legacy(caller);
         // Before the client's record is written, so that it expires even if this call is cancelled.
         self.clients.note(caller.client, self.clock.monotonic());
+        let _turn = self.in_flight.enter(caller).await?;
         if caller.answers {
             self.recaller.settled().await;
         }
@@ -106,14 +106,14 @@ impl Meta {
             self.holds.release(*inode, Holder { client: caller.client, serial: *serial });
         }
         let (changed_snapshot_path, reply) = match outcome {
-            Outcome::Ran(answer) => (
-                answer.changed_snapshot_path,
+            Outcome::Ran(answer, effects) => (
+                effects.changed_snapshot_path,
                 self.complete(caller, change, inputs, answer, frame.claim).await,
             ),
-            // The first attempt may still be waiting.
+            // A failover may have ended the wait of the first attempt, whose effects are unknown.
             Outcome::Recorded(reply) => {
                 drop((inputs, frame.claim));
-                (change.may_change_snapshot_path(), replay(reply))
+                (matches!(reply, LaneReply::Done(_)) && self.snapshots.has_snapshots()?, replay(reply))
             }
         };
         // Only now, because the inputs of a new snapshot pause its writers.
@@ -238,15 +238,14 @@ impl Meta {
                 let taken =
                     self.txns.charge(tx, &keys::usage(caller.client, caller.channel), &effects, strict)?;
                 gate::record(tx, caller, number, LaneReply::Done(answer.bytes.clone()));
-                let changed_snapshot_path = effects.changed_snapshot_path;
-                Ok((Outcome::Ran(Answer { changed_snapshot_path, ..answer }), Some(taken)))
+                Ok((Outcome::Ran(answer, std::mem::take(&mut effects)), Some(taken)))
             });
             let error = match attempt.await {
                 Ok((outcome, taken)) => {
                     // Before anything that can wait or fail: the store has the new usage, and memory must follow it.
-                    if let Some(taken) = taken {
+                    if let (Some(taken), Outcome::Ran(_, effects)) = (taken, &outcome) {
                         taken.commit();
-                        self.txns.announce(&effects);
+                        self.txns.announce(effects);
                     }
                     return Ok(outcome);
                 }

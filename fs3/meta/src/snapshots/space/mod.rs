@@ -56,7 +56,7 @@ impl Snapshots {
     }
 
     /// Whether any snapshot exists or still holds space.
-    fn has_snapshots(&self) -> Result<bool, MetaError> {
+    pub(crate) fn has_snapshots(&self) -> Result<bool, MetaError> {
         let (from, to) = keys::snapshots();
         Ok(!self.txns.kv().begin().snapshot_range(&from, &to, 1)?.is_empty())
     }
