@@ -534,6 +534,11 @@ impl Claim {
         self.by
     }
 
+    /// The inodes that the change has touched.
+    pub(crate) fn inodes(&self) -> Vec<InodeId> {
+        self.inodes.iter().copied().collect()
+    }
+
     /// The standing of the client that makes the change.
     pub(crate) fn standing(&self) -> Standing {
         // In this order, because a poll between the two makes a dead client alive and late.

@@ -249,6 +249,17 @@ impl Meta {
                     }
                     return Ok(outcome);
                 }
+                // It may have one file and wait for another that a barrier has, which in turn waits for the first.
+                Err(MetaError::Recalling) if frame.claim.is_busy() && change.waits_for_snapshots() => {
+                    tokio::select! {
+                        biased;
+                        () = self.snapshots.paused() => MetaError::Paused,
+                        settled = self.txns.settle(&mut frame.claim) => {
+                            settled?;
+                            continue;
+                        }
+                    }
+                }
                 Err(error) => error,
             };
             // Each later file could need another attempt. So the clone ends with this one, and the client requests the rest.
@@ -257,17 +268,6 @@ impl Meta {
                 inputs.copies.truncate(copies.inodes().iter().take_while(|other| *other != id).count() + 1);
             }
             match error {
-                // It may have one file and wait for another that a barrier has, which in turn waits for the first.
-                MetaError::Recalling if frame.claim.is_busy() && change.waits_for_snapshots() => {
-                    let is_paused = tokio::select! {
-                        biased;
-                        () = self.snapshots.paused() => true,
-                        settled = self.txns.settle(&mut frame.claim) => settled.map(|()| false)?,
-                    };
-                    if is_paused {
-                        frame.claim = self.txns.claim(caller.client);
-                    }
-                }
                 MetaError::Recalling => self.txns.settle(&mut frame.claim).await?,
                 // Only the transaction that met the tail may know which writer left it.
                 MetaError::Tail(id) => drop(self.data.take_exclusive(id, &mut frame.claim).await?),
@@ -299,9 +299,6 @@ impl Meta {
         op.knows_shares = caller.knows_shares;
         op.spare_data = inputs.fresh.data;
         access::check_change(op, change)?;
-        if change.waits_for_snapshots() {
-            self.snapshots.need_unpaused(op)?;
-        }
         if let Some(Err(error)) = &inputs.barrier {
             return Err(error.clone());
         }
@@ -309,7 +306,13 @@ impl Meta {
             adoption.admit(op)?;
         }
         op.stores_holes = self.cluster.has_format(format::THIRD);
-        let answer = run(op, change, inputs)?;
+        let answer = run(op, change, inputs);
+        // Also after a failure, because the removal of an obstacle would keep the claim.
+        if change.waits_for_snapshots() {
+            let touched = op.claim.inodes();
+            self.snapshots.need_unpaused(op, &touched)?;
+        }
+        let answer = answer?;
         op.claim.check()?;
         let leased = match answer.leased.filter(|_| caller.answers) {
             Some(id) if inputs.has_others && !op.other_writers(id, wire::InodeKind::File)?.is_empty() => None,

@@ -17,7 +17,7 @@ use crate::ops::clone;
 use crate::ops::snapshot::lifecycle::{self, NewSnapshot};
 use crate::perm::Cred;
 use crate::scan::Scan;
-use crate::schema::{Kind, keys};
+use crate::schema::{Kind, SnapshotRecord, keys};
 use firefly_store::{offload, transact};
 use firefly_types::{ClientId, InodeId};
 use fs3_core::shares::Need;
@@ -54,30 +54,38 @@ pub(crate) struct Barrier<'a> {
     _turn: MutexGuard<'a, ()>,
 }
 
-struct Pause<'a>(&'a watch::Sender<bool>);
+struct Pause<'a>(&'a watch::Sender<Option<InodeId>>);
 
 impl Drop for Pause<'_> {
     fn drop(&mut self) {
-        self.0.send_replace(false);
+        self.0.send_replace(None);
     }
 }
 
 impl Snapshots {
-    /// Fails while a barrier pauses the changes that could add a writer to its tree.
-    pub(crate) fn need_unpaused(&self, op: &mut Op<'_>) -> Result<(), MetaError> {
+    /// Fails while a barrier pauses a tree that has one of these inodes.
+    pub(crate) fn need_unpaused(&self, op: &mut Op<'_>, inodes: &[InodeId]) -> Result<(), MetaError> {
         // A barrier that begins later changes the table, which aborts this transaction unless it has committed.
         op.snapshots()?;
-        if *self.is_paused.borrow() { Err(MetaError::Paused) } else { Ok(()) }
+        let Some(root) = *self.paused_tree.borrow() else { return Ok(()) };
+        // Without exclusions, because a deferred rename can still end one.
+        let tree = Table::new(vec![SnapshotRecord { id: u64::MAX, root, ..SnapshotRecord::default() }]);
+        for &id in inodes {
+            if !tree.containing(op.tx, id)?.is_empty() {
+                return Err(MetaError::Paused);
+            }
+        }
+        Ok(())
     }
 
     pub(crate) async fn paused(&self) {
         // The sender is a field of `self`, so the wait cannot fail.
-        let _ = self.is_paused.subscribe().wait_for(|is_paused| *is_paused).await;
+        let _ = self.paused_tree.subscribe().wait_for(Option::is_some).await;
     }
 
     pub(crate) async fn unpaused(&self) {
         // The sender is a field of `self`, so the wait cannot fail.
-        let _ = self.is_paused.subscribe().wait_for(|is_paused| !is_paused).await;
+        let _ = self.paused_tree.subscribe().wait_for(Option::is_none).await;
     }
 
     /// Checks the request, and stops all writers in its tree.
@@ -87,8 +95,8 @@ impl Snapshots {
         self.recaller.settled().await;
         let flushed = self.flush(cred, new).await?;
         let _turn = self.turn.lock().await;
-        self.is_paused.send_replace(true);
-        let (_pause, deadline) = (Pause(&self.is_paused), Instant::now() + PAUSE_TIMEOUT);
+        self.paused_tree.send_replace(Some(new.root));
+        let (_pause, deadline) = (Pause(&self.paused_tree), Instant::now() + PAUSE_TIMEOUT);
         transact(self.txns.kv(), Table::invalidate).await?;
         let (mut claim, mut stopped) = (self.txns.claim(SERVER), BTreeSet::new());
         loop {

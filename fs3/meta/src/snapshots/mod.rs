@@ -21,6 +21,7 @@ use crate::data::retention::Retention;
 use crate::ids::Ids;
 use crate::lease::recalls::Recaller;
 use crate::txn::Transactor;
+use firefly_types::InodeId;
 use paths::CachedPaths;
 use schedules::ScheduleState;
 use space::SpaceState;
@@ -47,8 +48,8 @@ pub(crate) struct Snapshots {
     deletion_ticks: std::sync::Mutex<HashMap<u64, u64>>,
     /// Held by the one barrier.
     turn: Mutex<()>,
-    /// Changes that could add a writer to a tree wait while this is true.
-    is_paused: watch::Sender<bool>,
+    /// The root of the barrier's tree. Changes that could add a writer to it wait.
+    paused_tree: watch::Sender<Option<InodeId>>,
     pub(crate) paths: CachedPaths,
     schedules: ScheduleState,
     space: SpaceState,
@@ -75,7 +76,7 @@ impl Snapshots {
             retention,
             deletion_ticks: Default::default(),
             turn: Mutex::default(),
-            is_paused: watch::Sender::default(),
+            paused_tree: watch::Sender::default(),
         }
     }
 }

@@ -43,7 +43,7 @@ impl Snapshots {
         }
         let record = |op: &mut Op<'_>| {
             op.tx.put(&key, &op.tick.to_be_bytes());
-            self.need_unpaused(op)
+            self.need_unpaused(op, &[id])
         };
         loop {
             match self.txns.internal(&Cred::root(), record).await {
