@@ -168,7 +168,7 @@ impl ServeError {
     }
 }
 
-/// A running meta server. Dropping this does not stop it; its token does.
+/// A running meta server. Its token stops it in an orderly way, and dropping this aborts it.
 pub struct Running {
     /// Where it listens.
     pub addr: SocketAddr,
@@ -250,8 +250,9 @@ async fn start(
     meta.set_chunk_store(chunks.clone());
     // Until the manager has said it.
     meta.set_format(0);
-    let stop = stop.child_token();
-    let service = Arc::new(MetaService::new(meta.clone()).until(stop.clone()));
+    let (requested, stop) = (stop, CancellationToken::new());
+    let (serving, stopping) = tokio::sync::watch::channel(());
+    let service = Arc::new(MetaService::new(meta.clone()).until(stopping));
     let report = Arc::new(Report::default());
     report.set_calls(service.counted());
     let server = Server::bind(config.listen, config.identity, service)
@@ -269,16 +270,17 @@ async fn start(
     let mut tasks = JoinSet::new();
     // A server that refuses every change would look alive: it ends, and whoever watches it starts it again.
     let failure = Arc::new(OnceLock::new());
-    let (ends, why) = (stop.clone(), failure.clone());
+    // Replies end first, because a cancelled worker releases its claims but may still commit.
+    let (ends, why) = ((serving, stop.clone().drop_guard()), failure.clone());
     tasks.spawn(async move {
         tokio::select! {
-            () = ends.cancelled() => {}
+            () = requested.cancelled() => {}
             error = stopped => {
                 tracing::error!(%error, "the metadata server is stopping because its store has stopped");
                 let _ = why.set(error);
-                ends.cancel();
             }
         }
+        drop(ends);
     });
     let (storage, until) = (chunks.clone(), stop.clone());
     tasks.spawn(async move {

@@ -14,25 +14,26 @@ use firefly_types::WireError;
 use futures::future::BoxFuture;
 use prost::Message;
 use std::sync::Arc;
-use tokio_util::sync::CancellationToken;
+use tokio::sync::watch;
 
 /// Answers calls from the wire.
 pub struct MetaService {
     meta: Arc<Meta>,
     calls: Arc<Calls>,
-    stop: CancellationToken,
+    /// Closed when the server stops. Unlike a cancellation token, it has no lock that all requests share.
+    stop: Option<watch::Receiver<()>>,
 }
 
 impl MetaService {
     /// Serves `meta`.
     pub fn new(meta: Arc<Meta>) -> Self {
-        Self { meta, calls: Arc::new(Calls::new(&META)), stop: CancellationToken::new() }
+        Self { meta, calls: Arc::new(Calls::new(&META)), stop: None }
     }
 
-    /// Cancels the calls in flight at `stop`, and clients retry them at the next server. A stopping server reads no more
-    /// requests, so a call that waits for another client could only time out.
-    pub(crate) fn until(self, stop: CancellationToken) -> Self {
-        Self { stop, ..self }
+    /// Cancels the calls in flight when `stop` closes, and clients retry them at the next server. A stopping server reads
+    /// no more requests, so a call that waits for another client could only time out.
+    pub(crate) fn until(self, stop: watch::Receiver<()>) -> Self {
+        Self { stop: Some(stop), ..self }
     }
 
     /// Counts what is answered.
@@ -89,14 +90,16 @@ impl Service for MetaService {
 
     fn handle<'a>(&'a self, request: Request) -> BoxFuture<'a, Result<Reply, WireError>> {
         Box::pin(async move {
+            let is_stopping = || self.stop.as_ref().is_some_and(|stop| stop.has_changed().is_err());
+            let stopped = async { self.stop.clone()?.changed().await.err() };
             let answer = tokio::select! {
                 biased;
-                () = self.stop.cancelled() => None,
-                answer = self.answer(request) => Some(answer),
+                answer = self.answer(request), if !is_stopping() => Some(answer),
+                Some(_) = stopped => None,
             };
             // A cancelled change has released its claims, but may still commit. So a lease in a later reply could be stale.
             let stopping = || Err(MetaError::from(StoreError::Closed).to_wire());
-            answer.filter(|_| !self.stop.is_cancelled()).unwrap_or_else(stopping)
+            answer.filter(|_| !is_stopping()).unwrap_or_else(stopping)
         })
     }
 }
