@@ -210,6 +210,7 @@ impl Transactor {
         transact(self.kv(), |tx| {
             let mut op =
                 Op::new(tx, &root, 0, self.clock.tick(), &mut leaving, claim, (&self.quotas, &self.tables));
+            op.now = stamp(self.clock.file_time(op.tick));
             let done = step(&mut op)?;
             Effects::complete(op).map(|_| done)
         })
