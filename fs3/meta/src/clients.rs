@@ -1,20 +1,25 @@
 //! Clients that have ended, or are not heard of any more: their sessions are closed, so that files without a name
 //! go, and their exactly-once records are removed.
 //!
+//! A silent client may only be cut off. So it keeps its delegations, its write sessions on linked files and its
+//! exactly-once records until the retention time ends.
+//!
 //! When a client was last heard of is kept in memory only. After a restart every client counts as
 //! heard of just then: it is given up later than it could be, never earlier. And it is not given up while the
 //! manager hears it: a mount of the first release has nothing to say to the meta server as long as it only reads.
 
 use crate::capacity::quotas::Quotas;
-use crate::error::MetaError;
+use crate::error::{MetaError, if_exists};
 use crate::gate::{self, client_record};
+use crate::lease::recalls::Recaller;
+use crate::op::{ANSWERS, Op};
 use crate::perm::Cred;
 use crate::readers::{BRIEF, BRIEF_READERS};
 use crate::scan::{PAGE, Scan};
 use crate::schema::{ClientRecord, InodeRecord, Kind, LaneRecord, Tally, keys};
 use crate::txn::{Effects, Transactor};
 use firefly_store::transact;
-use firefly_types::{ClientId, Nanos, SessionEpoch};
+use firefly_types::{ClientId, Nanos, SessionEpoch, lock};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -36,6 +41,8 @@ struct Heard {
 pub(crate) struct Clients {
     txns: Arc<Transactor>,
     quotas: Arc<Quotas>,
+    recaller: Arc<Recaller>,
+    retention: Mutex<Duration>,
     opened: Nanos,
     by_client: Mutex<HashMap<ClientId, Heard>>,
     /// It has every client that has something left to be given up.
@@ -44,8 +51,18 @@ pub(crate) struct Clients {
 
 impl Clients {
     /// A server that starts at `now`.
-    pub(crate) fn new(txns: Arc<Transactor>, quotas: Arc<Quotas>, now: Nanos) -> Self {
-        Self { txns, quotas, opened: now, by_client: Mutex::default(), is_whole: AtomicBool::new(false) }
+    pub(crate) fn new(
+        txns: Arc<Transactor>,
+        quotas: Arc<Quotas>,
+        recaller: Arc<Recaller>,
+        now: Nanos,
+    ) -> Self {
+        let (retention, by_client, is_whole) = Default::default();
+        Self { txns, quotas, recaller, retention, opened: now, by_client, is_whole }
+    }
+
+    pub(crate) fn set_retention(&self, retention: Duration) {
+        *lock(&self.retention) = retention;
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<ClientId, Heard>> {
@@ -83,18 +100,27 @@ impl Clients {
         let (now, mut expired) = (self.txns.clock().monotonic(), 0);
         let all = self.lock().clone();
         for (client, heard) in all {
+            tokio::task::consume_budget().await;
             let record = client_record(&mut self.txns.kv().begin(), client)?;
             let alive = record.epoch > record.expired_through;
             let is_silent = now.since(heard.at) >= timeout;
+            let is_retained = !heard.left && now.since(heard.at) < *lock(&self.retention);
             if alive && (heard.left || is_silent && has_ended(client, SessionEpoch(record.epoch))) {
                 if !heard.left {
                     tracing::info!(%client, "expiring an unresponsive client");
+                    self.advance_times(client).await?;
                 }
                 self.expire(client, record.epoch).await?;
-                self.forget(client, heard);
+                self.drain(client, record.epoch, is_retained).await?;
+                if !is_retained {
+                    self.forget(client, heard);
+                }
                 expired += 1;
             } else if record.drained_through < record.expired_through {
-                self.drain(client, record.expired_through).await?;
+                // In every pass, because other clients may have deleted more of its files.
+                if is_silent || !is_retained {
+                    self.drain(client, record.expired_through, is_retained).await?;
+                }
             } else if !alive && (heard.left || is_silent) {
                 self.forget(client, heard);
             }
@@ -128,14 +154,40 @@ impl Clients {
             tx.put(&keys::client(client), &record.encode());
             Ok::<_, MetaError>(())
         })
-        .await?;
-        self.drain(client, epoch).await
+        .await
+    }
+
+    /// Advances the times of the files that a silent client has open for writing, unless a fence has done so.
+    async fn advance_times(&self, client: ClientId) -> Result<(), MetaError> {
+        let mut scan = Scan::new(keys::client_sessions(client));
+        while let Some(page) = scan.next_page(self.txns.kv())? {
+            for (key, value) in &page {
+                let (id, session) = (keys::client_session_inode(value)?, keys::client_session_id(key)?);
+                let advance = |op: &mut Op<'_>| {
+                    if op.session(id, session)?.is_some_and(|session| session.write)
+                        && !self.recaller.is_fenced(client, id)
+                        && let Some(mut file) = if_exists(op.stored(id))?
+                        && file.has_own_chunks()
+                    {
+                        // The smallest step, because a later change time would refuse the client's deferred renames.
+                        (file.mtime, file.ctime) = (op.now, file.ctime.successor());
+                        op.save(&mut file);
+                    }
+                    Ok(())
+                };
+                self.txns.internal(&Cred::root(), advance).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Removes what sessions up to `epoch` have left, in bounded steps.
-    async fn drain(&self, client: ClientId, epoch: u64) -> Result<(), MetaError> {
-        while self.close_some(client, epoch).await? {}
-        while self.drop_lanes(client, epoch).await? {}
+    async fn drain(&self, client: ClientId, epoch: u64, is_retained: bool) -> Result<(), MetaError> {
+        while self.close_some(client, epoch, is_retained).await? {}
+        while self.drop_lanes(client, epoch, is_retained).await? {}
+        if is_retained {
+            return Ok(());
+        }
         transact(self.txns.kv(), |tx| {
             let mut record = client_record(tx, client)?;
             record.drained_through = record.drained_through.max(epoch);
@@ -146,7 +198,7 @@ impl Clients {
     }
 
     /// Closes some sessions; true if there may be more.
-    async fn close_some(&self, client: ClientId, epoch: u64) -> Result<bool, MetaError> {
+    async fn close_some(&self, client: ClientId, epoch: u64, is_retained: bool) -> Result<bool, MetaError> {
         let cred = Cred::root();
         let (from, to) = keys::client_sessions(client);
         let mut after = from.clone();
@@ -155,6 +207,7 @@ impl Clients {
             let page = self.txns.kv().begin().range(&after, &to, STEP)?;
             let Some((last, _)) = page.last() else { return Ok(false) };
             after = keys::after(last);
+            tokio::task::consume_budget().await;
             // Nobody has to be asked: who has the files open still, has sessions of its own.
             let mut frame = self.txns.frame(&cred, client, epoch);
             let _running = self.quotas.begin();
@@ -171,7 +224,14 @@ impl Clients {
                     }
                     let Some(bytes) = op.tx.get(&keys::inode(inode))? else { continue };
                     let mut inode = InodeRecord::decode(inode, &bytes)?;
-                    if record.write && inode.kind == Kind::File {
+                    let is_unfenced_writer = record.write && !self.recaller.is_fenced(client, inode.id);
+                    let is_linked = inode.nlink > 0 || inode.kind == Kind::Directory;
+                    // A writer that ignores recalls is never fenced, so it cannot keep its session.
+                    if is_retained && is_unfenced_writer && is_linked && session & ANSWERS != 0 {
+                        continue;
+                    }
+                    // A second fence would void the buffered writes of the file's next writer.
+                    if is_unfenced_writer && inode.kind == Kind::File {
                         // It may have written more than it published.
                         op.leave_tail(&inode);
                         // If it returns, it must not commit a length that covers those bytes.
@@ -205,17 +265,17 @@ impl Clients {
     pub(crate) async fn end_brief_sessions(&self) -> Result<(), MetaError> {
         // Their epoch is the tick at which they began.
         let begun = self.txns.clock().tick().saturating_sub(BRIEF.as_nanos() as u64);
-        while self.close_some(BRIEF_READERS, begun).await? {}
+        while self.close_some(BRIEF_READERS, begun, false).await? {}
         Ok(())
     }
 
     /// Removes some exactly-once records and folds the lanes' counts into the base; true if there
     /// may be more.
-    async fn drop_lanes(&self, client: ClientId, epoch: u64) -> Result<bool, MetaError> {
+    async fn drop_lanes(&self, client: ClientId, epoch: u64, is_retained: bool) -> Result<bool, MetaError> {
         transact(self.txns.kv(), |tx| {
             let (from, to) = keys::lanes(client);
             let mut removed = 0;
-            for (key, value) in tx.range(&from, &to, PAGE)? {
+            for (key, value) in tx.range(&from, &to, if is_retained { 0 } else { PAGE })? {
                 if LaneRecord::decode(&value)?.epoch > epoch {
                     continue;
                 }

@@ -134,7 +134,7 @@ impl Meta {
             FileData::new(txns.clone(), cluster.clone(), recaller.clone(), holds.clone(), retention.clone());
         let data = Arc::new(data);
         Ok(Arc::new(Self {
-            clients: Clients::new(txns.clone(), quotas.clone(), now),
+            clients: Clients::new(txns.clone(), quotas.clone(), recaller.clone(), now),
             in_flight: InFlight::default(),
             listings: ListingCache::default(),
             reservations: Reservations::new(kv.clone(), clock.clone(), quotas.clone(), recaller.clone()),

@@ -355,23 +355,16 @@ impl<'a> Op<'a> {
             }
         }
         if gone {
-            self.note_unreported_writes(inode);
+            // It may have synced overwrites without reporting them, and backups compare the times.
+            if inode.has_own_chunks() {
+                (inode.mtime, inode.ctime) = (self.now, self.now);
+            }
             self.leave_tail(inode);
             // What it measured is void, should it come back.
             self.count_truncate(inode)?;
             self.save(inode);
         }
         Ok(())
-    }
-
-    /// Advances the times of a file whose writer is dead, because it may have synced overwrites without reporting them.
-    /// Returns false if no data can change without a commit.
-    pub(crate) fn note_unreported_writes(&self, inode: &mut InodeRecord) -> bool {
-        let has_own_chunks = inode.extents().iter().any(|share| share.data == (inode.data, inode.generation));
-        if has_own_chunks {
-            (inode.mtime, inode.ctime) = (self.now, self.now);
-        }
-        has_own_chunks
     }
 
     /// Other clients that have the file open for writing and still live, or that hold the directory's delegation.

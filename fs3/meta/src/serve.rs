@@ -24,6 +24,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+/// The longest outage after which a mount continues without a loss. Clients must not resend a change for longer.
+const CLIENT_RETENTION: Duration = Duration::from_secs(24 * 3600);
+
 /// Everything that [`serve`] needs.
 #[derive(Clone, Debug)]
 pub struct MetaConfig {
@@ -68,9 +71,9 @@ pub struct MetaSettings {
     /// files that are still being written are not encoded repeatedly.
     #[serde(rename = "coding_delay_s", alias = "erasure_coding_delay_s")]
     pub erasure_coding_delay_s: u64,
-    /// Seconds after which the open files of an unresponsive client are closed, if it has no session with the
-    /// manager either. Default 300: longer than a short outage, because a client that returns later loses the
-    /// deleted files that it had open. Until then, such files of a dead client keep using disk space.
+    /// Seconds after which an unresponsive client loses the deleted files that it has open, if it has no session
+    /// with the manager either. Default 900: longer than a short outage. Until then, such files of a dead client
+    /// keep using disk space.
     pub client_timeout_s: u64,
     /// Page cache of the metadata store, in MiB. Default: 1/8 of the memory of the machine or of the server's cgroup,
     /// or 1/128 if the machine also runs a storage server or jobs; at least 64.
@@ -99,7 +102,7 @@ impl Default for MetaSettings {
             garbage_interval_s: 2,
             backup_retention_s: retention::DEFAULT_LIMIT.as_secs(),
             erasure_coding_delay_s: 600,
-            client_timeout_s: 300,
+            client_timeout_s: 900,
             cache_mib: None,
             inline_data_limit: None,
             inline_data_budget: None,
@@ -245,6 +248,7 @@ async fn start(
     let meta = Meta::open(store, Arc::new(WallClock::default()), root).await?;
 
     meta.set_inline_limit(small);
+    meta.set_client_retention(CLIENT_RETENTION);
     meta.set_backup_retention(Duration::from_secs(settings.backup_retention_s));
     chunks.set_term(meta.begin_term().await?);
     meta.set_chunk_store(chunks.clone());

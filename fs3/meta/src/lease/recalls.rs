@@ -409,8 +409,12 @@ impl Recaller {
 
     /// Whether the client is dead and its writes to the file have not been fenced yet.
     pub(crate) fn has_left(&self, client: ClientId, inode: InodeId) -> bool {
-        let is_fenced = |state: &State| state.fenced.get(&client).is_some_and(|files| files.contains(&inode));
-        self.liveness(client) == Liveness::Dead && !is_fenced(&self.lock())
+        self.liveness(client) == Liveness::Dead && !self.is_fenced(client, inode)
+    }
+
+    /// Whether the client's writes to the file were fenced, and it has not returned since.
+    pub(crate) fn is_fenced(&self, client: ClientId, inode: InodeId) -> bool {
+        self.lock().fenced.get(&client).is_some_and(|files| files.contains(&inode))
     }
 
     /// Whether a recall of this file has been pending at the client for [`STALL_TIMEOUT`].

@@ -57,6 +57,12 @@ impl Meta {
         self.retention.set_limit(limit);
     }
 
+    /// Sets the silence after which an expired client also loses its unsynced writes, deferred changes and recorded
+    /// replies. It is zero at first.
+    pub fn set_client_retention(&self, retention: Duration) {
+        self.clients.set_retention(retention);
+    }
+
     /// Reports how full the disks are. Nearly full disks end the retention for the backup.
     pub fn set_disk_space(&self, disks: Space) {
         self.retention.set_disk_space(disks);

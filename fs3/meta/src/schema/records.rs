@@ -41,6 +41,12 @@ pub struct Stamp {
 }
 
 impl Stamp {
+    /// One nanosecond later.
+    pub(crate) fn successor(self) -> Self {
+        let nanos = (self.nanos + 1) % 1_000_000_000;
+        Self { seconds: self.seconds.saturating_add((nanos == 0).into()), nanos }
+    }
+
     /// From the wire; refuses nanoseconds over a second.
     pub fn from_wire(time: wire::Time) -> Result<Self, MetaError> {
         if time.nanos >= 1_000_000_000 {
@@ -362,6 +368,11 @@ impl InodeRecord {
             }
             None => Shares::default(),
         }
+    }
+
+    /// Whether a writer can change some of the contents in place, without a commit.
+    pub(crate) fn has_own_chunks(&self) -> bool {
+        self.extents().iter().any(|share| share.data == (self.data, self.generation))
     }
 
     /// Bytes that count for quotas.

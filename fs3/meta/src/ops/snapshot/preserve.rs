@@ -121,7 +121,7 @@ pub(crate) fn is_pinned(op: &mut Op<'_>, inode: &InodeRecord) -> Result<bool, Me
 
 /// Fails if the file must be frozen before its chunks change.
 pub(crate) fn need_writable(op: &mut Op<'_>, inode: &InodeRecord) -> Result<(), MetaError> {
-    if references(inode).contains_key(&own_data(inode))
+    if inode.has_own_chunks()
         && !op.tables.is_disabled(SnapshotGuard::Freeze)
         && (is_pinned(op, inode)? || dependent_snapshot(op, inode.id)?.is_some())
     {
