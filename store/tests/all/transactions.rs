@@ -335,3 +335,17 @@ async fn frames_replace_zeros_and_a_crash_leaves_nothing_torn() {
     let again = open(crashed.path());
     assert_eq!((again.begin().range(&[0], &[1], 99).unwrap().len(), again.stats().torn_bytes), (50, 0));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn other_tasks_run_beside_a_long_transaction() {
+    let long = tokio::spawn(async {
+        transact(&MemKv::new(), |txn| {
+            (0..20_000).try_for_each(|_| txn.get(b"key").map(drop))?;
+            let (sender, receiver) = std::sync::mpsc::channel();
+            tokio::spawn(async move { sender.send(()) });
+            Ok::<_, StoreError>(receiver.recv_timeout(std::time::Duration::from_secs(20)))
+        })
+        .await
+    });
+    assert_eq!(long.await.unwrap().unwrap(), Ok(()));
+}

@@ -76,3 +76,19 @@ impl LeaseHolders {
         .await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    #[tokio::test]
+    async fn only_a_new_client_waits_for_the_removal_of_another() {
+        let kv = firefly_store::MemKv::new();
+        let holders = LeaseHolders::load(&kv).unwrap();
+        holders.remember(&kv, ClientId(1), || ()).await.unwrap();
+        let _removal = holders.removing.write().await;
+        let waits = |id| holders.remember(&kv, ClientId(id), || ()).now_or_never().is_none();
+        assert_eq!([1, 2].map(waits), [false, true]);
+    }
+}

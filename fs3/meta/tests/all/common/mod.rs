@@ -3,6 +3,7 @@
 #![allow(unreachable_pub, reason = "a module of tests")]
 
 pub mod kept;
+pub mod node;
 pub mod posix;
 
 use firefly_proto::meta::*;
