@@ -85,6 +85,29 @@ impl Batch {
     }
 }
 
+/// Claims the entries that the batch removes, and fails if other clients have cached any. That takes a fraction of the reads
+/// of the steps, which would otherwise run once more to find the recalls.
+fn claim_entries(op: &mut Op<'_>, batch: &Batch) -> Result<(), MetaError> {
+    let mut delegated = None;
+    for step in &batch.0 {
+        let (Change::Unlink { parent, name, .. } | Change::Rename(rename::Move { parent, name, .. })) =
+            &step.change
+        else {
+            continue;
+        };
+        // The step's access check comes later.
+        if delegated == Some(*parent)
+            || op.session(*parent, step.session)?.is_some_and(|holder| holder.client == op.client)
+        {
+            delegated = Some(*parent);
+            if let Some(entry) = op.entry(*parent, name)? {
+                op.claim.unname(*parent, name, entry.inode);
+            }
+        }
+    }
+    op.claim.check()
+}
+
 /// Applies all steps.
 pub(crate) fn run<'a>(
     op: &mut Op<'a>,
@@ -92,6 +115,9 @@ pub(crate) fn run<'a>(
     ids: &[StepIds],
     layout: &ClusterLayout,
 ) -> Result<BatchReply, MetaError> {
+    if op.has_others && op.claim.inodes().is_empty() {
+        claim_entries(op, batch)?;
+    }
     let (standing, mut files) = (op.claim.standing(), Vec::new());
     for (step, ids) in batch.0.iter().zip(ids) {
         (op.cred, op.tick, op.ctime) = (&step.cred, ids.tick, step.time);

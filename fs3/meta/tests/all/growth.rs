@@ -10,6 +10,7 @@ use firefly_types::key::{KeyGrant, KeyUsers, VerifiedKey};
 use firefly_types::{ClusterSecret, InodeId};
 use fs3_core::leases::{LEASE, LIVENESS_TIMEOUT};
 use fs3_core::snapshots::View;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::sleep;
@@ -224,7 +225,7 @@ async fn count_all(shape: Shape, n: usize) -> Vec<Count> {
 
 #[tokio::test(start_paused = true)]
 async fn the_work_of_each_operation_is_linear_in_its_size() {
-    let mut faults = Vec::new();
+    let (mut faults, mut uncached) = (Vec::new(), HashMap::new());
     for bits in 0..8 {
         let shape = Shape { is_deep: bits & 1 != 0, is_cached: bits & 2 != 0, has_snapshots: bits & 4 != 0 };
         let (small, large) = (Box::pin(count_all(shape, 8)).await, Box::pin(count_all(shape, 80)).await);
@@ -233,6 +234,11 @@ async fn the_work_of_each_operation_is_linear_in_its_size() {
                 name != "batch of UNLINK" || (rounds > 0) == shape.is_cached,
                 "{shape:?}: {rounds} rounds"
             );
+            let base =
+                *uncached.entry((name.clone(), shape.is_deep, shape.has_snapshots)).or_insert(more_steps);
+            if matches!(&name[..], "batch of UNLINK" | "batch of RENAME") && 2 * more_steps > 3 * base {
+                faults.push(format!("{name}, {shape:?}: {more_steps} steps, but {base} without a cache"));
+            }
             if more_steps > 13 * steps || more_rounds > rounds + 1 {
                 faults.push(format!(
                     "{name}, {shape:?}: {steps} to {more_steps} steps, {rounds} to {more_rounds} rounds"
