@@ -83,6 +83,9 @@ impl BufPool {
             self.pages.clone().acquire_many_owned(permits).await.expect("the semaphore is never closed");
         let capacity = pages as usize * BUF_ALIGN;
         let block = self.allocator.allocate(capacity).unwrap_or_else(|| {
+            firefly_types::eprintln!(
+                "cannot allocate a network buffer: check `ulimit -v` and the free memory"
+            );
             handle_alloc_error(
                 Layout::from_size_align(capacity, BUF_ALIGN).expect("capacities are far below isize::MAX"),
             )

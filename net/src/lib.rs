@@ -99,6 +99,29 @@ fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| cores.get())
 }
 
-fn runtime_with(workers: usize) -> std::io::Result<tokio::runtime::Runtime> {
+/// The number of threads that the process can start now, up to `wanted`.
+fn available_threads(wanted: usize) -> usize {
+    let gate = std::sync::RwLock::new(());
+    std::thread::scope(|scope| {
+        let closed = gate.write();
+        let start = |_| std::thread::Builder::new().spawn_scoped(scope, || drop(gate.read())).ok();
+        let threads: Vec<_> = (0..wanted).map_while(start).collect();
+        drop(closed);
+        threads.into_iter().filter_map(|thread| thread.join().ok()).count()
+    })
+}
+
+/// A runtime with up to `workers` workers.
+///
+/// # Errors
+/// The system gives no threads.
+pub fn runtime_with(workers: usize) -> std::io::Result<tokio::runtime::Runtime> {
+    // At a limit, tokio lets the workers take all threads, and blocking tasks then wait forever.
+    let workers = available_threads(2 * workers) / 2;
+    if workers == 0 {
+        return Err(std::io::Error::other(
+            "cannot start threads: raise the limit on processes (ulimit -u) or on virtual memory (ulimit -v)",
+        ));
+    }
     tokio::runtime::Builder::new_multi_thread().worker_threads(workers).enable_all().build()
 }

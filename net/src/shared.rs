@@ -8,6 +8,7 @@ use crate::huge_pages;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags};
 use rustix::mm::Advice;
+use rustix::process::{Resource, getrlimit};
 use std::io;
 use std::ptr::NonNull;
 use std::sync::OnceLock;
@@ -55,6 +56,10 @@ impl Memory {
     }
 
     fn new() -> io::Result<Memory> {
+        // The kernel would end the process with SIGXFSZ.
+        if getrlimit(Resource::Fsize).current.is_some_and(|limit| limit < FILE_BYTES) {
+            return Err(io::Error::other("the size of files is limited (ulimit -f)"));
+        }
         let file =
             rustix::fs::memfd_create("firefly-payload", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
         rustix::fs::ftruncate(&file, FILE_BYTES)?;
