@@ -138,7 +138,7 @@ fn check(path: &Path) -> Result<(), MountError> {
 /// runtime that is current at the call.
 pub fn mount(fs: Arc<Fs3>, mountpoint: &Path, options: MountOptions) -> Result<Mounted, MountError> {
     let replaces = match check(mountpoint) {
-        Err(MountError::Busy(_)) if options.replaces => true,
+        Err(MountError::Busy(_) | MountError::Dead(_)) if options.replaces => true,
         checked => checked.map(|()| false)?,
     };
     let path = mountpoint
