@@ -100,6 +100,14 @@ pub enum Command {
     /// Restart failed roles of the local cluster (internal; started by `ff up`)
     #[command(hide = true)]
     Supervise,
+    /// Restart a mount when its process dies (internal; started by that process)
+    #[command(hide = true)]
+    Watchdog {
+        /// Mount point
+        dir: std::path::PathBuf,
+        #[command(flatten)]
+        how: fs3_mount::How,
+    },
     /// Supervise one rank (internal; started by the agent)
     #[command(hide = true)]
     Shim {

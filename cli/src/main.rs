@@ -96,6 +96,10 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     match cli.command {
         Command::Shim { arguments } => firefly_agent::shim_main(arguments),
         Command::Steps { arguments } => firefly_agent::steps_main(arguments),
+        Command::Watchdog { dir, how } => {
+            log_to_stderr("warn");
+            fs3_mount::run_watchdog(&cli.global.state_dir()?, &dir, how).map(|()| ExitCode::SUCCESS)
+        }
         Command::NativeTrain(args) => {
             native_train::run(&args)?;
             Ok(ExitCode::SUCCESS)
@@ -180,6 +184,7 @@ async fn run_async(command: Command, global: &Global) -> anyhow::Result<ExitCode
         | Command::Man { .. }
         | Command::Shim { .. }
         | Command::Steps { .. }
+        | Command::Watchdog { .. }
         | Command::Reduce(_)
         | Command::NativeTrain(_) => {
             unreachable!("handled before the runtime starts")

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use firefly_context::StateDir;
 use firefly_mountinfo::fstab::{Entry, FS3_OPTIONS, PATH as FSTAB, entry};
 use firefly_node::CONFIG_DIR;
-use fs3_mount::MountProcess;
+use fs3_mount::{How, MountProcess};
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
@@ -106,7 +106,8 @@ pub(crate) fn start(dir: &Path) -> Result<()> {
     }
     if !has_systemd() {
         let ff = std::env::current_exe().context("cannot locate the ff executable")?;
-        MountProcess::start(&ff, Path::new(CONFIG_DIR), &dir)?.leave_running();
+        MountProcess::start_as(&ff, Path::new(CONFIG_DIR), &dir, How::default().with_watchdog())?
+            .leave_running();
         return Ok(());
     }
     systemctl(&["daemon-reload"])?;

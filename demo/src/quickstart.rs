@@ -294,7 +294,8 @@ async fn play(args: &QuickstartArgs, plan: &Plan, stage: &mut Stage, show: &mut 
 
     let mountpoint = stage.mountpoint();
     show.step(&format!("mounting fs3 on {}", mountpoint.display()));
-    stage.mount = Some(MountProcess::start(&plan.ff, stage.cluster.state(), &mountpoint)?);
+    let how = fs3_mount::How::default().with_watchdog();
+    stage.mount = Some(MountProcess::start_as(&plan.ff, stage.cluster.state(), &mountpoint, how)?);
 
     show.step("copying the data set: 1,797 handwritten digits, as one file each and as one packed array");
     let data = mountpoint.join("digits");

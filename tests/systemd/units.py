@@ -46,6 +46,14 @@ def fstab_mounts_the_file_system(machine: Machine) -> None:
     machine.run(f"head -c 5M /dev/urandom > '{MOUNT_POINT}/file'; sha256sum '{MOUNT_POINT}/file' > /root/checksum")
 
 
+def a_killed_mount_comes_back_in_its_unit(machine: Machine) -> None:
+    process = "$(pgrep --full '[f]s mount --foreground')"
+    machine.run(f"sync '{MOUNT_POINT}/file' '{MOUNT_POINT}'; kill -KILL {process}")
+    eventually("the mount is back", lambda: machine.succeeds(f"stat --file-system '{MOUNT_POINT}'"))
+    machine.run(f"systemctl is-active {MOUNT_UNIT}; grep -F {MOUNT_UNIT} /proc/{process}/cgroup")
+    machine.run("sha256sum -c /root/checksum")
+
+
 def mounting_waits_for_a_busy_manager(machine: Machine) -> None:
     send = f"systemctl kill --kill-who=main {NODE} --signal"
     # Other commands give up sooner. So the manager resumes only after one of them has.
@@ -129,7 +137,7 @@ def a_sandboxed_server_starts_after_the_rdma_driver(machine: Machine) -> None:
 def assert_is_removed(machine: Machine) -> None:
     machine.run(f"umount '{MOUNT_POINT}'")
     assert machine.run("systemctl list-units --no-legend 'firefly*'") == ""
-    eventually("all processes have exited", lambda: not machine.succeeds("pgrep -x 'ff|exe'"))
+    eventually("all processes have exited", lambda: not machine.succeeds("pgrep -x 'ff|exe|fs3-watchdog'"))
     assert machine.run("find /etc/systemd/system /usr -name 'firefly*' -o -name mount.fs3") == ""
     machine.run("test -s /etc/firefly/secret; test -d /var/lib/firefly/meta")
 
@@ -157,6 +165,7 @@ def main() -> None:
     tests = [
         the_package_installs_and_starts_a_cluster,
         fstab_mounts_the_file_system,
+        a_killed_mount_comes_back_in_its_unit,
         mounting_waits_for_a_busy_manager,
         a_job_survives_a_package_upgrade,
         a_logout_keeps_shared_memory,

@@ -12,6 +12,7 @@ pub mod mount_helper;
 pub mod remount;
 mod serve;
 pub mod users;
+mod watchdog;
 
 pub use firefly_mountinfo::MountEntry;
 pub use fstab::mounts_at_boot;
@@ -20,3 +21,4 @@ pub use mount::{
     place, stats, unmount, unmount_all,
 };
 pub use serve::{serve_mount, start_mount, state_and_program};
+pub use watchdog::run_watchdog;

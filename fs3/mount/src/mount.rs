@@ -47,14 +47,31 @@ pub struct How {
     #[arg(long, hide = true, conflicts_with = "io_uring")]
     pub no_io_uring: bool,
     /// Replace the existing mount, as `ff fs remount` does
-    #[arg(long, hide = true, requires = "foreground")]
+    #[arg(long, hide = true)]
     pub replace: bool,
     /// Ask the existing mount's process for a live handover, if it supports one
     #[arg(long, hide = true, requires = "replace")]
     pub take_over: bool,
+    /// Start a watchdog. The value counts the recent restarts; unless it is 0, only a dead mount is replaced
+    #[arg(long, hide = true)]
+    pub restarts: Option<u32>,
 }
 
 impl How {
+    /// The same options for a mount that is restarted when its process dies.
+    #[must_use]
+    pub fn with_watchdog(self) -> Self {
+        Self { restarts: Some(0), ..self }
+    }
+
+    pub(crate) fn arguments(mut self) -> Vec<String> {
+        let flags = self.flags().into_iter().filter(|(_, is_set)| **is_set);
+        let mut arguments: Vec<String> = flags.map(|(flag, _)| flag.into()).collect();
+        arguments.extend(self.metadata_cache.map(|size| format!("--metadata-cache={}", size.0)));
+        arguments.extend(self.restarts.map(|count| format!("--restarts={count}")));
+        arguments
+    }
+
     fn flags(&mut self) -> [(&'static str, &mut bool); 8] {
         let Self {
             read_only,
@@ -103,7 +120,7 @@ pub(crate) fn mount_command(
     ff: &Path,
     state: &Path,
     mountpoint: &Path,
-    mut how: How,
+    how: How,
 ) -> Result<(Command, PathBuf)> {
     let logs = StateDir::at(state).logs();
     fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
@@ -111,6 +128,9 @@ pub(crate) fn mount_command(
     let mut command = detached(ff, &log)?;
     // The folder and the files of whoever typed the command may be on the very mount, which would then be in use for ever.
     command.current_dir("/");
+    if ff.starts_with("/proc") {
+        command.arg0("ff");
+    }
     // SAFETY: a system call without pointers. Kernels before 5.11 refuse it, and leave the files open.
     unsafe {
         command.pre_exec(|| {
@@ -123,9 +143,7 @@ pub(crate) fn mount_command(
         .arg(std::path::absolute(state)?)
         .args(["fs", "mount", "--foreground"])
         .arg(mountpoint);
-    command.args(how.flags().into_iter().filter(|(_, is_set)| **is_set).map(|(flag, _)| flag));
-    command.args(how.metadata_cache.map(|size| format!("--metadata-cache={}", size.0)));
-    command.args(how.timeout.map(|seconds| format!("--timeout={seconds}")));
+    command.args(how.arguments());
     Ok((command, log))
 }
 
@@ -161,7 +179,7 @@ impl MountProcess {
                 bail!("mounting {} failed ({status}): {last}", mountpoint.display());
             }
             if started.elapsed() > Duration::from_secs(30) {
-                let _ = child.kill();
+                let _ = child.kill().and_then(|()| child.wait());
                 bail!("mounting {} timed out; see {}", mountpoint.display(), log_path.display());
             }
             std::thread::sleep(Duration::from_millis(10));
@@ -456,7 +474,7 @@ pub fn mount_process(state: &StateDir, mountpoint: &Path) -> Result<Option<Proce
 }
 
 /// The processes that serve mounts of this cluster. Records of others are removed.
-fn mount_processes(state: &StateDir) -> Vec<ProcessRecord> {
+pub(crate) fn mount_processes(state: &StateDir) -> Vec<ProcessRecord> {
     let Ok(records) = fs::read_dir(state.records()) else { return Vec::new() };
     let mut found = Vec::new();
     for path in records.flatten().map(|entry| entry.path()) {

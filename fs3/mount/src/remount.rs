@@ -35,7 +35,7 @@ pub(crate) fn report(outcome: Result<&Takeover, &anyhow::Error>) {
 
 /// Starts `ff` to take over the mount that `previous` serves. `skip_handover` forces a new mount.
 pub fn replace(ff: &Path, state: &Path, previous: &ProcessRecord, skip_handover: bool) -> Result<Takeover> {
-    let how = How { replace: true, take_over: !skip_handover, ..How::of(previous)? };
+    let how = How { replace: true, take_over: !skip_handover, ..How::of(previous)?.with_watchdog() };
     let (mut command, log) = mount_command(ff, state, Path::new(&previous.address), how)?;
     let is_running = || start_ticks(previous.pid) == Some(previous.start_ticks);
     let started =

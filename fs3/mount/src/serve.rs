@@ -2,14 +2,16 @@
 
 use crate::mount::{self, How, MountProcess, Recorded, place};
 use crate::remount::{self, Takeover};
+use crate::watchdog::{Watchdog, is_dead, set_process_name};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Context, Global, StateDir};
 use firefly_endpoint::Endpoint;
 use fs3_client::{ClientOptions, Fs3};
 use fs3_fuse::{MountOptions, Mounted, TakeOverError};
 use serde_json::json;
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -30,7 +32,7 @@ pub fn start_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
     if mount::is_mounted(&StateDir::at(&state), &dir)? {
         bail!("{} is already mounted: unmount it first with `ff fs umount {}`", dir.display(), dir.display());
     }
-    MountProcess::start_as(&ff, &state, &dir, how)?.leave_running();
+    MountProcess::start_as(&ff, &state, &dir, how.with_watchdog())?.leave_running();
     if global.json {
         println!("{:#}", json!({ "mounted": dir }));
         return Ok(());
@@ -47,6 +49,7 @@ struct Serving {
     mounted: Mounted,
     takeover: Takeover,
     endpoint: Endpoint,
+    watchdog: Option<Watchdog>,
     _recorded: Recorded,
     /// SIGTERM and SIGINT.
     signals: [Signal; 2],
@@ -74,6 +77,10 @@ async fn await_manager(context: &Context) -> Result<()> {
 }
 
 async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
+    let is_restart = how.restarts.is_some_and(|count| count > 0);
+    if is_restart {
+        set_process_name("ff");
+    }
     firefly_context::process::raise_descriptor_limit();
     firefly_context::process::protect_from_oom_killer();
     let context = global.open()?.for_files().await?;
@@ -85,7 +92,11 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
         fs.set_metadata_cache_bytes(usize::try_from(size.0).unwrap_or(usize::MAX));
     }
     let source = context.cluster.mount_source();
-    let How { read_only, no_exec, relatime, relaxed_close, replace: replaces, take_over, .. } = how;
+    let How { read_only, no_exec, relatime, relaxed_close, replace, take_over, .. } = how;
+    let dead_mount = if replace { None } else { claim_dead_mount(&context.state, dir)? };
+    if is_restart && dead_mount.is_none() {
+        bail!("cannot restart the mount on {}: it was unmounted or replaced meanwhile", dir.display());
+    }
     let options = MountOptions {
         source,
         read_only: read_only || fs.grant().is_some_and(|grant| grant.read_only),
@@ -93,7 +104,7 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
         relatime,
         relaxed_close,
         timeout: how.timeout.map(|seconds| Duration::from_secs(seconds.get().into())),
-        replaces,
+        replaces: replace || dead_mount.is_some(),
         ..Default::default()
     };
     let signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
@@ -110,25 +121,30 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
             let _ = tokio::time::timeout(FLUSH_TIMEOUT, fs.shutdown()).await;
             (mounted, Takeover::HandedOver)
         }
-        Err(TakeOverError::Impossible(why)) => (create_mount(fs, dir, options)?, Takeover::NewMount(why)),
+        Err(TakeOverError::Impossible(why)) => (fs3_fuse::mount(fs, dir, options)?, Takeover::NewMount(why)),
         Err(error) => bail!("{error}; replace the mount with `ff fs remount --no-handover`"),
     };
     let discovery_file = StateDir::at(&context.state).metrics_of(&format!("mount-{}", std::process::id()));
     let endpoint = Endpoint::open(&context.cluster.metrics, Some(discovery_file)).await?;
     endpoint.mark_started();
+    let watchdog = how.restarts.map(|_| Watchdog::start(&context.state, dir, how)).transpose()?;
     let _recorded = early.map_or_else(|| Recorded::new(&context.state, dir), Ok)?;
-    Ok(Serving { mounted, takeover, endpoint, _recorded, signals })
+    Ok(Serving { mounted, takeover, endpoint, watchdog, _recorded, signals })
 }
 
-fn create_mount(fs: Arc<Fs3>, dir: &Path, options: MountOptions) -> Result<Mounted> {
-    match fs3_fuse::mount(fs.clone(), dir, options.clone()) {
-        // A killed process left a dead mount. It is unusable, and no administrator may be there to unmount it.
-        Err(fs3_fuse::MountError::Dead(_)) => {
-            mount::unmount(dir)?;
-            Ok(fs3_fuse::mount(fs, dir, options)?)
-        }
-        mounted => Ok(mounted?),
+/// If `dir` has a dead mount, returns a lock that keeps a watchdog and an administrator from both replacing it.
+fn claim_dead_mount(state: &Path, dir: &Path) -> Result<Option<File>> {
+    if !is_dead(dir) {
+        return Ok(None);
     }
+    let records = StateDir::at(state).records();
+    let lock = || {
+        std::fs::create_dir_all(&records)?;
+        let file = File::options().create(true).append(true).mode(0o600).open(records.join("mount.lock"))?;
+        file.lock().map(|()| file)
+    };
+    let lock = lock().with_context(|| format!("cannot lock {}", records.display()))?;
+    Ok(is_dead(dir).then_some(lock))
 }
 
 /// Serves a mount in this process until a signal or a handover ends it.
@@ -138,10 +154,17 @@ pub async fn serve_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
     if how.replace {
         remount::report(serving.as_ref().map(|serving| &serving.takeover));
     }
-    let Serving { mut mounted, endpoint, _recorded, signals: [mut terminate, mut interrupt], .. } = serving?;
+    let Serving {
+        mut mounted, endpoint, watchdog, _recorded, signals: [mut terminate, mut interrupt], ..
+    } = serving?;
     let mut stop_signal = async || tokio::select! { _ = terminate.recv() => (), _ = interrupt.recv() => () };
-    let is_handed_over =
-        tokio::select! { () = stop_signal() => false, handed_over = mounted.handed_over() => handed_over };
+    let serving = async {
+        tokio::select! { () = stop_signal() => false, handed_over = mounted.handed_over() => handed_over }
+    };
+    let is_handed_over = match watchdog {
+        Some(watchdog) => watchdog.guard(serving).await,
+        None => serving.await,
+    };
     endpoint.close();
     if is_handed_over {
         return Ok(());

@@ -4,6 +4,7 @@ mod caching;
 mod fence;
 mod handover;
 mod waiting;
+mod restart;
 
 use firefly_local::Shape;
 use firefly_tests::{Cluster, eventually};
@@ -32,11 +33,15 @@ fn is_mounted(at: &Path) -> bool {
 
 /// The processes that serve mounts of this cluster.
 fn mount_processes(cluster: &Cluster) -> Vec<PathBuf> {
+    processes_with(cluster, "--foreground")
+}
+
+fn processes_with(cluster: &Cluster, argument: &str) -> Vec<PathBuf> {
     let state = cluster.local.state().to_str().unwrap().to_owned();
     let serves = |process: &Path| {
         let line = fs::read(process.join("cmdline")).unwrap_or_default();
         let arguments: Vec<_> = line.split(|byte| *byte == 0).collect();
-        arguments.contains(&state.as_bytes()) && arguments.contains(&&b"--foreground"[..])
+        arguments.contains(&state.as_bytes()) && arguments.contains(&argument.as_bytes())
     };
     fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path()).filter(|path| serves(path)).collect()
 }

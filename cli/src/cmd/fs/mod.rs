@@ -55,12 +55,12 @@ pub enum FsCommand {
     /// Mount the file system
     ///
     /// Returns when the mount is ready. A background process serves it until `ff fs umount`, and logs to
-    /// logs/mount.log in the state directory. Requires root and /dev/fuse.
+    /// logs/mount.log in the state directory. If it dies, it is restarted. Requires root and /dev/fuse.
     Mount {
         /// Mount point: an empty directory, created if it does not exist
         dir: PathBuf,
         /// Stay in the foreground until the file system is unmounted or the process is stopped
-        #[arg(long)]
+        #[arg(long, required_if_eq("replace", "true"))]
         foreground: bool,
         #[command(flatten)]
         how: How,

@@ -52,7 +52,7 @@ fn process_of(cluster: &Cluster, at: &Path) -> Vec<PathBuf> {
     mount_processes(cluster).into_iter().filter(serves).collect()
 }
 
-fn pid(process: &Path) -> i32 {
+pub(super) fn pid(process: &Path) -> i32 {
     process.file_name().unwrap().to_str().unwrap().parse().unwrap()
 }
 
@@ -82,7 +82,7 @@ fn two_mounts() -> (Cluster, PathBuf, PathBuf) {
 }
 
 /// Unmounts also when the test fails.
-struct UnmountOnDrop<'a>(&'a Cluster);
+pub(super) struct UnmountOnDrop<'a>(pub(super) &'a Cluster);
 
 impl Drop for UnmountOnDrop<'_> {
     fn drop(&mut self) {
@@ -668,7 +668,8 @@ fn the_new_process_keeps_the_port_and_cgroup_and_inherits_nothing_from_the_shell
     fs::write(unit.join("cgroup.procs"), serving()).unwrap();
     hand_over(&cluster, &at);
     let (members, new) = (fs::read_to_string(unit.join("cgroup.procs")).unwrap(), serving());
+    let watchdog = format!("{}\n", pid(&super::processes_with(&cluster, "watchdog")[0]));
     drop(unmounts);
     eventually("the cgroup is empty", || fs::remove_dir(&unit).is_ok());
-    assert_eq!(members, new);
+    assert!(members == format!("{new}{watchdog}") || members == format!("{watchdog}{new}"), "{members}");
 }
