@@ -19,6 +19,11 @@ pub(crate) const UNFINISHED: &str = "this cluster's recovery is not finished: ru
 /// The kernel keeps locks on directories to itself, so no program on a mount can hold this one.
 const LOCK_OWNER: LockOwner = LockOwner { inode: ROOT, family: LockFamily::Posix, owner: 1 };
 
+/// The same connection and user, for `fs3-backup`.
+pub fn backup_client(fs: &Vfs) -> Client {
+    Client { fs: fs.client().clone(), who: fs.credentials().clone() }
+}
+
 /// A cluster, with root's rights on its file system.
 pub struct Cluster {
     pub(crate) context: Context,
@@ -44,7 +49,7 @@ impl Cluster {
     }
 
     pub fn client(&self) -> Client {
-        Client { fs: self.fs.client().clone(), who: Credentials::ROOT }
+        backup_client(&self.fs)
     }
 
     async fn attribute(&self, name: &[u8]) -> Result<Vec<u8>> {

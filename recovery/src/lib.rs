@@ -26,7 +26,7 @@ mod sealing;
 mod setup;
 mod source;
 
-pub use cluster::Cluster;
+pub use cluster::{Cluster, backup_client};
 pub use finish::{Outcome, finish};
 pub use jobs::JobReport;
 pub use losses::{Losses, Paths};

@@ -15,7 +15,6 @@ pub mod init;
 pub mod job;
 pub mod login;
 pub mod machine;
-mod mount_paths;
 pub mod network;
 pub mod node;
 pub mod perf;

@@ -31,24 +31,30 @@ pub(crate) fn resolve(context: &Context, spec: &mut JobSpec) -> Result<()> {
     local.iter().try_for_each(|dir| check_outputs(spec, dir))
 }
 
-/// The canonical local path of a directory, and its path on fs3.
+/// The canonical local path of a directory, and its path on fs3. An absolute path that this machine lacks is one on fs3.
 fn locate(context: &Context, given: &str) -> Result<(PathBuf, PathBuf)> {
     let usage = |cause: &dyn std::fmt::Display| {
         Usage(format!(
             "cannot pin {given:?}: {cause}; give a directory on a mount of fs3, or a URL such as fs3://data"
         ))
     };
-    let dir = Path::new(given).canonicalize().map_err(|error| usage(&error))?;
+    let table = firefly_mountinfo::read().unwrap_or_default();
     // A job's token comes without cluster.toml.
     let source = match context.cluster.cluster_id.is_empty() {
         true => std::env::var(MOUNT_SOURCE).unwrap_or_default(),
         false => context.cluster.mount_source(),
     };
     let mounts = trusted_mounts(&source);
-    let on_fs3 =
-        locate_on_mount(&mounts, &dir).ok_or_else(|| usage(&"it is not on this cluster's file system"))?;
-    let is_on_fs3 =
-        |link: &Path| link.parent()?.canonicalize().ok().and_then(|dir| locate_on_mount(&mounts, &dir));
+    let on_mount =
+        |path: &Path| Some(locate_on_mount(&table, path).filter(|found| mounts.contains(found.0))?.1);
+    let dir = match Path::new(given).canonicalize() {
+        Err(_) if given.starts_with('/') && on_mount(given.as_ref()).is_none() => {
+            return Ok((given.into(), Path::new(given).components().collect()));
+        }
+        dir => dir.map_err(|error| usage(&error))?,
+    };
+    let on_fs3 = on_mount(&dir).ok_or_else(|| usage(&"it is not on this cluster's file system"))?;
+    let is_on_fs3 = |link: &Path| link.parent()?.canonicalize().ok().and_then(|dir| on_mount(&dir));
     if let Some(link) =
         std::path::absolute(given)?.ancestors().find(|path| path.is_symlink() && is_on_fs3(path).is_some())
     {

@@ -8,11 +8,16 @@ pub fn mount_points(source: &str) -> Vec<PathBuf> {
     trusted_mounts(source).into_iter().map(|entry| entry.mountpoint).collect()
 }
 
-/// The path on the file system of a canonical local path, if it is on one of these mounts.
-pub fn locate_on_mount(mounts: &[MountEntry], path: &Path) -> Option<PathBuf> {
-    let above = mounts.iter().filter(|mount| path.starts_with(&mount.mountpoint));
-    let mount = above.max_by_key(|mount| mount.mountpoint.components().count())?;
-    Some(mount.root.join(path.strip_prefix(&mount.mountpoint).ok()?).components().collect())
+/// The mount that a canonical local path is on, and the path in its file system. `table` has all mounts, because any can
+/// hide another.
+pub fn locate_on_mount<'a>(table: &'a [MountEntry], path: &Path) -> Option<(&'a MountEntry, PathBuf)> {
+    let outermost_on = |parent: Option<u32>| {
+        let above = table.iter().filter(|mount| path.starts_with(&mount.mountpoint));
+        let attached = above.filter(|mount| parent.is_none_or(|id| mount.parent_id == id && mount.id != id));
+        attached.min_by_key(|mount| mount.mountpoint.as_os_str().len())
+    };
+    let mount = std::iter::successors(outermost_on(None), |mount| outermost_on(Some(mount.id))).last()?;
+    Some((mount, mount.root.join(path.strip_prefix(&mount.mountpoint).ok()?).components().collect()))
 }
 
 /// The mounts of `source`.
@@ -44,8 +49,11 @@ mod tests {
     #[test]
     fn a_path_is_located_on_the_innermost_mount() {
         let table =
-            b"1 0 0:1 / /m rw - fuse.fs3 fs3:a rw\n2 1 0:1 /a/.snapshots/s /m/a rw - fuse.fs3 fs3:a rw\n";
-        let locate = |path: &str| locate_on_mount(&firefly_mountinfo::parse(table), path.as_ref());
+            b"1 0 0:1 / /m rw - fuse.fs3 fs3:a rw\n2 1 0:1 /a/.snapshots/s /m/a rw - fuse.fs3 fs3:a rw\n\
+              3 1 0:2 / /m/a/b rw - tmpfs hidden rw\n";
+        let locate = |path: &str| {
+            locate_on_mount(&firefly_mountinfo::parse(table), path.as_ref()).map(|found| found.1)
+        };
         assert_eq!(locate("/m/ab"), Some("/ab".into()));
         assert_eq!(locate("/m/a/b"), Some("/a/.snapshots/s/b".into()));
         assert_eq!(locate("/other"), None);

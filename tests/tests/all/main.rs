@@ -49,6 +49,7 @@ mod operations;
 mod outages;
 mod packages;
 mod parts;
+mod paths;
 mod pins;
 mod quickstart;
 mod quotas;

@@ -54,6 +54,7 @@ fn every_attempt_and_rerun_reads_the_pinned_snapshot() {
     };
     as_user(&["--pin", "fs3://data", "--array", "2"]).ok();
     as_user(&["--pin", "fs3://private"]).fails(1, "permission denied");
+    as_user(&["--pin", "/private"]).fails(1, "permission denied");
     as_user(&["--pin", "/etc"]).fails(2, "not on this cluster's file system");
     as_user(&["--pin", "fs3://data", "--pin", "fs3://data/sub"]).fails(2, "overlaps");
     as_user(&["--pin", "fs3://data", "--on", "n9"]).fails(2, "no node");

@@ -36,12 +36,21 @@ fn a_schedule_repairs_damaged_files_and_recovers_a_single_machine() {
     assert_eq!(cluster.status()["file_backup"], Value::Null);
     let set = |args: &[&str]| cluster.ff(&[&["backup", "schedule", "set"], args].concat());
     set(&[repository, "--exclude", "/a/*"]).fails(1, "cannot exclude");
-    set(&[repository, "--exclude", mount.join("k").to_str().unwrap()]).fails(1, "use /k");
     set(&[repository]).fails(1, "--recovery-file");
     set(&[repository, "--recovery-file", mount.join("file").to_str().unwrap()])
         .fails(1, "lost with the cluster");
     // No agent takes the second part.
-    set(&[repository, "--recovery-file", file, "--nodes", "2"]).ok();
+    set(&[
+        repository,
+        "--recovery-file",
+        file,
+        "--nodes",
+        "2",
+        "--exclude",
+        mount.join("k").to_str().unwrap(),
+    ])
+    .ok();
+    assert_eq!(json_of(&cluster, &["backup", "schedule", "show"])["settings"]["exclude"], json!(["k/"]));
     let is_backed_up = || cluster.status()["file_backup"]["healthy"] == true;
     eventually_within(BACKUP_TIMEOUT, "the first backup and its check", is_backed_up);
     let metrics = crate::metrics::scrape(&cluster, "meta");

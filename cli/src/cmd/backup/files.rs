@@ -1,7 +1,7 @@
 //! The `ff backup` commands that work directly on a repository.
 
 use super::options::{PartArgs, RepositoryArgs};
-use crate::cmd::mount_paths::{client_of, refuse_mount_paths, warn_about_exclusions};
+use crate::cmd::fs::paths::{Role, each, resolve, resolve_exclusions, resolve_paths};
 use crate::date::moment;
 use anyhow::{Context as _, Result, bail, ensure};
 use firefly_console::plural;
@@ -139,7 +139,7 @@ async fn with_client<T>(
     work: impl AsyncFnOnce(&Client, &Context) -> Result<T>,
 ) -> Result<T> {
     let (context, fs) = Vfs::connect_command(global, "ff backup").await?;
-    let client = client_of(&fs);
+    let client = firefly_recovery::backup_client(&fs);
     let (result, closed) = (work(&client, &context).await, fs.shutdown().await);
     let value = result?;
     closed?;
@@ -184,11 +184,11 @@ pub(super) async fn init(repository: &RepositoryArgs, global: &Global) -> Result
 }
 
 pub(super) async fn run(args: RunArgs, global: &Global) -> Result<()> {
-    let RunArgs { dir: path, repository, exclude, tag: tags, full, parts } = args;
+    let RunArgs { dir: mut path, repository, mut exclude, tag: tags, full, parts } = args;
+    resolve(each([&mut path], Role::READ), global).await?;
     let (part, repository) = (parts.part()?, repository.open(global).await?);
     let report = with_client(global, async |client, context| {
-        refuse_mount_paths(context, client, &[&path]).await?;
-        warn_about_exclusions(client, &path, &exclude).await;
+        resolve_exclusions(client, &path, &mut exclude, global).await?;
         let cluster = context.cluster.cluster_id.clone();
         let options = RunOptions { path, exclude, tags, cluster, full, ..RunOptions::default() };
         match &part {
@@ -239,15 +239,16 @@ fn read_paths(file: &Path) -> Result<Vec<PathBuf>> {
 }
 
 pub(super) async fn restore(args: RestoreArgs, global: &Global) -> Result<()> {
-    let RestoreArgs { mut paths, repository, paths_from, backup, to, resume, overwrite, parts } = args;
+    let RestoreArgs { mut paths, repository, paths_from, backup, mut to, resume, overwrite, parts } = args;
     paths.extend(paths_from.as_deref().map(read_paths).transpose()?.into_iter().flatten());
-    let given: Vec<_> = paths.iter().chain(&to).cloned().collect();
+    let mut arguments = each(&mut paths, Role::ENTRY.or_deleted().destructive(overwrite && to.is_none()));
+    arguments.extend(each(&mut to, if resume || overwrite { Role::CHANGE } else { Role::NEW }));
+    resolve_paths(arguments, global).await?;
     let (paths, to) = (paths.iter().map(absolute).collect(), to.map(absolute));
     let options = RestoreOptions { paths, to, resume, overwrite, part: parts.part()? };
     let (repository, first) =
         (repository.open(global).await?, options.paths.first().map(|path| path.to_string_lossy()));
     let (backup, report) = with_client(global, async |client, context| {
-        refuse_mount_paths(context, client, &given).await?;
         let cluster = Some(context.cluster.cluster_id.as_str());
         let backup = repository.find(backup.as_deref(), first.as_deref(), cluster).await?;
         let report = repository.restore(client, &backup, &options).await?;
@@ -286,7 +287,8 @@ pub(super) async fn restore(args: RestoreArgs, global: &Global) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn check(args: CheckArgs, global: &Global) -> Result<()> {
+pub(super) async fn check(mut args: CheckArgs, global: &Global) -> Result<()> {
+    resolve(each(&mut args.dir, Role::READ.or_deleted()), global).await?;
     let (repository, dir) = (args.repository.open(global).await?, args.dir.map(absolute));
     let cluster = global.open().ok().map(|context| context.cluster.cluster_id.clone());
     let backup = repository
@@ -313,7 +315,8 @@ pub(super) async fn check(args: CheckArgs, global: &Global) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn forget(args: ForgetArgs, global: &Global) -> Result<()> {
+pub(super) async fn forget(mut args: ForgetArgs, global: &Global) -> Result<()> {
+    resolve_paths(each(&mut args.path, Role::CHANGE.or_deleted()), global).await?;
     let (repository, mut ids) = (args.repository.open(global).await?, Vec::new());
     for id in &args.ids {
         ids.push(repository.find(Some(id), None, None).await?.id);

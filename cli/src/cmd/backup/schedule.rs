@@ -1,6 +1,6 @@
 //! `ff backup schedule`.
 
-use crate::cmd::mount_paths::{refuse_mount_paths, warn_about_exclusions};
+use crate::cmd::fs::paths::resolve_exclusions;
 use anyhow::Result;
 use firefly_console::plural;
 use firefly_context::Global;
@@ -36,10 +36,9 @@ pub enum ScheduleCommand {
 
 pub(super) async fn run(command: ScheduleCommand, cluster: &Cluster, global: &Global) -> Result<()> {
     match command {
-        ScheduleCommand::Set(args) => {
-            refuse_mount_paths(&global.open()?, &cluster.client(), &args.exclude).await?;
+        ScheduleCommand::Set(mut args) => {
+            resolve_exclusions(&cluster.client(), "/", &mut args.exclude, global).await?;
             firefly_recovery::set_schedule(cluster, &args).await?;
-            warn_about_exclusions(&cluster.client(), "/", &args.exclude).await;
             show(cluster, global).await?;
             advise(&args, global).await
         }

@@ -39,7 +39,7 @@ pub struct CreateArgs {
     name: String,
     /// Limit the key to this directory and everything below it
     #[arg(long, default_value = "/")]
-    path: String,
+    pub(super) path: String,
     /// Do not allow changes
     #[arg(long)]
     read_only: bool,

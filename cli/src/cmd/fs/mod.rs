@@ -13,6 +13,7 @@ mod live_stats;
 mod looking;
 mod mdtest;
 mod mounting;
+pub(crate) mod paths;
 mod quota;
 pub(crate) mod recovery;
 mod snapshot;
@@ -39,6 +40,7 @@ use anyhow::Result;
 use firefly_context::Global;
 use fs3_mount::How;
 use fs3_vfs::Vfs;
+use paths::{Arguments, Role, each};
 use serde_json::Value;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -49,7 +51,7 @@ async fn connect(global: &Global, purpose: &str) -> Result<Vfs> {
     Ok(Vfs::connect_command(global, &format!("ff fs {purpose}")).await?.1)
 }
 
-/// File system paths are relative to its root, with or without a leading `/`.
+/// A path is one in fs3 or on a mount. Inside a mount, relative paths start at the working directory.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum FsCommand {
     /// Mount the file system
@@ -163,6 +165,9 @@ pub enum FsCommand {
     ///
     /// A directory tree of any size is removed immediately. Its disk space is reclaimed in the background;
     /// `ff fs workers` shows the progress.
+    ///
+    /// Inside a mount, ./NAME is in the working directory. So is NAME, unless only the root of fs3 has it. Outside
+    /// a mount, relative paths start at that root.
     Rm {
         /// Remove directories recursively
         #[arg(short = 'r', long)]
@@ -293,8 +298,34 @@ pub enum FsCommand {
     },
 }
 
+impl FsCommand {
+    /// The arguments that name paths in fs3. `put` and `get` resolve their own.
+    fn paths(&mut self) -> Arguments<'_> {
+        match self {
+            Self::Ls { path, .. } | Self::Summary { path } | Self::Df { path } | Self::Info { path } => {
+                each([path], Role::READ)
+            }
+            Self::Stat { path } => each([path], Role::ENTRY),
+            Self::Cat { paths } => each(paths, Role::READ),
+            Self::Clone { from, to } => vec![(from, Role::READ), (to, Role::NEW)],
+            Self::Rm { paths, .. } => each(paths, Role::REMOVE),
+            Self::Snapshot(command) => command.paths(),
+            Self::Trash(command) => command.paths(),
+            Self::ErasureCoding(CodingCommand::On { path, .. } | CodingCommand::Off { path }) => {
+                each([path], Role::CHANGE)
+            }
+            Self::Quota(QuotaCommand::Set { subject, .. } | QuotaCommand::Rm { subject }) => {
+                each(&mut subject.path, Role::CHANGE)
+            }
+            Self::Key(KeyCommand::Create(key)) => each([&mut key.path], Role::CHANGE),
+            _ => Vec::new(),
+        }
+    }
+}
+
 /// Runs `ff fs …`.
-pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
+pub async fn run(mut command: FsCommand, global: &Global) -> Result<()> {
+    paths::resolve(command.paths(), global).await?;
     match command {
         FsCommand::Mount { dir, foreground: true, how } => fs3_mount::serve_mount(&dir, how, global).await,
         FsCommand::Mount { dir, foreground: false, how } => fs3_mount::start_mount(&dir, how, global),
@@ -355,8 +386,7 @@ async fn confirm(question: &str) -> Result<bool> {
     if !std::io::stdin().is_terminal() {
         return Ok(false);
     }
-    print!("{question} [y/N] ");
-    firefly_console::out::Out.flush()?;
+    write!(std::io::stderr(), "{question} [y/N] ")?;
     let line = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await?.transpose()?;
     Ok(line.is_some_and(|line| ["y", "yes"].contains(&line.trim().to_lowercase().as_str())))
 }

@@ -50,7 +50,7 @@ pub enum QuotaCommand {
 #[group(required = true, multiple = false)]
 pub struct QuotaSubject {
     /// Directory tree that the quota applies to
-    path: Option<String>,
+    pub(super) path: Option<String>,
     /// User that the quota applies to, by name or UID
     #[arg(long, value_name = "USER")]
     user: Option<String>,

@@ -1,5 +1,6 @@
 //! `ff fs put` and `get`.
 
+use super::paths::{Role, each, resolve_paths};
 use super::{connect, print};
 use crate::cmd::progress::progress_bar;
 use anyhow::{Context as _, Result, bail};
@@ -41,6 +42,10 @@ pub(super) async fn run(
     global: &Global,
 ) -> Result<()> {
     let verb = if direction == Direction::Put { "put" } else { "get" };
+    let mut resolved = paths.to_vec();
+    let (sources, to) = resolved.split_at_mut(paths.len().saturating_sub(1));
+    let in_fs3 = if direction == Direction::Put { each(to, Role::CHANGE) } else { each(sources, Role::READ) };
+    resolve_paths(in_fs3, global).await?;
     let fs = connect(global, verb).await?;
     let (start, bar) = (Instant::now(), progress_bar(verb, global));
     let progress = |done, total| {
@@ -48,7 +53,7 @@ pub(super) async fn run(
         bar.set_position(done);
     };
     let copied = async {
-        let request = request(&fs, direction, paths, options).await?;
+        let request = request(&fs, direction, paths, &resolved, options).await?;
         anyhow::Ok(match direction {
             Direction::Put => copy::put(&fs, &request, &progress).await?,
             Direction::Get => copy::get(&fs, &request, &progress).await?,
@@ -72,10 +77,11 @@ async fn is_directory(fs: &Vfs, path: &Path, is_local: bool) -> Result<bool> {
     }
 }
 
-/// Chooses each source's destination as `cp` does.
+/// Chooses each source's destination as `cp` does. The copy of a link's target gets the name in `given`.
 async fn request(
     fs: &Vfs,
     direction: Direction,
+    given: &[PathBuf],
     paths: &[PathBuf],
     options: TransferOptions,
 ) -> Result<Request> {
@@ -92,12 +98,12 @@ async fn request(
     }
     let has_slash = to.as_os_str().as_bytes().ends_with(b"/");
     let mut request = Request { paths: Vec::new(), resume: options.resume };
-    for source in sources {
+    for (source, given) in sources.iter().zip(given) {
         let is_tree = is_directory(fs, source, is_put).await?;
         if is_tree && !options.recursive {
             bail!("{} is a directory: use -r to copy it recursively", source.display());
         }
-        let name = match source.file_name() {
+        let name = match source.file_name().and(given.file_name()) {
             Some(name) => name.to_owned(),
             // `.`, `..` or `/`.
             None if is_put => {

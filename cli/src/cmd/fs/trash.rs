@@ -1,6 +1,7 @@
 //! `ff fs trash`: retention and restoration of deleted files.
 
 use super::looking::kind_name;
+use super::paths::{Arguments, Role, each};
 use super::tree::{Dir, describe_changes, set_xattr, walk};
 use super::{connect, print, say};
 use crate::date::moment;
@@ -77,6 +78,19 @@ pub enum TrashCommand {
         #[arg(default_value = "/")]
         path: String,
     },
+}
+
+impl TrashCommand {
+    pub(super) fn paths(&mut self) -> Arguments<'_> {
+        match self {
+            Self::On { path, .. } | Self::Off { path } | Self::Empty { path } => each([path], Role::CHANGE),
+            Self::Ls { path } => each([path], Role::READ),
+            Self::Restore { paths, recursive: true, .. } => each(paths, Role::READ),
+            Self::Restore { paths, to, .. } => {
+                each(paths, Role::ENTRY.or_deleted()).into_iter().chain(each(to, Role::NEW)).collect()
+            }
+        }
+    }
 }
 
 /// Runs `ff fs trash …`.

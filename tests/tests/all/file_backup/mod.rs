@@ -101,8 +101,7 @@ fn every_kind_of_file_is_restored_by_ff_and_by_restic() {
     assert_eq!(work(&site.json("run /data")), json!(["diff", 3, 2]));
     assert_eq!(snapshots(&site).len(), 1);
 
-    site.backup(&format!("restore --to {mount}/copy")).fails(1, "use /copy");
-    site.json("restore --to /copy");
+    site.json(&format!("restore {mount}/data --to {mount}/copy"));
     site.shell("chmod 600 copy/like-a-tree; chown 7 copy/closed");
     set_xattr(&site.mount.join("copy/sparse"), b"user.added", b"later");
     site.cluster.ff(&["fs", "quota", "set", "/copy/sub", "--files", "302"]).ok();

@@ -7,10 +7,14 @@ mod restore;
 mod schedule;
 mod versions;
 
-use super::say;
-use crate::cmd::mount_paths::{client_of, refuse_mount_paths, warn_about_exclusions};
+pub(super) use names::{is_denied, optional};
+pub(super) use versions::is_in_snapshot;
+
+use super::paths::{Arguments, Role, each, resolve_exclusions};
+use super::{connect, say};
 use anyhow::{Context as _, Result, anyhow, bail};
-use firefly_context::{Context, Global};
+use firefly_context::Global;
+use firefly_recovery::backup_client;
 use fs3_client::path::join;
 use fs3_client::snapshot::{DIRECTORY, is_listing, is_read_only};
 use fs3_client::{CreateSnapshotRequest, FsError, InodeKind, UpdateSnapshotRequest};
@@ -109,37 +113,31 @@ pub enum SnapshotCommand {
     Schedule(schedule::ScheduleCommand),
 }
 
-async fn check_paths(command: &SnapshotCommand, context: &Context, fs: &Vfs) -> Result<()> {
-    use {SnapshotCommand as Command, schedule::ScheduleCommand as Schedule};
-    let (paths, exclude): (Vec<&String>, &[String]) = match command {
-        Command::Create { dir, exclude, .. } | Command::Schedule(Schedule::Set { dir, exclude, .. }) => {
-            (vec![dir], exclude)
+impl SnapshotCommand {
+    pub(super) fn paths(&mut self) -> Arguments<'_> {
+        use schedule::ScheduleCommand as Schedule;
+        let (read, change, file) =
+            (Role::READ.or_deleted(), Role::CHANGE.or_deleted(), Role::ENTRY.or_deleted());
+        match self {
+            Self::Create { dir, .. } => each([dir], Role::READ),
+            Self::List { dir } | Self::Schedule(Schedule::Show { dir }) => each(dir, read),
+            Self::Diff { dir, .. } | Self::Protect(SnapshotName { dir, .. }) => each([dir], read),
+            Self::Delete { snapshot, .. } | Self::Unprotect(snapshot) => each([&mut snapshot.dir], change),
+            Self::Schedule(Schedule::Set { dir, .. }) => each([dir], Role::CHANGE),
+            Self::Schedule(Schedule::Remove { dir }) => each([dir], change),
+            Self::Versions { path } => each([path], file),
+            Self::Restore { path, to: Some(to), .. } => vec![(path, file), (to, Role::NEW)],
+            Self::Restore { path, in_place, .. } => each([path], file.destructive(*in_place)),
         }
-        Command::List { dir } | Command::Schedule(Schedule::Show { dir }) => (dir.iter().collect(), &[]),
-        Command::Delete { snapshot, .. } | Command::Protect(snapshot) | Command::Unprotect(snapshot) => {
-            (vec![&snapshot.dir], &[])
-        }
-        Command::Diff { dir, .. } | Command::Schedule(Schedule::Remove { dir }) => (vec![dir], &[]),
-        Command::Versions { path } => (vec![path], &[]),
-        Command::Restore { path, to, .. } => ([path].into_iter().chain(to).collect(), &[]),
-    };
-    let client = client_of(fs);
-    refuse_mount_paths(context, &client, &paths).await?;
-    if let Some(dir) = paths.first() {
-        warn_about_exclusions(&client, dir, exclude).await;
     }
-    Ok(())
 }
 
 /// Runs `ff fs snapshot …`.
 pub(super) async fn run(command: SnapshotCommand, global: &Global) -> Result<()> {
-    let (context, fs) = Vfs::connect_command(global, "ff fs snapshot").await?;
-    if let Err(error) = check_paths(&command, &context, &fs).await {
-        let _ = fs.shutdown().await;
-        return Err(error);
-    }
+    let fs = connect(global, "snapshot").await?;
     let result = match command {
-        SnapshotCommand::Create { dir, name, exclude, protect } => {
+        SnapshotCommand::Create { dir, name, mut exclude, protect } => {
+            resolve_exclusions(&backup_client(&fs), &dir, &mut exclude, global).await?;
             let new = CreateSnapshotRequest { name, exclude, is_protected: protect, ..Default::default() };
             create(&fs, &dir, new, global).await.with_context(|| format!("cannot take a snapshot of {dir}"))
         }

@@ -24,14 +24,14 @@ pub(super) fn recorded_path(snapshot: &Snapshot) -> String {
 }
 
 /// Turns the absence of a path into `None`.
-pub(super) fn optional<T>(result: Result<T, FsError>) -> Result<Option<T>, FsError> {
+pub(crate) fn optional<T>(result: Result<T, FsError>) -> Result<Option<T>, FsError> {
     match result {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotDirectory) => Ok(None),
         result => result.map(Some),
     }
 }
 
-pub(super) fn is_denied(error: &FsError) -> bool {
+pub(crate) fn is_denied(error: &FsError) -> bool {
     matches!(error.kind(), ErrorKind::AccessDenied | ErrorKind::PermissionDenied)
 }
 

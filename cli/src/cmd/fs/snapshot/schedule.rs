@@ -1,11 +1,13 @@
 //! `ff fs snapshot schedule`: automatic snapshots, and their retention.
 
 use super::cause;
+use crate::cmd::fs::paths::resolve_exclusions;
 use crate::cmd::fs::trash::format_retention;
 use crate::cmd::fs::{print, say};
 use anyhow::{Context as _, Result, bail};
 use firefly_console::table::table;
 use firefly_context::Global;
+use firefly_recovery::backup_client;
 use firefly_types::text::visible;
 use fs3_client::{InodeKind, SnapshotRule, SnapshotSchedule};
 use fs3_core::schedule::{DAY, HOUR, MONTH, WEEK};
@@ -154,7 +156,8 @@ fn show(schedules: &[SnapshotSchedule], global: &Global) -> Result<()> {
 
 pub(super) async fn run(fs: &Vfs, command: ScheduleCommand, global: &Global) -> Result<()> {
     match command {
-        ScheduleCommand::Set { dir, rules, exclude } => {
+        ScheduleCommand::Set { dir, rules, mut exclude } => {
+            resolve_exclusions(&backup_client(fs), &dir, &mut exclude, global).await?;
             let wanted = SnapshotSchedule { rules: rules.into_wire(), exclude, ..Default::default() };
             set(fs, &dir, wanted)
                 .await
