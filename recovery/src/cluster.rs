@@ -98,14 +98,14 @@ impl Cluster {
         self.set_attribute(HISTORY_ATTRIBUTE, &serde_json::to_vec(history)?).await
     }
 
-    /// Removes the schedule. Its backups stay.
-    pub async fn remove_schedule(&self) -> Result<()> {
+    /// Removes the schedule. Its backups stay. False: there was none.
+    pub async fn remove_schedule(&self) -> Result<bool> {
         match self.state().await? {
-            None => Ok(()),
+            None => Ok(false),
             Some(state) if state.timetable.is_recovering => bail!("cannot remove the schedule: {UNFINISHED}"),
             Some(_) => {
                 self.fs.client().removexattr(&Credentials::ROOT, ROOT, TIMETABLE_ATTRIBUTE).await?;
-                self.client().release_bases(ROOT).await
+                self.client().release_bases(ROOT).await.map(|()| true)
             }
         }
     }

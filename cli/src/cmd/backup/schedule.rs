@@ -53,9 +53,7 @@ pub(super) async fn run(command: ScheduleCommand, cluster: &Cluster, global: &Gl
             if global.json { show(cluster, global).await } else { Ok(()) }
         }
         ScheduleCommand::Off => {
-            let had_schedule = cluster.state().await?.is_some();
-            cluster.remove_schedule().await?;
-            if had_schedule && !global.json {
+            if cluster.remove_schedule().await? && !global.json {
                 println!("removed the schedule; its backups stay, and the recovery file opens them");
                 return Ok(());
             }
