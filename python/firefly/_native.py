@@ -3,12 +3,13 @@
 import ctypes
 import os
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from ctypes import Structure, c_size_t, c_void_p
 from pathlib import Path
 
 import numpy as np
 
-__all__ = ["TEXT_BYTES", "Text", "call", "functions", "table", "threads"]
+__all__ = ["TEXT_BYTES", "Text", "call", "call_blocking", "functions", "table", "threads"]
 
 LIBRARY = "libffcheckpoint.so"
 TEXT_BYTES = 4096
@@ -44,6 +45,13 @@ def call(error_type: type[Exception], function: Callable[..., int], *arguments: 
         return
     text = buffer.value.decode(errors="replace")
     raise error_type(text) if code < 0 else OSError(code, text)
+
+
+def call_blocking(error_type: type[Exception], function: Callable[..., int], *arguments: object) -> None:
+    """As `call`, for a function that returns at a signal, so that Python can run the handler."""
+    while True:
+        with suppress(InterruptedError):
+            return call(error_type, function, *arguments)
 
 
 def table(rows: Sequence[tuple[int, ...]], width: int) -> np.ndarray:

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from torch.utils.data import Dataset
 
-from ._native import Text, call, functions, threads
+from ._native import Text, call, call_blocking, functions, threads
 from ._paths import local_path
 
 __all__ = ["Records", "write_records"]
@@ -92,11 +92,7 @@ class _Batch:
     def contents(self, views: bool) -> list[bytes] | list[memoryview]:
         """Waits for the samples. Call it only once."""
         ranges = np.empty((self._count + 1, 2), np.uint64)
-        while True:
-            # A signal returns control to Python, so that its handler can run.
-            with suppress(InterruptedError):
-                _call(_library().ffd_wait, self._handle, views, ranges.ctypes.data)
-                break
+        call_blocking(ValueError, _library().ffd_wait, self._handle, views, ranges.ctypes.data)
         (address, size), *samples = ranges.tolist()
         # The views refer to the array, and the array refers to this object.
         self.__array_interface__ = {"version": 3, "typestr": "|u1", "shape": (size,), "data": (address, True)}

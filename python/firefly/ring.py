@@ -9,7 +9,7 @@ import threading
 import time
 import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from ctypes import POINTER, byref, c_char_p, c_int, c_size_t, c_uint32, c_uint64, c_void_p
 from errno import EAGAIN, EINTR, EINVAL, ENOTCONN, ENOTSUP, ENOTTY, ENXIO, EPERM
 from functools import cache
@@ -18,7 +18,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._native import Text, call, functions
+from ._native import Text, call, call_blocking, functions
 
 __all__ = ["Ring"]
 
@@ -218,11 +218,8 @@ class Ring:
         try:
             arguments = rows.ctypes.data, len(rows), target.ctypes.data, target.size, byref(transfer)
             call(ValueError, _library().ffr_prepare, handle, *arguments)
-            while True:
-                # A signal returns control to Python, so that its handler can run.
-                with suppress(InterruptedError):
-                    call(ValueError, _library().ffr_run, handle, transfer, counts.ctypes.data)
-                    return counts
+            call_blocking(ValueError, _library().ffr_run, handle, transfer, counts.ctypes.data)
+            return counts
         finally:
             # A later call would take the abandoned reads for its own.
             if transfer and _library().ffr_free(handle, transfer):

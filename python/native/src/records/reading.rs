@@ -42,8 +42,6 @@ pub(super) struct Source {
     first_page: u64,
     length: u64,
     format: Format,
-    /// A fingerprint of the file's contents.
-    identity: u32,
     /// The header at the time of the open. It has the checksum of the index, which has those of the samples.
     header: Vec<u8>,
 }
@@ -73,10 +71,8 @@ impl Source {
         };
         // Exclude the header's own checksum, because a CRC over data and its CRC is constant.
         let known = if matches!(format, Format::Ours(_)) { HEADER - 4 } else { FFRECORD_HEADER };
-        let identity = crc32c::crc32c_append(crc32c::crc32c(&length.to_le_bytes()), &start[..known]);
         let header = start[..known].to_vec();
-        let source =
-            Source { path, file, direct: None, first: 0, first_page: 0, length, format, identity, header };
+        let source = Source { path, file, direct: None, first: 0, first_page: 0, length, format, header };
         if let Format::FfRecord(ffrecord) = source.format
             && ffrecord.samples > 0
             && source.entries(0)?[0].offset != ffrecord.data()
@@ -84,6 +80,11 @@ impl Source {
             return Err(wrong(&source.path, "contains no packed samples, or is damaged"));
         }
         Ok(source)
+    }
+
+    /// A fingerprint of the file's contents.
+    fn identity(&self) -> u32 {
+        crc32c::crc32c_append(crc32c::crc32c(&self.length.to_le_bytes()), &self.header)
     }
 
     /// Switches sample reads to direct I/O, if the file system supports it. The index stays cached.
@@ -302,7 +303,9 @@ impl Records {
     }
 
     pub(super) fn identity(&self) -> u32 {
-        self.sources.iter().fold(0, |all, source| crc32c::crc32c_append(all, &source.identity.to_le_bytes()))
+        self.sources
+            .iter()
+            .fold(0, |all, source| crc32c::crc32c_append(all, &source.identity().to_le_bytes()))
     }
 
     /// Looks up sorted samples in the index.
