@@ -23,7 +23,7 @@ from threading import Lock, get_ident, main_thread
 from types import FrameType
 from typing import Any, NoReturn
 from warnings import warn
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 from . import _client
 
@@ -56,6 +56,12 @@ def _failure_of_with_block() -> BaseException | None:
     return None if frame is None else exception
 
 
+class _Destination:
+    """The state that the outputs of one path share."""
+
+    newest_commit = -1
+
+
 class Output(io.RawIOBase):
     """A file that is being written, with its codec.
 
@@ -69,7 +75,8 @@ class Output(io.RawIOBase):
         self._error: OSError | None = None
         self._encoder: Any = None
         self._close_error: Any = None
-        self._serial, self.is_abandoned, self._is_outdated = next(_serials), False, False
+        self._serial, self.is_abandoned = next(_serials), False
+        self._destination = _Destination() if self.appends else _destinations.setdefault((state, path), _Destination())
         self._open()
         if codec is not None:
             try:
@@ -177,7 +184,7 @@ class Output(io.RawIOBase):
             if self._is_open():
                 self._end_encoding()
                 self._release(commit=True)
-                self._outdate_older_outputs()
+                self._destination.newest_commit = max(self._destination.newest_commit, self._serial)
         except (KeyboardInterrupt, SystemExit):
             # A signal handler has raised this, and the program may call `close` again.
             if self._encoder is not None:
@@ -189,14 +196,10 @@ class Output(io.RawIOBase):
                 self._fail(error)
             raise
 
-    def _outdate_older_outputs(self) -> None:
-        """A writer that the program has forgotten must not replace this file when it is freed."""
-        if self.appends:
-            return
-        for other in list(_outputs):
-            is_same_file = (other._state, other.path) == (self._state, self.path)
-            if is_same_file and other._serial < self._serial and not other.appends:
-                other._is_outdated = True
+    @property
+    def _is_outdated(self) -> bool:
+        """A writer that the program has forgotten must not replace a newer file when it is freed."""
+        return self._destination.newest_commit > self._serial
 
     def discard(self) -> None:
         try:
@@ -342,6 +345,7 @@ class Writer(io.BufferedIOBase):
 
 _serials = count()
 _outputs: set[Output] = set()
+_destinations: WeakValueDictionary[tuple[str | None, str], _Destination] = WeakValueDictionary()
 _writers: WeakSet[Writer] = WeakSet()
 
 
