@@ -7,7 +7,7 @@ use firefly_cli::cmd::{
     reduce, run, sim, status, store, token, up, upgrade,
 };
 use firefly_console::out;
-use firefly_context::{Global, Usage};
+use firefly_context::{Global, Usage, limits};
 use firefly_demo::{native_train, quickstart};
 use firefly_local::{LocalCluster, supervise};
 use firefly_node::serve;
@@ -55,6 +55,7 @@ fn fail(name: &str, json: bool, what: &str, code: u8) -> ExitCode {
 const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
+    limits::adapt();
     let (mut name, mut json) = ("ff", false);
     let result = if let Some(request) = mount_helper::Request::called(std::env::args_os()) {
         alone(Box::pin(async { request?.run().await.map(|()| ExitCode::SUCCESS) }))
@@ -86,7 +87,7 @@ fn main() -> ExitCode {
         Ok(code) => code,
         Err(error) => {
             let code = if error.downcast_ref::<Usage>().is_some() { EXIT_USAGE } else { 1 };
-            fail(name, json, &out::with_causes(&error), code)
+            fail(name, json, &limits::explain(out::with_causes(&error)), code)
         }
     }
 }
@@ -124,6 +125,12 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
             } else {
                 "warn"
             });
+            if matches!(command, Command::Fs(fs::FsCommand::Mount { .. })) {
+                limits::raise_soft_limits();
+            } else if matches!(command, Command::Fs(_) | Command::Backup(_)) {
+                firefly_context::process::raise_descriptor_limit();
+                limits::exit_at_limit();
+            }
             let is_dedicated = matches!(&command, Command::Serve(args) if args.is_dedicated_storage());
             let runtime =
                 if is_dedicated { firefly_net::dedicated_runtime() } else { firefly_net::runtime() };

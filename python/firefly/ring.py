@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from ctypes import POINTER, byref, c_char_p, c_int, c_size_t, c_uint32, c_uint64, c_void_p
-from errno import EAGAIN, EINTR, EINVAL, ENOTCONN, ENOTSUP, ENOTTY, ENXIO, EPERM
+from errno import EAGAIN, EFBIG, EINTR, EINVAL, EMFILE, ENOMEM, ENOTCONN, ENOTSUP, ENOTTY, ENXIO, EPERM, EUSERS
 from functools import cache
 from typing import Any, Protocol
 
@@ -42,6 +42,10 @@ def _library() -> ctypes.CDLL:
 _CAUSES = {
     ("open a ring", ENOTSUP): "the file is on no fs3 mount with rings; use ordinary reads",
     ("open a ring", EINVAL): "it can have 1 to 4096 entries, and up to 256 MiB",
+    ("open a ring", EMFILE): "raise `ulimit -n`",
+    ("open a ring", EUSERS): "the mount's `ulimit -n` or the memory allows no more rings; close some",
+    ("open a ring", ENOMEM): "use a smaller ring, or raise `ulimit -v` of this process or of the mount",
+    ("open a ring", EFBIG): "use a smaller ring, or raise `ulimit -f` of the mount",
     ("add a file to the ring", ENOTTY): "the file is on no fs3 mount",
     ("add a file to the ring", ENXIO): "the file is on another mount",
     ("queue a request", EINVAL): "its range is outside the ring's memory, or longer than 64 MiB",

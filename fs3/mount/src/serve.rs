@@ -81,7 +81,6 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
     if is_restart {
         set_process_name("ff");
     }
-    firefly_context::process::raise_descriptor_limit();
     firefly_context::process::protect_from_oom_killer();
     let context = global.open()?.for_files().await?;
     context.open_network()?;

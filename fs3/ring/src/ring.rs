@@ -309,6 +309,10 @@ fn receive(socket: &OwnedFd) -> io::Result<(Welcome, Option<OwnedFd>)> {
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let message = &mut [IoSliceMut::new(&mut bytes)];
     let received = rustix::net::recvmsg(socket, message, &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    // The kernel drops a descriptor that would exceed the process's limit.
+    if received.flags.contains(rustix::net::ReturnFlags::CTRUNC) {
+        return Err(rustix::io::Errno::MFILE.into());
+    }
     let memory = control.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
         _ => None,

@@ -3,8 +3,9 @@
 import io
 import mmap
 import os
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from errno import EFBIG, ENOMEM
 
 import torch
 
@@ -47,13 +48,15 @@ class SharedFile:
         os.pwrite(file, bytes(8), 0)
         if os.fstat(file).st_size < size:
             # A lack of memory raises here, instead of causing SIGBUS at a later write.
-            os.posix_fallocate(file, 0, size)
+            with _naming_limits(size):
+                os.posix_fallocate(file, 0, size)
             # If the file was larger once, the device would still write to the pages that truncation removed.
             self._registration = None
         os.truncate(file, size)
         if self._bytes.numel() < size:
             # Faulting pages in one by one takes longer than writing them.
-            mapping = mmap.mmap(file, 0, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
+            with _naming_limits(size):
+                mapping = mmap.mmap(file, 0, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
             self._bytes = torch.frombuffer(mapping, dtype=torch.uint8)
         if device and not self._registration:
             self._registration = Registration(self._bytes[:size], device)
@@ -71,9 +74,21 @@ class SharedFile:
         return torch.frombuffer(mmap.mmap(self._file.fileno(), 0, flags=mmap.MAP_SHARED), dtype=torch.uint8)
 
 
+@contextmanager
+def _naming_limits(size: int) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno in (EFBIG, ENOMEM):
+            limit = "ulimit -f" if error.errno == EFBIG else "ulimit -v"
+            error.strerror = f"cannot allocate {size} bytes for a checkpoint: {error.strerror}; check `{limit}`"
+        raise
+
+
 def _allocate(size: int) -> torch.Tensor:
     size = -(-size // mmap.PAGESIZE) * mmap.PAGESIZE
-    memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    with _naming_limits(size):
+        memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     try:
         # After a fork, such as of a data loader worker, the kernel would copy each page that we write to. A direct
         # write in flight could then use the wrong page (open(2), O_DIRECT).

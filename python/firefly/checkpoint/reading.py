@@ -62,8 +62,14 @@ def _read_file(folder: str, rank: int) -> Index:
 def read_index(folder: str) -> Index:
     """The index of the checkpoint in `folder`."""
     first = _read_file(folder, 0)
+    read, ranks = partial(_read_file, folder), range(1, first.ranks)
     with ThreadPoolExecutor(_MAX_HEADERS_IN_FLIGHT) as pool:
-        files = [first, *pool.map(partial(_read_file, folder), range(1, first.ranks))]
+        try:
+            others = pool.map(read, ranks)
+        except RuntimeError:
+            # A thread could not start, for example because of `ulimit -u`.
+            others = map(read, ranks)
+        files = [first, *others]
     try:
         return merge(files)
     except ValueError as error:

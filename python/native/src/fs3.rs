@@ -99,7 +99,7 @@ impl Process {
         }
         let runtime = self.runtime.get_or_init(|| {
             let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_WORKER_THREADS);
-            tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
+            firefly_net::runtime_with(threads)
         });
         let runtime = runtime.as_ref();
         runtime

@@ -61,6 +61,7 @@ unsafe fn return_code<T>(result: Result<T>, error: Text, good: impl FnOnce(T) ->
     match result {
         Ok(value) => good(value),
         Err(Error { kind, text }) => {
+            let text = firefly_context::limits::explain(text);
             // SAFETY: the caller's promise.
             unsafe { error.set(&text) };
             match kind {

@@ -67,6 +67,7 @@ mod stored;
 mod training;
 mod transfer;
 mod trash;
+mod ulimits;
 mod users;
 
 #[used]

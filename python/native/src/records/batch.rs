@@ -22,7 +22,7 @@ impl Buffer {
         let mut owner: Vec<MaybeUninit<u8>> = Vec::new();
         owner.try_reserve_exact(bytes.saturating_add(ALIGNMENT)).map_err(|_| Error {
             kind: Kind::System(rustix::io::Errno::NOMEM.raw_os_error()),
-            text: format!("out of memory reading {samples} samples ({bytes} bytes): use smaller batches"),
+            text: format!("out of memory reading {samples} samples ({bytes} bytes): use smaller batches, or check `ulimit -v`"),
         })?;
         let all = Memory { at: owner.as_mut_ptr().cast(), bytes: bytes + ALIGNMENT };
         Ok(Buffer { memory: all.slice(all.at.align_offset(ALIGNMENT), bytes), _owner: owner })

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use rustix::fs::OFlags;
+use rustix::io::Errno;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::format::{Entry, FFRECORD_HEADER, FfRecord, HEADER, Header, PAGE, ROWS, decode_page};
 use super::index::{Page, PageCache};
@@ -24,6 +26,8 @@ const REQUESTS_PER_THREAD: usize = 4;
 const MAX_GAP: u64 = 16 << 10;
 /// The maximum size of a coalesced request.
 const MAX_COALESCED_BYTES: u64 = 1 << 20;
+/// A data set of many parts leaves so many descriptors to the loader's pipes and shared tensors.
+const MIN_FREE_DESCRIPTORS: u64 = 64;
 
 #[derive(Debug, Clone, Copy)]
 enum Format {
@@ -253,6 +257,21 @@ pub(super) fn threads(requests: usize) -> usize {
     requests.div_ceil(REQUESTS_PER_THREAD).min(MAX_THREADS)
 }
 
+/// Raises the soft limit on open files if the parts would fill half of it. Returns whether each can have a second
+/// descriptor, for direct I/O.
+fn reserve_descriptors(parts: u64) -> io::Result<bool> {
+    let limit = getrlimit(Resource::Nofile);
+    let [soft, hard] = [limit.current, limit.maximum].map(|limit| limit.unwrap_or(u64::MAX));
+    let needed = parts + fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
+    let wanted = 2 * (needed + parts);
+    if needed + parts.min(MIN_FREE_DESCRIPTORS) > hard {
+        return Err(Errno::MFILE.into());
+    } else if wanted > soft {
+        setrlimit(Resource::Nofile, Rlimit { current: Some(wanted.min(hard)), ..limit })?;
+    }
+    Ok(wanted <= hard)
+}
+
 /// An opened data set.
 pub struct Records {
     pub(super) sources: Arc<[Source]>,
@@ -277,6 +296,7 @@ impl Records {
             paths = names::parts(all.collect()).map_err(|what| wrong(path, &what))?;
             paths.iter_mut().for_each(|name| *name = path.join(&*name));
         }
+        let has_spare_descriptors = reserve_descriptors(paths.len() as u64).map_err(at(path))?;
         let opened: Vec<OnceLock<Source>> = paths.iter().map(|_| OnceLock::new()).collect();
         parallel_for(threads(paths.len()), paths.len(), |each| -> Result<()> {
             let _ = opened[each].set(Source::open(paths[each].clone())?);
@@ -284,7 +304,7 @@ impl Records {
         })?;
         let mut sources: Vec<Source> = opened.into_iter().filter_map(OnceLock::into_inner).collect();
         let bypasses_cache = sources.iter().map(|source| source.length).sum::<u64>() > cached;
-        if bypasses_cache {
+        if bypasses_cache && has_spare_descriptors {
             sources.iter_mut().for_each(Source::bypass_cache);
         }
         let (mut starts, mut pages) = (vec![0], 0);
