@@ -37,6 +37,21 @@ cp "$state/cluster.toml" "$work/reader"
 # A file that a key has used gets a backlink.
 as=$work/reader run fs cat /features/tree/inline
 
+# What release 0.4.0 added. The files are empty in the end, so that the quota's usage stays the same.
+mkdir "$features/history"
+cp "$features/staged" "$features/history/truncated"
+touch "$features/history/old"
+run fs snapshot create /features/history released --protect
+: >"$features/history/truncated"
+mv "$features/history/old" "$features/history/new"
+mkdir -p "$work/backup" "$here/backups"
+run backup schedule set "$work/backup/repository" --recovery-file "$work/backup/recovery"
+run backup schedule run
+# Otherwise the stored cluster would write to that path.
+run backup schedule off
+sed -i "s#$work##" "$work/backup/recovery"
+tar -C "$work/backup" --sort=name --owner=0 --group=0 -cJf "$here/backups/$2.tar.xz" .
+
 run run --name finished -w / -- echo done
 run run --name failed -w / -- false || true
 # shellcheck disable=SC2016 # The job expands the variable.

@@ -2,7 +2,11 @@
 
 use clap::{Arg, ArgAction, Command};
 
-const RELEASED: &str = concat!(include_str!("released-0.2.0.txt"), include_str!("released-0.3.0.txt"));
+const RELEASED: &str = concat!(
+    include_str!("released-0.2.0.txt"),
+    include_str!("released-0.3.0.txt"),
+    include_str!("released-0.4.0.txt")
+);
 
 fn find_command<'a>(roots: &'a [Command], path: &str) -> Option<&'a Command> {
     let mut names = path.split(' ');
@@ -69,6 +73,7 @@ fn released_commands_flags_and_values_are_accepted() {
         RELEASED.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
     assert!(lines.contains(&"ff fs remount: --anew"), "the list of 0.2.0 is incomplete");
     assert!(lines.contains(&"ff fs key create"), "the list of 0.3.0 is incomplete");
+    assert!(lines.contains(&"ff fs snapshot create"), "the list of 0.4.0 is incomplete");
     let failure = |line: &&str| check(&roots, line).err().map(|error| format!("{line}: {error}"));
     let failures: Vec<String> = lines.iter().filter_map(failure).collect();
     assert!(failures.is_empty(), "keep released names as hidden aliases:\n{}", failures.join("\n"));

@@ -11,6 +11,7 @@ use toml::{Table, Value};
 
 const KEYS_0_2_0: &str = include_str!("keys-0.2.0.toml");
 const KEYS_0_3_0: &str = include_str!("keys-0.3.0.toml");
+const KEYS_0_4_0: &str = include_str!("keys-0.4.0.toml");
 
 fn released(keys: &str, table: &str) -> Value {
     keys.parse::<Table>().unwrap().remove(table).unwrap()
@@ -54,7 +55,7 @@ fn assert_keys_have_effect<T: Serialize + DeserializeOwned>(config: &Value) {
 
 #[test]
 fn every_released_key_has_its_effect_and_is_written_under_its_released_name() {
-    for keys in [KEYS_0_2_0, KEYS_0_3_0] {
+    for keys in [KEYS_0_2_0, KEYS_0_3_0, KEYS_0_4_0] {
         assert_keys_have_effect::<NodeConfig>(&released(keys, "node"));
         assert_keys_have_effect::<ClusterDescription>(&released(keys, "cluster"));
     }

@@ -1,5 +1,6 @@
 //! Compatibility with the state that earlier releases have stored.
 
+use firefly_local::Shape;
 use firefly_store::{Kv, Store, StoreOptions};
 use firefly_tests::{Cluster, eventually, ff, ran};
 use fs3_core::format;
@@ -24,12 +25,13 @@ fn format_of(archive: &Path) -> u32 {
         "e8f8e46.tar.xz" => format::FIRST,
         "6c8025c.tar.xz" => format::SECOND,
         "9a669be.tar.xz" => format::THIRD,
+        "7265e90.tar.xz" => format::FOURTH,
         other => panic!("add the format of {other}"),
     }
 }
 
-/// Checks what make.sh has stored in `/features`.
-fn check_features(cluster: &Cluster, mount: &Path) {
+/// Checks the live files that make.sh has stored in `/features`.
+fn check_feature_files(mount: &Path) {
     let read = |name: &str| std::fs::read(mount.join("features").join(name)).unwrap();
     let large = std::fs::read(mount.join("large")).unwrap();
     let (mut punched, mut clone) = (large.clone(), large.clone());
@@ -38,12 +40,31 @@ fn check_features(cluster: &Cluster, mount: &Path) {
     for (name, content) in [("staged", &large[..100_000]), ("punched", &punched), ("clone", &clone)] {
         assert!(read(name) == content, "{name} differs");
     }
+}
+
+fn check_stored_snapshot(cluster: &Cluster, mount: &Path) {
+    let (live, snapshot) =
+        (mount.join("features/history"), mount.join("features/history/.snapshots/released"));
+    let read = |path: PathBuf| std::fs::read(path).unwrap();
+    assert!(read(snapshot.join("truncated")) == read(mount.join("features/staged")));
+    assert!(read(live.join("truncated")).is_empty());
+    assert_eq!(
+        [live, snapshot].map(|dir| ["old", "new"].map(|name| dir.join(name).exists())),
+        [[false, true], [true, false]]
+    );
+    cluster.ff(&["fs", "snapshot", "delete", "/features/history", "released"]).fails(1, "protected");
+}
+
+/// Checks the files, the trash, the quota and the key of `/features`.
+fn check_features(cluster: &Cluster, mount: &Path) {
+    check_feature_files(mount);
+    let read = |name: &str| std::fs::read(mount.join("features").join(name)).unwrap();
     cluster.ff(&["fs", "trash", "restore", "/features/tree/deleted"]).ok();
     assert_eq!(read("tree/deleted"), b"deleted\n");
     let quotas: Value = serde_json::from_str(&cluster.ff(&["--json", "fs", "quota", "ls"]).ok()).unwrap();
     let quota = &quotas[0];
     assert!(quota["path"] == "/features" && quota["files"] == 100, "{quota}");
-    assert_eq!(quota["used_bytes"], 100_000 + 2 * large.len() + "inline\ndeleted\n".len());
+    assert_eq!(quota["used_bytes"], 100_000 + 2 * read("clone").len() + "inline\ndeleted\n".len());
 
     let (state, reader) = (cluster.local.state(), cluster.dir().join("reader"));
     std::fs::create_dir(&reader).unwrap();
@@ -117,7 +138,7 @@ fn can_roll_back(cluster: &Cluster) -> bool {
 fn clusters_of_earlier_releases_open_with_every_file_and_job() {
     let archives = std::fs::read_dir(data()).unwrap().map(|entry| entry.unwrap().path());
     let archives: Vec<_> = archives.filter(|path| path.extension().is_some_and(|e| e == "xz")).collect();
-    assert!(archives.len() >= 3);
+    assert!(archives.len() >= 4);
     for archive in archives {
         println!("{}", archive.display());
         let mut cluster = Cluster::unpacked(&archive);
@@ -128,6 +149,9 @@ fn clusters_of_earlier_releases_open_with_every_file_and_job() {
         check_files(&mount);
         if format_of(&archive) >= format::THIRD {
             check_features(&cluster, &mount);
+        }
+        if format_of(&archive) >= format::FOURTH {
+            check_stored_snapshot(&cluster, &mount);
         }
         let pair = |(name, state): (&str, &str)| (name.to_owned(), state.to_owned());
         let stored = [("failed", "failed"), ("finished", "succeeded"), ("waiting", "held")].map(pair);
@@ -164,5 +188,25 @@ fn clusters_of_earlier_releases_open_with_every_file_and_job() {
         cluster.unmount();
         assert_eq!(std::fs::read_to_string(cluster.dir().join("mnt0/new")).unwrap(), "text");
         check_snapshots(&cluster, &cluster.dir().join("mnt0"));
+    }
+}
+
+#[test]
+fn clusters_recover_from_the_file_backups_of_earlier_releases() {
+    for archive in std::fs::read_dir(data().join("backups")).unwrap() {
+        let mut cluster = Cluster::laid_out(&Shape { port_base: 0, ..Shape::default() });
+        std::fs::remove_dir_all(cluster.local.state()).unwrap();
+        let mut tar = Command::new("tar");
+        tar.arg("-xJf").arg(archive.unwrap().path()).arg("-C").arg(cluster.dir());
+        ran(tar).ok();
+        let [file, repository, report] =
+            ["recovery", "repository", "report"].map(|name| cluster.dir().join(name).display().to_string());
+        let up = ["up", "--port-base=0", "--storage-servers=1", "--replication=1", "--agents=1"];
+        cluster.ff(&[&up[..], &["--recover", &file, "--repo", &repository]].concat()).ok();
+        cluster.ff(&["backup", "recover", "--report", &report]).ok();
+        let mount = cluster.mount();
+        check_files(&mount);
+        check_feature_files(&mount);
+        assert!(cluster.ff(&["fs", "quota", "ls"]).ok().contains("/features"));
     }
 }
