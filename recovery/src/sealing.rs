@@ -25,6 +25,13 @@ mod tests {
     use firefly_types::secret::to_hex;
 
     #[test]
+    fn the_stored_format_of_0_4_0_is_opened() {
+        let secret = ClusterSecret::from_hex(&"01".repeat(32)).unwrap();
+        let stored = "02".repeat(32) + "2d107814f38265947de925bed4260f8717ce432bbb44a871adb2";
+        assert_eq!(unseal(&secret, &stored), Some("password".to_owned()));
+    }
+
+    #[test]
     fn only_the_cluster_secret_opens_an_intact_value() {
         let secret = ClusterSecret::generate();
         let sealed = seal(&secret, &"password").unwrap();
