@@ -68,6 +68,7 @@ impl How {
         let flags = self.flags().into_iter().filter(|(_, is_set)| **is_set);
         let mut arguments: Vec<String> = flags.map(|(flag, _)| flag.into()).collect();
         arguments.extend(self.metadata_cache.map(|size| format!("--metadata-cache={}", size.0)));
+        arguments.extend(self.timeout.map(|seconds| format!("--timeout={seconds}")));
         arguments.extend(self.restarts.map(|count| format!("--restarts={count}")));
         arguments
     }

@@ -1,6 +1,6 @@
 //! Directed tests of mounts that are cut off for longer than every timeout.
 
-use super::caching::{ADMIN, Setup, get, put, run};
+use super::caching::{self, ADMIN, Setup, get, put};
 use super::program::{Flags, LockCall, System};
 use super::start_node;
 use crate::posix::{Call, Errno, OpenFlags, Reply};
@@ -12,6 +12,14 @@ use tokio::time::{Instant, sleep};
 const NODE: u32 = 3;
 const LOCK: LockCall = LockCall { takes: true, waits: false, is_record: false };
 const IO_ERROR: Result<Reply, Errno> = Err(Errno(5));
+
+/// The server keeps a silent client's state for as long as in production.
+fn run(seed: u64, test: impl AsyncFnOnce(&Setup)) {
+    caching::run(seed, None, async |setup| {
+        setup.cluster.running_meta().set_client_retention(seconds(24 * 3600));
+        test(setup).await;
+    });
+}
 
 async fn call(mount: &dyn System, call: Call) -> Result<Reply, Errno> {
     mount.call(&call, Flags::default()).await
@@ -33,7 +41,7 @@ fn seconds(count: u64) -> Duration {
 #[test]
 fn programs_wait_through_an_outage_and_lose_neither_writes_nor_locks() {
     for (seed, outage) in [(0, 60), (1, 60), (2, 600), (3, 600), (4, 3600)] {
-        run(seed, None, async |Setup { cluster, a, .. }| {
+        run(seed, async |Setup { cluster, a, .. }| {
             let node = start_node(cluster, NODE, 1).await;
             let mount = &*node.system;
             // A log, a log under a lock, and a series of new files.
@@ -77,7 +85,7 @@ fn programs_wait_through_an_outage_and_lose_neither_writes_nor_locks() {
 fn an_overwrite_that_has_waited_fails_only_if_another_node_took_the_file() {
     // It starts under the lease, between the lease's end and the client's expiry, or after both.
     for (seed, delay) in (0..4).flat_map(|seed| [0, 2, 8].map(|delay| (seed, delay))) {
-        run(seed, None, async |Setup { cluster, a, .. }| {
+        run(seed, async |Setup { cluster, a, .. }| {
             let mount = &*start_node(cluster, NODE, 1).await.system;
             for fd in [1, 2] {
                 put(a, ROOT, &fd.to_string(), b"one").await;
@@ -106,7 +114,7 @@ fn an_overwrite_that_has_waited_fails_only_if_another_node_took_the_file() {
 
 #[test]
 fn a_lock_is_lost_when_another_node_wants_it() {
-    run(1, None, async |Setup { cluster, .. }| {
+    run(1, async |Setup { cluster, .. }| {
         let (mount, other) =
             (start_node(cluster, NODE, 1).await.system, start_node(cluster, 4, 1).await.system);
         tokio::join!(open(&*mount, 1), open(&*other, 1));
@@ -122,7 +130,7 @@ fn a_lock_is_lost_when_another_node_wants_it() {
 
 #[test]
 fn a_library_keeps_its_deadline_and_can_set_another() {
-    run(1, None, async |Setup { cluster, a, .. }| {
+    run(1, async |Setup { cluster, a, .. }| {
         cluster.network.cut(1);
         for timeout in [30, 100] {
             let start = Instant::now();
@@ -135,9 +143,9 @@ fn a_library_keeps_its_deadline_and_can_set_another() {
 
 #[test]
 fn the_synced_overwrite_of_a_dead_writer_has_changed_the_times() {
-    run(1, None, async |Setup { cluster, a, b }| {
+    run(1, async |Setup { cluster, a, b }| {
         let id = put(a, ROOT, "data", &[1; 20_000]).await;
-        let (_, file) = a.open(ADMIN, id, super::caching::WRITE).await.unwrap();
+        let (_, file) = a.open(ADMIN, id, caching::WRITE).await.unwrap();
         let overwrite = async || file.write_at(0, b"new", fs3_client::Durability::DataSynced).await.unwrap();
         overwrite().await;
         let before = b.getattr(id).await.unwrap();

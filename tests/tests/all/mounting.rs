@@ -3,8 +3,8 @@
 mod caching;
 mod fence;
 mod handover;
-mod waiting;
 mod restart;
+mod waiting;
 
 use firefly_local::Shape;
 use firefly_tests::{Cluster, eventually};
