@@ -113,7 +113,8 @@ impl Program<'_> {
         self.names.push(name);
     }
 
-    fn change(&mut self) {
+    /// `listed` are the names so far. Programs tend to delete or rename those that they have just seen.
+    fn change(&mut self, listed: &[(String, u64)]) {
         let (run, mount) = (self.run, self.rng.random_range(0..2));
         // Data calls share a few files, so that they build on each other.
         let file = self.names[self.rng.random_range(0..3)].clone();
@@ -122,7 +123,11 @@ impl Program<'_> {
         match self.rng.random_range(0..12) {
             0..3 => return self.create(mount),
             kind @ 3..9 => {
-                let old = self.names.swap_remove(self.rng.random_range(3..self.names.len()));
+                let seen = listed
+                    .iter()
+                    .rev()
+                    .find_map(|(name, _)| self.names[3..].iter().position(|own| own == name));
+                let old = self.names.swap_remove(3 + seen.unwrap_or(0));
                 let new = (kind < 5).then(|| self.new_name());
                 let call = run.compare(mount, |dir| match &new {
                     Some(new) => fs::rename(dir.join(&old), dir.join(new)),
@@ -160,8 +165,8 @@ impl Program<'_> {
                 break;
             }
             if is_busy {
-                self.change();
-                if self.rng.random_bool(0.1) {
+                self.change(&listed);
+                if self.rng.random_bool(0.25) {
                     listed.truncate(listed.len().saturating_sub(self.rng.random_range(0..700)).max(1));
                     seek(dir, SeekFrom::Start(listed.last().unwrap().1)).unwrap();
                 }
@@ -209,6 +214,8 @@ fn run(seeds: impl Iterator<Item = u64>, names: usize, rounds: usize) {
             names: Vec::new(),
         });
         (0..names).for_each(|nth| programs[nth % PROGRAMS].create(0));
+        // Alone first, because the changes of the others would keep the caches empty.
+        programs.iter_mut().for_each(|program| program.work(1));
         std::thread::scope(|scope| {
             for mut program in programs {
                 scope.spawn(move || program.work(rounds));
@@ -228,7 +235,7 @@ fn run(seeds: impl Iterator<Item = u64>, names: usize, rounds: usize) {
 
 #[test]
 fn mounts_give_the_results_of_a_local_disk() {
-    run(1..2, NAMES, 2);
+    run(1..2, NAMES, 1);
 }
 
 #[test]
