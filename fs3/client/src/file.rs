@@ -2,6 +2,7 @@
 
 use crate::FsError;
 use crate::budget::MOST_AT_ONCE;
+use crate::data::overwrite::WriteStart;
 use crate::data::read_pattern::ReadPattern;
 use crate::hold::{Hold, SharedHold};
 use crate::inode::{Access, OpenInode};
@@ -28,14 +29,6 @@ pub enum Durability {
     DataSynced,
     /// On storage, with length and time published (O_SYNC).
     Synced,
-}
-
-/// The state of a file and its client when a program began to overwrite data.
-#[derive(Clone, Copy, Debug)]
-pub struct WriteStart {
-    /// `None`: the client had expired.
-    expiries: Option<u64>,
-    truncate_version: u64,
 }
 
 /// An open file. Handles of one file share its state within one client.
@@ -206,19 +199,12 @@ impl File {
 
     /// Call it before an overwrite waits for anything, and [`File::check_not_fenced`] afterwards.
     pub fn write_start(&self) -> WriteStart {
-        let leases = &self.inode.shared.leases;
-        let expiries = Some(leases.expiries()).filter(|_| leases.is_active());
-        WriteStart { expiries, truncate_version: self.inode.state().attr.truncate_version }
+        self.inode.write_start()
     }
 
-    fn has_expired_since(&self, start: WriteStart) -> bool {
-        start.expiries != Some(self.inode.shared.leases.expiries())
-    }
-
-    /// Fails if another node has taken the file over while this client was unreachable. The overwrite is older than that
-    /// node's data, and must not replace them.
+    /// Fails if another node has taken the file over since `start`, while this client was unreachable.
     pub async fn check_not_fenced(&self, start: WriteStart) -> Result<(), FsError> {
-        if self.has_expired_since(start) {
+        if self.inode.has_expired_since(start) {
             drop(Box::pin(self.inode.enter(true)).await?);
         }
         self.compare_with(start)
@@ -226,8 +212,7 @@ impl File {
 
     /// As [`File::check_not_fenced`], when the attributes are current.
     fn compare_with(&self, start: WriteStart) -> Result<(), FsError> {
-        if self.has_expired_since(start) && self.inode.state().attr.truncate_version != start.truncate_version
-        {
+        if self.inode.is_fenced_since(start) {
             self.report()?;
             return Err(self.inode.lost_writes_error());
         }

@@ -235,7 +235,7 @@ impl Fs3 {
                 Some(open) if change.mtime.is_some() => Some(open.publishing.lock().await),
                 _ => None,
             };
-            let attr = self.send_setattr(&what, who, id, change).await?;
+            let attr = self.send_setattr(&what, who, id, change, None).await?;
             if let Some(open) = &open {
                 if change.mtime.is_some() {
                     open.state().mtime_set(attr.mtime);
@@ -245,6 +245,7 @@ impl Fs3 {
             }
             return Ok(attr);
         };
+        let start = self.shared.find(id).filter(|_| change.opened).map(|open| open.write_start());
         let known = self.getattr(id).await?;
         if known.kind() == InodeKind::Directory {
             return Err(FsError::invalid(
@@ -265,7 +266,21 @@ impl Fs3 {
         let mut change = change.clone();
         change.mtime.get_or_insert(SetTime::Now);
         let asked = self.asking();
-        let attr = open.quietly(self.send_setattr(&what, who, id, &change)).await?;
+        // The request may wait through an outage, so the server must check for a fence.
+        let mut version = start.map(|_| open.state().attr.truncate_version);
+        if start.is_some_and(|start| open.is_fenced_since(start)) {
+            return Err(open.lost_writes_error());
+        }
+        let attr = loop {
+            match open.quietly(self.send_setattr(&what, who, id, &change, version)).await {
+                Err(error) if error.kind() == ErrorKind::Busy && version.take().is_some() => {
+                    if start.is_some_and(|start| open.has_expired_since(start)) {
+                        return Err(open.lost_writes_error());
+                    }
+                }
+                result => break result?,
+            }
+        };
         open.reset(&attr);
         open.told(&attr, asked, ReplyKind::Settled);
         // What others here were told of the file before is old, and nobody may know better soon.
@@ -286,8 +301,9 @@ impl Fs3 {
         who: &Credentials,
         id: u64,
         change: &SetAttr,
+        if_truncate_version: Option<u64>,
     ) -> Result<Inode, FsError> {
-        let request = |caller| setattr_request(caller, id, change);
+        let request = |caller| SetAttrRequest { if_truncate_version, ..setattr_request(caller, id, change) };
         let reply: InodeReply =
             self.shared.meta.change(what, method::SET_ATTR, (who, Scope::Inodes(&[id])), request).await?;
         reply_inode(what, reply.inode)
@@ -555,10 +571,10 @@ impl Fs3 {
         self.delegations().fence().sync()
     }
 
-    /// As [`Fs3::sync_directories`], but a loss stays to be reported, and changes stay refused.
+    /// As [`Fs3::sync`], but a loss stays to be reported, and changes stay refused.
     pub async fn check_committed(&self) -> Result<(), FsError> {
-        self.delegations().flush().await?;
         self.shared.finish_background_flushes(None).await?;
+        self.shared.flush_everything().await?;
         self.delegations().fence().unsynced()
     }
 

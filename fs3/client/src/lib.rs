@@ -64,10 +64,11 @@ use fs3_chunks::{chunkio, coding, lanes, options, parallel, retry, stats};
 
 pub use access::Credentials;
 pub use capacity::space::StatFs;
+pub use data::overwrite::WriteStart;
 pub use delegation::fence::CallingThread;
 #[doc(hidden)]
 pub use eager::spawn_eagerly;
-pub use file::{Durability, File, WriteStart};
+pub use file::{Durability, File};
 pub use firefly_net::{ClientShard, ExternalMemory, UnixSocket};
 pub use firefly_proto::meta::{
     CreateSnapshotRequest, Difference, Entry, Inode, InodeKind, Name, Quota, Snapshot, SnapshotHold, Time,

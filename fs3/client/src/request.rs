@@ -100,6 +100,7 @@ pub(crate) fn setattr_request(caller: Caller, id: u64, change: &SetAttr) -> SetA
         atime_now: change.atime == Some(SetTime::Now),
         mtime_now: change.mtime == Some(SetTime::Now),
         opened: change.opened,
+        if_truncate_version: None,
     }
 }
 

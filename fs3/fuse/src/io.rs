@@ -9,8 +9,10 @@ use crate::kernel::{
     ReplyOpen, ReplyWrite,
 };
 use crate::known::{Name, hash};
+use crate::outage::not_fenced;
 use crate::stale_retry::Intent;
 use fs3_client::{Credentials, Durability, File, FsError, Inode, SetAttr, Source};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// What a write must have reached when it returns, from the flags of open(2).
@@ -241,11 +243,18 @@ impl Core {
     }
 
     /// Copies by sharing the data. Where that cannot be, the kernel does it with reads and writes.
-    pub(crate) async fn copy_range(&self, from: &File, to: &File, range: CopyRange, reply: ReplyWrite) {
+    pub(crate) async fn copy_range(
+        &self,
+        from: &File,
+        to: &Arc<Opened>,
+        range: CopyRange,
+        reply: ReplyWrite,
+    ) {
         let id = to.inode_id();
         let _resize = self.resizes.begin(id);
         let changing = self.changing(id);
         let most = if range.is_wide { u64::MAX } else { u32::MAX.into() };
+        let unfenced = not_fenced(to.clone());
         let filled = to.clone_range(from, range.offset, range.length.min(most)).await;
         drop(changing);
         match filled {
@@ -258,7 +267,8 @@ impl Core {
                     _ => reply.copied(copied),
                 }
             }
-            Ok(None) => reply.error(Errno::EOPNOTSUPP),
+            // The kernel's writes would not know that the copy has waited.
+            Ok(None) => reply.error(unfenced.await.err().unwrap_or(Errno::EOPNOTSUPP)),
             Err(error) => reply.error(inode_errno(&error)),
         }
     }

@@ -184,6 +184,9 @@ pub enum MetaError {
     /// Shared data of a file could not be copied for it.
     #[error("cannot copy the data that {0} shares with a clone or snapshot: {1}")]
     NoCopy(InodeId, WireError),
+    /// The file does not have the truncation version that the request expects.
+    #[error("another client has truncated {0} or fenced its writer")]
+    Truncated(InodeId),
     /// Storage has failed an operation that the server runs for a file.
     #[error("cannot {0} {1}: {2}")]
     Storage(&'static str, InodeId, WireError),
@@ -239,7 +242,7 @@ impl MetaError {
             Self::ReadOnly => ErrorKind::ReadOnly,
             Self::NoSnapshot(_) => ErrorKind::NotFound,
             Self::SnapshotExists(_) => ErrorKind::AlreadyExists,
-            Self::SnapshotInUse { .. } => ErrorKind::Busy,
+            Self::SnapshotInUse { .. } | Self::Truncated(_) => ErrorKind::Busy,
             Self::InSnapshot(_) | Self::Paused => ErrorKind::Unavailable,
             Self::Unsupported(_) => ErrorKind::Unsupported,
             Self::StaleEpoch { .. } | Self::StaleAttempt { .. } | Self::StaleSequence { .. } => {

@@ -38,7 +38,7 @@ pub struct How {
     #[arg(long, value_name = "SIZE")]
     pub metadata_cache: Option<ByteSize>,
     /// Fail a call after it has waited this long for an unavailable cluster [default: wait without a limit]
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_timeout)]
     pub timeout: Option<NonZeroU32>,
     /// No effect: mounts of 0.3.0 could receive FUSE requests through io_uring
     #[arg(long, hide = true)]
@@ -55,6 +55,10 @@ pub struct How {
     /// Start a watchdog. The value counts the recent restarts; unless it is 0, only a dead mount is replaced
     #[arg(long, hide = true)]
     pub restarts: Option<u32>,
+}
+
+pub(crate) fn parse_timeout(seconds: &str) -> Result<NonZeroU32, &'static str> {
+    seconds.parse().map_err(|_| "not a positive number of seconds; omit the option to wait without a limit")
 }
 
 impl How {

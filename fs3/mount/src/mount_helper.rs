@@ -2,7 +2,7 @@
 //!
 //! The mount's source is the directory that contains `cluster.toml` and `secret`.
 
-use crate::mount::{How, is_mounted};
+use crate::mount::{How, is_mounted, parse_timeout};
 use crate::remount::mount_unit;
 use crate::serve::start_mount;
 use anyhow::{Result, ensure};
@@ -58,9 +58,8 @@ impl Request {
                             }
                             ("hard", _) => how.timeout = None,
                             ("timeout", seconds) => {
-                                let invalid =
-                                    |_| Usage(format!("timeout={seconds}: not a positive number of seconds"));
-                                how.timeout = Some(seconds.parse().map_err(invalid)?);
+                                let invalid = |error| Usage(format!("timeout={seconds}: {error}"));
+                                how.timeout = Some(parse_timeout(seconds).map_err(invalid)?);
                             }
                             ("io_uring", _) => (how.io_uring, how.no_io_uring) = (true, false),
                             ("no_io_uring", _) => (how.io_uring, how.no_io_uring) = (false, true),

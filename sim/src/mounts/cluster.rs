@@ -113,6 +113,8 @@ pub(super) struct Cluster {
     /// The access keys of nodes. The other nodes have the cluster secret.
     keys: Mutex<BTreeMap<u32, Arc<VerifiedKey>>>,
     /// The start time of each node's last successful poll.
+    /// The last ended epoch of each client that the metadata server has expired.
+    ended_sessions: Arc<Mutex<BTreeMap<u64, u64>>>,
     last_poll: Mutex<BTreeMap<u32, Duration>>,
     away: Mutex<Vec<Absence>>,
     recalls: Mutex<Recalls>,
@@ -135,6 +137,7 @@ impl Cluster {
             server: Mutex::default(),
             clients: AtomicU64::new(0),
             keys: Mutex::default(),
+            ended_sessions: Arc::default(),
             last_poll: Mutex::default(),
             away: Mutex::default(),
             recalls: Mutex::default(),
@@ -296,12 +299,15 @@ impl Cluster {
                 }
             });
         }
-        let watched = meta.clone();
+        let (watched, ended) = (meta.clone(), self.ended_sessions.clone());
         tasks.spawn(async move {
             loop {
                 tokio::time::sleep(CLIENT_TIMEOUT / 8).await;
                 watched
-                    .expire_clients(CLIENT_TIMEOUT, |_, _| true)
+                    .expire_clients(CLIENT_TIMEOUT, |client, epoch| {
+                        lock(&ended).insert(client.0, epoch.0);
+                        true
+                    })
                     .await
                     .expect("the in-memory store does not fail");
             }
@@ -505,8 +511,14 @@ impl Manager for SimTransport {
         })
     }
 
-    fn renew_session(&self, _: RenewSessionRequest) -> Managed<'_, RenewSessionReply> {
-        self.managed(RenewSessionReply { lease_ms: 10_000 })
+    fn renew_session(&self, request: RenewSessionRequest) -> Managed<'_, RenewSessionReply> {
+        let reply = self.managed(RenewSessionReply { lease_ms: 10_000 });
+        Box::pin(async move {
+            let reply = reply.await?;
+            let has_ended =
+                lock(&self.cluster.ended_sessions).get(&request.client_id) >= Some(&request.session_epoch);
+            if has_ended { Err(WireError::new(ErrorKind::Stale, "the session has ended")) } else { Ok(reply) }
+        })
     }
 
     fn close_session(&self, _: CloseSessionRequest) -> Managed<'_, ()> {

@@ -17,7 +17,7 @@ const IO_ERROR: Result<Reply, Errno> = Err(Errno(5));
 fn run(seed: u64, test: impl AsyncFnOnce(&Setup)) {
     caching::run(seed, None, async |setup| {
         setup.cluster.running_meta().set_client_retention(seconds(24 * 3600));
-        test(setup).await;
+        tokio::time::timeout(seconds(4000), test(setup)).await.expect("the mount waits for ever");
     });
 }
 
@@ -70,7 +70,8 @@ fn programs_wait_through_an_outage_and_lose_neither_writes_nor_locks() {
                 assert!(tasks() < before + 20, "tasks pile up: {before}, then {}", tasks());
                 assert!(node.fs.longest_wait().unwrap().duration >= seconds(outage - 1));
                 cluster.network.join(NODE);
-                sleep(seconds(5)).await;
+                // This manager reports the end of a session only at its next renewal.
+                sleep(seconds(10)).await;
                 assert_eq!((node.fs.is_connected(), node.fs.longest_wait()), (true, None));
             };
             tokio::join!(join_all((0..3).map(program)), cut);
@@ -84,7 +85,8 @@ fn programs_wait_through_an_outage_and_lose_neither_writes_nor_locks() {
 #[test]
 fn an_overwrite_that_has_waited_fails_only_if_another_node_took_the_file() {
     // It starts under the lease, between the lease's end and the client's expiry, or after both.
-    for (seed, delay) in (0..4).flat_map(|seed| [0, 2, 8].map(|delay| (seed, delay))) {
+    for (seed, delay) in (0..8).flat_map(|seed| [0, 2, 8].map(|delay| (seed, delay))) {
+        let truncates = seed >= 4;
         run(seed, async |Setup { cluster, a, .. }| {
             let mount = &*start_node(cluster, NODE, 1).await.system;
             for fd in [1, 2] {
@@ -94,10 +96,11 @@ fn an_overwrite_that_has_waited_fails_only_if_another_node_took_the_file() {
             cluster.network.cut(NODE);
             let overwrite = async |fd| {
                 sleep(seconds(delay)).await;
-                call(mount, write(fd, 0, b"two")).await.and(call(mount, Call::Close { fd }).await)
+                let change = if truncates { Call::SetLength { fd, length: 2 } } else { write(fd, 0, b"two") };
+                call(mount, change).await.and(call(mount, Call::Close { fd }).await)
             };
             let take_over = async {
-                sleep(seconds(50)).await;
+                sleep(seconds(if seed % 3 == 0 { 50 } else { 12 })).await;
                 put(a, ROOT, "1", b"new").await;
                 get(a, ADMIN, "/2").await.unwrap();
                 cluster.network.join(NODE);
@@ -106,7 +109,7 @@ fn an_overwrite_that_has_waited_fails_only_if_another_node_took_the_file() {
             assert_eq!((taken, read), (IO_ERROR, Ok(Reply::Done)), "seed {seed}, delay {delay}");
             assert_eq!(
                 [get(a, ADMIN, "/1").await.unwrap(), get(a, ADMIN, "/2").await.unwrap()],
-                [b"new", b"two"]
+                [&b"new"[..], if truncates { &b"on"[..] } else { b"two" }]
             );
         });
     }

@@ -64,6 +64,7 @@ const REACHED: &[&str] = &[
     "requests rejected after lease expiry",
     "rollbacks of the first server to return",
     "rollbacks of the last milliseconds",
+    "resync writes that end after the promotion",
     "rotations",
     "clients with a bad cable",
     "servers at an unreachable address",

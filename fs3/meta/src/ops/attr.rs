@@ -28,6 +28,7 @@ pub(crate) struct Change {
     pub(crate) mtime: Option<When>,
     /// Through a descriptor that is open for writing.
     pub(crate) opened: bool,
+    pub(crate) if_truncate_version: Option<u64>,
 }
 
 /// A time to set.
@@ -55,6 +56,7 @@ impl Change {
             atime: when(request.atime_now, request.atime)?,
             mtime: when(request.mtime_now, request.mtime)?,
             opened: request.opened,
+            if_truncate_version: request.if_truncate_version,
         };
         if let Some(mode) = change.mode.filter(|mode| mode & !MODE_BITS != 0) {
             return Err(MetaError::Invalid(format!("mode {mode:o} has bits other than permission bits")));
@@ -75,6 +77,9 @@ pub(crate) fn set(op: &mut Op<'_>, id: InodeId, change: &Change) -> Result<Inode
     if inode.kind == Kind::Directory {
         // Who answers for removals has them judged by the rights of now.
         op.settle_names(id)?;
+    }
+    if change.if_truncate_version.is_some_and(|version| version != inode.truncates) {
+        return Err(MetaError::Truncated(id));
     }
     // Truncate first: its right is judged by the bits before the change.
     if let Some(length) = change.length {

@@ -384,6 +384,7 @@ impl<T: Target> World<T> {
             atime_now: change.atime == Some(None),
             mtime_now: change.mtime == Some(None),
             opened: false,
+            if_truncate_version: None,
             caller: None,
         };
         let real = client.setattr(&self.meta, request).await;

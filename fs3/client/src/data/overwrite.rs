@@ -1,0 +1,31 @@
+//! Overwrites and truncations that wait through an outage.
+//!
+//! Another node may take the file over meanwhile. The waiting call is older than that node's data, and must not replace them.
+
+use crate::inode::OpenInode;
+
+/// The state of a file and its client when a program began to overwrite data.
+#[derive(Clone, Copy, Debug)]
+pub struct WriteStart {
+    /// `None`: the client had expired.
+    expiries: Option<u64>,
+    truncate_version: u64,
+}
+
+impl OpenInode {
+    pub(crate) fn write_start(&self) -> WriteStart {
+        let leases = &self.shared.leases;
+        let expiries = Some(leases.expiries()).filter(|_| leases.is_active());
+        WriteStart { expiries, truncate_version: self.state().attr.truncate_version }
+    }
+
+    /// Also true before the poll that counts the expiry, because other replies can arrive first.
+    pub(crate) fn has_expired_since(&self, start: WriteStart) -> bool {
+        !start.expiries.is_some_and(|expiries| self.shared.leases.is_active_since(expiries))
+    }
+
+    /// Whether the known attributes show a fence since `start`.
+    pub(crate) fn is_fenced_since(&self, start: WriteStart) -> bool {
+        self.has_expired_since(start) && self.state().attr.truncate_version != start.truncate_version
+    }
+}
