@@ -42,7 +42,12 @@ pub async fn run(_: &DownArgs, global: &Global) -> Result<()> {
         print_jobs(&jobs);
     }
     let unmounted = unmount_all(&cluster)?;
-    for Unmounted { mountpoint, users } in unmounted.iter().filter(|_| !global.json) {
+    for (mountpoint, loss) in
+        unmounted.iter().filter_map(|mount| Some((&mount.mountpoint, mount.loss.as_ref()?)))
+    {
+        eprintln!("ff: warning: not all changes on {} are durable: {loss}", mountpoint.display());
+    }
+    for Unmounted { mountpoint, users, .. } in unmounted.iter().filter(|_| !global.json) {
         println!("  {} unmounted", mountpoint.display());
         if !users.is_empty() {
             println!("    still used by {}: their opens and writes now fail", named(users));

@@ -446,6 +446,12 @@ impl Core {
             Operation::Flush { fh, owner } => {
                 let (file, reply) = (file(fh)?, ReplyEmpty::to(request));
                 self.run_here(async move { core.flush(&file, owner, reply).await });
+                // Otherwise a program that ends during an outage would wait once for each of its files.
+                if !self.fs.is_connected()
+                    && let Some(wait) = self.fs.longest_wait()
+                {
+                    request.release_if_ending(wait.duration);
+                }
             }
             Operation::Release(fh) => {
                 let (file, reply) = (self.files.remove(fh.0).ok_or(Errno::EBADF)?, ReplyEmpty::to(request));
@@ -497,7 +503,7 @@ impl Core {
             }
             Operation::GetXAttr { name, size } => {
                 let (name, reply) = (owned(name), ReplyXattr::to(request));
-                let is_local = crate::names::is_mount_xattr(id, &name);
+                let is_local = crate::mount_xattrs::is_mount_xattr(id, &name);
                 let get = async move { core.getxattr(caller, id, &name, size, reply).await };
                 if is_local { self.run(get) } else { self.serve(request, get) }
             }

@@ -34,6 +34,7 @@ mod locks;
 mod mappings;
 mod metrics;
 mod mount;
+mod mount_xattrs;
 mod names;
 mod outage;
 mod page_cache;

@@ -431,6 +431,8 @@ pub struct Unmounted {
     pub mountpoint: PathBuf,
     /// Who used it, and has lost it.
     pub users: Vec<User>,
+    /// Why not all its changes are durable.
+    pub loss: Option<String>,
 }
 
 /// Unmounts every mount of this cluster, and waits until the processes that served them have
@@ -440,16 +442,19 @@ pub fn unmount_all(state: &StateDir) -> Result<Vec<Unmounted>> {
         return Ok(Vec::new());
     }
     let source = state.context()?.cluster.mount_source();
+    let is_running = state.running("manager").is_some();
     let mut unmounted = Vec::new();
     for entry in mounts()?.into_iter().filter(|m| m.source == source) {
+        let loss =
+            is_running.then(|| commit(&entry.mountpoint).err()).flatten().map(|error| error.to_string());
         let users = unmount(&entry.mountpoint)?;
-        unmounted.push(Unmounted { mountpoint: entry.mountpoint, users });
+        unmounted.push(Unmounted { mountpoint: entry.mountpoint, users, loss });
     }
     let processes = mount_processes(state);
     for process in &processes {
         signal(process, libc::SIGTERM)?;
     }
-    let grace = if state.running("manager").is_some() { PUBLISHING } else { POINTLESS };
+    let grace = if is_running { PUBLISHING } else { POINTLESS };
     let started = Instant::now();
     for process in &processes {
         if !wait_gone(process, grace.saturating_sub(started.elapsed())) {

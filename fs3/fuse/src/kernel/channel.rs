@@ -398,6 +398,12 @@ impl Request {
         self.channel.pending().contains(self.header.unique)
     }
 
+    /// Checks now whether the program is ending, as if the request had already `waited`.
+    pub(crate) fn release_if_ending(&self, waited: Duration) {
+        let age = waited.div_duration_f32(TICK) as u32;
+        self.channel.release(Suspect { unique: self.header.unique, pid: self.header.pid, age });
+    }
+
     /// Lets SIGINT end a request that has had no effect yet. Returns whether the request has ended, for any reason.
     pub(crate) fn cancel_on_signal(&self) -> bool {
         self.channel.fail_on_sigint(self.header.unique, self.header.pid, |_| true);

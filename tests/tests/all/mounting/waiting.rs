@@ -58,3 +58,22 @@ fn calls_wait_for_the_cluster_unless_they_are_killed_interrupted_or_have_a_timeo
     );
     eventually("no call waits", || fs3_mount::stats(&hard).unwrap().waiting.is_none());
 }
+
+#[test]
+#[ignore = "waits for two timeouts of 30 s; make test-slow runs it"]
+fn slow_an_exit_and_an_unmount_end_during_an_outage_and_the_loss_is_reported() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cluster = cluster();
+    let mount = cluster.mount();
+    let meta = cluster.local.running("meta").unwrap().pid;
+    // The writes are buffered under the leases that the first ones have brought.
+    let script = format!(
+        "import os; files = [os.open(str(n), os.O_CREAT | os.O_WRONLY) for n in range(10)]; \
+         write = lambda: [os.write(file, b'data') for file in files]; write(); os.kill({meta}, 9); write()"
+    );
+    let writer = Command::new("python3").args(["-c", &script]).current_dir(&mount).spawn().unwrap();
+    eventually("the mount waits", || fs3_mount::stats(&mount).unwrap().waiting.is_some());
+    cluster.ff(&["fs", "umount", mount.to_str().unwrap()]).fails(1, "not all its changes are durable");
+    assert_eq!(exit_code(writer), Some(0));
+    eventually("the mount's process ends", || mount_processes(&cluster).is_empty());
+}
