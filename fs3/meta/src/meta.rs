@@ -28,6 +28,7 @@ use crate::ids::Ids;
 use crate::lease::holders::LeaseHolders;
 use crate::lease::holds::Holds;
 use crate::lease::recalls::{Recaller, SERVER};
+use crate::lease::reconnects::Reconnects;
 use crate::locks::Locks;
 use crate::maintenance::collector::Collector;
 use crate::maintenance::orphans::Orphans;
@@ -67,6 +68,7 @@ pub struct Meta {
     txns: Arc<Transactor>,
     clients: Clients,
     in_flight: InFlight,
+    reconnects: Arc<Reconnects>,
     readers: Arc<Readers>,
     recaller: Arc<Recaller>,
     lease_holders: LeaseHolders,
@@ -132,6 +134,7 @@ impl Meta {
         let retention = Arc::new(Retention::new(kv.clone(), clock.clone(), tick));
         let data =
             FileData::new(txns.clone(), cluster.clone(), recaller.clone(), holds.clone(), retention.clone());
+        let reconnects = Arc::<Reconnects>::default();
         let data = Arc::new(data);
         Ok(Arc::new(Self {
             clients: Clients::new(txns.clone(), quotas.clone(), recaller.clone(), now),
@@ -140,7 +143,8 @@ impl Meta {
             reservations: Reservations::new(kv.clone(), clock.clone(), quotas.clone(), recaller.clone()),
             inline_budget: InlineBudget::new(),
             coder: Coder::new(txns.clone(), cluster.clone(), ids.clone(), data.clone()),
-            locks: Locks::open(kv.clone(), clock.clone())?,
+            locks: Locks::open(kv.clone(), clock.clone(), reconnects.clone())?,
+            reconnects,
             collector: Collector::new(txns.clone(), retention.clone()),
             snapshots: Snapshots::new(
                 txns.clone(),
@@ -226,7 +230,15 @@ impl Meta {
             };
             return self.locks.handle(number, head, authorize).await;
         }
-        match door::look(number, head, key)? {
+        let asked = door::look(number, head, key)?;
+        if let door::Asked::Question(caller, _)
+        | door::Asked::Change(caller, _)
+        | door::Asked::Caching(caller, door::Caching::Hold { .. }) = &asked
+        {
+            let is_polling = self.recaller.is_polling(caller.client);
+            self.reconnects.wait(caller.client, is_polling, self.clock.monotonic()).await;
+        }
+        match asked {
             // Boxed, so that other requests do not carry a second copy of the question's future.
             door::Asked::Question(caller, question) if key.is_some() => {
                 Box::pin(self.keyed_question(&caller, &question)).await

@@ -132,6 +132,34 @@ fn a_lock_is_lost_when_another_node_wants_it() {
 }
 
 #[test]
+fn the_first_node_to_return_from_a_shared_outage_waits_for_the_others() {
+    // The last one is too late, which is the negative control.
+    for (seed, lag) in [(0, 1), (1, 1), (2, 1), (3, 1), (0, 12)] {
+        run(seed, async |Setup { cluster, a, .. }| {
+            let (late, first) =
+                (start_node(cluster, NODE, 1).await.system, start_node(cluster, 4, 1).await.system);
+            put(a, ROOT, "2", b"old").await;
+            tokio::join!(open(&*late, 1), open(&*first, 1), open(&*late, 2));
+            late.lock(1, LOCK).await.unwrap();
+            [NODE, 4].into_iter().for_each(|node| cluster.network.cut(node));
+            let network = async {
+                sleep(seconds(12)).await;
+                cluster.network.join(4);
+                sleep(seconds(lag)).await;
+                cluster.network.join(NODE);
+            };
+            let overwrite = async {
+                call(&*late, write(2, 0, b"new")).await.and(call(&*late, Call::Close { fd: 2 }).await)
+            };
+            let (written, stolen, ..) =
+                tokio::join!(overwrite, first.lock(1, LOCK), open(&*first, 2), network);
+            assert_eq!((written.is_ok(), stolen.is_ok()), (lag < 5, false), "seed {seed}");
+            assert_eq!(call(&*late, write(1, 0, b"locked")).await, Ok(Reply::Done));
+        });
+    }
+}
+
+#[test]
 fn a_library_keeps_its_deadline_and_can_set_another() {
     run(1, async |Setup { cluster, a, .. }| {
         cluster.network.cut(1);

@@ -12,3 +12,4 @@ mod brief_opens;
 pub(crate) mod holders;
 pub(crate) mod holds;
 pub(crate) mod recalls;
+pub(crate) mod reconnects;

@@ -15,6 +15,7 @@ use crate::clock::Clock;
 use crate::door::decode;
 use crate::error::MetaError;
 use crate::gate;
+use crate::lease::reconnects::Reconnects;
 use crate::limits::{MAX_REQUEST, check_limit};
 use crate::scan::PAGE;
 use crate::schema::codec::fixed;
@@ -67,6 +68,7 @@ struct State {
 pub(crate) struct Locks {
     kv: Arc<dyn Kv>,
     clock: Arc<dyn Clock>,
+    reconnects: Arc<Reconnects>,
     state: Mutex<State>,
     /// A number that increases with each start.
     opened: u64,
@@ -106,7 +108,11 @@ impl State {
 }
 
 impl Locks {
-    pub(crate) fn open(kv: Arc<dyn Kv>, clock: Arc<dyn Clock>) -> Result<Self, MetaError> {
+    pub(crate) fn open(
+        kv: Arc<dyn Kv>,
+        clock: Arc<dyn Clock>,
+        reconnects: Arc<Reconnects>,
+    ) -> Result<Self, MetaError> {
         // No grace period is needed if no client had locks.
         let recovers = number(kv.begin().get(&keys::locks_since())?)?.is_some();
         let (opened, now) = (clock.tick(), clock.monotonic());
@@ -114,7 +120,7 @@ impl Locks {
         let state =
             Mutex::new(State { desk, waiting: HashMap::new(), last_seen: HashMap::new(), last_check: now });
         let stored = tokio::sync::Mutex::new(recovers);
-        Ok(Self { kv, clock, state, opened, grace_until: now.after(GRACE_PERIOD), stored })
+        Ok(Self { kv, clock, reconnects, state, opened, grace_until: now.after(GRACE_PERIOD), stored })
     }
 
     /// Whether a method belongs to the lock service.
@@ -339,6 +345,7 @@ impl Locks {
                     .last_seen
                     .get(&holder)
                     .is_some_and(|seen| state.last_check.since(*seen) < SESSION_TIMEOUT)
+                    || self.reconnects.protects(holder, wanted.owner.client, self.clock.monotonic())
                 {
                     return Ok(());
                 }

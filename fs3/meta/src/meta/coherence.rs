@@ -22,6 +22,7 @@ impl Meta {
         Ok(match caching {
             Caching::Watch(poll) if poll.leaving => {
                 self.recaller.leave(caller.client);
+                self.reconnects.leave(caller.client);
                 self.reservations.release(caller.client);
                 self.clients.leave(caller.client, self.clock.monotonic());
                 // Otherwise the next leader would wait until the client's leases expire.
@@ -66,6 +67,7 @@ impl Meta {
         poll: &wire::WatchRequest,
     ) -> Result<wire::WatchReply, MetaError> {
         self.lease_holders.remember(self.kv(), client, || self.recaller.poll(client, poll)).await?;
+        self.reconnects.poll(client, self.clock.monotonic());
         let recalls = self.recaller.recalls(client, poll).await;
         // The poll was held, and only the current leader may renew leases.
         self.kv.assured().await?;
