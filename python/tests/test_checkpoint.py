@@ -419,7 +419,8 @@ def test_a_full_disk_is_raised_by_the_next_call_on_every_rank(tmp_path):
 
     (first, left), (second, _) = run(2, body)
     file = tmp_path / "step-2.1.partial" / "1.new"
-    assert second == ("OSError", f"[Errno 27] {file}: File too large (os error 27)")
+    advice = "the limit is 1048576 bytes per file: raise it with `ulimit -f`"
+    assert second == ("OSError", f"[Errno 27] {file}: File too large (os error 27); {advice}")
     assert first == ("CheckpointError", f"rank 1: {second[1]}")
     assert left == ["run-1", "step-1.1"]
     assert sorted(os.listdir(tmp_path)) == ["run-1", "step-1.1", "step-4.1"]
