@@ -6,7 +6,7 @@ use std::fmt::Write;
 use std::fs;
 use std::path::Path;
 
-const SERVE: &str = "node/src/config.rs";
+const SERVE: &str = "cluster/node/src/config.rs";
 const AGENT: &str = "agent/src/config.rs";
 const POLICY: &str = "scheduler/core/src/policy.rs";
 
@@ -32,9 +32,9 @@ const TABLES: &[(&str, &str, &str)] = &[
     ("[agent.checks]", AGENT, "CheckSettings"),
     ("[net], in a node's file and in cluster.toml", "net/src/fabric.rs", "NetOptions"),
     ("[net.storage], [net.control], [net.collective]", "net/src/fabric.rs", "Class"),
-    ("[metrics], in a node's file and in cluster.toml", "metrics/endpoint/src/lib.rs", "MetricsSettings"),
+    ("[metrics], in a node's file and in cluster.toml", "types/metrics/endpoint/src/lib.rs", "MetricsSettings"),
     ("[etcd], in a node's file and in cluster.toml", "control/etcd/src/settings.rs", "EtcdSettings"),
-    ("cluster.toml", "context/src/context.rs", "ClusterDescription"),
+    ("cluster.toml", "control/context/src/context.rs", "ClusterDescription"),
 ];
 
 /// The fields of a struct with their comments, one paragraph each.

@@ -18,7 +18,7 @@ MAX_FILES_WITH_IMPL_META = 6
 
 # The number of top-level modules in a crate's largest import cycle. Other crates have no cycle.
 MAX_CYCLE_MODULES = {
-    "context": 2,
+    "control/context": 2,
     "control": 2,
     "control/etcd": 2,
     "fs3/chunks": 4,

@@ -450,7 +450,7 @@ mod tests {
 
     #[test]
     fn the_kubernetes_configurations_parse() {
-        let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/kubernetes/cluster.yaml");
+        let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/kubernetes/cluster.yaml");
         let manifest = std::fs::read_to_string(manifest).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let mut roles = Vec::new();
@@ -473,7 +473,7 @@ mod tests {
 
     #[test]
     fn the_example_configurations_parse() {
-        let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/examples");
+        let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/examples");
         let load = |path: &Path| firefly_types::config::load::<NodeConfig>(path);
         let mut seen = [0; 5];
         for entry in std::fs::read_dir(examples).unwrap() {
