@@ -1,6 +1,6 @@
 //! Clusters on small dedicated file systems, and writers that fill them.
 
-use crate::{Ran, eventually, ff, observe, ran};
+use crate::{Ran, eventually, ff, observe, ran, tell_logs};
 use firefly_local::LocalCluster;
 use fs3_mount::MountProcess;
 use std::fs::{self, File};
@@ -158,6 +158,9 @@ impl SmallCluster {
 
 impl Drop for SmallCluster {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            tell_logs(&LocalCluster::at(&self.state));
+        }
         self.mount = None;
         let _ = LocalCluster::at(&self.state).stop(Duration::from_secs(5), |_| ());
     }

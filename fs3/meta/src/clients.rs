@@ -74,9 +74,11 @@ impl Clients {
         self.lock().insert(client, Heard { at: now, left: false });
     }
 
-    /// The client has ended in an orderly way. What it has still open is open by mistake.
-    pub(crate) fn leave(&self, client: ClientId, now: Nanos) {
-        self.lock().insert(client, Heard { at: now, left: true });
+    /// Closes the files that a client has left open at its orderly end, as when an unmount overtakes a close.
+    /// That cannot wait for the next expiry, because a restarted server would not know of the end.
+    pub(crate) async fn leave(&self, client: ClientId, epoch: u64) -> Result<(), MetaError> {
+        self.lock().insert(client, Heard { at: self.txns.clock().monotonic(), left: true });
+        self.close_sessions(client, epoch, false).await
     }
 
     /// Unless the client has been heard of since.
@@ -183,7 +185,7 @@ impl Clients {
 
     /// Removes what sessions up to `epoch` have left, in bounded steps.
     async fn drain(&self, client: ClientId, epoch: u64, is_retained: bool) -> Result<(), MetaError> {
-        while self.close_some(client, epoch, is_retained).await? {}
+        self.close_sessions(client, epoch, is_retained).await?;
         while self.drop_lanes(client, epoch, is_retained).await? {}
         if is_retained {
             return Ok(());
@@ -197,15 +199,15 @@ impl Clients {
         .await
     }
 
-    /// Closes some sessions; true if there may be more.
-    async fn close_some(&self, client: ClientId, epoch: u64, is_retained: bool) -> Result<bool, MetaError> {
+    /// Closes the sessions up to `epoch`, in bounded steps.
+    async fn close_sessions(&self, client: ClientId, epoch: u64, is_retained: bool) -> Result<(), MetaError> {
         let cred = Cred::root();
         let (from, to) = keys::client_sessions(client);
         let mut after = from.clone();
         loop {
             // Sessions of a newer epoch stay, so the scan steps over them.
             let page = self.txns.kv().begin().range(&after, &to, STEP)?;
-            let Some((last, _)) = page.last() else { return Ok(false) };
+            let Some((last, _)) = page.last() else { return Ok(()) };
             after = keys::after(last);
             tokio::task::consume_budget().await;
             // Nobody has to be asked: who has the files open still, has sessions of its own.
@@ -265,8 +267,7 @@ impl Clients {
     pub(crate) async fn end_brief_sessions(&self) -> Result<(), MetaError> {
         // Their epoch is the tick at which they began.
         let begun = self.txns.clock().tick().saturating_sub(BRIEF.as_nanos() as u64);
-        while self.close_some(BRIEF_READERS, begun, false).await? {}
-        Ok(())
+        self.close_sessions(BRIEF_READERS, begun, false).await
     }
 
     /// Removes some exactly-once records and folds the lanes' counts into the base; true if there

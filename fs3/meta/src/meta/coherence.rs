@@ -24,9 +24,9 @@ impl Meta {
                 self.recaller.leave(caller.client);
                 self.reconnects.leave(caller.client);
                 self.reservations.release(caller.client);
-                self.clients.leave(caller.client, self.clock.monotonic());
                 // Otherwise the next leader would wait until the client's leases expire.
                 self.lease_holders.forget(self.kv(), |client| client == caller.client).await?;
+                self.clients.leave(caller.client, caller.epoch).await?;
                 wire::WatchReply::default().encode_to_vec()
             }
             Caching::Watch(poll) => self.watch(caller.client, poll).await?.encode_to_vec(),

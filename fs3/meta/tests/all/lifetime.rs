@@ -398,6 +398,20 @@ async fn a_client_that_is_not_heard_of_loses_its_sessions() {
 }
 
 #[tokio::test]
+async fn a_restart_does_not_keep_the_files_of_a_departed_client_open() {
+    let (kv, meta) = in_memory().await;
+    let mut client = Client::new(1, 1, 0);
+    let (file, _) = open_file(&meta, &mut client, b"open").await;
+    client.unlink(&meta, ROOT, b"open", false).await.unwrap();
+    let leaving = WatchRequest { caller: client.same(), leaving: true, ..Default::default() };
+    let _: WatchReply = call(&meta, method::WATCH, &leaving).await.unwrap();
+    drop(meta);
+    let meta = crate::common::open(kv.clone(), Default::default()).await;
+    meta.expire_clients(Duration::from_secs(3600), |_, _| true).await.unwrap();
+    assert_eq!(garbage(kv.as_ref()), BTreeSet::from([(file.data_id, 0)]));
+}
+
+#[tokio::test]
 async fn what_a_client_forgot_to_close_goes_when_it_leaves() {
     let (kv, meta) = in_memory().await;
     let mut client = Client::new(1, 1, 0);
