@@ -38,6 +38,9 @@ pub const LEASE: Duration = Duration::from_millis(1500);
 /// returns.
 pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The longest outage after which a mount continues without a loss. Clients must not resend a change for longer.
+pub const CLIENT_RETENTION: Duration = Duration::from_secs(24 * 3600);
+
 /// The server deletes a staging slot that no file has taken after this time.
 pub const STAGING_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -13,6 +13,7 @@ use firefly_control::{AddressError, Link, Report};
 use firefly_net::{Identity, Server};
 use firefly_store::{Kv, Store, StoreError, StoreOptions};
 use firefly_types::{ByteSize, ErrorKind, NodeId, lock};
+use fs3_core::leases::CLIENT_RETENTION;
 use fs3_core::target::EndedSessions;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -23,9 +24,6 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-
-/// The longest outage after which a mount continues without a loss. Clients must not resend a change for longer.
-const CLIENT_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// Everything that [`serve`] needs.
 #[derive(Clone, Debug)]

@@ -4,7 +4,7 @@
 //! a delay, which the network could add too.
 
 use firefly_types::{ClientId, Nanos, lock};
-use fs3_core::leases::LIVENESS_TIMEOUT;
+use fs3_core::leases::{CLIENT_RETENTION, LIVENESS_TIMEOUT};
 use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,9 +15,6 @@ const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Clients poll once a second, so their last polls before an outage are at most this far apart.
 const MAX_POLL_SKEW: Duration = Duration::from_secs(2);
-
-/// A client that has been silent for longer has nothing left to lose.
-const MAX_SILENCE: Duration = Duration::from_secs(24 * 3600);
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -60,7 +57,7 @@ impl Reconnects {
         self.arrive(client, now, |State { last_polls, absent, .. }| {
             absent.remove(&client);
             if last_polls.insert(client, now).is_none() && last_polls.len().is_power_of_two() {
-                last_polls.retain(|_, last| now.since(*last) < MAX_SILENCE);
+                last_polls.retain(|_, last| now.since(*last) < CLIENT_RETENTION);
             }
         });
     }

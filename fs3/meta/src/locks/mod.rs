@@ -24,6 +24,7 @@ use firefly_proto::meta as wire;
 use firefly_proto::methods::locks as method;
 use firefly_store::{Kv, Txn, transact};
 use firefly_types::{ClientId, InodeId, Nanos};
+use fs3_core::leases::CLIENT_RETENTION;
 use fs3_core::locks::{
     ConflictingLock, Family, File, LockServer, LockSpec, Mode, Operation, Outcome, Owner, Range,
     ReclaimBounds, Rejection, RequestId,
@@ -36,8 +37,6 @@ use tokio_util::sync::CancellationToken;
 
 /// A client that is unresponsive for this long loses its lock session and its locks at the first conflict.
 pub const SESSION_TIMEOUT: Duration = Duration::from_secs(4);
-/// Without a conflict, it loses them after this time.
-const MAX_SILENCE: Duration = Duration::from_secs(24 * 3600);
 /// Grace period after a start, in which clients can reclaim their locks. They notice a restart within a
 /// second or two.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -440,7 +439,7 @@ impl Locks {
                     .saturating_sub(2 * CHECK_INTERVAL);
                 state.last_seen.values_mut().for_each(|last_seen| *last_seen = last_seen.after(stalled));
                 let timeout =
-                    |client| if state.desk.locks_of(client) > 0 { MAX_SILENCE } else { SESSION_TIMEOUT };
+                    |client| if state.desk.locks_of(client) > 0 { CLIENT_RETENTION } else { SESSION_TIMEOUT };
                 let expired =
                     state.last_seen.iter().filter(|(client, seen)| now.since(**seen) >= timeout(**client));
                 expired.map(|(client, _)| *client).collect()
