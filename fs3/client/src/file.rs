@@ -13,6 +13,7 @@ use firefly_net::Buf;
 use firefly_proto::meta::{CloseReply, CloseRequest, Inode};
 use firefly_proto::methods::meta as method;
 use firefly_types::ErrorKind;
+use futures::future::BoxFuture;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::RwLockReadGuard;
@@ -174,8 +175,13 @@ impl File {
     }
 
     /// Writes `data` at `offset`.
-    pub async fn write_at(&self, offset: u64, data: &[u8], durability: Durability) -> Result<(), FsError> {
-        self.write(Some(offset), Source::Borrowed(data), durability).await
+    pub fn write_at<'a>(
+        &'a self,
+        offset: u64,
+        data: &'a [u8],
+        durability: Durability,
+    ) -> BoxFuture<'a, Result<(), FsError>> {
+        Box::pin(async move { self.write(Some(offset), Source::Borrowed(data), durability).await })
     }
 
     /// As [`File::write_at`], or [`File::append`] without an `offset`.
@@ -240,8 +246,12 @@ impl File {
     }
 
     /// Writes `data` at the end of the file and returns where that was. Appends do not overlap, from whatever client.
-    pub async fn append(&self, data: &[u8], durability: Durability) -> Result<u64, FsError> {
-        self.append_from(Source::Borrowed(data), durability).await
+    pub fn append<'a>(
+        &'a self,
+        data: &'a [u8],
+        durability: Durability,
+    ) -> BoxFuture<'a, Result<u64, FsError>> {
+        Box::pin(async move { self.append_from(Source::Borrowed(data), durability).await })
     }
 
     async fn append_from(&self, data: Source<'_>, durability: Durability) -> Result<u64, FsError> {
@@ -376,13 +386,15 @@ impl File {
 
     /// Everything written by this client to the file is on storage, its length published, and room is kept where that was
     /// asked for.
-    pub async fn fsync(&self) -> Result<(), FsError> {
-        let _hurry =
-            self.inode.has_pending_create().then(|| self.inode.shared.meta.delegations.journal().hurry());
-        let flushed = self.inode.flush().await;
-        self.report()?;
-        flushed?;
-        self.finish_sync().await
+    pub fn fsync(&self) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(async move {
+            let _hurry =
+                self.inode.has_pending_create().then(|| self.inode.shared.meta.delegations.journal().hurry());
+            let flushed = self.inode.flush().await;
+            self.report()?;
+            flushed?;
+            self.finish_sync().await
+        })
     }
 
     /// As [`File::fsync`], but for the time of the last change, which nobody needs to find the data.
@@ -493,13 +505,15 @@ impl File {
 
     /// Ends the handle: flushes, publishes, closes the session at the meta server. Only the first
     /// call does something.
-    pub async fn close(&self) -> Result<(), FsError> {
-        if self.closed.swap(true, Ordering::AcqRel) {
-            return Ok(());
-        }
-        self.inode.writers.fetch_sub(usize::from(self.writes), Ordering::AcqRel);
-        close(self.inode.clone(), self.hold.clone(), self.writes).await?;
-        self.report()
+    pub fn close(&self) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(async move {
+            if self.closed.swap(true, Ordering::AcqRel) {
+                return Ok(());
+            }
+            self.inode.writers.fetch_sub(usize::from(self.writes), Ordering::AcqRel);
+            close(self.inode.clone(), self.hold.clone(), self.writes).await?;
+            self.report()
+        })
     }
 }
 

@@ -58,9 +58,11 @@ pub fn symlink_target(inode: &Inode) -> &[u8] {
 
 impl Fs3 {
     /// Connects: waits for a routing table and opens a session.
-    pub async fn connect(options: ClientOptions) -> Result<Arc<Self>, FsError> {
-        let net = transport::connect(&options)?;
-        Self::connect_through(net, options).await
+    pub fn connect(options: ClientOptions) -> BoxFuture<'static, Result<Arc<Self>, FsError>> {
+        Box::pin(async move {
+            let net = transport::connect(&options)?;
+            Self::connect_through(net, options).await
+        })
     }
 
     /// As [`Fs3::connect`], in a world that may be another one.
@@ -101,15 +103,17 @@ impl Fs3 {
     }
 
     /// Flushes what waits and ends the session. Handles that are still open fail afterwards.
-    pub async fn shutdown(&self) -> Result<(), FsError> {
-        let flushed = self.shared.flush_everything().await;
-        self.shared.settle_metadata().await;
-        self.shared.locks.leave().await;
-        self.shared.listens.cancel();
-        self.shared.leases.leave(&self.shared.meta.connection).await;
-        self.shared.stop.cancel();
-        self.shared.session.close().await;
-        flushed.and(self.delegations().fence().sync())
+    pub fn shutdown(&self) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(async move {
+            let flushed = self.shared.flush_everything().await;
+            self.shared.settle_metadata().await;
+            self.shared.locks.leave().await;
+            self.shared.listens.cancel();
+            self.shared.leases.leave(&self.shared.meta.connection).await;
+            self.shared.stop.cancel();
+            self.shared.session.close().await;
+            flushed.and(self.delegations().fence().sync())
+        })
     }
 
     /// Sends and publishes everything that any file of this client holds back.
@@ -215,77 +219,84 @@ impl Fs3 {
     }
 
     /// Changes attributes.
-    pub async fn setattr(&self, who: &Credentials, id: u64, change: &SetAttr) -> Result<Inode, FsError> {
-        if let Some(attr) = self.setattr_locally(who, id, change) {
-            return Ok(attr);
-        }
-        let what = format!("setting attributes of inode {id}");
-        let Some(length) = change.length else {
-            let open = self.shared.find(id);
-            if let Some(open) = open.as_ref().filter(|open| open.has_pending_create()) {
-                let hurry = self.delegations().journal().hurry();
-                open.flush_create().await?;
-                drop(hurry);
-                if let Some(attr) = self.setattr_locally(who, id, change) {
-                    return Ok(attr);
-                }
+    pub fn setattr<'a>(
+        &'a self,
+        who: &'a Credentials,
+        id: u64,
+        change: &'a SetAttr,
+    ) -> BoxFuture<'a, Result<Inode, FsError>> {
+        Box::pin(async move {
+            if let Some(attr) = self.setattr_locally(who, id, change) {
+                return Ok(attr);
             }
-            // A time that a write has left, and that is on its way to the server, must not come after this one.
-            let _one = match &open {
-                Some(open) if change.mtime.is_some() => Some(open.publishing.lock().await),
-                _ => None,
-            };
-            let attr = self.send_setattr(&what, who, id, change, None).await?;
-            if let Some(open) = &open {
-                if change.mtime.is_some() {
-                    open.state().mtime_set(attr.mtime);
-                }
-                open.learn(&attr);
-                return Ok(open.state().view());
-            }
-            return Ok(attr);
-        };
-        let start = self.shared.find(id).filter(|_| change.opened).map(|open| open.write_start());
-        let known = self.getattr(id).await?;
-        if known.kind() == InodeKind::Directory {
-            return Err(FsError::invalid(
-                ErrorKind::IsDirectory,
-                format!("cannot truncate inode {id}: it is a directory"),
-            ));
-        }
-        let open = self.shared.opened(&known)?;
-        let _alone = open.gate.write().await;
-        open.flush().await?;
-        let most = open.state().layout.max_length();
-        if length > most {
-            return Err(FsError::invalid(
-                ErrorKind::TooLarge,
-                format!("file too large: the maximum size for this layout is {most} bytes"),
-            ));
-        }
-        let mut change = change.clone();
-        change.mtime.get_or_insert(SetTime::Now);
-        let asked = self.asking();
-        // The request may wait through an outage, so the server must check for a fence.
-        let mut version = start.map(|_| open.state().attr.truncate_version);
-        if start.is_some_and(|start| open.is_fenced_since(start)) {
-            return Err(open.lost_writes_error());
-        }
-        let attr = loop {
-            match open.quietly(self.send_setattr(&what, who, id, &change, version)).await {
-                Err(error) if error.kind() == ErrorKind::Busy && version.take().is_some() => {
-                    if start.is_some_and(|start| open.has_expired_since(start)) {
-                        return Err(open.lost_writes_error());
+            let what = format!("setting attributes of inode {id}");
+            let Some(length) = change.length else {
+                let open = self.shared.find(id);
+                if let Some(open) = open.as_ref().filter(|open| open.has_pending_create()) {
+                    let hurry = self.delegations().journal().hurry();
+                    open.flush_create().await?;
+                    drop(hurry);
+                    if let Some(attr) = self.setattr_locally(who, id, change) {
+                        return Ok(attr);
                     }
                 }
-                result => break result?,
+                // A time that a write has left, and that is on its way to the server, must not come after this one.
+                let _one = match &open {
+                    Some(open) if change.mtime.is_some() => Some(open.publishing.lock().await),
+                    _ => None,
+                };
+                let attr = self.send_setattr(&what, who, id, change, None).await?;
+                if let Some(open) = &open {
+                    if change.mtime.is_some() {
+                        open.state().mtime_set(attr.mtime);
+                    }
+                    open.learn(&attr);
+                    return Ok(open.state().view());
+                }
+                return Ok(attr);
+            };
+            let start = self.shared.find(id).filter(|_| change.opened).map(|open| open.write_start());
+            let known = self.getattr(id).await?;
+            if known.kind() == InodeKind::Directory {
+                return Err(FsError::invalid(
+                    ErrorKind::IsDirectory,
+                    format!("cannot truncate inode {id}: it is a directory"),
+                ));
             }
-        };
-        open.reset(&attr);
-        open.told(&attr, asked, ReplyKind::Settled);
-        // What others here were told of the file before is old, and nobody may know better soon.
-        self.shared.leases.recall(id);
-        Ok(Inode { lease_ms: attr.lease_ms, ..open.state().view() })
+            let open = self.shared.opened(&known)?;
+            let _alone = open.gate.write().await;
+            open.flush().await?;
+            let most = open.state().layout.max_length();
+            if length > most {
+                return Err(FsError::invalid(
+                    ErrorKind::TooLarge,
+                    format!("file too large: the maximum size for this layout is {most} bytes"),
+                ));
+            }
+            let mut change = change.clone();
+            change.mtime.get_or_insert(SetTime::Now);
+            let asked = self.asking();
+            // The request may wait through an outage, so the server must check for a fence.
+            let mut version = start.map(|_| open.state().attr.truncate_version);
+            if start.is_some_and(|start| open.is_fenced_since(start)) {
+                return Err(open.lost_writes_error());
+            }
+            let attr = loop {
+                match open.quietly(self.send_setattr(&what, who, id, &change, version)).await {
+                    Err(error) if error.kind() == ErrorKind::Busy && version.take().is_some() => {
+                        if start.is_some_and(|start| open.has_expired_since(start)) {
+                            return Err(open.lost_writes_error());
+                        }
+                    }
+                    result => break result?,
+                }
+            };
+            open.reset(&attr);
+            open.told(&attr, asked, ReplyKind::Settled);
+            // What others here were told of the file before is old, and nobody may know better soon.
+            self.shared.leases.recall(id);
+            Ok(Inode { lease_ms: attr.lease_ms, ..open.state().view() })
+        })
     }
 
     fn setattr_locally(&self, who: &Credentials, id: u64, change: &SetAttr) -> Option<Inode> {
@@ -342,19 +353,21 @@ impl Fs3 {
     }
 
     /// Makes an inode of any kind; fails if the name exists.
-    pub async fn make(
-        &self,
-        who: &Credentials,
+    pub fn make<'a>(
+        &'a self,
+        who: &'a Credentials,
         parent: u64,
-        name: &[u8],
-        node: &NewNode,
-    ) -> Result<Inode, FsError> {
-        let locally = || self.delegations().make_locally(who, (parent, name), node);
-        if let Some(attr) = self.delegations().defer((parent, &[name]), Intent::Create, locally).await {
-            return Ok(attr);
-        }
-        let reply = self.send_create(who, parent, name, node, true, OpenMode::default()).await?;
-        reply_inode("creating", reply.inode)
+        name: &'a [u8],
+        node: &'a NewNode,
+    ) -> BoxFuture<'a, Result<Inode, FsError>> {
+        Box::pin(async move {
+            let locally = || self.delegations().make_locally(who, (parent, name), node);
+            if let Some(attr) = self.delegations().defer((parent, &[name]), Intent::Create, locally).await {
+                return Ok(attr);
+            }
+            let reply = self.send_create(who, parent, name, node, true, OpenMode::default()).await?;
+            reply_inode("creating", reply.inode)
+        })
     }
 
     /// Makes a directory.
@@ -382,39 +395,42 @@ impl Fs3 {
     }
 
     /// Opens a file for reading and perhaps writing, making it if it does not exist.
-    pub async fn create(
-        &self,
-        who: &Credentials,
+    pub fn create<'a>(
+        &'a self,
+        who: &'a Credentials,
         parent: u64,
-        name: &[u8],
+        name: &'a [u8],
         mode: u32,
         exclusive: bool,
         open: OpenMode,
-    ) -> Result<(Inode, File), FsError> {
-        let locally = || self.create_locally(who, (parent, name), mode, open);
-        if let Some(created) = self.delegations().defer((parent, &[name]), Intent::Create, locally).await {
-            return Ok(created);
-        }
-        let node = NewNode { kind: InodeKind::File, mode, ..NewNode::default() };
-        let asked = self.asking();
-        // A session also for reading: a file that is removed meanwhile stays readable.
-        let wanted = OpenMode { read: true, ..open };
-        let reply = self.send_create(who, parent, name, &node, exclusive, wanted).await?;
-        let attr = reply_inode("creating", reply.inode)?;
-        if attr.kind() != InodeKind::File {
-            let kind = match attr.kind() {
-                InodeKind::Directory => ErrorKind::IsDirectory,
-                _ => ErrorKind::AlreadyExists,
-            };
-            return Err(FsError::invalid(
-                kind,
-                format!("{:?} exists and is not a regular file", shown(name)),
-            ));
-        }
-        let file = File::new(self.shared.opened(&attr)?, Hold::Session(reply.session), open.write);
-        let is_new = reply.created || reply.truncated;
-        file.inode.told(&attr, asked, ReplyKind::of_open(is_new, open.write));
-        Ok((Inode { lease_ms: attr.lease_ms, ..file.attributes() }, file))
+    ) -> BoxFuture<'a, Result<(Inode, File), FsError>> {
+        Box::pin(async move {
+            let locally = || self.create_locally(who, (parent, name), mode, open);
+            if let Some(created) = self.delegations().defer((parent, &[name]), Intent::Create, locally).await
+            {
+                return Ok(created);
+            }
+            let node = NewNode { kind: InodeKind::File, mode, ..NewNode::default() };
+            let asked = self.asking();
+            // A session also for reading: a file that is removed meanwhile stays readable.
+            let wanted = OpenMode { read: true, ..open };
+            let reply = self.send_create(who, parent, name, &node, exclusive, wanted).await?;
+            let attr = reply_inode("creating", reply.inode)?;
+            if attr.kind() != InodeKind::File {
+                let kind = match attr.kind() {
+                    InodeKind::Directory => ErrorKind::IsDirectory,
+                    _ => ErrorKind::AlreadyExists,
+                };
+                return Err(FsError::invalid(
+                    kind,
+                    format!("{:?} exists and is not a regular file", shown(name)),
+                ));
+            }
+            let file = File::new(self.shared.opened(&attr)?, Hold::Session(reply.session), open.write);
+            let is_new = reply.created || reply.truncated;
+            file.inode.told(&attr, asked, ReplyKind::of_open(is_new, open.write));
+            Ok((Inode { lease_ms: attr.lease_ms, ..file.attributes() }, file))
+        })
     }
 
     /// As [`Fs3::create`] for a new file, if that needs no request. The meta server hears of it when the file is closed
@@ -477,56 +493,60 @@ impl Fs3 {
 
     /// As [`Fs3::open`], always with a request. The server then keeps the file for a few seconds, even if it is closed
     /// and removed.
-    pub async fn open_on_server(
-        &self,
-        who: &Credentials,
+    pub fn open_on_server<'a>(
+        &'a self,
+        who: &'a Credentials,
         id: u64,
         mode: OpenMode,
-    ) -> Result<(Inode, File), FsError> {
-        let what = format!("opening inode {id}");
-        let brief = !mode.write && !mode.truncate;
-        self.shared.meta.cache.end_privacy(id);
-        let (ids, stamp) = ([id], self.shared.meta.cache.stamp());
-        let scope = if brief { Scope::Nothing } else { Scope::Inodes(&ids) };
-        // A brief open changes nothing, but servers of the release before do not know it.
-        let send = || {
-            self.shared.meta.change::<_, OpenReply>(&what, method::OPEN, (who, scope), |caller| OpenRequest {
-                caller: Some(caller),
-                inode_id: id,
-                write: mode.write,
-                truncate: mode.truncate,
-                read: mode.read,
-                execute: mode.execute,
-                brief,
-            })
-        };
-        let (asked, open) = (self.asking(), self.shared.find(id));
-        if let (true, Some(open)) = (mode.truncate, &open) {
-            // The file gets new data: nothing of ours may land between. Until it has, others here see what they wrote.
-            let _alone = open.gate.write().await;
-            if let Err(error) = open.flush().await {
-                tracing::debug!(inode = id, %error, "cannot flush buffered writes; they are about to be discarded");
+    ) -> BoxFuture<'a, Result<(Inode, File), FsError>> {
+        Box::pin(async move {
+            let what = format!("opening inode {id}");
+            let brief = !mode.write && !mode.truncate;
+            self.shared.meta.cache.end_privacy(id);
+            let (ids, stamp) = ([id], self.shared.meta.cache.stamp());
+            let scope = if brief { Scope::Nothing } else { Scope::Inodes(&ids) };
+            // A brief open changes nothing, but servers of the release before do not know it.
+            let send = || {
+                self.shared.meta.change::<_, OpenReply>(&what, method::OPEN, (who, scope), |caller| {
+                    OpenRequest {
+                        caller: Some(caller),
+                        inode_id: id,
+                        write: mode.write,
+                        truncate: mode.truncate,
+                        read: mode.read,
+                        execute: mode.execute,
+                        brief,
+                    }
+                })
+            };
+            let (asked, open) = (self.asking(), self.shared.find(id));
+            if let (true, Some(open)) = (mode.truncate, &open) {
+                // The file gets new data: nothing of ours may land between. Until it has, others here see what they wrote.
+                let _alone = open.gate.write().await;
+                if let Err(error) = open.flush().await {
+                    tracing::debug!(inode = id, %error, "cannot flush buffered writes; they are about to be discarded");
+                }
+                if open.has_pending_create() {
+                    open.publish().await?;
+                }
+                let _one = open.publishing.lock().await;
+                let reply = open.quietly(send()).await?;
+                let attr = reply_inode(&what, reply.inode)?;
+                open.reset(&attr);
+                open.told(&attr, asked, ReplyKind::Settled);
+                return Ok((attr, File::new(open.clone(), Hold::Session(reply.session), mode.write)));
             }
-            if open.has_pending_create() {
-                open.publish().await?;
-            }
-            let _one = open.publishing.lock().await;
-            let reply = open.quietly(send()).await?;
+            let reply = send().await?;
             let attr = reply_inode(&what, reply.inode)?;
-            open.reset(&attr);
-            open.told(&attr, asked, ReplyKind::Settled);
-            return Ok((attr, File::new(open.clone(), Hold::Session(reply.session), mode.write)));
-        }
-        let reply = send().await?;
-        let attr = reply_inode(&what, reply.inode)?;
-        let hold = if brief && reply.session == 0 { Hold::Brief } else { Hold::Session(reply.session) };
-        let file = File::new(self.shared.opened(&attr)?, hold, mode.write);
-        file.inode.told(&attr, asked, ReplyKind::of_open(mode.truncate, mode.write));
-        if brief {
-            self.shared.meta.cache.insert(&attr, stamp);
-            self.shared.readers.add(id, &file.hold);
-        }
-        Ok((Inode { lease_ms: attr.lease_ms, shared: attr.shared, ..file.attributes() }, file))
+            let hold = if brief && reply.session == 0 { Hold::Brief } else { Hold::Session(reply.session) };
+            let file = File::new(self.shared.opened(&attr)?, hold, mode.write);
+            file.inode.told(&attr, asked, ReplyKind::of_open(mode.truncate, mode.write));
+            if brief {
+                self.shared.meta.cache.insert(&attr, stamp);
+                self.shared.readers.add(id, &file.hold);
+            }
+            Ok((Inode { lease_ms: attr.lease_ms, shared: attr.shared, ..file.attributes() }, file))
+        })
     }
 
     /// Another name for a file.
@@ -594,65 +614,72 @@ impl Fs3 {
     }
 
     /// Removes a name: of a directory if `directory`, of anything else if not.
-    pub async fn unlink(
-        &self,
-        who: &Credentials,
+    pub fn unlink<'a>(
+        &'a self,
+        who: &'a Credentials,
         parent: u64,
-        name: &[u8],
+        name: &'a [u8],
         directory: bool,
-    ) -> Result<(), FsError> {
-        check_name(name)?;
-        self.check_writable_entry(who, parent, name).await?;
-        if directory {
-            self.delegations().count_removal();
-        }
-        let locally = || self.delegations().unlink_locally(who, (parent, name), directory);
-        if self.delegations().defer((parent, &[name]), Intent::Remove, locally).await.is_some() {
-            return Ok(());
-        }
-        let what = format!("removing {:?}", shown(name));
-        let request = |caller| UnlinkRequest { caller: Some(caller), parent, name: name.to_vec(), directory };
-        let scope = Scope::Names(&[(parent, name)]);
-        let UnlinkReply {} = self.shared.meta.change(&what, method::UNLINK, (who, scope), request).await?;
-        Ok(())
+    ) -> BoxFuture<'a, Result<(), FsError>> {
+        Box::pin(async move {
+            check_name(name)?;
+            self.check_writable_entry(who, parent, name).await?;
+            if directory {
+                self.delegations().count_removal();
+            }
+            let locally = || self.delegations().unlink_locally(who, (parent, name), directory);
+            if self.delegations().defer((parent, &[name]), Intent::Remove, locally).await.is_some() {
+                return Ok(());
+            }
+            let what = format!("removing {:?}", shown(name));
+            let request =
+                |caller| UnlinkRequest { caller: Some(caller), parent, name: name.to_vec(), directory };
+            let scope = Scope::Names(&[(parent, name)]);
+            let UnlinkReply {} =
+                self.shared.meta.change(&what, method::UNLINK, (who, scope), request).await?;
+            Ok(())
+        })
     }
 
     /// Renames; `flags` are those of renameat2: NOREPLACE 1, EXCHANGE 2.
-    pub async fn rename(
-        &self,
-        who: &Credentials,
-        (parent, name): (u64, &[u8]),
-        (new_parent, new_name): (u64, &[u8]),
+    pub fn rename<'a>(
+        &'a self,
+        who: &'a Credentials,
+        (parent, name): (u64, &'a [u8]),
+        (new_parent, new_name): (u64, &'a [u8]),
         flags: u32,
-    ) -> Result<(), FsError> {
-        check_name(name)?;
-        check_name(new_name)?;
-        self.check_writable_entry(who, parent, name).await?;
-        let what = format!("renaming {:?} to {:?}", shown(name), shown(new_name));
-        let entry = self.shared.meta.cache.entry(parent, name);
-        let source = match entry {
-            Slot::Entry(id, kind) if kind != InodeKind::Directory => Some(id),
-            _ => None,
-        };
-        self.shared.finish_background_flushes(source).await?;
-        let locally =
-            || self.delegations().rename_locally(who, (parent, name), (new_parent, new_name), flags);
-        let names = [name, new_name];
-        let dirs: &[_] = match parent == new_parent {
-            true => &[(parent, &names[..])],
-            // Such a move is never deferred, so a delegation would only cost other nodes their leases.
-            false if matches!(entry, Slot::Entry(_, InodeKind::Directory)) => &[],
-            false => &[(parent, &names[..1]), (new_parent, &names[1..])],
-        };
-        for dir in dirs {
-            if self.delegations().defer(*dir, Intent::Create, locally).await.is_some() {
-                return Ok(());
+    ) -> BoxFuture<'a, Result<(), FsError>> {
+        Box::pin(async move {
+            check_name(name)?;
+            check_name(new_name)?;
+            self.check_writable_entry(who, parent, name).await?;
+            let what = format!("renaming {:?} to {:?}", shown(name), shown(new_name));
+            let entry = self.shared.meta.cache.entry(parent, name);
+            let source = match entry {
+                Slot::Entry(id, kind) if kind != InodeKind::Directory => Some(id),
+                _ => None,
+            };
+            self.shared.finish_background_flushes(source).await?;
+            let locally =
+                || self.delegations().rename_locally(who, (parent, name), (new_parent, new_name), flags);
+            let names = [name, new_name];
+            let dirs: &[_] = match parent == new_parent {
+                true => &[(parent, &names[..])],
+                // Such a move is never deferred, so a delegation would only cost other nodes their leases.
+                false if matches!(entry, Slot::Entry(_, InodeKind::Directory)) => &[],
+                false => &[(parent, &names[..1]), (new_parent, &names[1..])],
+            };
+            for dir in dirs {
+                if self.delegations().defer(*dir, Intent::Create, locally).await.is_some() {
+                    return Ok(());
+                }
             }
-        }
-        let request = |caller| rename_request(caller, (parent, name), (new_parent, new_name), flags);
-        let scope = Scope::Names(&[(parent, name), (new_parent, new_name)]);
-        let RenameReply {} = self.shared.meta.change(&what, method::RENAME, (who, scope), request).await?;
-        Ok(())
+            let request = |caller| rename_request(caller, (parent, name), (new_parent, new_name), flags);
+            let scope = Scope::Names(&[(parent, name), (new_parent, new_name)]);
+            let RenameReply {} =
+                self.shared.meta.change(&what, method::RENAME, (who, scope), request).await?;
+            Ok(())
+        })
     }
 }
 

@@ -5,6 +5,7 @@
 use crate::{Credentials, Durability, Entry, File, Fs3, FsError, Inode, InodeKind, OpenMode, ROOT};
 use firefly_types::ErrorKind;
 use fs3_core::acl::{Acl, Subject};
+use futures::future::BoxFuture;
 
 /// Symbolic links followed in one path before it counts as a loop, as Linux does.
 const MOST_LINKS: u32 = 40;
@@ -47,52 +48,59 @@ fn plain(kind: ErrorKind) -> FsError {
 
 impl Fs3 {
     /// The inode at `path`. Symbolic links are followed, the last one only if `follow`.
-    pub async fn resolve(&self, who: &Credentials, path: &[u8], follow: bool) -> Result<Inode, FsError> {
-        let reversed = |path: &[u8]| -> Vec<Vec<u8>> {
-            let names = path.rsplit(|byte| *byte == b'/');
-            names.filter(|name| !matches!(*name, b"" | b".")).map(<[u8]>::to_vec).collect()
-        };
-        let mut rest = reversed(path);
-        let mut trail = vec![self.getattr(ROOT).await?];
-        let (mut links, mut names) = (0, Vec::new());
-        while let Some(part) = rest.pop() {
-            if part == b".." {
-                if trail.len() > 1 {
-                    trail.pop();
-                }
-                continue;
-            }
-            let parent = trail.last().map_or(ROOT, |i| i.inode_id);
-            if self.pins.get().is_some() {
-                names.truncate(trail.len() - 1);
-                names.push(part.clone());
-                if let Some(pinned) = Box::pin(self.pinned_directory(who, &names, rest.last())).await? {
-                    trail.push(pinned);
+    pub fn resolve<'a>(
+        &'a self,
+        who: &'a Credentials,
+        path: &'a [u8],
+        follow: bool,
+    ) -> BoxFuture<'a, Result<Inode, FsError>> {
+        Box::pin(async move {
+            let reversed = |path: &[u8]| -> Vec<Vec<u8>> {
+                let names = path.rsplit(|byte| *byte == b'/');
+                names.filter(|name| !matches!(*name, b"" | b".")).map(<[u8]>::to_vec).collect()
+            };
+            let mut rest = reversed(path);
+            let mut trail = vec![self.getattr(ROOT).await?];
+            let (mut links, mut names) = (0, Vec::new());
+            while let Some(part) = rest.pop() {
+                if part == b".." {
+                    if trail.len() > 1 {
+                        trail.pop();
+                    }
                     continue;
                 }
-            }
-            let inode = self.lookup(who, parent, &part).await?;
-            if inode.kind() == InodeKind::Symlink && (follow || !rest.is_empty()) {
-                links += 1;
-                if links > MOST_LINKS {
-                    return Err(FsError::invalid(ErrorKind::Loop, "too many levels of symbolic links"));
+                let parent = trail.last().map_or(ROOT, |i| i.inode_id);
+                if self.pins.get().is_some() {
+                    names.truncate(trail.len() - 1);
+                    names.push(part.clone());
+                    if let Some(pinned) = Box::pin(self.pinned_directory(who, &names, rest.last())).await? {
+                        trail.push(pinned);
+                        continue;
+                    }
                 }
-                let target = crate::symlink_target(&inode);
-                if target.starts_with(b"/") {
-                    trail.truncate(1);
+                let inode = self.lookup(who, parent, &part).await?;
+                if inode.kind() == InodeKind::Symlink && (follow || !rest.is_empty()) {
+                    links += 1;
+                    if links > MOST_LINKS {
+                        return Err(FsError::invalid(ErrorKind::Loop, "too many levels of symbolic links"));
+                    }
+                    let target = crate::symlink_target(&inode);
+                    if target.starts_with(b"/") {
+                        trail.truncate(1);
+                    }
+                    rest.extend(reversed(target));
+                    continue;
                 }
-                rest.extend(reversed(target));
-                continue;
+                if !rest.is_empty() && inode.kind() != InodeKind::Directory {
+                    return Err(FsError::invalid(
+                        ErrorKind::NotDirectory,
+                        format!("{:?} is not a directory", String::from_utf8_lossy(&part)),
+                    ));
+                }
+                trail.push(inode);
             }
-            if !rest.is_empty() && inode.kind() != InodeKind::Directory {
-                return Err(FsError::invalid(
-                    ErrorKind::NotDirectory,
-                    format!("{:?} is not a directory", String::from_utf8_lossy(&part)),
-                ));
-            }
-            trail.push(inode);
-        }
-        trail.pop().ok_or_else(|| FsError::invalid(ErrorKind::Internal, "the path has no root"))
+            trail.pop().ok_or_else(|| FsError::invalid(ErrorKind::Internal, "the path has no root"))
+        })
     }
 
     /// As [`Fs3::resolve`], for a directory.

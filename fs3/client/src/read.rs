@@ -17,6 +17,7 @@ use firefly_types::{ChainId, ChunkId, lock};
 use fs3_core::coding::Codings;
 use fs3_core::layout::{Layout, Piece};
 use fs3_core::shares::Shares;
+use futures::future::BoxFuture;
 use std::ops::{Deref, Range};
 use std::sync::Arc;
 
@@ -99,9 +100,11 @@ enum Fetched {
 impl File {
     /// Reads up to `len` bytes at `offset`; fewer only at the end of the file. `direct`: the program wants no cache
     /// (O_DIRECT), so that only large reads in order are read ahead, as a disk does it.
-    pub async fn read_at(&self, offset: u64, len: usize, direct: bool) -> Result<Data, FsError> {
-        let [first, second] = self.read_parts(offset, len, direct).await?;
-        Ok(if second.is_empty() { first } else { Data::Owned([&*first, &*second].concat()) })
+    pub fn read_at(&self, offset: u64, len: usize, direct: bool) -> BoxFuture<'_, Result<Data, FsError>> {
+        Box::pin(async move {
+            let [first, second] = self.read_parts(offset, len, direct).await?;
+            Ok(if second.is_empty() { first } else { Data::Owned([&*first, &*second].concat()) })
+        })
     }
 
     /// As [`File::read_at`], in two consecutive parts. That saves the copy of a read that spans two blocks of read-ahead.

@@ -42,6 +42,7 @@ use firefly_proto::methods::meta as method;
 use firefly_store::{Kv, transact};
 use firefly_types::key::VerifiedKey;
 use fs3_core::format;
+use futures::future::BoxFuture;
 use in_flight::InFlight;
 use prost::Message;
 use std::collections::HashSet;
@@ -187,83 +188,85 @@ impl Meta {
     }
 
     /// As [`Meta::handle`], within the limits of the client's access key, which the caller has found valid.
-    pub async fn handle_for(
-        &self,
-        key: Option<&Arc<VerifiedKey>>,
+    pub fn handle_for<'a>(
+        &'a self,
+        key: Option<&'a Arc<VerifiedKey>>,
         number: u16,
-        head: &[u8],
-    ) -> Result<Vec<u8>, MetaError> {
-        let is_newer = matches!(
-            number,
-            method::WATCH
-                | method::RECALLED
-                | method::HOLD
-                | method::REMOVE_TREE
-                | method::HOLD_NAMES
-                | method::REMOVE_NAMES
-                | method::END_SESSIONS
-                | method::ACCESSED
-                | method::LIST_TRASH
-                | method::RESTORE
-                | method::EMPTY_TRASH
-                | method::SET_QUOTA
-                | method::LIST_QUOTAS
-                | method::ROOM
-                | method::NUMBERS
-                | method::NEW_FILE
-                | method::CLONE
-                | method::FILL
-        );
-        if Locks::serves(number) || is_newer {
-            self.cluster.need_format(format::SECOND).await?;
-        }
-        if matches!(number, method::BATCH | method::STAGING_SLOTS) {
-            self.cluster.need_format(format::THIRD).await?;
-        }
-        if Locks::serves(number) {
-            let authorize = async {
-                let Some(key) = key else { return Ok(()) };
-                let (caller, locks) = access::lock_targets(key, number, head)?;
-                self.txns
-                    .inspect(&caller, |op| locks.iter().try_for_each(|lock| op.need_lock_rights(lock)))
-                    .await
-            };
-            return self.locks.handle(number, head, authorize).await;
-        }
-        let asked = door::look(number, head, key)?;
-        if let door::Asked::Question(caller, _)
-        | door::Asked::Change(caller, _)
-        | door::Asked::Caching(caller, door::Caching::Hold { .. }) = &asked
-        {
-            let is_polling = self.recaller.is_polling(caller.client);
-            self.reconnects.wait(caller.client, is_polling, self.clock.monotonic()).await;
-        }
-        match asked {
-            // Boxed, so that other requests do not carry a second copy of the question's future.
-            door::Asked::Question(caller, question) if key.is_some() => {
-                Box::pin(self.keyed_question(&caller, &question)).await
+        head: &'a [u8],
+    ) -> BoxFuture<'a, Result<Vec<u8>, MetaError>> {
+        Box::pin(async move {
+            let is_newer = matches!(
+                number,
+                method::WATCH
+                    | method::RECALLED
+                    | method::HOLD
+                    | method::REMOVE_TREE
+                    | method::HOLD_NAMES
+                    | method::REMOVE_NAMES
+                    | method::END_SESSIONS
+                    | method::ACCESSED
+                    | method::LIST_TRASH
+                    | method::RESTORE
+                    | method::EMPTY_TRASH
+                    | method::SET_QUOTA
+                    | method::LIST_QUOTAS
+                    | method::ROOM
+                    | method::NUMBERS
+                    | method::NEW_FILE
+                    | method::CLONE
+                    | method::FILL
+            );
+            if Locks::serves(number) || is_newer {
+                self.cluster.need_format(format::SECOND).await?;
             }
-            door::Asked::Question(caller, question) => self.question(&caller, &question).await,
-            door::Asked::Change(caller, change) => {
-                if change.is_newer() {
-                    self.cluster.need_format(format::SECOND).await?;
+            if matches!(number, method::BATCH | method::STAGING_SLOTS) {
+                self.cluster.need_format(format::THIRD).await?;
+            }
+            if Locks::serves(number) {
+                let authorize = async {
+                    let Some(key) = key else { return Ok(()) };
+                    let (caller, locks) = access::lock_targets(key, number, head)?;
+                    self.txns
+                        .inspect(&caller, |op| locks.iter().try_for_each(|lock| op.need_lock_rights(lock)))
+                        .await
+                };
+                return self.locks.handle(number, head, authorize).await;
+            }
+            let asked = door::look(number, head, key)?;
+            if let door::Asked::Question(caller, _)
+            | door::Asked::Change(caller, _)
+            | door::Asked::Caching(caller, door::Caching::Hold { .. }) = &asked
+            {
+                let is_polling = self.recaller.is_polling(caller.client);
+                self.reconnects.wait(caller.client, is_polling, self.clock.monotonic()).await;
+            }
+            match asked {
+                // Boxed, so that other requests do not carry a second copy of the question's future.
+                door::Asked::Question(caller, question) if key.is_some() => {
+                    Box::pin(self.keyed_question(&caller, &question)).await
                 }
-                self.change(number, &caller, &change).await
-            }
-            door::Asked::Caching(caller, mut caching) => {
-                if key.is_some() {
-                    self.txns.inspect(&caller, |op| access::check_caching(op, &mut caching)).await?;
+                door::Asked::Question(caller, question) => self.question(&caller, &question).await,
+                door::Asked::Change(caller, change) => {
+                    if change.is_newer() {
+                        self.cluster.need_format(format::SECOND).await?;
+                    }
+                    self.change(number, &caller, &change).await
                 }
-                self.caching(&caller, &caching).await
+                door::Asked::Caching(caller, mut caching) => {
+                    if key.is_some() {
+                        self.txns.inspect(&caller, |op| access::check_caching(op, &mut caching)).await?;
+                    }
+                    self.caching(&caller, &caching).await
+                }
+                door::Asked::ListReferenced(caller, after) => {
+                    access::need_member(caller.cred.grant())?;
+                    Ok(self.orphans.list_referenced(&caller, &after).await?.encode_to_vec())
+                }
+                door::Asked::Discard(caller, wanted) => {
+                    access::need_member(caller.cred.grant())?;
+                    Ok(self.orphans.discard(&caller, &wanted, &self.collector).await?.encode_to_vec())
+                }
             }
-            door::Asked::ListReferenced(caller, after) => {
-                access::need_member(caller.cred.grant())?;
-                Ok(self.orphans.list_referenced(&caller, &after).await?.encode_to_vec())
-            }
-            door::Asked::Discard(caller, wanted) => {
-                access::need_member(caller.cred.grant())?;
-                Ok(self.orphans.discard(&caller, &wanted, &self.collector).await?.encode_to_vec())
-            }
-        }
+        })
     }
 }

@@ -14,6 +14,7 @@ use crate::link::tls::{self, Tls};
 use crate::link::{Counters, LinkOptions, tcp};
 use firefly_types::lock;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
@@ -195,52 +196,54 @@ impl Server {
 
     /// Serves until `stop` is cancelled, then answers what is in flight (for a few seconds at
     /// most) and returns. Needs a tokio runtime.
-    pub async fn run(self, stop: CancellationToken) {
-        let Server { listener, shards, shared } = self;
-        let main_runtime = Handle::current();
-        if shared.options.shards > 0 {
-            shared.main_runtime.get_or_init(|| main_runtime.clone());
-        }
-        let listener = match TcpListener::from_std(listener) {
-            Ok(listener) => listener,
-            Err(e) => {
-                tracing::error!(error = %e, "cannot serve on the listening socket");
-                return;
+    pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Server { listener, shards, shared } = self;
+            let main_runtime = Handle::current();
+            if shared.options.shards > 0 {
+                shared.main_runtime.get_or_init(|| main_runtime.clone());
             }
-        };
-        let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
-        let members = Arc::new(Semaphore::new(shared.options.max_connections));
-        let mut connections = JoinSet::new();
-        loop {
-            let accepted = tokio::select! {
-                accepted = listener.accept() => accepted,
-                Some(_) = connections.join_next() => continue,
-                () = stop.cancelled() => break,
-            };
-            // The socket leaves this runtime's epoll instance, for that of its shard.
-            match accepted.and_then(|(stream, addr)| Ok((stream.into_std()?, addr))) {
-                Ok((stream, addr)) => {
-                    // Over the limit the newest waits unread in the kernel: those before it either
-                    // prove themselves or are closed within `handshake_time`.
-                    let room = tokio::select! {
-                        room = handshakes.clone().acquire_owned() => room.expect("never closed"),
-                        () = stop.cancelled() => break,
-                    };
-                    let (runtime, load) = shards.least_loaded().unzip();
-                    let served = serve(shared.clone(), stream, addr, room, members.clone(), stop.clone());
-                    connections.spawn_on(served.map(|()| drop(load)), runtime.unwrap_or(&main_runtime));
-                }
+            let listener = match TcpListener::from_std(listener) {
+                Ok(listener) => listener,
                 Err(e) => {
-                    // Out of descriptors, or the peer was gone already. Accepting again at once
-                    // would spin.
-                    tracing::warn!(error = %e, "cannot accept a connection");
-                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    tracing::error!(error = %e, "cannot serve on the listening socket");
+                    return;
+                }
+            };
+            let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
+            let members = Arc::new(Semaphore::new(shared.options.max_connections));
+            let mut connections = JoinSet::new();
+            loop {
+                let accepted = tokio::select! {
+                    accepted = listener.accept() => accepted,
+                    Some(_) = connections.join_next() => continue,
+                    () = stop.cancelled() => break,
+                };
+                // The socket leaves this runtime's epoll instance, for that of its shard.
+                match accepted.and_then(|(stream, addr)| Ok((stream.into_std()?, addr))) {
+                    Ok((stream, addr)) => {
+                        // Over the limit the newest waits unread in the kernel: those before it either
+                        // prove themselves or are closed within `handshake_time`.
+                        let room = tokio::select! {
+                            room = handshakes.clone().acquire_owned() => room.expect("never closed"),
+                            () = stop.cancelled() => break,
+                        };
+                        let (runtime, load) = shards.least_loaded().unzip();
+                        let served = serve(shared.clone(), stream, addr, room, members.clone(), stop.clone());
+                        connections.spawn_on(served.map(|()| drop(load)), runtime.unwrap_or(&main_runtime));
+                    }
+                    Err(e) => {
+                        // Out of descriptors, or the peer was gone already. Accepting again at once
+                        // would spin.
+                        tracing::warn!(error = %e, "cannot accept a connection");
+                        tokio::time::sleep(Duration::from_millis(50)).await;
+                    }
                 }
             }
-        }
-        drop(listener);
-        while connections.join_next().await.is_some() {}
-        shards.stop().await;
+            drop(listener);
+            while connections.join_next().await.is_some() {}
+            shards.stop().await;
+        })
     }
 }
 

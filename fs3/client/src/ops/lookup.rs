@@ -12,6 +12,7 @@ use crate::{Credentials, Fs3, FsError, Page};
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
 use firefly_types::ErrorKind;
+use futures::future::BoxFuture;
 
 /// Entries of a page whose request has no limit.
 const DEFAULT_PAGE_ENTRIES: usize = 1024;
@@ -139,36 +140,43 @@ impl Fs3 {
     }
 
     /// A page of a directory after `cursor`, which is empty for the first.
-    pub async fn readdir(
-        &self,
-        who: &Credentials,
+    pub fn readdir<'a>(
+        &'a self,
+        who: &'a Credentials,
         id: u64,
-        cursor: &[u8],
+        cursor: &'a [u8],
         limit: u32,
         with_attributes: bool,
-    ) -> Result<Page, FsError> {
-        let meta = &self.shared.meta;
-        let count = if limit == 0 { DEFAULT_PAGE_ENTRIES } else { limit as usize };
-        let ReadDirReply { mut entries, end, parent, .. } =
-            match meta.cache.page(who, (id, cursor), count, with_attributes) {
-                Some(page) => page,
-                None => {
-                    meta.delegations.flush().await?;
-                    let cursor = cursor.to_vec();
-                    let request =
-                        ReadDirRequest { inode_id: id, cursor, limit, with_attributes, ..Default::default() };
-                    meta.cache.fetch_page(&meta.connection, who, request).await?
-                }
-            };
-        meta.delegations.note_read(id);
-        meta.delegations.fence().report(id)?;
-        for entry in &mut entries {
-            entry.inode = entry.inode.take().map(|attr| self.as_seen(attr));
-        }
-        if entries.is_empty() && !end {
-            let what = format!("listing inode {id}");
-            return Err(FsError::protocol(&what, "empty directory page before the end of the listing"));
-        }
-        Ok(Page { entries, end, parent })
+    ) -> BoxFuture<'a, Result<Page, FsError>> {
+        Box::pin(async move {
+            let meta = &self.shared.meta;
+            let count = if limit == 0 { DEFAULT_PAGE_ENTRIES } else { limit as usize };
+            let ReadDirReply { mut entries, end, parent, .. } =
+                match meta.cache.page(who, (id, cursor), count, with_attributes) {
+                    Some(page) => page,
+                    None => {
+                        meta.delegations.flush().await?;
+                        let cursor = cursor.to_vec();
+                        let request = ReadDirRequest {
+                            inode_id: id,
+                            cursor,
+                            limit,
+                            with_attributes,
+                            ..Default::default()
+                        };
+                        meta.cache.fetch_page(&meta.connection, who, request).await?
+                    }
+                };
+            meta.delegations.note_read(id);
+            meta.delegations.fence().report(id)?;
+            for entry in &mut entries {
+                entry.inode = entry.inode.take().map(|attr| self.as_seen(attr));
+            }
+            if entries.is_empty() && !end {
+                let what = format!("listing inode {id}");
+                return Err(FsError::protocol(&what, "empty directory page before the end of the listing"));
+            }
+            Ok(Page { entries, end, parent })
+        })
     }
 }

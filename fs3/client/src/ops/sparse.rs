@@ -2,6 +2,7 @@
 
 use crate::{File, Fs3, FsError};
 use firefly_types::ErrorKind;
+use futures::future::BoxFuture;
 
 impl Fs3 {
     /// Preallocates `len` bytes at `offset`, and extends the file unless `keep_size`. Space past
@@ -28,9 +29,11 @@ impl Fs3 {
 impl File {
     /// The first offset from `offset` on that is data if `content`, or a hole otherwise. `None`: no
     /// data follow. The end of the file counts as a hole.
-    pub async fn seek(&self, offset: u64, content: bool) -> Result<Option<u64>, FsError> {
-        let found = self.inode.seek(offset, content).await?;
-        self.report()?;
-        Ok(found)
+    pub fn seek(&self, offset: u64, content: bool) -> BoxFuture<'_, Result<Option<u64>, FsError>> {
+        Box::pin(async move {
+            let found = self.inode.seek(offset, content).await?;
+            self.report()?;
+            Ok(found)
+        })
     }
 }

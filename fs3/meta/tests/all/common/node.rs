@@ -95,7 +95,7 @@ impl Node {
     }
 
     pub async fn try_send(&self, number: u16, request: &impl Message) -> Result<Vec<u8>, MetaError> {
-        Box::pin(self.meta.handle_for(self.key.as_ref(), number, &request.encode_to_vec())).await
+        self.meta.handle_for(self.key.as_ref(), number, &request.encode_to_vec()).await
     }
 
     pub async fn send<R: Message + Default>(&self, number: u16, request: &impl Message) -> R {
