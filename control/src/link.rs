@@ -1,5 +1,8 @@
 //! A connection to the current leader of a role.
 
+#[cfg(test)]
+mod discovery_tests;
+
 use crate::auth::AddToken;
 use crate::members::{AddressError, Members};
 use crate::retry::{Mode, RetryChannel};
@@ -15,6 +18,7 @@ use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::store::ListServersRequest;
 use firefly_proto::store::directory_client::DirectoryClient;
 use firefly_types::{ClusterSecret, lock};
+use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, Weak};
@@ -144,20 +148,22 @@ impl Link {
 
     /// Like [`Link::open`], for a command: connects now, and retries requests whose server fails before
     /// replying. With `wait_for_start`, it waits for a server that is starting or taking over.
-    pub async fn connect(
-        addresses: &str,
-        secret: &ClusterSecret,
+    pub fn connect<'a>(
+        addresses: &'a str,
+        secret: &'a ClusterSecret,
         wait_for_start: bool,
-    ) -> Result<Result<Self, Unreachable>, AddressError> {
-        let timeout = if wait_for_start { [RESTART, ELECTION] } else { [Duration::ZERO; 2] };
-        let link = Self::new(addresses, secret, timeout, true)?;
-        Ok(match link.0.search.run().await {
-            Err(why) if !why.is_refusal => Err(why),
-            // A refusal is reported as the reply to the first request.
-            found => {
-                *lock(&link.0.search.found) = found.ok();
-                Ok(link)
-            }
+    ) -> BoxFuture<'a, Result<Result<Self, Unreachable>, AddressError>> {
+        Box::pin(async move {
+            let timeout = if wait_for_start { [RESTART, ELECTION] } else { [Duration::ZERO; 2] };
+            let link = Self::new(addresses, secret, timeout, true)?;
+            Ok(match link.0.search.run().await {
+                Err(why) if !why.is_refusal => Err(why),
+                // A refusal is reported as the reply to the first request.
+                found => {
+                    *lock(&link.0.search.found) = found.ok();
+                    Ok(link)
+                }
+            })
         })
     }
 

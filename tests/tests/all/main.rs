@@ -12,6 +12,7 @@ mod bucket;
 mod cli;
 mod clones;
 mod coding;
+mod coherence;
 mod container_layers;
 mod containers;
 mod control;

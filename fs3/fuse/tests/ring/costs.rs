@@ -105,6 +105,7 @@ async fn the_costs_of_a_batch_do_not_grow_with_its_reads() {
     }
     let world = World::with_layout(ByteSize(WRITE_BYTES as u64), 1).await;
     tokio::task::block_in_place(|| {
+        // Over TCP, a reply arrives in a varying number of parts, and each wake-up takes locks.
         let cases =
             [("client", Fabric::shared(), 1, BATCH / 15), ("client_tcp", Fabric::tcp(), 0, BATCH / 8)];
         for (name, fabric, copies, max_locks) in cases {

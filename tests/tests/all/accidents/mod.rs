@@ -22,7 +22,8 @@ use tempfile::TempDir;
 const DAEMONS: [&str; 2] = ["scheduler", "agent-1"];
 /// The journal's cache and the allocator keep some memory.
 const MAX_MEMORY_GROWTH_KIB: u64 = 64 << 10;
-/// Fragmentation keeps at most this part of the peak, too.
+/// After 200,000 jobs, surviving allocations are spread over the heap, and glibc returns only whole pages. So this part
+/// of the peak may stay, too. A leak would keep most of it.
 const PEAK_DIVISOR: u64 = 8;
 const MAX_EXTRA_WAIT: Duration = Duration::from_secs(10);
 

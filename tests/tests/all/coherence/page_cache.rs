@@ -1,6 +1,6 @@
 //! Files that stay open while another node changes them. The kernel discards overlapping attribute replies.
 
-use crate::with_nodes;
+use super::with_nodes;
 use std::fs::{self, File, OpenOptions};
 use std::io::{Seek, SeekFrom};
 use std::os::fd::AsRawFd;

@@ -18,13 +18,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
-#[used]
-#[unsafe(link_section = ".init_array")]
-static ISOLATE: extern "C" fn() = firefly_tests::isolation::enter_mount_namespace;
-
 /// The cluster that the tests of one process share.
-pub struct Nodes {
-    pub cluster: Cluster,
+struct Nodes {
+    cluster: Cluster,
     mounts: [PathBuf; 2],
     directories: u32,
 }
@@ -44,7 +40,7 @@ impl Nodes {
     }
 
     /// Creates a directory, and returns its path on each mount.
-    pub fn directory(&mut self) -> [PathBuf; 2] {
+    fn directory(&mut self) -> [PathBuf; 2] {
         self.directories += 1;
         let both = self.mounts.each_ref().map(|mount| mount.join(format!("test-{}", self.directories)));
         fs::create_dir(&both[0]).unwrap();
@@ -59,14 +55,14 @@ extern "C" fn end() {
 }
 
 /// Gives a test exclusive use of the cluster.
-pub fn with_nodes<T>(test: impl FnOnce(&mut Nodes) -> T) -> T {
+fn with_nodes<T>(test: impl FnOnce(&mut Nodes) -> T) -> T {
     // A failed test leaves only files behind, so the cluster is still usable.
     let mut nodes = NODES.lock().unwrap_or_else(PoisonError::into_inner);
     test(nodes.get_or_insert_with(Nodes::start))
 }
 
 /// Runs a test in both directions, each time with the two paths of a new directory.
-pub fn on_two_nodes(test: impl Fn(&Path, &Path)) {
+fn on_two_nodes(test: impl Fn(&Path, &Path)) {
     with_nodes(|nodes| {
         let [one, other] = nodes.directory();
         test(&one, &other);
@@ -76,8 +72,8 @@ pub fn on_two_nodes(test: impl Fn(&Path, &Path)) {
 }
 
 /// Runs one of the programs in `users.py`.
-pub fn program<A: AsRef<OsStr>>(name: &str, arguments: &[A]) -> Ran {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/coherence/users.py");
+fn program<A: AsRef<OsStr>>(name: &str, arguments: &[A]) -> Ran {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/all/coherence/users.py");
     let mut command = Command::new("python3");
     command.arg(file).arg(name).args(arguments);
     ran(command)
@@ -85,14 +81,14 @@ pub fn program<A: AsRef<OsStr>>(name: &str, arguments: &[A]) -> Ran {
 
 /// Asserts a file's contents, and reports the first difference.
 #[track_caller]
-pub fn assert_holds(path: &Path, expected: &[u8]) {
+fn assert_holds(path: &Path, expected: &[u8]) {
     let found = fs::read(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     assert_same(&found, expected, &path.display().to_string());
 }
 
 /// The same for bytes that were read before.
 #[track_caller]
-pub fn assert_same(found: &[u8], expected: &[u8], what: &str) {
+fn assert_same(found: &[u8], expected: &[u8], what: &str) {
     if let Some(at) = found.iter().zip(expected).position(|(found, expected)| found != expected) {
         let some = |bytes: &[u8]| String::from_utf8_lossy(&bytes[at..bytes.len().min(at + 24)]).into_owned();
         panic!(
@@ -106,6 +102,6 @@ pub fn assert_same(found: &[u8], expected: &[u8], what: &str) {
 }
 
 /// A pattern in which each byte differs from its neighbours, and from the same offset of another `kind`.
-pub fn bytes(kind: u8, length: usize) -> Vec<u8> {
+fn bytes(kind: u8, length: usize) -> Vec<u8> {
     (0..length).map(|i| ((i + i / 251) as u8).wrapping_mul(7).wrapping_add(kind) | 1).collect()
 }

@@ -1,7 +1,7 @@
 //! Coherence of file data: writes on one node, and reads on the other through an open descriptor with cached
 //! pages.
 
-use crate::{assert_holds, assert_same, bytes, on_two_nodes, with_nodes};
+use super::{assert_holds, assert_same, bytes, on_two_nodes, with_nodes};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::fs::{self, File, OpenOptions};

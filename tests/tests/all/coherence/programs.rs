@@ -1,6 +1,6 @@
 //! Real applications on two nodes, alternating or concurrent.
 
-use crate::{on_two_nodes, program, with_nodes};
+use super::{on_two_nodes, program, with_nodes};
 use firefly_tests::ran;
 use std::path::Path;
 use std::process::Command;

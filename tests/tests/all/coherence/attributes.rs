@@ -1,6 +1,6 @@
 //! Coherence of permissions, timestamps and link counts. A denied call must change nothing.
 
-use crate::{assert_holds, bytes, on_two_nodes, program, with_nodes};
+use super::{assert_holds, bytes, on_two_nodes, program, with_nodes};
 use firefly_tests::member::shell_as;
 use firefly_tests::{Ran, eventually, observe};
 use std::fs::{self, File, FileTimes, Permissions};

@@ -1,6 +1,6 @@
 //! Writers other than programs on a live mount: `ff fs put`, and mounts that crash.
 
-use crate::{assert_holds, assert_same, bytes, with_nodes};
+use super::{assert_holds, assert_same, bytes, with_nodes};
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::os::fd::AsRawFd;

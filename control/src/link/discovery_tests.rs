@@ -1,6 +1,6 @@
 //! Leader discovery, with real servers on loopback.
 
-use firefly_control::{Directory, Link, accept_connections, directory};
+use crate::{Directory, Link, accept_connections, directory};
 use firefly_proto::store::directory_client::DirectoryClient;
 use firefly_proto::store::{ListServersRequest, Server};
 use firefly_types::ClusterSecret;

@@ -1,6 +1,6 @@
 //! Coherence of file lengths: appends and truncations from two nodes.
 
-use crate::{assert_holds, assert_same, bytes, on_two_nodes, with_nodes};
+use super::{assert_holds, assert_same, bytes, on_two_nodes, with_nodes};
 use firefly_tests::eventually;
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};

@@ -1,6 +1,6 @@
 //! Coherence of directory entries: creates, removals, renames and listings on two nodes.
 
-use crate::{assert_holds, on_two_nodes};
+use super::{assert_holds, on_two_nodes};
 use firefly_tests::WAIT_TIMEOUT;
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
