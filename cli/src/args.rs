@@ -2,17 +2,21 @@
 
 #[cfg(test)]
 mod compatibility;
+mod groups;
 #[cfg(test)]
 mod reference;
+mod verbs;
 
 use crate::cmd::{
     audit, backup, cluster, csi, dashboard, diagnose, down, fs, image, init, job, login, machine, node,
     reduce, run, sim, status, store, token, up, upgrade,
 };
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use firefly_context::Global;
 use firefly_demo::{native_train, quickstart};
 use firefly_node::serve;
+
+const MAX_HELP_WIDTH: usize = 100;
 
 /// Firefly: a file system, collectives and a scheduler for training large models
 ///
@@ -24,7 +28,7 @@ use firefly_node::serve;
     name = "ff",
     version,
     propagate_version = true,
-    max_term_width = 100,
+    max_term_width = MAX_HELP_WIDTH,
     arg_required_else_help = true
 )]
 pub struct Cli {
@@ -167,9 +171,22 @@ impl Command {
     }
 }
 
+/// The tree of commands.
+pub fn command() -> clap::Command {
+    verbs::with_synonyms(Cli::command())
+}
+
+/// Parses a command line. A request for help is an error too.
+pub fn parse(words: &[std::ffi::OsString]) -> Result<Cli, clap::Error> {
+    let mut matches = command()
+        .try_get_matches_from(words)
+        // Only now, so that other commands do not pay for the rendering.
+        .or_else(|_| groups::with_grouped_help(command()).try_get_matches_from(words))?;
+    Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command()))
+}
+
 /// `ff` and the Slurm commands.
 #[cfg(test)]
 fn documented_commands() -> Vec<clap::Command> {
-    let ff = <Cli as clap::CommandFactory>::command();
-    std::iter::once(ff).chain(scheduler_compat::slurm::commands()).collect()
+    std::iter::once(command()).chain(scheduler_compat::slurm::commands()).collect()
 }

@@ -1,7 +1,6 @@
 //! `ff`: the command line of Firefly.
 
-use clap::{CommandFactory, Parser};
-use firefly_cli::args::{Cli, Command};
+use firefly_cli::args::{self, Cli, Command};
 use firefly_cli::cmd::{
     audit, backup, cluster, csi, dashboard, diagnose, down, fs, image, init, job, login, machine, node,
     reduce, run, sim, status, store, token, up, upgrade,
@@ -63,7 +62,7 @@ fn main() -> ExitCode {
         name = tool.name();
         alone(Box::pin(slurm::run(tool, arguments)))
     } else {
-        let cli = match Cli::try_parse() {
+        let cli = match args::parse(&std::env::args_os().collect::<Vec<_>>()) {
             Ok(cli) => cli,
             // Of what cannot be parsed, whether somebody reads along is seen by the word alone.
             Err(error) if error.use_stderr() && std::env::args_os().any(|word| word == "--json") => {
@@ -111,12 +110,12 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
             reduce::run(&command, &cli.global)
         }
         Command::Completion { shell } => {
-            clap_complete::generate(shell, &mut Cli::command(), "ff", &mut out::Out);
+            clap_complete::generate(shell, &mut args::command(), "ff", &mut out::Out);
             Ok(ExitCode::SUCCESS)
         }
         Command::Man { dir } => {
             std::fs::create_dir_all(&dir)?;
-            clap_mangen::generate_to(Cli::command(), &dir)?;
+            clap_mangen::generate_to(args::command(), &dir)?;
             Ok(ExitCode::SUCCESS)
         }
         command => {

@@ -32,7 +32,11 @@ const TABLES: &[(&str, &str, &str)] = &[
     ("[agent.checks]", AGENT, "CheckSettings"),
     ("[net], in a node's file and in cluster.toml", "net/src/fabric.rs", "NetOptions"),
     ("[net.storage], [net.control], [net.collective]", "net/src/fabric.rs", "Class"),
-    ("[metrics], in a node's file and in cluster.toml", "types/metrics/endpoint/src/lib.rs", "MetricsSettings"),
+    (
+        "[metrics], in a node's file and in cluster.toml",
+        "types/metrics/endpoint/src/lib.rs",
+        "MetricsSettings",
+    ),
     ("[etcd], in a node's file and in cluster.toml", "control/etcd/src/settings.rs", "EtcdSettings"),
     ("cluster.toml", "control/context/src/context.rs", "ClusterDescription"),
 ];

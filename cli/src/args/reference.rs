@@ -15,6 +15,7 @@ failure and 2 for incorrect usage.
 
 The Slurm commands at the end run as `ff sbatch`, or through a symlink to `ff` with their name.
 Renamed commands and flags still accept their [old names](glossary.md#renamed-commands-and-flags).
+`ls` and `list` mean the same everywhere, and so do `rm`, `remove` and `delete`.
 ";
 
 /// Splits text at whitespace outside code spans.
@@ -88,7 +89,7 @@ fn argument(arg: &Arg) -> String {
 }
 
 /// Appends the sections of a built command and its subcommands. `path` ends with the command's name.
-fn render(page: &mut String, command: &Command, path: &[&str]) {
+fn render(page: &mut String, command: &Command, path: &[&str], run_options: &mut Vec<String>) {
     *page += &format!("\n{} `{}`\n", if path.len() > 2 { "###" } else { "##" }, path.join(" "));
     let about = command.get_long_about().or(command.get_about());
     let about = about.unwrap_or_else(|| panic!("{path:?} has no help")).to_string();
@@ -118,6 +119,18 @@ fn render(page: &mut String, command: &Command, path: &[&str]) {
     };
     let mut args: Vec<&Arg> = command.get_arguments().filter(is_shown).collect();
     args.sort_by_key(|arg| !arg.is_positional());
+    if path == ["ff", "run"] {
+        *run_options = args.iter().copied().map(argument).collect();
+    } else {
+        let (shared, own): (Vec<&Arg>, _) =
+            args.iter().partition(|arg| arg.get_long().is_some() && run_options.contains(&argument(arg)));
+        if shared.len() > 1 {
+            let names: Vec<_> = shared.iter().filter_map(|arg| arg.get_long()).collect();
+            *page += "\n";
+            *page += &wrap(&format!("--{}.", names.join(", --")), "As in [`ff run`](#ff-run): ", "");
+            args = own;
+        }
+    }
     if !args.is_empty() {
         *page += "\n";
         page.extend(args.into_iter().map(argument));
@@ -126,16 +139,17 @@ fn render(page: &mut String, command: &Command, path: &[&str]) {
         *page += &format!("\n```text\n{}\n```\n", examples.to_string().trim_end());
     }
     for sub in subcommands() {
-        render(page, sub, &[path, &[sub.get_name()]].concat());
+        render(page, sub, &[path, &[sub.get_name()]].concat(), run_options);
     }
 }
 
 #[test]
 fn the_cli_reference_is_current() {
     let mut page = INTRODUCTION.to_owned();
+    let mut run_options = Vec::new();
     for mut command in super::documented_commands() {
         command.build();
-        render(&mut page, &command, &[command.get_name()]);
+        render(&mut page, &command, &[command.get_name()], &mut run_options);
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/cli.md");
     if std::env::var_os("FIREFLY_WRITE_DOCS").is_some() {

@@ -186,7 +186,7 @@ impl Listing {
         }
         if let Some(error) = self.damaged.first() {
             bail!(
-                "cannot tell which backup is the newest: {error}; name one with --backup, or {REPAIR_ADVICE}"
+                "cannot tell which backup is the newest: {error}; name one with --backup-id, or {REPAIR_ADVICE}"
             );
         }
         let contains = |backup: &Backup| path.is_none_or(|path| Path::new(path).starts_with(&backup.path));
@@ -199,7 +199,7 @@ impl Listing {
         }
         if path.is_none() && complete.iter().any(|backup| backup.path != complete[0].path) {
             bail!(
-                "the repository has backups of several directories; name a path, or a backup with --backup"
+                "the repository has backups of several directories; name a path, or a backup with --backup-id"
             );
         }
         let of = path.map(|path| format!(" that contains {path}")).unwrap_or_default();

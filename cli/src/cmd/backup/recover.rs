@@ -65,7 +65,7 @@ fn print_lost(Outcome { lost, .. }: &Outcome, report: &Path) {
             println!("  {}: {}", visible(&failure.path), visible(&failure.error));
         }
         println!(
-            "An older backup may have them: see `ff backup list`, and `ff backup restore PATH --backup ID`.\n"
+            "An older backup may have them: see `ff backup list`, and `ff backup restore PATH --backup-id ID`.\n"
         );
     }
 }
@@ -75,7 +75,7 @@ fn print_kept(Outcome { kept, backup, .. }: &Outcome) {
         println!("\nKept {} that had changed in this cluster:", plural(kept.len(), "file"));
         kept.iter().take(MAX_SHOWN).for_each(|path| println!("  {}", visible(path)));
         println!(
-            "For the backup's version, run `ff backup restore PATH --backup {backup:.8} --to NEW-PATH`."
+            "For the backup's version, run `ff backup restore PATH --backup-id {backup:.8} --to NEW-PATH`."
         );
     }
 }

@@ -17,6 +17,7 @@ use serde_json::json;
 pub enum ScheduleCommand {
     Set(Box<ScheduleArgs>),
     /// Show the schedule, and the age of the last backup and check
+    #[command(alias = "ls")]
     Show,
     /// Run the scheduled backup, its check and its retention now, and wait for them
     Run {
@@ -25,6 +26,7 @@ pub enum ScheduleCommand {
         due: bool,
     },
     /// Stop taking scheduled backups. The existing ones stay
+    #[command(alias = "rm")]
     Off,
     /// Back up one part of the files (internal; started as a job)
     #[command(hide = true)]

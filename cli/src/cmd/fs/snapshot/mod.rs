@@ -50,7 +50,6 @@ pub enum SnapshotCommand {
         protect: bool,
     },
     /// List snapshots, with the disk space that deleting each would free
-    #[command(alias = "ls")]
     List {
         /// Only the snapshots that contain this directory, or were taken below it
         dir: Option<String>,
@@ -58,7 +57,6 @@ pub enum SnapshotCommand {
     /// Delete a snapshot
     ///
     /// Its disk space is reclaimed in the background; `ff fs workers` shows the progress.
-    #[command(alias = "rm")]
     Delete {
         #[command(flatten)]
         snapshot: SnapshotName,

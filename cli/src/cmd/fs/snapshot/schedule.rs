@@ -34,13 +34,13 @@ pub enum ScheduleCommand {
         exclude: Vec<String>,
     },
     /// Show schedules, and why their last snapshot failed
-    #[command(aliases = ["list", "ls"])]
+    #[command(alias = "ls")]
     Show {
         /// Only the schedule of this directory
         dir: Option<String>,
     },
     /// Remove a schedule, and keep its snapshots
-    #[command(alias = "rm")]
+    #[command(alias = "off")]
     Remove {
         /// The schedule's directory
         dir: String,
