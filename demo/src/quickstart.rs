@@ -36,6 +36,8 @@ const VICTIM_RANK: u32 = 1;
 const VICTIM_SERVER: u32 = 4;
 /// Accuracy below which the run has failed its purpose.
 const ACCURACY_WANTED: f64 = 0.95;
+/// The time between two lines of progress where the output is no terminal.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Run a demo of the whole stack on this machine, with injected failures
 ///
@@ -78,7 +80,12 @@ pub async fn run(args: &QuickstartArgs, global: &Global) -> Result<()> {
         Some(dir) => std::path::absolute(dir)?,
         None => global.state_dir()?.with_file_name("firefly-quickstart"),
     };
-    let mut show = Show { started: Instant::now(), colour: std::io::stdout().is_terminal() };
+    let mut show = Show {
+        started: Instant::now(),
+        colour: std::io::stdout().is_terminal(),
+        last_progress: None,
+        progress: None,
+    };
     let plan = Plan::check(args, &state)?;
     show.line(&format!(
         "Firefly quickstart{}; state in {}",
@@ -210,6 +217,10 @@ impl Drop for Stage {
 struct Show {
     started: Instant,
     colour: bool,
+    /// When the trainer's progress was last printed as a line of its own.
+    last_progress: Option<Instant>,
+    /// A terminal shows a progress line, which the next output replaces.
+    progress: Option<indicatif::ProgressBar>,
 }
 
 impl Show {
@@ -219,25 +230,38 @@ impl Show {
 
     fn step(&mut self, text: &str) {
         let at = format!("[{:5.1} s]", self.started.elapsed().as_secs_f64());
-        println!("{} {}", self.paint("2", &at), self.paint("1;36", text));
+        self.line(&format!("{} {}", self.paint("2", &at), self.paint("1;36", text)));
     }
 
     fn fault(&mut self, text: &str) {
         let at = format!("[{:5.1} s]", self.started.elapsed().as_secs_f64());
-        println!("{} {}", self.paint("2", &at), self.paint("1;33", text));
+        self.line(&format!("{} {}", self.paint("2", &at), self.paint("1;33", text)));
     }
 
     fn line(&mut self, text: &str) {
+        self.progress = None;
         println!("{text}");
     }
 
     fn log(&mut self, chunk: &LogChunk) {
         let text = String::from_utf8_lossy(&chunk.line);
         let text = text.trim_end();
+        let line = format!("  {} {text}", self.paint("2", &format!("rank {} |", chunk.rank)));
         if chunk.is_system {
-            println!("  {}", self.paint("33", &format!("-- {text}")));
-        } else {
-            println!("  {} {text}", self.paint("2", &format!("rank {} |", chunk.rank)));
+            self.line(&format!("  {}", self.paint("33", &format!("-- {text}"))));
+        } else if text.starts_with("step ") || text.starts_with("epoch ") {
+            self.progress(line);
+        } else if !text.starts_with(CHECKPOINT_PREFIX) {
+            self.line(&line);
+        }
+    }
+
+    fn progress(&mut self, line: String) {
+        if self.colour {
+            self.progress.get_or_insert_with(indicatif::ProgressBar::new_spinner).set_message(line);
+        } else if self.last_progress.is_none_or(|last| last.elapsed() >= PROGRESS_INTERVAL) {
+            self.last_progress = Some(Instant::now());
+            self.line(&line);
         }
     }
 }
@@ -679,7 +703,7 @@ fn find_python(given: Option<&Path>, ff: &Path) -> Result<PathBuf> {
             if let Some(venv) = std::env::var_os("VIRTUAL_ENV") {
                 list.push(PathBuf::from(venv).join("bin/python"));
             }
-            // A binary in PROJECT/target/release finds the environment that `make` made.
+            // A binary in PROJECT/target/PROFILE finds the environment that `make` made.
             list.extend(ff.ancestors().skip(1).take(4).map(|dir| dir.join(".venv/bin/python")));
             list.push(std::path::absolute(".venv/bin/python")?);
             list

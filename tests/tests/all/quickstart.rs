@@ -32,6 +32,7 @@ fn assert_shows_everything(run: Ran) -> String {
     ] {
         assert!(out.contains(shown), "{shown:?} is not in:\n{out}");
     }
+    assert!(!out.contains("| checkpoint of"), "routine lines hide the milestones:\n{out}");
     out
 }
 
