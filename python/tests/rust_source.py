@@ -34,9 +34,9 @@ class Module:
 
 
 def crates(root: Path) -> list[str]:
-    """The directories of the workspace's members."""
+    """The directories of the workspace's members that have source code."""
     members = (root / "Cargo.toml").read_text(encoding="utf-8").partition("members")[2].partition("]")[0]
-    return re.findall(r'"(.+?)"', members)
+    return [member for member in re.findall(r'"(.+?)"', members) if (root / member / "src").is_dir()]
 
 
 def blank(text: str) -> str:
@@ -177,6 +177,34 @@ def import_graph(crate: list[Module]) -> Graph:
         for path in paths:
             if path and owners.get(path[0], importer) != importer:
                 graph[importer][owners[path[0]]].add(path[:2][-1])
+    return graph
+
+
+def file_graph(crate: list[Module]) -> Graph:
+    """The imports between files. A re-exported name counts for the file that defines it."""
+    by_path = {module.path: module for module in crate}
+    bindings = {
+        (*module.path, name): absolute(module.path, path)
+        for module in crate
+        for tree in USE.findall(module.code)
+        for path, name in expand(tree)
+        if path[0] in ("crate", "self", "super") or (*module.path, path[0]) in by_path
+        if name != "*"
+    }
+
+    def owner(path: list[str]) -> Path:
+        depth = max(length for length in range(len(path) + 1) if tuple(path[:length]) in by_path)
+        target = bindings.get(tuple(path[: depth + 1])) if depth < len(path) else None
+        return owner(target + path[depth + 1 :]) if target else by_path[tuple(path[:depth])].file
+
+    graph: Graph = defaultdict(lambda: defaultdict(set))
+    for module in crate:
+        code = re.sub(r"\bpub(\([^)]*\))? use [^;]+;", "", module.code)
+        children = [path[-1] for path in by_path if path and path[:-1] == module.path]
+        for match in re.finditer(rf"(?<!::)\b({'|'.join(['crate', 'self', 'super', *children])})::", code):
+            for path, name in expand(code, match.start()):
+                if (file := owner(absolute(module.path, path))) != module.file:
+                    graph[str(module.file)][str(file)].add(name)
     return graph
 
 

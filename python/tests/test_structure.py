@@ -40,6 +40,38 @@ MAX_CYCLE_MODULES = {
     "types": 2,
 }
 
+# The same for files, which moving them into one module cannot improve.
+MAX_CYCLE_FILES = {
+    "agent": 5,
+    "cli": 30,
+    "cluster/doctor": 5,
+    "control": 2,
+    "control/context": 2,
+    "control/etcd": 2,
+    "demo": 3,
+    "fs3/backup": 2,
+    "fs3/chunks": 4,
+    "fs3/client": 7,
+    "fs3/core": 5,
+    "fs3/csi": 6,
+    "fs3/fuse": 10,
+    "fs3/meta": 13,
+    "fs3/mgmtd": 15,
+    "fs3/storage": 15,
+    "fs3/vfs": 3,
+    "net": 5,
+    "net/tls": 2,
+    "reduce": 25,
+    "scheduler/client": 2,
+    "scheduler/compat": 17,
+    "scheduler/core": 32,
+    "scheduler/server": 16,
+    "scheduler/sim": 2,
+    "sim": 11,
+    "store": 7,
+    "types": 2,
+}
+
 PURE_CRATES = ("fs3/core", "scheduler/core")
 IMPURE_LIBRARIES = {"tokio", "rand", "libc", "rustix", "socket2"}
 
@@ -108,6 +140,19 @@ def largest_cycle(crate: Path) -> int:
     return max(map(len, rust_source.cycles(rust_source.import_graph(rust_source.modules(crate)))), default=0)
 
 
+def largest_file_cycle(crate: Path) -> int:
+    return max(map(len, rust_source.cycles(rust_source.file_graph(rust_source.modules(crate)))), default=0)
+
+
+def directory_cycles(dependencies: dict[str, set[str]]) -> list[list[str]]:
+    graph: rust_source.Graph = {}
+    for crate, used in dependencies.items():
+        top = crate.partition("/")[0]
+        for other in {name.partition("/")[0] for name in used} - {top}:
+            graph.setdefault(top, {})[other] = {crate}
+    return rust_source.cycles(graph)
+
+
 def files_with_impl(crate: Path, name: str) -> set[Path]:
     block = re.compile(rf"\bimpl(<[^{{]*>)? (\w+::)*{name}\b(?! for)")
     return {module.file for module in rust_source.modules(crate) if block.search(module.code)}
@@ -150,11 +195,19 @@ def test_pure_crates_use_no_io_library() -> None:
 
 
 def test_import_cycles_match_their_limits() -> None:
-    assert set(MAX_CYCLE_MODULES) <= set(crates(ROOT))
+    assert set(MAX_CYCLE_MODULES | MAX_CYCLE_FILES) <= set(crates(ROOT))
     errors: list[str] = []
     for crate in crates(ROOT):
         errors += limit_errors(f"import cycle of {crate}", largest_cycle(ROOT / crate), MAX_CYCLE_MODULES.get(crate, 0))
+        files = largest_file_cycle(ROOT / crate)
+        errors += limit_errors(f"cycle of files in {crate}", files, MAX_CYCLE_FILES.get(crate, 0))
     assert errors == []
+
+
+def test_top_level_directories_form_no_cycle() -> None:
+    actual = actual_dependencies(ROOT)
+    assert directory_cycles(actual) == []
+    assert directory_cycles(actual | {"types/new": {"proto"}}) == [["proto", "types"]]
 
 
 def test_files_with_impl_meta_match_their_limit() -> None:
@@ -235,6 +288,13 @@ def test_comments_strings_and_tests_close_no_cycle(tmp_path: Path) -> None:
         assert cycle_with(tmp_path, code) == 0, code
 
 
+def test_a_cycle_of_files_is_found_within_one_module(tmp_path: Path) -> None:
+    files = {"src/lib.rs": "mod a;", "src/a.rs": "mod b;\nmod c;\npub use b::B;", "src/a/b.rs": "use super::c::C;"}
+    for code, size in (("use super::B;", 2), ("fn f(_: crate::a::b::B) {}", 2), ("use super::Other;", 0)):
+        crate = write_tree(tmp_path, files | {"src/a/c.rs": code})
+        assert (largest_cycle(crate), largest_file_cycle(crate)) == (0, size), code
+
+
 def test_a_limit_must_equal_the_actual_value() -> None:
     assert [len(limit_errors("cycle", actual, 5)) for actual in (4, 5, 6)] == [1, 0, 1]
 
@@ -272,8 +332,7 @@ def test_missing_paths_are_reported(tmp_path: Path) -> None:
     assert list(missing_paths(tmp_path, [tmp_path / "page.md"])) == ["page.md: net/src/gone.rs", "page.md: pc.rs"]
 
 
-def print_cycles(crate: str) -> None:
-    graph = rust_source.import_graph(rust_source.modules(ROOT / crate))
+def print_cycles(crate: str, graph: rust_source.Graph) -> None:
     cycles = rust_source.cycles(graph)
     if not cycles:
         print(f"{crate}: no import cycle")
@@ -286,4 +345,6 @@ def print_cycles(crate: str) -> None:
 
 if __name__ == "__main__":
     for argument in sys.argv[1:] or crates(ROOT):
-        print_cycles(argument.rstrip("/"))
+        found = rust_source.modules(ROOT / argument)
+        print_cycles(argument, rust_source.import_graph(found))
+        print_cycles(f"{argument}, by file", rust_source.file_graph(found))
