@@ -16,10 +16,13 @@ BUILD_DIST := $(if $(BINARIES),,dist)
 PACKAGES := target/package
 # For wheels: pairs of a Python and a torch version. torch 2.15 has dropped Python 3.10.
 WHEELS ?= $(filter-out 3.10/2.15 3.10/2.16,$(foreach python,3.10 3.11 3.12 3.13,$(addprefix $(python)/,2.12 2.13 2.14 2.15 2.16)))
-# The libraries that `make python` installs.
-LIB_DIR := target/release
+# The build that `make python` installs.
+PYTHON_PROFILE := release
+LIB_DIR := target/$(PYTHON_PROFILE:dev=debug)
 PYTHON := .venv/bin/python
-END_TO_END := --package={firefly-tests,firefly-cli,firefly-reduce-ffi,firefly-checkpoint,fs3-ring}
+PRODUCTS := -p firefly-cli -p firefly-reduce-ffi -p firefly-checkpoint
+# For check: the commit to compare with.
+BASE ?= HEAD
 # Arguments for quickstart, sim, ...: make quickstart ARGS=--keep
 ARGS ?=
 SEEDS ?= 2000
@@ -42,14 +45,12 @@ help: ## List the targets
 ## ---- see it ----
 
 .PHONY: quickstart
-quickstart: setup-build ## The whole stack trains a PyTorch model, and survives faults
-	@$(MAKE) --no-print-directory -j2 torch release # One waits for the network, the other for the processor.
-	@$(MAKE) --no-print-directory python
-	$(FF) quickstart $(ARGS)
+quickstart: python-dev ## The whole stack trains a PyTorch model, and survives faults
+	target/debug/ff quickstart $(ARGS)
 
 .PHONY: native
-native: setup-build release digits ## The same in under a minute, with a built-in model instead of PyTorch
-	$(FF) quickstart --native $(ARGS)
+native: build digits ## The same in under a minute, with a built-in model instead of PyTorch
+	target/debug/ff quickstart --native $(ARGS)
 
 .PHONY: install
 install: $(BUILD_DIST) ## Install ff under /usr/local, with its services, man pages and completion
@@ -121,20 +122,29 @@ setup-build:
 torch:
 	@deploy/setup.sh torch
 
+.PHONY: build
+build: setup-build ## Build ff and the C libraries for the demo and the tests, in target/debug
+	tests/cargo.sh build $(PRODUCTS)
+
+.PHONY: python-dev
+python-dev: setup-build ## The same, and install the firefly Python package of that build into .venv
+	@$(MAKE) --no-print-directory -j2 torch build # One waits for the network, the other for the processor.
+	@$(MAKE) --no-print-directory python PYTHON_PROFILE=dev
+
 .PHONY: release
 release: setup-build ## Build ff and the C libraries in release mode
-	cargo build --release -p firefly-cli -p firefly-reduce-ffi -p firefly-checkpoint
+	cargo build --release $(PRODUCTS)
 
 .PHONY: dist
 dist: setup-build ## The same fully optimised, for packages; takes longer
-	cargo build --profile dist -p firefly-cli -p firefly-reduce-ffi -p firefly-checkpoint
+	cargo build --profile dist $(PRODUCTS)
 
 .PHONY: python
 python: ## Build and install the firefly Python package into .venv (release library)
 	@# The distribution's former name. Its files would mix with the new ones.
 	@$(PYTHON) -m pip uninstall --quiet --quiet --yes firefly
-	FIREFLY_LIB_DIR=$(CURDIR)/$(LIB_DIR) $(PYTHON) -m pip install --quiet --disable-pip-version-check \
-		--no-build-isolation --no-deps ./python
+	FIREFLY_PROFILE=$(PYTHON_PROFILE) FIREFLY_LIB_DIR="$(CURDIR)/$(LIB_DIR)" $(PYTHON) -m pip install --quiet \
+		--disable-pip-version-check --no-build-isolation --no-deps ./python
 
 .PHONY: digits
 digits: ## Fetch the digits for the native quickstart
@@ -149,35 +159,30 @@ book: ## The manual as a searchable site, in target/book
 ## ---- test ----
 
 .PHONY: test
-test: ## Everything that must pass: format, lint, unit, simulation, Python, end to end
+test: ## Everything that must pass, or some of it: PARTS="lint unit simulation python end-to-end"
 	@tests/run.sh
 
 .PHONY: check
-check: lint ## For everyday use: lint, unit tests and a few simulation seeds
-	@deploy/setup.sh test
-	PROPTEST_RNG_SEED=1 FIREFLY_SIM_SEEDS=3 cargo nextest run --workspace --lib --profile check
+check: ## The lint and the tests that your changes can affect: make check BASE=origin/main
+	@deploy/setup.sh build test torch checks
+	@python3 tests/affected.py $(BASE) $(ARGS)
 
 .PHONY: lint
-lint: setup-build ## rustfmt, clippy, ruff and mypy
-	@deploy/setup.sh torch checks
-	cargo fmt --all --check
-	cargo clippy --workspace --all-targets -- -D warnings
-	tests/lint-python.sh
+lint: ## rustfmt, clippy, ruff and mypy
+	@PARTS=lint tests/run.sh
 
 .PHONY: sim
 sim: setup-build ## More simulation: make sim SEEDS=20000 FROM=7000
-	FIREFLY_SIM_SEEDS=$(SEEDS) FIREFLY_SIM_FROM=$(FROM) cargo test --profile sim -p firefly-sim promises -- --nocapture
+	FIREFLY_SIM_SEEDS=$(SEEDS) FIREFLY_SIM_FROM=$(FROM) tests/cargo.sh test -p firefly-sim --test all promises -- --nocapture
 
 .PHONY: sim-sched
 sim-sched: setup-build ## How well the scheduler schedules, simulated: make sim-sched OPENB=DIR SCHED_SEEDS=5
 	cargo bench --workspace --bench quality -- --seeds $(SCHED_SEEDS) $(if $(OPENB),--openb $(OPENB)) $(ARGS)
 
 .PHONY: faults
-faults: setup-build ## Real processes under faults, with a history checker: make faults SECONDS=600 SEED=7
-	@# The same packages as in tests/run.sh, so that no dependency is compiled twice.
-	cargo build $(END_TO_END) --bins
+faults: build ## Real processes under faults, with a history checker: make faults SECONDS=600 SEED=7
 	FIREFLY_FAULTS_SECONDS=$(SECONDS) FIREFLY_FAULTS_SEED=$(SEED) FIREFLY_FAULTS_ROUNDS=$(ROUNDS) \
-		cargo test $(END_TO_END) --test all -- --include-ignored --nocapture nemesis:: mounts:: durability:: outages:: \
+		tests/cargo.sh test -p firefly-tests --test all -- --include-ignored --nocapture nemesis:: mounts:: durability:: outages:: \
 		differential:: --test-threads=1
 
 .PHONY: fuzz
@@ -252,15 +257,12 @@ kill-matrix: setup-build ## Deaths and stops of ranks before, in and after every
 .PHONY: test-slow
 test-slow: test ## make test, then the slow Rust and Python tests, packaging among them
 	@deploy/setup.sh backups deb faults mpi notebooks trainers
-	@# With the wrapper of `make test`, cargo reuses that build.
-	RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/tests/rustc-and-clippy.sh \
-		cargo nextest run --profile slow --run-ignored only --workspace
+	tests/cargo.sh nextest run --profile slow --run-ignored only --workspace
 	$(PYTHON) -m pytest -q -m slow python/tests
 
 .PHONY: test-oldest-torch
-test-oldest-torch: setup-build ## The Python tests on the oldest supported torch
+test-oldest-torch: build ## The Python tests on the oldest supported torch
 	@deploy/setup.sh torch checks
-	cargo build -p firefly-cli -p firefly-reduce-ffi -p firefly-checkpoint
 	tests/oldest-torch.sh
 
 .PHONY: test-all

@@ -6,7 +6,8 @@
 #   require NAME...          ends the run if one of these parts failed, since the next ones depend on it
 #   finish                   prints the duration and the CPU time of each part, and fails if any part failed
 #
-# A part that fails does not stop the others, so one run reports every failure.
+# A part that fails does not stop the others, so one run reports every failure. `join` and `require` ignore
+# a part that was never started.
 
 set -m # Each part is a process group, so that all of its processes can be ended.
 kept=$(mktemp -d)
@@ -73,6 +74,7 @@ beside() {
 }
 
 join() {
+    [ -n "${began[$1]:-}" ] || return 0
     await "$1"
     title "$1"
     cat "$(log_of "$1")"
@@ -96,6 +98,7 @@ exit_on_failure() {
 require() {
     local name
     for name in "$@"; do
+        [ -n "${began[$name]:-}" ] || continue
         await "$name"
         [ "${exit_code[$name]}" = 0 ] || exit_on_failure
     done

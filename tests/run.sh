@@ -7,11 +7,13 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . tests/parts.sh
 
-# The wrapper lints each crate as it is compiled, which saves a second pass over all dependencies.
-export RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc-and-clippy.sh
-
-# rustc's allocator takes a quarter of the page faults with huge pages.
-compile() { MALLOC_CONF=thp:always,metadata_thp:always cargo build "$@"; }
+all_parts=(lint unit simulation python end-to-end)
+read -ra parts <<<"${PARTS:-${all_parts[*]}}"
+for name in "${parts[@]}"; do
+    [[ " ${all_parts[*]} " == *" $name "* ]] || { echo "cannot run the part '$name': choose from ${all_parts[*]}" >&2; exit 2; }
+done
+# Whether one of these parts was chosen, as in: wants 'lint|unit'
+wants() { [[ " ${parts[*]} " =~ \ ($1)\  ]]; }
 
 # Property tests use the same cases in every run. For others: PROPTEST_RNG_SEED=7 PROPTEST_CASES=5000
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
@@ -21,16 +23,9 @@ downloads() {
     PYTHON=.venv/bin/python deploy/digits/fetch.sh .cache
 }
 
-python_package() {
-    # The distribution's former name. Its files would mix with the new ones.
-    .venv/bin/python -m pip uninstall --quiet --quiet --yes firefly
-    FIREFLY_PROFILE=dev FIREFLY_LIB_DIR="$PWD/target/debug" .venv/bin/python -m pip install --quiet \
-        --disable-pip-version-check --no-build-isolation --no-deps ./python
-}
-
 # Records the test binaries in a file, so that nextest can run them while cargo holds its lock for the next build.
 list_tests() { # LIST CARGO-ARGUMENTS...
-    cargo nextest list "${@:2}" --list-type binaries-only --message-format json >"$kept/$1.json"
+    tests/cargo.sh nextest list "${@:2}" --list-type binaries-only --message-format json >"$kept/$1.json"
 }
 
 run_tests() { # LIST PROFILE
@@ -38,16 +33,20 @@ run_tests() { # LIST PROFILE
 }
 
 build_end_to_end() {
-    # With these packages together, the dependencies get the features of the whole workspace, so none is built twice.
-    local tests=(--package={firefly-tests,firefly-cli,firefly-reduce-ffi,firefly-checkpoint,fs3-ring} --test={all,coherence})
-    compile "${tests[@]}" --lib --bins
-    list_tests end-to-end "${tests[@]}"
-    cargo metadata --no-deps --format-version 1 >"$kept/metadata.json"
+    local packages=(--package={firefly-cli,firefly-reduce-ffi,firefly-checkpoint,fs3-ring})
+    if wants end-to-end; then
+        tests/cargo.sh build "${packages[@]}" --package=firefly-tests --lib --bins --test=all
+        list_tests end-to-end --package=firefly-tests --test=all
+    else
+        tests/cargo.sh build "${packages[@]}" --lib --bins
+    fi
 }
 
 build_rest() {
-    compile --workspace --all-targets
-    list_tests all --workspace --tests
+    local packages=(--workspace)
+    wants 'lint|unit' || packages=(--package={firefly-sim,fs3-core,scheduler-core,scheduler-sim})
+    tests/cargo.sh build "${packages[@]}" --all-targets
+    list_tests all "${packages[@]}" --tests
 }
 
 # For a background part: the priority is that of its own shell.
@@ -64,23 +63,24 @@ retaining_memory() {
 
 part "system packages" deploy/setup.sh build test
 require "system packages"
-beside "downloads, once" downloads
-part "format" cargo fmt --all --check
-part "lint and build ff" build_end_to_end
+cargo metadata --no-deps --format-version 1 >"$kept/metadata.json"
+wants 'lint|unit|python|end-to-end' && beside "downloads, once" downloads
+wants lint && part "format" cargo fmt --all --check
+wants 'python|end-to-end' && part "lint and build ff" build_end_to_end
 require "lint and build ff"
-beside "lint and build the rest" at_idle_priority build_rest
+wants 'lint|unit|simulation' && beside "lint and build the rest" at_idle_priority build_rest
 join "downloads, once"
 require "downloads, once"
-part "Python package" python_package
+wants 'python|end-to-end' && part "Python package" make --silent python PYTHON_PROFILE=dev
 require "Python package"
-beside "Python tests" .venv/bin/python -m pytest -q --durations=8 -m "not slow" python/tests
-part "end-to-end tests" run_tests end-to-end end-to-end
-part "Python lint" tests/lint-python.sh
+wants python && beside "Python tests" .venv/bin/python -m pytest -q --durations=8 -m "not slow" python/tests
+wants end-to-end && part "end-to-end tests" run_tests end-to-end end-to-end
+wants lint && part "Python lint" tests/lint-python.sh
 join "Python tests"
 join "lint and build the rest"
 require "lint and build the rest"
-beside "simulations" at_idle_priority run_tests all simulation
-part "unit and integration tests" retaining_memory run_tests all unit
+wants simulation && beside "simulations" at_idle_priority run_tests all simulation
+wants unit && part "unit and integration tests" retaining_memory run_tests all unit
 join "simulations"
 
 why_not=.cache/servers/why-not

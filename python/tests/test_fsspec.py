@@ -30,7 +30,7 @@ DATA = os.urandom(3 << 20)
 def start_cluster(directory):
     if not FF.exists():
         assert not os.environ.get("FIREFLY_REQUIRE_ALL"), f"{FF} is missing"
-        pytest.skip("ff is missing; run `cargo build -p firefly-cli`")
+        pytest.skip("ff is missing; run `make build`")
     ff(directory, "up", "--port-base=0", "--storage-servers=2", "--agents=1")
 
 

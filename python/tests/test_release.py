@@ -13,9 +13,9 @@ WORKSPACE = tomllib.loads((ROOT / "Cargo.toml").read_text())
 
 
 def test_packages_inherit_no_lower_optimisation_level():
-    release, dist = (WORKSPACE["profile"][name]["package"] for name in ("release", "dist"))
-    lowered = [crate for crate, settings in release.items() if "opt-level" in settings]
-    assert lowered and [crate for crate in lowered if dist.get(crate, {}).get("opt-level") != 3] == []
+    release, dist = (WORKSPACE["profile"][name] for name in ("release", "dist"))
+    settings = [dist, *release["package"].values(), *dist.get("package", {}).values()]
+    assert {one["opt-level"] for one in settings} == {3}
 
 
 def test_every_part_has_the_same_version():

@@ -2,7 +2,7 @@
 //! that the kernel chooses, all ended and unmounted when the value goes out of scope.
 //!
 //! The tests run the binary that lies beside them in the target folder, so build it first:
-//! `make test` does, and by hand `cargo build -p firefly-cli`.
+//! `make test` does, and by hand `make build`.
 
 pub mod history;
 pub mod host;
@@ -42,7 +42,7 @@ pub fn ff() -> PathBuf {
         dir.pop();
     }
     let ff = dir.join("ff");
-    assert!(ff.exists(), "{} is not built: run `cargo build -p firefly-cli`", ff.display());
+    assert!(ff.exists(), "{} is not built: run `make build`", ff.display());
     ff
 }
 

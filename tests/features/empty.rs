@@ -1,0 +1,1 @@
+//! The one target that cargo requires of a package.
