@@ -1,6 +1,6 @@
 """Ways to hang a training job, and what the terminal says of each while it hangs.
 
-`python python/tests/test_scale_hangs.py` prints the table of docs/scale.md.
+`python python/tests/test_scale_hangs.py` prints the report for each cause; see docs/job-faults.md.
 """
 
 import ctypes

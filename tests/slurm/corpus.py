@@ -5,7 +5,7 @@ import re
 from clusters import HERE, LAST_UNUSED_JOB_ID, PARTITIONS, ROOT, Result
 
 PRELUDE = (HERE / "prelude.sh").read_text()
-DIFFERENCES_PAGE = ROOT / "docs" / "slurm-differences.md"
+DIFFERENCES_PAGE = ROOT / "docs" / "slurm.md"
 # A case exits with this code if the machine lacks something that it needs.
 SKIP_EXIT_CODE = 77
 

@@ -1,4 +1,4 @@
-"""Each case prints the same on Slurm and on Firefly, unless docs/slurm-differences.md lists it."""
+"""Each case prints the same on Slurm and on Firefly, unless docs/slurm.md lists it."""
 
 import dataclasses
 import difflib
@@ -55,7 +55,7 @@ def test_case(case: str, runs: Runs, record_property: Callable[[str, object], No
 
     record_property("identical", expected == actual)
     if case in documented_differences():
-        assert expected != actual, "the difference is gone: remove it from docs/slurm-differences.md"
+        assert expected != actual, "the difference is gone: remove it from docs/slurm.md"
     elif expected != actual:
         diff = "".join(difflib.unified_diff(expected.splitlines(True), actual.splitlines(True), "Slurm", "Firefly"))
         pytest.fail(f"undocumented difference:\n{CASES[case]}\n{diff}\n{firefly.stderr}", pytrace=False)
