@@ -297,7 +297,7 @@ fn slow_writers_that_outrun_the_servers_wait_and_send_their_data_once() {
     (0..WRITERS).for_each(|nth| site.check(&format!("shard{nth}"), nth));
 }
 
-/// Prints the pauses that docs/disk-faults.md states.
+/// Prints the pauses that docs/disks.md states.
 #[test]
 #[ignore = "slow"]
 fn slow_a_machine_with_an_mtu_fault_or_a_one_way_link_leaves_its_chains_and_returns() {

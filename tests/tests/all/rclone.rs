@@ -1,4 +1,4 @@
-//! The rclone commands of docs/buckets.md, on a mount.
+//! The rclone commands of docs/library.md, on a mount.
 
 use crate::transfer::{assert_same_tree, contents, make_tree, small_cluster};
 use firefly_tests::servers::{S3, ports, program};
