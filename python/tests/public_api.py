@@ -18,7 +18,7 @@ INTRODUCTION = """# Python API reference
 
 <!-- Generated from the docstrings. See CONTRIBUTING.md for the command. -->
 
-Signatures and docstrings of the public API. [API reference](api.md#python) links each module's guide.
+Signatures and docstrings of the public API. [API reference](design.md#api-reference) links each module's guide.
 """
 
 Definition = griffe.Object | griffe.Alias

@@ -18,7 +18,7 @@ AFFECTED = runpy.run_path(str(Path(__file__).resolve().parents[2] / "tests/affec
         ("reduce/src/lib.rs", "=firefly-reduce-ffi test_collectives.py", "=fs3-meta |trash|"),
         ("Cargo.lock", "=firefly-types |trash| |jobs| test_collectives.py", ""),
         ("tests/tests/all/coherence/names.rs", "(coherence)", "test_data.py"),
-        ("python/firefly/__init__.py", "test_collectives.py |quickstart|", "=fs3-meta"),
+        ("python/firefly/__init__.py", "test_collectives.py |training", "=fs3-meta"),
         ("python/tests/test_collectives.py", "test_collectives.py", "nextest"),
         ("python/tests/test_deleted.py", "test_docs.py", "test_deleted.py"),
         ("docs/tutorial-researcher.md", "test_docs.py test_tutorials.py", "nextest"),

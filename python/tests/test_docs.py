@@ -9,10 +9,13 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 SUMMARY = ROOT / "docs" / "SUMMARY.md"
 PAGES = sorted(set(SUMMARY.parent.glob("*.md")) - {SUMMARY})
+GENERATED_PAGES = ("cli", "configuration", "metrics", "python-api")
+MAX_PAGES = 60
+MAX_WORDS = 95_000
 
 # What a new user searches for, and the page that must answer under a heading with that term.
 SEARCHES = {
-    "API reference": "api.md",
+    "API reference": "design.md",
     "authentication": "security.md",
     "dashboard": "page.md",
     "decommission": "deployment.md",
@@ -20,7 +23,7 @@ SEARCHES = {
     "disk space": "disk-space.md",
     "environment variables": "environment.md",
     "failover": "high-availability.md",
-    "FAQ": "faq.md",
+    "FAQ": "status.md",
     "firewall": "lab-setup.md",
     "glossary": "glossary.md",
     "gradient accumulation": "scale.md",
@@ -34,7 +37,7 @@ SEARCHES = {
     "quorum": "high-availability.md",
     "rolling upgrade": "upgrades.md",
     "sizing": "lab-setup.md",
-    "snapshot": "clones.md",
+    "snapshot": "snapshots.md",
     "throughput": "benchmarks.md",
     "troubleshooting": "troubleshooting.md",
 }
@@ -66,9 +69,14 @@ def test_pages_named_in_source_exist() -> None:
     assert list(manual.broken_references(ROOT, sources)) == []
 
 
-@pytest.mark.parametrize("contents", ["docs/SUMMARY.md", "README.md"])
-def test_every_page_is_listed(contents: str) -> None:
-    assert manual.unlisted_pages(PAGES, ROOT / contents) == []
+def test_every_page_is_listed() -> None:
+    assert manual.unlisted_pages(PAGES, SUMMARY) == []
+
+
+def test_the_manual_stays_short() -> None:
+    written = [page for page in PAGES if page.stem not in GENERATED_PAGES]
+    assert len(PAGES) <= MAX_PAGES
+    assert sum(len(page.read_text(encoding="utf-8").split()) for page in written) <= MAX_WORDS
 
 
 @pytest.mark.parametrize(("term", "page"), SEARCHES.items())

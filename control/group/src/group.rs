@@ -30,7 +30,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberSettings {
-    /// Id of this member. Member 1 founds the group, and `ff store add` adds the others. IDs are never
+    /// Id of this member. `ff store add` founds the group on member 1, and adds the others. IDs are never
     /// reused.
     pub id: u64,
     /// Address for Raft traffic from the other members. Only the leader serves requests on the role's own

@@ -1,6 +1,6 @@
 //! Which way into the kernel is the shortest: blocking calls, epoll, io_uring, and sends without a
 //! copy. The same two loops over each: an echo of 64 bytes, and a stream of 1 MiB pieces. What
-//! `docs/benchmarks.md` says about the choice comes from here.
+//! `docs/design.md#transports` says about the choice comes from here.
 
 use crate::{MIB, PINGS, VOLUME, gigabytes, micros};
 use io_uring::{IoUring, opcode, squeue::Flags, types};

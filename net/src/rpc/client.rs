@@ -37,7 +37,7 @@ pub struct ClientOptions {
     /// 15 s.
     pub stall_time: Duration,
     /// Connections for bulk to a server that is reached by TCP, beside the one for small calls; made
-    /// as calls need them. Default 2: see `docs/benchmarks.md`. Under heavy load, a fast interface gets
+    /// as calls need them. Default 2: see `docs/design.md#transports`. Under heavy load, a fast interface gets
     /// one for each 25 Gb/s, up to 8. With RDMA there is one for each rail.
     pub tcp_lanes: usize,
     /// Bytes of replies on their way to this client from all servers together, those to small calls

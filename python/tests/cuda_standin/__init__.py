@@ -2,7 +2,7 @@
 
     python python/tests/cuda_standin COMMAND...
 
-runs a command with the stand-in preloaded. docs/gpu-testing.md says what it models. The functions of this module
+runs a command with the stand-in preloaded. docs/simulation.md#testing-without-a-gpu says what it models. The functions of this module
 control it from inside such a command.
 """
 

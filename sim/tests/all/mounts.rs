@@ -220,7 +220,7 @@ const FIRST_SEEDS: &[(&str, u64)] = &[
     ("SoleHolder", 314),
 ];
 
-/// docs/simulation.md describes these bugs.
+/// `sim/src/mounts/bugs.rs` describes these bugs.
 #[test]
 fn every_injected_bug_of_the_mount_simulator_is_found() {
     let max_seeds = variable("FIREFLY_SIM_BUG_SEEDS").unwrap_or(1000);

@@ -1,7 +1,7 @@
 //! Limits on requests: the size of each field, and each user's open streams.
 //!
 //! [`Limits`] applies them to every gRPC message before a handler sees it. The web UI applies [`Limited::limit`] to the
-//! requests that it builds. The limits on a user's jobs are in the core. `docs/limits.md` lists them all.
+//! requests that it builds. The limits on a user's jobs are in the core. `docs/status.md#limits` lists them all.
 
 mod fields;
 mod layer;
