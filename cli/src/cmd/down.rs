@@ -37,7 +37,11 @@ fn print_jobs(jobs: &Closed) {
 /// Runs `ff down`.
 pub async fn run(_: &DownArgs, global: &Global) -> Result<()> {
     let cluster = LocalCluster::at(&global.state_dir()?);
-    let jobs = close_jobs(&cluster, "the cluster was shut down").await?;
+    let jobs = close_jobs(&cluster, "the cluster was shut down").await.unwrap_or_else(|error| {
+        eprintln!("ff: warning: cannot stop the jobs: {error:#}");
+        eprintln!("ff: their ranks may keep running; after `ff up`, check them with `ff job ls`");
+        Closed::default()
+    });
     if !global.json {
         print_jobs(&jobs);
     }

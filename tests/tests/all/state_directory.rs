@@ -134,3 +134,15 @@ fn a_new_binary_is_deployed_while_a_mount_and_a_job_keep_running() {
         "{jobs:?}"
     );
 }
+
+#[test]
+#[ignore = "waits for the deadlines of the command"]
+fn slow_down_stops_a_cluster_whose_scheduler_hangs() {
+    let cluster = Cluster::start_shape(&SMALL);
+    // SAFETY: kill takes no pointers.
+    unsafe { libc::kill(cluster.local.running("scheduler").unwrap().pid, libc::SIGSTOP) };
+    let down = cluster.ff(&["down"]);
+    assert!(down.err.contains("cannot stop the jobs"), "{}", down.err);
+    down.ok();
+    assert!(cluster.local.roles().unwrap().iter().all(|role| cluster.local.running(role).is_none()));
+}
