@@ -258,6 +258,13 @@ impl Drop for Cluster {
     }
 }
 
+/// The number of requests that the mount at this mount point has sent to the metadata server.
+pub fn metadata_requests(mount: &Path) -> u64 {
+    let mut bytes = vec![0; 1 << 16];
+    let length = rustix::fs::getxattr(mount, "user.firefly.stats", &mut bytes[..]).unwrap();
+    serde_json::from_slice::<serde_json::Value>(&bytes[..length]).unwrap()["meta_calls"].as_u64().unwrap()
+}
+
 /// What the roles said last, before the scratch folder goes.
 pub fn tell_logs(cluster: &LocalCluster) {
     for entry in std::fs::read_dir(cluster.logs()).into_iter().flatten().flatten() {

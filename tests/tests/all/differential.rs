@@ -48,10 +48,8 @@ struct Program<'a> {
     names: Vec<String>,
 }
 
-fn metadata_requests(mount: &Path) -> u64 {
-    let mut bytes = vec![0; 1 << 16];
-    let length = rustix::fs::getxattr(mount.parent().unwrap(), "user.firefly.stats", &mut bytes[..]).unwrap();
-    serde_json::from_slice::<serde_json::Value>(&bytes[..length]).unwrap()["meta_calls"].as_u64().unwrap()
+fn metadata_requests(dir: &Path) -> u64 {
+    firefly_tests::metadata_requests(dir.parent().unwrap())
 }
 
 fn sizes(dir: &Path) -> io::Result<std::collections::BTreeMap<std::ffi::OsString, u64>> {

@@ -105,11 +105,7 @@ pub(super) fn every_kind_of_read_works(here: &Path, there: &Path) {
 }
 
 pub(super) fn paths_are_cached(cluster: &Cluster, here: &Path, there: &Path) {
-    let requests = |mount| {
-        let script = "python3 -c 'import os; print(os.getxattr(\".\", \"user.firefly.stats\").decode())'";
-        let stats: serde_json::Value = serde_json::from_str(&shell(mount, script)).unwrap();
-        stats["meta_calls"].as_u64().unwrap()
-    };
+    let requests = firefly_tests::metadata_requests;
     shell(here, "mkdir many; cd many; for n in $(seq 50); do echo $n >$n; done");
     snapshot(cluster, "create /many s").ok();
     // Polls count too.

@@ -75,11 +75,7 @@ fn a_mount_sees_each_change_of_a_tree_that_it_has_cached() {
     let mut cluster = cluster();
     let (writer, reader) = (cluster.mount(), cluster.mount());
     shell(&writer, CREATE_TREE);
-    let requests = || {
-        let script = "python3 -c 'import os; print(os.getxattr(\".\", \"user.firefly.stats\").decode())'";
-        let stats: serde_json::Value = serde_json::from_str(&shell(&reader, script)).unwrap();
-        stats["meta_calls"].as_u64().unwrap()
-    };
+    let requests = || firefly_tests::metadata_requests(&reader);
     // Polls count too, and files that have just been changed get no lease.
     eventually("reading the tree again needs fewer requests than it has directories", || {
         let before = requests();
