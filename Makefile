@@ -114,6 +114,10 @@ lint-release: ## actionlint and shellcheck on the release workflow and its scrip
 	@deploy/setup.sh actionlint
 	PATH=$(CURDIR)/.cache/actionlint/bin:$$PATH; actionlint .github/workflows/*.yml; shellcheck deploy/{archive,release}/*.sh
 
+.PHONY: constraints
+constraints: torch ## Update the pinned Python packages: make constraints ARGS=--upgrade
+	deploy/setup.sh constraints
+
 ## ---- build ----
 
 .PHONY: setup-build torch

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-# Python packages are not pinned, so an old entry would hide their new releases. It also bounds unused versions of crates.
+# Unused versions of crates accumulate in an entry until it expires.
 MAX_AGE_SECONDS = 7 * 24 * 3600
 MAX_ENTRY_BYTES = 10 << 30
 
@@ -70,7 +70,7 @@ ENTRIES = (
     Entry(
         "python",
         ".venv",
-        ("python3 -c 'import sys; print(sys.base_prefix, sys.version)'", "cksum deploy/setup.sh"),
+        ("python3 -c 'import sys; print(sys.base_prefix, sys.version)'", "cksum deploy/setup.sh deploy/constraints.txt"),
         third_party_packages,
         is_environment=True,
     ),
@@ -198,7 +198,7 @@ def save_all(clone: Path, cache: Path, passed: bool) -> None:
     for entry in (entry for entry in ENTRIES if entry.name in state):
         created = state[entry.name]
         if created and entry.is_environment:
-            # The cause may be a broken release of a package, which a new installation would replace.
+            # The cause may be a damaged environment, which a new installation would replace.
             if not passed:
                 remove(cache / entry.name)
                 print(f"cache: discarded the entry for {entry.directory}: the run failed")

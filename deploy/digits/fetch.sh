@@ -29,7 +29,7 @@ trap 'rm -rf "$work"' EXIT
 trap 'exit 1' HUP INT TERM
 
 "$python" -m pip download --quiet --disable-pip-version-check --no-deps --only-binary=:all: \
-    --dest "$work" scikit-learn >&2
+    --constraint "$(dirname "$0")/../constraints.txt" --dest "$work" scikit-learn >&2
 "$python" - "$work" <<'PY'
 import glob, gzip, sys, zipfile
 
