@@ -87,7 +87,9 @@ image: $(BUILD_DIST) ## A container image of ff, for podman, docker and containe
 wheel: torch $(BUILD_DIST) ## A wheel of the Python package for the torch in .venv; installing it needs no compiler
 	@# Modules that are gone would still be packed.
 	@[ ! -d python/build ] || find python/build -name '*.py' -delete
-	FIREFLY_LIB_DIR=$(abspath $(DIST)) $(PYTHON) -m pip wheel --quiet --disable-pip-version-check \
+	trap 'rm -f python/LICENSE python/NOTICE-THIRD-PARTY.txt' EXIT; cp LICENSE python; \
+		$(PYTHON) deploy/release/notices.py python firefly-reduce-ffi firefly-checkpoint; \
+		FIREFLY_LIB_DIR=$(abspath $(DIST)) $(PYTHON) -m pip wheel --quiet --disable-pip-version-check \
 		--no-build-isolation --no-deps --wheel-dir $(PACKAGES) ./python
 	@ls $(PACKAGES)/firefly_cluster-*.whl
 
@@ -96,9 +98,9 @@ wheels: $(BUILD_DIST) ## Wheels for all supported versions of Python and torch, 
 	deploy/release/wheels.sh $(DIST) $(PACKAGES) $(WHEELS)
 
 .PHONY: check-packages
-check-packages: ## Check that the packages work on glibc 2.34 and on Ubuntu 22.04
+check-packages: ## Check that the packages have third-party notices, and work on glibc 2.34 and Ubuntu 22.04
 	@deploy/setup.sh old-runtime
-	shopt -s nullglob; python3 deploy/release/portability.py .cache/old-runtime $(PACKAGES)/*.{deb,tar.gz,whl}
+	shopt -s nullglob; python3 deploy/release/portability.py .cache/old-runtime $(PACKAGES)/*.{deb,tar,tar.gz,whl}
 
 .PHONY: checksums
 checksums: ## Write SHA256SUMS for the packages

@@ -200,6 +200,7 @@ for part in "$@"; do
             ;;
         deb)
             need dh debhelper
+            need python3 python3
             install_missing
             ;;
         wheels)

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # The files of `make install` and of the archive, with their installer: deploy/archive/stage.sh FF NEW-DIRECTORY
+# Further arguments are the absolute paths of additional documents.
 set -euo pipefail
 ff=$(realpath "$1")
 umask 022
@@ -26,7 +27,7 @@ install -D -m 644 -t "$share/man/man8" deploy/mount.fs3.8
 "$ff" completion zsh | install -D -m 644 /dev/stdin "$share/zsh/site-functions/_ff"
 "$ff" completion fish | install -D -m 644 /dev/stdin "$share/fish/vendor_completions.d/ff.fish"
 
-install -D -m 644 -t "$share/doc/firefly" README.md LICENSE
+install -D -m 644 -t "$share/doc/firefly" README.md LICENSE "${@:3}"
 install -D -m 644 -t "$share/doc/firefly/examples" deploy/examples/*.toml
 cp -r --no-preserve=mode docs "$share/doc/firefly"
 

@@ -17,6 +17,7 @@ mkdir -p "$tree"
 cp -r deploy/debian deploy/systemd deploy/examples deploy/mount.fs3.8 docs README.md "$tree"
 rm "$tree/debian/build.sh"
 cp "$ff" "$tree/ff"
+python3 deploy/release/notices.py "$tree" firefly-cli
 cat > "$tree/debian/changelog" <<END
 firefly ($version) unstable; urgency=medium
 

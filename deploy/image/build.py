@@ -17,6 +17,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+PROJECT = Path(__file__).resolve().parents[2]
 PACKAGES = [
     *["base-files", "libc6", "libgcc-s1", "ca-certificates"],
     *["libibverbs1", "ibverbs-providers", "libnl-3-200", "libnl-route-3-200"],
@@ -42,9 +43,11 @@ def output(*command: str | Path) -> str:
 
 def lay_out(root: Path, ff: Path) -> None:
     """Creates the container's root file system."""
+    # The copyright file of libgcc is in a package whose name depends on the release.
+    gcc_base = output("dpkg-query", "--show", "--showformat=${source:Package}-base ", "libgcc-s1").split()[0]
     with tempfile.TemporaryDirectory() as downloads:
         # Run as root, apt-get downloads as another user, who cannot write here.
-        fetch = ["apt-get", "-qq", "-o", "APT::Sandbox::User=root", "download", *PACKAGES]
+        fetch = ["apt-get", "-qq", "-o", "APT::Sandbox::User=root", "download", *PACKAGES, gcc_base]
         if subprocess.run(fetch, check=False, cwd=downloads).returncode != 0:
             sys.exit("cannot download the Debian packages for the image: run `apt-get update` first.")
         for package in sorted(Path(downloads).iterdir()):
@@ -70,6 +73,10 @@ def lay_out(root: Path, ff: Path) -> None:
         (root / name).mkdir(parents=True, exist_ok=True)
     subprocess.run(["strip", "-o", root / "usr/bin/ff", ff], check=True)
     (root / "usr/sbin/mount.fs3").symlink_to("../bin/ff")
+    documents = root / "usr/share/doc/firefly"
+    documents.mkdir()
+    shutil.copyfile(PROJECT / "LICENSE", documents / "LICENSE")
+    output(sys.executable, PROJECT / "deploy/release/notices.py", documents, "firefly-cli")
 
 
 def layer(root: Path, made: int) -> bytes:

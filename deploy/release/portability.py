@@ -1,11 +1,12 @@
-"""The check that packages work on the oldest supported distributions, Rocky Linux 9 and Ubuntu 22.04.
+"""The check that packages have their third-party notices, and work on Rocky Linux 9 and Ubuntu 22.04.
 
     deploy/release/portability.py RUNTIME PACKAGE...
 
-A package is a Debian package, an archive or a wheel. RUNTIME has glibc 2.34 and the libraries of GCC 11;
-`deploy/setup.sh old-runtime` fetches it. The container image brings its own libraries and needs no check.
+A package is a Debian package, an archive, an image or a wheel. RUNTIME has glibc 2.34 and the libraries of GCC 11;
+`deploy/setup.sh old-runtime` fetches it. The image has its own libraries, so only its notices are checked.
 """
 
+import json
 import re
 import subprocess
 import sys
@@ -89,6 +90,16 @@ def unpack(package: Path, directory: Path) -> None:
             wheel.extractall(directory)
     else:
         output("tar", "-C", directory, "-xf", package)
+    if package.suffix == ".tar":
+        for layer in json.loads((directory / "manifest.json").read_bytes())[0]["Layers"]:
+            output("tar", "-C", directory, "-xf", directory / layer)
+
+
+def notice_problems(directory: Path) -> Iterator[str]:
+    # notices.py writes this section last.
+    last_section = b"==== Rust standard library ===="
+    if not any(last_section in file.read_bytes() for file in directory.rglob("NOTICE-THIRD-PARTY.txt")):
+        yield "has no third-party notices"
 
 
 def package_problems(package: Path, runtime: Path) -> Iterator[str]:
@@ -96,6 +107,9 @@ def package_problems(package: Path, runtime: Path) -> Iterator[str]:
         yield from dependency_problems(output("dpkg-deb", "--field", package, "Depends"))
     with tempfile.TemporaryDirectory() as directory:
         unpack(package, Path(directory))
+        yield from notice_problems(Path(directory))
+        if package.suffix == ".tar":
+            return
         binaries = sorted(filter(is_elf, Path(directory).rglob("*")))
         if not binaries:
             yield "contains no binary"
@@ -116,7 +130,7 @@ def main() -> None:
         for line in problems or ["ok"]:
             print(f"{package.name}: {line}")
     if failed:
-        sys.exit("the packages would not work on Rocky Linux 9 or Ubuntu 22.04: run `make packages` on Debian 12")
+        sys.exit("cannot release the packages: they are missing or failed a check; run `make packages` on Debian 12")
 
 
 if __name__ == "__main__":

@@ -28,6 +28,8 @@ for pair in "$@"; do
     "${pip[@]}" install --no-cache-dir --no-compile --no-deps "torch==$torch.*" 'setuptools>=77'
     # A copy, so that no file of another build is packed.
     git ls-files python reduce/ffi/include | xargs cp --parents -t "$work"
+    cp LICENSE "$work/python"
+    "$work/venv/bin/python" deploy/release/notices.py "$work/python" firefly-reduce-ffi firefly-checkpoint
     FIREFLY_LIB_DIR=$libraries "${pip[@]}" wheel --no-build-isolation --no-deps --wheel-dir "$output" "$work/python"
     # The name differs if the build has left out the ffreduce backend.
     ls "$output"/firefly_cluster-*"+torch$torch-cp${python/./}"-*.whl

@@ -1,8 +1,12 @@
-"""The archive installs and removes itself, and the release refuses binaries that need a newer system."""
+"""The archive installs and removes itself, and the release refuses packages that lack notices or portability."""
 
 import importlib.util
 import os
+import re
+import runpy
+import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -12,6 +16,7 @@ SPEC = importlib.util.spec_from_file_location("portability", ROOT / "deploy/rele
 assert SPEC and SPEC.loader
 portability = importlib.util.module_from_spec(SPEC)
 SPEC.loader.exec_module(portability)
+NOTICES = ROOT / "deploy/release/notices.py"
 
 # A small stand-in for ff. `make systemd-test` installs the archive of the real one.
 PROGRAM = r"""
@@ -65,6 +70,7 @@ def test_the_archive_installs_upgrades_and_removes_only_its_own_files(tmp_path: 
     assert os.readlink(machine / "usr/sbin/mount.fs3") == "/usr/local/bin/ff"
     assert os.access(machine / "usr/local/lib/systemd/system-generators/firefly-generator", os.X_OK)
     assert (machine / "etc/systemd/system/firefly@.service").is_file()
+    assert list(portability.notice_problems(machine)) == []
 
     run(machine / "usr/local/lib/firefly/uninstall.sh", destination=machine)
     assert files(machine) == before
@@ -102,3 +108,39 @@ def test_dependencies_that_ubuntu_cannot_satisfy() -> None:
     assert list(portability.dependency_problems("adduser, libc6 (>= 2.34), libgcc-s1 (>= 4.2)\n")) == []
     problems = portability.dependency_problems("libc6 (>= 2.36), libfuse3-4")
     assert [problem.split()[2] for problem in problems] == ["libc6", "libfuse3-4:"]
+
+
+def test_notices_cover_the_linked_crates_and_their_bundled_code(tmp_path: Path) -> None:
+    def titles(crate: str) -> set[tuple[str, str]]:
+        run(sys.executable, NOTICES, tmp_path, crate)
+        text = (tmp_path / "NOTICE-THIRD-PARTY.txt").read_text()
+        return set(re.findall(r"^---- (\S+) .*: (.*) ----$", text, re.MULTILINE))
+
+    program = titles("firefly-cli")
+    assert {("zstd-sys", "zstd/LICENSE"), ("ring", "LICENSE-BoringSSL"), ("Rust", "COPYRIGHT-library")} <= program
+    assert not {"proptest", "prost-build", "serde_derive", "windows-sys", "firefly-net"} & set(dict(program))
+    library = dict(titles("firefly-reduce-ffi"))
+    assert {"libc", "torch"} <= set(library) and "raft" not in library
+
+
+def test_a_crate_without_a_licence_file_needs_a_standard_licence(tmp_path: Path) -> None:
+    licence_texts = runpy.run_path(str(NOTICES))["licence_texts"]
+    (tmp_path / "MIT.txt").write_text("(c) <year> <copyright holders>")
+    crate = {"name": "example", "manifest_path": tmp_path / "Cargo.toml", "authors": ["Ann"]}
+    assert list(licence_texts(crate | {"license": "Zlib OR MIT"}, tmp_path).values()) == ["(c) Ann"]
+    for licence in (None, "MIT-0", "Zlib AND (ISC OR MIT OR 0BSD)"):
+        with pytest.raises(SystemExit, match="no licence file"):
+            licence_texts(crate | {"license": licence}, tmp_path)
+
+
+@pytest.mark.parametrize("notices", [None, "", "==== Rust standard library ===="])
+@pytest.mark.parametrize(("name", "kind"), [("a.tar.gz", "gztar"), ("a.whl", "zip"), ("image.tar", "tar")])
+def test_a_package_without_notices_is_refused(tmp_path: Path, name: str, kind: str, notices: str | None) -> None:
+    root = tmp_path / "root"
+    root.mkdir()
+    if notices is not None:
+        (root / "NOTICE-THIRD-PARTY.txt").write_text(notices)
+    package = Path(shutil.make_archive(str(root), kind, root)).rename(tmp_path / name)
+    if kind == "tar":
+        runpy.run_path(str(ROOT / "deploy/image/build.py"))["write"](package, package.read_bytes(), "1", 0)
+    assert ("has no third-party notices" in portability.package_problems(package, tmp_path)) == (not notices)

@@ -7,9 +7,8 @@ cd "$(dirname "$0")/../.."
 
 work=$(mktemp -d)
 trap 'rm -rf --one-file-system "$work"' EXIT
-# From a copy, as in a source archive: the script must not need a Git checkout.
-cp deploy/image/build.py "$work"
-(cd "$work" && python3 build.py "$ff" firefly.tar)
+# As in a source archive: the script must not need a Git checkout.
+GIT_DIR=$work/missing python3 deploy/image/build.py "$ff" "$work/firefly.tar"
 tools=$PWD/.cache/kubernetes
 PATH=$tools/bin:$tools/debian/usr/bin:$tools/debian/usr/sbin:/usr/sbin:$PATH \
     tests/systemd/isolate.sh env PYTHONPATH=tests/systemd /usr/bin/python3 tests/kubernetes/volumes.py "$work" "$tools"
