@@ -116,6 +116,11 @@ lint-release: ## actionlint and shellcheck on the release workflow and its scrip
 	@deploy/setup.sh actionlint
 	PATH=$(CURDIR)/.cache/actionlint/bin:$$PATH; actionlint .github/workflows/*.yml; shellcheck deploy/{archive,release}/*.sh
 
+.PHONY: deny
+deny: ## Check the crates' licences and security advisories; offline: make deny ARGS=licenses
+	@deploy/setup.sh deny
+	.cache/deny/bin/cargo-deny --locked check $(ARGS)
+
 .PHONY: constraints
 constraints: torch ## Update the pinned Python packages: make constraints ARGS=--upgrade
 	deploy/setup.sh constraints

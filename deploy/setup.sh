@@ -16,6 +16,7 @@
 #   deploy/setup.sh python-3.12  that Python, in .cache                        (seconds)
 #   deploy/setup.sh old-runtime  glibc 2.34 and the libraries of GCC 11, in .cache (seconds)
 #   deploy/setup.sh actionlint  actionlint and shellcheck, in .cache           (seconds)
+#   deploy/setup.sh deny     cargo-deny, in .cache                             (seconds)
 #   deploy/setup.sh valgrind  a current valgrind, in .cache                    (seconds)
 #   deploy/setup.sh digits   pip, which fetches the digits                     (seconds)
 #   deploy/setup.sh bench    fio, iperf3, tc, Open MPI, podman                 (a minute)
@@ -121,12 +122,12 @@ find_conda() { command -v micromamba || command -v mamba || command -v conda; }
 
 # from_conda NAME PACKAGE...: installs packages from conda-forge in .cache/NAME.
 from_conda() {
-    [ ! -e ".cache/$1/complete" ] || return 0
+    [ "$(cat ".cache/$1/complete" 2>/dev/null)" != "${*:2}" ] || return 0
     conda=$(find_conda) || die "cannot fetch $2 from conda-forge: install micromamba, mamba or conda"
     say "fetching ${*:2} into .cache/$1"
     rm -rf ".cache/$1"
     "$conda" create -y -q -p "$PWD/.cache/$1" --override-channels -c conda-forge "${@:2}" >/dev/null
-    touch ".cache/$1/complete"
+    echo "${*:2}" >".cache/$1/complete"
 }
 
 # beside_venv NAME REQUIREMENTS: a Python environment in .cache/NAME. It uses the packages of .venv, torch and pip
@@ -219,6 +220,7 @@ for part in "$@"; do
             install_missing
             from_conda valgrind 'valgrind>=3.24'
             ;;
+        deny) from_conda deny "cargo-deny==$(tool_version cargo-deny)" ;;
         actionlint) from_conda actionlint actionlint shellcheck ;;
         digits)
             python3 -m pip --version >/dev/null 2>&1 || missing+=(python3-pip)
