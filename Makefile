@@ -112,7 +112,7 @@ check-tag: ## Check that a tag names this version: make check-tag TAG=v0.4.0
 		{ echo "cannot release '$${TAG:-}': Cargo.toml has version $$version, so the tag must be v$$version" >&2; exit 1; }
 
 .PHONY: lint-release
-lint-release: ## actionlint and shellcheck on the release workflow and its scripts
+lint-release: ## actionlint and shellcheck on the workflows and the release scripts
 	@deploy/setup.sh actionlint
 	PATH=$(CURDIR)/.cache/actionlint/bin:$$PATH; actionlint .github/workflows/*.yml; shellcheck deploy/{archive,release}/*.sh
 

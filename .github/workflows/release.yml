@@ -1,4 +1,4 @@
-# Builds the packages. For a tag such as v0.4.0, it also attaches them to a draft release.
+# Runs the tests and builds the packages. For a tag such as v0.4.0, it also attaches them to a draft release.
 name: Release
 
 on:
@@ -10,6 +10,9 @@ permissions:
   contents: read
 
 jobs:
+  test:
+    uses: ./.github/workflows/test.yml
+
   build:
     runs-on: ubuntu-24.04
     # Debian 12. Binaries that are built on the runner's own glibc would not start on older distributions.
@@ -35,16 +38,21 @@ jobs:
 
   publish:
     if: github.ref_type == 'tag'
-    needs: build
+    needs: [test, build]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
     steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: deploy/release/notes.sh "${GITHUB_REF_NAME#v}" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/docs" > notes.txt
       - uses: actions/download-artifact@v5
         with:
           name: packages
-      - run: sha256sum --check SHA256SUMS
-      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Firefly ${GITHUB_REF_NAME#v}" --notes "" ./*
+          path: packages
+      - run: cd packages && sha256sum --check SHA256SUMS
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Firefly ${GITHUB_REF_NAME#v}" --notes-file notes.txt packages/*
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
