@@ -109,7 +109,7 @@ def find_libraries() -> list[Path]:
     names = " and ".join(LIBRARIES.values())
     if not (ROOT / "Cargo.toml").is_file():
         sys.exit(f"firefly: a source archive does not include {names}; set FIREFLY_LIB_DIR to their directory")
-    command = ["cargo", "build", "--profile", PROFILE, *PACKAGES, "--message-format=json-render-diagnostics"]
+    command = ["cargo", "build", "--locked", "--profile", PROFILE, *PACKAGES, "--message-format=json-render-diagnostics"]
     if shutil.which("cargo") is None:
         sys.exit(f"firefly: cannot build {names}: cargo is not installed; install it, or set FIREFLY_LIB_DIR")
     built = subprocess.run(command, check=False, cwd=ROOT, stdout=subprocess.PIPE, text=True)
