@@ -49,6 +49,13 @@ def unpacked_archive(directory: Path, version: str) -> Path:
     return Path(archive.removesuffix(".tar.gz"))
 
 
+def staged_archive(directory: Path, version: str) -> Path:
+    """The files of `make install`. It skips the notices, which take seconds to generate."""
+    ff = compile_c(directory / "ff", PROGRAM, f'-DVERSION="{version}"')
+    run(ROOT / "deploy/archive/stage.sh", ff, directory / version)
+    return directory / version
+
+
 def files(root: Path) -> set[str]:
     return {f"/{path.relative_to(root)}" for path in root.rglob("*") if path.is_symlink() or path.is_file()}
 
@@ -63,8 +70,8 @@ def test_the_archive_installs_upgrades_and_removes_only_its_own_files(tmp_path: 
     (machine / "sbin").symlink_to("usr/sbin")
     before = files(machine)
 
-    for version in ("1.0.0", "2.0.0"):
-        run(unpacked_archive(tmp_path, version) / "install.sh", destination=machine)
+    for archive in (staged_archive(tmp_path, "1.0.0"), unpacked_archive(tmp_path, "2.0.0")):
+        run(archive / "install.sh", destination=machine)
     assert run(machine / "usr/local/bin/ff", "--version") == "ff 2.0.0\n"
     assert [page.name for page in (machine / "usr/local/share/man/man1").iterdir()] == ["ff-2.0.0.1"]
     assert os.readlink(machine / "usr/sbin/mount.fs3") == "/usr/local/bin/ff"
@@ -77,7 +84,7 @@ def test_the_archive_installs_upgrades_and_removes_only_its_own_files(tmp_path: 
 
 
 def test_an_archive_whose_program_does_not_start_changes_nothing(tmp_path: Path) -> None:
-    archive = unpacked_archive(tmp_path, "1.0.0")
+    archive = staged_archive(tmp_path, "1.0.0")
     (archive / "root/usr/local/bin/ff").write_text("exit 1")
     with pytest.raises(subprocess.CalledProcessError):
         run(archive / "install.sh", destination=tmp_path / "machine")
