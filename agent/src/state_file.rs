@@ -5,10 +5,11 @@
 //!
 //! A file that must change even on a full disk has spare files ([`reserve`]), which are overwritten and swapped in.
 
+use firefly_types::atomic_file::{self, Durability, Mode};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -26,7 +27,7 @@ pub(crate) fn write<T: Serialize>(path: &Path, value: &T, mode: u32) -> io::Resu
 
 /// Like [`write`], and the result survives a power cut. Not for the agent's main loop.
 pub(crate) fn write_durably<T: Serialize>(path: &Path, value: &T, mode: u32) -> io::Result<()> {
-    replace_and_sync(path, &serde_json::to_vec(value).map_err(io::Error::other)?, mode, true)
+    replace_and_sync(path, &serde_json::to_vec(value).map_err(io::Error::other)?, mode, Durability::SyncAll)
 }
 
 /// Allocates the disk space for later changes of `path`. Its readers must ignore trailing spaces.
@@ -41,11 +42,11 @@ pub(crate) fn reserve(path: &Path) -> io::Result<()> {
 
 /// Replaces the content of `path` in one step.
 pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    replace_and_sync(path, bytes, mode, false)
+    replace_and_sync(path, bytes, mode, Durability::Unsynced)
 }
 
-fn replace_and_sync(path: &Path, bytes: &[u8], mode: u32, durable: bool) -> io::Result<()> {
-    replace_with_new_file(path, bytes, mode, durable)
+fn replace_and_sync(path: &Path, bytes: &[u8], mode: u32, durability: Durability) -> io::Result<()> {
+    atomic_file::replace(path, bytes, Mode::Masked(mode), durability)
         .or_else(|error| replace_with_spare(path, bytes, mode).map_err(|_| error))
 }
 
@@ -67,20 +68,6 @@ fn replace_with_spare(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     if renameat_with(CWD, &spare, CWD, path, RenameFlags::EXCHANGE).is_err() {
         fs::rename(&spare, path)?;
         let _ = fs::rename(next, spare);
-    }
-    Ok(())
-}
-
-fn replace_with_new_file(path: &Path, bytes: &[u8], mode: u32, durable: bool) -> io::Result<()> {
-    let temporary = beside(path, ".new");
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
-    file.write_all(bytes)?;
-    if durable {
-        file.sync_all()?;
-    }
-    fs::rename(&temporary, path)?;
-    if durable && let Some(parent) = path.parent() {
-        File::open(parent)?.sync_all()?;
     }
     Ok(())
 }

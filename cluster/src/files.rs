@@ -3,9 +3,10 @@
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Global, Usage};
 use firefly_node::CONFIG_DIR;
+use firefly_types::atomic_file::{self, Durability, Mode};
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// The directory of the roles' data.
@@ -66,17 +67,8 @@ pub(crate) fn create_public_dir(dir: &Path) -> Result<()> {
 
 /// Replaces a file atomically and durably.
 pub(crate) fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
-    let write = || {
-        let temporary = path.with_added_extension("new");
-        ignore_missing(fs::remove_file(&temporary))?;
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        file.set_permissions(PermissionsExt::from_mode(mode))?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))
+    atomic_file::replace(path, text, Mode::Exact(mode), Durability::SyncAll)
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// The content of a file, or `None` if it does not exist.

@@ -4,11 +4,11 @@ use crate::address::{is_any, parse_address};
 use crate::finder::Discovery;
 use crate::redirects::redirect;
 use firefly_proto::store::Server;
+use firefly_types::atomic_file::{self, Durability, Mode};
 use firefly_types::lock;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
 
 /// The directory in which this process saves learned addresses.
@@ -137,11 +137,7 @@ fn read_line(line: &str) -> Option<(u64, String)> {
 
 pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
     // Several links of several processes may write it at once.
-    static WRITES: AtomicU64 = AtomicU64::new(0);
-    let write = WRITES.fetch_add(1, Ordering::Relaxed);
-    let new = path.with_added_extension(format!("{}-{write}.new", std::process::id()));
-    std::fs::write(&new, text)?;
-    std::fs::rename(&new, path)
+    atomic_file::replace_shared(path, text, Mode::DEFAULT, Durability::Unsynced)
 }
 
 #[cfg(test)]

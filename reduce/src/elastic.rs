@@ -5,6 +5,7 @@
 //! first cause. A trainer under `@record` overwrites it with its Python traceback.
 
 use crate::ReduceError;
+use firefly_types::atomic_file::{self, Durability, Mode};
 use serde_json::json;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -58,9 +59,7 @@ fn write(path: &Path, us: &str, error: &ReduceError, seconds: u64) -> std::io::R
             "extraInfo": { "timestamp": seconds.to_string(), "py_callstack": null, "kind": kind, "ranks": ranks },
         }
     });
-    let made = path.with_extension(format!("{}.tmp", std::process::id()));
-    std::fs::write(&made, record.to_string())?;
-    std::fs::rename(made, path)
+    atomic_file::replace_shared(path, record.to_string(), Mode::DEFAULT, Durability::Unsynced)
 }
 
 #[cfg(test)]

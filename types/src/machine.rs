@@ -3,6 +3,7 @@
 //! An image contains every file, including `/etc/machine-id`, so the hardware decides. The identity protects against
 //! mistakes. It does not authenticate a machine.
 
+use crate::atomic_file::{self, Durability, Mode};
 use crate::fuzzing::{Decoder, round_trip};
 use sha2::{Digest, Sha256};
 use std::path::Path;
@@ -101,10 +102,7 @@ impl MachineIdentity {
 
     /// Writes this identity to a file, atomically.
     pub fn save(&self, path: &Path) -> io::Result<()> {
-        let temporary = path.with_added_extension("new");
-        fs::write(&temporary, format!("{self}\n"))?;
-        fs::File::open(&temporary)?.sync_all()?;
-        fs::rename(temporary, path)
+        atomic_file::replace(path, format!("{self}\n"), Mode::DEFAULT, Durability::SyncFile)
     }
 
     /// This identity with a new takeover, which [`Self::admit`] accepts once in place of any machine.

@@ -9,6 +9,7 @@ use crate::ports::Ports;
 use anyhow::{Context as _, Result, bail};
 use firefly_store::BackupPlace;
 use firefly_types::ClusterSecret;
+use firefly_types::atomic_file::{self, Durability, Mode};
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 
@@ -105,9 +106,7 @@ impl LocalCluster {
                 fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
             let edited = edit(&text);
             if edited != text {
-                let new = path.with_extension("new");
-                fs::write(&new, edited)
-                    .and_then(|()| fs::rename(&new, &path))
+                atomic_file::replace(&path, edited, Mode::DEFAULT, Durability::Unsynced)
                     .with_context(|| format!("cannot write {}", path.display()))?;
             }
         }

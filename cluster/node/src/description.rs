@@ -8,8 +8,10 @@ use firefly_control::times::MEMBER_REFRESH_INTERVAL;
 use firefly_proto::store::ListServersRequest;
 use firefly_proto::store::directory_client::DirectoryClient;
 use firefly_types::ClusterSecret;
+use firefly_types::atomic_file::{self, Durability, Mode};
 use std::fs::{self, File};
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The file that `ff cluster` writes next to `cluster.toml`.
@@ -43,11 +45,7 @@ fn update(path: &Path, key: &str, members: &[String]) -> Result<()> {
     let dir = File::open(path.with_file_name("."))?;
     dir.try_lock()?;
     let Some(text) = with_members(&fs::read_to_string(path)?, key, members) else { return Ok(()) };
-    let temporary = path.with_added_extension("new");
-    fs::write(&temporary, text)?;
-    fs::set_permissions(&temporary, fs::metadata(path)?.permissions())?;
-    File::open(&temporary)?.sync_all()?;
-    Ok(fs::rename(temporary, path)?)
+    Ok(atomic_file::replace(path, text, Mode::Exact(fs::metadata(path)?.mode()), Durability::SyncFile)?)
 }
 
 /// `text` with the members' addresses as the value of `key`, or `None` if it has them all. Host names stay.

@@ -4,6 +4,7 @@
 use firefly_control::Link;
 use firefly_etcd::{Site, follow};
 use firefly_proto::scheduler::PolicyRequest;
+use firefly_types::atomic_file::{self, Durability, Mode};
 use firefly_types::{ClusterSecret, config};
 use fs3_mgmtd::MgmtdSettings;
 use futures::future::BoxFuture;
@@ -151,9 +152,8 @@ async fn watch_overrides(
 const IN_FORCE: &str = "in force";
 
 fn write_cache(path: &Path, text: &str) -> Result<(), String> {
-    let new = path.with_extension("new");
-    let written = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, path));
-    written.map_err(|error| format!("cannot write {}: {error}", path.display()))
+    atomic_file::replace(path, text, Mode::DEFAULT, Durability::Unsynced)
+        .map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 
 /// Makes the scheduler at `address` reload its policy.

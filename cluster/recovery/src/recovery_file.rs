@@ -5,10 +5,11 @@ use crate::schedule::{Access, absolute};
 use anyhow::{Context as _, Result, bail};
 use firefly_store::BackupPlace;
 use firefly_types::ClusterSecret;
+use firefly_types::atomic_file::{self, Durability, Mode};
 use fs3_backup::{Destination, Repository};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
-use std::io::{Read, Write};
+use std::io::Read;
 use std::path::Path;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -86,16 +87,8 @@ pub(crate) fn write(path: &Path, secret: &ClusterSecret, access: &Access) -> Res
         );
     }
     let text = toml::to_string_pretty(&Contents { cluster_secret: secret.to_hex(), access: access.clone() })?;
-    let write = || {
-        let path = std::path::absolute(path)?;
-        let dir = path.parent().unwrap_or(&path);
-        let mut file = tempfile::NamedTempFile::new_in(dir)?;
-        write!(file, "{HEADER}{text}")?;
-        file.as_file().sync_all()?;
-        file.persist(&path)?;
-        File::open(dir)?.sync_all()
-    };
-    write().with_context(|| format!("cannot write the recovery file {}", path.display()))
+    atomic_file::replace_shared(path, format!("{HEADER}{text}"), Mode::PRIVATE, Durability::SyncAll)
+        .with_context(|| format!("cannot write the recovery file {}", path.display()))
 }
 
 #[cfg(test)]

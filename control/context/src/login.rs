@@ -5,9 +5,10 @@ use crate::context::ClusterDescription;
 use anyhow::{Context as _, Result, ensure};
 use firefly_proto::scheduler::{GetCallerReply, GetCallerRequest};
 use firefly_types::ClusterSecret;
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use firefly_types::atomic_file::{self, Durability, Mode};
+use std::fs::{self, DirBuilder};
+use std::io::ErrorKind;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 /// The first line of a `cluster.toml` that a login may replace and a logout may remove.
@@ -75,15 +76,7 @@ pub async fn log_in(state: &Path, schedulers: &str, token: &str) -> Result<GetCa
 
 /// Replaces a file atomically by one that only its owner can read.
 fn replace(path: &Path, text: &str) -> Result<()> {
-    let new = path.with_extension(format!("{}.new", std::process::id()));
-    let write = || {
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&new, path)
-    };
-    write()
-        .inspect_err(|_| drop(fs::remove_file(&new)))
+    atomic_file::replace_shared(path, text, Mode::PRIVATE, Durability::SyncFile)
         .with_context(|| format!("cannot write {}", path.display()))
 }
 

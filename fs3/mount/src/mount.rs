@@ -8,6 +8,7 @@ use firefly_context::{Origin, SOURCE_PREFIX, StateDir};
 use firefly_metrics::Histogram;
 use firefly_mountinfo::MountEntry;
 use firefly_types::ByteSize;
+use firefly_types::atomic_file::{self, Durability, Mode};
 use serde::{Deserialize, Serialize};
 use std::ffi::CString;
 use std::fs;
@@ -411,9 +412,7 @@ impl Recorded {
         fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let path = dir.join(format!("{}.json", record.name));
         // Whole or not at all: another process waits for it.
-        let new = path.with_extension("new");
-        fs::write(&new, serde_json::to_vec_pretty(&record)?)
-            .and_then(|()| fs::rename(&new, &path))
+        atomic_file::replace(&path, serde_json::to_vec_pretty(&record)?, Mode::DEFAULT, Durability::Unsynced)
             .with_context(|| format!("cannot write {}", path.display()))?;
         Ok(Self(path))
     }

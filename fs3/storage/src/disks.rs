@@ -7,6 +7,7 @@ use crate::server::Server;
 use crate::{manager, scrub};
 use firefly_control::Link;
 use firefly_types::NodeId;
+use firefly_types::atomic_file::{self, Durability, Mode};
 use firefly_types::clock::unix_ns;
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -235,15 +236,10 @@ fn next_incarnation(data_dir: &Path) -> std::io::Result<u64> {
     };
     let next = unix_ns().max(last + 1);
     let text = next.to_string();
-    let temporary = data_dir.join("incarnation.new");
-    let written = std::fs::File::create(&temporary).and_then(|file| {
-        std::io::Write::write_all(&mut &file, text.as_bytes()).and_then(|()| file.sync_all())
-    });
-    match written {
-        Ok(()) => std::fs::rename(temporary, path)?,
+    match atomic_file::replace(&path, &text, Mode::DEFAULT, Durability::SyncFile) {
+        Ok(()) => {}
         // A full disk takes as many digits in the place of the old ones, in one sector.
         Err(error) if is_full(&error) && last.to_string().len() == text.len() => {
-            let _ = std::fs::remove_file(temporary);
             let file = std::fs::OpenOptions::new().write(true).open(path)?;
             file.write_all_at(text.as_bytes(), 0)?;
             file.sync_all()?;

@@ -2,11 +2,12 @@
 //! `docs/formats.md`, section "fs3 data directory", specifies both.
 
 use firefly_proto::mgmtd as pb;
+use firefly_types::atomic_file::{self, Durability, Mode};
 use firefly_types::machine::MachineIdentity;
 use firefly_types::{ClusterId, NodeId, TargetId};
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::hash::{BuildHasher, RandomState};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -164,12 +165,7 @@ pub fn is_own_entry(name: &str) -> bool {
 }
 
 fn create(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let temporary = dir.join(format!("{name}.new"));
-    let mut file = File::create(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(temporary, dir.join(name))?;
-    File::open(dir)?.sync_all()
+    atomic_file::replace(&dir.join(name), bytes, Mode::DEFAULT, Durability::SyncAll)
 }
 
 /// The topmost directory above `path` that is on the same file system.

@@ -9,6 +9,7 @@
 use crate::engine::EngineError;
 use crate::node::{Node, TargetHost};
 use firefly_proto::mgmtd as pb;
+use firefly_types::atomic_file::{self, Durability, Mode};
 use firefly_types::{Backoff, ChunkId, DataId, Generation, TargetId, lock};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -97,9 +98,9 @@ fn load(data_dir: &Path, target: TargetId, pass: u64) -> Progress {
 }
 
 fn keep(data_dir: &Path, target: TargetId, progress: &Progress) {
-    let (path, temporary) = (file(data_dir, target), data_dir.join(format!("{target}.scrub.new")));
     // Not flushed: after a power cut some chunks are checked once more.
-    let kept = std::fs::write(&temporary, progress.line()).and_then(|()| std::fs::rename(temporary, path));
+    let kept =
+        atomic_file::replace(&file(data_dir, target), progress.line(), Mode::DEFAULT, Durability::Unsynced);
     if let Err(error) = kept {
         tracing::warn!(%target, %error, "cannot save the scrub progress");
     }

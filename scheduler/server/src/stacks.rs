@@ -2,13 +2,13 @@
 
 use crate::disk_reserve::{self, Priority};
 use firefly_proto::scheduler as wire;
+use firefly_types::atomic_file::{self, Durability, Mode};
 use firefly_types::{JobId, NodeId, lock};
 use prost::Message;
 use std::collections::HashMap;
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -148,14 +148,9 @@ impl Stacks {
     /// Replaces the job's saved stacks.
     pub(crate) async fn save(&self, job: JobId, ranks: Vec<wire::RankStacks>) -> io::Result<()> {
         let (dir, path) = (self.0.dir.clone(), self.path(job));
-        let partial = path.with_extension("partial");
         let write = move || {
             disk_reserve::check(&dir, Priority::Bulk)?;
-            let mut file =
-                OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
-            let saved =
-                file.write_all(&encode(ranks, MAX_SAVED_BYTES)).and_then(|()| fs::rename(&partial, path));
-            saved.inspect_err(|_| drop(fs::remove_file(&partial)))
+            atomic_file::replace(&path, encode(ranks, MAX_SAVED_BYTES), Mode::PRIVATE, Durability::Unsynced)
         };
         tokio::task::spawn_blocking(write).await?
     }

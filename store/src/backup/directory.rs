@@ -2,10 +2,11 @@
 
 use super::files::{Entry, Files, MAX_FILE_BYTES};
 use super::mounts::require_mounted;
+use firefly_types::atomic_file::{self, Durability, Mode};
 use rustix::fs::{Advice, fadvise};
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
 pub(super) struct Directory(pub(super) PathBuf);
@@ -54,12 +55,7 @@ impl Files for Directory {
     }
 
     fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let new = self.0.join(format!("{name}.new"));
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&new, self.0.join(name))?;
-        File::open(&self.0)?.sync_all()
+        atomic_file::replace(&self.0.join(name), bytes, Mode::PRIVATE, Durability::SyncAll)
     }
 
     fn read(&self, name: &str) -> io::Result<Vec<u8>> {

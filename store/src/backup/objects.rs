@@ -121,11 +121,7 @@ impl ObjectStore {
                     create_directory(directory)?;
                 }
                 let (directory, name) = name.rsplit_once('/').unwrap_or(("", name));
-                let directory = Directory(root.join(directory));
-                // On a full disk, the partial file would keep the last free space.
-                directory.write(name, bytes).inspect_err(|_| {
-                    let _ = directory.remove(&format!("{name}{}", Self::UNFINISHED));
-                })
+                Directory(root.join(directory)).write(name, bytes)
             }
             Storage::Bucket(bucket) => bucket.write(name, bytes),
         }

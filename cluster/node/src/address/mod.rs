@@ -7,6 +7,7 @@ use crate::config::NodeConfig;
 use anyhow::{Context as _, Result, bail};
 use choice::{Facts, LastAddress};
 use firefly_control::{OWN_NAME_ADDRESS, host_of, known_addresses, set_redirect};
+use firefly_types::atomic_file::{self, Durability, Mode};
 use firefly_types::interfaces::{self, InterfaceAddress, source_towards};
 use firefly_types::machine::MachineIdentity;
 use std::collections::BTreeMap;
@@ -253,15 +254,11 @@ pub(crate) fn save(path: &Path, text: &str) {
     if std::fs::read_to_string(path).is_ok_and(|saved| saved == text) {
         return;
     }
-    let temporary = path.with_added_extension(format!("{}.new", std::process::id()));
     let write = || {
         std::fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))?;
-        std::fs::write(&temporary, text)?;
-        std::fs::File::open(&temporary)?.sync_all()?;
-        std::fs::rename(&temporary, path)
+        atomic_file::replace_shared(path, text, Mode::DEFAULT, Durability::SyncFile)
     };
     if let Err(error) = write() {
-        let _ = std::fs::remove_file(&temporary);
         tracing::warn!(%error, "cannot write {}", path.display());
     }
 }

@@ -1,5 +1,6 @@
 //! The web UI's TLS certificate, either configured or self-signed.
 
+use firefly_types::atomic_file::{self, Durability, Mode};
 use firefly_types::lock;
 use rcgen::{CertificateParams, KeyPair};
 use rustls::ServerConfig;
@@ -9,9 +10,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use sha2::{Digest, Sha256};
-use std::io::{self, Write};
+use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -78,15 +78,7 @@ fn create_self_signed(file: &Path, names: &[String]) -> io::Result<()> {
     if let Some(dir) = file.parent() {
         std::fs::create_dir_all(dir)?;
     }
-    let new = file.with_extension("new");
-    match std::fs::remove_file(&new) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut text = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-    text.write_all((made.pem() + &key.serialize_pem()).as_bytes())?;
-    text.sync_all()?;
-    std::fs::rename(new, file)
+    atomic_file::replace(file, made.pem() + &key.serialize_pem(), Mode::PRIVATE, Durability::SyncFile)
 }
 
 #[derive(Debug)]

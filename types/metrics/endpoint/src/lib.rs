@@ -6,6 +6,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use firefly_metrics::{Format, Registration, Sample, names};
+use firefly_types::atomic_file::{self, Durability, Mode};
 use serde::{Deserialize, Serialize};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -122,9 +123,7 @@ fn write_discovery_file(file: &Path, at: SocketAddr) -> Result<()> {
         std::fs::create_dir_all(dir)?;
     }
     // Replace the file atomically, because Prometheus watches the directory.
-    let new = file.with_extension("new");
-    std::fs::write(&new, serde_json::to_vec(&[target])?)?;
-    Ok(std::fs::rename(&new, file)?)
+    Ok(atomic_file::replace(file, serde_json::to_vec(&[target])?, Mode::DEFAULT, Durability::Unsynced)?)
 }
 
 /// The address in a discovery file.
