@@ -8,8 +8,8 @@
 //! * a secret never appears in `Debug` or `Display` output;
 //! * nothing in this crate reads a clock, a socket or the file system, except [`account`], [`clock`], [`config`] and
 //!   [`secret`], which load one named file, [`left`], which asks how full a disk is, [`listen`], [`interfaces`],
-//!   [`atomic_file`],
-//!   [`machine`], [`rank_status`], which reads pages of processes, and [`trace`], which keeps what they did.
+//!   [`atomic_file`], [`descriptors`], [`machine`], [`rank_status`], which reads pages of processes, and [`trace`],
+//!   which keeps what they did.
 
 pub mod account;
 pub mod atomic_file;
@@ -18,6 +18,7 @@ pub mod clock;
 pub mod config;
 pub mod costs;
 pub mod crc;
+pub mod descriptors;
 pub mod error;
 pub mod founding;
 pub mod fuzzing;

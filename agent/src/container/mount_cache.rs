@@ -5,18 +5,15 @@
 //! host, and none outlives the agent. It never touches fs3, which may hang.
 
 use crate::config::AgentConfig;
+use firefly_types::descriptors;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{major, minor};
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, recvmsg, sendmsg,
-};
+use rustix::net::{RecvFlags, SendFlags};
 use scheduler_job::steps::session_client::with_socket_path;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::fs::{self, File};
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -45,24 +42,15 @@ pub(super) struct Image {
 }
 
 fn send(stream: &UnixStream, image: &Image, root: impl AsFd) -> io::Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let (mut control, descriptors) = (SendAncillaryBuffer::new(&mut space), [root.as_fd()]);
-    control.push(SendAncillaryMessage::ScmRights(&descriptors));
-    sendmsg(stream, &[IoSlice::new(&serde_json::to_vec(image)?)], &mut control, SendFlags::NOSIGNAL)?;
-    Ok(())
+    descriptors::send(stream, &serde_json::to_vec(image)?, &[root.as_fd()], SendFlags::empty()).map(drop)
 }
 
 fn receive(stream: &UnixStream) -> io::Result<(Image, OwnedFd)> {
     stream.set_read_timeout(Some(EXCHANGE_TIMEOUT))?;
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let (mut control, mut text) = (RecvAncillaryBuffer::new(&mut space), [0; MAX_MESSAGE_BYTES]);
-    let length =
-        recvmsg(stream, &mut [IoSliceMut::new(&mut text)], &mut control, RecvFlags::CMSG_CLOEXEC)?.bytes;
-    let root = control.drain().find_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
-        _ => None,
-    });
-    Ok((serde_json::from_slice(&text[..length])?, root.ok_or(io::ErrorKind::InvalidData)?))
+    let mut text = [0; MAX_MESSAGE_BYTES];
+    let received = descriptors::receive(stream, &mut text, 1, RecvFlags::empty())?;
+    let root = received.descriptors.into_iter().next();
+    Ok((serde_json::from_slice(&text[..received.bytes])?, root.ok_or(io::ErrorKind::InvalidData)?))
 }
 
 /// Offers a mount to the agent. Returns the mount to use, whose device is valid while the descriptor is open.

@@ -4,17 +4,14 @@
 //! The helper answers each request with one packet: a number, which is negative for an error, and any opened file.
 
 use crate::sys::{self, Credentials};
+use firefly_types::descriptors;
 use rustix::fs::{Mode, OFlags, fcntl_setfl};
 use rustix::io::Errno;
-use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
-};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, socketpair};
 use scheduler_job::program::program;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -62,18 +59,13 @@ impl PathHelper {
 
     /// The next answer, if it has arrived.
     pub(super) fn poll(&self) -> Option<Answer> {
-        let (mut number, mut space) = ([0; 4], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
-        match recvmsg(&self.0, &mut [IoSliceMut::new(&mut number)], &mut control, flags) {
-            Err(Errno::AGAIN | Errno::INTR) => return None,
-            Ok(received) if received.bytes == number.len() => {}
+        let mut number = [0; 4];
+        let files = match descriptors::receive(&self.0, &mut number, 1, RecvFlags::DONTWAIT) {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EINTR)) => return None,
+            Ok(received) if received.bytes == number.len() => received.descriptors,
             _ => return Some(Err(io::Error::other("the process that opens it has exited"))),
-        }
-        let file = control.drain().find_map(|message| match message {
-            RecvAncillaryMessage::ScmRights(mut files) => files.next().map(File::from),
-            _ => None,
-        });
+        };
+        let file = files.into_iter().next().map(File::from);
         let number = i32::from_ne_bytes(number);
         let error = |_| io::Error::from_raw_os_error(number.saturating_neg());
         Some(usize::try_from(number).map(|number| (number, file)).map_err(error))
@@ -131,9 +123,5 @@ fn send(answer: Answer) -> io::Result<()> {
         Err(error) => (-error.raw_os_error().unwrap_or(libc::EINVAL), None),
     };
     let files: Vec<_> = file.iter().map(AsFd::as_fd).collect();
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    control.push(SendAncillaryMessage::ScmRights(&files));
-    sendmsg(io::stdin(), &[IoSlice::new(&number.to_ne_bytes())], &mut control, SendFlags::NOSIGNAL)?;
-    Ok(())
+    descriptors::send(io::stdin(), &number.to_ne_bytes(), &files, SendFlags::empty()).map(drop)
 }

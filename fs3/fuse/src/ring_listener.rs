@@ -8,14 +8,14 @@
 use crate::fs::Core;
 use crate::kernel::{Errno, FileHandle};
 use crate::ring::Ring;
+use firefly_types::descriptors;
 use fs3_client::{CallingThread, ClientShard, UnixSocket};
 use fs3ring::layout::{Address, Admission, Hello, Layout, Secret, Welcome, ioctls};
 use fs3ring::memory::Shared;
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
+use rustix::net::SendFlags;
 use rustix::process::Resource;
 use std::collections::HashMap;
-use std::io::{self, IoSlice};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{self, SocketAddr, UnixListener};
@@ -268,15 +268,8 @@ fn refuse(stream: &impl AsFd, errno: Errno) {
 
 /// Sends the first message, which always fits in the socket buffer.
 fn send(stream: &impl AsFd, welcome: Welcome, memory: Option<OwnedFd>) -> io::Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    let descriptors = memory.as_ref().map(|memory| [memory.as_fd()]);
-    if let Some(descriptors) = &descriptors {
-        control.push(SendAncillaryMessage::ScmRights(descriptors));
-    }
-    let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
-    rustix::net::sendmsg(stream, &[IoSlice::new(&welcome.encode())], &mut control, flags)?;
-    Ok(())
+    let memory = memory.as_ref().map(AsFd::as_fd);
+    descriptors::send(stream, &welcome.encode(), memory.as_slice(), SendFlags::DONTWAIT).map(drop)
 }
 
 #[cfg(test)]

@@ -1,11 +1,8 @@
 //! The handover protocol between the two processes (docs/formats.md).
 
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags,
-};
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use firefly_types::descriptors::{self, MAX_DESCRIPTORS, Received};
+use rustix::net::{RecvFlags, SendFlags};
+use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
@@ -19,9 +16,6 @@ pub(super) const VERSION: u32 = 1;
 
 /// Enough for several hundred thousand open files.
 pub(super) const MAX_STATE_BYTES: usize = 64 << 20;
-
-/// The kernel's limit per message.
-const MAX_DESCRIPTORS: usize = 253;
 
 const MAGIC: &[u8; 8] = b"FS3MOUNT";
 
@@ -93,39 +87,21 @@ pub(super) async fn send(
     descriptors: &[BorrowedFd<'_>],
 ) -> io::Result<()> {
     let head = [VERSION, verdict as u32, body.len() as u32].map(u32::to_le_bytes).concat();
-    let send = || {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
-            return Err(invalid("too many file descriptors for one handover message"));
-        }
-        Ok(rustix::net::sendmsg(&*stream, &[IoSlice::new(&head)], &mut control, SendFlags::NOSIGNAL)?)
-    };
+    let send = || descriptors::send(&*stream, &head, descriptors, SendFlags::empty());
     let sent = stream.async_io(Interest::WRITABLE, send).await?;
     stream.write_all(&head[sent..]).await?;
     stream.write_all(body).await
 }
 
 pub(super) async fn receive(stream: &mut UnixStream) -> io::Result<Reply> {
-    let (mut head, mut descriptors) = ([0; 12], Vec::new());
-    let receive = || {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
-        let (mut control, mut into) = (RecvAncillaryBuffer::new(&mut space), [IoSliceMut::new(&mut head)]);
-        let got = rustix::net::recvmsg(&*stream, &mut into, &mut control, RecvFlags::CMSG_CLOEXEC)?;
-        for message in control.drain() {
-            if let RecvAncillaryMessage::ScmRights(rights) = message {
-                descriptors.extend(rights);
-            }
-        }
-        // The kernel drops descriptors beyond this process's open file limit.
-        if got.flags.contains(ReturnFlags::CTRUNC) {
-            Err(invalid("cannot receive the mount's file descriptors; raise the open file limit"))
-        } else {
-            Ok(got.bytes)
-        }
-    };
-    let got = stream.async_io(Interest::READABLE, receive).await?;
-    stream.read_exact(&mut head[got..]).await?;
+    let mut head = [0; 12];
+    let receive = || descriptors::receive(&*stream, &mut head, MAX_DESCRIPTORS, RecvFlags::empty());
+    let Received { bytes, descriptors, is_truncated } = stream.async_io(Interest::READABLE, receive).await?;
+    // The kernel drops descriptors beyond this process's open file limit.
+    if is_truncated {
+        return Err(invalid("cannot receive the mount's file descriptors; raise the open file limit"));
+    }
+    stream.read_exact(&mut head[bytes..]).await?;
     let (version, length) = (number(&head, 0), number(&head, 8) as usize);
     let verdict = match number(&head, 4) {
         0 if version == VERSION => Verdict::Accepted,
