@@ -23,7 +23,7 @@ use crate::store::{Store, StoreError};
 use crate::window::Window;
 use crate::wire::Wire;
 use firefly_net::{Channel, ChannelError, ChannelListener, ChannelOptions, connect_channel};
-use firefly_types::ClusterSecret;
+use firefly_types::{ClusterSecret, bugs};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::os::linux::net::SocketAddrExt;
@@ -260,7 +260,7 @@ pub(crate) fn form(config: &Config, store: &dyn Store) -> Result<Parts, ReduceEr
             links[peer as usize] = Some((Box::new(link), true));
             segments[peer as usize] = Some(theirs.clone());
             bells.push(bell);
-            if config.liveness {
+            if !bugs::ENABLED || config.liveness {
                 watches.push(Watch { rank: peer, process: Arc::new(process) });
             }
             local_peers.push((peer, theirs));
@@ -299,7 +299,7 @@ pub(crate) fn form(config: &Config, store: &dyn Store) -> Result<Parts, ReduceEr
     wire.window = Window::of_link(gbits.unwrap_or(0.0));
     let mut engine =
         Engine::new(names, wire, arena, segment, local_peers, watches, config.heartbeat_timeout, now);
-    engine.liveness = config.liveness;
+    engine.liveness = !bugs::ENABLED || config.liveness;
     engine.scratch = Scratch::new(regions);
     Ok(Parts { engine, doorbell, timeout: config.timeout, placement, options, crowded })
 }

@@ -6,6 +6,7 @@ use crate::disk::ReadJob;
 use crate::disk_life::new_label;
 use crate::network::{Call, Caller, End, Heard, Said};
 use crate::world::{Happens, World};
+use firefly_types::bugs::Injected;
 use firefly_types::{ClusterId, ErrorKind, Incarnation, Nanos, NodeId, TargetId, WireError};
 use fs3_core::chain::PublicState;
 use fs3_core::node::{self, Closed, Member, OpenError, Table};
@@ -25,7 +26,7 @@ const ENGINE: EngineOptions = EngineOptions {
     first_log_bytes: 24 << 10,
     cache_bytes: 8 << 10,
     group_bytes: 1 << 20,
-    plant: None,
+    plant: Injected::NONE,
 };
 
 /// How long a target that gave way stays out at first.
@@ -393,8 +394,8 @@ impl World {
         }
         let (mut engine_options, mut target_options) = (ENGINE, self.target_options);
         match self.options.bug {
-            Some(crate::Bug::Engine(plant)) => engine_options.plant = Some(plant),
-            Some(crate::Bug::Target(mutation)) => target_options.mutation = Some(mutation),
+            Some(crate::Bug::Engine(plant)) => engine_options.plant = Some(plant).into(),
+            Some(crate::Bug::Target(mutation)) => target_options.mutation = Some(mutation).into(),
             _ => {}
         }
         self.epochs += 1;

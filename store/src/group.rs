@@ -8,6 +8,7 @@ use crate::members::{Introduction, MAX_MEMBERS, Members};
 use crate::retention::{Retention, acquired_index};
 use crate::view::View;
 use firefly_types::Nanos;
+use firefly_types::bugs::Injected;
 use protobuf::Message as _;
 use raft::eraftpb::{
     ConfChange, ConfChangeType, ConfChangeV2, Entry, EntryType, HardState, Message, MessageType,
@@ -121,7 +122,6 @@ const KEPT: usize = 8;
 const RETENTION_TIMEOUT: usize = 200;
 
 /// Bugs that the simulation must find.
-#[cfg(test)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum InjectedBug {
     /// The log is compacted although a member that is catching up needs it.
@@ -157,8 +157,7 @@ pub(crate) struct Group {
     snapshot_offered_at: usize,
     /// The term in which this member sent `MsgTimeoutNow`. See [`Group::end_failed_transfer`].
     transfer_term: Option<u64>,
-    #[cfg(test)]
-    pub(crate) bug: Option<InjectedBug>,
+    pub(crate) bug: Injected<InjectedBug>,
 }
 
 impl Group {
@@ -201,8 +200,7 @@ impl Group {
             retention: Retention::default(),
             snapshot_offered_at: 0,
             transfer_term: None,
-            #[cfg(test)]
-            bug: None,
+            bug: Injected::NONE,
         })
     }
 
@@ -577,9 +575,7 @@ impl Group {
         {
             self.offer(None);
         }
-        let slowest = self.slowest_responsive_member();
-        #[cfg(test)]
-        let slowest = slowest.filter(|_| self.bug != Some(InjectedBug::EarlyCompaction));
+        let slowest = self.slowest_responsive_member().filter(|_| !self.bug.is(InjectedBug::EarlyCompaction));
         // The limit does not apply during a transfer: the view keeps everything after the snapshot anyway.
         let log_bytes = if self.is_delivering() { 0 } else { self.raft.store().bytes() };
         let view = self.raft.mut_store();
@@ -627,8 +623,7 @@ impl Group {
         if let Some(message) = self.raft.raft.msgs.iter().rfind(|message| is_transfer(message)) {
             self.transfer_term = Some(message.term);
         }
-        #[cfg(test)]
-        self.transfer_term.take_if(|_| self.bug == Some(InjectedBug::LeaseAfterTransfer));
+        self.transfer_term.take_if(|_| self.bug.is(InjectedBug::LeaseAfterTransfer));
         self.end_failed_transfer();
         while self.raft.has_ready() {
             let mut ready = self.raft.ready();

@@ -171,8 +171,8 @@ impl Simulation {
             drop(machine);
             let mut pipeline = Pipeline::default();
             match self.bug {
-                Bug::InGroup(bug) => group.bug = Some(bug),
-                Bug::InPipeline(bug) => pipeline.bug = Some(bug),
+                Bug::InGroup(bug) => group.bug = Some(bug).into(),
+                Bug::InPipeline(bug) => pipeline.bug = Some(bug).into(),
                 _ => {}
             }
             Ok(Up {

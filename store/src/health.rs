@@ -2,6 +2,7 @@
 //!
 //! Raft's own messages prove little: they are small, they travel on old connections, and anybody can send them.
 
+use firefly_types::bugs::Injected;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
@@ -151,7 +152,6 @@ pub(crate) struct Decisions {
 }
 
 /// Bugs that the simulation must find.
-#[cfg(test)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HealthBug {
     /// A member's address changes although it still answers at the known one.
@@ -173,8 +173,7 @@ pub(crate) struct Health {
     outranked: u32,
     /// The round of its last attempt to hand over, and the index of the pause that follows it.
     last_handover: Option<(u64, usize)>,
-    #[cfg(test)]
-    pub(crate) bug: Option<HealthBug>,
+    pub(crate) bug: Injected<HealthBug>,
 }
 
 impl Health {
@@ -224,9 +223,7 @@ impl Health {
             }
             targets.push((*id, address.clone()));
             let peer = &self.peers[id];
-            let is_absent = peer.absences > 0;
-            #[cfg(test)]
-            let is_absent = is_absent || self.bug == Some(HealthBug::MoveWhileLive);
+            let is_absent = peer.absences > 0 || self.bug.is(HealthBug::MoveWhileLive);
             let hints = peer.hints.iter().filter(|hint| is_absent && *hint != address);
             targets.extend(hints.map(|hint| (*id, hint.clone())));
         }
@@ -302,9 +299,7 @@ impl Health {
         let peer = self.peers.get(&member.id)?;
         // If only this member's link is down, the claim comes from a copy.
         let is_seen = peer.report.is_none() && self.reports().any(sees_it);
-        let has_left = peer.absences >= MAX_MISSES && !is_seen;
-        #[cfg(test)]
-        let has_left = has_left || self.bug == Some(HealthBug::MoveWhileLive);
+        let has_left = (peer.absences >= MAX_MISSES && !is_seen) || self.bug.is(HealthBug::MoveWhileLive);
         let is_there = |report: &Report| !report.is_empty && report.problem.is_empty();
         let others = probes.iter().filter(|probe| probe.id == member.id && probe.address != member.address);
         let mut answers = others.filter(|probe| has_left && probe.report.as_ref().is_some_and(is_there));
@@ -342,9 +337,7 @@ impl Health {
             let is_usable = !matches!(report.disk, DiskState::Unknown | DiskState::Failed);
             let theirs = (self.faults(member.id, members, true), report.disk.is_bad());
             let is_better = theirs.0 <= own.0 && (own.1 || !theirs.1) && theirs != own;
-            #[cfg(test)]
-            let is_better =
-                is_better || (self.bug == Some(HealthBug::HandOverToAnybody) && own != (0, false));
+            let is_better = is_better || (self.bug.is(HealthBug::HandOverToAnybody) && own != (0, false));
             (is_usable && is_better && report.problem.is_empty()).then_some((theirs, member.lacks, member.id))
         };
         let candidates = members.iter().filter(|m| leads && m.id != self.own && m.votes && m.responds);
@@ -356,8 +349,7 @@ impl Health {
     /// Records an attempt to hand over, unless the last one is too recent. A fault that overload cannot imitate
     /// (`is_certain`) waits only for the shortest pause.
     pub(crate) fn begin_handover(&mut self, is_certain: bool) -> bool {
-        #[cfg(test)]
-        let is_certain = is_certain || self.bug == Some(HealthBug::NoBackoff);
+        let is_certain = is_certain || self.bug.is(HealthBug::NoBackoff);
         let mut next = 0;
         if let Some((round, index)) = self.last_handover {
             let (elapsed, pause) = (self.round - round, HANDOVER_PAUSE_ROUNDS[index]);

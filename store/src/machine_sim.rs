@@ -173,7 +173,7 @@ impl World {
         let mut group = Group::new(machine.id, view, state.members.clone(), state.position).unwrap();
         drop(state);
         if let Bug::InHealth(bug) = self.bug {
-            group.health.bug = Some(bug);
+            group.health.bug = Some(bug).into();
         }
         machine.open = Some(Open { group, ledger, snapshot: None });
         self.act(index, Vec::new())?;

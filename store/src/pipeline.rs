@@ -14,6 +14,7 @@ use crate::disk_work::{Done, Job};
 use crate::group::{Committed, Save, changes_members};
 use crate::log::Segments;
 use crate::machine::{Position, TreeWrite};
+use firefly_types::bugs::Injected;
 use std::collections::VecDeque;
 
 /// Saves wait while this many batches wait to be applied.
@@ -83,7 +84,6 @@ enum Checkpoint {
 }
 
 /// Bugs that the simulation must find.
-#[cfg(test)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PipelineBug {
     /// Log segments are removed while the tree is being synced.
@@ -105,8 +105,7 @@ pub(crate) struct Pipeline {
     /// From the start of a seal to the end of its tree write.
     is_tree_busy: bool,
     is_exclusive: bool,
-    #[cfg(test)]
-    pub(crate) bug: Option<PipelineBug>,
+    pub(crate) bug: Injected<PipelineBug>,
 }
 
 impl Pipeline {
@@ -213,8 +212,9 @@ impl Pipeline {
                 return done;
             }
             Finished::Sealed(write) => {
-                #[cfg(test)]
-                if let (Some(PipelineBug::EarlyTrim), Some((_, first))) = (self.bug, write.checkpoint()) {
+                if self.bug.is(PipelineBug::EarlyTrim)
+                    && let Some((_, first)) = write.checkpoint()
+                {
                     self.checkpoint = Checkpoint::Durable(first);
                 }
                 (self.is_apply_busy, self.sealed) = (false, Some(write));

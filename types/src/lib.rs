@@ -14,6 +14,7 @@
 pub mod account;
 pub mod atomic_file;
 pub mod backoff;
+pub mod bugs;
 pub mod clock;
 pub mod config;
 pub mod costs;

@@ -23,7 +23,7 @@ use firefly_proto::storage::{
     UpdateKind, UpdateReply, UpdateRequest,
 };
 use firefly_types::costs::{Cost, count};
-use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, TargetId, WireError, lock};
+use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, TargetId, WireError, bugs, lock};
 use fs3_core::coding::Coded;
 use fs3_core::layout::Layout;
 use fs3_core::target::payload_crc;
@@ -172,7 +172,7 @@ impl ChunkIo {
             spread: AtomicUsize::new(rand::random::<u16>().into()),
             call_timeout: options.call_timeout,
             update_timeout: options.update_timeout,
-            verify: options.verify_reads,
+            verify: !bugs::ENABLED || options.verify_reads,
             stats,
             tickets: Tickets::default(),
         }

@@ -101,7 +101,7 @@ impl ManagerState {
 
     pub(crate) fn has_lease_expired(&self, id: NodeId) -> bool {
         self.contacts.get(&id).is_some_and(|c| self.now.since(c.granted) > self.timing.dead_after())
-            || self.plant == Some(Plant::EvictLeased)
+            || self.plant.is(Plant::EvictLeased)
     }
 
     /// Decides which disks with faults are evicted now.

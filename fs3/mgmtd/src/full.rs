@@ -41,7 +41,7 @@ impl ManagerState {
         let since = *self.full_since.get(&target)?;
         let (_, chain) = self.owners.get(&target)?;
         let serving: Vec<TargetId> = self.chain(*chain)?.in_state(PublicState::Serving).collect();
-        if !serving.contains(&target) || self.plant == Some(Plant::KeepFull) {
+        if !serving.contains(&target) || self.plant.is(Plant::KeepFull) {
             return Some(false);
         }
         let left = status.capacity_bytes.saturating_sub(status.used_bytes);

@@ -146,7 +146,7 @@ impl ManagerState {
                         self.end_move(id, from, to, work);
                     } else if is_in && !retiring && others >= needed {
                         self.set_retiring(id, true, work);
-                        if self.plant == Some(Plant::TakeOutUnasked)
+                        if self.plant.is(Plant::TakeOutUnasked)
                             && let Some(entry) = self.chains.get_mut(&id)
                         {
                             let old = entry.chain.members.iter_mut().filter(|m| m.target == from);

@@ -110,7 +110,7 @@ impl Planner {
                 counts[level].resize(names[level].len(), 0);
                 counts[level][domains[level]] += 1;
             }
-            if state.plant == Some(Plant::ShareHosts) {
+            if state.plant.is(Plant::ShareHosts) {
                 domains = [disks.len(); 3];
             }
             let file_system = state.space(*id).and_then(|space| file_systems.get(&space.file_system_id));

@@ -95,7 +95,7 @@ impl ChainEntry {
 impl ManagerState {
     /// Serving targets that a write to the chain needs.
     pub(crate) fn write_quorum(&self, id: ChainId) -> usize {
-        match self.plant {
+        match self.plant.get() {
             Some(Plant::KeepStandbys) => usize::MAX,
             _ => self.copies(id).min(self.min_write_replicas() as usize),
         }
@@ -128,7 +128,7 @@ impl ManagerState {
         }
         let known = entry.replicas.progress.get(&target)?;
         let starts = contact.disk.as_ref().map_or(&[][..], |disk| &disk.starts);
-        if !starts.contains(&known.start) && self.plant != Some(Plant::IgnoreLineage) {
+        if !starts.contains(&known.start) && !self.plant.is(Plant::IgnoreLineage) {
             return Some(Defect::OtherDisk);
         }
         // The heartbeats of a serving target may overtake each other.
@@ -136,7 +136,7 @@ impl ManagerState {
             known.start == contact.incarnation && entry.chain.state_of(target) == Some(PublicState::Serving);
         let is_behind = age.position != 0 && age.position < known.position && !is_running;
         let is_rolled_back = is_behind || starts.contains(&known.rejected);
-        (is_rolled_back && self.plant != Some(Plant::IgnorePosition)).then_some(Defect::RolledBack)
+        (is_rolled_back && !self.plant.is(Plant::IgnorePosition)).then_some(Defect::RolledBack)
     }
 
     /// Takes the target's last report into its progress record.
@@ -237,7 +237,7 @@ impl ManagerState {
             (!is_behind, self.peers_covered(*target, &peers))
         };
         // Among equals, the first in chain order.
-        let best = marks.iter().rev().max_by_key(rank).filter(|_| self.plant != Some(Plant::IgnorePeers));
+        let best = marks.iter().rev().max_by_key(rank).filter(|_| !self.plant.is(Plant::IgnorePeers));
         let Some((_, best)) = best else { return };
         let differs = |ours: &Watermarks| !(ours.covers(best) && best.covers(ours));
         let behind: Vec<TargetId> = marks.iter().filter(|(_, ours)| differs(ours)).map(|(t, _)| *t).collect();

@@ -132,7 +132,7 @@ impl ManagerState {
         let relevant: Vec<Failure> = failures.iter().filter(is_relevant).copied().collect();
         let is_accused = Evidence::against(live.server, &relevant)
             .is_sufficient(Duration::ZERO, Duration::ZERO)
-            && self.plant != Some(Plant::ReturnUnprobed);
+            && !self.plant.is(Plant::ReturnUnprobed);
         let probes = |from: &Live, to: &Live| {
             from.log.reports.iter().any(|report| report.address == to.server.address)
         };
@@ -182,7 +182,7 @@ impl ManagerState {
     fn failures<'a>(&'a self, servers: &Servers<'a>) -> Vec<Failure<'a>> {
         let min_duration = self.timing.lease().mul_f64(FAILING_LEASES);
         let mut failures = Vec::new();
-        if self.plant == Some(Plant::IgnoreProbes) {
+        if self.plant.is(Plant::IgnoreProbes) {
             return failures;
         }
         let mut add = |from: Witness<'a>, host: &str, log: &ProbeLog| {
@@ -208,7 +208,7 @@ impl ManagerState {
         for (ClientOrigin { ip, key }, log) in self.reachability.clients.values() {
             let host = hosts.get(ip.as_str()).copied().unwrap_or(ip);
             add(key.map_or(Witness::Client(host), Witness::Key), host, log);
-            if self.plant == Some(Plant::TrustOneClient) {
+            if self.plant.is(Plant::TrustOneClient) {
                 add(Witness::Client("its double"), host, log);
             }
         }
@@ -225,7 +225,7 @@ impl ManagerState {
         if failures.is_empty() {
             return Vec::new();
         }
-        if self.plant == Some(Plant::BlameAccused) {
+        if self.plant.is(Plant::BlameAccused) {
             return failures.iter().map(|failure| Evidence::against(failure.to, &failures)).collect();
         }
         let storage =

@@ -52,7 +52,7 @@ impl ManagerState {
         let is_ready =
             |t: &TargetId| self.report(*t).local == LocalState::Online && self.defect(*t).is_none();
         let standby = self.chains.get(&id)?.replicas.standbys.iter().copied().find(is_ready);
-        standby.filter(|_| self.plant != Some(Plant::NeverTakeOver))
+        standby.filter(|_| !self.plant.is(Plant::NeverTakeOver))
     }
 
     /// The best replica that is available for a chain that is down.

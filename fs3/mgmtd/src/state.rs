@@ -18,6 +18,7 @@ use crate::sessions::{Session, Sessions};
 use crate::slowness::Slowness;
 use crate::stalls::note_stalls;
 use firefly_control::host_of;
+use firefly_types::bugs::Injected;
 use firefly_types::{
     ChainId, ClientId, ErrorKind, Incarnation, Nanos, NodeId, RoutingVersion, SessionEpoch, TargetId,
     WireError,
@@ -230,7 +231,7 @@ pub enum Plant {
 /// The manager as a value.
 #[derive(Debug)]
 pub struct ManagerState {
-    pub(crate) plant: Option<Plant>,
+    pub(crate) plant: Injected<Plant>,
     pub(crate) timing: Timing,
     pub(crate) settings: MgmtdSettings,
     pub(crate) routing_version: RoutingVersion,
@@ -374,14 +375,14 @@ impl ManagerState {
             now,
             timing,
             settings,
-            plant: None,
+            plant: Injected::NONE,
         }
     }
 
     /// Plants a bug.
     pub fn plant(&mut self, plant: Option<Plant>) {
-        self.plant = plant;
-        if plant == Some(Plant::JudgeAtOnce) {
+        self.plant = plant.into();
+        if self.plant.is(Plant::JudgeAtOnce) {
             self.settles_at = self.now;
         }
     }
@@ -736,7 +737,7 @@ impl ManagerState {
     }
 
     fn bury_the_silent(&mut self, now: Nanos, work: &mut Work) {
-        let dead_after = match self.plant {
+        let dead_after = match self.plant.get() {
             Some(Plant::ReplaceEarly) => self.timing.lease() / 2,
             _ => self.timing.dead_after(),
         };
@@ -823,7 +824,7 @@ impl ManagerState {
             let is_bound = node.role == Role::Storage && node.alive;
             !is_bound || self.contacts.get(id).is_some_and(|contact| contact.acts_on >= fence.version)
         };
-        now >= fence.until || self.nodes.iter().all(knows) || self.plant == Some(Plant::TrustFence)
+        now >= fence.until || self.nodes.iter().all(knows) || self.plant.is(Plant::TrustFence)
     }
 
     /// Silence and target reports, for the routing table.

@@ -448,7 +448,7 @@ impl Node {
             capacity_bytes: self.shared.config.capacity_bytes,
             // Changed leaves stay in memory until a checkpoint, so a small map cache must bound them too.
             cache_bytes: EngineOptions::default().cache_bytes.min(map_cache_bytes),
-            plant: bug.engine,
+            plant: bug.engine.into(),
             ..EngineOptions::default()
         };
         let (engine, recovered) = Engine::open(disk, header, options, Way::Best)?;
@@ -459,7 +459,7 @@ impl Node {
             pending = recovered.pending.len(),
             "target opened"
         );
-        let options = TargetOptions { mutation: bug.machine, ..TargetOptions::default() };
+        let options = TargetOptions { mutation: bug.machine.into(), ..TargetOptions::default() };
         let machine = Target::new(target, self.incarnation, options, recovered);
         let around: Arc<dyn Surroundings> = self.clone();
         let (host, thread) = Host::start(chain, opening, engine, machine, around)?;

@@ -13,7 +13,7 @@ pub(crate) struct Bug {
 }
 
 fn variable(name: &str) -> Option<String> {
-    if cfg!(debug_assertions) { std::env::var(name).ok() } else { None }
+    if firefly_types::bugs::ENABLED { std::env::var(name).ok() } else { None }
 }
 
 pub(crate) fn reports_position() -> bool {

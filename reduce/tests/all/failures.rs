@@ -130,6 +130,7 @@ fn a_death_is_named_in_every_collective() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "injected bugs need debug assertions")]
 fn without_the_watch_a_death_is_only_a_timeout() {
     // The control of the test above: what names the dead is the watch, not luck.
     for nodes in ["aaa", "abc"] {
@@ -564,6 +565,7 @@ fn a_silent_host_is_named_by_its_missing_heartbeats() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "injected bugs need debug assertions")]
 fn without_heartbeats_silence_is_only_a_timeout() {
     // The control of the test above: it is the heartbeats that tell, well before the operation's time.
     silence("without_heartbeats_silence_is_only_a_timeout", false);

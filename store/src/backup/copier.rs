@@ -9,6 +9,7 @@ use super::run::{Cutoff, Progress, Run};
 use super::verify::{Owner, ReadBack, first_unlisted};
 use crate::StoreError;
 use crate::members::origin_of;
+use firefly_types::bugs::Injected;
 use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::sync::atomic::Ordering;
@@ -75,7 +76,6 @@ struct Schedule {
 }
 
 /// Bugs that the simulation must find.
-#[cfg(test)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InjectedBug {
     IgnoresListing,
@@ -92,8 +92,7 @@ pub(super) struct Copier {
     /// See [`Owner::created`].
     created: u64,
     state: State,
-    #[cfg(test)]
-    pub(super) bug: Option<InjectedBug>,
+    pub(super) bug: Injected<InjectedBug>,
 }
 
 /// Valid while this member leads.
@@ -128,16 +127,7 @@ struct State {
 impl Copier {
     pub(super) fn new(source: Source, files: Box<dyn Files>, clock: Box<dyn Clock>, limits: Limits) -> Self {
         let created = if source.started_empty { clock.unix_ms() } else { 0 };
-        Self {
-            source,
-            files,
-            clock,
-            limits,
-            created,
-            state: State::default(),
-            #[cfg(test)]
-            bug: None,
-        }
+        Self { source, files, clock, limits, created, state: State::default(), bug: Injected::NONE }
     }
 
     /// Forgets all runs, because another member may have led meanwhile.
@@ -204,8 +194,7 @@ impl Copier {
     fn is_enabled(&self, job: Job, now: Duration) -> bool {
         let state = &self.state;
         match job {
-            #[cfg(test)]
-            Job::Append if self.bug == Some(InjectedBug::StopsDuringCopy) && state.next.is_some() => false,
+            Job::Append if self.bug.is(InjectedBug::StopsDuringCopy) && state.next.is_some() => false,
             Job::Append | Job::Read => state.current.is_some(),
             Job::Copy => {
                 let is_unreadable =
@@ -353,9 +342,7 @@ impl Copier {
         let failed = |error| StoreError::io(format!("writing to {location}"), error);
         self.files.prepare().map_err(failed)?;
         let (listing, owner) = (self.list_all()?, self.owner());
-        let foreign = owner.foreign_run(&listing);
-        #[cfg(test)]
-        let foreign = foreign.filter(|_| self.bug != Some(InjectedBug::IgnoresOrigin));
+        let foreign = owner.foreign_run(&listing).filter(|_| !self.bug.is(InjectedBug::IgnoresOrigin));
         if let Some(run) = foreign {
             self.set_current(None);
             self.state.moment = None;
@@ -416,9 +403,8 @@ impl Copier {
         let next = self.state.next.as_ref().map(Run::id);
         if let Some(current) = self.state.current.as_ref().map(Run::id) {
             // The next run is selected if its last upload arrived but was not acknowledged.
-            let is_selected = selected.is_some_and(|id| id == current || Some(id) == next);
-            #[cfg(test)]
-            let is_selected = is_selected || self.bug == Some(InjectedBug::IgnoresListing);
+            let is_selected = selected.is_some_and(|id| id == current || Some(id) == next)
+                || self.bug.is(InjectedBug::IgnoresListing);
             if is_selected {
                 self.confirm_listed(current, &listing, started_at);
             } else {
@@ -447,8 +433,7 @@ impl Copier {
 
     /// What is wrong with `run`, if `listing` lacks one of its files.
     fn find_unlisted(&self, run: Option<&Run>, listing: &Listing) -> Result<Option<String>, StoreError> {
-        #[cfg(test)]
-        let run = run.filter(|_| self.bug != Some(InjectedBug::IgnoresListing));
+        let run = run.filter(|_| !self.bug.is(InjectedBug::IgnoresListing));
         let Some((file, why)) = run.and_then(|run| first_unlisted(run, listing)) else { return Ok(None) };
         // The listings of some S3-compatible servers lag. A new copy would not help.
         if self.clock.monotonic() < file.at + MAX_LISTING_DELAY
@@ -466,8 +451,7 @@ impl Copier {
         };
         match read_checked(&*self.files, file.name) {
             Ok(_) => {}
-            #[cfg(test)]
-            Err(ReadError::Damaged(_)) if self.bug == Some(InjectedBug::IgnoresContents) => {}
+            Err(ReadError::Damaged(_)) if self.bug.is(InjectedBug::IgnoresContents) => {}
             Err(ReadError::Damaged(why)) => {
                 state.catalog.note_damage(file.name, why.clone());
                 self.abandon_current(why);

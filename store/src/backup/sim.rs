@@ -155,7 +155,7 @@ fn new_copier(machine: &Machine, origin: u64, world: &Handle, bug: Option<Inject
     let (data, writes) = (machine.data.clone(), machine.writes.clone());
     let source = Source { data, writes, shared: Arc::new(shared), started_empty: false };
     let mut copier = Copier::new(source, Box::new(world.clone()), Box::new(world.clone()), LIMITS);
-    copier.bug = bug;
+    copier.bug = bug.into();
     copier
 }
 

@@ -3,6 +3,7 @@
 use super::intervals::{Intervals, Tag};
 use super::{Family, File, MAX_LOCKS, Mode, Owner, Range, Ranges};
 use firefly_types::ClientId;
+use firefly_types::bugs::Injected;
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// The id of a blocked request. Later requests have larger ids.
@@ -102,12 +103,10 @@ pub struct Table {
     last_ticket: u64,
     unblocked: Vec<(Ticket, Verdict)>,
     /// Negative control: the model test must detect it.
-    #[cfg(test)]
-    pub(super) injected_bug: Option<InjectedBug>,
+    pub(super) injected_bug: Injected<InjectedBug>,
 }
 
 /// Bugs that the tests must detect.
-#[cfg(test)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum InjectedBug {
     /// A request bypasses all blocked requests.
@@ -187,8 +186,7 @@ impl Table {
     /// Cancels a blocked request. False: it was not blocked.
     pub fn cancel(&mut self, ticket: Ticket) -> bool {
         let Some(waiter) = self.leave_queue(ticket) else { return false };
-        #[cfg(test)]
-        if self.injected_bug == Some(InjectedBug::NoWakeOnCancel) {
+        if self.injected_bug.is(InjectedBug::NoWakeOnCancel) {
             return true;
         }
         self.wake(waiter.spec.file, waiter.spec.range);
@@ -265,8 +263,7 @@ impl Table {
 
     /// Whether an earlier blocked request conflicts with this one.
     fn is_queued_behind(&self, spec: &LockSpec, mine: Option<Ticket>) -> bool {
-        #[cfg(test)]
-        if self.injected_bug == Some(InjectedBug::IgnoresQueue) {
+        if self.injected_bug.is(InjectedBug::IgnoresQueue) {
             return false;
         }
         let Some(locks) = self.files.get(&spec.file) else { return false };
@@ -286,8 +283,7 @@ impl Table {
         let mut seen = HashSet::new();
         let mut to_follow = vec![*spec];
         while let Some(next) = to_follow.pop() {
-            #[cfg(test)]
-            if self.injected_bug == Some(InjectedBug::MissesLongCycles) && seen.len() > 1 {
+            if self.injected_bug.is(InjectedBug::MissesLongCycles) && seen.len() > 1 {
                 return false;
             }
             let Some(locks) = self.files.get(&next.file) else { continue };

@@ -125,7 +125,7 @@ impl Model {
 fn first_difference(seed: u64, injected_bug: Option<InjectedBug>) -> Option<String> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut table = Table::default();
-    table.injected_bug = injected_bug;
+    table.injected_bug = injected_bug.into();
     let mut model = Model::default();
     let mut tickets: BTreeMap<Ticket, usize> = BTreeMap::new();
     let owners: Vec<Owner> = (1..=2).flat_map(|client| (1..=3).map(move |n| owner(client, n))).collect();
@@ -257,7 +257,7 @@ fn the_model_finds_injected_bugs() {
 /// The number of overlapping readers that are served before a blocked writer.
 fn readers_before_writer(injected_bug: Option<InjectedBug>) -> Option<u64> {
     let mut table = Table::default();
-    table.injected_bug = injected_bug;
+    table.injected_bug = injected_bug.into();
     let reader = |n| spec(whole(1), owner(1, n), 0, LAST_BYTE, Mode::Shared);
     assert_eq!(table.lock(reader(1), true), Verdict::Granted);
     let Verdict::Blocked(writer) =

@@ -56,7 +56,7 @@ impl<B: Clone> Target<B> {
         let recorded = self.recorded(asker)?;
         // It may have been committed while this target was alone. Then it is on one disk until its chunk is copied.
         let is_replicated = self.chain.as_ref().is_none_or(ChainView::has_quorum)
-            || self.options.mutation == Some(Mutation::AcknowledgeUncopied)
+            || self.options.mutation.is(Mutation::AcknowledgeUncopied)
             || self.fill.as_mut().is_some_and(|fill| fill.expedite(chunk));
         Some(recorded.and_then(|answer| match is_replicated {
             true => Ok(answer),

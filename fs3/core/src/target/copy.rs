@@ -327,7 +327,7 @@ impl<B: Clone> Target<B> {
     /// Removes what lies between the chunks of a page, and has not come since the filling began.
     fn forget_unnamed(&mut self, page: &ComparePage) {
         let Some(filling) = &self.filling else { return };
-        if self.options.mutation == Some(Mutation::KeepRemoved) {
+        if self.options.mutation.is(Mutation::KeepRemoved) {
             return;
         }
         let from = page.after.map_or(Bound::Unbounded, Bound::Excluded);
@@ -368,7 +368,7 @@ impl<B: Clone> Target<B> {
             let refusal = error(ErrorKind::Stale, "a resyncing target accepts only whole chunks");
             return self.reply(reply, Err(refusal));
         }
-        let is_ordered = self.options.mutation != Some(Mutation::FillUnordered);
+        let is_ordered = !self.options.mutation.is(Mutation::FillUnordered);
         // What was here before says nothing about the order of what comes.
         let is_first = self.filling.as_mut().is_some_and(|f| f.seen.insert(chunk));
         if self.active.get(&chunk).and_then(|a| a.pending.as_ref()).is_some_and(Pending::is_left_over) {

@@ -18,7 +18,7 @@ impl<B: Clone> Target<B> {
         if pending.at_once {
             return;
         }
-        if predecessor.is_none() || mutation == Some(Mutation::OmitToken) {
+        if predecessor.is_none() || mutation.is(Mutation::OmitToken) {
             pending.prefix = pending.written;
         }
         if let (Some(above), Some(own)) = (pending.prefix, pending.written)
@@ -67,7 +67,7 @@ impl<B: Clone> Target<B> {
         }
         let below = successor == Successor::None
             || pending.down.is_some()
-            || (mutation == Some(Mutation::CommitBeforeSuccessor) && predecessor.is_none());
+            || (mutation.is(Mutation::CommitBeforeSuccessor) && predecessor.is_none());
         if prefix_durable && below {
             self.commit(chunk);
         }

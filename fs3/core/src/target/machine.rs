@@ -198,7 +198,7 @@ impl<B: Clone> Target<B> {
             return Ok(ReadGrant { meta, dirty: false });
         };
         // The engine commits such a write by itself, so it may be ahead of `committed` already.
-        if pending.at_once && self.options.mutation != Some(Mutation::ServeDuringResyncWrite) {
+        if pending.at_once && !self.options.mutation.is(Mutation::ServeDuringResyncWrite) {
             return Err(error(
                 ErrorKind::Unavailable,
                 format!("chunk {chunk}: a resync write is in flight; retry"),
@@ -211,9 +211,9 @@ impl<B: Clone> Target<B> {
         // one knowing yet.
         let filled = pending.passed
             && matches!(successor, Successor::Syncing(_))
-            && self.options.mutation != Some(Mutation::ServeHandedOver);
+            && !self.options.mutation.is(Mutation::ServeHandedOver);
         let unsettled = pending.may_be_committed || filled;
-        if unsettled && self.options.mutation != Some(Mutation::ServeUnresolved) {
+        if unsettled && !self.options.mutation.is(Mutation::ServeUnresolved) {
             return Err(error(
                 ErrorKind::Unavailable,
                 format!(
@@ -246,11 +246,11 @@ impl<B: Clone> Target<B> {
             ));
         };
         let (client, epoch) = (context.client, context.session_epoch);
-        if self.ended.contains(client, epoch) && self.options.mutation != Some(Mutation::AdmitEndedSessions) {
+        if self.ended.contains(client, epoch) && !self.options.mutation.is(Mutation::AdmitEndedSessions) {
             let message = format!("session {epoch} of client {client} has ended: open a new session");
             return Err(error(ErrorKind::Stale, message));
         }
-        if self.options.mutation != Some(Mutation::AdmitOldSessions) {
+        if !self.options.mutation.is(Mutation::AdmitOldSessions) {
             self.records.admit(context)?;
         }
         Ok(successor)
@@ -261,7 +261,7 @@ impl<B: Clone> Target<B> {
         if let Some(reason) = &self.offline {
             return Err(error(ErrorKind::Unavailable, format!("target {} is offline: {reason}", self.id)));
         }
-        if self.now >= self.lease_until && self.options.mutation != Some(Mutation::IgnoreLease) {
+        if self.now >= self.lease_until && !self.options.mutation.is(Mutation::IgnoreLease) {
             return Err(error(
                 ErrorKind::Unavailable,
                 format!("target {} has no lease from the manager; retry, or use another replica", self.id),
@@ -488,7 +488,7 @@ impl<B: Clone> Target<B> {
     /// remove what has been written since the answer.
     fn without_trace(&self, update: &Update<B>) -> Option<Answer> {
         let absent = !self.committed.contains_key(&update.chunk);
-        let forgets = self.options.mutation == Some(Mutation::AnswerUnrecorded);
+        let forgets = self.options.mutation.is(Mutation::AnswerUnrecorded);
         let unrecorded = update.context.request().is_none() || forgets;
         (absent && unrecorded && matches!(update.kind, Kind::Remove | Kind::Punch))
             .then(|| Answer::Updated(Meta::default()))
@@ -535,7 +535,7 @@ impl<B: Clone> Target<B> {
     }
 
     pub(super) fn write(&mut self, id: u64, base: u64, version: u64, mut update: Update<B>, commit: bool) {
-        if self.options.mutation == Some(Mutation::VolatileRecords) {
+        if self.options.mutation.is(Mutation::VolatileRecords) {
             update.context = Context::default();
         }
         self.actions.push(Action::Write { id, base, version, update, commit });
@@ -572,7 +572,7 @@ impl<B: Clone> Target<B> {
         for reply in pending.upstream {
             self.reply(reply, Ok(Answer::Updated(meta)));
         }
-        let reached = pending.down.is_some() || self.options.mutation == Some(Mutation::FillOmitsPending);
+        let reached = pending.down.is_some() || self.options.mutation.is(Mutation::FillOmitsPending);
         self.settled_for_fill(chunk, reached);
         self.after_pending(chunk);
     }
@@ -692,7 +692,7 @@ impl<B: Clone> Target<B> {
         if let Role::Serving { successor: Successor::Syncing(to), .. } = role {
             // What is pending is copied: it may turn out to be committed without passing through
             // here again (a copy that was still being written, an answer from the predecessor).
-            let counts = self.options.mutation != Some(Mutation::FillOmitsPending);
+            let counts = !self.options.mutation.is(Mutation::FillOmitsPending);
             let pending = self.active.iter().filter(|(_, a)| a.pending.is_some() && counts);
             self.fill = Some(Fill::new(to, pending.map(|(chunk, _)| *chunk)));
         }
@@ -706,7 +706,7 @@ impl<B: Clone> Target<B> {
 
     /// Whether a forward speaks of a time before the chunk's removal.
     pub(super) fn is_before_removal(&self, forward: &Forward<B>) -> bool {
-        let forgets = self.options.mutation == Some(Mutation::ForgetRemovals);
+        let forgets = self.options.mutation.is(Mutation::ForgetRemovals);
         self.removed.get(&forward.update.chunk).filter(|_| !forgets).is_some_and(|(removed, _)| match removed
         {
             Removed::At(version) => forward.version <= *version,

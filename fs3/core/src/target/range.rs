@@ -38,7 +38,7 @@ impl<B: Clone> Target<B> {
         }
         let leaves_record = context.request().is_some()
             && context.channel != 0
-            && self.options.mutation != Some(Mutation::RemoveUnrecorded);
+            && !self.options.mutation.is(Mutation::RemoveUnrecorded);
         if leaves_record {
             if let Some(known) = self.removed_before(&context, from) {
                 return self.reply(reply, known);

@@ -2,6 +2,7 @@
 
 use super::records::SESSION_EPOCH_FOR;
 use super::types::*;
+use firefly_types::bugs::Injected;
 use firefly_types::{ChainVersion, Nanos, TargetId, WireError};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -74,7 +75,7 @@ pub struct TargetOptions {
     /// request.
     pub sessions: Duration,
     /// For the simulator's negative controls.
-    pub mutation: Option<Mutation>,
+    pub mutation: Injected<Mutation>,
 }
 
 impl Default for TargetOptions {
@@ -90,7 +91,7 @@ impl Default for TargetOptions {
             range: 64,
             tick: Duration::from_millis(25),
             sessions: 12 * SESSION_EPOCH_FOR,
-            mutation: None,
+            mutation: Injected::NONE,
         }
     }
 }

@@ -283,13 +283,13 @@ fn an_update_is_not_acknowledged_on_fewer_replicas_than_writes_need() {
 
 #[test]
 fn a_write_that_was_committed_alone_is_not_acknowledged_before_the_new_replica_has_its_chunk() {
-    let retry_during_resync = |mutation| {
+    let retry_during_resync = |mutation: Option<Mutation>| {
         let view = |version, serving: &[u32], syncing| ChainView {
             write_during_resync: true,
             ..view(version, serving, syncing, 2)
         };
         let mut head = target(1, view(1, &[1, 2], None));
-        head.options.mutation = mutation;
+        head.options.mutation = mutation.into();
         let asked = ask(&mut head, 1, write(1));
         written(&mut head, &asked);
         head.step(Event::Chain(view(2, &[1], None)), NOW);

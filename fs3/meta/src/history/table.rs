@@ -10,7 +10,7 @@ use crate::ids::{read_counter, write_counter};
 use crate::schema::keys::{self, Versioned};
 use crate::schema::{DentryRecord, HistoryRecord, Kind, SnapshotRecord};
 use firefly_store::Txn;
-use firefly_types::{InodeId, lock};
+use firefly_types::{InodeId, bugs, lock};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -47,7 +47,7 @@ pub(crate) struct TableCache {
 
 impl TableCache {
     pub(crate) fn is_disabled(&self, guard: SnapshotGuard) -> bool {
-        self.disabled_guard.get() == Some(&guard)
+        bugs::ENABLED && self.disabled_guard.get() == Some(&guard)
     }
 
     /// The table as `tx` sees it. The transaction will conflict with a change of it.

@@ -15,6 +15,7 @@ use crate::ops::reclaim;
 use crate::schema::keys;
 use crate::txn::Transactor;
 use firefly_proto::meta::{DiscardReply, ListDataReply};
+use firefly_types::bugs;
 use fs3_core::format;
 use fs3_core::shares::Data;
 use std::sync::Arc;
@@ -61,7 +62,7 @@ impl Orphans {
     }
 
     fn is_orphan(&self, op: &mut Op<'_>, census: &Census, data: Data) -> Result<bool, MetaError> {
-        if !self.checks_orphans.load(Ordering::Relaxed) {
+        if bugs::ENABLED && !self.checks_orphans.load(Ordering::Relaxed) {
             return Ok(true);
         }
         // After a rollback, truncation would ignore the seal and could reach this generation.

@@ -25,7 +25,7 @@ use crate::snapshots::barrier::Barrier;
 use crate::txn::{Effects, Frame};
 use firefly_proto::meta as wire;
 use firefly_store::{Txn, transact};
-use firefly_types::{DataId, InodeId};
+use firefly_types::{DataId, InodeId, bugs};
 use fs3_core::format;
 use prost::Message;
 use std::sync::Arc;
@@ -387,7 +387,11 @@ impl Meta {
     /// Fences old epochs, and returns the recorded reply if the request is a duplicate.
     fn admit(&self, tx: &mut Txn, number: u16, caller: &Caller) -> Result<Option<LaneReply>, MetaError> {
         gate::pass(tx, caller, true)?;
-        if self.dedupe.load(Ordering::Relaxed) { gate::lane(tx, caller, number) } else { Ok(None) }
+        if !bugs::ENABLED || self.dedupe.load(Ordering::Relaxed) {
+            gate::lane(tx, caller, number)
+        } else {
+            Ok(None)
+        }
     }
 }
 

@@ -221,7 +221,7 @@ impl<B: Payload> Writer<B> {
             changed.extend(state.alloc.take_dirty());
         }
         let mut places = Places(taken);
-        let leak = core.options.plant == Some(Plant::LeakLeaving);
+        let leak = core.options.plant.is(Plant::LeakLeaving);
         let mut images: Vec<(u32, Vec<u8>)> = changed.iter().map(|p| (*p, state.alloc.page(*p))).collect();
         for extent in leaving.iter().filter(|_| !leak) {
             for block in extent.start..extent.start + extent.count {
@@ -259,7 +259,7 @@ impl<B: Payload> Writer<B> {
             root: root_ptr,
             root_bytes: root_len as u64,
         };
-        if core.options.plant == Some(Plant::ForgetLogEarly) {
+        if core.options.plant.is(Plant::ForgetLogEarly) {
             (self.log.head, self.log.head_sequence) = (superblock.log_offset, superblock.log_sequence);
         }
         pages.sort();
@@ -297,7 +297,7 @@ impl<B: Payload> Writer<B> {
                 return false;
             }
             let next = match checkpoint.step {
-                Step::Pages if core.options.plant == Some(Plant::SuperblockFirst) => Step::Superblock,
+                Step::Pages if core.options.plant.is(Plant::SuperblockFirst) => Step::Superblock,
                 Step::Pages => Step::PagesFlush,
                 Step::PagesFlush => Step::Superblock,
                 Step::Superblock => Step::SuperblockFlush,

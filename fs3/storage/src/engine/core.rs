@@ -11,6 +11,7 @@ use super::read::ReadPlan;
 use super::state::State;
 use super::writer::Writer;
 use super::{BLOCK_BYTES, Extent};
+use firefly_types::bugs::Injected;
 use firefly_types::{ChunkId, ErrorKind, lock};
 use fs3_core::target::{RecordPage, Update, WriteError};
 use std::collections::VecDeque;
@@ -155,7 +156,7 @@ pub struct EngineOptions {
     /// Payload that one group takes at most: bounds the latency that its flush adds.
     pub group_bytes: usize,
     /// For negative controls.
-    pub plant: Option<Plant>,
+    pub plant: Injected<Plant>,
 }
 
 impl Default for EngineOptions {
@@ -167,7 +168,7 @@ impl Default for EngineOptions {
             first_log_bytes: 4 << 20,
             cache_bytes: 64 << 20,
             group_bytes: 32 << 20,
-            plant: None,
+            plant: Injected::NONE,
         }
     }
 }
@@ -313,7 +314,7 @@ impl<B: Payload> Core<B> {
     }
 
     fn queue_record(&self, shared: &mut Shared<B>, record: LogRecord, mut freed: Vec<Extent>) {
-        if self.options.plant == Some(Plant::ReuseUnrecorded) {
+        if self.options.plant.is(Plant::ReuseUnrecorded) {
             shared.state.alloc.retire(std::mem::take(&mut freed));
         }
         shared.queue.push_back(Op::Record(record, freed));
@@ -403,7 +404,7 @@ impl<B: Payload> Core<B> {
 
     /// Whether blocks vouch for themselves: a planted bug.
     pub(super) fn believes(&self) -> bool {
-        self.options.plant == Some(Plant::ChecksumBesideBlock)
+        self.options.plant.is(Plant::ChecksumBesideBlock)
     }
 
     /// Small requests of groups use this memory.

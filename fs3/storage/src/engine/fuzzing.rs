@@ -6,6 +6,7 @@ use super::index::decode_page;
 use super::leaf::Leaf;
 use super::log::Log;
 use super::{BLOCK_BYTES, Core, EngineOptions, Header, LogRecord, MemDisk, Superblock};
+use firefly_types::bugs::Injected;
 use firefly_types::fuzzing::{Decoder, round_trip};
 use firefly_types::{ClusterId, TargetId};
 use std::sync::LazyLock;
@@ -19,7 +20,7 @@ const OPTIONS: EngineOptions = EngineOptions {
     first_log_bytes: 24 << 10,
     cache_bytes: 16 << 10,
     group_bytes: 1 << 20,
-    plant: None,
+    plant: Injected::NONE,
 };
 
 /// The decoders of single structures.

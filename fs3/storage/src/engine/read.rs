@@ -15,6 +15,7 @@ use super::index::{LeafRef, Map, leaves_of};
 use super::leaf::{BlockPtr, LEAF_BLOCKS, Leaf};
 use super::plan::{is_intact, plain_crc};
 use super::state::LeafAt;
+use firefly_types::bugs::Injected;
 use firefly_types::crc::remove_zeros;
 use firefly_types::{ChunkId, lock};
 use fs3_core::target::{Digest, Meta, payload_crc};
@@ -43,7 +44,7 @@ pub struct ReadPlan {
 /// The engine's lock, held to plan several reads.
 pub(crate) struct Planner<'a, B> {
     shared: MutexGuard<'a, Shared<B>>,
-    plant: Option<Plant>,
+    plant: Injected<Plant>,
     believe: bool,
 }
 
@@ -75,13 +76,13 @@ impl<B> Planner<'_, B> {
             }
             meta
         };
-        let trusts_hints = self.plant == Some(Plant::WrongHints);
+        let trusts_hints = self.plant.is(Plant::WrongHints);
         for (_, leaf) in leaves.iter_mut().filter(|_| trusts_hints) {
             if let LeafAt::Page(reference) = leaf {
                 reference.hint.block += 1;
             }
         }
-        let epoch = match self.plant {
+        let epoch = match self.plant.get() {
             Some(Plant::ReuseUnderReads) => Arc::new(ReadEpoch),
             _ => state.alloc.epoch(),
         };

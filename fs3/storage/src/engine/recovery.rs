@@ -36,6 +36,7 @@ use super::space::bytes_of;
 use super::state::{LeafAt, Next, State, leaves_touched};
 use super::writer::Writer;
 use super::{BLOCK_BYTES, Extent};
+use firefly_types::bugs::Injected;
 use firefly_types::{ChunkId, lock};
 use fs3_core::target::Recovered;
 use std::collections::BTreeMap;
@@ -208,7 +209,7 @@ fn volume_blocks<D: Disk + ?Sized>(disk: &D) -> Result<u32, EngineError> {
 struct Replay<'a, D: ?Sized> {
     disk: &'a D,
     state: State,
-    plant: Option<Plant>,
+    plant: Injected<Plant>,
 }
 
 impl<'a, D: Disk + ?Sized> Replay<'a, D> {
@@ -317,7 +318,7 @@ impl<'a, D: Disk + ?Sized> Replay<'a, D> {
         for (i, part) in ring.chunks_mut(STEP).enumerate() {
             self.disk.read(log.offset((i * STEP) as u64), part)?;
         }
-        let ignore = self.plant == Some(Plant::IgnoreLaterFrames);
+        let ignore = self.plant.is(Plant::IgnoreLaterFrames);
         let frames = read_frames(&ring, log, seed, ignore)?;
         (log.tail, log.sequence) = (frames.tail, log.head_sequence + frames.found.len() as u64);
         let count = frames.found.len();
@@ -325,7 +326,7 @@ impl<'a, D: Disk + ?Sized> Replay<'a, D> {
         for (number, (offset, body)) in frames.found.into_iter().enumerate() {
             let records = LogRecord::decode_all(&body)?;
             let is_last = number + 1 == count;
-            if is_last && self.plant != Some(Plant::BelieveTail) && !self.is_data_there(&records) {
+            if is_last && !self.plant.is(Plant::BelieveTail) && !self.is_data_there(&records) {
                 // Never acknowledged. Its place is taken by the frame that closes the log.
                 (log.tail, log.sequence) = (offset, log.sequence - 1);
                 break;

@@ -11,6 +11,7 @@ mod real;
 mod space;
 
 use super::*;
+use firefly_types::bugs::Injected;
 use firefly_types::{
     AttemptEpoch, ChunkId, ClientId, ClusterId, DataId, Generation, JobId, SessionEpoch, TargetId,
 };
@@ -30,7 +31,7 @@ const SMALL: EngineOptions = EngineOptions {
     first_log_bytes: 24 << 10,
     cache_bytes: 16 << 10,
     group_bytes: 1 << 20,
-    plant: None,
+    plant: Injected::NONE,
 };
 
 fn chunk(index: u32) -> ChunkId {

@@ -228,7 +228,7 @@ impl<B: Payload> Writer<B> {
                 Step::Shrinking => self.step = Step::Idle,
                 Step::Writing => {
                     self.step = Step::Flushing;
-                    if core.options.plant != Some(Plant::SkipSync) {
+                    if !core.options.plant.is(Plant::SkipSync) {
                         self.ask(IoKind::Sync, Waits::Group);
                     }
                 }
@@ -616,12 +616,12 @@ impl<B: Payload> Writer<B> {
                 }
                 Item::Mark => Vec::new(),
             };
-            if core.options.plant == Some(Plant::ReuseUnderReads) {
+            if core.options.plant.is(Plant::ReuseUnderReads) {
                 state.alloc.give_back(&freed);
             } else {
                 state.alloc.retire(freed);
             }
-            if core.options.plant == Some(Plant::ReusePages) {
+            if core.options.plant.is(Plant::ReusePages) {
                 let pages = std::mem::take(&mut state.later);
                 state.alloc.retire(pages);
             }

@@ -99,7 +99,7 @@ fn without_its_record_a_late_duplicate_removes_newer_data() {
     for (event, bug) in [(one, Mutation::AnswerUnrecorded), (range, Mutation::RemoveUnrecorded)] {
         for (mutation, left) in [(None, 1), (Some(bug), 0)] {
             let mut chain = two();
-            chain.iter_mut().for_each(|target| target.options.mutation = mutation);
+            chain.iter_mut().for_each(|target| target.options.mutation = mutation.into());
             run_chain(&mut chain, event.clone());
             let update = Update { context: context(2), ..write(1) };
             run_chain(&mut chain, Event::Update { reply: 2, chain_version, update });

@@ -7,7 +7,7 @@ use super::*;
 fn found_by_crashes(plant: Plant) -> Option<(u64, String)> {
     (0..600).find_map(|seed| {
         let mut run = Run::new(seed);
-        run.options.plant = Some(plant);
+        run.options.plant = Some(plant).into();
         // What panics has found something too: two owners of a block, for instance.
         let result = std::panic::catch_unwind(|| run.go());
         match result {
@@ -39,7 +39,7 @@ fn every_planted_bug_is_found() {
 
 #[test]
 fn a_checksum_beside_the_block_is_found() {
-    let options = EngineOptions { plant: Some(Plant::ChecksumBesideBlock), ..SMALL };
+    let options = EngineOptions { plant: Some(Plant::ChecksumBesideBlock).into(), ..SMALL };
     for fault in [WriteFault::Lost, WriteFault::Misdirected(8192)] {
         let found = (0..150).find_map(|seed| with_fault(seed, options, fault).err());
         println!("{fault:?}: {}", found.expect("a lost write passes for a good one"));
@@ -48,7 +48,7 @@ fn a_checksum_beside_the_block_is_found() {
 
 #[test]
 fn reuse_under_a_read_is_found() {
-    let options = EngineOptions { plant: Some(Plant::ReuseUnderReads), ..SMALL };
+    let options = EngineOptions { plant: Some(Plant::ReuseUnderReads).into(), ..SMALL };
     let why = readers_keep_their_version(options).unwrap_err();
     println!("{why}");
 }
@@ -56,8 +56,9 @@ fn reuse_under_a_read_is_found() {
 #[test]
 fn a_frame_that_is_ignored_with_later_ones_behind_it_is_found() {
     // The disk loses one write; the log must not end there as if nothing had followed.
-    let lost_frames = |plant| {
-        let options = EngineOptions { plant, log_bytes: 1 << 20, first_log_bytes: 1 << 20, ..SMALL };
+    let lost_frames = |plant: Option<Plant>| {
+        let options =
+            EngineOptions { plant: plant.into(), log_bytes: 1 << 20, first_log_bytes: 1 << 20, ..SMALL };
         let disk = MemDisk::default();
         let (engine, _) = open(&disk, options);
         for version in 0..6 {
