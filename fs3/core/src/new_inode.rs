@@ -2,8 +2,12 @@
 
 /// Set-group-id.
 pub const S_ISGID: u32 = 0o2000;
+/// The sticky bit.
+pub const S_ISVTX: u32 = 0o1000;
 /// Group may execute.
 pub const S_IXGRP: u32 = 0o010;
+/// All twelve bits of a mode.
+pub const MODE_BITS: u32 = 0o7777;
 
 /// The user who creates the inode.
 #[derive(Clone, Copy, Debug)]

@@ -4,17 +4,13 @@ use crate::error::MetaError;
 use crate::schema::{InodeRecord, Kind};
 use firefly_types::key::{KeyGrant, KeyUsers, NOBODY, VerifiedKey};
 use fs3_core::acl::Subject;
-pub(crate) use fs3_core::new_inode::S_ISGID;
 use fs3_core::new_inode::{Creator, S_IXGRP, group_and_mode};
+pub(crate) use fs3_core::new_inode::{MODE_BITS, S_ISGID, S_ISVTX};
 use std::borrow::Cow;
 use std::sync::Arc;
 
 /// Set-user-id.
 pub(crate) const S_ISUID: u32 = 0o4000;
-/// Sticky.
-pub(crate) const S_ISVTX: u32 = 0o1000;
-/// All twelve bits.
-pub(crate) const MODE_BITS: u32 = 0o7777;
 
 /// A right that mode bits grant, as the bit of its triple.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -12,6 +12,7 @@ use firefly_types::{ErrorKind, lock};
 use fs3_client::{
     Durability, File, FsError, Inode, InodeKind, NewNode, OpenMode, SetAttr, SetTime, symlink_target,
 };
+use fs3_core::new_inode::S_ISVTX;
 use rustic_core::repofile::{Node, NodeType};
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
@@ -19,7 +20,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 /// Until it has its attributes, an entry is private and has the sticky bit. A resumed restore recognises it by that.
-const STICKY_BIT: u32 = 0o1000;
 const UNFINISHED_FILE: u32 = 0o1600;
 const UNFINISHED_DIRECTORY: u32 = 0o1700;
 /// A larger file gets its name only when it is complete. That costs two more requests.
@@ -252,7 +252,7 @@ impl Writer<'_> {
     /// the backup lacks.
     fn is_interrupted(&self, inode: &Inode, node: &Node) -> Result<bool> {
         // An ACL replaces the other bits of the mode.
-        let lacks_attributes = inode.mode & STICKY_BIT != 0;
+        let lacks_attributes = inode.mode & S_ISVTX != 0;
         let lacks_data = inode.length < node.meta.size && inode.mtime == Some(node::to_time(node.meta.mtime));
         let is_small_file =
             node.is_file() && inode.kind() == InodeKind::File && node.meta.size <= MAX_DIRECT_BYTES;

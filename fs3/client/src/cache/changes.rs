@@ -13,6 +13,7 @@ use crate::{Credentials, clock};
 use firefly_proto::meta::{Inode, InodeKind, Time};
 use firefly_types::{Nanos, lock};
 use fs3_core::leases::LEASE;
+use fs3_core::new_inode::S_ISVTX;
 use std::sync::MutexGuard;
 use std::time::Duration;
 
@@ -287,7 +288,6 @@ impl Edit<'_> {
 
     /// Whether `who` may certainly remove or replace the entry of this inode, and nothing else depends on it.
     pub(crate) fn may_remove(&self, who: &Credentials, id: u64) -> bool {
-        const STICKY: u32 = 0o1000;
         const MAX_DEFERRED_EXTENTS: usize = 16;
         const MAX_DEFERRED_HOLES: usize = 256;
         let attr = self.state.table.peek(id, self.now).and_then(|node| node.attr.as_ref());
@@ -300,7 +300,7 @@ impl Edit<'_> {
         }
         let owner = attr.map(|attr| attr.uid);
         let is_allowed =
-            self.dir.mode & STICKY == 0 || [Some(0), Some(self.dir.uid), owner].contains(&Some(who.uid));
+            self.dir.mode & S_ISVTX == 0 || [Some(0), Some(self.dir.uid), owner].contains(&Some(who.uid));
         let is_changing = self.state.pins.get(&id).is_some_and(|pins| pins.in_flight > 0);
         is_allowed && !is_changing && !self.state.open.contains_key(&id)
     }

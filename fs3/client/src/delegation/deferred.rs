@@ -22,13 +22,12 @@ use firefly_proto::meta::{
 use firefly_proto::methods::meta as method;
 use firefly_types::lock;
 use fs3_core::leases::LEASE;
-use fs3_core::new_inode::{Creator, group_and_mode};
+use fs3_core::new_inode::{Creator, MODE_BITS, group_and_mode};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 pub(super) const PERMISSION_BITS: u32 = 0o777;
-const MODE_BITS: u32 = 0o7777;
 /// The server refuses longer targets of symbolic links.
 const MAX_TARGET_BYTES: usize = 4095;
 /// `RENAME_NOREPLACE`.

@@ -13,9 +13,8 @@ use crate::cache::changes::Edit;
 use crate::request::{SetAttr, SetTime, setattr_request};
 use firefly_proto::meta::{BatchStep, Inode, InodeKind, Time};
 use firefly_proto::methods::meta as method;
+use fs3_core::new_inode::S_ISVTX;
 use std::sync::Arc;
-
-const STICKY_BIT: u32 = 0o1000;
 
 impl Delegations {
     /// Applies a change to `attr`, if the server is certain to accept it and has nothing more to do. Returns the
@@ -27,7 +26,7 @@ impl Delegations {
                 && keeps_owner
                 && change.gid.is_none_or(|gid| gid == attr.gid || who.is_in(gid)));
         // Only a directory's sticky bit has a meaning.
-        let plain_bits = PERMISSION_BITS | if attr.kind() == InodeKind::File { STICKY_BIT } else { 0 };
+        let plain_bits = PERMISSION_BITS | if attr.kind() == InodeKind::File { S_ISVTX } else { 0 };
         let has_special_bits = (attr.mode | change.mode.unwrap_or(0)) & !plain_bits != 0;
         let changes_rights = change.mode.is_some() || change.uid.is_some() || change.gid.is_some();
         let explicit =
