@@ -21,7 +21,6 @@ mod site;
 mod stop;
 mod storage;
 
-pub use address::follow_address;
 pub use config::{DiskSection, NodeConfig};
 pub use description::JOURNAL_FILE;
 pub use empty_start::create_backup_directory;

@@ -4,7 +4,7 @@
 mod choice;
 
 use crate::config::NodeConfig;
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 use choice::{Facts, LastAddress};
 use firefly_control::{OWN_NAME_ADDRESS, host_of, known_addresses, set_redirect};
 use firefly_types::atomic_file::{self, Durability, Mode};
@@ -29,15 +29,6 @@ struct Missing {
     problem: String,
     /// The machine has had one, so its interface is probably late.
     is_expected: bool,
-}
-
-/// Replaces this machine's addresses and host names in `config` by its present addresses, as `ff serve` does.
-pub fn follow_address(config: &mut NodeConfig) -> Result<()> {
-    match find(config, &interfaces::addresses().context("cannot list the network interfaces")?) {
-        Ok(addresses) => addresses.apply(config),
-        Err(missing) => bail!("{}", missing.problem),
-    }
-    Ok(())
 }
 
 /// Finds the addresses for a start and records them. It waits for an interface that is late.

@@ -23,7 +23,7 @@ fn visit_listens(table: &mut toml::Table, visit: &mut impl FnMut(&mut String)) {
 
 impl NodeConfig {
     /// Reads a configuration file. A listen address with a host name becomes a wildcard address, until
-    /// [`crate::follow_address`] resolves it.
+    /// `ff serve` resolves it.
     pub fn load(path: &Path) -> Result<Self> {
         let mut table: toml::Table = firefly_types::config::load(path)?;
         let mut names: Vec<(u16, String)> = Vec::new();
