@@ -60,7 +60,7 @@ def write(path: Path, text: str) -> Path:
 
 
 def test_links_resolve() -> None:
-    assert list(manual.broken_links([ROOT / "README.md", ROOT / "CONTRIBUTING.md", SUMMARY, *PAGES])) == []
+    assert list(manual.broken_links([*ROOT.glob("*.md"), SUMMARY, *PAGES])) == []
 
 
 def test_pages_named_in_source_exist() -> None:
