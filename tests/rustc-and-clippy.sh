@@ -1,5 +1,5 @@
 #!/bin/bash
-# The compiler wrapper (RUSTC_WORKSPACE_WRAPPER) for our own crates in `make test`. It compiles and lints, because a
+# The compiler wrapper (RUSTC_WORKSPACE_WRAPPER) for our own crates in `cargo.sh`. It compiles and lints, because a
 # separate `cargo clippy` would process every dependency a second time.
 #
 #   library                    rustc. Clippy checks it with its unit tests, or here if it has none.
@@ -28,6 +28,12 @@ done
 # Cargo also asks for versions and targets.
 [ -n "$out" ] || exec "$@"
 
+# Most crates are compiled only once, so incremental compilation starts with a crate's first change.
+if [ ! -e "$out/$name.d" ]; then
+    for ((index = 2; index <= $#; index++)); do
+        [[ ${!index} != incremental=* ]] || set -- "${@:1:index-2}" "${@:index+1}"
+    done
+fi
 # One codegen unit takes a seventh less CPU time. Incremental builds need many.
 [[ $* == *incremental=* ]] || set -- "$@" -Ccodegen-units=1
 
