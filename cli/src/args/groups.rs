@@ -14,10 +14,10 @@ const FF: Groups = &[
 ];
 
 const FS: Groups = &[
-    ("For users: files", "ls stat summary df put get cat clone rm snapshot trash"),
-    ("For users: mounts", "mount umount remount warmup stats profile"),
-    ("For operators: storage", "quota key erasure-coding disk node replication rebalance"),
-    ("For operators: diagnosis and repair", "fsck scrub gc workers info chain target bench mdtest"),
+    ("Files, for users", "ls stat summary df put get cat clone rm snapshot trash"),
+    ("Mounts, for users", "mount umount remount warmup stats profile"),
+    ("Storage, for operators", "quota key erasure-coding disk node replication rebalance"),
+    ("Diagnosis and repair, for operators", "fsck scrub gc workers info chain target bench mdtest"),
 ];
 
 pub(super) fn with_grouped_help(ff: Command) -> Command {
@@ -51,7 +51,7 @@ mod tests {
         let fs = ff.find_subcommand("fs").unwrap();
         for (parent, line) in [(&ff, "ff"), (&ff, "ff --help"), (fs, "ff fs -h"), (fs, "ff help fs")] {
             let help = parse(&line.split(' ').map(Into::into).collect::<Vec<_>>()).unwrap_err().to_string();
-            assert!(help.contains("\nFor users") && help.contains("--json"), "{help}");
+            assert!(help.contains("or users:\n") && help.contains("--json"), "{help}");
             for child in parent.get_subcommands() {
                 let count = help.matches(&format!("\n  {} ", child.get_name())).count();
                 assert_eq!(count, usize::from(!child.is_hide_set()), "{} in {help}", child.get_name());
