@@ -202,6 +202,7 @@ impl Clients {
     /// Closes the sessions up to `epoch`, in bounded steps.
     async fn close_sessions(&self, client: ClientId, epoch: u64, is_retained: bool) -> Result<(), MetaError> {
         let cred = Cred::root();
+        let may_return = !self.lock().get(&client).is_some_and(|heard| heard.left);
         let (from, to) = keys::client_sessions(client);
         let mut after = from.clone();
         loop {
@@ -236,10 +237,12 @@ impl Clients {
                     if is_unfenced_writer && inode.kind == Kind::File {
                         // It may have written more than it published.
                         op.leave_tail(&inode);
-                        // If it returns, it must not commit a length that covers those bytes.
                         inode = op.stored(inode.id)?;
-                        op.count_truncate(&mut inode)?;
-                        op.save(&mut inode);
+                        // If it returns, it must not commit a length that covers those bytes.
+                        if may_return {
+                            op.count_truncate(&mut inode)?;
+                            op.save(&mut inode);
+                        }
                     }
                     op.close_session(&inode, client, session)?;
                     closed.push(inode.id);

@@ -406,9 +406,21 @@ async fn a_restart_does_not_keep_the_files_of_a_departed_client_open() {
     let leaving = WatchRequest { caller: client.same(), leaving: true, ..Default::default() };
     let _: WatchReply = call(&meta, method::WATCH, &leaving).await.unwrap();
     drop(meta);
-    let meta = crate::common::open(kv.clone(), Default::default()).await;
+    let meta = common::open(kv.clone(), Arc::default()).await;
     meta.expire_clients(Duration::from_secs(3600), |_, _| true).await.unwrap();
     assert_eq!(garbage(kv.as_ref()), BTreeSet::from([(file.data_id, 0)]));
+}
+
+#[tokio::test]
+async fn a_departure_does_not_fence_the_other_writers_of_an_open_file() {
+    let (_kv, meta) = in_memory().await;
+    let mut client = Client::new(1, 1, 0);
+    let (file, _) = open_file(&meta, &mut client, b"open").await;
+    let leaving = WatchRequest { caller: client.same(), leaving: true, ..Default::default() };
+    let _: WatchReply = call(&meta, method::WATCH, &leaving).await.unwrap();
+    meta.expire_clients(Duration::from_secs(3600), |_, _| true).await.unwrap();
+    let now = Client::new(2, 1, 0).getattr(&meta, file.inode_id).await.unwrap();
+    assert_eq!(now.truncate_version, file.truncate_version);
 }
 
 #[tokio::test]
