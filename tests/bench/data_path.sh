@@ -10,8 +10,8 @@ out=$(realpath -m "${3:-.cache/bench}")
 here=$(dirname "$(realpath "$0")")
 mkdir -p "$out"
 
-# The counters and the null disk exist only in test builds. With this wrapper, cargo reuses that of `make test`.
-nextest() { RUSTC_WORKSPACE_WRAPPER=${here%/*}/rustc-and-clippy.sh cargo nextest "$@"; }
+# The counters and the null disk exist only in test builds.
+nextest() { "$here/../cargo.sh" nextest "$@"; }
 costs='test(/cost/) & (package(firefly-net) | package(fs3-storage) | package(fs3-fuse))'
 storage_tests=$(nextest list --workspace --tests --list-type binaries-only --message-format json |
     "$python" -c 'import json, sys; print(json.load(sys.stdin)["rust-binaries"]["fs3-storage"]["binary-path"])')

@@ -99,7 +99,7 @@ fi
 # --- what the scenarios run ---------------------------------------------------------------------
 # All in one go, as `make test` has them: cargo builds most libraries again for a part of the workspace.
 say "building"
-built=$(cd "$root" && cargo test -q --workspace --lib --bins --tests --no-run --message-format=json) ||
+built=$(cd "$root" && tests/cargo.sh test -q --workspace --lib --bins --tests --no-run --message-format=json) ||
     die "the tests do not build"
 bin=$work/bin
 # test_binary NAME FOLDER TARGET: the test executable of a package's target, as NAME.
