@@ -86,7 +86,7 @@ pub enum JobCommand {
         #[command(flatten)]
         args: stacks::StacksArgs,
     },
-    /// Explain why a job is pending and what would let it start, or why it finished
+    /// Explain why a job is pending, hangs or has finished, and what would let it start
     Why {
         /// Job ID or name
         job: String,
