@@ -34,8 +34,8 @@ if [ ! -e "$out/$name.d" ]; then
         [[ ${!index} != incremental=* ]] || set -- "${@:1:index-2}" "${@:index+1}"
     done
 fi
-# One codegen unit takes a seventh less CPU time. Incremental builds need many.
-[[ $* == *incremental=* ]] || set -- "$@" -Ccodegen-units=1
+# One codegen unit takes a seventh less CPU time. Incremental builds need many, but no second optimisation of them all.
+if [[ $* == *incremental=* ]]; then set -- "$@" -Clto=off; else set -- "$@" -Ccodegen-units=1; fi
 
 lint() { # OUTPUT-DIRECTORY RUSTC ARGUMENTS...
     local argument arguments=()
