@@ -259,7 +259,7 @@ asan: setup-build torch ## The torch backend's tests under AddressSanitizer: mak
 .PHONY: valgrind
 valgrind: torch release python ## The unsafe code of the data path, and a real mount, under valgrind's memcheck; needs root
 	@deploy/setup.sh checks test valgrind
-	RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/tests/rustc-and-clippy.sh $(PYTHON) tests/valgrind/memcheck.py $(FF)
+	$(PYTHON) tests/valgrind/memcheck.py $(FF)
 
 .PHONY: kill-matrix
 kill-matrix: setup-build ## Deaths and stops of ranks before, in and after every collective: all of them

@@ -17,7 +17,6 @@ mkdir -p "$screenshots"
 
 .cache/page/node_modules/.bin/tsc --allowJs --checkJs --noEmit --strict --target es2022 --module es2022 \
     --moduleResolution bundler --lib es2023,dom,dom.iterable scheduler/server/page/app.js
-# Including the tests' package reuses the dependencies that `make test` built.
 tests/cargo.sh build -p firefly-cli
 node tests/page/check.mjs "${CARGO_TARGET_DIR:-target}/debug/ff" "$scratch/state" "$screenshots"
 

@@ -97,7 +97,6 @@ fi
 [ "${1:-}" != --prepare ] || exit 0
 
 # --- what the scenarios run ---------------------------------------------------------------------
-# All in one go, as `make test` has them: cargo builds most libraries again for a part of the workspace.
 say "building"
 built=$(cd "$root" && tests/cargo.sh test -q --workspace --lib --bins --tests --no-run --message-format=json) ||
     die "the tests do not build"

@@ -45,7 +45,7 @@ def main() -> None:
     parser.add_argument("ff", type=Path, metavar="FF")
     ff = parser.parse_args().ff.resolve()
     runner = f"target.'cfg(unix)'.runner = {json.dumps([*MEMCHECK, '--error-exitcode=99'])}"
-    tests = ["cargo", "nextest", "run", "--workspace", "--lib", "--config", runner, "-j2", "-E", UNIT_TESTS]
+    tests = ["tests/cargo.sh", "nextest", "run", "--workspace", "--lib", "--config", runner, "-j2", "-E", UNIT_TESTS]
     subprocess.run(tests, env={**os.environ, "PROPTEST_CASES": "8"}, check=True)
     check_mounts(ff)
 
