@@ -110,7 +110,9 @@ def commands(changed: Iterable[str], crates: list[Crate]) -> Iterator[list[str]]
         yield ["tests/cargo.sh", "build", "--all-targets", *selection]
         yield [*nextest, *selection, "-E", "!(package(firefly-tests) & kind(test))"]
     if rust_tests or python_tests:
+        yield ["deploy/setup.sh", "servers", "containers"]
         yield ["make", "python-dev", "digits"]
+        yield ["tests/cargo.sh", "build", "--package=fs3-ring"]
     if rust_tests:
         modules = "|".join(sorted({Path(Path(file).relative_to(END_TO_END).parts[0]).stem for file in rust_tests}))
         yield [*nextest, "--package=firefly-tests", "--test=all", "-E", f"test(/^({modules})::/)"]
