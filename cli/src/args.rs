@@ -181,7 +181,8 @@ pub fn parse(words: &[std::ffi::OsString]) -> Result<Cli, clap::Error> {
     let mut matches = command()
         .try_get_matches_from(words)
         // Only now, so that other commands do not pay for the rendering.
-        .or_else(|_| groups::with_grouped_help(command()).try_get_matches_from(words))?;
+        .or_else(|_| groups::with_grouped_help(command()).try_get_matches_from(words))
+        .map_err(|error| verbs::with_full_commands(error, &command()))?;
     Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command()))
 }
 
