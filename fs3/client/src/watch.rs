@@ -5,7 +5,7 @@ use crate::lease::Lease;
 use crate::lease::poll::{PendingAcks, poll};
 use crate::parallel::all;
 use crate::shared::Shared;
-use firefly_proto::meta::{QuotaRecall, Recall, WatchReply, WatchRequest};
+use firefly_proto::meta::{GetAttrRequest, QuotaRecall, Recall, WatchReply, WatchRequest};
 use firefly_types::{Backoff, ErrorKind};
 use futures::FutureExt;
 use std::sync::atomic::Ordering;
@@ -165,7 +165,9 @@ async fn revalidate_after_expiry(shared: &Shared) -> bool {
         if open.has_pending_create() || !(is_writing || open.has_dirty()) {
             continue;
         }
-        match shared.meta.fetch_attr(open.id).await {
+        // No recall is handled meanwhile, so two returning writers of one file must not wait for each other's flush.
+        let request = GetAttrRequest { inode_id: open.id, committed_only: true, ..Default::default() };
+        match shared.meta.cache.fetch_attr(&shared.meta.connection, request).await {
             Ok(attr) => open.learn(&attr),
             Err(error) if error.kind() == ErrorKind::NotFound => open.give_up(None),
             Err(error) => {

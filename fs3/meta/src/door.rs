@@ -34,6 +34,8 @@ pub(crate) enum Question {
         settled: bool,
         /// It only reads.
         read_only: bool,
+        /// The reply must not wait for other clients.
+        committed_only: bool,
         /// And wants the data of a small one.
         with_small: bool,
         /// Those are to be on the chains.
@@ -313,13 +315,19 @@ pub(crate) fn look(number: u16, head: &[u8], key: Option<&Arc<VerifiedKey>>) -> 
         }
         method::GET_ATTR => {
             let r: wire::GetAttrRequest = decode(head)?;
-            let wire::GetAttrRequest { caller, inode_id, settled, with_small, on_chains, own, read_only } = r;
+            let wire::GetAttrRequest {
+                caller, inode_id, settled, with_small, on_chains, own, read_only, ..
+            } = r;
+            let committed_only = r.committed_only && !settled;
             let (inode, with_small) = (InodeId(inode_id), with_small || settled);
             let need = own.map(|wire::Chunks { first, last, empty }| match empty {
                 true => Need::Holes((first, last)),
                 false => Need::Copies((first, last)),
             });
-            question(caller, Question::GetAttr { inode, settled, read_only, with_small, on_chains, need })
+            question(
+                caller,
+                Question::GetAttr { inode, settled, read_only, committed_only, with_small, on_chains, need },
+            )
         }
         method::READ_DIR => {
             let mut r: wire::ReadDirRequest = decode(head)?;

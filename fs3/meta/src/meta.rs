@@ -236,6 +236,10 @@ impl Meta {
             if let door::Asked::Question(caller, _)
             | door::Asked::Change(caller, _)
             | door::Asked::Caching(caller, door::Caching::Hold { .. }) = &asked
+                && !matches!(
+                    asked,
+                    door::Asked::Question(_, door::Question::GetAttr { committed_only: true, .. })
+                )
             {
                 let is_polling = self.recaller.is_polling(caller.client);
                 self.reconnects.wait(caller.client, is_polling, self.clock.monotonic()).await;

@@ -88,7 +88,7 @@ impl Meta {
             // Where more has changed meanwhile, the name may lead to another file, and what was written before that change
             // must show with it.
             writers.retain(|writer| !looked.contains(writer));
-            if writers.is_empty() {
+            if writers.is_empty() || matches!(question, Question::GetAttr { committed_only: true, .. }) {
                 // A writer may have fallen silent while it was waited for.
                 match question {
                     Question::GetAttr { inode, settled: true, read_only: false, .. }
@@ -184,7 +184,7 @@ impl Meta {
                 }
                 wire::InodeReply { inode: Some(inode) }.encode_to_vec()
             }
-            Question::GetAttr { inode, settled, read_only, with_small, on_chains, need } => {
+            Question::GetAttr { inode, settled, read_only, with_small, on_chains, need, .. } => {
                 let record = op.inode(*inode)?;
                 if *on_chains {
                     inline::need_none(&record)?;

@@ -109,3 +109,16 @@ async fn the_times_of_a_dead_writers_file_advance_once() {
         assert_eq!((times(inode_id).await, times(empty).await), (advanced, of_empty), "{cause}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_revalidation_does_not_wait_for_another_writer() {
+    let (mut node, other) = nodes().await;
+    let inode_id = node.write(ROOT, "log", 1).await.inode_id;
+    // Like a client that is revalidating, it counts as alive and answers no recall.
+    node.disconnect();
+    for committed_only in [true, false] {
+        let request = request!(other, GetAttrRequest { inode_id, committed_only });
+        let reply = tokio::time::timeout(Duration::from_secs(1), other.try_send(method::GET_ATTR, &request));
+        assert_eq!(matches!(reply.await, Ok(Ok(_))), committed_only);
+    }
+}
