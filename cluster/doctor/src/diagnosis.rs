@@ -1,5 +1,6 @@
 //! The conclusions from a survey. This module does no I/O.
 
+mod accounts;
 mod blame;
 mod comparisons;
 mod paths;
@@ -20,7 +21,10 @@ pub fn diagnose(machines: &[Machine]) -> Vec<Finding> {
         let found = found.chain(silence(machine, machines)).chain(unfinished(machine));
         own.extend(found.map(|finding| finding.on(machine.label())));
     }
-    let mut findings = merge([paths::diagnose(machines), own, comparisons::diagnose(machines)].concat());
+    let mut findings = merge(
+        [paths::diagnose(machines), own, comparisons::diagnose(machines), accounts::diagnose(machines)]
+            .concat(),
+    );
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     findings
 }

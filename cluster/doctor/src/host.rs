@@ -2,7 +2,7 @@
 
 use crate::machine::{Plan, check_machine, mount_points};
 use crate::probe::{knock, resolve};
-use crate::protocol::{Port, PortKind, Report};
+use crate::protocol::{Port, PortKind, Report, UnixGroup};
 use crate::redact::Redactor;
 use firefly_net::Fabric;
 use firefly_types::ClusterSecret;
@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-/// The UIDs that distributions give to people.
+/// The UIDs and GIDs that distributions give to people.
 const PEOPLE_UIDS: Range<u32> = 1000..60_000;
 /// The size of the end of each log in a bug report.
 const MAX_LOG_BYTES: u64 = 256 << 10;
@@ -77,6 +77,7 @@ impl Host {
             rdma: fabric.rails.into_iter().map(|rail| (rail.name, rail.why_not)).collect(),
             why_no_rdma: fabric.why_not,
             users: people(&read("/etc/passwd")),
+            groups: Some(groups(&read("/etc/group"))),
             mount_points,
             findings,
         }
@@ -157,6 +158,19 @@ fn people(passwd: &str) -> BTreeMap<String, u32> {
     passwd.lines().filter_map(account).filter(|(_, uid)| PEOPLE_UIDS.contains(uid)).collect()
 }
 
+/// The groups in `/etc/group`, without those of system services.
+fn groups(text: &str) -> BTreeMap<String, UnixGroup> {
+    let group = |line: &str| {
+        let mut fields = line.split(':');
+        let (name, gid) = (fields.next()?.to_owned(), fields.nth(1)?.parse().ok()?);
+        Some((
+            name,
+            UnixGroup { gid, members: fields.next()?.split_terminator(',').map(str::to_owned).collect() },
+        ))
+    };
+    text.lines().filter_map(group).filter(|(_, group)| PEOPLE_UIDS.contains(&group.gid)).collect()
+}
+
 /// The last complete lines of a regular file.
 fn tail(path: &Path) -> Option<String> {
     let start = fs::metadata(path).ok().filter(fs::Metadata::is_file)?.len().saturating_sub(MAX_LOG_BYTES);
@@ -189,6 +203,11 @@ mod tests {
         let passwd =
             "root:x:0:0::/root:/bin/sh\nana:x:1001:100::/home/ana:/bin/sh\n+::::::\nnobody:x:65534:1\n\n";
         assert_eq!(people(passwd), BTreeMap::from([("ana".to_owned(), 1001)]));
+        let found = groups("sudo:x:27:ana\nana:x:1001:\nvision:x:1002:ana,bo\n+:::\n");
+        assert_eq!(
+            found.values().map(|it| (it.gid, it.members.len())).collect::<Vec<_>>(),
+            [(1001, 0), (1002, 2)]
+        );
     }
 
     #[test]

@@ -97,9 +97,18 @@ pub struct Report {
     pub why_no_rdma: Option<String>,
     /// The UIDs of the people in `/etc/passwd`.
     pub users: BTreeMap<String, u32>,
+    /// The users' groups in `/etc/group`. `None` before release 0.5.0.
+    pub groups: Option<BTreeMap<String, UnixGroup>>,
     /// Where the file system is mounted, or is to be mounted at boot.
     pub mount_points: Vec<PathBuf>,
     pub findings: Vec<Finding>,
+}
+
+/// An entry of `/etc/group`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct UnixGroup {
+    pub gid: u32,
+    pub members: Vec<String>,
 }
 
 /// The tests that one machine is to run.

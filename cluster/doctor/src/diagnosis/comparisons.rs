@@ -1,21 +1,20 @@
-//! The conclusions from comparing machines: clocks, host names, users' IDs, MTUs, RDMA devices and versions.
+//! The conclusions from comparing machines: clocks, host names, MTUs, RDMA devices and versions.
 
 use super::examined;
 use crate::finding::Finding;
-use crate::protocol::Report;
 use crate::survey::{Clock, Machine};
-use crate::words::{clock_offset, list};
-use std::collections::{BTreeMap, BTreeSet};
+use crate::words::clock_offset;
+use std::collections::BTreeMap;
 
 /// The largest harmless difference between clocks, as in the agent's check.
 const MAX_CLOCK_SKEW_MS: i64 = 1000;
 
 pub(super) fn diagnose(machines: &[Machine]) -> Vec<Finding> {
-    [clocks, host_names, users, settings, rdma].iter().flat_map(|check| check(machines)).collect()
+    [clocks, host_names, settings, rdma].iter().flat_map(|check| check(machines)).collect()
 }
 
 /// The most frequent value. The earliest wins a tie.
-fn commonest<T: Ord + Copy>(values: impl Iterator<Item = T> + Clone) -> Option<T> {
+pub(super) fn commonest<T: Ord + Copy>(values: impl Iterator<Item = T> + Clone) -> Option<T> {
     let mut counts = BTreeMap::<T, usize>::new();
     values.clone().for_each(|value| *counts.entry(value).or_default() += 1);
     values.min_by_key(|value| std::cmp::Reverse(counts[value]))
@@ -74,36 +73,6 @@ fn host_names(machines: &[Machine]) -> Vec<Finding> {
                 "remove the host name from the line for {ip}; on Ubuntu, `sed -i '/^127.0.1.1/d' /etc/hosts`"
             );
             findings.push(Finding::warning("names", problem, fix).on(machine.label()));
-        }
-    }
-    findings
-}
-
-fn users(machines: &[Machine]) -> Vec<Finding> {
-    let hosts = examined(machines).filter(|(_, report)| report.runs_jobs || !report.mount_points.is_empty());
-    let names: BTreeSet<&String> = hosts.clone().flat_map(|(_, report)| report.users.keys()).collect();
-    let (mut findings, mut owners) = (Vec::new(), BTreeMap::<u32, Vec<&String>>::new());
-    for name in names {
-        let uids = hosts.clone().filter_map(|(machine, report)| Some((machine, *report.users.get(name)?)));
-        let Some(usual) = commonest(uids.clone().map(|(_, uid)| uid)) else { continue };
-        owners.entry(usual).or_default().push(name);
-        for (machine, uid) in uids.filter(|(_, uid)| *uid != usual) {
-            let problem = format!("the user {name} has UID {uid} here, and {usual} on other machines");
-            let fix = format!(
-                "`usermod -u {usual} {name}`, after moving any other user with that UID to a free one"
-            );
-            findings.push(Finding::error("users", problem, fix).on(machine.label()));
-        }
-    }
-    for (uid, names) in owners.into_iter().filter(|(_, names)| names.len() > 1) {
-        // Two names for one UID on one machine are aliases.
-        let has_all = |report: &Report| names.iter().all(|name| report.users.get(*name) == Some(&uid));
-        if !hosts.clone().any(|(_, report)| has_all(report)) {
-            let problem = format!(
-                "UID {uid} belongs to {} on different machines, so they share their files, and their jobs are refused",
-                list(&names)
-            );
-            findings.push(Finding::warning("users", problem, format!("`usermod -u FREE_UID {}`", names[1])));
         }
     }
     findings

@@ -191,8 +191,31 @@ fn differing_uids_are_found() {
     let mut machines = sound(3);
     report(&mut machines[2]).users.insert("ana".into(), 1005);
     only(&machines, GPU2, &["UID 1005 here", "usermod -u 1001 ana"]);
-    report(&mut machines[2]).users = [("cy".to_owned(), 1001)].into();
+    report(&mut machines[2]).users = [("cy".to_owned(), 1001), ("bo".to_owned(), 1002)].into();
     only(&machines, "", &["UID 1001 belongs to ana, cy"]);
+}
+
+#[test]
+fn differing_groups_and_missing_accounts_are_found() {
+    let groups = |entries: &[(&str, u32, &str)]| {
+        let group = |gid, member: &str| crate::protocol::UnixGroup { gid, members: vec![member.into()] };
+        Some(entries.iter().map(|(name, gid, member)| ((*name).to_owned(), group(*gid, member))).collect())
+    };
+    let (mut machines, own, vision) = (sound(3), ("bo", 1002, ""), ("vision", 3001, "ana"));
+    machines[..2].iter_mut().for_each(|machine| report(machine).groups = groups(&[own, vision]));
+    assert_eq!(diagnose(&machines), [], "release 0.4.0 reports no groups");
+    for (entries, culprit, words) in [
+        (&[own, ("vision", 3002, "ana")][..], GPU2, "groupmod -g 3001 vision"),
+        (&[own, ("speech", 3001, "ana")], "", "GID 3001 belongs to speech, vision"),
+        (&[own, ("vision", 3001, "")], GPU2, "usermod -aG vision ana"),
+        (&[own], GPU2, "groupadd -g 3001 vision"),
+    ] {
+        report(&mut machines[2]).groups = groups(entries);
+        only(&machines, culprit, &[words]);
+    }
+    report(&mut machines[2]).groups = groups(&[vision]);
+    report(&mut machines[2]).users.remove("bo");
+    only(&machines, GPU2, &["useradd -m -u 1002 bo"]);
 }
 
 #[test]
