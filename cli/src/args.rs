@@ -9,7 +9,7 @@ mod verbs;
 
 use crate::cmd::{
     audit, backup, cluster, csi, dashboard, diagnose, down, fs, image, init, job, login, machine, node,
-    reduce, run, sim, status, store, token, up, upgrade,
+    reduce, run, sim, status, store, token, up, upgrade, user,
 };
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use firefly_context::Global;
@@ -77,9 +77,11 @@ pub enum Command {
     #[command(alias = "page")]
     Dashboard(dashboard::DashboardArgs),
     Csi(csi::CsiArgs),
-    /// Create, list and revoke user access tokens
+    /// Create, list, renew and revoke user access tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
+    #[command(subcommand)]
+    User(user::UserCommand),
     Login(login::LoginArgs),
     /// Remove the token and the cluster's addresses that `ff login` has saved
     Logout,

@@ -3,7 +3,7 @@
 use firefly_cli::args::{self, Cli, Command};
 use firefly_cli::cmd::{
     audit, backup, cluster, csi, dashboard, diagnose, down, fs, image, init, job, login, machine, node,
-    reduce, run, sim, status, store, token, up, upgrade,
+    reduce, run, sim, status, store, token, up, upgrade, user,
 };
 use firefly_console::out;
 use firefly_context::{Global, Usage, limits};
@@ -181,6 +181,7 @@ async fn run_async(command: Command, global: &Global) -> anyhow::Result<ExitCode
         Command::Csi(args) => csi::run(args, global).await?,
         Command::Dashboard(args) => dashboard::run(&args, global).await?,
         Command::Token(command) => token::run(command, global).await?,
+        Command::User(command) => user::run(command, global).await?,
         Command::Login(args) => login::login(&args, global).await?,
         Command::Logout => login::logout(global)?,
         Command::Audit(args) => audit::run(&args, global).await?,

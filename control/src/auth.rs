@@ -5,8 +5,10 @@
 //! scheduler issued (`USER_TOKEN_PREFIX`), and only the scheduler accepts it. An access key is accepted only by
 //! services that ask for it ([`CheckToken::accepting_keys`]).
 
+use crate::unix_auth::UnixLogin;
 use firefly_tls::ServerKey;
 use firefly_types::ClusterSecret;
+use firefly_types::clock::unix_ms;
 use firefly_types::key::{KEY_PREFIX, KeyGrant};
 use std::sync::OnceLock;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
@@ -21,6 +23,8 @@ pub const USER_HEADER: &str = "firefly-user";
 /// The user token that this process presents instead of the cluster secret, and the key of the servers it is
 /// for.
 static USER_TOKEN: OnceLock<(MetadataValue<Ascii>, Option<ServerKey>)> = OnceLock::new();
+/// This process's Unix login, and the random value that stands for it in place of a secret.
+static UNIX_LOGIN: OnceLock<(UnixLogin, ClusterSecret)> = OnceLock::new();
 /// The user that this process acts for.
 static USER: OnceLock<MetadataValue<Ascii>> = OnceLock::new();
 
@@ -50,6 +54,19 @@ pub fn use_token(token: &str) -> bool {
     true
 }
 
+/// The stand-in secret with which connections present this process's Unix login. `log_in` runs if there is none yet.
+pub fn use_unix_login<E>(log_in: impl FnOnce() -> Result<UnixLogin, E>) -> Result<ClusterSecret, E> {
+    if let Some((_, secret)) = UNIX_LOGIN.get() {
+        return Ok(secret.clone());
+    }
+    let login = log_in()?;
+    Ok(UNIX_LOGIN.get_or_init(|| (login, ClusterSecret::generate())).1.clone())
+}
+
+fn unix_login(secret: &ClusterSecret) -> Option<&'static UnixLogin> {
+    UNIX_LOGIN.get().filter(|(_, stand_in)| stand_in == secret).map(|(login, _)| login)
+}
+
 /// This process's user token, unless `secret` is the access key that the token was exchanged for.
 fn user_token(secret: &ClusterSecret) -> Option<&'static (MetadataValue<Ascii>, Option<ServerKey>)> {
     USER_TOKEN.get().filter(|_| secret.grant().is_none())
@@ -57,6 +74,9 @@ fn user_token(secret: &ClusterSecret) -> Option<&'static (MetadataValue<Ascii>, 
 
 /// The server key for this secret, or the one in this process's user token. `None` if that token has no key.
 pub(crate) fn server_key(secret: &ClusterSecret) -> Option<ServerKey> {
+    if let Some(login) = unix_login(secret) {
+        return split_token(&login.credential(unix_ms() / 1000)).1;
+    }
     user_token(secret).map_or_else(|| Some(ServerKey::of(secret)), |(_, key)| *key)
 }
 
@@ -76,27 +96,43 @@ fn header(token: &str) -> Option<MetadataValue<Ascii>> {
 
 /// Adds the token to every request.
 #[derive(Clone)]
-pub struct AddToken(MetadataValue<Ascii>);
+pub struct AddToken(Source);
+
+#[derive(Clone)]
+enum Source {
+    Fixed(MetadataValue<Ascii>),
+    Unix(&'static UnixLogin),
+}
 
 impl AddToken {
     /// A client-side interceptor that proves membership by `secret`.
     pub fn new(secret: &ClusterSecret) -> Self {
-        user_token(secret).map_or_else(|| Self::member(secret), |(token, _)| Self(token.clone()))
+        if let Some(login) = unix_login(secret) {
+            return Self(Source::Unix(login));
+        }
+        user_token(secret)
+            .map_or_else(|| Self::member(secret), |(token, _)| Self(Source::Fixed(token.clone())))
     }
 
     /// An interceptor that uses `secret` even if this process has a user token.
     pub fn member(secret: &ClusterSecret) -> Self {
-        Self(header(&secret.bearer_token()).expect("hexadecimal digits are ASCII"))
+        Self(Source::Fixed(header(&secret.bearer_token()).expect("hexadecimal digits are ASCII")))
     }
 
     /// An interceptor that presents a user token. `None` if it is not a valid header value.
     pub fn person(token: &str) -> Option<Self> {
-        header(token).map(Self)
+        header(token).map(Source::Fixed).map(Self)
     }
 
     /// Sets the token in a request's headers, replacing any other.
     pub fn add_to(&self, headers: &mut MetadataMap) {
-        headers.insert("authorization", self.0.clone());
+        let value = match &self.0 {
+            Source::Fixed(value) => Some(value.clone()),
+            Source::Unix(login) => header(split_token(&login.credential(unix_ms() / 1000)).0),
+        };
+        if let Some(value) = value {
+            headers.insert("authorization", value);
+        }
     }
 }
 

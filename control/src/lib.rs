@@ -39,12 +39,13 @@ mod space;
 mod timed;
 pub mod times;
 pub mod tunnel;
+pub mod unix_auth;
 mod wire;
 
 pub use address::{MEMBER_PORT_OFFSET, OWN_NAME_ADDRESS, host_of, is_any, own_address, parse_address};
 pub use auth::{
     AddToken, CheckToken, USER_HEADER, USER_TOKEN_PREFIX, set_acting_user, split_token, token_of, use_token,
-    with_server_key,
+    use_unix_login, with_server_key,
 };
 pub use directory::{Directory, DirectoryService, directory};
 pub use finder::{Finder, MANAGER, SCHEDULER, set_finder};

@@ -31,7 +31,7 @@ const LOCAL_HOSTS: [&str; 3] = ["127.0.0.1", "::1", "localhost"];
 pub struct Unreachable {
     pub(crate) why: String,
     /// A server responded and rejected the credentials.
-    pub(crate) is_refusal: bool,
+    pub is_refusal: bool,
 }
 
 impl From<String> for Unreachable {

@@ -105,7 +105,7 @@ pub static MANAGER: [&str; 11] = [
 ];
 
 /// What schedulers answer by gRPC.
-pub static SCHEDULER: [&str; 40] = [
+pub static SCHEDULER: [&str; 43] = [
     "Submit",
     "CheckJob",
     "RequeueJob",
@@ -144,6 +144,9 @@ pub static SCHEDULER: [&str; 40] = [
     "Audit",
     "OpenPage",
     "GetFileKey",
+    "RenewToken",
+    "UserAccess",
+    "GetHealth",
     "Attach",
     "Tunnel",
 ];

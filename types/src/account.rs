@@ -7,6 +7,15 @@ pub fn user_name(uid: u32) -> Option<String> {
 
 /// Name and home folder.
 pub fn name_and_home(uid: u32) -> Option<(String, String)> {
+    entry(uid).map(|(name, home, _)| (name, home))
+}
+
+/// Name and primary group.
+pub fn name_and_gid(uid: u32) -> Option<(String, u32)> {
+    entry(uid).map(|(name, _, gid)| (name, gid))
+}
+
+fn entry(uid: u32) -> Option<(String, String, u32)> {
     let mut buffer = vec![0u8; 16 << 10];
     let mut result = std::ptr::null_mut();
     // SAFETY: `entry` and `buffer` live until their last use below; getpwuid_r writes only into
@@ -20,7 +29,7 @@ pub fn name_and_home(uid: u32) -> Option<(String, String)> {
             return None;
         }
         let text = |text| std::ffi::CStr::from_ptr(text).to_str().ok().map(str::to_owned);
-        Some((text(entry.pw_name)?, text(entry.pw_dir)?))
+        Some((text(entry.pw_name)?, text(entry.pw_dir)?, entry.pw_gid))
     }
 }
 

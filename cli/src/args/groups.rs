@@ -8,7 +8,7 @@ type Groups = &'static [(&'static str, &'static str)];
 const FF: Groups = &[
     ("For users", "run job fs image dashboard login logout"),
     ("For trying Firefly on one machine", "quickstart up down"),
-    ("For operators", "cluster status doctor node token audit backup upgrade"),
+    ("For operators", "cluster status doctor node user token audit backup upgrade"),
     ("For manual setup and recovery", "init serve machine store csi"),
     ("Tools", "reduce sim completion man"),
 ];

@@ -44,6 +44,7 @@ pub async fn run(args: &AuditArgs, global: &Global) -> Result<()> {
                 0 => "cluster secret".into(),
                 u32::MAX => "job token".into(),
                 id if id == u32::MAX - 1 => "node key".into(),
+                id if id == u32::MAX - 2 => "Unix account".into(),
                 id => format!("token {id}"),
             },
             act.from.clone(),

@@ -16,12 +16,14 @@ const MAX_LINE_BYTES: u64 = 4096;
 ///
 /// `ff token create` prints this command and the token. The token is read from a prompt, or from standard input. It is
 /// saved in the state directory, together with the cluster's addresses. Afterwards `ff run`, `ff job`, `ff fs` and the
-/// Slurm commands need no further setup.
+/// Slurm commands need no further setup. A machine with the cluster secret needs no login if Unix
+/// authentication is on.
 #[derive(clap::Args, Clone, Debug)]
 pub struct LoginArgs {
-    /// Address of a scheduler, or several separated by commas. The default port is 7401
+    /// Address of a scheduler, or several separated by commas. The default port is 7401 [default: those of
+    /// the last login, or of this machine's cluster]
     #[arg(value_name = "HOST[:PORT]")]
-    schedulers: String,
+    schedulers: Option<String>,
 }
 
 /// The command with which a user logs in at these schedulers.
@@ -82,11 +84,15 @@ fn read_token() -> Result<String> {
 
 /// Runs `ff login`.
 pub async fn login(args: &LoginArgs, global: &Global) -> Result<()> {
-    let schedulers = with_ports(&args.schedulers).ok_or_else(|| {
+    let state = global.state_dir()?;
+    let schedulers =
+        args.schedulers.clone().or_else(|| login::known_schedulers(&state)).ok_or_else(|| {
+            Usage("cannot log in: this machine knows no cluster; give a scheduler's HOST[:PORT]".into())
+        })?;
+    let schedulers = with_ports(&schedulers).ok_or_else(|| {
         // The argument is not repeated, because it may be a token.
         Usage("invalid scheduler address: expected HOST[:PORT]; give the token at the prompt".into())
     })?;
-    let state = global.state_dir()?;
     login::check_directory(&state)?;
     let logged_in = async { login::log_in(&state, &schedulers, &read_token()?).await };
     let caller = logged_in.await.with_context(|| format!("cannot log in at {schedulers}"))?;

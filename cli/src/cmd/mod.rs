@@ -31,4 +31,6 @@ pub mod store;
 pub mod token;
 pub mod up;
 pub mod upgrade;
+pub mod user;
+mod user_status;
 pub mod validate;

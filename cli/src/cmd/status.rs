@@ -6,6 +6,7 @@ use firefly_console::plural;
 use firefly_context::{Context, Global, routing};
 use firefly_control::ChainHealth;
 use firefly_doctor::status::network;
+use firefly_types::text::visible;
 use std::time::{Duration, Instant};
 
 /// Show the health of the cluster: control plane, replicas, network, clocks and backups
@@ -13,6 +14,7 @@ use std::time::{Duration, Instant};
 /// Lists everything that needs attention, and says what the next failure would cost. `ff doctor` finds the causes.
 /// For each storage and metadata server, shows the transport from this machine (RDMA or TCP, and why RDMA is
 /// unavailable) and the transports of its own connections.
+/// Without the cluster secret, shows only the compute nodes and the problems that the scheduler finds.
 ///
 /// Exits with code 1 if a role is not running, a chain has no serving replica, a disk is rejected, has failed or
 /// is slow, or a running server is unreachable.
@@ -92,7 +94,16 @@ async fn await_scheduler(context: &Context) {
 /// Runs `ff status`.
 pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
     let context = global.open()?;
-    context.require_secret()?;
+    if context.has_token {
+        if args.wait {
+            bail!("cannot wait for replicas: --wait requires the cluster secret; omit it");
+        }
+        let problems = super::user_status::show(&context).await?;
+        return conclude(
+            problems.iter().map(|it| (visible(&it.text).to_string(), it.is_failure)).collect(),
+            args,
+        );
+    }
     if context.secret.grant().is_some() {
         anyhow::bail!(
             "cannot check the cluster: this machine has only an access key; run `ff status` on a machine that has the \
@@ -111,11 +122,15 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
     } else {
         status.print();
     }
-    let problems = &status.verdict.problems;
-    if let Some(failure) = problems.iter().find(|problem| problem.is_failure) {
+    conclude(status.verdict.problems.iter().map(|it| (it.to_string(), it.is_failure)).collect(), args)
+}
+
+/// The command's result, from each problem's text and whether it is a failure.
+fn conclude(problems: Vec<(String, bool)>, args: &StatusArgs) -> Result<()> {
+    if let Some((failure, _)) = problems.iter().find(|(_, is_failure)| *is_failure) {
         bail!("the cluster is unhealthy: {failure}");
     }
-    if let Some(problem) = problems.first().filter(|_| args.check) {
+    if let Some((problem, _)) = problems.first().filter(|_| args.check) {
         bail!("the cluster needs attention: {problem}");
     }
     Ok(())

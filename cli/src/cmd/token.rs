@@ -5,7 +5,8 @@ use anyhow::{Context as _, Result};
 use firefly_console::table::table;
 use firefly_context::{Global, sentence};
 use firefly_proto::scheduler::{
-    CreateTokenRequest, ListTokensRequest, RevokeTokenRequest, Role, RunsAs, Token,
+    CreateTokenRequest, ListTokensRequest, RenewTokenRequest, RevokeTokenRequest, Role, RunsAs, Token,
+    UserAccessRequest,
 };
 use scheduler_client::Span;
 use std::ffi::CString;
@@ -40,6 +41,17 @@ pub enum TokenCommand {
         /// Include expired and revoked tokens, and web sessions
         #[arg(short = 'a', long)]
         all: bool,
+    },
+    /// Extend a token, also after its expiry. Its holder needs no new login
+    ///
+    /// Administrators can renew any token. On a machine with Unix authentication, users can renew their own tokens that
+    /// have the user role, for up to 30 days.
+    Renew {
+        /// Token ID, as shown by the expiry warning and by `ff token ls`
+        id: u32,
+        /// Lifetime from now on. A later expiry stays
+        #[arg(long, default_value = "30d", value_name = "TIME")]
+        expires: Span,
     },
     /// Revoke tokens immediately, with their web sessions and the tokens of the jobs that they submitted
     Revoke {
@@ -98,11 +110,26 @@ impl FromStr for Ids {
     }
 }
 
+/// The error of a request that older schedulers do not know.
+pub(crate) fn needs_0_5_0(status: &tonic::Status) -> anyhow::Error {
+    // They refuse an unknown method to users before they look for it.
+    if status.code() == tonic::Code::Unimplemented
+        || status.message().contains("requires the cluster secret, but")
+    {
+        return anyhow::anyhow!("the scheduler runs a release before 0.5.0: upgrade it first");
+    }
+    sentence(status)
+}
+
 /// Runs `ff token …`.
 pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
     let context = global.open()?;
     let link = context.scheduler_link().await?;
     let mut scheduler = link.scheduler();
+    let has_unix_auth = async || {
+        let reply = link.scheduler().user_access(UserAccessRequest::default()).await;
+        reply.ok().map(|reply| reply.get_ref().unix_auth)
+    };
     let tokens = match command {
         TokenCommand::Create { name, role, expires, uid } => {
             let Ids(uid, gid) = uid.or_else(|| Ids::of(&name)).with_context(|| {
@@ -143,12 +170,21 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
                     "ff: give {} the token and this command, which asks for it:\n  {login}",
                     token.user
                 );
+                if has_unix_auth().await == Some(false) {
+                    eprintln!(
+                        "ff: after `ff user unix-auth on`, users need no token on the cluster's machines"
+                    );
+                }
             }
             return Ok(());
         }
         TokenCommand::Ls { all } => {
             let reply = scheduler.list_tokens(ListTokensRequest { all }).await;
             reply.map_err(|s| sentence(&s))?.into_inner().tokens
+        }
+        TokenCommand::Renew { id, expires } => {
+            let reply = scheduler.renew_token(RenewTokenRequest { id, lasts_ms: expires.millis() }).await;
+            vec![reply.map_err(|status| needs_0_5_0(&status))?.into_inner()]
         }
         TokenCommand::Revoke { ids } => {
             let mut revoked = Vec::new();
@@ -161,6 +197,11 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
                 for warning in revoked.iter().filter_map(|token| survivors(token, &reply.get_ref().tokens)) {
                     eprintln!("ff: {warning}");
                 }
+            }
+            if has_unix_auth().await == Some(true) {
+                eprintln!(
+                    "ff: a Unix account on the cluster's machines still has access; `ff user revoke NAME` ends that too"
+                );
             }
             revoked
         }

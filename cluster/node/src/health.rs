@@ -7,19 +7,15 @@ use firefly_context::{ClusterDescription, Context, SOURCE_PREFIX};
 use firefly_doctor::status::{self, Facts, Group, Membership};
 use firefly_doctor::{Host, Plan, Port, PortKind};
 use firefly_net::Identity;
+use firefly_proto::scheduler::{GetHealthReply, HealthProblem};
 use firefly_types::{ClusterSecret, lock};
 use futures::future::join_all;
-use scheduler_server::HealthSource;
+use scheduler_server::{HEALTH_REFRESH_INTERVAL, HealthSource};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio_util::sync::CancellationToken;
-
-/// The web UI's verdict is renewed after this time, if somebody asks for it.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// An older verdict is not shown.
-const MAX_VERDICT_AGE: Duration = Duration::from_secs(30);
 
 /// Asks the cluster's servers and the members of its control plane.
 pub async fn facts(context: &Context) -> Facts {
@@ -117,17 +113,17 @@ fn scheduler_context(config: &NodeConfig, state: &Path, secret: &ClusterSecret) 
     Some(Context { state: state.to_owned(), json: false, cluster, secret: secret.clone(), has_token: false })
 }
 
-/// The problems of `ff status --check` for the web UI. A request never waits for the servers.
-pub(crate) fn for_web_ui(config: NodeConfig, state: PathBuf, secret: ClusterSecret) -> HealthSource {
+/// The problems of `ff status --check` for users and the web UI. A request never waits for the servers.
+pub(crate) fn for_users(config: NodeConfig, state: PathBuf, secret: ClusterSecret) -> HealthSource {
     #[derive(Default)]
     struct Cache {
-        verdict: Option<(Instant, Vec<String>)>,
+        verdict: Option<(Instant, GetHealthReply)>,
         is_refreshing: bool,
     }
     let cache = Arc::new(Mutex::new(Cache::default()));
-    Arc::new(move || {
+    HealthSource(Arc::new(move |max_age| {
         let mut cached = lock(&cache);
-        let is_due = cached.verdict.as_ref().is_none_or(|(at, _)| at.elapsed() > REFRESH_INTERVAL);
+        let is_due = cached.verdict.as_ref().is_none_or(|(at, _)| at.elapsed() > HEALTH_REFRESH_INTERVAL);
         if is_due
             && !cached.is_refreshing
             && let Some(context) = scheduler_context(&config, &state, &secret)
@@ -137,13 +133,18 @@ pub(crate) fn for_web_ui(config: NodeConfig, state: PathBuf, secret: ClusterSecr
             let refresh = move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
                 let verdict = runtime.ok().map(|runtime| {
-                    let problems = status::judge(&runtime.block_on(facts(&context))).problems;
-                    (Instant::now(), problems.iter().map(ToString::to_string).collect())
+                    let verdict = status::judge(&runtime.block_on(facts(&context)));
+                    let problems = verdict
+                        .problems
+                        .iter()
+                        .map(|it| HealthProblem { text: it.to_string(), is_failure: it.is_failure })
+                        .collect();
+                    (Instant::now(), GetHealthReply { problems, next_failure: verdict.next_failure })
                 });
                 *lock(&cache) = Cache { verdict, is_refreshing: false };
             };
             cached.is_refreshing = std::thread::Builder::new().spawn(refresh).is_ok();
         }
-        cached.verdict.clone().filter(|(at, _)| at.elapsed() < MAX_VERDICT_AGE).map(|(_, problems)| problems)
-    })
+        cached.verdict.clone().filter(|(at, _)| at.elapsed() < max_age).map(|(_, verdict)| verdict)
+    }))
 }

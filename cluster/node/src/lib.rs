@@ -20,6 +20,7 @@ pub mod serve;
 mod site;
 mod stop;
 mod storage;
+mod unix_auth;
 
 pub use config::{DiskSection, NodeConfig};
 pub use description::JOURNAL_FILE;

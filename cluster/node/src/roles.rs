@@ -173,7 +173,7 @@ impl Node {
         };
         config.page =
             scheduler_server::Page::open(section.web_listen, listen, certificate, self.stop.clone()).await;
-        config.page.iter().for_each(|page| page.set_health(self.health.clone()));
+        config.health = Some(self.health.clone());
         if let Some(manager) = &section.manager {
             self.flag_format(manager, format::FOURTH, config.shares_specs.clone())?;
         }

@@ -183,7 +183,8 @@ async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Res
     let identity = Identity { cluster, secret: secret.clone(), name: "ff doctor".to_owned() };
     health::serve(&config, file, identity, stop);
     tokio::spawn(crate::description::follow_members(cluster_dir.clone(), secret.clone()));
-    let health = health::for_web_ui(config.clone(), cluster_dir.clone(), secret.clone());
+    crate::unix_auth::start(&cluster_dir, secret.clone()).context("cannot start Unix authentication")?;
+    let health = health::for_users(config.clone(), cluster_dir.clone(), secret.clone());
     let node = Node {
         health,
         cluster,

@@ -31,8 +31,14 @@ impl Context {
     async fn link(&self, what: &str, addresses: &str) -> Result<Link> {
         let connected =
             Link::connect(addresses, &self.secret, self.may_come()).await.context("cluster.toml")?;
-        connected
-            .with_context(|| format!("cannot reach the {what}: is the cluster up? Check with `ff status`"))
+        match connected {
+            Err(refusal) if refusal.is_refusal && self.has_token => {
+                Err(refusal).context("authentication failed")
+            }
+            other => other.with_context(|| {
+                format!("cannot reach the {what}: is the cluster up? Check with `ff status`")
+            }),
+        }
     }
 
     /// Asks the scheduler for the file system, if a user with a token knows of none. It may have been added since the
@@ -68,9 +74,16 @@ impl Context {
         if !self.has_token || self.secret.grant().is_some() {
             return Ok(self);
         }
+        // A job's token covers no files, but its owner's Unix account does.
+        if !crate::token::has_own_credentials(&self.state)
+            && let Some(account) = crate::token::open_as_account(&self.state, self.json)?
+            && account.cluster.cluster_id == self.cluster.cluster_id
+        {
+            (self.state, self.secret, self.cluster.net) =
+                (account.state, account.secret, account.cluster.net);
+        }
         let reply = self.scheduler().await?.get_file_key(GetFileKeyRequest {}).await;
-        let key =
-            reply.map_err(|status| sentence(&status)).context("cannot get file access for the token")?;
+        let key = reply.map_err(|status| sentence(&status)).context("cannot get file access")?;
         let key = ClusterSecret::parse(&key.into_inner().key).filter(|key| key.grant().is_some());
         self.secret = key.context("the scheduler sent an invalid access key")?;
         Ok(self)
@@ -91,7 +104,9 @@ impl Context {
             has_only_key.then(|| crate::token::open_as_job(&self.state, self.json)).transpose()?.flatten();
         let context = job.as_ref().unwrap_or(self);
         anyhow::ensure!(context.cluster.has_scheduler(), missing("scheduler"));
-        context.link("scheduler", &context.cluster.scheduler).await
+        let link = context.link("scheduler", &context.cluster.scheduler).await?;
+        Box::pin(crate::token::warn_of_expiry(context, &link)).await;
+        Ok(link)
     }
 
     /// The fs3 manager.

@@ -118,7 +118,7 @@ pub struct Context {
     pub cluster: ClusterDescription,
     /// The cluster secret or an access key. With a token, a random value that grants no access.
     pub secret: ClusterSecret,
-    /// Whether commands authenticate with a user token instead of the secret.
+    /// Whether commands authenticate with a token or a Unix account instead of the secret.
     pub has_token: bool,
 }
 
@@ -162,7 +162,8 @@ impl Global {
         let has_own_token = own.join("token").exists();
         let state = if self.state.is_some() || has_own_cluster || has_own_token { &own } else { machines };
         // Where addresses are learnt by the machine's servers, who may not write there still reads them.
-        firefly_control::set_address_cache(if state == machines || (has_own_token && !has_own_cluster) {
+        let is_machine_user = !has_own_cluster && (has_own_token || crate::token::offers_unix_auth(state));
+        firefly_control::set_address_cache(if state == machines || is_machine_user {
             MACHINE_DATA.into()
         } else {
             state.to_owned()
@@ -174,8 +175,11 @@ impl Global {
             .as_ref()
             .is_none_or(|dir| std::env::var_os(STATE_VARIABLE).is_some_and(|own| own == *dir));
         match opened {
-            Err(error) if is_default && !crate::token::has_own_credentials(state) => {
-                crate::token::open_as_job(state, self.json)?.ok_or(error)
+            Err(error) if !crate::token::has_own_credentials(state) => {
+                if is_default && let Some(job) = crate::token::open_as_job(state, self.json)? {
+                    return Ok(job);
+                }
+                crate::token::open_as_account(state, self.json)?.ok_or(error)
             }
             opened => opened,
         }
@@ -234,7 +238,11 @@ impl Context {
         if let Err(error) = std::fs::File::open(&path)
             && error.kind() == ErrorKind::PermissionDenied
         {
-            bail!("cannot read {}: {error}; {ACCESS_HINT}", path.display());
+            bail!(
+                "cannot read {}: {error}, and no running Firefly service on this machine can authenticate you; \
+                 {ACCESS_HINT}, and run `ff login`",
+                path.display()
+            );
         }
         let secret = ClusterSecret::load(&path)?;
         static ONCE: Once = Once::new();
@@ -251,8 +259,8 @@ impl Context {
     pub fn require_secret(&self) -> Result<()> {
         if self.has_token && self.secret.grant().is_none() {
             bail!(
-                "permission denied: this command requires the cluster secret, and a user token only covers \
-                 jobs, nodes and files; {ACCESS_HINT}"
+                "permission denied: this command requires the cluster secret, and a user's access covers only \
+                 jobs, nodes and files; run it as root on a machine of the cluster, or ask an administrator"
             );
         }
         Ok(())

@@ -14,6 +14,7 @@ pub mod login;
 pub mod process;
 mod state;
 mod token;
+mod unix_auth;
 
 pub use connect::{Authenticated, Operator, routing, sentence};
 pub use context::{

@@ -1,7 +1,7 @@
 //! The files that `ff login` keeps in a user's state directory: `token` and `cluster.toml`.
 
 use crate::connect::sentence;
-use crate::context::ClusterDescription;
+use crate::context::{ClusterDescription, MACHINE_STATE};
 use anyhow::{Context as _, Result, ensure};
 use firefly_proto::scheduler::{GetCallerReply, GetCallerRequest};
 use firefly_types::ClusterSecret;
@@ -27,6 +27,13 @@ pub fn check_directory(state: &Path) -> Result<()> {
         state.display()
     );
     Ok(())
+}
+
+/// The schedulers of an earlier login, or else those of this machine's cluster.
+pub fn known_schedulers(state: &Path) -> Option<String> {
+    let load = |dir: &Path| firefly_types::config::load::<ClusterDescription>(&dir.join("cluster.toml")).ok();
+    let cluster = load(state).or_else(|| load(MACHINE_STATE.as_ref()))?;
+    Some(cluster.scheduler).filter(|addresses| addresses.contains(':'))
 }
 
 /// Verifies a token with the schedulers at these addresses. Then saves it, with what the scheduler says about its

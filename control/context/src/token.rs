@@ -4,18 +4,51 @@
 //! The scheduler's address comes from `FIREFLY_SCHEDULER` or from `cluster.toml`: the directory's, or else the
 //! machine's. A token is never an argument, because every user of a machine can see arguments.
 //!
-//! In a job, commands without other credentials use the job's token.
+//! In a job, commands without other credentials use the job's token. Elsewhere on a machine of the cluster, they use
+//! the user's Unix account.
 
-use crate::context::{ACCESS_HINT, ClusterDescription, Context, MACHINE_STATE, open_to_all};
+use crate::context::{ACCESS_HINT, ClusterDescription, Context, Global, MACHINE_STATE, open_to_all};
 use anyhow::{Context as _, Result, bail};
-use firefly_control::{JOB_SCHEDULER, JOB_TOKEN};
+use firefly_control::unix_auth::SOCKET;
+use firefly_control::{JOB_SCHEDULER, JOB_TOKEN, Link};
+use firefly_proto::scheduler::GetCallerRequest;
 use firefly_types::ClusterSecret;
-use std::path::Path;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The variable that holds a user token.
 pub const TOKEN_VARIABLE: &str = "FIREFLY_TOKEN";
 /// The variable that holds the schedulers' addresses, in place of `cluster.toml`.
 pub const SCHEDULER_VARIABLE: &str = "FIREFLY_SCHEDULER";
+
+const MINUTE_MS: u64 = 60_000;
+/// Commands warn for this long before a token expires.
+const EXPIRY_WARNING_MINUTES: u64 = 7 * 24 * 60;
+
+/// Warns once per process if its user token expires soon.
+pub(crate) async fn warn_of_expiry(context: &Context, scheduler: &Link) {
+    static IS_CHECKED: AtomicBool = AtomicBool::new(false);
+    if !context.has_token || !has_own_credentials(&context.state) || IS_CHECKED.swap(true, Ordering::Relaxed)
+    {
+        return;
+    }
+    // The command's own request reports any error.
+    let Ok(reply) = scheduler.scheduler().get_caller(GetCallerRequest {}).await else { return };
+    let caller = reply.into_inner();
+    let left =
+        match caller.expires_unix_ms.saturating_sub(firefly_types::clock::unix_ms()).div_ceil(MINUTE_MS) {
+            // A scheduler of 0.3.0 sends no expiry.
+            0 | EXPIRY_WARNING_MINUTES.. => return,
+            minutes @ ..120 => format!("{minutes} min"),
+            minutes => format!("{} h", minutes / 60),
+        };
+    let step = match caller.token_id {
+        0 => "ask an administrator for a new one".to_owned(),
+        id => format!("run `ff token renew {id}` on a machine of the cluster, or ask an administrator"),
+    };
+    eprintln!("ff: warning: your token expires in {left}: {step}");
+}
 
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
@@ -51,6 +84,41 @@ pub(crate) fn open_as_job(state: &Path, json: bool) -> Result<Option<Context>> {
     let addresses: Vec<&str> = addresses.split(',').filter(|address| address.contains(':')).collect();
     with_token(state, json, (&token, JOB_TOKEN), (!addresses.is_empty()).then(|| addresses.join(",")))
         .map(Some)
+}
+
+/// The user's default state directory, unless it has a cluster or a credential.
+fn unused_state_dir() -> Option<PathBuf> {
+    let dir = Global { state: None, json: false }.state_dir().ok()?;
+    ["cluster.toml", "secret", "token"].iter().all(|name| !dir.join(name).exists()).then_some(dir)
+}
+
+/// Whether `state` stands for this machine's cluster, and its daemon offers Unix authentication.
+pub(crate) fn offers_unix_auth(state: &Path) -> bool {
+    let machine = Path::new(MACHINE_STATE);
+    let lacks_secret = std::fs::File::open(machine.join("secret"))
+        .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+    lacks_secret
+        && Path::new(SOCKET).exists()
+        && (state == machine || unused_state_dir().as_deref() == Some(state))
+}
+
+/// The user's context, if Unix authentication is offered.
+pub(crate) fn open_as_account(state: &Path, json: bool) -> Result<Option<Context>> {
+    if !offers_unix_auth(state) {
+        return Ok(None);
+    }
+    let machine = Path::new(MACHINE_STATE);
+    let cluster: ClusterDescription = firefly_types::config::load(&machine.join("cluster.toml"))?;
+    if !cluster.has_scheduler() {
+        bail!(
+            "cannot authenticate you: this cluster has no scheduler; use the mount, or ask an administrator for an \
+             access key (see docs/security.md)"
+        );
+    }
+    let secret = firefly_control::use_unix_login(crate::unix_auth::log_in)?;
+    // A user's mounts keep their records and logs in the state directory.
+    let state = unused_state_dir().unwrap_or_else(|| machine.to_owned());
+    Ok(Some(Context { state, json, cluster, secret, has_token: true }))
 }
 
 /// Whether the user has credentials for the scheduler other than a job's token.

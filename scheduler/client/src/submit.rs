@@ -85,7 +85,9 @@ pub async fn follow_to_end(
     };
     let request = LogsRequest { job: id.to_string(), follow: true, ..Default::default() };
     tokio::select! {
-        result = follow(context, request, &mut printer) => result?,
+        result = follow(context, request, &mut printer) => {
+            result.map_err(|error| error.context(format!("detached from {id}, which continues (`ff job logs -f {id}`)")))?;
+        }
         () = explain_wait(context, id, pty), if !json => {}
         () = forwarding => {}
     }

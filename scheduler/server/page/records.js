@@ -5,7 +5,7 @@ import { PERIODS, goodputText } from "./goodput.js";
 
 // The credentials that have a fixed token ID in the audit log.
 /** @type {Record<number, string>} */
-const CREDENTIALS = { 0: "the cluster secret", 4294967294: "a node key", 4294967295: "a job token" };
+const CREDENTIALS = { 0: "the cluster secret", 4294967293: "a Unix account", 4294967294: "a node key", 4294967295: "a job token" };
 
 const BY = /** @type {const} */ ([["user", "user"], ["group", "node group"], ["job", "job"], ["day", "day"]]);
 const HOUR = 3_600_000;

@@ -75,6 +75,8 @@ pub(crate) enum Command {
     Event(Event, Option<AuditEntry>, oneshot::Sender<Answer>),
     /// A change of the tokens.
     Tokens(TokenRequest, AuditEntry, oneshot::Sender<Result<Arc<Token>, Refused>>),
+    /// A change of the users' access.
+    Access(wire::user_access_request::Change, AuditEntry, oneshot::Sender<Result<(), Refused>>),
     /// A node has connected.
     Attach {
         session: Session,
@@ -158,6 +160,16 @@ impl Handle {
         Ok(answer.await.map_err(|_| gone())??)
     }
 
+    pub(crate) async fn change_access(
+        &self,
+        change: wire::user_access_request::Change,
+        act: AuditEntry,
+    ) -> Result<(), tonic::Status> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Command::Access(change, act, reply)).await?;
+        Ok(answer.await.map_err(|_| gone())??)
+    }
+
     /// A look at the state as it is durable, with everything that anybody has been told. It goes before all that waits to be
     /// done: who asks is not to wait for a crowd that submits.
     pub(crate) async fn query<T: Send + 'static>(
@@ -222,6 +234,7 @@ enum Effect {
     Decision(Decision),
     Answer(oneshot::Sender<Answer>, Answer),
     Tokens(Arc<Tokens>, oneshot::Sender<Result<Arc<Token>, Refused>>, Arc<Token>),
+    Access(Arc<Tokens>, oneshot::Sender<Result<(), Refused>>),
     Pong(Session, u64),
     /// A job that requests notifications has changed.
     Notify(JobId),
@@ -278,6 +291,10 @@ pub(crate) fn spawn(state: State, stop: CancellationToken) -> (Handle, tokio::ta
             }
             facts.extend(actor.state.goodput.take_updates(now().unix_ms).into_iter().map(Fact::Goodput));
             actor.state.events.turn(&actor.state.core, now());
+            // The default of a new cluster is stored with its first record, so an unused store stays empty.
+            if !facts.is_empty() && actor.state.journal.is_empty() {
+                facts.push(Fact::Access(actor.people.access.clone()));
+            }
             if !facts.is_empty()
                 && let Err(error) = actor.state.journal.commit(facts).await
             {
@@ -381,6 +398,17 @@ impl Actor {
                         self.note(act, &answer, facts);
                     }
                     effects.push(Effect::Answer(reply, answer));
+                }
+            }
+            Command::Access(change, act, reply) => {
+                match Arc::make_mut(&mut self.people).change_access(&change, now().unix_ms) {
+                    Ok(ended) => {
+                        facts.extend(ended.into_iter().filter_map(|(_, token)| token).map(Fact::Token));
+                        facts.push(Fact::Access(self.people.access.clone()));
+                        self.note(act, &Answer::Site, facts);
+                        effects.push(Effect::Access(self.people.clone(), reply));
+                    }
+                    Err(refused) => _ = reply.send(Err(refused)),
                 }
             }
             Command::Tokens(wish, act, reply) => {
@@ -612,6 +640,10 @@ impl Actor {
                 self.state.people.send_replace(people);
                 // As above.
                 let _ = reply.send(Ok(token));
+            }
+            Effect::Access(people, reply) => {
+                self.state.people.send_replace(people);
+                let _ = reply.send(Ok(()));
             }
             Effect::Pong(session, sequence) => {
                 if self.is_current(&session) {

@@ -1,5 +1,6 @@
 //! The daemon's configuration.
 
+use crate::health::HealthSource;
 use crate::page::Page;
 use firefly_proto::scheduler::ClusterInfo;
 use firefly_types::ClusterSecret;
@@ -37,6 +38,8 @@ pub struct SchedulerConfig {
     pub event_log_bytes: u64,
     /// Where browsers come in. Default: nowhere.
     pub page: Option<Page>,
+    /// The cluster's health, for users and the web UI. Default: unknown.
+    pub health: Option<HealthSource>,
     /// Addresses of the fs3 managers whose file system the page shows. Default: none.
     pub files: Option<String>,
     /// What users learn about the cluster when they log in. The scheduler adds what it knows of fs3.
@@ -59,6 +62,7 @@ impl SchedulerConfig {
             log_bytes_per_user: 10 << 30,
             event_log_bytes: 1 << 30,
             page: None,
+            health: None,
             files: None,
             cluster: None,
             shares_specs: Arc::default(),

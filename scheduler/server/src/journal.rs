@@ -14,6 +14,7 @@
 //! scheduler/v1/diagnosis/<id u64 BE> <part u16 BE>  Protocol Buffers of the job's incidents and learnt times
 //! scheduler/v1/number/  <part u16 BE>               JSON of the greatest number that a job had
 //! scheduler/v1/token/   <id u32 BE> <part u16 BE>   JSON of what is kept of a person's token
+//! scheduler/v1/users/   <part u16 BE>               JSON of the setting for Unix authentication, and the revoked users
 //! scheduler/v1/act/     <number u64 BE> <part u16 BE>
 //!                                                   JSON of something that somebody did
 //! ```
@@ -25,7 +26,7 @@ mod shared_specs;
 mod size_tests;
 
 use self::shared_specs::{SharedRecord, SharedSpecs};
-use crate::auth::{AuditEntry, Token};
+use crate::auth::{Access, AuditEntry, Token};
 use crate::error::SchedulerError;
 use crate::goodput::{GoodputUpdate, StoredGoodput};
 use firefly_store::{Kv, StoreError, Txn};
@@ -48,6 +49,7 @@ const GOODPUT_DAY: &[u8] = b"scheduler/v1/goodput-day/";
 const DIAGNOSIS: &[u8] = b"scheduler/v1/diagnosis/";
 const NUMBER: &[u8] = b"scheduler/v1/number/";
 const TOKEN: &[u8] = b"scheduler/v1/token/";
+const USERS: &[u8] = b"scheduler/v1/users/";
 const ACT: &[u8] = b"scheduler/v1/act/";
 /// Bytes of one part: half of what a value may have.
 const PART_BYTES: usize = firefly_store::MAX_VALUE_BYTES / 2;
@@ -77,6 +79,7 @@ pub(crate) enum Fact {
     Diagnosis(JobId, scheduler_diagnosis::Record),
     Token(Arc<Token>),
     RemoveToken(u32),
+    Access(Access),
     Act(Arc<AuditEntry>),
     RemoveAct(u64),
 }
@@ -89,6 +92,7 @@ pub(crate) struct Loaded {
     pub(crate) goodput: StoredGoodput,
     pub(crate) diagnoses: Vec<(JobId, scheduler_diagnosis::Record)>,
     pub(crate) tokens: Vec<Token>,
+    pub(crate) access: Access,
     pub(crate) acts: Vec<AuditEntry>,
 }
 
@@ -126,9 +130,21 @@ impl Journal {
         let (parts, specs, shares_specs) = Default::default();
         let (mut journal, mut loaded) = (Self { kv, parts, specs, shares_specs }, Loaded::default());
         // Specifications come before the jobs that refer to them.
-        for prefix in
-            [SPEC, ACCOUNT, ACT, DIAGNOSIS, GOODPUT, GOODPUT_DAY, JOB, NODE, NUMBER, SAVED, TOKEN, WINDOW]
-        {
+        for prefix in [
+            SPEC,
+            ACCOUNT,
+            ACT,
+            DIAGNOSIS,
+            GOODPUT,
+            GOODPUT_DAY,
+            JOB,
+            NODE,
+            NUMBER,
+            SAVED,
+            TOKEN,
+            USERS,
+            WINDOW,
+        ] {
             let end = successor(prefix);
             let mut from = prefix.to_vec();
             // One record at a time, because a journal of 0.3.0 is much larger than the state in it.
@@ -154,6 +170,11 @@ impl Journal {
         Ok((journal, loaded))
     }
 
+    /// Whether no scheduler has stored anything yet.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.parts.is_empty()
+    }
+
     /// Adds a stored record to `loaded`. An empty key stands for none.
     fn decode(&mut self, key: &[u8], value: &[u8], loaded: &mut Loaded) -> Result<(), SchedulerError> {
         let damaged = |cause: &dyn ToString| {
@@ -175,6 +196,8 @@ impl Journal {
             loaded.diagnoses.push((id, Message::decode(value).map_err(|error| damaged(&error))?));
         } else if key.starts_with(TOKEN) {
             loaded.tokens.push(serde_json::from_slice(value).map_err(invalid)?);
+        } else if key == USERS {
+            loaded.access = serde_json::from_slice(value).map_err(invalid)?;
         } else if key.starts_with(ACT) {
             loaded.acts.push(serde_json::from_slice(value).map_err(invalid)?);
         } else if value.starts_with(SharedRecord::PREFIX) {
@@ -241,6 +264,7 @@ impl Journal {
                 Fact::Diagnosis(job, _) => (DIAGNOSIS, job.0.to_be_bytes().to_vec()),
                 Fact::Token(token) => (TOKEN, token.id.to_be_bytes().to_vec()),
                 Fact::RemoveToken(id) => (TOKEN, id.to_be_bytes().to_vec()),
+                Fact::Access(_) => (USERS, Vec::new()),
                 Fact::Act(act) => (ACT, act.number.to_be_bytes().to_vec()),
                 Fact::RemoveAct(number) => (ACT, number.to_be_bytes().to_vec()),
             };
@@ -265,6 +289,7 @@ impl Journal {
                 Some(Fact::Goodput(GoodputUpdate::RemoveJob(_))) => Vec::new(),
                 Some(Fact::Diagnosis(_, record)) => record.encode_to_vec(),
                 Some(Fact::Token(token)) => encode(&*token)?,
+                Some(Fact::Access(access)) => encode(&access)?,
                 Some(Fact::Act(act)) => encode(&*act)?,
                 // What is removed has come as `None`.
                 Some(Fact::RemoveSaved(_) | Fact::RemoveToken(_) | Fact::RemoveAct(_)) | None => Vec::new(),

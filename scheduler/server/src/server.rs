@@ -1,7 +1,7 @@
 //! The daemon's life.
 
 use crate::actor::{self, Handle, View};
-use crate::auth::{Audit, Gate, Guard, JobTokens, Keys, Tokens};
+use crate::auth::{Access, Audit, Gate, Guard, JobTokens, Keys, Tokens};
 use crate::config::SchedulerConfig;
 use crate::diagnoses::Diagnoses;
 use crate::error::SchedulerError;
@@ -97,7 +97,8 @@ pub async fn serve_on(
     let addr = listener.local_addr().map_err(listen)?;
 
     let counts = Arc::new(Counts::new(&core));
-    let (people, known) = watch::channel(Arc::new(Tokens::of(loaded.tokens)));
+    let access = if journal.is_empty() { Access::of_new_cluster() } else { loaded.access };
+    let (people, known) = watch::channel(Arc::new(Tokens::of(loaded.tokens).with_access(access)));
     let files = config.files.as_ref().map(|manager| Link::open(manager, &config.secret)).transpose()?;
     let keys = files.clone().map(|manager| Keys::start(manager, known.clone(), &stop));
     let job_tokens = JobTokens::of(&core);
@@ -149,6 +150,7 @@ pub async fn serve_on(
         gate: gate.clone(),
         pins,
         page: config.page.clone(),
+        health: config.health.clone(),
         cluster: config.cluster.clone(),
         stop: stop.clone(),
     });

@@ -6,6 +6,7 @@ use crate::auth::{AuditEntry, Caller, Gate, Kind, New, Role, TokenRequest, fresh
 use crate::convert::{self, Detail, listed_to, nodes_to, window_to};
 use crate::follow::Follow;
 use crate::forecast::start_time;
+use crate::health::{self, HealthSource};
 use crate::input::{Feed, Inputs};
 use crate::listing;
 use crate::logs::JobLogs;
@@ -57,6 +58,7 @@ pub(crate) struct Service {
     /// `None` without a manager of fs3.
     pub(crate) pins: Option<Arc<Pins>>,
     pub(crate) page: Option<Page>,
+    pub(crate) health: Option<HealthSource>,
     pub(crate) cluster: Option<wire::ClusterInfo>,
     pub(crate) stop: CancellationToken,
 }
@@ -343,8 +345,9 @@ impl Scheduler for Service {
         if let (Some(cluster), Ok(keys)) = (&mut cluster, self.gate.keys()) {
             keys.describe_files(cluster);
         }
-        let expires_unix_ms = caller.token.map_or(0, |token| token.expires_unix_ms);
-        Ok(Response::new(wire::GetCallerReply { user: caller.user, cluster, expires_unix_ms }))
+        let (token_id, expires_unix_ms) =
+            caller.token.map_or((0, 0), |token| (token.id, token.expires_unix_ms));
+        Ok(Response::new(wire::GetCallerReply { user: caller.user, cluster, expires_unix_ms, token_id }))
     }
 
     async fn list_jobs(
@@ -880,6 +883,44 @@ impl Scheduler for Service {
         Ok(Response::new(token.to_wire()))
     }
 
+    async fn renew_token(
+        &self,
+        request: Request<wire::RenewTokenRequest>,
+    ) -> Result<Response<wire::Token>, Status> {
+        let caller = Caller::of(&request)?;
+        let wire::RenewTokenRequest { id, lasts_ms } = request.into_inner();
+        let act = caller.act("renew", "", "");
+        let renewal =
+            TokenRequest::Renew { id, lasts: Duration::from_millis(lasts_ms), caller: caller.token };
+        Ok(Response::new(self.actor.people(renewal, act).await?.to_wire()))
+    }
+
+    async fn user_access(
+        &self,
+        request: Request<wire::UserAccessRequest>,
+    ) -> Result<Response<wire::UserAccessReply>, Status> {
+        use wire::user_access_request::Change;
+        let caller = Caller::of(&request)?;
+        if let Some(change) = request.into_inner().change {
+            let act = match &change {
+                Change::UnixAuth(is_on) => {
+                    caller.act(if *is_on { "enable" } else { "disable" }, "unix-auth", "")
+                }
+                Change::Revoke(user) => caller.act("revoke", user, ""),
+                Change::Restore(user) => caller.act("restore", user, ""),
+            };
+            self.actor.change_access(change, act).await?;
+        }
+        Ok(Response::new(self.gate.people().access.to_wire()))
+    }
+
+    async fn get_health(
+        &self,
+        _: Request<wire::GetHealthRequest>,
+    ) -> Result<Response<wire::GetHealthReply>, Status> {
+        health::current(self.health.as_ref()).await.map(Response::new)
+    }
+
     async fn audit(
         &self,
         request: Request<wire::AuditRequest>,
@@ -903,7 +944,7 @@ impl Scheduler for Service {
         })?;
         let key = self.gate.keys()?.for_token(&token).await?;
         // A revocation in the meantime may have missed the new key.
-        self.gate.people().find(&token.hash, crate::actor::now().unix_ms)?;
+        self.gate.people().revalidate(&token, crate::actor::now().unix_ms)?;
         Ok(Response::new(wire::GetFileKeyReply { key }))
     }
 

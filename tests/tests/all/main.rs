@@ -69,6 +69,7 @@ mod training;
 mod transfer;
 mod trash;
 mod ulimits;
+mod unix_auth;
 mod users;
 
 #[used]

@@ -167,7 +167,8 @@ fn a_user_with_a_token_works_remotely_and_across_a_failover() {
     user(&["node", "cordon", "n1"]).fails(1, "the operator role");
     user(&["token", "ls"]).fails(1, "the admin role");
     user(&["fs", "ls", "/"]).ok();
-    user(&["status"]).fails(1, "requires the cluster secret");
+    assert!(user(&["status"]).ok().contains("compute nodes: "));
+    user(&["fs", "key", "ls"]).fails(1, "requires the cluster secret");
     with_token(&cluster, home.path(), "hush", &["job", "ls"]).fails(1, "invalid user token");
     with_token(&cluster, home.path(), "fft_00", &["job", "ls"]).fails(1, "this token is invalid");
 

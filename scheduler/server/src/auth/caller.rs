@@ -1,7 +1,7 @@
 //! The identity and permissions of a request's sender.
 
 use super::job_scope::JobScope;
-use super::tokens::LOGIN_LINK_LIFETIME;
+use super::tokens::{LOGIN_LINK_LIFETIME, UNIX_ID};
 use super::{AuditEntry, Kind, New, Role, Token, TokenRequest};
 use crate::convert::status;
 use firefly_types::{ErrorKind, JobId};
@@ -89,7 +89,11 @@ impl Caller {
             return scope.origin(token, core);
         }
         let id = |token: &Token| if token.kind == Kind::Person { token.id } else { token.opened_by };
-        Origin { token: self.token.as_deref().map_or(0, id), jobs: Vec::new() }
+        // A Unix account has no stored token, and 0.4.0 would take an unknown ID for a revoked one.
+        Origin {
+            token: self.token.as_deref().map(id).filter(|id| *id != UNIX_ID).unwrap_or(0),
+            jobs: Vec::new(),
+        }
     }
 
     /// Rejects access to another user's job.

@@ -4,6 +4,7 @@ use super::rights::{NODE_METHODS, NOT_FOR_JOBS, may};
 use super::{Caller, JobTokens, Keys, Kind, Refused, Role, Token, Tokens, hash_of};
 use crate::convert::status;
 use crate::shares::{Share, Shares};
+use firefly_control::unix_auth::UnixIdentity;
 use firefly_control::{
     AddToken, CheckToken, Sender, USER_HEADER, USER_TOKEN_PREFIX, split_token, token_of, with_server_key,
 };
@@ -111,9 +112,12 @@ impl Gate {
             let user = headers.get(USER_HEADER).and_then(|user| user.to_str().ok()).unwrap_or_default();
             return Ok(Caller { user: user.to_owned(), token: None, from, job: None });
         };
-        let caller = match JobTokens::verify(presented, &self.secret) {
-            Some(attempt) => self.job_caller(&attempt, from)?,
-            None => Caller::with_token(self.token(presented)?, from),
+        let caller = if let Some(attempt) = JobTokens::verify(presented, &self.secret) {
+            self.job_caller(&attempt, from)?
+        } else if let Some(identity) = UnixIdentity::verify(presented, &self.secret) {
+            Caller::with_token(self.people().admit_unix(&identity, now())?, from)
+        } else {
+            Caller::with_token(self.token(presented)?, from)
         };
         // Session tokens and login links are not valid for gRPC.
         if caller.token.as_ref().is_some_and(|token| matches!(token.kind, Kind::Entry | Kind::Login)) {
@@ -143,7 +147,7 @@ impl Gate {
         let mut people = self.people.clone();
         loop {
             people.mark_unchanged();
-            let found = people.borrow().find(&token.hash, now());
+            let found = people.borrow().revalidate(token, now());
             let token = match found {
                 Ok(token) => token,
                 Err(refused) => return refused.into(),

@@ -43,8 +43,13 @@ impl JobScope {
         Origin { token, jobs: [self.job].into_iter().chain(earlier).take(MAX_SUBMITTERS).collect() }
     }
 
-    /// The ID of the user token on which the job's access rests now. 0 means the cluster secret.
+    /// The ID of the user token on which the job's access rests now. 0 means the cluster secret or a Unix account.
     pub(crate) fn user_token(&self, owner: &str, tokens: &Tokens, unix_ms: u64) -> Result<u32, Refused> {
+        let refused =
+            |cause| Refused(ErrorKind::Unauthenticated, format!("this job token has ended: {cause}"));
+        if tokens.access.was_revoked_since(owner, self.submitted_unix_ms) {
+            return Err(refused("the job's owner was revoked; ask an administrator"));
+        }
         let own: Vec<&Token> =
             tokens.tokens().filter(|t| t.kind == Kind::Person && t.user == owner).map(|t| &**t).collect();
         let was_used = |token: &&&Token| match self.token {
@@ -55,15 +60,13 @@ impl JobScope {
         if self.token.map_or(used.is_empty(), |id| id == 0) {
             return Ok(0);
         }
-        let refused =
-            |cause| Refused(ErrorKind::Unauthenticated, format!("this job token has ended: {cause}"));
         // A revoked token may have been stolen, so its jobs never regain access. An expired one can be renewed.
         let Some(first) = used.iter().find(|token| token.revoked_unix_ms == 0) else {
             return Err(refused("the user token that submitted the job was revoked; submit the job again"));
         };
         let current = own.iter().find(|token| token.id >= first.id && token.is_alive(unix_ms));
         current.map(|token| token.id).ok_or_else(|| {
-            refused("the user token that submitted the job has expired; ask an administrator for a new one")
+            refused("the user token that submitted the job has expired; renew it with `ff token renew`")
         })
     }
 }

@@ -1,6 +1,6 @@
 //! The scheduler's use of fs3 access keys: agents attach with node keys, and users exchange tokens for keys.
 
-use super::{Token, Tokens};
+use super::{Access, Kind, Token, Tokens};
 use crate::convert::status;
 use firefly_control::{Link, check_key, follow_routing, list_keys};
 use firefly_proto::mgmtd::{KeyInfo, RevokeKeyRequest, RoutingTable};
@@ -30,6 +30,9 @@ pub(crate) struct Keys {
 
 /// The start of the names of all keys of a token. The hash tells tokens of a restored scheduler apart.
 fn name_prefix(token: &Token) -> String {
+    if token.kind == Kind::Unix {
+        return token.hash.clone();
+    }
     format!("token-{}-{}", token.id, token.hash.get(..8).unwrap_or_default())
 }
 
@@ -109,7 +112,9 @@ impl Keys {
                 groups.len()
             )));
         }
-        let (users, expires_unix_s) = (KeyUsers::One { uid, gid, groups }, token.expires_unix_ms / 1000);
+        let users = KeyUsers::One { uid, gid, groups };
+        // A client cannot change its key, so that of a Unix account ends only by revocation.
+        let expires_unix_s = if token.kind == Kind::Unix { 0 } else { token.expires_unix_ms / 1000 };
         let grant = KeyGrant { id: 0, root: InodeId(1), expires_unix_s, read_only: false, node: None, users }
             .encode();
         let digest = ClusterSecret::from_bytes([0; _]).prove(&[&grant]);
@@ -121,18 +126,16 @@ impl Keys {
     }
 
     async fn reconcile(self: Arc<Self>, mut tokens: watch::Receiver<Arc<Tokens>>) {
-        let mut done = HashSet::new();
+        let (mut done, mut done_epoch) = (HashSet::new(), 0);
         loop {
             let now = crate::actor::now().unix_ms;
             let is_cut_short = |token: &&Arc<Token>| token.revoked_unix_ms > 0 && token.expires_unix_ms > now;
-            let revoked: HashSet<String> = tokens
-                .borrow_and_update()
-                .tokens()
-                .filter(is_cut_short)
-                .map(|token| name_prefix(token))
-                .collect();
-            if !revoked.is_subset(&done)
-                && let Err(error) = self.revoke(&revoked).await
+            let current = tokens.borrow_and_update().clone();
+            let epoch = current.access.latest_epoch();
+            let revoked: HashSet<String> =
+                current.tokens().filter(is_cut_short).map(|token| name_prefix(token)).collect();
+            if (!revoked.is_subset(&done) || epoch != done_epoch)
+                && let Err(error) = self.revoke(&revoked, &current.access).await
             {
                 tracing::debug!(
                     error = error.message(),
@@ -141,17 +144,19 @@ impl Keys {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 continue;
             }
-            done = match tokio::time::timeout(RECONCILE_INTERVAL, tokens.changed()).await {
-                Ok(Ok(())) => revoked,
+            (done, done_epoch) = match tokio::time::timeout(RECONCILE_INTERVAL, tokens.changed()).await {
+                Ok(Ok(())) => (revoked, epoch),
                 Ok(Err(_)) => return,
-                Err(_) => HashSet::new(),
+                Err(_) => (HashSet::new(), 0),
             };
         }
     }
 
-    async fn revoke(&self, prefixes: &HashSet<String>) -> Result<(), Status> {
+    async fn revoke(&self, prefixes: &HashSet<String>, access: &Access) -> Result<(), Status> {
+        let has_ended = access.ended_epochs();
         for (KeyInfo { name, .. }, _) in within_timeout(list_keys(&self.manager)).await? {
-            if name.rsplit_once('-').is_some_and(|(prefix, _)| prefixes.contains(prefix)) {
+            if name.rsplit_once('-').is_some_and(|(prefix, _)| prefixes.contains(prefix) || has_ended(prefix))
+            {
                 within_timeout(self.manager.operator().revoke_key(RevokeKeyRequest { name })).await?;
             }
         }

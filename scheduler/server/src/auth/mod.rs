@@ -1,7 +1,7 @@
 //! Authentication, authorisation and auditing of users.
 //!
 //! ```text
-//! request ──▶ gate: authenticates a cluster member (secret) or a user (token)
+//! request ──▶ gate: authenticates a cluster member (secret) or a user (token or Unix account)
 //!               │   and checks the role's permissions (`rights`)
 //!               ▼
 //!             service: limits access to the caller's jobs (`Caller::check`)
@@ -13,6 +13,7 @@
 //! * A change and its audit entry are committed together.
 //! * When a token expires or is revoked, its web sessions and open streams end too.
 
+mod access;
 mod audit;
 mod caller;
 mod gate;
@@ -23,6 +24,7 @@ mod node_keys;
 mod rights;
 mod tokens;
 
+pub(crate) use access::Access;
 pub(crate) use audit::{Audit, AuditEntry};
 pub(crate) use caller::Caller;
 pub(crate) use gate::{Gate, Guard, allowed, sender};

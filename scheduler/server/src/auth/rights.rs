@@ -84,6 +84,8 @@ const RIGHTS: &[(&str, &[(&str, Right)])] = &[
             ("Audit", AtLeast(User)),
             ("OpenPage", AtLeast(User)),
             ("GetFileKey", AtLeast(User)),
+            ("RenewToken", AtLeast(User)),
+            ("GetHealth", AtLeast(User)),
             // Users need to see the available resources. Other users' jobs on a node are hidden.
             ("ListNodes", AtLeast(User)),
             ("ListMaintenance", AtLeast(User)),
@@ -96,6 +98,7 @@ const RIGHTS: &[(&str, &[(&str, Right)])] = &[
             ("CreateToken", AtLeast(Admin)),
             ("ListTokens", AtLeast(Admin)),
             ("RevokeToken", AtLeast(Admin)),
+            ("UserAccess", AtLeast(Admin)),
         ],
     ),
     ("firefly.scheduler.v1.AgentGateway", &[("Attach", Members), ("Tunnel", Members)]),
@@ -131,7 +134,7 @@ pub(crate) fn may(role: Option<Role>, path: &str) -> Option<String> {
         // Methods missing from the table require the cluster secret.
         Some((_, Members)) | None => "the cluster secret".to_owned(),
     };
-    Some(format!("permission denied: this requires {needed}, but your token has the {} role", role.name()))
+    Some(format!("permission denied: this requires {needed}, but you have the {} role", role.name()))
 }
 
 #[cfg(test)]
@@ -190,7 +193,7 @@ pub(crate) mod tests {
             paths.map(|path| path.rsplit('/').next().unwrap().to_owned()).collect()
         };
         let admin = ["Attach", "Tunnel", "GetBackup", "ReportFounding"];
-        let operator = ["Close", "Policy", "CreateToken", "ListTokens", "RevokeToken"];
+        let operator = ["Close", "Policy", "CreateToken", "ListTokens", "RevokeToken", "UserAccess"];
         let user = ["CordonNode", "RemoveNode", "Maintain", "CancelMaintenance"];
         let sorted = |lists: &[&[&str]]| {
             let mut all: Vec<String> = lists.concat().into_iter().map(str::to_owned).collect();

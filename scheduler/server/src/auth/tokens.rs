@@ -1,9 +1,14 @@
 //! User tokens and their life cycle. This module does no I/O: the caller supplies the time and the
 //! keys.
 
-use super::Role;
+mod users;
+
+pub(super) use users::UNIX_ID;
+
+use super::{Access, Role};
 use firefly_control::USER_TOKEN_PREFIX;
 use firefly_proto::scheduler as wire;
+use firefly_types::bugs::Injected;
 use firefly_types::{ClusterSecret, ErrorKind};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
@@ -35,6 +40,8 @@ pub(crate) enum Kind {
     Login,
     /// The token of a running job. It is never stored.
     Job,
+    /// The identity of a Unix account for which a daemon has vouched. It is never stored.
+    Unix,
 }
 
 /// A stored token.
@@ -116,6 +123,11 @@ pub(crate) struct New {
 pub(crate) enum TokenRequest {
     Create(New),
     Revoke(u32),
+    Renew {
+        id: u32,
+        lasts: Duration,
+        caller: Option<Arc<Token>>,
+    },
     /// Exchanges a user token or a login link for a web session with this hash.
     LogIn {
         presented: String,
@@ -135,6 +147,25 @@ pub(crate) type Change = (u32, Option<Arc<Token>>);
 pub(crate) struct Tokens {
     tokens: BTreeMap<u32, Arc<Token>>,
     by_hash: HashMap<String, u32>,
+    pub(crate) access: Access,
+    bug: Injected<users::Bug>,
+}
+
+fn check_name(user: &str) -> Result<&str, Refused> {
+    if user.is_empty() || user.len() > 255 || user == "*" || user.chars().any(|c| c.is_control() || c == ' ')
+    {
+        return Err(Refused(ErrorKind::InvalidArgument, format!("{user:?} is not a valid user name")));
+    }
+    Ok(user)
+}
+
+/// A valid lifetime in milliseconds.
+fn check_lifetime(lasts: Duration) -> Result<u64, Refused> {
+    if lasts.is_zero() || lasts > MAX_LIFETIME {
+        let message = "a token's lifetime must be more than zero and at most ten years";
+        return Err(Refused(ErrorKind::InvalidArgument, message.into()));
+    }
+    Ok(lasts.as_millis() as u64)
 }
 
 impl Tokens {
@@ -142,6 +173,10 @@ impl Tokens {
         let mut table = Self::default();
         tokens.into_iter().for_each(|token| table.put(Arc::new(token)));
         table
+    }
+
+    pub(crate) fn with_access(self, access: Access) -> Self {
+        Self { access, ..self }
     }
 
     pub(crate) fn tokens(&self) -> impl Iterator<Item = &Arc<Token>> {
@@ -160,7 +195,16 @@ impl Tokens {
         let token = known.ok_or_else(|| why("this token is invalid: it was not issued by this cluster"))?;
         match token.revoked_unix_ms {
             0 if token.is_alive(unix_ms) => Ok(token.clone()),
-            0 => Err(why("this token has expired: ask an administrator for a new one (`ff token create`)")),
+            0 if token.kind != Kind::Person => Err(why("this web session has expired: log in again")),
+            0 => Err(why(&format!(
+                "this token has expired, but your jobs continue: ask an administrator to run `ff token renew {}`{}",
+                token.id,
+                if self.access.unix_auth {
+                    ", or run it yourself on a machine of the cluster, after `ff logout` there"
+                } else {
+                    ""
+                }
+            ))),
             _ => Err(why("this token was revoked")),
         }
     }
@@ -184,6 +228,11 @@ impl Tokens {
                 }
                 self.tokens.get(&id).cloned().unwrap_or(token)
             }
+            TokenRequest::Renew { id, lasts, caller } => {
+                let token = self.renew(id, lasts, caller.as_deref(), unix_ms)?;
+                changes.push((id, Some(token.clone())));
+                token
+            }
             TokenRequest::LogIn { presented, hash } => {
                 let presented = self.find(&presented, unix_ms)?;
                 let opened_by = match presented.kind {
@@ -192,7 +241,7 @@ impl Tokens {
                         self.end(presented.id, unix_ms, &mut changes);
                         presented.opened_by
                     }
-                    Kind::Login | Kind::Job => {
+                    Kind::Login | Kind::Job | Kind::Unix => {
                         return Err(Refused(
                             ErrorKind::Unauthenticated,
                             "cannot log in with a session cookie: use a user token".into(),
@@ -213,17 +262,11 @@ impl Tokens {
 
     fn create(&mut self, new: New, unix_ms: u64, changes: &mut Vec<Change>) -> Result<Arc<Token>, Refused> {
         let New { kind, user, role, runs_as, hash, made_by, lasts, opened_by } = new;
-        let wrong = |what: String| Err(Refused(ErrorKind::InvalidArgument, what));
-        if user.is_empty()
-            || user.len() > 255
-            || user == "*"
-            || user.chars().any(|c| c.is_control() || c == ' ')
-        {
-            return wrong(format!("{user:?} is not a valid user name"));
+        self.check_user(check_name(&user)?)?;
+        if opened_by == UNIX_ID {
+            self.check_unix(&user)?;
         }
-        if lasts.is_zero() || lasts > MAX_LIFETIME {
-            return wrong("a token's lifetime must be more than zero and at most ten years".into());
-        }
+        let lifetime_ms = check_lifetime(lasts)?;
         if kind != Kind::Person {
             let own = |t: &&Arc<Token>| {
                 t.kind == kind && t.opened_by == opened_by && t.user == user && t.is_alive(unix_ms)
@@ -249,7 +292,7 @@ impl Tokens {
             hash,
             made_unix_ms: unix_ms,
             made_by,
-            expires_unix_ms: unix_ms.saturating_add(u64::try_from(lasts.as_millis()).unwrap_or(u64::MAX)),
+            expires_unix_ms: unix_ms.saturating_add(lifetime_ms),
             revoked_unix_ms: 0,
             opened_by,
         });

@@ -124,6 +124,9 @@ limits! {
     RevokeTokenRequest {}
     OpenPageRequest {}
     GetFileKeyRequest {}
+    RenewTokenRequest {}
+    UserAccessRequest { change: Optional(Nested) }
+    GetHealthRequest {}
 
     AgentReport { report: Optional(Nested) }
     AgentHello {
@@ -197,6 +200,15 @@ impl Limited for Report {
             Self::Activities(activities) => activities.limit(),
             Self::Stacks(stacks) => stacks.limit(),
             Self::Ping(_) | Self::Input(_) => Ok(()),
+        }
+    }
+}
+
+impl Limited for wire::user_access_request::Change {
+    fn limit(&mut self) -> Result<(), Excess> {
+        match self {
+            Self::Revoke(user) | Self::Restore(user) => NAME.apply(user),
+            Self::UnixAuth(_) => Ok(()),
         }
     }
 }

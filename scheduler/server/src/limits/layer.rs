@@ -64,6 +64,9 @@ pub(super) const METHODS: &[Method] = &[
     ("Audit", limited::<wire::AuditRequest>, None),
     ("OpenPage", limited::<wire::OpenPageRequest>, None),
     ("GetFileKey", limited::<wire::GetFileKeyRequest>, None),
+    ("RenewToken", limited::<wire::RenewTokenRequest>, None),
+    ("UserAccess", limited::<wire::UserAccessRequest>, None),
+    ("GetHealth", limited::<wire::GetHealthRequest>, None),
     ("Attach", limited::<wire::AgentReport>, None),
     // It answers an `EnterJob` call, which is counted.
     ("Tunnel", limited::<wire::TunnelData>, None),

@@ -46,16 +46,13 @@ use firefly_control::Link;
 use firefly_types::lock;
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 /// The default offset from the scheduler's port to the web UI's.
 const PORT_OFFSET: u16 = 100;
-
-/// Returns the cluster's current problems without waiting, or `None` while they are being checked.
-pub type HealthSource = Arc<dyn Fn() -> Option<Vec<String>> + Send + Sync>;
 
 /// The web UI's server. It listens for the life of the process, and serves data while this
 /// scheduler is the leader.
@@ -69,7 +66,6 @@ struct Inner {
     site: Mutex<Option<Arc<Site>>>,
     /// The leader's web UI, while this scheduler is a follower.
     leader_notice: Mutex<LeaderNotice>,
-    health: OnceLock<HealthSource>,
 }
 
 /// The services that the leader provides to its web UI.
@@ -139,7 +135,7 @@ impl Page {
         };
         let tls = certificate.as_ref().map(certificate::config);
         let (site, leader_notice) = (Mutex::default(), Mutex::default());
-        let page = Self(Arc::new(Inner { at, certificate, site, leader_notice, health: OnceLock::new() }));
+        let page = Self(Arc::new(Inner { at, certificate, site, leader_notice }));
         let incoming = firefly_control::incoming(listener, tls);
         let mut server = tonic::transport::Server::builder().accept_http1(true);
         let server = server.add_routes(routes::all(page.clone()).into());
@@ -169,15 +165,6 @@ impl Page {
     pub(crate) fn fingerprint(&self) -> String {
         let certificate = self.0.certificate.as_ref().filter(|_| !self.0.at.ip().is_loopback());
         certificate.map(|certificate| certificate.fingerprint()).unwrap_or_default()
-    }
-
-    /// Sets the source of the problems that the web UI shows. Without one, it never calls the cluster healthy.
-    pub fn set_health(&self, source: HealthSource) {
-        let _ = self.0.health.set(source);
-    }
-
-    fn problems(&self) -> Option<Vec<String>> {
-        self.0.health.get()?()
     }
 
     /// Sets the leader's services, or clears them when leadership is lost.

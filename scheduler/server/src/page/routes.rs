@@ -252,9 +252,13 @@ async fn nodes(session: WebSession, query: RawQuery) -> Answer {
     found(&session.site.actor.query(move |view| nodes::nodes(view, &wanted, &caller)).await?)
 }
 
-async fn health(State(page): State<Page>, session: WebSession) -> Answer {
-    session.may("ListNodes")?;
-    found(&json!({ "problems": page.problems() }))
+async fn health(session: WebSession) -> Answer {
+    /// An older verdict is not shown.
+    const MAX_VERDICT_AGE: std::time::Duration = std::time::Duration::from_secs(30);
+    session.may("GetHealth")?;
+    let verdict = session.site.service.health.as_ref().and_then(|source| source.0(MAX_VERDICT_AGE));
+    let problems = verdict.map(|it| it.problems.into_iter().map(|problem| problem.text).collect::<Vec<_>>());
+    found(&json!({ "problems": problems }))
 }
 
 async fn files(session: WebSession) -> Answer {

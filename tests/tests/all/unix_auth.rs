@@ -1,0 +1,101 @@
+//! Users who have only a Unix account, on a machine from `ff cluster create`.
+
+use firefly_tests::host::Host;
+use firefly_tests::netns::Lab;
+use firefly_tests::{Ran, eventually};
+
+fn run_as(host: &Host, user: &str, script: &str) -> Ran {
+    let login = format!("HOME=/run/home/{user} setpriv --reuid {user} --regid $(id -g {user}) --init-groups");
+    host.run(&format!("cd /; PATH=/run/bin:$PATH {login} sh -ec '{script}'"))
+}
+
+fn create_cluster(host: &Host, variables: &str) {
+    // Users may be unable to enter the build directory.
+    host.run("mkdir /run/bin /run/home && touch /run/bin/ff && mount --bind $(command -v ff) /run/bin/ff")
+        .ok();
+    host.run("useradd -m -b /run/home -u 52001 ann && useradd -m -b /run/home -u 52002 bob").ok();
+    host.run(&format!("umask 077; {variables} /run/bin/ff cluster create --disks /mnt/disk1")).ok();
+    host.run("install -d -o ann -m 700 /mnt/fs3/ann").ok();
+}
+
+/// Runs a command of ann in the background. The function returns its output, followed by its exit code.
+fn start(host: &Host, command: String) -> impl Fn() -> String {
+    run_as(host, "ann", &format!("(set +e; {command}; echo code $?) > ~/out 2>&1 < /dev/null &")).ok();
+    move || std::fs::read_to_string(host.path("/run/home/ann/out")).unwrap_or_default()
+}
+
+fn restart_daemon(host: &Host) {
+    // The machine has its own process IDs.
+    host.run("kill -KILL $(pgrep -f '^/run/bin/ff serve')").ok();
+    eventually("the daemon has ended", || host.run("flock -n /run/firefly/auth.lock true").code == 0);
+    host.run("setsid -f /run/bin/ff serve --config /etc/firefly/node.toml >> /var/lib/firefly/node.log 2>&1")
+        .ok();
+    eventually("the scheduler is back", || host.run("ff job ls").code == 0);
+}
+
+#[test]
+fn an_account_has_a_users_rights_until_it_is_revoked() {
+    let Some(lab) = Lab::enter(&[2]) else { return };
+    let scratch = tempfile::tempdir().unwrap();
+    let host = Host::install(&lab, 2, scratch.path());
+    create_cluster(&host, "");
+    let (ann, bob) =
+        (|script: &str| run_as(&host, "ann", script), |script: &str| run_as(&host, "bob", script));
+
+    assert_eq!(ann("USER=root ff srun id -un").ok(), "ann\n");
+    assert!(ann("ff status").ok().contains("1 of 1 ready"));
+    ann("echo data > ~/file; ff fs put ~/file fs3://ann/file").ok();
+    assert_eq!(ann("ff run -- /run/bin/ff fs cat fs3://ann/file").ok(), "data\n");
+    assert!(host.run("ff audit j1").ok().contains("Unix account"));
+    assert_eq!(bob("ff fs cat fs3://ann/file").code, 1);
+    bob("ff job logs j1").fails(1, "belongs to another user");
+    ann("ff node cordon n1").fails(1, "the operator role");
+    ann("ff user revoke bob").fails(1, "the admin role");
+    ann("ff fs key ls").fails(1, "requires the cluster secret");
+    run_as(&host, "nobody", "ff squeue").fails(1, "system account");
+
+    // A token warns, and its owner's account renews it.
+    host.run("ff token create ann --expires 1h > /run/token").ok();
+    let with_token = |command: &str| ann(&format!("FIREFLY_STATE=~/laptop ff {command}"));
+    with_token("login < /run/token").ok();
+    assert!(with_token("squeue").err.contains("ff token renew 1"));
+    with_token("token renew 1").fails(1, "ask an administrator");
+    ann("ff token renew 1").ok();
+    assert_eq!(with_token("squeue").err, "");
+
+    let job = "echo started; while /run/bin/ff squeue > /dev/null; do sleep 0.2; done";
+    let output = start(&host, format!("ff run -- sh -c \"{job}\""));
+    eventually("the job runs", || output().contains("started\n"));
+    host.run("ff user revoke ann").ok();
+    eventually("the attached command ends", || output().contains("code 1"));
+    assert!(output().contains("j3, which continues"), "{}", output());
+    host.run("ff job wait j3").ok();
+    eventually("only bob has a file key", || host.run("ff fs key ls").ok().matches("unix-").count() == 1);
+    host.run("ff token create ann").fails(1, "ff user restore ann");
+
+    restart_daemon(&host);
+    ann("ff squeue").fails(1, "the user ann was revoked");
+    bob("ff squeue").ok();
+    host.run("ff user restore ann").ok();
+    ann("ff squeue").ok();
+    with_token("squeue").fails(1, "this token was revoked");
+    host.run("ff user unix-auth off").ok();
+    bob("ff squeue").fails(1, "ff login");
+}
+
+#[test]
+#[ignore = "waits for a credential to expire"]
+fn slow_a_command_outlives_its_credential_and_the_daemon() {
+    const LIFETIME_S: u64 = 8;
+    let Some(lab) = Lab::enter(&[2]) else { return };
+    let scratch = tempfile::tempdir().unwrap();
+    let host = Host::install(&lab, 2, scratch.path());
+    create_cluster(&host, &format!("FIREFLY_CREDENTIAL_SECONDS={LIFETIME_S}"));
+    let job = format!("sleep {LIFETIME_S}; echo expired; until [ -e /run/go ]; do sleep 0.1; done");
+    let output = start(&host, format!("ff run -- sh -c \"{job}\""));
+    eventually("the first credential has expired", || output().contains("expired\n"));
+    restart_daemon(&host);
+    host.run("touch /run/go").ok();
+    eventually("the command ends", || output().contains("\ncode "));
+    assert!(output().ends_with("code 0\n"), "{}", output());
+}
