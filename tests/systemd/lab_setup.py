@@ -50,6 +50,9 @@ def a_user_runs_collectives_and_srun(operator: Operator) -> None:
     assert re.search(r"Out of bounds values +: 0 OK", output), output
     assert sorted(output.split()[-3:]) == CLUSTER, output
     assert operator.lab.machines["gpu2"].run("stat -c %U /mnt/fs3/ann/hosts.txt") == "ann"
+    assert "no tokens" in operator.lab.machines["gpu1"].run("ff token ls")
+    for name in CLUSTER:
+        operator.lab.machines[name].run("ff status; ff fs cat fs3://ann/hosts.txt; sacct; scontrol show nodes", "ann")
 
 
 def a_user_works_from_a_laptop(operator: Operator) -> None:
