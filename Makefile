@@ -34,6 +34,8 @@ SECONDS ?= 600
 SEED ?= 1
 # Losses of each leader: killed, cut off and stopped so many times each.
 ROUNDS ?= 12
+# For mishap-test, which also takes SEED.
+MISHAPS ?= 70
 # For fuzz: the total time, and the targets that share it (default: all).
 FUZZ_SECONDS ?= 3600
 FUZZ_TARGETS ?=
@@ -228,9 +230,9 @@ systemd-test: $(BUILD_RELEASE) ## The packages, their units and docs/lab-setup.m
 	tests/systemd/run.sh $(FF) lab_setup
 
 .PHONY: mishap-test
-mishap-test: $(BUILD_RELEASE) ## A lab's cluster under load, through its mishaps; needs root: make mishap-test ARGS=mtu_fault
+mishap-test: $(BUILD_RELEASE) $(if $(filter --no-torch,$(ARGS)),,torch) ## Endurance test of a lab's cluster; needs root: make mishap-test SEED=7 MISHAPS=70
 	@deploy/setup.sh deb systemd
-	tests/systemd/run.sh $(FF) mishaps $(ARGS)
+	tests/systemd/run.sh $(FF) mishaps --seed $(SEED) --mishaps $(MISHAPS) $(ARGS)
 
 .PHONY: vm-test
 vm-test: $(BUILD_RELEASE) ## Containers and limits on Debian's kernel with systemd, in a virtual machine; needs root

@@ -2,9 +2,12 @@
 
 import subprocess
 import sys
+import threading
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
@@ -31,6 +34,24 @@ def eventually(what: str, condition: Callable[[], object]) -> None:
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting until {what}"
         time.sleep(0.5)
+
+
+@contextmanager
+def in_background(step: Callable[[], None]) -> Iterator[None]:
+    """Repeats a step in a thread. Its exception is raised at the end of the block."""
+    stop = threading.Event()
+
+    def repeat() -> None:
+        while not stop.is_set():
+            step()
+
+    with ThreadPoolExecutor(1) as pool:
+        thread = pool.submit(repeat)
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.result()
 
 
 def run_tests(subject: Subject, tests: Sequence[Callable[[Subject], None]], diagnose: Callable[[], str]) -> None:

@@ -29,8 +29,8 @@ EXT4_GOING_FLAGS_NOLOGFLUSH = 2
 # It runs in a mount namespace of its own, so the disks are unmounted when the machine stops.
 PREPARE = """
 cd {directory}
-mount -o loop system.img root
-mount -o loop data.img root{data_disk}
+mount -o loop,discard system.img root
+mount -o loop,discard data.img root{data_disk}
 for hierarchy in $(findmnt -t cgroup,cgroup2 -no TARGET | grep -E '/(systemd|unified|cgroup)$'); do
     mkdir "$hierarchy/{cgroup}"
     echo $$ > "$hierarchy/{cgroup}/cgroup.procs"
@@ -76,8 +76,8 @@ class LabMachine(Machine):
         """
         run("sh", "-ec", commands)
         self.set_address(self.address)
-        cgroup = f"{self.name}-{uuid.uuid4().hex}"
-        prepare = PREPARE.format(directory=self.directory, data_disk=DATA_DISK, cgroup=cgroup)
+        self.cgroup = f"{self.name}-{uuid.uuid4().hex}"
+        prepare = PREPARE.format(directory=self.directory, data_disk=DATA_DISK, cgroup=self.cgroup)
         options = [
             f"--machine={self.name}",
             f"--network-namespace-path=/run/netns/{self.name}",
@@ -86,6 +86,7 @@ class LabMachine(Machine):
             f"--bind={self.lab.records}:{RECORDS}",
             f"--bind-ro={self.lab.package}:/root/{self.lab.package.name}",
             f"--bind-ro={Path(__file__).resolve().parent / 'guest'}:/opt/test",
+            *[f"--bind-ro={source}:{target}" for target, source in self.lab.software.items()],
         ]
         # systemd-nspawn mounts /sys before it enters the network namespace, so it must start there.
         enter = ["nsenter", f"--net=/run/netns/{self.name}", "unshare", "--mount"]
@@ -145,6 +146,8 @@ class Lab:
         make_disk(self.system_image, "-d", root)
         run("sh", "-ec", f"ip link add switch mtu {MTU} type bridge; ip link set switch up")
         self.machines: dict[str, LabMachine] = {}
+        # Directories of the host, by their mount point on the machines.
+        self.software: dict[str, str] = {}
 
     def add(self, name: str) -> LabMachine:
         machine = self.machines[name] = LabMachine(self, name)

@@ -1,280 +1,185 @@
-"""The ordinary mishaps of a lab, one after the other, on the cluster of docs/lab-setup.md under load.
+"""The endurance test: users run jobs on the cluster of docs/lab-setup.md, through rounds of overlapping mishaps.
 
-The arguments are those of lab_setup.py, and then the names of the mishaps to run. The default is all of them.
+A round submits jobs, injects its mishaps, repairs them, and judges what users see. The seed fixes all choices of the
+test, but not the timing of the cluster.
 """
 
-import re
+import argparse
+import random
 import sys
+import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
-from guide import CLUSTER, Operator
-from harness import TIMEOUT_SECONDS, eventually, run_tests
-from lab import MTU, Lab, LabMachine
-from workload import FILES, Workload
+from catalog import MISHAPS, Impact, Mishap, Steps
+from harness import in_background
+from lab import Lab, LabMachine
+from lab_cluster import Cluster, wait_for_success
+from resources import DISK_RESOURCES, PROCESS_RESOURCES, Baseline
+from rounds import named_round, nesting_depth, random_rounds
+from workload import SHORT_KINDS, USERS
+from writers import FILES
 
-ROLES = ["manager", "meta", "scheduler"]
 TARGET_PAUSE_SECONDS = 10
-# Enough to reach every chain.
-WRITES_PER_PHASE = 12
-
-# The machines share the kernel's clock, so libfaketime moves that of the node's service.
-FAKE_CLOCK = """
-echo +0 > /run/clock
-install -D -m 644 /dev/stdin /run/systemd/system/firefly@node.service.d/clock.conf <<END
-[Service]
-Environment=LD_PRELOAD=$(echo /usr/lib/*/faketime/libfaketimeMT.so.1) FAKETIME_TIMESTAMP_FILE=/run/clock
-Environment=FAKETIME_CACHE_DURATION=1 FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_FORCE_MONOTONIC_FIX=0 NO_FAKE_STAT=1
-END
-"""
-RESTART = "systemctl daemon-reload; systemctl restart firefly@node"
+# The time until the operator reacts. The longest exceeds the lease of an agent.
+REPAIR_DELAYS_SECONDS = [0, 0, 0, 5, 5, 15, 60]
 
 
-class Cluster:
-    def __init__(self, lab: Lab) -> None:
-        self.lab, self.operator = lab, Operator(lab)
-        self.machines = [lab.add(name) for name in CLUSTER]
-        for section in ("Prepare the machines", "Firewall", "Create the cluster", "Add users"):
-            self.operator.follow(section)
-        self.workload = Workload(lab, self.machines)
-        self.wait_until_green()
-        # The containers lack some kernel features. Lines about those must not count as a diagnosis.
-        self.usual_lines = set(self.machines[0].output("ff status --check 2>&1; ff doctor 2>&1").splitlines())
-        self.problems: list[str] = []
+class Endurance:
+    def __init__(self, cluster: Cluster, has_torch: bool) -> None:
+        self.cluster, self.workload, self.writers = cluster, cluster.workload, cluster.writers
+        self.trainers = ["trainer", "two-node-trainer", *(["torch"] if has_torch else [])]
+        self.disk_baseline = Baseline(cluster.machines, DISK_RESOURCES)
+        self.failed: list[str] = []
+        self.injected = 0
+        self.has_recovered = True
 
-    def others(self, *machines: LabMachine) -> list[LabMachine]:
-        return [machine for machine in self.machines if machine not in machines]
+    def undisturbed_run(self) -> None:
+        machine = self.cluster.machines[0]
+        for kind in self.trainers + SHORT_KINDS:
+            self.workload.submit(kind, machine)
+        for problem in self.workload.finish(machine, healthy_since=0):
+            self.cluster.report(problem)
+        self.writers.verify(since=0)
+        self.process_baseline = Baseline(self.cluster.machines, PROCESS_RESOURCES)
+        # The machines have this mishap all the time.
+        assert any("127.0.1.1" in line for line in self.cluster.usual_lines), "ff doctor misses 127.0.1.1 in /etc/hosts"
 
-    def prepare(self, machine: LabMachine) -> None:
-        for section in ("Prepare the machines", "Firewall", "Add users"):
-            self.operator.follow(section, only_on=machine)
+    def round(self, mishaps: list[Mishap], rng: random.Random) -> None:
+        cluster, started = self.cluster, time.monotonic()
+        cluster.down, cluster.unmounted = set(), set()
+        kind = next((each.trainer for each in mishaps if each.trainer), rng.choice(self.trainers))
+        trainer = self.workload.start_trainer(kind, rng.choice(cluster.machines))
+        # A fault does most harm on the trainer's machine, and on the leader of all roles.
+        hosts = sorted({event.machine for event in trainer.events("saved")})
+        first = cluster.lab.machines[mishaps[0].machine or rng.choice(hosts)]
+        victims = [first, *rng.sample(cluster.others(first), len(mishaps) - 1)]
+        leader = rng.choice(victims)
+        cluster.make_leader(leader)
+        cluster.wait_until_green()
+        print(f"  {trainer.name} saves on {' and '.join(hosts)}, and {leader.name} leads")
+        self.workload.fill_queue(cluster.machines, rng)
+        self.has_recovered = False
+        with in_background(cluster.watch_status):
+            self.inject_and_repair(dict(zip(mishaps, victims, strict=True)), rng)
+            cluster.wait_until_green()
+        self.has_recovered = True
+        print(f"  {time.strftime('%T')} the status passes")
+        for problem in self.workload.finish(first, healthy_since=time.monotonic()):
+            cluster.report(problem)
+        self.judge_writes(started)
+        self.writers.prune(rng)
+        # After each round, because the next reboot would hide a leak.
+        self.process_baseline.wait_for_return()
 
-    def wait_until_green(self) -> None:
-        for machine in self.machines:
-            wait_for_success(machine, "ff status --check")
-        self.workload.wait_for_writes(self.machines, 2)
-        self.workload.wait_for_checkpoints()
+    def inject_and_repair(self, victims: dict[Mishap, LabMachine], rng: random.Random) -> None:
+        cluster = self.cluster
+        scripts: dict[Mishap, Steps] = {}
+        for mishap, machine in victims.items():
+            time.sleep(rng.uniform(0, 3))
+            print(f"  {time.strftime('%T')} {mishap.name}", "" if mishap.is_cluster_wide else f"on {machine.name}")
+            if mishap.is_cluster_wide:
+                cluster.down.update(cluster.machines)
+            elif mishap.impact is not Impact.NONE:
+                (cluster.down if mishap.impact is Impact.MACHINE else cluster.unmounted).add(machine)
+            scripts[mishap] = mishap.script(cluster, machine)
+            with cluster.collecting_problems():
+                next(scripts[mishap])
+                self.injected += 1
+        if not any(mishap.is_cluster_wide for mishap in victims):
+            time.sleep(rng.choice(REPAIR_DELAYS_SECONDS))
+        for mishap in sorted(rng.sample(list(scripts), len(scripts)), key=nesting_depth, reverse=True):
+            time.sleep(rng.uniform(0, 3))
+            print(f"  {time.strftime('%T')} end of {mishap.name}")
+            with cluster.collecting_problems():
+                next(scripts[mishap], None)
 
-    def make_leader(self, machine: LabMachine) -> LabMachine:
-        """A fault does most harm on the machine that leads all roles."""
-        for role in ROLES:
-            member = re.search(rf"(\d+) +{re.escape(machine.address)}:", machine.run(f"ff store status {role}"))
-            assert member, f"{machine.name} is no member of the {role} group"
-            wait_for_success(machine, f"ff store transfer-leader {role} {member[1]}")
-        self.wait_until_green()
-        return machine
+    def judge_writes(self, since: float) -> None:
+        if writes := self.writers.writes_since(since, self.cluster.sound()):
+            if failed := [each for each in writes if each.result != "ok"]:
+                self.cluster.report(f"{len(failed)} writes failed on sound machines, first {failed[0]}")
+            pause = max((each.ended or 0) - each.started for each in writes)
+            print(f"  longest pause on a sound machine: {pause:.1f} s (target: under {TARGET_PAUSE_SECONDS} s)")
+        print(f"  {self.writers.verify(since)} new files are intact")
 
-    def expect_diagnosis(self, observer: LabMachine, faulty: LabMachine, cause: str, is_degraded: bool = True) -> None:
-        """One line of `ff status --check` or `ff doctor` must name the machine and the cause."""
-        name = rf"\b({faulty.name}|{re.escape(faulty.address)})\b"
-        deadline = time.monotonic() + TIMEOUT_SECONDS
-        while True:
-            status, doctor = (observer.attempt(f"ff {command} 2>&1") for command in ("status --check", "doctor"))
-            lines = [
-                line.strip()
-                for line in (status.stdout + doctor.stdout).splitlines()
-                if line not in self.usual_lines and re.search(name, line) and re.search(cause, line)
-            ]
-            is_falsely_green = is_degraded and status.returncode == 0
-            if lines and not is_falsely_green:
-                print(f"  diagnosis: {lines[0]}")
+    def nothing_is_lost(self) -> None:
+        self.writers.stop()
+        # A new mount has nothing in its cache.
+        for machine in self.cluster.machines:
+            machine.run("systemctl restart mnt-fs3.mount")
+        print(f"  all {self.writers.verify(since=0)} files are intact")
+        machine = self.cluster.machines[0]
+        wait_for_success(machine, "ff status --check")
+        machine.run("ff fs fsck; ff doctor; cd /mnt/fs3; ff run --nodes 3 -- ff reduce perf -b 1M -e 1M")
+        machine.run("ff backup schedule run; ff fs snapshot create / last; mkdir /mnt/fs3/restored")
+        for user in USERS:
+            machine.run(f"ff backup restore /{user} --to /restored/{user}")
+        for job in self.workload.succeeded:
+            for root in ("/mnt/fs3", "/mnt/fs3/.snapshots/last", "/mnt/fs3/restored"):
+                problem = self.workload.compare_result(job, machine, job.directory.replace("/mnt/fs3", root))
+                assert not problem, f"in {root}, {job.name} {problem}"
+
+    def disk_space_returns(self) -> None:
+        machine = self.cluster.machines[0]
+        machine.run(f"cd /mnt/fs3; rm -rf {FILES} restored {' '.join(USERS)}")
+        # Snapshots keep the deleted data. A backup replaces its own, which is the only one that is held.
+        machine.run("ff backup schedule run")
+        machine.attempt("ls /mnt/fs3/.snapshots | xargs -n 1 ff fs snapshot delete /")
+        self.disk_baseline.wait_for_return()
+
+    def test(self, name: str, function: Callable[[], None]) -> bool:
+        print(f"{time.strftime('%T')} {name}")
+        started, self.cluster.problems = time.time(), []
+        with self.cluster.collecting_problems():
+            function()
+        if self.cluster.problems:
+            self.failed.append(name)
+            with self.cluster.collecting_problems():
+                self.save_logs(started)
+        print(f"test {name} ... {'FAILED' if self.cluster.problems else 'ok'} ({time.time() - started:.0f} s)")
+        return not self.cluster.problems
+
+    def save_logs(self, since: float) -> None:
+        directory = Path(tempfile.mkdtemp(prefix="firefly-mishaps-"))
+        print(f"  the machines' logs are in {directory}")
+        script = f"set +e; journalctl --since @{since:.0f}; tail -vn 500 /var/log/firefly/*; timeout 30 ff status 2>&1"
+        for machine in filter(LabMachine.is_on, self.cluster.lab.machines.values()):
+            (directory / f"{machine.name}.log").write_text(machine.output(script))
+
+    def run(self, rounds: list[list[Mishap]], seed: int, first_round: int) -> None:
+        if not self.test("undisturbed_run", self.undisturbed_run):
+            return
+        for number, mishaps in list(enumerate(rounds, 1))[first_round - 1 :]:
+            name = f"round {number} of {len(rounds)}: {'+'.join(each.name for each in mishaps)}"
+            self.test(name, partial(self.round, mishaps, random.Random(f"{seed} {number}")))
+            if not self.has_recovered:
+                print(f"the cluster has not recovered: run the rest with --first-round {number + 1}")
                 return
-            if time.monotonic() > deadline:
-                problem = "the status is green" if lines else f"no line names {faulty.name} and /{cause}/"
-                self.problems.append(f"{problem}:\n{status.stdout}{doctor.stdout}")
-                return
-            time.sleep(3)
-
-    def expect_progress(self, sound: Sequence[LabMachine]) -> None:
-        """The job may wait for the repair: it restarts only when its rank on a lost node is known to have ended."""
-        try:
-            self.workload.wait_for_writes(sound, WRITES_PER_PHASE)
-        except AssertionError as error:
-            self.problems.append(f"during the fault: {error}")
-
-    @contextmanager
-    def mishap(self, sound: Sequence[LabMachine]) -> Iterator[None]:
-        """Surrounds a fault and its repair. Problems are collected, so that the repair still takes place."""
-        self.problems = []
-        started = time.monotonic()
-        resumes = len(self.workload.job_events("resumed"))
-        try:
-            yield
-            self.wait_until_green()
-        finally:
-            writes = self.workload.writes_since(started, sound)
-            self.problems += [f"cannot write {each.name}: {each.result}" for each in writes if each.result != "ok"]
-            if writes:
-                pause = max((each.ended or 0) - each.started for each in writes)
-                print(f"  longest pause on a sound machine: {pause:.1f} s (target: under {TARGET_PAUSE_SECONDS} s)")
-            for problem in self.problems:
-                print(f"  PROBLEM: {problem}")
-        resumes = len(self.workload.job_events("resumed")) - resumes
-        print(f"  {self.workload.verify(started)} new files are intact; {resumes} ranks have resumed from checkpoints")
-        assert not self.problems, "see the problems above"
-
-
-def wait_for_success(machine: LabMachine, script: str) -> None:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while (result := machine.attempt(f"exec 2>&1; {script}")).returncode != 0:
-        assert time.monotonic() < deadline, f"`{script}` keeps failing on {machine.name}:\n{result.stdout}"
-        time.sleep(2)
-
-
-def mtu_fault(cluster: Cluster) -> None:
-    """The machines use jumbo frames, but one switch port does not."""
-    faulty = cluster.make_leader(cluster.workload.machine_of_job())
-    sound = cluster.others(faulty)
-    with cluster.mishap(sound):
-        faulty.set_switch_port_mtu(1500)
-        cluster.expect_progress(sound)
-        cluster.expect_diagnosis(sound[0], faulty, "MTU")
-        faulty.set_switch_port_mtu(MTU)
-
-
-def one_way_link(cluster: Cluster) -> None:
-    """A machine can connect to the others, but they cannot connect to it."""
-    faulty = cluster.make_leader(cluster.workload.machine_of_job())
-    sound = cluster.others(faulty)
-    rule = "INPUT --in-interface eth0 --match conntrack --ctdir ORIGINAL --jump DROP"
-    with cluster.mishap(sound):
-        faulty.run(f"iptables --insert {rule}")
-        cluster.expect_progress(sound)
-        cluster.expect_diagnosis(sound[0], faulty, "unreachable|cannot (reach|connect)|firewall")
-        faulty.run(f"iptables --delete {rule}")
-
-
-def full_disk(cluster: Cluster) -> None:
-    """Another program fills the system disk of the leader."""
-    faulty = cluster.make_leader(cluster.workload.machine_of_job())
-    sound = cluster.others(faulty)
-    with cluster.mishap(sound):
-        faulty.run("fallocate -l $(($(df --output=avail -B1 / | tail -1) - 1000000)) junk; ! cat /dev/zero > more-junk")
-        cluster.expect_progress(sound)
-        cluster.expect_diagnosis(sound[0], faulty, r"\bfull\b")
-        faulty.run("rm junk more-junk")
-
-
-def wrong_clock(cluster: Cluster) -> None:
-    """The leader's clock is eight hours ahead for a while."""
-    faulty = cluster.machines[1]
-    sound = cluster.others(faulty)
-    set_clock = "echo {} > /run/clock.new; mv /run/clock.new /run/clock"
-    with cluster.mishap(sound):
-        faulty.run(FAKE_CLOCK + RESTART)
-        cluster.wait_until_green()
-        cluster.make_leader(faulty)
-        faulty.run(set_clock.format("+8h"))
-        cluster.expect_progress(sound)
-        cluster.expect_diagnosis(sound[0], faulty, "clock")
-        faulty.run(set_clock.format("+0"))
-        cluster.wait_until_green()
-        ahead = int(sound[0].run(f"sync {FILES}; stat -c %Y {FILES}")) - time.time()
-        if abs(ahead) > 600:
-            cluster.problems.append(f"after the correction, a changed directory is dated {ahead:.0f} s ahead")
-        faulty.run(f"rm -r /run/systemd/system/firefly@node.service.d; {RESTART}")
-
-
-def copied_configuration(cluster: Cluster) -> None:
-    """A new machine starts with a copy of /etc/firefly, and the original is then stopped for a while."""
-    original = cluster.machines[2]
-    sound = cluster.others(original)
-    copy = cluster.lab.add("gpu4")
-    cluster.prepare(copy)
-    with cluster.mishap(sound):
-        copy.run("base64 -d | tar -C /etc -x", stdin=original.run("tar -C /etc -c firefly | base64"))
-        copy.run("systemctl enable --now firefly@node")
-        cluster.expect_progress(cluster.machines)
-        cluster.expect_diagnosis(sound[0], copy, "copy|copied")
-        original.run("systemctl stop firefly@node")
-        cluster.expect_progress(sound)
-        original.run("systemctl start firefly@node")
-        # The original returns with all its roles while the copy still runs.
-        wait_for_success(sound[0], f"ff store status | grep -cE ' {original.address}:.* (leader|follower)' | grep -x 3")
-        wait_for_success(sound[0], "ff status | grep -F ' 0 degraded, 0 down'")
-        copy.run("ff cluster leave --force")
-        cluster.lab.remove(copy)
-
-
-def reinstalled_machine(cluster: Cluster) -> None:
-    """The first machine is reinstalled, started with its old configuration, and then replaced."""
-    first = cluster.make_leader(cluster.machines[0])
-    sound = cluster.others(first)
-    configuration = first.run("tar -C /etc -c firefly | base64")
-    with cluster.mishap(sound):
-        cluster.lab.cut_power(first)
-        first.install_system()
-        first.power_on()
-        cluster.prepare(first)
-        first.run("base64 -d | tar -C /etc -x; systemctl enable --now firefly@node", stdin=configuration)
-        cluster.expect_progress(sound)
-        cluster.expect_diagnosis(sound[0], first, "empty|reinstall|lost its")
-        # A second control plane would show an empty cluster.
-        for machine in cluster.machines:
-            for command, expected in (("ff fs ls /", "files"), ("ff job ls", "trainer")):
-                if expected not in (output := machine.output(f"{command} 2>&1")):
-                    cluster.problems.append(f"`{command}` on {machine.name} lacks {expected}: {output}")
-        cluster.operator.follow("Replace a reinstalled machine")
-        cluster.workload.start_writer(first)
-
-
-def address_change(cluster: Cluster) -> None:
-    """DHCP gives the running leader a new address. The other machines' /etc/hosts keep the old one."""
-    moved = cluster.make_leader(cluster.workload.machine_of_job())
-    sound = cluster.others(moved)
-    with cluster.mishap(sound):
-        moved.set_address(f"{moved.address}0")
-        cluster.expect_progress(sound)
-        # The machine rejoins by itself, so only its name is left to repair.
-        cluster.expect_diagnosis(sound[0], moved, "resolves|/etc/hosts", is_degraded=False)
-        cluster.wait_until_green()
-        for machine in cluster.machines:
-            machine.run("cat > /etc/hosts; sync /etc/hosts", stdin=cluster.lab.hosts_file(machine.name))
-
-
-def power_cut(cluster: Cluster) -> None:
-    """All machines lose power. The last boots first and alone, and the first stays off until the others work."""
-    first, second, third = cluster.machines
-    with cluster.mishap(sound=[]):
-        cluster.lab.cut_power(first, second, third)
-        third.power_on()
-        cluster.expect_diagnosis(third, first, "quorum|unreachable|does not answer|cannot (reach|connect)")
-        second.power_on()
-        eventually("two machines have elected leaders", lambda: second.output("ff store status").count(" leader") == 3)
-        cluster.expect_diagnosis(second, first, "down|unreachable|does not answer|cannot (reach|connect)")
-        first.power_on()
-
-
-def nothing_is_lost(cluster: Cluster) -> None:
-    cluster.workload.finish()
-    # A new mount has nothing in its cache.
-    for machine in cluster.machines:
-        machine.run("systemctl restart mnt-fs3.mount")
-    print(f"  all {cluster.workload.verify(since=0)} files are intact")
-    cluster.machines[0].run("ff fs fsck; ff doctor; cd /mnt/fs3; ff run --nodes 3 -- ff reduce perf -b 1M -e 1M")
-
-
-MISHAPS: list[Callable[[Cluster], None]] = [
-    mtu_fault,
-    one_way_link,
-    full_disk,
-    wrong_clock,
-    copied_configuration,
-    reinstalled_machine,
-    address_change,
-    power_cut,
-]
+        self.test("nothing_is_lost", self.nothing_is_lost)
+        self.test("disk_space_returns", self.disk_space_returns)
 
 
 def main() -> None:
-    root, package, *names = sys.argv[1:]
-    by_name = {mishap.__name__: mishap for mishap in MISHAPS}
-    if unknown := set(names) - set(by_name):
-        sys.exit(f"there is no mishap {', '.join(unknown)}: choose from {', '.join(by_name)}")
-    lab = Lab(Path(root), Path(package))
-    run_tests(Cluster(lab), [*(by_name[name] for name in names or by_name), nothing_is_lost], lab.diagnose)
+    parser = argparse.ArgumentParser(description=__doc__, epilog=f"Mishaps: {', '.join(MISHAPS)}")
+    parser.add_argument("root", type=Path, help="the operating system, from run.sh")
+    parser.add_argument("package", type=Path, help="the Debian package, from run.sh")
+    parser.add_argument("rounds", nargs="*", type=named_round, metavar="NAME[+NAME]", help="rounds instead of random ones")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--mishaps", type=int, default=70, help="the number of random mishaps")
+    parser.add_argument("--first-round", type=int, default=1, help="skip the earlier rounds, to replay a failure")
+    parser.add_argument("--no-torch", action="store_true", help="leave out the PyTorch trainer, to save CPU time")
+    options = parser.parse_intermixed_args()
+    started, has_torch = time.monotonic(), not options.no_torch
+    test = Endurance(Cluster(Lab(options.root, options.package), has_torch), has_torch)
+    test.run(options.rounds or random_rounds(options.seed, options.mishaps), options.seed, options.first_round)
+    jobs = test.workload
+    print(
+        f"seed {options.seed}: {test.injected} mishaps in {(time.monotonic() - started) / 60:.0f} min; "
+        f"{jobs.submitted} jobs and arrays, {jobs.restarts} restarts, {jobs.lost} lost, {len(jobs.active)} not judged"
+    )
+    sys.exit(f"failed: {'; '.join(test.failed)}" if test.failed else 0)
 
 
 if __name__ == "__main__":

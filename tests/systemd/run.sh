@@ -3,7 +3,7 @@
 #
 #   tests/systemd/run.sh target/release/ff units                 the package and the archive on one machine
 #   tests/systemd/run.sh target/release/ff lab_setup             docs/lab-setup.md, on three machines and a laptop
-#   tests/systemd/run.sh target/release/ff mishaps [NAME...]     the same cluster under load, through mishaps
+#   tests/systemd/run.sh target/release/ff mishaps [--help]      the endurance test: the same cluster under load, through mishaps
 set -euo pipefail
 ff=$(realpath "$1")
 suite=$2
@@ -22,5 +22,7 @@ if [ "$suite" = units ]; then
     mv "$(deploy/archive/build.sh "$ff" "$work/package")" "$work/root/root/firefly.tar.gz"
     tests/systemd/isolate.sh /usr/bin/python3 tests/systemd/units.py "$work/root"
 else
-    MAX_SECONDS=3600 tests/systemd/isolate.sh /usr/bin/python3 "tests/systemd/$suite.py" "$work/root" "$package" "$@"
+    # The endurance test can have any length, and each of its steps has a timeout.
+    if [ "$suite" = mishaps ]; then limit=0; else limit=3600; fi
+    MAX_SECONDS=$limit tests/systemd/isolate.sh /usr/bin/python3 "tests/systemd/$suite.py" "$work/root" "$package" "$@"
 fi

@@ -1,105 +1,142 @@
-"""The load during mishaps: a writer with checksums on every machine, and a two-node job with checkpoints."""
+"""The jobs of four users, and the comparison of their results with those of an undisturbed run."""
 
+import json
+import random
 import time
-from collections.abc import Iterable
 from dataclasses import dataclass
+from pathlib import Path
 
-from harness import eventually
+from harness import TIMEOUT_SECONDS, eventually, run
 from lab import RECORDS, Lab, LabMachine
 
-FILES = "/mnt/fs3/files"
-JOB_DIRECTORY = "/mnt/fs3/ann"
-RANKS = ["0", "1"]
+USERS = {"ann": 2001, "bob": 2002, "cho": 2003, "dan": 2004}
+BUG_EXIT_CODE = 42
 
-WRITER_UNIT = f"""\
-[Unit]
-Requires=mnt-fs3.mount
-After=mnt-fs3.mount
-[Service]
-ExecStart=python3 /opt/test/writer.py {FILES} {RECORDS}/writer-%H
-[Install]
-WantedBy=multi-user.target
-"""
+TRAINER = "python3 /opt/test/checkpointer.py $records 3000"
+SUBMIT = "ff job submit --name $name"
+TORCH_PYTHON = "-e LD_LIBRARY_PATH=/opt/python/lib -e PYTHONPATH=/opt/packages -- /opt/python/bin/python"
+# The user and the command of each kind of job. Only `saver` and `fenced` have options that concern failures.
+KINDS = {
+    "trainer": ("ann", f"{SUBMIT} -- {TRAINER}"),
+    "two-node-trainer": ("ann", f"{SUBMIT} --nodes 2 -- {TRAINER}"),
+    "torch": ("bob", f"{SUBMIT} --nodes 2 {TORCH_PYTHON}$version /opt/test/ddp.py $records"),
+    "sweep": ("cho", 'ff sbatch -J $name --array 0-7%2 --wrap "python3 /opt/test/checkpointer.py $records 10"'),
+    "preparation": ("dan", f"{SUBMIT} --output log -- bash /opt/test/prepare.sh"),
+    "buggy": ("bob", f"{SUBMIT} -- sh /opt/test/buggy.sh $records"),
+    "saver": ("bob", f"{SUBMIT} --grace 60 -- {TRAINER} 10"),
+    "fenced": ("bob", f"{SUBMIT} --on-node-loss fence -- {TRAINER}"),
+}
+SHORT_KINDS = ["sweep", "preparation", "buggy"]
+REFERENCE_KINDS = {"saver": "trainer", "fenced": "trainer"}
 
 
-@dataclass
-class Write:
+def share_torch(lab: Lab) -> str:
+    """Gives new machines the interpreter and the packages of .venv, and returns the Python version."""
+    python = Path(__file__).resolve().parents[2] / ".venv/bin/python"
+    query = "import sys, sysconfig as c; print(sys.base_prefix, c.get_path('platlib'), c.get_python_version(), sep='\\n')"
+    lab.software["/opt/python"], lab.software["/opt/packages"], version = run(python, "-c", query).splitlines()
+    return version
+
+
+@dataclass(frozen=True)
+class Event:
+    kind: str
+    rank: str
+    machine: str
+    time: float
+
+
+@dataclass(frozen=True)
+class Job:
+    kind: str
     name: str
-    started: float
-    ended: float | None = None
-    # "ok" or the error. It stays empty if the machine loses power first.
-    result: str = ""
+    directory: str
+    records: Path
+
+    def events(self, *kinds: str, since: float = 0) -> list[Event]:
+        # The last line may be incomplete.
+        lines = (line.split() for line in self.records.read_text().split("\n")[:-1])
+        events = (Event(kind, rank, machine, float(moment)) for kind, rank, _, machine, moment in lines)
+        return [event for event in events if event.kind in kinds and event.time > since]
+
+    def wait_for_checkpoints(self) -> None:
+        now, ranks = time.monotonic(), 2 if self.kind == "two-node-trainer" else 1
+        eventually(
+            f"each rank of {self.name} has saved a checkpoint",
+            lambda: len({event.rank for event in self.events("saved", since=now)}) == ranks,
+        )
 
 
 class Workload:
-    def __init__(self, lab: Lab, machines: list[LabMachine]) -> None:
-        self.lab, self.machines = lab, machines
-        self.job_records = lab.records / "job"
-        self.job_records.touch()
-        self.job_records.chmod(0o666)
-        machines[0].run(f"mkdir {FILES}; sync {FILES}")
-        for machine in machines:
-            self.start_writer(machine)
-        # A rank on the faulty machine may fail with an I/O error before the scheduler notices the fault.
-        submit = f"ff job submit --name trainer --nodes {len(RANKS)} --max-restarts 20"
-        machines[0].run(f"cd {JOB_DIRECTORY}; {submit} -- python3 /opt/test/checkpointer.py {RECORDS}/job", "ann")
+    def __init__(self, lab: Lab, python_version: str) -> None:
+        self.lab, self.python_version = lab, python_version
+        self.slow_steps = lab.records / "slow-steps"
+        self.active: list[Job] = []
+        self.succeeded: list[Job] = []
+        self.submitted = self.lost = self.restarts = 0
+        self.reference: dict[str, str] = {}
 
-    def start_writer(self, machine: LabMachine) -> None:
-        (self.lab.records / f"writer-{machine.name}").touch()
-        machine.run("cat > /etc/systemd/system/writer.service", stdin=WRITER_UNIT)
-        machine.run("systemctl enable --now writer; sync -f /")
+    def submit(self, kind: str, machine: LabMachine) -> Job:
+        user, command = KINDS[kind]
+        self.submitted += 1
+        name = f"{kind}-{self.submitted}"
+        job = Job(kind, name, f"/mnt/fs3/{user}/{name}", self.lab.records / name)
+        job.records.touch()
+        job.records.chmod(0o666)
+        variables = f"name={name} records={RECORDS}/{name} version={self.python_version}"
+        machine.run(f"{variables}; mkdir {job.directory}; cd {job.directory}; {command}", user)
+        self.active.append(job)
+        return job
 
-    def writes(self, machine: LabMachine) -> list[Write]:
-        writes: dict[str, Write] = {}
-        # The last line may be incomplete.
-        for line in (self.lab.records / f"writer-{machine.name}").read_text().split("\n")[:-1]:
-            name, moment, result = line.split(" ", 2)
-            if result == "started":
-                writes[name] = Write(name, float(moment))
-            else:
-                writes[name].ended, writes[name].result = float(moment), result
-        return list(writes.values())
+    def start_trainer(self, kind: str, machine: LabMachine) -> Job:
+        """It trains until `finish`."""
+        self.slow_steps.touch()
+        job = self.submit(kind, machine)
+        job.wait_for_checkpoints()
+        return job
 
-    def writes_since(self, moment: float, machines: Iterable[LabMachine]) -> list[Write]:
-        """The writes that have ended after that moment."""
-        return [write for machine in machines for write in self.writes(machine) if (write.ended or 0) > moment]
+    def fill_queue(self, machines: list[LabMachine], rng: random.Random) -> None:
+        """These jobs start and end during the mishaps."""
+        for kind in rng.sample(SHORT_KINDS, len(SHORT_KINDS)):
+            self.submit(kind, rng.choice(machines))
 
-    def wait_for_writes(self, machines: Iterable[LabMachine], count: int) -> None:
-        now = time.monotonic()
-        for machine in machines:
+    def finish(self, machine: LabMachine, healthy_since: float) -> list[str]:
+        """Lets all jobs run to their end, and returns the problems."""
+        self.slow_steps.unlink(missing_ok=True)
+        jobs, self.active = self.active, []
+        deadline = time.monotonic() + 2 * TIMEOUT_SECONDS
+        problems = []
+        for job in jobs:
+            # 124 is the exit code of `timeout`.
+            while machine.attempt(f"timeout 20 ff job wait {job.name}").returncode == 124 and time.monotonic() < deadline:
+                pass
+            if problem := self.judge(job, machine, healthy_since):
+                self.lost += 1
+                details = f"ff job why {job.name}; ff job status {job.name}; ff job logs {job.name} | tail -n 15"
+                details += f"; tail -qn 3 {job.directory}/{{log,*.out}} 2> /dev/null; ff job stop {job.name} > /dev/null"
+                output = machine.attempt(f"set +e; exec 2>&1; {details}", user=KINDS[job.kind][0]).stdout
+                problems.append(f"{job.name} {problem}:\n{output}")
+            elif job.kind != "buggy":
+                self.succeeded.append(job)
+        return problems
 
-            def has_written(machine: LabMachine = machine) -> bool:
-                return sum(write.result == "ok" for write in self.writes_since(now, [machine])) >= count
+    def judge(self, job: Job, machine: LabMachine, healthy_since: float) -> str | None:
+        status = json.loads(machine.run(f"ff --json job status {job.name}"))
+        self.restarts += max(0, len(status["attempts"]) - 1)
+        if job.kind == "buggy":
+            if (status["state"], status["exit_code"]) != ("failed", BUG_EXIT_CODE):
+                return "has not failed with its own exit code"
+            return "was retried on a healthy cluster" if len(job.events("crashed", since=healthy_since)) > 1 else None
+        if status["state"] != "succeeded":
+            return "has not succeeded"
+        if events := job.events("lost", "damaged"):
+            return f"has a {events[0].kind} checkpoint"
+        if not machine.succeeds(f"find {job.directory} -name 'attempts-*' | xargs -rn 1 sort --check --numeric-sort"):
+            return "has a write of an old attempt after a write of the next"
+        return self.compare_result(job, machine, job.directory)
 
-            eventually(f"{machine.name} has written {count} files", has_written)
-
-    def job_events(self, *kinds: str) -> list[list[str]]:
-        """Each is the kind, the rank, the step, the machine and the time."""
-        events = (line.split() for line in self.job_records.read_text().split("\n")[:-1])
-        return [event for event in events if event[0] in kinds]
-
-    def machine_of_job(self) -> LabMachine:
-        return self.lab.machines[self.job_events("saved")[-1][3]]
-
-    def wait_for_checkpoints(self) -> None:
-        now = time.monotonic()
-        eventually(
-            "each rank has saved a checkpoint",
-            lambda: {event[1] for event in self.job_events("saved") if float(event[4]) > now} == set(RANKS),
-        )
-
-    def verify(self, since: float) -> int:
-        """Reads each acknowledged file on another machine than its writer's, and returns their number."""
-        assert self.job_events("lost", "damaged") == []
-        count = 0
-        for writer, reader in zip(self.machines, self.machines[1:] + self.machines[:1], strict=True):
-            names = [write.name for write in self.writes_since(since, [writer]) if write.result == "ok"]
-            checksums = "".join(f"{name.partition('-')[2]}  {name}\n" for name in names)
-            reader.run(f"cd {FILES}; sha256sum --check --quiet", stdin=checksums)
-            count += len(names)
-        return count
-
-    def finish(self) -> None:
-        for machine in self.machines:
-            machine.run("systemctl stop writer")
-        self.machines[0].run(f"touch {JOB_DIRECTORY}/finish; ff job wait trainer")
+    def compare_result(self, job: Job, machine: LabMachine, directory: str) -> str | None:
+        """The first job of each kind is the undisturbed run."""
+        result = machine.output(f"cd {directory}; grep -H . result-*")
+        expected = self.reference.setdefault(REFERENCE_KINDS.get(job.kind, job.kind), result)
+        return None if result and result == expected else f"has the result {result!r} instead of {expected!r}"

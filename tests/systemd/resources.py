@@ -1,0 +1,53 @@
+"""The memory, descriptors and disk space that Firefly uses. Sums over all machines do not depend on the leader."""
+
+import time
+from dataclasses import dataclass
+
+from harness import TIMEOUT_SECONDS
+from lab import DATA_DISK, LabMachine
+
+EACH_PROCESS = "for process in $(pgrep -x 'ff|mount.fs3|fs3-watchdog'); do cd /proc/$process && {} || true; done"
+
+
+@dataclass(frozen=True)
+class Resource:
+    name: str
+    # It prints numbers to add up.
+    script: str
+    # For caches, connection pools, logs and preallocation. It does not grow with the length of the run.
+    max_growth: int
+
+    def measure(self, machines: list[LabMachine]) -> int:
+        return round(sum(float(number) for machine in machines for number in machine.run(self.script).split()))
+
+
+PROCESS_RESOURCES = [
+    Resource("MiB of memory", EACH_PROCESS.format("awk '/^RssAnon/ { print $2 / 1024 }' status"), 300),
+    Resource("descriptors", EACH_PROCESS.format("ls fd | wc -l"), 150),
+]
+DISK_RESOURCES = [
+    # Each of the 300 targets keeps 4 MiB after its first write, and releases no less than 1 MiB.
+    Resource("MiB on data disks", f"du -sm {DATA_DISK} | cut -f 1", 300 * 5),
+    Resource("MiB on system disks", "du -smx /var/lib/firefly /var/log/firefly | cut -f 1", 300),
+]
+
+
+class Baseline:
+    def __init__(self, machines: list[LabMachine], resources: list[Resource]) -> None:
+        self.machines = machines
+        self.levels = {resource: resource.measure(machines) for resource in resources}
+        assert all(self.levels.values()), f"a measurement has found nothing: {self.levels}"
+
+    def wait_for_return(self) -> None:
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while True:
+            levels = {resource: resource.measure(self.machines) for resource in self.levels}
+            summary = ", ".join(f"{levels[each]} {each.name} (at first {self.levels[each]})" for each in levels)
+            if all(levels[each] <= self.levels[each] + each.max_growth for each in levels):
+                print(f"  {summary}")
+                return
+            if time.monotonic() > deadline:
+                # Later rounds report only further growth.
+                self.levels = levels
+                raise AssertionError(f"resource use has not returned to its earlier level: {summary}")
+            time.sleep(5)
