@@ -32,4 +32,6 @@ pub use enable::{EnableArgs, enable};
 pub use invite::{invite, revoke};
 pub use join::{JoinArgs, join};
 pub use leave::{LeaveArgs, RemoveArgs, leave, remove};
+pub use mount::set_mount_points;
 pub use report::{Report, describe_seconds};
+pub use setup::complete_members;

@@ -98,6 +98,21 @@ pub(crate) fn installed() -> Result<Vec<PathBuf>> {
     Ok(read_fstab()?.lines().filter_map(entry).filter(is_ours).map(|entry| entry.mountpoint).collect())
 }
 
+/// Creates or removes the immutable mount points of a joined machine, when the package is installed or removed.
+pub fn set_mount_points(exist: bool) -> Result<()> {
+    for dir in installed()?.iter().filter(|_| files::config_path(firefly_node::JOURNAL_FILE).exists()) {
+        if exist {
+            install(dir)?;
+        } else {
+            protect(dir, false);
+            // Unprotected, it would collect files on the system disk.
+            fs::remove_dir(dir)
+                .with_context(|| format!("cannot remove the mount point {}", dir.display()))?;
+        }
+    }
+    Ok(())
+}
+
 /// Mounts the file system unless it is mounted.
 pub(crate) fn start(dir: &Path) -> Result<()> {
     let dir = fs3_mount::place(dir)?;

@@ -8,7 +8,7 @@ use crate::options::MachineArgs;
 use crate::report::{Report, count};
 use crate::{mount, service};
 use anyhow::{Context as _, Result, bail};
-use firefly_context::Global;
+use firefly_context::{Context, Global};
 use firefly_doctor::{Plan, Severity};
 use firefly_node::{CONFIG_DIR, NodeConfig};
 use firefly_proto::cluster::{ActivateRequest, EnableRequest, Machine, MachineState};
@@ -122,6 +122,18 @@ pub(crate) fn start() -> Result<Client> {
     Ok(client)
 }
 
+/// `ff store add` on a joined machine: the registry adds the standbys that it needs. False if the machine has not joined.
+pub async fn complete_members(context: &Context) -> Result<bool> {
+    if context.state != Path::new(CONFIG_DIR) {
+        return Ok(false);
+    }
+    let Some(journal) = Journal::load()? else { return Ok(false) };
+    journal.check_identity()?;
+    let request = ActivateRequest { id: journal.id, awaits_agent: false };
+    Client::new(context)?.patient().complete(async |mut registry| registry.activate(request).await).await?;
+    Ok(true)
+}
+
 /// Waits until the machine's disks, members, mount and agent are in service.
 pub(crate) async fn activate(client: &mut Client, id: u32, global: &Global) -> Result<Report> {
     let steps = async {
@@ -184,6 +196,18 @@ fn summarize(configuration: &Configuration, own: &Machine, machines: &[Machine])
             members.join(" and ")
         )),
         _ => report.line(format!("  control plane: replicated on {}", members.join(", "))),
+    }
+    let present = || machines.iter().filter(|machine| machine.state() == MachineState::Joined);
+    let has_two_with_disks = present().filter(|machine| !machine.disks.is_empty()).count() == 2;
+    if has_two_with_disks || present().filter(|machine| machine.member_ids.is_some()).count() == 2 {
+        if (1..=2).contains(&members.len()) {
+            report
+                .line(format!("While {} is off or reboots, the whole cluster waits.", members.join(" or ")));
+        }
+        if has_two_with_disks {
+            report.line("Writes wait while either machine with disks is off, unless you set `min_write_replicas = 1`.");
+        }
+        report.line("A third machine avoids that. See docs/lab-setup.md#two-machines.");
     }
     if !behind.is_empty() {
         report.line(format!(

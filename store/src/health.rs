@@ -402,7 +402,7 @@ impl MemberStatus {
                 "the leader reaches it, but it cannot connect to the leader: check the firewalls with `ff doctor`"
             }
             _ if self.answers == Some(false) => {
-                "it does not respond: start its machine, or replace it (`ff store remove`, then `ff store add`)"
+                "it does not respond: start its machine, or see docs/recovery.md if that is lost for good"
             }
             (_, DiskState::Full) => "the disk of its data directory is full: free some space there",
             (_, DiskState::Slow) => {

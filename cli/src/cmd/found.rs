@@ -15,7 +15,7 @@ pub(super) async fn refuse_second_group(role: Role, cluster: &str, global: &Glob
     if let Some(leader) = health(&context, role).await.ok().flatten().and_then(|group| group.leader) {
         bail!(
             "cannot start a second {name}: its group is running, with member {leader} as the leader. Add this machine to \
-             it instead; see docs/high-availability.md, \"Replace a member\"",
+             it instead; see docs/recovery.md",
             name = role.name()
         );
     }

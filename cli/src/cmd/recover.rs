@@ -44,9 +44,14 @@ pub(super) async fn run(file: &Path, yes: bool) -> Result<()> {
         let others: Vec<String> = others.iter().map(u64::to_string).collect();
         println!("{name}: member {id} is now the only member; removed {}", others.join(" and "));
     }
-    println!(
-        "start the recovered roles, then add members with `ff store add`, using IDs that were never used \
-         before"
-    );
+    if file.with_file_name(firefly_node::JOURNAL_FILE).exists() {
+        println!(
+            "start the node, then use `ff cluster join --replace` for each lost machine; see docs/recovery.md"
+        );
+    } else {
+        println!(
+            "start the recovered roles, then add members with `ff store add`, using IDs that were never used before"
+        );
+    }
     Ok(())
 }

@@ -29,7 +29,8 @@ pub enum StoreCommand {
     /// Add a member
     ///
     /// Start the member first, with an empty data directory and `member.id` set to ID. Without arguments,
-    /// adds every member that is configured in the state directory and has not joined yet.
+    /// adds every member that is configured in the state directory and has not joined yet. In a cluster from `ff
+    /// cluster create`, it then adds standbys if that makes three members.
     ///
     /// In a new cluster, this also founds the group. It does so only if every known member responds and has
     /// no data.
@@ -84,7 +85,7 @@ pub enum StoreCommand {
     ///
     /// Run this on the machine that will host them, before they start. It restores each role whose data
     /// directory is missing or empty, and prints the time of the restored state: about a second before the
-    /// loss. Add other members afterwards.
+    /// loss. docs/recovery.md has the whole procedure.
     Restore {
         /// Configuration file of this machine; run the command in the roles' working directory [default: all
         /// configurations in the state directory]
@@ -141,7 +142,8 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
         }
         StoreCommand::Add { role, id, address, addresses } => {
             let (Some(role), Some(id), Some(address)) = (role, id, address) else {
-                return complete(&context).await;
+                let is_done = firefly_cluster::complete_members(&context).await?;
+                return if is_done { Ok(()) } else { complete(&context).await };
             };
             Members::new(&context, role, addresses.as_deref())?.add(id, &address).await
         }

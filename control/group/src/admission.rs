@@ -87,20 +87,21 @@ impl Host {
         match founding::start(*id, false, true) {
             Start::Found => {
                 "its data directory is empty, and it waits for `ff store add` to found a new cluster. If the \
-                             cluster has run before, see docs/high-availability.md, \"Reinstalled machines\""
+                             cluster has run before, see docs/recovery.md"
                     .to_owned()
             }
             _ => format!(
-                "its data directory is empty, and it waits to be added to its group: `ff store add {role} {id} {address}`"
+                "its data directory is empty, and it waits to be added to its group, by `ff cluster` or by `ff store \
+                 add {role} {id} {address}`. If the group is lost, see docs/recovery.md"
             ),
         }
     }
 
     fn lost(&self) -> String {
-        let Self { role, id, .. } = self;
         format!(
-            "its data directory is empty, but its group has had a member {id}, for example before a reinstallation: run \
-             `ff store remove {role} {id}`, give this server a new `member.id`, restart it, and run `ff store add`"
+            "its data directory is empty, but its group has had a member {}, for example before a reinstallation: \
+             replace the member as in docs/recovery.md",
+            self.id
         )
     }
 }

@@ -432,9 +432,9 @@ mod tests {
         let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (one, _two) = pair(old.path()).await;
         let one = Running::start(new.path(), 1, &one.stop().await).await;
-        until(async || one.host.problem().contains("ff store remove meta 1")).await;
+        until(async || one.host.problem().contains("has had a member 1")).await;
         let refused = one.host.found(Request::new(FoundRequest {})).await.unwrap_err();
-        assert!(refused.message().contains("ff store remove"), "{refused:?}");
+        assert!(refused.message().contains("replace the member"), "{refused:?}");
         assert!(!new.path().join("1").exists(), "the next start must find out, too");
     }
 

@@ -29,6 +29,10 @@ async fn query(address: &str, secret: &ClusterSecret) -> Option<ListMembersReply
     Some(reply.ok()?.ok()?.into_inner())
 }
 
+fn leads(view: &ListMembersReply) -> bool {
+    view.members.iter().any(|member| member.leads && member.id == view.own_id)
+}
+
 impl Group {
     /// Asks the machines that `is_relevant` selects.
     pub(crate) async fn observe(
@@ -56,13 +60,30 @@ impl Group {
         self.views.keys().copied().collect()
     }
 
+    /// The machines that vote according to the leader, or without one according to any member.
+    pub(crate) fn voters(&self, registry: &Registry) -> BTreeSet<u32> {
+        let has_leader = self.views.values().any(leads);
+        let members =
+            self.views.values().filter(|view| leads(view) || !has_leader).flat_map(|view| &view.members);
+        let voters: Vec<u64> = members.filter(|member| member.votes).map(|member| member.id).collect();
+        registry.machines_of(self.role, &voters)
+    }
+
+    /// The running machines that the group cannot add. They have data from before a recovery, or the founder's ID.
+    pub(crate) fn unfit(&self) -> Vec<u32> {
+        let Some(leader) = self.views.values().find(|view| leads(view)) else { return Vec::new() };
+        let is_unfit = |view: &ListMembersReply| {
+            if view.is_empty { view.own_id == 1 } else { ![0, leader.group].contains(&view.group) }
+        };
+        self.views.iter().filter(|(_, view)| is_unfit(view)).map(|(id, _)| *id).collect()
+    }
+
     /// The leader's address and view. The leader need not be a registered machine.
     async fn leader(
         &self,
         registry: &Registry,
         secret: &ClusterSecret,
     ) -> Option<(String, ListMembersReply)> {
-        let leads = |view: &ListMembersReply| view.members.iter().any(|m| m.leads && m.id == view.own_id);
         if let Some((id, view)) = self.views.iter().find(|(_, view)| leads(view)) {
             let port = self.role.member_port(registry.port_base());
             return Some((endpoint(registry.machine(*id).ok()?, port), view.clone()));
@@ -71,12 +92,14 @@ impl Group {
         Some((named.address.clone(), query(&named.address, secret).await.filter(leads)?))
     }
 
-    fn goal(&self, registry: &Registry) -> Goal {
-        let mut goal = Goal::default();
+    fn goal(&self, registry: &Registry, running: &BTreeSet<u32>) -> Goal {
+        let (mut goal, available) = (Goal::default(), &self.voters(registry) | running);
         for machine in registry.machines() {
             match self.role.member_id(machine.member_ids) {
                 None => goal.is_incomplete |= machine.is_member,
                 Some(id) if is_departing(machine) => goal.retired.push(id),
+                // Only another group still has this lost machine. Waiting for it would block every replacement.
+                Some(_) if !available.contains(&machine.id) => goal.is_incomplete |= machine.is_member,
                 Some(id) if machine.is_member => goal.wanted.push(id),
                 Some(_) => {}
             }
@@ -85,14 +108,15 @@ impl Group {
         goal
     }
 
-    /// Makes the changes that are possible now. Returns what the group then waits for.
+    /// Makes the changes that are possible with the `running` machines. Returns what the group then waits for.
     pub(crate) async fn reconcile(
         &self,
         registry: &Registry,
+        running: &BTreeSet<u32>,
         secret: &ClusterSecret,
         last_addition: &mut Option<Instant>,
     ) -> Result<Option<String>, Status> {
-        let (role, goal) = (self.role.name(), self.goal(registry));
+        let (role, goal) = (self.role.name(), self.goal(registry, running));
         if goal.wanted.is_empty() && goal.retired.is_empty() {
             return Ok(None);
         }

@@ -22,7 +22,7 @@ pub(crate) enum Change {
 pub(crate) struct Goal {
     /// The members that should vote.
     pub(crate) wanted: Vec<u64>,
-    /// Some machines that should vote do not have the role yet.
+    /// Some machines that should vote do not have the role yet, or cannot be added.
     pub(crate) is_incomplete: bool,
     /// The members of departing machines.
     pub(crate) retired: Vec<u64>,
@@ -83,7 +83,7 @@ pub(crate) fn check_departure(table: &RoutingTable, name: &str, leaving: &[u32])
     if let down @ 1.. = down.count() {
         return lose(format!(
             "{down} of its chains have no serving replica. Start the machines that `ff status` names, bring its disks \
-             back with `ff cluster join --replace`, or see docs/disk-recovery.md"
+             back with `ff cluster join --replace`, or see docs/recovery.md"
         ));
     }
     let others: Vec<Disk> = others.into_iter().filter(|disk| disk.state == "up").collect();

@@ -340,7 +340,7 @@ impl Registry {
                 );
             }
             (Some(_), false) => {
-                let next = "add --replace if it was reinstalled, or choose another name with --name";
+                let next = "add --replace if it was reinstalled, or give this one another host name with `hostnamectl set-hostname`";
                 return refuse(
                     ErrorKind::AlreadyExists,
                     format!("the cluster has a machine {name} already: {next}"),
@@ -553,6 +553,21 @@ impl Registry {
         self.0.machines[at].founds = None;
         self.0.machines[at].disks.iter_mut().for_each(|disk| disk.is_inherited = false);
         Ok(())
+    }
+
+    /// Records the machines that vote now, because `ff store` commands change the groups directly. An empty set means that
+    /// the voters are unknown.
+    pub(crate) fn record_voters(&mut self, voters: &BTreeSet<u32>) {
+        for machine in self.0.machines.iter_mut().filter(|_| !voters.is_empty()) {
+            machine.is_member = voters.contains(&machine.id) && (machine.is_member || !is_departing(machine));
+        }
+    }
+
+    /// The machines that have one of these member IDs in a role.
+    pub(crate) fn machines_of(&self, role: Role, members: &[u64]) -> BTreeSet<u32> {
+        let has_one =
+            |machine: &&Machine| role.member_id(machine.member_ids).is_some_and(|id| members.contains(&id));
+        self.0.machines.iter().filter(has_one).map(|machine| machine.id).collect()
     }
 
     /// Chooses further members among the machines whose standbys are `running`. Members stay until they depart.

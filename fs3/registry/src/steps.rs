@@ -25,6 +25,7 @@ use firefly_types::secret::to_hex;
 use firefly_types::{ClusterSecret, ErrorKind, InodeId, JobId, NodeId, WireError};
 use futures::future::join_all;
 use prost::Message;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 use tokio::sync::Mutex;
@@ -127,7 +128,7 @@ impl Cluster {
         self.manager.administer(Request::new(AdministerRequest { order: Some(order) })).await.map(drop)
     }
 
-    /// Looks at the cluster, and records the addresses at which its machines are now.
+    /// Looks at the cluster, and records its machines' present addresses and memberships.
     pub(crate) async fn survey(&self) -> Result<(Registry, Survey), Status> {
         let members = self.store()?.members().await.map_err(status)?;
         let mut survey = Survey { table: self.table().await?, members, scheduler: None };
@@ -135,6 +136,8 @@ impl Cluster {
             for (id, address) in survey.sightings(registry) {
                 address.inspect(|address| registry.set_address(id, *address));
             }
+            let voters: Vec<u64> = survey.members.iter().filter(|it| it.votes).map(|it| it.id).collect();
+            registry.record_voters(&registry.machines_of(Role::Manager, &voters));
             Ok(registry.clone())
         };
         let schedulers =
@@ -172,8 +175,11 @@ impl Cluster {
         let is_relevant = |machine: &Machine| machine.state() != MachineState::Replaced;
         let groups = Role::ALL.map(|role| Group::observe(&registry, role, &self.secret, is_relevant));
         let groups = join_all(groups).await;
-        let running = groups.iter().flat_map(Group::running).collect();
+        let unfit: BTreeSet<u32> = groups.iter().flat_map(Group::unfit).collect();
+        let running = groups.iter().flat_map(Group::running).filter(|id| !unfit.contains(id)).collect();
+        let voters = groups.iter().flat_map(|group| group.voters(&registry)).collect();
         let assign = |registry: &mut Registry| {
+            registry.record_voters(&voters);
             registry.assign_members(&running);
             Ok(registry.clone())
         };
@@ -182,8 +188,10 @@ impl Cluster {
             // A leader may have changed, which the next request finds out.
             let failed =
                 |status: Status| Some(format!("a change of the control plane: {}", status.message()));
-            let next =
-                group.reconcile(&registry, &self.secret, &mut last_addition).await.unwrap_or_else(failed);
+            let next = group
+                .reconcile(&registry, &running, &self.secret, &mut last_addition)
+                .await
+                .unwrap_or_else(failed);
             awaited = awaited.or(next);
         }
         Ok(awaited)

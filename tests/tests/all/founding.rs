@@ -113,7 +113,7 @@ fn a_group_is_founded_once_and_a_failed_member_restarts_in_place() {
     assert_eq!(site.meta_member(1)["state"], "waits");
     site.machines[1..].iter_mut().for_each(Machine::boot);
     assert!(add.wait().unwrap().success());
-    site.await_log(0, "ff store remove meta 1");
+    site.await_log(0, "meta member 1: its data directory is empty, but its group has had a member 1");
     let config = site.machines[0].config();
     site.ff(&["store", "found", config.to_str().unwrap(), "--yes"]).fails(1, "its group is running");
     site.ff_elsewhere(&["store", "remove", "meta", "1"]).ok();

@@ -242,3 +242,15 @@ fn golden_bytes() {
                   eb1c70ec41402bf6273dd8186420023001200328013001";
     assert_eq!(to_hex(&registry.0.encode_to_vec()), golden);
 }
+
+#[test]
+fn members_that_a_recovery_has_dropped_are_no_longer_wanted() {
+    let mut registry = cluster(5);
+    registry.record_voters(&BTreeSet::new());
+    assert_eq!(members(&mut registry, &[1, 4]), [1, 2, 3], "being down ends no membership");
+    registry.record_voters(&registry.machines_of(Role::Manager, &[1]));
+    assert_eq!(members(&mut registry, &[1, 4]), [1]);
+    assert_eq!(members(&mut registry, &[1, 4, 5]), [1, 4, 5]);
+    registry.record_voters(&[2].into());
+    assert_eq!(members(&mut registry, &[2]), [2], "the backup was restored on a standby");
+}
