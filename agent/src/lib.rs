@@ -55,7 +55,7 @@ pub mod requirements;
 mod secrets;
 mod shared_memory;
 mod shim;
-mod shutdown;
+pub mod shutdown;
 mod signalling;
 mod signals;
 mod spool;

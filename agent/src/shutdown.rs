@@ -2,8 +2,10 @@
 //!
 //! Ranks outlive their agent's unit, so systemd would stop them only after the mounts and servers that they use.
 
-use crate::sys;
+use crate::files::{self, State, Status};
+use crate::{state_file, sys};
 use rustix::process::Signal;
+use serde::{Deserialize, Serialize};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -15,8 +17,35 @@ const MARKER: &str = "/run/firefly-shutdown";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether the machine's ranks have been stopped for a shutdown, so that no new one may start.
-pub(crate) fn is_in_progress() -> bool {
+pub fn is_in_progress() -> bool {
     Path::new(MARKER).exists()
+}
+
+/// A machine's need for the cluster's servers, from the least to the most urgent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Activity {
+    /// No rank runs.
+    Idle,
+    /// Ranks run, and none has been asked to stop.
+    Running,
+    /// A rank or a mount is stopping, and may be writing its last data.
+    Saving,
+}
+
+/// The activity of the ranks in an agent's data directory. The agent need not run.
+pub fn rank_activity(data_dir: &Path) -> Activity {
+    let activity = |dir: &Path| {
+        let status: Status = state_file::read(&dir.join("status.json")).ok()??;
+        let orders = [dir.join("stop.json"), files::of_user(dir).join("control/suspend")];
+        let is_stopping = status.interrupted || orders.iter().any(|order| order.exists());
+        (status.state == State::Running && sys::exists(status.shim)).then_some(if is_stopping {
+            Activity::Saving
+        } else {
+            Activity::Running
+        })
+    };
+    let ranks = fs::read_dir(data_dir.join("ranks")).into_iter().flatten().flatten();
+    ranks.filter_map(|rank| activity(&rank.path())).max().unwrap_or(Activity::Idle)
 }
 
 /// Stops the ranks of all `firefly@` units, and waits for their exit. Each rank gets its job's grace period.

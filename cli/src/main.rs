@@ -140,7 +140,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
 
 /// What libraries say of each frame would bury the rest at the level `debug`. Whoever wants it names them.
 const LIBRARIES: &str =
-    "h2=info,hyper=info,hyper_util=info,tower=info,tonic=info,rustls=info,rustic_core=off";
+    "h2=info,hyper=info,hyper_util=info,tower=info,tonic=info,rustls=info,rustic_core=off,jiff=error";
 
 /// Requests to S3 servers are signed in their addresses: those must not be logged, whatever is asked for.
 const SIGNED: &str = "ureq=info,ureq_proto=info";

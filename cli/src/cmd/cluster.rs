@@ -37,6 +37,18 @@ pub enum ClusterCommand {
     Enable(EnableArgs),
     Leave(LeaveArgs),
     Remove(RemoveArgs),
+    /// Stop all jobs, mounts and servers in order, for example before a power cut
+    ///
+    /// Jobs get their grace periods to save, and return to the queue without using a restart. Those with --no-requeue
+    /// end. The machines stay on, and the cluster starts at their next boot. If the command is interrupted, repeat it.
+    Stop,
+    /// Create this machine's mount points, for the package's scripts
+    #[command(hide = true)]
+    MountPoints {
+        /// Remove them instead
+        #[arg(long)]
+        remove: bool,
+    },
 }
 
 /// Runs `ff cluster …`.
@@ -47,12 +59,14 @@ pub async fn run(command: ClusterCommand, global: &Global) -> Result<()> {
         ClusterCommand::Enable(args) => firefly_cluster::enable(&args, global).await?,
         ClusterCommand::Leave(args) => firefly_cluster::leave(&args, global).await?,
         ClusterCommand::Remove(args) => firefly_cluster::remove(&args, global).await?,
+        ClusterCommand::Stop => super::cluster_stop::run(&global.open()?).await?,
         ClusterCommand::Invite { revoke: Some(id), .. } => {
             firefly_cluster::revoke(&global.open()?, &id).await?
         }
         ClusterCommand::Invite { machines, expires, compute_only, revoke: None } => {
             firefly_cluster::invite(&global.open()?, machines, expires.0, compute_only).await?
         }
+        ClusterCommand::MountPoints { remove } => return firefly_cluster::set_mount_points(!remove),
         ClusterCommand::Ls => {
             print_list(&firefly_cluster::list(&global.open()?).await?, global.json);
             return Ok(());

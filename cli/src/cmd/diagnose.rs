@@ -4,7 +4,7 @@ use crate::cmd::status_report::Status;
 use anyhow::{Context as _, Result, bail};
 use firefly_console::plural;
 use firefly_context::{Context, Global, MACHINE_DATA, MACHINE_STATE};
-use firefly_doctor::status::{Facts, Problem};
+use firefly_doctor::status::Facts;
 use firefly_doctor::{Finding, Host, MAX_RUN_TIME, Machine, Plan, Severity, Survey, diagnose, node_findings};
 use firefly_local::LocalCluster;
 use firefly_node::NodeConfig;
@@ -143,12 +143,11 @@ fn local_host(state: &Path) -> (Host, Vec<Finding>) {
 
 async fn examine(args: &DiagnoseArgs, context: Option<&Context>, local: &Host) -> Result<Examination> {
     let (started, collects_files) = (Instant::now(), args.bundle.is_some());
-    let (mut status, mut machines, mut findings) = (None, Vec::new(), Vec::new());
+    let (mut status, mut machines) = (None, Vec::new());
     if let Some(context) = context {
         status = timeout_at(started + args.timeout / 2, Status::of(context)).await.ok().transpose()?;
         machines =
             status.as_ref().map_or(&Facts::configured(&context.cluster), |status| &status.facts).machines();
-        findings.extend(cluster_findings(status.as_ref()));
         for host in &args.hosts {
             if machines.iter().all(|machine| machine.host != *host) {
                 machines.push(Machine { host: host.clone(), ..Machine::default() });
@@ -185,16 +184,19 @@ async fn examine(args: &DiagnoseArgs, context: Option<&Context>, local: &Host) -
         let at = machines.iter().position(|machine| machine.host == node.address).or(only);
         if let Some(report) = at.and_then(|at| machines[at].report.as_mut()) {
             report.findings.retain(|finding| finding.check != "features");
-            report.findings.extend(node_findings(node));
+            report.findings.extend(node_findings(node, &report.findings));
         }
     }
     // Causes come before their effects, which the status shows.
-    let findings = [diagnose(&machines), findings].concat();
+    let mut findings = diagnose(&machines);
+    if context.is_some() {
+        findings.extend(cluster_findings(status.as_ref(), &findings, &machines));
+    }
     Ok(Examination { status, machines, findings })
 }
 
 /// The problems of `ff status --check`.
-fn cluster_findings(status: Option<&Status>) -> Vec<Finding> {
+fn cluster_findings(status: Option<&Status>, causes: &[Finding], machines: &[Machine]) -> Vec<Finding> {
     let Some(Status { facts, verdict, .. }) = status else {
         return vec![Finding::error(
             "status",
@@ -202,17 +204,7 @@ fn cluster_findings(status: Option<&Status>) -> Vec<Finding> {
             "`ff doctor --timeout 2m`",
         )];
     };
-    let finding = |problem: &Problem| {
-        let fix = match problem.step.as_str() {
-            "" => "as the message says",
-            step if step.contains("`ff doctor`") => {
-                "fix the machines' problems above; if there are none, read the servers' logs"
-            }
-            step => step,
-        };
-        Finding::error("status", &problem.what, fix)
-    };
-    let mut findings: Vec<Finding> = verdict.problems.iter().map(finding).collect();
+    let mut findings = firefly_doctor::status_findings(&verdict.problems, causes, machines);
     if facts.is_partial() {
         let problem = "the control plane cannot list all machines now, so some may not have been checked";
         findings.push(Finding::note("status", problem, "name them: `ff doctor HOST...`"));

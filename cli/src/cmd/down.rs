@@ -38,7 +38,7 @@ fn print_jobs(jobs: &Closed) {
 pub async fn run(_: &DownArgs, global: &Global) -> Result<()> {
     let cluster = LocalCluster::at(&global.state_dir()?);
     let jobs = close_jobs(&cluster, "the cluster was shut down").await.unwrap_or_else(|error| {
-        eprintln!("ff: warning: cannot stop the jobs: {error:#}");
+        eprintln!("ff: warning: cannot stop the jobs: {}", firefly_console::out::with_causes(&error));
         eprintln!("ff: their ranks may keep running; after `ff up`, check them with `ff job ls`");
         Closed::default()
     });

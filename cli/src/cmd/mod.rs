@@ -3,6 +3,7 @@
 pub mod audit;
 pub mod backup;
 pub mod cluster;
+mod cluster_stop;
 pub mod csi;
 pub mod dashboard;
 pub mod diagnose;

@@ -42,7 +42,7 @@ impl Status {
             let what = format!("not running: {}", stopped.join(", "));
             let step =
                 format!("run `ff up` to start the stopped roles; logs are in {}", local.logs().display());
-            verdict.problems.insert(0, Problem { what, step, is_failure: true });
+            verdict.problems.insert(0, Problem { what, step, is_failure: true, ..Problem::default() });
         }
         Ok(Self { cluster_id: context.cluster.cluster_id.clone(), local, processes, facts, verdict })
     }

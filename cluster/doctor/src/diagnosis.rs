@@ -100,7 +100,8 @@ fn silence(machine: &Machine, all: &[Machine]) -> Option<Finding> {
         Silence::Unreachable(cause) => Finding::error(
             check,
             format!("no reply ({cause}): the machine is off, has another address, or is behind a firewall"),
-            "switch it on; if it is on, compare `ip -brief address` and its firewall with docs/networking.md",
+            "switch it on; if it is on, compare `ip -brief address` and its firewall with docs/networking.md; if it \
+             is lost for good, see docs/recovery.md",
         ),
     })
 }

@@ -36,6 +36,8 @@ pub struct Host {
     pub secret_files: Vec<PathBuf>,
     /// Log files, apart from the systemd journal.
     pub logs: Vec<PathBuf>,
+    /// Only `ff serve` accepts them.
+    pub stop_orders: Option<crate::stop::Orders>,
 }
 
 impl Host {
@@ -76,6 +78,7 @@ impl Host {
             ports,
             rdma: fabric.rails.into_iter().map(|rail| (rail.name, rail.why_not)).collect(),
             why_no_rdma: fabric.why_not,
+            has_rdma_device: crate::machine::has_rdma_device(),
             users: people(&read("/etc/passwd")),
             groups: Some(groups(&read("/etc/group"))),
             mount_points,

@@ -9,6 +9,7 @@
 pub mod bench;
 mod diagnosis;
 mod echo;
+mod effects;
 mod finding;
 mod host;
 mod machine;
@@ -20,11 +21,13 @@ mod service;
 mod service_tests;
 mod session;
 pub mod status;
+pub mod stop;
 mod survey;
 mod upstream;
 mod words;
 
 pub use diagnosis::diagnose;
+pub use effects::status_findings;
 pub use finding::{Finding, Severity};
 pub use host::Host;
 pub use machine::{Plan, check_machine, node_findings};

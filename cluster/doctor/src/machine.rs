@@ -7,6 +7,7 @@ mod system;
 
 pub use compute::node_findings;
 pub(crate) use mounts::{missing_mount, mount_points};
+pub(crate) use system::has_rdma_device;
 
 use crate::finding::Finding;
 use std::net::{IpAddr, SocketAddr};
@@ -41,7 +42,8 @@ pub struct Plan {
 type Check = fn(&Plan) -> Vec<Finding>;
 
 /// Each check, with what it examines.
-const CHECKS: [(&str, &str, Check); 7] = [
+const CHECKS: [(&str, &str, Check); 8] = [
+    ("boot", "the service", system::boot),
     ("address", "the addresses", system::addresses),
     ("kernel", "the kernel", system::kernel),
     ("disk-space", "the data directories", system::disk_space),

@@ -47,6 +47,19 @@ pub(crate) enum Request {
     Collect,
     /// The rest of the connection belongs to a benchmark, which has its own messages.
     Benchmark { ticket: Ticket },
+    /// The reply is the machine's state after the order.
+    Stop(StopOrder),
+}
+
+/// A step of a stop, in the order of use. Each can be repeated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StopOrder {
+    /// Changes nothing.
+    Query,
+    /// Stops the agent, and flushes and unmounts the file system.
+    StopClients,
+    /// Ends `ff serve`. The connection closes when the process has exited.
+    StopServers,
 }
 
 /// The kinds of ports. They differ in the machines that must reach them.
@@ -95,6 +108,8 @@ pub struct Report {
     pub rdma: BTreeMap<String, Option<String>>,
     /// The reason why the machine uses no RDMA.
     pub why_no_rdma: Option<String>,
+    /// Whether the kernel has an RDMA device.
+    pub has_rdma_device: bool,
     /// The UIDs of the people in `/etc/passwd`.
     pub users: BTreeMap<String, u32>,
     /// The users' groups in `/etc/group`. `None` before release 0.5.0.

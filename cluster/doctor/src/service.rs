@@ -5,7 +5,8 @@ use crate::bench::{Benchmarks, Role};
 use crate::host::Host;
 use crate::machine::missing_mount;
 use crate::protocol::{
-    CONTROL, ECHO, FLOW, MAX_RUN_TIME, Port, PortKind, ProbeOrder, Probed, Request, Ticket, receive, send,
+    CONTROL, ECHO, FLOW, MAX_RUN_TIME, Port, PortKind, ProbeOrder, Probed, Request, StopOrder, Ticket,
+    receive, send,
 };
 use crate::session::{Accepted, Acceptor};
 use crate::{echo, probe};
@@ -127,6 +128,23 @@ impl Service {
                 Request::Probe(order) => send(&mut stream, &self.probe(order).await).await?,
                 Request::Collect => {
                     send(&mut stream, &self.host.collect(Some(&self.identity.secret)).await).await?;
+                }
+                Request::Stop(order) => {
+                    let orders = self.host.stop_orders.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+                    let (sender, reply) = tokio::sync::oneshot::channel();
+                    // The node acts on the last order only after its reply has left.
+                    let is_last = order == StopOrder::StopServers;
+                    let first = if is_last { StopOrder::Query } else { order };
+                    orders.send((first, sender)).await.map_err(io::Error::other)?;
+                    send(&mut stream, &reply.await.map_err(io::Error::other)?).await?;
+                    if is_last {
+                        // The kernel closes the connection when the process exits.
+                        std::mem::forget(stream);
+                        return orders
+                            .send((order, tokio::sync::oneshot::channel().0))
+                            .await
+                            .map_err(io::Error::other);
+                    }
                 }
                 Request::Benchmark { ticket } => {
                     return self.benchmarks.serve(stream, ticket, Role::Service(&self.identity)).await;

@@ -18,4 +18,4 @@ pub use cluster::{
 };
 pub use ports::Ports;
 pub use readiness::{await_agents, leader_process};
-pub use shutdown::{Closed, close_jobs, end_closed_scheduler};
+pub use shutdown::{Closed, close_jobs, close_scheduler, end_closed_scheduler};

@@ -1,8 +1,8 @@
-//! Job shutdown before a local cluster stops.
+//! Job shutdown before a cluster stops.
 
 use crate::cluster::{LocalCluster, STOP_GRACE};
 use anyhow::Result;
-use firefly_context::sentence;
+use firefly_context::{Context, sentence};
 use firefly_proto::scheduler::{CloseReply, CloseRequest, Job, JobSpec, JobState, ListJobsRequest};
 use scheduler_client::label;
 use std::time::{Duration, Instant};
@@ -24,10 +24,14 @@ pub async fn close_jobs(cluster: &LocalCluster, reason: &str) -> Result<Closed> 
     if !cluster.exists() || cluster.running("scheduler").is_none() {
         return Ok(Closed::default());
     }
-    let mut scheduler = cluster.context()?.scheduler().await?;
     // The cluster must stop even if the disk is full.
     let _ = std::fs::write(closed_marker(cluster), "");
-    let request = CloseRequest { reason: reason.to_owned() };
+    close_scheduler(&cluster.context()?, CloseRequest { reason: reason.to_owned(), requeue: false }).await
+}
+
+/// Like [`close_jobs`], for any cluster. Fails if the scheduler does not respond.
+pub async fn close_scheduler(context: &Context, request: CloseRequest) -> Result<Closed> {
+    let mut scheduler = context.scheduler().await?;
     let reply = scheduler.close(request).await.map_err(|s| sentence(&s))?.into_inner();
     let started = Instant::now();
     loop {

@@ -5,6 +5,7 @@ use crate::config::NodeConfig;
 use crate::members::{self, Role};
 use firefly_context::{ClusterDescription, Context, SOURCE_PREFIX};
 use firefly_doctor::status::{self, Facts, Group, Membership};
+use firefly_doctor::stop::Orders;
 use firefly_doctor::{Host, Plan, Port, PortKind};
 use firefly_net::Identity;
 use firefly_proto::scheduler::{GetHealthReply, HealthProblem};
@@ -76,7 +77,7 @@ pub fn host(config: &NodeConfig, name: &Path) -> Host {
         // Serialised again, because a comment in the file may hold anything.
         configs: [(name.display().to_string(), config.to_toml().unwrap_or_default())].into(),
         secret_files: secret_files.into_iter().chain([default_s3, named_s3]).flatten().collect(),
-        logs: Vec::new(),
+        ..Host::default()
     }
 }
 
@@ -87,30 +88,40 @@ fn address(config: &NodeConfig) -> Option<IpAddr> {
 }
 
 /// Starts the diagnostics service, unless the node is part of a cluster on one machine.
-pub(crate) fn serve(config: &NodeConfig, file: &Path, identity: Identity, stop: &CancellationToken) {
+pub(crate) fn serve(
+    config: &NodeConfig,
+    file: &Path,
+    identity: Identity,
+    orders: Orders,
+    stop: &CancellationToken,
+) {
     let is_local_agent = config.agent.as_ref().is_some_and(|agent| agent.address == "localhost");
     let Some(ip) = address(config).filter(|ip| !ip.is_loopback() && !is_local_agent) else { return };
     let mut host = host(config, file);
     host.plan.is_daemon = true;
+    host.stop_orders = Some(orders);
     // Without systemd, the log is usually a file.
     host.logs.push("/proc/self/fd/2".into());
     firefly_doctor::serve(host, identity, SocketAddr::new(ip, firefly_doctor::PORT), stop.clone());
 }
 
-/// The cluster as the scheduler of `config` reaches it. `None` if the node runs no scheduler.
-fn scheduler_context(config: &NodeConfig, state: &Path, secret: &ClusterSecret) -> Option<Context> {
-    let scheduler = config.scheduler.as_ref()?;
+/// The cluster as the roles of `config` reach it.
+pub(crate) fn context(config: &NodeConfig, state: &Path, secret: &ClusterSecret) -> Context {
+    let (own, meta, storage) = (config.scheduler.as_ref(), config.meta.as_ref(), config.storage.as_ref());
+    let manager =
+        own.and_then(|s| s.manager.as_ref()).or(meta.map(|s| &s.manager)).or(storage.map(|s| &s.manager));
+    let scheduler = own.map(|s| s.advertise.clone().unwrap_or_else(|| s.listen.to_string()));
     let described = firefly_types::config::load::<ClusterDescription>(&state.join("cluster.toml"));
     let cluster = described.ok().filter(|cluster| cluster.cluster_id == config.cluster_id);
     let cluster = cluster.unwrap_or_else(|| ClusterDescription {
         cluster_id: config.cluster_id.clone(),
-        manager: scheduler.manager.clone().unwrap_or_default(),
-        scheduler: scheduler.advertise.clone().unwrap_or_else(|| scheduler.listen.to_string()),
+        manager: manager.cloned().unwrap_or_default(),
+        scheduler: scheduler.or(config.agent.as_ref().map(|s| s.scheduler.clone())).unwrap_or_default(),
         ..ClusterDescription::default()
     });
     // The process has opened its network already.
     let cluster = ClusterDescription { net: config.net.clone(), ..cluster };
-    Some(Context { state: state.to_owned(), json: false, cluster, secret: secret.clone(), has_token: false })
+    Context { state: state.to_owned(), json: false, cluster, secret: secret.clone(), has_token: false }
 }
 
 /// The problems of `ff status --check` for users and the web UI. A request never waits for the servers.
@@ -124,10 +135,8 @@ pub(crate) fn for_users(config: NodeConfig, state: PathBuf, secret: ClusterSecre
     HealthSource(Arc::new(move |max_age| {
         let mut cached = lock(&cache);
         let is_due = cached.verdict.as_ref().is_none_or(|(at, _)| at.elapsed() > HEALTH_REFRESH_INTERVAL);
-        if is_due
-            && !cached.is_refreshing
-            && let Some(context) = scheduler_context(&config, &state, &secret)
-        {
+        if is_due && !cached.is_refreshing {
+            let context = context(&config, &state, &secret);
             let cache = cache.clone();
             // Its own thread keeps the requests and the judgement off the scheduler's runtime.
             let refresh = move || {

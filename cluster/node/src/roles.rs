@@ -227,7 +227,8 @@ impl Node {
         role.run(store, &self.stop, prepare).await
     }
 
-    pub(crate) async fn agent(&self, section: AgentSection) -> Result<RoleTask> {
+    /// `stop` ends only the agent, and the node continues.
+    pub(crate) async fn agent(&self, section: AgentSection, stop: CancellationToken) -> Result<RoleTask> {
         let mut config = firefly_agent::AgentConfig::new(
             NodeId(section.node_id),
             section.scheduler,
@@ -244,9 +245,13 @@ impl Node {
         config.shared_dir.clone_from(&self.shared_dir);
         config.boot_mounts = fs3_mount::mounts_at_boot(&config.mount_source);
         config.place = firefly_agent::Place { zone: section.zone, spine: section.spine, leaf: section.leaf };
-        let running = firefly_agent::serve(config, self.stop.clone()).await?;
+        let running = firefly_agent::serve(config, stop.clone()).await?;
+        let node_stop = self.stop.clone();
         Ok(Box::pin(async move {
             running.wait().await;
+            if stop.is_cancelled() {
+                node_stop.cancelled().await;
+            }
             Ok(())
         }))
     }

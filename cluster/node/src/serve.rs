@@ -4,6 +4,7 @@ use crate::config::NodeConfig;
 use crate::control_role::RoleTask;
 use crate::health;
 use crate::roles::Node;
+use crate::stop::Stop;
 use crate::{address, identity, restart};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::etcd;
@@ -16,8 +17,8 @@ use firefly_types::machine::MachineIdentity;
 use firefly_types::{ClusterId, ClusterSecret};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 /// How long a restart waits for the roles to stop. They may be waiting for peers that the old address cannot reach, and
 /// every role recovers from a crash.
@@ -59,15 +60,15 @@ pub async fn run(args: &ServeArgs) -> Result<()> {
     if written.scheduler.is_some() {
         firefly_context::process::limit_heap_slack();
     }
-    let stop = CancellationToken::new();
-    let signalled = crate::stop::on_signal(args.ready_file.clone(), stop.clone())?;
+    let stages = Stop::on_signal(written.clone(), args.ready_file.clone())?;
+    let (stop, signalled) = (&stages.roles, &stages.requested);
     firefly_control::set_address_cache(written.state_dir().to_owned());
     let accepted = identity::accepted(&written);
     let Some(addresses) = stop.run_until_cancelled(address::at_start(&written)).await else { return Ok(()) };
     let addresses = addresses?;
     let config = for_this_machine(written.clone(), &addresses)?;
     let is_networked = address::is_networked(&config);
-    let roles = run_roles(config, args, &stop, &signalled);
+    let roles = run_roles(config, args, &stages);
     tokio::pin!(roles);
     let cause = tokio::select! {
         ended = &mut roles => return ended,
@@ -100,12 +101,8 @@ fn for_this_machine(mut config: NodeConfig, addresses: &address::Addresses) -> R
 }
 
 /// Starts the roles, and returns when they have ended.
-async fn run_roles(
-    config: NodeConfig,
-    args: &ServeArgs,
-    stop: &CancellationToken,
-    signalled: &CancellationToken,
-) -> Result<()> {
+async fn run_roles(config: NodeConfig, args: &ServeArgs, stop: &Arc<Stop>) -> Result<()> {
+    let signalled = &stop.requested;
     let metrics = args.ready_file.as_deref().map(firefly_context::metrics_beside);
     let endpoint = Endpoint::open(&config.metrics, metrics).await?;
     let endings = start(config, &std::path::absolute(&args.config)?, stop).await?;
@@ -149,7 +146,8 @@ async fn is_of(cluster: ClusterId, manager: &str, secret: &ClusterSecret) -> Res
 }
 
 /// Starts every role of `config`, which is the content of `file`; returns once each serves.
-async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Result<Vec<RoleTask>> {
+async fn start(config: NodeConfig, file: &Path, stages: &Arc<Stop>) -> Result<Vec<RoleTask>> {
+    let stop = &stages.roles;
     let cluster: ClusterId = config.cluster_id.parse().context("cluster_id is not 32 hexadecimal digits")?;
     let secret = ClusterSecret::load(&config.secret_file)?;
     if let Some(grant) = secret.grant() {
@@ -181,7 +179,7 @@ async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Res
     let cluster_dir = std::path::absolute(config.secret_file.with_file_name("."))?;
     // Before the roles, whose start may wait for the fault that `ff doctor` is to find.
     let identity = Identity { cluster, secret: secret.clone(), name: "ff doctor".to_owned() };
-    health::serve(&config, file, identity, stop);
+    health::serve(&config, file, identity, stages.clone().accept_orders(), stop);
     tokio::spawn(crate::description::follow_members(cluster_dir.clone(), secret.clone()));
     crate::unix_auth::start(&cluster_dir, secret.clone()).context("cannot start Unix authentication")?;
     let health = health::for_users(config.clone(), cluster_dir.clone(), secret.clone());
@@ -226,7 +224,7 @@ async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Res
         endings.push(node.scheduler(section, file).await?);
     }
     if let Some(section) = config.agent {
-        endings.push(node.agent(section).await?);
+        endings.push(node.agent(section, stages.agent.clone()).await?);
     }
     if endings.is_empty() {
         bail!("the configuration names no role: add a section such as [storage]");

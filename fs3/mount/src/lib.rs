@@ -18,7 +18,7 @@ pub use firefly_mountinfo::MountEntry;
 pub use fstab::mounts_at_boot;
 pub use mount::{
     How, MountProcess, MountStats, Operation, Unmounted, Waiting, commit, is_mounted, mount_process, mounts,
-    place, stats, unmount, unmount_all,
+    place, stats, unmount, unmount_all, unmount_cluster,
 };
 pub use serve::{serve_mount, start_mount, state_and_program};
 pub use watchdog::run_watchdog;

@@ -437,11 +437,15 @@ pub struct Unmounted {
 /// Unmounts every mount of this cluster, and waits until the processes that served them have
 /// published what they held and ended; programs that still use one get errors from then on.
 pub fn unmount_all(state: &StateDir) -> Result<Vec<Unmounted>> {
+    unmount_cluster(state, state.running("manager").is_some())
+}
+
+/// Like [`unmount_all`]. The mounts get time to flush only if the cluster `is_running`.
+pub fn unmount_cluster(state: &StateDir, is_running: bool) -> Result<Vec<Unmounted>> {
     if !state.exists() || matches!(state.origin()?, Origin::Copied(_)) {
         return Ok(Vec::new());
     }
     let source = state.context()?.cluster.mount_source();
-    let is_running = state.running("manager").is_some();
     let mut unmounted = Vec::new();
     for entry in mounts()?.into_iter().filter(|m| m.source == source) {
         let loss =

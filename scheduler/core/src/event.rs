@@ -222,6 +222,8 @@ pub enum Event {
     Close {
         /// Why, for the record.
         reason: String,
+        /// Jobs that cannot be suspended return to the queue, unless they forbid that.
+        requeue: bool,
     },
     /// The site's policy changes.
     Configure(Box<Policy>),

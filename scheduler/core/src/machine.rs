@@ -360,7 +360,7 @@ impl Core {
             Event::Fenced { node, by } => self.fenced(node, &by, now, out),
             Event::Maintain(window) => self.maintain(window, now, out),
             Event::CancelMaintenance { id } => self.cancel_maintenance(id, out),
-            Event::Close { reason } => self.close(&reason, now, out),
+            Event::Close { reason, requeue } => self.close(&reason, requeue, now, out),
             Event::Configure(policy) => self.configure(*policy, now, out),
             Event::Each(events) => {
                 let (mut answer, mut checked) = (None, None);

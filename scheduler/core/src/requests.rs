@@ -258,8 +258,8 @@ impl Core {
     }
 
     /// The site goes down: nothing starts any more until the scheduler has been started again. What runs saves and
-    /// goes on then, if it can; what cannot is ended.
-    pub(crate) fn close(&mut self, reason: &str, now: Now, out: &mut Out) {
+    /// goes on then, if it can; what cannot is ended, or with `requeue` returns to the queue.
+    pub(crate) fn close(&mut self, reason: &str, requeue: bool, now: Now, out: &mut Out) {
         self.closed = true;
         for id in self.active.clone() {
             let Some(job) = self.jobs.get(&id) else { continue };
@@ -268,6 +268,9 @@ impl Core {
                 Stage::Preparing => self.begin_end(id, EndCause::Suspended, reason.to_owned(), now, out),
                 Stage::Running if self.can_suspend(job, attempt) => {
                     self.suspend(id, reason.to_owned(), false, now, out);
+                }
+                Stage::Running if requeue && !job.spec.no_requeue => {
+                    self.begin_end(id, EndCause::Suspended, reason.to_owned(), now, out);
                 }
                 Stage::Running => self.stop(id, reason.to_owned(), now, out),
                 Stage::Suspending | Stage::Ending | Stage::Ended => {}

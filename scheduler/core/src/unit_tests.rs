@@ -111,6 +111,23 @@ pub(crate) fn exit(code: i32) -> Reported {
 }
 
 #[test]
+fn a_cluster_stop_requeues_jobs_without_using_a_restart() {
+    for (requeue, no_requeue, state) in
+        [(true, false, JobState::Pending), (true, true, JobState::Stopped), (false, false, JobState::Stopped)]
+    {
+        for code in [0, 143] {
+            let mut b = Bench::new(&[4, 4]);
+            let job = b.submit_spec(JobSpec { no_requeue, ..spec(1, 1, 0, 0) });
+            b.run(job);
+            b.step(Event::Close { reason: "stop".into(), requeue });
+            b.say(job, 0, exit(code));
+            b.pass(Duration::from_secs(1), &[1, 2]);
+            assert_eq!((b.state(job), b.core.job(job).unwrap().failures), (state, 0));
+        }
+    }
+}
+
+#[test]
 fn the_barrier_opens_when_the_last_rank_is_held() {
     let mut b = Bench::new(&[2, 2]);
     let job = b.submit(2, 2, 0, 0);

@@ -275,7 +275,7 @@ impl Core {
         lines: &mut Vec<String>,
     ) -> (Binding, Change, Option<Duration>) {
         if self.closed {
-            lines.push("the cluster is shutting down: no job starts until `ff up`".into());
+            lines.push("the cluster is shutting down: no job starts until `ff up` or the next boot".into());
             return (Binding::Maintenance, Change::Wait, None);
         }
         let id = job.id;

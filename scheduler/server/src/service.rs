@@ -650,9 +650,9 @@ impl Scheduler for Service {
         request: Request<wire::CloseRequest>,
     ) -> Result<Response<wire::CloseReply>, Status> {
         let caller = Caller::of(&request)?;
-        let reason = request.into_inner().reason;
+        let wire::CloseRequest { reason, requeue } = request.into_inner();
         let act = caller.act("take the site down", "site", &reason);
-        self.answered(Event::Close { reason }, act).await?;
+        self.answered(Event::Close { reason, requeue }, act).await?;
         let look = move |view: View<'_>| {
             let mut reasons = Reasons::default();
             let mut of = |states: &[JobState]| -> Vec<wire::Job> {
@@ -660,7 +660,11 @@ impl Scheduler for Service {
                 jobs.map(|j| redact(listed_to(j, view, Detail::Brief, &mut reasons), &caller, view.core))
                     .collect()
             };
-            let (ended, saved) = (of(&[JobState::Stopping]), of(&[JobState::Starting, JobState::Suspending]));
+            let (ended, mut saved) =
+                (of(&[JobState::Stopping]), of(&[JobState::Starting, JobState::Suspending]));
+            if requeue {
+                saved.extend(of(&[JobState::Running]));
+            }
             let waits = |j: &&Job| matches!(j.state, JobState::Pending | JobState::Held);
             let waiting = u32::try_from(view.core.jobs().filter(waits).count()).unwrap_or(u32::MAX);
             wire::CloseReply { ended, saved, waiting }

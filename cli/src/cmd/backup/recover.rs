@@ -156,7 +156,7 @@ pub(super) async fn repair(
     ensure!(left == 0, "cannot repair {}", plural(left, "file"));
     ensure!(
         report.unchecked_chains.is_empty(),
-        "cannot examine all files, because {} had no serving replica: see `ff fs fsck` and docs/disk-recovery.md",
+        "cannot examine all files, because {} had no serving replica: see `ff fs fsck` and docs/recovery.md",
         plural(report.unchecked_chains.len(), "chain")
     );
     Ok(())

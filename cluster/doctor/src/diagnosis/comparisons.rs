@@ -115,6 +115,17 @@ fn rdma(machines: &[Machine]) -> Vec<Finding> {
                 format!("it uses TCP, while most machines use RDMA: {why}"),
                 "`apt install rdma-core ibverbs-providers`, and check the link with `rdma link`",
             ),
+            // Without the provider for its adapter, libibverbs lists no device.
+            (Some(why), _)
+                if report.has_rdma_device
+                    && (why.contains("libibverbs") || why.contains("no RDMA device")) =>
+            {
+                Finding::warning(
+                    "rdma",
+                    format!("it has an RDMA adapter, but uses TCP: {why}"),
+                    "`apt install ibverbs-providers`, then `systemctl restart firefly@node` and `ff fs remount`",
+                )
+            }
             // Many machines have a second port without a cable.
             (_, Some((name, why))) => Finding::note(
                 "rdma",

@@ -226,6 +226,11 @@ fn rdma_faults_are_blamed_on_one_machine() {
     let mut machines = sound(3);
     report(&mut machines[2]).why_no_rdma = Some("libibverbs.so.1 is not installed".into());
     only(&machines, GPU2, &["most machines use RDMA", "libibverbs"]);
+    for machine in &mut machines {
+        report(machine).why_no_rdma = Some("libibverbs.so.1 is not installed".into());
+    }
+    report(&mut machines[2]).has_rdma_device = true;
+    only(&machines, GPU2, &["has an RDMA adapter", "libibverbs"]);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Checks of a machine that runs jobs: cgroups, container tools and GPUs.
 
 use super::{CHECK_TIMEOUT, Plan};
-use crate::finding::Finding;
+use crate::finding::{Finding, Severity};
 use firefly_agent::requirements::{gpu_fault, unavailable_features};
 use firefly_proto::scheduler::{Check, Node};
 use std::collections::BTreeMap;
@@ -22,7 +22,8 @@ pub(super) fn features(plan: &Plan) -> Vec<Finding> {
 }
 
 /// The problems that a running agent has reported to the scheduler.
-pub fn node_findings(node: &Node) -> Vec<Finding> {
+/// It omits checks that have an error among the `known` findings.
+pub fn node_findings(node: &Node, known: &[Finding]) -> Vec<Finding> {
     // `ff doctor` has its own checks of these.
     let checks =
         node.checks.iter().filter(|check| !["cgroups", "clock", "disk"].contains(&check.name.as_str()));
@@ -31,7 +32,9 @@ pub fn node_findings(node: &Node) -> Vec<Finding> {
         let fix = "remove the cause, then `ff node validate NODE`; see docs/nodes.md";
         finding("agent", format!("the health check `{}` reports: {}", check.name, check.evidence), fix)
     };
-    checks.map(finding).chain(feature_findings(&node.unavailable)).collect()
+    let is_new =
+        |check: &&Check| known.iter().all(|it| it.check != check.name || it.severity != Severity::Error);
+    checks.filter(is_new).map(finding).chain(feature_findings(&node.unavailable)).collect()
 }
 
 /// One finding for each cause in an agent's list of unavailable features.
@@ -121,7 +124,6 @@ fn gpu_devices(root: &Path) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::finding::Severity;
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     #[test]

@@ -47,8 +47,7 @@ pub(super) fn kernel(plan: &Plan) -> Vec<Finding> {
         let problem = "/dev/fuse is missing, so the file system cannot be mounted";
         findings.push(Finding::error("kernel", problem, "`modprobe fuse`"));
     }
-    let has_rdma = fs::read_dir("/sys/class/infiniband").is_ok_and(|mut devices| devices.next().is_some());
-    if plan.is_daemon && has_rdma {
+    if plan.is_daemon && has_rdma_device() {
         findings.extend(locked_memory(getrlimit(Resource::Memlock).current));
     }
     if !is_clock_synchronised() {
@@ -56,6 +55,29 @@ pub(super) fn kernel(plan: &Plan) -> Vec<Finding> {
         findings.push(Finding::note("clock", problem, "`timedatectl set-ntp true`"));
     }
     findings
+}
+
+pub(crate) fn has_rdma_device() -> bool {
+    fs::read_dir("/sys/class/infiniband").is_ok_and(|mut devices| devices.next().is_some())
+}
+
+/// Checks that the unit of this process starts at boot.
+pub(super) fn boot(plan: &Plan) -> Vec<Finding> {
+    let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let unit =
+        cgroups.split(['/', '\n']).rfind(|name| name.starts_with("firefly") && name.ends_with(".service"));
+    let is_disabled = |unit: &&str| {
+        let state = std::process::Command::new("systemctl").args(["is-enabled", unit]).output();
+        state.is_ok_and(|state| state.stdout.trim_ascii() == b"disabled")
+    };
+    let finding = |unit| {
+        Finding::warning(
+            "boot",
+            format!("{unit} will not start at boot"),
+            format!("`systemctl enable {unit}`"),
+        )
+    };
+    Vec::from_iter(unit.filter(|_| plan.is_daemon).filter(is_disabled).map(finding))
 }
 
 fn locked_memory(limit: Option<u64>) -> Option<Finding> {

@@ -1,7 +1,7 @@
 //! The problems that follow from the facts. This module does no I/O.
 
 use super::facts::{Facts, Group, ManagerFacts, Membership, Part, Reach};
-use super::next_failure::next_failure;
+use super::next_failure::{is_in_service, next_failure, write_limit};
 use crate::words::{clock_offset, list, role_name};
 use firefly_console::plural;
 use firefly_control::disks::{Disk, Redundancy, disks};
@@ -20,15 +20,31 @@ const MAX_MEMBER_LAG: u64 = 100_000;
 const MAX_SERVER_CLOCK_SKEW_MS: u64 = 3000;
 /// The smallest group that survives the loss of a member.
 const MIN_REDUNDANT_MEMBERS: usize = 3;
+/// The checks whose errors can take a server out of service.
+const OUTAGE_CHECKS: &[&str] = &["reachability", "ports", "mtu", "disk-space", "disks"];
+/// The same for a compute node.
+const NODE_CHECKS: &[&str] = &["reachability", "ports", "mtu", "disk-space", "mount", "agent"];
 
 /// Something that needs attention.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Problem {
     pub what: String,
     /// The next step. Empty if `what` is a server's message that includes it.
     pub step: String,
     /// Whether `ff status` fails even without `--check`.
     pub is_failure: bool,
+    /// The addresses of the machines whose faults would explain it. Empty if any machine's would.
+    pub hosts: Vec<String>,
+    /// The checks of `ff doctor` that find such faults.
+    pub checks: &'static [&'static str],
+}
+
+impl Problem {
+    /// Marks it as a possible effect of an outage of all these machines.
+    fn on<'a>(self, hosts: impl IntoIterator<Item = &'a str>) -> Self {
+        let hosts: Vec<String> = hosts.into_iter().map(str::to_owned).collect();
+        Self { checks: if hosts.is_empty() { &[] } else { OUTAGE_CHECKS }, hosts, ..self }
+    }
 }
 
 impl fmt::Display for Problem {
@@ -39,7 +55,7 @@ impl fmt::Display for Problem {
 }
 
 fn attention(what: impl Into<String>, step: impl Into<String>) -> Problem {
-    Problem { what: what.into(), step: step.into(), is_failure: false }
+    Problem { what: what.into(), step: step.into(), ..Problem::default() }
 }
 
 fn failure(what: impl Into<String>, step: impl Into<String>) -> Problem {
@@ -67,7 +83,7 @@ pub fn judge(facts: &Facts) -> Verdict {
             .flat_map(|manager| file_system(facts, manager)),
     );
     problems.extend(compute_nodes(facts.compute_nodes()));
-    problems.extend(clocks(facts));
+    problems.extend(clocks(facts).into_iter().map(|problem| Problem { checks: &["clock"], ..problem }));
     problems.extend(facts.backups.iter().filter(|backup| backup.needs_attention()).map(|backup| {
         let state = if backup.lags() { "stale" } else { "failing" };
         let what = format!("the backup of the {} is {state}: {}", role_name(backup.role), backup.describe());
@@ -83,12 +99,13 @@ fn control_plane(facts: &Facts) -> Vec<Problem> {
     let mut problems = Vec::new();
     let causes = [
         ("manager", down(&facts.manager), &facts.manager_addresses[..]),
-        ("meta", None, &[]),
+        ("meta", None, &facts.manager_addresses[..]),
         ("scheduler", down(&facts.scheduler), &facts.scheduler_addresses[..]),
     ];
     for (role, cause, addresses) in causes {
         let group = facts.groups.iter().find(|group| group.role == role);
         let outage = group.and_then(no_quorum).or_else(|| Some(no_reply(facts, role, cause?, addresses)));
+        let outage = outage.map(|problem| problem.on(missing_hosts(group, addresses)));
         // Jobs and files keep working without a scheduler.
         problems.extend(
             outage.map(|problem| Problem { is_failure: role == "manager" && cause.is_some(), ..problem }),
@@ -106,6 +123,15 @@ fn control_plane(facts: &Facts) -> Vec<Problem> {
     problems
 }
 
+/// The machines of a role's silent members. If no member is known, they are among its configured `addresses`.
+fn missing_hosts<'a>(group: Option<&'a Group>, addresses: &'a [String]) -> Vec<&'a str> {
+    let members = group.map_or(&[][..], Group::members);
+    let silent = members.iter().filter(|member| member.answers == Some(false)).map(|member| &member.address);
+    let waits = |host: &str| group.iter().flat_map(|it| &it.waiting).any(|it| host_of(&it.address) == host);
+    let configured = addresses.iter().filter(|address| members.is_empty() && !waits(host_of(address)));
+    silent.chain(configured).map(|address| host_of(address)).collect()
+}
+
 fn down<T>(part: &Part<T>) -> Option<&str> {
     if let Part::Down(cause) = part { Some(cause) } else { None }
 }
@@ -116,7 +142,7 @@ fn no_quorum(group: &Group) -> Option<Problem> {
     Some(if voters == 0 {
         attention(
             format!("the {name} has no leader: its reachable members are empty, and wait to be added"),
-            "start the machines that have its data, or see docs/backup-and-restore.md",
+            "start the machines that have its data, or see docs/recovery.md",
         )
     } else if active < group.quorum() {
         attention(
@@ -124,8 +150,8 @@ fn no_quorum(group: &Group) -> Option<Problem> {
                 "the {name} has no quorum: {active} of {voters} members are available, and it needs {}",
                 group.quorum()
             ),
-            "bring the other members back; `ff doctor` shows why they are missing, and `ff store recover` replaces \
-             a majority that is lost for good",
+            "bring the other members back; `ff doctor` shows why they are missing, and docs/recovery.md what to \
+             do if they are lost for good",
         )
     } else {
         attention(
@@ -163,15 +189,8 @@ fn members(facts: &Facts) -> Vec<Problem> {
         for member in group.members().iter().chain(group.waiting.iter().filter(|_| is_unexpected)) {
             let who = format!("{} member {} on {}", group.role, member.id, facts.machine(&member.address));
             let lag = member.lacks.unwrap_or(0);
-            problems.push(if !member.problem.is_empty() {
-                let names_store_commands = member.problem.contains("`ff store remove");
-                let step = facts.registry.get(host_of(&member.address)).filter(|_| names_store_commands).map(|name| {
-                    format!(
-                        "this machine has joined with `ff cluster`, so replace it with `ff cluster join --replace`, or run \
-                         `ff cluster remove {name}`, instead of `ff store`"
-                    )
-                });
-                attention(format!("{who}: {}", member.problem), step.unwrap_or_default())
+            let problem = if !member.problem.is_empty() {
+                attention(format!("{who}: {}", member.problem), "")
             } else if member.answers == Some(false) {
                 attention(format!("{who} does not answer its leader"), "run `ff doctor`")
             } else if !member.votes {
@@ -187,6 +206,10 @@ fn members(facts: &Facts) -> Vec<Problem> {
                 )
             } else {
                 continue;
+            };
+            problems.push(match group.members() {
+                [] => problem.on(missing_hosts(Some(group), &facts.manager_addresses)),
+                _ => problem.on([host_of(&member.address)]),
             });
         }
     }
@@ -234,27 +257,20 @@ fn disk(facts: &Facts, table: &RoutingTable, disk: &Disk) -> Option<Problem> {
         "down" => {
             let server = table.nodes.iter().find(|node| node.node_id == disk.node);
             let (why, step) = match server.and_then(|server| facts.reach.get(&server.address)) {
-                Some(Reach::Refused) => ("", "start its server, or drain and remove the disk"),
+                Some(Reach::Refused) => ("", "start its server"),
                 Some(Reach::Open) => (
                     ": its server is running, but sends the manager no heartbeat for it",
                     "a firewall may block the manager's port: run `ff doctor`, and read the server's log",
                 ),
                 Some(Reach::Silent) => (
                     ": its machine is off, has another address, or is behind a firewall",
-                    "run `ff doctor`; if the machine is gone, drain and remove the disk",
+                    "run `ff doctor`; if the machine is gone, see docs/recovery.md",
                 ),
                 None => (
                     ": the manager has no heartbeat from it",
                     "its server is stopped, or a firewall blocks the manager's port: run `ff doctor` on its machine",
                 ),
             };
-            let joined = facts.registry.values().find(|machine| **machine == disk.host);
-            let step = joined.map_or_else(
-                || step.to_owned(),
-                |machine| {
-                    step.replace("drain and remove the disk", &format!("run `ff cluster remove {machine}`"))
-                },
-            );
             attention(format!("{name} is down{why}"), step)
         }
         _ => {
@@ -278,8 +294,15 @@ fn file_system(facts: &Facts, manager: &ManagerFacts) -> Vec<Problem> {
         disk.state == "down" && recovery.refused_disks.iter().any(|refused| refused.node_id == disk.node)
     };
     let all_disks = disks(table);
-    problems
-        .extend(all_disks.iter().filter(|one| !is_explained(one)).filter_map(|one| disk(facts, table, one)));
+    let host =
+        |id: u32| table.nodes.iter().find(|node| node.node_id == id).map(|node| host_of(&node.address));
+    let unexplained = all_disks.iter().filter(|one| !is_explained(one));
+    problems.extend(unexplained.filter_map(|one| Some(disk(facts, table, one)?.on(host(one.node)))));
+    let missing = || all_disks.iter().filter(|disk| !is_in_service(disk)).filter_map(|disk| host(disk.node));
+    if let Some(step) = write_limit(table, 0) {
+        let what = format!("writes wait, because they need {} machines with disks", table.min_write_replicas);
+        problems.push(attention(what, format!("bring a machine back, or {step}")).on(missing()));
+    }
     problems.extend(unreachable_servers(facts));
     let has_quorum = facts.groups.iter().all(|group| group.role != "meta" || no_quorum(group).is_none());
     if has_quorum && !table.nodes.iter().any(|node| node.role() == NodeRole::Meta && node.alive) {
@@ -290,13 +313,16 @@ fn file_system(facts: &Facts, manager: &ManagerFacts) -> Vec<Problem> {
     let ChainHealth { whole, degraded, down, .. } = ChainHealth::of(table);
     if down > 0 {
         let what = format!("no replica is serving in {}", plural(down, "chain"));
-        problems.push(failure(what, "`ff fs target ls` shows which replicas are down"));
+        problems.push(failure(what, "`ff fs target ls` shows which replicas are down; if their disks are lost, see docs/recovery.md").on(missing()));
     }
     if degraded > 0 {
-        problems.push(attention(
-            format!("replicas are missing in {}", plural(degraded, "chain")),
-            "see `ff fs chain ls`",
-        ));
+        problems.push(
+            attention(
+                format!("replicas are missing in {}", plural(degraded, "chain")),
+                "see `ff fs chain ls`",
+            )
+            .on(missing()),
+        );
     }
     if whole + degraded + down == 0 {
         problems.push(attention(
@@ -323,6 +349,7 @@ fn file_system(facts: &Facts, manager: &ManagerFacts) -> Vec<Problem> {
     let blocked = all.filter(|worker| worker.state() == WorkerState::Blocked && worker.name != "rotate");
     problems.extend(blocked.map(|worker| {
         attention(format!("the {} worker is blocked: {}", worker.name, worker.detail), "see `ff fs workers`")
+            .on(missing())
     }));
     problems
 }
@@ -338,13 +365,16 @@ fn unreachable_servers(facts: &Facts) -> Option<Problem> {
         count => format!(" and {}", plural(count, "other server")),
     };
     let (name, error) = (&first.name, first.error.as_deref().unwrap_or_default());
-    Some(failure(
-        format!("cannot reach {name}{others} from this machine: {error}"),
-        format!(
-            "{} sends heartbeats, so a firewall or the network may block it: run `ff doctor`",
-            facts.machine(&first.address)
-        ),
-    ))
+    Some(
+        failure(
+            format!("cannot reach {name}{others} from this machine: {error}"),
+            format!(
+                "{} sends heartbeats, so a firewall or the network may block it: run `ff doctor`",
+                facts.machine(&first.address)
+            ),
+        )
+        .on(unreachable.iter().map(|server| host_of(&server.address))),
+    )
 }
 
 fn node_name(node: &Node) -> String {
@@ -373,7 +403,8 @@ fn compute_nodes(nodes: &[Node]) -> Vec<Problem> {
             ),
             None => "see `ff node ls`".to_owned(),
         };
-        problems.push(attention(what, step));
+        let hosts = nodes.iter().filter(|node| node.state != "ready").map(|node| node.address.as_str());
+        problems.push(Problem { checks: NODE_CHECKS, ..attention(what, step).on(hosts) });
     }
     problems
 }

@@ -3,8 +3,8 @@
 use super::facts::{Facts, Group, Membership};
 use crate::words::{list, role_name};
 use firefly_console::plural;
-use firefly_control::disks::{Domain, Redundancy};
-use firefly_proto::mgmtd::NodeRole;
+use firefly_control::disks::{Disk, Domain, Redundancy, disks};
+use firefly_proto::mgmtd::{NodeRole, RoutingTable};
 use std::collections::BTreeSet;
 
 pub(super) fn next_failure(facts: &Facts) -> Vec<String> {
@@ -23,11 +23,42 @@ pub(super) fn next_failure(facts: &Facts) -> Vec<String> {
     let mut lines: Vec<String> = consequences.into_iter().map(line).collect();
     let table = facts.routing().filter(|table| !table.chains.is_empty());
     lines.extend(table.map(|table| match Redundancy::of(table).survives {
+        None if shares_one_disk(table) => {
+            "all replicas share one disk, so losing it loses all file data".to_owned()
+        }
         None => "losing one disk can lose file data".to_owned(),
         Some(Domain::Disk) => "losing one machine can make file data unavailable, or lose them".to_owned(),
         Some(domain) => format!("losing any one {} leaves all file data readable", domain.name()),
     }));
+    if let Some(step) =
+        table.filter(|table| write_limit(table, 0).is_none()).and_then(|table| write_limit(table, 1))
+    {
+        lines.push(format!(
+            "writes wait while any machine with disks is off or reboots; add a machine, or {step}"
+        ));
+    }
     lines
+}
+
+fn shares_one_disk(table: &RoutingTable) -> bool {
+    let file_systems: BTreeSet<u64> = table.targets.iter().map(|target| target.disk_id).collect();
+    table.replication > 1 && file_systems.len() == 1 && !file_systems.contains(&0)
+}
+
+pub(super) fn is_in_service(disk: &Disk) -> bool {
+    matches!(disk.state, "up" | "draining")
+}
+
+/// The step that keeps writes going, if too few machines remain for them after `losses` more.
+pub(super) fn write_limit(table: &RoutingTable, losses: usize) -> Option<String> {
+    let (disks, needed) = (disks(table), table.min_write_replicas as usize);
+    let all: BTreeSet<&String> = disks.iter().map(|disk| &disk.host).collect();
+    let up: BTreeSet<&String> =
+        disks.iter().filter(|disk| is_in_service(disk)).map(|disk| &disk.host).collect();
+    let left = up.len().saturating_sub(losses);
+    // With fewer machines than that, replicas share them.
+    (all.len() >= needed && (1..needed).contains(&left))
+        .then(|| format!("set `min_write_replicas = {left}` (docs/lab-setup.md#two-machines)"))
 }
 
 /// The words before and after the role's name. `None` if the role is down already, or its members are unknown.

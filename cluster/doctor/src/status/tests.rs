@@ -209,6 +209,45 @@ fn stale_and_failing_backups_need_attention() {
 }
 
 #[test]
+fn waiting_writes_and_a_shared_disk_are_stated() {
+    let forecast = |facts: &Facts| judge(facts).next_failure.join("\n");
+    let mut facts = healthy(1);
+    manager(&mut facts).routing.min_write_replicas = 2;
+    assert!(!forecast(&facts).contains("writes"));
+    manager(&mut facts).routing.nodes.remove(2);
+    assert!(forecast(&facts).contains("min_write_replicas = 1") && problems(&facts).is_empty());
+    manager(&mut facts).routing.nodes[1].alive = false;
+    assert!(problems(&facts)[1].starts_with("writes wait"));
+    manager(&mut facts).routing.min_write_replicas = 1;
+    only(&facts, &["disk n2 (gpu2) is down"]);
+
+    let mut facts = healthy(0);
+    for target in &mut manager(&mut facts).routing.targets {
+        (target.node_id, target.disk_id) = (1, 7);
+    }
+    assert!(forecast(&facts).contains("all replicas share one disk"));
+}
+
+#[test]
+fn a_stopped_machine_explains_only_its_own_problems() {
+    let mut facts = healthy(3);
+    facts.groups.iter_mut().for_each(|group| members(group).1[1].answers = Some(false));
+    manager(&mut facts).routing.nodes[1].alive = false;
+    manager(&mut facts).routing.chains[0].states[1] = PublicState::Offline.into();
+    nodes(&mut facts)[1].state = "lost".into();
+    let errors = |facts: &Facts, check: &str, machine: &str| {
+        let cause = crate::Finding::error(check, "", "").on(machine);
+        let findings = crate::status_findings(&judge(facts).problems, &[cause], &facts.machines());
+        findings.iter().filter(|finding| finding.severity == crate::Severity::Error).count()
+    };
+    assert_eq!(errors(&facts, "reachability", "gpu2 (10.0.0.2)"), 0);
+    assert_eq!(errors(&facts, "reachability", "gpu3 (10.0.0.3)"), 6);
+    assert_eq!(errors(&facts, "users", "gpu2 (10.0.0.2)"), 6);
+    members(&mut facts.groups[0]).1[2].lacks = Some(1 << 20);
+    assert_eq!(errors(&facts, "reachability", "gpu2 (10.0.0.2)"), 1);
+}
+
+#[test]
 fn the_cost_of_the_next_failure_is_stated() {
     let cost = |facts: &Facts| judge(facts).next_failure;
     let roles = "the manager, metadata server, scheduler";
