@@ -46,5 +46,6 @@ if [ -z "$destination" ]; then
         # Jobs and mounts keep running during the restart.
         systemctl try-restart 'firefly@*.service' 'firefly-server@*.service'
     fi
+    /usr/local/lib/firefly/services.sh restore
 fi
 echo "Installed $version. To remove it, run /usr/local/lib/firefly/uninstall.sh"

@@ -31,7 +31,8 @@ install -D -m 644 -t "$share/doc/firefly" README.md LICENSE "${@:3}"
 install -D -m 644 -t "$share/doc/firefly/examples" deploy/examples/*.toml
 cp -r --no-preserve=mode docs "$share/doc/firefly"
 
-install -D -t "$root/usr/local/lib/firefly" deploy/archive/uninstall.sh
+install -D -t "$root/usr/local/lib/firefly" deploy/archive/uninstall.sh deploy/systemd/services.sh
+install -D -m 644 deploy/systemd/logrotate.conf "$root/etc/logrotate.d/firefly-mount"
 # The installer and the uninstaller read this list, which includes itself.
 manifest=$root/usr/local/lib/firefly/manifest
 touch "$manifest"

@@ -12,7 +12,7 @@ fi
 has_systemd() { [ -z "$destination" ] && [ -d /run/systemd/system ]; }
 
 files=$(cat "$manifest")
-if has_systemd; then systemctl stop firefly-jobs.service 'firefly@*.service' 'firefly-server@*.service'; fi
+[ -n "$destination" ] || /usr/local/lib/firefly/services.sh remove
 rm -f "$destination"/etc/systemd/system/multi-user.target.wants/firefly@*.service \
     "$destination"/etc/systemd/system/multi-user.target.wants/firefly-server@*.service
 echo "$files" | while read -r file; do rm -f "$destination$file"; done

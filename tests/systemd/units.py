@@ -135,11 +135,26 @@ def a_sandboxed_server_starts_after_the_rdma_driver(machine: Machine) -> None:
 
 
 def assert_is_removed(machine: Machine) -> None:
-    machine.run(f"umount '{MOUNT_POINT}'")
+    assert machine.output("grep fs3 /etc/fstab /proc/mounts") == ""
     assert machine.run("systemctl list-units --no-legend 'firefly*'") == ""
     eventually("all processes have exited", lambda: not machine.succeeds("pgrep -x 'ff|exe|fs3-watchdog'"))
-    assert machine.run("find /etc/systemd/system /usr -name 'firefly*' -o -name mount.fs3") == ""
+    assert machine.run("find /etc/systemd/system /etc/logrotate.d /usr -name 'firefly*' -o -name mount.fs3") == ""
     machine.run("test -s /etc/firefly/secret; test -d /var/lib/firefly/meta")
+
+
+def assert_is_restored(machine: Machine) -> None:
+    for unit in [NODE, "firefly-server@second"]:
+        machine.run(f"systemctl is-enabled {unit}; systemctl is-active {unit}")
+    assert machine.run("grep fs3 /etc/fstab") == FSTAB
+    eventually("the file system is mounted", lambda: machine.succeeds(f"systemctl is-active {MOUNT_UNIT}"))
+    machine.run("ff status --wait; sha256sum -c /root/checksum; grep mount.log /etc/logrotate.d/firefly-mount")
+
+
+def an_installation_undoes_a_removal(machine: Machine) -> None:
+    machine.run("dpkg --remove firefly")
+    assert_is_removed(machine)
+    machine.run("dpkg -i /root/firefly.deb")
+    assert_is_restored(machine)
 
 
 def a_purge_stops_everything_and_keeps_the_data(machine: Machine) -> None:
@@ -150,7 +165,7 @@ def a_purge_stops_everything_and_keeps_the_data(machine: Machine) -> None:
 def the_archive_takes_over_the_cluster_and_is_removed_again(machine: Machine) -> None:
     install = "/root/firefly-*-linux-*/install.sh"
     machine.run(f"tar -C /root -xf /root/firefly.tar.gz; {install}")
-    machine.run(f"systemctl enable --now {NODE} firefly-server@second; ff status --wait; systemctl start {MOUNT_UNIT}")
+    assert_is_restored(machine)
     assert MOUNT_UNIT.strip("'") in machine.run("cat /run/systemd/generator/firefly-jobs.service.d/mounts.conf")
     node_process = machine.run(f"systemctl show --value -p MainPID {NODE}")
     machine.run(f"{install}; ff status --wait; sha256sum -c /root/checksum")
@@ -173,6 +188,7 @@ def main() -> None:
         a_reboot_restores_the_mount_and_the_job,
         a_sandboxed_server_leaves_the_files_of_root_alone,
         a_sandboxed_server_starts_after_the_rdma_driver,
+        an_installation_undoes_a_removal,
         a_purge_stops_everything_and_keeps_the_data,
         the_archive_takes_over_the_cluster_and_is_removed_again,
     ]
