@@ -228,6 +228,7 @@ systemd-test: $(BUILD_RELEASE) ## The packages, their units and docs/lab-setup.m
 	@deploy/setup.sh deb systemd
 	tests/systemd/run.sh $(FF) units
 	tests/systemd/run.sh $(FF) lab_setup
+	tests/systemd/run.sh $(FF) recovery
 
 .PHONY: mishap-test
 mishap-test: $(BUILD_RELEASE) $(if $(filter --no-torch,$(ARGS)),,torch) ## Endurance test of a lab's cluster; needs root: make mishap-test SEED=7 MISHAPS=70

@@ -19,7 +19,7 @@ SEARCHES = {
     "authentication": "security.md",
     "dashboard": "page.md",
     "decommission": "deployment.md",
-    "disaster recovery": "backup-and-restore.md",
+    "disaster recovery": "recovery.md",
     "disk space": "disk-space.md",
     "environment variables": "environment.md",
     "failover": "high-availability.md",

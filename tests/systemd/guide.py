@@ -8,6 +8,7 @@ from pathlib import Path
 from lab import Lab, LabMachine
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/lab-setup.md"
+RECOVERY_PAGE = PAGE.with_name("recovery.md")
 CLUSTER = ["gpu1", "gpu2", "gpu3"]
 JOIN_COMMAND = re.compile(r"ff cluster join \S+ --token \S+")
 
@@ -51,7 +52,7 @@ class Operator:
 
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
-        self.steps = read_steps(PAGE.read_text())
+        self.steps = read_steps(PAGE.read_text()) + read_steps(RECOVERY_PAGE.read_text())
         self.join_command = self.user_token = ""
         # The duration of each step on each machine, by section.
         self.seconds: dict[str, list[float]] = {}

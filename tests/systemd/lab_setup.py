@@ -4,7 +4,7 @@ import re
 import sys
 from pathlib import Path
 
-from guide import CLUSTER, PAGE, Operator, read_ports
+from guide import CLUSTER, PAGE, Operator, read_ports, read_steps
 from harness import eventually, run_tests
 from lab import Lab, LabMachine
 
@@ -98,8 +98,9 @@ def the_first_machine_reboots(operator: Operator) -> None:
     assert sorted(first.run("cd /mnt/fs3/ann; srun --nodes 3 hostname", "ann").split()) == CLUSTER
 
 
-def the_mishaps_test_runs_the_remaining_commands(operator: Operator) -> None:
-    assert {step.section for step in operator.steps} - set(operator.seconds) == {"Replace a reinstalled machine"}
+def the_recovery_test_runs_the_remaining_commands(operator: Operator) -> None:
+    sections = {step.section for step in read_steps(PAGE.read_text())}
+    assert sections - set(operator.seconds) == {"Stop the cluster", "Two machines"}
 
 
 def main() -> None:
@@ -115,7 +116,7 @@ def main() -> None:
         the_backups_have_files_and_secret,
         the_firewall_has_dropped_nothing_and_is_effective,
         the_first_machine_reboots,
-        the_mishaps_test_runs_the_remaining_commands,
+        the_recovery_test_runs_the_remaining_commands,
     ]
     run_tests(Operator(lab), tests, lab.diagnose)
 

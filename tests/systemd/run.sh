@@ -3,6 +3,7 @@
 #
 #   tests/systemd/run.sh target/release/ff units                 the package and the archive on one machine
 #   tests/systemd/run.sh target/release/ff lab_setup             docs/lab-setup.md, on three machines and a laptop
+#   tests/systemd/run.sh target/release/ff recovery              planned stops, and docs/recovery.md
 #   tests/systemd/run.sh target/release/ff mishaps [--help]      the endurance test: the same cluster under load, through mishaps
 set -euo pipefail
 ff=$(realpath "$1")
