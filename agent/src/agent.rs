@@ -110,7 +110,7 @@ pub async fn serve(config: AgentConfig, stop: CancellationToken) -> Result<Runni
 
 /// After a power cut the scheduler may be back before the file system: each job that came here meanwhile would fail.
 async fn await_mounts(config: &AgentConfig) {
-    for place in &config.boot_mounts {
+    for place in &(config.boot_mounts)(&config.mount_source) {
         let is_there = || mounted(&config.mount_source).contains(place);
         if !is_there() {
             tracing::warn!(

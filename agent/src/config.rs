@@ -108,8 +108,8 @@ pub struct CheckSettings {
     pub plugin_timeout_ms: u64,
     /// Run plugins as root if the agent runs as root. Default: false, which runs them as `nobody`.
     pub plugins_as_root: bool,
-    /// Mounts that jobs require. The node is cordoned while one of them fails. A failure of any
-    /// other mount of the cluster's file system is only a warning. Default: none.
+    /// Mounts that jobs require, besides the cluster's entries in /etc/fstab. The node is cordoned while one of them
+    /// fails. A failure of any other mount of the cluster's file system is only a warning. Default: none.
     pub mounts: Vec<PathBuf>,
     /// Time after which an unresponsive mount counts as failed. Default: 1 minute.
     pub mount_timeout_ms: u64,
@@ -178,7 +178,7 @@ pub struct AgentConfig {
     /// The directory with this node's `secret` and `cluster.toml`, for imports of images. Empty: there is none.
     pub cluster_dir: PathBuf,
     /// Where the machine mounts that file system when it starts. An agent without ranks takes none before these are there.
-    pub boot_mounts: Vec<PathBuf>,
+    pub boot_mounts: fn(&str) -> Vec<PathBuf>,
     /// The directory whose `dev`, `proc` and `sys` describe the GPUs. It is `/` except in tests.
     pub gpu_root: PathBuf,
 }
@@ -201,7 +201,7 @@ impl AgentConfig {
             mount_source: String::new(),
             shared_dir: None,
             cluster_dir: PathBuf::new(),
-            boot_mounts: Vec::new(),
+            boot_mounts: |_| Vec::new(),
             gpu_root: "/".into(),
         }
     }

@@ -18,6 +18,7 @@ pub(crate) enum Feature {
     Containers,
     WritableImages,
     PrivateTmp,
+    Fencing,
 }
 
 impl Feature {
@@ -32,6 +33,7 @@ impl Feature {
             Self::Containers => "containers",
             Self::WritableImages => "writable-images",
             Self::PrivateTmp => "private-tmp",
+            Self::Fencing => "fencing",
         }
     }
 }

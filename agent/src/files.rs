@@ -189,6 +189,9 @@ pub(crate) struct Prepare {
     pub(crate) snapshot: String,
     #[serde(default)]
     pub(crate) submitted_unix_ms: u64,
+    /// The mount points that the node must have.
+    #[serde(default)]
+    pub(crate) required_mounts: Vec<PathBuf>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) pins: Vec<firefly_proto::scheduler::Pin>,
     /// Its Python processes get the probe.
@@ -209,6 +212,10 @@ pub(crate) struct ProcessLimits {
 }
 
 impl Prepare {
+    pub(crate) fn attempt_id(&self) -> u64 {
+        firefly_types::attempts::id(self.job, self.submitted_unix_ms, self.epoch)
+    }
+
     pub(crate) fn layout(&self) -> TaskLayout {
         TaskLayout::new(self.nodes, self.local_world_size, self.tasks)
     }
@@ -348,6 +355,13 @@ pub(crate) struct Status {
     pub(crate) preempt_signal: u32,
     #[serde(default)]
     pub(crate) uses_control: bool,
+    /// These three are as in `RankReport`.
+    #[serde(default)]
+    pub(crate) storage_fault: String,
+    #[serde(default)]
+    pub(crate) network_fault: String,
+    #[serde(default)]
+    pub(crate) has_unsent_writes: bool,
 }
 
 /// Holds root's lease and the directories that its ranks use. Every user can reach it, and it needs no disk space.

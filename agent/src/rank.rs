@@ -22,7 +22,7 @@ use crate::status::AgentStatus;
 use crate::tmp::Tmp;
 use crate::trace::{self, Clock};
 use crate::worker::{Progress, Queue, Task};
-use crate::{cleaner, processes, shared_memory, signals, spool, state_file, sys};
+use crate::{cleaner, fencing, processes, shared_memory, signals, spool, state_file, sys};
 use creation::{CreateError, never_ran};
 use firefly_control::{JOB_SCHEDULER, JOB_TOKEN};
 use firefly_proto::scheduler as wire;
@@ -170,6 +170,8 @@ impl Ranks {
             return Ok(());
         }
         tracing::info!(rank = %key, "adopted");
+        // An agent of 0.4.0 has created no marker.
+        prepare.iter().filter(|_| !is_over).try_for_each(|prepare| fencing::mark(prepare, &dir))?;
         // An agent of 0.3.0 has reserved nothing.
         let _ = state_file::reserve(&dir.join("stop.json"));
         self.shadows.attempt_started(key.job);
@@ -389,8 +391,10 @@ impl Ranks {
             pins: spec.pins,
             submitted_unix_ms: order.submitted_unix_ms,
             probe: order.probe,
+            required_mounts: lock(&self.pulse.required_mounts).clone(),
         };
         let dir = creation::create_dir(&self.state_dir, key, &prepare)?;
+        fencing::mark(&prepare, &dir)?;
         // The shim gets the job's secret variables in its environment.
         let invalid_secrets = &[io::ErrorKind::InvalidInput, io::ErrorKind::ArgumentListTooLong];
         creation::spawn_shim(&self.state_dir, &self.shim_command, &dir, &secrets)
@@ -487,7 +491,7 @@ impl Ranks {
     pub(crate) fn activities(&mut self) -> Vec<wire::Activities> {
         let turn = self.rounds.turn();
         let samples =
-            self.map.values_mut().filter_map(|rank| rank.take_activity(turn, self.clock, &self.pulse.gpus));
+            self.map.values_mut().filter_map(|rank| rank.take_activity(turn, self.clock, &self.pulse));
         observe::messages(samples.collect())
     }
 

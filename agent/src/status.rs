@@ -3,11 +3,14 @@
 use crate::check_result::CheckResults;
 use crate::features::Unavailable;
 use crate::gpu::{Driver, Gpus};
+use crate::mounts::MountState;
 use firefly_metrics::{Readiness, Registration, names};
-use std::sync::Arc;
+use firefly_types::lock;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
 /// The GPU polling interval while ranks run.
@@ -25,9 +28,25 @@ pub(crate) struct AgentStatus {
     /// The health check results.
     pub(crate) checks: CheckResults,
     pub(crate) unavailable: Unavailable,
+    /// The mount points that jobs need, and that show the root of fs3 if they are mounted.
+    pub(crate) required_mounts: Mutex<Vec<PathBuf>>,
+    pub(crate) mounts: Mutex<Vec<MountState>>,
+    /// The scheduler's latest `RunChecks.request`, and the latest that `checks` answers.
+    pub(crate) check_request: AtomicU64,
+    pub(crate) answered_check_request: AtomicU64,
+    pub(crate) check_requested: Notify,
 }
 
 impl AgentStatus {
+    /// Whether a descendant of the shim waits for a mount. An unresponsive mount cannot tell, so it counts for all.
+    pub(crate) fn waits_for_storage(&self, shim: u32) -> bool {
+        lock(&self.mounts).iter().any(|mount| match mount {
+            MountState::Serving(affected) => affected.waiting.contains(&shim),
+            MountState::Unresponsive => true,
+            MountState::Dead | MountState::Outdated => false,
+        })
+    }
+
     /// Exports the agent's metrics and health until the returned guards are dropped.
     pub(crate) fn export(self: &Arc<Self>) -> (Registration, Registration) {
         let (for_metrics, for_health) = (self.clone(), self.clone());

@@ -83,6 +83,9 @@ pub(crate) async fn attach(
         can_run_images,
         has_entrypoints: true,
         has_pins: true,
+        has_fencing: crate::fencing::is_supported(&config.mount_source)
+            && !unavailable.contains_key(Feature::Fencing.name()),
+        has_check_requests: true,
         has_sessions: true,
         has_stacks: true,
         unavailable: unavailable.clone().into_iter().collect(),
@@ -155,6 +158,10 @@ fn execute(
         Order::Signal(o) => ranks.signal(o),
         Order::TimeLeft(o) => ranks.set_time_left(&o),
         Order::Tunnel(o) => tunnel::open(config, o.tunnel, ranks.control_dir(&o)),
+        Order::RunChecks(o) => {
+            ranks.pulse.check_request.store(o.request, Ordering::Relaxed);
+            ranks.pulse.check_requested.notify_one();
+        }
         Order::Forget(o) => ranks.forget(&o),
         Order::LogAck(o) => ranks.log_ack(&o),
         Order::Trace(o) => {

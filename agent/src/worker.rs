@@ -21,6 +21,11 @@ impl Worker {
         Instant::now() < self.deadline
     }
 
+    /// For a helper process, which has no main loop.
+    pub(crate) fn for_helper(timeout: Duration) -> Self {
+        Self { deadline: Instant::now() + timeout }
+    }
+
     #[cfg(test)]
     pub(crate) fn for_test() -> Self {
         Self { deadline: Instant::now() + Duration::from_secs(600) }
@@ -62,6 +67,11 @@ impl<T: Send + 'static> Task<T> {
             notify();
         });
         Self { result, deadline }
+    }
+
+    /// Blocks until the result or the deadline, so it is not for the agent's main loop.
+    pub(crate) fn wait(self) -> Option<T> {
+        self.result.recv_timeout(self.deadline.saturating_duration_since(Instant::now())).ok()
     }
 
     pub(crate) fn poll(&self) -> Progress<T> {

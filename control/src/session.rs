@@ -4,6 +4,7 @@ use crate::manager::Manager;
 use crate::routing::with_retries;
 use firefly_proto::mgmtd::{CloseSessionRequest, OpenSessionReply, OpenSessionRequest, RenewSessionRequest};
 use firefly_types::{Backoff, ErrorKind, WireError};
+use futures::future::BoxFuture;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -21,6 +22,8 @@ pub struct Session {
     lease: Duration,
     description: String,
     over: OnceLock<WireError>,
+    /// Completes before requests carry a new epoch. A revocation would be void if old writes were resent at once.
+    pub epoch_check: OnceLock<Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>>,
 }
 
 fn lease(milliseconds: u32) -> Duration {
@@ -55,6 +58,7 @@ impl Session {
             lease: lease(reply.lease_ms),
             description: description.to_owned(),
             over: OnceLock::new(),
+            epoch_check: OnceLock::new(),
         }))
     }
 
@@ -70,6 +74,7 @@ impl Session {
             lease: lease(0),
             description: self.description.clone(),
             over: OnceLock::new(),
+            epoch_check: OnceLock::new(),
         })
     }
 
@@ -116,7 +121,12 @@ impl Session {
                 Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Stale) => {
                     tracing::debug!(%error, "opening the next session epoch");
                     match open(&*self.manager, self.client_id, &self.description, self.attempt).await {
-                        Ok(reply) => self.epoch.store(reply.session_epoch, Ordering::Release),
+                        Ok(reply) => {
+                            if let Some(check) = self.epoch_check.get() {
+                                check().await;
+                            }
+                            self.epoch.store(reply.session_epoch, Ordering::Release);
+                        }
                         Err(error) if error.kind == ErrorKind::PermissionDenied => return self.revoke(error),
                         Err(error) => tracing::warn!(%error, "cannot open a new session; retrying"),
                     }

@@ -2,7 +2,7 @@
 //! logs and metrics.
 
 /// Of the namespace and file locks, by the lower byte of the number. Empty: nobody uses it.
-pub static META: [&str; 0x3c] = [
+pub static META: [&str; 0x3e] = [
     "",
     "lookup",
     "getattr",
@@ -63,6 +63,8 @@ pub static META: [&str; 0x3c] = [
     "diffsnapshots",
     "setsnapshotschedule",
     "listsnapshotschedules",
+    "fenceattempts",
+    "checkattempts",
 ];
 
 /// Of chunks.
@@ -105,7 +107,7 @@ pub static MANAGER: [&str; 11] = [
 ];
 
 /// What schedulers answer by gRPC.
-pub static SCHEDULER: [&str; 43] = [
+pub static SCHEDULER: [&str; 44] = [
     "Submit",
     "CheckJob",
     "RequeueJob",
@@ -132,6 +134,7 @@ pub static SCHEDULER: [&str; 43] = [
     "ListNodes",
     "CordonNode",
     "RemoveNode",
+    "DeclareNodeOff",
     "ListMaintenance",
     "Maintain",
     "CancelMaintenance",
@@ -216,6 +219,8 @@ pub mod meta {
     pub const DIFF_SNAPSHOTS: u16 = 0x0139;
     pub const SET_SNAPSHOT_SCHEDULE: u16 = 0x013a;
     pub const LIST_SNAPSHOT_SCHEDULES: u16 = 0x013b;
+    pub const FENCE_ATTEMPTS: u16 = 0x013c;
+    pub const CHECK_ATTEMPTS: u16 = 0x013d;
 }
 
 /// File locks.

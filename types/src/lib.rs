@@ -8,11 +8,12 @@
 //! * a secret never appears in `Debug` or `Display` output;
 //! * nothing in this crate reads a clock, a socket or the file system, except [`account`], [`clock`], [`config`] and
 //!   [`secret`], which load one named file, [`left`], which asks how full a disk is, [`listen`], [`interfaces`],
-//!   [`atomic_file`], [`descriptors`], [`machine`], [`rank_status`], which reads pages of processes, and [`trace`],
+//!   [`atomic_file`], [`attempts`], [`descriptors`], [`machine`], [`rank_status`], which reads pages of processes, and [`trace`],
 //!   which keeps what they did.
 
 pub mod account;
 pub mod atomic_file;
+pub mod attempts;
 pub mod backoff;
 pub mod bugs;
 pub mod clock;

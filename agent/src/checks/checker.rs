@@ -3,8 +3,11 @@
 use super::plugins::Plugins;
 use super::{CheckResult, State, kernel, readings};
 use crate::config::{AgentConfig, CheckSettings};
+use crate::features::Feature;
+use crate::mounts::{self, MountState};
 use crate::status::AgentStatus;
-use crate::{cgroup, state_file, sys};
+use crate::{cgroup, fencing, state_file, sys};
+use firefly_types::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File, OpenOptions};
@@ -12,6 +15,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -24,6 +28,10 @@ const MIN_LINK_FLAPS: u32 = 6;
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one round waits for a call that normally returns at once.
 const PROBE_WAIT: Duration = Duration::from_secs(1);
+/// Mounts are watched between the rounds, because a node with a dead one would fail job after job.
+const MOUNT_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval while the node takes no jobs because of a check.
+const SHORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state kept between rounds of checks.
 pub(crate) struct HealthChecker {
@@ -31,6 +39,11 @@ pub(crate) struct HealthChecker {
     state_dir: PathBuf,
     /// The cluster's source name in the mount table. Empty if unknown.
     source: String,
+    boot_mounts: fn(&str) -> Vec<PathBuf>,
+    /// The entries of /etc/fstab that jobs require. A new entry counts once it has been mounted.
+    fstab: Vec<PathBuf>,
+    /// The latest result of the check `mount`. `None`: a probe is pending.
+    mount_state: Option<State>,
     agent: Arc<AgentStatus>,
     messages: Option<File>,
     findings: KernelFindings,
@@ -55,6 +68,9 @@ impl HealthChecker {
             settings: config.checks.clone(),
             state_dir,
             source: config.mount_source.clone(),
+            boot_mounts: config.boot_mounts,
+            fstab: (config.boot_mounts)(&config.mount_source),
+            mount_state: None,
             agent,
             messages: messages.ok(),
             findings: findings
@@ -69,12 +85,34 @@ impl HealthChecker {
 
     /// Runs the checks periodically until `stop`.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let pause = Duration::from_millis(self.settings.interval_ms.max(100));
+        while stop.run_until_cancelled(self.round()).await.is_some() {}
+    }
+
+    /// Runs all checks, and watches the mounts until the next round is due or requested.
+    async fn round(&mut self) {
+        let request = self.agent.check_request.load(Ordering::Relaxed);
+        self.check_all().await;
+        self.watch_mounts(true).await;
+        let (checked, interval) = (Instant::now(), Duration::from_millis(self.settings.interval_ms.max(100)));
         loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = async { self.check_all().await; tokio::time::sleep(pause).await } => {}
+            let is_complete = (self.mount_state.is_some() && !self.plugins.are_running())
+                || checked.elapsed() >= Duration::from_millis(self.settings.plugin_timeout_ms);
+            if is_complete {
+                self.agent.answered_check_request.store(request, Ordering::Release);
             }
+            let is_answered = self.agent.answered_check_request.load(Ordering::Relaxed) == request;
+            let pause = if is_answered && self.mount_state != Some(State::Critical) {
+                MOUNT_INTERVAL
+            } else {
+                SHORT_INTERVAL
+            };
+            let _ = tokio::time::timeout(pause.min(interval), self.agent.check_requested.notified()).await;
+            if (is_answered && checked.elapsed() >= interval)
+                || self.agent.check_request.load(Ordering::Relaxed) != request
+            {
+                return;
+            }
+            self.watch_mounts(false).await;
         }
     }
 
@@ -107,7 +145,8 @@ impl HealthChecker {
                 ),
             );
         }
-        self.check_mounts().await;
+        let (dir, source) = (self.state_dir.clone(), self.source.clone());
+        self.probes.ask("markers", PROBE_WAIT, move || fencing::sweep(&dir, &source)).await;
     }
 
     fn report(&self, check: &str, result: CheckResult) {
@@ -150,12 +189,54 @@ impl HealthChecker {
         }
     }
 
+    /// Queries the mounts' processes. The servers are only involved in a full round, or after a failure.
+    async fn watch_mounts(&mut self, is_full_round: bool) {
+        let (source, boot_mounts) = (self.source.clone(), self.boot_mounts);
+        let (mounted, roots) = (mounted(&source), mounts::list(&source));
+        if let ProbeResult::Done(mut entries) =
+            self.probes.ask("fstab", PROBE_WAIT, move || boot_mounts(&source)).await
+        {
+            entries.retain(|path| mounted.contains(path) || self.fstab.contains(path));
+            self.fstab = entries;
+        }
+        let required = [&self.fstab[..], &self.settings.mounts].concat();
+        let is_bind_mount =
+            |path: &PathBuf| mounted.contains(path) && roots.iter().all(|root| root.mountpoint != *path);
+        *lock(&self.agent.required_mounts) =
+            required.iter().filter(|path| !is_bind_mount(path)).cloned().collect();
+        // A query makes a concurrent `umount` fail, so an idle node leaves other mounts alone.
+        let queries_all = is_full_round || self.agent.ranks.load(Ordering::Relaxed) > 0;
+        let mut states = Vec::new();
+        for path in roots
+            .into_iter()
+            .map(|root| root.mountpoint)
+            .filter(|path| queries_all || required.contains(path))
+        {
+            let name = format!("state of {}", path.display());
+            match self.probes.ask(&name, MOUNT_INTERVAL, move || mounts::state(&path)).await {
+                ProbeResult::Done(state) => states.push(state),
+                ProbeResult::TimedOut => states.push(MountState::Unresponsive),
+                ProbeResult::Pending => {}
+            }
+        }
+        if queries_all {
+            let is_outdated = states.iter().any(|state| matches!(state, MountState::Outdated));
+            let cause = "a mount runs release 0.4.0 or older; run `ff fs remount`";
+            self.agent.unavailable.set(Feature::Fencing, is_outdated.then(|| cause.into()));
+        }
+        let has_failure = required.iter().any(|path| !mounted.contains(path))
+            || states.iter().any(|state| matches!(state, MountState::Dead | MountState::Unresponsive));
+        *lock(&self.agent.mounts) = states;
+        if is_full_round || has_failure || self.mount_state != Some(State::Ok) {
+            self.check_mounts(&mounted, &required).await;
+        }
+    }
+
     /// Checks that the file system responds at each mount point.
-    async fn check_mounts(&mut self) {
-        let mounted = mounted(&self.source);
+    async fn check_mounts(&mut self, mounted: &BTreeSet<PathBuf>, required: &[PathBuf]) {
         let (limit, mut failed) = (Duration::from_millis(self.settings.mount_timeout_ms), BTreeMap::new());
         let mut is_pending = false;
-        for mount_point in mounted.iter().chain(&self.settings.mounts).cloned().collect::<BTreeSet<_>>() {
+        for mount_point in mounted.iter().chain(required).cloned().collect::<BTreeSet<_>>() {
             let (asked, is_mounted) =
                 (mount_point.clone(), mounted.contains(&mount_point) || self.source.is_empty());
             let ask = move || rustix::fs::statvfs(&asked).map(drop).map_err(|e| e.to_string());
@@ -171,8 +252,9 @@ impl HealthChecker {
             };
             failed.insert(mount_point, reason);
         }
-        let result = readings::mounted(&failed, &self.settings.mounts);
-        if !is_pending || result.state == State::Critical {
+        let result = readings::mounted(&failed, required);
+        self.mount_state = Some(result.state).filter(|state| !is_pending || *state == State::Critical);
+        if self.mount_state.is_some() {
             self.report("mount", result);
         }
     }

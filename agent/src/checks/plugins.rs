@@ -30,6 +30,10 @@ pub(crate) struct Plugins {
 }
 
 impl Plugins {
+    pub(crate) fn are_running(&self) -> bool {
+        self.running.values().any(|task| !task.is_finished())
+    }
+
     /// Starts each plugin that is not already running.
     pub(crate) fn start(&mut self, settings: &CheckSettings, agent: &Arc<AgentStatus>) {
         let Some(dir) = &settings.plugins else { return };

@@ -16,7 +16,7 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(60);
 /// Tracks which results the scheduler has received.
 pub(crate) struct HealthReporter {
     settings: CheckSettings,
-    sent: Option<(Instant, BTreeMap<String, TimedResult>)>,
+    sent: Option<(Instant, u64, BTreeMap<String, TimedResult>)>,
 }
 
 impl HealthReporter {
@@ -34,12 +34,16 @@ impl HealthReporter {
         let (behind, error) = clock.behind()?;
         let difference = Duration::from_nanos(u64::try_from(behind.abs()).unwrap_or(u64::MAX));
         agent.checks.set("clock", readings::clock(difference, error, &self.settings), sys::unix_ms());
+        // Before the results, which must not be older.
+        let request = agent.answered_check_request.load(std::sync::atomic::Ordering::Acquire);
         let mut all = agent.checks.all();
         // A disabled check is reported as healthy, so that an earlier failure no longer cordons the
         // node.
         let healthy = || TimedResult { result: CheckResult::ok(), since_unix_ms: 0 };
         all.extend(self.settings.disabled.iter().map(|check| (check.clone(), healthy())));
-        if self.sent.as_ref().is_some_and(|(at, sent)| at.elapsed() < RESEND_INTERVAL && *sent == all) {
+        if self.sent.as_ref().is_some_and(|(at, answered, sent)| {
+            at.elapsed() < RESEND_INTERVAL && (*answered, sent) == (request, &all)
+        }) {
             return None;
         }
         let behind_ms = i64::try_from(behind / 1_000_000).unwrap_or(0);
@@ -52,7 +56,7 @@ impl HealthReporter {
             is_past: messages.contains(name.as_str()),
         };
         let checks = all.iter().map(check).collect();
-        self.sent = Some((Instant::now(), all));
-        Some(wire::Checks { checks })
+        self.sent = Some((Instant::now(), request, all));
+        Some(wire::Checks { checks, request })
     }
 }

@@ -129,6 +129,7 @@ impl Sampler {
         self.cpu_ms = self.cpu_ms.max(if is_final { status.cpu_ms } else { cpu_ms });
         let logged_bytes = spool::end(dir).unwrap_or(status.log_end);
         let mut activity = wire::RankActivity {
+            waits_for_storage: false,
             job_id: key.job,
             epoch: key.epoch,
             rank: key.rank,

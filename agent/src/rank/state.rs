@@ -5,6 +5,7 @@ use crate::files::{Phase, Prepare, Said, State, Status};
 use crate::gpu::{Gpus, of_rank, positions};
 use crate::key::Key;
 use crate::observe::{Observer, Target, Turn};
+use crate::status::AgentStatus;
 use crate::trace::Clock;
 use crate::worker::{Periodic, Progress, Task};
 use crate::{processes, spool, stall, state_file, sys};
@@ -133,6 +134,9 @@ impl Rank {
             uses_control: status.uses_control,
             stall: self.stall.clone().filter(|_| !self.is_over()),
             node_failed: status.interrupted,
+            storage_fault: status.storage_fault.clone(),
+            network_fault: status.network_fault.clone(),
+            has_unsent_writes: status.has_unsent_writes,
             out_of_memory: status.out_of_memory,
             used: (status.most_memory_bytes > 0).then_some(wire::Used {
                 cpu_ms: status.cpu_ms,
@@ -173,6 +177,7 @@ impl Rank {
         status.state = State::Exited;
         (status.exit_code, status.signal) = (None, None);
         status.detail = detail.into();
+        status.has_unsent_writes = true;
         status.log_end = spool::end(&self.dir).unwrap_or(0);
         state_file::write(&self.dir.join("status.json"), status, 0o600)
     }
@@ -248,7 +253,7 @@ impl Rank {
         &mut self,
         turn: Turn,
         clock: Clock,
-        gpus: &Gpus,
+        agent: &AgentStatus,
     ) -> Option<wire::RankActivity> {
         let status = self.status.as_ref().filter(|status| status.process.is_some())?;
         let target = || Target { key: self.key, dir: self.dir.clone(), status: status.clone() };
@@ -257,7 +262,10 @@ impl Rank {
         }
         let activity = self.observer.poll(turn, clock, target)?;
         Some(wire::RankActivity {
-            gpu_percent: gpus.percent_since_start(&self.gpus, Duration::from_millis(activity.uptime_ms)),
+            waits_for_storage: agent.waits_for_storage(status.shim.pid.cast_unsigned()),
+            gpu_percent: agent
+                .gpus
+                .percent_since_start(&self.gpus, Duration::from_millis(activity.uptime_ms)),
             ..activity
         })
     }

@@ -69,7 +69,7 @@ pub(crate) fn environment(prepare: &Prepare, start: &Start, dir: &Path) -> BTree
     let status = dir.join("status");
     let layout = prepare.layout();
     let task = layout.task_of(prepare.rank).unwrap_or(prepare.rank);
-    let ours: [(&str, String); 23] = [
+    let ours: [(&str, String); 24] = [
         ("RANK", task.to_string()),
         ("LOCAL_RANK", prepare.local_rank.to_string()),
         ("WORLD_SIZE", layout.tasks.to_string()),
@@ -89,6 +89,7 @@ pub(crate) fn environment(prepare: &Prepare, start: &Start, dir: &Path) -> BTree
         ("FIREFLY_JOB_ID", prepare.job.to_string()),
         ("FIREFLY_JOB_NAME", prepare.name.clone()),
         ("FIREFLY_EPOCH", prepare.epoch.to_string()),
+        (firefly_types::attempts::ID_VARIABLE, prepare.attempt_id().to_string()),
         ("FIREFLY_JOB_SECRET", prepare.job_secret.clone()),
         ("FIREFLY_STATUS", status.display().to_string()),
         ("FIREFLY_CONTROL", dir.join("control").display().to_string()),

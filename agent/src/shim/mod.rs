@@ -6,6 +6,7 @@ mod children;
 mod code;
 mod control_link;
 mod ear;
+mod evidence;
 mod gpus;
 mod idle;
 pub(crate) mod input;
@@ -38,6 +39,7 @@ use crate::{lease, signals, state_file, sys, user};
 use children::Exit;
 use control_link::ControlLink;
 use ear::Ear;
+use evidence::Evidence;
 use idle::IdleWatch;
 use job_paths::{JobPaths, Progress};
 pub(crate) use launch::error_in;
@@ -74,7 +76,10 @@ const EXIT_TAKEN: i32 = 3;
 /// Runs a shim until its rank is over. `arguments`: `--dir DIR`, the rank's folder.
 /// `--stop-all` stops the machine's shims instead, for `firefly-jobs.service`.
 pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ! {
-    let mut arguments = arguments.into_iter();
+    let mut arguments = arguments.into_iter().peekable();
+    if arguments.next_if(|flag| flag == "--fence").is_some() {
+        crate::fencing::helper_main(arguments);
+    }
     let dir = match (arguments.next(), arguments.next(), arguments.next()) {
         (Some(flag), Some(dir), None) if flag == "--dir" => PathBuf::from(dir),
         (Some(flag), None, None) if flag == "--container" => container::helper_main(),
@@ -155,6 +160,7 @@ struct Shim {
     warning: Option<TimeWarning>,
     stop_detail: Option<String>,
     termination: Termination,
+    evidence: Evidence,
     secrets: Secrets,
     /// This node's name in Slurm's messages.
     host: String,
@@ -198,6 +204,7 @@ impl Shim {
             streams: Streams::new(dir, &prepare),
             status_dir: StatusDir::of(dir),
             preemption: Preemption::new(&prepare),
+            evidence: Evidence::new(&prepare),
             prepare,
             status: Status { shim: sys::identify(pid), ..Status::default() },
             published: None,
@@ -550,7 +557,9 @@ impl Shim {
         }
         // One failed read must not end the rank.
         self.heard = self.heard.max(lease::last_renewal(&self.state_dir));
-        if sys::boottime().saturating_sub(self.heard) > lease {
+        let silence = sys::boottime().saturating_sub(self.heard);
+        self.evidence.note_silence(silence);
+        if silence > lease {
             let detail =
                 format!("no contact with the scheduler for {} s (the orphan lease expired)", lease.as_secs());
             self.interrupt(0, detail);
@@ -675,6 +684,7 @@ impl Shim {
         self.streams.close_files(deadline);
         self.status.out_of_memory = starved.is_some();
         self.prepare.cell.iter().for_each(RankCgroup::remove);
+        self.evidence.conclude(&self.prepare, &mut self.status);
         self.status.state = State::Exited;
         (self.status.cpu_ms, self.status.most_memory_bytes) = sys::used_by_children();
         // Mounts and the network go before the shim gets its SIGTERM, and a rank that needs them fails first.

@@ -18,6 +18,7 @@ pub mod login;
 pub mod machine;
 pub mod network;
 pub mod node;
+mod node_names;
 pub mod perf;
 mod progress;
 pub mod ranks;

@@ -1,14 +1,15 @@
 //! `ff node`: the compute nodes.
 
 use super::job::duration;
+use super::node_names::{resolve, resolve_all};
 use super::validate::{self, ValidateArgs};
 use anyhow::{Context as _, Result};
 use firefly_console::table::table;
 use firefly_context::{Authenticated, Global, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{
-    CancelMaintenanceRequest, CordonNodeRequest, ListMaintenanceRequest, ListNodesRequest, Maintenance, Node,
-    RemoveNodeRequest,
+    CancelMaintenanceRequest, CordonNodeRequest, DeclareNodeOffRequest, ListMaintenanceRequest,
+    ListNodesRequest, Maintenance, Node, RemoveNodeRequest,
 };
 use firefly_types::clock::unix_ms;
 use firefly_types::{ByteSize, JobId, NodeId};
@@ -21,7 +22,7 @@ use std::time::Duration;
 const LOOK: Duration = Duration::from_millis(200);
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
-/// Compute nodes. NODE is a node ID, such as `n1` or `1`.
+/// Compute nodes. NODE is a node ID, such as `n1` or `1`, or a host name.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum NodeCommand {
     #[command(flatten)]
@@ -43,23 +44,23 @@ pub enum Steer {
     Ls,
     /// Stop scheduling new ranks on a node; running ranks continue
     Cordon {
-        /// Node ID, such as n1
-        node: NodeId,
+        /// Node ID or host name
+        node: String,
         /// Reason to record
         #[arg(long, default_value = "cordoned by an operator")]
         reason: String,
     },
     /// Resume scheduling on a cordoned or drained node
     Uncordon {
-        /// Node ID, such as n1
-        node: NodeId,
+        /// Node ID or host name
+        node: String,
     },
     /// Cordon a node and move its suspendable jobs to other nodes
     ///
     /// Other jobs run to completion. `ff node uncordon` returns the node to service.
     Drain {
-        /// Node ID, such as n1
-        node: NodeId,
+        /// Node ID or host name
+        node: String,
         /// Reason to record
         #[arg(long, default_value = "drained by an operator")]
         reason: String,
@@ -67,12 +68,20 @@ pub enum Steer {
         #[arg(short = 'w', long)]
         wait: bool,
     },
+    /// Declare that a lost node is powered off, so that its jobs restart now
+    ///
+    /// fs3 fences their old attempts first. If the node still runs, those can write elsewhere until it reconnects. It
+    /// returns to service when its agent connects.
+    Off {
+        /// Node ID or host name
+        node: String,
+    },
     /// Remove a decommissioned node
     ///
     /// Stop its agent first. If the agent connects again, it registers as a new node.
     Remove {
-        /// Node ID, such as n1
-        node: NodeId,
+        /// Node ID or host name
+        node: String,
     },
     /// Schedule maintenance windows, during which nodes run no jobs
     #[command(subcommand)]
@@ -92,9 +101,9 @@ pub enum MaintenanceCommand {
     ///
     /// Example: `ff node maintenance add n3 n4 --in 12h --for 2h --reason "new switch"`
     Add {
-        /// Node IDs, such as n3 n4
+        /// Node IDs or host names
         #[arg(required = true, value_name = "NODE")]
-        nodes: Vec<NodeId>,
+        nodes: Vec<String>,
         /// Delay until the window begins [default: now]
         #[arg(long = "in", value_name = "TIME", default_value = "0", hide_default_value = true)]
         begins_in: Span,
@@ -130,32 +139,36 @@ async fn steer(command: Steer, global: &Global) -> Result<()> {
         drain,
         validated: false,
     };
+    let known = scheduler.list_nodes(ListNodesRequest {}).await.map_err(|s| sentence(&s))?.into_inner().nodes;
     let nodes = match command {
-        Steer::Maintenance(command) => return maintenance(command, &mut scheduler, global.json).await,
-        Steer::Ls => {
-            let reply = scheduler.list_nodes(ListNodesRequest {}).await;
-            reply.map_err(|s| sentence(&s))?.into_inner().nodes
+        Steer::Maintenance(command) => {
+            return maintenance(command, &known, &mut scheduler, global.json).await;
+        }
+        Steer::Ls => known,
+        Steer::Off { node } => {
+            let request = DeclareNodeOffRequest { node_id: resolve(&node, &known)?.0 };
+            scheduler.declare_node_off(request).await.map_err(|s| sentence(&s))?.into_inner().nodes
         }
         Steer::Cordon { node, reason } => {
-            let request = cordon(node, true, reason, false);
+            let request = cordon(resolve(&node, &known)?, true, reason, false);
             vec![scheduler.cordon_node(request).await.map_err(|s| sentence(&s))?.into_inner()]
         }
         Steer::Uncordon { node } => {
-            let request = cordon(node, false, String::new(), false);
+            let request = cordon(resolve(&node, &known)?, false, String::new(), false);
             vec![scheduler.cordon_node(request).await.map_err(|s| sentence(&s))?.into_inner()]
         }
         Steer::Remove { node } => {
-            let request = RemoveNodeRequest { node_id: node.0 };
+            let request = RemoveNodeRequest { node_id: resolve(&node, &known)?.0 };
             scheduler.remove_node(request).await.map_err(|s| sentence(&s))?.into_inner().nodes
         }
         Steer::Drain { node, reason, wait } => {
-            let request = cordon(node, true, reason, true);
+            let request = cordon(resolve(&node, &known)?, true, reason, true);
             let mut now = scheduler.cordon_node(request).await.map_err(|s| sentence(&s))?.into_inner();
             while wait && now.slots_used > 0 {
                 tokio::time::sleep(LOOK).await;
                 let reply = scheduler.list_nodes(ListNodesRequest {}).await;
                 let nodes = reply.map_err(|s| sentence(&s))?.into_inner().nodes;
-                let found = nodes.into_iter().find(|n| n.node_id == node.0);
+                let found = nodes.into_iter().find(|n| n.node_id == now.node_id);
                 now = found.with_context(|| format!("{node} was removed while it was draining"))?;
             }
             vec![now]
@@ -217,6 +230,7 @@ fn unavailable_features(nodes: &[Node]) -> Vec<String> {
 
 async fn maintenance(
     command: MaintenanceCommand,
+    known: &[Node],
     scheduler: &mut SchedulerClient<Authenticated>,
     json: bool,
 ) -> Result<()> {
@@ -229,7 +243,7 @@ async fn maintenance(
             let from = Duration::from_millis(unix_ms()) + begins_in.0;
             let request = Maintenance {
                 id: 0,
-                node_ids: nodes.iter().map(|n| n.0).collect(),
+                node_ids: resolve_all(&nodes, known)?.iter().map(|n| n.0).collect(),
                 from_unix_ms: millis(from),
                 until_unix_ms: millis(from + lasts.0),
                 reason,

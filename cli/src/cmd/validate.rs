@@ -28,8 +28,8 @@ const EXIT_SUSPENDED: u8 = 85;
 /// Arguments of `ff node validate`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ValidateArgs {
-    /// Nodes to test [default: all connected nodes]
-    nodes: Vec<NodeId>,
+    /// IDs or host names of the nodes to test [default: all connected nodes]
+    nodes: Vec<String>,
     /// Test only this machine. Needs no cluster, and cordons nothing
     #[arg(long, alias = "here", conflicts_with = "nodes")]
     local: bool,
@@ -106,9 +106,10 @@ fn run_locally(options: &TestOptions, json: bool) -> Result<ExitCode> {
     Ok(if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-pub(crate) async fn choose(context: &Context, requested: &[NodeId]) -> Result<Vec<Node>> {
+pub(crate) async fn choose(context: &Context, names: &[String]) -> Result<Vec<Node>> {
     let reply = context.scheduler().await?.list_nodes(ListNodesRequest {}).await;
     let mut nodes = reply.map_err(|s| sentence(&s))?.into_inner().nodes;
+    let requested = &super::node_names::resolve_all(names, &nodes)?[..];
     if let Some(missing) = requested.iter().find(|id| !nodes.iter().any(|node| node.node_id == id.0)) {
         return Err(Usage(format!("no node {missing}: `ff node ls` lists the nodes")).into());
     }

@@ -243,7 +243,7 @@ impl Node {
         config.mount_source = format!("{SOURCE_PREFIX}{}", self.cluster);
         config.cluster_dir.clone_from(&self.cluster_dir);
         config.shared_dir.clone_from(&self.shared_dir);
-        config.boot_mounts = fs3_mount::mounts_at_boot(&config.mount_source);
+        config.boot_mounts = fs3_mount::mounts_at_boot;
         config.place = firefly_agent::Place { zone: section.zone, spine: section.spine, leaf: section.leaf };
         let running = firefly_agent::serve(config, stop.clone()).await?;
         let node_stop = self.stop.clone();

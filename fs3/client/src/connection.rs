@@ -4,6 +4,7 @@
 
 use crate::chunkio::decode;
 use crate::lanes::{Lane, Lanes};
+use crate::local_attempts::FenceProgress;
 use crate::retry::Retry;
 use crate::routing::RoutingCache;
 use crate::stats::{Stats, add};
@@ -40,6 +41,7 @@ pub(crate) struct Connection {
     pub(crate) session: Arc<Session>,
     pub(crate) stats: Arc<Stats>,
     pub(crate) lanes: Lanes,
+    pub(crate) fences: Arc<FenceProgress>,
     /// Held shared while the state that a handover exports changes, and exclusively while the client is quiesced. No
     /// writer waits for it, so a holder may take it again.
     pub(crate) gate: Arc<RwLock<()>>,
@@ -75,6 +77,7 @@ impl Connection {
             session,
             lanes: Lanes::new(options.meta_lanes),
             gate: Arc::default(),
+            fences: Arc::default(),
             timeout: options.call_timeout,
             runtime: Handle::current(),
             stop,
@@ -113,12 +116,13 @@ impl Connection {
             leases: self.answers_recalls(),
             shares: true,
             renews: true,
+            fence_serial: self.fences.serial.load(Ordering::Acquire),
         }
     }
 
     /// The caller of one step in a batch. Only its credentials count.
     pub(crate) fn step_caller(&self, who: &Credentials) -> Caller {
-        Caller { trace_id: 0, ..self.caller(who, (0, 1)) }
+        Caller { trace_id: 0, fence_serial: 0, ..self.caller(who, (0, 1)) }
     }
 
     pub(crate) fn answers_recalls(&self) -> bool {

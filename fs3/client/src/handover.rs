@@ -132,6 +132,7 @@ impl Fs3 {
         shared.io.lanes.continue_from(&state.update_lanes)?;
         shared.locks.continue_from(&state.locks)?;
         shared.leases.inherit(&state.leased);
+        crate::fencing::inherit(&self.shared, &shared);
         shared.meta.delegations.fence().inherit(state.fence.clone().unwrap_or_default());
         shared.meta.cache.set_limit(self.shared.meta.cache.limit());
         Ok(Successor { fs: Arc::new(Self { shared, pins: Default::default() }), gate })

@@ -75,6 +75,9 @@ pub(crate) async fn run(shared: Weak<Shared>, mut instance: u64, stop: Cancellat
             }
         };
         failures = 0;
+        if reply.fence_serial > meta.connection.fences.serial.load(Ordering::Acquire) {
+            meta.connection.fences.announced.notify_one();
+        }
         is_writing = shared.space_grant.was_used();
         apply_limits(&shared, &reply);
         if !shared.leases.is_active() || reply.instance != instance {

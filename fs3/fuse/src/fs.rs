@@ -60,6 +60,8 @@ pub(crate) struct Core {
     pub(crate) snapshot_nodes: SnapshotNodes,
     pub(crate) stale_retries: StaleRetries,
     pub(crate) rings: Rings,
+    /// The callers that have waited in an outage.
+    pub(crate) delayed: crate::kernel::ProcessLog,
     /// Where a new process asks for this mount.
     pub(crate) door: OnceLock<Address>,
     runtime: tokio::runtime::Handle,
@@ -93,6 +95,7 @@ impl Core {
             snapshot_nodes: SnapshotNodes::default(),
             stale_retries: StaleRetries::default(),
             rings: Rings::default(),
+            delayed: Default::default(),
             door: OnceLock::new(),
             runtime,
             notifier: OnceLock::new(),
@@ -127,6 +130,12 @@ impl Core {
     /// How many changes there were.
     pub(crate) fn changes(&self) -> u64 {
         self.changes.load(Ordering::Acquire)
+    }
+
+    /// See [`crate::jobs::drain_late_calls`].
+    pub(crate) async fn drain_late_calls(&self) {
+        crate::jobs::drain_late_calls(self.notifier(), || self.rings.processes(|ring| ring.has_exited()))
+            .await;
     }
 
     /// No operation runs.

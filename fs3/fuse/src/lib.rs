@@ -26,6 +26,7 @@ mod fs;
 mod handles;
 mod handover;
 mod io;
+mod jobs;
 mod kernel;
 mod known;
 mod listing;
@@ -51,4 +52,4 @@ pub use handover::{TakeOverError, take_over};
 pub use kernel::SimulatedKernel;
 #[cfg(any(test, fuzzing))]
 pub use kernel::fuzzing;
-pub use mount::{MountError, MountOptions, Mounted, SimulatedMount, mount};
+pub use mount::{LateCalls, MountError, MountOptions, Mounted, SimulatedMount, mount};

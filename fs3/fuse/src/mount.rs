@@ -205,6 +205,19 @@ impl SimulatedMount {
     }
 }
 
+/// The calls that continue on a mount after their programs have ended.
+#[derive(Clone)]
+pub struct LateCalls(std::sync::Weak<Core>);
+
+impl LateCalls {
+    /// Waits for those of all programs that have ended by now.
+    pub async fn drain(&self) {
+        if let Some(core) = self.0.upgrade() {
+            core.drain_late_calls().await;
+        }
+    }
+}
+
 /// A mounted file system; unmounted when dropped.
 pub struct Mounted {
     core: Arc<Core>,
@@ -218,6 +231,11 @@ impl Mounted {
         core.locations.set_mount_point(session.mount_point());
         let offers = crate::metrics::offer(&core, session.path());
         Self { core, session: Some(session), door, _offers: offers }
+    }
+
+    /// A handle that does not keep the mount alive.
+    pub fn late_calls(&self) -> LateCalls {
+        LateCalls(Arc::downgrade(&self.core))
     }
 
     /// The mount's client.

@@ -5,6 +5,7 @@ use crate::caller::Caller;
 use crate::fs::Core;
 use crate::handles::Dir;
 use crate::io::answer;
+use crate::jobs;
 use crate::kernel::{
     Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyData,
     ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyXattr,
@@ -16,6 +17,7 @@ use crate::page_cache::Purpose;
 use crate::rename_race::LookupResult;
 use crate::stale_retry::Intent;
 use firefly_types::ErrorKind;
+use firefly_types::attempts::{AFFECTED_XATTR, FLUSH_XATTR};
 use fs3_client::{Credentials, Entry, FsError, Inode, InodeKind, NewNode, OpenMode, RequestStamp, SetAttr};
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
@@ -474,6 +476,24 @@ impl Core {
         if id == fs3_client::ROOT && name == COMMIT_XATTR {
             let error = self.fs.check_committed().await.err().map(|error| error.to_string());
             return reply_bytes(error.unwrap_or_default().as_bytes(), size, reply);
+        }
+        if id == fs3_client::ROOT
+            && name == AFFECTED_XATTR.as_bytes()
+            && let Some(kernel) = self.notifier()
+        {
+            let affected =
+                jobs::affected(&self.fs, kernel, self.rings.processes(|ring| ring.is_busy()), &self.delayed);
+            return reply_bytes(&serde_json::to_vec(&affected).unwrap_or_default(), size, reply);
+        }
+        if id == fs3_client::ROOT && name == FLUSH_XATTR.as_bytes() {
+            let flush = async {
+                self.drain_late_calls().await;
+                fs3_client::fencing::flush(&self.fs).await
+            };
+            return match tokio::time::timeout(jobs::FLUSH_TIMEOUT, flush).await {
+                Ok(()) => reply_bytes(&[], size, reply),
+                Err(_) => reply.error(Errno::from_i32(libc::EAGAIN)),
+            };
         }
         if name == fs3_client::Pin::XATTR.as_bytes() {
             match self.fs.getattr(id).await.map(|inode| fs3_client::pin_of(&inode)) {

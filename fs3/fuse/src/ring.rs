@@ -10,7 +10,7 @@ use crate::attr::errno;
 use crate::batch_split::split;
 use crate::fs::Core;
 use crate::handles::Opened;
-use crate::kernel::{Errno, Notifier, RING_READ, RING_WRITE};
+use crate::kernel::{Errno, RING_READ, RING_WRITE};
 use crate::outage::not_fenced;
 use crate::read_queue::MAX_BATCHED_READ_BYTES;
 use firefly_metrics::Call;
@@ -19,6 +19,7 @@ use firefly_types::lock;
 use fs3_client::{Durability, ExternalMemory, FileRange, FsError, Placement, RangeSink, UnixSocket};
 use fs3ring::layout::{Completion, MAX_IO_BYTES, READ, Submission, WRITE};
 use fs3ring::memory::Shared;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags};
 use std::collections::{BTreeMap, HashSet};
 use std::io::IoSlice;
@@ -43,6 +44,8 @@ pub(crate) struct Ring {
     memory: ExternalMemory,
     pub(crate) stream: UnixSocket,
     pub(crate) user: u32,
+    /// The program's process ID, or 0.
+    pub(crate) pid: u32,
     /// Readable when the program has exited; its children may keep the socket open. `None`: the
     /// process is not visible from here.
     process: Option<AsyncFd<OwnedFd>>,
@@ -111,7 +114,7 @@ impl RangeSink for BatchSink<'_> {
         }
         // First, because the program may reuse these buffers while the rest of the batch is in flight.
         drop(self.budget.split(std::mem::take(&mut self.done_cost) as usize));
-        count(self.core, READ, self.arrived, &self.done);
+        count(self.core, self.ring, READ, self.arrived, &self.done);
         self.ring.complete(self.done.drain(..));
     }
 
@@ -123,20 +126,28 @@ impl RangeSink for BatchSink<'_> {
 }
 
 /// Records metrics for requests that arrived together.
-fn count(core: &Core, kind: u64, arrived: Instant, done: &[Completion]) {
-    let Some(calls) = core.notifier().map(Notifier::calls) else { return };
+fn count(core: &Core, ring: &Ring, kind: u64, arrived: Instant, done: &[Completion]) {
+    let Some(kernel) = core.notifier() else { return };
     let took = arrived.elapsed();
     let call = |Completion { result, .. }: &Completion| {
         let failed = i32::try_from(-result).is_ok_and(|errno| errno > 0 && Errno::from_i32(errno).is_fault());
+        if failed {
+            kernel.failed().record(ring.pid);
+        }
         let bytes = u64::try_from(*result).unwrap_or(0);
         let (received, sent) = if kind == WRITE { (bytes, 0) } else { (0, bytes) };
         Call { took, failed, received, sent }
     };
-    calls.ended_together(if kind == WRITE { RING_WRITE } else { RING_READ }, took, done.iter().map(call));
+    kernel.calls().ended_together(
+        if kind == WRITE { RING_WRITE } else { RING_READ },
+        took,
+        done.iter().map(call),
+    );
 }
 
 impl Ring {
     pub(crate) fn new(shared: Shared, stream: UnixSocket, user: u32, process: Option<i32>) -> Self {
+        let pid = process.unwrap_or(0).cast_unsigned();
         let process = process.and_then(Pid::from_raw);
         let process =
             process.and_then(|process| rustix::process::pidfd_open(process, PidfdFlags::empty()).ok());
@@ -150,6 +161,7 @@ impl Ring {
             memory,
             stream,
             user,
+            pid,
             // SAFETY: the descriptor is open, and `AsyncFd` owns it.
             process: process.and_then(|process| unsafe { AsyncFd::register(process) }.ok()),
             files: Mutex::default(),
@@ -165,6 +177,16 @@ impl Ring {
 
     fn max_cost(&self) -> u64 {
         self.bytes() + u64::from(self.shared.layout().entries()) * REQUEST_OVERHEAD_BYTES
+    }
+
+    pub(crate) fn is_busy(&self) -> bool {
+        (self.budget.available_permits() as u64) < self.max_cost()
+    }
+
+    pub(crate) fn has_exited(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| {
+            poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&Timespec::default())) != Ok(0)
+        })
     }
 
     /// Waits until no request is in flight.
@@ -308,7 +330,7 @@ impl Ring {
                     _ => ring.read_one(&on, &request).await,
                 };
                 drop(budget);
-                count(&on, kind, arrived, &[done]);
+                count(&on, &ring, kind, arrived, &[done]);
                 ring.complete([done]);
             });
         }

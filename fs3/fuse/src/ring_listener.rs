@@ -85,6 +85,11 @@ impl Rings {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The processes of the rings that match.
+    pub(crate) fn processes(&self, matches: fn(&Ring) -> bool) -> Vec<u32> {
+        self.open().values().filter(|ring| matches(ring)).map(|ring| ring.pid).collect()
+    }
+
     /// Closes all rings and stops accepting new ones.
     pub(crate) fn stop(&self) {
         if let Some((listening, _)) = self.listening.get() {

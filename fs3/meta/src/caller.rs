@@ -24,6 +24,8 @@ pub(crate) struct Caller {
     pub(crate) knows_shares: bool,
     /// Its polls renew its leases.
     pub(crate) renews: bool,
+    /// The newest fence of job attempts that it has handled. 0: it serves no attempts.
+    pub(crate) fence_serial: u64,
 }
 
 impl Caller {
@@ -65,6 +67,7 @@ impl Caller {
             answers: caller.leases,
             knows_shares: caller.shares && caller.leases,
             renews: caller.renews && caller.leases,
+            fence_serial: caller.fence_serial,
         })
     }
 

@@ -35,6 +35,8 @@ struct Heard {
     at: Nanos,
     /// It was that it ends.
     left: bool,
+    /// Its `Caller::fence_serial`. `None`: it has not polled this leader.
+    fence_serial: Option<u64>,
 }
 
 /// The time of each client's last request, and the expiry of its sessions.
@@ -71,13 +73,42 @@ impl Clients {
 
     /// The client has been heard of.
     pub(crate) fn note(&self, client: ClientId, now: Nanos) {
-        self.lock().insert(client, Heard { at: now, left: false });
+        self.note_fence(client, now, None);
+    }
+
+    /// As [`Clients::note`], with the newest fence that the client has handled.
+    pub(crate) fn note_fence(&self, client: ClientId, at: Nanos, fence_serial: Option<u64>) {
+        let mut all = self.lock();
+        let heard = all.entry(client).or_insert(Heard { at, left: false, fence_serial });
+        *heard = Heard { at, left: false, fence_serial: fence_serial.max(heard.fence_serial) };
+    }
+
+    /// The clients that may not have handled a fence, each with the time of its last request.
+    pub(crate) async fn behind_fence(&self, serial: u64) -> Result<Vec<(ClientId, Nanos)>, MetaError> {
+        if !self.is_whole.load(Ordering::Acquire) {
+            self.find_clients().await?;
+        }
+        let is_behind = |heard: &Heard| heard.fence_serial.is_none_or(|own| (1..serial).contains(&own));
+        Ok(self
+            .lock()
+            .iter()
+            .filter(|(_, heard)| is_behind(heard))
+            .map(|(id, heard)| (*id, heard.at))
+            .collect())
+    }
+
+    /// Exempts a revoked client from later fences, until it asks for them before it uses its next session epoch.
+    pub(crate) fn note_revoked(&self, client: ClientId, last_request: Nanos) {
+        if let Some(heard) = self.lock().get_mut(&client).filter(|heard| heard.at == last_request) {
+            heard.fence_serial = Some(0);
+        }
     }
 
     /// Closes the files that a client has left open at its orderly end, as when an unmount overtakes a close.
     /// That cannot wait for the next expiry, because a restarted server would not know of the end.
     pub(crate) async fn leave(&self, client: ClientId, epoch: u64) -> Result<(), MetaError> {
-        self.lock().insert(client, Heard { at: self.txns.clock().monotonic(), left: true });
+        self.lock()
+            .insert(client, Heard { at: self.txns.clock().monotonic(), left: true, fence_serial: Some(0) });
         self.close_sessions(client, epoch, false).await
     }
 
@@ -138,7 +169,7 @@ impl Clients {
             for (key, value) in &page {
                 let record = ClientRecord::decode(value)?;
                 if record.drained_through < record.epoch.max(record.expired_through) {
-                    let at_start = Heard { at: self.opened, left: false };
+                    let at_start = Heard { at: self.opened, left: false, fence_serial: None };
                     self.lock().entry(keys::client_id(key)?).or_insert(at_start);
                 }
             }

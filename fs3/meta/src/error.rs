@@ -144,6 +144,9 @@ pub enum MetaError {
         /// The lowest that is accepted.
         known: u64,
     },
+    /// The client may still hold writes of a fenced job attempt.
+    #[error("{0} has not handled the fence of a job attempt yet")]
+    StaleFence(ClientId),
     /// An older attempt of the same job.
     #[error("attempt {got} of job {job} has ended: attempt {known} is running")]
     StaleAttempt {
@@ -245,9 +248,10 @@ impl MetaError {
             Self::SnapshotInUse { .. } | Self::Truncated(_) => ErrorKind::Busy,
             Self::InSnapshot(_) | Self::Paused => ErrorKind::Unavailable,
             Self::Unsupported(_) => ErrorKind::Unsupported,
-            Self::StaleEpoch { .. } | Self::StaleAttempt { .. } | Self::StaleSequence { .. } => {
-                ErrorKind::Stale
-            }
+            Self::StaleEpoch { .. }
+            | Self::StaleFence(_)
+            | Self::StaleAttempt { .. }
+            | Self::StaleSequence { .. } => ErrorKind::Stale,
             Self::Unavailable(_) | Self::Recalling | Self::Tail(_) | Self::Small(_) | Self::Shared(..) => {
                 ErrorKind::Unavailable
             }
@@ -271,6 +275,7 @@ impl MetaError {
             self,
             Self::StaleEpoch { .. }
                 | Self::StaleAttempt { .. }
+                | Self::StaleFence(_)
                 | Self::StaleSequence { .. }
                 | Self::Unavailable(_)
                 | Self::Recalling

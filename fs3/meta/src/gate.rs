@@ -16,6 +16,16 @@ pub(crate) fn client_record(tx: &mut Txn, client: ClientId) -> Result<ClientReco
     })
 }
 
+/// The serial number of a fence, or 0.
+pub(crate) fn fence_serial(tx: &mut Txn, key: &[u8]) -> Result<u64, MetaError> {
+    tx.get(key)?.map_or(Ok(0), |bytes| fixed("fence serial", &bytes).map(u64::from_be_bytes))
+}
+
+/// Whether the caller's changes may be those of a fenced job attempt.
+pub(crate) fn is_cut_off(tx: &mut Txn, caller: &Caller) -> Result<bool, MetaError> {
+    Ok(caller.fence_serial > 0 && caller.fence_serial < fence_serial(tx, &keys::enforced_fence())?)
+}
+
 /// Refuses an older session epoch of the client and an older attempt of the job. Of a change,
 /// newer ones are noted, so that from its commit on the older are refused.
 pub(crate) fn pass(tx: &mut Txn, caller: &Caller, is_change: bool) -> Result<(), MetaError> {
@@ -23,6 +33,9 @@ pub(crate) fn pass(tx: &mut Txn, caller: &Caller, is_change: bool) -> Result<(),
     let known = client.lowest_epoch();
     if caller.epoch < known {
         return Err(MetaError::StaleEpoch { client: caller.client, got: caller.epoch, known });
+    }
+    if is_change && is_cut_off(tx, caller)? {
+        return Err(MetaError::StaleFence(caller.client));
     }
     if is_change && caller.epoch > client.epoch {
         client.epoch = caller.epoch;

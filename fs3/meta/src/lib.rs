@@ -43,6 +43,7 @@ mod data;
 mod delegation;
 mod door;
 mod error;
+mod fencing;
 pub mod garbage;
 mod gate;
 mod history;

@@ -22,6 +22,7 @@ use crate::data::inline_budget::InlineBudget;
 use crate::data::retention::Retention;
 use crate::door;
 use crate::error::MetaError;
+use crate::fencing::Fences;
 use crate::gate;
 use crate::history::TableCache;
 use crate::ids::Ids;
@@ -231,6 +232,12 @@ impl Meta {
                         .await
                 };
                 return self.locks.handle(number, head, authorize).await;
+            }
+            let fences = Fences { txns: &self.txns, clients: &self.clients, recaller: &self.recaller };
+            match number {
+                method::FENCE_ATTEMPTS => return fences.fence(key, head).await,
+                method::CHECK_ATTEMPTS => return fences.check(key, head),
+                _ => {}
             }
             let asked = door::look(number, head, key)?;
             if let door::Asked::Question(caller, _)

@@ -6,6 +6,7 @@
 #[macro_use]
 extern crate firefly_console;
 
+mod fencing;
 mod fstab;
 mod mount;
 pub mod mount_helper;

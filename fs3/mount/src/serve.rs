@@ -1,17 +1,20 @@
 //! The process that serves a mount: startup, handover and shutdown.
 
+use crate::fencing::MachineAttempts;
 use crate::mount::{self, How, MountProcess, Recorded, place};
 use crate::remount::{self, Takeover};
 use crate::watchdog::{Watchdog, is_dead, set_process_name};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Context, Global, StateDir};
 use firefly_endpoint::Endpoint;
+use fs3_client::fencing::{self, LocalAttempts};
 use fs3_client::{ClientOptions, Fs3};
 use fs3_fuse::{MountOptions, Mounted, TakeOverError};
 use serde_json::json;
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -87,6 +90,9 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
     await_manager(&context).await?;
     let identity = context.identity(&format!("ff fs mount {}", dir.display()))?;
     let fs = Fs3::connect(ClientOptions::new(context.cluster.manager.clone(), identity)).await?;
+    let attempts = Arc::<MachineAttempts>::default();
+    fencing::guard(&fs, LocalAttempts::Hosted(attempts.clone())).await?;
+    let mut late_calls = attempts.late_calls.lock().await;
     if let Some(size) = how.metadata_cache {
         fs.set_metadata_cache_bytes(usize::try_from(size.0).unwrap_or(usize::MAX));
     }
@@ -123,6 +129,8 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
         Err(TakeOverError::Impossible(why)) => (fs3_fuse::mount(fs, dir, options)?, Takeover::NewMount(why)),
         Err(error) => bail!("{error}; replace the mount with `ff fs remount --no-handover`"),
     };
+    *late_calls = Some(mounted.late_calls());
+    drop(late_calls);
     let discovery_file = StateDir::at(&context.state).metrics_of(&format!("mount-{}", std::process::id()));
     let endpoint = Endpoint::open(&context.cluster.metrics, Some(discovery_file)).await?;
     endpoint.mark_started();

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::process::{Child, Command};
 
 /// This process's release, even after an upgrade has replaced the file.
-const EXECUTABLE: &str = "/proc/self/exe";
+pub(crate) const EXECUTABLE: &str = "/proc/self/exe";
 
 /// A process that dies sooner doubles the delay of the next restart.
 const MIN_STABLE_UPTIME: Duration = Duration::from_secs(10);

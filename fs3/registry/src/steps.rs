@@ -378,7 +378,14 @@ impl Cluster {
             return Ok(Some(waiting("the node to drain")));
         }
         let jobs: Vec<String> = node.jobs.iter().map(|job| JobId(*job).to_string()).collect();
+        let advice = match is_lost || node.state == "lost" {
+            true => format!(
+                "`ff job why` shows when they restart; if the machine is off, `ff node off {}` restarts them now",
+                machine.id
+            ),
+            false => "`ff job stop` ends one".into(),
+        };
         Ok((!jobs.is_empty())
-            .then(|| draining(format!("jobs to end or move: {} (`ff job stop` ends one)", jobs.join(" ")))))
+            .then(|| draining(format!("jobs to end or move: {} ({advice})", jobs.join(" ")))))
     }
 }

@@ -4,6 +4,8 @@ use crate::{Error, Result, Vfs};
 use anyhow::Context as _;
 use firefly_context::{Context, Global};
 use firefly_net::{Client, Fabric, NetOptions, Traffic, Transport};
+use firefly_types::attempts::ID_VARIABLE;
+use fs3_client::fencing::{self, LocalAttempts};
 use fs3_client::transport;
 use fs3_client::{ClientOptions, Credentials, Fs3, Pin};
 use rustix::io::Errno;
@@ -87,6 +89,9 @@ impl Vfs {
         let (pins, timeout) = (job_pins(&context)?, requested_timeout()?);
         let client = Fs3::connect_through(network, options).await?;
         timeout.into_iter().for_each(|timeout| client.set_timeout(timeout));
+        if let Some(attempt) = std::env::var(ID_VARIABLE).ok().and_then(|id| id.parse().ok()) {
+            fencing::guard(&client, LocalAttempts::Own(attempt)).await?;
+        }
         pins.into_iter().for_each(|pins| client.set_pins(pins));
         Ok((context, Self::new(client, process_credentials()?)))
     }

@@ -31,7 +31,7 @@ const PASSED: [&str; 11] = [
 ];
 const PASSED_PREFIXES: [&str; 5] = ["FIREFLY_", "TORCH_", "NCCL_", "OMP_", "CUDA_"];
 /// Of those, what belongs to this command and not to the job: the launcher sets some itself.
-const KEPT_BACK: [&str; 24] = [
+const KEPT_BACK: [&str; 25] = [
     variables::MOUNT_SOURCE,
     "FIREFLY_SUBMIT_DIR",
     scheduler_files::COMMIT_VARIABLE,
@@ -47,6 +47,7 @@ const KEPT_BACK: [&str; 24] = [
     "FIREFLY_NODE_ID",
     "FIREFLY_JOB_ID",
     "FIREFLY_EPOCH",
+    firefly_types::attempts::ID_VARIABLE,
     "FIREFLY_JOB_SECRET",
     "FIREFLY_JOB_NAME",
     "FIREFLY_CONTROL",
@@ -361,6 +362,13 @@ pub struct FaultArgs {
     #[arg(long, value_name = "TIME", help_heading = "Faults")]
     idle_gpus_timeout: Option<Span>,
 
+    /// Action after the loss of a node [default: the site's, usually wait]
+    ///
+    /// `wait` restarts the job once its old ranks must have ended, after about 10 minutes. `fence` restarts it within a
+    /// minute. The old ranks can then no longer write to fs3, but may still run. See docs/scheduling.md.
+    #[arg(long, value_name = "ACTION", value_parser = scheduler_core::NODE_LOSS_ACTIONS, help_heading = "Faults")]
+    on_node_loss: Option<String>,
+
     /// Do not load the probe, which observes the steps of PyTorch programs
     #[arg(long, help_heading = "Faults")]
     no_probe: bool,
@@ -373,6 +381,7 @@ impl FaultArgs {
         spec.on_idle_gpus = self.on_idle_gpus.clone().unwrap_or_default();
         spec.idle_gpus_timeout_ms = self.idle_gpus_timeout.map_or(0, Span::nonzero_millis);
         spec.no_probe = self.no_probe;
+        spec.on_node_loss = self.on_node_loss.clone().unwrap_or_default();
     }
 }
 
@@ -772,6 +781,7 @@ impl SpecArgs {
             pin: pins,
             idle_timeout: idle_timeout_ms,
             on_hang: on_hang,
+            on_node_loss: on_node_loss,
             hang_timeout: hang_timeout_ms,
             on_idle_gpus: on_idle_gpus,
             idle_gpus_timeout: idle_gpus_timeout_ms,

@@ -180,6 +180,14 @@ fn fault_action_check(request: &SubmitRequest) -> Option<SubmitRequest> {
     acts.then_some(check)
 }
 
+/// If the job chooses fencing, an invalid copy that only a scheduler without fencing accepts.
+fn fencing_probe(request: &SubmitRequest) -> Option<SubmitRequest> {
+    request.spec.as_ref().filter(|spec| spec.on_node_loss == "fence")?;
+    let mut probe = request.clone();
+    probe.spec.as_mut()?.on_node_loss = "invalid".into();
+    Some(probe)
+}
+
 /// If the job has pins, an invalid copy that only a scheduler without pins accepts.
 fn pin_probe(request: &SubmitRequest) -> Option<SubmitRequest> {
     request.spec.as_ref()?.pins.first()?;
@@ -276,6 +284,14 @@ async fn send(context: &Context, spec: JobSpec) -> Result<JobId> {
         anyhow::bail!(
             "cannot submit the job: the scheduler runs release 0.3.0, which would ignore --on-hang and \
              --on-idle-gpus; upgrade it, or leave those out"
+        );
+    }
+    if let Some(probe) = fencing_probe(&request)
+        && scheduler.check_job(probe).await.is_ok()
+    {
+        anyhow::bail!(
+            "cannot submit the job: the scheduler runs release 0.4.0 or older, which would ignore --on-node-loss; \
+             upgrade it, or leave that out"
         );
     }
     if let Some(probe) = pin_probe(&request) {

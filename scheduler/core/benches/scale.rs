@@ -67,6 +67,8 @@ fn info(id: u32, nodes: u32) -> NodeInfo {
         can_run_images: true,
         has_entrypoints: true,
         has_pins: true,
+        has_fencing: false,
+        has_check_requests: false,
         has_sessions: true,
     }
 }

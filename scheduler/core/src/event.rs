@@ -211,6 +211,8 @@ pub enum Event {
         /// Who says so.
         by: String,
     },
+    /// fs3 has answered a request of [`crate::Core::due_fences`]. Without `is_enforced`, it has no fences.
+    AttemptFenced { job: JobId, epoch: AttemptEpoch, is_enforced: bool },
     /// Nodes are set aside for a time.
     Maintain(Maintenance),
     /// The window is dropped.

@@ -9,6 +9,19 @@ use serde::{Deserialize, Serialize};
 pub const HANG_ACTIONS: [&str; 2] = ["report", "restart"];
 /// The values of `--on-idle-gpus`.
 pub const IDLE_GPU_ACTIONS: [&str; 3] = ["report", "notify", "stop"];
+/// The values of `--on-node-loss`.
+pub const NODE_LOSS_ACTIONS: [&str; 2] = ["wait", "fence"];
+
+/// The condition for a restart after the loss of a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum NodeLossAction {
+    /// The old ranks have ended, and fs3 has fenced them.
+    #[default]
+    Wait,
+    /// fs3 has fenced the old ranks, which may still run.
+    Fence,
+}
 
 /// The response to a hang.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

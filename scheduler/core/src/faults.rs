@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Activity is sampled every few seconds, so the next sample gets this much time beyond the progress timeout.
-const MAX_SAMPLE_DELAY: Duration = Duration::from_secs(10);
+pub(crate) const MAX_SAMPLE_DELAY: Duration = Duration::from_secs(10);
 
 /// What a check of a node found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -106,16 +106,15 @@ impl Core {
         self.reindex(id);
         for (job, rank) in self.ranks_on(id) {
             let Some(owner) = self.jobs.get(&job) else { continue };
-            let (key, stage) = (owner.key_of(rank), owner.attempt().map(|a| a.stage));
+            let (key, was_lost) = (owner.key_of(rank), owner.unproven().any(|slot| slot.rank == rank));
+            // The declaration can be wrong.
+            self.require_fence(job, id);
             self.set_state(key, RankState::Fenced, now, out);
-            match stage {
-                Some(Stage::Ended) | None => {}
-                Some(Stage::Ending) => self.end_if_over(job, now, out),
-                _ => {
-                    let reason = format!("{by} reports that {id} is powered off; rank {} ran there", rank.0);
-                    self.blame(id, job, &reason, now, out);
-                    self.begin_end(job, EndCause::NodeLost, reason, now, out);
-                }
+            out.dirty_jobs.insert(job);
+            if !was_lost {
+                let reason = format!("{by} reports that {id} is powered off; rank {} ran there", rank.0);
+                self.avoid(id, job, now, out);
+                self.begin_end(job, EndCause::NodeLost, reason, now, out);
             }
         }
     }
@@ -224,6 +223,7 @@ impl Core {
             if step > job.saved_step {
                 job.saved_step = step;
                 job.no_progress = 0;
+                job.fault_requeues = 0;
                 out.dirty_jobs.insert(id);
             }
         }
@@ -273,6 +273,10 @@ impl Core {
         }
         if now.mono.since(attempt.progress_at) < limit {
             return self.watch_attempt(id, now);
+        }
+        // A silent node cannot report progress. Its return restarts the timeout.
+        if self.silent_nodes(job).next().is_some() {
+            return self.timers.set(now.mono.after(limit), Timer::Progress(id, epoch));
         }
         let step = if attempt.step > 0 { attempt.step } else { attempt.observed_step };
         let reason = format!("no progress for {} s after step {step}", limit.as_secs());

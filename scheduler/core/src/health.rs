@@ -8,6 +8,11 @@ use crate::node::Node;
 use firefly_types::NodeId;
 use std::collections::BTreeSet;
 
+/// The name under which a node's answer to its [`Node::check_request`] is reported, after the results.
+pub const REQUESTED_CHECKS: &str = "requested-checks";
+/// Jobs cannot run without their mounts, so this check is exempt from the limit on automatic cordons.
+const MOUNT_CHECK: &str = "mount";
+
 impl Node {
     /// Clears all automatic cordons, because an operator has returned the node to service.
     pub(crate) fn trust(&mut self, now: Now) {
@@ -15,6 +20,7 @@ impl Node {
         self.record.auto_cordon_unix_ms = 0;
         self.record.trusted_unix_ms = now.unix_ms;
         self.strikes.clear();
+        self.check_request = None;
     }
 
     /// Whether a check result changes the node's state. `failed` is the time at which the failure
@@ -47,14 +53,18 @@ impl Core {
         now: Now,
         out: &mut Out,
     ) {
-        let Some(node) = self.nodes.get(&id) else { return out.refuse(Refusal::NoNode(id)) };
+        let Some(node) = self.nodes.get_mut(&id) else { return out.refuse(Refusal::NoNode(id)) };
         out.answer = Some(Answer::Node(id));
+        if check == REQUESTED_CHECKS {
+            node.check_request = None;
+            return self.reindex(id);
+        }
         if !node.heeds(&check, failed.as_ref().map(|(_, since)| *since)) {
             return;
         }
         // A node that is already cordoned does not count towards the limit on automatic cordons.
-        let is_cordoned = node.cordon_reason().is_some();
-        if failed.is_some() && !is_cordoned {
+        let is_exempt = node.cordon_reason().is_some() || check == MOUNT_CHECK;
+        if failed.is_some() && !is_exempt {
             if !self.may_cordon(id, now) {
                 return;
             }
@@ -65,7 +75,7 @@ impl Core {
             Some((evidence, _)) => {
                 reached!(self, "failed checks");
                 node.record.failed.insert(check, evidence);
-                if !is_cordoned {
+                if !is_exempt {
                     node.record.auto_cordon_unix_ms = now.unix_ms.max(1);
                 }
             }
@@ -199,13 +209,15 @@ mod tests {
     }
 
     #[test]
-    fn automatic_cordons_are_capped() {
-        let mut b = bench(10, Policy { auto_cordon_percent: 20, ..Policy::default() });
-        let since = b.now.unix_ms;
-        for node in (1..=10).map(NodeId) {
-            let failed = Some(("no answer".to_owned(), since));
-            b.step(Event::Checked { node, check: "mount".into(), failed });
+    fn automatic_cordons_are_capped_except_for_mounts() {
+        for (check, cordoned) in [("disk", 2), ("mount", 10)] {
+            let mut b = bench(10, Policy { auto_cordon_percent: 20, ..Policy::default() });
+            let since = b.now.unix_ms;
+            for node in (1..=10).map(NodeId) {
+                let failed = Some(("no answer".to_owned(), since));
+                b.step(Event::Checked { node, check: check.into(), failed });
+            }
+            assert_eq!(b.core.nodes().filter(|n| n.state() == NodeState::Cordoned).count(), cordoned);
         }
-        assert_eq!(b.core.nodes().filter(|n| n.state() == NodeState::Cordoned).count(), 2);
     }
 }

@@ -139,6 +139,9 @@ pub struct Job {
     /// Restarts after hangs. They do not count against `max_restarts`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub hang_restarts: u64,
+    /// Failures that were attributed to storage or the network, since the last checkpoint.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub fault_requeues: u64,
     /// The latest failures, if their step is known.
     #[serde(default, skip_serializing_if = "is_default")]
     pub repeated_failure: Option<RepeatedFailure>,
@@ -205,6 +208,7 @@ impl Job {
             requeued: None,
             dependency_failed: false,
             hang_restarts: 0,
+            fault_requeues: 0,
             repeated_failure: None,
             overdue_since: None,
             due_since: None,
@@ -338,6 +342,9 @@ pub struct Attempt {
     /// How the rank ended whose failure ended the attempt, as a shell tells it.
     #[serde(default)]
     pub exit_code: Option<i32>,
+    /// A node may still send its writes, so fs3 must fence it before the next attempt starts.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub needs_fence: bool,
     /// Ranks by state, so that no report costs a look at all of them.
     #[serde(skip)]
     pub(crate) tally: Tally,
@@ -409,6 +416,7 @@ impl Attempt {
             // The details of thousands of ranks would not fit into the job's record. `end_reason` has the first.
             let max_bytes = if self.ranks.len() > RANKS_KEPT { 0 } else { DETAIL_BYTES };
             exit.detail = exit.detail[..exit.detail.floor_char_boundary(max_bytes)].to_owned();
+            (exit.storage_fault, exit.network_fault) = Default::default();
         }
         let Some(slot) = self.ranks.get_mut(rank.0 as usize) else { return };
         let count = |tally: &mut Tally, state: &RankState, by: i64| {
@@ -568,6 +576,15 @@ pub struct Exit {
     /// The signal that had asked its processes to save for a preemption. 0: none.
     #[serde(default, skip_serializing_if = "is_default")]
     pub preempt_signal: u32,
+    /// Evidence that a mount has failed it. Empty: there is none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub storage_fault: String,
+    /// The same for the network.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub network_fault: String,
+    /// A mount may still hold its writes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_unsent_writes: bool,
 }
 
 impl fmt::Display for Exit {

@@ -137,6 +137,7 @@ mod accounts;
 mod admission;
 mod amount;
 mod array;
+mod attribution;
 mod baseline;
 mod capacity;
 mod claim;
@@ -157,6 +158,7 @@ mod job_update;
 mod jobs;
 mod machine;
 mod node;
+mod node_loss;
 mod order;
 mod overview;
 mod pack;
@@ -193,6 +195,8 @@ mod fault_action_tests;
 #[cfg(test)]
 mod input_tests;
 #[cfg(test)]
+mod node_fault_tests;
+#[cfg(test)]
 mod policy_tests;
 #[cfg(test)]
 mod preset_tests;
@@ -215,11 +219,13 @@ pub use event::{
     AccountRecord, Answer, Decision, Event, Now, Order, RankKey, RankReport, Record, Refusal, Reported,
 };
 pub use fault_actions::{
-    HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction, Observation, RepeatedFailure,
+    HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction, NODE_LOSS_ACTIONS, NodeLossAction,
+    Observation, RepeatedFailure,
 };
 pub use faults::{Fault, Maintenance};
 pub use features::{Container, Pin};
 pub use forecast::ExpectedStart;
+pub use health::REQUESTED_CHECKS;
 pub use job::{
     Attempt, EndCause, Exit, Job, JobState, Opportunistic, RankSlot, RankState, Seat, Stage, Suspend,
     signal_name,

@@ -42,6 +42,8 @@ pub struct Core {
     /// Jobs that have an attempt which is not over, or ranks whose end is not proven: all that
     /// hold seats.
     pub(crate) active: BTreeSet<JobId>,
+    /// The waiting jobs whose last attempt needs a fence.
+    pub(crate) unfenced: BTreeSet<JobId>,
     /// Attempts that give way on demand.
     pub(crate) opportunistic: BTreeSet<JobId>,
     /// Elastic jobs that can use more nodes than they have, and since when these have been idle.
@@ -142,6 +144,10 @@ pub(crate) enum Planted {
     StaleHangAccepted,
     HangActionIgnored,
     SameStepRetried,
+    StorageFenceSkipped,
+    UnsentWritesIgnored,
+    UnfenceableNodeReleased,
+    FaultRequeuesUnbounded,
 }
 
 /// Whether a test planted this fault; always false outside tests.
@@ -201,6 +207,7 @@ impl Core {
             queue: Queue::default(),
             waiting: BTreeSet::new(),
             active: BTreeSet::new(),
+            unfenced: BTreeSet::new(),
             opportunistic: BTreeSet::new(),
             growing: BTreeMap::new(),
             gathering: BTreeMap::new(),
@@ -358,6 +365,9 @@ impl Core {
             Event::Validated { node, still } => self.validated(node, &still, now, out),
             Event::Remembered { last } => self.skip_numbers(last, out),
             Event::Fenced { node, by } => self.fenced(node, &by, now, out),
+            Event::AttemptFenced { job, epoch, is_enforced } => {
+                self.attempt_fenced(job, epoch, is_enforced, now, out)
+            }
             Event::Maintain(window) => self.maintain(window, now, out),
             Event::CancelMaintenance { id } => self.cancel_maintenance(id, out),
             Event::Close { reason, requeue } => self.close(&reason, requeue, now, out),

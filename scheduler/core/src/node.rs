@@ -62,6 +62,12 @@ pub struct NodeInfo {
     /// Whether its agent supports sessions, ports, idle timeouts and code snapshots.
     #[serde(default, skip_serializing_if = "crate::spec::is_default")]
     pub has_sessions: bool,
+    /// Whether fs3 can fence its attempts.
+    #[serde(default, skip_serializing_if = "crate::spec::is_default")]
+    pub has_fencing: bool,
+    /// Whether its agent runs its health checks on request.
+    #[serde(default, skip_serializing_if = "crate::spec::is_default")]
+    pub has_check_requests: bool,
     /// The identity of its machine, as text. Empty if it is unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub machine: String,
@@ -148,6 +154,10 @@ pub struct Node {
     pub strays: BTreeSet<RankKey>,
     /// When faults or failures pointed at it, with the job they happened to.
     pub(crate) strikes: Vec<(Nanos, JobId)>,
+    /// The time and the user of the latest failure of a job here.
+    pub(crate) last_failure: Option<(Nanos, String)>,
+    /// It gets no new ranks until it has answered this request for its health checks.
+    pub check_request: Option<u64>,
 }
 
 /// How many nodes are known, by group and place, whatever state they are in: alarms are judged by
@@ -243,6 +253,8 @@ impl Node {
             maintenance: BTreeSet::new(),
             strays: BTreeSet::new(),
             strikes: Vec::new(),
+            last_failure: None,
+            check_request: None,
         }
     }
 
@@ -262,7 +274,7 @@ impl Node {
         let is_aside = self.record.cordon.is_some() || !self.record.failed.is_empty();
         if is_aside || !self.maintenance.is_empty() {
             NodeState::Cordoned
-        } else if self.connected && self.heard {
+        } else if self.responds() {
             NodeState::Ready
         } else {
             NodeState::Lost
@@ -271,7 +283,12 @@ impl Node {
 
     /// Whether it gets new ranks.
     pub fn in_service(&self) -> bool {
-        self.state() == NodeState::Ready
+        self.state() == NodeState::Ready && self.check_request.is_none()
+    }
+
+    /// Whether its agent is connected and sends heartbeats.
+    pub fn responds(&self) -> bool {
+        self.connected && self.heard
     }
 
     /// Jobs on it.

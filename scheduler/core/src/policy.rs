@@ -1,6 +1,6 @@
 //! The site's policy: which rules, in which order, and every knob with unit, default and reason.
 
-use crate::fault_actions::{HangAction, IdleGpuAction};
+use crate::fault_actions::{HangAction, IdleGpuAction, NodeLossAction};
 use crate::order::OrderBy;
 use crate::preempt::Displace;
 use crate::preset::Preset;
@@ -24,6 +24,7 @@ const MAX_JOB_BYTES_PER_USER: u64 = 4 << 30;
 const MAX_SESSIONS_PER_USER: u64 = 1_024;
 const MAX_STREAMS_PER_USER: u64 = 4_096;
 const MAX_HANG_RESTARTS: u64 = 10;
+const MAX_FAULT_REQUEUES: u64 = 10;
 const MAX_SAME_STEP_FAILURES: u64 = 3;
 const IDLE_GPUS_TIMEOUT_MS: u64 = 1_800_000;
 
@@ -48,6 +49,14 @@ pub struct Policy {
     pub orphan_lease_ms: u64,
     /// Extra time for a shim to kill its rank after the orphan lease expires. Default: 30 s.
     pub orphan_margin_ms: u64,
+    /// Action after the loss of a node, for jobs without `--on-node-loss`: wait for the orphan lease, or fence the
+    /// attempt in fs3 after at most 25 s and restart. Default: wait.
+    #[serde(skip_serializing_if = "is_default")]
+    pub on_node_loss: NodeLossAction,
+    /// Maximum number of a job's failures that are attributed to storage or the network, since its last reported
+    /// checkpoint. Further ones count towards `max_restarts`. Default: 10.
+    #[serde(skip_serializing_if = "equals::<MAX_FAULT_REQUEUES>")]
+    pub max_fault_requeues: u64,
     /// Timeout for preparing all ranks of an attempt. Default: 2 min.
     pub start_timeout_ms: u64,
     /// Delay before the first restart. It doubles with each attempt that ends before
@@ -193,7 +202,7 @@ pub struct Policy {
     #[serde(rename = "most_avoided", alias = "max_avoided_nodes")]
     pub max_avoided_nodes: usize,
     /// Number of different jobs that must fail on a node within `strike_window_ms` to cordon it.
-    /// Default: 3.
+    /// A reboot or a lost connection does not count. Default: 3.
     pub strikes: usize,
     /// Time window for `strikes`. Default: 24 h.
     pub strike_window_ms: u64,
@@ -302,6 +311,8 @@ impl Default for Policy {
             agent_lease_ms: 60_000,
             orphan_lease_ms: 600_000,
             orphan_margin_ms: 30_000,
+            on_node_loss: NodeLossAction::Wait,
+            max_fault_requeues: MAX_FAULT_REQUEUES,
             start_timeout_ms: 120_000,
             restart_initial_ms: 1_000,
             restart_max_ms: 300_000,

@@ -1,9 +1,11 @@
 //! Nodes come, fall silent and come back: what is thought of a node, and what it says itself.
 
 use crate::event::{Answer, Now, Order, RankKey, Record, Refusal};
+use crate::faults::MAX_SAMPLE_DELAY;
 use crate::job::Job;
 use crate::machine::{Core, Out, reached};
 use crate::node::{Node, NodeInfo, NodeRecord};
+use crate::node_loss::FENCE_LOSS_TIMEOUT;
 use crate::timers::Timer;
 use firefly_types::{JobId, Nanos, NodeId, Rank};
 use std::collections::BTreeSet;
@@ -33,6 +35,11 @@ impl Core {
         node.last_heard = node.last_heard.max(now.mono);
         if !node.connected || !node.heard {
             (node.connected, node.heard) = (true, true);
+            for job in node.jobs() {
+                if let Some(attempt) = self.jobs.get_mut(&job).and_then(|job| job.attempts.last_mut()) {
+                    attempt.progress_at = now.mono.after(MAX_SAMPLE_DELAY);
+                }
+            }
             if self.policy.silent_after_ms > 0 {
                 let at = node.last_heard.after(Duration::from_millis(self.policy.silent_after_ms));
                 self.look_at(id, at);
@@ -83,13 +90,14 @@ impl Core {
             node.heard = false;
             self.reindex(id);
         }
-        if silence >= lease {
+        let early_lease = lease.min(FENCE_LOSS_TIMEOUT);
+        if silence >= early_lease {
             self.lose_node(id, silence, now, out);
         }
         if silence >= fence {
             self.fence_node(id, now, out);
         }
-        let next = [shown, lease, fence].into_iter().filter(|d| *d > silence).min();
+        let next = [shown, early_lease, lease, fence].into_iter().filter(|d| *d > silence).min();
         if let (Some(next), Some(node)) = (next, self.nodes.get(&id)) {
             self.look_at(id, node.last_heard.after(next));
         }
@@ -117,7 +125,7 @@ impl Core {
         if !node.idle() {
             let jobs: Vec<String> = node.jobs().map(|job| job.to_string()).collect();
             let what = format!(
-                "cannot remove {id}: it may still be running {}; stop those jobs first",
+                "cannot remove {id}: it may still be running {}; if it is powered off, run `ff node off {id}` first",
                 jobs.join(", ")
             );
             return out.refuse(Refusal::NotNow(what));
@@ -148,6 +156,7 @@ impl Core {
         let old = self.nodes.get(&id).map(|n| n.record.info.group.clone()).unwrap_or_default();
         let slices = [old, info.group.clone()].map(|group| (self.time_slices(&group), group));
         let Some(node) = self.nodes.get_mut(&id) else { return };
+        node.check_request = node.check_request.filter(|_| info.has_check_requests);
         if node.record.info != info {
             self.census.remove(&node.record.info);
             self.census.add(&info);

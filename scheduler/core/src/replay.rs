@@ -50,29 +50,35 @@ pub struct Entry {
 }
 
 /// An entry in the log. Release 0.3.0 does not know [`Event::Observed`], so that is stored beside a tick.
+/// The same holds for release 0.4.0 and [`Event::AttemptFenced`].
 #[derive(Deserialize)]
 struct StoredEntry {
     now: Now,
     event: Event,
     observation: Option<Event>,
+    fence: Option<Event>,
     #[serde(deserialize_with = "decisions_with_specs")]
     decisions: Vec<Decision>,
 }
 
 impl From<StoredEntry> for Entry {
-    fn from(StoredEntry { now, event, observation, decisions }: StoredEntry) -> Self {
-        Self { now, event: observation.unwrap_or(event), decisions }
+    fn from(StoredEntry { now, event, observation, fence, decisions }: StoredEntry) -> Self {
+        Self { now, event: observation.or(fence).unwrap_or(event), decisions }
     }
 }
 
 impl Serialize for Entry {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let is_observation = matches!(self.event, Event::Observed { .. });
-        let mut line = serializer.serialize_struct("Entry", 3 + usize::from(is_observation))?;
+        let own_key = match self.event {
+            Event::Observed { .. } => Some("observation"),
+            Event::AttemptFenced { .. } => Some("fence"),
+            _ => None,
+        };
+        let mut line = serializer.serialize_struct("Entry", 3 + usize::from(own_key.is_some()))?;
         line.serialize_field("now", &self.now)?;
-        line.serialize_field("event", if is_observation { &Event::Tick } else { &self.event })?;
-        if is_observation {
-            line.serialize_field("observation", &self.event)?;
+        line.serialize_field("event", if own_key.is_some() { &Event::Tick } else { &self.event })?;
+        if let Some(key) = own_key {
+            line.serialize_field(key, &self.event)?;
         }
         line.serialize_field("decisions", &self.decisions)?;
         line.end()

@@ -156,7 +156,7 @@ impl Core {
                 let exit = Exit { detail, ..Exit::default() };
                 let reason = format!("rank {} on {from} {exit}", key.rank.0);
                 self.set_state(key, RankState::Exited(exit), now, out);
-                self.blame(from, key.job, &reason, now, out);
+                self.avoid(from, key.job, now, out);
                 self.begin_end(key.job, EndCause::NodeLost, reason, now, out);
             }
             RankState::Exited(_) | RankState::Fenced => {}
@@ -182,30 +182,21 @@ impl Core {
         };
         self.note_signal(key.job, exit.preempt_signal);
         self.set_state(key, RankState::Exited(exit.clone()), now, out);
-        // Without a code and a signal nobody saw its end: its shim is gone.
-        let by_node = exit.node_failed || (exit.code.is_none() && exit.signal.is_none());
-        if by_node && matches!(stage, Stage::Running | Stage::Suspending) {
-            return self.begin_end(key.job, EndCause::NodeLost, reason, now, out);
+        if exit.has_unsent_writes && !planted!(self, UnsentWritesIgnored) {
+            self.require_fence(key.job, from);
         }
         if matches!(stage, Stage::Preparing | Stage::Running)
             && !success
+            && !exit.node_failed
             && let Some(attempt) = self.jobs.get_mut(&key.job).and_then(|j| j.attempts.last_mut())
         {
             attempt.exit_code = exit.signal.map(|signal| 128 + signal).or(exit.code);
         }
+        if self.attribute_exit(key.job, from, &exit, &reason, now, out) {
+            return;
+        }
         match stage {
-            Stage::Suspending => self.exited_suspending(key.job, &exit, reason, now, out),
-            // Its command has not been looked at yet: it is the node that failed.
-            Stage::Preparing if exit.code.is_none() && exit.signal.is_none() => {
-                self.blame(from, key.job, &reason, now, out);
-                if exit.node_failed {
-                    let told = format!("{}; run `ff node uncordon {from}` once this is fixed", exit.detail);
-                    self.auto_cordon(from, &told, now, out);
-                }
-                self.begin_end(key.job, EndCause::HostFault, reason, now, out);
-            }
-            Stage::Preparing => self.begin_end(key.job, EndCause::RankFailed, reason, now, out),
-            Stage::Running if !success => self.begin_end(key.job, EndCause::RankFailed, reason, now, out),
+            Stage::Suspending => self.exited_suspending(key.job, now, out),
             Stage::Running => {
                 if self.jobs.get(&key.job).and_then(|j| j.attempt()).is_some_and(|a| a.is_over()) {
                     self.begin_end(
@@ -217,11 +208,8 @@ impl Core {
                     );
                 }
             }
-            Stage::Ending if exit.node_failed => {
-                self.begin_end(key.job, EndCause::NodeLost, reason, now, out)
-            }
             Stage::Ending => self.end_if_over(key.job, now, out),
-            Stage::Ended => {}
+            Stage::Preparing | Stage::Ended => {}
         }
     }
 

@@ -393,6 +393,9 @@ impl Core {
             job.version += 1;
             out.dirty_jobs.insert(id);
         }
+        if job.attempt().is_some_and(|attempt| attempt.needs_fence) {
+            self.unfenced.insert(id);
+        }
         let ready = job.state == JobState::Pending && self.obstacle(id, now).is_none();
         if !ready {
             self.waiting.insert(id);

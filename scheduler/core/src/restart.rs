@@ -41,7 +41,7 @@ pub(crate) fn verdict(cause: EndCause) -> Verdict {
 
 impl Core {
     /// Ends the newest attempt: every rank that may still run is stopped. The first cause stands, unless a rank failed and
-    /// the node of another turns out to be lost: ranks notice that a peer is gone long before the scheduler does.
+    /// another turns out to have an external fault: ranks notice that a peer is gone long before the scheduler does.
     pub(crate) fn begin_end(&mut self, id: JobId, cause: EndCause, reason: String, now: Now, out: &mut Out) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let grace = Duration::from_millis(job.spec.grace_ms.into());
@@ -75,8 +75,9 @@ impl Core {
                 out.orders.push((slot.node, Order::Stop { key, grace }));
             }
             out.dirty_jobs.insert(id);
-        } else if (attempt.stage, attempt.cause, cause)
-            == (Stage::Ending, Some(EndCause::RankFailed), EndCause::NodeLost)
+        } else if attempt.stage == Stage::Ending
+            && attempt.cause.map(verdict) == Some(Verdict::Own)
+            && verdict(cause) == Verdict::Foreign
         {
             (attempt.cause, attempt.end_reason, attempt.exit_code) = (Some(cause), reason, None);
             job.version += 1;
@@ -202,6 +203,7 @@ impl Core {
     pub(crate) fn finish_one(&mut self, id: JobId, state: JobState, reason: String, now: Now, out: &mut Out) {
         self.queue.remove(id);
         self.waiting.remove(&id);
+        self.unfenced.remove(&id);
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let label = job.label();
         let verb = match state {
@@ -238,6 +240,9 @@ impl Core {
     /// A node has been silent for its whole lease: its ranks are lost.
     pub(crate) fn lose_node(&mut self, node: NodeId, silence: Duration, now: Now, out: &mut Out) {
         for (id, rank) in self.ranks_on(node) {
+            if self.jobs.get(&id).is_none_or(|job| silence < self.loss_timeout(job, node)) {
+                continue;
+            }
             let Some(job) = self.jobs.get_mut(&id) else { continue };
             let Some(attempt) = job.attempts.last_mut() else { continue };
             let Some(slot) = attempt.ranks.get(rank.0 as usize).filter(|s| s.state.is_live()) else {
@@ -249,7 +254,8 @@ impl Core {
             out.dirty_jobs.insert(id);
             let reason =
                 format!("{node} has not responded for {} s; rank {} ran there", silence.as_secs(), rank.0);
-            self.blame(node, id, &reason, now, out);
+            self.require_fence(id, node);
+            self.avoid(node, id, now, out);
             self.forgive(node, id);
             self.begin_end(id, EndCause::NodeLost, reason, now, out);
         }

@@ -2,7 +2,9 @@
 
 use crate::amount::Amount;
 use crate::event::Refusal;
-use crate::fault_actions::{HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction};
+use crate::fault_actions::{
+    HANG_ACTIONS, HangAction, IDLE_GPU_ACTIONS, IdleGpuAction, NODE_LOSS_ACTIONS, NodeLossAction,
+};
 use crate::features::{Container, Features, Pin};
 use crate::node::Node;
 use crate::policy::Policy;
@@ -241,6 +243,9 @@ pub struct JobSpec {
     /// One of [`HANG_ACTIONS`]. Empty: the site's default.
     #[serde(skip_serializing_if = "is_default")]
     pub on_hang: String,
+    /// One of [`NODE_LOSS_ACTIONS`]. Empty: the site's default.
+    #[serde(skip_serializing_if = "is_default")]
+    pub on_node_loss: String,
     /// The time without progress that counts as a hang. 0: it is learnt from the job's steps.
     #[serde(skip_serializing_if = "is_default")]
     pub hang_timeout_ms: u64,
@@ -539,6 +544,15 @@ impl JobSpec {
         }
     }
 
+    /// The job's choice, or else the site's. The site's does not end a job sooner that cannot restart.
+    pub fn node_loss_action(&self, policy: &Policy) -> NodeLossAction {
+        match self.on_node_loss.as_str() {
+            "fence" => NodeLossAction::Fence,
+            "" if !self.no_requeue => policy.on_node_loss,
+            _ => NodeLossAction::Wait,
+        }
+    }
+
     /// The job's choice, or else the site's.
     pub fn idle_gpu_action(&self, policy: &Policy) -> IdleGpuAction {
         match self.on_idle_gpus.as_str() {
@@ -563,6 +577,7 @@ pub(crate) fn validate_fault_timeout(option: &str, ms: u64) -> Result<(), String
 fn validate_fault_actions(spec: &JobSpec) -> Result<(), Refusal> {
     let options = [
         ("--on-hang", &spec.on_hang, &HANG_ACTIONS[..]),
+        ("--on-node-loss", &spec.on_node_loss, &NODE_LOSS_ACTIONS[..]),
         ("--on-idle-gpus", &spec.on_idle_gpus, &IDLE_GPU_ACTIONS[..]),
     ];
     for (option, action, actions) in options {

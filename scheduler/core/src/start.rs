@@ -89,6 +89,7 @@ impl Core {
             progress_at: now.mono,
             suspend: None,
             exit_code: None,
+            needs_fence: false,
             tally: Tally::default(),
         });
         if let Some(attempt) = job.attempts.last_mut() {

@@ -157,14 +157,7 @@ impl Core {
     }
 
     /// A rank of a suspending attempt is over.
-    pub(crate) fn exited_suspending(
-        &mut self,
-        id: JobId,
-        exit: &Exit,
-        reason: String,
-        now: Now,
-        out: &mut Out,
-    ) {
+    pub(crate) fn exited_suspending(&mut self, id: JobId, now: Now, out: &mut Out) {
         let Some(job) = self.jobs.get(&id) else { return };
         if let Some(attempt) = job.attempt()
             && let Some(suspend) = attempt.suspend.as_ref().filter(|suspend| suspend.signal > 0)
@@ -181,10 +174,6 @@ impl Core {
                 self.begin_end(id, EndCause::Suspended, reason, now, out);
             }
             return;
-        }
-        let success = exit.code == Some(0) && exit.signal.is_none();
-        if !success && !self.is_suspension(job, exit) {
-            return self.begin_end(id, EndCause::RankFailed, reason, now, out);
         }
         let Some(attempt) = job.attempt().filter(|a| a.is_over()) else { return };
         let gave_way = attempt.ranks.iter().any(|r| match &r.state {

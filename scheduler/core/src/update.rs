@@ -69,7 +69,7 @@ impl Core {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         job.requeued = Some((job.epoch(), if keeps_time_used { 0 } else { job.ran_ms }));
         (job.failures, job.unstable, job.no_progress, job.recovering) = (0, 0, 0, false);
-        (job.hang_restarts, job.repeated_failure) = (0, None);
+        (job.hang_restarts, job.fault_requeues, job.repeated_failure) = (0, 0, None);
         job.state = JobState::Pending;
         job.reason = "requeued".into();
         // The delay limits the load from a script that requeues itself at once.

@@ -7,12 +7,13 @@
 use crate::capacity::{Kept, Reach};
 use crate::event::Now;
 use crate::fit::Block;
-use crate::job::{Job, JobState, RankState};
+use crate::job::{Attempt, EndCause, Job, JobState, RankState};
 use crate::machine::{Core, planted};
 use crate::node::{Node, NodeState};
 use crate::preempt::Grip;
 use crate::quota::{self, Owner};
 use crate::reserve::Plan;
+use crate::restart::{Verdict, verdict};
 use crate::spec::After;
 use crate::text::counted;
 use firefly_types::{JobId, NodeId};
@@ -104,6 +105,18 @@ pub(crate) enum Obstacle {
     Delay,
 }
 
+fn external_fault_line(attempt: &Attempt) -> Option<String> {
+    let culprit = match attempt.cause.filter(|cause| verdict(*cause) == Verdict::Foreign)? {
+        EndCause::StorageFault => "storage",
+        EndCause::NetworkFault => "network",
+        _ => "node",
+    };
+    Some(format!(
+        "attempt {} had a {culprit} failure, which is not the job's fault and uses no restart",
+        attempt.epoch.0
+    ))
+}
+
 impl Core {
     /// What keeps a pending job out of the queue.
     pub(crate) fn obstacle(&self, id: JobId, now: Now) -> Option<Obstacle> {
@@ -117,6 +130,9 @@ impl Core {
             return Some(Obstacle::Dependency(first.job));
         }
         if job.attempt().is_some_and(|a| a.tally.lost > 0) && !planted!(self, FenceIgnored) {
+            return Some(Obstacle::Unproven);
+        }
+        if job.attempt().is_some_and(|a| a.needs_fence) && !planted!(self, StorageFenceSkipped) {
             return Some(Obstacle::Unproven);
         }
         (job.not_before > now.mono).then_some(Obstacle::Delay)
@@ -172,6 +188,7 @@ impl Core {
             JobState::Failed => lines.push(format!("{label} failed: {}", job.reason)),
             JobState::Stopped => lines.push(format!("{label} was stopped: {}", job.reason)),
         }
+        lines.extend(self.node_loss_notice(job, now));
         if job.spec.is_elastic() && matches!(job.state, JobState::Starting | JobState::Running) {
             lines.push(format!("it has {} of {} nodes", job.nodes(), job.spec.size()));
             lines.extend(self.explain_growth(job, now));
@@ -179,6 +196,7 @@ impl Core {
         if job.state.is_final() || job.state == JobState::Running {
             for attempt in job.attempts.iter().rev().skip(1).take(3).filter(|a| !a.end_reason.is_empty()) {
                 lines.push(format!("attempt {} ended: {}", attempt.epoch.0, attempt.end_reason));
+                lines.extend(external_fault_line(attempt));
             }
         }
         Some(nothing(lines))
@@ -189,6 +207,8 @@ impl Core {
         if !job.reason.is_empty() {
             lines.push(job.reason.clone());
         }
+        lines.extend(job.attempt().and_then(external_fault_line));
+        lines.extend(self.node_loss_notice(job, now));
         let (binding, change, latest) = match self.obstacle(job.id, now) {
             Some(obstacle) => self.explain_obstacle(job, obstacle, now, &mut lines),
             None => self.explain_block(job, now, &mut lines),
@@ -229,6 +249,13 @@ impl Core {
                     lines.push(format!("it starts after {} {what} ({state})", self.label_of(d)));
                 }
                 (Binding::Dependency(other), Change::End(other), None)
+            }
+            Obstacle::Unproven if self.is_fence_due(job) => {
+                lines.push(format!(
+                    "it waits until fs3 has fenced attempt {}; if this lasts, see `ff status`",
+                    job.epoch().0
+                ));
+                (Binding::Unproven, Change::Wait, None)
             }
             Obstacle::Unproven => {
                 let mut nodes = BTreeSet::new();
@@ -560,6 +587,9 @@ impl Core {
                     None => format!("{id} is under maintenance"),
                 },
                 NodeState::Lost => format!("{id} is not responding"),
+                NodeState::Ready if !node.in_service() => {
+                    format!("{id} runs its health checks, because jobs have failed there")
+                }
                 NodeState::Ready => {
                     let jobs: Vec<String> = node.jobs().map(|j| self.label(j)).collect();
                     let by = if !node.strays.is_empty() {

@@ -6,6 +6,7 @@ pub(crate) enum Bug {
     MissingReportsAreSilence,
     PhasesIgnored,
     IoIgnored,
+    StorageWaitsIgnored,
     SlowTransfersIgnored,
     PausesNotLearnt,
     WorkIsRestarted,

@@ -220,6 +220,16 @@ impl Diagnosis {
         self.record.incidents.iter().rfind(|i| i.kind() == IncidentKind::Hang && i.ended_unix_ms == 0)
     }
 
+    /// A description of the first rank that is waiting for storage.
+    pub fn storage_wait(&self) -> Option<String> {
+        let waits = |rank: &Rank| rank.seen.is_some() && rank.storage_wait_at == rank.seen;
+        let (number, rank) = ranks::live(&self.attempt.as_ref()?.ranks).find(|(_, rank)| waits(rank))?;
+        Some(format!(
+            "rank {number} on n{} is waiting for storage; if this lasts, see `ff status`",
+            rank.node
+        ))
+    }
+
     fn ffreduce_lines(&self, now: Now) -> Vec<String> {
         self.attempt.iter().filter(|attempt| !attempt.is_ending).flat_map(|a| a.stall_lines(now)).collect()
     }
@@ -229,6 +239,7 @@ impl Diagnosis {
         self.open_hang()
             .into_iter()
             .flat_map(|hang| describe(hang, now))
+            .chain(self.storage_wait())
             .chain(self.ffreduce_lines(now))
             .collect()
     }
@@ -236,7 +247,8 @@ impl Diagnosis {
     /// The lines for `ff job why`.
     pub fn explain(&self, now: Now) -> Vec<String> {
         let probe = self.attempt.iter().filter_map(|attempt| attempt.probe_notice.clone()).collect();
-        [self.ffreduce_lines(now), self.record.explain(now), probe].concat()
+        [Vec::from_iter(self.storage_wait()), self.ffreduce_lines(now), self.record.explain(now), probe]
+            .concat()
     }
 }
 
@@ -260,7 +272,8 @@ impl Attempt {
         let step = self.trainers().filter(|(.., t)| t.is_observed()).filter_map(|(.., t)| t.step()).max();
         let has_steps = step.is_some() || self.ranks.iter().any(|rank| rank.reported_step.is_some());
         let work = crate::hang::work_at(&self.ranks, has_steps);
-        let at = self.ranks.iter().filter_map(|rank| rank.observed_at).max().max(work);
+        let at =
+            self.ranks.iter().filter_map(|rank| rank.observed_at.max(rank.storage_wait_at)).max().max(work);
         (at > self.activity_at).then(|| {
             self.activity_at = at;
             Output::Activity { step: step.unwrap_or(0) }

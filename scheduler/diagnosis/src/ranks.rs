@@ -92,6 +92,8 @@ pub(crate) struct Rank {
     pub(crate) node: u32,
     pub(crate) pid: u32,
     pub(crate) has_ended: bool,
+    /// The latest report in which it waited for storage.
+    pub(crate) storage_wait_at: Option<i64>,
     /// The time of the rank's start.
     origin: i64,
     uptime_ms: u64,
@@ -161,6 +163,11 @@ impl Rank {
         self.gpu_known_since = report.gpu_percent.map(|_| self.gpu_known_since.unwrap_or(at));
         if report.gpu_percent >= Some(MIN_GPU_PERCENT) {
             self.gpu_at = Some(at);
+        }
+        if report.waits_for_storage && !has_bug(Bug::StorageWaitsIgnored) {
+            // The timeouts of hangs and idle GPUs start again after the wait.
+            (self.storage_wait_at, self.first_seen) = (Some(at), Some(at));
+            self.gpu_known_since = report.gpu_percent.map(|_| at);
         }
         self.reported_step = report.reported_step.or(self.reported_step);
         self.step_reports = report.step_reports;

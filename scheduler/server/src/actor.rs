@@ -98,8 +98,8 @@ pub(crate) enum Command {
     Unavailable(NodeId, Vec<(String, String)>),
     /// Why an agent is refused under a node's ID; `None` once it is accepted.
     RefusedCopy(NodeId, Option<String>),
-    /// What the checks of a node have found.
-    Checks(Session, Vec<wire::Check>),
+    /// What the checks of a node have found, and the request that they answer.
+    Checks(Session, Vec<wire::Check>, u64),
     /// Something for a node, if it is connected.
     Order(NodeId, wire::AgentOrder),
     /// Something that a person did, and that is no event of the core.
@@ -331,7 +331,15 @@ impl Actor {
         let now = now();
         self.undecided = matches!(event, Event::Rank { more: true, .. });
         let noted = self.state.events.note(&event);
+        let is_fence = matches!(event, Event::Fenced { .. } | Event::AttemptFenced { .. });
         let decisions = self.state.core.step(event, now);
+        if is_fence {
+            // Only a new registration shows which of the released ranks still run.
+            let is_released = |node: &NodeId| self.state.core.node(*node).is_some_and(|node| !node.connected);
+            self.sessions
+                .extract_if(|node, _| is_released(node))
+                .for_each(|(_, (session, _))| session.close.cancel());
+        }
         if let Some(event) = noted {
             self.state.events.entry(now, event, &decisions);
         }
@@ -476,10 +484,15 @@ impl Actor {
             Command::Activities(session, activities) => self.activities(&session, &activities),
             Command::Unavailable(node, features) => _ = self.state.unavailable.insert(node, features),
             Command::RefusedCopy(node, problem) => self.state.refused_copies.set(node, problem, now().mono),
-            Command::Checks(session, checks) => {
+            Command::Checks(session, checks, request) => {
                 if self.is_current(&session) {
                     self.checked(session.node, &checks, facts, effects);
                     self.state.checks.insert(session.node, checks);
+                    let node = session.node;
+                    if self.check_request(node) == Some(request) {
+                        let check = scheduler_core::REQUESTED_CHECKS.into();
+                        self.step(Event::Checked { node, check, failed: None }, facts, effects);
+                    }
                 }
             }
             Command::Order(node, order) => self.send(node, order),
@@ -487,6 +500,10 @@ impl Actor {
             Command::Ping(session, sequence) => {
                 if self.is_current(&session) {
                     self.step(Event::Beat { node: session.node }, facts, effects);
+                    if let Some(request) = self.check_request(session.node) {
+                        let order = Some(wire::agent_order::Order::RunChecks(wire::RunChecks { request }));
+                        self.send(session.node, wire::AgentOrder { order });
+                    }
                     effects.push(Effect::Pong(session, sequence));
                 }
             }
@@ -593,6 +610,10 @@ impl Actor {
             _ => return None,
         };
         Some(RankReport { state, ..report.clone() })
+    }
+
+    fn check_request(&self, node: NodeId) -> Option<u64> {
+        self.state.core.node(node)?.check_request
     }
 
     fn is_current(&self, session: &Session) -> bool {

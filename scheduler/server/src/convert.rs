@@ -109,6 +109,7 @@ macro_rules! wishes {
             snapshot: $spec.snapshot.clone(),
             no_probe: $spec.no_probe,
             on_hang: $spec.on_hang.clone(),
+            on_node_loss: $spec.on_node_loss.clone(),
             hang_timeout_ms: $spec.hang_timeout_ms,
             on_idle_gpus: $spec.on_idle_gpus.clone(),
             idle_gpus_timeout_ms: $spec.idle_gpus_timeout_ms,
@@ -304,6 +305,7 @@ pub(crate) fn listed_to(job: &Job, view: View<'_>, detail: Detail, reasons: &mut
     let full = detail == Detail::Ranks;
     let saved = view.checkpoints.get(&job.id);
     let (waits_for, binding) = reasons.with_binding(job, view);
+    let notice = view.core.node_loss_notice(job, view.now).or_else(|| view.diagnoses.storage_wait(job.id));
     wire::Job {
         job_id: job.id.0,
         spec: Some(spec_to(&job.spec, view.core, detail)),
@@ -312,7 +314,7 @@ pub(crate) fn listed_to(job: &Job, view: View<'_>, detail: Detail, reasons: &mut
         restarts: job.epoch().0.saturating_sub(1),
         submitted_unix_ms: job.submitted_unix_ms,
         ended_unix_ms: job.ended_unix_ms,
-        reason: job.reason.clone(),
+        reason: notice.unwrap_or_else(|| job.reason.clone()),
         attempts: job.attempts.iter().map(|a| attempt_to(job.id, a, full, view.uses)).collect(),
         version: job.version,
         waits_for,
@@ -513,6 +515,8 @@ pub(crate) fn info_from(hello: &wire::AgentHello) -> NodeInfo {
         can_run_images: hello.can_run_images,
         has_entrypoints: hello.has_entrypoints,
         has_pins: hello.has_pins,
+        has_fencing: hello.has_fencing,
+        has_check_requests: hello.has_check_requests,
         has_sessions: hello.has_sessions,
         machine: hello.machine.clone(),
     }
@@ -564,6 +568,9 @@ pub(crate) fn report_from(report: wire::RankReport) -> Option<(RankReport, Said)
             signal: report.signal,
             detail: report.detail,
             node_failed: report.node_failed,
+            storage_fault: name(&report.storage_fault),
+            network_fault: name(&report.network_fault),
+            has_unsent_writes: report.has_unsent_writes,
             out_of_memory: report.out_of_memory,
             preempt_signal: report.preempt_signal,
             cpu_ms: report.used.map_or(0, |used| used.cpu_ms),
@@ -795,6 +802,7 @@ mod tests {
             ports: vec!["p".into()],
             idle_timeout_ms: 28,
             on_hang: "restart".into(),
+            on_node_loss: "fence".into(),
             hang_timeout_ms: 41,
             on_idle_gpus: "stop".into(),
             idle_gpus_timeout_ms: 42,

@@ -308,6 +308,11 @@ impl Diagnoses {
         self.jobs.get(&job).map_or(&[], |diagnosis| &diagnosis.record().incidents)
     }
 
+    /// See [`Diagnosis::storage_wait`].
+    pub(crate) fn storage_wait(&self, job: JobId) -> Option<String> {
+        self.jobs.get(&job)?.storage_wait()
+    }
+
     /// See [`Diagnosis::stall_lines`].
     pub(crate) fn stall_lines(&self, job: JobId, now: Now) -> Vec<String> {
         self.jobs.get(&job).map(|diagnosis| diagnosis.stall_lines(clocks(now))).unwrap_or_default()

@@ -254,8 +254,8 @@ impl Serve {
                 }
                 Some(Report::Used(report)) => self.actor.send(Command::Used(report)).await?,
                 Some(Report::Checks(checks)) => {
-                    let checks = convert::checks_from(checks);
-                    self.actor.send(Command::Checks(self.session.clone(), checks)).await?;
+                    let (request, checks) = (checks.request, convert::checks_from(checks));
+                    self.actor.send(Command::Checks(self.session.clone(), checks, request)).await?;
                 }
                 Some(Report::Input(taken)) => self.inputs.taken(&taken),
                 Some(Report::Activities(activities)) => {

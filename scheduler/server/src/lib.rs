@@ -30,6 +30,7 @@ mod diagnoses;
 mod disk_reserve;
 mod error;
 mod events;
+mod fencing;
 mod follow;
 mod forecast;
 mod gateway;

@@ -127,12 +127,17 @@ pub async fn serve_on(
     };
     let (handle, actor) = actor::spawn(state, stop.clone());
     tokio::spawn(sweep_logs(handle.clone(), logs.clone(), config.log_bytes_per_user, stop.clone()));
-    let pins = config.files.clone().zip(keys.clone()).and_then(|(manager, keys)| {
+    let file_access = config.files.clone().zip(keys.clone()).and_then(|(manager, keys)| {
         let cluster = config.cluster.as_ref()?.cluster_id.parse().ok()?;
         let identity =
             firefly_net::Identity { cluster, secret: config.secret.clone(), name: "scheduler".into() };
-        Some(Pins::new(manager, identity, keys, handle.clone()))
+        Some((fs3_client::ClientOptions::new(manager, identity), keys))
     });
+    tokio::spawn(
+        stop.clone().run_until_cancelled_owned(crate::fencing::run(handle.clone(), file_access.clone())),
+    );
+    let pins =
+        file_access.map(|(options, keys)| Pins::new(options.manager, options.identity, keys, handle.clone()));
     if let Some(pins) = &pins {
         tokio::spawn(stop.clone().run_until_cancelled_owned(pins.clone().maintain()));
     }

@@ -747,6 +747,23 @@ impl Scheduler for Service {
         Ok(Response::new(wire::ListNodesReply { nodes }))
     }
 
+    async fn declare_node_off(
+        &self,
+        request: Request<wire::DeclareNodeOffRequest>,
+    ) -> Result<Response<wire::ListNodesReply>, Status> {
+        let caller = Caller::of(&request)?;
+        let node = NodeId(request.into_inner().node_id);
+        if self.actor.query(move |view| view.core.node(node).is_some_and(|node| node.responds())).await? {
+            let message = format!(
+                "cannot declare {node} off: it still sends heartbeats; power it off and try again in a few seconds, \
+                 or use `ff node drain {node}`"
+            );
+            return Err(convert::status(ErrorKind::InvalidArgument, message));
+        }
+        self.answered(Event::Fenced { node, by: "an operator".into() }, caller.act("off", node, "")).await?;
+        Ok(Response::new(wire::ListNodesReply { nodes: self.actor.query(nodes_to).await? }))
+    }
+
     async fn list_maintenance(
         &self,
         _: Request<wire::ListMaintenanceRequest>,

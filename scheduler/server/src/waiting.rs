@@ -49,6 +49,7 @@ impl Reasons {
         let own = job.state == JobState::Held
             || !job.avoid.is_empty()
             || job.not_before > view.now.mono
+            || job.attempt().is_some_and(|attempt| attempt.needs_fence)
             || job.unproven().next().is_some();
         if own {
             // A reason of its own costs no look at nodes, a history with them is rare.
@@ -92,7 +93,10 @@ fn short(explanation: &Explanation, job: &Job, core: &Core) -> String {
         (Binding::Dependency(_), _) => {
             job.waits_for.first().map(|d| dependency_text(d, core)).unwrap_or_default()
         }
-        (Binding::Unproven, _) => "confirmation that its last attempt has ended".into(),
+        (Binding::Unproven, _) => match explanation.latest.zip(job.unproven().next()) {
+            Some((left, slot)) => format!("the lost node {}, at most {} s", slot.node, left.as_secs()),
+            None => "the fence of its last attempt".into(),
+        },
         (Binding::Delay, _) => match explanation.latest {
             Some(left) if job.attempts.is_empty() => {
                 format!("its start time, in {} s", left.as_secs() + 1)

@@ -50,6 +50,8 @@ impl Machine {
             can_run_images: true,
             has_entrypoints: true,
             has_pins: true,
+            has_fencing: false,
+            has_check_requests: false,
             has_sessions: true,
             tmp_bytes: 0,
             machine: String::new(),

@@ -3,6 +3,7 @@
 mod caching;
 mod fence;
 mod handover;
+mod jobs;
 mod restart;
 mod waiting;
 

@@ -123,6 +123,8 @@ pub(super) struct JobFile {
     idle_timeout_ms: u64,
     #[serde(default, skip_serializing_if = "is_default", alias = "on-hang")]
     on_hang: String,
+    #[serde(default, skip_serializing_if = "is_default", alias = "on-node-loss")]
+    on_node_loss: String,
     #[serde(default, skip_serializing_if = "is_default")]
     hang_timeout_ms: u64,
     #[serde(default, skip_serializing_if = "is_default", alias = "on-idle-gpus")]
@@ -296,6 +298,7 @@ impl From<JobSpec> for JobFile {
             ports: spec.ports,
             idle_timeout_ms: spec.idle_timeout_ms,
             on_hang: spec.on_hang,
+            on_node_loss: spec.on_node_loss,
             hang_timeout: None,
             hang_timeout_ms: spec.hang_timeout_ms,
             on_idle_gpus: spec.on_idle_gpus,
@@ -347,6 +350,7 @@ impl JobFile {
             ports: self.ports,
             idle_timeout_ms: self.idle_timeout.map_or(self.idle_timeout_ms, Span::millis),
             on_hang: self.on_hang,
+            on_node_loss: self.on_node_loss,
             hang_timeout_ms: self.hang_timeout.map_or(self.hang_timeout_ms, Span::nonzero_millis),
             on_idle_gpus: self.on_idle_gpus,
             idle_gpus_timeout_ms: self
@@ -536,6 +540,7 @@ mod tests {
             ports: vec!["jupyter".into()],
             idle_timeout_ms: 32,
             on_hang: "restart".into(),
+            on_node_loss: "fence".into(),
             hang_timeout_ms: 41,
             on_idle_gpus: "stop".into(),
             idle_gpus_timeout_ms: 42,

@@ -4,10 +4,13 @@ use super::decode::Header;
 use super::encode::Message;
 use super::id_map::IdMap;
 use super::pending::{CallStart, PendingRequests, Suspect};
+use super::process_log::ProcessLog;
 use super::signals::{self, ThreadState};
 use super::types::{Errno, INodeNo};
 use firefly_metrics::Calls;
+use firefly_types::lock;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use std::collections::HashSet;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -105,6 +108,10 @@ pub(super) static OPERATIONS: [&str; 54] = [
     "copy_file_range_64",
 ];
 
+fn operation_name(opcode: u32) -> &'static str {
+    OPERATIONS.get(opcode as usize).copied().unwrap_or_default()
+}
+
 /// How replies reach the kernel.
 enum Route {
     Device,
@@ -120,6 +127,10 @@ pub(crate) struct Channel {
     ticks: Arc<AtomicU32>,
     /// Call statistics, shared by all channels.
     pub(super) calls: Arc<Calls>,
+    /// The callers that have got an I/O error, shared by all channels.
+    pub(super) failed: Arc<ProcessLog>,
+    /// The changes that continue although their program has ended. It is locked before `pending`.
+    abandoned: Mutex<HashSet<u64>>,
 }
 
 impl fmt::Debug for Channel {
@@ -148,7 +159,8 @@ impl Channel {
 
     fn of(device: File, route: Route) -> Self {
         let calls = Arc::new(Calls::new(&OPERATIONS));
-        Self { device, route, pending: Mutex::default(), ticks: Arc::default(), calls }
+        let (pending, ticks, failed, abandoned) = Default::default();
+        Self { device, route, pending, ticks, calls, failed, abandoned }
     }
 
     pub(crate) fn is_simulated(&self) -> bool {
@@ -157,7 +169,12 @@ impl Channel {
 
     /// Another descriptor of the same connection, so that two threads do not share a lock.
     pub(crate) fn clone_device(&self) -> io::Result<Self> {
-        let other = Self { ticks: self.ticks.clone(), calls: self.calls.clone(), ..Self::open()? };
+        let other = Self {
+            ticks: self.ticks.clone(),
+            calls: self.calls.clone(),
+            failed: self.failed.clone(),
+            ..Self::open()?
+        };
         let own = self.device.as_raw_fd() as u32;
         // SAFETY: the kernel reads one u32 behind the pointer, which outlives the call.
         if unsafe { libc::ioctl(other.device.as_raw_fd(), CLONE, &raw const own) } != 0 {
@@ -169,7 +186,9 @@ impl Channel {
     /// Channels for descriptors that were inherited in a handover.
     pub(super) fn inherited(devices: Vec<OwnedFd>) -> Vec<Arc<Self>> {
         let (ticks, calls) = (Arc::<AtomicU32>::default(), Arc::new(Calls::new(&OPERATIONS)));
+        let failed = Arc::<ProcessLog>::default();
         let of = |device: OwnedFd| Self {
+            failed: failed.clone(),
             ticks: ticks.clone(),
             calls: calls.clone(),
             ..Self::of(device.into(), Route::Device)
@@ -235,7 +254,7 @@ impl Channel {
 
     /// Sends a reply, whose data are in two consecutive parts. False: the request is no longer pending.
     pub(crate) fn reply(&self, unique: u64, message: Message, data: [&[u8]; 2]) -> bool {
-        let Some(call) = self.pending().end(unique) else { return false };
+        let Some(call) = self.end(unique) else { return false };
         let is_delivered = self.delivered(self.send(unique, 0, message, data));
         self.calls.ended(call.opcode as usize, call.ended(false, data[0].len() + data[1].len()));
         is_delivered
@@ -243,7 +262,34 @@ impl Channel {
 
     /// Sends an error reply. False: the request is no longer pending.
     pub(crate) fn fail(&self, unique: u64, errno: Errno) -> bool {
-        let Some(call) = self.pending().end(unique) else { return false };
+        if errno.is_fault() && !self.is_simulated() {
+            let request = self.pending().get(unique);
+            request.into_iter().for_each(|(thread, _)| self.failed.record(thread));
+        }
+        self.end(unique).is_some_and(|call| self.send_error(unique, call, errno))
+    }
+
+    /// Records the end of an operation. `None`: its request is no longer pending.
+    fn end(&self, unique: u64) -> Option<CallStart> {
+        let call = self.pending().end(unique);
+        if call.is_none() {
+            lock(&self.abandoned).remove(&unique);
+        }
+        call
+    }
+
+    /// Fails a request with EINTR while its operation continues.
+    fn abandon(&self, unique: u64) {
+        let mut abandoned = lock(&self.abandoned);
+        let Some(call) = self.pending().end(unique) else { return };
+        if !READ_ONLY_OPERATIONS.contains(&operation_name(call.opcode)) {
+            abandoned.insert(unique);
+        }
+        drop(abandoned);
+        self.send_error(unique, call, Errno::EINTR);
+    }
+
+    fn send_error(&self, unique: u64, call: CallStart, errno: Errno) -> bool {
         let is_delivered = self.delivered(self.send(unique, -errno.code(), Message::new(), NO_DATA));
         self.calls.ended(call.opcode as usize, call.ended(errno.is_fault(), 0));
         is_delivered
@@ -301,7 +347,7 @@ impl Channel {
     fn fail_on_sigint(&self, unique: u64, pid: u32, is_repeatable: impl FnOnce(u32) -> bool) {
         let opcode = self.pending().interrupted_after(unique, MIN_INTERRUPTED_WAIT);
         if opcode.is_some_and(is_repeatable) && signals::has_sigint(pid) {
-            self.fail(unique, Errno::EINTR);
+            self.abandon(unique);
         }
     }
 
@@ -310,13 +356,10 @@ impl Channel {
     fn release(&self, suspect: Suspect) {
         let Suspect { unique, pid, age } = suspect;
         match signals::thread_state(pid) {
-            ThreadState::Running => self.fail_on_sigint(unique, pid, |opcode| {
-                OPERATIONS.get(opcode as usize).is_some_and(|name| READ_ONLY_OPERATIONS.contains(name))
-            }),
+            ThreadState::Running => self
+                .fail_on_sigint(unique, pid, |opcode| READ_ONLY_OPERATIONS.contains(&operation_name(opcode))),
             ThreadState::Exiting if age < EXIT_CLOSE_TICKS => {}
-            ThreadState::Killed | ThreadState::Exiting => {
-                self.fail(unique, Errno::EINTR);
-            }
+            ThreadState::Killed | ThreadState::Exiting => self.abandon(unique),
         }
     }
 }
@@ -326,6 +369,23 @@ impl Channel {
 pub(crate) struct Connection(pub(crate) Vec<Arc<Channel>>);
 
 impl Connection {
+    /// The threads that have waited for at least `age`, except for a file lock.
+    pub(crate) fn waiting_threads(&self, age: Duration) -> Vec<u32> {
+        let requests = self.0.iter().flat_map(|channel| channel.pending().older_than(age));
+        requests
+            .filter(|(.., opcode)| operation_name(*opcode) != "setlkw")
+            .map(|(_, thread, _)| thread)
+            .collect()
+    }
+
+    /// The requests that can change something for a program that has ended. The kernel sends some writes asynchronously.
+    pub(crate) fn possible_late_changes(&self) -> HashSet<u64> {
+        let requests = self.0.iter().flat_map(|channel| channel.pending().older_than(Duration::ZERO));
+        let writes =
+            requests.filter(|(.., opcode)| operation_name(*opcode) == "write").map(|(unique, ..)| unique);
+        writes.chain(self.0.iter().flat_map(|channel| lock(&channel.abandoned).clone())).collect()
+    }
+
     /// Handles `FUSE_INTERRUPT` for the request `unique`.
     pub(crate) fn interrupt(&self, unique: u64) {
         for channel in &self.0 {

@@ -19,6 +19,7 @@ mod mounting;
 mod notify;
 mod pause;
 mod pending;
+mod process_log;
 mod reply;
 mod session;
 mod signals;
@@ -35,6 +36,7 @@ pub(crate) use flags::{FopenFlags, InitFlags, WriteFlags};
 pub(crate) use init::KernelConfig;
 pub(crate) use mounting::{MountConfig, MountPoint};
 pub(crate) use notify::Notifier;
+pub(crate) use process_log::ProcessLog;
 pub(crate) use reply::{
     ReplyAttr, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek,
     ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr,

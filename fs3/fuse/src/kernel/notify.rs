@@ -1,14 +1,15 @@
 //! Cache invalidation notifications to the kernel.
 
-use super::channel::Channel;
+use super::channel::{Channel, Connection};
 use super::encode::Message;
 use super::init::KernelFeatures;
+use super::process_log::ProcessLog;
 use super::types::INodeNo;
 use firefly_metrics::Calls;
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 const INVAL_INODE: i32 = 2;
@@ -25,11 +26,22 @@ const INC_EPOCH: i32 = 8;
 pub(crate) struct Notifier {
     channel: Arc<Channel>,
     features: KernelFeatures,
+    connection: Weak<Connection>,
 }
 
 impl Notifier {
-    pub(crate) fn new(channel: Arc<Channel>, features: KernelFeatures) -> Self {
-        Self { channel, features }
+    pub(crate) fn new(connection: &Arc<Connection>, features: KernelFeatures) -> Self {
+        Self { channel: connection.0[0].clone(), features, connection: Arc::downgrade(connection) }
+    }
+
+    /// The mount's channels, until it ends.
+    pub(crate) fn connection(&self) -> Option<Arc<Connection>> {
+        self.connection.upgrade()
+    }
+
+    /// The callers that have got an I/O error.
+    pub(crate) fn failed(&self) -> &ProcessLog {
+        &self.channel.failed
     }
 
     /// The mount's call statistics.

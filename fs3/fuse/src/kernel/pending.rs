@@ -79,6 +79,17 @@ impl PendingRequests {
         self.0.get(&unique).is_none_or(|waiter| waiter.interrupted)
     }
 
+    /// The calling thread and the opcode of a request.
+    pub(crate) fn get(&self, unique: u64) -> Option<(u32, u32)> {
+        self.0.get(&unique).map(|waiter| (waiter.pid, waiter.call.opcode))
+    }
+
+    /// The ID, calling thread and opcode of each request that has waited for at least `age`.
+    pub(crate) fn older_than(&self, age: Duration) -> Vec<(u64, u32, u32)> {
+        let old = self.0.iter().filter(|(_, waiter)| waiter.call.since.elapsed() >= age);
+        old.map(|(unique, waiter)| (*unique, waiter.pid, waiter.call.opcode)).collect()
+    }
+
     pub(crate) fn contains(&self, unique: u64) -> bool {
         self.0.contains_key(&unique)
     }

@@ -67,8 +67,8 @@ impl Session {
         let mut buffer = vec![0; HEAD_BYTES];
         let request = first.read(&mut buffer, || ())?.ok_or_else(|| kernel_error("aborted the mount"))?;
         let negotiated = handshake(&*fs, &first, request)?;
-        ready(Notifier::new(first, negotiated.features()));
         let (connection, pause) = (Arc::new(Connection(channels)), Arc::default());
+        ready(Notifier::new(&connection, negotiated.features()));
         let readers = start_readers(&fs, &connection, &negotiated, &pause)?;
         // After the handshake, which would overwrite the value.
         if let Err(error) = device.read_ahead(READ_AHEAD_KIB) {
@@ -110,7 +110,7 @@ impl Session {
 /// Serves a simulated kernel.
 pub(crate) struct Simulated {
     fs: Arc<dyn Filesystem>,
-    connection: Connection,
+    connection: Arc<Connection>,
 }
 
 impl Simulated {
@@ -123,8 +123,9 @@ impl Simulated {
     ) -> io::Result<Self> {
         let channel = Arc::new(Channel::simulated(kernel)?);
         let negotiated = handshake(&*fs, &channel, request)?;
-        ready(Notifier::new(channel.clone(), negotiated.features()));
-        Ok(Self { fs, connection: Connection(vec![channel]) })
+        let connection = Arc::new(Connection(vec![channel]));
+        ready(Notifier::new(&connection, negotiated.features()));
+        Ok(Self { fs, connection })
     }
 
     /// Handles a request as if it had been read from /dev/fuse.

@@ -43,6 +43,16 @@ fn is_killed(status: &str) -> bool {
     !traced && pending & !(harmless | mask("SigBlk") | mask("SigIgn") | mask("SigCgt")) != 0
 }
 
+/// A thread, its process and that one's ancestors.
+pub(super) fn lineage(mut thread: u32) -> Vec<u32> {
+    let mut all = vec![thread];
+    while let Ok(status) = firefly_types::procfs::read(&format!("/proc/{thread}/status")) {
+        all.extend(field(&status, "Tgid").parse::<u32>());
+        thread = field(&status, "PPid").parse().unwrap_or(0);
+    }
+    all
+}
+
 /// Whether SIGINT is pending for the thread. Programs do not expect other signals to fail a file operation.
 pub(crate) fn has_sigint(thread: u32) -> bool {
     let status = firefly_types::procfs::read(&format!("/proc/{thread}/status")).unwrap_or_default();

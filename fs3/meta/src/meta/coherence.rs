@@ -8,6 +8,7 @@ use crate::error::MetaError;
 use crate::gate;
 use crate::lease::holds::Holder;
 use crate::op::ANSWERS;
+use crate::schema::keys;
 use firefly_proto::meta as wire;
 use firefly_types::key::Permit;
 use firefly_types::{ClientId, InodeId};
@@ -18,7 +19,7 @@ impl Meta {
     /// Handles a cache coherence request.
     pub(super) async fn caching(&self, caller: &Caller, caching: &Caching) -> Result<Vec<u8>, MetaError> {
         gate::pass(&mut self.kv.begin(), caller, false)?;
-        self.clients.note(caller.client, self.clock.monotonic());
+        self.clients.note_fence(caller.client, self.clock.monotonic(), Some(caller.fence_serial));
         Ok(match caching {
             Caching::Watch(poll) if poll.leaving => {
                 self.recaller.leave(caller.client);
@@ -29,7 +30,13 @@ impl Meta {
                 self.clients.leave(caller.client, caller.epoch).await?;
                 wire::WatchReply::default().encode_to_vec()
             }
-            Caching::Watch(poll) => self.watch(caller.client, poll).await?.encode_to_vec(),
+            Caching::Watch(poll) => {
+                let mut reply = self.watch(caller.client, poll).await?;
+                if caller.fence_serial > 0 {
+                    reply.fence_serial = gate::fence_serial(&mut self.kv.begin(), &keys::newest_fence())?;
+                }
+                reply.encode_to_vec()
+            }
             Caching::Recalled { ids, open } => {
                 self.note_brief_opens(caller, open).await?;
                 self.readers.opened_under_lease(open, self.clock.monotonic());

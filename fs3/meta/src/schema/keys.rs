@@ -44,6 +44,7 @@ mod tag {
     pub(super) const HISTORY: u8 = b'h';
     pub(super) const CHANGED: u8 = b'c';
     pub(super) const SCHEDULE: u8 = b't';
+    pub(super) const FENCE: u8 = b'f';
 }
 
 /// Half-open range of keys.
@@ -304,6 +305,21 @@ pub fn client_id(key: &[u8]) -> Result<ClientId, MetaError> {
 /// The newest attempt of a job that was seen; the value is four bytes, big-endian.
 pub fn job(id: u64) -> Vec<u8> {
     key(tag::JOB, &[&id.to_be_bytes()])
+}
+
+/// The serial number of a job attempt's fence.
+pub(crate) fn attempt_fence(attempt: u64) -> Vec<u8> {
+    key(tag::FENCE, &[b"a", &attempt.to_be_bytes()])
+}
+
+/// The serial number of the newest fence.
+pub(crate) fn newest_fence() -> Vec<u8> {
+    key(tag::FENCE, &[b"n"])
+}
+
+/// The serial number of the newest fence that is enforced.
+pub(crate) fn enforced_fence() -> Vec<u8> {
+    key(tag::FENCE, &[b"e"])
 }
 
 /// The last request executed on one lane of one client, with its reply.

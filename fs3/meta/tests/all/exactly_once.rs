@@ -285,3 +285,23 @@ async fn statfs_and_the_gate_read_nothing_into_being() {
     assert_eq!((count(kv.as_ref(), b'C'), count(kv.as_ref(), b'R')), (0, 0));
     assert!(kv.begin().snapshot_get(b"mC").unwrap().is_none());
 }
+
+#[tokio::test]
+async fn an_enforced_fence_refuses_a_clients_changes_until_it_has_handled_it() {
+    let (_, meta) = in_memory().await;
+    let (mut mount, mut scheduler) = (Client::new(1, 1, 0), Client::new(2, 1, 0));
+    mount.caller.fence_serial = 1;
+    for (enforce, name) in [(false, b"announced"), (true, b"enforced!")] {
+        let request = FenceAttemptsRequest { caller: scheduler.same(), attempts: vec![7], enforce };
+        let _: FenceAttemptsReply = call(&meta, method::FENCE_ATTEMPTS, &request).await.unwrap();
+        assert_eq!(matches!(mount.create(&meta, ROOT, name).await, Err(MetaError::StaleFence(_))), enforce);
+    }
+    scheduler.create(&meta, ROOT, b"outside jobs").await.unwrap();
+    for expected in [(vec![7], true), (vec![], false)] {
+        let request = CheckAttemptsRequest { caller: mount.same(), attempts: vec![7, 8] };
+        let reply: CheckAttemptsReply = call(&meta, method::CHECK_ATTEMPTS, &request).await.unwrap();
+        assert_eq!((reply.fenced, reply.is_cut_off), expected);
+        mount.caller.fence_serial = reply.fence_serial;
+    }
+    mount.create(&meta, ROOT, b"handled").await.unwrap();
+}

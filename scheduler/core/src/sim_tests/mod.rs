@@ -117,6 +117,10 @@ fn no_history_breaks_a_promise() {
         "restarts after hangs",
         "same-step breakers",
         "lost ranks stopped later",
+        "ranks released by a fence",
+        "running nodes declared off",
+        "failures with evidence",
+        "requested checks",
     ] {
         assert!(reached.get(what).is_some_and(|n| *n > 0), "no seed ever visited: {what}");
     }
@@ -164,6 +168,10 @@ fn every_planted_bug_is_found() {
         Planted::StaleHangAccepted,
         Planted::HangActionIgnored,
         Planted::SameStepRetried,
+        Planted::StorageFenceSkipped,
+        Planted::UnsentWritesIgnored,
+        Planted::UnfenceableNodeReleased,
+        Planted::FaultRequeuesUnbounded,
     ];
     let mut unnoticed = Vec::new();
     for bug in bugs {

@@ -2,6 +2,8 @@
 //! outlive their leases; user code that saves, crashes, hangs or ignores requests; people who change
 //! their minds; a scheduler that crashes between any two decisions.
 
+mod storage;
+
 use super::books::Books;
 use crate::machine::{Out, Planted};
 use crate::*;
@@ -42,6 +44,8 @@ fn policy(variant: u64) -> Policy {
         auto_cordon_window_ms: 20_000,
         maintenance_lead_ms: 5_000,
         exempt_priority: 4,
+        max_fault_requeues: 1,
+        on_node_loss: if variant % 3 == 2 { NodeLossAction::Fence } else { NodeLossAction::Wait },
         ..Policy::default()
     };
     if variant & 1 == 1 {
@@ -130,6 +134,8 @@ pub(super) struct World {
     uses_entrypoints: bool,
     /// Whether jobs have pins instead of images. [`NODE_WITHOUT_RUNTIME`] lacks those too.
     uses_pins: bool,
+    /// fs3 and its mounts, in the runs that have them.
+    storage: Option<storage::Storage>,
     rng: ChaCha8Rng,
     /// Observations have their own generator, so that most known seeds keep their histories.
     observer: ChaCha8Rng,
@@ -176,6 +182,7 @@ impl World {
             variant: seed,
             uses_entrypoints: seed % 2 == 1,
             uses_pins: seed % 4 == 2,
+            storage: matches!(seed % 7, 2 | 4).then(|| storage::Storage::new(seed)),
             planted,
             disk: BTreeMap::new(),
             nodes: nodes.collect(),
@@ -434,6 +441,8 @@ impl World {
             can_run_images: id != NODE_WITHOUT_RUNTIME || self.uses_entrypoints,
             has_entrypoints: id != NODE_WITHOUT_RUNTIME,
             has_pins: id != NODE_WITHOUT_RUNTIME,
+            has_fencing: self.storage.is_some() && id != storage::NODE_WITHOUT_FENCING,
+            has_check_requests: self.storage.is_some(),
             ..NodeInfo::default()
         };
         self.step(Event::Hello { node: id, info, inventory }, true).map(|_| ())
@@ -499,7 +508,8 @@ impl World {
         }
     }
 
-    fn end_rank(&mut self, id: NodeId, key: RankKey, exit: Exit) {
+    fn end_rank(&mut self, id: NodeId, key: RankKey, mut exit: Exit) {
+        self.storage.iter_mut().for_each(|storage| storage.rank_ended(id, key, &mut exit));
         if let Some(rank) = self.nodes.get_mut(&id).and_then(|n| n.ranks.get_mut(&key)) {
             rank.state = SimState::Exited(exit);
             self.ever_exited.insert(key);
@@ -524,7 +534,8 @@ impl World {
                 if let Some((other, _)) = shared {
                     return Err(format!("{id}: {key} and {other} use one accelerator"));
                 }
-                if rank.state == SimState::Running {
+                let is_fenced = self.storage.as_ref().is_some_and(|storage| storage.refuses(*id, *key));
+                if rank.state == SimState::Running && !is_fenced {
                     live.entry(key.job).or_default().insert(key.epoch);
                 }
             }
@@ -656,6 +667,7 @@ impl World {
         if self.variant % 5 >= 3 {
             self.observe()?;
         }
+        self.act_on_storage(false)?;
         if self.core.nodes().any(|n| !n.strays.is_empty()) {
             self.see("stray ranks");
         }
@@ -696,6 +708,7 @@ impl World {
     }
 
     fn power_off(&mut self, id: NodeId) {
+        self.storage.iter_mut().for_each(|storage| storage.power_off(id));
         if let Some(node) = self.nodes.get_mut(&id) {
             node.inbox.clear();
             let gone = std::mem::take(&mut node.ranks);
@@ -900,6 +913,7 @@ impl World {
         if self.variant % 5 == 3 && spec.suspendable && !spec.no_requeue {
             spec.on_hang = "restart".into();
         }
+        spec.on_node_loss = ["", "fence", "wait"][spec.priority as usize % 3].into();
         // Some submits repeat an earlier key, as a client does that has seen no answer.
         let key = format!("k{}", self.rng.random_range(0..200));
         let answer = self.step(Event::Submit { spec, key: key.clone() }, true)?;
@@ -967,6 +981,7 @@ impl World {
                 }
             }
             self.advance(Duration::from_millis(1_000))?;
+            self.act_on_storage(true)?;
             // A breaker may still call for a person.
             let calls: Vec<JobId> =
                 self.core.jobs().filter(|j| j.state == JobState::Held).map(|j| j.id).collect();

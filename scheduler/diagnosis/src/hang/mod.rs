@@ -272,6 +272,9 @@ impl Hangs {
         let late = processes.iter().filter(|p| !p.waits() || has_bug(Bug::SpinningWaitIsWork));
         let blocked = processes.iter().filter(|process| process.is_stopped() || !has_progress);
         let blocked_since = blocked.filter_map(|p| Some(p.rank.time(p.blocked()?.since_at_ms))).min();
+        // A process that waits for a mount can be blocked in the kernel.
+        let storage_wait_at = ranks.iter().filter_map(|rank| rank.storage_wait_at).max();
+        let blocked_since = blocked_since.map(|since| since.max(storage_wait_at.unwrap_or(since)));
         // A rank without a trainer may prepare what the trainers wait for.
         let helpers = live(ranks)
             .map(|(_, rank)| rank)

@@ -86,6 +86,7 @@ pub(super) struct Cluster {
     /// The steps that the program has reported itself, one in each of its first seconds.
     pub(super) reported_steps: u64,
     pub(super) background_bytes_per_ms: u64,
+    pub(super) has_storage_outage: bool,
     /// Every output with its time.
     pub(super) outputs: Vec<(u64, Output)>,
     epoch: u32,
@@ -117,6 +118,7 @@ impl Cluster {
             diagnosis: Diagnosis::default(),
             reported_steps: 0,
             background_bytes_per_ms: 1,
+            has_storage_outage: false,
             ms: 0,
             outputs: Vec::new(),
             epoch: 0,
@@ -274,6 +276,7 @@ impl Cluster {
         let mut report = wire::RankActivity { epoch, rank: rank as u32, uptime_ms, ..Default::default() };
         let step = self.reported_steps;
         report.step_reports = step;
+        report.waits_for_storage = self.has_storage_outage && rank == 0;
         report.reported_step = (step > 0).then_some(wire::ReportedStep { step, at_ms: step * 1_000 });
         for index in rank * self.per_rank()..(rank + 1) * self.per_rank() {
             let gpu_percent = if self.is_busy(self.processes[index].action) { 100 } else { 0 };

@@ -150,6 +150,24 @@ fn on_rank_0(action: Action) -> impl Fn(usize) -> (Action, Phase) {
     move |process| (if process == 0 { action } else { Action::Wait }, NO_PHASE)
 }
 
+/// An outage of fs3 is neither a hang nor a lack of progress, and does not hide a later hang.
+fn storage_outage(seed: u64) -> Check {
+    let mut job = Training::new(seed, false);
+    job.train(100);
+    job.cluster.has_storage_outage = true;
+    job.cluster
+        .run(200_000, on_rank_0(if seed.is_multiple_of(2) { Action::WaitForFile } else { Action::Kernel }));
+    let cluster = &job.cluster;
+    let activity = cluster.outputs.iter().rfind(|(_, output)| matches!(output, Output::Activity { .. }));
+    ensure!(cluster.incidents().is_empty() && cluster.diagnosis.storage_wait().is_some(), cluster);
+    ensure!(activity.is_some_and(|(ms, _)| ms + 10_000 > cluster.ms), cluster);
+    job.cluster.has_storage_outage = false;
+    job.train(100);
+    job.cluster.run(MAX_DETECTION_MS, on_rank_0(Action::WaitForLoader));
+    ensure!(job.cluster.incidents().len() == 1, job.cluster);
+    Ok(())
+}
+
 /// A silent pause looks like a hang only once, and does not delay the report of a hang elsewhere.
 fn regular_pause(seed: u64) -> Check {
     let mut job = Training::new(seed, false);
@@ -303,7 +321,7 @@ fn hung_program(seed: u64) -> Check {
 
 #[test]
 fn healthy_jobs_have_no_incidents() {
-    [healthy_training, slow_steps, healthy_program].into_iter().for_each(run);
+    [healthy_training, slow_steps, healthy_program, storage_outage].into_iter().for_each(run);
 }
 
 #[test]
@@ -328,11 +346,12 @@ fn a_crash_names_the_first_exception() {
 
 #[test]
 fn every_injected_bug_is_found() {
-    let bugs: [(Bug, Scenario); 18] = [
+    let bugs: [(Bug, Scenario); 19] = [
         (Bug::OnlyStepsAreProgress, healthy_training),
         (Bug::MissingReportsAreSilence, healthy_training),
         (Bug::PhasesIgnored, healthy_training),
         (Bug::IoIgnored, healthy_training),
+        (Bug::StorageWaitsIgnored, storage_outage),
         (Bug::SlowTransfersIgnored, healthy_training),
         (Bug::OverloadIgnored, healthy_training),
         (Bug::PausesNotLearnt, regular_pause),

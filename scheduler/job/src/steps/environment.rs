@@ -9,7 +9,7 @@ use crate::variables::{DEFAULTS, DEVICE_ORDER, GPU_NUMA_NODES, JOB_SECRET, STEP_
 use std::collections::BTreeMap;
 
 /// Variables that each rank keeps from its own environment.
-const PER_RANK: [&str; 12] = [
+const PER_RANK: [&str; 13] = [
     GPU_NUMA_NODES,
     "FIREFLY_NODE_ID",
     "FIREFLY_STATUS",
@@ -17,6 +17,7 @@ const PER_RANK: [&str; 12] = [
     firefly_types::trace::DIR_VARIABLE,
     JOB_SECRET,
     "FIREFLY_EPOCH",
+    firefly_types::attempts::ID_VARIABLE,
     "TORCHELASTIC_ERROR_FILE",
     "SLURM_GPUS_ON_NODE",
     "SLURM_CPUS_ON_NODE",

@@ -91,6 +91,7 @@ const RIGHTS: &[(&str, &[(&str, Right)])] = &[
             ("ListMaintenance", AtLeast(User)),
             ("CordonNode", AtLeast(Operator)),
             ("RemoveNode", AtLeast(Operator)),
+            ("DeclareNodeOff", AtLeast(Operator)),
             ("Maintain", AtLeast(Operator)),
             ("CancelMaintenance", AtLeast(Operator)),
             ("Close", AtLeast(Admin)),
@@ -194,7 +195,7 @@ pub(crate) mod tests {
         };
         let admin = ["Attach", "Tunnel", "GetBackup", "ReportFounding"];
         let operator = ["Close", "Policy", "CreateToken", "ListTokens", "RevokeToken", "UserAccess"];
-        let user = ["CordonNode", "RemoveNode", "Maintain", "CancelMaintenance"];
+        let user = ["CordonNode", "RemoveNode", "DeclareNodeOff", "Maintain", "CancelMaintenance"];
         let sorted = |lists: &[&[&str]]| {
             let mut all: Vec<String> = lists.concat().into_iter().map(str::to_owned).collect();
             all.sort();

@@ -75,6 +75,7 @@ limits! {
         on_hang: NAME,
         on_idle_gpus: NAME,
         pins: Entries(16, Nested),
+        on_node_loss: NAME,
     }
     Pin { path: PATH, snapshot: PATH }
     Container {
@@ -117,6 +118,7 @@ limits! {
     GetCallerRequest {}
     ListNodesRequest {}
     RemoveNodeRequest {}
+    DeclareNodeOffRequest {}
     ListMaintenanceRequest {}
     CancelMaintenanceRequest {}
     PolicyRequest {}
@@ -147,6 +149,8 @@ limits! {
         saved_path: PATH,
         suspend: LABEL,
         stall: Optional(Nested),
+        storage_fault: LABEL,
+        network_fault: LABEL,
     }
     Stall { group: LABEL, operation: LABEL, waiting_for: First(32, Number) }
     AgentLog { chunks: Entries(MAX_MESSAGE_BYTES / 2, Nested) }

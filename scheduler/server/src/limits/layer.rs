@@ -52,6 +52,7 @@ pub(super) const METHODS: &[Method] = &[
     ("ListNodes", limited::<wire::ListNodesRequest>, None),
     ("CordonNode", limited::<wire::CordonNodeRequest>, None),
     ("RemoveNode", limited::<wire::RemoveNodeRequest>, None),
+    ("DeclareNodeOff", limited::<wire::DeclareNodeOffRequest>, None),
     ("ListMaintenance", limited::<wire::ListMaintenanceRequest>, None),
     ("Maintain", limited::<wire::Maintenance>, None),
     ("CancelMaintenance", limited::<wire::CancelMaintenanceRequest>, None),

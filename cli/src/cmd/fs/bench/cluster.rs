@@ -7,7 +7,7 @@ use firefly_console::plural;
 use firefly_context::{Context, Global, Usage, routing};
 use firefly_control::host_of;
 use firefly_doctor::bench::{Benchmark, MAX_PHASE_TIME, Measurements, Worker};
-use firefly_types::{ByteSize, NodeId};
+use firefly_types::ByteSize;
 use scheduler_client::Span;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,9 +23,9 @@ pub struct ClusterArgs {
     /// Compare fs3 on all nodes with the raw disks and links, instead of testing a directory
     #[arg(long)]
     cluster: bool,
-    /// With --cluster: the IDs of the compute nodes that act as clients, as in `ff node ls` [default: all]
+    /// With --cluster: the IDs or host names of the compute nodes that act as clients, as in `ff node ls` [default: all]
     #[arg(long, value_name = "NODE,...", value_delimiter = ',', conflicts_with = "dir")]
-    nodes: Vec<NodeId>,
+    nodes: Vec<String>,
     /// With --cluster: the time to wait for busy nodes before starting without them [default: 30s]
     #[arg(long, value_name = "DURATION", conflicts_with = "dir")]
     wait: Option<Span>,

@@ -92,7 +92,7 @@ impl Session {
             ));
         }
         let connection = Arc::new(Connection(Channel::inherited(devices)));
-        ready(Notifier::new(connection.0[0].clone(), negotiated.features()));
+        ready(Notifier::new(&connection, negotiated.features()));
         let pause = Arc::<Pause>::default();
         pause.set(true);
         let readers = start_readers(&fs, &connection, &negotiated, &pause)?;

@@ -196,6 +196,7 @@ impl Client {
     pub fn new(client_id: u64, channel: u32, uid: u32) -> Self {
         let caller = Caller {
             renews: false,
+            fence_serial: 0,
             client_id,
             session_epoch: 1,
             channel,

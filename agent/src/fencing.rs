@@ -1,0 +1,90 @@
+//! The markers by which mounts find this node's ranks, and the helper with which they kill fenced ones.
+
+use crate::files::{self, Prepare, State, Status};
+use crate::worker::Worker;
+use crate::{mounts, processes, state_file, sys};
+use firefly_types::attempts::{EXIT_STILL_EXITING, MARKER_DIR, marker_path, markers};
+use rustix::process::Signal;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Mounts act on markers as root, so no other user may create one.
+pub(crate) fn is_supported(mount_source: &str) -> bool {
+    rustix::process::geteuid().is_root() && !mount_source.is_empty()
+}
+
+pub(crate) fn marker_of(prepare: &Prepare) -> PathBuf {
+    marker_path(prepare.attempt_id(), prepare.rank)
+}
+
+/// Call it before the rank can write.
+pub(crate) fn mark(prepare: &Prepare, rank_dir: &Path) -> io::Result<()> {
+    if !is_supported(&prepare.mount_source) {
+        return Ok(());
+    }
+    let unless_present =
+        |error: io::Error| if error.kind() == io::ErrorKind::AlreadyExists { Ok(()) } else { Err(error) };
+    files::outside_dir()?;
+    files::passage(Path::new(MARKER_DIR)).or_else(unless_present)?;
+    std::os::unix::fs::symlink(rank_dir, marker_of(prepare)).or_else(unless_present)
+}
+
+/// Removes the markers that shims had to leave, once no mount holds writes of their ranks. It can block.
+pub(crate) fn sweep(state_dir: &Path, mount_source: &str) {
+    let mut left = markers().unwrap_or_default();
+    left.retain(|marker| {
+        fs::read_link(&marker.path).is_ok_and(|dir| dir.starts_with(state_dir) && !dir.exists())
+    });
+    if !left.is_empty() && mounts::flush(&mounts::list(mount_source)) {
+        left.iter().for_each(|marker| _ = fs::remove_file(&marker.path));
+    }
+}
+
+/// Runs `ff shim --fence MARKER...`.
+pub(crate) fn helper_main(markers: impl Iterator<Item = OsString>) -> ! {
+    let worker = Worker::for_helper(KILL_TIMEOUT);
+    let mut ranks: Vec<PathBuf> = markers.filter_map(|marker| fs::read_link(marker).ok()).collect();
+    loop {
+        ranks.retain(|dir| !kill(&worker, dir));
+        if ranks.is_empty() || !worker.has_time() {
+            std::process::exit(if ranks.is_empty() { 0 } else { EXIT_STILL_EXITING });
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Kills a rank and its shim, which writes the output files. Returns whether all have exited.
+fn kill(worker: &Worker, dir: &Path) -> bool {
+    let status = state_file::read::<Status>(&dir.join("status.json")).ok().flatten();
+    let shim = status.as_ref().map(|status| status.shim).filter(|shim| is_alive(*shim));
+    // A stopped shim starts nothing, and still inherits the orphans.
+    shim.iter().for_each(|shim| sys::signal(*shim, Signal::STOP));
+    let prepare = state_file::read::<Prepare>(&dir.join("prepare.json")).ok().flatten();
+    let is_cgroup_empty = prepare.and_then(|prepare| prepare.cell).is_none_or(|cgroup| cgroup.kill());
+    let Some(shim) = shim else {
+        if dir.exists() && status.is_none_or(|status| status.state != State::Exited) {
+            processes::kill_shim(worker, dir);
+            processes::kill_rank(worker, dir);
+        }
+        return is_cgroup_empty;
+    };
+    let descendants = sys::descendants(shim.pid.cast_unsigned()).into_iter();
+    let mut victims: Vec<_> =
+        descendants.map(|pid| sys::identify(pid.cast_signed())).filter(|one| is_alive(*one)).collect();
+    if victims.is_empty() {
+        victims.push(shim);
+    }
+    victims.into_iter().for_each(|process| sys::signal(process, Signal::KILL));
+    false
+}
+
+/// A zombie has closed its files only if no other thread is left.
+fn is_alive(process: sys::Process) -> bool {
+    let has_exited = |status: String| status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n");
+    let status = firefly_types::procfs::read(&format!("/proc/{}/status", process.pid));
+    sys::identify(process.pid) == process && status.is_ok_and(|status| !has_exited(status))
+}

@@ -1,0 +1,43 @@
+//! Queries to the node's fs3 mounts. They need no server, but block while a mount's process is stopped.
+
+use firefly_mountinfo::MountEntry;
+use firefly_types::attempts::{AFFECTED_XATTR, AffectedProcesses, FLUSH_XATTR};
+use rustix::io::Errno;
+use std::path::Path;
+
+const MAX_XATTR_BYTES: usize = 64 << 10;
+
+#[derive(Clone, Debug)]
+pub(crate) enum MountState {
+    Serving(AffectedProcesses),
+    /// Its process has died.
+    Dead,
+    /// Its process runs release 0.4.0 or older.
+    Outdated,
+    Unresponsive,
+}
+
+/// The mounts of `source` that show its root, which has the attributes.
+pub(crate) fn list(source: &str) -> Vec<MountEntry> {
+    let mut all = scheduler_job::trusted_mounts(source);
+    all.retain(|mount| !source.is_empty() && mount.root == Path::new("/"));
+    all
+}
+
+pub(crate) fn state(mount_point: &Path) -> MountState {
+    let mut value = vec![0; MAX_XATTR_BYTES];
+    match rustix::fs::getxattr(mount_point, AFFECTED_XATTR, &mut value[..]) {
+        Ok(length) => MountState::Serving(serde_json::from_slice(&value[..length]).unwrap_or_default()),
+        Err(Errno::NOTCONN | Errno::CONNABORTED) => MountState::Dead,
+        Err(_) => MountState::Outdated,
+    }
+}
+
+/// Sends the changes of all exited processes. False: a mount may still hold some.
+pub(crate) fn flush(mounts: &[MountEntry]) -> bool {
+    // A fence would change nothing for a mount that is dead or outdated.
+    mounts.iter().all(|mount| {
+        let result = rustix::fs::getxattr(&mount.mountpoint, FLUSH_XATTR, &mut [0u8; 1][..]);
+        matches!(result, Ok(_) | Err(Errno::NOTCONN | Errno::NODATA | Errno::OPNOTSUPP))
+    })
+}

@@ -1,0 +1,122 @@
+//! The one decision of whose fault a rank's exit was. `restart.rs` maps the cause to its consequence.
+
+use crate::event::Now;
+use crate::job::{DETAIL_BYTES, EndCause, Exit, Stage};
+use crate::machine::{Core, Out, planted, reached};
+use firefly_types::{JobId, NodeId};
+use std::time::Duration;
+
+/// Failures of two users' jobs on a node within this time may have one cause.
+const SHARED_FAILURE_WINDOW: Duration = Duration::from_secs(60);
+
+/// The fault of the node, its mounts or its network that an exit shows, with the evidence if it is circumstantial.
+fn external_fault(exit: &Exit, stage: Stage) -> Option<(EndCause, Option<&str>)> {
+    // Without a code and a signal, the command never ran or its shim is gone.
+    let has_no_status = exit.code.is_none() && exit.signal.is_none();
+    match stage {
+        Stage::Preparing if has_no_status => Some((EndCause::HostFault, None)),
+        Stage::Running | Stage::Suspending if has_no_status => Some((EndCause::NodeLost, None)),
+        Stage::Running | Stage::Suspending | Stage::Ending if exit.node_failed => {
+            Some((EndCause::NodeLost, None))
+        }
+        _ if exit.out_of_memory => None,
+        _ if !exit.storage_fault.is_empty() => Some((EndCause::StorageFault, Some(&exit.storage_fault))),
+        _ if !exit.network_fault.is_empty() => Some((EndCause::NetworkFault, Some(&exit.network_fault))),
+        _ => None,
+    }
+}
+
+impl Core {
+    /// Ends the attempt if the exit is a failure, or corrects the cause of an attempt that is ending. A rank often fails
+    /// because of a peer, whose evidence arrives later. Returns false if the exit changes no cause.
+    pub(crate) fn attribute_exit(
+        &mut self,
+        id: JobId,
+        node: NodeId,
+        exit: &Exit,
+        reason: &str,
+        now: Now,
+        out: &mut Out,
+    ) -> bool {
+        let Some((job, attempt)) = self.jobs.get(&id).and_then(|job| Some((job, job.attempt()?))) else {
+            return false;
+        };
+        let is_error = exit.code != Some(0) || exit.signal.is_some();
+        let is_first_failure = match attempt.stage {
+            Stage::Preparing => true,
+            Stage::Running => is_error,
+            // A program that was signalled to save may exit in any way.
+            Stage::Suspending => {
+                is_error
+                    && !self.is_suspension(job, exit)
+                    && attempt.suspend.as_ref().is_none_or(|s| s.signal == 0)
+            }
+            Stage::Ending | Stage::Ended => false,
+        };
+        let is_charged =
+            is_first_failure || matches!(attempt.cause, Some(EndCause::RankFailed | EndCause::Hang));
+        let limit = self.policy.max_fault_requeues;
+        let is_within_limit = job.fault_requeues < limit || planted!(self, FaultRequeuesUnbounded);
+        let (cause, reason) = match external_fault(exit, attempt.stage) {
+            Some((cause, None)) => (cause, reason.to_owned()),
+            Some((cause, Some(evidence))) if is_charged => {
+                let failure = if is_first_failure { reason } else { &attempt.end_reason };
+                let reason = format!(
+                    "{failure}; on {node}, {}",
+                    &evidence[..evidence.floor_char_boundary(DETAIL_BYTES)]
+                );
+                match is_within_limit {
+                    true => (cause, reason),
+                    false => (
+                        EndCause::RankFailed,
+                        format!("{reason} (the limit of {limit} requeues after such faults is reached)"),
+                    ),
+                }
+            }
+            _ if is_first_failure => (EndCause::RankFailed, reason.to_owned()),
+            _ => return false,
+        };
+        match cause {
+            EndCause::HostFault => {
+                self.blame(node, id, &reason, now, out);
+                if exit.node_failed {
+                    let advice = format!("{}; run `ff node uncordon {node}` once this is fixed", exit.detail);
+                    self.auto_cordon(node, &advice, now, out);
+                }
+            }
+            EndCause::StorageFault | EndCause::NetworkFault => {
+                reached!(self, "failures with evidence");
+                let Some(job) = self.jobs.get_mut(&id) else { return false };
+                job.fault_requeues += 1;
+                // Most outages are brief or affect all nodes, so only a repetition is held against this one.
+                if job.attempts.iter().rev().nth(1).is_some_and(|previous| previous.end_reason == reason) {
+                    self.avoid(node, id, now, out);
+                }
+                self.request_checks(node, now);
+            }
+            EndCause::RankFailed if is_first_failure => self.note_failure(node, id, now),
+            _ => {}
+        }
+        self.begin_end(id, cause, reason, now, out);
+        true
+    }
+
+    fn note_failure(&mut self, id: NodeId, job: JobId, now: Now) {
+        let (Some(node), Some(job)) = (self.nodes.get_mut(&id), self.jobs.get(&job)) else { return };
+        let previous = node.last_failure.replace((now.mono, job.spec.user.clone()));
+        if previous
+            .is_some_and(|(at, user)| user != job.spec.user && now.mono.since(at) < SHARED_FAILURE_WINDOW)
+        {
+            self.request_checks(id, now);
+        }
+    }
+
+    /// Keeps new ranks off a node until it has run its health checks.
+    fn request_checks(&mut self, id: NodeId, now: Now) {
+        if let Some(node) = self.nodes.get_mut(&id).filter(|node| node.record.info.has_check_requests) {
+            reached!(self, "requested checks");
+            node.check_request.get_or_insert(now.mono.0);
+            self.reindex(id);
+        }
+    }
+}
