@@ -1,12 +1,14 @@
 //! The heartbeat loop of a server that the manager monitors.
 
 use crate::backoff::OutageBackoff;
+use crate::heartbeat_timeout::HeartbeatTimeout;
 use crate::link::Link;
 use crate::report::Report;
-use crate::times::FIRST_HEARTBEAT_TIMEOUT;
+use crate::target_reports::TargetReports;
 use firefly_proto::mgmtd::{HeartbeatReply, HeartbeatRequest};
 use firefly_types::ErrorKind;
-use std::time::Duration;
+use firefly_types::bugs::Injected;
+use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -23,29 +25,40 @@ pub async fn heartbeats<T>(
     wake: &Notify,
     stop: CancellationToken,
 ) {
-    let (mut backoff, mut timeout) = (OutageBackoff::default(), FIRST_HEARTBEAT_TIMEOUT);
+    let (mut backoff, mut timeout) = (OutageBackoff::default(), HeartbeatTimeout::new(Injected::NONE));
+    let (mut targets, mut confirmed) = (TargetReports::default(), 0);
     let lost = report.counter("heartbeats without an answer");
     loop {
         let (workers, counters) = (report.workers(), report.counters());
         let (request, sent) = build();
-        let request =
+        let mut request =
             HeartbeatRequest { workers, counters, unix_ms: firefly_types::clock::unix_ms(), ..request };
+        // After any failure, the reports are sent in full.
+        targets.omit(&mut request, std::mem::take(&mut confirmed));
+        let (omits_targets, started, reconnected) =
+            (request.omits_targets, Instant::now(), manager.reconnected());
         let mut client = manager.manager();
-        let call =
-            manager.within(timeout, request, move |request| async move { client.heartbeat(request).await });
+        let call = manager
+            .within(timeout.get(), request, move |request| async move { client.heartbeat(request).await });
         let answer = tokio::select! {
+            biased;
             answer = call => answer,
+            () = reconnected => continue,
             () = stop.cancelled() => return,
         };
         let wait = match answer {
+            // A manager of an older release has taken over, and has decided without the reports.
+            Ok(reply) if omits_targets && reply.targets_version == 0 => continue,
             Ok(reply) => {
                 backoff.succeeded("heartbeats");
                 let interval = Duration::from_millis(reply.interval_ms.into());
                 let interval = interval.clamp(Duration::from_millis(10), Duration::from_secs(60));
+                let round_trip = started.elapsed();
+                timeout.answered(round_trip, interval, Duration::from_millis(reply.lease_ms.into()));
+                confirmed = reply.targets_version;
                 on_reply(sent, reply);
-                // A lease lasts at least three intervals. Waiting for a lost reply must not use it up.
-                timeout = FIRST_HEARTBEAT_TIMEOUT.min(2 * interval);
-                interval
+                // The lease runs from the sending.
+                interval.saturating_sub(round_trip)
             }
             Err(error) if error.kind == ErrorKind::Stale => {
                 tracing::error!("{}", error.message);
@@ -54,6 +67,9 @@ pub async fn heartbeats<T>(
             }
             Err(error) => {
                 lost.add(1);
+                if error.kind == ErrorKind::Timeout {
+                    timeout.expired();
+                }
                 backoff.failed("heartbeats", &error).min(Duration::from_millis(200))
             }
         };

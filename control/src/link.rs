@@ -23,6 +23,8 @@ use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
 use tonic::Status;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -43,6 +45,7 @@ pub(crate) struct Inner {
     channel: Mutex<Channel>,
     /// Whether unanswered requests are retried, as they are for commands.
     retries: bool,
+    reconnected: Notify,
 }
 
 /// The state of leader discovery.
@@ -55,10 +58,13 @@ struct Search {
     found: Mutex<Option<Wire>>,
     /// The server of the most recent connection.
     connected_to: Mutex<Option<SocketAddr>>,
+    /// Held during a search, so that timeouts start no further ones.
+    in_progress: tokio::sync::Mutex<()>,
 }
 
 impl Search {
     async fn run(&self) -> Result<Wire, Unreachable> {
+        let _in_progress = self.in_progress.try_lock();
         let found = lock(&self.found).take();
         let stream = match found {
             Some(found) => found,
@@ -140,10 +146,10 @@ impl Link {
         retries: bool,
     ) -> Result<Self, AddressError> {
         let (members, caller) = (Members::new(addresses)?, Caller::new(secret));
-        let (found, connected_to) = (Mutex::default(), Mutex::default());
-        let search = Arc::new(Search { members, caller, timeout, found, connected_to });
+        let (found, connected_to, in_progress) = Default::default();
+        let search = Arc::new(Search { members, caller, timeout, found, connected_to, in_progress });
         let channel = Mutex::new(search.channel());
-        Ok(Self(Arc::new(Inner { search, channel, retries })))
+        Ok(Self(Arc::new(Inner { search, channel, retries, reconnected: Notify::new() })))
     }
 
     /// Like [`Link::open`], for a command: connects now, and retries requests whose server fails before
@@ -175,6 +181,24 @@ impl Link {
     /// Abandons the connection, which may be dead. Later requests use a new one.
     pub fn reconnect(&self) {
         self.0.reconnect();
+    }
+
+    /// Searches for the leader in the background, unless a search is running. The old connection may only be slow, so it
+    /// stays in use until the new one is ready.
+    pub(crate) fn reconnect_in_background(&self) {
+        let inner = self.0.clone();
+        tokio::spawn(async move {
+            let Ok(_in_progress) = inner.search.in_progress.try_lock() else { return };
+            if let Ok(stream) = inner.search.find().await {
+                *lock(&inner.search.found) = Some(stream);
+                inner.reconnect();
+            }
+        });
+    }
+
+    /// Resolves when the connection has been replaced after this call.
+    pub(crate) fn reconnected(&self) -> Notified<'_> {
+        self.0.reconnected.notified()
     }
 
     /// Waits until the leader has changed. The next request goes to the new leader.
@@ -216,6 +240,7 @@ impl Inner {
 
     pub(crate) fn reconnect(&self) {
         *lock(&self.channel) = self.search.channel();
+        self.reconnected.notify_waiters();
     }
 
     pub(crate) fn channel(&self) -> Channel {

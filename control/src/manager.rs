@@ -1,7 +1,7 @@
 //! The manager's client interface. The simulator has its own implementation.
 
 use crate::link::Link;
-use crate::times::REQUEST_TIMEOUT;
+use crate::times::{REQUEST_TIMEOUT, TABLE_TIMEOUT};
 use firefly_proto::mgmtd::{
     CloseSessionRequest, GetRoutingRequest, OpenSessionReply, OpenSessionRequest, RenewSessionReply,
     RenewSessionRequest, RoutingTable,
@@ -28,8 +28,8 @@ pub trait Manager: Send + Sync + 'static {
 }
 
 impl Link {
-    /// Sends a request with the timeout `limit`. After a timeout the peer may be dead, so the next request
-    /// uses a new connection.
+    /// Sends a request with the timeout `limit`. After a timeout the peer may be dead, so the link looks for
+    /// a new connection. A search for the leader outlives the request.
     pub(crate) async fn within<Q, T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         limit: Duration,
@@ -47,9 +47,11 @@ impl Link {
                 WireError::new(ErrorKind::Timeout, format!("{servers} did not respond within {limit:?}"))
             }
         };
-        // Another cluster may have taken over the address of one of the servers.
-        if matches!(error.kind, ErrorKind::Timeout | ErrorKind::Unauthenticated) {
-            self.reconnect();
+        match error.kind {
+            ErrorKind::Timeout => self.reconnect_in_background(),
+            // Another cluster may have taken over the address of one of the servers.
+            ErrorKind::Unauthenticated => self.reconnect(),
+            _ => {}
         }
         Err(error)
     }
@@ -58,11 +60,12 @@ impl Link {
     /// that the caller retries there.
     async fn interactive<Q, T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
+        limit: Duration,
         request_message: Q,
         send: impl FnOnce(Request<Q>) -> F,
     ) -> Result<T, WireError> {
         tokio::select! {
-            answer = self.within(REQUEST_TIMEOUT, request_message, send) => answer,
+            answer = self.within(limit, request_message, send) => answer,
             () = self.replaced() => Err(WireError::new(ErrorKind::Unavailable, "the leader has changed")),
         }
     }
@@ -72,15 +75,18 @@ impl Manager for Link {
     fn get_routing(&self, request: GetRoutingRequest) -> Answer<'_, RoutingTable> {
         let (wait, mut manager) = (Duration::from_millis(request.wait_ms.into()), self.manager());
         let send = move |request| async move { manager.get_routing(request).await };
+        let limit = if request.only_space { REQUEST_TIMEOUT } else { TABLE_TIMEOUT };
         match wait {
-            Duration::ZERO => Box::pin(self.interactive(request, send)),
-            wait => Box::pin(self.within(wait + REQUEST_TIMEOUT, request, send)),
+            Duration::ZERO => Box::pin(self.interactive(limit, request, send)),
+            wait => Box::pin(self.within(wait + limit, request, send)),
         }
     }
 
     fn open_session(&self, request: OpenSessionRequest) -> Answer<'_, OpenSessionReply> {
         let mut manager = self.manager();
-        Box::pin(self.interactive(request, move |request| async move { manager.open_session(request).await }))
+        let open = move |request| async move { manager.open_session(request).await };
+        // The reply waits for a commit, and then for the servers to fence a job's earlier attempt.
+        Box::pin(self.interactive(2 * REQUEST_TIMEOUT, request, open))
     }
 
     fn renew_session(&self, request: RenewSessionRequest) -> Answer<'_, RenewSessionReply> {
@@ -94,6 +100,6 @@ impl Manager for Link {
         let mut manager = self.manager();
         // An exiting command waits for this.
         let close = move |request| async move { manager.close_session(request).await };
-        Box::pin(async move { self.interactive(request, close).await.map(drop) })
+        Box::pin(async move { self.interactive(REQUEST_TIMEOUT, request, close).await.map(drop) })
     }
 }

@@ -4,6 +4,7 @@
 
 use firefly_proto::mgmtd::ProcessIdentity;
 use std::os::unix::fs::MetadataExt;
+use std::sync::OnceLock;
 
 /// This process, or `None` where /proc does not tell.
 pub fn of_self() -> Option<ProcessIdentity> {
@@ -31,9 +32,14 @@ pub fn is_here(process: &ProcessIdentity) -> bool {
 }
 
 fn place() -> Option<(String, u64)> {
+    // The manager asks with every heartbeat and tick.
+    static PLACE: OnceLock<(String, u64)> = OnceLock::new();
+    if let Some(place) = PLACE.get() {
+        return Some(place.clone());
+    }
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let namespace = std::fs::metadata("/proc/self/ns/pid").ok()?.ino();
-    Some((boot_id.trim().to_owned(), namespace))
+    Some(PLACE.get_or_init(|| (boot_id.trim().to_owned(), namespace)).clone())
 }
 
 /// Start time of a process in ticks since boot; `None` when there is no such process or it is a

@@ -6,7 +6,7 @@
 use crate::address::{MEMBER_PORT_OFFSET, host_of, resolve};
 use crate::auth::AddToken;
 use crate::times::{HANDSHAKE_TIMEOUT, RETRY_INTERVAL};
-use crate::wire::{Dial, Wire};
+use crate::wire::{Dial, Wire, connect_step};
 use firefly_proto::store::directory_client::DirectoryClient;
 use firefly_proto::store::group_client::GroupClient;
 use firefly_proto::store::{ListMembersRequest, ListServersRequest, Server};
@@ -109,8 +109,7 @@ async fn follow_referral(
 ) -> Result<Leader, Unreachable> {
     loop {
         tokio::time::sleep(REFERRAL_DELAY).await;
-        let leader = tokio::time::timeout(HANDSHAKE_TIMEOUT, referral(&address, &caller)).await;
-        if let Some(leader) = leader.ok().flatten().filter(|leader| !known.contains(leader))
+        if let Some(leader) = referral(&address, &caller).await.filter(|leader| !known.contains(leader))
             && let Ok(found) = dial(&leader, &caller).await
         {
             return Ok(found);
@@ -128,7 +127,11 @@ async fn referral(address: &str, caller: &Caller) -> Option<String> {
     let member = format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(MEMBER_PORT_OFFSET)?);
     let channel = channel_on(caller.dial.to_host(&member).await.ok()?).await.ok()?;
     let mut group = GroupClient::with_interceptor(channel, caller.token.clone());
-    let view = group.list_members(ListMembersRequest {}).await.ok()?.into_inner();
+    let view = connect_step(HANDSHAKE_TIMEOUT, group.list_members(ListMembersRequest {}))
+        .await
+        .ok()?
+        .ok()?
+        .into_inner();
     let is_same_role = view.own_server.rsplit(':').next() == Some(port);
     let leader = view.members.into_iter().find(|member| member.leads && is_same_role)?;
     Some(format!("{}:{port}", leader.address.rsplit_once(':')?.0))
@@ -150,11 +153,10 @@ async fn dial(address: &str, caller: &Caller) -> Result<Leader, Unreachable> {
     let found = resolve(address).await.map_err(|error| error.to_string())?;
     let mut why = Unreachable::from("the host name resolves to no address".to_owned());
     for at in found {
-        match tokio::time::timeout(HANDSHAKE_TIMEOUT, probe(at, caller)).await {
-            Ok(Ok(found)) => return Ok(found),
-            _ if why.is_refusal => {}
-            Ok(Err(error)) => why = error,
-            Err(_) => why = format!("no response within {} s", HANDSHAKE_TIMEOUT.as_secs()).into(),
+        match probe(at, caller).await {
+            Ok(found) => return Ok(found),
+            Err(_) if why.is_refusal => {}
+            Err(error) => why = error,
         }
     }
     Err(why)
@@ -164,7 +166,8 @@ async fn probe(at: SocketAddr, caller: &Caller) -> Result<Leader, Unreachable> {
     // The probe consumes its connection, so the caller gets a second one.
     let channel = channel_on(caller.dial.to(at).await?).await?;
     let mut directory = DirectoryClient::with_interceptor(channel, caller.token.clone());
-    let reply = directory.list_servers(ListServersRequest {}).await.map_err(|status| Unreachable {
+    let reply = connect_step(HANDSHAKE_TIMEOUT, directory.list_servers(ListServersRequest {})).await?;
+    let reply = reply.map_err(|status| Unreachable {
         why: match status.code() {
             Code::Unimplemented => "this is not the address of a manager or a scheduler".to_owned(),
             _ => status.message().to_owned(),
@@ -176,7 +179,7 @@ async fn probe(at: SocketAddr, caller: &Caller) -> Result<Leader, Unreachable> {
         && let Err((known, why)) = crate::founding::admit(offered)
     {
         // The server then stops, so that machines which never knew the earlier store do not use it either.
-        let _ = directory.report_founding(known).await;
+        let _ = connect_step(HANDSHAKE_TIMEOUT, directory.report_founding(known)).await;
         return Err(why.into());
     }
     Ok((caller.dial.to(at).await?, reply.servers))

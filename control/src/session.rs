@@ -102,10 +102,11 @@ impl Session {
 
     /// Renews the session until it ends permanently. `ended` waits until servers reject the given epoch.
     pub async fn keep<F: Future<Output = ()>>(&self, ended: impl Fn(u64) -> F) {
-        let mut lease = self.lease;
+        let (mut lease, mut is_retry) = (self.lease, false);
         loop {
             tokio::select! {
-                () = tokio::time::sleep(lease / 3) => {}
+                // At the usual interval, two timeouts would use up the lease.
+                () = tokio::time::sleep(if is_retry { Duration::ZERO } else { lease / 3 }) => {}
                 // After an expiry, all servers reject this client until it has a new epoch.
                 () = ended(self.epoch()) => {}
             }
@@ -114,7 +115,9 @@ impl Session {
                 session_epoch: self.epoch(),
                 probes: Vec::new(),
             };
-            match self.manager.renew_session(request).await {
+            let renewed = self.manager.renew_session(request).await;
+            is_retry = renewed.as_ref().is_err_and(|error| error.kind == ErrorKind::Timeout);
+            match renewed {
                 Ok(reply) => lease = self::lease(reply.lease_ms),
                 // A stale or unknown session cannot be renewed, so open its next epoch. This also happens
                 // every hour.
@@ -152,5 +155,42 @@ impl Session {
         if let Err(error) = closed {
             tracing::debug!(%error, "cannot close the session");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::manager::Answer;
+    use firefly_proto::mgmtd::{GetRoutingRequest, RenewSessionReply, RoutingTable};
+    use std::future::ready;
+
+    /// Grants a lease of an hour. The first renewal times out, and the second ends the session.
+    struct SlowManager(AtomicU64);
+
+    impl Manager for SlowManager {
+        fn get_routing(&self, _: GetRoutingRequest) -> Answer<'_, RoutingTable> {
+            unreachable!()
+        }
+        fn open_session(&self, _: OpenSessionRequest) -> Answer<'_, OpenSessionReply> {
+            Box::pin(ready(Ok(OpenSessionReply { lease_ms: 3_600_000, ..OpenSessionReply::default() })))
+        }
+        fn renew_session(&self, _: RenewSessionRequest) -> Answer<'_, RenewSessionReply> {
+            let is_first = self.0.fetch_add(1, Ordering::Relaxed) == 0;
+            let kind = if is_first { ErrorKind::Timeout } else { ErrorKind::PermissionDenied };
+            Box::pin(ready(Err(WireError::new(kind, "scripted"))))
+        }
+        fn close_session(&self, _: CloseSessionRequest) -> Answer<'_, ()> {
+            unreachable!()
+        }
+    }
+
+    #[tokio::test]
+    async fn a_renewal_that_times_out_is_retried_before_the_next_is_due() {
+        let session = Session::open(Arc::new(SlowManager(AtomicU64::new(0))), "", (0, 0)).await.unwrap();
+        let first_renewal = tokio::sync::Notify::new();
+        first_renewal.notify_one();
+        let kept = session.keep(|_| first_renewal.notified());
+        tokio::time::timeout(Duration::from_secs(60), kept).await.unwrap();
     }
 }

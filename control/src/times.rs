@@ -8,8 +8,14 @@ pub const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// Timeout of a short request.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Timeout until a server has identified itself.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for transferring a routing table, which can have megabytes. Pings detect a dead connection sooner.
+pub const TABLE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Timeout of a TCP connection, which the peer's kernel answers.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout of the TLS handshake, and of a search's request. They wait for the peer's process, which may lack CPU time.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time for requests in flight to complete when a server stops. Their connections are closed afterwards.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -23,8 +29,7 @@ pub const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout of a heartbeat until the manager has announced its heartbeat interval.
 pub const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Duration of a long poll for the routing table. It bounds the delay from a dead connection that looks
-/// alive.
+/// Duration of a long poll for the routing table.
 pub const LONG_POLL: Duration = Duration::from_secs(10);
 
 /// Interval between refreshes of a role's server list.

@@ -6,7 +6,7 @@
 
 use crate::auth::server_key;
 use crate::search::Unreachable;
-use crate::times::{HANDSHAKE_TIMEOUT, RETRY_INTERVAL};
+use crate::times::{CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT, RETRY_INTERVAL};
 use firefly_tls::ServerKey;
 use firefly_types::ClusterSecret;
 use futures::stream::{self, FuturesUnordered, Stream, StreamExt};
@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::rustls::{self, ServerConfig};
@@ -82,7 +83,8 @@ impl Dial {
 
     /// Connects.
     pub(crate) async fn to(&self, at: SocketAddr) -> Result<Wire, Unreachable> {
-        match self.0.connect(firefly_tls::name(), connect(at).await?).await {
+        let stream = connect_step(CONNECT_TIMEOUT, connect(at)).await??;
+        match connect_step(HANDSHAKE_TIMEOUT, self.0.connect(firefly_tls::name(), stream)).await? {
             Ok(stream) => Ok(Wire(Either::Right(Box::new(stream.into())))),
             Err(error) if is_other_cluster(&error) => Err(Unreachable {
                 why: format!(
@@ -111,6 +113,15 @@ impl Dial {
         }
         Err(last)
     }
+}
+
+/// Runs one round trip of connecting, with a deadline of its own.
+pub(crate) async fn connect_step<T>(
+    timeout: Duration,
+    step: impl Future<Output = T>,
+) -> Result<T, Unreachable> {
+    let result = tokio::time::timeout(timeout, step).await;
+    result.map_err(|_| format!("no response within {} s", timeout.as_secs()).into())
 }
 
 fn is_other_cluster(error: &io::Error) -> bool {

@@ -1,12 +1,14 @@
 //! Leader discovery, with real servers on loopback.
 
 use crate::{Directory, Link, accept_connections, directory};
+use firefly_proto::mgmtd::HeartbeatRequest;
 use firefly_proto::store::directory_client::DirectoryClient;
 use firefly_proto::store::{ListServersRequest, Server};
-use firefly_types::ClusterSecret;
+use firefly_types::{ClusterSecret, ErrorKind};
 use futures::future::BoxFuture;
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::runtime::Runtime;
 use tonic::Status;
 
@@ -66,6 +68,38 @@ async fn a_link_fails_over_to_a_learned_server() {
         answered => answered,
     };
     assert_eq!(answered.unwrap(), left);
+}
+
+/// A leader that takes this long to answer a search.
+struct SlowLeader(Duration);
+
+impl Directory for SlowLeader {
+    fn servers(&self) -> BoxFuture<'_, Result<Vec<Server>, Status>> {
+        Box::pin(async {
+            tokio::time::sleep(self.0).await;
+            Ok(Vec::new())
+        })
+    }
+}
+
+#[tokio::test]
+async fn a_search_continues_across_requests_that_time_out() {
+    let (listener, timeout) =
+        (tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(), Duration::from_millis(200));
+    let link = Link::open(&listener.local_addr().unwrap().to_string(), &secret(1)).unwrap();
+    let server = tonic::transport::Server::builder()
+        .add_service(directory(Arc::new(SlowLeader(3 * timeout)), &secret(1)));
+    tokio::spawn(server.serve_with_incoming(accept_connections(listener, &secret(1))));
+    for _ in 0..200 {
+        let mut manager = link.manager();
+        let send = move |request| async move { manager.heartbeat(request).await };
+        let error = link.within(timeout, HeartbeatRequest::default(), send).await.unwrap_err();
+        // The server has no such method, and says so at once.
+        if error.kind == ErrorKind::Unsupported {
+            return;
+        }
+    }
+    panic!("no request has reached the server");
 }
 
 #[tokio::test]

@@ -11,8 +11,8 @@ use crate::probe_log::ClientOrigin;
 use crate::state::ManagerState;
 use crate::{MgmtdConfig, MgmtdError, bootstrap, metrics, persist, wire};
 use firefly_control::{
-    CheckToken, Directory, Sender, Timed, check_key, cluster_space, directory, issue_key, process,
-    unix_seconds,
+    CheckToken, Directory, Sender, TargetReports, Timed, check_key, cluster_space, directory, issue_key,
+    process, unix_seconds,
 };
 use firefly_metrics::names;
 use firefly_proto::methods::MANAGER;
@@ -126,6 +126,7 @@ pub async fn serve_on(
         events,
         neighbours,
         reports: Reports::default(),
+        targets: Arc::default(),
         published,
         space: Arc::default(),
         routing_bytes: Arc::default(),
@@ -424,6 +425,7 @@ struct Service {
     events: mpsc::Sender<Message>,
     neighbours: Neighbours,
     reports: Reports,
+    targets: Arc<Mutex<BTreeMap<u32, TargetReports>>>,
     published: watch::Receiver<History>,
     /// The last reply about the cluster's space, and when it was computed.
     space: Arc<tokio::sync::Mutex<Option<(Instant, pb::RoutingTable)>>>,
@@ -539,7 +541,12 @@ impl Manager for Service {
             return Err(Status::permission_denied("a server needs the cluster secret, not an access key"));
         }
         let mut request = request.into_inner();
-        let process = request.process.take();
+        lock(&self.targets)
+            .entry(request.node_id)
+            .or_default()
+            .restore(&mut request)
+            .map_err(|e| to_status(&e))?;
+        let (process, targets_version) = (request.process.take(), request.targets_version);
         let report = wire::report(&mut request);
         let key = (NodeId(request.node_id), Incarnation(request.incarnation));
         let clock_offset_ms = i64::try_from(request.unix_ms).ok().filter(|theirs| *theirs != 0);
@@ -557,6 +564,7 @@ impl Manager for Service {
                     lease_ms: lease.as_millis() as u32,
                     interval_ms: self.interval_ms,
                     cluster_format_version: format,
+                    targets_version,
                     full: full
                         .into_iter()
                         .map(|(t, gives_way)| pb::FullTarget { target_id: t.0, gives_way })
