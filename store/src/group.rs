@@ -33,6 +33,8 @@ const GATHERS: usize = 1 << 20;
 
 /// Ticks after which a write is stuck, and not merely slow: five seconds.
 const STUCK_DISK: usize = 100;
+/// Ticks after which a leader that obtains no lease steps down: five seconds.
+const MAX_UNLEASED_TICKS: usize = 100;
 /// Ticks between two complaints about the same address: five minutes.
 const COMPLAINS: usize = 6000;
 
@@ -128,6 +130,8 @@ pub(crate) enum InjectedBug {
     EarlyCompaction,
     /// A leader takes leases again after a leadership transfer has timed out.
     LeaseAfterTransfer,
+    /// A leader stays although its round trips are longer than a lease.
+    LeadWithoutLease,
 }
 
 pub(crate) struct Group {
@@ -141,6 +145,8 @@ pub(crate) struct Group {
     later: Later,
     lease: Nanos,
     ticks: usize,
+    /// Ticks for which this leader has had no lease.
+    unleased_ticks: usize,
     /// Where members answer that this one has not been told of: it is new itself.
     heard: BTreeMap<u64, String>,
     /// Verified new addresses that the log does not have yet.
@@ -191,6 +197,7 @@ impl Group {
             later: Later::default(),
             lease: Nanos(0),
             ticks: 0,
+            unleased_ticks: 0,
             heard,
             moved: BTreeMap::new(),
             health: Health::new(id),
@@ -285,10 +292,31 @@ impl Group {
     /// Time passes: once per [`TICK`], and never sooner than that after the last.
     pub(crate) fn tick(&mut self, now: Nanos) {
         self.ticks += 1;
+        self.step_down_without_lease(now);
+        let queued = self.raft.raft.msgs.len();
         self.raft.tick();
         self.later.is_due = true;
-        if self.ticks.is_multiple_of(HEARTBEAT) {
+        if self.raft.raft.heartbeat_elapsed() == 0 {
+            // A lease request is a round of heartbeats too, so it replaces the round of this tick.
+            let heartbeats = queued..self.raft.raft.msgs.len();
             self.ask_for_lease(now);
+            if self.raft.raft.msgs.len() > heartbeats.end {
+                self.raft.raft.msgs.drain(heartbeats);
+            }
+        }
+    }
+
+    /// If replies take longer than a lease, the leader can serve nothing. Its heartbeats would still prevent the election
+    /// of a member with a faster link.
+    fn step_down_without_lease(&mut self, now: Nanos) {
+        let is_unleased = self.leads() && self.lease() <= now && !self.bug.is(InjectedBug::LeadWithoutLease);
+        self.unleased_ticks = if is_unleased { self.unleased_ticks + 1 } else { 0 };
+        if self.unleased_ticks >= MAX_UNLEASED_TICKS {
+            tracing::warn!(
+                "the store's leader steps down: the other members take over {LEASE:?} to reply; check the load of this machine and its link"
+            );
+            let raft = &mut self.raft.raft;
+            raft.become_follower(raft.term, raft::INVALID_ID);
         }
     }
 

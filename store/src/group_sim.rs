@@ -47,6 +47,20 @@ enum Scenario {
     SlowSnapshots,
     /// Leaders transfer their leadership, the messages of the transfer are late, and the old leader misses the election.
     LateTransfers,
+    /// After the faults, the link of the leader has round trips that are longer than a lease.
+    SaturatedLeader,
+}
+
+/// What remains when the faults have ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Slowness {
+    None,
+    /// All round trips take 200 ms.
+    Distance,
+    /// The round trips of this member take 600 ms.
+    SaturatedLink(u64),
+    /// Each tick and each message waits for a CPU for up to 150 ms.
+    Overload,
 }
 
 /// A snapshot that is being sent.
@@ -101,6 +115,7 @@ struct Simulation {
     nodes: BTreeMap<u64, Node>,
     network: BTreeMap<(u64, u64), (u64, Vec<u8>)>,
     sent: u64,
+    last_arrivals: BTreeMap<(u64, u64), u64>,
     cut: BTreeSet<u64>,
     /// A member that stays cut off, and until when.
     absent: Option<(u64, u64)>,
@@ -110,6 +125,9 @@ struct Simulation {
     /// Events at which all three lanes of a member were at work.
     overlaps: usize,
     faults: bool,
+    slowness: Slowness,
+    /// When a member last held a lease.
+    leased_at: u64,
     asked: u64,
     /// Keys whose commits were acknowledged, and the newest version among them.
     acknowledged: BTreeSet<u64>,
@@ -141,12 +159,15 @@ impl Simulation {
             nodes,
             network: BTreeMap::new(),
             sent: 0,
+            last_arrivals: BTreeMap::new(),
             cut: BTreeSet::new(),
             absent: None,
             snapshots: 0,
             handovers: 0,
             overlaps: 0,
             faults: true,
+            slowness: Slowness::None,
+            leased_at: 0,
             asked: 0,
             acknowledged: BTreeSet::new(),
             newest: 0,
@@ -415,7 +436,40 @@ impl Simulation {
             || self.absent.is_some_and(|(id, until)| self.now < until && [one, other].contains(&id))
     }
 
+    fn cpu_wait(&mut self) -> u64 {
+        if self.slowness == Slowness::Overload { self.rng.random_range(0..150 * MS) } else { 0 }
+    }
+
+    fn leader(&self) -> Option<(u64, &Up)> {
+        self.nodes
+            .iter()
+            .filter_map(|(id, node)| Some((*id, node.up.as_ref()?)))
+            .find(|(_, up)| up.group.leads())
+    }
+
+    /// Runs until a leader has served a new commit under a lease, at least two seconds from now.
+    fn converge(&mut self, slowness: Slowness) -> Result<(), String> {
+        self.slowness = slowness;
+        let (from, mut asked) = (self.now + 2000 * MS, self.asked);
+        while self.leased_at < from || self.acknowledged.last() <= Some(&asked) {
+            if self.now < from {
+                asked = self.asked;
+            } else if self.now > from + 30_000 * MS {
+                return Err("no leader serves the slow group".into());
+            }
+            self.step()?;
+        }
+        self.slowness = Slowness::None;
+        Ok(())
+    }
+
     fn send(&mut self, from: u64, to: u64, bytes: Vec<u8>, delay: u64) {
+        let delay = delay
+            + match self.slowness {
+                Slowness::Distance => 100 * MS,
+                Slowness::SaturatedLink(id) if [from, to].contains(&id) => 300 * MS,
+                _ => self.cpu_wait(),
+            };
         let copies = match self.rng.random_range(0..100) {
             0..3 if self.faults => 0,
             3..6 if self.faults => 2,
@@ -423,7 +477,13 @@ impl Simulation {
         };
         for _ in 0..copies {
             let max_ms = if self.faults && self.rng.random_bool(0.02) { 900 } else { 8 };
-            let at = self.now + delay + self.rng.random_range(MS / 10..max_ms * MS);
+            let mut at = self.now + delay + self.rng.random_range(MS / 10..max_ms * MS);
+            if self.slowness != Slowness::None {
+                // A slow connection keeps its order.
+                let last = self.last_arrivals.entry((from, to)).or_default();
+                at = at.max(*last);
+                *last = at;
+            }
             self.sent += 1;
             if !self.is_cut(from, to) {
                 self.network.insert((at, self.sent), (to, bytes.clone()));
@@ -479,6 +539,7 @@ impl Simulation {
                 if let Some(other) = holder.replace(id) {
                     return Err(format!("members {other} and {id} both hold a lease"));
                 }
+                self.leased_at = self.now;
                 let applied = up.ledger.machine().position;
                 self.leaders.insert((applied.term, *id));
                 if applied.applied < self.newest {
@@ -560,10 +621,11 @@ impl Simulation {
             self.start(id)?;
             return self.check();
         }
+        let cpu_wait = self.cpu_wait();
         let node = self.nodes.get_mut(&id).unwrap();
         let clock = node.clock(self.now);
         // A fast clock ticks sooner.
-        node.at = self.now + TICK.as_nanos() as u64 * 1000 / (1000 + node.drift);
+        node.at = self.now + cpu_wait + TICK.as_nanos() as u64 * 1000 / (1000 + node.drift);
         node.up.as_mut().unwrap().group.tick(clock);
         self.act(id, Vec::new())?;
         self.finish_slow_work(id)?;
@@ -583,7 +645,7 @@ impl Simulation {
     /// The faults of the scenario.
     fn disturb(&mut self, id: u64) -> Result<(), String> {
         match self.scenario {
-            Scenario::Plain => {}
+            Scenario::Plain | Scenario::SaturatedLeader => {}
             Scenario::SlowSnapshots => {
                 if self.now > 8_000 * MS {
                     self.absent.get_or_insert((id, 25_000 * MS));
@@ -607,13 +669,20 @@ impl Simulation {
         // All is well again.
         self.faults = false;
         self.cut.clear();
+        if self.scenario == Scenario::Plain {
+            // The slow group must also hold an election.
+            if let Some((id, _)) = self.leader() {
+                self.crash(id);
+            }
+            let slowness = if self.rng.random() { Slowness::Distance } else { Slowness::Overload };
+            self.converge(slowness)?;
+        }
         // Slow snapshots: time for the absent member's return, a transfer that was in flight, and one more.
         let until = self.now + if self.scenario == Scenario::SlowSnapshots { 25_000 } else { 10_000 } * MS;
         while self.now < until {
             self.step()?;
         }
-        let leader = self.nodes.values().filter_map(|n| n.up.as_ref()).find(|up| up.group.leads());
-        let leader = leader.ok_or("nobody leads although all is well")?;
+        let (id, leader) = self.leader().ok_or("nobody leads although all is well")?;
         if leader.group.status().iter().filter(|m| m.votes && m.lacks < Some(20)).count() != MEMBERS.len() {
             return Err(format!("not all are there: {:?}", leader.group.status()));
         }
@@ -622,6 +691,10 @@ impl Simulation {
             if Snapshot::get(&data, &key(*number)).map_err(|e| e.to_string())?.is_none() {
                 return Err(format!("commit {number} was acknowledged and is lost"));
             }
+        }
+        drop(data);
+        if self.scenario == Scenario::SaturatedLeader {
+            self.converge(Slowness::SaturatedLink(id))?;
         }
         Ok(self)
     }
@@ -706,4 +779,9 @@ fn a_late_leadership_transfer_never_gives_two_members_a_lease() {
         |simulation| simulation.handovers,
     );
     assert!(handovers > 2 * seeds(3).count(), "{handovers} transfers");
+}
+
+#[test]
+fn a_leader_on_a_saturated_link_is_replaced() {
+    check_scenario(Scenario::SaturatedLeader, InjectedBug::LeadWithoutLease, "no leader serves", |_| 0);
 }

@@ -1,12 +1,14 @@
 //! Auxiliary files of a store. The leader writes them and the followers copy them, so that the next leader
 //! has them. They are append-only and all in one directory.
 
+use crate::links::{Member, client};
 use firefly_proto::status::to_status;
 use firefly_proto::store::{File, ListFilesReply, ListFilesRequest, ReadFileReply, ReadFileRequest};
 use firefly_store::Store;
 use firefly_types::{ClusterSecret, ErrorKind, WireError};
 use std::collections::HashSet;
 use std::fs::{self, OpenOptions};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -62,8 +64,10 @@ fn checksum(path: &Path, length: u64) -> io::Result<u32> {
 }
 
 /// Handles [`ListFilesRequest`].
-pub(crate) fn list(files_dir: &Path) -> Result<ListFilesReply, Status> {
-    Ok(ListFilesReply { files: files(files_dir).map_err(|error| to_grpc_error(&error))? })
+pub(crate) fn list(files_dir: &Path, known_digest: u64) -> Result<ListFilesReply, Status> {
+    let files = files(files_dir).map_err(|error| to_grpc_error(&error))?;
+    let digest = BuildHasherDefault::<DefaultHasher>::new().hash_one(&files);
+    Ok(ListFilesReply { files: if digest == known_digest { Vec::new() } else { files }, digest })
 }
 
 /// Handles [`ReadFileRequest`].
@@ -82,13 +86,21 @@ pub(crate) fn read(files_dir: &Path, request: &ReadFileRequest) -> Result<ReadFi
     read().map_err(|error: io::Error| to_grpc_error(&error))
 }
 
+/// The leader from which a follower copies.
+struct Source {
+    address: String,
+    client: Member,
+    /// Of the last list that was copied completely.
+    digest: u64,
+}
+
 /// Copies the leader's files, until the future is dropped. It deletes nothing, because only the leader knows
 /// what may be deleted.
 pub(crate) async fn follow(store: &Store, files_dir: &Path, secret: &ClusterSecret) -> ! {
-    let mut verified = HashSet::new();
+    let (mut verified, mut source) = (HashSet::new(), None);
     loop {
         tokio::time::sleep(COPY_INTERVAL).await;
-        if let Err(error) = copy(store, files_dir, secret, &mut verified).await {
+        if let Err(error) = copy(store, files_dir, secret, &mut verified, &mut source).await {
             tracing::debug!(
                 error = error.message(),
                 "cannot copy the store's auxiliary files; retrying later"
@@ -103,13 +115,21 @@ async fn copy(
     files_dir: &Path,
     secret: &ClusterSecret,
     verified: &mut HashSet<(u64, String)>,
+    source: &mut Option<Source>,
 ) -> Result<(), Status> {
     let members = store.members().await.map_err(|error| to_status(&error.into()))?;
     let Some(leader) = members.into_iter().find(|member| member.leads) else { return Ok(()) };
-    let mut client = crate::links::client(&leader.address, secret).map_err(|e| to_status(&e.into()))?;
-    let theirs = client.list_files(ListFilesRequest {}).await?.into_inner().files;
+    source.take_if(|source| source.address != leader.address);
+    let Source { client, digest, .. } = match source {
+        Some(source) => source,
+        None => {
+            let client = client(&leader.address, secret).map_err(|e| to_status(&e.into()))?;
+            source.insert(Source { address: leader.address, client, digest: 0 })
+        }
+    };
+    let theirs = client.list_files(ListFilesRequest { known_digest: *digest }).await?.into_inner();
     fs::create_dir_all(files_dir).map_err(|error| to_grpc_error(&error))?;
-    for File { name, length } in theirs {
+    for File { name, length } in theirs.files {
         let path = path(files_dir, &name).map_err(|error| to_grpc_error(&error))?;
         let mut have = fs::metadata(&path).map_or(0, |metadata| metadata.len());
         // This member may have been the leader and written different data.
@@ -143,6 +163,7 @@ async fn copy(
             have += bytes.len() as u64;
         }
     }
+    *digest = theirs.digest;
     Ok(())
 }
 
@@ -151,13 +172,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_known_list_is_not_sent_again() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("j1.log"), "one").unwrap();
+        let digest = list(dir.path(), 0).unwrap().digest;
+        assert_eq!(list(dir.path(), digest).unwrap(), ListFilesReply { files: Vec::new(), digest });
+        fs::write(dir.path().join("j1.log"), "one two").unwrap();
+        assert_eq!(list(dir.path(), digest).unwrap().files.len(), 1);
+    }
+
+    #[test]
     fn only_files_in_the_directory_are_read() {
         let dir = tempfile::tempdir().unwrap();
         let files_dir = dir.path().join("logs");
         fs::create_dir_all(files_dir.join("more")).unwrap();
         fs::write(dir.path().join("secret"), "no").unwrap();
         fs::write(files_dir.join("j1.log"), "hello").unwrap();
-        assert_eq!(list(&files_dir).unwrap().files, [File { name: "j1.log".into(), length: 5 }]);
+        assert_eq!(list(&files_dir, 0).unwrap().files, [File { name: "j1.log".into(), length: 5 }]);
         let ask = |name: &str, from| {
             let request = ReadFileRequest { name: name.into(), from, most: 3, checksum_of: 0 };
             read(&files_dir, &request).map(|reply| String::from_utf8(reply.bytes).unwrap())

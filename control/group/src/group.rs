@@ -1,6 +1,7 @@
 //! A server's store as a member of a Raft group.
 
 use crate::links::{Links, MAX_MESSAGE_BYTES, client};
+use crate::probe_schedule::ProbeSchedule;
 use crate::{files, probes};
 use firefly_control::{CheckToken, accept_connections};
 use firefly_proto::status::to_status;
@@ -77,6 +78,7 @@ pub struct Host {
     /// A weak reference lets a stopping server close its store despite open connections.
     store: Mutex<Weak<Store>>,
     problem: Mutex<Problem>,
+    probe_schedule: Arc<Mutex<ProbeSchedule>>,
     /// The address of the last member whose message found no open store.
     pub(crate) contact: watch::Sender<String>,
     order: mpsc::Sender<Order>,
@@ -115,6 +117,7 @@ impl Host {
             files: files.map(Path::to_owned),
             store: Mutex::default(),
             problem: Mutex::default(),
+            probe_schedule: Arc::default(),
             contact: watch::Sender::default(),
             order,
             orders: orders.into(),
@@ -148,7 +151,8 @@ impl Host {
         tracing::info!(role = self.role, id, address, "the store is a member of a Raft group");
         *lock(&self.store) = Arc::downgrade(&store);
         *lock(&self.problem) = Problem::default();
-        tokio::spawn(probes::run(Arc::downgrade(&store), id, address, self.secret.clone()));
+        let schedule = self.probe_schedule.clone();
+        tokio::spawn(probes::run(Arc::downgrade(&store), id, address, self.secret.clone(), schedule));
         Ok(store)
     }
 
@@ -279,6 +283,9 @@ impl Group for Host {
 
     async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<ProbeReply>, Status> {
         let ProbeRequest { caller_id, caller_group, caller_address, padding } = request.into_inner();
+        if !padding.is_empty() {
+            lock(&self.probe_schedule).received_large_probe();
+        }
         if let Ok(store) = self.store() {
             // The view reports a store that has failed.
             let _ = store.probed_by(caller_id, caller_group, caller_address).await;
@@ -318,8 +325,12 @@ impl Group for Host {
         Ok(Response::new(GiveWayReply {}))
     }
 
-    async fn list_files(&self, _: Request<ListFilesRequest>) -> Result<Response<ListFilesReply>, Status> {
-        Ok(Response::new(self.files.as_deref().map_or(Ok(ListFilesReply::default()), files::list)?))
+    async fn list_files(
+        &self,
+        request: Request<ListFilesRequest>,
+    ) -> Result<Response<ListFilesReply>, Status> {
+        let list = |dir| files::list(dir, request.get_ref().known_digest);
+        Ok(Response::new(self.files.as_deref().map_or(Ok(ListFilesReply::default()), list)?))
     }
 
     async fn read_file(&self, request: Request<ReadFileRequest>) -> Result<Response<ReadFileReply>, Status> {
@@ -405,6 +416,55 @@ mod tests {
     }
 
     const ANY: &str = "127.0.0.1:0";
+
+    /// Returns the address of a proxy for `server`, which delays the bytes in each direction.
+    async fn delayed(server: String, delay: Duration) -> String {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+        let forward = move |mut from: OwnedReadHalf, mut to: OwnedWriteHalf| {
+            let (queue, mut queued) = mpsc::unbounded_channel();
+            tokio::spawn(async move {
+                let mut bytes = vec![0; 1 << 16];
+                while let Ok(length @ 1..) = from.read(&mut bytes).await {
+                    let _ = queue.send((tokio::time::Instant::now() + delay, bytes[..length].to_vec()));
+                }
+            });
+            tokio::spawn(async move {
+                while let Some((due, bytes)) = queued.recv().await {
+                    tokio::time::sleep_until(due).await;
+                    let _ = to.write_all(&bytes).await;
+                }
+            });
+        };
+        let listener = TcpListener::bind(ANY).await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        tokio::spawn(async move {
+            while let Ok((near, _)) = listener.accept().await {
+                let far = tokio::net::TcpStream::connect(&server).await.unwrap();
+                let (near, far) = (near.into_split(), far.into_split());
+                forward(near.0, far.1);
+                forward(far.0, near.1);
+            }
+        });
+        address
+    }
+
+    #[tokio::test]
+    async fn a_slow_link_to_a_member_is_healthy() {
+        let root = tempfile::tempdir().unwrap();
+        let (mut one, two) = pair(root.path()).await;
+        // A third member, so that the leader's lease does not depend on the slow link.
+        let three = Running::start(root.path(), 3, ANY).await;
+        let address = delayed(three.host.address.clone(), Duration::from_millis(150)).await;
+        until(async || one.host.add(3, &address).await.is_ok() || two.host.add(3, &address).await.is_ok())
+            .await;
+        let store = one.store().await;
+        until(async || {
+            let members = store.members().await.unwrap();
+            members.iter().any(|member| member.address == address && member.link == firefly_store::Link::Ok)
+        })
+        .await;
+    }
 
     #[tokio::test]
     async fn a_member_reports_a_failed_disk_only_after_a_failure() {

@@ -8,6 +8,7 @@ mod files;
 mod group;
 mod leadership;
 mod links;
+mod probe_schedule;
 mod probes;
 mod servers;
 

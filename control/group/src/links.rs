@@ -20,8 +20,12 @@ use tonic::transport::{Channel, Endpoint, Uri};
 pub(crate) const MAX_MESSAGE_BYTES: usize = 32 << 20;
 /// Messages queued per member. Raft retransmits what is dropped.
 const MAX_QUEUED_MESSAGES: usize = 1024;
-/// Timeout for connecting and for keep-alive pings.
-const LINK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Silence after which a connection is pinged.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// A ping waits behind up to a megabyte of entries. A longer timeout would delay the recovery from a partition.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// A snapshot starts again from its beginning if its connection is closed.
+const SNAPSHOT_PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause before reconnecting to an unresponsive member.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for delivering one piece of a snapshot. The member's disk may be slow.
@@ -53,6 +57,14 @@ impl Links {
 
 /// A client of a member's group service, which connects on first use.
 pub fn client(address: &str, secret: &ClusterSecret) -> Result<Member, StoreError> {
+    client_with_timeout(address, secret, PING_TIMEOUT)
+}
+
+fn client_with_timeout(
+    address: &str,
+    secret: &ClusterSecret,
+    ping_timeout: Duration,
+) -> Result<Member, StoreError> {
     let wrong = || StoreError::Member(format!("{address:?} is not an address: expected HOST:PORT"));
     let (address, dial) = (parse_address(address).ok_or_else(wrong)?.to_string(), Dial::new(secret));
     let connector = tower::service_fn(move |_: Uri| {
@@ -60,9 +72,8 @@ pub fn client(address: &str, secret: &ClusterSecret) -> Result<Member, StoreErro
         async move { dial.to_host(&address).await.map(TokioIo::new) }
     });
     let channel = Endpoint::from_static("http://firefly")
-        .connect_timeout(LINK_TIMEOUT)
-        .http2_keep_alive_interval(LINK_TIMEOUT)
-        .keep_alive_timeout(LINK_TIMEOUT)
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(ping_timeout)
         .connect_with_connector_lazy(connector);
     Ok(GroupClient::with_interceptor(channel, AddToken::new(secret))
         .max_decoding_message_size(MAX_MESSAGE_BYTES))
@@ -86,7 +97,10 @@ impl Peers for Links {
             let mut clients = lock(&self.clients);
             match clients.get(address) {
                 Some(client) => client.clone(),
-                None => clients.entry(address.to_owned()).or_insert(client(address, &self.secret)?).clone(),
+                None => {
+                    let client = client_with_timeout(address, &self.secret, SNAPSHOT_PING_TIMEOUT)?;
+                    clients.entry(address.to_owned()).or_insert(client).clone()
+                }
             }
         };
         let mut request = tonic::Request::new(Said { bytes });

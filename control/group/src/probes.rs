@@ -1,25 +1,26 @@
 //! The probes that members exchange, and the conversion of their contents.
 
 use crate::links::{Member, client};
+use crate::probe_schedule::ProbeSchedule;
 use firefly_proto::store::{
     self as proto, ListMembersReply, ListMembersRequest, MemberDisk, MemberLink, ProbeRequest,
 };
 use firefly_store::{DiskState, Link, MemberStatus, Probe, Report, Store};
-use firefly_types::ClusterSecret;
+use firefly_types::{ClusterSecret, lock};
 use futures::future::join_all;
 use std::collections::HashMap;
-use std::sync::Weak;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 use tokio::time::{MissedTickBehavior, timeout};
 use tonic::Code;
 
-/// The interval between rounds, and the timeout of a probe.
+/// The interval between rounds, and the timeout of each request of a probe.
 const ROUND: Duration = Duration::from_secs(1);
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(250);
-/// A nearly full standard frame, more than that, and more than a jumbo frame. The largest would do on hardware, but virtual
-/// links forward runs of frames unsplit, whatever their MTU, and drop only single frames.
-const PADDING_BYTES: [usize; 3] = [1300, 4 << 10, 12 << 10];
-/// Rounds after which a connection is replaced. A firewall that refuses new connections keeps old ones.
+/// A small packet, a nearly full standard frame, more than that, and more than a jumbo frame. The largest would do on
+/// hardware, but virtual links forward runs of frames unsplit, whatever their MTU, and drop only single frames.
+const PADDING_BYTES: [usize; 4] = [0, 1300, 4 << 10, 12 << 10];
+/// Rounds after which large probes get a new connection. A firewall that refuses new connections keeps old ones.
 const MAX_CONNECTION_ROUNDS: u32 = 4;
 
 const LINKS: [(Link, MemberLink); 5] = [
@@ -70,10 +71,22 @@ fn report(view: ListMembersReply) -> Report {
     }
 }
 
+/// Whether a member's view shows no sign of a fault, and no entries in flight.
+fn is_healthy(view: &ListMembersReply) -> bool {
+    let mut others = view.members.iter().filter(|member| member.id != view.own_id);
+    view.members.iter().any(|member| member.leads)
+        && others.all(|member| member.link() == MemberLink::Ok && member.lacks.unwrap_or(0) == 0)
+}
+
 /// Probes the other members for as long as the store works.
-pub(crate) async fn run(store: Weak<Store>, id: u64, address: String, secret: ClusterSecret) -> Option<()> {
-    // The connections whose last probe succeeded, with their age in rounds.
-    let mut sound: HashMap<(u64, String), (Member, u32)> = HashMap::new();
+pub(crate) async fn run(
+    store: Weak<Store>,
+    id: u64,
+    address: String,
+    secret: ClusterSecret,
+    schedule: Arc<Mutex<ProbeSchedule>>,
+) -> Option<()> {
+    let mut paths: HashMap<(u64, String), Path> = HashMap::new();
     let mut rounds = tokio::time::interval(ROUND);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -85,51 +98,58 @@ pub(crate) async fn run(store: Weak<Store>, id: u64, address: String, secret: Cl
             caller_address: address.clone(),
             padding: Vec::new(),
         };
-        let probes: Vec<_> = targets
-            .into_iter()
-            .map(|target| {
-                let connection = sound.remove(&target);
-                probe(target, connection, &caller, &secret)
-            })
-            .collect();
-        let started = Instant::now();
-        let (probes, connections): (Vec<Probe>, Vec<_>) = join_all(probes).await.into_iter().unzip();
-        let kept = probes.iter().zip(connections);
-        sound = kept.filter_map(|(probe, kept)| Some(((probe.id, probe.address.clone()), kept?))).collect();
-        // This process had no CPU time, so its timeouts say nothing about the links.
-        let was_starved = started.elapsed() > ROUND + MAX_TIMER_DELAY;
-        if !was_starved {
+        paths.retain(|target, _| targets.contains(target));
+        targets.into_iter().for_each(|target| _ = paths.entry(target).or_default());
+        let applied = store.upgrade()?.stats().applied;
+        let is_large = lock(&schedule).next_is_large(applied, paths.values().all(|path| path.is_healthy));
+        let mut probes = Vec::new();
+        for (target, path) in &mut paths {
+            probes.push(path.probe(target.clone(), is_large, &caller, &secret));
+        }
+        if let Some(probes) = join_all(probes).await.into_iter().collect() {
             store.upgrade()?.observe(probes).await.ok()?;
         }
     }
 }
 
-/// Also returns the connection, if it has carried large packets.
-async fn probe(
-    (id, address): (u64, String),
+/// The path to one address of a member.
+#[derive(Default)]
+struct Path {
+    /// With the number of rounds in which it has answered.
     connection: Option<(Member, u32)>,
-    caller: &ProbeRequest,
-    secret: &ClusterSecret,
-) -> (Probe, Option<(Member, u32)>) {
-    let is_suspect = connection.is_none();
-    let connection = connection.filter(|(_, age)| *age < MAX_CONNECTION_ROUNDS);
-    let large = async {
-        let (mut member, age) = connection.or_else(|| Some((client(&address, secret).ok()?, 0)))?;
-        let mut view = None;
-        for padding_bytes in PADDING_BYTES {
-            view = Some(ask(&mut member, caller, padding_bytes).await?);
+    /// The last probe was answered, with a healthy view.
+    is_healthy: bool,
+}
+
+impl Path {
+    /// Returns `None` if this process had no CPU time, because its timeout then says nothing about the link.
+    async fn probe(
+        &mut self,
+        (id, address): (u64, String),
+        is_large: bool,
+        caller: &ProbeRequest,
+        secret: &ClusterSecret,
+    ) -> Option<Probe> {
+        self.is_healthy = false;
+        let connection = self.connection.take().filter(|(_, age)| !is_large || *age < MAX_CONNECTION_ROUNDS);
+        let connection = connection.or_else(|| Some((client(&address, secret).ok()?, 0)));
+        let mut probe = Probe { id, address, report: None, passes_large_packets: false };
+        let Some((mut member, age)) = connection else { return Some(probe) };
+        let mut is_view_healthy = false;
+        for &padding_bytes in if is_large { &PADDING_BYTES[..] } else { &PADDING_BYTES[..1] } {
+            let started = Instant::now();
+            let Ok(Some(view)) = timeout(ROUND, ask(&mut member, caller, padding_bytes)).await else {
+                // Connecting has its own deadlines, and continues in the next round.
+                self.connection = (age == 0 && padding_bytes == 0).then_some((member, age));
+                return (started.elapsed() <= ROUND + MAX_TIMER_DELAY).then_some(probe);
+            };
+            is_view_healthy = is_healthy(&view);
+            probe.report = Some(report(view));
         }
-        Some((view?, (member, age + 1)))
-    };
-    // On a connection of its own, because a lost packet blocks everything behind it.
-    let small = async {
-        let mut member = is_suspect.then(|| client(&address, secret).ok())??;
-        ask(&mut member, caller, 0).await
-    };
-    let (large, small) = tokio::join!(timeout(ROUND, large), timeout(ROUND, small));
-    let (view, connection) = large.ok().flatten().unzip();
-    let report = view.or(small.ok().flatten()).map(report);
-    (Probe { id, address, report, passes_large_packets: connection.is_some() }, connection)
+        *self = Self { connection: Some((member, age + 1)), is_healthy: is_view_healthy };
+        // A round without large probes follows only one in which every path was healthy.
+        Some(Probe { passes_large_packets: true, ..probe })
+    }
 }
 
 async fn ask(member: &mut Member, caller: &ProbeRequest, padding_bytes: usize) -> Option<ListMembersReply> {

@@ -13,10 +13,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tonic::Status;
 
-/// Interval between queries to the other members.
+/// Polls after which the members are queried although nothing seems to have changed.
+const REFRESH_POLLS: u64 = 10;
+/// Interval between checks of the membership.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a member, which may be down.
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The servers of a group.
 pub struct Servers {
@@ -56,7 +58,8 @@ async fn poll_members(
     known: watch::Sender<Vec<Server>>,
 ) {
     let mut clients: HashMap<String, Member> = HashMap::new();
-    loop {
+    let mut last_states = Vec::new();
+    for poll in 0_u64.. {
         let Some(members) = store.upgrade().map(|store| async move { store.members().await }) else { return };
         if let Ok(members) = members.await {
             clients.retain(|address, _| members.iter().any(|member| member.address == *address));
@@ -75,9 +78,18 @@ async fn poll_members(
                     members.iter().map(|it| Server { id: it.id, address: address(it.id) }).collect(),
                 );
             }
-            let queries =
-                members.iter().map(|member| query(member, &own, clients.get(&member.address), &before));
-            known.send_replace(join_all(queries).await);
+            // A member's address changes only when it restarts.
+            let states: Vec<_> =
+                members.iter().map(|it| (it.id, it.address.clone(), it.answers, it.link)).collect();
+            if states != last_states
+                || poll % REFRESH_POLLS == 0
+                || before.iter().any(|it| it.address.is_empty())
+            {
+                let queries =
+                    members.iter().map(|member| query(member, &own, clients.get(&member.address), &before));
+                known.send_replace(join_all(queries).await);
+            }
+            last_states = states;
         }
         tokio::select! {
             () = known.closed() => return,

@@ -8,10 +8,13 @@ use firefly_store::Store;
 use firefly_types::{ClusterSecret, lock};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// The interval between leader lookups.
+/// A lookup opens three connections, so its result is kept for this long while the leader stays.
+const NOTICE_TTL: Duration = Duration::from_secs(60);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(6);
+/// The interval between checks for a new leader.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The notice that a follower shows.
@@ -44,16 +47,19 @@ impl Page {
         // A weak reference, so that the store closes when its server drops it.
         let (page, store) = (self.clone(), Arc::downgrade(store));
         tokio::spawn(async move {
+            let mut found: Option<(String, Instant)> = None;
             while !stop.is_cancelled() {
                 let Some(store) = store.upgrade() else { return };
-                let known = match store.leads() {
-                    true => None,
-                    false => {
-                        stop.run_until_cancelled(find_leader(&store, &secret, page.0.at)).await.flatten()
-                    }
-                };
+                let members = store.members().await.unwrap_or_default();
+                let leader = members.into_iter().find(|member| member.leads && !store.leads());
+                let leader = leader.map(|member| member.address).unwrap_or_default();
                 drop(store);
-                *lock(&page.0.leader_notice) = known.unwrap_or_default();
+                if found.as_ref().is_none_or(|(known, at)| *known != leader || at.elapsed() > NOTICE_TTL) {
+                    let notice =
+                        stop.run_until_cancelled(find_leader(&leader, &secret, page.0.at)).await.flatten();
+                    found = notice.is_some().then(|| (leader, Instant::now()));
+                    *lock(&page.0.leader_notice) = notice.unwrap_or_default();
+                }
                 tokio::select! {
                     () = stop.cancelled() => {}
                     () = tokio::time::sleep(POLL_INTERVAL) => {}
@@ -63,17 +69,16 @@ impl Page {
     }
 }
 
-/// Asks the leader for its URL. `None` if it does not respond.
-async fn find_leader(store: &Store, secret: &ClusterSecret, here: SocketAddr) -> Option<LeaderNotice> {
+/// Asks the leader for its URL. `None` if it does not respond, or `address` is empty.
+async fn find_leader(address: &str, secret: &ClusterSecret, here: SocketAddr) -> Option<LeaderNotice> {
     let ask = async {
-        let leader = store.members().await.ok()?.into_iter().find(|member| member.leads)?;
-        let mut member = firefly_group::client(&leader.address, secret).ok()?;
+        let mut member = firefly_group::client(address, secret).ok()?;
         let server = member.list_members(ListMembersRequest {}).await.ok()?.into_inner().own_server;
         let link = Link::connect(&server, secret, false).await.ok()?.ok()?;
         let page = link.scheduler().open_page(OpenPageRequest { enter: false }).await.ok()?.into_inner();
         Some(described(&server, &page.address, here))
     };
-    tokio::time::timeout(POLL_INTERVAL, ask).await.ok()?
+    tokio::time::timeout(LOOKUP_TIMEOUT, ask).await.ok()?
 }
 
 #[cfg(test)]
