@@ -24,6 +24,7 @@ pub mod lanes;
 mod latency;
 pub mod options;
 pub mod parallel;
+mod probe_demand;
 pub mod probe_ring;
 pub mod probes;
 pub mod retry;

@@ -2,6 +2,7 @@
 //!
 //! Probes have their own TCP connections, so they never wait behind data, and they touch no disk.
 
+use crate::probe_demand::Demand;
 use crate::probe_ring::{Ring, Server};
 use firefly_control::host_of;
 use firefly_net::{
@@ -22,7 +23,14 @@ use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// The sizes that a probe sends in each direction. The second fills a jumbo frame. The first is a single segment, because
+/// The interval between large probes without a [`Demand`].
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// The failure of such a probe is reported this much later, so that third parties have tested their paths by the verdict.
+const IDLE_REPORT_DELAY: Duration = Duration::from_secs(2);
+/// Round trips of a large probe on a new connection. Their time does not count as silence, up to the limit.
+const PROBE_ROUND_TRIPS: u32 = 6;
+const MAX_ALLOWANCE: Duration = Duration::from_secs(3);
+/// The sizes that a large probe sends in each direction. The second fills a jumbo frame. The first is a single segment, because
 /// virtual switches forward a batch of segments whatever their MTU is.
 const PROBE_BYTES: [usize; 2] = [4 << 10, 12 << 10];
 /// After this time a probe is repeated on new connections, because TCP's own retransmissions soon become rare.
@@ -31,7 +39,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The first attempt continues meanwhile for this long, so that a congested link can complete it.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A firewall may drop only new connections.
-const PROBES_PER_CONNECTION: u32 = 10;
+const MAX_CONNECTION_AGE: Duration = Duration::from_secs(10);
 /// Servers that are probed because calls to them have failed.
 const MAX_SUSPECTS: usize = 8;
 
@@ -46,6 +54,7 @@ pub struct Prober {
     /// Saves calls the lock while all servers are reachable.
     has_unreachable: AtomicBool,
     suspected: Notify,
+    demand: Arc<Demand>,
 }
 
 #[derive(Default)]
@@ -59,7 +68,7 @@ struct State {
 
 #[derive(Clone, Copy, Default)]
 struct Status {
-    /// When the probe in flight began.
+    /// From when the probe in flight counts as unanswered.
     pending_since: Option<Instant>,
     answers_small: bool,
     has_answered: bool,
@@ -72,8 +81,18 @@ fn is_unreachable(node: &NodeInfo) -> bool {
 impl Prober {
     /// `data` is the client whose calls [`Prober::call`] makes.
     pub fn new(identity: Identity, data: Client) -> Self {
-        let (clients, state, has_unreachable, suspected) = Default::default();
-        Self { identity, data, clients, state, has_unreachable, suspected }
+        let (clients, state, has_unreachable, suspected, demand) = Default::default();
+        Self { identity, data, clients, state, has_unreachable, suspected, demand }
+    }
+
+    /// Notes that this server has received a request other than a probe.
+    pub fn note_request(&self) {
+        self.demand.own.note();
+    }
+
+    /// This server's reply to a probe.
+    pub fn reply(&self, probe: ProbeMessage) -> Vec<u8> {
+        ProbeMessage { is_idle: !self.demand.own.is_recent(Instant::now()), ..probe }.encode_to_vec()
     }
 
     /// Applies a routing table. Calls to a server that is leaving its chains fail at once, so that they are retried on the
@@ -117,6 +136,7 @@ impl Prober {
 
     /// As [`Client::call`]. A server that does not answer is probed from then on.
     pub async fn call(&self, peer: &str, call: Call) -> Result<Response, CallError> {
+        self.demand.own.note();
         // A call that is still connecting does not notice a disconnection.
         let changed =
             self.has_unreachable.load(Relaxed).then(|| lock(&self.state).unreachable.get(peer).cloned());
@@ -176,6 +196,7 @@ impl Prober {
                     address: address.to_owned(),
                     clients: self.clients().clone(),
                     status: Arc::clone(&status),
+                    demand: Arc::clone(&self.demand),
                 };
                 tokio::spawn(stop.clone().run_until_cancelled_owned(path.probe_forever()));
                 probed.insert(address.to_owned(), (status, stop.drop_guard()));
@@ -223,49 +244,86 @@ struct Path {
     address: String,
     clients: [Client; 2],
     status: Arc<Mutex<Status>>,
+    demand: Arc<Demand>,
 }
 
 impl Path {
     async fn probe_forever(self) {
         let [first, second] = &self.clients;
+        let (mut connected, mut large_due, mut round_trip) = (Instant::now(), Instant::now(), Duration::ZERO);
         loop {
-            for _ in 0..PROBES_PER_CONNECTION {
-                lock(&self.status).pending_since = Some(Instant::now());
-                tokio::select! {
-                    true = self.exchange(first, &PROBE_BYTES, FIRST_TIMEOUT) => {}
-                    () = self.retry(second) => first.disconnect(&self.address),
+            let now = Instant::now();
+            let has_demand = self.demand.exists(now);
+            let is_large = has_demand || now >= large_due;
+            if is_large {
+                large_due = now + IDLE_INTERVAL;
+                if now - connected >= MAX_CONNECTION_AGE {
+                    first.disconnect(&self.address);
+                    connected = now;
                 }
-                *lock(&self.status) = Status { has_answered: true, ..Status::default() };
-                second.disconnect(&self.address);
-                sleep(PROBE_INTERVAL).await;
             }
-            first.disconnect(&self.address);
+            let allowance = MAX_ALLOWANCE.min(PROBE_ROUND_TRIPS * round_trip);
+            {
+                let mut status = lock(&self.status);
+                let is_routine = is_large && !has_demand && status.has_answered;
+                let delay = if is_routine { IDLE_REPORT_DELAY } else { Duration::ZERO };
+                status.pending_since = Some(now + allowance + delay);
+            }
+            round_trip = tokio::select! {
+                round_trip = self.attempt(first, if is_large { &PROBE_BYTES } else { &[0] }) => round_trip,
+                round_trip = self.retry(second, allowance) => {
+                    first.disconnect(&self.address);
+                    round_trip
+                }
+            };
+            *lock(&self.status) = Status { has_answered: true, ..Status::default() };
+            second.disconnect(&self.address);
+            sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    /// Returns when a probe has been answered. It is repeated, because a slow path never meets the timeout of a retry.
+    async fn attempt(&self, client: &Client, sizes: &[usize]) -> Duration {
+        loop {
+            if let Some(round_trip) = self.exchange(client, sizes, FIRST_TIMEOUT).await {
+                return round_trip;
+            }
+            client.disconnect(&self.address);
+            sleep(PROBE_INTERVAL).await;
         }
     }
 
     /// Returns when a probe on a new connection has been answered.
-    async fn retry(&self, client: &Client) {
-        sleep(RETRY_TIMEOUT).await;
+    async fn retry(&self, client: &Client, allowance: Duration) -> Duration {
+        sleep(RETRY_TIMEOUT + allowance).await;
         loop {
-            let answers_small = self.exchange(client, &[0], RETRY_TIMEOUT).await;
+            self.demand.own.note();
+            let answers_small = self.exchange(client, &[0], RETRY_TIMEOUT).await.is_some();
             lock(&self.status).answers_small = answers_small;
-            if answers_small && self.exchange(client, &PROBE_BYTES, RETRY_TIMEOUT).await {
-                return;
+            if answers_small
+                && let Some(round_trip) = self.exchange(client, &PROBE_BYTES, RETRY_TIMEOUT).await
+            {
+                return round_trip;
             }
             client.disconnect(&self.address);
             sleep(RETRY_PAUSE).await;
         }
     }
 
-    async fn exchange(&self, client: &Client, sizes: &[usize], timeout: Duration) -> bool {
+    /// Returns the shortest round trip, if all sizes were answered.
+    async fn exchange(&self, client: &Client, sizes: &[usize], timeout: Duration) -> Option<Duration> {
+        let mut round_trip = timeout;
         for size in sizes {
-            let head = ProbeMessage { padding: vec![0; *size] }.encode_to_vec().into();
+            let head = ProbeMessage { padding: vec![0; *size], is_idle: false }.encode_to_vec().into();
             let call = Call { method: method::PROBE, head, send: None, recv: None, timeout };
-            if !is_answer(&client.call(&self.address, call).await) {
-                return false;
+            let started = Instant::now();
+            let answer = Some(client.call(&self.address, call).await).filter(is_answer)?;
+            round_trip = round_trip.min(started.elapsed());
+            if !answer.is_ok_and(|reply| ProbeMessage::decode(reply.head).is_ok_and(|reply| reply.is_idle)) {
+                self.demand.peers.note();
             }
         }
-        true
+        Some(round_trip)
     }
 }
 

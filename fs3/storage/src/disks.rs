@@ -28,6 +28,8 @@ const PROBE_FILE: &str = "probe";
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// Interval between checks of the label, and between the probes of a disk with a target that is offline.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// An idle target gets one tick in this many.
+const IDLE_TARGET_TICKS: u32 = 20;
 
 /// One disk of a storage server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,9 +144,10 @@ async fn serve(context: &Context, node: &Arc<Node>, stop: CancellationToken) {
         context.manager.clone(),
         fenced.clone(),
     ));
-    let mut clock = ticker(Duration::from_millis(25));
+    let (mut clock, mut ticks) = (ticker(Duration::from_millis(25)), 0);
     while fenced.run_until_cancelled(clock.tick()).await.is_some() {
-        node.tick();
+        node.tick(ticks == 0);
+        ticks = (ticks + 1) % IDLE_TARGET_TICKS;
     }
     if !stop.is_cancelled() {
         // Another process has started as this node.

@@ -83,6 +83,7 @@ pub(crate) struct Host<D> {
     waiting: Mutex<HashMap<Handle, Caller>>,
     handles: AtomicU64,
     stopped: AtomicBool,
+    has_timers: AtomicBool,
     around: Arc<dyn Surroundings>,
     runtime: tokio::runtime::Handle,
     this: OnceLock<Weak<Self>>,
@@ -111,6 +112,7 @@ impl<D: Disk + 'static> Host<D> {
             waiting: Mutex::default(),
             handles: AtomicU64::new(1),
             stopped: AtomicBool::new(false),
+            has_timers: AtomicBool::new(true),
             around,
             runtime: tokio::runtime::Handle::current(),
             this: OnceLock::new(),
@@ -301,6 +303,7 @@ impl<D: Disk + 'static> Host<D> {
                     messages.extend(self.act(action, machine.gave_way()));
                 }
             }
+            self.has_timers.store(machine.has_timers(), Ordering::Relaxed);
         }
         // Nobody waits for the machine meanwhile. Answers to one caller leave together at the end.
         let said: Vec<Said> = messages.into_iter().filter_map(|message| self.say(message)).collect();
@@ -701,8 +704,15 @@ impl<D: Disk + 'static> Host<D> {
         lock(&self.machine).watermarks(limit)
     }
 
-    pub(crate) fn usage(&self) -> Usage {
-        self.engine.usage()
+    /// `free_bytes` caches the free space by file system, because each query takes five system calls.
+    pub(crate) fn usage(&self, free_bytes: &mut HashMap<u64, u64>) -> Usage {
+        let disk = self.engine.disk();
+        self.engine.usage_with(*free_bytes.entry(disk.id()).or_insert_with(|| disk.free_bytes()))
+    }
+
+    /// As [`Target::has_timers`], without the lock.
+    pub(crate) fn has_timers(&self) -> bool {
+        self.has_timers.load(Ordering::Relaxed)
     }
 
     /// Blocks put right from other replicas since the start.

@@ -223,8 +223,13 @@ impl Node {
         self.scrub_order.subscribe()
     }
 
-    pub(crate) fn tick(&self) {
-        for host in self.hosts() {
+    pub(crate) fn tick(&self, includes_idle: bool) {
+        let includes_idle = includes_idle || self.shared.map_cache.is_exceeded();
+        let due = |running: &Running| {
+            (includes_idle || running.host.has_timers()).then(|| Arc::clone(&running.host))
+        };
+        let hosts: Vec<_> = lock(&self.open).values().filter_map(due).collect();
+        for host in hosts {
             host.step(target::Event::Tick);
             if self.shared.map_cache.is_exceeded() {
                 host.trim_cache();
@@ -489,6 +494,7 @@ impl Node {
             (core.version(), core.reports())
         };
         let watermarks = MAX_TARGET_WATERMARKS.min(MAX_HEARTBEAT_WATERMARKS / reports.len().max(1));
+        let mut free_bytes = HashMap::new();
         let message = |(target, report): (TargetId, fs3_core::node::Report)| {
             let mut message = pb::TargetReport {
                 target_id: target.0,
@@ -504,7 +510,7 @@ impl Node {
                 LocalState::Online => pb::LocalState::Online,
             });
             if let Ok(host) = self.host(target) {
-                let usage = host.usage();
+                let usage = host.usage(&mut free_bytes);
                 message.used_bytes = usage.used_bytes;
                 message.capacity_bytes = usage.capacity_bytes;
                 message.is_volatile = usage.is_volatile;

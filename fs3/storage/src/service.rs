@@ -69,6 +69,7 @@ impl Service for StorageService {
             method::PREFIX_DURABLE => prefix_durable,
             _ => return Some((request, later)),
         };
+        self.server.shared.prober.note_request();
         let server = Arc::clone(&self.server);
         let bytes = request.payload.as_ref().map_or(0, |p| p.len());
         let take_up = move || match access::check(&server, &request).and_then(|()| message(&server, request))
@@ -91,6 +92,9 @@ impl Service for StorageService {
         if let Err(refusal) = access::check(&self.server, &request) {
             return Box::pin(std::future::ready(Err(refusal)));
         }
+        if request.method != method::PROBE {
+            self.server.shared.prober.note_request();
+        }
         // The commonest call has its own future, which is much smaller.
         if request.method == method::READ {
             return Box::pin(self.read(request));
@@ -105,7 +109,9 @@ impl Service for StorageService {
                 method::LIST_CHUNKS => listing::handle(&self.server, &request),
                 method::ADMIT => admission::admit(&self.server, &request).await,
                 method::PROGRESS => admission::progress(&self.server, &request),
-                method::PROBE => Ok(Reply::head(request.head.to_vec())),
+                method::PROBE => {
+                    Ok(Reply::head(self.server.shared.prober.reply(wire::decode(&request.head)?)))
+                }
                 // Boxed, because these futures are large and every read would carry them.
                 method::COPY => Box::pin(self.tasks.copy(&self.server, &request)).await,
                 method::STRIPE => Box::pin(self.tasks.stripe(&self.server, &request)).await,

@@ -812,4 +812,9 @@ impl<B: Clone> Target<B> {
     pub fn busy_chunks(&self) -> usize {
         self.active.len()
     }
+
+    /// Whether a retry may become due. Otherwise a tick only expires old records, so it can be rare.
+    pub fn has_timers(&self) -> bool {
+        !self.active.is_empty() || self.fill.is_some()
+    }
 }

@@ -414,7 +414,11 @@ impl<B: Payload> Core<B> {
 
     /// Room used and left on `disk`. Free room that is not needed goes back to the disk after this.
     pub fn usage<D: Disk + ?Sized>(&self, disk: &D) -> Usage {
-        let free = disk.free_bytes();
+        self.usage_with(disk, disk.free_bytes())
+    }
+
+    /// As [`Self::usage`], given the disk's free bytes.
+    pub(super) fn usage_with<D: Disk + ?Sized>(&self, disk: &D, free: u64) -> Usage {
         let writer = lock(&self.writer);
         let log = writer.log_blocks() + writer.next_log.map_or(0, |next| next.count);
         let mut shared = lock(&self.shared);

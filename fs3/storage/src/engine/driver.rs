@@ -343,7 +343,12 @@ impl<D: Disk, B: Payload> Engine<D, B> {
 
     /// Room used and left.
     pub fn usage(&self) -> Usage {
-        let usage = self.core.usage(&*self.disk);
+        self.usage_with(self.disk.free_bytes())
+    }
+
+    /// As [`Self::usage`], given the disk's free bytes.
+    pub(crate) fn usage_with(&self, free_bytes: u64) -> Usage {
+        let usage = self.core.usage_with(&*self.disk, free_bytes);
         if self.core.shrinks() {
             self.wake.set(|s| s.urgent = true);
         }
