@@ -12,6 +12,8 @@ pub enum Bug {
     Engine(engine::Plant),
     /// In the manager.
     Manager(fs3_mgmtd::Plant),
+    /// In the heartbeat timeout.
+    Heartbeat(firefly_control::HeartbeatBug),
     /// A disk says that bytes are durable before they are.
     LyingDisk,
     /// The manager's decisions are published before they are durable.
@@ -64,6 +66,7 @@ pub const BUGS: &[Bug] = &[
     Bug::Manager(fs3_mgmtd::Plant::BlameAccused),
     Bug::Manager(fs3_mgmtd::Plant::TrustOneClient),
     Bug::Manager(fs3_mgmtd::Plant::ReturnUnprobed),
+    Bug::Heartbeat(firefly_control::HeartbeatBug::FixedTimeout),
     Bug::LyingDisk,
     Bug::PublishFirst,
     Bug::RenumberRetries,

@@ -11,7 +11,7 @@
 //!
 //! * **Safety** is checked on every step by an observer who looks into every replica (`truth`).
 //! * **Liveness**: after enough operations and faults these stop, and the world must come to rest,
-//!   whole, with equal replicas and every block accounted for.
+//!   whole, with equal replicas and every block accounted for. In most runs, links or CPUs stay slow (`slowness`).
 //! * **Faults stay recoverable** (`faults`): the last good copy of anything is never destroyed. Only the faults of
 //!   `disk_life` may do that, and it states what holds then.
 //! * **Counters** ([`Outcome::reached`]) prove that the interesting states were visited, planted
@@ -39,6 +39,7 @@ mod node;
 mod partial;
 pub mod pauses;
 pub mod posix;
+mod slowness;
 mod truth;
 mod world;
 

@@ -251,6 +251,11 @@ impl World {
         if self.is_cut(from, to) || (faulty && self.rng.random_bool(0.01)) {
             return Vec::new();
         }
+        let has_end = |node| [from, to].contains(&End::Node(node));
+        if let Some(delay) = self.slowness.as_ref().and_then(|slow| slow.delay(from == End::Manager, has_end))
+        {
+            return vec![self.micros(delay.start, delay.end)];
+        }
         let copies = if faulty && self.rng.random_bool(0.02) { 2 } else { 1 };
         (0..copies)
             // The second copy of what a client asks often comes when others have gone on.

@@ -265,6 +265,12 @@ impl World {
 
     pub(crate) fn leased(&mut self, node: usize, sent: Nanos, reply: Reply) {
         let Reply::Lease { routing_version: published, lease, full, mut aside, .. } = reply else { return };
+        let round_trip = self.nodes[node].clock(self.now).since(sent);
+        let interval = Duration::from_millis(self.manager.settings.timing.heartbeat_ms.into());
+        // During the faults a node takes every reply, which is the harder case for safety.
+        if self.slowness.as_mut().is_some_and(|slow| !slow.accepts_reply(node, round_trip, interval, lease)) {
+            return;
+        }
         for (target, gives_way) in &full {
             self.trace(None, || format!("{target} is full; leaves its chain: {gives_way}"));
         }

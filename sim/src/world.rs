@@ -8,6 +8,7 @@ use crate::disk_life::{DiskEvent, DiskLife};
 use crate::manager::{Manager, Reader};
 use crate::network::{Body, Caller, Cut, End, PartialFaults, Said};
 use crate::node::{Node, Place};
+use crate::slowness::Slowness;
 use crate::truth::{Truth, Violation};
 use firefly_types::{
     ChainId, ChunkId, DataId, ErrorKind, Generation, Nanos, NodeId, RequestId, TargetId, WireError,
@@ -204,6 +205,7 @@ pub(crate) struct World {
     /// No more faults, no more new operations.
     pub(crate) is_calm: bool,
     calm_since: Nanos,
+    pub(crate) slowness: Option<Slowness>,
     pub(crate) faults: u64,
     /// Writes under way: chunk, version, and whether it removes the chunk.
     pub(crate) writing: BTreeMap<(Place, u64), (ChunkId, u64, bool)>,
@@ -306,6 +308,7 @@ fn live(options: Options) -> Outcome {
         changed: BTreeMap::new(),
         is_calm: false,
         calm_since: Nanos::ZERO,
+        slowness: None,
         faults: 0,
         writing: BTreeMap::new(),
         made_by: BTreeMap::new(),
@@ -444,6 +447,11 @@ impl World {
             self.is_calm = true;
             self.calm_since = self.now;
             self.end_faults();
+            let Options { seed, bug, .. } = self.options;
+            if let Some((slowness, counter)) = Slowness::of(seed, self.nodes.len(), bug, self.now) {
+                self.slowness = Some(slowness);
+                self.reach(counter);
+            }
             self.trace(None, || "no more faults".into());
         }
     }
@@ -647,6 +655,7 @@ impl World {
                     == own
         };
         self.clients.iter().all(Client::is_idle)
+            && self.slowness.as_ref().is_none_or(|slowness| slowness.is_tolerated(self.now))
             && !self.is_library_busy
             && table.graves.is_empty()
             && table.chains.values().all(whole)
