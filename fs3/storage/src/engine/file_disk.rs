@@ -55,6 +55,10 @@ impl FileDisk {
     /// Opens or makes the folder. Fails if another process has it open, or if it holds a format that
     /// is too old.
     pub fn open(dir: &Path) -> Result<Self, EngineError> {
+        Self::open_with(dir, direct_io_alignment)
+    }
+
+    fn open_with(dir: &Path, alignment: fn(&File) -> u32) -> Result<Self, EngineError> {
         std::fs::create_dir_all(dir)?;
         let lock = OpenOptions::new().create(true).truncate(false).write(true).open(dir.join("lock"))?;
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|e| {
@@ -70,7 +74,7 @@ impl FileDisk {
         let path = dir.join(VOLUME);
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::CLOEXEC;
         let mode = Mode::from_raw_mode(0o600);
-        let (fd, direct) = match rustix::fs::open(&path, flags | OFlags::DIRECT, mode) {
+        let (fd, mut direct) = match rustix::fs::open(&path, flags | OFlags::DIRECT, mode) {
             Ok(fd) => (fd, true),
             Err(rustix::io::Errno::INVAL) => {
                 (rustix::fs::open(&path, flags, mode).map_err(io::Error::from)?, false)
@@ -83,7 +87,14 @@ impl FileDisk {
         let fs_type = rustix::fs::fstatfs(&volume).map_err(io::Error::from)?.f_type;
         #[allow(clippy::unnecessary_cast, reason = "the type differs between architectures")]
         let volatile = !device && [TMPFS_MAGIC, RAMFS_MAGIC].contains(&(fs_type as i64));
-        let sector = find_sector(&volume, device, stat.st_dev)?;
+        let alignment = if device { 0 } else { alignment(&volume) };
+        // ZFS reports its record size. It passes smaller writes through its cache even with direct I/O.
+        if alignment > super::BLOCK_BYTES as u32 {
+            tracing::info!(dir = %dir.display(), alignment, "direct I/O needs more alignment than a block; using buffered I/O");
+            rustix::fs::fcntl_setfl(&volume, OFlags::empty()).map_err(io::Error::from)?;
+            direct = false;
+        }
+        let sector = find_sector(&volume, device, stat.st_dev, alignment)?;
         File::open(dir)?.sync_all()?;
         let linked = std::fs::symlink_metadata(&path)?.file_type().is_symlink();
         let id = disk_id(if device { stat.st_rdev } else { stat.st_dev });
@@ -162,33 +173,25 @@ fn disk_id(dev: u64) -> u64 {
     (half(1) << 32 | half(0xffff)).max(1)
 }
 
+/// The alignment of offsets that the file system reports for direct I/O, or 0.
+fn direct_io_alignment(volume: &File) -> u32 {
+    let stat = rustix::fs::statx(volume, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok();
+    stat.filter(|stat| stat.stx_mask & StatxFlags::DIOALIGN.bits() != 0)
+        .map_or(0, |stat| stat.stx_dio_offset_align)
+}
+
 /// The unit that the medium writes whole: what the file system asks of direct I/O, or the physical
 /// sector of the device where that is known and larger. A write of part of a physical sector makes
 /// the drive rewrite all of it, and a power cut then may take acknowledged neighbours with it.
-fn find_sector(volume: &File, device: bool, dev: u64) -> Result<u32, EngineError> {
-    let mut sector = 512;
-    if device {
+fn find_sector(volume: &File, device: bool, dev: u64, alignment: u32) -> Result<u32, EngineError> {
+    let sector = if device {
         let logical = rustix::fs::ioctl_blksszget(volume).map_err(io::Error::from)?;
         let physical = rustix::fs::ioctl_blkpbszget(volume).map_err(io::Error::from)?;
-        sector = logical.max(physical);
+        logical.max(physical)
     } else {
-        let flags = AtFlags::EMPTY_PATH;
-        if let Ok(stat) = rustix::fs::statx(volume, c"", flags, StatxFlags::DIOALIGN)
-            && stat.stx_mask & StatxFlags::DIOALIGN.bits() != 0
-        {
-            if stat.stx_dio_offset_align > super::BLOCK_BYTES as u32 {
-                let what = format!(
-                    "direct I/O on this file system requires multiples of {} bytes, but blocks have {}: put \
-                     the target on another file system",
-                    stat.stx_dio_offset_align,
-                    super::BLOCK_BYTES
-                );
-                return Err(io::Error::new(io::ErrorKind::Unsupported, what).into());
-            }
-            sector = stat.stx_dio_offset_align.max(sector);
-        }
-        sector = sector.max(physical_sector(dev).unwrap_or(super::BLOCK_BYTES as u32));
-    }
+        let block = super::BLOCK_BYTES as u32;
+        alignment.min(block).max(physical_sector(dev).unwrap_or(block))
+    };
     if sector > super::BLOCK_BYTES as u32 {
         tracing::warn!(
             sector,
@@ -351,5 +354,22 @@ impl Disk for ReadOnly {
 
     fn is_volatile(&self) -> bool {
         false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_alignment_that_zfs_reports_selects_buffered_io() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FileDisk::open_with(dir.path(), |_| 128 << 10).unwrap();
+        assert_eq!((disk.is_direct(), disk.sector_bytes()), (false, 4096));
+        assert!(!rustix::fs::fcntl_getfl(&disk.volume).unwrap().contains(OFlags::DIRECT));
+        let mut block = [0; 4096];
+        disk.write(4096, &[7; 4096]).and_then(|()| disk.sync()).unwrap();
+        disk.read(4096, &mut block).unwrap();
+        assert_eq!(block, [7; 4096]);
     }
 }
