@@ -10,13 +10,17 @@ use super::thread_ring;
 use crate::meter::{self, Meter};
 use firefly_types::lock;
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::thread::JoinHandle;
 
-/// Threads that read where io_uring is refused.
+/// Threads that each volume adds to its disk's pool where io_uring is refused.
 const THREADS: usize = 16;
+const MAX_THREADS_PER_DISK: usize = 64;
+
+/// By [`Disk::id`]. Each disk has its own threads, so that a hung disk does not stall the others.
+static DISK_POOLS: Mutex<BTreeMap<u64, Weak<DiskPool>>> = Mutex::new(BTreeMap::new());
 
 thread_local! {
     static SPARE: RefCell<Spare> = RefCell::default();
@@ -35,8 +39,7 @@ pub(super) fn recycle(buffer: AlignedBuf) {
 pub(super) struct Reader {
     disk: Arc<dyn Disk>,
     /// Present if the disk cannot be read with io_uring.
-    pool: Option<Arc<Pool>>,
-    threads: Vec<JoinHandle<()>>,
+    pool: Option<Arc<DiskPool>>,
 }
 
 impl Reader {
@@ -46,16 +49,11 @@ impl Reader {
             tracing::info!(%error, "io_uring is unavailable: using a thread pool for reads");
         };
         if disk.file().is_some() && !refuse && thread_ring::probe().inspect_err(log).is_ok() {
-            return Ok(Self { disk, pool: None, threads: Vec::new() });
+            return Ok(Self { disk, pool: None });
         }
-        let pool = Arc::new(Pool::default());
-        let mut reader = Self { disk, pool: Some(Arc::clone(&pool)), threads: Vec::new() };
-        for number in 0..THREADS {
-            let pool = Arc::clone(&pool);
-            let builder = std::thread::Builder::new().name(format!("{name} read {number}"));
-            reader.threads.push(builder.spawn(move || pool.run())?);
-        }
-        Ok(reader)
+        let pool = if disk.file().is_some() { DiskPool::of(disk.id()) } else { Arc::default() };
+        pool.grow(name)?;
+        Ok(Self { disk, pool: Some(pool) })
     }
 
     /// Whether io_uring is used.
@@ -64,13 +62,37 @@ impl Reader {
     }
 }
 
-impl Drop for Reader {
-    fn drop(&mut self) {
-        if let Some(pool) = &self.pool {
-            lock(&pool.jobs).1 = true;
-            pool.wake.notify_all();
+/// The reader threads of all volumes on one disk. They end with the last volume.
+#[derive(Default)]
+struct DiskPool {
+    queue: Arc<Pool>,
+    threads: Mutex<Vec<JoinHandle<()>>>,
+}
+
+impl DiskPool {
+    fn of(disk_id: u64) -> Arc<Self> {
+        let mut pools = lock(&DISK_POOLS);
+        let pool = pools.get(&disk_id).and_then(Weak::upgrade).unwrap_or_default();
+        pools.insert(disk_id, Arc::downgrade(&pool));
+        pool
+    }
+
+    fn grow(&self, name: &str) -> io::Result<()> {
+        let mut threads = lock(&self.threads);
+        for number in (threads.len()..MAX_THREADS_PER_DISK).take(THREADS) {
+            let queue = Arc::clone(&self.queue);
+            let builder = std::thread::Builder::new().name(format!("{name} read {number}"));
+            threads.push(builder.spawn(move || queue.run())?);
         }
-        for thread in self.threads.drain(..) {
+        Ok(())
+    }
+}
+
+impl Drop for DiskPool {
+    fn drop(&mut self) {
+        lock(&self.queue.jobs).1 = true;
+        self.queue.wake.notify_all();
+        for thread in lock(&self.threads).drain(..) {
             if thread.join().is_err() {
                 tracing::error!("a reader thread panicked");
             }
@@ -111,7 +133,7 @@ pub(crate) async fn read_blocks<B: Payload, R: Room>(
         let start = |tickets: &mut dyn Iterator<Item = Ticket>| {
             thread_ring::submit(tickets.filter_map(|ticket| match &volumes[ticket.volume()].reader.pool {
                 Some(pool) => {
-                    pool.push(ticket);
+                    pool.queue.push(ticket);
                     None
                 }
                 None => Some(ticket),
@@ -165,5 +187,31 @@ impl Pool {
             };
             job.read_blocking();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::file_disk::FileDisk;
+    use super::*;
+
+    #[test]
+    fn the_targets_of_a_disk_share_its_reader_threads() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = |number: usize| {
+            let disk = FileDisk::open(&dir.path().join(number.to_string())).unwrap();
+            Reader::start(Arc::new(disk), "t", true).unwrap().pool.unwrap()
+        };
+        let mut pools: Vec<_> = (0..24).map(start).collect();
+        assert!(pools.iter().all(|pool| Arc::ptr_eq(pool, &pools[0])));
+        pools.truncate(1);
+        assert_eq!(lock(&pools[0].threads).len(), MAX_THREADS_PER_DISK);
+        assert!(!lock(&pools[0].queue.jobs).1, "the last target keeps the threads");
+
+        let other = DiskPool::of(0);
+        other.grow("t").unwrap();
+        let queue = Arc::downgrade(&other.queue);
+        drop(other);
+        assert_eq!(queue.strong_count(), 0, "another disk has its own threads, which have ended");
     }
 }
