@@ -25,6 +25,7 @@ static MEMORY: OnceLock<Option<Memory>> = OnceLock::new();
 pub(crate) struct Memory {
     file: OwnedFd,
     next: AtomicU64,
+    page_bytes: usize,
     /// A child that was forked and not executed shares the file, and must leave it alone.
     owner: rustix::process::Pid,
 }
@@ -64,7 +65,9 @@ impl Memory {
             rustix::fs::memfd_create("firefly-payload", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
         rustix::fs::ftruncate(&file, FILE_BYTES)?;
         rustix::fs::fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
-        Ok(Memory { file, next: AtomicU64::new(0), owner: rustix::process::getpid() })
+        // SAFETY: the call takes no pointer, and cannot fail for this name.
+        let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+        Ok(Memory { file, next: AtomicU64::new(0), page_bytes, owner: rustix::process::getpid() })
     }
 
     fn is_ours(&self) -> bool {
@@ -76,9 +79,11 @@ impl Memory {
         self.file.as_fd()
     }
 
-    /// A new piece of `len` bytes, a positive multiple of the page size. Its offset is a multiple of
+    /// A new piece of at least `len` bytes, which is positive. Its offset is a multiple of
     /// `alignment`.
     pub(crate) fn piece(&'static self, len: usize, alignment: usize) -> io::Result<Piece> {
+        // Buffers are multiples of 4 KiB, but pages may be larger, and the next piece must start at one.
+        let len = len.next_multiple_of(self.page_bytes);
         let align = |offset: u64| offset.next_multiple_of(alignment as u64);
         let offset =
             align(self.next.update(Ordering::Relaxed, Ordering::Relaxed, |next| align(next) + len as u64));
@@ -114,5 +119,18 @@ impl Drop for Piece {
         if let Err(error) = unmapped.and(freed) {
             tracing::warn!(%error, "cannot free payload memory");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pieces_start_at_a_page_of_64_kib() {
+        static LARGE_PAGES: OnceLock<Memory> = OnceLock::new();
+        let memory = LARGE_PAGES.get_or_init(|| Memory { page_bytes: 64 << 10, ..Memory::new().unwrap() });
+        let offsets = [20, 132, 20].map(|kib| memory.piece(kib << 10, 1).unwrap().offset() >> 10);
+        assert_eq!(offsets, [0, 64, 256]);
     }
 }
