@@ -18,6 +18,8 @@ use std::sync::{Arc, OnceLock};
 pub const TRANSPORT_VARIABLE: &str = "FIREFLY_TRANSPORT";
 /// Environment variable that overrides [`NetOptions::devices`]: names with commas between.
 pub const DEVICES_VARIABLE: &str = "FIREFLY_RDMA_DEVICES";
+/// Environment variable that overrides [`NetOptions::partition_key`].
+pub const PARTITION_VARIABLE: &str = "FIREFLY_RDMA_PKEY";
 
 /// Which transports may be used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +78,10 @@ pub struct NetOptions {
     /// RDMA devices to use: "mlx5_0" (all its ports), "mlx5_0:2" (one port) or "mlx5_*" (all devices with
     /// that prefix, possibly none). Default: all. `FIREFLY_RDMA_DEVICES` (comma-separated) overrides it.
     pub devices: Vec<String>,
+    /// InfiniBand partition key (P_Key), such as 0x8002. Ports outside that partition are not used. Default: the first
+    /// key of each port. `FIREFLY_RDMA_PKEY` overrides it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partition_key: Option<u16>,
     /// Use type 2 memory windows on devices that have them, so that a peer can access a buffer only during
     /// its call, not for as long as the memory is registered. Costs one work request per payload. Default
     /// false, because it relies on the driver: Soft-RoCE in Linux 6.12 mishandles it when packets are lost.
@@ -117,8 +123,11 @@ impl NetOptions {
     ///
     /// # Errors
     /// A variable holds a value that means nothing.
-    pub fn overridden(self) -> Result<NetOptions, FabricError> {
+    pub fn overridden(mut self) -> Result<NetOptions, FabricError> {
         let read = |name| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
+        if let Some(text) = read(PARTITION_VARIABLE) {
+            self.partition_key = Some(parse_partition_key(&text)?);
+        }
         self.overridden_by(read(TRANSPORT_VARIABLE), read(DEVICES_VARIABLE))
     }
 
@@ -135,6 +144,11 @@ impl NetOptions {
         }
         Ok(self)
     }
+}
+
+fn parse_partition_key(text: &str) -> Result<u16, FabricError> {
+    let key = text.strip_prefix("0x").map_or_else(|| text.parse(), |digits| u16::from_str_radix(digits, 16));
+    key.map_err(|_| FabricError::PartitionKey(text.to_owned()))
 }
 
 /// Why options of the network cannot be followed.
@@ -164,6 +178,9 @@ pub enum FabricError {
         /// What there is.
         found: String,
     },
+    /// Not a number of 16 bits.
+    #[error("{0:?} is not a valid partition key: set {PARTITION_VARIABLE} to a number such as 0x8002")]
+    PartitionKey(String),
     /// An InfiniBand service level is a number of four bits.
     #[error("service level {0} exceeds the maximum of 15")]
     ServiceLevel(u8),
@@ -320,7 +337,7 @@ impl Fabric {
             _ if options.tls => (Vec::new(), Some("TLS is enabled, and RDMA does not support it".to_owned())),
             Transport::Tcp => (Vec::new(), Some("TCP was asked for".to_owned())),
             Transport::Auto | Transport::Rdma => match Device::names() {
-                Ok(names) => find_rails(&wanted, &names, options.memory_windows)?,
+                Ok(names) => find_rails(&wanted, &names, &options)?,
                 Err(reason) => (Vec::new(), Some(reason)),
             },
         };
@@ -348,7 +365,8 @@ impl Fabric {
     /// All ports of an open device.
     #[cfg(test)]
     pub(crate) fn of_device(device: &Arc<Device>, options: NetOptions) -> Fabric {
-        let rails = (1..=device.limits().ports).map(|port| Rail::new(device, port)).collect();
+        let rails =
+            (1..=device.limits().ports).map(|port| Rail::new(device, port, options.partition_key)).collect();
         Fabric(Arc::new(Inner { options, rails, why_none: None, invalid: None, _watcher: None }))
     }
 
@@ -453,7 +471,7 @@ impl std::fmt::Debug for Fabric {
 fn find_rails(
     wanted: &[Wanted],
     names: &[String],
-    windows: bool,
+    options: &NetOptions,
 ) -> Result<(Vec<Arc<Rail>>, Option<String>), FabricError> {
     let found = || if names.is_empty() { "none".to_owned() } else { names.join(", ") };
     for one in wanted.iter().filter(|w| !w.prefix) {
@@ -463,7 +481,7 @@ fn find_rails(
     }
     let (mut rails, mut problems) = (Vec::new(), Vec::new());
     for name in names.iter().filter(|n| wanted.is_empty() || wanted.iter().any(|w| w.takes_device(n))) {
-        let device = match Device::open(name, windows) {
+        let device = match Device::open(name, options.memory_windows) {
             Ok(device) => device,
             Err(e) => {
                 problems.push(e.to_string());
@@ -478,7 +496,7 @@ fn find_rails(
             }
         }
         let ports = ports.filter(|port| wanted.is_empty() || wanted.iter().any(|w| w.takes(name, *port)));
-        rails.extend(ports.map(|port| Rail::new(&device, port)));
+        rails.extend(ports.map(|port| Rail::new(&device, port, options.partition_key)));
     }
     let why_none = match (rails.is_empty(), problems.is_empty(), names.is_empty()) {
         (false, ..) => None,

@@ -42,11 +42,11 @@ fn names_prefixes_and_ports_choose_devices() {
 fn a_device_that_was_named_must_exist_and_a_prefix_need_not() {
     let names = ["rxe0".to_owned()];
     let wanted = |text| [Wanted::parse(text).unwrap()];
-    let error = find_rails(&wanted("mlx5_0"), &names, false).err().unwrap();
+    let error = find_rails(&wanted("mlx5_0"), &names, &NetOptions::default()).err().unwrap();
     assert_eq!(error, FabricError::NoSuchDevice { name: "mlx5_0".into(), found: "rxe0".into() });
-    let (rails, why) = find_rails(&wanted("mlx5_*"), &names, false).unwrap();
+    let (rails, why) = find_rails(&wanted("mlx5_*"), &names, &NetOptions::default()).unwrap();
     assert!(rails.is_empty() && why.unwrap().contains("no RDMA device matches; this machine has: rxe0"));
-    let (_, why) = find_rails(&[], &[], false).unwrap();
+    let (_, why) = find_rails(&[], &[], &NetOptions::default()).unwrap();
     assert_eq!(why.as_deref(), Some("no RDMA device"));
 }
 
@@ -61,4 +61,12 @@ fn the_report_says_why_not_in_words() {
     println!("{report:?}");
     assert_ne!(report.why_not.is_some(), report.rails.iter().any(|r| r.up));
     assert!(fabric.invalid().is_none());
+}
+
+#[test]
+fn a_partition_key_is_hexadecimal_or_decimal() {
+    assert_eq!(["0x8002", "2"].map(parse_partition_key), [Ok(0x8002), Ok(2)]);
+    for text in ["", "0x", "0x10000", "storage"] {
+        assert!(parse_partition_key(text).unwrap_err().to_string().contains(PARTITION_VARIABLE));
+    }
 }

@@ -32,12 +32,14 @@ const LABEL: &[u8] = b"firefly net handshake 1";
 /// the lower one only after a release that spoke both.
 pub(crate) const VERSION_MIN: u16 = 1;
 /// See [`VERSION_MIN`].
-pub(crate) const VERSION_MAX: u16 = 3;
+pub(crate) const VERSION_MAX: u16 = 4;
 /// Since this version a reply may wait for its grant (`rpc::incast`), and servers answer
 /// `rpc::INFO_METHOD`.
 pub(crate) const VERSION_GRANTS: u16 = 2;
 /// Since this version a request over RDMA may carry a scatter list.
 pub(crate) const VERSION_SCATTER: u16 = 3;
+/// Since this version a server echoes a full-size RDMA probe.
+pub(crate) const VERSION_FULL_PROBE: u16 = 4;
 
 /// Bytes of a random challenge.
 const NONCE: usize = 32;

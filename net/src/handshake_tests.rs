@@ -141,7 +141,7 @@ fn golden_hello() {
     let (_, hello) = Initiator::start(terms(1), "", [0; 32], [0xAB; NONCE]);
     let hex: String = hello.iter().map(|b| format!("{b:02x}")).collect();
     let nonce = "ab".repeat(NONCE);
-    assert_eq!(hex, format!("46464e455400010a0100030001000000{}{nonce}", "05000000000000000000000000000000"));
+    assert_eq!(hex, format!("46464e455400010a0100040001000000{}{nonce}", "05000000000000000000000000000000"));
 }
 
 /// Pins the whole exchange, proofs included, of this release and of the one before: releases N and

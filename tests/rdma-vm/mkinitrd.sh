@@ -2,7 +2,7 @@
 # mkinitrd.sh KERNEL_TREE INIT OUT.gz [MODULES]: busybox, the RDMA user space and the modules in load order.
 set -euo pipefail
 kernel=$1 init=$2 out=$3
-modules=${4:-crc32_generic crc32c_generic virtio_pci virtio_net 9p 9pnet_virtio fuse loop ext4 quota_v2 veth dummy sch_netem rdma_rxe ib_uverbs}
+modules=${4:-crc32_generic crc32c_generic virtio_pci virtio_net 9p 9pnet_virtio fuse loop ext4 quota_v2 veth dummy sch_netem sch_tbf rdma_rxe ib_uverbs}
 version=$(ls "$kernel/lib/modules")
 tree=$(mktemp -d)
 # Users other than root go through it, too.

@@ -118,6 +118,11 @@ pub(crate) trait Register: Send + Sync {
     /// The window onto all of `buf`, or nothing on a carrier that does not address memory.
     fn window(&self, buf: &mut BufMut) -> Result<Option<Window>, LinkError>;
 
+    /// Registers a request's payload before it is queued, so that a failure does not end the link.
+    fn register_payload(&self, _payload: &Buf) -> Result<(), LinkError> {
+        Ok(())
+    }
+
     /// The window that spans `scatter`, and its encoded list. `None`: the peer cannot write there.
     fn scatter(&self, _scatter: &Scatter) -> Option<(Window, Bytes)> {
         None

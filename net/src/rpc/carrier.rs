@@ -9,18 +9,17 @@
 //! server answers [`USE_LOCAL`] with the name of a Unix socket and a token, the client hands its memory
 //! over there with the token, and says on the stream whether it did. An older server answers `USE_TCP`.
 //!
-//! RDMA is used only after a message has made its way over the queue pair and back. Whatever fails
-//! before that, at either side, ends in TCP on the same connection with the reason kept, or, where
-//! the client's options allow RDMA only, in an error with the same reason. The choice is the
-//! client's: a server whose options say `tcp` refuses rails, any other takes what the client can
-//! use.
+//! RDMA is used only after a full-size packet has made its way over the queue pair and back. After a
+//! failure, the server continues with TCP on the same connection, which clients up to 0.4.0 use. Later
+//! clients close it, because they have a TCP connection already. A server whose options say `tcp`
+//! refuses rails, any other takes what the client can use.
 
 use super::lanes::Class;
 use super::port_balance::{Assignment, Caller, PortBalance, candidates};
 use super::{HandshakeError, ended, near};
 use crate::error::LinkError;
 use crate::fabric::{Fabric, Transport};
-use crate::handshake::Agreed;
+use crate::handshake::{Agreed, VERSION_FULL_PROBE};
 use crate::link::verbs::{Draft, PROBE_TIME};
 use crate::link::{LinkOptions, local, tcp, tls, verbs};
 use crate::shared;
@@ -43,7 +42,7 @@ const OFFER_LOCAL: u8 = 4;
 /// Clients of 0.3.0 send 0, and servers of 0.3.0 ignore the byte.
 const TRIAL_SMALL: u8 = 1;
 const TRIAL_BULK: u8 = 2;
-/// It allows one retransmission. It is short, because a call waits and a failure only costs balance.
+/// It allows one retransmission. It is short, because a failure only costs balance.
 const TRIAL_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Answers of the server.
 pub(super) const USE_TCP: u8 = 0;
@@ -57,7 +56,7 @@ const LOOPBACK: &str = "the peer is on this machine's loopback address";
 pub(super) enum Want {
     /// TCP, whatever else there is.
     Tcp,
-    /// This side's RDMA rail of that number; TCP if it does not reach the other side.
+    /// This side's RDMA rail of that number.
     Rail(usize),
 }
 
@@ -92,10 +91,8 @@ impl Default for Carriers {
 /// What one connection will try.
 pub(super) struct Plan {
     rail: Option<(usize, Arc<Rail>)>,
-    /// Why no rail is tried.
-    why_tcp: Option<String>,
-    /// TCP will not do.
-    must: bool,
+    /// The error of network options that cannot be applied.
+    invalid: Option<String>,
     /// The server is on this machine.
     local: bool,
     class: Class,
@@ -119,14 +116,11 @@ impl Carriers {
     }
 
     fn stays_on_tcp(&self, ip: IpAddr) -> bool {
+        #[cfg(test)]
+        if ip == crate::verbs::null::REMOTE_HOST {
+            return false;
+        }
         ip.to_canonical().is_loopback() && self.fabric.options().transport != Transport::Rdma
-    }
-
-    /// Whether the server is on this machine. By another address than loopback it is treated as any
-    /// other where there are rails, which may want to be seen at work.
-    fn is_near(&self, stream: &TcpStream) -> bool {
-        let (Ok(peer), Ok(here)) = (stream.peer_addr(), stream.local_addr()) else { return false };
-        peer.ip() == here.ip() && (self.fabric.rails().is_empty() || self.stays_on_tcp(peer.ip()))
     }
 
     fn may_share(&self) -> bool {
@@ -134,47 +128,26 @@ impl Carriers {
     }
 
     /// Why `rail` cannot be used now, if it cannot.
-    fn why_down(&self, rail: usize) -> Option<String> {
+    pub(super) fn why_down(&self, rail: usize) -> Option<String> {
         match self.fabric.rails().get(rail) {
             Some(rail) => rail.port().err().map(|why| format!("{}: {why}", rail.device.name())),
             None => Some(self.fabric.why_not().unwrap_or_else(|| "there is no such rail".into())),
         }
     }
 
-    /// Why a peer at `ip` is reached by TCP whatever its lanes want, if it is.
-    fn why_tcp(&self, ip: IpAddr) -> Option<String> {
-        if let Some(error) = self.fabric.invalid() {
-            return Some(error.to_string());
-        }
-        if self.stays_on_tcp(ip) {
-            return Some(LOOPBACK.into());
-        }
-        self.fabric.why_not()
-    }
-
     /// What a connection to the peer of `stream` tries for a lane that wants `want`.
     pub(super) fn plan(&self, want: Want, class: Class, stream: &TcpStream) -> Plan {
-        let must = self.fabric.options().transport == Transport::Rdma || self.fabric.invalid().is_some();
+        let rail = match want {
+            Want::Rail(number) => Some((number, self.fabric.rails()[number].clone())),
+            Want::Tcp => None,
+        };
         // Small calls have no payload to share.
         let local = class == Class::Bulk
+            && rail.is_none()
             && self.may_share()
-            && self.is_near(stream)
+            && is_same_machine(stream)
             && shared::Memory::get().is_some();
-        let tcp = |why_tcp| Plan { rail: None, why_tcp, must, local, class };
-        let Want::Rail(number) = want else {
-            let why = || self.fabric.why_not().unwrap_or_else(|| "TCP may not be used".into());
-            return tcp(must.then(why));
-        };
-        let ip = stream.peer_addr().map_or(IpAddr::from([0; 4]), |a| a.ip());
-        if let Some(why) = self.why_tcp(ip).or_else(|| self.why_down(number)) {
-            return tcp(Some(why));
-        }
-        match self.fabric.rails().get(number) {
-            Some(rail) => {
-                Plan { rail: Some((number, rail.clone())), why_tcp: None, must, local: false, class }
-            }
-            None => tcp(Some("there is no such rail".into())),
-        }
+        Plan { rail, invalid: self.fabric.invalid().map(ToString::to_string), local, class }
     }
 
     /// The server's side, after the handshake.
@@ -235,6 +208,7 @@ impl Carriers {
         let mut assignment = self.balance.assign(caller, default.number, &candidates);
         let proposed =
             candidates.iter().find(|rail| rail.number == assignment.port && rail.number != default.number);
+        let mut unreachable_port = None;
         if let Some(rail) = proposed {
             let (is_reachable, tried) = match make_draft(rail, options) {
                 Ok((draft, end)) => {
@@ -244,19 +218,27 @@ impl Carriers {
                 }
                 Err(why) => (false, Err(why)),
             };
-            self.balance.record_trial(default.number, rail.number, is_reachable);
+            match is_reachable {
+                true => self.balance.record_trial(default.number, rail.number, true),
+                false => unreachable_port = Some(rail.number),
+            }
             match tried {
                 Ok(draft) => return Ok(Ok((draft, assignment))),
                 Err(why) => {
                     let (client, port) = (at.0, rail.rail.name());
-                    tracing::info!(%client, port, %why, "cannot serve a client on a less loaded port; using its default port");
+                    tracing::debug!(%client, port, %why, "cannot serve a client on a less loaded port; using its default port");
                 }
             }
             assignment = self.balance.assign(caller, default.number, &[]);
         }
         match make_draft(&default, options) {
             Ok((draft, end)) => {
-                Ok(Self::accept(&draft, &Frame::Accept(end), stream).await?.map(|()| (draft, assignment)))
+                let accepted = Self::accept(&draft, &Frame::Accept(end), stream).await?;
+                // A client's port on another fabric reaches neither port, which says nothing about the proposed one.
+                if let Some(port) = unreachable_port.filter(|_| accepted.is_ok()) {
+                    self.balance.record_trial(default.number, port, false);
+                }
+                Ok(accepted.map(|()| (draft, assignment)))
             }
             Err(why) => refuse(stream, why).await,
         }
@@ -332,38 +314,39 @@ impl Plan {
     /// The client's side, after the handshake.
     ///
     /// # Errors
-    /// [`HandshakeError::Rail`] where only RDMA may be used and this rail does not reach the peer.
+    /// [`HandshakeError::Rail`] if this rail does not reach the peer.
     pub(super) async fn dial(
         self,
+        version: u16,
         mut stream: TcpStream,
         options: LinkOptions,
-    ) -> Result<Made, HandshakeError> {
+    ) -> Result<Link, HandshakeError> {
+        if let Some(reason) = self.invalid {
+            return Err(HandshakeError::Rail { device: "none".into(), reason });
+        }
         if self.local
             && let Some(near) = near::dial(&mut stream).await.map_err(ended)?
         {
             let near = UnixSocket::new(near).map_err(ended)?;
-            return Ok(Made { link: Link::Local(local::client(near, options)), why_tcp: self.why_tcp });
+            return Ok(Link::Local(local::client(near, options)));
         }
-        let (why, device) = match &self.rail {
-            None => (self.why_tcp, "none".to_owned()),
-            Some((number, rail)) => match dial_rail(*number, rail, &mut stream, &options).await? {
-                Ok(draft) => {
-                    return Ok(Made { link: Link::Verbs(draft.finish(stream), None), why_tcp: None });
-                }
-                Err(why) => (Some(why), rail.name()),
-            },
-        };
-        match why {
-            Some(reason) if self.must => Err(HandshakeError::Rail { device, reason }),
-            why_tcp => Ok(Made { link: Link::Tcp(tcp::split(stream, options)), why_tcp }),
+        let Some((number, rail)) = &self.rail else { return Ok(Link::Tcp(tcp::split(stream, options))) };
+        match dial_rail(*number, rail, version, &mut stream, &options).await? {
+            Ok(draft) => Ok(Link::Verbs(draft.finish(stream), None)),
+            Err(reason) => Err(HandshakeError::Rail { device: rail.name(), reason }),
         }
     }
+}
+
+pub(super) fn is_same_machine(stream: &TcpStream) -> bool {
+    matches!((stream.peer_addr(), stream.local_addr()), (Ok(peer), Ok(here)) if peer.ip() == here.ip())
 }
 
 /// The client's frames. The inner error is why it ends in TCP.
 async fn dial_rail(
     number: usize,
     rail: &Arc<Rail>,
+    version: u16,
     stream: &mut TcpStream,
     options: &LinkOptions,
 ) -> Result<Result<Draft, String>, HandshakeError> {
@@ -380,7 +363,7 @@ async fn dial_rail(
     write_frame(stream, &Frame::Offer(rail.place())).await?;
     let mut frame = read_frame(stream).await?;
     if let Frame::Trial(peer) = &frame {
-        match connect_to(peer, &rail, TRIAL_PROBE_TIMEOUT, stream, options).await? {
+        match connect_to(peer, &rail, version, TRIAL_PROBE_TIMEOUT, stream, options).await? {
             Ok(draft) => return Ok(Ok(draft)),
             Err(why) => {
                 tracing::debug!(%why, "cannot use the proposed port of a server; using its default port")
@@ -389,7 +372,7 @@ async fn dial_rail(
         frame = read_frame(stream).await?;
     }
     match frame {
-        Frame::Accept(peer) => connect_to(&peer, &rail, PROBE_TIME, stream, options).await,
+        Frame::Accept(peer) => connect_to(&peer, &rail, version, PROBE_TIME, stream, options).await,
         Frame::Refuse(why) => Ok(Err(why)),
         other => Err(malformed(other.unexpected("Accept"))),
     }
@@ -399,6 +382,7 @@ async fn dial_rail(
 async fn connect_to(
     peer: &End,
     rail: &ActiveRail,
+    version: u16,
     probe_timeout: Duration,
     stream: &mut TcpStream,
     options: &LinkOptions,
@@ -413,7 +397,7 @@ async fn connect_to(
         Frame::Refuse(why) => return Ok(Err(why)),
         other => return Err(malformed(other.unexpected("Ready"))),
     }
-    if let Err(e) = draft.probe(probe_timeout).await {
+    if let Err(e) = draft.probe(probe_timeout, version >= VERSION_FULL_PROBE).await {
         let why = format!("{} cannot reach the server's {}: {e}", rail.rail.name(), peer.place.name);
         return refuse(stream, why).await;
     }

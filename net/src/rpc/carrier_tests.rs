@@ -34,9 +34,8 @@ fn run(tool: &str, args: &str) {
 }
 
 /// An address of this machine that is no loopback address and stays when the devices' links go
-/// down.
+/// down. `tests/rdma-vm/topology.sh` makes it look like another machine's.
 fn home() -> SocketAddr {
-    let _ = Command::new("/usr/bin/ip").args("addr add 10.9.0.1/32 dev lo".split(' ')).output();
     "10.9.0.1:0".parse().unwrap()
 }
 
@@ -116,6 +115,7 @@ async fn rdma_is_used_where_both_sides_have_it() {
         (&must, &near, "rdma"),
     ] {
         echo(client, &server.peer, 300_000).await.unwrap();
+        client.wait_for_probes(&server.peer).await;
         assert_eq!(client.transport(&server.peer), Some(carrier));
     }
     let error = echo(&must, &without.peer, 1).await.unwrap_err();
@@ -130,8 +130,8 @@ async fn rdma_is_used_where_both_sides_have_it() {
     }
 }
 
-/// Both directions of a path that carries nothing, although both ports are up: the same connection
-/// goes on with TCP, or says what failed.
+/// Both directions of a path that carries nothing, although both ports are up: the client
+/// stays on TCP, or says what failed.
 #[tokio::test]
 #[ignore = "needs RDMA devices: tests/rdma-vm/run.sh"]
 async fn a_path_that_carries_no_probe_ends_in_tcp_or_in_the_reason() {
@@ -141,6 +141,7 @@ async fn a_path_that_carries_no_probe_ends_in_tcp_or_in_the_reason() {
         run("tc", &format!("qdisc replace dev {link} root netem loss 100%"));
         let auto = client(fabric(Transport::Auto, &a));
         let tried = echo(&auto, &server.peer, 100_000).await;
+        auto.wait_for_probes(&server.peer).await;
         let must = client(fabric(Transport::Rdma, &a));
         let refused = echo(&must, &server.peer, 100_000).await;
         run("tc", &format!("qdisc del dev {link} root"));
@@ -159,6 +160,57 @@ async fn a_path_that_carries_no_probe_ends_in_tcp_or_in_the_reason() {
     server.stop().await;
 }
 
+/// A token bucket drops the packets that exceed its burst size, like a switch port with a small MTU.
+#[tokio::test]
+#[ignore = "needs RDMA devices: tests/rdma-vm/run.sh"]
+async fn a_real_path_that_loses_large_packets_is_not_used() {
+    let (a, b) = devices();
+    let server = server(home(), TestService::new(), fabric(Transport::Auto, &b));
+    for link in ["d0", "d1"] {
+        run("tc", &format!("qdisc replace dev {link} root tbf rate 10mbit burst 1600 limit 100000"));
+        let client = client(fabric(Transport::Auto, &a));
+        let first = echo(&client, &server.peer, 100_000).await;
+        // On an emulated CPU, the probe can outlast one wait.
+        for _ in 0..2 {
+            client.wait_for_probes(&server.peer).await;
+        }
+        let peer = client.peers().remove(0);
+        run("tc", &format!("qdisc del dev {link} root"));
+        first.unwrap();
+        assert!(
+            !peer.uses_rdma() && peer.why_not_rdma.as_ref().unwrap().contains("large packets are lost"),
+            "{peer:?}"
+        );
+        back_on_rdma(&client, &server.peer).await;
+    }
+    server.stop().await;
+}
+
+/// A server of 0.4.0 rejects a full-size probe. This is also the control of that probe: the small one misses the fault.
+#[tokio::test]
+async fn a_server_of_0_4_0_gets_only_the_small_probe() {
+    use crate::verbs::null::{Adapter, Settings};
+    let server = server("127.0.0.1:0".parse().unwrap(), TestService::new(), Adapter::new(1).fabric());
+    let adapter = Adapter::new(1);
+    adapter.configure(Settings { max_packet_bytes: Some(16), ..Settings::default() });
+    let (fabric, options) = (adapter.fabric(), LinkOptions::of_tests());
+    for (version, passes) in [(handshake::VERSION_SCATTER, true), (VERSION_FULL_PROBE, false)] {
+        let mut stream = member(server.addr, 1, OFFER_RDMA).await.unwrap();
+        let dialled = dial_rail(0, &fabric.rails()[0], version, &mut stream, &options).await;
+        assert_eq!(dialled.unwrap().is_ok(), passes);
+    }
+}
+
+/// More negotiations than the limit of concurrent handshakes stay unfinished, as during lost probes.
+#[tokio::test]
+async fn unfinished_probes_do_not_block_new_connections() {
+    let options = ServerOptions { handshake_time: 2 * LONG, ..Default::default() };
+    let server = start_at("127.0.0.1:0".parse().unwrap(), TestService::new(), options);
+    let members = futures::future::try_join_all((0..130).map(|_| member(server.addr, 1, OFFER_RDMA)));
+    let _members = tokio::time::timeout(LONG, members).await.unwrap().unwrap();
+    echo(&client(Fabric::tcp()), &server.peer, 10).await.unwrap();
+}
+
 /// A port that goes down ends its connections at once, with the reason, and is used again when it
 /// is up.
 #[tokio::test]
@@ -170,8 +222,8 @@ async fn a_port_that_goes_down_is_left_and_used_again_when_it_is_up() {
     let server = server(home(), service.clone(), theirs.clone());
     let ours = fabric(Transport::Auto, &a);
     let client = client(ours.clone());
-    echo(&client, &server.peer, 100_000).await.unwrap();
-    assert_eq!(client.transport(&server.peer), Some("rdma"));
+    client.call(&server.peer, call(ECHO, b"")).await.unwrap();
+    back_on_rdma(&client, &server.peer).await;
     // A call in flight when it happens.
     let recv = client.pool().try_alloc(8192);
     let pending = client.call(&server.peer, Call { recv, ..call(GATED, b"") });
@@ -284,7 +336,7 @@ async fn a_late_write_lands_in_memory_that_nobody_else_was_given() {
     let server = server(home(), service.clone(), fabric(Transport::Auto, &b));
     // A pool of exactly one buffer: whoever gets memory gets this memory.
     let options =
-        ClientOptions { pool_bytes: 8192, fabric: fabric(Transport::Auto, &a), ..Default::default() };
+        ClientOptions { pool_bytes: 8192, fabric: fabric(Transport::Rdma, &a), ..Default::default() };
     let client = Client::with_options(identity(1), options);
     let recv = client.pool().try_alloc(8192);
     client.call(&server.peer, Call { recv, ..call(FILL, &[1]) }).await.unwrap();
@@ -335,7 +387,6 @@ async fn child_that_serves() {
 async fn a_peer_that_dies_in_mid_transfer_is_an_error_and_gives_memory_back() {
     use tokio::io::{AsyncBufReadExt, BufReader};
     let (a, b) = devices();
-    home();
     let mut child = tokio::process::Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "rpc::carrier::verbs_tests::child_that_serves", "--include-ignored", "--nocapture"])
         .env("FIREFLY_TEST_CHILD", b)
@@ -473,13 +524,12 @@ async fn strangers_and_malformed_negotiations_cost_no_queue_pair() {
     drop(stream);
     // Members are still served.
     let good = client(ours);
-    echo(&good, &server.peer, 100_000).await.unwrap();
-    assert_eq!(good.transport(&server.peer), Some("rdma"));
+    back_on_rdma(&good, &server.peer).await;
     drop(good);
     server.stop().await;
 }
 
-/// A server that lies in its frames, stops in the middle or never answers: an error or TCP, within
+/// A server that lies in its frames, stops in the middle or never answers: an error, within
 /// the handshake's time.
 #[tokio::test]
 #[ignore = "needs RDMA devices: tests/rdma-vm/run.sh"]
@@ -487,7 +537,7 @@ async fn servers_that_break_the_negotiation_are_precise_errors() {
     let (a, _) = devices();
     let listener = TcpListener::bind(home()).await.unwrap();
     let peer = listener.local_addr().unwrap().to_string();
-    let ours = fabric(Transport::Auto, &a);
+    let ours = fabric(Transport::Rdma, &a);
     let accept = async |answer: &[u8]| {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut machine = Responder::new(terms(1), handshake::nonce());
@@ -569,7 +619,9 @@ async fn a_client_of_0_3_0_always_gets_the_default_port() {
         write_frame(&mut stream, &Frame::Offer(rail.place())).await.unwrap();
         let Frame::Accept(end) = read_frame(&mut stream).await.unwrap() else { panic!("not an Accept") };
         assert_eq!(end.place.rail, 0);
-        let draft = connect_to(&end, &rail, LONG, &mut stream, &LinkOptions::of_tests()).await;
+        let draft =
+            connect_to(&end, &rail, handshake::VERSION_GRANTS, LONG, &mut stream, &LinkOptions::of_tests())
+                .await;
         connections.push((draft.unwrap().unwrap(), stream));
     }
     let client = client(ours);
@@ -600,7 +652,7 @@ async fn late_probe_replies_do_not_suspend_a_port() {
         let (draft, end) = make(&rail, &LinkOptions::of_tests(), &peer).await.unwrap();
         write_frame(&mut stream, &Frame::Connect(end)).await.unwrap();
         assert_eq!(read_frame(&mut stream).await.unwrap(), Frame::Ready);
-        draft.probe(LONG).await.unwrap();
+        draft.probe(LONG, true).await.unwrap();
         write_frame(&mut stream, &Frame::Refuse("the reply was late".into())).await.unwrap();
         assert!(matches!(read_frame(&mut stream).await.unwrap(), Frame::Accept(_)));
     }

@@ -6,7 +6,7 @@ use super::frame::{MAX_HEAD, MAX_PAYLOAD};
 use super::incast::Incast;
 use super::info::{INFO_METHOD, NetInfo, PeerInfo};
 use super::lanes::Class;
-use super::peer::{Dialer, Peer};
+use super::peer::{Dialer, MAX_PROBES_PER_PORT, Peer};
 use super::shards::{MAX_CLIENT_SHARDS, current_client_shard};
 use super::{Call, HANDSHAKE_TIME, Identity, NetStats, Response, SMALL, STALL_TIME};
 use crate::buf::{BufPool, Heads};
@@ -19,9 +19,13 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 
 /// Addresses remembered; those without a live connection are forgotten beyond it.
 const MAX_PEERS: usize = 1024;
+/// It covers a lost probe of a proposed port, and one of the default port.
+const PROBE_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// What a client can be told.
 #[derive(Clone, Debug)]
@@ -38,7 +42,7 @@ pub struct ClientOptions {
     pub stall_time: Duration,
     /// Connections for bulk to a server that is reached by TCP, beside the one for small calls; made
     /// as calls need them. Default 2: see `docs/design.md#transports`. Under heavy load, a fast interface gets
-    /// one for each 25 Gb/s, up to 8. With RDMA there is one for each rail.
+    /// one for each 25 Gb/s, up to 8. With RDMA there is one for each working port.
     pub tcp_lanes: usize,
     /// Bytes of replies on their way to this client from all servers together, those to small calls
     /// not counted; a reply beyond it waits at its server until others have landed. Default 64 MiB:
@@ -113,6 +117,8 @@ impl Client {
             tls: options.fabric.options().tls.then(|| Tls::new(&identity.secret)),
             incast,
             carriers: Carriers::of(&options.fabric),
+            health: Mutex::default(),
+            probe_slots: options.fabric.rails().iter().map(|_| Semaphore::new(MAX_PROBES_PER_PORT)).collect(),
             identity,
             options,
             heads: Heads::default(),
@@ -163,6 +169,15 @@ impl Client {
             .flat_map(|peer| peer.live())
             .map(|current| current.connection.about.transport)
             .max()
+    }
+
+    /// Waits up to 3 s until the connections to `peer` have moved to RDMA, or the probes have failed. The first call
+    /// starts the probes, so diagnostics use this between that call and [`Client::peers`].
+    pub async fn wait_for_probes(&self, peer: &str) {
+        let start = std::time::Instant::now();
+        while start.elapsed() < PROBE_WAIT_TIMEOUT && self.known_at(peer).any(|peer| peer.is_probing()) {
+            tokio::time::sleep(PROBE_POLL_INTERVAL).await;
+        }
     }
 
     /// The servers that this client knows, and what leads to each.

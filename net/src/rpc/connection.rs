@@ -16,7 +16,7 @@ use bytes::Bytes;
 use firefly_types::{ErrorKind, WireError};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::MissedTickBehavior;
@@ -91,6 +91,13 @@ struct Calls {
     over: Option<String>,
 }
 
+/// The receiver of the failures of a connection's RDMA port.
+pub(super) struct PortWatch {
+    pub(super) report: Box<dyn Fn(&str) + Send + Sync>,
+    /// Whether a call can use TCP if its memory cannot be registered.
+    pub(super) has_fallback: bool,
+}
+
 /// One live (or just ended) connection to a server.
 pub(super) struct Connection {
     calls: Mutex<Calls>,
@@ -104,7 +111,7 @@ pub(super) struct Connection {
     incast: Option<Arc<Incast>>,
     /// Of the protocol.
     version: u16,
-    device_failed: AtomicBool,
+    port: OnceLock<PortWatch>,
     retired: AtomicBool,
 }
 
@@ -131,7 +138,7 @@ impl Connection {
             about: About { transport: T::NAME, device, counters, since: Instant::now() },
             incast,
             version,
-            device_failed: AtomicBool::new(false),
+            port: OnceLock::new(),
             retired: AtomicBool::new(false),
         });
         let (mine, writing) = (me.clone(), outbox.clone());
@@ -163,9 +170,8 @@ impl Connection {
         !self.stop.is_cancelled()
     }
 
-    /// Whether it ended because of this side's device, not because of the peer.
-    pub(super) fn device_failed(&self) -> bool {
-        self.device_failed.load(Ordering::Relaxed)
+    pub(super) fn watch_port(&self, watch: PortWatch) {
+        self.port.get_or_init(|| watch);
     }
 
     /// Why it is over, if it is.
@@ -191,8 +197,14 @@ impl Connection {
     /// Ends the connection when its last answer has come: another took its place.
     pub(super) fn retire(&self) {
         self.retired.store(true, Ordering::SeqCst);
-        let idle = self.lock().in_flight.is_empty();
-        if idle {
+        self.end_if_drained();
+    }
+
+    fn end_if_drained(&self) {
+        // Unlike `in_flight`, the permits cover a call that is starting and a reply whose payload is still arriving.
+        if self.retired.load(Ordering::SeqCst)
+            && let Ok(_all) = self.permits.try_acquire_many(MAX_IN_FLIGHT as u32)
+        {
             self.end("it was replaced by another connection".into());
         }
     }
@@ -250,6 +262,9 @@ impl Connection {
         load: Load,
         permit: OwnedSemaphorePermit,
     ) -> Result<Begun<'_>, Ended> {
+        if let Some(Err(error)) = call.send.as_ref().map(|payload| self.memory.register_payload(payload)) {
+            return Err(self.registration_failed(call, &error));
+        }
         let (window, capacity, scatter, exposure) = match call.recv.as_ref().and_then(|buf| self.expose(buf))
         {
             Some((window, capacity, scatter, exposure)) => (Some(window), capacity, scatter, Some(exposure)),
@@ -257,7 +272,7 @@ impl Connection {
                 Ok(window) => {
                     (window.flatten(), call.recv.as_ref().map_or(0, BufMut::capacity), Bytes::new(), None)
                 }
-                Err(e) => return Err(Ended::Remote(WireError::new(e.kind(), e.to_string()))),
+                Err(e) => return Err(self.registration_failed(call, &e)),
             },
         };
         let turn = match (&self.incast, capacity) {
@@ -305,6 +320,15 @@ impl Connection {
         Ok((AbandonOnDrop { connection: self, id }, answered, queued))
     }
 
+    /// The link is intact, so the calls in flight continue.
+    fn registration_failed(&self, call: Call, error: &LinkError) -> Ended {
+        let Some(port) = self.port.get().filter(|port| port.has_fallback) else {
+            return Ended::Remote(WireError::new(error.kind(), error.to_string()));
+        };
+        (port.report)(&error.to_string());
+        Ended::NotSent(Box::new(call))
+    }
+
     /// Lets the peer write a reply to the scatter list of `buf`, if it can. Returns the window, the list's capacity and
     /// the encoded list.
     fn expose(self: &Arc<Self>, buf: &BufMut) -> Option<(Window, usize, Bytes, Exposure)> {
@@ -332,8 +356,11 @@ impl Connection {
     }
 
     fn fail(&self, error: &LinkError) {
-        if error.is_of_the_device() && self.is_live() {
-            self.device_failed.store(true, Ordering::Relaxed);
+        if error.is_of_the_device()
+            && self.is_live()
+            && let Some(port) = self.port.get()
+        {
+            (port.report)(&error.to_string());
         }
         self.end(error.to_string());
     }
@@ -476,6 +503,8 @@ impl Connection {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
+            // The last permit may have belonged to a call that was never sent.
+            self.end_if_drained();
             let calls = self.lock();
             let is_overdue = |c: &InFlight| c.abandoned.is_some_and(|since| since.elapsed() > MAX_QUARANTINE);
             let overdue = calls.quarantined > 0 && calls.in_flight.values().any(is_overdue);
@@ -519,9 +548,7 @@ async fn read<R: LinkRx>(me: &Arc<Connection>, rx: &mut R) -> LinkError {
         if let Err(e) = read_one(me, rx).await {
             return e;
         }
-        if me.retired.load(Ordering::SeqCst) {
-            me.retire();
-        }
+        me.end_if_drained();
     }
 }
 

@@ -91,7 +91,15 @@ impl NullServer {
     }
 }
 
-const SKIP_PAYLOADS: Settings = Settings { skip_payloads: true, hold_reads: false, max_locked_bytes: None };
+const SKIP_PAYLOADS: Settings = Settings {
+    skip_payloads: true,
+    hold_reads: false,
+    max_locked_bytes: None,
+    max_packet_bytes: None,
+    lacks_rc: false,
+    is_down: false,
+    partition_keys: &[],
+};
 
 fn server_adapter(ports: u8) -> Adapter {
     let adapter = Adapter::new(ports);

@@ -14,6 +14,7 @@ use std::time::Instant;
 pub const INFO_METHOD: u16 = u16::MAX;
 /// Connections told of: each takes up to some 400 bytes of a head of at most 1 MiB.
 const MOST_TOLD: usize = 2000;
+pub(super) const SAME_MACHINE: &str = "the server is on this machine";
 
 /// What a server says about its network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +34,20 @@ pub struct NetInfo {
     pub connections_refused: u64,
     /// Calls taken up since its start.
     pub calls: u64,
+    /// Up to 16 connected clients that use TCP because RDMA has failed.
+    pub rdma_fallbacks: Vec<RdmaFallback>,
+}
+
+/// A client that uses TCP because RDMA has failed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RdmaFallback {
+    /// The client's name.
+    pub name: String,
+    /// Its IP address.
+    pub host: String,
+    /// The last failure.
+    pub reason: String,
 }
 
 /// One connection, seen from either side.
@@ -67,6 +82,18 @@ pub struct PeerInfo {
     pub connections: Vec<ConnectionInfo>,
     /// Why RDMA is not used, or not all of it, if so.
     pub why_not_rdma: Option<String>,
+}
+
+impl PeerInfo {
+    /// Whether a connection uses RDMA. `why_not_rdma` then describes only the other ports.
+    pub fn uses_rdma(&self) -> bool {
+        self.connections.iter().any(|connection| connection.transport == "rdma")
+    }
+
+    /// Whether RDMA is not tried because the server is on this machine.
+    pub fn is_local(&self) -> bool {
+        self.why_not_rdma.as_deref() == Some(SAME_MACHINE)
+    }
 }
 
 /// What can be told about a connection beside its calls.
@@ -110,6 +137,7 @@ impl NetInfo {
             connections_made: stats.connections,
             connections_refused: stats.refused,
             calls: stats.calls,
+            rdma_fallbacks: Vec::new(),
         }
     }
 }

@@ -196,6 +196,18 @@ async fn callers_that_wait_for_one_try_share_its_end() {
 }
 
 #[tokio::test]
+async fn a_dial_outlives_the_call_that_started_it() {
+    let server = Server::bind("127.0.0.1:0".parse().unwrap(), identity(1), TestService::new()).unwrap();
+    let peer = server.local_addr().to_string();
+    let client =
+        Client::with_options(identity(1), ClientOptions { handshake_time: LONG, ..Default::default() });
+    let error = client.call(&peer, Call { timeout: SHORT, ..call(ECHO, b"") }).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Timeout);
+    tokio::spawn(server.run(Default::default()));
+    until("the client has connected", || client.transport(&peer).is_some()).await;
+}
+
+#[tokio::test]
 async fn both_sides_tell_who_is_connected_how() {
     let service = TestService::new();
     let server = start(service.clone());

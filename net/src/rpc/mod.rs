@@ -9,6 +9,7 @@
 //! | `link_speed` | the limits that follow from the speeds of a client's links |
 //! | `server`, `carrier`, `near` | accepting; TCP, RDMA or memory of one machine |
 //! | `port_balance` | the choice of a server's RDMA port for each connection |
+//! | `port_health`, `fallbacks` | the RDMA ports that reach a server (pure); the clients that have none |
 //! | `frame`, [`info`] | what travels |
 //!
 //! * **Small calls never wait behind a payload**: they have a connection of their own (up to 16 KiB, both ways
@@ -28,6 +29,7 @@
 mod carrier;
 mod client;
 mod connection;
+mod fallbacks;
 pub(crate) mod frame;
 mod incast;
 pub mod info;
@@ -37,13 +39,14 @@ mod near;
 mod outbox;
 mod peer;
 mod port_balance;
+mod port_health;
 mod server;
 mod serving;
 mod shards;
 
 pub use client::{Client, ClientOptions};
 pub use frame::{MAX_HEAD, MAX_PAYLOAD};
-pub use info::{ConnectionInfo, NetInfo, PeerInfo};
+pub use info::{ConnectionInfo, NetInfo, PeerInfo, RdmaFallback};
 pub use server::{Server, ServerOptions, ServerStats};
 pub use serving::{Later, Said};
 pub use shards::ClientShard;
@@ -292,6 +295,8 @@ where
 mod bound_tests;
 #[cfg(test)]
 mod cost_tests;
+#[cfg(test)]
+mod fallback_tests;
 #[cfg(test)]
 mod hostile_tests;
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! service.
 
 use super::carrier::{Carriers, Link};
+use super::fallbacks::Fallbacks;
 use super::info::NetInfo;
 use super::serving::{ASKING_BYTES, ASKING_UNIT, Serving, carry};
 use super::shards::Shards;
@@ -99,6 +100,7 @@ impl ServerStats {
 
 pub(super) struct Shared {
     carriers: Carriers,
+    fallbacks: Mutex<Fallbacks>,
     /// If members must use TLS.
     tls: Option<Tls>,
     pub(super) identity: Identity,
@@ -124,6 +126,7 @@ impl Shared {
         let asking = Arc::new(Semaphore::new(ASKING_BYTES / ASKING_UNIT));
         Shared {
             carriers,
+            fallbacks: Mutex::default(),
             tls,
             identity,
             service,
@@ -137,9 +140,13 @@ impl Shared {
     }
 
     pub(super) fn info(&self) -> NetInfo {
-        let connections = lock(&self.live).values().map(|serving| serving.info()).collect();
+        let connections: Vec<_> = lock(&self.live).values().map(|serving| serving.info()).collect();
         let stats = ServerStats(self.totals.clone()).get();
-        NetInfo::new(&self.identity.name, &self.options.fabric, connections, stats)
+        let rdma_fallbacks = lock(&self.fallbacks).report(&connections);
+        NetInfo {
+            rdma_fallbacks,
+            ..NetInfo::new(&self.identity.name, &self.options.fabric, connections, stats)
+        }
     }
 }
 
@@ -280,6 +287,7 @@ async fn serve(
         Ok(_) => Responder::new(terms.clone(), handshake::nonce()),
         Err(_) => Responder::full(terms.clone()),
     };
+    let mut room = Some(room);
     let shake = async {
         let begins_with_tls = firefly_tls::begins_with_tls(&stream).await.map_err(ended)?;
         match &shared.tls {
@@ -298,7 +306,12 @@ async fn serve(
             None => {}
         }
         let agreed = drive_handshake(&mut stream, &mut machine, Responder::wants, Responder::feed).await?;
+        // A lost RDMA probe takes seconds, which must not delay the connections of other clients.
+        room = None;
         let made = shared.carriers.answer(&agreed, stream, link).await?;
+        if let Some(reason) = made.why_tcp.filter(|_| shared.options.fabric.why_not().is_none()) {
+            lock(&shared.fallbacks).record(addr.ip(), &agreed.name, reason);
+        }
         Ok((agreed, made.link))
     };
     let shaken = tokio::select! {
@@ -307,15 +320,25 @@ async fn serve(
     };
     let (agreed, link) = match shaken.unwrap_or(Err(HandshakeError::TimedOut)) {
         Ok(done) => done,
+        // A short command exits without waiting for its probes.
+        Err(HandshakeError::Ended(_)) if room.is_none() => return,
         Err(error) => return refuse(error),
     };
     drop(room);
-    let (who, counts) = ((agreed.name, addr.to_string(), agreed.key), (counters, heads));
+    let (who, counts) = ((agreed.name.clone(), addr.to_string(), agreed.key), (counters, heads));
     let reason = match link {
         Link::Tcp((tx, rx)) => carry(&shared, tx, rx, who, counts, stop).await,
         Link::Tls((tx, rx)) => carry(&shared, tx, rx, who, counts, stop).await,
         Link::Local((tx, rx)) => carry(&shared, tx, rx, who, counts, stop).await,
-        Link::Verbs((tx, rx), _assignment) => carry(&shared, tx, rx, who, counts, stop).await,
+        Link::Verbs((tx, rx), _assignment) => {
+            lock(&shared.fallbacks).forget(addr.ip(), &agreed.name);
+            let failure = tx.failure();
+            let reason = carry(&shared, tx, rx, who, counts, stop).await;
+            if let Some(failure) = failure.reason() {
+                lock(&shared.fallbacks).record(addr.ip(), &agreed.name, failure);
+            }
+            reason
+        }
     };
     tracing::debug!(peer = %addr, %reason, "disconnected");
 }

@@ -252,7 +252,7 @@ impl Device {
     ///
     /// # Errors
     /// Why it cannot be used, in words: "port 1 is down".
-    pub(crate) fn port(&self, number: u8) -> Result<Port, String> {
+    pub(crate) fn port(&self, number: u8, partition_key: Option<u16>) -> Result<Port, String> {
         let mut attr = ffi::ibv_port_attr::default();
         // SAFETY: an open device and an out parameter that is larger than what the call writes.
         let code = unsafe { (self.api.ibv_query_port)(self.context.as_ptr(), number, &mut attr) };
@@ -293,7 +293,29 @@ impl Device {
         }
         let needs_global_header = attr.flags & ffi::IBV_QPF_GRH_REQUIRED != 0;
         let (mtu, lid, speed) = (attr.active_mtu, attr.lid, port::speed(&folder));
-        Ok(Port { number, link, mtu, lid, gid, gids, netdev, speed, needs_global_header })
+        let pkey_index = match partition_key.filter(|_| link == LinkLayer::InfiniBand) {
+            Some(key) => self.pkey_index(number, attr.pkey_tbl_len, key).ok_or_else(|| {
+                format!("port {number} is not in partition {key:#06x}: check net.partition_key and the subnet manager")
+            })?,
+            None => 0,
+        };
+        Ok(Port { number, link, mtu, lid, gid, gids, netdev, speed, needs_global_header, pkey_index })
+    }
+
+    /// The index of a partition in a port's table. Full membership comes first, because two limited members cannot
+    /// reach each other.
+    fn pkey_index(&self, port: u8, table_len: u16, key: u16) -> Option<u16> {
+        const FULL_MEMBER: u16 = 0x8000;
+        let entry = |index: u16| {
+            let mut entry = 0;
+            // SAFETY: an open device and an out parameter.
+            let code =
+                unsafe { (self.api.ibv_query_pkey)(self.context.as_ptr(), port, index.into(), &mut entry) };
+            // Partition 0 marks an unused entry.
+            Some(u16::from_be(entry)).filter(|entry| code == 0 && entry & !FULL_MEMBER != 0)
+        };
+        let find = |key| (0..table_len).find(|index| entry(*index) == Some(key));
+        find(key | FULL_MEMBER).or_else(|| find(key & !FULL_MEMBER))
     }
 
     /// Descriptors that a forked child must close: while it holds them, the kernel keeps this

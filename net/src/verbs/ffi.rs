@@ -411,6 +411,7 @@ pub(crate) mod event {
     pub(crate) const PORT_ACTIVE: c_uint = 9;
     pub(crate) const PORT_ERR: c_uint = 10;
     pub(crate) const LID_CHANGE: c_uint = 11;
+    pub(crate) const PKEY_CHANGE: c_uint = 12;
     pub(crate) const QP_LAST_WQE_REACHED: c_uint = 16;
     pub(crate) const GID_CHANGE: c_uint = 18;
 }
@@ -517,6 +518,7 @@ api! {
     fn ibv_ack_async_event(*mut ibv_async_event);
     fn ibv_query_port(*mut ibv_context, u8, *mut ibv_port_attr) -> c_int;
     fn ibv_query_gid(*mut ibv_context, u8, c_int, *mut ibv_gid) -> c_int;
+    fn ibv_query_pkey(*mut ibv_context, u8, c_int, *mut u16) -> c_int;
     fn ibv_alloc_pd(*mut ibv_context) -> *mut ibv_pd;
     fn ibv_dealloc_pd(*mut ibv_pd) -> c_int;
     fn ibv_reg_mr(*mut ibv_pd, *mut c_void, usize, c_int) -> *mut ibv_mr;

@@ -16,6 +16,9 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr::null_mut;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+/// A loopback address that RPC treats as another machine in tests, so that `transport = "auto"` tries RDMA.
+pub(crate) const REMOTE_HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 77);
+
 const MAX_INLINE_BYTES: usize = 256;
 /// Values of `ibv_wc_status`.
 const LOCAL_LENGTH: c_uint = 1;
@@ -41,6 +44,14 @@ pub(crate) struct Settings {
     pub(crate) hold_reads: bool,
     /// The limit of registered bytes, like `ulimit -l`.
     pub(crate) max_locked_bytes: Option<usize>,
+    /// Its requests with larger packets fail, as after the last retransmission.
+    pub(crate) max_packet_bytes: Option<u32>,
+    /// It refuses reliable connections, as EFA does.
+    pub(crate) lacks_rc: bool,
+    /// Its ports are down when it is opened.
+    pub(crate) is_down: bool,
+    /// With any, its ports are InfiniBand. Packets between different partitions are lost.
+    pub(crate) partition_keys: &'static [u16],
 }
 
 /// A handle on an adapter, which exists until the process ends.
@@ -127,6 +138,7 @@ struct QueuePair {
     completions: usize,
     switch: u8,
     peer: u32,
+    partition: Option<u16>,
     max_reads: usize,
     max_sends: usize,
     sends: VecDeque<Work>,
@@ -218,7 +230,8 @@ impl Network {
 
     /// Returns the status, or nothing if the packets are lost.
     fn execute(&mut self, number: u32, work: &Work) -> Option<c_uint> {
-        let &mut QueuePair { adapter, domain, switch, peer, has_failed, .. } = self.queue_pair(number);
+        let &mut QueuePair { adapter, domain, switch, partition, peer, has_failed, .. } =
+            self.queue_pair(number);
         if has_failed {
             return Some(FLUSHED);
         }
@@ -228,8 +241,15 @@ impl Network {
         let Some(target) = self.queue_pairs.get_mut(&peer).filter(|target| target.peer == number) else {
             return Some(NO_ANSWER);
         };
-        if target.switch != switch {
+        if (target.switch, target.partition) != (switch, partition) {
             return None;
+        }
+        if self.adapters[adapter]
+            .settings
+            .max_packet_bytes
+            .is_some_and(|max| work.local.length.min(4096) > max)
+        {
+            return Some(NO_ANSWER);
         }
         let target_domain = target.domain;
         let local = work.inline.as_ref().map_or(work.local.addr, |bytes| bytes.as_ptr() as u64);
@@ -321,6 +341,7 @@ static API: Api = Api {
     ibv_ack_async_event: ack_async_event,
     ibv_query_port: query_port,
     ibv_query_gid: query_gid,
+    ibv_query_pkey: query_pkey,
     ibv_alloc_pd: alloc_pd,
     ibv_dealloc_pd: dealloc_pd,
     ibv_reg_mr: reg_mr,
@@ -395,11 +416,20 @@ extern "C" fn get_async_event(_: *mut ibv_context, _: *mut ibv_async_event) -> c
 
 extern "C" fn ack_async_event(_: *mut ibv_async_event) {}
 
-unsafe extern "C" fn query_port(_: *mut ibv_context, _: u8, attr: *mut ibv_port_attr) -> c_int {
-    // SAFETY: an initialised out parameter.
-    let attr = unsafe { &mut *attr };
-    (attr.state, attr.link_layer) = (IBV_PORT_ACTIVE, IBV_LINK_LAYER_ETHERNET);
-    (attr.active_mtu, attr.gid_tbl_len) = (5, 1);
+unsafe extern "C" fn query_port(context: *mut ibv_context, _: u8, attr: *mut ibv_port_attr) -> c_int {
+    // SAFETY: an open context and an initialised out parameter.
+    let (adapter, attr) = unsafe { (adapter_of(context), &mut *attr) };
+    let Settings { is_down, partition_keys, .. } = network().adapters[adapter].settings;
+    attr.state = if is_down { 1 } else { IBV_PORT_ACTIVE };
+    attr.link_layer = if partition_keys.is_empty() { IBV_LINK_LAYER_ETHERNET } else { 1 };
+    (attr.active_mtu, attr.gid_tbl_len, attr.pkey_tbl_len) = (5, 1, partition_keys.len() as u16);
+    0
+}
+
+unsafe extern "C" fn query_pkey(context: *mut ibv_context, _: u8, index: c_int, key: *mut u16) -> c_int {
+    // SAFETY: an open context and an initialised out parameter.
+    let (adapter, key) = unsafe { (adapter_of(context), &mut *key) };
+    *key = network().adapters[adapter].settings.partition_keys[index as usize].to_be();
     0
 }
 
@@ -503,6 +533,11 @@ unsafe extern "C" fn create_qp(pd: *mut ibv_pd, init: *mut ibv_qp_init_attr) -> 
     // SAFETY: a live protection domain and complete attributes.
     let (adapter, &ibv_qp_init_attr { qp_context, send_cq, recv_cq, srq, cap, .. }) =
         unsafe { (adapter_of(pd), &*init) };
+    if network().adapters[adapter].settings.lacks_rc {
+        // SAFETY: the address of this thread's errno is always valid.
+        unsafe { *libc::__errno_location() = libc::EOPNOTSUPP };
+        return null_mut();
+    }
     if cap.max_inline_data as usize > MAX_INLINE_BYTES {
         return null_mut();
     }
@@ -524,6 +559,8 @@ unsafe extern "C" fn modify_qp(qp: *mut ibv_qp, attr: *mut ibv_qp_attr, _: c_int
             let adapter = network.queue_pair(number).adapter;
             let port = network.adapters[adapter].ports[usize::from(attr.port_num) - 1];
             network.queue_pair(number).switch = port.switch;
+            let key = network.adapters[adapter].settings.partition_keys.get(usize::from(attr.pkey_index));
+            network.queue_pair(number).partition = key.map(|key| key & 0x7FFF);
         }
         IBV_QPS_RTR => network.queue_pair(number).peer = attr.dest_qp_num,
         _ => network.queue_pair(number).max_reads = attr.max_rd_atomic.into(),

@@ -92,6 +92,8 @@ pub(crate) struct Port {
     pub(crate) speed: u32,
     /// An InfiniBand port whose packets must carry a global header, also within the subnet.
     pub(crate) needs_global_header: bool,
+    /// The index of the partition key that queue pairs use.
+    pub(crate) pkey_index: u16,
 }
 
 impl Port {
@@ -123,6 +125,7 @@ impl Port {
             netdev: None,
             speed: 0,
             needs_global_header: false,
+            pkey_index: 0,
         }
     }
 }

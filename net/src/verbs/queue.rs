@@ -237,6 +237,10 @@ impl Queue {
             match NonNull::new(unsafe { (api.ibv_create_qp)(device.pd.as_ptr(), &mut init) }) {
                 Some(qp) => break (qp, init.cap),
                 None if inline > 0 => inline /= 2,
+                None if std::io::Error::last_os_error().raw_os_error() == Some(libc::EOPNOTSUPP) => {
+                    let reason = "the device, like AWS EFA, does not support reliable connections (RC)";
+                    return Err(refused(name, "creating a queue pair", reason));
+                }
                 None => return Err(failed(name, "creating a queue pair")),
             }
         };
@@ -248,6 +252,7 @@ impl Queue {
         let mut attr = ffi::ibv_qp_attr {
             qp_state: ffi::IBV_QPS_INIT,
             port_num: queue.port.number,
+            pkey_index: queue.port.pkey_index,
             qp_access_flags: (ffi::IBV_ACCESS_REMOTE_WRITE | ffi::IBV_ACCESS_REMOTE_READ) as c_uint,
             ..Default::default()
         };

@@ -146,7 +146,7 @@ pub(crate) fn concerns(event: u32) -> Concerns {
     match event {
         event::DEVICE_FATAL => Concerns::Device("the device has failed or was removed"),
         event::PORT_ERR => Concerns::PortDown("the port is down"),
-        event::PORT_ACTIVE | event::LID_CHANGE | event::GID_CHANGE => Concerns::PortUp,
+        event::PORT_ACTIVE | event::LID_CHANGE | event::GID_CHANGE | event::PKEY_CHANGE => Concerns::PortUp,
         event::CQ_ERR => Concerns::Queue("the completion queue overran"),
         event::QP_FATAL => Concerns::Queue("the queue pair failed within the device"),
         event::QP_REQ_ERR => Concerns::Queue("the peer sent an invalid request"),

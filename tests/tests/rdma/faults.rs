@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
 use std::net::IpAddr;
+use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc;
 use std::time::Instant;
@@ -28,6 +29,15 @@ fn iproute2(tool: &str, args: &[&str]) {
     ran(command).ok();
 }
 
+/// Connections start on TCP, so this rewrites a file until all of it moves by RDMA.
+fn write_until_rdma(path: &Path, bytes: &[u8]) {
+    eventually("the mount uses RDMA", || {
+        let before = Wire::now();
+        write(path, bytes);
+        (Wire::now().rdma_packets - before.rdma_packets) * PACKET_BYTES >= bytes.len() as u64
+    });
+}
+
 fn set_link(state: &str) {
     iproute2("ip", &["link", "set", "d1", state]);
 }
@@ -40,6 +50,7 @@ fn files_survive_delay_and_loss() {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut cluster = cluster();
     let mount = cluster.mount();
+    (0..6).for_each(|i| write_until_rdma(&mount.join(format!("f{i}")), &[1; 100_000]));
     for end in ["d0", "d1"] {
         let bad = ["delay", "1ms", "loss", "1%"];
         iproute2("tc", &[&["qdisc", "add", "dev", end, "root", "netem"][..], &bad].concat());
@@ -79,6 +90,7 @@ fn a_link_that_goes_down_in_mid_write_is_replaced_by_tcp_and_used_again_when_it_
     let mount = cluster.mount();
     let piece = content(&mut rng, 700_000);
     let pieces = 20;
+    write_until_rdma(&mount.join("long"), &piece.repeat(6));
     let (idle_rate, before) = (Wire::idle_tcp_rate(), Wire::now());
     let (progress, seen) = mpsc::channel();
     let writer = std::thread::spawn({
@@ -112,11 +124,7 @@ fn a_link_that_goes_down_in_mid_write_is_replaced_by_tcp_and_used_again_when_it_
     }
 
     set_link("up");
-    eventually("the mount uses RDMA again", || {
-        let before = Wire::now();
-        write(&mount.join("again"), &piece);
-        (Wire::now().rdma_packets - before.rdma_packets) * PACKET_BYTES >= piece.len() as u64
-    });
+    write_until_rdma(&mount.join("again"), &piece);
     let cold = cluster.mount();
     check(&cold.join("long"), &piece.repeat(pieces));
     check(&cold.join("again"), &piece);

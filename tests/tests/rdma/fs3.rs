@@ -110,7 +110,8 @@ fn files_move_by_rdma_and_outlive_a_storage_server_killed_in_mid_write() {
     let seed = 0x3fdb;
     println!("seed {seed:#x}");
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    let mut cluster = cluster_on_rdma(&NetOptions::default());
+    // With "auto", which `faults` and `pair` test, the first calls use TCP, and the byte counts would not be exact.
+    let mut cluster = cluster_on_rdma(&NetOptions { transport: Transport::Rdma, ..NetOptions::default() });
     let mount = cluster.mount();
     let idle_rate = Wire::idle_tcp_rate();
 

@@ -68,12 +68,12 @@ async fn echo(client: &Client, peer: &str, byte: u8) -> Result<Response, CallErr
     Ok(got)
 }
 
-/// Calls until the other machine's server has started.
+/// Calls until the other machine's server has started, and waits for the choice of the transport.
 async fn first_call(client: &Client, peer: &str) {
     let started = Instant::now();
     loop {
         match echo(client, peer, 0).await {
-            Ok(_) => return,
+            Ok(_) => return client.wait_for_probes(peer).await,
             Err(CallError::Unreachable { source, .. }) if started.elapsed() < firefly_tests::HANG => {
                 println!("not yet: {source}");
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -238,19 +238,19 @@ fn files_outlive_the_machine_that_holds_their_other_copies() {
 
     let mount = cluster.mount();
     let mut files = BTreeMap::new();
-    let before = Wire::now();
-    for i in 0..6 {
-        let (name, bytes) = (format!("f{i}"), content(&mut rng, 500_000));
-        write(&mount.join(&name), &bytes);
-        files.insert(name, bytes);
-    }
-    let total: u64 = files.values().map(|f| f.len() as u64).sum();
-    // Each byte goes to the chain's head and from there to the other copy. This machine's device
-    // sees either way: sent, received, or both if it stays on this machine.
-    let after = Wire::now();
-    let packets = after.rdma_packets - before.rdma_packets + after.rdma_received - before.rdma_received;
-    println!("{total} bytes in two copies; {packets} packets of at most {PACKET_BYTES}");
-    assert!(packets * PACKET_BYTES >= 2 * total);
+    // Each byte crosses the wire at least once. The replica on this machine gets it through shared memory.
+    eventually("the connections have moved from TCP to RDMA", || {
+        let before = Wire::now();
+        for i in 0..6 {
+            let (name, bytes) = (format!("f{i}"), content(&mut rng, 500_000));
+            write(&mount.join(&name), &bytes);
+            files.insert(name, bytes);
+        }
+        let total: u64 = files.values().map(|f| f.len() as u64).sum();
+        let packets = Wire::now().rdma_packets - before.rdma_packets;
+        println!("{total} bytes; {packets} packets of at most {PACKET_BYTES} sent");
+        packets * PACKET_BYTES >= total
+    });
     benchmark_measures_rdma_links(&cluster);
 
     let piece = content(&mut rng, 400_000);

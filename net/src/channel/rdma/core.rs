@@ -366,6 +366,15 @@ impl Core {
         Ok(())
     }
 
+    /// A WRITE of `len` bytes that the peer ignores. It must be the first work, while the stage and the peer's ring at
+    /// `address` are unused.
+    pub(super) fn padding(&mut self, (address, key): (u64, u32), len: usize) -> Work {
+        let (len, moved) = (len.min(self.stage_room()), self.moved);
+        let work = self.post(self.stage_at(), len, Key::Stage, To::Memory { address, key, imm: None }, false);
+        self.moved = moved;
+        work
+    }
+
     /// Asks the peer whether it hears this side.
     pub(super) fn probe(&mut self) {
         self.answers.push_back(Note::Probe);

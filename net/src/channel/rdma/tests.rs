@@ -285,6 +285,22 @@ fn verbs_fall_back_to_tcp_when_no_probe_gets_through() {
     assert_eq!((left.unwrap().transport(), right.unwrap().transport()), ("rdma", "rdma"));
 }
 
+#[test]
+fn the_probe_detects_the_loss_of_large_packets_in_either_direction() {
+    use crate::verbs::null::{Adapter, Settings};
+    let adapters = [Adapter::new(1), Adapter::new(1)];
+    let sides = (adapters[0].fabric(), adapters[1].fabric());
+    for adapter in adapters {
+        adapter.configure(Settings { max_packet_bytes: Some(4095), ..Settings::default() });
+        let (left, right) = try_pair((&sides.0, &sides.1));
+        for error in [left.err().unwrap(), right.err().unwrap()] {
+            assert!(matches!(error, ChannelError::NoRdma { .. }), "{error}");
+        }
+        adapter.configure(Settings::default());
+        pair(&sides);
+    }
+}
+
 /// What a switch sees of a channel's queue pairs: each side marks its packets as its options say.
 /// See the test of RPC's links.
 #[test]

@@ -45,6 +45,8 @@ const BATCHES: usize = 16;
 /// A channel that is dropped waits so long for what it has sent to be acknowledged, as the kernel
 /// would for a socket. Only a peer whose machine is gone takes all of it.
 const FLUSH: Duration = Duration::from_millis(200);
+/// The largest MTU of verbs.
+const MAX_PACKET_BYTES: usize = 4096;
 /// Marks completions of receives.
 const RECEIVE: u64 = 1 << 63;
 
@@ -192,6 +194,7 @@ impl Half {
             half: self,
             core,
             ring: peer.ring,
+            probe_bytes: theirs.ring.min(MAX_PACKET_BYTES),
             side: None,
             watched: false,
             alarm,
@@ -217,6 +220,7 @@ pub(in crate::channel) struct VerbsChannel {
     core: Core,
     /// Where the peer's ring is, and its key.
     ring: (u64, u32),
+    probe_bytes: usize,
     /// Absent as long as the negotiation is spoken on it.
     side: Option<TcpStream>,
     /// Somebody waits for all channels of the completion queue.
@@ -252,6 +256,9 @@ impl VerbsChannel {
 
     /// Says "can you hear me?".
     pub(in crate::channel) fn probe(&mut self) -> Result<(), ChannelError> {
+        // Verbs has no path MTU discovery. The queue pair keeps the order, so the probe arrives only if this packet does.
+        let padding = self.core.padding(self.ring, self.probe_bytes);
+        self.post_work(&padding).map_err(|e| self.broken(e))?;
         self.core.probe();
         self.progress(&mut Vec::new()).map(drop)
     }

@@ -2,8 +2,8 @@
 //! has made its way over it and back. Dropped before that, it leaves nothing behind.
 
 use super::{
-    Half, INLINE, Kind, LinkOptions, LinkWork, RECEIVES, SEND_SLOTS, SENDS, SLOT, Shared, State, VerbsRx,
-    VerbsTx, pump,
+    Half, INLINE, Kind, LinkOptions, LinkWork, PART_HEADER, RECEIVES, SEND_SLOTS, SENDS, SLOT, Shared, State,
+    VerbsRx, VerbsTx, pump,
 };
 use crate::error::LinkError;
 use crate::link::verbs::How;
@@ -23,7 +23,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 /// Time for the probe. A path that carries nothing shows in the device's own retransmissions a
-/// little later; a handshake (5 s) must have time left to go on with TCP.
+/// little later; a handshake (5 s) must have time left to report the reason.
 pub(crate) const PROBE_TIME: Duration = Duration::from_secs(2);
 
 /// A queue pair that is not a link yet.
@@ -86,6 +86,7 @@ impl Draft {
             inline_limit,
             windows: rail.device.has_windows(),
             gone: CancellationToken::new(),
+            failure: Default::default(),
         });
         let tx = VerbsTx { half: Half(shared.clone()), begun: 0, pushed: Default::default(), named: None };
         let rx = VerbsRx { half: Half(shared.clone()) };
@@ -160,17 +161,17 @@ impl Draft {
     }
 
     /// Sends `probe` to the peer.
-    fn send_probe(&self, probe: u64) -> Result<(), LinkError> {
+    fn send_probe(&self, probe: &[u8]) -> Result<(), LinkError> {
         let mut state = self.shared.lock();
         self.shared.send_part(
             &mut state,
             Kind::Probe,
-            [&probe.to_le_bytes(), &[], &[]],
+            [probe, &[], &[]],
             How { signaled: true, ..How::default() },
         )
     }
 
-    async fn next_probe(&self) -> Result<u64, LinkError> {
+    async fn next_probe(&self) -> Result<Vec<u8>, LinkError> {
         loop {
             self.shared.pump()?;
             {
@@ -189,10 +190,22 @@ impl Draft {
         }
     }
 
-    /// The client's part of the probe: a message over the queue pair, and the same back.
-    pub(crate) async fn probe(&self, timeout: Duration) -> Result<(), LinkError> {
-        let probe = rand::Rng::next_u64(&mut rand::rng());
-        self.send_probe(probe)?;
+    /// The client's part of the probe: a message over the queue pair, and the same back. Verbs has no path MTU
+    /// discovery, so with `is_full_size` a second message fills a slot, which is the largest MTU.
+    pub(crate) async fn probe(&self, timeout: Duration, is_full_size: bool) -> Result<(), LinkError> {
+        self.echo(8, timeout).await?;
+        if is_full_size && let Err(error) = self.echo(SLOT - PART_HEADER, timeout).await {
+            tracing::debug!(%error, "a full-size RDMA probe failed");
+            let reason = "large packets are lost; set the same MTU on all adapters and switch ports";
+            return Err(self.shared.device_says("probing the path", reason.into()));
+        }
+        Ok(())
+    }
+
+    async fn echo(&self, len: usize, timeout: Duration) -> Result<(), LinkError> {
+        let mut probe = vec![0; len];
+        rand::Rng::fill_bytes(&mut rand::rng(), &mut probe);
+        self.send_probe(&probe)?;
         match tokio::time::timeout(timeout, self.next_probe()).await {
             Ok(Ok(back)) if back == probe => Ok(()),
             Ok(Ok(_)) => Err(LinkError::Protocol("the probe reply does not match".into())),
@@ -209,7 +222,7 @@ impl Draft {
     pub(crate) async fn answer_probes(&self) -> LinkError {
         loop {
             let answered = match self.next_probe().await {
-                Ok(probe) => self.send_probe(probe),
+                Ok(probe) => self.send_probe(&probe),
                 Err(e) => Err(e),
             };
             if let Err(e) = answered {

@@ -43,6 +43,7 @@
 
 mod connect;
 mod credits;
+mod failure;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzzing;
 mod rx;
@@ -59,10 +60,12 @@ use crate::buf::{Buf, BufMut, Heads};
 use crate::error::LinkError;
 use crate::link::tcp::Pulse;
 use crate::rpc::frame::FrameKind;
+use crate::verbs::negotiate::{MAX_FRAME, PREFIX};
 use crate::verbs::queue::{Piece, WindowAccess, piece};
 use crate::verbs::slab::Slab;
 use crate::verbs::{Completion, Device, Done, MemoryWindow, Op, Queue, Rail, Request};
 use credits::Credits;
+use failure::Failure;
 use std::collections::{HashMap, VecDeque};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -148,7 +151,7 @@ struct State {
     /// Parts of messages: slot and length.
     arrived: VecDeque<(usize, usize)>,
     /// Probes that came while the link is being made; afterwards they are not allowed.
-    probes: Option<VecDeque<u64>>,
+    probes: Option<VecDeque<Vec<u8>>>,
     over: Option<Arc<LinkError>>,
     halves: usize,
 }
@@ -190,6 +193,7 @@ struct Shared {
     windows: bool,
     /// Both halves are gone.
     gone: CancellationToken,
+    failure: Failure,
 }
 
 impl Shared {
@@ -203,7 +207,7 @@ impl Shared {
 
     /// Ends the link; the first reason counts.
     fn end(&self, reason: LinkError) {
-        self.lock().over.get_or_insert_with(|| Arc::new(reason));
+        self.failure.record(self.lock().over.get_or_insert_with(|| Arc::new(reason)));
         self.stop.cancel();
     }
 
@@ -430,12 +434,11 @@ impl Shared {
         let bytes = unsafe { state.slab.read(index, len) };
         let (kind, grant) = wire::decode_part(bytes)?;
         if kind == Kind::Probe {
-            let mut probe = [0; 8];
-            probe.copy_from_slice(&bytes[PART_HEADER..]);
+            let probe = bytes[PART_HEADER..].to_vec();
             let Some(probes) = &mut state.probes else {
                 return Err(LinkError::Protocol("a probe on a link that is in use".into()));
             };
-            probes.push_back(u64::from_le_bytes(probe));
+            probes.push_back(probe);
             // Beside the credits: both sides have one, and all receives are posted again after it.
             return self.post_slot(state, index);
         }
@@ -524,7 +527,7 @@ struct How {
 /// Moves completions until the link ends, and watches all that can end it.
 async fn pump(shared: Arc<Shared>, events: AsyncFd<OwnedFd>, mut side: TcpStream) {
     let mut pulse = Pulse::new();
-    let mut byte = [0];
+    let mut report = [0; PREFIX + MAX_FRAME];
     loop {
         let pumped = tokio::select! {
             ready = events.readable() => match ready {
@@ -535,26 +538,24 @@ async fn pump(shared: Arc<Shared>, events: AsyncFd<OwnedFd>, mut side: TcpStream
                 Err(e) => Err(LinkError::Io(e)),
             },
             // What had arrived before the peer closed still counts.
-            got = side.read(&mut byte) => shared.pump().and(Err(match got {
+            got = side.read(&mut report) => shared.pump().and(Err(match got {
                 Ok(0) => LinkError::Closed,
-                Ok(_) => LinkError::Protocol("unexpected data on the TCP connection of the queue pair".into()),
+                Ok(len) => shared.failure.receive(shared.rail.name(), &report[..len]),
                 Err(e) => e.into(),
             })),
             () = pulse.due() => pulse.check(side.as_fd()),
             reason = shared.rail.until_down() => Err(shared.device_says("using the connection", reason)),
-            () = shared.stop.cancelled() => {
-                shared.gone.cancelled().await;
-                return;
-            }
+            () = shared.stop.cancelled() => break,
         };
         if let Err(e) = pumped {
             shared.end(e);
-            // The peer's device is telling it the same in its own words; the end of this connection
-            // would overtake them.
-            shared.gone.cancelled().await;
-            return;
+            break;
         }
     }
+    // The peer's device is telling it the same in its own words; the end of this connection
+    // would overtake them.
+    shared.gone.cancelled().await;
+    shared.failure.send(&side);
 }
 
 /// Counts towards the two halves whose drop destroys the queue pair.

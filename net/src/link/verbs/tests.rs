@@ -23,10 +23,10 @@ fn rails() -> (Arc<Rail>, Arc<Rail>) {
 pub(crate) fn rails_with(windows: bool) -> (Arc<Rail>, Arc<Rail>) {
     let Ok(names) = std::env::var("FIREFLY_RDMA_DEVICES") else {
         assert!(!windows, "null verbs have no memory windows: set FIREFLY_RDMA_DEVICES");
-        return [(); 2].map(|()| Rail::new(&Adapter::new(1).open(), 1)).into();
+        return [(); 2].map(|()| Rail::new(&Adapter::new(1).open(), 1, None)).into();
     };
     let (a, b) = names.split_once(',').expect("two names with a comma between");
-    let rail = |name| Rail::new(&Device::open(name, windows).unwrap(), 1);
+    let rail = |name| Rail::new(&Device::open(name, windows).unwrap(), 1, None);
     (rail(a), rail(b))
 }
 
@@ -42,7 +42,7 @@ async fn pair_with(
     a.connect(&b.end().unwrap()).await.unwrap();
     b.connect(&a.end().unwrap()).await.unwrap();
     tokio::select! {
-        probed = a.probe(PROBE_TIME) => probed.unwrap(),
+        probed = a.probe(PROBE_TIME, true) => probed.unwrap(),
         e = b.answer_probes() => panic!("{e}"),
     }
     (a.finish(client), b.finish(server))

@@ -1,7 +1,7 @@
 //! The sending half: a request names its memory and is sent, a reply pushes its payload first.
 
 use super::wire::{self, EXTENT_BYTES, Kind, MESSAGE_HEADER, PART_HEADER};
-use super::{Half, How, SLOT, Shared, Work, ends_call};
+use super::{Failure, Half, How, SLOT, Shared, Work, ends_call};
 use crate::buf::{Buf, BufMut};
 use crate::error::LinkError;
 use crate::link::{LinkTx, Outgoing, Register, Window};
@@ -14,13 +14,20 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-struct Memory(Arc<Device>);
+struct Memory(Arc<Device>, Failure);
 
 impl Register for Memory {
     fn window(&self, buf: &mut BufMut) -> Result<Option<Window>, LinkError> {
-        let keys = self.0.keys_of_mut(buf)?;
+        let keys = self.0.keys_of_mut(buf).inspect_err(|error| self.1.record(error))?;
         let len = u32::try_from(buf.capacity()).unwrap_or(u32::MAX);
         Ok(Some(Window { address: buf.as_ptr() as u64, key: self.0.key_of(keys), len }))
+    }
+
+    fn register_payload(&self, payload: &Buf) -> Result<(), LinkError> {
+        if !payload.is_empty() {
+            self.0.keys_of(payload).inspect_err(|error| self.1.record(error))?;
+        }
+        Ok(())
     }
 
     fn scatter(&self, scatter: &Scatter) -> Option<(Window, Bytes)> {
@@ -56,6 +63,10 @@ pub(crate) struct VerbsTx {
 }
 
 impl VerbsTx {
+    pub(crate) fn failure(&self) -> Failure {
+        self.half.0.failure.clone()
+    }
+
     /// Sends what there is room for of the first message; says whether that was all of it.
     fn step(&mut self, batch: &mut VecDeque<Outgoing>) -> Result<bool, LinkError> {
         let Some(message) = batch.front_mut() else { return Ok(true) };
@@ -161,11 +172,11 @@ impl LinkTx for VerbsTx {
     }
 
     fn register(&self) -> Arc<dyn Register> {
-        Arc::new(Memory(self.half.0.device().clone()))
+        Arc::new(Memory(self.half.0.device().clone(), self.failure()))
     }
 
     fn try_send(&mut self, batch: &mut VecDeque<Outgoing>) -> Result<(), LinkError> {
-        while !batch.is_empty() && self.step(batch)? {}
+        while !batch.is_empty() && self.step(batch).inspect_err(|error| self.half.0.failure.record(error))? {}
         Ok(())
     }
 
@@ -176,7 +187,7 @@ impl LinkTx for VerbsTx {
             tokio::pin!(room);
             // Before looking, so that what comes free meanwhile is not missed.
             room.as_mut().enable();
-            if self.step(batch)? {
+            if self.step(batch).inspect_err(|error| self.half.0.failure.record(error))? {
                 continue;
             }
             shared.work.waits.fetch_add(1, Ordering::Relaxed);

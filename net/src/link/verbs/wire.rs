@@ -4,7 +4,7 @@
 //! 0  kind       1  1 part of a message, 2 nothing but a grant, 3 probe
 //! 1  reserved   3  0
 //! 4  grant      4  receives posted since the beginning, modulo 2^32 (`credits`)
-//! 8  bytes         part: bytes of the message; probe: 8 bytes that come back
+//! 8  bytes         part: bytes of the message; probe: 8 or more bytes that come back
 //! ```
 //!
 //! A message is the frame's header (32 bytes), the window onto the request's payload, the window
@@ -61,7 +61,7 @@ pub(super) fn decode_part(bytes: &[u8]) -> Result<(Kind, u32), LinkError> {
     let fits = match kind {
         Kind::Part => !rest.is_empty(),
         Kind::Grant => rest.is_empty(),
-        Kind::Probe => rest.len() == 8,
+        Kind::Probe => rest.len() >= 8,
     };
     if !fits {
         return broken(format!("a SEND of kind {kind:?} with {} bytes", rest.len()));
