@@ -25,7 +25,7 @@ pub fn print(network: &Network) {
     }
     println!("{shown}");
     for server in servers {
-        if let Some(note) = note(network, server) {
+        for note in note(network, server).into_iter().chain(fallback_note(server)) {
             println!("{}: {note}", server.name);
         }
     }
@@ -44,8 +44,17 @@ fn note(network: &Network, server: &ServerNetwork) -> Option<String> {
         why.filter(|why| Some(*why) != here).map(|why| format!("no RDMA {place}: {why}"))
     };
     let there = server.there.as_ref().and_then(|info| info.fabric.why_not.as_deref());
-    let from_here = server.from_here.as_ref().and_then(|peer| peer.why_not_rdma.as_deref());
-    told(there, "there").or_else(|| told(from_here, "from here"))
+    let peer = server.from_here.as_ref().filter(|peer| !peer.is_local());
+    let place = if peer.is_some_and(PeerInfo::uses_rdma) { "on some ports" } else { "from here" };
+    told(there, "there").or_else(|| told(peer?.why_not_rdma.as_deref(), place))
+}
+
+/// The first of the server's other clients that have fallen back to TCP.
+fn fallback_note(server: &ServerNetwork) -> Option<String> {
+    let mut fallbacks = server.there.as_ref()?.rdma_fallbacks.iter().filter(|client| client.name != MYSELF);
+    let first = fallbacks.next()?;
+    let others = if fallbacks.next().is_some() { " (--json lists more clients)" } else { "" };
+    Some(format!("{} on {} uses TCP{others}: {}", first.name, first.host, first.reason))
 }
 
 fn here_in_words(here: &FabricReport) -> String {
@@ -104,7 +113,7 @@ fn connections_in_words(info: &NetInfo) -> String {
 mod tests {
     use super::*;
     use firefly_net::Transport;
-    use firefly_net::rpc::ConnectionInfo;
+    use firefly_net::rpc::{ConnectionInfo, RdmaFallback};
 
     fn connection(transport: &str, device: Option<&str>) -> ConnectionInfo {
         ConnectionInfo {
@@ -159,6 +168,22 @@ mod tests {
         let mut mute = server(None, None);
         mute.error = Some("no answer".into());
         assert_eq!(note(&network, &mute).unwrap(), "no answer");
+    }
+
+    #[test]
+    fn unused_ports_and_the_fallbacks_of_other_clients_are_named() {
+        let network = Network { here: FabricReport::default(), servers: Vec::new() };
+        let mut server = server(Some("rxe0: no path"), None);
+        server.from_here.as_mut().unwrap().connections = vec![connection("rdma", Some("rxe1"))];
+        assert_eq!(note(&network, &server).unwrap(), "no RDMA on some ports: rxe0: no path");
+        assert_eq!(fallback_note(&server), None);
+        let fallback = |name: &str| RdmaFallback {
+            name: name.into(),
+            host: "10.0.0.7".into(),
+            reason: "no path".into(),
+        };
+        server.there.as_mut().unwrap().rdma_fallbacks = [MYSELF, "mount"].map(fallback).into();
+        assert_eq!(fallback_note(&server).unwrap(), "mount on 10.0.0.7 uses TCP: no path");
     }
 
     #[test]

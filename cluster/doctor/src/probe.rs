@@ -2,7 +2,7 @@
 
 use crate::echo;
 use crate::protocol::{Path, Target, Ticket};
-use firefly_net::{Client, ClientOptions, Fabric, Identity};
+use firefly_net::{Client, ClientOptions, Fabric, Identity, PeerInfo};
 use futures::StreamExt;
 use futures::future::{OptionFuture, join_all};
 use std::collections::BTreeMap;
@@ -87,6 +87,33 @@ async fn path(target: Target, ticket: Ticket, client: Option<Client>) -> (String
 async fn uses_rdma(client: Client, server: SocketAddr) -> Option<Result<(), String>> {
     let address = server.to_string();
     client.info(&address, CONNECT_TIMEOUT).await.ok()?;
-    let peer = client.peers().into_iter().find(|peer| peer.address == address)?;
-    Some(peer.why_not_rdma.map_or(Ok(()), Err))
+    client.wait_for_probes(&address).await;
+    rdma_result(client.peers().into_iter().find(|peer| peer.address == address)?)
+}
+
+/// One working port suffices, because the others may belong to another fabric.
+fn rdma_result(peer: PeerInfo) -> Option<Result<(), String>> {
+    if peer.is_local() {
+        return None;
+    }
+    if peer.uses_rdma() { Some(Ok(())) } else { peer.why_not_rdma.map(Err) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use firefly_net::ConnectionInfo;
+
+    #[test]
+    fn a_failed_port_is_no_finding_if_another_works() {
+        let result = |transport: &str| {
+            let connections = vec![ConnectionInfo { transport: transport.into(), ..Default::default() }];
+            rdma_result(PeerInfo {
+                connections,
+                why_not_rdma: Some("mlx5_0: no path".into()),
+                ..Default::default()
+            })
+        };
+        assert_eq!([result("rdma"), result("tcp")], [Some(Ok(())), Some(Err("mlx5_0: no path".into()))]);
+    }
 }

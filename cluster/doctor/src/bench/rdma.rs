@@ -65,6 +65,7 @@ pub(super) async fn receive(
         Ok(())
     };
     fetch(CONNECT_TIMEOUT + CALL_TIMEOUT).await?;
+    client.wait_for_probes(&source).await;
     check_transport()?;
     let started = Instant::now();
     let stream = async |_| {

@@ -68,6 +68,7 @@ pub async fn look(context: &Context, nodes: &[NodeInfo]) -> Result<Network> {
     };
     let answers: Vec<_> =
         futures::stream::iter(nodes).map(ask).buffered(MAX_CONCURRENT_REQUESTS).collect().await;
+    futures::future::join_all(answers.iter().map(|(node, _)| client.wait_for_probes(&node.address))).await;
     let peers: BTreeMap<String, PeerInfo> =
         client.peers().into_iter().map(|peer| (peer.address.clone(), peer)).collect();
     let servers = answers
