@@ -3,6 +3,7 @@
 use crate::files::{self, Prepare, State, Status};
 use crate::worker::Worker;
 use crate::{mounts, processes, state_file, sys};
+use firefly_types::NodeId;
 use firefly_types::attempts::{EXIT_STILL_EXITING, MARKER_DIR, marker_path, markers};
 use rustix::process::Signal;
 use std::ffi::OsString;
@@ -17,8 +18,11 @@ pub(crate) fn is_supported(mount_source: &str) -> bool {
     rustix::process::geteuid().is_root() && !mount_source.is_empty()
 }
 
+/// The name has the node, because agents in containers can share `/run` and have equal paths.
 pub(crate) fn marker_of(prepare: &Prepare) -> PathBuf {
-    marker_path(prepare.attempt_id(), prepare.rank)
+    let mut path = marker_path(prepare.attempt_id(), prepare.rank).into_os_string();
+    path.push(format!("-{}", NodeId(prepare.node_id)));
+    path.into()
 }
 
 /// Call it before the rank can write.
@@ -34,8 +38,9 @@ pub(crate) fn mark(prepare: &Prepare, rank_dir: &Path) -> io::Result<()> {
 }
 
 /// Removes the markers that shims had to leave, once no mount holds writes of their ranks. It can block.
-pub(crate) fn sweep(state_dir: &Path, mount_source: &str) {
+pub(crate) fn sweep(node: NodeId, state_dir: &Path, mount_source: &str) {
     let mut left = markers().unwrap_or_default();
+    left.retain(|marker| marker.path.to_string_lossy().ends_with(&format!("-{node}")));
     left.retain(|marker| {
         fs::read_link(&marker.path).is_ok_and(|dir| dir.starts_with(state_dir) && !dir.exists())
     });

@@ -99,6 +99,10 @@ async fn run(
             continue;
         };
         let order = order.ok_or("the scheduler closed the connection")??;
+        // After a suspend, the order can be for an attempt that was fenced meanwhile. The scheduler repeats valid ones.
+        if sys::boottime().saturating_sub(heard) > MAX_SILENCE {
+            return Err("an order arrived after a long pause".into());
+        }
         heard = sys::boottime();
         let event = match order.order {
             Some(Order::Pong(pong)) => {

@@ -7,7 +7,7 @@ use crate::features::Feature;
 use crate::mounts::{self, MountState};
 use crate::status::AgentStatus;
 use crate::{cgroup, fencing, state_file, sys};
-use firefly_types::lock;
+use firefly_types::{NodeId, lock};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File, OpenOptions};
@@ -36,6 +36,7 @@ const SHORT_INTERVAL: Duration = Duration::from_millis(250);
 /// The state kept between rounds of checks.
 pub(crate) struct HealthChecker {
     settings: CheckSettings,
+    node: NodeId,
     state_dir: PathBuf,
     /// The cluster's source name in the mount table. Empty if unknown.
     source: String,
@@ -66,6 +67,7 @@ impl HealthChecker {
         let messages = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open("/dev/kmsg");
         Self {
             settings: config.checks.clone(),
+            node: config.node_id,
             state_dir,
             source: config.mount_source.clone(),
             boot_mounts: config.boot_mounts,
@@ -145,8 +147,8 @@ impl HealthChecker {
                 ),
             );
         }
-        let (dir, source) = (self.state_dir.clone(), self.source.clone());
-        self.probes.ask("markers", PROBE_WAIT, move || fencing::sweep(&dir, &source)).await;
+        let (node, dir, source) = (self.node, self.state_dir.clone(), self.source.clone());
+        self.probes.ask("markers", PROBE_WAIT, move || fencing::sweep(node, &dir, &source)).await;
     }
 
     fn report(&self, check: &str, result: CheckResult) {

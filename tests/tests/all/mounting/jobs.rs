@@ -4,7 +4,7 @@ use super::handover::UnmountOnDrop;
 use super::{SERIAL, cluster};
 use firefly_local::Shape;
 use firefly_tests::{Cluster, eventually, ff, observe, ran};
-use firefly_types::attempts::{ID_VARIABLE, marker_path};
+use firefly_types::attempts::{ID_VARIABLE, markers};
 use fs3_mount::How;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -108,7 +108,8 @@ fn lose_node(loss: Loss) {
     cluster.ff(&["node", "uncordon", "n2"]).ok();
     assert!(cluster.ff(&["node", "off", "n1"]).err.contains("still sends heartbeats"));
     if loss == Loss::FenceWithoutMarker {
-        fs::remove_file(marker_path(attempt.parse().unwrap(), 0)).unwrap();
+        let marker = markers().unwrap().into_iter().find(|marker| marker.attempt.to_string() == attempt);
+        fs::remove_file(marker.unwrap().path).unwrap();
     }
 
     let supervisors = [cluster.local.running("agent-1").unwrap().pid, shim.parse().unwrap()].map(Paused::new);
