@@ -79,8 +79,7 @@ impl Context {
             && let Some(account) = crate::token::open_as_account(&self.state, self.json)?
             && account.cluster.cluster_id == self.cluster.cluster_id
         {
-            (self.state, self.secret, self.cluster.net) =
-                (account.state, account.secret, account.cluster.net);
+            (self.secret, self.cluster.net) = (account.secret, account.cluster.net);
         }
         let reply = self.scheduler().await?.get_file_key(GetFileKeyRequest {}).await;
         let key = reply.map_err(|status| sentence(&status)).context("cannot get file access")?;

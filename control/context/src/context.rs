@@ -162,8 +162,7 @@ impl Global {
         let has_own_token = own.join("token").exists();
         let state = if self.state.is_some() || has_own_cluster || has_own_token { &own } else { machines };
         // Where addresses are learnt by the machine's servers, who may not write there still reads them.
-        let is_machine_user = !has_own_cluster && (has_own_token || crate::token::offers_unix_auth(state));
-        firefly_control::set_address_cache(if state == machines || is_machine_user {
+        firefly_control::set_address_cache(if state == machines || (has_own_token && !has_own_cluster) {
             MACHINE_DATA.into()
         } else {
             state.to_owned()

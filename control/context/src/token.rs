@@ -7,14 +7,14 @@
 //! In a job, commands without other credentials use the job's token. Elsewhere on a machine of the cluster, they use
 //! the user's Unix account.
 
-use crate::context::{ACCESS_HINT, ClusterDescription, Context, Global, MACHINE_STATE, open_to_all};
+use crate::context::{ACCESS_HINT, ClusterDescription, Context, MACHINE_STATE, open_to_all};
 use anyhow::{Context as _, Result, bail};
 use firefly_control::unix_auth::SOCKET;
 use firefly_control::{JOB_SCHEDULER, JOB_TOKEN, Link};
 use firefly_proto::scheduler::GetCallerRequest;
 use firefly_types::ClusterSecret;
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The variable that holds a user token.
@@ -86,29 +86,14 @@ pub(crate) fn open_as_job(state: &Path, json: bool) -> Result<Option<Context>> {
         .map(Some)
 }
 
-/// The user's default state directory, unless it has a cluster or a credential.
-fn unused_state_dir() -> Option<PathBuf> {
-    let dir = Global { state: None, json: false }.state_dir().ok()?;
-    ["cluster.toml", "secret", "token"].iter().all(|name| !dir.join(name).exists()).then_some(dir)
-}
-
-/// Whether `state` stands for this machine's cluster, and its daemon offers Unix authentication.
-pub(crate) fn offers_unix_auth(state: &Path) -> bool {
-    let machine = Path::new(MACHINE_STATE);
-    let lacks_secret = std::fs::File::open(machine.join("secret"))
-        .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
-    lacks_secret
-        && Path::new(SOCKET).exists()
-        && (state == machine || unused_state_dir().as_deref() == Some(state))
-}
-
-/// The user's context, if Unix authentication is offered.
+/// The context of the user's Unix account, if `state` is this machine's and its daemon offers Unix authentication.
 pub(crate) fn open_as_account(state: &Path, json: bool) -> Result<Option<Context>> {
-    if !offers_unix_auth(state) {
+    let lacks_secret = std::fs::File::open(state.join("secret"))
+        .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+    if !(state == Path::new(MACHINE_STATE) && lacks_secret && Path::new(SOCKET).exists()) {
         return Ok(None);
     }
-    let machine = Path::new(MACHINE_STATE);
-    let cluster: ClusterDescription = firefly_types::config::load(&machine.join("cluster.toml"))?;
+    let cluster: ClusterDescription = firefly_types::config::load(&state.join("cluster.toml"))?;
     if !cluster.has_scheduler() {
         bail!(
             "cannot authenticate you: this cluster has no scheduler; use the mount, or ask an administrator for an \
@@ -116,9 +101,7 @@ pub(crate) fn open_as_account(state: &Path, json: bool) -> Result<Option<Context
         );
     }
     let secret = firefly_control::use_unix_login(crate::unix_auth::log_in)?;
-    // A user's mounts keep their records and logs in the state directory.
-    let state = unused_state_dir().unwrap_or_else(|| machine.to_owned());
-    Ok(Some(Context { state, json, cluster, secret, has_token: true }))
+    Ok(Some(Context { state: state.to_owned(), json, cluster, secret, has_token: true }))
 }
 
 /// Whether the user has credentials for the scheduler other than a job's token.
