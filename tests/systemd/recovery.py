@@ -124,23 +124,35 @@ def a_purge_is_undone_by_an_installation(operator: Operator) -> None:
     second.run("systemctl enable firefly@node")
 
 
+def the_registry_follows_store_commands(operator: Operator) -> None:
+    first, _, third = machines(operator)
+    listed = json.loads(first.run("ff --json cluster ls"))["machines"]
+    [member] = (each["member"] for each in listed if each["name"] == third.name)
+    third.run("systemctl stop firefly@node")
+    first.run(f"for role in meta scheduler manager; do ff store remove $role {member}; done")
+    assert_members(first, ["gpu1", "gpu2"])
+    third.run("systemctl start firefly@node; ff store add")
+    assert_is_healthy(first)
+
+
 def a_member_is_stopped_and_loses_its_data(operator: Operator) -> None:
     first, _, third = machines(operator)
     third.run("systemctl stop firefly@node")
-    eventually("the node is lost", lambda: "lost" in first.output("ff node ls"))
+    eventually("the disk is down", lambda: "disks: 2 of 3" in first.output("ff status"))
     report = first.output("ff doctor")
-    assert report.count("error: ") == 1 and "systemctl start firefly@node" in report, report
     third.run("rm -r /var/lib/firefly/meta; systemctl start firefly@node")
     operator.follow("Reset a member")
     assert_is_healthy(third)
+    assert report.count("error: ") == 1 and "systemctl start firefly@node" in report, report
 
 
 def a_disk_and_then_its_machine_are_lost(operator: Operator) -> None:
     first, _, third = machines(operator)
-    third.run(f"mkdir /spare; sed -i 's|^/dev/sdb.*|/spare {DATA_DISK} none bind|' /etc/fstab")
+    third.run(f"sed -i 's|^/dev/sdb.*|none {DATA_DISK} tmpfs size=40G|' /etc/fstab")
     operator.follow("Replace a data disk")
-    eventually("the new disk is in use", lambda: third.succeeds("test -s /spare/disk; ff status --wait"))
+    eventually("the new disk is in use", lambda: third.succeeds(f"test -s {DATA_DISK}/disk; ff status --wait"))
     assert_is_healthy(third)
+    third.power_off()
     reinstall(operator, third, keeps_disks=False)
     eventually("the node is lost", lambda: "lost" in first.output("ff node ls"))
     operator.follow("Remove a lost machine")
@@ -194,6 +206,7 @@ def main() -> None:
         a_file_is_lost,
         planned_stops_keep_the_last_checkpoint,
         a_purge_is_undone_by_an_installation,
+        the_registry_follows_store_commands,
         a_member_is_stopped_and_loses_its_data,
         a_disk_and_then_its_machine_are_lost,
         two_of_three_machines_are_lost_with_their_disks,

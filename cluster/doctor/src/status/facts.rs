@@ -180,7 +180,8 @@ impl Facts {
             if server.alive || server.role() != NodeRole::Meta {
                 add(
                     host_of(&server.address),
-                    server.alive,
+                    // A new leader assumes that every server is alive, even one whose stop caused the election.
+                    server.alive && !server.is_unconfirmed,
                     port(&server.address, PortKind::Server, role.into()),
                 );
             }

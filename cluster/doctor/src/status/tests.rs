@@ -245,6 +245,10 @@ fn a_stopped_machine_explains_only_its_own_problems() {
     assert_eq!(errors(&facts, "users", "gpu2 (10.0.0.2)"), 6);
     members(&mut facts.groups[0]).1[2].lacks = Some(1 << 20);
     assert_eq!(errors(&facts, "reachability", "gpu2 (10.0.0.2)"), 1);
+
+    let server = &mut manager(&mut facts).routing.nodes[1];
+    (server.alive, server.is_unconfirmed) = (true, true);
+    assert!(!facts.machines()[1].is_alive, "a firewall would be blamed");
 }
 
 #[test]
