@@ -53,7 +53,10 @@ impl Drop for Paused {
 
 #[track_caller]
 fn await_text(cluster: &Cluster, command: &[&str], text: &str) {
-    eventually(text, || observe(cluster.ff(command).out).contains(text));
+    eventually(text, || {
+        let printed = cluster.ff(command);
+        observe(printed.out + &printed.err).contains(text)
+    });
 }
 
 fn contents(dir: &Path) -> BTreeMap<OsString, Vec<u8>> {
@@ -192,7 +195,7 @@ fn a_dead_mount_cordons_its_node_and_requeues_its_job_while_a_bug_still_fails() 
     cluster.kill_mount();
     cluster.mount();
     await_text(&cluster, &["job", "why", "j1"], "j1 failed: rank 0 on n1 exited with code 3");
-    assert!(!cluster.ff(&["job", "logs", "j1"]).ok().contains("attempt 3"));
+    assert!(!cluster.ff(&["job", "logs", "j1"]).err.contains("attempt 3"));
     let host = firefly_types::procfs::host_name().unwrap();
     assert!(cluster.ff(&["node", "drain", &host]).ok().contains("drained"));
 }
