@@ -38,13 +38,21 @@ impl<B: Clone> Target<B> {
         }
     }
 
-    /// As [`Self::admit_change`], for a write. Only writes make the manager add a replica: deletions can wait.
+    /// As [`Self::admit_change`], for a change that a program waits for. A refusal makes the manager add a replica.
     pub(super) fn admit_write(&mut self, version: ChainVersion, asker: &Context) -> Result<(), WireError> {
         self.admit_change(version, asker).inspect_err(|_| {
             if self.check_replicas().is_err() {
                 self.blocked = Some(self.now);
             }
         })
+    }
+
+    /// Admits a truncation or a removal. Garbage collection has no channel, and can wait for a replica's return.
+    pub(super) fn admit_removal(&mut self, version: ChainVersion, asker: &Context) -> Result<(), WireError> {
+        match asker.channel {
+            0 => self.admit_change(version, asker),
+            _ => self.admit_write(version, asker),
+        }
     }
 
     /// The answer to the retry of an update that is committed; `None` if the update is new.

@@ -400,7 +400,7 @@ impl<B: Clone> Target<B> {
     ) -> Result<(), WireError> {
         match update.kind {
             Kind::Write => self.admit_write(version, asker)?,
-            _ => self.admit_change(version, asker)?,
+            _ => self.admit_removal(version, asker)?,
         }
         let end = u64::from(update.offset) + u64::from(update.length);
         if update.chunk_bytes > MAX_CHUNK_BYTES || end > u64::from(update.chunk_bytes) {

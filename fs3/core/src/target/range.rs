@@ -33,7 +33,7 @@ impl<B: Clone> Target<B> {
         context: Context,
         from: ChunkId,
     ) {
-        if let Err(refusal) = self.admit_change(chain_version, &context) {
+        if let Err(refusal) = self.admit_removal(chain_version, &context) {
             return self.reply(reply, Err(refusal));
         }
         let leaves_record = context.request().is_some()

@@ -204,3 +204,19 @@ fn a_removal_waits_for_the_last_chunk_of_an_earlier_attempt() {
     assert_eq!(replied, [(9, Ok(Answer::Removed { chunks: 0, remaining: true }))]);
     assert_eq!(head.committed().keys().copied().collect::<Vec<_>>(), [other]);
 }
+
+#[test]
+fn a_refused_truncation_asks_for_a_replica_but_garbage_collection_does_not() {
+    for channel in [0, 1] {
+        let (context, chain_version) = (Context { channel, ..context(1) }, ChainVersion(1));
+        let update = Update { context, kind: Kind::Truncate, payload: None, ..write(1) };
+        for event in [
+            Event::Update { reply: 1, chain_version, update },
+            Event::RemoveRange { reply: 1, chain_version, context, from: CHUNK },
+        ] {
+            let mut head = target(1, view(1, &[1], None, 2));
+            assert_eq!(replies(&head.step(event, NOW)), [(1, Err(ErrorKind::Unavailable))]);
+            assert_eq!(head.has_blocked_writes(), channel != 0);
+        }
+    }
+}
