@@ -147,11 +147,7 @@ fn lose_node(loss: Loss) {
         );
     }
     let mut library = Command::new(ff());
-    library
-        .arg("--state")
-        .arg(cluster.local.state())
-        .args(["fs", "mkdir", "/late"])
-        .env(ID_VARIABLE, attempt);
+    library.arg("--state").arg(cluster.local.state()).args(["fs", "ls", "/"]).env(ID_VARIABLE, attempt);
     ran(library).fails(1, "was fenced");
     drop(supervisors);
     cluster.ff(&["job", "wait", "j1"]).ok();
