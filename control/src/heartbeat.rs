@@ -65,12 +65,16 @@ pub async fn heartbeats<T>(
                 stop.cancel();
                 return;
             }
+            // A new leader needs the reports.
+            Err(error) if omits_targets && error.kind == ErrorKind::Unavailable => continue,
             Err(error) => {
                 lost.add(1);
                 if error.kind == ErrorKind::Timeout {
                     timeout.expired();
                 }
-                backoff.failed("heartbeats", &error).min(Duration::from_millis(200))
+                // A pause after a timeout would use up the rest of the lease.
+                let pause = backoff.failed("heartbeats", &error).min(Duration::from_millis(200));
+                pause.saturating_sub(started.elapsed())
             }
         };
         tokio::select! {

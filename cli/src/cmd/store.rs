@@ -164,10 +164,21 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
             }
             leader.give_way(GiveWayRequest { id }).await.map_err(|s| sentence(&s))?;
             let transfer = async {
-                while members.leader().await?.1.own_id != id {
+                let mut requested = std::time::Instant::now();
+                loop {
+                    let (mut leader, known) = members.leader().await?;
+                    if known.own_id == id {
+                        return anyhow::Ok(());
+                    }
+                    // Raft abandons a transfer that is slow. Each attempt interrupts writes, so a silent member gets no more.
+                    let answers =
+                        known.members.iter().any(|member| member.id == id && member.answers == Some(true));
+                    if answers && requested.elapsed() >= firefly_control::times::ELECTION {
+                        requested = std::time::Instant::now();
+                        let _ = leader.give_way(GiveWayRequest { id }).await;
+                    }
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
-                anyhow::Ok(())
             };
             match tokio::time::timeout(LEADER_TIMEOUT, transfer).await {
                 Ok(result) => result,

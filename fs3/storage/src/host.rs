@@ -36,6 +36,8 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(4);
 const MAX_FORWARD_TIME: Duration = Duration::from_secs(25);
 /// Time for an answer that needs no disk.
 const SMALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for the successor to confirm its progress. It allows for lost packets on a saturated link.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// For a block under a write that no replica can repair at the moment: one may just be starting anew.
 const REPAIR: Backoff = Backoff {
@@ -726,7 +728,7 @@ async fn until_stalled(client: &Client, peer: &str, target: TargetId) {
     loop {
         tokio::time::sleep(FORWARD_TIMEOUT).await;
         let head = pb::ProgressRequest { target_id: target.0 }.encode_to_vec().into();
-        let call = Call { method: method::PROGRESS, head, send: None, recv: None, timeout: SMALL_TIMEOUT };
+        let call = Call { method: method::PROGRESS, head, send: None, recv: None, timeout: PROGRESS_TIMEOUT };
         let response = Box::pin(client.call(peer, call)).await.ok();
         if !response
             .and_then(|r| wire::decode::<pb::ProgressReply>(&r.head).ok())
