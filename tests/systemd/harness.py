@@ -29,8 +29,8 @@ def run(*command: str | Path, stdin: str = "") -> str:
     return result.stdout.strip()
 
 
-def eventually(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
+def eventually(what: str, condition: Callable[[], object], seconds: float = TIMEOUT_SECONDS) -> None:
+    deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting until {what}"
         time.sleep(0.5)

@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 import struct
+import threading
 import uuid
 from pathlib import Path
 
@@ -48,6 +49,8 @@ class LabMachine(Machine):
         self.lab, self.name, self.address = lab, name, ADDRESSES[name]
         self.directory = lab.directory / name
         super().__init__(self.directory / "root")
+        # Commands of other threads hold it. A shutdown would wait for minutes for a process that entered from outside.
+        self.shutdown_lock = threading.Lock()
         self.root.mkdir(parents=True)
         make_disk(self.directory / "data.img")
         self.install_system()
@@ -105,7 +108,8 @@ class LabMachine(Machine):
         return self.nspawn.poll() is None
 
     def power_off(self) -> None:
-        super().power_off()
+        with self.shutdown_lock:
+            super().power_off()
         self.release()
 
     def freeze(self) -> None:

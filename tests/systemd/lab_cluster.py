@@ -146,7 +146,10 @@ class Cluster:
         time.sleep(3)
         now = time.monotonic()
         stalled = [each for each in self.machines if not self.writers.files_since(now - STALL_SECONDS, each)]
-        if not stalled or not self.observer(*stalled).succeeds("timeout 20 ff status --check"):
+        observer = self.observer(*stalled)
+        with observer.shutdown_lock:
+            is_falsely_green = bool(stalled) and observer.is_on() and observer.succeeds("timeout 20 ff status --check")
+        if not is_falsely_green:
             self.falsely_green_since = None
         elif self.falsely_green_since is None:
             self.falsely_green_since = now

@@ -49,6 +49,7 @@ class Endurance:
 
     def round(self, mishaps: list[Mishap], rng: random.Random) -> None:
         cluster, started = self.cluster, time.monotonic()
+        self.has_recovered = False
         cluster.down, cluster.unmounted = set(), set()
         kind = next((each.trainer for each in mishaps if each.trainer), rng.choice(self.trainers))
         trainer = self.workload.start_trainer(kind, rng.choice(cluster.machines))
@@ -61,7 +62,6 @@ class Endurance:
         cluster.wait_until_green()
         print(f"  {trainer.name} saves on {' and '.join(hosts)}, and {leader.name} leads")
         self.workload.fill_queue(cluster.machines, rng)
-        self.has_recovered = False
         with in_background(cluster.watch_status):
             self.inject_and_repair(dict(zip(mishaps, victims, strict=True)), rng)
             cluster.wait_until_green()
@@ -155,7 +155,7 @@ class Endurance:
             name = f"round {number} of {len(rounds)}: {'+'.join(each.name for each in mishaps)}"
             self.test(name, partial(self.round, mishaps, random.Random(f"{seed} {number}")))
             if not self.has_recovered:
-                print(f"the cluster has not recovered: run the rest with --first-round {number + 1}")
+                print(f"the round has left faults or jobs behind: run the rest with --first-round {number + 1}")
                 return
         self.test("nothing_is_lost", self.nothing_is_lost)
         self.test("disk_space_returns", self.disk_space_returns)

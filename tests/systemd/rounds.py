@@ -31,9 +31,9 @@ def random_rounds(seed: int, count: int) -> list[list[Mishap]]:
         remaining += rng.sample(list(MISHAPS.values()), min(len(MISHAPS), count - len(remaining)))
     rounds = []
     while remaining:
-        size, chosen = rng.choice([2, 3, 3]), [remaining.pop(0)]
+        chosen = [remaining.pop(0)]
         for candidate in list(remaining):
-            if len(chosen) < size and can_overlap([*chosen, candidate]):
+            if can_overlap([*chosen, candidate]):
                 chosen.append(candidate)
                 remaining.remove(candidate)
         rounds.append(sorted(chosen, key=nesting_depth))

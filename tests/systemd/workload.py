@@ -11,6 +11,8 @@ from lab import RECORDS, Lab, LabMachine
 
 USERS = {"ann": 2001, "bob": 2002, "cho": 2003, "dan": 2004}
 BUG_EXIT_CODE = 42
+# On an overloaded host, PyTorch takes minutes to start.
+JOB_TIMEOUT_SECONDS = 3 * TIMEOUT_SECONDS
 
 TRAINER = "python3 /opt/test/checkpointer.py $records 3000"
 SUBMIT = "ff job submit --name $name"
@@ -64,6 +66,7 @@ class Job:
         eventually(
             f"each rank of {self.name} has saved a checkpoint",
             lambda: len({event.rank for event in self.events("saved", since=now)}) == ranks,
+            JOB_TIMEOUT_SECONDS,
         )
 
 
@@ -104,7 +107,7 @@ class Workload:
         """Lets all jobs run to their end, and returns the problems."""
         self.slow_steps.unlink(missing_ok=True)
         jobs, self.active = self.active, []
-        deadline = time.monotonic() + 2 * TIMEOUT_SECONDS
+        deadline = time.monotonic() + JOB_TIMEOUT_SECONDS
         problems = []
         for job in jobs:
             # 124 is the exit code of `timeout`.
