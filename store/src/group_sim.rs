@@ -728,9 +728,9 @@ fn injected_bugs_are_found() {
     // Each search first tries a seed that is known to find its bug.
     for (bug, known) in [
         (Bug::EarlyVote, 107),
-        (Bug::LongLease, 176),
+        (Bug::LongLease, 156),
         (Bug::ForgottenMembers, 101),
-        (Bug::InPipeline(PipelineBug::EarlyTrim), 100),
+        (Bug::InPipeline(PipelineBug::EarlyTrim), 102),
     ] {
         let found = [known].into_iter().chain(100..500).find_map(|seed| {
             Simulation::new(seed, Scenario::Plain, bug).run().err().map(|error| (seed, error))
