@@ -18,8 +18,8 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 const STEPS: usize = 1_000;
-/// Visits "claims passed", as about one seed in a hundred does.
-const RARE_SEED: u64 = 405;
+/// Visits "same-step breakers", as about one seed in 300 does.
+const RARE_SEED: u64 = 210;
 
 /// A seed, and what its world came to: the hash of its history and what was seen, or the promise
 /// that was broken.
@@ -127,13 +127,14 @@ fn no_history_breaks_a_promise() {
 }
 
 /// Seeds that find the rarest bugs. The search tries them first.
-const KNOWN_SEEDS: [(Planted, u64); 6] = [
+const KNOWN_SEEDS: [(Planted, u64); 7] = [
     (Planted::ElasticUnbounded, 69),
     (Planted::StaleEpochAccepted, 19),
-    (Planted::RequeueKeepsTimeUsed, 71),
+    (Planted::RequeueKeepsTimeUsed, 192),
+    (Planted::PreemptSignalIgnored, 22),
     (Planted::StaleHangAccepted, 3),
     (Planted::HangActionIgnored, 3),
-    (Planted::SameStepRetried, 8),
+    (Planted::SameStepRetried, 210),
 ];
 
 #[test]
