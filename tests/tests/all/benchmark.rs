@@ -55,7 +55,7 @@ fn two_nodes_are_compared_with_the_disk_and_nothing_remains() {
     cluster.ff(&["fs", "trash", "on"]).ok();
     cluster.ff(&arguments(&file, &["--seconds", "31"])).fails(2, "at most 30");
     cluster.ff(&arguments(&file, &["--nodes", "n9"])).fails(2, "no node n9");
-    cluster.ff(&arguments(&file, &["--nodes", "nope"])).fails(2, "expected an ID such as n3");
+    cluster.ff(&arguments(&file, &["--nodes", "nope"])).fails(2, "no node has the ID or host name");
     cluster.ff(&arguments(&file, &["--seconds", "0"])).fails(2, "a whole number of seconds, from 1");
     cluster.ff(&arguments(cluster.dir(), &[])).fails(1, "is a directory; name a file");
 
