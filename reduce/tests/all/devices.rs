@@ -214,6 +214,8 @@ fn a_device_that_hangs_and_a_rank_that_dies_are_errors_in_time() {
                 config.timeout = Duration::from_secs(if dies { 60 } else { 1 });
                 // Before the ranks meet, so that none falls behind by the time that this takes.
                 let mut data = values(rank.rank, DType::F32, 5_000_000);
+                // The short timeout also applies to forming the group, so the ranks wait for each other first.
+                let _rendezvous = rank.create(&rank.config("start")).unwrap();
                 let group = rank.create(&config).unwrap();
                 let (sum, buffer) = (Operation::AllReduce(ReduceOp::Sum), [data.buf(DType::F32)]);
                 let device: Arc<dyn Device> = match rank.rank {
