@@ -3,6 +3,7 @@
 use crate::access::need_member;
 use crate::caller::Caller;
 use crate::clients::Clients;
+use crate::door::decode;
 use crate::error::MetaError;
 use crate::gate::{fence_serial, is_cut_off};
 use crate::lease::recalls::Recaller;
@@ -21,10 +22,6 @@ pub(crate) struct Fences<'a> {
     pub(crate) txns: &'a Transactor,
     pub(crate) clients: &'a Clients,
     pub(crate) recaller: &'a Recaller,
-}
-
-fn decode<M: Message + Default>(head: &[u8]) -> Result<M, MetaError> {
-    M::decode(head).map_err(|error| MetaError::Invalid(format!("cannot decode the request: {error}")))
 }
 
 impl Fences<'_> {
