@@ -9,7 +9,6 @@ mod take;
 use crate::actor::{Handle, View};
 use crate::auth::Keys;
 use crate::convert::status;
-use firefly_net::Identity;
 use firefly_types::{ErrorKind, JobId, account, lock};
 use fs3_client::{ClientOptions, Credentials, Fs3, SnapshotHold};
 use ring::rand::{SystemRandom, generate};
@@ -57,8 +56,7 @@ struct Observed {
 }
 
 pub(crate) struct Pins {
-    manager: String,
-    identity: Identity,
+    options: ClientOptions,
     keys: Arc<Keys>,
     actor: Handle,
     /// The holds of the submissions whose job is stored or refused.
@@ -81,14 +79,14 @@ impl SubmissionHold {
 }
 
 impl Pins {
-    pub(crate) fn new(manager: String, identity: Identity, keys: Arc<Keys>, actor: Handle) -> Arc<Self> {
+    pub(crate) fn new(options: ClientOptions, keys: Arc<Keys>, actor: Handle) -> Arc<Self> {
         let observed = Observed { users: Some(Users::new()), ..Observed::default() }.into();
-        Arc::new(Self { manager, identity, keys, actor, ended: Mutex::default(), observed })
+        Arc::new(Self { options, keys, actor, ended: Mutex::default(), observed })
     }
 
     /// Each use has a session of its own, so that an idle scheduler holds no leases on fs3.
     async fn connect(&self) -> Result<Arc<Fs3>, Status> {
-        let options = ClientOptions::new(self.manager.clone(), self.identity.clone());
+        let options = self.options.clone();
         timeout(CONNECT_TIMEOUT, Fs3::connect(options)).await.map_err(timed_out)?.map_err(failure)
     }
 
