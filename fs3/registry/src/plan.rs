@@ -1,4 +1,4 @@
-//! The next change of a control plane group, and whether disks can leave without a loss of data.
+//! The next change of a control plane group, and whether disks are ready, or can leave without a loss of data.
 
 use crate::record::refuse;
 use firefly_control::disks::{Disk, disks};
@@ -120,6 +120,17 @@ pub(crate) fn check_departure(table: &RoutingTable, name: &str, leaving: &[u32])
     Ok(())
 }
 
+/// Whether a write would still wait for new chains on these disks.
+pub(crate) fn awaits_chains(table: &RoutingTable, disks: &[u32]) -> bool {
+    // More replicas may need machines that have yet to join.
+    if table.chains.is_empty() {
+        return !disks.is_empty() && table.replication <= 1;
+    }
+    let new: BTreeSet<u32> =
+        table.chains.iter().filter(|chain| chain.version == 1).map(|chain| chain.chain_id).collect();
+    table.targets.iter().any(|target| disks.contains(&target.node_id) && new.contains(&target.chain_id))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -187,6 +198,20 @@ mod tests {
             replication: 2,
             ..RoutingTable::default()
         }
+    }
+
+    #[test]
+    fn a_machine_waits_only_for_its_own_new_chains() {
+        let mut table = table();
+        table.chains[0].states.fill(PublicState::Lastsrv.into());
+        table.chains[0].version = 1;
+        assert!(awaits_chains(&table, &[1]) && !awaits_chains(&table, &[3]));
+        table.chains[0].version = 3;
+        assert!(!awaits_chains(&table, &[1]), "a lost chain must not block a replacement");
+        table.chains.clear();
+        assert!(!awaits_chains(&table, &[1]));
+        table.replication = 1;
+        assert!(awaits_chains(&table, &[1]) && !awaits_chains(&table, &[]));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use crate::groups::Group;
 use crate::layout::Role;
-use crate::plan::check_departure;
+use crate::plan::{awaits_chains, check_departure};
 use crate::record::{Registry, is_departing};
 use crate::survey::Survey;
 use firefly_control::Link;
@@ -220,6 +220,10 @@ impl Cluster {
                 let cause = refusal.map(|refusal| format!(": {}", refusal.problem)).unwrap_or_default();
                 awaited = Some(format!("the disk {} to come into service{cause}", disk.path));
             }
+        }
+        let disks: Vec<u32> = machine.disks.iter().map(|disk| disk.node_id).collect();
+        if awaits_chains(&survey.table, &disks) {
+            awaited = awaited.or(Some("the new chains to start".into()));
         }
         if awaits_agent
             && machine.parts.unwrap_or_default().scheduler

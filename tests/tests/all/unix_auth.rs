@@ -14,7 +14,8 @@ fn create_cluster(host: &Host, variables: &str) {
     host.run("mkdir /run/bin /run/home && touch /run/bin/ff && mount --bind $(command -v ff) /run/bin/ff")
         .ok();
     host.run("useradd -m -b /run/home -u 52001 ann && useradd -m -b /run/home -u 52002 bob").ok();
-    host.run(&format!("umask 077; {variables} /run/bin/ff cluster create --disks /mnt/disk1")).ok();
+    host.run(&format!("umask 077; {variables} /run/bin/ff cluster create --disks /mnt/disk1 && ff status"))
+        .ok();
     host.run("install -d -o ann -m 700 /mnt/fs3/ann").ok();
 }
 

@@ -311,8 +311,14 @@ fn file_system(facts: &Facts, manager: &ManagerFacts) -> Vec<Problem> {
             .push(attention("no metadata server is running, or the manager has no heartbeat from it", step));
     }
     let ChainHealth { whole, degraded, down, .. } = ChainHealth::of(table);
-    if down > 0 {
-        let what = format!("no replica is serving in {}", plural(down, "chain"));
+    // A chain leaves its first version when it starts to serve, so until then it has no data to lose.
+    let new = table.chains.iter().filter(|chain| chain.version == 1 && chain.coding.is_none()).count().min(down);
+    if new > 0 {
+        let what = format!("waiting for the start of {}", plural(new, "new chain"));
+        problems.push(attention(what, "if this lasts, see `ff fs target ls`").on(missing()));
+    }
+    if down > new {
+        let what = format!("no replica is serving in {}", plural(down - new, "chain"));
         problems.push(failure(what, "`ff fs target ls` shows which replicas are down; if their disks are lost, see docs/recovery.md").on(missing()));
     }
     if degraded > 0 {

@@ -97,6 +97,16 @@ fn healthy_clusters_of_every_shape_have_no_problem() {
 }
 
 #[test]
+fn a_new_chain_is_not_reported_as_lost() {
+    let mut facts = healthy(3);
+    manager(&mut facts).routing.chains[0].states.fill(PublicState::Lastsrv.into());
+    manager(&mut facts).routing.chains[0].version = 1;
+    assert!(!only(&facts, &["start of 1 new chain"]));
+    manager(&mut facts).routing.chains[0].version = 3;
+    assert!(only(&facts, &["no replica is serving in 1 chain"]));
+}
+
+#[test]
 fn every_unsound_member_is_named() {
     type Fault = fn(&mut Member);
     let faults: [(Fault, &str); 4] = [
