@@ -27,8 +27,13 @@ fn start(host: &Host, command: String) -> impl Fn() -> String {
 
 fn restart_daemon(host: &Host) {
     // The machine has its own process IDs.
-    host.run("kill -KILL $(pgrep -f '^/run/bin/ff serve')").ok();
-    eventually("the daemon has ended", || host.run("flock -n /run/firefly/auth.lock true").code == 0);
+    let pids = host.run("pids=$(pgrep -f '^/run/bin/ff serve') && kill -KILL $pids && echo $pids").ok();
+    // A process releases its locks and ports one by one, until its last thread has exited.
+    let has_exited = |pid: &str| {
+        let status = std::fs::read_to_string(host.path(&format!("/proc/{pid}/status"))).unwrap_or_default();
+        status.is_empty() || (status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n"))
+    };
+    eventually("the daemon has ended", || pids.split_whitespace().all(has_exited));
     host.run("setsid -f /run/bin/ff serve --config /etc/firefly/node.toml >> /var/lib/firefly/node.log 2>&1")
         .ok();
     eventually("the scheduler is back", || host.run("ff job ls").code == 0);
