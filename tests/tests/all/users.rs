@@ -167,6 +167,8 @@ fn a_user_with_a_token_works_remotely_and_across_a_failover() {
     user(&["node", "cordon", "n1"]).fails(1, "the operator role");
     user(&["token", "ls"]).fails(1, "the admin role");
     user(&["fs", "ls", "/"]).ok();
+    // `ff up` waits for the chains only for a limited time.
+    eventually("every chain serves", || cluster.is_whole());
     assert!(user(&["status"]).ok().contains("compute nodes: "));
     user(&["fs", "key", "ls"]).fails(1, "requires the cluster secret");
     with_token(&cluster, home.path(), "hush", &["job", "ls"]).fails(1, "invalid user token");
