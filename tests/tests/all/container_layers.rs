@@ -135,6 +135,8 @@ fn an_image_stays_mounted_until_it_is_removed_or_fs3_is_unmounted() {
     cluster.ff(&["image", "import", tree.dir().join("oci").to_str().unwrap(), "train"]).ok();
     run();
     assert!(is_attached());
-    script(&cluster, cluster.dir(), &format!("umount {}", mount.display())).ok();
+    // The agent queries the mount while it still has the rank, and each query keeps the mount busy.
+    let unmount = || script(&cluster, cluster.dir(), &format!("umount {}", mount.display()));
+    eventually("fs3 is unmounted", || firefly_tests::observe(unmount()).code == 0);
     eventually("the image is released with the mount", || !is_attached());
 }
