@@ -1,6 +1,6 @@
 //! A server's store as a member of a Raft group.
 
-use crate::links::{Links, MAX_MESSAGE_BYTES, client};
+use crate::links::{self, Links, MAX_MESSAGE_BYTES, client};
 use crate::probe_schedule::ProbeSchedule;
 use crate::{files, probes};
 use firefly_control::{CheckToken, accept_connections};
@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
@@ -73,6 +74,7 @@ pub struct Host {
     pub(crate) address: String,
     pub(crate) dir: PathBuf,
     pub(crate) secret: ClusterSecret,
+    runtime: Handle,
     server: String,
     files: Option<PathBuf>,
     /// A weak reference lets a stopping server close its store despite open connections.
@@ -98,13 +100,14 @@ impl Host {
         stop: &CancellationToken,
     ) -> Result<Arc<Self>, GroupError> {
         let MemberSettings { id, listen, advertise } = group.clone();
-        let listener = TcpListener::bind(listen)
-            .await
-            .and_then(firefly_types::listen::with_max_backlog)
-            .map_err(|error| GroupError::Listen(listen, error))?;
+        let failed = |error| GroupError::Listen(listen, error);
+        let runtime = links::runtime().map_err(failed)?;
+        let bind =
+            async move { TcpListener::bind(listen).await.and_then(firefly_types::listen::with_max_backlog) };
+        let listener = runtime.spawn(bind).await.unwrap_or_else(|error| Err(error.into())).map_err(failed)?;
         let address = match advertise {
             Some(address) => address,
-            None => listener.local_addr().map_err(|error| GroupError::Listen(listen, error))?.to_string(),
+            None => listener.local_addr().map_err(failed)?.to_string(),
         };
         let (order, orders) = mpsc::channel(1);
         let host = Arc::new(Self {
@@ -113,6 +116,7 @@ impl Host {
             address,
             dir: dir.to_owned(),
             secret: secret.clone(),
+            runtime,
             server: server.to_owned(),
             files: files.map(Path::to_owned),
             store: Mutex::default(),
@@ -133,7 +137,7 @@ impl Host {
         let server = firefly_control::serve_until_stopped(incoming, stop.clone(), |connections, signal| {
             server.serve_with_incoming_shutdown(connections, signal)
         });
-        tokio::spawn(async move {
+        host.runtime.spawn(async move {
             if let Err(error) = server.await {
                 tracing::error!(%error, "the Raft listener of the store has failed");
             }
@@ -144,15 +148,18 @@ impl Host {
     /// Opens the store. It is created if it is missing, so wait for [`Host::admitted`] first.
     pub async fn open(&self, options: StoreOptions) -> Result<Arc<Store>, StoreError> {
         let (id, address, dir) = (self.id, self.address.clone(), self.dir.clone());
-        let membership =
-            Membership { id, address: address.clone(), peers: Arc::new(Links::new(&self.secret)) };
+        let membership = Membership {
+            id,
+            address: address.clone(),
+            peers: Arc::new(Links::new(self.runtime.clone(), &self.secret)),
+        };
         let opened = tokio::task::spawn_blocking(move || Store::open_member(&dir, options, membership)).await;
         let store = opened.unwrap_or_else(|error| Err(StoreError::Failed(error.to_string())))?;
         tracing::info!(role = self.role, id, address, "the store is a member of a Raft group");
         *lock(&self.store) = Arc::downgrade(&store);
         *lock(&self.problem) = Problem::default();
         let schedule = self.probe_schedule.clone();
-        tokio::spawn(probes::run(Arc::downgrade(&store), id, address, self.secret.clone(), schedule));
+        self.runtime.spawn(probes::run(Arc::downgrade(&store), id, address, self.secret.clone(), schedule));
         Ok(store)
     }
 
@@ -329,8 +336,11 @@ impl Group for Host {
         &self,
         request: Request<ListFilesRequest>,
     ) -> Result<Response<ListFilesReply>, Status> {
-        let list = |dir| files::list(dir, request.get_ref().known_digest);
-        Ok(Response::new(self.files.as_deref().map_or(Ok(ListFilesReply::default()), list)?))
+        let Some(directory) = self.files.clone() else { return Ok(Response::new(ListFilesReply::default())) };
+        let list =
+            tokio::task::spawn_blocking(move || files::list(&directory, request.get_ref().known_digest))
+                .await;
+        list.map_err(|error| Status::internal(error.to_string()))?.map(Response::new)
     }
 
     async fn read_file(&self, request: Request<ReadFileRequest>) -> Result<Response<ReadFileReply>, Status> {
@@ -447,6 +457,26 @@ mod tests {
             }
         });
         address
+    }
+
+    #[tokio::test]
+    async fn a_group_commits_while_the_runtime_of_its_role_is_blocked() {
+        let root = tempfile::tempdir().unwrap();
+        let (mut one, mut two) = pair(root.path()).await;
+        until(async || two.host.view().await.members.iter().filter(|member| member.votes).count() == 2).await;
+        let stores = [one.store().await, two.store().await];
+        let elsewhere = std::thread::spawn(move || {
+            let commit = until(async || {
+                let Some(leader) = stores.iter().find(|store| store.leads()) else { return false };
+                let put = firefly_store::transact(&**leader, |txn| {
+                    txn.put(b"key", b"value");
+                    Ok::<_, StoreError>(())
+                });
+                put.await.is_ok()
+            });
+            tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(commit);
+        });
+        elsewhere.join().unwrap();
     }
 
     #[tokio::test]

@@ -10,7 +10,7 @@ use hyper_util::rt::TokioIo;
 use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::Duration;
-use tokio::runtime::Handle;
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::interceptor::InterceptedService;
@@ -34,6 +34,17 @@ const SNAPSHOT_PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A client of one member's group service.
 pub type Member = GroupClient<InterceptedService<Channel, AddToken>>;
 
+/// The runtime of all Raft connections of this process. On the roles' runtime, heartbeats would queue behind the clients
+/// that reconnect to a new leader, and that would cause the next election.
+pub(crate) fn runtime() -> std::io::Result<Handle> {
+    static RUNTIME: Mutex<Option<Runtime>> = Mutex::new(None);
+    let mut shared = lock(&RUNTIME);
+    let start =
+        || Builder::new_multi_thread().worker_threads(1).thread_name("raft-links").enable_all().build();
+    let runtime = shared.take().map_or_else(start, Ok)?;
+    Ok(shared.insert(runtime).handle().clone())
+}
+
 pub(crate) struct Links {
     runtime: Handle,
     secret: ClusterSecret,
@@ -44,14 +55,8 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    /// Must be called within the runtime that will run the connections.
-    pub(crate) fn new(secret: &ClusterSecret) -> Self {
-        Self {
-            runtime: Handle::current(),
-            secret: secret.clone(),
-            queues: Mutex::default(),
-            clients: Mutex::default(),
-        }
+    pub(crate) fn new(runtime: Handle, secret: &ClusterSecret) -> Self {
+        Self { runtime, secret: secret.clone(), queues: Mutex::default(), clients: Mutex::default() }
     }
 }
 
