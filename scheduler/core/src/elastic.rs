@@ -21,7 +21,7 @@
 use crate::capacity::{Kept, Reach};
 use crate::event::Now;
 use crate::fit::Span;
-use crate::job::{Attempt, Job, RankSlot, RankState, Stage};
+use crate::job::{Attempt, Job, Stage};
 use crate::machine::{Core, Out, planted, reached};
 use crate::pack::Idle;
 use crate::quota::{Held, Owner};
@@ -226,18 +226,6 @@ impl Core {
         let at = quantum.max(since.after(break_even)).max(now.mono.after(ms(left)));
         let ends = now.mono.after(ms(job.time_limit_ms().saturating_sub(job.ran(now.mono))));
         (job.spec.time_limit_ms == 0 || at.after(break_even) < ends).then_some(at)
-    }
-
-    /// Lets an elastic job reuse a lost node that has returned, unless the job has lost it twice. A
-    /// flapping node would make the job wait for fencing each time. Other jobs avoid the node after
-    /// the first loss.
-    pub(crate) fn forgive(&mut self, node: NodeId, id: JobId) {
-        let Some(job) = self.jobs.get_mut(&id).filter(|job| job.spec.is_elastic()) else { return };
-        let lost =
-            |rank: &RankSlot| rank.node == node && matches!(rank.state, RankState::Lost | RankState::Fenced);
-        if job.attempts.iter().filter(|a| a.ranks.iter().any(lost)).count() < 2 {
-            job.avoid.remove(&node);
-        }
     }
 
     /// How many of `nodes`, counted from the first, fit in the quota of the job's owner.

@@ -135,3 +135,30 @@ fn one_reboot_under_many_jobs_cordons_no_node() {
         assert!(b.core.nodes().all(Node::in_service));
     }
 }
+
+#[test]
+fn a_job_returns_to_its_rebooted_node_unless_that_flaps() {
+    let mut b = bench(1);
+    let job = b.submit_spec(firm(1, "a", 0));
+    join(&mut b, 2);
+    running(&mut b, firm(1, "b", 0));
+    for state in [JobState::Starting, JobState::Pending] {
+        b.run(job);
+        join(&mut b, 1);
+        pass(&mut b, 10, &[1, 2]);
+        assert_eq!(b.state(job), state);
+    }
+}
+
+#[test]
+fn reboots_between_two_checkpoints_hold_no_job() {
+    let mut b = bench(1);
+    let job = b.submit_spec(firm(1, "a", 0));
+    for epoch in 1..=4 {
+        b.run(job);
+        b.step(Event::Progress { job, epoch: AttemptEpoch(epoch), step: 5, saved: false });
+        join(&mut b, 1);
+        pass(&mut b, 20, &[1]);
+        assert_eq!(b.state(job), JobState::Starting);
+    }
+}

@@ -2,7 +2,7 @@
 
 use crate::event::{Answer, Now};
 use crate::fault_actions::NodeLossAction;
-use crate::job::{Job, RankState};
+use crate::job::{Attempt, Job, RankSlot, RankState};
 use crate::machine::{Core, Out, planted, reached};
 use crate::node::Node;
 use firefly_types::{AttemptEpoch, JobId, NodeId};
@@ -26,6 +26,21 @@ impl Core {
     pub(crate) fn loss_timeout(&self, job: &Job, node: NodeId) -> Duration {
         let lease = Duration::from_millis(self.policy.agent_lease_ms);
         if self.fence_suffices(job, node) { lease.min(FENCE_LOSS_TIMEOUT) } else { lease }
+    }
+
+    /// Keeps a job off a node that it has lost twice. After one power cut, it would wait beside its idle node.
+    pub(crate) fn avoid_if_flapping(&mut self, node: NodeId, id: JobId, now: Now, out: &mut Out) {
+        let is_lost = |slot: &RankSlot| match &slot.state {
+            RankState::Exited(exit) => exit.code.is_none() && exit.signal.is_none(),
+            state => matches!(state, RankState::Lost | RankState::Fenced),
+        };
+        let is_recent_loss = |attempt: &Attempt| {
+            now.unix_ms.saturating_sub(attempt.ended_unix_ms) < self.policy.avoid_ms
+                && attempt.ranks.iter().any(|slot| slot.node == node && is_lost(slot))
+        };
+        if self.jobs.get(&id).is_some_and(|job| job.attempts.iter().rev().skip(1).any(is_recent_loss)) {
+            self.avoid(node, id, now, out);
+        }
     }
 
     /// Records that the node may still send writes of the job's newest attempt.

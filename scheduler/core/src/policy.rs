@@ -168,7 +168,7 @@ pub struct Policy {
     pub cross_zone_jobs: u32,
     /// Number of consecutive fast failures after which a job no longer preempts others. Default: 3.
     pub crash_loop: u32,
-    /// Number of consecutive attempts without a new checkpoint after which a job that reports steps
+    /// Number of its own failures without a new checkpoint after which a job that reports steps
     /// is held. Default: 3.
     pub no_progress: u32,
     /// Number of consecutive attempts that fail at the same step after which a job is not restarted again.

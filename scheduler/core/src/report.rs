@@ -156,7 +156,7 @@ impl Core {
                 let exit = Exit { detail, ..Exit::default() };
                 let reason = format!("rank {} on {from} {exit}", key.rank.0);
                 self.set_state(key, RankState::Exited(exit), now, out);
-                self.avoid(from, key.job, now, out);
+                self.avoid_if_flapping(from, key.job, now, out);
                 self.begin_end(key.job, EndCause::NodeLost, reason, now, out);
             }
             RankState::Exited(_) | RankState::Fenced => {}

@@ -57,10 +57,6 @@ impl Core {
             if matches!(verdict(cause), Verdict::Own | Verdict::Foreign) {
                 let stable = ran >= Duration::from_millis(self.policy.stable_after_ms);
                 job.unstable = if stable { 1 } else { job.unstable.saturating_add(1) };
-                // Only a job that tells of its steps can be seen not to come forward.
-                if attempt.step > 0 {
-                    job.no_progress = job.no_progress.saturating_add(1);
-                }
             }
             // What did not give way in time gets no second grace.
             let grace = if cause == EndCause::SuspendForced { Duration::ZERO } else { grace };
@@ -110,6 +106,10 @@ impl Core {
         let evidence = attempt.end_reason.clone();
         let was_asked = attempt.suspend.is_some();
         let has_run = attempt.running_unix_ms > 0;
+        // Only a job that reports its steps can be seen to make no progress.
+        if attempt.step > 0 && verdict(cause) == Verdict::Own {
+            job.no_progress = job.no_progress.saturating_add(1);
+        }
         if std::mem::take(&mut job.requeue) && !forget_requeue {
             // Lightning and submitit answer a preemption with `scontrol requeue`.
             if was_asked {
@@ -171,7 +171,7 @@ impl Core {
             }
             Verdict::Later => {}
         }
-        if verdict(cause) != Verdict::Later
+        if verdict(cause) == Verdict::Own
             && self.policy.no_progress > 0
             && job.no_progress >= self.policy.no_progress
         {
@@ -255,8 +255,7 @@ impl Core {
             let reason =
                 format!("{node} has not responded for {} s; rank {} ran there", silence.as_secs(), rank.0);
             self.require_fence(id, node);
-            self.avoid(node, id, now, out);
-            self.forgive(node, id);
+            self.avoid_if_flapping(node, id, now, out);
             self.begin_end(id, EndCause::NodeLost, reason, now, out);
         }
     }

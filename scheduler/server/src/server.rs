@@ -136,8 +136,7 @@ pub async fn serve_on(
     tokio::spawn(
         stop.clone().run_until_cancelled_owned(crate::fencing::run(handle.clone(), file_access.clone())),
     );
-    let pins =
-        file_access.map(|(options, keys)| Pins::new(options, keys, handle.clone()));
+    let pins = file_access.map(|(options, keys)| Pins::new(options, keys, handle.clone()));
     if let Some(pins) = &pins {
         tokio::spawn(stop.clone().run_until_cancelled_owned(pins.clone().maintain()));
     }
