@@ -8,6 +8,7 @@ use firefly_proto::meta::{
     CheckAttemptsReply, CheckAttemptsRequest, FenceAttemptsReply, FenceAttemptsRequest,
 };
 use firefly_proto::methods::meta as method;
+use firefly_proto::mgmtd::{PublicState, RoutingTable};
 use firefly_types::{ErrorKind, WireError};
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
@@ -19,7 +20,7 @@ use tokio::time::{Instant, sleep};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// After a shared outage, clients return a few seconds apart.
 const SILENT_CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A client that polls is waiting for storage. Cutting it off would also lose the writes of other programs.
+/// Cutting off a client that polls would also lose the writes of other programs. Storage outages do not count.
 const POLLING_CLIENT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Revocations wait for the leases of lost storage servers.
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,6 +41,9 @@ pub fn fence<'a>(fs: &'a Fs3, attempts: &'a [u64]) -> BoxFuture<'a, Result<(), F
             if enforce {
                 return Ok(());
             }
+            if polling > 0 && blocks_writes(fs.shared.io.routing().current().table()) {
+                announced = None;
+            }
             let timeout = if polling > 0 { POLLING_CLIENT_TIMEOUT } else { SILENT_CLIENT_TIMEOUT };
             enforce = (polling, silent) == (0, 0)
                 || announced.get_or_insert_with(Instant::now).elapsed() >= timeout;
@@ -47,6 +51,14 @@ pub fn fence<'a>(fs: &'a Fs3, attempts: &'a [u64]) -> BoxFuture<'a, Result<(), F
                 sleep(POLL_INTERVAL).await;
             }
         }
+    })
+}
+
+/// Whether a healthy client may be unable to flush.
+fn blocks_writes(table: &RoutingTable) -> bool {
+    table.chains.iter().any(|chain| {
+        let needed = if chain.coding.is_some() { 1 } else { table.min_write_replicas.max(1) };
+        chain.states().filter(|state| *state == PublicState::Serving).count() < needed as usize
     })
 }
 
@@ -153,5 +165,20 @@ async fn check(shared: &Shared, attempts: &LocalAttempts) -> Result<CheckAttempt
             Ok(_) if !list()?.is_subset(&asked) => {}
             reply => return reply,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use firefly_proto::mgmtd::ChainInfo;
+
+    #[test]
+    fn a_missing_replica_is_an_outage_only_if_writes_need_it() {
+        let states = vec![PublicState::Serving.into(), PublicState::Offline.into()];
+        let chains = vec![ChainInfo { states, ..ChainInfo::default() }];
+        let table = RoutingTable { chains, min_write_replicas: 2, ..RoutingTable::default() };
+        assert!(blocks_writes(&table));
+        assert!(!blocks_writes(&RoutingTable { min_write_replicas: 1, ..table }));
     }
 }

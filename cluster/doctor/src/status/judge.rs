@@ -312,7 +312,8 @@ fn file_system(facts: &Facts, manager: &ManagerFacts) -> Vec<Problem> {
     }
     let ChainHealth { whole, degraded, down, .. } = ChainHealth::of(table);
     // A chain leaves its first version when it starts to serve, so until then it has no data to lose.
-    let new = table.chains.iter().filter(|chain| chain.version == 1 && chain.coding.is_none()).count().min(down);
+    let new =
+        table.chains.iter().filter(|chain| chain.version == 1 && chain.coding.is_none()).count().min(down);
     if new > 0 {
         let what = format!("waiting for the start of {}", plural(new, "new chain"));
         problems.push(attention(what, "if this lasts, see `ff fs target ls`").on(missing()));
