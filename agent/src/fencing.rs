@@ -37,6 +37,12 @@ pub(crate) fn mark(prepare: &Prepare, rank_dir: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(rank_dir, marker_of(prepare)).or_else(unless_present)
 }
 
+/// Exempts the rank's marker from [`sweep`], which cannot flush a detached mount. The next boot removes it.
+pub(crate) fn keep_marker(prepare: &Prepare) {
+    let marker = marker_of(prepare);
+    let _ = fs::hard_link(&marker, marker.with_extension(format!("{}-kept", prepare.rank)));
+}
+
 /// Removes the markers that shims had to leave, once no mount holds writes of their ranks. It can block.
 pub(crate) fn sweep(node: NodeId, state_dir: &Path, mount_source: &str) {
     let mut left = markers().unwrap_or_default();
@@ -44,7 +50,9 @@ pub(crate) fn sweep(node: NodeId, state_dir: &Path, mount_source: &str) {
     left.retain(|marker| {
         fs::read_link(&marker.path).is_ok_and(|dir| dir.starts_with(state_dir) && !dir.exists())
     });
-    if !left.is_empty() && mounts::flush(&mounts::list(mount_source)) {
+    // After `umount -l`, the mount's process can still hold writes.
+    let is_flushed = |all: Vec<_>| !all.is_empty() && mounts::flush(&all);
+    if !left.is_empty() && is_flushed(mounts::list(mount_source)) {
         left.iter().for_each(|marker| _ = fs::remove_file(&marker.path));
     }
 }

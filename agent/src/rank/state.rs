@@ -262,7 +262,8 @@ impl Rank {
         }
         let activity = self.observer.poll(turn, clock, target)?;
         Some(wire::RankActivity {
-            waits_for_storage: agent.waits_for_storage(status.shim.pid.cast_unsigned()),
+            waits_for_storage: status.has_unsent_writes
+                || agent.waits_for_storage(status.shim.pid.cast_unsigned()),
             gpu_percent: agent
                 .gpus
                 .percent_since_start(&self.gpus, Duration::from_millis(activity.uptime_ms)),

@@ -35,9 +35,8 @@ impl Evidence {
     /// Completes the status of a rank whose processes were killed, and removes its marker if its writes are sent.
     pub(super) fn conclude(&self, prepare: &Prepare, status: &mut Status) {
         let current = mounts::list(&prepare.mount_source);
-        let is_current =
-            |old: &MountEntry| current.iter().any(|new| (new.id, &new.device) == (old.id, &old.device));
-        let replaced = self.initial_mounts.iter().find(|old| !is_current(old)).map(|old| &old.mountpoint);
+        let replaced =
+            self.initial_mounts.iter().find(|old| !contains(&current, old)).map(|old| &old.mountpoint);
         let missing = prepare
             .required_mounts
             .iter()
@@ -61,14 +60,46 @@ impl Evidence {
                 && Task::start(MOUNT_TIMEOUT, move |_| mounts::flush(&current)).wait() != Some(true));
         if !status.has_unsent_writes {
             let _ = std::fs::remove_file(fencing::marker_of(prepare));
+        } else if replaced.is_some() {
+            fencing::keep_marker(prepare);
         }
     }
 }
 
+fn contains(mounts: &[MountEntry], wanted: &MountEntry) -> bool {
+    mounts.iter().any(|mount| (mount.id, &mount.device) == (wanted.id, &wanted.device))
+}
+
+fn state_of(mount: &MountEntry) -> MountState {
+    let path = mount.mountpoint.clone();
+    Task::start(MOUNT_TIMEOUT, move |_| mounts::state(&path)).wait().unwrap_or(MountState::Unresponsive)
+}
+
+/// The mounts that have recently kept the rank waiting in an outage.
+pub(super) fn delaying_mounts(prepare: &Prepare) -> Vec<MountEntry> {
+    let (mut all, shim) = (mounts::list(&prepare.mount_source), std::process::id());
+    all.retain(
+        |mount| matches!(state_of(mount), MountState::Serving(affected) if affected.delayed.contains(&shim)),
+    );
+    all
+}
+
+/// Flushes the mounts, however long that takes. False: one of them has ended meanwhile.
+pub(super) fn flush_patiently(prepare: &Prepare, delaying: Vec<MountEntry>) -> Task<bool> {
+    let source = prepare.mount_source.clone();
+    Task::start(Duration::ZERO, move |_| {
+        let are_mounted = || delaying.iter().all(|mount| contains(&mounts::list(&source), mount));
+        while are_mounted() && !mounts::flush(&delaying) {
+            std::thread::sleep(super::TICK);
+        }
+        delaying.iter().all(|mount| matches!(mounts::state(&mount.mountpoint), MountState::Serving(_)))
+            && are_mounted()
+    })
+}
+
 fn fault_of(mount: &MountEntry) -> Option<&'static str> {
-    let (path, shim) = (mount.mountpoint.clone(), std::process::id());
-    match Task::start(MOUNT_TIMEOUT, move |_| mounts::state(&path)).wait().unwrap_or(MountState::Unresponsive)
-    {
+    let shim = std::process::id();
+    match state_of(mount) {
         MountState::Serving(affected) if affected.failed.contains(&shim) => Some("gave the job I/O errors"),
         MountState::Serving(affected) if affected.delayed.contains(&shim) => {
             Some("kept the job waiting in an outage")

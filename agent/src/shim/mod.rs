@@ -35,7 +35,7 @@ use crate::files::{self, Prepare, Start, State, Status, Stop, Suspend};
 use crate::observe::{delivery, stacks};
 use crate::secrets::Secrets;
 use crate::signalling::Tree;
-use crate::{lease, signals, state_file, sys, user};
+use crate::{lease, signals, state_file, sys, user, worker};
 use children::Exit;
 use control_link::ControlLink;
 use ear::Ear;
@@ -260,20 +260,7 @@ impl Shim {
         loop {
             let mut buffer = [0; 64];
             while self.control.read(&mut buffer).is_ok_and(|n| n > 0) {}
-            while let Some(signal) = sys::next_signal(&self.signals) {
-                // The machine goes down, or somebody means us: the rank gets its grace.
-                if signal != libc::SIGCHLD {
-                    self.interrupt(self.prepare.grace_ms, format!("its shim received {}", name(signal)));
-                }
-            }
-            if let Ok(Some(stop)) = state_file::read::<Stop>(&self.dir.join("stop.json")) {
-                if self.stop_detail.is_none() && self.prepare.rank == 0 {
-                    self.write_notice(slurm::stop_notice(&self.prepare, &self.host, &stop.cause));
-                    self.explain_missing_signal(&stop.cause);
-                }
-                self.stop(stop.grace_ms, String::new());
-            }
-            self.check_lease();
+            self.check_stop();
             self.warn();
             self.termination.poll();
             self.streams.pump();
@@ -328,6 +315,9 @@ impl Shim {
                 self.streams.drain(deadline);
                 // Its last words may have come after we last listened.
                 self.listen(true);
+                if exit == (Some(0), None) && self.stop_detail.is_none() {
+                    self.await_storage();
+                }
                 let failure =
                     self.command.as_mut().and_then(Spawned::take_failure).map(|failure| failure.message);
                 failure.iter().for_each(|message| self.streams.announce(message));
@@ -342,6 +332,49 @@ impl Shim {
                 files::ring(&self.state_dir.join("wake"));
             }
             self.wait()?;
+        }
+    }
+
+    /// Acts on signals, a stop order and the end of the lease.
+    fn check_stop(&mut self) {
+        while let Some(signal) = sys::next_signal(&self.signals) {
+            // The machine goes down, or somebody means us: the rank gets its grace.
+            if signal != libc::SIGCHLD {
+                self.interrupt(self.prepare.grace_ms, format!("its shim received {}", name(signal)));
+            }
+        }
+        if let Ok(Some(stop)) = state_file::read::<Stop>(&self.dir.join("stop.json")) {
+            if self.stop_detail.is_none() && self.prepare.rank == 0 {
+                self.write_notice(slurm::stop_notice(&self.prepare, &self.host, &stop.cause));
+                self.explain_missing_signal(&stop.cause);
+            }
+            self.stop(stop.grace_ms, String::new());
+        }
+        self.check_lease();
+    }
+
+    /// A mount lets a process exit in an outage. Its job must not succeed while its output can still be lost.
+    fn await_storage(&mut self) {
+        let mounts = evidence::delaying_mounts(&self.prepare);
+        if mounts.is_empty() {
+            return;
+        }
+        self.status.has_unsent_writes = true;
+        self.streams.log("ff: the command has exited; waiting until fs3 has its writes");
+        let _ = self.publish();
+        while self.stop_detail.is_none() && !self.streams.flush_files(Instant::now() + TICK) {
+            self.check_stop();
+        }
+        let flush = evidence::flush_patiently(&self.prepare, mounts);
+        while self.stop_detail.is_none() {
+            match flush.poll() {
+                worker::Progress::Done(true) | worker::Progress::Failed => return,
+                worker::Progress::Done(false) => {
+                    self.interrupt(0, "its mount ended before its writes were sent".into())
+                }
+                worker::Progress::Running | worker::Progress::Overdue => std::thread::sleep(TICK),
+            }
+            self.check_stop();
         }
     }
 
@@ -534,6 +567,8 @@ impl Shim {
         if self.stop_detail.is_none() {
             self.stop_detail = Some(detail);
             match self.status.process {
+                // The command has exited, so its process ID may be in use again.
+                _ if self.status.has_unsent_writes => {}
                 Some(process) if grace_ms > 0 => self.termination.begin(process.pid, self.trace_dir()),
                 _ => self.kill(),
             }

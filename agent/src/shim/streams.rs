@@ -119,9 +119,14 @@ impl Streams {
         self.log.append(&lines);
     }
 
+    /// Returns whether the files have all output by `deadline`.
+    pub(super) fn flush_files(&self, deadline: Instant) -> bool {
+        self.files.iter().flatten().all(|file| file.flush(deadline))
+    }
+
     /// Waits until the files have all output, at most until `deadline`.
     pub(super) fn close_files(&mut self, deadline: Instant) {
-        if !self.files.iter().flatten().all(|file| file.flush(deadline)) {
+        if !self.flush_files(deadline) {
             self.log("ff: warning: the job's output file is incomplete, because writing to it is blocked");
         }
         self.log_file_errors();

@@ -221,3 +221,35 @@ fn slow_an_outage_is_no_hang_and_excuses_only_the_job_that_got_errors() {
     let why = cluster.ff(&["job", "why", "j1"]).ok();
     assert!(!why.contains("hang") && !why.contains("attempt 1"), "{why}");
 }
+
+#[test]
+#[ignore = "outlasts the timeout of a close at exit twice; make test-slow runs it"]
+fn slow_a_job_that_exits_in_an_outage_succeeds_only_with_its_output() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cluster = cluster();
+    let at = cluster.mount();
+    for (job, loses_mount) in [("j1", false), ("j2", true)] {
+        let (go, result) = (cluster.dir().join(job), at.join(job));
+        let script = format!(
+            "import os, time\nfile = os.open({result:?}, os.O_CREAT | os.O_WRONLY)\nprint('opened', flush=True)\n\
+             while not os.path.exists({go:?}): time.sleep(0.1)\nos.write(file, b'x' * 200_000)"
+        );
+        cluster.ff(&["run", "-d", "--", "python3", "-c", &script]).ok();
+        await_text(&cluster, &["job", "logs", job], "opened");
+        let servers =
+            ["storage-1", "storage-2"].map(|role| Paused::new(cluster.local.running(role).unwrap().pid));
+        fs::write(&go, "").unwrap();
+        await_text(&cluster, &["job", "logs", job], "waiting until fs3 has its writes");
+        await_text(&cluster, &["job", "status", job], "is waiting for storage");
+        if loses_mount {
+            cluster.ff(&["node", "cordon", "n1"]).ok();
+            cluster.kill_mount();
+            await_text(&cluster, &["job", "why", job], "before its writes were sent");
+            cluster.mount();
+            cluster.ff(&["node", "uncordon", "n1"]).ok();
+        }
+        drop(servers);
+        cluster.ff(&["job", "wait", job]).ok();
+        assert!(fs::read(&result).unwrap() == [b'x'; 200_000]);
+    }
+}
