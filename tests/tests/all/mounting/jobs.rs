@@ -237,7 +237,7 @@ fn slow_a_job_that_exits_in_an_outage_succeeds_only_with_its_output() {
         cluster.ff(&["run", "-d", "--", "python3", "-c", &script]).ok();
         await_text(&cluster, &["job", "logs", job], "opened");
         let servers =
-            ["storage-1", "storage-2"].map(|role| Paused::new(cluster.local.running(role).unwrap().pid));
+            ["storage-3", "storage-4"].map(|role| Paused::new(cluster.local.running(role).unwrap().pid));
         fs::write(&go, "").unwrap();
         await_text(&cluster, &["job", "logs", job], "waiting until fs3 has its writes");
         await_text(&cluster, &["job", "status", job], "is waiting for storage");
