@@ -163,6 +163,8 @@ def a_disk_and_then_its_machine_are_lost(operator: Operator) -> None:
 
 def two_of_three_machines_are_lost_with_their_disks(operator: Operator) -> None:
     first, second, third = machines(operator)
+    # Earlier tests have created files since the last backup.
+    first.run("ff backup schedule run")
     reinstall(operator, second, third, keeps_disks=False)
     operator.follow("Recover from quorum loss")
     assert_members(first, CLUSTER)
