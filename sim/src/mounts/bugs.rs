@@ -21,7 +21,7 @@ pub enum Bug {
     StaleInode,
     /// The kernel treats a file that another node renames as two links to one inode.
     OneNumber,
-    /// The mount is not told that a recalled inode has yet to reach the kernel.
+    /// The mount is not told that a recalled inode has yet to reach the kernel. It has a directed test.
     EarlyRecall,
     /// Recalls are lost, but the server considers them acknowledged.
     LostRecall,
@@ -160,7 +160,6 @@ pub const BUGS: &[Bug] = &[
     Bug::StaleName,
     Bug::StaleInode,
     Bug::OneNumber,
-    Bug::EarlyRecall,
     Bug::LostRecall,
     Bug::OldEnd,
     Bug::LongLength,

@@ -82,6 +82,34 @@ fn a_new_metadata_server_learns_the_existing_leases() {
 }
 
 #[test]
+fn a_recall_waits_for_a_lookup_that_the_kernel_has_not_applied() {
+    let seen = |seed, bug| {
+        run_in_simulated_time(async {
+            let cluster = Cluster::new(seed, Options { bug, ..Options::default() }).await;
+            cluster.network.calm();
+            let here = start_node(&cluster, 1, 0).await.system;
+            let there = start_node(&cluster, 2, 1).await.system;
+            create(&here, vec![1; 100]).await;
+            // The writer's leases expire, so that the lookup gets one.
+            sleep(Duration::from_secs(60)).await;
+            // Only every fourth request has a late thread.
+            for number in 0..seed % 4 {
+                let missing = Call::Stat { path: format!("missing{number}") };
+                there.call(&missing, Flags::default()).await.unwrap_err();
+            }
+            let truncate = async {
+                sleep(Duration::from_millis(2)).await;
+                call(&here, Call::Truncate { path: "a".into(), length: 10 }).await
+            };
+            tokio::join!(length(&there), truncate);
+            length(&there).await
+        })
+    };
+    assert!((0..40).all(|seed| seen(seed, None) == 10));
+    assert!((0..40).any(|seed| seen(seed, Some(Bug::EarlyRecall)) == 100), "the injected bug was not detected");
+}
+
+#[test]
 fn a_late_copy_of_a_dead_metadata_leader_does_not_overwrite_newer_data() {
     let first_byte = |bug| {
         run_in_simulated_time(async {

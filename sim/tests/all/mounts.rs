@@ -155,11 +155,11 @@ fn all_hold(outcomes: &[(u64, Outcome)], settings: &str, wanted: &[&str]) {
     }
 }
 
-/// Regression seeds: each exposed a bug in the client or the server.
+/// Regression seeds: each exposed a bug in the client, the server or the checker.
 #[test]
 fn promises_hold_for_regression_seeds() {
-    let plain = [14, 63, 716, 735, 1092, 2086, 2989, 4774, 22180, 22790, 31152, 38132];
-    for (seed, clones) in plain.map(|seed| (seed, false)).into_iter().chain([(39, true)]) {
+    let plain = [14, 63, 716, 735, 1092, 1105, 1423, 2086, 2989, 4774, 22180, 22790, 31152, 38132];
+    for (seed, clones) in plain.map(|seed| (seed, false)).into_iter().chain([(39, true), (1432, true)]) {
         let violation = simulate(Options { seed, clones, ..Options::default() }).violation;
         assert!(violation.is_none(), "seed {seed}: {}", violation.unwrap_or_default());
     }
@@ -201,7 +201,6 @@ const FIRST_SEEDS: &[(&str, u64)] = &[
     ("StaleName", 21),
     ("StaleInode", 72),
     ("OneNumber", 559),
-    ("EarlyRecall", 1423),
     ("OldEnd", 119),
     ("LateCut", 301),
     ("ChangeTwice", 9),
@@ -230,7 +229,11 @@ fn every_injected_bug_of_the_mount_simulator_is_found() {
         let first = first(&format!("{bug:?}"), FIRST_SEEDS);
         let outcomes = run_seeds(first..first + max_seeds, Some(*bug), bug.needs_clones());
         match outcomes.iter().find(|(_, outcome)| outcome.violation.is_some()) {
-            Some((seed, _)) => println!("| `{bug:?}` | {} |", seed + 1),
+            Some(&(seed, _)) => {
+                let control = simulate(Options { seed, clones: bug.needs_clones(), ..Options::default() });
+                assert!(control.violation.is_none(), "seed {seed} also fails without {bug:?}");
+                println!("| `{bug:?}` | {} |", seed + 1);
+            }
             None => missed.push(bug),
         }
     }
