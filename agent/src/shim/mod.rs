@@ -368,7 +368,8 @@ impl Shim {
         let flush = evidence::flush_patiently(&self.prepare, mounts);
         while self.stop_detail.is_none() {
             match flush.poll() {
-                worker::Progress::Done(true) | worker::Progress::Failed => return,
+                worker::Progress::Done(true) => return,
+                worker::Progress::Failed => self.interrupt(0, "its writes could not be flushed".into()),
                 worker::Progress::Done(false) => {
                     self.interrupt(0, "its mount ended before its writes were sent".into())
                 }

@@ -1,10 +1,11 @@
 //! `ff audit`: the scheduler's audit log.
 
+use super::node_names::resolve;
 use crate::date::moment;
 use anyhow::Result;
 use firefly_console::table::table;
 use firefly_context::{Global, sentence};
-use firefly_proto::scheduler::{Act, AuditRequest};
+use firefly_proto::scheduler::{Act, AuditRequest, ListNodesRequest};
 
 /// Show the audit log of actions on jobs and nodes
 ///
@@ -23,9 +24,19 @@ pub struct AuditArgs {
 /// Runs `ff audit`.
 pub async fn run(args: &AuditArgs, global: &Global) -> Result<()> {
     let context = global.open()?;
-    let request = AuditRequest { about: args.about.clone(), before: 0, most: args.limit };
-    let reply = context.scheduler().await?.audit(request).await.map_err(|s| sentence(&s))?;
-    let acts = reply.into_inner().acts;
+    let mut scheduler = context.scheduler().await?;
+    let request = |about| AuditRequest { about, before: 0, most: args.limit };
+    let mut acts =
+        scheduler.audit(request(args.about.clone())).await.map_err(|s| sentence(&s))?.into_inner().acts;
+    // A user takes precedence over a host of the same name.
+    if acts.is_empty() && !args.about.is_empty() && args.about.parse::<u64>().is_err() {
+        let nodes =
+            scheduler.list_nodes(ListNodesRequest {}).await.map_err(|s| sentence(&s))?.into_inner().nodes;
+        if let Ok(node) = resolve(&args.about, &nodes) {
+            acts =
+                scheduler.audit(request(node.to_string())).await.map_err(|s| sentence(&s))?.into_inner().acts;
+        }
+    }
     if global.json {
         println!("{}", serde_json::to_string_pretty(&acts.iter().map(to_json).collect::<Vec<_>>())?);
         return Ok(());

@@ -179,6 +179,7 @@ fn group_summary(group: &Group) -> String {
     let state = match &group.membership {
         Membership::NotReplicated => "not replicated".to_owned(),
         Membership::Unknown(_) => "unknown".to_owned(),
+        Membership::Known { members, .. } if members.is_empty() => "no member available".to_owned(),
         Membership::Known { leader, members } => {
             let leader = if leader.is_some() { "" } else { ", no leader" };
             format!(

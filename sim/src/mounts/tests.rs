@@ -106,7 +106,10 @@ fn a_recall_waits_for_a_lookup_that_the_kernel_has_not_applied() {
         })
     };
     assert!((0..40).all(|seed| seen(seed, None) == 10));
-    assert!((0..40).any(|seed| seen(seed, Some(Bug::EarlyRecall)) == 100), "the injected bug was not detected");
+    assert!(
+        (0..40).any(|seed| seen(seed, Some(Bug::EarlyRecall)) == 100),
+        "the injected bug was not detected"
+    );
 }
 
 #[test]

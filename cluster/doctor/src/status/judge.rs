@@ -139,7 +139,12 @@ fn down<T>(part: &Part<T>) -> Option<&str> {
 fn no_quorum(group: &Group) -> Option<Problem> {
     let Membership::Known { leader: None, .. } = group.membership else { return None };
     let (name, active, voters) = (role_name(group.role), group.active_voters().count(), group.voters());
-    Some(if voters == 0 {
+    Some(if voters == 0 && group.waiting.is_empty() {
+        attention(
+            format!("the {name} has no quorum: none of its members responds"),
+            "if the cluster is stopped, start its machines; otherwise run `ff doctor`",
+        )
+    } else if voters == 0 {
         attention(
             format!("the {name} has no leader: its reachable members are empty, and wait to be added"),
             "start the machines that have its data, or see docs/recovery.md",

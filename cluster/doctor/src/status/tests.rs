@@ -107,6 +107,15 @@ fn a_new_chain_is_not_reported_as_lost() {
 }
 
 #[test]
+fn a_stopped_group_is_not_reported_as_empty() {
+    let mut facts = healthy(3);
+    facts.groups[2].membership = Membership::Known { leader: None, members: Vec::new() };
+    only(&facts, &["none of its members responds"]);
+    facts.groups[2].waiting.push(member(1));
+    only(&facts, &["members are empty"]);
+}
+
+#[test]
 fn every_unsound_member_is_named() {
     type Fault = fn(&mut Member);
     let faults: [(Fault, &str); 4] = [

@@ -194,6 +194,7 @@ fn a_dead_mount_cordons_its_node_and_requeues_its_job_while_a_bug_still_fails() 
     assert!(!cluster.ff(&["job", "logs", "j1"]).err.contains("attempt 3"));
     let host = firefly_types::procfs::host_name().unwrap();
     assert!(cluster.ff(&["node", "drain", &host]).ok().contains("drained"));
+    assert!(cluster.ff(&["audit", &host]).ok().contains(" n1 "));
 }
 
 #[test]
