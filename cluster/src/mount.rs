@@ -5,7 +5,7 @@ use crate::service::{has_systemd, systemctl};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::StateDir;
 use firefly_mountinfo::fstab::{Entry, FS3_OPTIONS, PATH as FSTAB, entry};
-use firefly_node::CONFIG_DIR;
+use firefly_node::{CONFIG_DIR, MOUNT_POINT_FILE};
 use fs3_mount::{How, MountProcess};
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use std::fs::{self, File};
@@ -90,6 +90,8 @@ fn protect(dir: &Path, is_protected: bool) {
 pub(crate) fn install(dir: &Path) -> Result<()> {
     files::create_public_dir(dir)?;
     protect(dir, true);
+    let real = dir.canonicalize().unwrap_or(dir.into());
+    files::write(&files::config_path(MOUNT_POINT_FILE), &format!("{}\n", real.display()), 0o644)?;
     with_entry(&read_fstab()?, dir)?.map_or(Ok(()), |text| write_fstab(&text))
 }
 
@@ -151,6 +153,7 @@ pub(crate) fn uninstall(flushes: bool) -> Result<()> {
     if files::config_path(files::SECRET).exists() && files::config_path(files::DESCRIPTION).exists() {
         fs3_mount::unmount_all(&StateDir::at(Path::new(CONFIG_DIR)))?;
     }
+    files::remove(&files::config_path(MOUNT_POINT_FILE))?;
     if dirs.is_empty() {
         return Ok(());
     }

@@ -262,7 +262,11 @@ def copied_configuration(cluster: Cluster, original: LabMachine) -> Steps:
     copy.run("base64 -d | tar -C /etc -x", stdin=original.run("tar -C /etc -c firefly | base64"))
     copy.run("systemctl enable --now firefly@node")
     cluster.expect_progress(original)
-    cluster.expect_diagnosis(copy, "copy|copied")
+    if original.address == ADDRESSES[original.name]:
+        cluster.expect_diagnosis(copy, "copy|copied")
+    else:
+        # The configuration may name only an address that no machine has, so the copy cannot reach the cluster.
+        wait_for_success(copy, "journalctl -u firefly@node | grep 'no longer has the address'")
     original.run("systemctl stop firefly@node")
     cluster.expect_progress()
     yield

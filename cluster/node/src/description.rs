@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 
 /// The file that `ff cluster` writes next to `cluster.toml`.
 pub const JOURNAL_FILE: &str = "machine.toml";
+/// The file in which it records the mount point, because a reinstallation loses `/etc/fstab`.
+pub const MOUNT_POINT_FILE: &str = "mount-point";
 
 /// Keeps `cluster.toml` in `dir` up to date, if `ff cluster` has written it.
 pub(crate) async fn follow_members(dir: PathBuf, secret: ClusterSecret) {

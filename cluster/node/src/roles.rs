@@ -244,6 +244,10 @@ impl Node {
         config.cluster_dir.clone_from(&self.cluster_dir);
         config.shared_dir.clone_from(&self.shared_dir);
         config.boot_mounts = fs3_mount::mounts_at_boot;
+        if fs3_mount::mounts_at_boot(&config.mount_source).is_empty() {
+            let recorded = std::fs::read_to_string(self.cluster_dir.join(crate::MOUNT_POINT_FILE));
+            config.checks.mounts.extend(recorded.ok().map(|path| path.trim_end().into()));
+        }
         config.place = firefly_agent::Place { zone: section.zone, spine: section.spine, leaf: section.leaf };
         let running = firefly_agent::serve(config, stop.clone()).await?;
         let node_stop = self.stop.clone();

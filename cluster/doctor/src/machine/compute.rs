@@ -14,8 +14,11 @@ const NVIDIA_VENDOR: &str = "0x10de";
 const GPU_CLASS: &str = "0x03";
 
 pub(super) fn features(plan: &Plan) -> Vec<Finding> {
-    // A running agent reports its features to the scheduler.
-    if !plan.agent || plan.is_daemon {
+    // A running agent reports its features to the scheduler. A user cannot test those of root's agent.
+    let is_foreign = |dir: &std::path::PathBuf| {
+        std::fs::read_dir(dir).is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
+    };
+    if !plan.agent || plan.is_daemon || plan.data_dirs.iter().any(is_foreign) {
         return Vec::new();
     }
     feature_findings(&unavailable_features())
