@@ -56,8 +56,22 @@ fn a_site_restarts_only_jobs_that_allow_it() {
 }
 
 #[test]
-fn retries_end_after_three_failures_at_one_step() {
+fn failures_at_one_step_use_all_restarts_by_default() {
     let mut b = bench(1, Policy::default());
+    let job = b.submit_spec(JobSpec { max_restarts: 5, ..firm(1, "a", 0) });
+    for _ in 0..6 {
+        b.run(job);
+        assert_eq!(b.state(job), JobState::Running);
+        observe(&mut b, job, Observation::FailureStep(Some(7)));
+        b.end(job, 1);
+        b.wait(300);
+    }
+    assert!(b.core.job(job).unwrap().reason.contains("the restart limit of 5"));
+}
+
+#[test]
+fn a_site_can_end_retries_after_three_failures_at_one_step() {
+    let mut b = bench(1, Policy { max_same_step_failures: 3, ..Policy::default() });
     let job = b.submit_spec(JobSpec { max_restarts: 20, ..firm(1, "a", 0) });
     for step in [Some(7), Some(7), None, Some(7), Some(7), Some(9), Some(9), Some(9)] {
         b.run(job);

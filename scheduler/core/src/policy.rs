@@ -25,7 +25,6 @@ const MAX_SESSIONS_PER_USER: u64 = 1_024;
 const MAX_STREAMS_PER_USER: u64 = 4_096;
 const MAX_HANG_RESTARTS: u64 = 10;
 const MAX_FAULT_REQUEUES: u64 = 10;
-const MAX_SAME_STEP_FAILURES: u64 = 3;
 const IDLE_GPUS_TIMEOUT_MS: u64 = 1_800_000;
 
 /// Leaves a default out, because `ff job policy` of release 0.3.0 rejects unknown keys.
@@ -172,8 +171,8 @@ pub struct Policy {
     /// is held. Default: 3.
     pub no_progress: u32,
     /// Number of consecutive attempts that fail at the same step after which a job is not restarted again.
-    /// Default: 3. 0 disables it.
-    #[serde(skip_serializing_if = "equals::<MAX_SAME_STEP_FAILURES>")]
+    /// Default: 0, which sets no limit.
+    #[serde(skip_serializing_if = "is_default")]
     pub max_same_step_failures: u64,
     /// Keep the PyTorch probe out of all jobs. Default: false.
     #[serde(skip_serializing_if = "is_default")]
@@ -363,7 +362,7 @@ impl Default for Policy {
             cross_zone_jobs: 1,
             crash_loop: 3,
             no_progress: 3,
-            max_same_step_failures: MAX_SAME_STEP_FAILURES,
+            max_same_step_failures: 0,
             no_probe: false,
             on_hang: HangAction::Report,
             hang_timeout_ms: 0,

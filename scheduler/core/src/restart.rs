@@ -142,13 +142,19 @@ impl Core {
                 return self.finish(id, JobState::Failed, reason, now, out);
             }
             Verdict::Own => {
-                if let Some(RepeatedFailure { step, attempts }) = repeated.filter(|_| !retry_same_step) {
-                    reached!(self, "same-step breakers");
-                    let reason = format!(
-                        "{evidence} ({attempts} consecutive attempts failed after step {step}, so the job is not \
-                         restarted again)"
-                    );
-                    return self.finish(id, JobState::Failed, reason, now, out);
+                if let Some(RepeatedFailure { step, attempts }) = repeated {
+                    let repetition = format!("{attempts} consecutive attempts failed after step {step}");
+                    let limit = self.policy.max_same_step_failures;
+                    if limit > 0 && u64::from(attempts) >= limit && !retry_same_step {
+                        reached!(self, "same-step breakers");
+                        let reason = format!("{evidence} ({repetition}, so the job is not restarted again)");
+                        return self.finish(id, JobState::Failed, reason, now, out);
+                    }
+                    // Equal step counts do not prove equal work: each attempt may train another fold.
+                    if attempts > 2 {
+                        let advice = format!("if they repeat the same work, run `ff job stop {id}`");
+                        out.notes.push((id, epoch, format!("{repetition}; {advice}")));
+                    }
                 }
                 if is_hang_restart {
                     job.hang_restarts += 1;
@@ -273,7 +279,7 @@ impl Core {
 }
 
 impl Job {
-    /// Counts a failure of the newest attempt by the job's own fault. Returns the repetition once it ends the retries.
+    /// Counts a failure of the newest attempt by the job's own fault.
     fn count_failure_step(&mut self, policy: &Policy) -> Option<RepeatedFailure> {
         // A job that reports its steps is held by the `no_progress` rule instead.
         let attempt = self.attempt().filter(|attempt| attempt.step == 0 || policy.no_progress == 0);
@@ -284,7 +290,6 @@ impl Job {
                 attempts: earlier.map_or(0, |earlier| earlier.attempts).saturating_add(1),
             }
         });
-        let limit = policy.max_same_step_failures;
-        self.repeated_failure.filter(|repeated| limit > 0 && u64::from(repeated.attempts) >= limit)
+        self.repeated_failure
     }
 }

@@ -74,7 +74,7 @@ impl Books {
                     && Some(attempt.epoch) > job.requeued.map(|(epoch, _)| epoch)
             };
             let failures = job.attempts.iter().rev().take_while(is_repeated).count() as u64;
-            if failures >= core.policy().max_same_step_failures && !job.state.is_final() {
+            if (1..=failures).contains(&core.policy().max_same_step_failures) && !job.state.is_final() {
                 return Err(format!("{} is restarted after {failures} failures at one step", job.id));
             }
         }

@@ -64,6 +64,7 @@ fn policy(variant: u64) -> Policy {
         )]
         .into();
     }
+    policy.max_same_step_failures = if variant % 5 == 3 { 0 } else { 3 };
     if variant % 5 == 4 {
         (policy.on_hang, policy.max_hang_restarts, policy.max_same_step_failures) =
             (HangAction::Restart, 2, 2);
