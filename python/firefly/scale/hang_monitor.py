@@ -130,7 +130,7 @@ class _Monitor(threading.Thread):
         while self._coordinator in self._local and inspect_process(*self._local[self._coordinator]):
             self._coordinator = (self._coordinator + 1) % len(self._peers)
         self._acknowledged, self._notify_at = False, time.monotonic() + _RESEND_AFTER
-        self._send(self._coordinator, "waits")
+        self._send(self._coordinator, "waits", self._notified)
 
     # The coordinator.
 
@@ -198,8 +198,12 @@ class _Monitor(threading.Thread):
         kind, rank, *details = json.loads(data[32:])
         if kind == "waits":
             self._send(rank, "heard")
-            self._waiting[rank] = time.monotonic()
             known = self._places.get(rank)
+            if known and known.wait and [known.wait.group, known.wait.number] != details[0] and not self._resend_at:
+                # The rank has continued since. Its notice of that went to another coordinator, or was lost.
+                self._waiting, self._places = {}, {}
+                self._wait_ended(rank)
+            self._waiting[rank] = time.monotonic()
             if not self._resend_at and not self._recheck_at and not (self._reports.open and known and known.wait):
                 self._start_round()
         elif kind == "heard":
