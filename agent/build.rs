@@ -1,6 +1,7 @@
-//! Lists the sources of the probe, which `src/observe/delivery.rs` embeds.
+//! Lists the sources of the probe and compiles its library. `src/observe/delivery.rs` embeds both.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::{env, fs, io};
 
 fn main() -> io::Result<()> {
@@ -11,8 +12,16 @@ fn main() -> io::Result<()> {
     let entries = sources.iter().filter_map(|path| path.to_str()?.strip_prefix("probe/")).map(|name| {
         format!("({name:?}, include_str!(concat!(env!(\"CARGO_MANIFEST_DIR\"), \"/probe/\", {name:?}))),")
     });
-    let list = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default()).join("probe_sources.rs");
-    fs::write(list, format!("&[{}]", entries.collect::<String>()))
+    let out = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default());
+    let compiled = Command::new(env::var_os("RUSTC_LINKER").unwrap_or("cc".into()))
+        .args(["-Os", "-s", "-shared", "-fPIC", "-nostdlib", "-ffreestanding", "-fno-stack-protector"])
+        .args(["probe/preload.c", "-o"])
+        .arg(out.join("preload.so"))
+        .status()?;
+    if !compiled.success() {
+        return Err(io::Error::other(format!("cannot compile probe/preload.c: {compiled}")));
+    }
+    fs::write(out.join("probe_sources.rs"), format!("&[{}]", entries.collect::<String>()))
 }
 
 fn find_sources(dir: &Path, sources: &mut Vec<PathBuf>) -> io::Result<()> {

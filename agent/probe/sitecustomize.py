@@ -33,6 +33,8 @@ class _ImportWatcher:
         # safetensors.torch may be the module that imports torch.
         self.names = {"torch", "safetensors.torch"}
         self.on_import = self._activate
+        # gevent and eventlet replace these functions later.
+        self.threads = dict(vars(sys.modules["_thread"]), main=sys.modules["_thread"].get_ident())
 
     def find_spec(self, name, path=None, target=None):
         if name not in self.names:
@@ -63,6 +65,7 @@ class _ImportWatcher:
             path = os.path.join(_DIRECTORY, "_firefly_probe", "__init__.py")
             spec = util.spec_from_file_location("_firefly_probe", path)
             package = sys.modules[spec.name] = util.module_from_spec(spec)
+            package.original_threads = self.threads
             spec.loader.exec_module(package)
             package.activate(self)
         except Exception as error:  # noqa: BLE001 - the program must run without the probe
@@ -75,6 +78,17 @@ def _watch_imports():
     is_installed = any(hasattr(finder, "is_firefly_probe") for finder in sys.meta_path)
     if is_wanted and not is_installed and sys.hexversion >= 0x03080000:
         sys.meta_path.insert(0, _ImportWatcher())
+
+
+def _restore_variable():
+    """Reverts the change that preload.c has made."""
+    first, separator, own = os.environ.get("PYTHONPATH", "").partition(":")
+    if not first or first.rstrip("/") + "/preload.so" not in os.environ.get("LD_PRELOAD", ""):
+        return
+    if separator or first.endswith("/"):
+        os.environ["PYTHONPATH"] = own
+    else:
+        del os.environ["PYTHONPATH"]
 
 
 def _run_shadowed_module():
@@ -92,4 +106,5 @@ def _run_shadowed_module():
 
 _watch_imports()
 if __name__ == "sitecustomize":
+    _restore_variable()
     _run_shadowed_module()

@@ -7,7 +7,7 @@ use crate::shared_memory;
 use crate::sys::{self, Credentials};
 use crate::worker::Worker;
 use firefly_proto::scheduler as wire;
-use firefly_types::trace::{Lane, lanes};
+use firefly_types::trace::{Lane, VALUE, lanes};
 use prost::Message;
 use std::fs;
 use std::io;
@@ -121,8 +121,16 @@ impl Clock {
 
     fn report(&self, lanes: Vec<Lane>) -> wire::RankTrace {
         let (offset, error) = self.offset();
-        let max = MAX_EVENTS / lanes.len().max(1);
-        let lane = |lane: Lane| {
+        // Short tracks leave their share to the others.
+        let total = |max: usize| lanes.iter().map(|lane| lane.events.len().min(max)).sum::<usize>();
+        let mut limits = (1..=lanes.len()).map(|parts| MAX_EVENTS / parts);
+        let max = limits.find(|max| total(*max) <= MAX_EVENTS).unwrap_or(MAX_EVENTS);
+        let lane = |mut lane: Lane| {
+            if lane.name.starts_with(VALUE) && lane.events.len() > max {
+                // A chart keeps its beginning. Its named events are its summary.
+                let mut positions = (0..lane.events.len().div_ceil(max)).cycle();
+                lane.events.retain(|event| positions.next() == Some(0) || !event.name.is_empty());
+            }
             let first = lane.events.len().saturating_sub(max);
             let events = lane.events.into_iter().skip(first).map(|event| wire::TraceEvent {
                 name: event.name,

@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import count
+from math import isfinite
 
 __all__ = ["Curve", "Track"]
 
@@ -21,6 +22,9 @@ _RECORD = struct.Struct("<QQQ8s32s")
 _RECORDS = 8192
 # A data loader may start new workers for each epoch, so the files of exited processes are limited.
 _MAX_STALE_FILES = 32
+# A later process must not displace the results of a trainer, so those have a limit of their own.
+_MAX_STALE_RESULTS = 64
+_RESULT_SUFFIX = "r"
 _numbers = count()
 
 
@@ -52,6 +56,11 @@ class Track:
     def sample(self, number: float, at: int) -> None:
         """Records the value of a metric at a time."""
         self._write([(at, 0, struct.pack("<d", number), "")])
+
+    def summarize(self, numbers: dict[str, float], at: int) -> None:
+        """Appends named values, which the next events overwrite."""
+        self._write([(at, 0, struct.pack("<d", number), name) for name, number in numbers.items()])
+        self._count -= len(numbers)
 
     def discard(self) -> None:
         """Removes the events that this process has recorded."""
@@ -93,7 +102,8 @@ class Track:
         folder = os.environ.get("FIREFLY_TRACE")
         if not folder:
             return
-        path = self._path = os.path.join(folder, f"{self._pid}.p{next(_numbers)}")
+        suffix = _RESULT_SUFFIX if self._name.startswith(("value: ", "arguments")) else ""
+        path = self._path = os.path.join(folder, f"{self._pid}.p{next(_numbers)}{suffix}")
         try:
             self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             os.pwrite(self._file, _HEADER.pack(_MAGIC, self._pid, _truncate(self._name, 48)), 0)
@@ -110,17 +120,31 @@ class Curve:
     def __init__(self, name: str) -> None:
         self._track = Track(f"value: {name}")
         self._first = self._last = 0
-        self._sum, self._count = 0.0, 0
+        self._sum, self._count, self._all = 0.0, 0, 0
+        self._min = self._max = self._latest = float("nan")
+        self._is_averaged = False
 
     def add(self, number: float, at: int = 0) -> None:
         """Reports the value at a time from `now()`, by default the current one."""
         at = at or now()
         self._first = self._first or at
         self._sum, self._count = self._sum + number, self._count + 1
+        self._latest, self._all = number, self._all + 1
+        if isfinite(number):
+            # A comparison with the initial NaN is false, so the first argument stays.
+            self._min, self._max = min(number, self._min), max(number, self._max)
         # This keeps a month below 3,000 points.
         if at - self._last >= (at - self._first) // 200:
             self._track.sample(self._sum / self._count, at)
             self._last, self._sum, self._count = at, 0.0, 0
+        else:
+            self._is_averaged = True
+
+    def summarize(self) -> None:
+        """Records the exact extremes and the last value, unless the points show them."""
+        # An agent may omit points of a longer track.
+        if self._is_averaged or self._all > 200:
+            self._track.summarize({"min": self._min, "max": self._max, "last": self._latest}, self._last)
 
     def discard(self) -> None:
         """Removes the metric."""
@@ -130,8 +154,10 @@ class Curve:
 def _remove_stale(folder: str) -> None:
     """Removes the oldest files of processes that have ended, if there are many."""
     left = [entry for entry in os.scandir(folder) if not os.path.exists(f"/proc/{entry.name.split('.')[0]}")]
-    for entry in sorted(left, key=lambda entry: entry.stat().st_mtime)[:-_MAX_STALE_FILES]:
-        os.unlink(entry)
+    left.sort(key=lambda entry: entry.stat().st_mtime)
+    for is_result, limit in ((False, _MAX_STALE_FILES), (True, _MAX_STALE_RESULTS)):
+        for entry in [entry for entry in left if entry.name.endswith(_RESULT_SUFFIX) == is_result][:-limit]:
+            os.unlink(entry)
 
 
 def _truncate(name: str, size: int) -> bytes:

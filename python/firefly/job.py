@@ -131,6 +131,7 @@ def report(**values: float) -> None:
         if name not in _curves:
             _curves[name] = _trace.Curve(name)
         _curves[name].add(float(number))
+        _curves[name].summarize()
 
 
 def saved(step: int, path: str | os.PathLike | None = None) -> None:

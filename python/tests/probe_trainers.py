@@ -6,6 +6,7 @@ resume from that checkpoint.
 
 import importlib
 import os
+import signal
 import sys
 import time
 from pathlib import Path
@@ -42,6 +43,7 @@ def transformers(directory, resumes):
         eval_strategy="steps",
         eval_steps=4,
         save_steps=4,
+        logging_steps=2,
         optim="sgd",
         report_to=[],
     )
@@ -49,8 +51,11 @@ def transformers(directory, resumes):
     trainer.train(resume_from_checkpoint=str(directory / "checkpoint-4") if resumes else None)
 
 
-def lightning(directory, resumes):
+def lightning(directory, resumes, *options):
     import lightning as pl
+
+    pids = [None, None]
+    dist.all_gather_object(pids, os.getpid())
 
     class Module(pl.LightningModule):
         def __init__(self):
@@ -58,7 +63,14 @@ def lightning(directory, resumes):
             self.model = Model()
 
         def training_step(self, batch):
-            return self.model(**batch)
+            result = self.model(**batch)
+            self.log("loss" if self.training else "val_loss", result["loss"], batch_size=1)
+            if options and self.global_step == 2 and self.global_rank == 1 and pids:
+                # Rank 0 is in its backward pass by then.
+                time.sleep(1)
+                while pids:
+                    os.kill(pids.pop(), signal.SIGTERM)
+            return result
 
         validation_step = training_step
 
@@ -70,11 +82,13 @@ def lightning(directory, resumes):
         devices=2,
         strategy="ddp",
         max_steps=6,
-        accumulate_grad_batches=2,
+        accumulate_grad_batches=1 if options else 2,
         val_check_interval=8,
         logger=False,
         callbacks=[pl.pytorch.callbacks.ModelCheckpoint(directory, "{step}", every_n_train_steps=4)],
     )
+    if options:
+        trainer.callbacks.append(pl.pytorch.callbacks.OnExceptionCheckpoint(directory))
     checkpoint = directory / "step=4.ckpt" if resumes else None
     trainer.fit(Module(), DataLoader(SAMPLES), DataLoader(SAMPLES), ckpt_path=checkpoint)
 
@@ -118,6 +132,6 @@ if __name__ == "__main__":
     name, *options = sys.argv[1].split("-")
     os.environ["DS_ACCELERATOR"] = "cpu"
     importlib.import_module("transformers.trainer" if name == "transformers" else name)
-    for resumes in (False, True):
+    for resumes in (False,) if options == ["preempted"] else (False, True):
         arguments = (name, options, Path(sys.argv[2]), resumes)
         torch.multiprocessing.start_processes(rank_main, arguments, nprocs=2, start_method="fork")

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 PROBE = Path(__file__).resolve().parents[2] / "agent" / "probe"
 UNKNOWN = 2**64 - 1
 NO_PHASE, DATA, CHECKPOINT, COMPILATION, COLLECTIVE, EVALUATION, RESTORE = range(7)
-HAS_EXITED, IS_DEVICE_TIMED, IS_PIPELINED = 1, 2, 4
+HAS_EXITED, IS_DEVICE_TIMED, IS_PIPELINED, HAS_MIXED_STEPS = 1, 2, 4, 8
 State = namedtuple(
     "State",
     "steps skipped_steps resumed_step first_step last_step last_progress phase phase_since data gc checkpoint "
@@ -97,6 +97,16 @@ def tracks(directory):
         records = struct.iter_unpack("<24xd32s", data[64:])
         result.append((name, [text.rstrip(b"\0").decode() or value for value, text in records]))
     return sorted(result)
+
+
+def values(directory):
+    """The values of each metric. A summary is at their end."""
+    files = [path.read_bytes() for path in Path(directory).glob("*.p[0-9]*")]
+    return {
+        data[23:64].rstrip(b"\0").decode(): [value for (value,) in struct.iter_unpack("<24xd32x", data[64:])]
+        for data in files
+        if data[16:].startswith(b"value: ")
+    }
 
 
 def own_time(result):

@@ -144,9 +144,41 @@ def in_a_thread():
 def test_a_step_is_counted_once(ranks, program):
     [result] = ranks(lambda: program() or status())
     assert (result.steps, len(result.samples), result.resumed_step, result.non_finite_step) == (3, 3, 0, UNKNOWN)
+    assert bool(result.flags & probed.HAS_MIXED_STEPS) == (program is replaced_optimizer)
     assert sum(sample.total for sample in result.samples) == pytest.approx(
         (result.last_step - result.first_step) / 1000, abs=3
     )
+
+
+@pytest.mark.slow
+def test_compiled_updates_are_steps(ranks, tmp_path):
+    class Own(torch.optim.SGD):
+        @torch.no_grad()
+        def step(self):
+            self.param_groups[0]["params"][0].add_(1)
+
+    def program():
+        model, optimizer = trainable(Own)
+        update = torch.compile(lambda: optimizer.step(), backend="aot_eager")
+        for _ in range(4):
+            train(model, passes=2)
+            update()
+        sys.modules["_firefly_probe"].probe.finish()
+
+    ranks(program)
+    assert [result.steps for result in probed.statuses(tmp_path)] == [4]
+
+
+def test_a_signal_without_a_handler_in_python_is_marked(ranks, tmp_path):
+    def program():
+        signal.signal(signal.SIGTERM, print)
+        train(*trainable())
+        marker = tmp_path / f"{os.getpid()}.unhandled-{signal.SIGUSR1:d}"
+        await_status(lambda _: marker.exists())
+        signal.signal(signal.SIGUSR1, print)
+        await_status(lambda _: not marker.exists())
+
+    ranks(program)
 
 
 def test_an_overflow_with_a_scaler_is_a_skipped_step(ranks, tmp_path):
@@ -277,6 +309,19 @@ def test_time_is_split_without_overlap(ranks, tmp_path):
     tracks = dict(probed.tracks(tmp_path))
     assert tracks["steps"] == [f"step {n}" for n in range(1, 6)]
     assert set(tracks["phases"]) == {"data loading", "checkpoint", "evaluation"}
+
+
+@pytest.mark.slow
+def test_the_evaluation_of_a_transformers_model_is_seen(ranks):
+    def program():
+        from transformers import GPT2Config, GPT2Model
+
+        train(*trainable())
+        model = GPT2Model(GPT2Config(vocab_size=8, n_embd=8, n_layer=1, n_head=1))
+        model.eval()
+        return status().phase
+
+    assert ranks(program) == [probed.EVALUATION]
 
 
 def test_a_program_that_reports_its_steps_has_no_duplicate_tracks(ranks, tmp_path):

@@ -3,6 +3,7 @@
 import ast
 import functools
 import gc
+import inspect
 import os
 import pickle
 import random
@@ -10,6 +11,9 @@ import signal
 import subprocess
 import sys
 import threading
+import traceback
+import warnings
+from unittest import mock
 
 import probed
 import pytest
@@ -131,6 +135,81 @@ def test_compiled_graphs_are_identical(tmp_path, region):
     assert ours == plain and ours[0][0]
     [result] = probed.statuses(tmp_path)
     assert result.steps == 3 and result.compilation > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["wait", "clip", "step", "own step", "eval", "scale", "next", "save"])
+def test_observed_functions_compile_alike(tmp_path, name):
+    class Own(torch.optim.SGD):
+        @torch.no_grad()
+        def step(self):
+            for parameter in self.param_groups[0]["params"]:
+                parameter -= parameter.grad
+
+    def overlap(tensor):
+        dist.all_reduce(tensor, async_op=True).wait()
+        return tensor.sin()
+
+    def program():
+        graphs, (model, optimizer) = [], trainable(Own if name == "own step" else torch.optim.Adam)
+        train(model, optimizer)
+        model(torch.ones(4)).sum().backward()
+        function, *arguments = {
+            "wait": (overlap, torch.ones(2)),
+            "clip": (nn.utils.clip_grad_norm_, [model.bias], 1.0),
+            "eval": (lambda x: model.eval()(x), torch.ones(4)),
+            "scale": (torch.amp.GradScaler("cpu").scale, torch.ones(())),
+            "next": (lambda loader: [batch.sin() for batch in loader], DataLoader(torch.ones(2))),
+            "save": (lambda x: torch.save(x.sin(), tmp_path / "x") or x.cos(), torch.ones(2)),
+        }.get(name, [optimizer.step])
+        torch.compile(function, backend=lambda graph, _: graphs.append(len(graph.graph.nodes)) or graph)(*arguments)
+        return graphs
+
+    ours, plain = with_and_without_probe(tmp_path, program)
+    assert ours == plain
+
+
+def test_signatures_callers_warnings_and_mocks_are_identical(tmp_path):
+    class Inspecting(list):
+        def __getitem__(self, index):
+            for level in range(1, 7):
+                warnings.warn(str(level), stacklevel=level)
+            return sorted({frame.f_globals["__name__"] for frame, _ in traceback.walk_stack(sys._getframe())})
+
+    def program():
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            callers = list(DataLoader(Inspecting([0])))
+        model = nn.Linear(4, 4)
+        train(model, torch.optim.SGD([*model.parameters(), *nn.LazyLinear(1).parameters()]))
+        with mock.patch("time.sleep") as sleep:
+            threading.Event().wait(0.7)
+        functions = torch.save, nn.Module.eval, torch.optim.SGD.step, torch.optim.SGD.load_state_dict
+        signatures = [inspect.getfullargspec(function)[:3] for function in functions]
+        lines = [(warning.filename, warning.lineno) for warning in caught]
+        return callers, lines, signatures, sleep.call_count, inspect.isbuiltin(sys.exit)
+
+    ours, plain = with_and_without_probe(tmp_path, program)
+    assert ours == plain
+
+
+GREEN = """
+from gevent import monkey
+monkey.patch_all()
+import signal, time, torch
+weight = torch.ones(1, requires_grad=True)
+optimizer = torch.optim.SGD([weight])
+for batch in torch.utils.data.DataLoader(torch.ones(3)):
+    (weight * batch).sum().backward(), optimizer.step(), time.sleep(0.3)
+print(signal.pthread_sigmask(signal.SIG_BLOCK, []))
+"""
+
+
+@pytest.mark.slow
+def test_gevent_keeps_its_signals(tmp_path):
+    pytest.importorskip("gevent")
+    assert python(GREEN, probed.environment(tmp_path)).stdout == "set()\n"
+    assert [result.steps for result in probed.statuses(tmp_path)] == [3]
 
 
 def test_an_optimizer_class_that_is_pickled_by_value_loads_without_the_probe(ranks):  # noqa: F811
@@ -274,22 +353,20 @@ def test_the_exception_of_a_child_process_names_the_users_line(ranks, tmp_path, 
     assert "_firefly_probe" not in text or sys.version_info < (3, 11)
 
 
-def test_a_caught_exception_is_recorded_at_a_failing_exit_and_lines_keep_their_starts(ranks):  # noqa: F811
-    def exit_after(message, code):
-        try:
-            raise ValueError(message)
-        except ValueError:
-            with pytest.raises(SystemExit):
-                sys.exit(code)
-        return status().details.get("failure")
+def record(error):
+    sys.modules["_firefly_probe"].probe.record_failure(error)
+    return status().details["failure"]
 
+
+def test_the_lines_of_a_traceback_keep_their_starts(ranks):  # noqa: F811
     def program():
         train(*trainable())
-        assert exit_after("harmless", 0) is None
-        return exit_after("start" + "x" * 9000, 1)
+        with pytest.raises(ValueError) as caught:
+            raise ValueError("start" + "x" * 9000)
+        return record(caught.value)
 
     [failure] = ranks(program)
-    assert failure["location"].endswith(" in exit_after") and failure["step"] == 1
+    assert failure["location"].endswith(" in program") and failure["step"] == 1
     assert failure["traceback"].startswith("ValueError: startx") and len(failure["traceback"]) == 8000
 
 
@@ -303,9 +380,8 @@ def test_the_loss_of_a_peer_is_a_follow_up_error(tmp_path, backend):
             os.kill(os.getpid(), signal.SIGKILL)
         try:
             dist.all_reduce(torch.ones(1))
-        except RuntimeError:
-            sys.excepthook(*sys.exc_info())
-        return status().details["failure"]
+        except RuntimeError as error:
+            return record(error)
 
     failure = run(2, program, init=False, expect_killed=(1,))[0]
     assert failure["is_communication"] and failure["location"].endswith(" in program"), failure
@@ -322,12 +398,13 @@ def main():
 {setup}
 main()
 """
+LINGERING_THREAD = "import threading; threading.Timer(2, int).start()"
 
 
 @pytest.mark.parametrize(
     "setup",
-    ["sys.excepthook = sys.__excepthook__", pytest.param("", marks=pytest.mark.slow)],
-    ids=["replaced", "chained"],
+    ["assert sys.excepthook is sys.__excepthook__", pytest.param(LINGERING_THREAD, marks=pytest.mark.slow)],
+    ids=["plain", "thread"],
 )
 def test_importing_torch_starts_the_probe_and_an_uncaught_exception_is_recorded(tmp_path, setup):
     result = python(SCRIPT.format(setup=setup), probed.environment(tmp_path))

@@ -33,6 +33,16 @@ def test_steps_checkpoints_and_waits_of_a_trainer(tmp_path, trainer):
         assert [number for number, sample in enumerate(status.samples[1:], 2) if sample.other] == [5]
         assert min(status.data, status.checkpoint, status.evaluation) > 0 and status.flags == probed.HAS_EXITED
     assert fast.workload == slow.workload and own_time(slow) - own_time(fast) > DELAY / 3
+    logged = {"transformers": {"loss", "learning_rate", "grad_norm", "gradient norm"}, "lightning": {"val_loss"}}
+    assert logged.get(trainer, set()) <= set(probed.values(tmp_path))
+
+
+def test_lightning_saves_at_a_signal_although_its_ranks_are_at_different_points(tmp_path):
+    if not importlib.util.find_spec("lightning"):
+        pytest.skip("lightning is not installed")
+    result = python(tmp_path, Path(__file__).with_name("probe_trainers.py"), "lightning-preempted", tmp_path)
+    saved = [(status.steps, status.checkpoint_steps) for status in probed.statuses(tmp_path)]
+    assert saved == [(3, 3)] * 2, result.stderr
 
 
 SCRIPT = """

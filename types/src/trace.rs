@@ -26,6 +26,8 @@ pub const RATES: &str = "reads and writes";
 /// The name prefix of tracks with values that the program reports. Each event is a point, with its value in
 /// place of the bytes.
 pub const VALUE: &str = "value: ";
+/// The track with a trainer's arguments. Each event's name is a piece of one, and `bytes` is that argument's index.
+pub const ARGUMENTS: &str = "arguments";
 
 const MAGIC: u64 = 0x3163_7254_5352_4646; // "FFRSTrc1"
 /// The size of the header and of each record.
@@ -36,7 +38,7 @@ const MAX_FILES: u32 = 32;
 /// Events are buffered and written this many at a time.
 const MAX_BUFFERED_EVENTS: usize = 64;
 /// Files read per rank; the most recently modified ones are used.
-const MAX_TRACKS: usize = 64;
+const MAX_TRACKS: usize = 128;
 
 /// The number of files that this process has created.
 static NUMBER: AtomicU32 = AtomicU32::new(0);

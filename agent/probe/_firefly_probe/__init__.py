@@ -8,9 +8,11 @@ from __future__ import annotations
 import atexit
 import os
 import sys
+import threading
 from typing import Any
 
 from .probe import probe
+from .threads import MAIN_THREAD
 
 OLDEST_TORCH = (2, 4)
 
@@ -24,10 +26,11 @@ def activate(watcher: Any) -> None:
             return
         from . import hooks, patching
 
-        probe.turn_on()
+        probe.turn_on(MAIN_THREAD)
         os.register_at_fork(after_in_child=probe.restart_in_child)
         atexit.register(probe.finish)
-        sys.excepthook = probe.chained_excepthook(sys.excepthook)
+        # This runs before the interpreter waits for other threads. Libraries would notice a changed `sys.excepthook`.
+        getattr(threading, "_register_atexit", atexit.register)(probe.record_uncaught)
         patching.install(hooks.HOOKS, watcher)
     except Exception as error:  # noqa: BLE001 - the program must run without the probe
         probe.fail(error)

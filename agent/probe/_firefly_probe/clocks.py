@@ -9,8 +9,9 @@ from contextlib import suppress
 from functools import partial
 from itertools import accumulate, repeat
 from operator import sub
-from threading import get_ident
 from typing import Any
+
+from .threads import get_ident
 
 now = partial(time.clock_gettime_ns, time.CLOCK_BOOTTIME)
 

@@ -13,8 +13,9 @@ import torch
 
 from .sample import COLLECTIVE, Sample
 
-# Steps with more waits are timed less often, which bounds the mean cost per step.
+# Steps with more waits are timed less often, to save CPU time. The scheduler needs two timed steps in ten.
 _MAX_MEAN_WAITS = 64
+_MAX_PERIOD = 4
 _MAX_EVENTS = 16_384
 _MAX_PENDING_STEPS = 128
 
@@ -58,7 +59,7 @@ class DeviceTimer:
         """Returns the samples that the device has completed, in order."""
         events = self._events if self._is_timing and not self._is_waiting else None
         # A power of two, so that ranks with similar numbers of waits time the same steps.
-        period = 1 << (max(0, self._waits - 1) // _MAX_MEAN_WAITS).bit_length()
+        period = min(_MAX_PERIOD, 1 << (max(0, self._waits - 1) // _MAX_MEAN_WAITS).bit_length())
         self._events, self._waits, self._is_waiting = [], 0, False
         if _is_capturing():
             # An event would become part of the graph, and a query would invalidate the capture.

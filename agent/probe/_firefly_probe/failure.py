@@ -49,7 +49,7 @@ def user_line(frames: Sequence[tuple[str, int, str]]) -> str:
     """The innermost frame outside installed packages, or else outside torch. `frames` starts with the outermost."""
 
     def library_level(file: str) -> int:
-        if file.startswith((_PROBE_DIRECTORY, "<frozen", "<eval_with_key")):
+        if file.startswith((_PROBE_DIRECTORY, "<frozen", "<eval_with_key")) or "<firefly probe" in file:
             return 3
         if _PACKAGE.search(file):
             return 2 if _TORCH.search(file) else 1

@@ -100,4 +100,17 @@ def _incomplete_entries(backends: set[str], with_stacks: bool) -> list[dict[str,
         dumps.append(module._dump_nccl_trace(True, with_stacks, True))
     # A backend that cannot report completion retires its entries at once.
     entries = [entry for dump in dumps for entry in pickle.loads(dump).get("entries", ()) if not entry.get("retired")]
+    if hasattr(module, "_dump_nccl_trace") and any(entry.get("is_p2p") for entry in entries):
+        # ProcessGroupNCCL leaves the messages of a batch "scheduled" for good. Only the batch's own entry completes.
+        history = pickle.loads(module._dump_nccl_trace(True, False, False)).get("entries", ())
+        batches = {_batch_id(entry) for entry in history if _is_batch(entry)}
+        entries = [entry for entry in entries if _is_batch(entry) or _batch_id(entry) not in batches]
     return sorted((entry for entry in entries if entry["state"] != "completed"), key=lambda e: e["time_created_ns"])
+
+
+def _is_batch(entry: dict[str, Any]) -> bool:
+    return bool(entry["profiling_name"].endswith(":coalesced"))
+
+
+def _batch_id(entry: dict[str, Any]) -> tuple[Any, ...]:
+    return entry["process_group"][0], entry.get("p2p_seq_id"), entry.get("is_p2p")

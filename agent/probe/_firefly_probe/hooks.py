@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import io
 import sys
-from threading import current_thread, main_thread
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 from torch._C import _has_torch_function
 
-from . import jit_checkpoint
+from . import jit_checkpoint, lightning_signals, logged
 from .patching import FAILED, Hook, is_wrapped, wrap
 from .probe import probe
 from .sample import CHECKPOINT, COLLECTIVE, COMPILATION, DATA, NO_PHASE, RESTORE
@@ -66,7 +65,7 @@ class NewOptimizer(Hook):
             # Programs use this attribute to bypass torch's wrapper.
             step.__wrapped__ = getattr(kind.step, "__wrapped__", kind.step)
             kind.step = step
-        trainer.note_new_optimizer()
+        trainer.note_new_optimizer(args[0])
 
 
 class Update(Hook):
@@ -145,7 +144,8 @@ class ScaledLoss(Hook):
 
 class GradientNorm(Hook):
     def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
-        trainer.sample.norm = trainer.read(result)
+        norm = args[2] if result is None and len(args) > 2 else result
+        trainer.sample.norm = trainer.read(norm)
 
 
 class Reduction(Hook):
@@ -165,6 +165,8 @@ class Backward(Hook):
             return None
         if not trainer.backward_depth:
             trainer.note_computation()
+            if not trainer.updates:
+                trainer.count_compiled_update()
             if not trainer.sample.is_scaled:
                 for root in args[0]:
                     trainer.add_loss(root)
@@ -243,6 +245,7 @@ class CompilationStart(Hook):
     """The compiler's list of callbacks is not used, because `torch.compiler.reset` clears it."""
 
     def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+        trainer.has_compiled = True
         trainer.compilations.append(trainer.enter(COMPILATION))
 
 
@@ -303,12 +306,20 @@ class Save(Hook):
             trainer.note_checkpoint(token[1])
 
 
-class TorchSave(Save):
-    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
+class ArchiveStart(Hook):
+    """The start of `torch.save`, which itself stays the same object."""
+
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
         # A data set may cache its samples in files, and tensors are pickled through a buffer.
-        if trainer.phase == DATA or isinstance(args[1] if len(args) > 1 else kwargs.get("f"), io.BytesIO):
-            return None
-        return super().begin(trainer, args, kwargs)
+        is_save = sys._getframe(2).f_code.co_name == "save" and result is not FAILED
+        if is_save and trainer.phase != DATA and not isinstance(args[0], io.BytesIO):
+            result.firefly_token = _SAVE.begin(trainer, args, {})
+
+
+class ArchiveEnd(Hook):
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        if token := getattr(args[0], "firefly_token", None):
+            _SAVE.end(trainer, token, args, FAILED if args[1] else result)
 
 
 class Restore(Phase):
@@ -340,8 +351,9 @@ class TransformersStart(Hook):
 
 class LightningRestore(Hook):
     def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
-        if not trainer.steps:
-            trainer.resumed_step = _count(getattr(getattr(args[0], "trainer", None), "global_step", None))
+        # With several optimizers, `global_step` counts the updates of each.
+        if not trainer.steps and len(args[0].trainer.optimizers) == 1:
+            trainer.resumed_step = _count(args[0].trainer.global_step)
 
 
 class ChildProcess(Hook):
@@ -352,15 +364,6 @@ class ChildProcess(Hook):
         # torch's `spawn` catches the exception, and exits.
         probe.record_failure(error.__context__ if isinstance(error, SystemExit) and error.code else error)
         probe.finish()
-
-
-class Exit(Hook):
-    """A program that prints its exception and exits, as Hydra does, bypasses the excepthook."""
-
-    def begin(self, trainer: Trainer, args: Args, kwargs: Keywords) -> Any:
-        is_failure = bool(args) and args[0] is not None and not (isinstance(args[0], int) and args[0] == 0)
-        if is_failure and current_thread() is main_thread():
-            probe.record_failure(sys.exc_info()[1])
 
 
 def _count(value: Any) -> int | None:
@@ -374,17 +377,21 @@ _COLLECTIVES = (
     *("_reduce_scatter_base", "reduce_scatter_single", "reduce_scatter_single_coalesced"),
     *("reduce_scatter_tensor_coalesced", "alltoall", "alltoall_base", "all_to_all_single"),
 )
+_CLIP = "_clip_grads_with_norm_" if hasattr(torch.nn.utils, "clip_grads_with_norm_") else "clip_grad_norm_"
 _WAIT, _SAVE, _RESTORE = Phase(COLLECTIVE), Save(), Restore(RESTORE)
 
 # Internal functions are preferred: programs and the compiler compare public ones by identity, and import them early.
 HOOKS: dict[str, dict[str, Hook]] = {
-    "torch": {"save": TorchSave()},
-    "torch.serialization": {"save": TorchSave(), "_load": FileLoad(RESTORE)},
+    "torch.serialization": {
+        "_open_zipfile_writer": ArchiveStart(),
+        "_open_zipfile_writer_file.__exit__": ArchiveEnd(),
+        "_open_zipfile_writer_buffer.__exit__": ArchiveEnd(),
+        "_load": FileLoad(RESTORE),
+    },
     "torch.autograd": {"_engine_run_backward": Backward()},
     "torch.optim.optimizer": {"Optimizer._patch_step_function": NewOptimizer(), "Optimizer.load_state_dict": _RESTORE},
     "torch.amp.grad_scaler": {"GradScaler.scale": ScaledLoss(), "GradScaler._maybe_opt_step": ScaledUpdate()},
-    "torch.nn.utils": {"clip_grad_norm_": GradientNorm()},
-    "torch.nn.utils.clip_grad": {"clip_grad_norm_": GradientNorm()},
+    "torch.nn.utils.clip_grad": {f"{_CLIP}.func": GradientNorm()},
     "torch.nn.modules.module": {"Module.eval": Evaluation()},
     "torch.utils.data.dataloader": {"DataLoader.__iter__": Batch(DATA), "_BaseDataLoaderIter.__next__": Batch(DATA)},
     "torch.cuda.streams": {"Stream.wait_event": StreamWait(COLLECTIVE)},
@@ -408,12 +415,17 @@ HOOKS: dict[str, dict[str, Hook]] = {
     "torch.distributed.checkpoint.state_dict": {"_init_optim_state": StateInitialization()},
     "torch.distributed.checkpoint.state_dict_saver": {"_save_state_dict": _SAVE, "async_save": Phase(CHECKPOINT)},
     "torch.distributed.checkpoint.state_dict_loader": {"_load_state_dict": _RESTORE},
-    "sys": {"exit": Exit()},
     "multiprocessing.process": {"BaseProcess.run": ChildProcess()},
     "safetensors.torch": {"save_file": _SAVE, "load_file": FileLoad(RESTORE)},
     "firefly.checkpoint.checkpoints": {"Checkpoints.save": Phase(CHECKPOINT), "Checkpoints.load": _RESTORE},
     "transformers.trainer": {"Trainer._save_checkpoint": _SAVE},
-    "transformers.trainer_callback": {"CallbackHandler.on_train_begin": TransformersStart()},
+    "transformers.trainer_callback": {
+        "CallbackHandler.on_train_begin": TransformersStart(),
+        "CallbackHandler.on_log": logged.Transformers(),
+    },
+    "transformers.modeling_utils": {"PreTrainedModel.eval": Evaluation()},
+    "torch.utils.tensorboard.writer": {"FileWriter.add_summary": logged.TensorBoard()},
+    "tensorboardX.writer": {"FileWriter.add_summary": logged.TensorBoard()},
     "transformers.trainer_jit_checkpoint": {
         "CheckpointManager._sigterm_handler": jit_checkpoint.Signal(),
         "JITCheckpointCallback.on_step_end": jit_checkpoint.StepEnd(),
@@ -430,3 +442,11 @@ for _package in ("lightning.pytorch", "pytorch_lightning"):
     HOOKS[f"{_package}.trainer.connectors.checkpoint_connector"] = {
         "_CheckpointConnector.restore_loops": LightningRestore()
     }
+    HOOKS[f"{_package}.trainer.connectors.logger_connector.logger_connector"] = {
+        "_LoggerConnector.log_metrics": logged.Lightning()
+    }
+    HOOKS[f"{_package}.trainer.connectors.signal_connector"] = {
+        "_SignalConnector.register_signal_handlers": lightning_signals.Registration()
+    }
+    for _loop, _method in lightning_signals.BATCH_ENDS.items():
+        HOOKS[f"{_package}.loops.{_loop}"] = {_method: lightning_signals.BatchEnd()}

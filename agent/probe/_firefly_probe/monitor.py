@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-import _thread
 import gc
+import os
 import signal
 import sys
-import time
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import chain
 from operator import methodcaller
+from signal import getsignal
 from types import FrameType
 from typing import Any
 
 from .clocks import now
 from .sample import COLLECTIVE
 from .status import StatusFile
+from .threads import Lock, start_new_thread
 from .trainer import Trainer
 
 _INTERVAL_SECONDS = 0.5
@@ -26,15 +28,18 @@ _STOP_TIMEOUT_SECONDS = 1.0
 
 
 class Monitor:
-    def __init__(self, trainer: Trainer, file: StatusFile, on_error: Callable[[Exception], None]) -> None:
-        self._trainer, self._file, self._on_error = trainer, file, on_error
+    def __init__(
+        self, trainer: Trainer, file: StatusFile, on_error: Callable[[Exception], None], on_poll: Callable[[], None]
+    ) -> None:
+        self._trainer, self._file, self._on_error, self._on_poll = trainer, file, on_error, on_poll
+        self._marker_prefix, self._marker = os.path.join(os.environ["FIREFLY_TRACE"], f"{os.getpid()}.unhandled-"), ""
         self._is_stopped = False
-        self._busy = _thread.allocate_lock()
+        self._busy = Lock()
         self._progress = self._groups_time = self._position_time = 0
         self._position: list[tuple[int, int]] | None = None
         self._completed: int | None = None
         # Unlike a `threading.Thread`, this one is invisible to programs that list or join all threads.
-        _thread.start_new_thread(self._run, ())
+        start_new_thread(self._run, ())
 
     def stop(self) -> None:
         """A thread that is inside torch when the interpreter exits can abort the process."""
@@ -46,8 +51,10 @@ class Monitor:
         try:
             # A signal must interrupt a system call of the program's threads.
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-            while True:
-                time.sleep(_INTERVAL_SECONDS)
+            # The program may replace `time.sleep`.
+            timer = Lock()
+            timer.acquire()
+            while not timer.acquire(timeout=_INTERVAL_SECONDS):
                 with self._busy:
                     if self._is_stopped:
                         return
@@ -65,6 +72,19 @@ class Monitor:
         if time - max(self._progress, self._groups_time) >= _GROUPS_DELAY_NS and trainer.world_size > 1:
             self._report_groups(time)
         trainer.flush()
+        self._mark_unhandled_signal()
+        self._on_poll()
+
+    def _mark_unhandled_signal(self) -> None:
+        """The kernel also shows the handlers of native libraries, but only the program's own can save a checkpoint."""
+        unhandled = [number for number in (signal.SIGTERM, signal.SIGUSR1) if not callable(getsignal(number))]
+        marker = f"{self._marker_prefix}{unhandled[0]:d}" if len(unhandled) == 1 else ""
+        if marker != self._marker:
+            with suppress(OSError):
+                os.unlink(self._marker)
+            with suppress(OSError):
+                os.mknod(marker)
+            self._marker = marker
 
     def _note_progress(self, time: int) -> None:
         if self._trainer.last_progress == self._progress < time:

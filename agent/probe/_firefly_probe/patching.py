@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import builtins
 import functools
+import inspect
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -16,7 +17,9 @@ from .trainer import Trainer
 
 FAILED = object()
 _COMPILER = "torch._dynamo.eval_frame"
-_WRAPPER_GLOBALS = {"__builtins__": builtins, "is_dynamo_compiling": is_dynamo_compiling}
+# `warnings` and `logging` skip the frames of files with these words, so they still name the real caller.
+_FILE_SUFFIX = " <firefly probe, hidden like importlib._bootstrap>"
+_wrapper_codes: dict[tuple[str, type], CodeType] = {}
 
 
 class Hook:
@@ -37,9 +40,11 @@ class Hook:
 
 
 def wrap(original: Callable[..., Any], hook: Hook) -> Any:
+    is_compiling = is_dynamo_compiling
+
     def observed(*args: Any, **kwargs: Any) -> Any:
         # The compiler traces only this branch, so its graph is that of the original.
-        if is_dynamo_compiling() or not hook:
+        if is_compiling() or not hook:
             return original(*args, **kwargs)
         probe = hook.probe
         trainer, token, result = probe.trainer, None, hook.failed
@@ -64,9 +69,18 @@ def wrap(original: Callable[..., Any], hook: Hook) -> Any:
                 except Exception as error:  # noqa: BLE001 - the program must run without the probe
                     probe.fail(error)
 
+    # The compiler judges a function by the start of its file name, and programs inspect their callers' globals.
     # Without this module's globals, a pickled copy also loads outside a job.
-    wrapper: Any = FunctionType(observed.__code__, _WRAPPER_GLOBALS, closure=observed.__closure__)
+    model: Any = original if isinstance(original, FunctionType) else is_dynamo_compiling
+    file = model.__code__.co_filename + _FILE_SUFFIX
+    code = _wrapper_codes.setdefault((file, type(hook)), observed.__code__.replace(co_filename=file))
+    getattr(sys.modules.get(_COMPILER), "skip_code", id)(code)
+    wrapper: Any = FunctionType(code, model.__globals__, closure=observed.__closure__)
     functools.update_wrapper(wrapper, original)
+    if model is original and not hasattr(original, "__wrapped__"):
+        # `getfullargspec` does not follow `__wrapped__`. Lazy annotations may fail to evaluate.
+        with suppress(NameError):
+            wrapper.__signature__ = inspect.signature(original)
     wrapper.firefly_hook = hook
     return wrapper
 
@@ -87,34 +101,36 @@ class _NativeMethod:
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
         if type(instance) is self._owner:
-            return MethodType(self._observed, instance)
+            # The compiler would give up the whole frame at `MethodType`.
+            return (functools.partial if is_dynamo_compiling() else MethodType)(self._observed, instance)
         return self._original.__get__(instance, owner)
 
 
-def _patch(module: ModuleType, path: str, hook: Hook, wrappers: dict[int, Any]) -> None:
+def _patch(module: ModuleType, path: str, hook: Hook) -> None:
     """A name that this version of the module lacks is skipped."""
     class_name, _, name = path.rpartition(".")
     owner: Any = vars(module).get(class_name) if class_name else module
     original = vars(owner).get(name) if owner else None
-    if type(original).__name__ == "instancemethod":
+    if isinstance(owner, FunctionType):
+        # The function inside a decorator. The public one stays the same object.
+        for variable, cell in zip(owner.__code__.co_freevars, owner.__closure__ or ()):
+            if variable == name:
+                cell.cell_contents = wrap(cell.cell_contents, hook)
+    elif type(original).__name__ == "instancemethod":
         setattr(owner, name, _NativeMethod(owner, original, hook))
     elif callable(original) and not is_wrapped(original):
         if class_name and not isinstance(original, FunctionType):
             return
-        # A function with two names keeps one identity, which pickle requires.
-        if id(original) not in wrappers:
-            wrappers[id(original)] = wrap(original, hook)
-        setattr(owner, name, wrappers[id(original)])
+        setattr(owner, name, wrap(original, hook))
 
 
 def install(hooks: dict[str, dict[str, Hook]], watcher: Any) -> None:
     """Patches each module of `hooks`, now or after its import."""
-    wrappers: dict[int, Any] = {}
 
     def on_import(module: ModuleType) -> None:
         try:
             for path, hook in hooks.get(module.__name__, {}).items():
-                _patch(module, path, hook, wrappers)
+                _patch(module, path, hook)
             if module.__name__ == _COMPILER:
                 own = [loaded for name, loaded in list(sys.modules.items()) if name.startswith(f"{__package__}.")]
                 hide_from_compiler(type(watcher), *own)
@@ -145,6 +161,8 @@ def hide_from_compiler(*namespaces: Any) -> None:
         for child in children:
             hide(child, module)
 
+    for code in _wrapper_codes.values():
+        skip_code(code)
     for namespace in namespaces:
         module = namespace.__module__ if isinstance(namespace, type) else namespace.__name__
         for item in list(vars(namespace).values()):

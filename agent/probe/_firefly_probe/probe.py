@@ -6,12 +6,12 @@ import gc
 import os
 import signal
 import sys
-from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from .clocks import gc_callback, now
 from .status import StatusFile
+from .threads import get_ident
 
 if TYPE_CHECKING:
     from .monitor import Monitor
@@ -29,10 +29,10 @@ class Probe:
         self._has_failure = False
         self._inherited: list[object] = []
 
-    def turn_on(self) -> None:
+    def turn_on(self, thread: int | None) -> None:
         from .trainer import Trainer
 
-        self.trainer = Trainer(self._begin_reporting)
+        self.trainer = Trainer(self._begin_reporting, thread)
 
     def _begin_reporting(self, trainer: Trainer) -> None:
         from torch.utils.data import get_worker_info
@@ -46,7 +46,7 @@ class Probe:
         trainer.publish()
         if gc_callback not in gc.callbacks:
             gc.callbacks.append(gc_callback)
-        self._monitor = Monitor(trainer, trainer.file, self.fail)
+        self._monitor = Monitor(trainer, trainer.file, self.fail, self.record_uncaught)
 
     def _status_file(self) -> StatusFile:
         if self._file is None:
@@ -58,7 +58,7 @@ class Probe:
         self._inherited.append(self.trainer)
         self._file, self._monitor, self._has_failure = None, None, False
         if self.trainer:
-            self.turn_on()
+            self.turn_on(get_ident())
 
     def fail(self, error: Exception) -> None:
         """Handles an exception in the probe's code. One from a signal handler belongs to the program."""
@@ -66,7 +66,7 @@ class Probe:
         place, entry = "", error.__traceback__
         while entry:
             code = entry.tb_frame.f_code
-            if code in handlers:
+            if code in handlers or code.co_name == "_run_deferred_handler":
                 raise error
             if os.path.dirname(code.co_filename) == os.path.dirname(__file__):
                 place = f" at {os.path.basename(code.co_filename)}:{entry.tb_lineno}"
@@ -104,19 +104,13 @@ class Probe:
         except Exception as own:  # noqa: BLE001 - the program's exception must be the one that is printed
             self.turn_off(f"cannot record the program's exception: {type(own).__name__}")
 
-    def chained_excepthook(self, previous: Callable[..., Any]) -> Callable[..., Any]:
-        def excepthook(kind: Any, error: BaseException, traceback: Any) -> Any:
-            self.record_failure(error)
-            return previous(kind, error, traceback)
-
-        return excepthook
-
-    def finish(self) -> None:
-        # The program may have replaced the excepthook. The interpreter's traceback starts at the outermost frame,
-        # unlike that of an exception which pytest or a debugger has stored.
+    def record_uncaught(self) -> None:
+        # The interpreter's traceback starts at the outermost frame, unlike one that pytest or a debugger has stored.
         frame = getattr(getattr(sys, "last_traceback", None), "tb_frame", None)
         if frame and frame.f_back is None and frame.f_code.co_name in _ENTRY_POINTS:
             self.record_failure(getattr(sys, "last_value", None))
+
+    def finish(self) -> None:
         if self._monitor:
             self._monitor.stop()
         try:

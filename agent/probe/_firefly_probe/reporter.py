@@ -35,18 +35,21 @@ class Reporter:
         self.phases: deque[tuple[int, int, int]] = deque(maxlen=_MAX_QUEUED)
         self.non_finite_step = UNKNOWN
         self._steps, self._phases = trace.Track("steps"), trace.Track("phases")
-        self._loss, self._norm = trace.Curve("backward loss"), trace.Curve("gradient norm")
+        self._losses = [trace.Curve(f"backward loss{suffix}") for suffix in ("", " 2", " 3")]
+        self._norm = trace.Curve("gradient norm")
         self._total, self._wait = trace.Curve("step time (s)"), trace.Curve("wait for other ranks (s)")
         self._data = trace.Curve("wait for data (s)")
 
-    def flush(self, file: StatusFile, resumed_step: int, has_charts: bool, clock: ThreadClock | None) -> None:
+    def flush(
+        self, file: StatusFile, resumed_step: int, has_charts: bool, has_peers: bool, clock: ThreadClock | None
+    ) -> None:
         # What the program reports through `firefly.job` replaces the probe's version of it.
         job = sys.modules.get("firefly.job")
         reports_steps, reports_values = getattr(job, "_since", 0), getattr(job, "_curves", None)
         if reports_steps:
             self._steps.discard()
         if reports_values:
-            for curve in (self._loss, self._norm, self._total):
+            for curve in (*self._losses, self._norm, self._total):
                 curve.discard()
         phases = [self.phases.popleft() for _ in range(len(self.phases))]
         self._phases.record_all([(_PHASE_NAMES[phase], start, end) for phase, start, end in phases])
@@ -59,6 +62,10 @@ class Reporter:
         cpu, run_queue = clock.shares() if clock else (None, None)
         for sample in samples:
             self._write(file, sample, cpu, run_queue, has_charts, has_charts and not reports_values)
+        if not has_peers:
+            self._wait.discard()
+        for curve in (*self._losses, self._norm, self._total, self._wait, self._data):
+            curve.summarize()
 
     def _write(
         self,
@@ -92,7 +99,10 @@ class Reporter:
         is_warm = sample.number > 1
         if charts_values:
             if loss is not None:
-                self._loss.add(loss, end)
+                bounds = (0, *sample.loss_ends)
+                for curve, start, stop in zip(self._losses, (bounds[-1], *bounds), (None, *sample.loss_ends)):
+                    if part := sample.losses[start:stop]:
+                        curve.add(sum(part) / sample.loss_scale, end)
             if norm is not None:
                 self._norm.add(norm, end)
             if is_warm:

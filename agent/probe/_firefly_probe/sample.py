@@ -14,6 +14,8 @@ class Sample:
     # The step's duration on the device, if its waits are measured there.
     device_total: int | None = None
     loss_scale = 1.0
+    # In a GAN, each optimizer has its own loss. These positions end those of the second and later optimizers.
+    loss_ends: tuple[int, ...] = ()
 
     def __init__(self, start: int) -> None:
         # Python's inline caches work only for attributes that the instance has.

@@ -11,13 +11,13 @@ import os
 import struct
 from binascii import crc32
 from contextlib import suppress
-from threading import RLock
 from typing import Any
 
 from .clocks import now
+from .threads import RLock
 
 UNKNOWN = 2**64 - 1
-HAS_EXITED, IS_DEVICE_TIMED, IS_PIPELINED = 1, 2, 4
+HAS_EXITED, IS_DEVICE_TIMED, IS_PIPELINED, HAS_MIXED_STEPS = 1, 2, 4, 8
 
 _MAGIC = b"FFProbe1"
 _STEPS, _STEP_BYTES = 256, 32

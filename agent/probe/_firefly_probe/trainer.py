@@ -7,7 +7,6 @@ import sys
 import weakref
 from binascii import crc32
 from collections.abc import Callable
-from threading import get_ident, main_thread
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -16,8 +15,10 @@ from torch._C import _has_torch_function_unary, _len_torch_dispatch_stack
 
 from .clocks import ThreadClock, gc_total, now
 from .reporter import Reporter
+from .results import Scalars, record_arguments
 from .sample import CHECKPOINT, COLLECTIVE, COMPILATION, DATA, EVALUATION, NO_PHASE, Sample
-from .status import HAS_EXITED, IS_DEVICE_TIMED, IS_PIPELINED, UNKNOWN, StatusFile
+from .status import HAS_EXITED, HAS_MIXED_STEPS, IS_DEVICE_TIMED, IS_PIPELINED, UNKNOWN, StatusFile
+from .threads import get_ident
 
 if TYPE_CHECKING:
     from .device import DeviceTimer
@@ -45,20 +46,26 @@ class Trainer:
         *("_trained_in_eval_mode", "_updated", "backward_depth", "compilations", "device", "file", "flags"),
         *("has_restored", "is_reducing", "is_training", "last_progress", "optimizer_depth", "phase", "rank"),
         *("resumed_step", "sample", "skipped_steps", "steps", "thread", "updates", "workload", "world_size"),
+        *("_leader", "_newest_optimizer", "_version", "has_compiled", "scalars"),
     )
 
-    def __init__(self, on_training: Callable[[Trainer], None]) -> None:
+    def __init__(self, on_training: Callable[[Trainer], None], thread: int | None) -> None:
         """`on_training` is called at the first sign of training, and sets `file`."""
         self._on_training = on_training
         self.file: StatusFile | None = None
         self.is_training = False
-        self.thread = main_thread().ident
+        self.thread = thread
         self.rank, self.world_size, self.flags = _launcher_rank(), 1, 0
         self.steps = self.skipped_steps = self.workload = self.last_progress = 0
         self.updates = 0
         self.compilations: list[int | None] = []
         self.resumed_step: int | None = None
-        self.has_restored = False
+        self.has_restored = self.has_compiled = False
+        self.scalars = Scalars()
+        # The ID of the optimizer that began the first step.
+        self._leader = 0
+        self._newest_optimizer: Callable[[], Any] = lambda: None
+        self._version: int | None = None
         self.phase = self._published_phase = NO_PHASE
         self.backward_depth = self.optimizer_depth = 0
         # DDP will wait for its gradients at the end of the next backward pass.
@@ -214,6 +221,8 @@ class Trainer:
                 self.sample.spent, self.sample.gc = [0] * len(self.sample.spent), 0
             self._has_computed, self._first_step = True, self.sample.start
             self._totals[COMPILATION] = self.sample.spent[COMPILATION]
+            if self.rank == 0 and "FIREFLY_JOB_ID" in os.environ:
+                record_arguments()
             self.note_training()
         if self._evaluated is not None:
             if self._is_evaluating():
@@ -254,34 +263,54 @@ class Trainer:
             self.flags |= IS_DEVICE_TIMED
         return self.device
 
-    def note_new_optimizer(self) -> None:
+    def note_new_optimizer(self, optimizer: Any) -> None:
         self._updated.clear()
+        self._newest_optimizer, self._version = weakref.ref(optimizer), None
+        if id(optimizer) == self._leader:
+            self._leader = 0
         self.note_setup()
 
-    def inspect_optimizer(self, optimizer: Any) -> None:
-        """Learns the workload and the resumed step. It is called before the first update."""
-        groups = getattr(optimizer, "param_groups", ())
-        parameters = [parameter for group in groups for parameter in group["params"]]
-        # Sharded optimizers hold flat pieces, whose sizes differ between ranks that do the same work.
-        self.workload = crc32(repr([tuple(p.shape) for p in parameters if p.dim() > 1]).encode()) + 1
-        if parameters and parameters[0].is_cuda:
-            self._device_timer(parameters[0])
-        if self.resumed_step is None:
-            self.resumed_step = _saved_step(optimizer) if self.has_restored else 0
+    def count_compiled_update(self) -> None:
+        """No hook runs in a compiled `step()`. It shows as a change of the parameters between two backward passes."""
+        optimizer = self._newest_optimizer()
+        with torch._C.DisableTorchFunction():
+            version = sum(parameter._version for parameter in _parameters(optimizer) if parameter.requires_grad)
+        if self.has_compiled and optimizer is not None and self._version not in (None, version):
+            if not self.workload:
+                self.inspect_optimizer(optimizer, updates=1)
+            self._end_step()
+        self._version = version
+
+    def inspect_optimizer(self, optimizer: Any, updates: int = 0) -> None:
+        """Learns the workload and the resumed step. The optimizer has made `updates` in this process."""
+        parameters = _parameters(optimizer)
+        with torch._C.DisableTorchFunction():
+            # Sharded optimizers hold flat pieces, whose sizes differ between ranks that do the same work.
+            self.workload = crc32(repr([tuple(p.size()) for p in parameters if p.dim() > 1]).encode()) + 1
+            if parameters and parameters[0].is_cuda:
+                self._device_timer(parameters[0])
+            if self.resumed_step is None:
+                saved = _saved_step(optimizer) if self.has_restored else 0
+                self.resumed_step = saved and saved - updates
 
     def note_update(self, optimizer: Any, is_skipped: bool = False) -> None:
         """The optimizers of a program share a step. The next step begins when one of them updates again."""
         self.updates += 1
-        if id(optimizer) in self._updated:
-            self._updated.clear()
-        is_new_step = not self._updated
-        self._updated.add(id(optimizer))
-        if is_new_step:
-            self.skipped_steps += is_skipped
-            if self.backward_depth:
-                self._is_step_due = True
-            else:
-                self._end_step()
+        key, sample = id(optimizer), self.sample
+        if self._updated and key not in self._updated:
+            self._updated.add(key)
+            if len(sample.losses) > (sample.loss_ends or (0,))[-1]:
+                sample.loss_ends += (len(sample.losses),)
+            return
+        self._updated = {key}
+        if key != self._leader:
+            self._leader = key
+            self.flags |= HAS_MIXED_STEPS if self.steps else 0
+        self.skipped_steps += is_skipped
+        if self.backward_depth:
+            self._is_step_due = True
+        else:
+            self._end_step()
 
     def _end_step(self) -> None:
         sample = self.sample
@@ -312,12 +341,14 @@ class Trainer:
         if self.file:
             # An agent reads a limited number of tracks per rank. Only the last stage of a pipeline has the loss.
             has_charts = self.rank == 0 or (self.rank == self.world_size - 1 and self.flags & IS_PIPELINED > 0)
-            self._reporter.flush(self.file, self.resumed_step or 0, has_charts, self._thread_clock)
+            self._reporter.flush(self.file, self.resumed_step or 0, has_charts, self.world_size > 1, self._thread_clock)
             self.publish()
 
     def finish(self) -> None:
         if self._evaluated is not None:
             self._end_evaluation()
+        if not self.updates:
+            self.count_compiled_update()
         self.flags |= HAS_EXITED
         self.flush()
 
@@ -352,6 +383,10 @@ class Trainer:
                 self.world_size,
                 self.flags,
             )
+
+
+def _parameters(optimizer: Any) -> list[Any]:
+    return [parameter for group in getattr(optimizer, "param_groups", ()) for parameter in group["params"]]
 
 
 def _is_trainable(layer: Any) -> bool:

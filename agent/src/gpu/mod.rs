@@ -90,11 +90,11 @@ impl Gpus {
         Some((average.round() as u32, (mib * 1_048_576.0) as u64))
     }
 
-    /// The utilisation by a rank that has run for `uptime`. An idle node is queried rarely, so the latest reading can
-    /// precede the rank.
+    /// The utilisation of the busiest GPU of a rank that has run for `uptime`. An idle node is queried rarely, so the
+    /// latest reading can precede the rank.
     pub(crate) fn percent_since_start(&self, ids: &[String], uptime: Duration) -> Option<u32> {
         self.latest().filter(|(at, _)| at.elapsed() <= uptime)?;
-        self.used(ids).map(|(percent, _)| percent)
+        ids.chunks(1).filter_map(|id| self.used(id)).map(|(percent, _)| percent).max()
     }
 
     /// The GPU metrics, under the names that NVIDIA's DCGM exporter uses.
@@ -143,6 +143,7 @@ mod tests {
         assert_eq!(gpus.used(&["GPU-c3".into()]), None);
         let since_start = |uptime| gpus.percent_since_start(&["1".into()], uptime);
         assert_eq!([MAX_READING_AGE, Duration::ZERO].map(since_start), [Some(3), None]);
+        assert_eq!(gpus.percent_since_start(&["0".into(), "1".into()], MAX_READING_AGE), Some(97));
     }
 
     #[test]

@@ -1,5 +1,7 @@
-//! The delivery of the probe: its sources in a directory of the rank, and that directory first in `PYTHONPATH`.
+//! The delivery of the probe: its files in a directory of the rank, and its library last in `LD_PRELOAD`.
 
+use rustix::fs::{StatVfsMountFlags, statvfs};
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
@@ -10,69 +12,86 @@ type Variables = BTreeMap<String, String>;
 
 /// Each file's path below `agent/probe`, and its text.
 const SOURCES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/probe_sources.rs"));
-/// The end of the directory's path, which identifies it in `PYTHONPATH`.
+const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/preload.so"));
+const LIBRARY_SUFFIX: &str = "/preload.so";
+/// The end of the directory's path, which identifies it in a variable.
 pub(super) const DIR_SUFFIX: &str = "/firefly-probe";
-const PYTHONPATH: &str = "PYTHONPATH";
+const PRELOAD: &str = "LD_PRELOAD";
+const SEPARATORS: [char; 2] = [':', ' '];
 
-/// Writes the sources below `parent`, in which the job cannot write. Returns the entry for `PYTHONPATH`.
+/// Writes the files below `parent`, in which the job cannot write. Returns their directory.
 pub(crate) fn install(parent: &Path) -> io::Result<String> {
-    let parent = parent.to_str().filter(|path| !path.contains(':'));
+    let parent = parent.to_str().filter(|path| !path.contains(SEPARATORS));
     let parent =
-        parent.ok_or_else(|| io::Error::other("PYTHONPATH cannot hold the path of the state directory"))?;
+        parent.ok_or_else(|| io::Error::other("the state directory's path has a space or a colon"))?;
     let root = format!("{parent}{DIR_SUFFIX}");
+    fs::create_dir_all(&root)?;
+    // Most systems mount /run in that way.
+    if statvfs(&root)?.f_flag.contains(StatVfsMountFlags::NOEXEC) {
+        mount("firefly-probe", &root, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, c"size=4m,mode=755")
+            .map_err(|_| io::Error::other(format!("{parent} is mounted with noexec")))?;
+    }
     // The shim has the job's umask, so each mode is set explicitly.
     let set_mode = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode));
-    for (name, text) in SOURCES {
-        let mut path = Path::new(parent).to_owned();
-        for part in Path::new(&DIR_SUFFIX[1..]).iter().chain(Path::new(name).parent().into_iter().flatten()) {
-            path.push(part);
-            fs::create_dir_all(&path).and_then(|()| set_mode(&path, 0o755))?;
-        }
+    let sources = SOURCES.iter().map(|(name, text)| (*name, text.as_bytes()));
+    for (name, bytes) in sources.chain([(&LIBRARY_SUFFIX[1..], LIBRARY)]) {
         let path = Path::new(&root).join(name);
-        fs::write(&path, text).and_then(|()| set_mode(&path, 0o644))?;
+        if let Some(dir) = path.parent() {
+            fs::create_dir_all(dir).and_then(|()| set_mode(dir, 0o755))?;
+        }
+        fs::write(&path, bytes).and_then(|()| set_mode(&path, 0o644))?;
     }
     Ok(root)
 }
 
-/// The probe's directory in a rank's environment.
-pub(crate) fn directory(env: &Variables) -> Option<&str> {
-    env.get(PYTHONPATH)?.split(':').find(|entry| entry.ends_with(DIR_SUFFIX))
+/// Removes the mount of [`install`], if there is one.
+pub(crate) fn release(dir: &str) {
+    let _ = unmount(dir, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
 }
 
-/// Makes `dir` the first and only directory of a probe in `PYTHONPATH`. Steps and nested jobs inherit the directory of
-/// another rank, which may not exist on this node.
+fn directory_of(entry: &str) -> Option<&str> {
+    entry.strip_suffix(LIBRARY_SUFFIX).filter(|dir| dir.ends_with(DIR_SUFFIX))
+}
+
+/// The probe's directory in a rank's environment.
+pub(crate) fn directory(env: &Variables) -> Option<&str> {
+    env.get(PRELOAD)?.split(SEPARATORS).find_map(directory_of)
+}
+
+/// Makes `dir` the only probe of an environment. Steps and nested jobs inherit the directory of another rank, which may
+/// not exist on this node.
 pub(crate) fn set_path(env: &mut Variables, dir: Option<&str>) {
     if dir.is_none() && directory(env).is_none() {
         return;
     }
-    let path = env.remove(PYTHONPATH).unwrap_or_default();
-    // Python ignores an empty variable, but takes an empty entry for the working directory.
-    let own = path.split(':').filter(|entry| !path.is_empty() && !entry.ends_with(DIR_SUFFIX));
-    let entries: Vec<&str> = dir.into_iter().chain(own).collect();
+    let (list, library) =
+        (env.remove(PRELOAD).unwrap_or_default(), dir.map(|dir| format!("{dir}{LIBRARY_SUFFIX}")));
+    let own = list.split(SEPARATORS).filter(|entry| !entry.is_empty() && directory_of(entry).is_none());
+    let entries: Vec<&str> = own.chain(library.as_deref()).collect();
     if !entries.is_empty() {
-        env.insert(PYTHONPATH.into(), entries.join(":"));
+        env.insert(PRELOAD.into(), entries.join(":"));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::process::Command;
 
     #[test]
-    fn the_jobs_entries_follow_the_probe_unchanged() {
-        let path = |own: Option<&str>, dir| {
-            let mut env = Variables::from_iter(own.map(|own| (PYTHONPATH.into(), own.into())));
+    fn the_jobs_libraries_precede_the_only_probe() {
+        let list = |own: Option<&str>, dir| {
+            let mut env = Variables::from_iter(own.map(|own| (PRELOAD.into(), own.into())));
             set_path(&mut env, dir);
-            env.remove(PYTHONPATH)
+            assert_eq!(directory(&env), dir);
+            env.remove(PRELOAD)
         };
-        let probe = Some("/r0/firefly-probe");
-        assert_eq!(path(None, probe).as_deref(), probe);
-        assert_eq!(path(Some(""), probe).as_deref(), probe);
-        assert_eq!(path(Some("/a::b"), probe).unwrap(), "/r0/firefly-probe:/a::b");
-        assert_eq!(path(Some("/a:/r1/firefly-probe:/b"), probe).unwrap(), "/r0/firefly-probe:/a:/b");
-        assert_eq!(path(Some("/r1/firefly-probe:/b"), None).unwrap(), "/b");
-        assert_eq!(path(Some("/r1/firefly-probe"), None), None);
-        assert_eq!(path(Some(""), None).unwrap(), "");
+        let (probe, inherited) = (Some("/r0/firefly-probe"), Some("a /r1/firefly-probe/preload.so:b"));
+        assert_eq!(list(None, probe).unwrap(), "/r0/firefly-probe/preload.so");
+        assert_eq!(list(inherited, probe).unwrap(), "a:b:/r0/firefly-probe/preload.so");
+        assert_eq!(list(inherited, None).unwrap(), "a:b");
+        assert_eq!(list(Some("/r1/firefly-probe/preload.so"), None), None);
+        assert_eq!(list(Some(""), None).unwrap(), "");
     }
 
     #[test]
@@ -80,7 +99,33 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let dir = install(parent.path()).unwrap();
         let mode = |name| fs::metadata(Path::new(&dir).join(name)).unwrap().permissions().mode() & 0o777;
-        assert_eq!([".", "sitecustomize.py"].map(mode), [0o755, 0o644]);
+        assert_eq!([".", "sitecustomize.py", "preload.so"].map(mode), [0o755, 0o644, 0o644]);
         assert!(install(&parent.path().join("a:b")).is_err());
+    }
+
+    #[test]
+    fn python_has_the_probe_and_the_same_path_whatever_a_script_exports() {
+        const SHOW: &str = "import os, sys; print(sys.path, repr(os.environ.get('PYTHONPATH'))); \
+            sys.exit(hasattr(sys.meta_path[0], 'is_firefly_probe'))";
+        let parent = tempfile::tempdir().unwrap();
+        let dir = install(parent.path()).unwrap();
+        let paths = ["", ".", "${PYTHONPATH:-.}", "$PYTHONPATH:vendor"]
+            .map(|path| format!("export PYTHONPATH={path};"));
+        for export in paths.iter().map(String::as_str).chain([
+            "",
+            "LD_PRELOAD=libm.so.6",
+            "env LD_PRELOAD=libm.so.6",
+            "echo ${LD_PRELOAD-unset}; LD_PRELOAD=libm.so.6 bash -c 'echo $LD_PRELOAD';",
+            "python3 -Ic 'import os; os.system(\"echo ${PYTHONPATH-unset}\")';",
+        ]) {
+            let [probed, plain] = [Some(dir.as_str()), None].map(|dir| {
+                let mut env = Variables::from([("FIREFLY_TRACE".into(), "/unused".into())]);
+                set_path(&mut env, dir);
+                let script = format!("unset PYTHONPATH; {export} python3 -c \"{SHOW}\"");
+                Command::new("sh").args(["-c", &script]).envs(env).output().unwrap()
+            });
+            assert_eq!((probed.status.code(), plain.status.code()), (Some(1), Some(0)), "{export}");
+            assert_eq!((probed.stdout, probed.stderr), (plain.stdout, plain.stderr), "{export}");
+        }
     }
 }

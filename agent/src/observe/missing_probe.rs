@@ -11,8 +11,8 @@ use std::time::Duration;
 /// Importing torch takes more CPU time than this.
 const MIN_CPU_TIME: Duration = Duration::from_millis(200);
 const TORCH_LIBRARY: &str = "/libtorch_python.so";
-const REPLACED_PATH: &str = "the job has replaced PYTHONPATH; \
-    extend it instead, as in `export PYTHONPATH=$PYTHONPATH:$PWD`";
+const REPLACED_PATH: &str =
+    "its launcher has cleared LD_PRELOAD; keep that variable, or start Python with `srun`";
 const ISOLATED_PYTHON: &str = "Python runs with -I, -E or -S; remove that option";
 
 #[derive(Clone, Default)]
@@ -66,7 +66,8 @@ fn cause(environment: &str, command: &str) -> Option<&'static str> {
     let value = |name| environment.split('\0').find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='));
     // A program that sets its process title overwrites the environment that `/proc` shows.
     value(trace::DIR_VARIABLE).filter(|_| value("FIREFLY_PROBE") != Some("0"))?;
-    if !value("PYTHONPATH").is_some_and(|path| path.split(':').any(|entry| entry.ends_with(DIR_SUFFIX))) {
+    // A rank that release 0.4.0 has started has the probe in PYTHONPATH.
+    if !["LD_PRELOAD", "PYTHONPATH"].into_iter().filter_map(value).any(|list| list.contains(DIR_SUFFIX)) {
         return Some(REPLACED_PATH);
     }
     let options = command.split('\0').skip(1).map_while(|argument| argument.strip_prefix('-'));
@@ -81,9 +82,9 @@ mod tests {
 
     #[test]
     fn only_an_unintended_absence_has_a_cause() {
-        let extended = "FIREFLY_TRACE=/t PYTHONPATH=/a:/r0/firefly-probe";
+        let extended = "FIREFLY_TRACE=/t LD_PRELOAD=/a:/r0/firefly-probe/preload.so";
         for (environment, command, expected) in [
-            ("FIREFLY_TRACE=/t PYTHONPATH=/a", "python a.py", Some(REPLACED_PATH)),
+            ("FIREFLY_TRACE=/t LD_PRELOAD=/a", "python a.py", Some(REPLACED_PATH)),
             ("FIREFLY_TRACE=/t", "python a.py", Some(REPLACED_PATH)),
             ("FIREFLY_TRACE=/t FIREFLY_PROBE=0", "python a.py", None),
             ("", "title", None),

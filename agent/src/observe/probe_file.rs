@@ -84,6 +84,7 @@ pub(super) struct State {
     pub(super) has_exited: bool,
     pub(super) is_device_timed: bool,
     pub(super) is_pipelined: bool,
+    pub(super) has_mixed_steps: bool,
 }
 
 impl State {
@@ -113,6 +114,7 @@ impl State {
             has_exited: word[19] & 1 != 0,
             is_device_timed: word[19] & 2 != 0,
             is_pipelined: word[19] & 4 != 0,
+            has_mixed_steps: word[19] & 8 != 0,
         })
     }
 

@@ -194,6 +194,7 @@ impl Probed {
             has_exited,
             is_device_timed: state.is_device_timed,
             is_pipelined: state.is_pipelined,
+            has_mixed_steps: state.has_mixed_steps,
             cpu_ms: None,
             io_bytes: None,
         })

@@ -130,6 +130,8 @@ struct Shim {
     published: Option<Status>,
     streams: Streams,
     status_dir: StatusDir,
+    /// The directory of the probe, if the rank is to have one.
+    probe: Option<std::io::Result<String>>,
     signals: OwnedFd,
     control: File,
     /// `None` once they are open.
@@ -203,6 +205,7 @@ impl Shim {
             state_dir: state_dir.to_owned(),
             streams: Streams::new(dir, &prepare),
             status_dir: StatusDir::of(dir),
+            probe: None,
             preemption: Preemption::new(&prepare),
             evidence: Evidence::new(&prepare),
             prepare,
@@ -381,9 +384,10 @@ impl Shim {
 
     fn begin_preparation(&mut self) -> Result<(), String> {
         let user = user::credentials(&self.prepare)?;
-        // The directory of the submitting job's probe must not hide an image's PYTHONPATH.
+        // The directory of the submitting job's probe must not hide an image's LD_PRELOAD.
         delivery::set_path(&mut self.prepare.env, None);
-        // Before the container is built, which copies the mount.
+        // Before the container is built, which copies these mounts.
+        self.probe = self.prepare.probe.then(|| delivery::install(&files::of_user(&self.dir)));
         let created = self.status_dir.create(user.as_ref());
         created.map_err(|cause| format!("cannot create the rank's status directory: {cause}"))?;
         self.paths = Some(JobPaths::request(&self.prepare, user)?);
@@ -553,8 +557,8 @@ impl Shim {
     }
 
     fn deliver_probe(&mut self) {
-        match self.prepare.probe.then(|| delivery::install(&files::of_user(&self.dir))) {
-            Some(Ok(dir)) => delivery::set_path(&mut self.prepare.env, Some(&dir)),
+        match &self.probe {
+            Some(Ok(dir)) => delivery::set_path(&mut self.prepare.env, Some(dir)),
             Some(Err(error)) => self
                 .streams
                 .log(&format!("ff: warning: cannot install the probe: {error}; the rank runs without it")),
@@ -715,6 +719,7 @@ impl Shim {
             self.write_notice(slurm::out_of_memory_notice(&self.prepare, reason));
         }
         let error = launch::error_file(&self.dir);
+        self.probe.iter().flatten().for_each(|dir| delivery::release(dir));
         self.status_dir.release().iter().for_each(|warning| self.streams.announce(warning));
         let deadline = self.flush_deadline();
         self.streams.close_files(deadline);

@@ -134,9 +134,15 @@ impl Sessions {
                 return served.map(Some).map_err(|cause| failed(entry, &cause));
             };
             container.keep_env.push(VISIBLE_DEVICES.into());
-            // The job's or the image's PYTHONPATH is chosen without the probe.
+            // The job's or the image's LD_PRELOAD is chosen without the probe.
             delivery::set_path(&mut entry.env, None);
+            // A path that the batch script has set itself does not describe the submitting machine.
+            let exported =
+                entry.env.get("PYTHONPATH").filter(|path| env.get("PYTHONPATH") != Some(path)).cloned();
             namespace.add_variables(&mut entry.env, container, true);
+            if let Some(path) = exported {
+                entry.env.entry("PYTHONPATH".into()).or_insert(path);
+            }
             delivery::set_path(&mut entry.env, delivery::directory(env));
             let pinned = self.pinned.as_ref();
             return spawn(

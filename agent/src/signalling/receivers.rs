@@ -12,7 +12,7 @@ const CATCH_ALL: u64 = 1 << (libc::SIGVTALRM - 1) | 1 << (libc::SIGSYS - 1);
 pub(crate) enum Evidence {
     /// Any handler, because the user has named the signal.
     Any,
-    /// A handler for all signals does not count.
+    /// A handler for all signals does not count, nor a native library's in a Python trainer with its own.
     Specific,
 }
 
@@ -23,7 +23,8 @@ impl Member {
         let counts = evidence == Evidence::Any || self.kind == Kind::Trainer || is_specific(self.caught);
         // `sigwait` and `signalfd` need a blocked signal. Shells block signals only while they fork.
         let waits = self.kind != Kind::Shell && has(self.blocked) && is_specific(self.blocked);
-        (has(self.caught) && counts) || waits
+        let is_incidental = evidence == Evidence::Specific && self.library_signal == Some(signal.as_raw());
+        (has(self.caught) && counts && !is_incidental) || waits
     }
 }
 

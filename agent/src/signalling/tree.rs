@@ -76,6 +76,8 @@ pub(crate) struct Member {
     /// Bit masks of signals, in which signal 1 is the lowest bit.
     pub(crate) caught: u64,
     pub(crate) blocked: u64,
+    /// A signal for which the probe has found no handler in Python, while another one has such a handler.
+    pub(crate) library_signal: Option<i32>,
 }
 
 /// The living descendants of a process. Parents precede their children.
@@ -105,8 +107,13 @@ impl Tree {
             .collect();
         let mut command_lines = command_lines(members.iter().map(|member| member.process.pid).collect());
         for member in &mut members {
-            let status_file = trace_dir.map(|dir| dir.join(format!("{}.probe", member.process.pid)));
-            let is_trainer = status_file.is_some_and(|file| file.symlink_metadata().is_ok());
+            let path =
+                |suffix: &str| trace_dir.map(|dir| dir.join(format!("{}.{suffix}", member.process.pid)));
+            let has_file = |suffix: &str| path(suffix).is_some_and(|file| file.symlink_metadata().is_ok());
+            let is_trainer = has_file("probe");
+            member.library_signal = [libc::SIGTERM, libc::SIGUSR1]
+                .into_iter()
+                .find(|signal| has_file(&format!("unhandled-{signal}")));
             member.command = command_lines.next().unwrap_or_default();
             member.kind = classify(&member.name, &member.command, is_trainer);
         }
@@ -160,6 +167,7 @@ fn parse_stat(pid: i32, stat: &str) -> Option<Member> {
         kind: Kind::Other,
         blocked: field(32)?,
         caught: field(34)?,
+        library_signal: None,
     })
 }
 

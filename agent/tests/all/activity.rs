@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// Records an exception with the probe's own writer, and waits for the file `$GO`.
 const CRASH: &str = r#"import os, sys, time
-sys.path.append(os.environ["PYTHONPATH"])
+sys.path.append(os.path.dirname(os.environ["LD_PRELOAD"]))
 from _firefly_probe import clocks, status
 status.StatusFile().write_detail("failure", {"at_ns": clocks.now(), "exception": "KeyError: " + os.environ["KEY"]})
 with open(os.environ["FIREFLY_CONTROL"] + "/say", "w") as say:

@@ -69,6 +69,48 @@ def test_the_others_wait_for_a_slow_rank(tmp_path, backend, parallel, late):
     assert own_time(slower) - own_time(fast) > DELAY / 3
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("nccl2", "01")
+def test_a_slow_device_is_timed_in_a_deep_model(tmp_path, nccl2):
+    def body(rank):
+        os.environ["TORCH_DIST_USE_NCCL2"] = nccl2
+        probed.activate(tmp_path)
+        dist.init_process_group("nccl")
+        layers = nn.Sequential(*(nn.Linear(4, 4) for _ in range(32))).cuda()
+        layers[16].register_forward_hook(lambda *_: standin.keep_busy(20 * DELAY * rank))
+        model = fsdp(layers)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01, foreach=False)
+        for _ in range(10):
+            step(model, optimizer)
+            torch.cuda.synchronize()
+        return [(sample.total - sample.wait) / 1e6 for sample in status().samples if sample.wait != UNKNOWN]
+
+    fast, slower = on_gpus(2, body, backend=None)
+    assert len(fast) == len(slower) == 2 and min(slower) - min(fast) > 5 * DELAY
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nccl2", "01")
+def test_only_an_unfinished_batch_of_messages_is_incomplete(tmp_path, nccl2):
+    def body(rank):
+        os.environ["TORCH_DIST_USE_NCCL2"] = nccl2
+        probed.activate(tmp_path)
+        dist.init_process_group("nccl")
+        seen = None
+        for batch in range(3):
+            if (rank, batch) == (1, 2):
+                pids = [path.stem for path in tmp_path.glob("*.probe")]
+                seen = [probed.await_status(lambda s: s.details.get("groups"), pid=pid) for pid in pids]
+            calls = [dist.P2POp(call, torch.ones(4, device="cuda"), 1 - rank) for call in (dist.isend, dist.irecv)]
+            for work in dist.batch_isend_irecv(calls):
+                work.wait()
+            torch.cuda.synchronize()
+        return seen
+
+    groups = {result.rank: result.details["groups"][0] for result in on_gpus(2, body, backend=None)[1]}
+    assert [groups[rank]["enqueued"] > groups[rank]["completed"] for rank in (0, 1)] == [True, False], groups
+
+
 def test_a_non_finite_loss_is_found_without_waiting_for_the_device(tmp_path):
     def body(rank):
         probed.activate(tmp_path)

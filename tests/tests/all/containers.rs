@@ -203,12 +203,13 @@ export PYXIS_CONTAINER_IMAGE=train LANG=en_US.UTF-8 LC_TIME=C PYTHONHOME=/a PYTH
 srun --container-name=c:create {show}
 PYXIS_CONTAINER_ENTRYPOINT=1 srun --container-name=c:exec {show}
 srun --container-name=other:exec true 2>&1 | grep -o 'no container'
-srun --export=ALL,PYTHONPATH sh -c 'echo $PWD $LANG $LC_TIME $PYTHONHOME ${{PYTHONPATH#*firefly-probe:}} $TMPDIR $PYTHONNOUSERSITE'
+srun --export=ALL,PYTHONPATH sh -c 'echo $PWD $LANG $LC_TIME $PYTHONHOME $PYTHONPATH $TMPDIR $PYTHONNOUSERSITE'
+srun sh -c 'echo $PYTHONHOME $PYTHONPATH'
 srun --container-mounts=tmpfs:/fast:size=1m+noexec,umount:/tmp,umount:$PWD sh -c 'grep -c "fast.*noexec.*size=1024k" /proc/mounts; ls $HOME/job.toml' 2>/dev/null
 "#
     );
     std::fs::write(mount.join("steps.sh"), steps).unwrap();
-    let expected = "unused\nused\nno container\n/in/no/layer /b 1\n1\n";
+    let expected = "unused\nused\nno container\n/in/no/layer /b 1\n/b\n1\n";
     assert_eq!(run("ff sbatch -Q --wait -o out steps.sh || true; cat out").ok(), expected);
     let native = "LANG=en_US.UTF-8 LC_ALL=C ff run --image train -e LC_ALL -- sh -c 'echo $LANG $LC_ALL'";
     assert_eq!(run(native).ok(), "C\n");

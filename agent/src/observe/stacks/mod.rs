@@ -117,6 +117,7 @@ fn collect(
     let mut stacks = refusal(order, "");
     let mut bytes = 0;
     for mut process in chosen.iter().filter_map(|process| found.remove(&process.pid)) {
+        python::hide_probe(&mut process);
         clean(&mut process, &masker);
         if bytes + process.encoded_len() > MAX_REPLY_BYTES / 2 {
             process.omitted_threads += process.threads.len().saturating_sub(1) as u32;

@@ -76,6 +76,16 @@ fn convert(frame: py_spy::Frame) -> PythonFrame {
     (converted, frame.is_entry || frame.is_shim_entry)
 }
 
+/// Removes the probe's thread, and the frames of its wrappers.
+pub(super) fn hide_probe(process: &mut wire::ProcessStacks) {
+    let is_monitor =
+        |frame: &wire::Frame| frame.file == "_firefly_probe/monitor.py" && frame.function.ends_with("_run");
+    process.threads.retain(|thread| !thread.frames.iter().any(is_monitor));
+    for thread in &mut process.threads {
+        thread.frames.retain(|frame| !frame.file.contains("<firefly probe"));
+    }
+}
+
 /// One stack with both kinds of frames. The Python frames replace those of the interpreter.
 pub(super) fn merge(native: &[wire::Frame], python: &[PythonFrame]) -> Vec<wire::Frame> {
     if python.is_empty() {

@@ -1,0 +1,81 @@
+"""Delays Lightning's signal handlers until all ranks are between two batches.
+
+The handlers run collectives. A rank that enters one in its forward pass would wait forever for a rank that is in DDP's
+backward pass. Here the ranks meet through the process group's store. Nothing is sent before the signal.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from functools import partial
+from itertools import count
+from typing import Any
+
+from .patching import Hook
+from .probe import probe
+from .trainer import Trainer
+
+BATCH_ENDS = {
+    "training_epoch_loop": "_TrainingEpochLoop.on_advance_end",
+    "fit_loop": "_FitLoop.advance",
+    "evaluation_loop": "_EvaluationLoop._evaluation_step",
+    "prediction_loop": "_PredictionLoop._predict_step",
+}
+_TERMINATE, _REQUEUE = "_sigterm_notifier_fn", "_slurm_sigusr_handler_fn"
+# A rank that has begun its next batch before the signal needs the others to continue. The last timeout means that only
+# some ranks got the signal, and the handler then runs as it would without the probe.
+_TIMEOUT_SECONDS = (2, 4, 8, 16, 32)
+# By the handler's name: its signal, and the remaining timeouts. A signal after the last batch waits for the next run.
+_pending: dict[str, tuple[int, list[int]]] = {}
+
+
+class Registration(Hook):
+    """`_SignalConnector.register_signal_handlers`, which takes the handlers from its instance."""
+
+    def begin(self, trainer: Trainer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        connector = args[0]
+        names = [name for name in (_TERMINATE, _REQUEUE) if hasattr(connector, name) and name not in vars(connector)]
+        if trainer.world_size == 1 or connector.trainer.world_size != trainer.world_size:
+            return None
+        vars(connector).update({name: partial(_defer, connector, name) for name in names})
+        return names
+
+    def end(self, trainer: Trainer, token: Any, args: tuple[Any, ...], result: Any) -> None:
+        for name in token:
+            delattr(args[0], name)
+
+
+def _defer(connector: Any, name: str, number: int, frame: Any) -> None:
+    if probe.trainer is None:
+        getattr(connector, name)(number, frame)
+    elif name not in _pending:
+        _pending[name] = number, list(_TIMEOUT_SECONDS)
+        # The ranks that Lightning has started itself get the signal from rank 0.
+        if name == _TERMINATE and (launcher := connector.trainer.strategy.launcher):
+            launcher.kill(number)
+
+
+def _run_deferred_handler(connector: Any, name: str, number: int) -> None:
+    # This prevents a second signal to the other ranks.
+    connector.received_sigterm |= name == _TERMINATE
+    getattr(connector, name)(number, None)
+
+
+class BatchEnd(Hook):
+    def end(self, trainer: Trainer, token: Any, args: tuple[Any, ...], result: Any) -> None:
+        for name, (number, timeouts) in sorted(_pending.items()) if result is not self.failed else ():
+            key = f"firefly/{name}/{args[0].trainer.global_step}"
+            if _meet(key, trainer.world_size, timeouts.pop(0)) or not timeouts:
+                del _pending[name]
+                _run_deferred_handler(args[0].trainer._signal_connector, name, number)
+
+
+def _meet(prefix: str, ranks: int, timeout: float) -> bool:
+    """Whether all ranks are here at once. The first rank that knows decides for all."""
+    store = sys.modules["torch.distributed.distributed_c10d"]._get_default_store()
+    key = next(key for number in count() if not store.check([key := f"{prefix}/{number}"]))
+    arrived, deadline = store.add(f"{key}/ranks", 1), time.monotonic() + timeout
+    while arrived < ranks and time.monotonic() < deadline and not store.check([key]):
+        time.sleep(0.02)
+    return bool(store.compare_set(key, "", "met" if arrived == ranks else "missed") == b"met")

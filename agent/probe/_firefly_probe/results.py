@@ -1,0 +1,77 @@
+"""The tracks for `ff job results`: the scalars that a program logs, and its arguments."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from binascii import crc32
+from contextlib import suppress
+from numbers import Real
+from typing import Any
+
+from . import trace
+
+# Evaluation begins late, so its metrics have a limit of their own.
+_MAX_METRICS = 16
+_MAX_WITH_MAIN_METRICS = 20
+_EVALUATION = re.compile(r"(?<![a-z])(eval[a-z]*|val|valid[a-z]*|test)(?![a-z])", re.IGNORECASE)
+_MAX_NAME_BYTES = 41
+_MAX_ARGUMENTS, _MAX_ARGUMENT_LENGTH = 200, 200
+_SECRET_NAME = r"(token|key|secret|password|passwd|credentials?|auth|authorization)"
+_SECRET = re.compile(_SECRET_NAME + "$", re.IGNORECASE)
+# Everything after such a name within an argument, and the user and the query of a URL.
+_SECRET_TAIL = re.compile(rf"""({_SECRET_NAME}["']?\s*[=:]|://[^?]*\?).*""", re.IGNORECASE | re.DOTALL)
+_URL_USER = re.compile(r"://[^/@]*@")
+# A shorter value of a variable that only looks secret is a setting.
+_MIN_GUESSED_LENGTH = 12
+
+
+class Scalars:
+    def __init__(self) -> None:
+        self.is_muted = self._has_omitted = False
+        self._curves: tuple[dict[str, trace.Curve], ...] = ({}, {})
+
+    def add(self, values: dict[str, Any]) -> None:
+        reported = getattr(sys.modules.get("firefly.job"), "_curves", ())
+        for name, value in values.items():
+            if self.is_muted or not isinstance(name, str) or not isinstance(value, Real) or name in reported:
+                continue
+            curves = self._curves[bool(_EVALUATION.search(name))]
+            is_main = name.lower().endswith(("loss", "acc", "accuracy"))
+            if name not in curves and len(curves) < (_MAX_WITH_MAIN_METRICS if is_main else _MAX_METRICS):
+                curves[name] = trace.Curve(_shortened(name))
+            if curve := curves.get(name):
+                with suppress(OverflowError):
+                    curve.add(float(value))
+                curve.summarize()
+            elif not self._has_omitted:
+                self._has_omitted = True
+                trace.Track("omitted metrics").ended(name, trace.now())
+
+
+def _shortened(name: str) -> str:
+    """Long names stay distinct, and keep their end, which usually names the metric."""
+    data = name.encode(errors="replace")
+    if len(data) <= _MAX_NAME_BYTES:
+        return name
+    return (data[:14] + b"~%04x~" % (crc32(data) & 0xFFFF) + data[-21:]).decode(errors="ignore")
+
+
+def record_arguments() -> None:
+    """The jobs of an array have one command, so only their processes know how they differ."""
+    names = os.environ.get("FIREFLY_SECRET_ENV", "").split(",")
+    variables = dict(os.environ)
+    names += [name for name in variables if _SECRET.search(name) and len(variables[name]) >= _MIN_GUESSED_LENGTH]
+    secrets = [line for name in names for line in variables.get(name, "").splitlines() if line]
+    track, time, previous = trace.Track("arguments"), trace.now(), ""
+    for index, word in enumerate(map(str, sys.argv[:_MAX_ARGUMENTS])):
+        follows_option = previous.startswith("-") and _SECRET.search(previous) and not word.startswith("--")
+        if follows_option or any(secret in word for secret in secrets):
+            text = "***"
+        else:
+            text = _URL_USER.sub("://***@", word)[:_MAX_ARGUMENT_LENGTH] if index else os.path.basename(word)
+            text = _SECRET_TAIL.sub(r"\1***", text)
+        previous, size = "" if "=" in word else word, 32 if text.isascii() else 8
+        for start in range(0, len(text), size):
+            track.record(text[start : start + size], time, time, index)

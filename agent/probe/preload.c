@@ -1,0 +1,117 @@
+// Adds the probe to PYTHONPATH inside a starting Python, so that scripts never see it there. sitecustomize.py then
+// restores the variable. In a shell, the library hides its own entry in LD_PRELOAD, and adds it again for each command.
+//
+// It is linked against nothing, so that it loads with every version of glibc and with musl.
+
+#include <stddef.h>
+#include <sys/syscall.h>
+
+#define WEAK __attribute__((weak))
+WEAK extern char **environ, *program_invocation_short_name;
+WEAK int Py_IsInitialized(void), access(const char *, int), setenv(const char *, const char *, int);
+WEAK int execvpe(const char *, char *const[], char *const[]), strncmp(const char *, const char *, size_t);
+WEAK char *stpcpy(char *, const char *), *strstr(const char *, const char *);
+WEAK size_t strlen(const char *);
+WEAK long syscall(long, ...);
+WEAK void *dlsym(void *, const char *);
+
+#define RTLD_NEXT ((void *)-1)
+#define DIRECTORY "/firefly-probe"
+#define LIBRARY "/preload.so"
+// A changed environment is built on the stack, because the caller may be a child of vfork.
+#define MAX_VARIABLES 2048
+#define MAX_PATH 1024
+
+typedef int Exec(const char *, char *const[], char *const[]);
+static Exec *next_execve;
+static int (*next_execvp)(const char *, char *const[]);
+static char directory[MAX_PATH];
+// These start their commands through the two functions below.
+static const char SHELLS[][8] = {"sh", "bash", "dash", "zsh", "env", "chroot", "bwrap"};
+static int is_shell;
+
+// AddressSanitizer otherwise ends a program in which any library is loaded before its own.
+const char *__asan_default_options(void) { return "verify_asan_link_order=0"; }
+
+static char *value_of(const char *prefix, char *const env[]) {
+    for (size_t length = strlen(prefix); env && *env; env++)
+        if (!strncmp(*env, prefix, length)) return *env + length;
+    return NULL;
+}
+
+// Removes an entry from a variable, and the variable with its only entry. Bash has its own `unsetenv`.
+static void remove_entry(const char *prefix, char *start, char *end) {
+    int is_first = start == value_of(prefix, environ);
+    if (is_first && !*end) {
+        char **variable = environ;
+        while (*variable + strlen(prefix) != start) variable++;
+        while ((*variable = variable[1])) variable++;
+        return;
+    }
+    if (is_first) end++; else start--;
+    while ((*start++ = *end++)) continue;
+}
+
+__attribute__((constructor)) static void add_probe(void) {
+    if (!strlen) return;
+    if (dlsym) next_execve = dlsym(RTLD_NEXT, "execve"), next_execvp = dlsym(RTLD_NEXT, "execvp");
+    char *list = value_of("LD_PRELOAD=", environ), *own = value_of("PYTHONPATH=", environ);
+    char *start = list ? strstr(list, DIRECTORY LIBRARY) : NULL, *name = program_invocation_short_name;
+    if (!start) return;
+    char *end = start + strlen(DIRECTORY);
+    while (start > list && start[-1] != ':' && start[-1] != ' ') start--;
+    if (end - start >= MAX_PATH) return;
+    for (int at = 0; start + at < end; at++) directory[at] = start[at];
+    // Python with -I, -E or -S has not restored the variable.
+    int is_in_path = own && !strncmp(own, directory, end - start);
+    for (size_t at = 0; name && at < sizeof SHELLS / sizeof *SHELLS; at++)
+        is_shell |= !strncmp(name, SHELLS[at], sizeof *SHELLS);
+    if (is_shell) {
+        if (is_in_path) remove_entry("PYTHONPATH=", own, own + (end - start));
+        remove_entry("LD_PRELOAD=", start, end + strlen(LIBRARY));
+    } else if (Py_IsInitialized && !is_in_path && !value_of("FIREFLY_PROBE=0", environ)) {
+        char path[MAX_PATH + 1 + (own ? strlen(own) : 0)], *rest = stpcpy(path, directory);
+        // An empty entry would add the working directory, so a slash stands for an empty variable.
+        if (own) stpcpy(stpcpy(rest, *own ? ":" : "/"), own);
+        setenv("PYTHONPATH", path, 1);
+    }
+}
+
+// Outside a shell, an unset or empty variable is respected. Apptainer would pass it to programs that lack the file.
+static int needs_entry(const char *file, char *const env[]) {
+    if (!*directory || !value_of("FIREFLY_TRACE=", env) || value_of("FIREFLY_PROBE=0", env)) return 0;
+    const char *list = value_of("LD_PRELOAD=", env);
+    int is_missing = list && *list ? strlen(list) < MAX_PATH && !strstr(list, DIRECTORY) : is_shell;
+    return is_missing && !strstr(file, "bin/apptainer") && !strstr(file, "bin/singularity") && !access(directory, 0);
+}
+
+static int exec_with_probe(Exec *exec, const char *file, char *const arguments[], char *const env[]) {
+    size_t count = 0;
+    while (env && env[count]) count++;
+    if (count > MAX_VARIABLES || !needs_entry(file, env)) return exec(file, arguments, env);
+    const char *list = value_of("LD_PRELOAD=", env);
+    char *copy[count + 2], **next = copy, entry[2 * MAX_PATH + sizeof "LD_PRELOAD=:" LIBRARY];
+    char *rest = stpcpy(entry, "LD_PRELOAD=");
+    if (list && *list) rest = stpcpy(stpcpy(rest, list), ":");
+    stpcpy(stpcpy(rest, directory), LIBRARY);
+    for (; *env; env++)
+        if (strncmp(*env, entry, strlen("LD_PRELOAD="))) *next++ = *env;
+    next[0] = entry, next[1] = NULL;
+    return exec(file, arguments, copy);
+}
+
+// Before glibc 2.34, only some programs have dlsym.
+static int plain_execve(const char *file, char *const arguments[], char *const env[]) {
+    return syscall(SYS_execve, file, arguments, env);
+}
+
+// Shells and Python call this one.
+int execve(const char *file, char *const arguments[], char *const env[]) {
+    return exec_with_probe(next_execve ? next_execve : plain_execve, file, arguments, env);
+}
+
+// `env` calls this one.
+int execvp(const char *file, char *const arguments[]) {
+    if (next_execvp && !needs_entry(file, environ)) return next_execvp(file, arguments);
+    return exec_with_probe(execvpe, file, arguments, environ);
+}

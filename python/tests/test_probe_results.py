@@ -1,0 +1,56 @@
+"""The values and arguments that the probe records for `ff job results` and the charts."""
+
+import os
+import sys
+
+import probed
+import pytest
+import torch
+from test_probe import ranks, train, trainable  # noqa: F401
+
+
+def test_tensorboard_scalars_are_exact_distinct_and_limited(ranks, tmp_path):  # noqa: F811
+    board = pytest.importorskip("torch.utils.tensorboard")
+
+    def program():
+        with board.SummaryWriter(tmp_path / "board") as writer:
+            for step in range(1000):
+                writer.add_scalar("loss", {0: float("nan"), 777: -1}.get(step, step % 500), step)
+            writer.add_scalars("pair", {"a": 1, "b": 2})
+            writer.add_text("text", "no scalar")
+            for layer in range(40):
+                writer.add_scalar(f"{'é' * 30}/{layer}/{'x' * 30}", layer)
+            writer.add_scalar("val/<b>acc</b>", 0.5, new_style=True)
+
+    ranks(program)
+    values = probed.values(tmp_path)
+    assert values["loss"][-3:] == [-1, 499, 499] and len(values) == 17
+    assert "omitted metrics" in dict(probed.tracks(tmp_path))
+    assert [values[name] for name in ("pair/a", "pair/b", "val/<b>acc</b>")] == [[1], [2], [0.5]]
+
+
+def test_each_optimizer_with_a_backward_pass_has_its_own_loss(ranks, tmp_path):  # noqa: F811
+    def program():
+        pairs = {1: trainable(), 10: trainable()}
+        for _ in range(3):
+            for loss, (model, optimizer) in pairs.items():
+                (model(torch.ones(4)).sum() * 0 + loss).backward()
+                optimizer.step()
+        probed.status()
+
+    ranks(program)
+    values = probed.values(tmp_path)
+    assert (set(values["backward loss"]), set(values["backward loss 2"])) == ({1}, {10})
+
+
+def test_arguments_are_recorded_without_secrets(ranks, tmp_path):  # noqa: F811
+    def program():
+        os.environ.update(FIREFLY_JOB_ID="1", FIREFLY_SECRET_ENV="OWN", OWN="hidden-1")
+        sys.argv = ["/a/t.py", "--max-tokens", "5", "--hf-token", "hidden-2", "api_key=3", "xhidden-1", "s3://a:b@c/d"]
+        sys.argv += ["--use-token", "--lr=1", '{"a": 1, "key": "4"}', "http://h/x?sig=5"]
+        train(*trainable())
+
+    ranks(program)
+    expected = "t.py --max-tokens 5 --hf-token *** api_key=*** *** s3://***@c/d"
+    expected += ' --use-token --lr=1 {"a": 1, "key":*** http://h/x?***'
+    assert " ".join(dict(probed.tracks(tmp_path))["arguments"]) == expected
