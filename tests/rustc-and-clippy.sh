@@ -9,7 +9,7 @@
 set -euo pipefail
 
 # Tests that compute for long. The others are built without optimisation, which is several times faster.
-optimised_tests=(fs3/storage/src reduce scheduler/core scheduler/sim sim/tests store/src)
+optimised_tests=(fs3/storage/src reduce scheduler/core scheduler/diagnosis scheduler/sim sim/tests store/src)
 
 out='' name='' kind='' source='' is_test='' previous=''
 for argument in "${@:2}"; do

@@ -21,6 +21,9 @@ pub(crate) enum Bug {
     NoiseIgnored,
     OverloadIgnored,
     FollowUpErrorsCount,
+    RareTimingsIgnored,
+    HelpersIgnored,
+    BurstsAreWork,
 }
 
 #[cfg(test)]

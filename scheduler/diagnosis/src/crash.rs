@@ -81,6 +81,15 @@ impl Crashes {
         self.first(ranks).filter(|first| !first.is_follow_up).map(|first| (first.rank, &first.failure))
     }
 
+    /// The exception of a trainer in an attempt that still runs. Another thread may keep its process alive.
+    pub(crate) fn pending(&self, ranks: &[Rank]) -> Option<String> {
+        let (number, failure) = self.original(ranks)?;
+        let who =
+            rank_at(failure.process_rank.unwrap_or(number), failure.pid, ranks.get(number as usize)?.node);
+        let place = optional(" at ", &quote(&failure.location));
+        Some(format!("{who} had an uncaught exception{place}: {}", quote(&failure.exception)))
+    }
+
     /// The report on a failed attempt, unless the exit status already says everything.
     pub(crate) fn incident(&self, ranks: &[Rank], now: Now) -> Option<Incident> {
         let Candidate { rank, at, is_follow_up, failure } = self.first(ranks)?;

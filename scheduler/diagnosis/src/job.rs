@@ -171,7 +171,13 @@ impl Diagnosis {
         attempt.report_non_finite(&mut context);
         attempt.stragglers.tick(&mut attempt.ranks, &mut context);
         if let Some(horizon) = horizon {
-            attempt.hangs.tick(&attempt.ranks, if has_bug { now.mono_ms } else { horizon }, &mut context);
+            let exception = attempt.crashes.pending(&attempt.ranks);
+            attempt.hangs.tick(
+                &attempt.ranks,
+                if has_bug { now.mono_ms } else { horizon },
+                exception,
+                &mut context,
+            );
             idle_gpus::tick(&attempt.ranks, horizon, &mut context);
         }
         context.outputs
@@ -244,11 +250,33 @@ impl Diagnosis {
             .collect()
     }
 
+    /// What the incidents do not say about a running attempt.
+    fn notes(&self, now: Now) -> Vec<String> {
+        let Some(attempt) = self.attempt.as_ref().filter(|attempt| !attempt.is_ending) else {
+            return Vec::new();
+        };
+        match self.open_hang() {
+            Some(_) => attempt.hangs.restart_warning(now.mono_ms).into_iter().collect(),
+            None => attempt
+                .crashes
+                .pending(&attempt.ranks)
+                .into_iter()
+                .chain(crate::hang::note(&attempt.ranks))
+                .collect(),
+        }
+    }
+
     /// The lines for `ff job why`.
     pub fn explain(&self, now: Now) -> Vec<String> {
         let probe = self.attempt.iter().filter_map(|attempt| attempt.probe_notice.clone()).collect();
-        [Vec::from_iter(self.storage_wait()), self.ffreduce_lines(now), self.record.explain(now), probe]
-            .concat()
+        [
+            Vec::from_iter(self.storage_wait()),
+            self.ffreduce_lines(now),
+            self.record.explain(now),
+            self.notes(now),
+            probe,
+        ]
+        .concat()
     }
 }
 

@@ -11,6 +11,9 @@ const MIN_IO_BYTES_PER_MS: u64 = 100;
 /// The lowest rate of a slow transfer. Only a stack can tell it from the logging of metrics.
 const MIN_SLOW_IO_BYTES_PER_MS: u64 = 2;
 const MIN_GPU_PERCENT: u32 = 2;
+/// One short burst can appear in two reports.
+const MIN_STEADY_REPORTS: u32 = 3;
+const MAX_REPORT_INTERVAL_MS: i64 = 12_000;
 /// A shorter interval between two reports gives no usable rate.
 const MIN_RATE_INTERVAL_MS: u64 = 500;
 /// The number of milliseconds in which a node's clock may lose one.
@@ -24,13 +27,35 @@ pub(crate) fn millis(ms: u64) -> i64 {
     ms.min(MAX_TIME_MS).cast_signed()
 }
 
+/// The times of an activity that may come in short bursts, as that of a monitoring script does.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Activity {
+    pub(crate) at: Option<i64>,
+    /// The latest time at which it had lasted for several reports.
+    pub(crate) steady_at: Option<i64>,
+    reports: u32,
+    updated_at: i64,
+}
+
+impl Activity {
+    fn update(&mut self, is_active: bool, at: i64) {
+        self.reports = if is_active { self.reports.saturating_add(1) } else { 0 };
+        self.at = self.at.max(is_active.then_some(at));
+        // After lost reports, steady activity cannot be told from a burst.
+        let has_gap = at - std::mem::replace(&mut self.updated_at, at) > MAX_REPORT_INTERVAL_MS;
+        if self.reports >= MIN_STEADY_REPORTS || (has_gap && is_active) || has_bug(Bug::BurstsAreWork) {
+            self.steady_at = self.at;
+        }
+    }
+}
+
 /// The times at which a rank or a process last used the CPU and did I/O.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Meter {
     /// Uptime, CPU time and bytes.
     counters: Option<[u64; 3]>,
     pub(crate) cpu_at: Option<i64>,
-    pub(crate) io_at: Option<i64>,
+    pub(crate) io: Activity,
     pub(crate) slow_io_at: Option<i64>,
 }
 
@@ -46,9 +71,7 @@ impl Meter {
                 self.cpu_at = Some(at);
             }
             let io_rate = io_bytes.saturating_sub(io_then) / interval;
-            if io_rate >= MIN_IO_BYTES_PER_MS {
-                self.io_at = Some(at);
-            }
+            self.io.update(io_rate >= MIN_IO_BYTES_PER_MS, at);
             if io_rate >= MIN_SLOW_IO_BYTES_PER_MS {
                 self.slow_io_at = Some(at);
             }
@@ -101,6 +124,9 @@ pub(crate) struct Rank {
     pub(crate) first_seen: Option<i64>,
     pub(crate) seen: Option<i64>,
     pub(crate) meter: Meter,
+    /// The processes that are no trainers and do not descend from one. A trainer may wait for their results.
+    helper_meter: Meter,
+    pub(crate) helpers: Activity,
     output_bytes: u64,
     pub(crate) output_at: Option<i64>,
     /// Since when the use of its GPUs has been known without a gap.
@@ -175,6 +201,7 @@ impl Rank {
         self.has_ended |= report.is_final;
         let observed_at = self.observed_at;
         self.update_trainers(report, at);
+        self.update_helpers(report, at);
         // A count has only the report's time. The probe's exact time is better, because a hang begins there.
         let has_collectives =
             std::mem::replace(&mut self.collectives, report.collectives) < report.collectives;
@@ -182,6 +209,21 @@ impl Rank {
             self.observed_at = Some(at);
         }
         true
+    }
+
+    fn update_helpers(&mut self, report: &wire::RankActivity, at: i64) {
+        let trainers = || self.trainers.iter().filter(|trainer| trainer.is_observed()).map(|t| &t.status);
+        let rest = |total: u64, part: fn(&wire::Trainer) -> Option<u64>| {
+            trainers().map(|trainer| part(trainer).unwrap_or(total)).fold(total, u64::saturating_sub)
+        };
+        let (cpu_ms, io_bytes) = (rest(report.cpu_ms, |t| t.cpu_ms), rest(report.io_bytes, |t| t.io_bytes));
+        // Output and GPU use are known only for a whole rank.
+        let busy_at = self.busy_at().filter(|_| trainers().next().is_none());
+        self.helper_meter.update(report.uptime_ms, cpu_ms, io_bytes, at);
+        let is_active = [busy_at, self.helper_meter.cpu_at, self.helper_meter.io.at].contains(&Some(at));
+        self.helpers.update(is_active, at);
+        // A rank of its own is no monitoring script.
+        self.helpers.steady_at = self.helpers.steady_at.max(busy_at);
     }
 
     fn update_trainers(&mut self, report: &wire::RankActivity, at: i64) {

@@ -47,8 +47,10 @@ pub(crate) struct Block {
     pub(crate) parts: Parts,
     /// The duration of a step, without checkpoints, evaluation and compilation.
     pub(crate) total: f64,
-    /// The variance of the process's own time between steps.
+    /// The variance of the process's own time between steps, as far as each step shows that time.
     pub(crate) variance: f64,
+    /// The variance of a computation that only some steps show, scaled to all steps.
+    pub(crate) sampling_variance: f64,
     /// Whether the wait for other ranks is known. Without it, computation cannot be told from waiting.
     pub(crate) has_wait: bool,
 }
@@ -117,9 +119,16 @@ impl Blocks {
             let count = steps.len() as f64;
             let sum = |value: &dyn Fn(&Step) -> f64| steps.iter().map(value).sum::<f64>();
             let mut parts = Parts::from_fn(|part| sum(&|step| part(&step.parts)) / count);
-            let variance = sum(&|step| (step.parts.own() - parts.own()).powi(2)) / (count - 1.0);
-            let with_wait = sum(&|step| step.has_wait.into());
-            parts.computation *= count / with_wait.max(1.0);
+            // On a GPU, only every second or fourth step of a large model is timed.
+            let timed = sum(&|step| step.has_wait.into());
+            let has_wait = timed >= 2.0 && !(has_bug(Bug::RareTimingsIgnored) && timed * 2.0 <= count);
+            parts.computation *= count / timed.max(1.0);
+            let computations = steps.iter().filter(|step| step.has_wait).map(|step| step.parts.computation);
+            let sampling_variance =
+                if timed < count { variance(computations) * count / timed.max(1.0) } else { 0.0 };
+            let measured = steps
+                .iter()
+                .map(|Step { parts, .. }| if timed < count { parts.data + parts.gc } else { parts.own() });
             if self.pending.len() == MAX_PENDING_BLOCKS {
                 self.pending.pop_front();
             }
@@ -127,12 +136,19 @@ impl Blocks {
                 index: (self.last_step - 1) / BLOCK_STEPS,
                 parts,
                 total: sum(&|step| step.total) / count,
-                variance,
-                has_wait: with_wait * 2.0 > count,
+                variance: variance(measured),
+                sampling_variance,
+                has_wait,
             });
         }
         steps.clear();
     }
+}
+
+fn variance(values: impl Iterator<Item = f64> + Clone) -> f64 {
+    let count = values.clone().count().max(1) as f64;
+    let mean = values.clone().sum::<f64>() / count;
+    values.map(|value| (value - mean).powi(2)).sum::<f64>() / (count - 1.0).max(1.0)
 }
 
 /// The lower median. 0 if there are no values.

@@ -11,7 +11,7 @@ use crate::record::close;
 use crate::steps::{BLOCK_STEPS, Block, Parts, median};
 use crate::text::rank_at;
 use firefly_proto::scheduler::{Incident, IncidentKind};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A window has this many groups of blocks. All but one of them must be slow.
 const WINDOW_GROUPS: usize = 7;
@@ -25,7 +25,7 @@ const MIN_GROUP_SLOWDOWN: f64 = 0.04;
 /// Printing a progress bar costs less than this.
 const MIN_EXCESS_US: f64 = 2_000.0;
 /// The excess in standard errors. It is high because thousands of ranks are tested every few steps.
-const MIN_SIGNIFICANCE: f64 = 5.0;
+const MIN_SIGNIFICANCE: f64 = 6.0;
 /// The blocks from which the reference of a process without peers is taken.
 const BASELINE_BLOCKS: usize = 3;
 /// Rare pauses can dominate so few blocks, so a lower reference from up to this many replaces it.
@@ -97,14 +97,15 @@ impl Comparison {
     }
 }
 
-/// The median of each time.
+/// The median of each time. Pauses only lengthen a block, so the slowest blocks of a long baseline are left out.
 fn median_block(blocks: &[Block]) -> Block {
     let mut sorted = blocks.to_vec();
     sorted.sort_by(|a, b| a.parts.own().total_cmp(&b.parts.own()));
+    sorted.truncate(MAX_BASELINE_BLOCKS.div_ceil(2));
     Block {
         total: median(blocks.iter().map(|block| block.total)),
-        variance: median(blocks.iter().map(|block| block.variance)),
-        ..sorted[(blocks.len() - 1) / 2]
+        variance: median(sorted.iter().map(|block| block.variance)),
+        ..sorted[(sorted.len() - 1) / 2]
     }
 }
 
@@ -128,8 +129,10 @@ impl History {
         GROUP_BLOCKS.into_iter().find_map(|group_blocks| {
             let blocks = self.latest(WINDOW_GROUPS * group_blocks)?;
             let mut groups: Vec<Comparison> = blocks.chunks(group_blocks).map(mean).collect();
-            // The older groups can precede the onset, and would understate the slowdown.
-            let recent = mean(&groups[2..]);
+            // The older groups can precede the onset, and a peer's pause can hide the delay in one.
+            let mut recent = groups[2..].to_vec();
+            recent.sort_by(|a, b| a.slowdown().total_cmp(&b.slowdown()));
+            let recent = mean(&recent[usize::from(recent[0].slowdown() < recent[2].slowdown() * 0.7)..]);
             groups.sort_by(|a, b| a.slowdown().total_cmp(&b.slowdown()));
             // The fastest group may precede the onset, and the slowest may be a single event.
             let mean = mean(&groups[1..WINDOW_GROUPS - 1]).without_shared_overload();
@@ -152,9 +155,11 @@ pub(crate) struct Stragglers {
     histories: BTreeMap<u32, History>,
     /// The basis of the open incident. It is absent after a restart of the scheduler.
     reported: Option<Finding>,
+    /// The number of later estimates in its slowdown.
+    estimates: f64,
     stored_at: i64,
-    /// The largest number of processes without peers that have completed the same block.
-    stages: usize,
+    /// The largest set of processes without peers that have completed the same block.
+    stages: BTreeSet<u32>,
 }
 
 impl Stragglers {
@@ -218,26 +223,34 @@ impl Stragglers {
         class.sort_by(|a, b| a.1.parts.own().total_cmp(&b.1.parts.own()));
         let middle = (class.len() - 1) / 2;
         let usual = Parts::from_fn(|part| median(class.iter().map(|(_, block)| part(&block.parts))));
-        let variance = 2.0 * median(class.iter().map(|(_, block)| block.variance));
+        // A median of estimates from two or three steps would be too low.
+        let sampling =
+            class.iter().map(|(_, block)| block.sampling_variance).sum::<f64>() / class.len() as f64;
+        let usual_variance = median(class.iter().map(|(_, block)| block.variance));
         for (position, (rank, block)) in class.iter().enumerate() {
             // No process is its own reference, or the faster of two could never be below it.
-            let reference = class[if position == middle { middle + 1 } else { middle }].1.parts;
-            let delay = block.parts.own() - reference.own();
+            let reference = class[if position == middle { middle + 1 } else { middle }].1;
+            let delay = block.parts.own() - reference.parts.own();
+            // The median of two is the lower one.
+            let variance =
+                2.0 * (if class.len() == 2 { reference.variance } else { usual_variance } + sampling);
             self.push(*rank, Comparison::new(block, &usual, delay, variance));
         }
     }
 
     fn compare_with_baselines(&mut self, members: &[Member]) {
         // The work changes over time, so all baselines must come from the same steps.
-        if members.len() > self.stages {
-            self.stages = members.len();
+        let stages = BTreeSet::from_iter(members.iter().map(|(rank, _)| *rank));
+        if stages.len() > self.stages.len() {
+            self.stages.clone_from(&stages);
             self.histories.values_mut().for_each(|history| history.baseline.clear());
         }
+        let is_complete = stages == self.stages;
         let mut known = Vec::new();
         for (rank, block) in members.iter().filter(|(_, block)| block.has_wait) {
             let Some(history) = self.histories.get_mut(rank) else { continue };
             known.extend(history.reference().map(|reference| (*rank, block, reference)));
-            if history.baseline.len() < MAX_BASELINE_BLOCKS && members.len() == self.stages {
+            if history.baseline.len() < MAX_BASELINE_BLOCKS && is_complete {
                 history.baseline.push(*block);
             }
         }
@@ -245,15 +258,20 @@ impl Stragglers {
             return;
         }
         // Longer sequences or larger batches slow all stages down.
-        let growth =
-            median(known.iter().map(|(_, block, first)| block.parts.own() / first.parts.own().max(1.0)));
-        let growth = growth.max(1.0);
+        let ratio = |block: &Block, first: &Block| block.parts.own() / first.parts.own().max(1.0);
+        let mut ratios = Vec::from_iter(known.iter().map(|(_, block, first)| ratio(block, first)));
+        ratios.sort_by(f64::total_cmp);
+        // The slowest stage may be a straggler, which would raise the median.
+        let growth = ratios[(ratios.len() - 2) / 2].midpoint(ratios[(ratios.len() - 1) / 2]).max(1.0);
+        let longest = known.iter().map(|(.., first)| first.parts.own()).fold(0.0, f64::max);
         for (rank, block, first) in known {
             let reference = Parts::from_fn(|part| part(&first.parts) * growth);
             // A stage with time to spare delays nobody.
-            let delay = (block.parts.own() - reference.own()).min(block.total - first.total * growth);
+            let max_delay = (block.total - first.total * growth).max(block.parts.own() - longest * growth);
+            let delay = (block.parts.own() - reference.own()).min(max_delay);
             // The error of the baseline does not average out.
-            let variance = first.variance * growth * growth * (1 + MAX_HISTORY / BASELINE_BLOCKS) as f64;
+            let variance = first.variance * growth * growth + block.sampling_variance;
+            let variance = variance * (1 + MAX_HISTORY / BASELINE_BLOCKS) as f64;
             self.push(rank, Comparison::new(block, &reference, delay, variance));
         }
     }
@@ -276,7 +294,14 @@ impl Stragglers {
             incident.lost_ms +=
                 lost_ms(latest, self.reported.map_or(usual, |finding| finding.mean.delay.max(usual)));
         }
-        if history.latest(blocks).is_some_and(|latest| mean(&latest).slowdown() < MIN_GROUP_SLOWDOWN) {
+        if let Some(finding) = history.finding() {
+            // The first estimate is from few steps.
+            self.estimates += 1.0;
+            incident.slowdown += (finding.mean.slowdown() - incident.slowdown) / (self.estimates + 1.0);
+        }
+        // Ordinary pauses must not keep a large incident open.
+        let max_usual = (incident.slowdown / 3.0).clamp(MIN_GROUP_SLOWDOWN, MIN_SLOWDOWN);
+        if history.latest(blocks).is_some_and(|latest| mean(&latest).slowdown() < max_usual) {
             let line = format!("rank {} is no longer a straggler", incident.process_rank.unwrap_or(0));
             context.outputs.push(Output::Log(line));
             self.end_incident(context);
@@ -345,7 +370,7 @@ impl Stragglers {
             lines: vec![line],
             ..Incident::default()
         });
-        (self.reported, self.stored_at) = (Some(finding), context.now.mono_ms);
+        (self.reported, self.estimates, self.stored_at) = (Some(finding), 0.0, context.now.mono_ms);
     }
 }
 

@@ -239,6 +239,7 @@ impl Meter {
         }
         let new = Optimizer { resumed_step: trainer.resumed_step, steps: 0, last_step_at: last };
         let optimizer = self.optimizer.get_or_insert(new);
+        optimizer.resumed_step.take_if(|_| trainer.has_mixed_steps);
         optimizer.steps = optimizer.steps.max(trainer.steps);
         optimizer.last_step_at = optimizer.last_step_at.max(last);
         true

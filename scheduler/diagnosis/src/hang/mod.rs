@@ -1,14 +1,19 @@
 //! The detection of hangs.
 //!
-//! A pause is a time in which no process makes progress. It is measured only as far as all ranks have reported. The
-//! processes outside a collective decide how long it may last: I/O extends it without limit, and CPU use or a known
-//! phase allow more time than idleness. Stacks then confirm the hang and locate it.
+//! A pause is a time in which no process makes progress. It is measured only as far as all ranks have reported.
+//!
+//! Processes in a collective wait for those outside one. Each of those may wait for its own threads and descendants,
+//! and for the helpers, which are all other processes of the job. Their work decides how long the pause may last.
+//! A long pause first gets a note. A report needs stacks that confirm it, and a restart needs proof that none of them
+//! works.
 
+mod note;
 mod processes;
 mod recovery;
 mod stacks;
 mod suspect;
 
+pub(crate) use self::note::note;
 use self::processes::Process;
 use self::stacks::Stacks;
 use self::suspect::Evidence;
@@ -27,6 +32,8 @@ const MIN_PHASE_IDLE_TIMEOUT_MS: i64 = 300_000;
 const MIN_PHASE_BUSY_TIMEOUT_MS: i64 = 1_800_000;
 /// The shortest timeout for a busy process whose stack has changed, or for which nobody waits.
 const MIN_WORK_TIMEOUT_MS: i64 = 600_000;
+/// A helper that has worked within this time still does.
+const MAX_HELPER_PAUSE_MS: i64 = 30_000;
 /// The timeout in steps.
 const MIN_TIMEOUT_STEPS: i64 = 5;
 const MAX_STEP_TIMES: usize = 15;
@@ -57,6 +64,11 @@ struct Situation {
     io_at: i64,
     busy_at: i64,
     output_at: Option<i64>,
+    /// The latest I/O of those processes, including the short bursts that no longer extend the pause.
+    burst_at: Option<i64>,
+    /// The latest activity of the helpers, and the latest that has lasted.
+    helper_at: Option<i64>,
+    steady_helper_at: Option<i64>,
     /// Since when a process has been stopped. In a job without progress, also blocked in the kernel.
     blocked_since: Option<i64>,
     is_in_phase: bool,
@@ -67,9 +79,21 @@ struct Situation {
 }
 
 impl Situation {
+    /// Whether a helper works, and the suspect may wait for it.
+    fn waits_for_helper(&self, incident: &Incident, horizon: i64) -> bool {
+        !is_proven(incident)
+            && incident.cause != "collective"
+            && self.steady_helper_at > Some(horizon - MAX_HELPER_PAUSE_MS)
+    }
+
     fn has_io_after(&self, time: i64) -> bool {
         self.io_at > time.max(self.since).max(self.observed_since)
     }
+}
+
+/// Whether no work of another process can end this hang.
+fn is_proven(incident: &Incident) -> bool {
+    matches!(incident.cause.as_str(), "stopped" | "exited" | "skipped-collective")
 }
 
 /// The stack samples of a pause.
@@ -82,10 +106,12 @@ struct Samples {
     fingerprints: BTreeMap<u32, Option<u64>>,
     equal: u32,
     has_moved: bool,
-    /// The time of the latest sample that differed from the one before it.
+    /// The time of the latest sample that differed from the one before it, or showed a wait for a child.
     changed_at: Option<i64>,
     /// Whether a process waits for a child, whose work its stack does not show.
     waits_for_child: bool,
+    /// Whether a process is in an event loop, where it may serve clients.
+    may_serve: bool,
     /// The processes that used a socket in the latest sample and in the one before, by rank in the program.
     socket_users: [BTreeSet<u32>; 2],
 }
@@ -102,13 +128,15 @@ struct Pause {
     exemption: Option<Exemption>,
     /// After its report, the start of the I/O that still continues.
     io_since: Option<i64>,
+    /// The time of the restart that the job has been warned of.
+    restart_at: Option<i64>,
 }
 
 /// A reason why a long pause is no hang.
 #[derive(Clone, Debug)]
 enum Exemption {
-    /// Data moves over the network.
-    Transfer,
+    /// Data moves over the network, or a helper works.
+    Work,
     /// An earlier pause at this line was about as long, and ended by itself.
     KnownLine(String),
 }
@@ -133,7 +161,7 @@ impl Pause {
         } else if self.is_in_phase || self.samples.has_moved {
             lengthen(&mut record.phase_ms, self.busy_ms, MIN_PHASE_IDLE_TIMEOUT_MS)
         } else {
-            let spin_ms = if self.samples.equal > 1 { self.busy_ms } else { 0 };
+            let spin_ms = if self.samples.equal >= MIN_EQUAL_SAMPLES { self.busy_ms } else { 0 };
             lengthen(&mut record.idle_ms, self.idle_ms, MIN_TIMEOUT_MS)
                 | lengthen(&mut record.spin_ms, spin_ms, MIN_TIMEOUT_MS)
         };
@@ -153,6 +181,7 @@ pub(crate) struct Hangs {
     progress_intervals: u32,
     active_intervals: u32,
     counted_at: Option<i64>,
+    counted_progress_at: Option<i64>,
     has_restarted: bool,
 }
 
@@ -172,6 +201,7 @@ impl Hangs {
         let processes = processes::all(ranks);
         let sampled = processes.iter().filter(|p| !p.waits() && stacks.iter().any(|s| s.rank == p.job_rank));
         samples.waits_for_child = sampled.clone().any(|p| Stacks(&stacks).waits_for_child(p));
+        samples.may_serve = sampled.clone().any(|p| Stacks(&stacks).awaits_result(p));
         samples.socket_users.swap(0, 1);
         samples.socket_users[0] =
             sampled.clone().filter(|p| Stacks(&stacks).uses_socket(p)).map(Process::number).collect();
@@ -183,12 +213,20 @@ impl Hangs {
         let has_changed = has_changed && !has_bug(Bug::StackChangesIgnored);
         // Without frames, work cannot be told from spinning.
         samples.has_moved |= has_changed || fingerprints.values().any(Option::is_none);
-        samples.changed_at = if has_changed { samples.requested_at } else { samples.changed_at };
+        samples.changed_at =
+            if has_changed || samples.waits_for_child { samples.requested_at } else { samples.changed_at };
         samples.equal = if has_changed { 1 } else { samples.equal + 1 };
         (samples.fingerprints, samples.latest) = (fingerprints, Some(stacks));
     }
 
-    pub(crate) fn tick(&mut self, ranks: &[Rank], horizon: i64, context: &mut Context<'_>) {
+    /// `exception` describes an uncaught exception that the job has not recovered from.
+    pub(crate) fn tick(
+        &mut self,
+        ranks: &[Rank],
+        horizon: i64,
+        exception: Option<String>,
+        context: &mut Context<'_>,
+    ) {
         let processes = processes::all(ranks);
         let situation = self.situation(ranks, &processes, horizon);
         self.count_activity(ranks, horizon, context);
@@ -225,8 +263,15 @@ impl Hangs {
             && (samples.equal >= MIN_EQUAL_SAMPLES || context.settings.hang_timeout_ms > 0);
         let has_step_timeout = situation.has_steps && context.settings.hang_timeout_ms > 0;
         // A sample that is newer than the reports may show the job after the end of its pause.
-        let max_lead_ms = if self.pause.exemption.is_some() { 0 } else { REPORT_INTERVAL_MS };
-        let is_due = horizon >= idle_due || is_spinning;
+        let max_lead_ms = if self.pause.exemption.is_some() || horizon > idle_due + REPORT_INTERVAL_MS {
+            0
+        } else {
+            REPORT_INTERVAL_MS
+        };
+        // A new scheduler's times are less exact, so its only sample may be from after the pause.
+        let needs_second =
+            situation.observed_since > situation.since && samples.equal < 2 && !samples.has_moved;
+        let is_due = (horizon >= idle_due || is_spinning) && !needs_second;
         if is_due && samples.latest.is_some() && samples.requested_at > Some(horizon + max_lead_ms) {
             return;
         }
@@ -238,9 +283,9 @@ impl Hangs {
             let has_progress = situation.has_progress;
             let evidence =
                 Evidence { ranks, processes: &processes, stacks: Stacks(stacks), busy_after, has_progress };
-            let incident = evidence.incident();
-            self.pause.exemption =
-                exemption(&incident, &evidence, samples, horizon - situation.io_at, context);
+            let mut incident = evidence.incident();
+            incident.lines.extend(exception);
+            self.pause.exemption = exemption(&incident, &evidence, samples, &situation, horizon, context);
             if self.pause.exemption.is_none() {
                 // I/O of the last step can appear in the first reports of the pause.
                 let has_worked = situation.has_io_after(situation.since + 2 * REPORT_INTERVAL_MS);
@@ -275,16 +320,16 @@ impl Hangs {
         // A process that waits for a mount can be blocked in the kernel.
         let storage_wait_at = ranks.iter().filter_map(|rank| rank.storage_wait_at).max();
         let blocked_since = blocked_since.map(|since| since.max(storage_wait_at.unwrap_or(since)));
-        // A rank without a trainer may prepare what the trainers wait for.
-        let helpers = live(ranks)
-            .map(|(_, rank)| rank)
-            .filter(|r| r.stall.is_none() && !r.trainers.iter().any(|t| t.is_observed()));
-        let io_at =
-            late.clone().map(Process::io_at).chain(helpers.map(|rank| rank.meter.io_at)).max().flatten();
-        let io_at = io_at.filter(|_| !has_bug(Bug::IoIgnored));
+        let helpers = processes::helpers(ranks, processes);
+        let progress_at = ranks.iter().filter_map(Rank::progress_at).max();
+        let burst_at = late.clone().filter_map(Process::io_at).max();
+        // Bursts may come from a logging thread, so they extend a pause only for some time.
+        let burst_limit = progress_at.map_or(i64::MAX, |at| at + MIN_WORK_TIMEOUT_MS);
+        let io_at = late.clone().filter_map(|process| process.meter().io.steady_at).max();
+        let io_at = io_at.max(burst_at.min(Some(burst_limit))).filter(|_| !has_bug(Bug::IoIgnored));
         let busy_at = late.clone().filter_map(Process::busy_at).max();
         let sign = match (has_progress, blocked_since) {
-            (true, _) => ranks.iter().filter_map(Rank::progress_at).max(),
+            (true, _) => progress_at,
             // The peers of a blocked process may spin.
             (false, Some(_)) => io_at.max(ranks.iter().filter_map(|rank| rank.output_at).max()),
             (false, None) => io_at.max(busy_at),
@@ -298,12 +343,14 @@ impl Hangs {
         let has_started =
             steps >= 2 || has_reported || (steps == 0 && self.progress_intervals >= MIN_ACTIVE_INTERVALS);
         let is_busy = busy_at > Some(horizon - 2 * REPORT_INTERVAL_MS);
-        let is_starting = has_progress && !has_started && (is_busy || !has_late_peer);
+        let has_trainer = processes.iter().any(|process| process.trainer.is_some());
+        let is_starting =
+            has_progress && !has_started && (is_busy || !has_late_peer || (has_trainer && steps == 0));
         let has_long_phase =
             processes.iter().any(|p| p.is_in_long_phase() && (!p.waits() || waiters == processes.len()));
         let is_idle = |process: &Process<'_>| process.busy_at() <= Some(horizon - 2 * REPORT_INTERVAL_MS);
         // Processes that load or initialise can wait for each other for minutes.
-        let is_initialising = !has_progress && processes.iter().any(|process| process.trainer.is_some());
+        let is_initialising = !has_progress && has_trainer;
         Situation {
             has_progress,
             since,
@@ -312,6 +359,9 @@ impl Hangs {
             io_at,
             busy_at: busy_at.unwrap_or(io_at).max(io_at),
             output_at: late.filter_map(|process| process.rank.output_at).max(),
+            burst_at,
+            helper_at: helpers.iter().filter_map(|(_, helper)| helper.at).max(),
+            steady_helper_at: helpers.iter().filter_map(|(_, helper)| helper.steady_at).max(),
             blocked_since,
             is_in_phase: (is_starting || is_initialising || has_long_phase) && !has_bug(Bug::PhasesIgnored),
             has_steps: processes.iter().any(|process| process.step().is_some()),
@@ -382,9 +432,14 @@ impl Hangs {
         }
         self.counted_at = Some(horizon);
         let is_new = |at: Option<i64>| at > Some(counted_at);
-        self.progress_intervals += u32::from(ranks.iter().any(|rank| is_new(rank.progress_at())));
+        // A rank whose reports are ahead of the others would otherwise show the same progress in several intervals.
+        let progress_at = ranks.iter().filter_map(Rank::progress_at).max();
+        let counted = self.counted_progress_at.map(|at| at + REPORT_INTERVAL_MS / 2);
+        if is_new(progress_at) && progress_at > counted {
+            (self.progress_intervals, self.counted_progress_at) = (self.progress_intervals + 1, progress_at);
+        }
         self.active_intervals +=
-            u32::from(ranks.iter().any(|rank| is_new(rank.busy_at().max(rank.meter.io_at))));
+            u32::from(ranks.iter().any(|rank| is_new(rank.busy_at().max(rank.meter.io.at))));
         if self.active_intervals >= MIN_ACTIVE_INTERVALS && context.record.active_epoch != context.epoch {
             context.record.active_epoch = context.epoch;
             context.store();
@@ -414,7 +469,10 @@ fn waits_on_purpose(situation: &Situation, processes: &[Process<'_>], stacks: St
     match known.peek() {
         // Inactivity alone proves nothing.
         None => !situation.has_steps && !situation.has_waiters,
-        Some(_) => known.all(|process| stacks.waits_on_purpose(process, is_solitary)),
+        Some(_) => known.all(|process| {
+            stacks.waits_on_purpose(process, is_solitary)
+                && !(situation.has_steps && stacks.awaits_result(process))
+        }),
     }
 }
 
@@ -423,12 +481,23 @@ fn exemption(
     incident: &Incident,
     evidence: &Evidence<'_>,
     samples: &Samples,
-    pause_ms: i64,
+    situation: &Situation,
+    horizon: i64,
     context: &Context<'_>,
 ) -> Option<Exemption> {
+    let pause_ms = horizon - situation.io_at;
+    // The helper may be unrelated, so it delays the report only for some time.
+    let max_wait_ms = match millis(context.settings.hang_timeout_ms) {
+        0 if !situation.is_in_phase => MIN_WORK_TIMEOUT_MS,
+        chosen if chosen > 0 && situation.has_steps => chosen,
+        _ => MIN_PHASE_BUSY_TIMEOUT_MS,
+    };
+    if situation.waits_for_helper(incident, horizon) && pause_ms < max_wait_ms {
+        return Some(Exemption::Work);
+    }
     let is_recent = |at: Option<i64>| at > Some(evidence.busy_after);
     let is_transferring = |process: &Process<'_>| match incident.cause.as_str() {
-        "collective" => is_recent(process.meter().io_at),
+        "collective" => is_recent(process.io_at()),
         "code" | "loader" | "inactive" => {
             is_recent(process.meter().slow_io_at)
                 && samples.socket_users.iter().any(|users| users.contains(&process.number()))
@@ -436,7 +505,7 @@ fn exemption(
         _ => false,
     };
     if evidence.processes.iter().any(is_transferring) && !has_bug(Bug::SlowTransfersIgnored) {
-        return Some(Exemption::Transfer);
+        return Some(Exemption::Work);
     }
     let is_learnt = incident.cause == "code" && context.settings.hang_timeout_ms == 0;
     let known_ms = context.record.pauses.get(&incident.location).filter(|_| is_learnt)?;
@@ -449,5 +518,5 @@ pub(crate) fn work_at(ranks: &[Rank], has_steps: bool) -> Option<i64> {
     let processes = processes::all(ranks);
     let working =
         processes.iter().filter(|process| !process.waits() && (!has_steps || process.is_in_long_phase()));
-    working.filter_map(|process| process.busy_at().max(process.io_at())).max()
+    working.filter_map(|process| process.busy_at().max(process.io_at()).max(process.rank.helpers.at)).max()
 }

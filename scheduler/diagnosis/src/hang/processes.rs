@@ -1,6 +1,7 @@
 //! The processes that can hang: the trainers of a job, or its ranks if it has none.
 
-use crate::ranks::{Meter, Rank, Trainer, live};
+use crate::bugs::{Bug, has_bug};
+use crate::ranks::{Activity, Meter, Rank, Trainer, live};
 use firefly_proto::scheduler::{BlockedProcess, GroupProgress, Phase, ProcessState};
 
 #[derive(Clone, Copy, Debug)]
@@ -32,6 +33,17 @@ pub(super) fn all(ranks: &[Rank]) -> Vec<Process<'_>> {
     processes
 }
 
+/// The activity of the job outside `processes`, by rank.
+pub(super) fn helpers(ranks: &[Rank], processes: &[Process<'_>]) -> Vec<(u32, Activity)> {
+    let is_covered = |number: &u32| {
+        let position = processes.binary_search_by_key(number, |process| process.job_rank);
+        position.is_ok_and(|position| processes[position].trainer.is_none()) || has_bug(Bug::HelpersIgnored)
+    };
+    // A helper may end with its result, before a trainer reports that it has continued.
+    let others = (0..).zip(ranks).filter(|(number, rank)| rank.stall.is_none() && !is_covered(number));
+    others.map(|(number, rank)| (number, rank.helpers)).collect()
+}
+
 impl<'a> Process<'a> {
     /// The rank in the program. A trainer that is alone and outside a process group has the rank of the job.
     pub(super) fn number(&self) -> u32 {
@@ -57,7 +69,7 @@ impl<'a> Process<'a> {
         matches!(self.phase(), Phase::Checkpoint | Phase::Compilation | Phase::Evaluation | Phase::Restore)
     }
 
-    fn phase(&self) -> Phase {
+    pub(super) fn phase(&self) -> Phase {
         self.trainer.map_or(Phase::Unspecified, |trainer| trainer.status.phase())
     }
 
@@ -100,20 +112,27 @@ impl<'a> Process<'a> {
 
     /// The latest use of a CPU or GPU, or output. A rank's totals include the spinning waits of its other trainers.
     pub(super) fn busy_at(&self) -> Option<i64> {
-        match self.trainer.and_then(|trainer| trainer.meter.as_ref()) {
-            Some(meter) if !self.is_alone() => meter.cpu_at.max(self.rank.output_at),
-            _ => self.rank.busy_at(),
-        }
+        self.meter().cpu_at.max(self.rank.output_at).max(self.rank.gpu_at.filter(|_| self.is_alone()))
     }
 
     pub(super) fn io_at(&self) -> Option<i64> {
-        self.meter().io_at
+        self.meter().io.at
     }
 
+    /// It includes the process's descendants.
     pub(super) fn meter(&self) -> &'a Meter {
-        match self.trainer.and_then(|trainer| trainer.meter.as_ref()) {
-            Some(meter) if !self.is_alone() => meter,
-            _ => &self.rank.meter,
-        }
+        self.trainer.and_then(|trainer| trainer.meter.as_ref()).unwrap_or(&self.rank.meter)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_work_of_a_helper_counts_after_its_end() {
+        let mut rank = Rank::on(1);
+        (rank.has_ended, rank.helpers.steady_at) = (true, Some(7));
+        assert_eq!(helpers(&[rank], &[])[0].1.steady_at, Some(7));
     }
 }

@@ -1,7 +1,7 @@
 //! The time after the report of a hang: the job recovers by itself, or is restarted.
 
 use super::processes::Process;
-use super::{Hangs, MIN_EQUAL_SAMPLES, Pause, REPORT_INTERVAL_MS, Situation, timeout_after};
+use super::{Hangs, MIN_EQUAL_SAMPLES, Pause, REPORT_INTERVAL_MS, Situation, is_proven, timeout_after};
 use crate::bugs::{Bug, has_bug};
 use crate::output::{Context, Output};
 use crate::ranks::millis;
@@ -9,6 +9,10 @@ use crate::record::{Record, close};
 use crate::text::duration;
 use firefly_proto::scheduler::{Incident, IncidentKind};
 
+/// The time between the warning and the restart, after a proven hang and after an idle one.
+const WARNING_MS: i64 = 15_000;
+const IDLE_WARNING_MS: i64 = 90_000;
+const MAX_WARNING_MS: i64 = 1_800_000;
 /// A job that may be healthy is restarted only after this time without visible work.
 const MIN_UNCERTAIN_RESTART_MS: i64 = 300_000;
 /// No restart is based on older reports.
@@ -40,18 +44,50 @@ impl Hangs {
             return;
         }
         let (idle_due, busy_due) = self.deadlines(situation, context);
-        let is_due = if horizon >= idle_due {
-            situation.blocked_since.is_some() || horizon - situation.io_at >= idle_delay(&incident, context)
-        } else {
-            self.request_stacks(processes, busy_due.min(horizon), context);
-            self.is_spinning_in_vain(&incident, situation, horizon, context)
-        };
-        if is_due && now.mono_ms - horizon <= MAX_REPORT_AGE_MS {
+        let is_idle = horizon >= idle_due;
+        // The warning depends on the stacks of this pause.
+        let samples = &self.pause.samples;
+        let has_sample = !samples.is_pending && (!is_idle || samples.requested_at >= Some(idle_due));
+        self.request_stacks(processes, if is_idle { idle_due } else { busy_due.min(horizon) }, context);
+        let samples = &self.pause.samples;
+        if !has_sample && self.pause.restart_at.is_none() {
+            return;
+        }
+        let chosen = Some(millis(context.settings.hang_timeout_ms)).filter(|ms| *ms > 0);
+        let is_certain = is_idle && (is_proven(&incident) || situation.blocked_since.is_some());
+        let may_work = situation.waits_for_helper(&incident, horizon)
+            || situation.burst_at > Some(situation.io_at.max(horizon - MIN_UNCERTAIN_RESTART_MS))
+            || (samples.may_serve && !situation.has_waiters && chosen.is_none())
+            || !(is_idle || self.is_spinning_in_vain(&incident, situation, horizon, context));
+        if may_work && !is_certain {
+            let cancelled =
+                self.pause.restart_at.take().map(|_| "the restart is cancelled: the job shows activity");
+            return context.outputs.extend(cancelled.map(|line| Output::Log(line.into())));
+        }
+        let is_uncertain = !situation.has_steps
+            || situation.helper_at > Some(situation.since + 2 * REPORT_INTERVAL_MS)
+            || !samples.socket_users[0].is_empty();
+        let restart_at = *self.pause.restart_at.get_or_insert_with(|| {
+            let usual = if is_uncertain { MIN_UNCERTAIN_RESTART_MS } else { IDLE_WARNING_MS };
+            let delay = match chosen {
+                Some(timeout) => timeout.min(WARNING_MS),
+                None if is_certain || !is_idle => WARNING_MS,
+                // A regular pause would otherwise end every attempt, and never be learnt.
+                None => (2 * longest_at_same_line(&incident, context.record)).clamp(usual, MAX_WARNING_MS),
+            };
+            context.outputs.push(Output::Log(warning(delay)));
+            now.mono_ms + delay
+        });
+        if horizon >= restart_at && now.mono_ms - horizon <= MAX_REPORT_AGE_MS {
             self.has_restarted = true;
             context
                 .outputs
                 .push(Output::Restart { node: incident.node_id, reason: incident.lines.join("; ") });
         }
+    }
+
+    pub(crate) fn restart_warning(&self, now_ms: i64) -> Option<String> {
+        self.pause.restart_at.map(|at| warning((at - now_ms).max(0)))
     }
 
     /// Whether a busy job has shown no work for long enough to be restarted.
@@ -101,15 +137,8 @@ impl Hangs {
     }
 }
 
-/// The time without I/O after which an idle job is restarted, if its hang timeout is shorter.
-fn idle_delay(incident: &Incident, context: &Context<'_>) -> i64 {
-    match incident.cause.as_str() {
-        _ if context.settings.hang_timeout_ms > 0 => 0,
-        "inactive" => MIN_UNCERTAIN_RESTART_MS,
-        // A regular pause would otherwise end every attempt, and never be learnt.
-        "code" => (2 * longest_at_same_line(incident, context.record)).min(MIN_UNCERTAIN_RESTART_MS),
-        _ => 0,
-    }
+fn warning(delay_ms: i64) -> String {
+    format!("the job will be restarted in {}, unless it continues", duration(delay_ms.unsigned_abs()))
 }
 
 /// The longest hang of an earlier attempt with the same cause and line.

@@ -12,6 +12,9 @@ const SERVER_FUNCTIONS: [&str; 5] =
 /// The system calls and the Python modules in which a thread waits for a connection's data.
 const SOCKET_CALLS: [&str; 4] = ["recvfrom", "recvmsg", "sendto", "sendmsg"];
 const SOCKET_FILES: [&str; 3] = ["/socket.py", "/ssl.py", "/http/client.py"];
+/// The Python modules in which a thread waits for other processes or threads.
+const POOL_FILES: [&str; 5] =
+    ["/subprocess.py", "/pool.py", "/popen_fork.py", "/concurrent/futures/", "/joblib/"];
 /// Programs that are inactive on purpose.
 const WAITING_PROGRAMS: [&str; 2] = ["sleep", "tail"];
 
@@ -51,7 +54,9 @@ fn state(process: &ProcessStacks) -> ProcessState {
 
 fn waits_for_child(process: &ProcessStacks) -> bool {
     main_thread(process).is_some_and(|thread| ["wait4", "waitid"].contains(&thread.system_call.as_str()))
-        || frames(process).take_while(|f| f.is_library).any(|f| f.file.ends_with("/subprocess.py"))
+        || frames(process)
+            .take_while(|f| f.is_library)
+            .any(|f| POOL_FILES.iter().any(|file| f.file.contains(file)))
 }
 
 fn accepts_connections(thread: &ThreadStack) -> bool {
@@ -99,7 +104,22 @@ impl<'a> Stacks<'a> {
     }
 
     pub(super) fn waits_for_child(self, process: &Process<'_>) -> bool {
-        self.loader_worker(process).or(self.of(process)).is_some_and(waits_for_child)
+        let Some(stacks) = self.loader_worker(process).or(self.of(process)) else { return false };
+        let runs = |thread: &ThreadStack| thread.state() == ProcessState::Running;
+        let children = self.of_rank(process).iter().filter(|child| child.parent_pid == stacks.pid);
+        // NCCL's native threads spin.
+        let threads =
+            stacks.threads.iter().filter(|thread| thread.frames.iter().any(|frame| !frame.is_library));
+        waits_for_child(stacks)
+            || (state(stacks) == ProcessState::Sleeping
+                && children.filter_map(main_thread).chain(threads).any(runs))
+    }
+
+    /// Whether the user's own code waits for the result of an event loop. A server's library starts its loop itself.
+    pub(super) fn awaits_result(self, process: &Process<'_>) -> bool {
+        let mut library = self.of(process).into_iter().flat_map(frames).take_while(|frame| frame.is_library);
+        library.clone().any(|frame| frame.function.ends_with("run_until_complete"))
+            && library.all(|frame| frame.file.contains("/asyncio/") || frame.file.ends_with("/selectors.py"))
     }
 
     /// Whether a process waits for a connection, or for a child that may use one.
@@ -109,6 +129,7 @@ impl<'a> Stacks<'a> {
         let is_in_module = |frame: &Frame| SOCKET_FILES.iter().any(|file| frame.file.ends_with(file));
         // A child such as curl waits in `poll`, which tells nothing.
         waits_for_child(stacks)
+            || self.awaits_result(process)
             || main_thread(stacks).is_some_and(is_in_call)
             || frames(stacks).next().is_some_and(is_in_module)
     }
@@ -117,7 +138,7 @@ impl<'a> Stacks<'a> {
     pub(super) fn fingerprint(self, process: &Process<'_>) -> Option<u64> {
         let stacks = self.loader_worker(process).or(self.of(process))?;
         // The stack of a process that waits for a child stays the same while the child works.
-        frames(stacks).next().filter(|_| !waits_for_child(stacks))?;
+        frames(stacks).next().filter(|_| !self.waits_for_child(process))?;
         let mut hasher = DefaultHasher::new();
         for (depth, frame) in frames(stacks).enumerate() {
             (&frame.file, &frame.function, if depth == 0 { 0 } else { frame.line }).hash(&mut hasher);

@@ -37,6 +37,12 @@ pub(super) enum Action {
     Print,
     Sleep,
     Serve,
+    /// Waits in `asyncio.run`.
+    Await,
+    /// Waits for a queue that a computing child fills.
+    WaitForQueue,
+    /// Sleeps, while a thread writes a burst every 20 s.
+    Log,
     /// Waits in a collective.
     Wait,
     /// Waits in a collective of another group, after it has skipped the one that the others wait in.
@@ -87,6 +93,9 @@ pub(super) struct Cluster {
     pub(super) reported_steps: u64,
     pub(super) background_bytes_per_ms: u64,
     pub(super) has_storage_outage: bool,
+    /// A process beside the first trainer works for one second in each period of this length.
+    pub(super) helper_period_ms: Option<u64>,
+    helper_ms: u64,
     /// Every output with its time.
     pub(super) outputs: Vec<(u64, Output)>,
     epoch: u32,
@@ -119,6 +128,8 @@ impl Cluster {
             reported_steps: 0,
             background_bytes_per_ms: 1,
             has_storage_outage: false,
+            helper_period_ms: None,
+            helper_ms: 0,
             ms: 0,
             outputs: Vec::new(),
             epoch: 0,
@@ -181,7 +192,11 @@ impl Cluster {
 
     fn is_busy(&self, action: Action) -> bool {
         let spins = self.setup.is_nccl && matches!(action, Action::Wait | Action::WaitInNext);
-        spins || matches!(action, Action::Train | Action::Compute | Action::Spin | Action::RunChild)
+        spins
+            || matches!(
+                action,
+                Action::Train | Action::Compute | Action::Spin | Action::RunChild | Action::WaitForQueue
+            )
     }
 
     /// Lets time pass, in which each process has one action and phase.
@@ -199,6 +214,7 @@ impl Cluster {
         while self.ms < end {
             let slice = (1_000 - self.ms % 1_000).min(end - self.ms);
             self.ms += slice;
+            self.helper_ms += slice * u64::from(self.helper_period_ms.is_some_and(|ms| self.ms % ms < 1_000));
             for index in 0..self.processes.len() {
                 let (is_busy, uptime_ms) = (self.is_busy(self.processes[index].action), self.uptime_ms());
                 let process = &mut self.processes[index];
@@ -208,6 +224,7 @@ impl Cluster {
                     * match process.action {
                         Action::Write | Action::Broadcast => 50_000,
                         Action::Download => 10,
+                        Action::Log if self.ms % 20_000 < 1_000 => 5_000,
                         // Metrics are logged in the background.
                         _ => self.background_bytes_per_ms,
                     };
@@ -276,6 +293,9 @@ impl Cluster {
         let mut report = wire::RankActivity { epoch, rank: rank as u32, uptime_ms, ..Default::default() };
         let step = self.reported_steps;
         report.step_reports = step;
+        if rank == 0 {
+            (report.cpu_ms, report.io_bytes) = (self.helper_ms, self.helper_ms * 2_000);
+        }
         report.waits_for_storage = self.has_storage_outage && rank == 0;
         report.reported_step = (step > 0).then_some(wire::ReportedStep { step, at_ms: step * 1_000 });
         for index in rank * self.per_rank()..(rank + 1) * self.per_rank() {
@@ -329,12 +349,15 @@ impl Cluster {
                     vec![frame("torch/graph.py", 9, "_engine_run_backward"), main(NEXT_COLLECTIVE_LINE)]
                 }
                 Action::WaitForLoader => vec![frame("torch/dataloader.py", 9, "_get_data"), main(20)],
+                Action::Await => {
+                    vec![frame("lib/asyncio/base_events.py", 9, "run_until_complete"), main(FAULT_LINE)]
+                }
                 _ => vec![main(FAULT_LINE)],
             };
             let thread = wire::ThreadStack {
                 state: state(action).into(),
                 system_call: match action {
-                    Action::Serve => "epoll_wait",
+                    Action::Serve | Action::Await => "epoll_wait",
                     Action::RunChild => "wait4",
                     Action::Download => "recvfrom",
                     _ => "futex",
@@ -366,6 +389,15 @@ impl Cluster {
                     ..trainer.clone()
                 });
             }
+            processes.extend((action == Action::WaitForQueue).then(|| wire::ProcessStacks {
+                pid: pid(index) + 30_000,
+                parent_pid: pid(index),
+                threads: vec![wire::ThreadStack {
+                    state: ProcessState::Running.into(),
+                    ..Default::default()
+                }],
+                ..Default::default()
+            }));
             processes.extend((action != Action::Exited).then_some(trainer));
         }
         wire::RankStacks { rank, processes, ..Default::default() }

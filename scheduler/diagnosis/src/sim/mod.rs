@@ -2,6 +2,7 @@
 
 mod cluster;
 mod training;
+mod waiting;
 
 use self::cluster::{Action, COLLECTIVE_LINE, Cluster, EPOCH_UNIX_MS, FAULT_LINE, Setup, WORKER_LINE, pid};
 use self::training::{Slowdown, Training};
@@ -16,6 +17,10 @@ type Scenario = fn(u64) -> Check;
 const SEEDS: u64 = 40;
 const NO_PHASE: Phase = Phase::Unspecified;
 const MAX_DETECTION_MS: u64 = 60_000;
+/// From the report of an idle trainer to its restart.
+const MAX_WARNING_MS: u64 = 100_000;
+/// A new scheduler knows times only from reports, which are up to 8 s late. It also allows for drift.
+const MAX_CLOCK_ERROR_MS: u64 = 8_100;
 const MAX_DETECTION_STEPS: u64 = 100;
 
 macro_rules! ensure {
@@ -26,15 +31,19 @@ macro_rules! ensure {
         }
     };
 }
+use ensure;
 
-/// `FIREFLY_SEED` runs one seed, and `FIREFLY_SIM_SEEDS` sets their number.
+/// `FIREFLY_SEED` runs one seed. `FIREFLY_SIM_SEEDS` sets their number, and `FIREFLY_SIM_FROM` the first.
 fn run(scenario: Scenario) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let seeds =
-        number("FIREFLY_SEED").map_or(0..number("FIREFLY_SIM_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
+    let first = number("FIREFLY_SIM_FROM").unwrap_or(0);
+    let seeds = number("FIREFLY_SEED")
+        .map_or(first..first + number("FIREFLY_SIM_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
     let failures: Vec<_> = seeds.filter_map(|seed| Some((seed, scenario(seed).err()?))).collect();
     if let Some((seed, error)) = failures.first() {
-        panic!("{} seeds failed; FIREFLY_SEED={seed} replays the first: {error}", failures.len());
+        let all =
+            Vec::from_iter(failures.iter().map(|(seed, error)| (seed, error.split(": ").next().unwrap())));
+        panic!("the seeds {all:?} failed; FIREFLY_SEED={seed} replays the first: {error}");
     }
 }
 
@@ -49,6 +58,7 @@ fn restarts(cluster: &Cluster) -> Vec<(u64, Option<u32>)> {
 fn healthy_training(seed: u64) -> Check {
     let mut job = Training::new(seed, seed.is_multiple_of(2));
     job.cluster.setup.has_old_agent = seed % 10 == 9;
+    job.timing_period = [1, 1, 1, 1, 2, 4, 4][seed as usize % 7];
     job.noise = if seed % 3 == 1 { 0.5 } else { job.noise };
     if seed.is_multiple_of(3) {
         job.make_pipeline();
@@ -124,10 +134,14 @@ fn hang(seed: u64) -> Check {
         ensure!(found.node_id == Some(cluster.node_of(process)), cluster);
         ensure!(found.location.starts_with(&format!("train.py:{line} ")), cluster);
         ensure!(
-            found.ended_unix_ms == 0 && found.began_unix_ms.abs_diff(EPOCH_UNIX_MS + began_ms) < 8_000,
+            found.ended_unix_ms == 0
+                && found.began_unix_ms.abs_diff(EPOCH_UNIX_MS + began_ms) < MAX_CLOCK_ERROR_MS,
             cluster
         );
         if round == 0 {
+            let node = found.node_id;
+            job.cluster.run(MAX_WARNING_MS, |p| (if p == process { action } else { Action::Wait }, NO_PHASE));
+            let cluster = &job.cluster;
             let saved = cluster.outputs.iter().position(|(_, o)| matches!(o, Output::SaveStacks(_)));
             let restart = cluster.outputs.iter().position(|(_, o)| matches!(o, Output::Restart { .. }));
             let is_certain = action != Action::Spin || is_unreliable;
@@ -135,7 +149,7 @@ fn hang(seed: u64) -> Check {
                 saved.is_some() && restart.is_some() == is_certain && (saved < restart || !is_certain),
                 cluster
             );
-            ensure!(restarts(cluster).iter().all(|(_, node)| *node == found.node_id), cluster);
+            ensure!(restarts(cluster).iter().all(|(_, avoided)| *avoided == node), cluster);
         }
         if is_unreliable {
             break;
@@ -199,7 +213,7 @@ fn work_after_report(seed: u64) -> Check {
         work != Action::Write || matches!(job.cluster.incidents(), [hang] if is_ended(hang)),
         job.cluster
     );
-    job.cluster.run(MAX_DETECTION_MS, on_rank_0(Action::WaitForFile));
+    job.cluster.run(MAX_DETECTION_MS + MAX_WARNING_MS, on_rank_0(Action::WaitForFile));
     ensure!(restarts(&job.cluster).len() == 1, job.cluster);
     Ok(())
 }
@@ -207,6 +221,9 @@ fn work_after_report(seed: u64) -> Check {
 fn straggler(seed: u64) -> Check {
     let mut job = Training::new(seed, false);
     let largest_stage = (seed % 5 == 4).then(|| job.make_pipeline());
+    job.timing_period = [1, 1, 1, 1, 2, 4, 4][seed as usize % 7];
+    // Fewer samples give the same precision only with less noise.
+    job.noise /= (job.timing_period as f64).sqrt();
     job.noise /= if largest_stage.is_some() { 2.0 } else { 1.0 };
     job.start();
     for round in 0..2 {
@@ -313,6 +330,7 @@ fn hung_program(seed: u64) -> Check {
     ensure!(matches!(cluster.incidents(), [found] if found.cause == cause), cluster);
     let is_certain = action == Action::Stopped;
     ensure!(!is_certain || cluster.incidents()[0].process_rank == Some(process as u32), cluster);
+    cluster.run(25_000, |p| (if p == process { action } else { Action::Wait }, NO_PHASE));
     ensure!(restarts(&cluster).len() == usize::from(is_certain), cluster);
     cluster.run(300_000, |p| (if p == process { action } else { Action::Wait }, NO_PHASE));
     ensure!(restarts(&cluster).len() == 1 && cluster.incidents().len() == 1, cluster);
@@ -345,8 +363,23 @@ fn a_crash_names_the_first_exception() {
 }
 
 #[test]
+fn regression_seeds_pass() {
+    let scenarios: [(Scenario, &[u64]); 3] = [
+        (healthy_training, &[126, 349, 793, 1098, 3192, 13752]),
+        (hang, &[64, 1069, 17737]),
+        (straggler, &[524, 1764, 2835, 7410]),
+    ];
+    for (scenario, seeds) in scenarios {
+        seeds.iter().for_each(|seed| assert_eq!(scenario(*seed), Ok(()), "{seed}"));
+    }
+}
+
+#[test]
 fn every_injected_bug_is_found() {
-    let bugs: [(Bug, Scenario); 19] = [
+    let bugs: [(Bug, Scenario); 22] = [
+        (Bug::RareTimingsIgnored, straggler),
+        (Bug::HelpersIgnored, waiting::long_work),
+        (Bug::BurstsAreWork, waiting::hidden_hang),
         (Bug::OnlyStepsAreProgress, healthy_training),
         (Bug::MissingReportsAreSilence, healthy_training),
         (Bug::PhasesIgnored, healthy_training),
@@ -356,7 +389,7 @@ fn every_injected_bug_is_found() {
         (Bug::OverloadIgnored, healthy_training),
         (Bug::PausesNotLearnt, regular_pause),
         (Bug::WorkIsRestarted, work_after_report),
-        (Bug::StackChangesIgnored, healthy_training),
+        (Bug::StackChangesIgnored, waiting::computation),
         (Bug::PipelineStagesCompared, healthy_training),
         (Bug::NoiseIgnored, healthy_training),
         (Bug::StepTimeIgnored, slow_steps),
@@ -430,12 +463,12 @@ fn a_pause_that_has_ended_an_attempt_gets_more_time_in_the_next() {
     let mut job = Training::new(3, false);
     job.cluster.settings.restarts = true;
     job.train(100);
-    job.cluster.run(MAX_DETECTION_MS, on_rank_0(Action::Sleep));
+    job.cluster.run(MAX_DETECTION_MS + MAX_WARNING_MS, on_rank_0(Action::Sleep));
     let outputs = job.cluster.diagnosis.finish(Outcome::Other, job.cluster.now());
     job.cluster.apply(outputs);
     job.cluster.start_attempt();
     job.train(100);
-    job.cluster.run(100_000, on_rank_0(Action::Sleep));
+    job.cluster.run(350_000, on_rank_0(Action::Sleep));
     assert_eq!(restarts(&job.cluster).len(), 1);
     job.cluster.run(40_000, on_rank_0(Action::Sleep));
     assert_eq!(restarts(&job.cluster).len(), 2);

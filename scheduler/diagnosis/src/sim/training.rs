@@ -22,6 +22,8 @@ pub(super) struct Training {
     overload: Vec<f64>,
     pub(super) slowdown: Option<Slowdown>,
     pub(super) steps: u64,
+    /// The waits are timed in one of this many steps.
+    pub(super) timing_period: u64,
     /// The time that the slowdown has cost.
     pub(super) lost_ms: f64,
     /// The time of pauses since the previous step.
@@ -46,7 +48,18 @@ impl Training {
         let (step_ms, noise) = (cluster.rng.random_range(150.0..800.0), cluster.rng.random_range(0.0..0.08));
         let work = vec![1.0; cluster.processes.len()];
         let overload = vec![0.0; work.len()];
-        Self { cluster, step_ms, noise, work, overload, slowdown: None, steps: 0, lost_ms: 0.0, paused_ms: 0 }
+        Self {
+            cluster,
+            step_ms,
+            noise,
+            work,
+            overload,
+            slowdown: None,
+            steps: 0,
+            timing_period: 1,
+            lost_ms: 0.0,
+            paused_ms: 0,
+        }
     }
 
     /// Makes each process a pipeline stage. The stages can have equal parameters, and still unequal work.
@@ -87,12 +100,13 @@ impl Training {
         self.pause(0..120, Action::Sleep, Phase::Unspecified);
         self.pause(0..100, Action::Write, Phase::Restore);
         self.cluster.run(100, |_| (Action::Train, Phase::Unspecified));
+        self.pause(0..120, Action::Sleep, Phase::Unspecified);
         self.pause(0..200, Action::Spin, Phase::Compilation);
     }
 
     /// One long activity between two steps.
     pub(super) fn interlude(&mut self) {
-        match self.cluster.rng.random_range(0..10) {
+        match self.cluster.rng.random_range(0..12) {
             0 => self.pause(40..400, Action::Train, Phase::Evaluation),
             1 => self.pause(40..400, Action::Write, Phase::Checkpoint),
             2 => self.pause(40..200, Action::Kernel, Phase::Checkpoint),
@@ -105,6 +119,12 @@ impl Training {
             8 => {
                 let ms = self.cluster.rng.random_range(40_000..200_000);
                 self.cluster.run(ms, |_| (Action::Broadcast, Phase::Unspecified));
+            }
+            9 => self.pause(40..400, Action::WaitForQueue, Phase::Unspecified),
+            10 => {
+                self.cluster.helper_period_ms = Some(1);
+                self.pause(40..400, Action::Sleep, Phase::Unspecified);
+                self.cluster.helper_period_ms = None;
             }
             _ => self.pause(600..700, Action::Train, Phase::Unspecified),
         }
@@ -151,7 +171,12 @@ impl Training {
             let us = |ms: f64| (ms * 1e3) as u64;
             // A pause counts as the first process's computation, and as a wait of the others.
             samples.total_us.push(us(total + paused_ms));
-            samples.wait_us.push(us(total - own(parts) + if index == 0 { 0.0 } else { paused_ms }));
+            let wait_us = us(total - own(parts) + if index == 0 { 0.0 } else { paused_ms });
+            samples.wait_us.push(if self.steps.is_multiple_of(self.timing_period) {
+                wait_us
+            } else {
+                u64::MAX
+            });
             samples.data_us.push(us(parts[0]));
             samples.gc_us.push(us(parts[1]));
             samples.other_us.push(0);
