@@ -12,6 +12,7 @@ import { existsSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { delimiter, join } from "node:path";
 import { incidents } from "./incidents.mjs";
+import { sweep } from "./sweep.mjs";
 import { scores } from "./scores.mjs";
 import { watch } from "./watch.mjs";
 
@@ -136,7 +137,7 @@ async function work() {
   await page.getByRole("button", { name: "Stop job" }).click();
   await page.locator(".title .stopped").waitFor();
 
-  const jobPaths = [...await watch(page, run, state), ...await incidents(page, run)];
+  const jobPaths = [...await watch(page, run, state), ...await incidents(page, run), ...await sweep(page, run)];
 
   // Reorder the user's own jobs in the queue.
   for (const name of ["first", "second", "third"]) run("job", "submit", "-n", "2", "--exclusive", "--name", name, "--", "sleep", "600");

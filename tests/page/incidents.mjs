@@ -23,6 +23,7 @@ export async function incidents(page, run) {
   await page.goto(`${address}/jobs?state=all&find=hangs-once`);
   await page.getByRole("link", { name: "hang", exact: true }).click();
   await page.getByRole("heading", { name: "hang in attempt 1" }).waitFor();
+  await page.locator("#stacks").getByText(/sh.* in rank 0/).waitFor();
   await page.getByRole("navigation", { name: "Job" }).getByRole("link", { name: "Goodput" }).click();
   const parts = page.getByRole("table", { name: "Allocated time" });
   for (const name of ["productive", "repeated steps (8)", "checkpoints", "hangs"]) await parts.getByRole("cell", { name, exact: true }).waitFor();

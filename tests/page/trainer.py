@@ -20,8 +20,8 @@ def main() -> None:
     for step in range(1, 101):
         with steps.during(f"step {step}"):
             time.sleep(0.005)
-        loss.sample(first_loss / step)
-        markup.sample(float("nan") if step == 50 else 7)
+        loss.sample(first_loss / step, trace.now())
+        markup.sample(float("nan") if step == 50 else 7, trace.now())
     print("accuracy 10%\naccuracy 20%", flush=True)
     percent = 0
     while not finish.exists():

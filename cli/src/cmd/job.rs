@@ -6,6 +6,7 @@ mod file;
 mod goodput;
 mod losses;
 mod progress;
+mod results;
 mod show;
 mod stacks;
 mod steer;
@@ -68,6 +69,11 @@ pub enum JobCommand {
         /// Print only the last LINES lines; for an array, of each job
         #[arg(short = 't', long, value_name = "LINES", default_value_t = 0, hide_default_value = true)]
         tail: u32,
+    },
+    /// Compare the arguments and the last and best logged values of jobs, such as those of a sweep
+    Results {
+        #[command(flatten)]
+        args: results::ResultsArgs,
     },
     /// Export a job's timeline for https://ui.perfetto.dev: scheduling, steps, collectives, reads, checkpoints
     ///
@@ -270,6 +276,7 @@ pub async fn run(mut command: JobCommand, global: &Global) -> Result<ExitCode> {
                 println!("{}", to_json(&job));
             } else {
                 show::print_status(&job);
+                print!("{}", results::summary(&mut scheduler, &job).await.unwrap_or_default());
             }
             Ok(())
         }
@@ -278,6 +285,7 @@ pub async fn run(mut command: JobCommand, global: &Global) -> Result<ExitCode> {
         }
         JobCommand::Top { job } => top::top(&mut scheduler, job, global.json).await,
         JobCommand::Stacks { args } => stacks::run(&mut scheduler, args, global.json).await,
+        JobCommand::Results { args } => results::run(&mut scheduler, args, global.json).await,
         JobCommand::Trace { args } => trace::run(&mut scheduler, args, global.json).await,
         JobCommand::Why { job } => {
             let reply = why(&mut scheduler, &job).await?;

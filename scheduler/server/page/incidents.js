@@ -23,6 +23,7 @@ function card(incident) {
     ["Node", node && el("a", { href: `/nodes?find=${node}` }, node)],
     ["Cause", cause],
     ["Source line", location && el("code", {}, location)],
+    ["Stacks", kind === "hang" && ongoing && !incident.job && el("a", { href: `${window.location.pathname}?tab=incidents` }, "saved")],
     ["Slowdown", slowdown > 0 && `${Math.round(100 * slowdown)} %`],
     ["Step", step !== null && count(step)],
     ["Began", ago(began)],
@@ -41,3 +42,11 @@ export const currentIncidents = (job) => job.incidents.filter((/** @type {any} *
 
 /** @param {any[]} incidents */
 export const incidentCards = (incidents) => incidents.map(card);
+
+/** @param {{ data?: any, error?: string }} stacks */
+export const savedStacks = ({ data, error }) => el("section", { id: "stacks" },
+  el("h2", {}, "Stacks at the latest hang"),
+  el("p", { class: "quiet" }, error || (data && `Attempt ${data.attempt}. The innermost call is first.`)),
+  data?.groups.map((/** @type {any} */ { ranks, program, frames }) => [
+    el("p", {}, `${program} in rank ${[...new Set(ranks)].join(", ")}`),
+    frames.length > 0 && el("pre", { class: "command", tabindex: "0" }, frames.join("\n"))]));

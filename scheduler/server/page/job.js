@@ -1,9 +1,10 @@
 // The page of one job or array: a summary, and tabs for logs, charts, the timeline, goodput, incidents and details.
 
-import { ask, bytes, count, counted, duration, el, jobLink, moment, priorityName, query, state, table, withJobLinks } from "./parts.js";
+import { ask, bytes, count, counted, duration, el, jobLink, moment, priorityName, query, state, table } from "./parts.js";
 import { actions } from "./actions.js";
+import { members } from "./array.js";
 import { jobGoodput } from "./goodput.js";
-import { currentIncidents, incidentCards } from "./incidents.js";
+import { currentIncidents, incidentCards, savedStacks } from "./incidents.js";
 import { stateBadge } from "./jobs.js";
 import { lanes } from "./lanes.js";
 import { jobCharts } from "./metrics.js";
@@ -12,6 +13,7 @@ import { explanation, facts, summary } from "./summary.js";
 
 /** The maximum number of ranks in the table. */
 const MAX_LISTED_RANKS = 256;
+const MIN_SLOW_POLL_INTERVAL = 10_000;
 
 /**
  * @typedef {(latest: () => any, signal: AbortSignal) => Element} LiveTab
@@ -115,20 +117,28 @@ const details = (job) => [
 /** @param {any} job */
 const incidents = (job) => (job.incidents.length > 0 ? incidentCards(job.incidents) : el("p", {}, "No hang, straggler or crash has been detected."));
 
-/** @param {any} job */
-function members(job) {
-  const total = job.parts.reduce((/** @type {number} */ sum, /** @type {[string, number]} */ [, jobs]) => sum + jobs, 0);
-  const started = job.members.filter((/** @type {string[]} */ [, name]) => name !== "pending" && name !== "held");
-  return [
-    el("h2", {}, "Array jobs"),
-    started.length > 1 && el("p", {}, el("a", { href: `/compare${query({ jobs: started.map((/** @type {string[]} */ [label]) => label).join(" ") })}` }, "Compare their charts")),
-    table("Jobs of the array", [
-      ["job", ([label]) => jobLink(label), "short"],
-      ["state", ([, name]) => state(name), "short"],
-      ["reason", ([, , why]) => withJobLinks(why)],
-    ], job.members),
-    total > job.members.length && el("p", { class: "quiet" }, `Showing the first ${count(job.members.length)}.`),
-  ];
+/** @type {WeakMap<AbortSignal, { due: number, data?: any, error?: string }>} */
+const slowParts = new WeakMap();
+
+/**
+ * The latest reply of an endpoint that is too expensive for each poll. The page does not wait for it.
+ * @param {string} endpoint
+ * @param {{ name: string, signal: AbortSignal, again: () => void }} place
+ */
+function slowPart(endpoint, { name, signal, again }) {
+  const part = slowParts.get(signal) ?? { due: 0 };
+  slowParts.set(signal, part);
+  const start = Date.now();
+  if (start >= part.due) {
+    part.due = Infinity;
+    void ask(`/api/jobs/${encodeURIComponent(name)}/${endpoint}`, { signal })
+      .then((data) => ({ data, error: "" }), (error) => ({ error: error.message }))
+      .then((reply) => {
+        Object.assign(part, reply, { due: start + MIN_SLOW_POLL_INTERVAL + 5 * (Date.now() - start) });
+        if (!signal.aborted) again();
+      });
+  }
+  return part;
 }
 
 /** @type {import("./app.js").Page} */
@@ -147,13 +157,14 @@ export const job = {
       el("div", {}, !job.members && selected !== "incidents" && incidentCards(currentIncidents(job))),
       el("div", {}, explanation(job)));
     if (job.members) {
-      return [head, el("div", {}, members(job), job.incidents.length > 0 && [el("h2", {}, "Incidents"), incidents(job)],
+      return [head, el("div", {}, members(job, slowPart("results", place), place.query.get("sort") ?? ""), job.incidents.length > 0 && [el("h2", {}, "Incidents"), incidents(job)],
         el("h2", {}, "Goodput"), jobGoodput(job), el("h2", {}, "Details"), details(job))];
     }
     const tabs = el("nav", { class: "tabs", "aria-label": "Job" }, TABS.map(([name, title]) =>
       el("a", { href: location.pathname + query({ tab: name }), "aria-current": name === selected && "page" },
         title, name === "incidents" && job.incidents.length > 0 && ` (${job.incidents.length})`)));
     const content = selected === "goodput" ? jobGoodput : selected === "incidents" ? incidents : details;
-    return [head, tabs, live ? liveTab(live, job, place.signal) : el("div", {}, content(job))];
+    const hasStacks = selected === "incidents" && job.incidents.some((/** @type {any} */ { kind }) => kind === "hang");
+    return [head, tabs, live ? liveTab(live, job, place.signal) : el("div", {}, content(job), hasStacks && savedStacks(slowPart("stacks", place)))];
   },
 };

@@ -7,13 +7,14 @@ import { chart, multiples, roundStep } from "./chart.js";
 const POLL_INTERVAL = 5_000;
 /** The number of line colours. */
 const MAX_COMPARED = 8;
+const MAX_LABEL = 80;
 const DAY = 86_400_000;
 const TIME_STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200].map((seconds) => seconds * 1000);
 
 /** @typedef {import("./chart.js").Range} Range */
 /** @typedef {[at: number, value: number | null, step: number | null]} Sample */
 /** @typedef {{ name: string, rank: number, attempt: number, points: Sample[] }} Reported one metric of a rank in an attempt */
-/** @typedef {{ job: any, series: Reported[], missing: string[] }} Run a job with its metrics */
+/** @typedef {{ job: any, series: Reported[], missing: string[], arguments: string[] }} Run a job with its metrics */
 /** @typedef {import("./chart.js").Axis & { position: (job: any, attempt: number) => (sample: Sample) => number | null }} Axis */
 
 /** @param {Range} range @param {number} ticks */
@@ -65,7 +66,8 @@ const CLOCK_TIME = {
  * @param {Axis} axis
  * @returns {import("./chart.js").Series[]}
  */
-const linesOf = (runs, name, axis) => runs.flatMap(({ job, series }, index) => {
+const linesOf = (runs, name, axis) => runs.flatMap(({ job, series, arguments: own }, index) => {
+  const differences = own.filter((argument) => runs.some((run) => run.arguments.length > 0 && !run.arguments.includes(argument)));
   const reported = series.filter((each) => each.name === name);
   const ranks = [...new Set(reported.map((each) => each.rank))];
   const segment = (/** @type {Reported} */ { attempt, points }) => {
@@ -76,7 +78,7 @@ const linesOf = (runs, name, axis) => runs.flatMap(({ job, series }, index) => {
     });
   };
   return ranks.map((rank) => ({
-    label: runs.length > 1 ? `${job.name} ${job.job}` : `rank ${rank}`,
+    label: runs.length > 1 ? [job.name, job.job, ...differences].join(" ").slice(0, MAX_LABEL) : `rank ${rank}`,
     colour: (runs.length > 1 ? index : rank) % MAX_COMPARED,
     segments: reported.filter((each) => each.rank === rank).map(segment).filter((points) => points.length > 0),
   }));
@@ -165,21 +167,33 @@ const boards = new WeakMap();
 /** @param {URLSearchParams} asked */
 const comparedJobs = (asked) => [...new Set((asked.get("jobs") ?? "").split(/[\s,]+/).filter(Boolean))];
 
+/**
+ * A job with its metrics, or the first jobs of an array.
+ * @param {string} name
+ * @param {AbortSignal} signal
+ * @returns {Promise<any[]>}
+ */
+async function loadRuns(name, signal) {
+  const path = `/api/jobs/${encodeURIComponent(name)}`;
+  try {
+    const job = await ask(path, { signal });
+    if (!job.members) return [{ job, ...await ask(`${path}/metrics?rank=0`, { signal }) }];
+    return (await Promise.all(job.members.slice(0, MAX_COMPARED).map((/** @type {string[]} */ [label]) => loadRuns(label, signal)))).flat();
+  } catch (error) {
+    // One wrong name must not hide the other jobs.
+    if (error instanceof ApiError && [400, 403, 404].includes(error.status)) return [{ error: `Cannot plot ${name}: ${error.message}` }];
+    throw error;
+  }
+}
+
 /** @type {import("./app.js").Page} */
 export const compare = {
   title: "Compare jobs",
   every: POLL_INTERVAL,
-  load: ({ query: asked, signal }) => Promise.all(comparedJobs(asked).slice(0, MAX_COMPARED).map(async (name) => {
-    const path = `/api/jobs/${encodeURIComponent(name)}`;
-    try {
-      const [job, metrics] = await Promise.all([ask(path, { signal }), ask(`${path}/metrics?rank=0`, { signal })]);
-      return { job, ...metrics };
-    } catch (error) {
-      // One wrong name must not hide the other jobs.
-      if (error instanceof ApiError && [400, 403, 404].includes(error.status)) return { error: `Cannot plot ${name}: ${error.message}` };
-      throw error;
-    }
-  })),
+  load: async ({ query: asked, signal }) => {
+    const runs = await Promise.all(comparedJobs(asked).slice(0, MAX_COMPARED).map((name) => loadRuns(name, signal)));
+    return runs.flat().slice(0, MAX_COMPARED);
+  },
   show: (results, { query: asked, narrow, signal }) => {
     const runs = results.filter((/** @type {any} */ result) => result.job);
     const board = boards.get(signal) ?? dashboard();
@@ -191,7 +205,7 @@ export const compare = {
         el("div", { class: "tools" }, searchField("Job ids or names, such as j3 j4", asked.get("jobs") ?? "", (text) => narrow(withQuery({ jobs: text })))),
         el("ul", { class: "legend" }, runs.map((/** @type {Run} */ { job }) => el("li", {}, jobLink(job.job, `${job.name} ${job.job}`), " ", state(job.state)))),
         results.map((/** @type {any} */ { error }) => error && el("p", { class: "bad" }, error)),
-        comparedJobs(asked).length > MAX_COMPARED && el("p", { class: "quiet" }, `Showing the first ${MAX_COMPARED} jobs.`)),
+        results.length === MAX_COMPARED && el("p", { class: "quiet" }, `At most ${MAX_COMPARED} jobs are shown.`)),
       board.element,
     ];
   },

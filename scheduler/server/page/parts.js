@@ -317,7 +317,7 @@ export const withJobLinks = (text) =>
 /** @param {Column} column */
 function columnHeader([title, , kind, sort]) {
   if (!sort) return el("th", { scope: "col", class: kind }, title || el("span", { class: "skip" }, "Actions"));
-  const key = sort.replace("-", "");
+  const key = sort.replace(/^-/, "");
   const current = new URLSearchParams(location.search).get("sort");
   const [direction, next] = current === key ? ["ascending", `-${key}`] : current === `-${key}` ? ["descending", key] : [null, sort];
   return el("th", { scope: "col", class: kind, "aria-sort": direction }, el("a", { href: withQuery({ sort: next }) }, title));

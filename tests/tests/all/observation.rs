@@ -118,23 +118,50 @@ fn an_unchanged_trainer_shows_its_steps_and_its_blocked_loader() {
 }
 
 #[test]
+fn the_results_of_a_sweep_name_its_winner() {
+    const SWEEP: &str = r#"import sys, torch
+from torch.utils.tensorboard import SummaryWriter
+weight, writer = torch.ones(1, requires_grad=True), SummaryWriter()
+optimizer = torch.optim.SGD([weight], lr=float(sys.argv[-1]))
+for step in range(3):
+    optimizer.zero_grad(), weight.sum().backward(), optimizer.step()
+    writer.add_scalar("val,loss", weight.abs(), step)
+"#;
+    let Some(python) = python() else { return };
+    let cluster = Cluster::start();
+    std::fs::write(cluster.dir().join("train.py"), SWEEP).unwrap();
+    let job = format!("{} train.py --seed 1 --lr 0.$SLURM_ARRAY_TASK_ID", python.display());
+    script(&cluster, cluster.dir(), &format!("ff sbatch -J sweep -a 25,50 --wait --wrap '{job}'")).ok();
+    let results = |options: &[&str]| cluster.ff(&[&["job", "results", "sweep"], options].concat());
+    assert_eq!(
+        results(&["--csv", "--metric=val,loss:last", "--sort=val,loss"]).ok(),
+        "job,state,arguments,step,\"val,loss:last\",\"val,loss:min\"\n\
+         j1[50],succeeded,--lr 0.50,3,0.5,0\nj1[25],succeeded,--lr 0.25,3,0.25,0.25\n"
+    );
+    results(&["--sort=accuracy"]).fails(1, "the metrics are: backward loss");
+    results(&["--sort=step time (s)"]).fails(1, "append :min or :max");
+    assert!(cluster.ff(&["job", "status", "j1[25]"]).ok().contains("val,loss 0.25"));
+    assert_eq!(cluster.ff(&["job", "top", "sweep"]).ok().matches("j1[").count(), 2);
+}
+
+#[test]
 fn a_trainer_that_has_lost_the_probe_is_reported() {
     let Some(python) = python() else { return };
     let cluster = Cluster::start();
     std::fs::write(cluster.dir().join("train.py"), TRAINER).unwrap();
-    let job = format!("export PYTHONPATH=$PWD; {} train.py", python.display());
+    let job = format!("{} -I train.py", python.display());
     script(&cluster, cluster.dir(), &format!("ff job submit -- sh -c '{job}'")).ok();
     for command in ["why", "top", "logs"] {
         eventually(&format!("`{command}` says how to keep the probe"), || {
             let ran = cluster.ff(&["job", command, "j1"]);
-            (ran.out + &ran.err).contains("extend it instead, as in `export PYTHONPATH=")
+            (ran.out + &ran.err).contains("runs with -I, -E or -S; remove that option")
         });
     }
     cluster.ff(&["job", "stop", "--wait", "j1"]).ok();
 }
 
 #[test]
-fn containers_and_steps_get_the_probe_before_their_own_pythonpath() {
+fn containers_and_steps_get_the_probe_and_keep_their_own_pythonpath() {
     if !is_supported() {
         return;
     }
@@ -142,8 +169,8 @@ fn containers_and_steps_get_the_probe_before_their_own_pythonpath() {
     let oci = tree.to_oci();
     sh(tree.dir(), "umoci config --image oci:1 --config.env PYTHONPATH=/image").ok();
     cluster.ff(&["image", "import", &oci, "train"]).ok();
-    // The probe's directory must be readable, and come once and first.
-    let show = "head -c0 ${PYTHONPATH%%:*}/sitecustomize.py && echo ${PYTHONPATH#*/firefly-probe:}";
+    // The probe's directory must be readable, and come once.
+    let show = "head -c0 $(dirname $(printenv LD_PRELOAD))/sitecustomize.py && echo $PYTHONPATH";
     let jobs = format!(
         r#"unset PYTHONPATH; export SHOW='{show}'
         ff run --image train -- sh -c "$SHOW"
@@ -151,7 +178,7 @@ fn containers_and_steps_get_the_probe_before_their_own_pythonpath() {
         ff sbatch -Q --wait -N 2 -o out --wrap 'srun --container-image=train sh -c "$SHOW"
             PYTHONPATH=$PYTHONPATH:/step srun sh -c "$SHOW"'; cat out"#
     );
-    assert_eq!(script(&cluster, &mount, &jobs).ok(), "/image\n/own\n/image\n/image\n/step\n/step\n");
+    assert_eq!(script(&cluster, &mount, &jobs).ok(), "/image\n/own\n/image\n/image\n:/step\n:/step\n");
 }
 
 #[test]

@@ -146,7 +146,10 @@ pub(super) fn print_status(job: &Job) {
     if !spec.ports.is_empty() {
         println!("  ports     {} (see `ff job forward`)", spec.ports.join(", "));
     }
-    println!("  restarts  {} so far, limit {} (node failures do not count)", job.restarts, spec.max_restarts);
+    println!(
+        "  restarts  {} so far, limit {} (only its own failures count)",
+        job.restarts, spec.max_restarts
+    );
     println!("  ran       {}", duration(ran(job)));
     println!("  submitted {} ago", duration(ms(now_ms().saturating_sub(job.submitted_unix_ms))));
     super::goodput::print(job);

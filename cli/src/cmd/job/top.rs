@@ -1,7 +1,7 @@
 //! `ff job top`: resource usage and training speed of running jobs.
 
-use super::progress;
 use super::show::{duration, states};
+use super::{progress, results};
 use crate::watch::{Screen, push, sparkline};
 use anyhow::Result;
 use firefly_console::table::table;
@@ -98,7 +98,7 @@ impl Watched {
     /// Total CPU cores, total memory and mean GPU utilisation of all ranks.
     fn sums(&self) -> (f64, u64, Option<f64>) {
         let newest = |points: &Vec<f64>| points.last().copied();
-        let cpu = self.ranks.values().filter_map(|rank| newest(&rank.cpu)).sum();
+        let cpu = self.ranks.values().filter_map(|rank| newest(&rank.cpu)).fold(0.0, |sum, cpu| sum + cpu);
         let memory = self.ranks.values().map(|rank| rank.last.memory_bytes).sum();
         let gpus: Vec<f64> = self.ranks.values().filter_map(|rank| newest(&rank.gpu)).collect();
         let gpu = (!gpus.is_empty()).then(|| gpus.iter().sum::<f64>() / gpus.len() as f64);
@@ -227,6 +227,19 @@ async fn selected_jobs(
     Ok(jobs)
 }
 
+/// A job itself, or the first jobs of an array, preferring those that run.
+async fn shown_members(scheduler: &mut SchedulerClient<Authenticated>, job: Job) -> Result<Vec<Job>> {
+    if job.parts.is_empty() {
+        return Ok(vec![job]);
+    }
+    let (mut members, mut jobs) = (results::members(&job), Vec::new());
+    members.sort_by_key(|(_, state)| *state != JobState::Running.name());
+    for (member, _) in members.iter().take(MAX_JOBS) {
+        jobs.push(super::get(scheduler, member).await?);
+    }
+    Ok(jobs)
+}
+
 /// Runs `ff job top`.
 pub(super) async fn top(
     scheduler: &mut SchedulerClient<Authenticated>,
@@ -238,19 +251,24 @@ pub(super) async fn top(
     // Use the ID from now on, so that a newer job with the same name is not shown instead.
     let mut named = job;
     for round in 0.. {
-        let jobs = selected_jobs(scheduler, named.as_deref()).await?;
-        if named.is_some() {
-            named = jobs.first().map(label);
+        let mut jobs = selected_jobs(scheduler, named.as_deref()).await?;
+        let is_over = named.is_some() && jobs.iter().all(is_final);
+        let mut values = String::new();
+        if let Some(job) = jobs.first().filter(|_| named.is_some()).cloned() {
+            named = Some(label(&job));
+            if !json {
+                values = results::summary(scheduler, &job).await.unwrap_or_default();
+                jobs = shown_members(scheduler, job).await?;
+            }
         }
         let ids: Vec<u64> = jobs.iter().map(|job| job.job_id).collect();
         all.retain(|id, _| ids.contains(id));
-        let is_over = named.is_some() && jobs.iter().all(is_final);
         for job in jobs {
             all.entry(job.job_id).or_default().update(job, Instant::now());
         }
         let watched: Vec<&Watched> = ids.iter().filter_map(|id| all.get(id)).collect();
         let render = || match (&named, &watched[..]) {
-            (Some(_), [one]) => one.render(),
+            (Some(_), [one]) => one.render() + &values,
             _ => overview(&watched),
         };
         match &mut screen {

@@ -6,7 +6,7 @@ use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{Attempt, Job, LogChunk, LogsRequest, RankTrace, TraceEvent, TraceRequest};
 use firefly_types::NodeId;
-use firefly_types::trace::{RATES, VALUE};
+use firefly_types::trace::{ARGUMENTS, RATES, VALUE};
 use scheduler_client::{label, now_ms};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -30,6 +30,15 @@ pub struct TraceArgs {
     output: Option<PathBuf>,
 }
 
+/// The traces of some ranks in all attempts.
+pub(super) async fn fetch(
+    scheduler: &mut SchedulerClient<Authenticated>,
+    job: String,
+    ranks: Vec<u32>,
+) -> Result<Vec<RankTrace>, tonic::Status> {
+    futures::TryStreamExt::try_collect(scheduler.trace(TraceRequest { job, ranks }).await?.into_inner()).await
+}
+
 pub(super) async fn run(
     scheduler: &mut SchedulerClient<Authenticated>,
     args: TraceArgs,
@@ -38,12 +47,7 @@ pub(super) async fn run(
     let job = super::get(scheduler, &args.job).await?;
     // Use the ID from now on, so that a newer job with the same name is not traced instead.
     let id = label(&job);
-    let request = TraceRequest { job: id.clone(), ranks: args.rank };
-    let mut stream = scheduler.trace(request).await.map_err(|s| sentence(&s))?.into_inner();
-    let mut ranks = Vec::new();
-    while let Some(rank) = stream.message().await.map_err(|s| sentence(&s))? {
-        ranks.push(rank);
-    }
+    let mut ranks = fetch(scheduler, id.clone(), args.rank).await.map_err(|s| sentence(&s))?;
     // No rank has this number, so only the scheduler's messages are returned.
     let request = LogsRequest { job: id.clone(), rank: Some(u32::MAX), ..LogsRequest::default() };
     let mut stream = scheduler.logs(request).await.map_err(|s| sentence(&s))?.into_inner();
@@ -160,7 +164,10 @@ impl Timeline {
     /// Adds values that the program reported.
     fn values(&mut self, pid: usize, name: &str, events: &[TraceEvent]) {
         // JSON can represent only finite numbers.
-        let points = events.iter().map(|event| (event.begin_unix_ns, f64::from_bits(event.bytes)));
+        let points = events
+            .iter()
+            .filter(|event| event.name.is_empty())
+            .map(|event| (event.begin_unix_ns, f64::from_bits(event.bytes)));
         for (at, value) in points.filter(|(_, value)| value.is_finite()) {
             let event = json!({
                 "ph": "C", "pid": pid, "tid": 0, "name": name, "ts": self.since(at), "args": { "value": value },
@@ -214,7 +221,7 @@ fn timeline(job: &Job, notes: &[LogChunk], ranks: &[RankTrace]) -> Value {
                 all.rates(pid, &track.events);
             } else if let Some(name) = track.name.strip_prefix(VALUE) {
                 all.values(pid, name, &track.events);
-            } else {
+            } else if track.name != ARGUMENTS {
                 next += all.tracks(pid, next, &track.name, &track.events);
             }
         }

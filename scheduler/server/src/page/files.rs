@@ -68,6 +68,7 @@ const FILES: &[File] = &[
     file!("files.js", "text/javascript; charset=utf-8"),
     file!("records.js", "text/javascript; charset=utf-8"),
     file!("goodput.js", "text/javascript; charset=utf-8"),
+    file!("array.js", "text/javascript; charset=utf-8"),
     file!("incidents.js", "text/javascript; charset=utf-8"),
 ];
 

@@ -19,7 +19,7 @@ use tonic::Status;
 /// Maximum number of ranks listed. The rest are only counted.
 const MAX_RANKS: usize = 1_024;
 /// Maximum number of array members listed.
-const MAX_MEMBERS: usize = 500;
+pub(super) const MAX_MEMBERS: usize = 500;
 
 /// The details of one job or array.
 pub(super) fn details(view: View<'_>, wanted: &str, caller: &Caller) -> Result<Value, Status> {

@@ -1,9 +1,10 @@
-//! The values that a job reports with `firefly.job.report`, as series for charts.
+//! The values that a job logs or reports, as series for charts.
 
+use crate::JobResult;
 use firefly_proto::scheduler as wire;
 use firefly_types::trace::VALUE;
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The limits on points per response and per series. Longer series are averaged.
 const MAX_POINTS: usize = 30_000;
@@ -21,7 +22,9 @@ pub(super) fn series(traces: &[wire::RankTrace]) -> Value {
     for trace in traces {
         for lane in &trace.lanes {
             if let Some(name) = lane.name.strip_prefix(VALUE) {
-                samples.entry((name, trace.rank, trace.epoch)).or_default().extend(&lane.events);
+                // The named events are the summary.
+                let points = lane.events.iter().filter(|event| event.name.is_empty());
+                samples.entry((name, trace.rank, trace.epoch)).or_default().extend(points);
             } else if lane.name == STEPS_TRACK {
                 steps.entry(trace.epoch).or_default().extend(lane.events.iter().filter_map(Step::of));
             }
@@ -34,9 +37,8 @@ pub(super) fn series(traces: &[wire::RankTrace]) -> Value {
         let points = points(&events, steps.get(&attempt).map_or(&[], Vec::as_slice), limit);
         json!({ "name": name, "rank": rank, "attempt": attempt, "points": points })
     });
-    let missing: BTreeSet<&str> =
-        traces.iter().map(|t| t.missing.as_str()).filter(|m| !m.is_empty()).collect();
-    json!({ "series": series.collect::<Vec<_>>(), "missing": missing })
+    let JobResult { missing, arguments, .. } = JobResult::new(String::new(), "", traces);
+    json!({ "series": series.collect::<Vec<_>>(), "missing": missing, "arguments": arguments })
 }
 
 struct Step {

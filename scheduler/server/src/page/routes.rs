@@ -4,8 +4,9 @@
 use super::files::{ASSET_VERSION, POLICY, at, with_status};
 use super::filter::ListFilter;
 use super::session::{ApiError, WebSession, as_json, body, log_in, log_out};
-use super::{Page, goodput, job, jobs, metrics, nodes, output, queue, tracks, views, volume};
+use super::{Page, goodput, incidents, job, jobs, metrics, nodes, output, queue, tracks, views, volume};
 use crate::convert::{once_more, status};
+use crate::limits::StreamKind;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, RawQuery, Request, State};
@@ -21,6 +22,7 @@ use firefly_types::{ErrorKind, JobId, NodeId, lock};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::HashMap;
+use tokio_stream::StreamExt;
 
 type Answer = Result<Response, ApiError>;
 
@@ -35,6 +37,8 @@ pub(super) fn all(page: Page) -> Router {
         .route("/api/jobs/{job}/output", get(log))
         .route("/api/jobs/{job}/output.txt", get(download_log))
         .route("/api/jobs/{job}/metrics", get(metrics))
+        .route("/api/jobs/{job}/results", get(results))
+        .route("/api/jobs/{job}/stacks", get(saved_stacks))
         .route("/api/jobs/{job}/trace", get(trace))
         .route("/api/jobs/{job}/{action}", post(job_action))
         .route("/api/queue", get(queue))
@@ -171,6 +175,18 @@ async fn download_log(session: WebSession, Path(job): Path<String>, query: RawQu
 async fn metrics(session: WebSession, Path(job): Path<String>, query: RawQuery) -> Answer {
     let ranks = Query::of(query).number("rank").into_iter().collect();
     found(&metrics::series(&tracks::fetch(&session, job, ranks).await?))
+}
+
+async fn results(session: WebSession, Path(job): Path<String>) -> Answer {
+    session.may("Trace")?;
+    found(&tracks::results(&session, job).await?)
+}
+
+async fn saved_stacks(session: WebSession, Path(job): Path<String>) -> Answer {
+    let _permit = session.open_stream(StreamKind::Stacks).await?;
+    let request = session.ask("Stacks", wire::StacksRequest { job, saved: true, ..Default::default() })?;
+    let ranks: Result<Vec<_>, _> = session.site.service.stacks(request).await?.into_inner().collect().await;
+    found(&incidents::stacks(&ranks?))
 }
 
 async fn trace(session: WebSession, Path(job): Path<String>, query: RawQuery) -> Answer {

@@ -290,6 +290,8 @@ async fn the_web_ui_requires_a_login_and_its_own_origin() {
         "/api/jobs/j1/output",
         "/api/jobs/j1/output.txt",
         "/api/jobs/j1/metrics",
+        "/api/jobs/j1/results",
+        "/api/jobs/j1/stacks",
         "/api/queue",
         "/api/nodes",
         "/api/accounts",

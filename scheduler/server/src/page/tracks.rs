@@ -2,11 +2,13 @@
 
 use super::routes::Query;
 use super::session::{ApiError, WebSession};
+use crate::JobResult;
 use crate::limits::StreamKind;
+use crate::select::Selection;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::scheduler_server::Scheduler;
 use firefly_types::NodeId;
-use firefly_types::trace::VALUE;
+use firefly_types::trace::{ARGUMENTS, VALUE};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio_stream::StreamExt;
@@ -27,6 +29,25 @@ pub(super) async fn fetch(
     let replies = session.site.service.trace(request).await?.into_inner();
     let shown = replies.filter(|reply| reply.as_ref().map_or(true, |trace| trace.rank < MAX_RANKS));
     Ok(shown.collect::<Result<_, _>>().await?)
+}
+
+/// The results of the listed jobs of an array.
+pub(super) async fn results(session: &WebSession, array: String) -> Result<Value, ApiError> {
+    let caller = session.caller.clone();
+    let labels = session.site.actor.query(move |view| {
+        Selection::find(view.core, &array, &caller).map(|selected| {
+            let jobs = selected.jobs().iter().take(super::job::MAX_MEMBERS);
+            jobs.filter_map(|id| view.core.job(*id))
+                .map(|job| (job.label(), crate::convert::state_word(job.state)))
+                .collect::<Vec<_>>()
+        })
+    });
+    let mut results = Vec::new();
+    for (label, state) in labels.await?? {
+        results.push(JobResult::new(label.clone(), state, &fetch(session, label, vec![0]).await?));
+    }
+    JobResult::keep_differences(&mut results);
+    Ok(json!(results))
 }
 
 /// The trace between `from` and `until`, in Unix milliseconds.
@@ -54,7 +75,9 @@ impl Rank {
     fn take(&mut self, trace: wire::RankTrace) {
         self.nodes.insert(trace.node_id);
         self.missing.extend(Some(trace.missing).filter(|missing| !missing.is_empty()));
-        for lane in trace.lanes.into_iter().filter(|lane| !lane.name.starts_with(VALUE)) {
+        for lane in
+            trace.lanes.into_iter().filter(|lane| !lane.name.starts_with(VALUE) && lane.name != ARGUMENTS)
+        {
             self.lanes.entry(lane.name).or_default().extend(lane.events);
         }
     }

@@ -1,0 +1,191 @@
+//! `ff job results`: the logged values of jobs, side by side.
+
+use anyhow::{Result, bail};
+use firefly_console::table::table;
+use firefly_context::{Authenticated, sentence};
+use firefly_proto::scheduler::Job;
+use firefly_proto::scheduler::scheduler_client::SchedulerClient;
+use firefly_types::JobId;
+use firefly_types::text::visible;
+use scheduler_client::{label, state_name};
+use scheduler_core::Numbers;
+use scheduler_server::JobResult;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const STATISTICS: [&str; 3] = ["last", "min", "max"];
+const MAX_DEFAULT_COLUMNS: usize = 6;
+/// A node that is down must not delay a job's status.
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct ResultsArgs {
+    /// Job IDs or names, or those of arrays
+    #[arg(required = true, value_name = "JOB")]
+    jobs: Vec<String>,
+    /// Show this metric, or only NAME:last, NAME:min or NAME:max; repeatable [default: three losses or scores]
+    #[arg(long, value_name = "NAME")]
+    metric: Vec<String>,
+    /// Put the job with the best value first. NAME:min, NAME:max and NAME:last choose the value
+    #[arg(long, value_name = "NAME")]
+    sort: Option<String>,
+    /// Print CSV, by default with all metrics
+    #[arg(long)]
+    csv: bool,
+}
+
+/// A metric's name, and one of [`STATISTICS`].
+type Column<'a> = (&'a str, &'a str);
+/// The best statistic of each metric, where that is known.
+type Goals = BTreeMap<String, Option<&'static str>>;
+
+/// The label and the state of a job, or of each job of an array.
+pub(super) fn members(job: &Job) -> Vec<(String, &'static str)> {
+    if job.parts.is_empty() {
+        return vec![(label(job), state_name(job.state()))];
+    }
+    let mut states = BTreeMap::new();
+    for part in &job.parts {
+        let numbers = part.numbers.parse::<Numbers>();
+        states.extend(numbers.iter().flat_map(Numbers::iter).map(|index| (index, state_name(part.state()))));
+    }
+    states.into_iter().map(|(index, state)| (format!("{}[{index}]", JobId(job.job_id)), state)).collect()
+}
+
+/// A line with the latest losses and scores of a job, if it has any.
+pub(super) async fn summary(scheduler: &mut SchedulerClient<Authenticated>, job: &Job) -> Option<String> {
+    job.attempts.first().filter(|_| job.parts.is_empty())?;
+    let traces = tokio::time::timeout(SUMMARY_TIMEOUT, super::trace::fetch(scheduler, label(job), vec![0]));
+    let metrics = JobResult::new(label(job), "", &traces.await.ok()?.ok()?).metrics;
+    let goals = metrics.iter().filter(|(_, scalar)| scalar.best.is_some()).take(4);
+    let values =
+        Vec::from_iter(goals.map(|(name, scalar)| format!("{} {}", visible(name), rounded(scalar.last))));
+    (!values.is_empty()).then(|| format!("latest values: {}; see `ff job results`\n", values.join(", ")))
+}
+
+pub(super) async fn run(
+    scheduler: &mut SchedulerClient<Authenticated>,
+    args: ResultsArgs,
+    json: bool,
+) -> Result<()> {
+    let mut results = Vec::new();
+    for job in &args.jobs {
+        for (job, state) in members(&super::get(scheduler, job).await?) {
+            let traces =
+                super::trace::fetch(scheduler, job.clone(), vec![0]).await.map_err(|s| sentence(&s))?;
+            results.push(JobResult::new(job, state, &traces));
+        }
+    }
+    for JobResult { job, missing, .. } in &results {
+        missing
+            .iter()
+            .for_each(|cause| eprintln!("ff: some values of {job} are missing: {}", visible(cause)));
+    }
+    JobResult::keep_differences(&mut results);
+    let metrics = results.iter().flat_map(|result| &result.metrics);
+    let goals: Goals = metrics.map(|(name, scalar)| (name.clone(), scalar.best)).collect();
+    let mut chosen =
+        args.metric.iter().map(|text| columns(text, &goals)).collect::<Result<Vec<_>>>()?.concat();
+    if json && !chosen.is_empty() {
+        let is_sorted = |name: &str| args.sort.as_ref().is_some_and(|text| text.starts_with(name));
+        let is_chosen = |name: &str| is_sorted(name) || chosen.iter().any(|(chosen, _)| *chosen == name);
+        results.iter_mut().for_each(|result| result.metrics.retain(|name, _| is_chosen(name)));
+    }
+    for (name, best) in goals.iter().filter(|_| args.metric.is_empty()) {
+        let is_shown = |part: &&str| args.csv || best.is_some_and(|best| [best, "last"].contains(part));
+        chosen.extend(STATISTICS.into_iter().filter(is_shown).map(|part| (name.as_str(), part)));
+    }
+    if args.metric.is_empty() && !args.csv {
+        chosen.sort_by_key(|(name, _)| !name.to_lowercase().contains("val"));
+        chosen.truncate(MAX_DEFAULT_COLUMNS);
+    }
+    // The jobs may have only just started.
+    if let Some(text) = args.sort.as_ref().filter(|_| !goals.is_empty()) {
+        let column = sort(&mut results, text, &goals)?;
+        chosen.extend((!chosen.contains(&column)).then_some(column));
+        chosen.sort_by_key(|(name, _)| *name != column.0);
+    }
+    if json {
+        println!("{}", serde_json::to_string_pretty(&results)?);
+    } else if args.csv {
+        let mut out = csv::Writer::from_writer(firefly_console::out::Out);
+        rows(&results, &chosen, |value| value.to_string())
+            .iter()
+            .try_for_each(|row| out.write_record(row))?;
+        out.flush()?;
+    } else {
+        let rows = rows(&results, &chosen, rounded);
+        let mut out = table(&Vec::from_iter(rows[0].iter().map(String::as_str)));
+        rows[1..].iter().for_each(|row| out.add_row(row));
+        println!("{out}\n{}", available(&goals));
+    }
+    Ok(())
+}
+
+fn available(goals: &Goals) -> String {
+    match goals.is_empty() {
+        true => "no value has been logged yet; docs/probe.md lists the sources".into(),
+        false => {
+            format!("the metrics are: {}", Vec::from_iter(goals.keys().map(|name| visible(name))).join(", "))
+        }
+    }
+}
+
+fn columns<'a>(text: &'a str, goals: &Goals) -> Result<Vec<Column<'a>>> {
+    match text.rsplit_once(':') {
+        _ if goals.contains_key(text) => Ok(STATISTICS.map(|statistic| (text, statistic)).into()),
+        Some(column) if goals.contains_key(column.0) && STATISTICS.contains(&column.1) => Ok(vec![column]),
+        _ => bail!(
+            "cannot find the metric `{}`, which may end in :last, :min or :max: {}",
+            visible(text),
+            available(goals)
+        ),
+    }
+}
+
+/// Puts the best job first, and those without a value last. Returns the column that has decided.
+fn sort<'a>(results: &mut [JobResult], text: &'a str, goals: &Goals) -> Result<Column<'a>> {
+    let column = match (&columns(text, goals)?[..], goals.get(text)) {
+        ([column], _) => *column,
+        (_, Some(Some(best))) => (text, *best),
+        _ => bail!(
+            "cannot sort by `{}`: its name does not say which value is best; append :min or :max",
+            visible(text)
+        ),
+    };
+    let is_descending = column.1 == "max" || (column.1 == "last" && goals[column.0] == Some("max"));
+    let key = |result: &JobResult| match value(result, column).filter(|value| value.is_finite()) {
+        Some(value) if is_descending => -value,
+        other => other.unwrap_or(f64::INFINITY),
+    };
+    results.sort_by(|a, b| key(a).total_cmp(&key(b)));
+    Ok(column)
+}
+
+fn value(result: &JobResult, (name, statistic): Column<'_>) -> Option<f64> {
+    result.metrics.get(name).map(|scalar| match statistic {
+        "min" => scalar.min,
+        "max" => scalar.max,
+        _ => scalar.last,
+    })
+}
+
+/// Five significant digits.
+fn rounded(value: f64) -> String {
+    format!("{:?}", format!("{value:.4e}").parse().unwrap_or(value))
+}
+
+/// The header, and a row for each job.
+fn rows(results: &[JobResult], columns: &[Column<'_>], format: fn(f64) -> String) -> Vec<Vec<String>> {
+    let names = columns.iter().map(|(name, statistic)| format!("{}:{statistic}", visible(name)));
+    let header = ["job", "state", "arguments", "step"].map(String::from).into_iter().chain(names).collect();
+    let row = |result: &JobResult| {
+        let step = result.step.map(|step| step.to_string()).unwrap_or_default();
+        let values = columns.iter().map(|column| value(result, *column).map(format).unwrap_or_default());
+        [result.job.clone(), result.state.clone(), result.arguments.join(" "), step]
+            .into_iter()
+            .chain(values)
+            .collect()
+    };
+    [header].into_iter().chain(results.iter().map(row)).collect()
+}
