@@ -187,6 +187,7 @@ lint: ## rustfmt, clippy, ruff and mypy
 .PHONY: sim
 sim: setup-build ## More simulation: make sim SEEDS=20000 FROM=7000
 	FIREFLY_SIM_SEEDS=$(SEEDS) FIREFLY_SIM_FROM=$(FROM) tests/cargo.sh test -p firefly-sim --test all promises -- --nocapture
+	FIREFLY_SIM_SEEDS=$(SEEDS) FIREFLY_SIM_FROM=$(FROM) tests/cargo.sh test -p scheduler-diagnosis --lib sim::
 
 .PHONY: sim-sched
 sim-sched: setup-build ## How well the scheduler schedules, simulated: make sim-sched OPENB=DIR SCHED_SEEDS=5
@@ -254,6 +255,10 @@ clients-test: torch release ## submitit, Hydra, Lightning, Snakemake, Dask, Pars
 torch-suite: torch release python ## torch's own distributed tests on ffreduce, at 2, 3 and 4 ranks, twice
 	$(PYTHON) python/suite/torch_suite.py $(ARGS)
 
+.PHONY: probe-suites
+probe-suites: torch build ## The tests of CPython and torch, compared with and without the probe
+	$(PYTHON) tests/bench/probe_suites.py --ff target/debug/ff $(ARGS)
+
 .PHONY: asan
 asan: setup-build torch ## The torch backend's tests under AddressSanitizer: make asan ARGS=python/tests/test_scale.py
 	RUSTC_WRAPPER=$(CURDIR)/tests/asan/rustc.sh cargo build --target-dir target/asan/build -p firefly-reduce-ffi
@@ -280,7 +285,7 @@ test-oldest-torch: build ## The Python tests on the oldest supported torch
 	tests/oldest-torch.sh
 
 .PHONY: test-all
-test-all: book lint-release test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test mishap-test vm-test slurm-test clients-test kill-matrix torch-suite asan valgrind ## The long runs too
+test-all: book lint-release test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test mishap-test vm-test slurm-test clients-test kill-matrix torch-suite probe-suites asan valgrind ## The long runs too
 
 .PHONY: bench-client
 bench-client: setup-build ## Everyday work on the mount, and many library clients
@@ -292,6 +297,7 @@ bench-client: setup-build ## Everyday work on the mount, and many library client
 bench-faults: torch release python ## Hangs, stragglers, goodput and preemption with unchanged trainers
 	@deploy/setup.sh checks trainers
 	.cache/trainers/bin/python tests/bench/faults.py --ff $(FF) --json .cache/bench/faults.json $(ARGS)
+	$(PYTHON) tests/bench/shapes.py --ff $(FF)
 
 .PHONY: bench-data-path
 bench-data-path: setup-build ## The targets of the data path: measured, and from the instruments
