@@ -169,8 +169,8 @@ fn containers_and_steps_get_the_probe_and_keep_their_own_pythonpath() {
     let oci = tree.to_oci();
     sh(tree.dir(), "umoci config --image oci:1 --config.env PYTHONPATH=/image").ok();
     cluster.ff(&["image", "import", &oci, "train"]).ok();
-    // The probe's directory must be readable, and come once.
-    let show = "head -c0 $(dirname $(printenv LD_PRELOAD))/sitecustomize.py && echo $PYTHONPATH";
+    // The library must be loaded, and its directory readable.
+    let show = "head -c0 $(grep -om1 /.*firefly-probe /proc/self/maps)/sitecustomize.py && echo $PYTHONPATH";
     let jobs = format!(
         r#"unset PYTHONPATH; export SHOW='{show}'
         ff run --image train -- sh -c "$SHOW"
