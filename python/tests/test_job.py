@@ -181,7 +181,8 @@ def test_curves_keep_a_long_run_and_what_is_no_number(tmp_path, monkeypatch, job
         records = [data[at : at + 64] for at in range(64, len(data), 64)]
         name = data[16:64].rstrip(b"\0").decode()
         files[name] = [struct.unpack("<d", record[24:32])[0] for record in records]
-    loss = files["value: loss"]
+    *loss, lowest, highest, last = files["value: loss"]
+    assert (lowest, highest, last) == (0, 49_999, 49_999)
     assert 500 < len(loss) < 3000 and loss[0] == 0 and loss == sorted(loss)
     assert loss[-1] > 49_000
     assert math.isnan(files["value: speed"][0])

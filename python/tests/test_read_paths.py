@@ -37,11 +37,15 @@ def packed(tmp_path_factory):
 
 @pytest.mark.parametrize("cache", [True, False])
 def test_a_batch_reads_no_index_page_twice(packed, cache):
-    records = Records(packed, cache=cache)
-    records.__getitems__(spaced(0))
-    before = read_calls()
-    assert records.__getitems__(spaced(1)) == [SAMPLES[index] for index in spaced(1)]
-    assert read_calls() - before - 1 == (0 if ON_MOUNT and not cache else 80)
+    def reads():
+        records = Records(packed, cache=cache)
+        records.__getitems__(spaced(0))
+        before = read_calls()
+        assert records.__getitems__(spaced(1)) == [SAMPLES[index] for index in spaced(1)]
+        return read_calls() - before - 1
+
+    # The count is that of the whole process, so unrelated reads can add to it.
+    assert min(reads() for _ in range(3)) == (0 if ON_MOUNT and not cache else 80)
 
 
 @pytest.mark.parametrize("cache", [True, False])
