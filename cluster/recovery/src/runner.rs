@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use firefly_console::plural;
 use firefly_control::unix_seconds;
 use firefly_recovery_core::{State, Task};
-use fs3_backup::{CheckOptions, ForgetOptions, Repository, RunOptions};
+use fs3_backup::{CheckOptions, ForgetOptions, Locked, Repository, RunOptions};
 use fs3_client::LockSession;
 use std::time::Duration;
 
@@ -55,6 +55,13 @@ pub async fn run(cluster: &Cluster, selection: Selection, report: impl Fn(Task, 
         let error = outcome.as_ref().err().map(|error| format!("{error:#}"));
         state.history.of_mut(task).end(error.as_deref().map_or(Ok(()), Err), unix_seconds());
         cluster.record(&state.history).await?;
+        let outcome = match outcome {
+            // The backup is safe. The history has the attempt, so a lock that lasts makes the status fail.
+            Err(error) if task == Task::Retention && error.is::<Locked>() => {
+                Ok(format!("postponed: {error}"))
+            }
+            outcome => outcome,
+        };
         let outcome = outcome.with_context(|| format!("the scheduled {} failed", task.name()));
         first_failure = first_failure.and(outcome.map(|line| report(task, line)));
     }

@@ -41,6 +41,7 @@ pub use browse::{Browser, Entry};
 pub use catalog::{Backup, Failure, Listing};
 pub use check::{CheckOptions, CheckReport};
 pub use content::Client;
+pub use lock::Locked;
 pub use maintenance::{ForgetOptions, ForgetReport, RepairReport};
 pub use parts::Part;
 pub use repository::{Destination, Repository, wait_for_operations};

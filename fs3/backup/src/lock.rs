@@ -29,6 +29,20 @@ pub(crate) enum Access {
     Exclusive,
 }
 
+/// The error of an operation that another process excludes.
+#[derive(Debug)]
+pub struct Locked(String);
+
+impl std::fmt::Display for Locked {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "{}; try again when it has ended (the lock of a killed process expires after 30 minutes)",
+            self.0
+        )
+    }
+}
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Record {
@@ -139,11 +153,12 @@ impl Lock {
         let mut lock = Self { held: held.clone(), renewal: None };
         for (id, other) in live_locks(operation)? {
             if id != own && (other.exclusive || held.record.exclusive) {
-                let (name, Record { pid, hostname, .. }) = (&operation.location().name, other);
-                bail!(
-                    "{name} is locked by process {pid} on {hostname}; try again when it has ended (the lock of a \
-                     killed process expires after 30 minutes)"
-                );
+                bail!(Locked(format!(
+                    "{} is locked by process {} on {}",
+                    operation.location().name,
+                    other.pid,
+                    other.hostname
+                )));
             }
         }
         let (stop, stopped) = mpsc::channel();
