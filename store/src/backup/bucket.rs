@@ -15,12 +15,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Once};
 use std::time::{Duration, Instant};
 use ureq::Agent;
-use ureq::http::StatusCode;
+use ureq::http::{HeaderMap, StatusCode};
 use ureq::tls::{Certificate, RootCerts, TlsConfig, TlsProvider};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Limit for a whole request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a signature is valid. It also covers a clock that is a little behind the server's.
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(600);
 
@@ -36,7 +34,7 @@ pub(super) struct Retry {
     /// Until the endpoint has answered like an S3 server. Short, so that a wrong address is reported quickly.
     pub(super) before_contact: Duration,
     pub(super) after_contact: Duration,
-    /// An attempt fails when its connection is silent for this long.
+    /// An attempt fails when its connection is silent for this long. One that progresses has no limit.
     pub(super) idle_timeout: Duration,
 }
 
@@ -112,7 +110,6 @@ impl Client {
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_per_read(Some(idle_timeout))
             .timeout_per_write(Some(idle_timeout))
-            .timeout_global(Some(REQUEST_TIMEOUT))
             .user_agent(concat!("firefly/", env!("CARGO_PKG_VERSION")));
         if endpoint.starts_with("https") {
             let tls = TlsConfig::builder()
@@ -237,17 +234,25 @@ impl Bucket {
     pub(super) fn read_range(&self, name: &str, offset: u64, length: u64) -> io::Result<Vec<u8>> {
         let (key, range) =
             (format!("{}{name}", self.prefix), format!("bytes={offset}-{}", offset + length - 1));
+        // rclone's server answers with status 200 and the right range.
+        let is_range = |headers: &HeaderMap| {
+            headers
+                .get("content-range")
+                .is_some_and(|it| it.as_bytes().starts_with(format!("bytes {offset}-").as_bytes()))
+        };
         self.request(|client| {
             let url = client.bucket.get_object(Some(&client.credentials), &key).sign(SIGNATURE_LIFETIME);
             match client.agent.get(url.as_str()).header("range", &range).call() {
                 Ok(response) if response.status() == StatusCode::RANGE_NOT_SATISFIABLE => Ok(Vec::new()),
                 // A proxy's page, or a whole object from a server that ignores ranges.
-                Ok(response) if response.status() == StatusCode::OK => match receive(Ok(response))? {
-                    reply if reply.has_etag && offset == 0 && reply.body.len() as u64 <= length => {
-                        Ok(reply.body)
+                Ok(response) if response.status() == StatusCode::OK && !is_range(response.headers()) => {
+                    match receive(Ok(response))? {
+                        reply if reply.has_etag && offset == 0 && reply.body.len() as u64 <= length => {
+                            Ok(reply.body)
+                        }
+                        _ => Err(Failure::not_s3()),
                     }
-                    _ => Err(Failure::not_s3()),
-                },
+                }
                 response => Ok(receive(response)?.body),
             }
         })

@@ -25,6 +25,8 @@ const QUICK: Retry = Retry {
 #[derive(Clone)]
 enum Fault {
     Respond(u16, String),
+    /// Status 200 with this `Content-Range`.
+    Range(&'static str),
     /// No response until the client gives up.
     Stall,
     /// The connection closes in the middle of the body, with or without a `Content-Length`.
@@ -101,6 +103,10 @@ fn serve(mut stream: TcpStream, server: &Mutex<Server>) -> io::Result<()> {
     let fault = lock(server).faults.pop_front();
     let (status, body) = match &fault {
         Some(Fault::Stall) => return reader.read(&mut [0]).map(drop),
+        Some(Fault::Range(range)) => {
+            let head = format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-range: bytes {range}");
+            return write!(stream, "{head}\r\ncontent-length: 2\r\n\r\ncd");
+        }
         Some(Fault::Respond(status, body)) => (*status, body.clone().into_bytes()),
         _ => lock(server).handle(method, &url, header("content-md5"), body),
     };
@@ -224,6 +230,14 @@ async fn requests_are_repeated_after_timeouts_and_truncated_bodies() {
     assert!(bucket.list("").is_err());
     mock.inject(&slow_down, 4);
     mock.bucket(Retry { after_contact: Retry::RESTORE.after_contact, ..QUICK }).list("").unwrap();
+}
+
+#[test]
+fn a_range_with_status_200_counts_only_if_it_is_the_requested_one() {
+    let mock = Mock::start();
+    mock.inject(&Fault::Range("2-3/9"), usize::from(u8::MAX));
+    assert_eq!(mock.bucket(QUICK).read_range("a", 2, 2).unwrap(), b"cd");
+    assert!(mock.bucket(QUICK).read_range("a", 4, 2).is_err());
 }
 
 #[test]
