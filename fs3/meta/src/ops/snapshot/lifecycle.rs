@@ -193,6 +193,23 @@ pub(crate) fn create(op: &mut Op<'_>, new: &NewSnapshot) -> Result<SnapshotRecor
     Ok(snapshot)
 }
 
+/// Whether a listing may show the caller this path of a snapshot or a schedule that belongs to `owner`. The caller must be
+/// able to search the directories above it, as far as they still exist. Those above a key's directory do not count.
+pub(crate) fn may_see_path(op: &mut Op<'_>, owner: u32, path: &[u8]) -> Result<bool, MetaError> {
+    if op.cred.is_root() || op.cred.uid == owner {
+        return Ok(true);
+    }
+    let (top, mut at, mut is_searchable) = (op.cred.grant().map_or(ROOT, |grant| grant.root), ROOT, true);
+    for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
+        let Some(dir) = if_exists(op.stored(at))?.filter(|dir| dir.kind == Kind::Directory) else { break };
+        is_searchable &= op.cred.has(&dir, Right::Execute);
+        let Some(entry) = op.entry(at, name)? else { break };
+        at = entry.inode;
+        is_searchable |= at == top;
+    }
+    Ok(is_searchable)
+}
+
 /// Whether the caller may know of the snapshot.
 fn is_visible(op: &mut Op<'_>, snapshot: &SnapshotRecord) -> Result<bool, MetaError> {
     let Some(grant) = op.cred.grant() else { return Ok(true) };
@@ -328,7 +345,7 @@ pub(crate) fn list(
     let (mut snapshots, mut bytes) = (Vec::new(), 0);
     for snapshot in Table::stored(op.tx)?.into_iter().filter(|snapshot| snapshot.id > request.after) {
         let is_listed = match request.inode_id {
-            0 => is_visible(op, &snapshot)?,
+            0 => is_visible(op, &snapshot)? && may_see_path(op, snapshot.uid, &snapshot.path)?,
             _ => containing.binary_search_by_key(&snapshot.id, |other| other.id).is_ok(),
         };
         if bytes > MAX_READDIR_BYTES {

@@ -1,6 +1,6 @@
 //! The storage, listing and permissions of snapshot schedules.
 
-use super::lifecycle::{check_exclusions, path_of};
+use super::lifecycle::{check_exclusions, may_see_path, path_of};
 use crate::error::{MetaError, if_exists};
 use crate::limits::{MAX_READDIR_BYTES, check_limit};
 use crate::op::Op;
@@ -112,7 +112,8 @@ pub(crate) fn list(
             Err(error) if error.is_answer() => (None, Some(error.to_string())),
             Err(error) => return Err(error),
         };
-        if op.cred.grant().is_some() && !(live.is_some() && op.reaches(dir)?) {
+        let is_reached = op.cred.grant().is_none() || live.is_some() && op.reaches(dir)?;
+        if !is_reached || !may_see_path(op, uid, live.as_ref().unwrap_or(&path))? {
             continue;
         }
         let rule = |Rule { name, interval_s, keep }| wire::SnapshotRule { name, interval_s, keep };
