@@ -3,8 +3,8 @@
 //!
 //! Coherence: a block is forgotten when a write to its range is buffered and again when that write
 //! has reached storage. So as long as a block is in the map, every write that it may lack is still
-//! in the write buffer, and laying the buffer over the block gives the newest bytes. Blocks live a
-//! second at most, which bounds what other clients' writes can be missed.
+//! in the write buffer, and laying the buffer over the block gives the newest bytes. Like the kernel's pages, blocks stay
+//! while the file keeps its version. After any other sign of a change, they stay for at most a second from their request.
 
 use crate::readahead::{ReadAhead, Share};
 use firefly_net::Buf;
@@ -21,6 +21,9 @@ const MOST_BLOCK: u32 = 1 << 20;
 
 /// Age at which a block is fetched anew.
 const MOST_AGE: Duration = Duration::from_secs(1);
+
+/// The same while the file is unchanged and memory is free. A loader reads at the pace of training.
+const MAX_RETAINED_AGE: Duration = Duration::from_secs(60);
 
 pub(crate) type Cell = Arc<Fetch>;
 
@@ -77,12 +80,13 @@ struct Block {
     cell: Cell,
     /// Set until a reader has reached the block.
     share: Option<Arc<Share>>,
+    max_age: Duration,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Block {
     fn is_fresh(&self) -> bool {
-        self.cell.requested.elapsed() < MOST_AGE
+        self.cell.requested.elapsed() < self.max_age
     }
 }
 
@@ -117,7 +121,10 @@ impl Blocks {
         self.held.remove(&block);
         let permit = budget.reserve(block.bytes)?;
         let cell = Cell::default();
-        self.held.insert(block, Block { cell: cell.clone(), share: share.cloned(), _permit: permit });
+        self.held.insert(
+            block,
+            Block { cell: cell.clone(), share: share.cloned(), max_age: MAX_RETAINED_AGE, _permit: permit },
+        );
         Some(cell)
     }
 
@@ -145,8 +152,18 @@ impl Blocks {
         self.held.retain(|block, _| block.start < range.start || range.end < block.end());
     }
 
-    pub(crate) fn expire(&mut self) {
-        self.held.retain(|_, block| block.is_fresh());
+    /// Limits the present blocks to a second, because the file may have changed.
+    pub(crate) fn end_retention(&mut self) {
+        self.held.values_mut().for_each(|block| block.max_age = MOST_AGE);
+    }
+
+    /// Drops old blocks. Retained ones claim no share, because an idle reader must not slow the others down.
+    pub(crate) fn expire(&mut self, is_memory_short: bool) {
+        self.held.retain(|_, block| {
+            let is_recent = block.cell.requested.elapsed() < MOST_AGE;
+            block.share.take_if(|_| !is_recent);
+            is_recent || block.is_fresh() && !is_memory_short
+        });
     }
 
     pub(crate) fn clear(&mut self) {

@@ -150,7 +150,11 @@ impl OpenInode {
         // A recall that comes now takes the lease away after this.
         let telling = self.shared.leases.view();
         let mut state = self.state();
-        state.lease = telling.lease(attr, asked, answer, state.lease);
+        let before = state.lease;
+        state.lease = telling.lease(attr, asked, answer, before);
+        if before.is_revoked() || !state.lease.is_cached() {
+            state.blocks.end_retention();
+        }
     }
 
     /// Lets a read or write begin: the file is as the server says now, or a lease says that nobody changes it. While

@@ -1,15 +1,16 @@
 //! The depth of read-ahead, and its division among a client's readers.
 //!
 //! A stream's depth grows while its reader waits for blocks that met no queue, so it follows the link and the latency.
+//! It shrinks to the pace of a slow reader.
 //! Each stream is also limited to an equal share of the memory and of the read window.
 
 use crate::options::ClientOptions;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A stream starts at this depth, and goes below it only for lack of a share.
+/// A stream starts at this depth, and goes below it only for lack of a share, or if its reader is slow.
 const INITIAL_DEPTH: u64 = 8 << 20;
 
 /// The least share.
@@ -27,6 +28,9 @@ const GROWTH_FACTOR: u32 = 4;
 /// The depth shrinks while blocks are used later than this many times the stream's lowest latency.
 const SHRINK_FACTOR: u32 = 8;
 
+/// A stream reads ahead no further than its reader gets in this time.
+const MAX_LEAD: Duration = Duration::from_secs(1);
+
 /// The read-ahead of one client.
 pub(crate) struct ReadAhead {
     free: Arc<Semaphore>,
@@ -34,6 +38,7 @@ pub(crate) struct ReadAhead {
     max_depth: u64,
     /// The number of [`Share`]s.
     streams: Arc<AtomicU64>,
+    has_refused_block: AtomicBool,
 }
 
 /// A stream's claim to a share. The blocks ahead of its reader own it, so an idle or finished stream has none.
@@ -63,6 +68,7 @@ impl ReadAhead {
             max_bytes,
             max_depth,
             streams: Arc::default(),
+            has_refused_block: AtomicBool::new(false),
         }
     }
 
@@ -73,7 +79,13 @@ impl ReadAhead {
 
     /// Memory for a block, if it is free.
     pub(crate) fn reserve(&self, bytes: u32) -> Option<OwnedSemaphorePermit> {
-        self.free.clone().try_acquire_many_owned(bytes).ok()
+        let permit = self.free.clone().try_acquire_many_owned(bytes);
+        permit.inspect_err(|_| self.has_refused_block.store(true, Relaxed)).ok()
+    }
+
+    /// Whether a block has found no memory since the last call.
+    pub(crate) fn take_shortage(&self) -> bool {
+        self.has_refused_block.swap(false, Relaxed)
     }
 
     /// How far a stream may read ahead, in bytes. `window` is the size of the client's read window.
@@ -81,7 +93,7 @@ impl ReadAhead {
         let streams = (self.streams.load(Relaxed) + u64::from(stream.share.strong_count() == 0)).max(1);
         // One share stays free, so that a new stream can claim it.
         let of_memory = (self.max_bytes / (streams + 1)).saturating_sub(BYTES_BEHIND);
-        // On a slow link, more would expire before it has arrived.
+        // On a slow link, more would only delay the other readers.
         let of_window = 2 * window / streams;
         stream.depth.min(of_memory).min(of_window).max(MIN_SHARE).min(self.max_depth)
     }
@@ -107,12 +119,16 @@ impl Stream {
     /// The reader has got a block of `bytes`, at `age` after its request.
     pub(crate) fn block_used(&mut self, bytes: u64, age: Duration, has_waited: bool) {
         self.min_latency = self.min_latency.min(age);
+        let floor = if has_waited { INITIAL_DEPTH } else { self.depth.min(INITIAL_DEPTH) };
         if has_waited && age < self.min_latency * GROWTH_FACTOR {
             self.depth = (self.depth + bytes).min(MAX_BLOCKS_AHEAD * bytes);
         } else if age > self.min_latency * SHRINK_FACTOR {
             self.depth = self.depth.saturating_sub(bytes);
         }
-        self.depth = self.depth.max(INITIAL_DEPTH);
+        self.depth = self.depth.max(floor);
+        if !has_waited && age > MAX_LEAD {
+            self.depth /= 2;
+        }
     }
 }
 
@@ -138,6 +154,9 @@ mod tests {
         assert_eq!(depth_after(10, 5, true), 18);
         assert_eq!(depth_after(100, 50, false), 8);
         assert_eq!(depth_after(100, 1, true), 64);
+        assert_eq!(depth_after(10, 2000, false), 1);
+        assert_eq!(depth_after(10, 500, false), 1);
+        assert_eq!(depth_after(1, 1, true), 8);
     }
 
     #[test]

@@ -229,8 +229,9 @@ impl Shared {
             shared.runtime.spawn(async move { read.atimes.flush(&read.meta).await });
             shared.meta.delegations.return_idle(IDLE_TIMEOUT);
             shared.meta.delegations.fence().prune();
+            let is_memory_short = shared.readahead.take_shortage();
             for inode in shared.all_open() {
-                inode.state().blocks.expire();
+                inode.state().blocks.expire(is_memory_short);
                 if inode.has_dirty() && !inode.has_periodic_flush.swap(true, Ordering::AcqRel) {
                     shared.runtime.spawn(async move {
                         if let Err(error) = inode.flush().await {

@@ -95,11 +95,14 @@ pub(super) fn stats(only: Option<&Path>, global: &Global) -> Result<()> {
         println!("{NO_MOUNT}");
         return Ok(());
     }
-    let mut out = table(&["MOUNT", "READ", "WRITTEN", "RETRIES", "LONGEST PAUSE", "TRANSPORT"]);
+    let mut out =
+        table(&["MOUNT", "FETCHED", "DELIVERED", "WRITTEN", "RETRIES", "LONGEST PAUSE", "TRANSPORT"]);
     for (dir, s) in &found {
+        let reads = s.operations.iter().filter(|it| matches!(&*it.operation, "read" | "ring_read"));
         out.add_row([
             dir.display().to_string(),
             ByteSize(s.bytes_read).to_string(),
+            ByteSize(reads.map(|it| it.sent).sum()).to_string(),
             ByteSize(s.bytes_written).to_string(),
             s.retries.to_string(),
             format!("{} ms", s.longest_pause_ms),

@@ -70,9 +70,15 @@ impl ReadPattern {
         if self.has_filled_gap() {
             self.runs.block();
         }
-        if is_stream || follows_last || read.start - self.contiguous.start >= MIN_DENSE_BYTES {
+        let is_dense = read.start - self.contiguous.start >= MIN_DENSE_BYTES;
+        if is_stream || follows_last || is_dense {
             self.strides = 0;
-            return Prediction::Sequential;
+            let is_sample = self.runs.may_be_sample() && !is_dense && !self.runs.is_descending();
+            return if is_sample && self.expected_range().is_none() {
+                Prediction::Unknown
+            } else {
+                Prediction::Sequential
+            };
         }
         let mean_stride = distance(self.first, last.start) / i128::from(self.strides.max(1));
         let deviation = stride.abs_diff(mean_stride).max(len.abs_diff(self.longest).into());

@@ -10,6 +10,10 @@ const MAX_RUNS: usize = 16;
 /// A run of so many reads is a stream. Random reads often form a run of two by chance.
 const MIN_STREAM_READS: u64 = 3;
 
+/// The kernel splits one sample into a few reads, and adds its own read-ahead. A run with more reads or bytes is no sample.
+const MAX_SAMPLE_READS: u64 = 5;
+const MIN_STREAM_BYTES: u64 = 2 << 20;
+
 /// A stream is active if it had one of so many last reads.
 const ACTIVE_READS: u64 = 2 * MAX_RUNS as u64;
 
@@ -81,6 +85,13 @@ impl Runs {
     /// The run with the most recent read.
     pub(crate) fn current(&self) -> Range<u64> {
         self.0.last().map_or(0..0, |run| run.range.clone())
+    }
+
+    /// Whether that run may be one of many shuffled samples.
+    pub(crate) fn may_be_sample(&self) -> bool {
+        self.0.last().is_some_and(|Run { range, reads, .. }| {
+            range.start > 0 && *reads <= MAX_SAMPLE_READS && range.end - range.start < MIN_STREAM_BYTES
+        })
     }
 
     /// Whether that run is a stream towards the start of the file.

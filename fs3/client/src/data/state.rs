@@ -443,6 +443,9 @@ impl State {
     }
 
     pub(crate) fn set_attr(&mut self, attr: &Inode) {
+        if attr.version != self.attr.version {
+            self.blocks.end_retention();
+        }
         self.tickets.add(&attr.tickets);
         if let (Ok(layout), Ok(shares)) = (layout_of(attr), shares_of(attr))
             && let Ok(codings) = codings_of(attr, &shares)

@@ -4,7 +4,6 @@ use super::*;
 use crate::data::read_pattern::Prediction;
 use crate::readahead::Stream;
 use rand::{RngExt, SeedableRng};
-use std::time::{Duration, Instant};
 
 const PAGE: u64 = 4096;
 const MIB: u64 = 1 << 20;
@@ -18,19 +17,8 @@ struct Counts {
     peak_memory_mib: u64,
 }
 
-/// Blocks expire after a second, so a replay that was delayed is repeated.
-fn replay(file_length: u64, reads: impl IntoIterator<Item = Range<u64>>) -> Counts {
-    let reads: Vec<_> = reads.into_iter().collect();
-    loop {
-        let (began, counts) = (Instant::now(), replay_once(file_length, &reads));
-        if began.elapsed() < Duration::from_secs(1) {
-            return counts;
-        }
-    }
-}
-
 /// Plans the reads as `File::read` does, except that it predicts no strides.
-fn replay_once(file_length: u64, reads: &[Range<u64>]) -> Counts {
+fn replay(file_length: u64, reads: impl IntoIterator<Item = Range<u64>>) -> Counts {
     let (memory, mut stream) = (ReadAhead::with_limits(256 * MIB, 64 * MIB), Stream::default());
     let (mut pattern, mut blocks, mut counts) =
         (ReadPattern::default(), Blocks::default(), Counts::default());
@@ -114,11 +102,21 @@ fn backward_copies_are_read_ahead() {
 
 #[test]
 fn random_records_are_read_ahead_only_to_their_usual_length() {
-    for (record, bytes, expected) in [(4 * MIB, MIB, (414, 21)), (128 << 10, 32 << 10, (31, 19))] {
+    for (record, bytes, expected) in [(4 * MIB, MIB, (414, 21)), (128 << 10, 32 << 10, (13, 1))] {
         let starts = (0..100).map(|nth: u64| (1 + nth.pow(3) % 101) * 32 * MIB);
         let counts = replay(4096 * MIB, starts.flat_map(|start| ascending(start..start + record, bytes)));
         assert_eq!((counts.fetched_mib, counts.peak_memory_mib), expected, "records of {record}");
     }
+}
+
+/// Each has its own handle, and the kernel sends it in up to three reads.
+#[test]
+fn shuffled_samples_and_page_faults_start_no_stream() {
+    for (sample, bytes) in [(112 << 10, 64 << 10), (MIB, 512 << 10), (MIB, MIB)] {
+        let start = 7 * MIB + 5 * PAGE;
+        assert_eq!(replay(64 * MIB, ascending(start..start + sample, bytes)).peak_memory_mib, 0);
+    }
+    assert_eq!(replay(64 * MIB, ascending(0..64 << 10, 16 << 10)).fetched_mib, 2);
 }
 
 #[test]
