@@ -275,7 +275,7 @@ kill-matrix: setup-build ## Deaths and stops of ranks before, in and after every
 
 .PHONY: test-slow
 test-slow: test ## make test, then the slow Rust and Python tests, packaging among them
-	@deploy/setup.sh backups deb faults mpi notebooks trainers
+	@deploy/setup.sh backups deb faults mpi notebooks sglang trainers
 	tests/cargo.sh nextest run --profile slow --run-ignored only --workspace
 	$(PYTHON) -m pytest -q -m slow python/tests
 

@@ -10,7 +10,8 @@
 #   deploy/setup.sh fuzz     cargo-fuzz, and a C++ compiler for libFuzzer      (a minute)
 #   deploy/setup.sh book     mdBook, in .cache                                 (seconds with conda)
 #   deploy/setup.sh deb      what makes a Debian package                       (seconds)
-#   deploy/setup.sh backups  restic, borg and rsync                            (seconds)
+#   deploy/setup.sh backups  two versions of restic, borg, rsync               (seconds)
+#   deploy/setup.sh sglang   SGLang's 3FS client, without its dependencies     (seconds)
 #   deploy/setup.sh faults   nftables and libfaketime                          (seconds)
 #   deploy/setup.sh wheels   GCC 11, which compiles the wheels of a release    (seconds)
 #   deploy/setup.sh python-3.12  that Python, in .cache                        (seconds)
@@ -188,11 +189,17 @@ for part in "$@"; do
                 fi
             fi
             ;;
+        sglang)
+            # Its dependencies need a GPU, and its 3FS client needs none of them.
+            [ -d .cache/sglang ] || .venv/bin/python -m pip install --quiet --disable-pip-version-check --no-deps \
+                --no-compile --target .cache/sglang "sglang==$(tool_version sglang)"
+            ;;
         backups)
             need restic restic
             need borg borgbackup
             need rsync rsync
             install_missing
+            from_conda restic "restic==$(tool_version restic)"
             ;;
         faults)
             need nft nftables

@@ -15,6 +15,7 @@ fn python_reads_through_a_shared_memory_ring() {
     tests.args(["-m", "pytest", "-q", "-p", "no:cacheprovider", "--basetemp"]).arg(directory);
     tests.args([
         "python/tests/test_ring.py",
+        "python/tests/test_hf3fs.py::test_results_come_in_the_order_of_their_requests",
         "python/tests/test_read_paths.py",
         "python/tests/test_data_records.py::test_any_samples_in_any_order",
     ]);

@@ -1,0 +1,1 @@
+"""A replacement for the Python API of 3FS, built on `firefly.ring`."""
