@@ -15,4 +15,5 @@ pub mod date;
 mod monitoring;
 #[cfg(test)]
 mod reference;
+mod signals;
 mod watch;

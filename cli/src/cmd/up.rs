@@ -1,6 +1,6 @@
 //! `ff up`: a cluster on this machine.
 
-mod recovery;
+pub(super) mod recovery;
 
 use anyhow::{Context as _, Result, bail};
 use firefly_console::plural;
@@ -114,8 +114,7 @@ pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
     let started = start(&cluster, global.json);
     cluster.start_supervisor(&std::env::current_exe()?)?;
     started?;
-    members::complete(&cluster.context()?).await?;
-    await_data(&cluster, |health| health.down == 0).await;
+    await_serving(&cluster).await?;
     for name in await_agents(&cluster).await {
         eprintln!("ff: {name} has not connected to the scheduler; see {}", cluster.log_path(&name).display());
     }
@@ -129,6 +128,13 @@ pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
             None => println!("next: ff status; ff fs mount DIR; ff run -n 2 -- hostname; ff down"),
         }
     }
+    Ok(())
+}
+
+/// Waits until the roles that have just started serve the data.
+pub(super) async fn await_serving(cluster: &LocalCluster) -> Result<()> {
+    members::complete(&cluster.context()?).await?;
+    await_data(cluster, |health| health.down == 0).await;
     Ok(())
 }
 

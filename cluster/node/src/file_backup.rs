@@ -39,7 +39,10 @@ pub(crate) async fn trigger(store: Weak<Store>, cluster_dir: PathBuf) -> Infalli
     let _metrics = firefly_metrics::register_collector(move || {
         std::future::ready(state(&sampled).as_ref().map(samples).unwrap_or_default())
     });
-    let is_due = |state: State| Task::ALL.into_iter().any(|task| state.is_due(task, unix_seconds()));
+    let is_due = |state: State| {
+        let now = unix_seconds();
+        state.is_verification_due(now) || Task::ALL.into_iter().any(|task| state.is_due(task, now))
+    };
     loop {
         sleep(POLL_INTERVAL).await;
         if state(&store).is_some_and(is_due) {

@@ -1,5 +1,5 @@
-//! The detection of competing histories. Each recovery starts a branch, and the newest backup may be on one that only a
-//! rehearsal used.
+//! The detection of competing histories. Each recovery starts a branch, and the newest backup may be on one that was
+//! abandoned.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -10,28 +10,42 @@ pub(crate) struct BranchPoint {
     pub(crate) backup: String,
     pub(crate) cluster: String,
     pub(crate) time_ms: u64,
+    /// Release 0.4.0 recorded none.
+    pub(crate) sequence: Option<u64>,
+}
+
+impl BranchPoint {
+    /// Whether a backup of the same cluster is this one, or an older one.
+    pub(crate) fn includes(&self, sequence: u64, time_ms: u64) -> bool {
+        self.sequence.map_or(time_ms <= self.time_ms, |own| sequence <= own)
+    }
 }
 
 /// The backups of one cluster.
-pub(crate) struct Branch<'a> {
+pub(crate) struct Branch {
     pub(crate) newest_ms: u64,
-    pub(crate) source: Option<&'a BranchPoint>,
+    pub(crate) newest_sequence: u64,
+    pub(crate) source: Option<BranchPoint>,
 }
 
-/// The other clusters that may have data which the cluster `newest` lacks.
-pub(crate) fn competitors<'a>(branches: &BTreeMap<&'a str, Branch<'a>>, newest: &'a str) -> Vec<&'a str> {
-    // The time up to which `newest` has the data of each ancestor.
-    let mut inherited = BTreeMap::from([(newest, u64::MAX)]);
-    let (mut cluster, mut first_branch_ms) = (newest, 0);
-    while let Some(source) = branches.get(cluster).and_then(|branch| branch.source)
-        && !inherited.contains_key(source.cluster.as_str())
+/// The other clusters that may have data which the cluster `head` lacks.
+pub(crate) fn competitors<'a>(branches: &BTreeMap<&'a str, Branch>, head: &str) -> Vec<&'a str> {
+    let (mut ancestors, mut cluster, mut first_branch_ms) = (BTreeMap::new(), head, None);
+    while let Some(source) = branches.get(cluster).and_then(|branch| branch.source.as_ref())
+        && ancestors.insert(source.cluster.as_str(), source).is_none()
     {
-        (cluster, first_branch_ms) = (source.cluster.as_str(), source.time_ms);
-        inherited.insert(cluster, source.time_ms);
+        (cluster, first_branch_ms) = (source.cluster.as_str(), Some(source.time_ms));
     }
-    let limit = |cluster: &str| inherited.get(cluster).copied().unwrap_or(first_branch_ms);
-    let newer = branches.iter().filter(|(cluster, branch)| branch.newest_ms > limit(cluster));
-    newer.map(|(cluster, _)| *cluster).collect()
+    let competes = |cluster: &str, branch: &Branch| match ancestors.get(cluster) {
+        Some(source) => !source.includes(branch.newest_sequence, branch.newest_ms),
+        // Only the dates tell that a side branch had ended before this one began.
+        None => cluster != head && Some(branch.newest_ms) > first_branch_ms,
+    };
+    branches
+        .iter()
+        .filter(|(cluster, branch)| competes(cluster, branch))
+        .map(|(cluster, _)| *cluster)
+        .collect()
 }
 
 #[cfg(test)]
@@ -41,12 +55,32 @@ mod tests {
     /// Each cluster has its newest backup's time, and its source's cluster and time. The last cluster is the newest.
     fn competing(clusters: &[(&str, u64, &str, u64)]) -> String {
         let point = |&(_, _, cluster, time_ms): &(&str, u64, &str, u64)| {
-            (time_ms > 0).then(|| BranchPoint { backup: String::new(), cluster: cluster.into(), time_ms })
+            (time_ms > 0).then(|| BranchPoint {
+                backup: String::new(),
+                cluster: cluster.into(),
+                time_ms,
+                sequence: None,
+            })
         };
         let points: Vec<_> = clusters.iter().map(point).collect();
-        let branches = (clusters.iter().zip(&points))
-            .map(|(cluster, point)| (cluster.0, Branch { newest_ms: cluster.1, source: point.as_ref() }));
+        let branches = (clusters.iter().zip(&points)).map(|(cluster, point)| {
+            (cluster.0, Branch { newest_ms: cluster.1, newest_sequence: 0, source: point.clone() })
+        });
         competitors(&branches.collect(), clusters[clusters.len() - 1].0).concat()
+    }
+
+    #[test]
+    fn the_dates_do_not_decide_between_a_cluster_and_its_successor() {
+        let winners = |original_ms, original_sequence| {
+            let source =
+                BranchPoint { backup: String::new(), cluster: "a".into(), time_ms: 50, sequence: Some(7) };
+            let original =
+                Branch { newest_ms: original_ms, newest_sequence: original_sequence, source: None };
+            let successor = Branch { newest_ms: 10, newest_sequence: 1, source: Some(source) };
+            let branches = BTreeMap::from([("a", original), ("b", successor)]);
+            ["a", "b"].map(|head| competitors(&branches, head).is_empty())
+        };
+        assert_eq!([winners(50, 7), winners(5, 8)], [[false, true], [false, false]]);
     }
 
     #[test]

@@ -87,7 +87,7 @@ impl Cluster {
 
     /// The repository of the scheduled backups.
     pub async fn destination(&self) -> Result<Destination> {
-        Ok(self.schedule().await?.access.destination(None))
+        Ok(self.schedule().await?.destination())
     }
 
     pub(crate) async fn store(&self, schedule: &Schedule) -> Result<()> {

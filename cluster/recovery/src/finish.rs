@@ -1,21 +1,39 @@
 //! The second step of a recovery, `ff backup recover`: files, the list of losses, jobs and the schedule.
 
+use crate::choice::{Choice, Selected, select};
 use crate::cluster::Cluster;
 use crate::control_plane::{MAX_CONTROL_PLANE_LAG_MS, RoleBackup, close};
 use crate::jobs::{self, JobReport};
 use crate::losses::{self, Losses};
-use crate::manifest::{Choice, select};
 use crate::schedule::{Access, Origin};
 use anyhow::{Context as _, Result, bail, ensure};
 use firefly_console::plural;
 use firefly_context::routing;
 use firefly_types::text::visible;
-use fs3_backup::{Backup, Failure, Repository, RestoreOptions};
+use fs3_backup::{Backup, Failure, Older, Recovered, Repository, RestoreOptions};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+/// The options of `ff backup recover`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct FinishOptions {
+    /// Write the complete list of missing and outdated files here
+    #[arg(long, value_name = "FILE", default_value = "firefly-recovery-report.txt")]
+    pub report: PathBuf,
+    /// Finish although some files cannot be restored, and take their versions from older backups
+    #[arg(long)]
+    pub skip_damaged: bool,
+    /// Start although the files may not fit
+    #[arg(long)]
+    pub ignore_capacity: bool,
+    /// In a rehearsal, the paths to restore. Empty: all.
+    #[arg(skip)]
+    pub rehearsed: Option<Vec<PathBuf>>,
+}
 
 /// The result of a recovery.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -25,10 +43,14 @@ pub struct Outcome {
     pub backup_unix_ms: u64,
     /// The files that this command restored. `None` if an earlier one had restored all.
     pub restored_files: Option<u64>,
+    /// Their bytes.
+    pub restored_bytes: u64,
     /// The files that an earlier attempt had restored.
     pub skipped_files: u64,
-    /// The paths that the backup has, but that this command could not restore.
+    /// The paths that this command could not restore from any backup.
     pub lost: Vec<Failure>,
+    /// The paths that come from older backups.
+    pub older: Vec<Older>,
     /// Files that existed with other contents, and were not replaced.
     pub kept: Vec<String>,
     /// `None` if they are unknown, or were reported earlier.
@@ -38,9 +60,10 @@ pub struct Outcome {
     pub notes: Vec<String>,
 }
 
-/// Restores the files, writes the list of losses to `report`, and releases the jobs and the schedule. After the files are
+/// Restores the files, writes the list of losses, and releases the jobs and the schedule. After the files are
 /// restored, a repetition only examines the held jobs again.
-pub async fn finish(cluster: &Cluster, report: &Path, skips_damaged: bool) -> Result<Outcome> {
+pub async fn finish(cluster: &Cluster, options: &FinishOptions) -> Result<Outcome> {
+    let report = &options.report;
     let refusal = "this cluster was not created by a recovery. On new machines, start with `ff cluster create \
                    --recover FILE` or `ff up --recover FILE`. For files of this cluster, use `ff backup restore`";
     let read = async || {
@@ -56,6 +79,10 @@ pub async fn finish(cluster: &Cluster, report: &Path, skips_damaged: bool) -> Re
         }
     }
     let (mut origin, mut schedule) = read().await?;
+    ensure!(
+        origin.is_rehearsal == options.rehearsed.is_some(),
+        "this cluster is a rehearsal, which never runs jobs or takes backups: stop it with `ff down`, and delete it"
+    );
     let mut outcome = Outcome {
         backup: origin.backup.clone(),
         backup_unix_ms: origin.backup_ms,
@@ -68,41 +95,63 @@ pub async fn finish(cluster: &Cluster, report: &Path, skips_damaged: bool) -> Re
             format!("cannot write {}: choose another file with --report", report.display())
         })?;
         let mut file = BufWriter::new(file);
-        let repository = Repository::open(&schedule.access.destination(None)).await?;
-        let (backup, manifest) =
-            select(&repository, &cluster.context.secret, Choice::Id(&origin.backup)).await?;
-        let options = RestoreOptions { resume: true, ..RestoreOptions::default() };
-        let restored = repository.restore(&cluster.client(), &backup, &options).await;
-        let restored = restored.context("the recovery is not finished; repeat this command to continue")?;
-        for failure in &restored.failures {
+        let repository = Repository::open(&schedule.destination()).await?;
+        let Selected { backup, manifest, older: history, .. } =
+            select(&repository.list().await?, &cluster.context.secret, Choice::Id(&origin.backup))?;
+        let (paths, ignores_capacity) =
+            (options.rehearsed.clone().unwrap_or_default(), options.ignore_capacity);
+        let selection = RestoreOptions { paths, resume: true, ignores_capacity, ..RestoreOptions::default() };
+        let recovered =
+            repository.recover(&cluster.client(), &backup, &history, &selection, options.skip_damaged).await;
+        let Recovered { report: restored, older, lost } = recovered.context(if origin.is_rehearsal {
+            "the rehearsal has failed"
+        } else {
+            "the recovery is not finished; repeat this command to continue"
+        })?;
+        for failure in &lost {
             writeln!(file, "lost\t{}\t{}", visible(&failure.path), visible(&failure.error))?;
         }
-        for path in &restored.kept {
+        for Older { path, backup, .. } in &older {
+            writeln!(file, "older\t{}\tfrom backup {backup:.8}", visible(path))?;
+        }
+        outcome.notes.extend(restored.coding_warning().filter(|_| !origin.is_rehearsal));
+        // After an interruption, the versions from older backups exist already.
+        let older_paths: BTreeSet<&Path> = older.iter().map(|older| older.path.as_ref()).collect();
+        let is_older = |path: &Path| path.ancestors().any(|above| older_paths.contains(above));
+        outcome.kept = restored.kept.into_iter().filter(|path| !is_older(path.as_ref())).collect();
+        for path in &outcome.kept {
             writeln!(file, "kept\t{}", visible(path))?;
         }
         file.flush()?;
-        if let Some(first) = restored.failures.first() {
-            let (count, report) = (plural(restored.failures.len(), "path"), report.display());
-            let what = format!(
-                "cannot restore {count}, such as {}: {} ({report} lists them)",
-                first.path, first.error
+        if let Some(Failure { path, error }) = restored.failures.first() {
+            bail!(
+                "cannot restore {}, such as {path}: {error} ({} lists them). Fix the cause and repeat this command. If \
+                 the backup is damaged, --skip-damaged takes older versions",
+                plural(restored.failures.len(), "path"),
+                report.display()
             );
-            if !skips_damaged {
-                bail!("{what}. Fix the cause and repeat this command, or give them up with --skip-damaged");
-            }
-            // A repetition of the command still reports the loss.
-            origin.notes.push(format!("the recovery could not restore {count}"));
         }
-        (outcome.restored_files, outcome.skipped_files) = (Some(restored.files), restored.skipped);
-        (outcome.lost, outcome.kept) = (restored.failures, restored.kept);
-        match list_losses(&origin, &schedule.access, &repository, &backup, file).await {
-            Ok(losses) => outcome.losses = Some(losses),
-            Err(error) => {
-                outcome.notes.push(format!("the changes after the file backup are unknown: {error:#}"))
+        // A repetition of the command still reports these.
+        for (count, what) in [(lost.len(), "could not restore"), (older.len(), "used older backups for")] {
+            origin
+                .notes
+                .extend((count > 0).then(|| format!("the recovery {what} {}", plural(count, "path"))));
+        }
+        (outcome.restored_files, outcome.restored_bytes) = (Some(restored.files), restored.bytes);
+        if !selection.paths.is_empty() {
+            outcome.notes.push("only a rehearsal of all files lists the changes after the backup".into());
+        } else {
+            let older = older_paths.iter().map(PathBuf::from).collect();
+            match list_losses(&origin, &schedule.access, &repository, (&backup, older), file).await {
+                Ok(losses) => outcome.losses = Some(losses),
+                Err(error) => {
+                    outcome.notes.push(format!("the changes after the file backup are unknown: {error:#}"))
+                }
             }
         }
+        (outcome.skipped_files, outcome.lost, outcome.older) = (restored.skipped, lost, older);
         let replication = routing(&mut cluster.context.manager().await?).await?.replication;
-        if replication < manifest.replication {
+        if replication < manifest.replication && !origin.is_rehearsal {
             let (lost, now) = (manifest.replication, plural(replication, "replica"));
             outcome
                 .notes
@@ -114,7 +163,9 @@ pub async fn finish(cluster: &Cluster, report: &Path, skips_damaged: bool) -> Re
             "the recovery has lost its lock: repeat this command"
         );
         schedule.origin = Some(Origin { has_files: true, ..origin.clone() });
-        cluster.store(&schedule).await?;
+        if !origin.is_rehearsal {
+            cluster.store(&schedule).await?;
+        }
     }
     let released = jobs::release(cluster, &origin).await;
     outcome.jobs = released.with_context(|| {
@@ -130,18 +181,19 @@ async fn list_losses(
     origin: &Origin,
     access: &Access,
     repository: &Repository,
-    backup: &Backup,
+    (backup, older): (&Backup, BTreeSet<PathBuf>),
     mut report: BufWriter<File>,
 ) -> Result<Losses> {
     let location = origin.control_plane.as_ref().context("there is no backup of the metadata")?;
     let metadata = RoleBackup::find(location, "meta", access).await?;
     let unix_ms = metadata.unix_ms();
-    ensure!(unix_ms + MAX_CONTROL_PLANE_LAG_MS >= backup.time_ms, "the backup of the metadata is older");
+    let is_current = unix_ms + MAX_CONTROL_PLANE_LAG_MS >= backup.time_ms || backup.is_from_future();
+    ensure!(is_current, "the backup of the metadata is older");
     let (scratch, browser) = (tempfile::tempdir()?, repository.browse(backup).await?);
     let store = metadata.open(scratch.path()).await?;
     let compared = store.clone();
     let compare = move || {
-        let losses = losses::compare(&*compared, &browser, &mut report)?;
+        let losses = losses::compare(&*compared, &browser, &older, &mut report)?;
         report.into_inner()?.sync_all()?;
         anyhow::Ok(Losses { unix_ms, ..losses })
     };

@@ -74,7 +74,7 @@ async fn missing_file(cluster: &Cluster, job: &Job, spec: &JobSpec) -> Result<Op
         .map(|(what, path, _)| format!("its {what} {path} does not exist on the machine of the recovery")))
 }
 
-/// Releases the jobs that the recovery holds, unless something of theirs is missing.
+/// Releases the jobs that the recovery holds, unless something of theirs is missing. A rehearsal only lists them.
 pub(crate) async fn release(cluster: &Cluster, origin: &Origin) -> Result<JobReport> {
     let mut report = JobReport::default();
     if !cluster.context.cluster.has_scheduler() {
@@ -106,8 +106,12 @@ pub(crate) async fn release(cluster: &Cluster, origin: &Origin) -> Result<JobRep
                 report.held.push((name, cause));
             }
             (None, reason) if reason.starts_with(HOLD_PREFIX) => {
-                let request = GetJobRequest { job: name.clone() };
-                scheduler.resume_job(request).await.map_err(|s| sentence(&s))?;
+                if !origin.is_rehearsal {
+                    scheduler
+                        .resume_job(GetJobRequest { job: name.clone() })
+                        .await
+                        .map_err(|s| sentence(&s))?;
+                }
                 report.released.push((name, Some(job.saved_step).filter(|step| *step > 0)));
             }
             (None, _) => {}

@@ -7,10 +7,12 @@
 //!
 //! * The successor has its own cluster ID. So it uses none of the lost cluster's disks, and changes none of its backups.
 //! * An inode number of the lost cluster names the same directory in the successor, or nothing.
-//! * Until all files are restored, the successor holds the lost cluster's jobs and takes no file backup.
+//! * Until all files are restored, the successor holds the lost cluster's jobs and takes no file backup. A rehearsal
+//!   stays in that state.
 //! * One runner works at a time, under a lock on the root directory.
 
 mod branches;
+mod choice;
 mod cluster;
 mod control_plane;
 mod finish;
@@ -18,6 +20,7 @@ mod jobs;
 mod losses;
 mod manifest;
 mod parts;
+mod pasted;
 mod recovery_file;
 mod repair;
 mod runner;
@@ -27,9 +30,10 @@ mod setup;
 mod source;
 
 pub use cluster::{Cluster, backup_client};
-pub use finish::{Outcome, finish};
+pub use finish::{FinishOptions, Outcome, finish};
 pub use jobs::JobReport;
 pub use losses::{Losses, Paths};
+pub use manifest::describe_cluster;
 pub use parts::run_part;
 pub use recovery_file::{open_repository, read_destination, read_secret};
 pub use repair::{RepairOptions, Repaired, Verdict, repair};

@@ -8,7 +8,7 @@ use fs3_client::InodeKind;
 use fs3_meta::ROOT;
 use fs3_meta::schema::{InodeRecord, Kind};
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
@@ -45,8 +45,14 @@ fn is_current(backed_up: &Entry, lost: &InodeRecord) -> bool {
     }
 }
 
-/// Compares the lost cluster's `metadata` with the backup, and writes a line for each difference to `report`.
-pub(crate) fn compare(metadata: &dyn Kv, backup: &Browser, report: &mut impl Write) -> Result<Losses> {
+/// Compares the lost cluster's `metadata` with the backup, and writes a line for each difference to `report`. The paths
+/// in `older` come from other backups.
+pub(crate) fn compare(
+    metadata: &dyn Kv,
+    backup: &Browser,
+    older: &BTreeSet<PathBuf>,
+    report: &mut impl Write,
+) -> Result<Losses> {
     let mut losses = Losses::default();
     let mut note = |paths: &mut Paths, word: &str, path: &Path| {
         let path = visible(&path.to_string_lossy()).into_owned();
@@ -63,6 +69,9 @@ pub(crate) fn compare(metadata: &dyn Kv, backup: &Browser, report: &mut impl Wri
         for (name, lost) in fs3_meta::offline::entries(metadata, id)? {
             let name = OsStr::from_bytes(&name);
             let (path, entry) = (dir.join(name), entries.remove(name));
+            if older.contains(Path::new(&*path.to_string_lossy())) {
+                continue;
+            }
             let is_directory = |entry: &Entry| entry.kind == InodeKind::Directory;
             match &entry {
                 None => note(&mut losses.missing, "missing", &path)?,

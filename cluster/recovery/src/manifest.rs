@@ -1,15 +1,15 @@
-//! The description of the cluster that each scheduled backup carries, and the choice among those backups.
+//! The description of the cluster that a recoverable backup carries.
 
-use crate::branches::{Branch, BranchPoint, competitors};
-use crate::schedule::{Schedule, Settings, TAG};
-use anyhow::{Context as _, Result, bail};
+use crate::branches::BranchPoint;
+use crate::cluster::Cluster;
+use crate::schedule::{Schedule, Settings};
+use anyhow::{Context as _, Result};
 use firefly_context::{Context, StateDir, routing, visit_jobs};
 use firefly_node::{NodeConfig, RoleSettings};
 use firefly_proto::scheduler::{Job, ListJobsRequest, PolicyRequest};
 use firefly_store::BackupPlace;
 use firefly_types::ClusterSecret;
 use firefly_types::secret::to_hex;
-use fs3_backup::{Backup, Repository};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -43,7 +43,7 @@ pub(crate) struct Manifest {
     pub(crate) checkpoints: BTreeMap<u64, (u64, String)>,
 }
 
-fn lineage(secret: &ClusterSecret) -> String {
+pub(crate) fn lineage(secret: &ClusterSecret) -> String {
     to_hex(&secret.prove(&[b"firefly backup lineage v1"])[..16])
 }
 
@@ -96,6 +96,7 @@ impl Manifest {
                 backup: origin.backup.clone(),
                 cluster: origin.cluster.clone(),
                 time_ms: origin.backup_ms,
+                sequence: origin.sequence,
             }),
             schedule: schedule.settings.clone(),
             managers: context.manager_link().await?.addresses().join(","),
@@ -112,88 +113,12 @@ impl Manifest {
     }
 }
 
-/// The backup to select.
-#[derive(Clone, Copy)]
-pub(crate) enum Choice<'a> {
-    /// The newest one, unless several clusters have competing histories.
-    Newest,
-    /// The newest one of the cluster with this ID.
-    NewestOf(&'a str),
-    /// The one whose ID starts with this.
-    Id(&'a str),
-}
-
-/// Fails unless the newest backup continues the histories of all clusters. `backups` has the newest first.
-fn refuse_competing(backups: &[(Manifest, Backup)]) -> Result<()> {
-    let Some((_, newest)) = backups.first() else { return Ok(()) };
-    let mut branches = BTreeMap::new();
-    for (manifest, backup) in backups {
-        let branch = Branch { newest_ms: backup.time_ms, source: None };
-        let branch = branches.entry(backup.cluster.as_str()).or_insert(branch);
-        // `ff backup schedule off` removes the record, so later backups lack it.
-        branch.source = branch.source.or(manifest.source.as_ref());
+/// The description that makes a manual backup of `/` recoverable. It is empty if no recovery file can exist for it.
+pub async fn describe_cluster(cluster: &Cluster) -> Result<String> {
+    match cluster.state().await?.filter(|state| !state.timetable.is_recovering) {
+        Some(state) => {
+            Ok(serde_json::to_string(&Manifest::collect(&cluster.context, &cluster.unseal(&state)?).await?)?)
+        }
+        None => Ok(String::new()),
     }
-    let others = competitors(&branches, &newest.cluster);
-    if others.is_empty() {
-        return Ok(());
-    }
-    let describe = |cluster: &str| {
-        let (_, backup) = backups.iter().find(|(_, backup)| backup.cluster == cluster)?;
-        let source =
-            branches[cluster].source.map(|source| format!(", recovered from backup {:.8}", source.backup));
-        Some(format!(
-            "\n  {}  {}  cluster {cluster}{}",
-            backup.short_id(),
-            backup.time(),
-            source.unwrap_or_default()
-        ))
-    };
-    let candidates: String =
-        [newest.cluster.as_str()].into_iter().chain(others).filter_map(describe).collect();
-    bail!(
-        "cannot choose a backup: several clusters have backups with different histories, as after a rehearsal or a \
-         recovery from an older backup. Choose one with --backup-id ID. The newest of each cluster:{candidates}"
-    )
-}
-
-/// A complete scheduled backup of the cluster with this secret, or of one of its successors.
-pub(crate) async fn select(
-    repository: &Repository,
-    secret: &ClusterSecret,
-    choice: Choice<'_>,
-) -> Result<(Backup, Manifest)> {
-    let (id, cluster) = match choice {
-        Choice::Newest => (None, None),
-        Choice::NewestOf(cluster) => (None, Some(cluster)),
-        Choice::Id(id) => (Some(id), None),
-    };
-    let (listing, lineage) = (repository.list().await?, lineage(secret));
-    let described =
-        |backup: Backup| Some((serde_json::from_str::<Manifest>(&backup.description).ok()?, backup));
-    let candidates: Vec<_> = (listing.backups.into_iter().rev())
-        .filter(|backup| backup.complete && backup.tags.iter().any(|tag| tag == TAG))
-        .filter(|backup| id.is_none_or(|id| backup.id.starts_with(id)))
-        .filter(|backup| cluster.is_none_or(|cluster| backup.cluster == cluster))
-        .filter_map(described)
-        .filter(|(manifest, _)| manifest.lineage == lineage)
-        .collect();
-    if matches!(choice, Choice::Newest) {
-        refuse_competing(&candidates)?;
-    }
-    let Some((manifest, backup)) = candidates.into_iter().next() else {
-        let wanted = id.map(|id| format!(" with the ID {id}")).unwrap_or_default();
-        bail!(
-            "the repository has no complete scheduled backup of this cluster{wanted}: `ff backup list` shows its \
-             backups, and `ff backup restore` restores any of them"
-        );
-    };
-    if let Some(damaged) = listing.damaged.first().filter(|_| id.is_none()) {
-        bail!(
-            "cannot tell which backup is the newest, because one is unreadable: {damaged}. Put an intact copy there, \
-             or run `ff backup repair-repository`. A recovery can use the newest readable one with \
-             `--backup-id {}`",
-            backup.id
-        );
-    }
-    Ok((backup, manifest))
 }

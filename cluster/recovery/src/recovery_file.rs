@@ -1,18 +1,17 @@
 //! The recovery file: the secrets that a recovery needs. All that changes over time is in the backups, so the file stays
 //! valid until the location or its credentials change.
 
+use crate::pasted::Pasted;
 use crate::schedule::{Access, absolute};
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use firefly_store::BackupPlace;
 use firefly_types::ClusterSecret;
 use firefly_types::atomic_file::{self, Durability, Mode};
 use fs3_backup::{Destination, Repository};
 use serde::{Deserialize, Serialize};
-use std::fs::{self, File};
-use std::io::Read;
+use std::fs;
 use std::path::Path;
 
-const MAX_FILE_BYTES: u64 = 1 << 20;
 const HEADER: &str = "\
 # Firefly recovery file. Keep it secret, and keep it outside the cluster.
 # It gives full access to the cluster and its backups. Without it, the backups cannot be read.
@@ -30,16 +29,31 @@ struct Contents {
     access: Access,
 }
 
+/// The error has the line and the cause, and no secret.
+fn parse_pasted(text: &str) -> Result<(ClusterSecret, Access), String> {
+    let pasted = Pasted::new(text);
+    let required = |key| pasted.field(key)?.ok_or_else(|| format!("it has no line `{key} = \"...\"`"));
+    let (line, secret) = required("cluster_secret")?;
+    let secret = ClusterSecret::from_hex(&secret)
+        .ok_or_else(|| format!("in line {line}, `cluster_secret` does not have 64 hexadecimal digits"))?;
+    let (line, location) = required("location")?;
+    let location = location
+        .parse()
+        .map_err(|_| format!("in line {line}, `location` is neither a directory nor s3://BUCKET/PREFIX"))?;
+    let s3_credentials = pasted.field("s3_credentials")?.map(|(_, text)| text);
+    Ok((secret, Access { location, password: required("password")?.1, s3_credentials }))
+}
+
 pub(crate) fn read(path: &Path) -> Result<(ClusterSecret, Access)> {
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes));
-    read.with_context(|| format!("cannot read the recovery file {}", path.display()))?;
-    // The parser's message would quote a secret.
-    let parse =
-        |Contents { cluster_secret, access }| Some((ClusterSecret::from_hex(&cluster_secret)?, access));
-    toml::from_slice(&bytes).ok().and_then(parse).with_context(|| {
-        format!(
-            "{} is not an intact recovery file: use the one from `ff backup schedule set`",
+    // A password may have the characters that are replaced in pasted text, so the exact text comes first.
+    let exact = |text: &str| {
+        let Contents { cluster_secret, access } = toml::from_str(text).ok()?;
+        Some((ClusterSecret::from_hex(&cluster_secret)?, access))
+    };
+    let text = fs3_backup::read_text(path).map_err(|error| error.to_string());
+    text.and_then(|text| exact(&text).map_or_else(|| parse_pasted(&text), Ok)).map_err(|cause| {
+        anyhow!(
+            "cannot read the recovery file {}: {cause}. It is the file from `ff backup schedule set`",
             path.display()
         )
     })
@@ -133,8 +147,30 @@ mod tests {
         write(&path, &secret, &access).unwrap();
         let text = fs::read_to_string(&path).unwrap();
         let parse = |bytes: &[u8]| fs::write(&path, bytes).map(|()| read(&path)).unwrap();
-        for saved in [text.replace('\n', "\r\n"), format!("\u{feff}{text}"), text.trim_end().to_owned()] {
+        let each_line = |before: &str| text.lines().flat_map(|line| [before, line, "\n"]).collect::<String>();
+        for saved in [
+            text.replace('\n', "\r\n"),
+            format!("\u{feff}{text}"),
+            text.trim_end().to_owned(),
+            text.replace(' ', "\u{a0}"),
+            text.replace('\n', " "),
+            text.replace("= \"", "=\n\u{201c}").replace("\"\n", "\u{201d}\u{200b}\n"),
+            format!("Hello,\n```toml\n{text}```\n-- \nAnn"),
+            each_line("> "),
+        ] {
             assert!(parse(saved.as_bytes()).unwrap() == (secret.clone(), access.clone()), "{saved:?}");
+        }
+        for (damaged, cause) in [
+            (
+                text.replace("\"hidden", "\"hid\nden"),
+                "in line 10, the value of `password` has no closing quote",
+            ),
+            (text.replace("0101\"", "\""), "in line 8, `cluster_secret` does not have 64"),
+            (text.replace("password =", ""), "it has no line `password"),
+            (format!("{text}password = \"hidden\""), "line 11 sets `password` again, after line 10"),
+        ] {
+            let error = format!("{:#}", parse(damaged.as_bytes()).err().unwrap());
+            assert!(error.contains(cause) && !error.contains("hid") && !error.contains("0101"), "{error}");
         }
         let fields = &text.as_bytes()[HEADER.len()..];
         for at in 0..fields.len() {

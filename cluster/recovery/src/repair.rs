@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use anyhow::{Context as _, Result, bail};
 use firefly_types::InodeId;
-use fs3_backup::{Backup, Entry, Repository, RestoreOptions};
+use fs3_backup::{Backup, Entry, Repository, RestoreOptions, Scope};
 use fs3_client::fsck::Report;
 use fs3_client::{Credentials, Inode, InodeKind, ROOT};
 use fs3_core::snapshots::is_read_only;
@@ -74,17 +74,18 @@ pub async fn repair(
     report: &Report,
     options: &RepairOptions,
 ) -> Result<(Backup, Vec<Repaired>)> {
+    let (listing, own) = (repository.list().await?, Some(cluster.context.cluster.cluster_id.as_str()));
     let backup = match &options.backup_id {
-        Some(id) => repository.find(Some(id), None, Some(&cluster.context.cluster.cluster_id)).await?,
-        None => {
-            let is_own =
-                |backup: &Backup| backup.complete && backup.cluster == cluster.context.cluster.cluster_id;
-            let own = repository.list().await?.backups.into_iter().filter(is_own);
-            own.max_by_key(|backup| (backup.path == "/", backup.time_ms)).context(
+        Some(id) => listing.with_id(id)?,
+        // An incomplete backup probably lacks just the damaged files.
+        None => (listing.history(own, Scope::Directory("/")).into_iter())
+            .chain(listing.backups.iter().rev().filter(|backup| Some(backup.cluster.as_str()) == own))
+            .find(|backup| backup.complete)
+            .context(
                 "the repository has no complete backup of this cluster: choose another one with --backup-id",
-            )?
-        }
-    };
+            )?,
+    }
+    .clone();
     let (mut results, mut live) = (Vec::new(), BTreeMap::new());
     for name in report.damaged_files.iter().filter(|file| file.findings.has_loss()).map(|file| &file.name) {
         match &name.path {
@@ -166,8 +167,12 @@ async fn replace(
     let staged = temporary(source);
     let attempt = async {
         remove(&staged).await?;
-        let options =
-            RestoreOptions { paths: vec![source.into()], to: Some(staged.clone()), ..Default::default() };
+        let options = RestoreOptions {
+            paths: vec![source.into()],
+            to: Some(staged.clone()),
+            ignores_capacity: true,
+            ..Default::default()
+        };
         if let Some(failure) = repository.restore(&cluster.client(), backup, &options).await?.failures.first()
         {
             bail!("{}", failure.error);

@@ -1,16 +1,18 @@
 //! The runner of the scheduled tasks.
 
+use crate::choice::{Choice, Selected, select};
 use crate::cluster::{Cluster, NO_SCHEDULE, UNFINISHED};
-use crate::manifest::{Choice, Manifest, select};
+use crate::manifest::Manifest;
 use crate::parts;
 use crate::schedule::{Keep, Schedule, TAG};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use firefly_console::plural;
 use firefly_control::unix_seconds;
 use firefly_recovery_core::{State, Task};
-use fs3_backup::{CheckOptions, ForgetOptions, Locked, Repository, RunOptions};
+use fs3_backup::{Backup, CheckOptions, ForgetOptions, Locked, Repository, RunOptions};
 use fs3_client::LockSession;
 use std::time::Duration;
+use tokio::sync::OnceCell;
 
 /// The number of files that a check restores.
 const SAMPLE_FILES: usize = 100;
@@ -24,6 +26,8 @@ pub enum Selection {
     Due,
     /// All, after any other runner.
     All,
+    /// Only the verification that a recovery finds the last backup, unless another runner is at work.
+    Verification,
 }
 
 /// Runs the tasks and records their results. `report` gets a line for each success. The error is the first failure.
@@ -31,8 +35,22 @@ pub async fn run(cluster: &Cluster, selection: Selection, report: impl Fn(Task, 
     let Some(lock) = cluster.lock(selection == Selection::All).await? else { return Ok(()) };
     let mut state = cluster.state().await?.context(NO_SCHEDULE)?;
     ensure!(!state.timetable.is_recovering, "cannot take a backup: {UNFINISHED}");
-    let mut first_failure = Ok(());
-    for task in Task::ALL {
+    let (repository, mut first_failure) = (OnceCell::new(), Ok(()));
+    let is_requested = selection == Selection::Verification && state.promises_backup();
+    if is_requested || selection == Selection::Due && state.is_verification_due(unix_seconds()) {
+        let verified = tokio::select! {
+            verified = verify_if_changed(cluster, &state, &repository) => verified,
+            cause = cancellation(cluster, &lock, state.timetable.generation) => return Err(cause),
+        };
+        ensure!(!lock.is_lost(), lock_lost());
+        state.note_verification(
+            verified.as_ref().cloned().map_err(|error| format!("{error:#}")),
+            unix_seconds(),
+        );
+        cluster.record(&state.history).await?;
+        first_failure = verified.map(drop).context("a recovery cannot use the last scheduled backup");
+    }
+    for task in Task::ALL.into_iter().filter(|_| selection != Selection::Verification) {
         let is_forced = selection == Selection::All && state.permits(task);
         if !is_forced && !state.is_due(task, unix_seconds()) {
             continue;
@@ -40,7 +58,7 @@ pub async fn run(cluster: &Cluster, selection: Selection, report: impl Fn(Task, 
         state.history.of_mut(task).begin(unix_seconds());
         cluster.record(&state.history).await?;
         let outcome = tokio::select! {
-            outcome = perform(cluster, &state, task) => outcome,
+            outcome = perform(cluster, &state, &repository, task) => outcome,
             cause = cancellation(cluster, &lock, state.timetable.generation) => {
                 // Without the lock, the jobs may be those of another runner.
                 if !lock.is_lost() {
@@ -52,6 +70,13 @@ pub async fn run(cluster: &Cluster, selection: Selection, report: impl Fn(Task, 
             }
         };
         ensure!(!lock.is_lost(), lock_lost());
+        let outcome = outcome.map(|(line, promised)| {
+            if std::mem::replace(&mut state.history.promised, promised) != promised {
+                // Without the new backup, the repository would have its former fingerprint.
+                state.history.fingerprint.clear();
+            }
+            line
+        });
         let error = outcome.as_ref().err().map(|error| format!("{error:#}"));
         state.history.of_mut(task).end(error.as_deref().map_or(Ok(()), Err), unix_seconds());
         cluster.record(&state.history).await?;
@@ -87,13 +112,54 @@ async fn cancellation(cluster: &Cluster, lock: &LockSession, generation: u64) ->
     lock_lost()
 }
 
-async fn perform(cluster: &Cluster, state: &State, task: Task) -> Result<String> {
+/// Deriving the key takes a second, so all tasks share the repository.
+async fn open<'a>(schedule: &Schedule, repository: &'a OnceCell<Repository>) -> Result<&'a Repository> {
+    let destination = schedule.access.destination(schedule.settings.bytes_per_second);
+    repository.get_or_try_init(|| Repository::open(&destination)).await
+}
+
+/// The backups that a recovery would use. Fails unless the newest has at least this sequence number.
+async fn recoverable(cluster: &Cluster, repository: &Repository, promised: u64) -> Result<Selected> {
+    let own = Choice::NewestOf(&cluster.context.cluster.cluster_id);
+    let selected = select(&repository.list().await?, &cluster.context.secret, own)?;
+    ensure!(
+        selected.backup.sequence >= promised,
+        "the repository has lost it, and has only {}",
+        selected.backup.describe()
+    );
+    Ok(selected)
+}
+
+/// Returns the repository's fingerprint.
+async fn verify_if_changed(
+    cluster: &Cluster,
+    state: &State,
+    repository: &OnceCell<Repository>,
+) -> Result<String> {
     let schedule = cluster.unseal(state)?;
-    let repository =
-        Repository::open(&schedule.access.destination(schedule.settings.bytes_per_second)).await?;
+    let fingerprint = schedule.destination().fingerprint().await?;
+    if fingerprint != state.history.fingerprint {
+        recoverable(cluster, open(&schedule, repository).await?, state.history.promised).await?;
+    }
+    Ok(fingerprint)
+}
+
+/// Returns a line for the report, and the sequence number of the last successful backup.
+async fn perform(
+    cluster: &Cluster,
+    state: &State,
+    repository: &OnceCell<Repository>,
+    task: Task,
+) -> Result<(String, u64)> {
+    let (schedule, promised) = (cluster.unseal(state)?, state.history.promised);
+    let repository = open(&schedule, repository).await?;
     match task {
-        Task::Backup => back_up(cluster, &schedule, &repository).await,
-        Task::Check => check(cluster, &repository).await,
+        Task::Backup => {
+            let backup = back_up(cluster, &schedule, repository).await?;
+            recoverable(cluster, repository, backup.sequence).await.context("a recovery cannot use it")?;
+            Ok((format!("{} is complete", backup.id), backup.sequence))
+        }
+        Task::Check => Ok((check(cluster, &schedule, repository).await?, promised)),
         Task::Retention => {
             let Keep { last, daily, weekly, monthly } = schedule.settings.keep;
             let options = ForgetOptions {
@@ -106,7 +172,10 @@ async fn perform(cluster: &Cluster, state: &State, task: Task) -> Result<String>
                 ..ForgetOptions::default()
             };
             let done = repository.forget(&options).await?;
-            Ok(format!("kept {}, and deleted {}", plural(done.kept.len(), "backup"), done.removed.len()))
+            Ok((
+                format!("kept {}, and deleted {}", plural(done.kept.len(), "backup"), done.removed.len()),
+                promised,
+            ))
         }
     }
 }
@@ -116,7 +185,7 @@ fn relative(pattern: &str) -> String {
     if pattern.contains('/') { format!("{}/", pattern.trim_matches('/')) } else { pattern.to_owned() }
 }
 
-async fn back_up(cluster: &Cluster, schedule: &Schedule, repository: &Repository) -> Result<String> {
+async fn back_up(cluster: &Cluster, schedule: &Schedule, repository: &Repository) -> Result<Backup> {
     let (context, client, settings) = (&cluster.context, cluster.client(), &schedule.settings);
     let options = RunOptions {
         path: "/".into(),
@@ -140,14 +209,20 @@ async fn back_up(cluster: &Cluster, schedule: &Schedule, repository: &Repository
         let (count, first) = (plural(backup.failure_count, "file"), first.unwrap_or_default());
         bail!("cannot read {count}{first}; see `ff fs fsck` and `ff backup repair`");
     }
-    Ok(format!("{} is complete", backup.id))
+    Ok(backup)
 }
 
-async fn check(cluster: &Cluster, repository: &Repository) -> Result<String> {
-    let own = Choice::NewestOf(&cluster.context.cluster.cluster_id);
-    let (backup, _) = select(repository, &cluster.context.secret, own).await?;
-    let options = CheckOptions { sample: SAMPLE_FILES, ..CheckOptions::default() };
-    let found = repository.check(Some(&cluster.client()), &backup, &options).await?;
+async fn check(cluster: &Cluster, schedule: &Schedule, repository: &Repository) -> Result<String> {
+    let Selected { backup: newest, older, .. } = recoverable(cluster, repository, 0).await?;
+    // Only a complete backup keeps its snapshot.
+    let backup = [&newest].into_iter().chain(&older).find(|backup| backup.complete).unwrap_or(&newest);
+    let (client, options) =
+        (cluster.client(), CheckOptions { sample: SAMPLE_FILES, ..CheckOptions::default() });
+    let mut found = repository.check(Some(&client), backup, &options).await?;
+    if found.lacks_snapshot && found.problems.len() == 1 {
+        found =
+            repository.check(Some(&client), &back_up(cluster, schedule, repository).await?, &options).await?;
+    }
     if let Some(first) = found.problems.first() {
         bail!("found {}, such as: {first}; see `ff backup check`", plural(found.problems.len(), "problem"));
     }

@@ -8,7 +8,7 @@ use firefly_types::ClusterSecret;
 use fs3_backup::Destination;
 use serde::{Deserialize, Serialize};
 
-/// The tag of scheduled backups. Retention and recovery consider no others.
+/// The tag of scheduled backups. Scheduled retention considers no others.
 pub(crate) const TAG: &str = "scheduled";
 
 /// The location of the repository and its credentials. It has no `Debug`, so that they cannot reach a log.
@@ -23,7 +23,13 @@ pub(crate) struct Access {
 impl Access {
     pub(crate) fn destination(&self, bytes_per_second: Option<u64>) -> Destination {
         let Self { location, password, s3_credentials } = self.clone();
-        Destination { place: location, password, s3_access: s3_credentials, bytes_per_second }
+        Destination {
+            place: location,
+            password,
+            s3_access: s3_credentials,
+            bytes_per_second,
+            is_read_only: false,
+        }
     }
 }
 
@@ -68,6 +74,8 @@ pub(crate) struct Origin {
     /// The ID and the time of the file backup.
     pub(crate) backup: String,
     pub(crate) backup_ms: u64,
+    /// Its sequence number. Release 0.4.0 recorded none.
+    pub(crate) sequence: Option<u64>,
     /// The ID of the cluster that made that backup.
     #[serde(default)]
     pub(crate) cluster: String,
@@ -76,6 +84,9 @@ pub(crate) struct Origin {
     /// The start of the recovery. Jobs that were submitted later are the successor's own.
     pub(crate) started_ms: u64,
     pub(crate) has_files: bool,
+    /// The original may be running, so this cluster never releases its jobs or writes to the repository.
+    #[serde(default)]
+    pub(crate) is_rehearsal: bool,
     /// The losses that were known at the start.
     pub(crate) notes: Vec<String>,
 }
@@ -92,6 +103,12 @@ pub(crate) struct Schedule {
 impl Schedule {
     pub(crate) fn is_recovering(&self) -> bool {
         self.origin.as_ref().is_some_and(|origin| !origin.has_files)
+    }
+
+    /// The repository, without a limit on the rate.
+    pub(crate) fn destination(&self) -> Destination {
+        let is_read_only = self.origin.as_ref().is_some_and(|origin| origin.is_rehearsal);
+        Destination { is_read_only, ..self.access.destination(None) }
     }
 
     /// The repository, with one node's share of the rate.

@@ -92,12 +92,7 @@ impl ScheduleArgs {
 
     fn access(&self, old: Option<&Access>, secret: &ClusterSecret) -> Result<Access> {
         let password = match &self.password_file {
-            Some(file) => {
-                let text = std::fs::read_to_string(file);
-                let text = text.with_context(|| format!("cannot read the password in {}", file.display()))?;
-                ensure!(!text.trim().is_empty(), "the password file {} is empty", file.display());
-                text.trim().to_owned()
-            }
+            Some(file) => fs3_backup::read_password(file)?,
             None => {
                 // An interrupted command or an earlier schedule may have used it for the repository.
                 let saved = self.recovery_file.as_deref().and_then(|file| recovery_file::read(file).ok());
@@ -153,6 +148,12 @@ pub async fn set_schedule(cluster: &Cluster, args: &ScheduleArgs) -> Result<()> 
     );
     if let BackupPlace::Folder(dir) = &access.location {
         check_outside(&cluster.context, dir)?;
+    }
+    if access.s3_credentials.as_ref().is_some_and(|text| text.contains("aws_session_token")) {
+        tracing::warn!(
+            "the S3 credentials have a session token, so backups fail when that expires; set the schedule again with \
+             permanent keys"
+        );
     }
     let destination = access.destination(None);
     let lacks_repository = is_new && !Repository::exists(&destination).await?;

@@ -1,8 +1,9 @@
 //! The first step of a recovery: the choice of backups, and the stores of the successor.
 
+use crate::choice::{Choice, Selected, select};
 use crate::control_plane::{MAX_CONTROL_PLANE_LAG_MS, RoleBackup, close};
 use crate::jobs::HOLD_REASON;
-use crate::manifest::{Choice, Manifest, select};
+use crate::manifest::Manifest;
 use crate::recovery_file;
 use crate::schedule::{Access, Origin, Schedule, absolute};
 use anyhow::{Context as _, Result, bail};
@@ -14,8 +15,9 @@ use firefly_proto::mgmtd::GetRoutingRequest;
 use firefly_recovery_core::TIMETABLE_ATTRIBUTE;
 use firefly_store::{BackupPlace, Kv, Store, StoreOptions};
 use firefly_types::clock::unix_ms;
+use firefly_types::text::visible;
 use firefly_types::{ClusterSecret, InodeId};
-use fs3_backup::{Backup, Browser, Repository};
+use fs3_backup::{Backup, Browser};
 use fs3_client::InodeKind;
 use fs3_meta::offline::NumberedDirectory;
 use fs3_meta::{ROOT, RootOwner};
@@ -40,13 +42,16 @@ pub struct RecoverArgs {
     pub recover: Option<PathBuf>,
     /// Location of the file backup, if it has moved [default: the one in the recovery file]
     #[arg(long, value_name = "LOCATION", requires = "recover", help_heading = "Recovery")]
-    repo: Option<BackupPlace>,
-    /// Use this file backup [default: the newest complete scheduled one]
+    pub repo: Option<BackupPlace>,
+    /// Use this file backup [default: the newest one of all files]
     #[arg(long, value_name = "ID", requires = "recover", help_heading = "Recovery")]
     pub backup_id: Option<String>,
     /// Recover without the control plane's backup. Tokens, access keys and jobs are then lost
     #[arg(long, requires = "recover", help_heading = "Recovery")]
-    files_only: bool,
+    pub files_only: bool,
+    /// The original cluster may be running, and the successor must not affect it.
+    #[arg(skip)]
+    pub is_rehearsal: bool,
 }
 
 struct ControlPlane {
@@ -60,9 +65,11 @@ struct ControlPlane {
 pub struct Source {
     secret: ClusterSecret,
     access: Access,
-    repository: Repository,
+    browser: Arc<Browser>,
     backup: Backup,
     manifest: Manifest,
+    notes: Vec<String>,
+    is_rehearsal: bool,
     control_plane: Option<ControlPlane>,
 }
 
@@ -75,7 +82,8 @@ async fn refuse_living(managers: &str, secret: &ClusterSecret) -> Result<()> {
     if tokio::time::timeout(PROBE_TIMEOUT, probe).await.ok().flatten().is_some() {
         bail!(
             "cannot recover the cluster: it is running, with a manager at {managers}. To get files back, use `ff \
-             backup restore` or `ff backup repair` there. To replace it, stop all its machines first"
+             backup restore` or `ff backup repair` there. To try a recovery, use `ff backup rehearse`. To replace the \
+             cluster, stop all its machines first"
         );
     }
     Ok(())
@@ -99,16 +107,22 @@ impl Source {
         let (secret, access) = recovery_file::read_at(file, args.repo.as_ref())?;
         let repository = recovery_file::open_repository(&access.destination(None)).await?;
         let choice = args.backup_id.as_deref().map_or(Choice::Newest, Choice::Id);
-        let (backup, manifest) = select(&repository, &secret, choice).await?;
-        refuse_living(&manifest.managers, &secret).await?;
+        let Selected { backup, manifest, notes, .. } = select(&repository.list().await?, &secret, choice)?;
+        if !args.is_rehearsal && !manifest.managers.is_empty() {
+            refuse_living(&manifest.managers, &secret).await?;
+        }
         let mut control_plane = Ok(None);
-        for root in moved.into_iter().chain(&manifest.control_plane).filter(|_| !args.files_only) {
+        // A recovery may name a new location for the successor's own backup. A rehearsal names the one to try.
+        let is_tried = args.is_rehearsal && moved.is_some();
+        let recorded = manifest.control_plane.iter().filter(|_| !is_tried);
+        for root in moved.into_iter().chain(recorded).filter(|_| !args.files_only) {
             match ControlPlane::find(absolute(root)?, &backup, &manifest, &access).await {
                 Ok(found) => {
+                    eprintln!("ff: using the control plane's backup in {}", found.root);
                     control_plane = Ok(Some(found));
                     break;
                 }
-                Err(error) if manifest.control_plane.is_some() => control_plane = Err(error),
+                Err(error) if manifest.control_plane.is_some() || is_tried => control_plane = Err(error),
                 Err(_) => {}
             }
         }
@@ -116,7 +130,21 @@ impl Source {
             "cannot use the control plane's backup. Give its location with --backup, or give up tokens, access keys \
              and jobs with --files-only",
         )?;
-        Ok(Self { secret, access, repository, backup, manifest, control_plane })
+        let browser = repository.browse(&backup).await.context("choose an older backup with --backup-id")?;
+        let (size, browser) =
+            tokio::task::spawn_blocking(move || (browser.size(), Arc::new(browser))).await?;
+        eprintln!("ff: using {}; each replica of all its files needs {size}", backup.describe());
+        notes.iter().for_each(|note| eprintln!("ff: warning: {}", visible(note)));
+        Ok(Self {
+            secret,
+            access,
+            browser,
+            backup,
+            manifest,
+            notes,
+            is_rehearsal: args.is_rehearsal,
+            control_plane,
+        })
     }
 
     pub fn secret(&self) -> &ClusterSecret {
@@ -129,7 +157,7 @@ impl Source {
 
     /// The location in which the control plane's backup continues.
     pub fn control_plane_location(&self) -> Option<&BackupPlace> {
-        self.control_plane.as_ref().map(|found| &found.root)
+        self.control_plane.as_ref().map(|found| &found.root).filter(|_| !self.is_rehearsal)
     }
 
     pub fn mount_point(&self) -> Option<&Path> {
@@ -141,7 +169,8 @@ impl Source {
         let Manifest { tls, snapshot_code, role_settings, shared_dir, .. } = self.manifest.clone();
         (description.net.tls, description.snapshot_code) = (tls, snapshot_code);
         description.role_settings = role_settings;
-        description.shared_dir = description.shared_dir.take().or(shared_dir.filter(|dir| dir.is_dir()));
+        description.shared_dir =
+            description.shared_dir.take().or(shared_dir.filter(|dir| dir.is_dir() && !self.is_rehearsal));
     }
 
     /// Creates the stores of the first members in these directories. One that exists is from an interrupted attempt.
@@ -195,7 +224,7 @@ impl Source {
         let keys = fs3_mgmtd::persist::access_keys(&mut store.begin())?;
         close(store).await?;
         let wanted = keys.iter().map(|key| key.grant.root).filter(|root| *root != ROOT).collect();
-        let browser = self.repository.browse(&self.backup).await?;
+        let browser = self.browser.clone();
         let directories = tokio::task::spawn_blocking(move || locate(&browser, wanted)).await??;
         let present: BTreeSet<InodeId> = directories.iter().map(|dir| dir.id).chain([ROOT]).collect();
         // A node key would let its holder act as the new machine with that ID.
@@ -222,8 +251,8 @@ impl Source {
             }
             if backup.unix_ms() + MAX_CONTROL_PLANE_LAG_MS < self.backup.time_ms {
                 notes.push(format!(
-                    "the {role}'s backup is older than the file backup: check `ff fs key ls`, `ff token ls` and `ff job \
-                     ls` for entries that had ended"
+                    "the {role}'s backup has no change since before the file backup. If it had stopped, check `ff fs key \
+                     ls`, `ff token ls` and `ff job ls` for entries that had ended"
                 ));
             }
         }
@@ -239,11 +268,13 @@ impl Source {
         let origin = Origin {
             backup: self.backup.id.clone(),
             backup_ms: self.backup.time_ms,
+            sequence: Some(self.backup.sequence),
             cluster: self.backup.cluster.clone(),
-            control_plane: self.control_plane_location().map(|root| root.join(&self.backup.cluster)),
+            control_plane: self.control_plane.as_ref().map(|found| found.root.join(&self.backup.cluster)),
             started_ms: unix_ms(),
             has_files: false,
-            notes,
+            is_rehearsal: self.is_rehearsal,
+            notes: [self.notes.clone(), notes].concat(),
         };
         let (access, settings) = (self.access.clone(), self.manifest.schedule.clone());
         let schedule = Schedule { generation: unix_ms(), access, settings, origin: Some(origin) };

@@ -1,14 +1,14 @@
 //! The storage interface of `rustic_core`, implemented on a backup location.
 
 use crate::throttle::Throttle;
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use firefly_store::ObjectStore;
 use firefly_types::clock::unix_ms;
 use firefly_types::lock;
 use ring::digest::{SHA256, digest};
 use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
@@ -16,9 +16,9 @@ use std::time::Instant;
 
 /// The library uploads one pack at a time, which does not fill a link to S3.
 const MAX_UPLOADS: usize = 4;
-/// Small files are neighbours in their pack, so a restore reads them in aligned blocks of this size.
+/// Small files and directories are neighbours in their packs, so they are read in aligned blocks of this size.
 const BLOCK_BYTES: u32 = 1 << 20;
-const MAX_CACHED_BLOCKS: usize = 32;
+const MAX_CACHED_BYTES: usize = 128 << 20;
 
 /// On processors without SHA instructions, `ring` is faster than the library's own `sha2`.
 pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
@@ -44,10 +44,11 @@ pub(crate) struct Location {
     pub(crate) name: String,
     pub(crate) objects: ObjectStore,
     pub(crate) throttle: Throttle,
+    pub(crate) is_read_only: bool,
 }
 
 impl Location {
-    fn wait(&self, bytes: usize) {
+    pub(crate) fn wait(&self, bytes: usize) {
         std::thread::sleep(self.throttle.delay(bytes as u64, Instant::now()));
     }
 
@@ -80,11 +81,18 @@ impl Location {
         }
     }
 
+    fn require_writable(&self) -> Result<()> {
+        ensure!(!self.is_read_only, "cannot change {}: a rehearsal only reads the repository", self.name);
+        Ok(())
+    }
+
     pub(crate) fn write(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        self.require_writable()?;
         self.objects.write(name, bytes).with_context(|| format!("cannot write {}/{name}", self.name))
     }
 
     pub(crate) fn remove(&self, name: &str) -> Result<()> {
+        self.require_writable()?;
         self.objects.remove(name).with_context(|| format!("cannot remove {}/{name}", self.name))
     }
 }
@@ -126,24 +134,30 @@ impl Health {
 pub(crate) struct View {
     /// Objects that exist only in memory.
     pub(crate) overlay: Vec<(FileType, Id, Bytes)>,
-    /// Drop the backups that the library saves.
-    pub(crate) discards_backups: bool,
     /// List only these packs, and no index files.
     pub(crate) only_packs: Option<Vec<(Id, u32)>>,
-    /// Read small blobs in cached blocks.
-    pub(crate) caches_blocks: bool,
+    /// Verify a whole pack before any of its chunks is used, because they are copied without being decrypted.
+    pub(crate) verifies_packs: bool,
 }
 
-type Block = Arc<Mutex<Option<Bytes>>>;
+/// A pack and an offset in it. `None`: the whole pack.
+type BlockKey = (Id, Option<u32>);
+
+#[derive(Default)]
+struct Blocks {
+    /// Each is locked while it is fetched.
+    by_key: HashMap<BlockKey, Arc<Mutex<Option<Bytes>>>>,
+    /// The fetched ones and their sizes, oldest first.
+    order: VecDeque<(BlockKey, usize)>,
+    bytes: usize,
+}
 
 pub(crate) struct Backend {
     location: Arc<Location>,
     health: Arc<Health>,
     view: View,
     uploads: Mutex<VecDeque<JoinHandle<()>>>,
-    blocks: Mutex<VecDeque<((Id, u32), Block)>>,
-    /// The ID of the backup that was saved. The library does not return it.
-    pub(crate) saved_backup: OnceLock<Id>,
+    blocks: Mutex<Blocks>,
 }
 
 fn to_library<T>(result: Result<T>) -> RusticResult<T> {
@@ -152,8 +166,7 @@ fn to_library<T>(result: Result<T>) -> RusticResult<T> {
 
 impl Backend {
     pub(crate) fn new(location: Arc<Location>, health: Arc<Health>, view: View) -> Self {
-        let (uploads, blocks, saved_backup) = Default::default();
-        Self { location, health, view, uploads, blocks, saved_backup }
+        Self { location, health, view, uploads: Mutex::default(), blocks: Mutex::default() }
     }
 
     fn in_overlay(&self, kind: FileType, id: &Id) -> Option<&Bytes> {
@@ -175,30 +188,43 @@ impl Backend {
         to_library(result.inspect_err(|error| self.health.fail(format!("{error:#}"))))
     }
 
-    fn block(&self, pack: &Id, start: u32) -> Result<Bytes> {
-        let block = {
-            let mut blocks = lock(&self.blocks);
-            let cached = blocks.iter().position(|(key, _)| *key == (*pack, start));
-            let entry = cached.and_then(|at| blocks.remove(at)).unwrap_or(((*pack, start), Block::default()));
-            blocks.truncate(MAX_CACHED_BLOCKS);
-            blocks.push_front(entry.clone());
-            entry.1
-        };
-        let mut block = lock(&block);
-        match &*block {
-            Some(bytes) => Ok(bytes.clone()),
-            None => {
-                Ok(block.insert(self.location.read(&object_name("data", pack), start, BLOCK_BYTES)?).clone())
-            }
-        }
+    fn read_verified(&self, kind: FileType, id: &Id) -> Result<Bytes> {
+        let name = object_name(kind.dirname(), id);
+        let bytes = self.location.read(&name, 0, u32::MAX)?;
+        ensure!(hash(&bytes) == *id, "{}/{name} is damaged: its checksum is wrong", self.location.name);
+        Ok(bytes)
     }
 
-    fn read_range(&self, kind: FileType, id: &Id, offset: u32, length: u32) -> Result<Bytes> {
+    fn block(&self, key: BlockKey) -> Result<Bytes> {
+        let block = lock(&self.blocks).by_key.entry(key).or_default().clone();
+        let mut block = lock(&block);
+        if let Some(bytes) = &*block {
+            return Ok(bytes.clone());
+        }
+        let bytes = match key {
+            (pack, Some(start)) => self.location.read(&object_name("data", &pack), start, BLOCK_BYTES)?,
+            (pack, None) => self.read_verified(FileType::Pack, &pack)?,
+        };
+        let mut blocks = lock(&self.blocks);
+        while blocks.bytes > MAX_CACHED_BYTES
+            && let Some((oldest, size)) = blocks.order.pop_front()
+        {
+            blocks.by_key.remove(&oldest);
+            blocks.bytes -= size;
+        }
+        blocks.order.push_back((key, bytes.len()));
+        blocks.bytes += bytes.len();
+        Ok(block.insert(bytes).clone())
+    }
+
+    fn read_range(&self, kind: FileType, id: &Id, is_tree: bool, offset: u32, length: u32) -> Result<Bytes> {
         let (name, within) = (object_name(kind.dirname(), id), offset % BLOCK_BYTES);
         let (bytes, start) = match self.in_overlay(kind, id) {
             Some(bytes) => (bytes.clone(), offset),
-            None if self.view.caches_blocks && length <= BLOCK_BYTES - within => {
-                (self.block(id, offset - within)?, within)
+            None if self.view.verifies_packs && !is_tree => (self.block((*id, None))?, offset),
+            // The headers of unindexed packs are read only once.
+            None if self.view.only_packs.is_none() && length <= BLOCK_BYTES - within => {
+                (self.block((*id, Some(offset - within)))?, within)
             }
             None => (self.location.read(&name, offset, length)?, 0),
         };
@@ -228,27 +254,18 @@ impl ReadBackend for Backend {
     }
 
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
-        if let Some(bytes) = self.in_overlay(kind, id) {
-            return Ok(bytes.clone());
-        }
-        let name = object_name(kind.dirname(), id);
-        to_library(self.location.read(&name, 0, u32::MAX).and_then(|bytes| {
-            if hash(&bytes) != *id {
-                bail!("{}/{name} is damaged: its checksum is wrong", self.location.name);
-            }
-            Ok(bytes)
-        }))
+        to_library(self.in_overlay(kind, id).cloned().map_or_else(|| self.read_verified(kind, id), Ok))
     }
 
     fn read_partial(
         &self,
         kind: FileType,
         id: &Id,
-        _: bool,
+        is_tree: bool,
         offset: u32,
         length: u32,
     ) -> RusticResult<Bytes> {
-        to_library(self.read_range(kind, id, offset, length))
+        to_library(self.read_range(kind, id, is_tree, offset, length))
     }
 
     fn warmup_path(&self, kind: FileType, id: &Id) -> String {
@@ -270,15 +287,8 @@ impl WriteBackend for Backend {
                 }));
                 Ok(())
             }),
-            FileType::Snapshot if self.view.discards_backups => self.after_uploads(0, |_| Ok(())),
             // An index must not name a pack that is still in flight.
-            _ => self.after_uploads(0, |_| {
-                self.location.write(&name, &bytes)?;
-                if kind == FileType::Snapshot {
-                    let _ = self.saved_backup.set(*id);
-                }
-                Ok(())
-            }),
+            _ => self.after_uploads(0, |_| self.location.write(&name, &bytes)),
         }
     }
 

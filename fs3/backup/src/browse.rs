@@ -1,23 +1,18 @@
-//! Reads of a backup's directories and file contents.
+//! Lookups of paths in backups.
 //!
-//! The top tree of a backup has one node: the directory that was backed up. So restic restores its attributes too.
+//! The last node of a backup's top tree is the directory that was backed up. So restic restores its attributes too.
 
-use crate::backend::{View, hash};
-use crate::catalog::Backup;
+use crate::blobs::Blobs;
+use crate::catalog::{Backup, Listing};
 use crate::node;
-use crate::repository::{Concise as _, Indexed, Operation, Repository};
-use anyhow::{Context as _, Result, anyhow, ensure};
-use bytes::Bytes;
+use crate::repository::{Operation, Repository};
+use crate::selection::Scope;
+use anyhow::{Context as _, Result, bail};
 use fs3_client::{InodeKind, Time};
-use rustic_core::repofile::{BlobType, Node};
-use rustic_core::{DataId, TreeId};
+use rustic_core::repofile::Node;
 use std::ffi::OsString;
-use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, Mutex};
-
-/// Lookups of many paths read the same few directories again and again.
-const MAX_CACHED_TREES: usize = 16;
+use std::sync::Arc;
 
 /// A file or directory in a backup.
 #[derive(Clone, Debug)]
@@ -53,63 +48,18 @@ impl From<&Node> for Entry {
 
 /// The tree of one backup. Paths are those that the files had in fs3. All calls block.
 pub struct Browser {
-    indexed: Indexed,
+    pub(crate) blobs: Arc<Blobs>,
     pub(crate) path: PathBuf,
     pub(crate) top: Node,
-    trees: Mutex<Vec<(TreeId, Arc<Vec<Node>>)>>,
 }
 
 impl Browser {
-    pub(crate) fn open(operation: &Operation, backup: &Backup) -> Result<Self> {
-        let indexed = operation.indexed(View { caches_blocks: true, ..View::default() })?;
-        let tree = indexed.get_tree(&backup.file.tree).concise();
-        let top = tree.and_then(|mut tree| tree.nodes.pop().context("it is empty"));
+    pub(crate) fn open(blobs: Arc<Blobs>, backup: &Backup) -> Result<Self> {
+        let top = blobs
+            .tree(backup.file.tree)
+            .and_then(|nodes| nodes.last().filter(|top| top.is_dir()).cloned().context("it is empty"));
         let top = top.with_context(|| format!("cannot read backup {}", backup.short_id()))?;
-        Ok(Self { indexed, path: backup.path.clone().into(), top, trees: Mutex::default() })
-    }
-
-    /// Reads a blob. Its authentication tag would not reveal two swapped packs, so its hash is checked too.
-    fn blob(&self, kind: BlobType, id: rustic_core::Id) -> Result<Bytes> {
-        let bytes = self.indexed.cat_blob(kind, id.to_hex().as_str()).concise().and_then(|bytes| {
-            ensure!(hash(&bytes) == id, "its checksum is wrong");
-            Ok(bytes)
-        });
-        bytes.map_err(|error| anyhow!("cannot read blob {id} from the repository: {error}"))
-    }
-
-    pub(crate) fn chunk(&self, id: &DataId) -> Result<Bytes> {
-        self.blob(BlobType::Data, **id)
-    }
-
-    /// The chunks of a file, with their positions.
-    pub(crate) fn chunks(&self, file: &Node) -> Result<Vec<(Range<u64>, DataId)>> {
-        let (mut chunks, mut end) = (Vec::new(), 0);
-        for id in file.content.iter().flatten() {
-            let entry =
-                self.indexed.get_index_entry(id).map_err(|_| anyhow!("the repository lacks blob {id}"))?;
-            let start = end;
-            end += u64::from(entry.data_length());
-            chunks.push((start..end, *id));
-        }
-        ensure!(end == file.meta.size, "the backup has {end} of its {} bytes", file.meta.size);
-        Ok(chunks)
-    }
-
-    /// The entries of a directory, sorted by name. Other files have none.
-    pub(crate) fn children(&self, directory: &Node) -> Result<Arc<Vec<Node>>> {
-        let Some(id) = directory.subtree else { return Ok(Arc::default()) };
-        let mut trees = firefly_types::lock(&self.trees);
-        let nodes = match trees.iter().position(|(cached, _)| *cached == id) {
-            Some(at) => trees.remove(at).1,
-            None => {
-                let tree: rustic_core::repofile::Tree =
-                    serde_json::from_slice(&self.blob(BlobType::Tree, *id)?)?;
-                Arc::new(tree.nodes)
-            }
-        };
-        trees.truncate(MAX_CACHED_TREES);
-        trees.insert(0, (id, nodes.clone()));
-        Ok(nodes)
+        Ok(Self { blobs, path: backup.path.clone().into(), top })
     }
 
     /// The nodes from the backup's directory down to `path`.
@@ -118,31 +68,96 @@ impl Browser {
         let mut nodes = vec![self.top.clone()];
         for component in relative.components() {
             let Component::Normal(name) = component else { return Ok(None) };
-            let children = self.children(&nodes[nodes.len() - 1])?;
-            let Ok(at) = children.binary_search_by(|node| (*node.name()).cmp(name)) else { return Ok(None) };
-            nodes.push(children[at].clone());
+            let children = self.blobs.children(&nodes[nodes.len() - 1])?;
+            let Some(child) = node::find(&children, name) else { return Ok(None) };
+            nodes.push(child.clone());
         }
         Ok(Some(nodes))
     }
 
+    pub(crate) fn node(&self, path: &Path) -> Result<Option<Node>> {
+        Ok(self.lineage(path)?.and_then(|mut nodes| nodes.pop()))
+    }
+
     /// `None`: the backup has no such path.
     pub fn stat(&self, path: &Path) -> Result<Option<Entry>> {
-        Ok(self.lineage(path)?.and_then(|nodes| nodes.last().map(Entry::from)))
+        Ok(self.node(path)?.as_ref().map(Entry::from))
     }
 
     /// The entries of a directory, sorted by name.
     pub fn entries(&self, path: &Path) -> Result<Vec<Entry>> {
-        let directory = self.lineage(path)?.and_then(|mut nodes| nodes.pop()).filter(Node::is_dir);
+        let directory = self.node(path)?.filter(Node::is_dir);
         let directory =
             directory.with_context(|| format!("the backup has no directory {}", path.display()))?;
-        Ok(self.children(&directory)?.iter().map(Entry::from).collect())
+        Ok(self.blobs.children(&directory)?.iter().map(Entry::from).collect())
     }
+}
+
+fn find(
+    operation: &Operation,
+    listing: &Listing,
+    path: Option<&Path>,
+    cluster: Option<&str>,
+) -> Result<Backup> {
+    listing.require_intact()?;
+    let history = |cluster| match path {
+        Some(path) => listing.history(cluster, Scope::Containing(path)),
+        None => {
+            listing.backups.iter().rev().filter(|it| cluster.is_none_or(|own| it.cluster == own)).collect()
+        }
+    };
+    // After a recovery, a cluster at first has only the backups of its predecessor.
+    let (own, all) = (history(cluster), history(None));
+    let candidates = if own.is_empty() { &all } else { &own };
+    let Some(newest) = candidates.first() else {
+        let of = path.map(|path| format!(" that contains {}", path.display())).unwrap_or_default();
+        bail!("there is no backup{of}; see `ff backup list`");
+    };
+    if path.is_none() && candidates.iter().any(|backup| backup.path != newest.path) {
+        bail!("the repository has backups of several directories; name a path, or a backup with --backup-id");
+    }
+    let path = path.unwrap_or(newest.path.as_ref());
+    let blobs = std::cell::LazyCell::new(|| Blobs::load(operation));
+    // The operation that follows reports an unreadable backup.
+    let has = |backup: &&&Backup| {
+        let lookup = |blobs: &Arc<Blobs>| Browser::open(blobs.clone(), backup)?.node(path);
+        path == Path::new(&backup.path) || !matches!(blobs.as_ref().map(lookup), Ok(Ok(None)))
+    };
+    let whole = candidates.iter().filter(|backup| !backup.gaps.overlaps(path)).find(has);
+    let Some(&chosen) = whole.or_else(|| candidates.iter().find(has)) else {
+        let other = all.iter().filter(|backup| Some(backup.cluster.as_str()) != cluster).find(has);
+        let other = other.map(|other| {
+            format!(" of this cluster; with --backup-id, you can use another cluster's {}", other.describe())
+        });
+        bail!("{} is not in any backup{}", path.display(), other.unwrap_or_default());
+    };
+    if let Some(newer) =
+        candidates.iter().take_while(|it| it.id != chosen.id).find(|it| it.gaps.overlaps(path))
+    {
+        tracing::warn!(
+            "{} is newer, but incomplete; to use it, add --backup-id {}",
+            newer.describe(),
+            newer.short_id()
+        );
+    }
+    Ok(chosen.clone())
 }
 
 impl Repository {
     /// Opens a backup for reading. It needs no cluster.
     pub async fn browse(&self, backup: &Backup) -> Result<Browser> {
         let backup = backup.clone();
-        self.operate(move |operation| Browser::open(operation, &backup)).await
+        self.operate(move |operation| Browser::open(Blobs::load(operation)?, &backup)).await
+    }
+
+    /// The backup whose ID starts with `id`, or else the newest one that has all of `path`, or else a part of it. Backups
+    /// of `cluster` take precedence over those of others.
+    pub async fn find(&self, id: Option<&str>, path: Option<&Path>, cluster: Option<&str>) -> Result<Backup> {
+        let listing = self.list().await?;
+        if let Some(id) = id {
+            return listing.with_id(id).cloned();
+        }
+        let (path, cluster) = (path.map(Path::to_owned), cluster.map(str::to_owned));
+        self.operate(move |operation| find(operation, &listing, path.as_deref(), cluster.as_deref())).await
     }
 }

@@ -1,93 +1,21 @@
-//! The list of a repository's backups, and what Firefly records in each.
+//! The list of a repository's backups, in the order in which they were taken.
 
-use crate::backend::View;
-use crate::limits::Limits;
-use crate::repository::{Concise as _, Operation, REPAIR_ADVICE, Repository};
-use anyhow::{Context as _, Result, bail};
-use rustic_core::jiff::Timestamp;
-use rustic_core::jiff::tz::TimeZone;
-use rustic_core::repofile::{SnapshotFile, StringList};
-use rustic_core::{FileType, Id, TreeId};
-use serde::{Deserialize, Serialize};
-use std::fmt::Display;
+use crate::blobs::Blobs;
+use crate::parallel::in_parallel;
+use crate::record::{Failure, Gaps, Record};
+use crate::repository::{Operation, REPAIR_ADVICE, Repository};
+use anyhow::{Result, anyhow, bail};
+use firefly_types::clock::unix_ms;
+use rustic_core::repofile::SnapshotFile;
+use rustic_core::{FileType, Id};
+use serde::Serialize;
+use std::collections::HashMap;
 use std::path::Path;
+use std::sync::LazyLock;
 
-/// A backup records this many of its failures.
-const MAX_FAILURES: usize = 100;
 const LIST_THREADS: usize = 8;
-
-/// A file that was not backed up or restored.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Failure {
-    /// Its path in fs3.
-    pub path: String,
-    /// The cause.
-    pub error: String,
-}
-
-impl Failure {
-    pub(crate) fn new(path: &Path, error: impl Display) -> Self {
-        Self { path: path.display().to_string(), error: format!("{error:#}") }
-    }
-}
-
-/// The identity of a snapshot. Its name is random, because a recovered cluster assigns the same IDs again.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SnapshotName {
-    pub(crate) id: u64,
-    pub(crate) name: String,
-}
-
-/// The JSON in the `description` of a restic snapshot.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Record {
-    /// The version of this format.
-    pub(crate) firefly: u32,
-    pub(crate) path: String,
-    pub(crate) cluster: String,
-    pub(crate) description: String,
-    pub(crate) tags: Vec<String>,
-    pub(crate) snapshot: SnapshotName,
-    pub(crate) failures: Vec<Failure>,
-    pub(crate) failure_count: u64,
-    /// The number of earlier repairs of the repository. After another one, this backup may lack data.
-    pub(crate) repairs: usize,
-    pub(crate) limits: Limits,
-}
-
-impl Record {
-    pub(crate) const VERSION: u32 = 1;
-
-    pub(crate) fn with_failures(self, mut failures: Vec<Failure>) -> Self {
-        failures.sort();
-        let failure_count = failures.len() as u64;
-        failures.truncate(MAX_FAILURES);
-        Self { failures, failure_count, ..self }
-    }
-
-    pub(crate) fn to_file(&self, tree: TreeId, time: Timestamp) -> Result<SnapshotFile> {
-        let (mut paths, mut tags) = (StringList::default(), StringList::default());
-        paths.add(self.path.clone());
-        self.tags.iter().for_each(|tag| tags.add(tag.clone()));
-        // restic's retention groups by host, so it never keeps an incomplete backup in place of a complete one.
-        let (host, tag) = if self.failure_count == 0 {
-            ("firefly", "complete")
-        } else {
-            ("firefly-incomplete", "incomplete")
-        };
-        tags.add(tag.into());
-        Ok(SnapshotFile {
-            time: time.to_zoned(TimeZone::UTC),
-            program_version: concat!("firefly ", env!("CARGO_PKG_VERSION")).into(),
-            hostname: host.into(),
-            description: Some(serde_json::to_string(self)?),
-            tree,
-            paths,
-            tags,
-            ..SnapshotFile::default()
-        })
-    }
-}
+/// A later date came from a wrong clock.
+const MAX_CLOCK_SKEW_MS: u64 = 300_000;
 
 /// One backup of a directory. restic calls it a snapshot.
 #[derive(Clone, Debug, Serialize)]
@@ -96,7 +24,7 @@ pub struct Backup {
     pub id: String,
     /// The directory in fs3.
     pub path: String,
-    /// As in [`crate::RunOptions`].
+    /// As in [`crate::RunOptions`]. Empty if restic has dropped the record of a backup of release 0.4.0.
     pub cluster: String,
     /// As in [`crate::RunOptions`].
     #[serde(skip)]
@@ -105,6 +33,9 @@ pub struct Backup {
     pub tags: Vec<String>,
     /// The time of its fs3 snapshot, in milliseconds since 1970.
     pub time_ms: u64,
+    /// Usually the ID of its fs3 snapshot. It grows within a cluster, whatever the clock does.
+    #[serde(skip)]
+    pub sequence: u64,
     /// Whether it has every file.
     pub complete: bool,
     /// The first of the files that it lacks.
@@ -112,21 +43,23 @@ pub struct Backup {
     /// The number of files that it lacks. A directory that could not be listed counts once.
     pub failure_count: u64,
     #[serde(skip)]
+    pub(crate) gaps: Gaps,
+    #[serde(skip)]
     pub(crate) file: SnapshotFile,
     #[serde(skip)]
     pub(crate) record: Record,
 }
 
 impl Backup {
-    /// `None`: another program made it.
-    pub(crate) fn from_file(id: Id, file: SnapshotFile) -> Option<Self> {
-        let record: Record = serde_json::from_str(file.description.as_ref()?).ok()?;
-        let Record { path, cluster, description, tags, failures, failure_count, firefly, .. } =
+    pub(crate) fn new(id: Id, file: SnapshotFile, record: Record) -> Self {
+        let Record { path, cluster, description, tags, failures, failure_count, snapshot, .. } =
             record.clone();
-        (firefly == Record::VERSION).then(|| Self {
+        Self {
             id: id.to_hex().as_str().into(),
             time_ms: file.time.timestamp().as_millisecond().max(0) as u64,
+            sequence: snapshot.id.max(record.sequence),
             complete: failure_count == 0,
+            gaps: record.gaps(),
             file: SnapshotFile { id: id.into(), ..file },
             path,
             cluster,
@@ -135,7 +68,7 @@ impl Backup {
             failures,
             failure_count,
             record,
-        })
+        }
     }
 
     /// The first digits of the ID, as restic shows them.
@@ -143,9 +76,23 @@ impl Backup {
         &self.id[..8]
     }
 
-    /// The time of its snapshot, for a message.
-    pub fn time(&self) -> String {
-        self.file.time.timestamp().strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
+    /// Its ID, directory and time, for a message.
+    pub fn describe(&self) -> String {
+        let time = self.file.time.timestamp().strftime("%Y-%m-%d %H:%M:%S UTC");
+        format!("backup {} of {} ({time})", self.short_id(), self.path.escape_debug())
+    }
+
+    /// The patterns that have left directories out of it, as far as they can match below `path`.
+    pub fn exclusions_below(&self, path: &Path) -> Vec<&str> {
+        let can_match = |pattern: &&str| {
+            !pattern.contains('/') || Path::new(&self.path).join(pattern.trim_matches('/')).starts_with(path)
+        };
+        self.record.exclude.iter().map(String::as_str).filter(can_match).collect()
+    }
+
+    /// Whether a wrong clock has given it its date.
+    pub fn is_from_future(&self) -> bool {
+        self.time_ms > unix_ms() + MAX_CLOCK_SKEW_MS
     }
 }
 
@@ -159,91 +106,77 @@ pub struct Listing {
 }
 
 impl Listing {
+    /// The dates only interleave the clusters. Each cluster's backups are in the order of their snapshots.
+    pub fn new(mut backups: Vec<Backup>) -> Self {
+        backups.sort_by_key(|backup| backup.time_ms);
+        let places: Vec<String> = backups.iter().map(|backup| backup.cluster.clone()).collect();
+        // `restic rewrite` can leave an incomplete twin.
+        backups.sort_by_key(|backup| (backup.sequence, backup.sequence > 0 && backup.complete));
+        let mut clusters: HashMap<String, Vec<Backup>> = HashMap::new();
+        backups
+            .into_iter()
+            .rev()
+            .for_each(|backup| clusters.entry(backup.cluster.clone()).or_default().push(backup));
+        let backups = places.iter().filter_map(|cluster| clusters.get_mut(cluster)?.pop()).collect();
+        Self { backups, damaged: Vec::new() }
+    }
+
     pub(crate) fn read(operation: &Operation) -> Result<Self> {
-        let directory = FileType::Snapshot.dirname();
-        let (ids, mut listing) = (operation.location().list(directory)?, Self::default());
-        let read = |(id, _): &(Id, u32)| {
-            Ok(operation.read_record(directory, id)?.and_then(|file| Backup::from_file(*id, file)))
+        let (directory, blobs) = (FileType::Snapshot.dirname(), LazyLock::new(|| Blobs::load(operation)));
+        let read = |(id, _): &(Id, u32)| -> Result<Option<Backup>> {
+            let Some(file) = operation.read_record::<SnapshotFile>(directory, id)? else { return Ok(None) };
+            let record =
+                Record::read(&file, || blobs.as_ref().map_err(|error| anyhow!("{error:#}"))?.tree(file.tree));
+            let record = record.map_err(|error| anyhow!("cannot read backup {id}: {error:#}"))?;
+            Ok(record.map(|record| Backup::new(*id, file, record)))
         };
-        for backup in in_parallel(&ids, LIST_THREADS, read) {
+        let (mut backups, mut damaged) = (Vec::new(), Vec::new());
+        for backup in in_parallel(&operation.location().list(directory)?, LIST_THREADS, read) {
             match backup {
-                Ok(backup) => listing.backups.extend(backup),
-                Err::<_, anyhow::Error>(error) => listing.damaged.push(format!("{error:#}")),
+                Ok(backup) => backups.extend(backup),
+                Err(error) => damaged.push(format!("{error:#}")),
             }
         }
-        listing.backups.sort_by_key(|backup| backup.file.time.timestamp());
-        Ok(listing)
+        Ok(Self { damaged, ..Self::new(backups) })
     }
 
-    fn select(self, id: Option<&str>, path: Option<&str>, cluster: Option<&str>) -> Result<Backup> {
-        if let Some(id) = id {
-            let mut matching = self.backups.into_iter().filter(|backup| backup.id.starts_with(id));
-            return match (matching.next(), matching.next()) {
-                (Some(backup), None) => Ok(backup),
-                (None, _) => bail!("there is no readable backup {id}; see `ff backup list`"),
-                _ => bail!("several backups have an ID that starts with {id:?}; give more digits"),
-            };
+    /// The backup whose ID starts with `id`. `restic copy` and `restic tag` change the ID, and the former one matches too.
+    pub fn with_id(&self, id: &str) -> Result<&Backup> {
+        let mut matching: Vec<_> = self.backups.iter().filter(|backup| backup.id.starts_with(id)).collect();
+        if matching.is_empty() {
+            let had_id =
+                |backup: &&Backup| backup.file.original.is_some_and(|old| old.to_hex().starts_with(id));
+            matching.extend(self.backups.iter().filter(had_id));
         }
-        if let Some(error) = self.damaged.first() {
-            bail!(
-                "cannot tell which backup is the newest: {error}; name one with --backup-id, or {REPAIR_ADVICE}"
-            );
+        match matching[..] {
+            [backup] => Ok(backup),
+            [] => bail!("there is no readable backup {id}; see `ff backup list`"),
+            _ => bail!("several backups have an ID that starts with {id:?}; give more digits"),
         }
-        let contains = |backup: &Backup| path.is_none_or(|path| Path::new(path).starts_with(&backup.path));
-        let mut complete: Vec<_> =
-            self.backups.into_iter().filter(|backup| backup.complete && contains(backup)).collect();
-        // A rehearsal of a recovery writes its backups to the same repository.
-        let is_own = |backup: &Backup| Some(backup.cluster.as_str()) == cluster;
-        if complete.iter().any(is_own) {
-            complete.retain(is_own);
-        }
-        if path.is_none() && complete.iter().any(|backup| backup.path != complete[0].path) {
-            bail!(
-                "the repository has backups of several directories; name a path, or a backup with --backup-id"
-            );
-        }
-        let of = path.map(|path| format!(" that contains {path}")).unwrap_or_default();
-        complete
-            .into_iter()
-            .last()
-            .with_context(|| format!("there is no complete backup{of}; see `ff backup list`"))
     }
-}
 
-/// Maps `items` on several threads, and keeps their order.
-pub(crate) fn in_parallel<T: Sync, R: Send>(
-    items: &[T],
-    threads: usize,
-    map: impl Fn(&T) -> R + Sync,
-) -> Vec<R> {
-    if items.len() < 2 {
-        return items.iter().map(map).collect();
+    /// Fails if an unreadable backup may be the newest one.
+    pub fn require_intact(&self) -> Result<()> {
+        match self.damaged.first() {
+            Some(error) => {
+                bail!(
+                    "cannot tell which backup is the newest: {error}; name one with --backup-id, or {REPAIR_ADVICE}"
+                )
+            }
+            None => Ok(()),
+        }
     }
-    std::thread::scope(|scope| {
-        let shares = items.chunks(items.len().div_ceil(threads));
-        let threads: Vec<_> =
-            shares.map(|share| scope.spawn(|| share.iter().map(&map).collect::<Vec<_>>())).collect();
-        let joined = threads.into_iter().map(|thread| thread.join());
-        joined.flat_map(|results| results.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
-    })
 }
 
 /// Saves a backup. From then on, it counts.
-pub(crate) fn publish(operation: &Operation, file: SnapshotFile) -> Result<Backup> {
-    let (session, backend) = operation.session_and_backend(View::default())?;
-    session.save_snapshots(vec![file.clone()]).concise()?;
-    backend.saved_backup.get().and_then(|id| Backup::from_file(*id, file)).context("the backup was not saved")
+pub(crate) fn publish(operation: &Operation, file: SnapshotFile, record: Record) -> Result<Backup> {
+    operation.health.check()?;
+    Ok(Backup::new(operation.write_record(FileType::Snapshot.dirname(), None, &file)?, file, record))
 }
 
 impl Repository {
     /// Lists the backups.
     pub async fn list(&self) -> Result<Listing> {
         self.operate(Listing::read).await
-    }
-
-    /// The backup whose ID starts with `id`, or else the newest complete one that contains `path`. Backups of `cluster` take
-    /// precedence over those of others.
-    pub async fn find(&self, id: Option<&str>, path: Option<&str>, cluster: Option<&str>) -> Result<Backup> {
-        self.list().await?.select(id, path, cluster)
     }
 }

@@ -1,22 +1,27 @@
 //! The verification of a repository's structure, and of a sample of one backup's files.
 
-use crate::backend::View;
+use crate::backend::{View, hash};
+use crate::blobs::Blobs;
 use crate::browse::Browser;
-use crate::catalog::{Backup, Listing, in_parallel};
+use crate::catalog::{Backup, Listing};
 use crate::content::{Client, Content};
-use crate::lock::{Access, Lock};
+use crate::lock::Lock;
 use crate::node;
+use crate::parallel::in_parallel;
 use crate::repository::{Concise as _, Operation, Repository, reword};
 use anyhow::{Result, ensure};
 use firefly_types::ErrorKind;
 use fs3_client::Inode;
 use rand::seq::IteratorRandom as _;
-use rustic_core::repofile::Node;
+use rustic_core::repofile::{BlobType, Node};
 use serde::Serialize;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::hash::{DefaultHasher, Hasher as _};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+/// The position at which the next check of each directory continues. restic ignores this directory.
+const POSITIONS: &str = "checks";
 /// Of a larger file, this many random chunks are read.
 const MAX_SAMPLED_CHUNKS: usize = 64;
 const SAMPLE_THREADS: usize = 8;
@@ -24,7 +29,7 @@ const SAMPLE_THREADS: usize = 8;
 /// The extent of a check.
 #[derive(Clone, Debug, Default)]
 pub struct CheckOptions {
-    /// The number of random files to restore in memory.
+    /// The number of files to restore in memory. Each check continues with other ones.
     pub sample: usize,
     /// Also read and verify every pack.
     pub read_data: bool,
@@ -39,6 +44,9 @@ pub struct CheckReport {
     pub compared: usize,
     /// Empty if the check has passed.
     pub problems: Vec<String>,
+    /// Nothing could be compared, because the backup's snapshot no longer exists. This is one of the problems.
+    #[serde(skip)]
+    pub lacks_snapshot: bool,
 }
 
 /// One line for a problem that the library has found.
@@ -91,22 +99,27 @@ pub(crate) fn damaged_backups(operation: &Operation) -> Result<Vec<String>> {
     Ok(lines)
 }
 
-/// Chooses files with equal probability. Their paths are relative to the backup's directory.
-fn choose(browser: &Browser, count: usize) -> Result<Vec<(PathBuf, Node)>> {
-    let (mut chosen, mut seen) = (Vec::new(), 0);
-    let mut directories = vec![(PathBuf::new(), browser.top.clone())];
+/// Files by their distance from a position. Their paths are relative to the backup's directory.
+type Sample = BTreeMap<u64, (PathBuf, Node)>;
+
+/// The files that follow `position` in a circle of their paths' hashes. So each sample is spread over the whole tree, and
+/// successive ones reach every file.
+fn choose(browser: &Browser, position: u64, count: usize) -> Result<Sample> {
+    let (mut chosen, mut directories) = (Sample::new(), vec![(PathBuf::new(), browser.top.clone())]);
     while let Some((path, directory)) = directories.pop().filter(|_| count > 0) {
-        for node in browser.children(&directory)?.iter() {
-            let entry = || (path.join(node.name()), node.clone());
+        for node in browser.blobs.children(&directory)?.iter() {
+            let (path, mut hasher) = (path.join(node.name()), DefaultHasher::new());
+            hasher.write(path.as_os_str().as_bytes());
+            let distance = hasher.finish().wrapping_sub(position);
             if node.is_dir() {
-                directories.push(entry());
-                continue;
-            }
-            seen += 1;
-            if chosen.len() < count {
-                chosen.push(entry());
-            } else if let Some(replaced) = chosen.get_mut(rand::random_range(0..seen)) {
-                *replaced = entry();
+                directories.push((path, node.clone()));
+            } else if chosen.len() < count
+                || chosen.last_key_value().is_some_and(|(last, _)| distance < *last)
+            {
+                chosen.insert(distance, (path, node.clone()));
+                if chosen.len() > count {
+                    chosen.pop_last();
+                }
             }
         }
     }
@@ -130,6 +143,8 @@ async fn original(client: &Client, root: u64, path: &Path, stored: &Node) -> Res
         inode = client.fs.lookup(&client.who, inode.inode_id, name.as_bytes()).await?;
     }
     let mut expected = node::from_inode(&stored.name(), &inode)?;
+    // Release 0.4.0 did not store the count of truncations. The contents are compared instead.
+    expected.meta.device_id = stored.meta.device_id;
     ensure!(node::is_same_version(&expected, stored), "its attributes differ from the snapshot");
     node::add_xattrs(&mut expected, client.xattrs(inode.inode_id).await?);
     ensure!(
@@ -150,12 +165,10 @@ fn check_file(
         let inode = runtime.block_on(original(client, root, path, stored))?;
         content = stored.is_file().then(|| runtime.block_on(Content::open(client, &inode))).transpose()?;
     }
-    let holes = node::holes(stored)?;
-    let mut chunks = browser.chunks(stored)?;
-    chunks.retain(|(range, _)| !node::data_ranges(range.clone(), &holes).is_empty());
-    for (range, id) in chunks.into_iter().sample(&mut rand::rng(), MAX_SAMPLED_CHUNKS) {
+    for (range, id) in browser.blobs.chunks(stored)?.into_iter().sample(&mut rand::rng(), MAX_SAMPLED_CHUNKS)
+    {
         operation.health.check()?;
-        let (bytes, start) = (browser.chunk(&id)?, range.start);
+        let (bytes, start) = (browser.blobs.read(BlobType::Data, *id)?, range.start);
         if let Some(content) = &content {
             let is_equal = runtime.block_on(content.read(range))? == bytes;
             ensure!(is_equal, "its chunk at byte {start} differs from the snapshot");
@@ -170,11 +183,17 @@ fn check_sample(
     backup: &Backup,
     count: usize,
 ) -> Result<CheckReport> {
-    let browser = Browser::open(operation, backup)?;
+    let browser = Browser::open(Blobs::load(operation)?, backup)?;
     let root = |client| operation.runtime.block_on(snapshot_root(client, backup, &browser.top));
-    let files = choose(&browser, count)?;
+    let key = hash(format!("{} {}", backup.cluster, backup.path).as_bytes());
+    // Without a stored position, as in a repository that has always been read-only, the sample is random.
+    let position =
+        operation.read_record(POSITIONS, &key).ok().flatten().map_or_else(rand::random, |[at]: [u64; 1]| at);
+    let sample = choose(&browser, position, count)?;
+    let next = sample.last_key_value().map(|(distance, _)| position.wrapping_add(*distance).wrapping_add(1));
+    let files = Vec::from_iter(sample.into_values());
     let mut snapshot = client.zip(client.map(root).transpose()?.flatten());
-    loop {
+    let mut problems = loop {
         let results = in_parallel(&files, SAMPLE_THREADS, |file| {
             let error = check_file(operation, &browser, snapshot, file).err()?;
             Some(format!("{}: {error:#}", browser.path.join(&file.0).display()))
@@ -183,15 +202,28 @@ fn check_sample(
         match snapshot {
             // A newer backup has released the snapshot in the meantime.
             Some((client, _)) if !problems.is_empty() && root(client)?.is_none() => snapshot = None,
-            _ => {
-                return Ok(CheckReport {
-                    sampled: files.len(),
-                    compared: snapshot.map_or(0, |_| files.len()),
-                    problems,
-                });
-            }
+            _ => break problems,
         }
+    };
+    let lacks_snapshot = client.is_some() && snapshot.is_none() && count > 0;
+    if lacks_snapshot {
+        problems.push(format!(
+            "nothing was compared, because the snapshot of {} no longer exists",
+            backup.describe()
+        ));
     }
+    // After a failure, the next check reads the same files.
+    if let Some(next) = next.filter(|_| problems.is_empty())
+        && operation.write_record(POSITIONS, Some(key), &[next]).is_err()
+    {
+        tracing::warn!("cannot store the position of this check, so the next one may read the same files");
+    }
+    Ok(CheckReport {
+        sampled: files.len(),
+        compared: snapshot.map_or(0, |_| files.len()),
+        problems,
+        lacks_snapshot,
+    })
 }
 
 impl Repository {
@@ -205,8 +237,7 @@ impl Repository {
     ) -> Result<CheckReport> {
         let (client, backup, options) = (client.cloned(), backup.clone(), options.clone());
         self.operate(move |operation| {
-            // Concurrent pruning would look like damage.
-            let _lock = Lock::acquire(operation, Access::Shared, "")?;
+            let _lock = Lock::for_checking(operation)?;
             let failed = |error: anyhow::Error| vec![format!("{error:#}")];
             let problems = structure(operation, options.read_data).unwrap_or_else(failed);
             let mut report = check_sample(operation, client.as_ref(), &backup, options.sample)

@@ -6,8 +6,9 @@ use fs3_client::{Credentials, File, Fs3, Inode, OpenMode};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Further holes of a file are read as data, which bounds the size of its node.
+/// Further holes of a file are read as data unless they are large, which bounds the size of its node.
 const MAX_HOLES: usize = 1 << 16;
+const MIN_LARGE_HOLE_BYTES: u64 = 4 << 20;
 
 /// A connection to fs3, and the user for whom an operation acts.
 #[derive(Clone)]
@@ -19,6 +20,10 @@ pub struct Client {
 }
 
 impl Client {
+    pub(crate) fn without_umask(&self) -> Self {
+        Self { fs: self.fs.clone(), who: Credentials { umask: 0, ..self.who.clone() } }
+    }
+
     /// Sorted by name.
     pub(crate) async fn xattrs(&self, inode: u64) -> Result<Xattrs> {
         let (mut names, mut xattrs) = (self.fs.listxattr(&self.who, inode).await?, Vec::new());
@@ -47,18 +52,15 @@ impl Content {
             "the file in the snapshot is not the one that was listed"
         );
         let (size, mut holes, mut at) = (inode.length, Vec::new(), 0);
-        while opened.has_holes && at < size && holes.len() < MAX_HOLES {
+        while opened.has_holes && at < size {
             let Some(start) = file.seek(at, false).await?.filter(|start| *start < size) else { break };
             at = file.seek(start, true).await?.unwrap_or(size);
             ensure!(at > start, "the servers report both a hole and data at byte {start}");
-            holes.push(start..at);
+            if holes.len() < MAX_HOLES || at - start >= MIN_LARGE_HOLE_BYTES {
+                holes.push(start..at);
+            }
         }
         Ok(Self { file, size, holes })
-    }
-
-    /// The number of bytes in `range` that are not in a hole.
-    pub(crate) fn data_bytes(&self, range: Range<u64>) -> u64 {
-        data_ranges(range, &self.holes).iter().map(|data| data.end - data.start).sum()
     }
 
     /// Holes cost no request.

@@ -4,7 +4,7 @@
 use crate::content::Client;
 use anyhow::{Context as _, Result};
 use firefly_types::ByteSize;
-use fs3_client::{FsError, Quota, SnapshotRule, SnapshotSchedule};
+use fs3_client::{Credentials, FsError, Quota, SnapshotRule, SnapshotSchedule};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::path::Path;
@@ -18,18 +18,21 @@ struct QuotaRecord {
     inodes: u64,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct ScheduleRecord {
     inode: u64,
     /// The name, the interval in seconds, and the number of snapshots to keep.
     rules: Vec<(String, u64, u32)>,
     exclude: Vec<String>,
+    /// The owner. Release 0.4.0 recorded none.
+    #[serde(default)]
+    uid: u32,
 }
 
 impl From<SnapshotSchedule> for ScheduleRecord {
-    fn from(SnapshotSchedule { inode_id, rules, exclude, .. }: SnapshotSchedule) -> Self {
+    fn from(SnapshotSchedule { inode_id, rules, exclude, uid, .. }: SnapshotSchedule) -> Self {
         let rules = rules.into_iter().map(|rule| (rule.name, rule.interval_s, rule.keep)).collect();
-        Self { inode: inode_id, rules, exclude }
+        Self { inode: inode_id, rules, exclude, uid }
     }
 }
 
@@ -108,20 +111,22 @@ impl Limits {
         }
         for record in &self.schedules {
             let Some(&(inode_id, path)) = restored.get(&record.inode) else { continue };
-            let record = ScheduleRecord { inode: inode_id, ..record.clone() };
             let old = present.schedules.iter().find(|old| old.inode == inode_id);
-            if old == Some(&record) {
+            if old.is_some_and(|old| (&old.rules, &old.exclude) == (&record.rules, &record.exclude)) {
                 continue;
             }
             let (old, new) = (old.map_or("none".into(), ScheduleRecord::describe), record.describe());
-            let ScheduleRecord { rules, exclude, .. } = record;
+            let ScheduleRecord { rules, exclude, uid, .. } = record.clone();
             let rules =
                 rules.into_iter().map(|(name, interval_s, keep)| SnapshotRule { name, interval_s, keep });
             let schedule =
                 SnapshotSchedule { inode_id, rules: rules.collect(), exclude, ..Default::default() };
             let change = format!("the snapshot schedule of {} from {old} to {new}", path.display());
-            match fs.set_snapshot_schedule(who, &schedule).await {
-                Ok(_) => applied.changes.push(change),
+            // A schedule belongs to whoever sets it. The owner may have lost the directory since, and root then keeps it.
+            let as_owner = who.uid == 0
+                && fs.set_snapshot_schedule(&Credentials::user(uid, uid), &schedule).await.is_ok();
+            match if as_owner { Ok(()) } else { fs.set_snapshot_schedule(who, &schedule).await.map(drop) } {
+                Ok(()) => applied.changes.push(change),
                 Err(error) => applied.failures.push((path, error)),
             }
         }

@@ -17,6 +17,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 const DIRECTORY: &str = "locks";
+/// An object whose removal frees the space for an exclusive lock, so that a full destination can be pruned.
+const RESERVE: &str = "reserve";
+const RESERVE_BYTES: usize = 256 << 10;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// restic's limit on the age of a lock.
 const STALE_MS: u64 = 30 * 60_000;
@@ -65,8 +68,9 @@ fn pid_scope() -> Option<String> {
 }
 
 impl Record {
+    /// A lock with a date far in the future would otherwise stay for as long.
     fn age_ms(&self) -> u64 {
-        unix_ms().saturating_sub(self.time.as_millisecond().max(0) as u64)
+        unix_ms().abs_diff(self.time.as_millisecond().max(0) as u64)
     }
 
     fn is_stale(&self) -> bool {
@@ -86,7 +90,8 @@ fn live_locks(operation: &Operation) -> Result<Vec<(Id, Record)>> {
             if live.iter().all(|(known, _)| *known != id) {
                 match operation.read_record::<Record>(DIRECTORY, &id) {
                     Ok(Some(record)) if record.is_stale() => {
-                        operation.location().remove(&object_name(DIRECTORY, &id))?;
+                        // The repository may be read-only.
+                        let _ = operation.location().remove(&object_name(DIRECTORY, &id));
                     }
                     Ok(record) => live.extend(record.map(|record| (id, record))),
                     Err(error) => {
@@ -99,6 +104,25 @@ fn live_locks(operation: &Operation) -> Result<Vec<(Id, Record)>> {
     Ok(live)
 }
 
+/// Fails if a lock other than `own` excludes this access.
+fn refuse_conflict(operation: &Operation, own: Option<Id>, access: Access) -> Result<()> {
+    let conflicts =
+        |(id, other): &(Id, Record)| Some(*id) != own && (other.exclusive || access == Access::Exclusive);
+    if let Some((_, Record { pid, hostname, .. })) = live_locks(operation)?.into_iter().find(conflicts) {
+        bail!(Locked(format!("{} is locked by process {pid} on {hostname}", operation.location().name)));
+    }
+    Ok(())
+}
+
+/// Creates the reserve if it is missing. A backup that finds no space for it reports that itself.
+pub(crate) fn reserve_space(operation: &Operation) {
+    if operation.location().read(RESERVE, 0, 1).is_err() {
+        // The destination may compress its files.
+        let bytes = Vec::from_iter(rand::random_iter::<u8>().take(RESERVE_BYTES));
+        let _ = operation.location().write(RESERVE, &bytes);
+    }
+}
+
 struct Held {
     operation: Operation,
     record: Record,
@@ -108,7 +132,11 @@ struct Held {
 impl Held {
     fn write(operation: &Operation, record: &Record) -> Result<Id> {
         let time = Timestamp::now();
-        let id = operation.write_record(DIRECTORY, None, &Record { time, ..record.clone() })?;
+        let write = || operation.write_record(DIRECTORY, None, &Record { time, ..record.clone() });
+        let id = match write() {
+            Err(_) if record.exclusive && operation.location().remove(RESERVE).is_ok() => write()?,
+            id => id?,
+        };
         // A lock that has expired in the meantime stays expired.
         let _ = operation.health.check();
         operation.health.set_lock_deadline(time.as_millisecond() as u64 + VALID_MS);
@@ -151,16 +179,7 @@ impl Lock {
         let own = Held::write(operation, &record)?;
         let held = Arc::new(Held { operation: operation.clone(), record, id: Mutex::new(own) });
         let mut lock = Self { held: held.clone(), renewal: None };
-        for (id, other) in live_locks(operation)? {
-            if id != own && (other.exclusive || held.record.exclusive) {
-                bail!(Locked(format!(
-                    "{} is locked by process {} on {}",
-                    operation.location().name,
-                    other.pid,
-                    other.hostname
-                )));
-            }
-        }
+        refuse_conflict(operation, Some(own), access)?;
         let (stop, stopped) = mpsc::channel();
         let thread = std::thread::spawn(move || {
             while stopped.recv_timeout(RENEWAL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
@@ -175,12 +194,23 @@ impl Lock {
 
     /// A reader verifies what it reads, so it may also use a repository that is read-only, full or locked.
     pub(crate) fn for_reading(operation: &Operation, run: &str) -> Option<Self> {
+        if operation.location().is_read_only {
+            return None;
+        }
         Self::acquire(operation, Access::Shared, run)
             .inspect_err(|error| {
                 operation.health.set_lock_deadline(u64::MAX);
                 tracing::warn!("continuing without a lock: {error:#}");
             })
             .ok()
+    }
+
+    /// As [`Lock::for_reading`], but it fails during pruning, which would look like damage.
+    pub(crate) fn for_checking(operation: &Operation) -> Result<Option<Self>> {
+        match Self::for_reading(operation, "") {
+            None => refuse_conflict(operation, None, Access::Shared).map(|()| None),
+            lock => Ok(lock),
+        }
     }
 
     /// Fails unless the lock has existed without interruption.
@@ -219,8 +249,13 @@ mod tests {
     async fn locks_conflict_until_they_are_stale_and_a_lost_one_stops_its_owner() {
         let dir = tempfile::tempdir().unwrap();
         let place = BackupPlace::Folder(dir.path().into());
-        let destination =
-            Destination { place, password: "x".into(), s3_access: None, bytes_per_second: None };
+        let destination = Destination {
+            place,
+            password: "x".into(),
+            s3_access: None,
+            bytes_per_second: None,
+            is_read_only: false,
+        };
         let repository = Repository::init(&destination).await.unwrap();
         let conflicts = repository.operate(|operation| {
             let acquire = |access| Lock::acquire(operation, access, "");
@@ -235,8 +270,10 @@ mod tests {
             let exited = Record { pid: i32::MAX, ..exclusive.held.record.clone() };
             let remote = Record { pid_scope: String::new(), ..exited.clone() };
             let old = Record { time: Timestamp::UNIX_EPOCH, ..remote.clone() };
+            let future = Record { time: Timestamp::MAX, ..remote.clone() };
+            assert!(Lock::for_checking(operation).is_err());
             drop(exclusive);
-            for (record, is_stale) in [(exited, true), (old, true), (remote, false)] {
+            for (record, is_stale) in [(exited, true), (old, true), (future, true), (remote, false)] {
                 let id = operation.write_record(DIRECTORY, None, &record)?;
                 assert_eq!(acquire(Access::Shared).is_ok(), is_stale, "{record:?}");
                 operation.location().remove(&object_name(DIRECTORY, &id))?;

@@ -1,19 +1,16 @@
-//! Retention, pruning, and the repair of a repository's index.
+//! The repair of a repository's index.
 
 use crate::backend::{View, hash, object_name};
-use crate::catalog::{Backup, Listing, in_parallel};
 use crate::check::damaged_backups;
 use crate::lock::{Access, Lock};
-use crate::parts;
+use crate::parallel::in_parallel;
 use crate::repository::{Concise as _, Operation, REPAIR_ADVICE, Repository};
 use crate::salvage::salvage;
 use anyhow::{Result, anyhow, bail, ensure};
-use firefly_store::ObjectStore;
-use rustic_core::jiff::{Span, Zoned};
 use rustic_core::repofile::{IndexFile, IndexPack};
-use rustic_core::{FileType, Id, KeepOptions, PruneOptions, RepairIndexOptions};
+use rustic_core::{FileType, Id, RepairIndexOptions};
 use serde::Serialize;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 
 /// One object for each repair. restic ignores this directory.
 const REPAIRS: &str = "repairs";
@@ -22,40 +19,6 @@ const QUARANTINE: &str = "damaged";
 /// An encrypted empty header and its length. The library panics on a shorter pack.
 const MIN_PACK_BYTES: u32 = 36;
 const VERIFY_THREADS: usize = 4;
-
-/// The backups to keep. The rules apply to the complete backups of each directory and cluster, and their results add up.
-#[derive(Clone, Debug, Default)]
-pub struct ForgetOptions {
-    /// The newest backups. At least one is kept.
-    pub keep_last: u32,
-    /// The newest backup of each of the last hours that have one.
-    pub keep_hourly: u32,
-    /// The same for days, in UTC.
-    pub keep_daily: u32,
-    /// The same for weeks.
-    pub keep_weekly: u32,
-    /// The same for months.
-    pub keep_monthly: u32,
-    /// Consider only the backups of this directory.
-    pub path: Option<String>,
-    /// Consider only the backups of this cluster.
-    pub cluster: Option<String>,
-    /// Consider only the backups with this tag.
-    pub tag: Option<String>,
-    /// Remove the backups with these full IDs, in place of applying the rules.
-    pub ids: Vec<String>,
-    /// Change nothing.
-    pub dry_run: bool,
-}
-
-/// The result of [`Repository::forget`].
-#[derive(Clone, Debug, Serialize)]
-pub struct ForgetReport {
-    /// The considered backups that stay.
-    pub kept: Vec<Backup>,
-    /// The others.
-    pub removed: Vec<Backup>,
-}
 
 /// The result of [`Repository::repair`].
 #[derive(Clone, Debug, Default, Serialize)]
@@ -66,72 +29,6 @@ pub struct RepairReport {
     pub salvaged_blobs: usize,
     /// One line for each backup that still lacks data.
     pub damaged_backups: Vec<String>,
-}
-
-/// Applies the rules to backups that are sorted by time.
-fn retain(backups: Vec<Backup>, options: &ForgetOptions) -> Result<ForgetReport> {
-    let is_considered = |backup: &Backup| {
-        options.path.as_ref().is_none_or(|path| *path == backup.path)
-            && options.cluster.as_ref().is_none_or(|cluster| *cluster == backup.cluster)
-            && options.tag.as_ref().is_none_or(|tag| backup.tags.contains(tag))
-    };
-    let backups: Vec<_> = backups.into_iter().filter(is_considered).collect();
-    let mut groups: BTreeMap<_, Vec<&Backup>> = BTreeMap::new();
-    for backup in &backups {
-        groups.entry((&backup.path, &backup.cluster)).or_default().push(backup);
-    }
-    let (mut rules, count) = (KeepOptions::default(), |count: u32| Some(count.min(i32::MAX as u32) as i32));
-    rules.keep_last = count(options.keep_last.max(1));
-    (rules.keep_hourly, rules.keep_daily) = (count(options.keep_hourly), count(options.keep_daily));
-    (rules.keep_weekly, rules.keep_monthly) = (count(options.keep_weekly), count(options.keep_monthly));
-    let mut kept = HashSet::new();
-    for group in groups.values() {
-        let complete = group.iter().filter(|backup| backup.complete).map(|backup| backup.file.clone());
-        let decisions = rules.apply(complete.collect(), &Zoned::now()).concise()?;
-        kept.extend(decisions.iter().filter(|decision| decision.keep).map(|decision| decision.snapshot.id));
-        // An incomplete backup is of use until there is a newer one.
-        kept.extend(group.last().map(|backup| backup.file.id));
-    }
-    let (kept, removed) = backups.into_iter().partition(|backup| match options.ids.is_empty() {
-        true => kept.contains(&backup.file.id),
-        false => !options.ids.contains(&backup.id),
-    });
-    Ok(ForgetReport { kept, removed })
-}
-
-fn forget(operation: &Operation, options: &ForgetOptions) -> Result<ForgetReport> {
-    let lock = (!options.dry_run).then(|| Lock::acquire(operation, Access::Exclusive, "")).transpose()?;
-    let listing = Listing::read(operation)?;
-    if let Some(error) = listing.damaged.first() {
-        bail!("cannot apply the retention rules: {error}; {REPAIR_ADVICE}");
-    }
-    let report = retain(listing.backups, options)?;
-    let Some(lock) = lock else { return Ok(report) };
-    let (session, location) = (operation.session(View::default())?, operation.location());
-    let removed: Vec<_> = report.removed.iter().map(|backup| backup.file.id).collect();
-    let mut prune = PruneOptions::default();
-    // The library's delayed deletion replaces locks, and restic does not understand its marks.
-    (prune.instant_delete, prune.keep_delete) = (true, Span::new());
-    // The plan comes first: it fails if a backup that stays lacks data, and the older ones are then needed.
-    prune.ignore_snaps.clone_from(&removed);
-    let plan = session.prune_plan(&prune).concise().map_err(|error| {
-        anyhow!(
-            "cannot prune {}: {error}; run `ff backup check`, and forget damaged backups by their IDs",
-            location.name
-        )
-    })?;
-    lock.confirm()?;
-    session.delete_snapshots(&removed).concise()?;
-    session.prune(&prune, plan).concise()?;
-    for directory in ["data", "index", "snapshots", parts::DIRECTORY] {
-        for (name, _) in location.objects.list(directory)? {
-            if directory == parts::DIRECTORY || name.ends_with(ObjectStore::UNFINISHED) {
-                operation.health.check()?;
-                location.remove(&name)?;
-            }
-        }
-    }
-    Ok(report)
 }
 
 /// The differences between the index and the stored packs.
@@ -254,47 +151,9 @@ fn repair(operation: &Operation, read_data: bool) -> Result<RepairReport> {
 }
 
 impl Repository {
-    /// Removes backups, and the data that no other backup uses. It fails while another operation runs.
-    pub async fn forget(&self, options: &ForgetOptions) -> Result<ForgetReport> {
-        let options = options.clone();
-        self.operate(move |operation| forget(operation, &options)).await
-    }
-
     /// Sets damaged objects aside and rebuilds the index, so that the next run uploads the lost data again. With
     /// `read_data`, it verifies every pack. The intact blobs of a damaged pack stay in the repository.
     pub async fn repair(&self, read_data: bool) -> Result<RepairReport> {
         self.operate(move |operation| repair(operation, read_data)).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::catalog::{Failure, Record};
-    use rustic_core::jiff::Timestamp;
-
-    /// One backup per hour: `c` is complete, `i` is incomplete, and `o` is of another cluster.
-    fn kept(history: &str, options: ForgetOptions) -> String {
-        let backups = history.chars().zip(0..).map(|(kind, hour)| {
-            let cluster = if kind == 'o' { "other" } else { "own" }.into();
-            let failures = (kind == 'i').then(|| Failure::new("/f".as_ref(), "lost")).into_iter().collect();
-            let record =
-                Record { firefly: Record::VERSION, cluster, ..Record::default() }.with_failures(failures);
-            let file = record.to_file(Default::default(), Timestamp::from_second(hour * 3600).unwrap());
-            Backup::from_file(Id::random(), file.unwrap()).unwrap()
-        });
-        let removed = retain(backups.collect(), &options).unwrap().removed;
-        let is_removed = |hour: u64| removed.iter().any(|backup| backup.time_ms == hour * 3_600_000);
-        history.chars().zip(0..).map(|(kind, hour)| if is_removed(hour) { '-' } else { kind }).collect()
-    }
-
-    #[test]
-    fn an_incomplete_backup_never_takes_the_place_of_a_complete_one() {
-        let none = ForgetOptions::default;
-        assert_eq!(kept("ccciii", none()), "--c--i");
-        assert_eq!(kept("cicic", ForgetOptions { keep_last: 2, ..none() }), "--c-c");
-        assert_eq!(kept("ccciii", ForgetOptions { keep_hourly: 2, ..none() }), "-cc--i");
-        assert_eq!(kept("oocc", none()), "-o-c");
-        assert_eq!(kept("oocc", ForgetOptions { cluster: Some("own".into()), ..none() }), "oo-c");
     }
 }

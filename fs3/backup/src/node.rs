@@ -6,6 +6,7 @@
 use anyhow::{Context as _, Result, bail};
 use fs3_client::{Inode, InodeKind, Time, symlink_target};
 use fs3_core::snapshots::View;
+use rustic_core::DataId;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{Metadata, Node, NodeType};
 use serde_json::json;
@@ -15,6 +16,8 @@ use std::os::unix::ffi::OsStrExt;
 
 /// The holes of a file, as a JSON list of `[start, end]`.
 const HOLES: &str = "fs3.holes";
+/// The size and the mode of a file that is stored as a directory of its extents, as a JSON list.
+const SPLIT: &str = "fs3.split";
 /// The prefix of an attribute whose name is not UTF-8. The name's bytes follow as a JSON list.
 const RAW_NAME: &str = "fs3.raw.";
 /// The state of scheduled backups belongs to one cluster.
@@ -22,6 +25,8 @@ const EXCLUDED_PREFIX: &[u8] = b"trusted.firefly.backup.";
 
 /// Set-user-ID, set-group-ID and sticky: the bit in POSIX and in Go's `FileMode`, which restic stores.
 const SPECIAL_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
+const DIRECTORY_BIT: u32 = 1 << 31;
+pub(crate) const SOCKET_BIT: u32 = 1 << 24;
 /// The years 2 to 9998. restic cannot parse a tree with a year outside 0 to 9999.
 const SECONDS: Range<i64> = -62_104_060_800..253_370_764_800;
 
@@ -48,14 +53,14 @@ pub(crate) fn from_inode(name: &OsStr, inode: &Inode) -> Result<Node> {
     let device = inode.rdev.into();
     let (node_type, type_bits) = match inode.kind() {
         InodeKind::File => (NodeType::File, 0),
-        InodeKind::Directory => (NodeType::Dir, 1 << 31),
+        InodeKind::Directory => (NodeType::Dir, DIRECTORY_BIT),
         InodeKind::Symlink => {
             (NodeType::from_link(OsStr::from_bytes(symlink_target(inode)).as_ref()), 1 << 27)
         }
         InodeKind::BlockDevice => (NodeType::Dev { device }, 1 << 26),
         InodeKind::CharDevice => (NodeType::Chardev { device }, 1 << 26 | 1 << 21),
         InodeKind::Fifo => (NodeType::Fifo, 1 << 25),
-        InodeKind::Socket => (NodeType::Socket, 1 << 24),
+        InodeKind::Socket => (NodeType::Socket, SOCKET_BIT),
         InodeKind::Unspecified => bail!("its file type is unknown; upgrade this program"),
     };
     let special = SPECIAL_BITS.iter().filter(|(posix, _)| inode.mode & posix != 0).map(|(_, go)| go);
@@ -67,6 +72,8 @@ pub(crate) fn from_inode(name: &OsStr, inode: &Inode) -> Result<Node> {
         uid: Some(inode.uid),
         gid: Some(inode.gid),
         inode: live_number(inode.inode_id),
+        // restic has no field for it, and only requires the same device for the links of a file.
+        device_id: inode.truncate_version,
         size: if node_type == NodeType::File { inode.length } else { 0 },
         links: if node_type == NodeType::Dir { 0 } else { inode.nlink.into() },
         ..Metadata::default()
@@ -92,15 +99,70 @@ pub(crate) fn mode(node: &Node) -> u32 {
     SPECIAL_BITS.iter().filter(|(_, go)| mode & go != 0).map(|(posix, _)| posix).sum::<u32>() | mode & 0o777
 }
 
-/// Whether two nodes are the same version of one inode. Every change of data or extended attributes sets the change time.
+/// Whether two nodes are the same version of one inode. Every change of data or extended attributes sets the change time,
+/// or counts as a truncation: release 0.4.0 recorded a writer's crash only in that way.
 pub(crate) fn is_same_version(a: &Node, b: &Node) -> bool {
     let version = |Node { meta, .. }: &Node| {
-        (meta.inode, meta.size, meta.mtime, meta.ctime, meta.mode, meta.uid, meta.gid, meta.links)
+        (
+            meta.inode,
+            meta.device_id,
+            meta.size,
+            meta.mtime,
+            meta.ctime,
+            meta.mode,
+            meta.uid,
+            meta.gid,
+            meta.links,
+        )
     };
     a.node_type == b.node_type && version(a) == version(b)
 }
 
-fn push_xattr(node: &mut Node, name: String, value: Vec<u8>) {
+/// `nodes` are sorted by name.
+pub(crate) fn find<'a>(nodes: &'a [Node], name: &OsStr) -> Option<&'a Node> {
+    nodes.binary_search_by(|node| (*node.name()).cmp(name)).ok().map(|at| &nodes[at])
+}
+
+/// The node of one extent of a split file. Its name is its offset.
+pub(crate) fn extent(file: &Node, range: &Range<u64>, chunks: Vec<DataId>) -> Node {
+    let Metadata { uid, gid, mtime, atime, .. } = file.meta;
+    let meta = Metadata {
+        mode: Some(0o600),
+        size: range.end - range.start,
+        uid,
+        gid,
+        mtime,
+        atime,
+        ..Metadata::default()
+    };
+    Node {
+        content: Some(chunks),
+        ..Node::new_node(format!("{:020}", range.start).as_ref(), NodeType::File, meta)
+    }
+}
+
+/// Turns a file with a subtree of extents into the directory that the repository has for it.
+pub(crate) fn encode_split(mut node: Node) -> Node {
+    if node.is_file() && node.subtree.is_some() {
+        let original = json!([node.meta.size, node.meta.mode]).to_string();
+        push_xattr(&mut node, SPLIT.into(), original.into_bytes());
+        (node.node_type, node.meta.size, node.meta.mode) = (NodeType::Dir, 0, Some(DIRECTORY_BIT | 0o700));
+    }
+    node
+}
+
+pub(crate) fn decode_split(node: &mut Node) {
+    if let Some((size, mode)) = xattr(node, SPLIT).and_then(|json| serde_json::from_slice(json).ok()) {
+        node.meta.extended_attributes.retain(|xattr| xattr.name != SPLIT);
+        (node.node_type, node.meta.size, node.meta.mode) = (NodeType::File, size, mode);
+    }
+}
+
+pub(crate) fn xattr<'a>(node: &'a Node, name: &str) -> Option<&'a [u8]> {
+    node.meta.extended_attributes.iter().find(|xattr| xattr.name == name)?.value.as_deref()
+}
+
+pub(crate) fn push_xattr(node: &mut Node, name: String, value: Vec<u8>) {
     // The library does not export the type of an attribute, so it has no constructor here.
     let all = &mut node.meta.extended_attributes;
     let at = all.len();
@@ -135,8 +197,7 @@ pub(crate) fn add_holes(node: &mut Node, holes: &Holes) {
 }
 
 pub(crate) fn holes(node: &Node) -> Result<Holes> {
-    let stored = node.meta.extended_attributes.iter().find(|xattr| xattr.name == HOLES);
-    let Some(value) = stored.and_then(|xattr| xattr.value.as_ref()) else { return Ok(Vec::new()) };
+    let Some(value) = xattr(node, HOLES) else { return Ok(Vec::new()) };
     let pairs: Vec<[u64; 2]> = serde_json::from_slice(value).context("the list of its holes is invalid")?;
     Ok(pairs.into_iter().map(|[start, end]| start..end).collect())
 }
@@ -151,6 +212,11 @@ pub(crate) fn data_ranges(range: Range<u64>, holes: &[Range<u64>]) -> Vec<Range<
     }
     ranges.extend((at < range.end).then_some(at..range.end));
     ranges
+}
+
+/// The number of bytes in `range` that are not in a hole.
+pub(crate) fn data_bytes(range: Range<u64>, holes: &[Range<u64>]) -> u64 {
+    data_ranges(range, holes).iter().map(|data| data.end - data.start).sum()
 }
 
 #[cfg(test)]

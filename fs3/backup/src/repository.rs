@@ -21,7 +21,9 @@ use tokio::sync::RwLock;
 /// Files are cut at fixed offsets, so that the chunks of a hole are known without reading it.
 pub(crate) const CHUNK_BYTES: u64 = 4 << 20;
 /// A pack is uploaded in one request, and a killed run loses those in flight.
-const PACK_BYTES: u64 = 16 << 20;
+pub(crate) const PACK_BYTES: u64 = 16 << 20;
+/// Each of the library's threads downloads a pack. Its default is one thread for each CPU.
+const LIBRARY_THREADS: usize = 6;
 
 /// The next step after damage.
 pub(crate) const REPAIR_ADVICE: &str = "if the object is damaged, run `ff backup repair-repository`";
@@ -75,6 +77,8 @@ pub struct Destination {
     pub s3_access: Option<String>,
     /// A limit on the traffic with the repository, and on a backup's reads from fs3.
     pub bytes_per_second: Option<u64>,
+    /// Write nothing, not even a lock.
+    pub is_read_only: bool,
 }
 
 impl Destination {
@@ -82,7 +86,24 @@ impl Destination {
         let name = self.place.to_string();
         let objects = ObjectStore::open(&self.place, self.s3_access.clone());
         let objects = objects.with_context(|| format!("cannot use {name}"))?;
-        Ok(Arc::new(Location { name, objects, throttle: Throttle::new(self.bytes_per_second) }))
+        Ok(Arc::new(Location {
+            name,
+            objects,
+            throttle: Throttle::new(self.bytes_per_second),
+            is_read_only: self.is_read_only,
+        }))
+    }
+
+    /// A value that changes with the repository's backups and keys. It is much cheaper than opening the repository.
+    pub async fn fingerprint(&self) -> Result<String> {
+        let destination = self.clone();
+        tokio::task::spawn_blocking(move || {
+            let location = destination.location()?;
+            let mut objects = [location.list("snapshots")?, location.list("keys")?].concat();
+            objects.sort();
+            Ok(hash(&serde_json::to_vec(&objects)?).to_hex().as_str().to_owned())
+        })
+        .await?
     }
 }
 
@@ -93,12 +114,15 @@ pub struct Repository {
     pub(crate) bytes_per_second: Option<u64>,
     /// The first digits of the repository's ID.
     pub(crate) id: String,
-    pub(crate) has_fixed_chunks: bool,
+    /// zstd's level. `None`: the repository has no compression.
+    compression: Option<i32>,
     key: MasterKey,
     config: Bytes,
 }
 
 fn library(backend: Arc<Backend>) -> Result<rustic_core::Repository<()>> {
+    // It fails if the pool exists.
+    let _ = rayon::ThreadPoolBuilder::new().num_threads(LIBRARY_THREADS).build_global();
     let options = RepositoryOptions::default().no_cache(true);
     rustic_core::Repository::new(&options, &RepositoryBackends::new(backend, None)).concise()
 }
@@ -122,7 +146,7 @@ fn init(destination: &Destination) -> Result<Repository> {
     let password = Credentials::password(&destination.password);
     let session = library(Arc::new(backend))?.init(&password, &KeyOptions::default(), &options).concise()?;
     let config = location.read("config", 0, u32::MAX)?;
-    Ok(Repository::new(destination, location, &session, config))
+    Repository::new(destination, location, &session, config)
 }
 
 fn open(destination: &Destination) -> Result<Repository> {
@@ -134,12 +158,17 @@ fn open(destination: &Destination) -> Result<Repository> {
         );
     };
     let view = View { overlay: vec![(FileType::Config, Id::default(), config.clone())], ..View::default() };
-    let backend = Backend::new(location.clone(), Arc::new(Health::new()), view);
-    let session = match library(Arc::new(backend))?.open(&Credentials::password(&destination.password)) {
+    let backend = Arc::new(Backend::new(location.clone(), Arc::new(Health::new()), view));
+    let mut session = library(backend.clone())?.open(&Credentials::password(&destination.password));
+    // Release 0.4.0 took the byte order mark of a password file as a part of the password.
+    if session.as_ref().is_err_and(|error| error.is_incorrect_password()) {
+        session = library(backend)?.open(&Credentials::password(format!("\u{feff}{}", destination.password)));
+    }
+    let session = match session {
         Err(error) if error.is_incorrect_password() => bail!("cannot open {name}: the password is wrong"),
         session => session.concise().with_context(|| format!("cannot open {name}"))?,
     };
-    Ok(Repository::new(destination, location, &session, config))
+    Repository::new(destination, location, &session, config)
 }
 
 /// Stops the threads of an operation whose caller has gone.
@@ -152,12 +181,21 @@ impl Drop for Cancellation {
 }
 
 impl Repository {
-    fn new(destination: &Destination, location: Arc<Location>, session: &Session, config: Bytes) -> Self {
-        let settings = session.config();
-        let has_fixed_chunks =
-            settings.chunker() == Chunker::FixedSize && settings.chunk_size() as u64 == CHUNK_BYTES;
-        let (id, bytes_per_second) = (settings.id.to_string(), destination.bytes_per_second);
-        Self { location, bytes_per_second, id, has_fixed_chunks, key: session.key(), config }
+    fn new(
+        destination: &Destination,
+        location: Arc<Location>,
+        session: &Session,
+        config: Bytes,
+    ) -> Result<Self> {
+        let (id, compression) = (session.config().id.to_string(), session.config().zstd().concise()?);
+        Ok(Self {
+            location,
+            bytes_per_second: destination.bytes_per_second,
+            id,
+            compression,
+            key: session.key(),
+            config,
+        })
     }
 
     /// Creates a repository. Fails if there is one.
@@ -190,13 +228,17 @@ impl Repository {
         let running = RUNNING.read().await;
         tokio::task::spawn_blocking(move || {
             let _running = running;
-            // The library replaces the cause of a failed write with that of a closed channel.
-            work(&operation).or_else(|error| operation.health.check().and(Err(error)))
+            operation.with_cause(work(&operation))
         })
         .await?
     }
 
-    /// Encrypts a file that the library cannot write: a lock, or an object of an overlay.
+    /// `None`: the repository has no compression.
+    pub(crate) fn compress(&self, plain: &[u8]) -> Result<Option<Vec<u8>>> {
+        Ok(self.compression.map(|level| zstd::bulk::compress(plain, level)).transpose()?)
+    }
+
+    /// Encrypts a blob or a file.
     pub(crate) fn seal(&self, plain: &[u8]) -> Result<Bytes> {
         let key = [&self.key.encrypt[..], &self.key.mac.k, &self.key.mac.r].concat();
         let nonce: [u8; 16] = rand::random();
@@ -219,15 +261,16 @@ impl Operation {
         &self.repository.location
     }
 
-    pub(crate) fn session_and_backend(&self, mut view: View) -> Result<(Session, Arc<Backend>)> {
+    /// The library replaces the cause of a failed write with that of a closed channel.
+    pub(crate) fn with_cause<T>(&self, result: Result<T>) -> Result<T> {
+        result.or_else(|error| self.health.check().and(Err(error)))
+    }
+
+    pub(crate) fn session(&self, mut view: View) -> Result<Session> {
         let Repository { location, key, config, .. } = self.repository.clone();
         view.overlay.push((FileType::Config, Id::default(), config));
         let backend = Arc::new(Backend::new(location, self.health.clone(), view));
-        Ok((library(backend.clone())?.open(&Credentials::Masterkey(key)).concise()?, backend))
-    }
-
-    pub(crate) fn session(&self, view: View) -> Result<Session> {
-        Ok(self.session_and_backend(view)?.0)
+        library(backend)?.open(&Credentials::Masterkey(key)).concise()
     }
 
     /// A session with the index in memory.

@@ -3,23 +3,24 @@
 //! A run holds its snapshot with an expiring hold. A complete backup leaves a permanent hold, and releases those of the
 //! earlier backups. That snapshot is the base of the next diff.
 
-use crate::archive::{Archived, Archiver};
-use crate::assemble::assemble;
-use crate::backend::View;
-use crate::catalog::{Backup, Failure, Listing, Record, SnapshotName, publish};
+use crate::blobs::Blobs;
+use crate::catalog::{Backup, Listing, publish};
 use crate::content::Client;
 use crate::limits::Limits;
-use crate::lock::{Access, Lock};
+use crate::lock::{Access, Lock, reserve_space};
 use crate::maintenance::{adopt_packs, repair_count};
 use crate::node::to_timestamp;
+use crate::packer::Packer;
 use crate::parts::{Message, Part, Share};
+use crate::record::{Failure, Record, SnapshotName};
 use crate::repository::{Operation, Repository};
-use crate::throttle::Throttle;
-use crate::walk::Walk;
+use crate::selection::Scope;
+use crate::upload::Uploader;
+use crate::walk::{Walk, Walked};
 use anyhow::{Context as _, Result, ensure};
-use firefly_types::lock;
 use fs3_client::{CreateSnapshotRequest, InodeKind, Snapshot, SnapshotHold, UpdateSnapshotRequest};
 use rustic_core::TreeId;
+use rustic_core::repofile::Node;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -51,6 +52,9 @@ pub struct RunOptions {
     pub cluster: String,
     /// Visit every directory, and verify that the repository has the chunks of every file.
     pub full: bool,
+    /// Read every file, whatever earlier backups have.
+    #[serde(default)]
+    pub reread: bool,
 }
 
 /// A backup whose snapshot is taken. Any process can work on it.
@@ -59,6 +63,8 @@ pub struct Plan {
     options: RunOptions,
     directory: u64,
     snapshot: SnapshotName,
+    #[serde(default)]
+    sequence: u64,
     parts: u32,
 }
 
@@ -66,7 +72,7 @@ pub struct Plan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Method {
-    /// There was no earlier backup.
+    /// There was no earlier backup, or all files were read again.
     First,
     /// By the diff from the snapshot of the last complete backup.
     Diff,
@@ -145,11 +151,7 @@ impl Client {
 }
 
 fn take_snapshot(operation: &Operation, client: &Client, options: &RunOptions, parts: u32) -> Result<Plan> {
-    let (Client { fs, who }, name) = (client, &operation.location().name);
-    ensure!(
-        operation.repository.has_fixed_chunks,
-        "cannot back up to {name}: another program created the repository; create one with `ff backup init`"
-    );
+    let Client { fs, who } = client;
     let (path, found) = (&options.path, fs.resolve(who, options.path.as_bytes(), true));
     let found = operation.runtime.block_on(found).with_context(|| format!("cannot back up {path}"))?;
     ensure!(
@@ -157,7 +159,12 @@ fn take_snapshot(operation: &Operation, client: &Client, options: &RunOptions, p
         "cannot back up {path}: it is not a directory; give the directory that contains it"
     );
     let directory = found.inode_id;
+    reserve_space(operation);
     adopt_packs(operation)?;
+    // The IDs of snapshots can start again lower, after a wrong clock and a loss of the metadata.
+    let earlier =
+        Listing::read(operation)?.backups.into_iter().filter(|backup| backup.cluster == options.cluster);
+    let next = earlier.map(|backup| backup.sequence.saturating_add(1)).max().unwrap_or(0);
     let request = CreateSnapshotRequest {
         inode_id: directory,
         name: format!("backup-{}-{:016x}", operation.repository.id, rand::random::<u64>()),
@@ -167,7 +174,7 @@ fn take_snapshot(operation: &Operation, client: &Client, options: &RunOptions, p
     };
     let Snapshot { id, name, path, .. } = operation.runtime.block_on(fs.create_snapshot(who, &request))?;
     let options = RunOptions { path: String::from_utf8_lossy(&path).into(), ..options.clone() };
-    Ok(Plan { options, directory, snapshot: SnapshotName { id, name }, parts })
+    Ok(Plan { options, directory, snapshot: SnapshotName { id, name }, sequence: id.max(next), parts })
 }
 
 /// One process's work on a plan. It renews the snapshot's hold.
@@ -187,7 +194,9 @@ impl Drop for Run<'_> {
 
 /// The result of [`Run::store`].
 struct Stored {
-    tree: TreeId,
+    /// It has the directory's blobs, and is not flushed.
+    packer: Arc<Packer>,
+    top: Node,
     method: Method,
     transfer: Transfer,
     failures: Vec<Failure>,
@@ -219,7 +228,10 @@ impl<'a> Run<'a> {
     /// The paths that differ from the base, with their ancestors. `None`: the base cannot be relied on.
     fn changes(&self, base: &Backup) -> Result<Option<HashSet<PathBuf>>> {
         let (Self { operation, client, plan, .. }, runtime) = (self, &self.operation.runtime);
-        if plan.options.full || !base.complete || base.record.repairs != repair_count(operation)? {
+        // A backup of release 0.4.0 may have stale files in any directory.
+        let is_reliable =
+            base.complete && base.record.tree.is_some() && base.record.repairs == repair_count(operation)?;
+        if plan.options.full || !is_reliable {
             return Ok(None);
         }
         let old = runtime.block_on(client.snapshot(plan.directory, &base.record.snapshot))?;
@@ -243,54 +255,46 @@ impl<'a> Run<'a> {
         let Self { operation, client, plan, .. } = *self;
         let listing = Listing::read(operation)?;
         listing.damaged.iter().for_each(|error| tracing::warn!("ignoring a backup: {error}"));
-        let earlier = listing.backups.iter().filter(|backup| backup.path == plan.options.path);
-        let earlier: Vec<_> = earlier.filter(|backup| backup.cluster == plan.options.cluster).collect();
-        let base = earlier.iter().rfind(|backup| backup.complete).or(earlier.last());
+        let mut earlier = listing.history(Some(&plan.options.cluster), Scope::Directory(&plan.options.path));
+        earlier.retain(|_| !plan.options.reread);
+        let base = earlier.iter().find(|backup| backup.complete).or(earlier.first());
         let changed = base.map(|base| self.changes(base)).transpose()?.flatten();
         let method =
             base.map_or(Method::First, |_| if changed.is_some() { Method::Diff } else { Method::Walk });
         // While one file stays unreadable, each run would otherwise read all changes since the last complete backup.
-        let newest = earlier.last().filter(|newest| !newest.complete);
-        let parts: Vec<_> = parts.into_iter().chain(newest.map(|newest| newest.file.tree)).collect();
-        let base = base.map(|base| base.file.tree);
-        let parents: Vec<_> = parts.iter().copied().chain(base).collect();
-        let archiver = Archiver::new(operation, &parents, View::default())?;
-        let walk = Arc::new(Walk {
-            operation: operation.clone(),
-            client: client.clone(),
-            indexed: archiver.indexed.clone(),
-            path: plan.options.path.clone().into(),
-            changed,
-            share,
-            throttle: Throttle::new(operation.repository.bytes_per_second),
-            outcome: Default::default(),
-        });
+        let newest = earlier.first().filter(|newest| !newest.complete);
+        let parts = parts.into_iter().chain(newest.map(|newest| newest.file.tree)).collect();
+        let blobs = &Blobs::load(operation)?;
+        let packer = Packer::new(operation, blobs.clone());
+        let (uploader, path) =
+            (&Uploader::new(operation, client, packer.clone()), Path::new(&plan.options.path));
+        let walk = Walk { operation, client, blobs, packer: &packer, uploader, path, changed, share };
         let top =
             (self.top_name().to_owned(), operation.runtime.block_on(client.fs.getattr(self.snapshot.root))?);
-        let Archived { mut tree, bytes_added } = archiver.run(walk.items(top, base, parts))?;
-        let outcome = &walk.outcome;
-        let mut transfer = Transfer {
-            directories_listed: outcome.directories_listed.load(Ordering::Relaxed),
-            files_read: outcome.files_read.load(Ordering::Relaxed),
-            bytes_read: outcome.bytes_read.load(Ordering::Relaxed),
-            bytes_added,
+        let Walked { top, failures, directories_listed } =
+            walk.run(top, base.map(|base| base.file.tree), parts)?;
+        let transfer = Transfer {
+            directories_listed,
+            files_read: uploader.files_read.load(Ordering::Relaxed),
+            bytes_read: uploader.bytes_read.load(Ordering::Relaxed),
+            bytes_added: operation.runtime.block_on(packer.bytes_added()),
         };
-        let failures = std::mem::take(&mut *lock(&outcome.failures));
-        let assembled = std::mem::take(&mut *lock(&outcome.assembled));
-        // The second pass loads the index again.
-        drop(walk);
-        if !assembled.is_empty() {
-            let second = assemble(operation, tree, assembled)?;
-            tree = second.tree;
-            transfer.bytes_added += second.bytes_added;
-        }
-        Ok(Stored { tree, method, transfer, failures })
+        Ok(Stored { packer, top, method, transfer, failures })
+    }
+
+    /// Stores the top tree, and makes all blobs durable.
+    fn flush(&self, packer: &Arc<Packer>, nodes: Vec<Node>) -> Result<TreeId> {
+        self.operation.runtime.block_on(async {
+            let tree = packer.add_tree(nodes).await?;
+            packer.flush().await.map(|()| tree)
+        })
     }
 
     /// Uploads one share. The final step tries the files that fail here again, and reports them.
     fn part(&self, index: u32) -> Result<Transfer> {
-        let Stored { tree, transfer, .. } =
+        let Stored { packer, top, transfer, .. } =
             self.store(Some(Share::new(index, self.plan.parts)?), Vec::new())?;
+        let tree = self.flush(&packer, vec![top])?;
         self.plan.result_of(index).write(self.operation, &PartResult { tree, transfer })?;
         Ok(transfer)
     }
@@ -301,7 +305,7 @@ impl<'a> Run<'a> {
         let runtime = &operation.runtime;
         let results = (0..plan.parts).filter_map(|index| plan.result_of(index).read(operation).transpose());
         let results: Vec<PartResult> = results.collect::<Result<_>>()?;
-        let Stored { tree, method, mut transfer, failures } =
+        let Stored { packer, top, method, mut transfer, failures } =
             self.store(None, results.iter().map(|result| result.tree).collect())?;
         for PartResult { transfer: part, .. } in results {
             transfer.directories_listed += part.directories_listed;
@@ -309,7 +313,7 @@ impl<'a> Run<'a> {
             transfer.bytes_read += part.bytes_read;
             transfer.bytes_added += part.bytes_added;
         }
-        let RunOptions { path, cluster, description, tags, .. } = plan.options.clone();
+        let RunOptions { path, cluster, description, tags, exclude, .. } = plan.options.clone();
         let limits = runtime.block_on(Limits::read(client, &path))?;
         let (firefly, snapshot, repairs) = (Record::VERSION, plan.snapshot.clone(), repair_count(operation)?);
         let record = Record {
@@ -321,15 +325,20 @@ impl<'a> Run<'a> {
             snapshot,
             repairs,
             limits,
+            exclude,
+            sequence: plan.sequence,
+            tree: top.subtree,
             ..Record::default()
         };
-        let file = record.with_failures(failures).to_file(tree, to_timestamp(self.snapshot.created))?;
+        let record = record.with_failures(failures);
+        let file = record
+            .to_file(self.flush(&packer, record.top_tree(top)?)?, to_timestamp(self.snapshot.created))?;
         // This also proves that the snapshot has existed during all reads.
         runtime
             .block_on(client.hold(self.snapshot.id, RUN_HOLD, RUN_HOLD_LIFETIME))
             .context("the backup's snapshot was deleted during the run")?;
         lock.confirm()?;
-        let backup = publish(operation, file)?;
+        let backup = publish(operation, file, record)?;
         if backup.complete
             && let Err(error) = runtime.block_on(self.keep_as_base())
         {

@@ -1,65 +1,49 @@
-//! The walk over a snapshot, which yields the entries for the archiver.
+//! The walk over a snapshot, which stores its trees.
 //!
-//! One thread lists the directories. Tasks fetch the attributes and the small files ahead of the archiver.
+//! One thread lists the directories, and starts a task for each changed file. Another collects the nodes in their order.
 
-use crate::archive::{Archiver, Item, Reader};
-use crate::assemble::{Assembled, piece, placeholder, resembles_tree};
-use crate::catalog::Failure;
-use crate::content::{Client, Content};
+use crate::blobs::{Blobs, Nodes};
+use crate::content::Client;
 use crate::node;
+use crate::packer::Packer;
 use crate::parts::Share;
-use crate::repository::{CHUNK_BYTES, Indexed, Operation};
-use crate::throttle::Throttle;
-use anyhow::{Context as _, Result, anyhow, ensure};
-use firefly_types::lock;
+use crate::record::Failure;
+use crate::repository::Operation;
+use crate::upload::Uploader;
+use anyhow::{Context as _, Result, anyhow};
 use fs3_client::Inode;
-use rustic_core::repofile::Node;
-use rustic_core::{DataId, TreeId};
-use std::collections::{HashMap, HashSet, VecDeque};
+use rustic_core::TreeId;
+use rustic_core::repofile::{BlobType, Node};
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
-use std::io::{self, Cursor, Read};
-use std::ops::Range;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use tokio::sync::OnceCell;
 use tokio::task::JoinHandle;
 
-/// Entries that are fetched ahead of the archiver.
-const MAX_PREFETCHED: usize = 128;
-/// Larger files are read while they are archived.
-const MAX_PREFETCH_BYTES: u64 = 512 << 10;
-/// Chunks of a large file that are in flight.
-const READ_AHEAD_CHUNKS: usize = 3;
-/// With fewer bytes in holes, hashing them is cheaper than a second pass.
-const MIN_ASSEMBLED_HOLE_BYTES: u64 = 256 << 20;
-/// Holes take space in the list of chunks: 17 MiB per TiB. Without a limit, one `truncate` could exhaust the memory.
-const MAX_HOLE_BYTES: u64 = 16 << 40;
+const MAX_FILES_IN_FLIGHT: usize = 128;
 
-/// The results of a walk, besides its entries.
-#[derive(Default)]
-pub(crate) struct Outcome {
-    pub(crate) failures: Mutex<Vec<Failure>>,
-    pub(crate) assembled: Mutex<Assembled>,
-    pub(crate) directories_listed: AtomicU64,
-    pub(crate) files_read: AtomicU64,
-    pub(crate) bytes_read: AtomicU64,
-}
-
-pub(crate) struct Walk {
-    pub(crate) operation: Operation,
-    pub(crate) client: Client,
-    pub(crate) indexed: Arc<Indexed>,
+pub(crate) struct Walk<'a> {
+    pub(crate) operation: &'a Operation,
+    pub(crate) client: &'a Client,
+    pub(crate) blobs: &'a Blobs,
+    pub(crate) packer: &'a Arc<Packer>,
+    pub(crate) uploader: &'a Arc<Uploader>,
     /// The directory's path in fs3.
-    pub(crate) path: PathBuf,
+    pub(crate) path: &'a Path,
     /// The paths in the tree that differ from the base, with their ancestors. `None`: they are unknown.
     pub(crate) changed: Option<HashSet<PathBuf>>,
     /// Only the contents of this share of the files are wanted.
     pub(crate) share: Option<Share>,
-    pub(crate) throttle: Throttle,
-    pub(crate) outcome: Outcome,
+}
+
+/// The result of a walk.
+pub(crate) struct Walked {
+    pub(crate) top: Node,
+    pub(crate) failures: Vec<Failure>,
+    pub(crate) directories_listed: u64,
 }
 
 /// A directory that is being visited.
@@ -67,52 +51,66 @@ struct Frame {
     path: PathBuf,
     entries: std::vec::IntoIter<(OsString, Inode)>,
     /// The directory in the base, and in the trees of the parts.
-    base: Vec<Node>,
-    parts: Vec<Vec<Node>>,
+    base: Nodes,
+    parts: Vec<Nodes>,
     /// A diff reports a replaced directory as one change, so it says nothing about the entries below.
     is_in_diff: bool,
 }
 
-type Items = Box<dyn Iterator<Item = Item> + Send>;
-
-#[expect(clippy::large_enum_variant, reason = "the queue is short")]
-enum Pending {
-    Ready(Result<Item>),
-    Fetching(JoinHandle<Items>),
+enum Step {
+    /// A directory whose entries follow, and the failure of its listing.
+    Enter(Node, Option<Failure>),
+    Leave,
+    Unchanged(Node),
+    Changed(PathBuf, JoinHandle<Result<Node>>),
 }
 
-fn find<'a>(nodes: &'a [Node], like: &Node) -> Option<&'a Node> {
-    let name = like.name();
-    nodes.binary_search_by(|node| node.name().cmp(&name)).ok().map(|at| &nodes[at])
-}
+/// The files with several names, so that each is read once: the number of names visited, and the stored node.
+type Links = HashMap<u64, (u64, Arc<OnceCell<Node>>)>;
 
-impl Walk {
-    /// The entries of the directory `top`, which has this name in the tree. `base` and `parts` are top trees.
-    pub(crate) fn items(
-        self: &Arc<Self>,
+impl Walk<'_> {
+    /// Stores the directory `top`, which has this name in the tree. `base` and `parts` are top trees.
+    pub(crate) fn run(
+        &self,
         top: (OsString, Inode),
         base: Option<TreeId>,
         parts: Vec<TreeId>,
-    ) -> impl Iterator<Item = Result<Item>> + Send + 'static {
-        let (sender, receiver) = sync_channel(MAX_PREFETCHED);
-        let (walk, runtime) = (self.clone(), self.operation.runtime.clone());
-        let mut walker = Some(std::thread::spawn(move || {
-            let frame = walk.frame(PathBuf::new(), vec![top], base, parts, walk.changed.is_some())?;
-            walk.visit(frame, &sender)
-        }));
-        let end = std::iter::from_fn(move || {
-            let result = walker.take()?.join().unwrap_or_else(|_| Err(anyhow!("the walk panicked")));
-            result.err().map(|error| Pending::Ready(Err(error)))
-        });
-        receiver.into_iter().chain(end).flat_map(move |pending| -> Box<dyn Iterator<Item = _> + Send> {
-            match pending {
-                Pending::Ready(item) => Box::new(std::iter::once(item)),
-                Pending::Fetching(task) => match runtime.block_on(task) {
-                    Ok(items) => Box::new(items.map(Ok)),
-                    Err(error) => Box::new(std::iter::once(Err(error.into()))),
+    ) -> Result<Walked> {
+        let (sender, receiver) = sync_channel(MAX_FILES_IN_FLIGHT);
+        let frame = self.frame(PathBuf::new(), vec![top], base, parts, self.changed.is_some())?;
+        std::thread::scope(|scope| {
+            let lister = scope.spawn(move || self.visit(frame, &sender));
+            let walked = self.collect(receiver)?;
+            lister.join().map_err(|_| anyhow!("the walk panicked"))??;
+            walked.context("the walk has ended early")
+        })
+    }
+
+    fn collect(&self, steps: Receiver<Step>) -> Result<Option<Walked>> {
+        let (runtime, mut failures, mut directories_listed) = (&self.operation.runtime, Vec::new(), 0);
+        let (mut nodes, mut above) = (Vec::new(), Vec::new());
+        for step in steps {
+            match step {
+                Step::Enter(directory, failure) => {
+                    directories_listed += 1;
+                    failures.extend(failure);
+                    above.push((directory, std::mem::take(&mut nodes)));
+                }
+                Step::Leave => {
+                    let Some((directory, siblings)) = above.pop() else { break };
+                    let tree =
+                        runtime.block_on(self.packer.add_tree(std::mem::replace(&mut nodes, siblings)))?;
+                    nodes.push(Node { subtree: Some(tree), ..directory });
+                }
+                Step::Unchanged(node) => nodes.push(node::encode_split(node)),
+                Step::Changed(path, task) => match runtime.block_on(task)? {
+                    Ok(node) => nodes.push(node::encode_split(node)),
+                    Err(error) => failures.push(self.failure(&path, &error)),
                 },
             }
-        })
+            self.operation.health.check()?;
+        }
+        Ok(nodes.pop().map(|top| Walked { top, failures, directories_listed }))
     }
 
     fn frame(
@@ -123,68 +121,78 @@ impl Walk {
         parts: Vec<TreeId>,
         is_in_diff: bool,
     ) -> Result<Frame> {
-        let nodes = |id: &TreeId| Ok(Archiver::tree(&self.indexed, id)?.unwrap_or_default());
-        let (base, parts) =
-            (base.as_ref().map(nodes).transpose()?, parts.iter().map(nodes).collect::<Result<_>>()?);
-        Ok(Frame { path, entries: entries.into_iter(), base: base.unwrap_or_default(), parts, is_in_diff })
+        // After a repair, the index may lack a tree.
+        let nodes = |id: Option<TreeId>| match id.filter(|id| self.blobs.has(BlobType::Tree, **id)) {
+            None => Ok(Nodes::default()),
+            Some(id) => self.blobs.tree(id).map_err(|error| {
+                anyhow!(
+                    "cannot read an earlier backup: {error}; run `ff backup repair-repository --read-data`"
+                )
+            }),
+        };
+        let parts = parts.into_iter().map(Some).map(nodes).collect::<Result<_>>()?;
+        Ok(Frame { path, entries: entries.into_iter(), base: nodes(base)?, parts, is_in_diff })
     }
 
-    fn visit(self: &Arc<Self>, top: Frame, sender: &SyncSender<Pending>) -> Result<()> {
-        let send = |pending| sender.send(pending).map_err(|_| anyhow!("the archiver has stopped"));
+    fn visit(&self, top: Frame, sender: &SyncSender<Step>) -> Result<()> {
+        let send = |step| sender.send(step).map_err(|_| anyhow!("the backup has stopped"));
         // No recursion, because users choose the depth.
-        let mut stack = vec![top];
+        let (mut stack, mut links) = (vec![top], Links::new());
         while let Some(frame) = stack.last_mut() {
             let Some((name, inode)) = frame.entries.next() else {
                 stack.pop();
+                send(Step::Leave)?;
                 continue;
             };
-            let (parent, path) = (frame.path.clone(), frame.path.join(&name));
+            let path = frame.path.join(&name);
             let mut node = node::from_inode(&name, &inode).with_context(|| path.display().to_string())?;
-            let old = find(&frame.base, &node);
-            let unchanged = old.filter(|old| node::is_same_version(old, &node));
+            let old = node::find(&frame.base, &name);
+            let is_changed = self.changed.as_ref().is_some_and(|changed| changed.contains(&path));
+            let unchanged = old.filter(|old| !is_changed && node::is_same_version(old, &node));
+            let in_parts = frame.parts.iter().filter_map(|nodes| node::find(nodes, &name));
             if !node.is_dir() {
-                if self.share.is_some_and(|share| !node.is_file() || !share.has(node.meta.inode)) {
-                    continue;
+                if self.share.is_none_or(|share| node.is_file() && share.has(node.meta.inode)) {
+                    let mut versions =
+                        unchanged.into_iter().chain(in_parts.filter(|old| node::is_same_version(old, &node)));
+                    send(match versions.find(|old| self.blobs.chunks(old).is_ok()) {
+                        Some(old) => Step::Unchanged(old.clone()),
+                        None => Step::Changed(path, self.upload(node, inode, &mut links)),
+                    })?;
                 }
-                let in_part = || {
-                    let mut versions = frame.parts.iter().filter_map(|nodes| find(nodes, &node));
-                    versions.find(|stored| node::is_same_version(stored, &node))
-                };
-                let has_chunks = |stored: &&Node| {
-                    stored.content.iter().flatten().all(|id| self.indexed.get_index_entry(id).is_ok())
-                };
-                send(match unchanged.or_else(in_part).filter(has_chunks) {
-                    Some(stored) => Pending::Ready(Ok(Item::leaf(&parent, stored.clone(), None))),
-                    None => Pending::Fetching(
-                        self.operation.runtime.spawn(self.clone().fetch(parent, node, inode)),
-                    ),
-                })?;
                 continue;
             }
             let is_in_diff =
                 frame.is_in_diff && old.is_some_and(|old| old.is_dir() && old.meta.inode == node.meta.inode);
-            let is_untouched =
-                is_in_diff && self.changed.as_ref().is_some_and(|changed| !changed.contains(&path));
-            let is_stored =
-                |old: &&Node| old.subtree.is_some_and(|id| self.indexed.get_index_entry(&id).is_ok());
-            if let Some(old) = unchanged.filter(|_| is_untouched).filter(is_stored) {
-                send(Pending::Ready(Ok(Item::leaf(&parent, old.clone(), None))))?;
+            let is_stored = |old: &&Node| old.subtree.is_some_and(|id| self.blobs.has(BlobType::Tree, *id));
+            if let Some(old) = unchanged.filter(|_| is_in_diff).filter(is_stored) {
+                send(Step::Unchanged(old.clone()))?;
                 continue;
             }
             let entries = self.operation.runtime.block_on(self.list(&mut node, &inode));
-            let entries = entries.inspect_err(|error| self.fail(&path, error)).unwrap_or_default();
-            let parts = frame.parts.iter().filter_map(|nodes| find(nodes, &node)?.subtree).collect();
-            let inner = self.frame(path, entries, old.and_then(|old| old.subtree), parts, is_in_diff)?;
-            send(Pending::Ready(Ok(Item::directory(&parent, node))))?;
-            stack.push(inner);
+            let failure = entries.as_ref().err().map(|error| self.failure(&path, error));
+            let (base, parts) =
+                (old.and_then(|old| old.subtree), in_parts.filter_map(|old| old.subtree).collect());
+            stack.push(self.frame(path, entries.unwrap_or_default(), base, parts, is_in_diff)?);
+            send(Step::Enter(node, failure))?;
         }
         Ok(())
     }
 
+    fn upload(&self, node: Node, inode: Inode, links: &mut Links) -> JoinHandle<Result<Node>> {
+        let (visited, stored) = links.remove(&node.meta.inode).unwrap_or_default();
+        if visited + 1 < node.meta.links {
+            links.insert(node.meta.inode, (visited + 1, stored.clone()));
+        }
+        let (uploader, name) = (self.uploader.clone(), node.name.clone());
+        self.operation.runtime.spawn(async move {
+            let node = stored.get_or_try_init(|| uploader.store(node, &inode)).await?;
+            Ok(Node { name, ..node.clone() })
+        })
+    }
+
     /// Lists a directory, and adds its extended attributes to its node.
     async fn list(&self, node: &mut Node, directory: &Inode) -> Result<Vec<(OsString, Inode)>> {
-        self.outcome.directories_listed.fetch_add(1, Ordering::Relaxed);
-        let (Client { fs, who }, id) = (&self.client, directory.inode_id);
+        let (Client { fs, who }, id) = (self.client, directory.inode_id);
         let (xattrs, listed) = tokio::join!(self.client.xattrs(id), fs.list_inode(who, id));
         let mut entries = Vec::new();
         for entry in listed? {
@@ -196,140 +204,9 @@ impl Walk {
         Ok(entries)
     }
 
-    fn fail(&self, path: &Path, error: &anyhow::Error) {
-        let mut in_fs3 = self.path.clone();
+    fn failure(&self, path: &Path, error: &anyhow::Error) -> Failure {
+        let mut in_fs3 = self.path.to_owned();
         in_fs3.extend(path.components().skip(1));
-        lock(&self.outcome.failures).push(Failure::new(&in_fs3, error));
-    }
-
-    async fn read(&self, content: &Content, range: Range<u64>) -> Result<Vec<u8>> {
-        let bytes = content.data_bytes(range.clone());
-        let delay = self.throttle.delay(bytes, Instant::now());
-        if !delay.is_zero() {
-            tokio::time::sleep(delay).await;
-        }
-        self.operation.health.check()?;
-        self.outcome.bytes_read.fetch_add(bytes, Ordering::Relaxed);
-        content.read(range).await
-    }
-
-    /// The items of a new or changed file. One that cannot be read has none.
-    async fn fetch(self: Arc<Self>, parent: PathBuf, node: Node, inode: Inode) -> Items {
-        let path = parent.join(node.name());
-        let items = self.try_fetch(parent, node, inode).await;
-        items.inspect_err(|error| self.fail(&path, error)).unwrap_or_else(|_| Box::new(std::iter::empty()))
-    }
-
-    async fn try_fetch(self: &Arc<Self>, parent: PathBuf, mut node: Node, inode: Inode) -> Result<Items> {
-        let (name, size) = (node.name().into_owned(), node.meta.size);
-        let (path, parent) = (parent.join(&name), parent.as_path());
-        let leaf = |node, reader| Box::new(std::iter::once(Item::leaf(parent, node, reader))) as Items;
-        node::add_xattrs(&mut node, self.client.xattrs(inode.inode_id).await?);
-        if size == 0 {
-            let reader = node.is_file().then(|| Box::new(io::empty()) as Reader);
-            return Ok(leaf(node, reader));
-        }
-        self.outcome.files_read.fetch_add(1, Ordering::Relaxed);
-        let content = Arc::new(Content::open(&self.client, &inode).await?);
-        node::add_holes(&mut node, &content.holes);
-        let hole_bytes = size - content.data_bytes(0..size);
-        ensure!(hole_bytes <= MAX_HOLE_BYTES, "its holes exceed the limit of 16 TiB; shorten the file");
-        if size <= MAX_PREFETCH_BYTES {
-            let mut bytes = self.read(&content, 0..size).await?;
-            if !resembles_tree(&bytes) {
-                return Ok(leaf(node, Some(Box::new(Cursor::new(bytes)))));
-            }
-            if self.share.is_none() {
-                let rest = bytes.split_off(1);
-                let [(a, first), (b, second)] =
-                    [piece(parent, &name, 0, bytes), piece(parent, &name, 1, rest)];
-                lock(&self.outcome.assembled).insert(path, Some(Node { content: Some(vec![a, b]), ..node }));
-                return Ok(Box::new([placeholder(parent, &name), first, second].into_iter()));
-            }
-        } else if hole_bytes < MIN_ASSEMBLED_HOLE_BYTES {
-            let (in_flight, chunk) = Default::default();
-            let reader = FileReader { walk: self.clone(), path, content, requested: 0, in_flight, chunk };
-            return Ok(leaf(node, Some(Box::new(reader))));
-        } else if self.share.is_none() {
-            lock(&self.outcome.assembled).insert(path.clone(), None);
-            let (walk, chunks, zeros) = (self.clone(), Vec::new(), HashMap::new());
-            let pieces = SparsePieces { walk, path, node: Some(node), content, chunks, zeros };
-            return Ok(Box::new(std::iter::once(placeholder(parent, &name)).chain(pieces)));
-        }
-        // A part leaves assembled files to the final step.
-        Ok(Box::new(std::iter::empty()))
-    }
-}
-
-/// The content of a file, which is requested only from the first read on.
-struct FileReader {
-    walk: Arc<Walk>,
-    path: PathBuf,
-    content: Arc<Content>,
-    requested: u64,
-    in_flight: VecDeque<JoinHandle<Result<Vec<u8>>>>,
-    chunk: Cursor<Vec<u8>>,
-}
-
-impl FileReader {
-    /// Empty at the end of the file.
-    fn next_chunk(&mut self) -> Result<Vec<u8>> {
-        let (runtime, content) = (&self.walk.operation.runtime, &self.content);
-        while self.in_flight.len() < READ_AHEAD_CHUNKS && self.requested < content.size {
-            let range = self.requested..content.size.min(self.requested + CHUNK_BYTES);
-            let (walk, content) = (self.walk.clone(), content.clone());
-            self.requested = range.end;
-            self.in_flight.push_back(runtime.spawn(async move { walk.read(&content, range).await }));
-        }
-        self.in_flight.pop_front().map_or(Ok(Vec::new()), |task| runtime.block_on(task)?)
-    }
-}
-
-impl Read for FileReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.chunk.position() == self.chunk.get_ref().len() as u64 {
-            let chunk = self.next_chunk().inspect_err(|error| self.walk.fail(&self.path, error));
-            self.chunk = Cursor::new(chunk.map_err(io::Error::other)?);
-        }
-        self.chunk.read(buffer)
-    }
-}
-
-/// The distinct chunks of a sparse file. After the last one, the file is recorded for the second pass.
-struct SparsePieces {
-    walk: Arc<Walk>,
-    path: PathBuf,
-    /// `None` after the end.
-    node: Option<Node>,
-    content: Arc<Content>,
-    chunks: Vec<DataId>,
-    /// The chunks of zeros by their length.
-    zeros: HashMap<u64, DataId>,
-}
-
-impl Iterator for SparsePieces {
-    type Item = Item;
-
-    fn next(&mut self) -> Option<Item> {
-        let node = self.node.take()?;
-        for start in (self.chunks.len() as u64 * CHUNK_BYTES..self.content.size).step_by(CHUNK_BYTES as usize)
-        {
-            let range = start..self.content.size.min(start + CHUNK_BYTES);
-            let (length, is_hole) = (range.end - start, self.content.data_bytes(range.clone()) == 0);
-            if let Some(id) = self.zeros.get(&length).filter(|_| is_hole) {
-                self.chunks.push(*id);
-                continue;
-            }
-            let bytes = self.walk.operation.runtime.block_on(self.walk.read(&self.content, range));
-            let bytes = bytes.inspect_err(|error| self.walk.fail(&self.path, error)).ok()?;
-            let (id, item) = piece(self.path.parent().unwrap_or(&self.path), &node.name(), start, bytes);
-            self.zeros.extend(is_hole.then_some((length, id)));
-            self.chunks.push(id);
-            self.node = Some(node);
-            return Some(item);
-        }
-        let node = Node { content: Some(std::mem::take(&mut self.chunks)), ..node };
-        lock(&self.walk.outcome.assembled).insert(self.path.clone(), Some(node));
-        None
+        Failure::new(&in_fs3, error)
     }
 }

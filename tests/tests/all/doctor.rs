@@ -86,7 +86,7 @@ fn shell(program: &Path, script: &str) {
     ran(command).ok();
 }
 
-fn faketime() -> Option<PathBuf> {
+pub(crate) fn faketime() -> Option<PathBuf> {
     let libraries =
         fs::read_dir("/usr/lib").ok()?.flatten().map(|dir| dir.path().join("faketime/libfaketimeMT.so.1"));
     libraries.into_iter().find(|library| library.exists())

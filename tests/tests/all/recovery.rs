@@ -85,6 +85,12 @@ fn a_schedule_repairs_damaged_files_and_recovers_a_single_machine() {
     successor.ff(&recover).fails(1, "it is running");
     cluster.ff(&recover).fails(1, "it holds a cluster");
     cluster.ff(&["backup", "recover"]).fails(1, "not created by a recovery");
+    let (dir, list) = (format!("{report}-cluster"), format!("{report}-list"));
+    let rehearsal = json_of(
+        &cluster,
+        &["backup", "rehearse", "/intact", "--recovery-file", file, "--dir", &dir, "--report", &list],
+    );
+    assert!(rehearsal["restored_files"] == 1 && !Path::new(&dir).exists(), "{rehearsal}");
     let older = json_of(&cluster, &["backup", "list"])["backups"][0]["id"].take();
     cluster.ff(&["backup", "schedule", "run"]).ok();
     let newer = json_of(&cluster, &["backup", "list"])["backups"][1]["id"].take();
@@ -108,7 +114,11 @@ fn a_schedule_repairs_damaged_files_and_recovers_a_single_machine() {
     let third = Cluster::laid_out(&shape);
     fs::remove_dir_all(third.local.state()).unwrap();
     let refused = third.ff(&recover);
-    assert!(refused.err.contains(&format!("recovered from backup {older}\n  {newer}")), "{}", refused.err);
+    assert!(
+        refused.err.contains(&format!("recovered from backup {older}\n  backup {newer}")),
+        "{}",
+        refused.err
+    );
     refused.fails(1, "--backup-id");
 }
 
@@ -144,7 +154,7 @@ fn acl() -> Vec<u8> {
 #[test]
 #[ignore = "runs two clusters, an S3 server and restic"]
 fn slow_a_cluster_recovers_from_total_loss_on_other_machines() {
-    let (Some(digits), Some(lab)) = (digits(), Lab::enter(&[2, 3, 4, 5, 6])) else { return };
+    let (Some(digits), Some(lab)) = (digits(), Lab::enter(&[2, 3, 4, 5, 6, 7])) else { return };
     let scratch = tempfile::tempdir().unwrap();
     let Some(s3) = S3::start_on(HUB, &scratch.path().join("s3")) else { return };
     let ((key, secret), outside) = (S3::KEYS, scratch.path().display());
@@ -170,6 +180,16 @@ fn slow_a_cluster_recovers_from_total_loss_on_other_machines() {
     let created =
         first.run(&with_s3("ff cluster create --disks /mnt/disk1 --backup s3://backups/control")).ok();
     old[1..].iter().for_each(|host| drop(join(host, &created)));
+    for host in &old {
+        host.run("printf '[meta.settings]\\nerasure_coding_delay_s = 0\\n' >> /etc/firefly/node.toml").ok();
+        host.run("mkdir -p ~/.aws; cp /run/aws ~/.aws/credentials").ok();
+        crate::unix_auth::restart_daemon(host);
+        host.run("ff status --wait").ok();
+    }
+    first.run("mkdir /mnt/fs3/coded; ff fs erasure-coding on /coded --scheme 2+1").ok();
+    first.run("head -c 20000000 /dev/urandom > /mnt/fs3/coded/shard").ok();
+    let is_coded = |host: &Host| ask(host, "fs stat /coded/shard")["data"]["coded_chunks"].as_u64() > Some(0);
+    eventually_within(BACKUP_TIMEOUT, "the file is erasure-coded", || is_coded(first));
     for host in &old {
         host.run(
             "printf '[[scheduler.policy.quotas]]\\nuser = \"ann\"\\nnodes = 2\\n' >> /etc/firefly/node.toml",
@@ -241,9 +261,20 @@ fn slow_a_cluster_recovers_from_total_loss_on_other_machines() {
         assert!(!shown.contains(&password) && !shown.contains(secret));
     }
 
-    let new = [5, 6].map(install);
-    let (first, create) =
-        (&new[0], with_s3(&format!("ff cluster create --recover {outside}/recovery --disks /mnt/disk1")));
+    let restic = |repository: &str, words: &[&str]| {
+        let mut restic = Command::new("restic");
+        restic.args(["--no-cache", "-r", &format!("s3:{}/backups/{repository}", s3.endpoint())]).args(words);
+        restic.envs([("AWS_ACCESS_KEY_ID", key), ("AWS_SECRET_ACCESS_KEY", secret)]);
+        restic.envs(["RESTIC_PASSWORD", "RESTIC_FROM_PASSWORD"].map(|name| (name, &password)));
+        ran(restic).ok()
+    };
+    restic("copy", &["init"]);
+    restic("copy", &["copy", "--from-repo", &format!("s3:{}/backups/files", s3.endpoint())]);
+
+    let new = [5, 6, 7].map(install);
+    let create =
+        format!("ff cluster create --recover {outside}/recovery --repo s3://backups/copy --disks /mnt/disk1");
+    let (first, create) = (&new[0], with_s3(&create));
     first.run(&create).fails(1, "it is running");
     drop(old);
     (2..=4).for_each(|n| fs::remove_dir_all(scratch.path().join(format!("gpu{n}"))).unwrap());
@@ -251,7 +282,8 @@ fn slow_a_cluster_recovers_from_total_loss_on_other_machines() {
     // This leaves the configuration and one of the stores.
     assert!(first.run_until_call(&format!("env {create}"), &[libc::SYS_rename], 9));
     first.run("ff cluster create --disks /mnt/disk1").fails(1, "--recover");
-    join(&new[1], &first.run(&create).ok());
+    let created = first.run(&create).ok();
+    new[1..].iter().for_each(|host| drop(join(host, &created)));
     assert_eq!(ask(first, "job status j1")["state"], "held");
     let mut interrupted =
         "ff backup recover --report /run/report & until [ -e /mnt/fs3/digits ]; do sleep 0.01; done"
@@ -290,17 +322,13 @@ fn slow_a_cluster_recovers_from_total_loss_on_other_machines() {
         "ann\n"
     );
 
-    let mut restic = Command::new("restic");
-    restic.args(["--no-cache", "-r", &format!("s3:{}/backups/files", s3.endpoint()), "restore"]);
-    restic.args([outcome["backup"].as_str().unwrap(), "--target"]).arg(scratch.path().join("restic"));
-    restic.envs([
-        ("RESTIC_PASSWORD", &*password),
-        ("AWS_ACCESS_KEY_ID", key),
-        ("AWS_SECRET_ACCESS_KEY", secret),
-    ]);
-    ran(restic).ok();
+    restic(
+        "copy",
+        &["restore", outcome["backup"].as_str().unwrap(), "--target", &format!("{outside}/restic")],
+    );
     assert_same(&without_settings, &describe(&scratch.path().join("restic/fs3"), false));
 
+    eventually_within(BACKUP_TIMEOUT, "the file is erasure-coded again", || is_coded(first));
     train_until(6);
     first.run(&format!("ff job wait j1; ff run {}", trainer("/mnt/fs3/uninterrupted"))).ok();
     assert!(first.run("ff job logs j1").ok().contains("from step 2"));

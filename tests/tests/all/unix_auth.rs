@@ -25,16 +25,16 @@ fn start(host: &Host, command: String) -> impl Fn() -> String {
     move || std::fs::read_to_string(host.path("/run/home/ann/out")).unwrap_or_default()
 }
 
-fn restart_daemon(host: &Host) {
+pub(crate) fn restart_daemon(host: &Host) {
     // The machine has its own process IDs.
-    let pids = host.run("pids=$(pgrep -f '^/run/bin/ff serve') && kill -KILL $pids && echo $pids").ok();
+    let pids = host.run("pids=$(pgrep -f '^[^ ]*ff serve') && kill -KILL $pids && echo $pids").ok();
     // A process releases its locks and ports one by one, until its last thread has exited.
     let has_exited = |pid: &str| {
         let status = std::fs::read_to_string(host.path(&format!("/proc/{pid}/status"))).unwrap_or_default();
         status.is_empty() || (status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n"))
     };
     eventually("the daemon has ended", || pids.split_whitespace().all(has_exited));
-    host.run("setsid -f /run/bin/ff serve --config /etc/firefly/node.toml >> /var/lib/firefly/node.log 2>&1")
+    host.run("setsid -f $(PATH=/run/bin:$PATH command -v ff) serve --config /etc/firefly/node.toml >> /var/lib/firefly/node.log 2>&1")
         .ok();
     eventually("the scheduler is back", || host.run("ff job ls").code == 0);
 }

@@ -7,12 +7,13 @@ use anyhow::{Context as _, Result, bail, ensure};
 use firefly_console::plural;
 use firefly_console::table::table;
 use firefly_context::{Context, Global};
+use firefly_recovery::{Cluster, Selection, describe_cluster};
 use firefly_store::BackupPlace;
 use firefly_types::ByteSize;
 use firefly_types::text::visible;
 use fs3_backup::{
-    Backup, CheckOptions, Client, Failure, ForgetOptions, Method, RepairReport, Repository, RestoreOptions,
-    RunOptions, RunReport,
+    Backup, CheckOptions, Client, Destination, Failure, ForgetOptions, Method, RepairReport, Repository,
+    RestoreOptions, RunOptions, RunReport,
 };
 use fs3_vfs::Vfs;
 use serde::Serialize;
@@ -39,6 +40,9 @@ pub struct RunArgs {
     /// Visit every directory, and upload whatever the repository lacks
     #[arg(long)]
     full: bool,
+    /// Read every file again, even if it looks unchanged. Only new data are uploaded
+    #[arg(long)]
+    reread: bool,
     #[command(flatten)]
     parts: PartArgs,
 }
@@ -52,7 +56,7 @@ pub struct RestoreArgs {
     /// Read more paths from a local file, separated by newlines or NUL bytes
     #[arg(long, value_name = "FILE")]
     paths_from: Option<PathBuf>,
-    /// ID of the backup. Default: the newest complete one that contains the first path
+    /// ID of the backup. Default: the newest one that has the first path
     #[arg(long = "backup-id", alias = "backup", value_name = "ID")]
     backup: Option<String>,
     /// New path of the one restored file or directory. Default: the original path
@@ -64,6 +68,9 @@ pub struct RestoreArgs {
     /// Replace existing files, each when its new version is complete
     #[arg(long)]
     overwrite: bool,
+    /// Start although the files may not fit
+    #[arg(long)]
+    ignore_capacity: bool,
     #[command(flatten)]
     parts: PartArgs,
 }
@@ -77,13 +84,13 @@ pub struct CheckArgs {
     /// ID of the backup to sample
     #[arg(long = "backup-id", alias = "backup", value_name = "ID", conflicts_with = "dir")]
     backup: Option<String>,
-    /// Number of files to sample
+    /// Number of files to sample. Each check continues with other files
     #[arg(long, value_name = "FILES", default_value_t = 100)]
     sample: usize,
     /// Also download and verify all data
     #[arg(long)]
     read_data: bool,
-    /// Do not compare the sample with the snapshot, so that no cluster is needed
+    /// Do not compare the sample with the snapshot, so that neither that nor a cluster is needed
     #[arg(long)]
     no_compare: bool,
 }
@@ -129,7 +136,7 @@ fn say(global: &Global, value: &impl Serialize, text: impl FnOnce() -> String) -
 }
 
 /// A path in the file system, with a leading slash and without a trailing one.
-fn absolute(path: impl AsRef<Path>) -> PathBuf {
+pub(super) fn absolute(path: impl AsRef<Path>) -> PathBuf {
     Path::new("/").join(path).components().collect()
 }
 
@@ -170,12 +177,17 @@ fn backup_table(backups: &[Backup]) -> String {
     table.to_string()
 }
 
+/// Fails if the repository would be lost with the cluster. The commands also work on a machine without a cluster.
+fn check_outside(destination: &Destination, global: &Global) -> Result<()> {
+    match (&destination.place, global.open()) {
+        (BackupPlace::Folder(dir), Ok(context)) => firefly_recovery::check_outside(&context, dir),
+        _ => Ok(()),
+    }
+}
+
 pub(super) async fn init(repository: &RepositoryArgs, global: &Global) -> Result<()> {
     let destination = repository.destination(global).await?;
-    // The command also works on a machine without a cluster.
-    if let (BackupPlace::Folder(dir), Ok(context)) = (&destination.place, global.open()) {
-        firefly_recovery::check_outside(&context, dir)?;
-    }
+    check_outside(&destination, global)?;
     Repository::init(&destination).await?;
     let place = destination.place.to_string();
     say(global, &json!({ "repository": place }), || {
@@ -184,13 +196,28 @@ pub(super) async fn init(repository: &RepositoryArgs, global: &Global) -> Result
 }
 
 pub(super) async fn run(args: RunArgs, global: &Global) -> Result<()> {
-    let RunArgs { dir: mut path, repository, mut exclude, tag: tags, full, parts } = args;
+    let RunArgs { dir: mut path, repository, mut exclude, tag: tags, full, reread, parts } = args;
     resolve(each([&mut path], Role::READ), global).await?;
-    let (part, repository) = (parts.part()?, repository.open(global).await?);
+    let (part, destination) = (parts.part()?, repository.destination(global).await?);
+    if check_outside(&destination, global).is_err() {
+        eprintln!(
+            "ff: warning: the repository {} would be lost with the cluster; move it",
+            destination.place
+        );
+    }
+    let repository = repository.open_at(&destination).await?;
     let report = with_client(global, async |client, context| {
         resolve_exclusions(client, &path, &mut exclude, global).await?;
         let cluster = context.cluster.cluster_id.clone();
-        let options = RunOptions { path, exclude, tags, cluster, full, ..RunOptions::default() };
+        // A recovery must not prefer a backup that silently lacks files or attributes.
+        let mut description = String::new();
+        if absolute(&path) == Path::new("/") && exclude.is_empty() && client.who.uid == 0 {
+            description = Cluster::with(global, describe_cluster).await.unwrap_or_else(|error| {
+                eprintln!("ff: warning: a recovery uses this backup only with --backup-id: {error:#}");
+                String::new()
+            });
+        }
+        let options = RunOptions { path, exclude, tags, description, cluster, full, reread };
         match &part {
             Some(part) => repository.run_as_part(client, &options, part).await,
             None => repository.run(client, &options).await.map(Some),
@@ -220,6 +247,12 @@ pub(super) async fn run(args: RunArgs, global: &Global) -> Result<()> {
 pub(super) async fn list(repository: &RepositoryArgs, global: &Global) -> Result<()> {
     let listing = repository.open(global).await?.list().await?;
     say(global, &listing, || backup_table(&listing.backups))?;
+    for backup in listing.backups.iter().filter(|backup| backup.is_from_future()) {
+        eprintln!(
+            "ff: warning: {} has a date in the future; the list is in the right order",
+            backup.describe()
+        );
+    }
     let lines = indented(listing.damaged.iter().cloned());
     ensure!(
         lines.is_empty(),
@@ -239,18 +272,34 @@ fn read_paths(file: &Path) -> Result<Vec<PathBuf>> {
 }
 
 pub(super) async fn restore(args: RestoreArgs, global: &Global) -> Result<()> {
-    let RestoreArgs { mut paths, repository, paths_from, backup, mut to, resume, overwrite, parts } = args;
+    let RestoreArgs {
+        mut paths,
+        repository,
+        paths_from,
+        backup,
+        mut to,
+        resume,
+        overwrite,
+        ignore_capacity,
+        parts,
+    } = args;
     paths.extend(paths_from.as_deref().map(read_paths).transpose()?.into_iter().flatten());
     let mut arguments = each(&mut paths, Role::ENTRY.or_deleted().destructive(overwrite && to.is_none()));
     arguments.extend(each(&mut to, if resume || overwrite { Role::CHANGE } else { Role::NEW }));
     resolve_paths(arguments, global).await?;
     let (paths, to) = (paths.iter().map(absolute).collect(), to.map(absolute));
-    let options = RestoreOptions { paths, to, resume, overwrite, part: parts.part()? };
-    let (repository, first) =
-        (repository.open(global).await?, options.paths.first().map(|path| path.to_string_lossy()));
+    let options = RestoreOptions {
+        paths,
+        to,
+        resume,
+        overwrite,
+        part: parts.part()?,
+        ignores_capacity: ignore_capacity,
+    };
+    let (repository, first) = (repository.open(global).await?, options.paths.first().map(PathBuf::as_path));
     let (backup, report) = with_client(global, async |client, context| {
         let cluster = Some(context.cluster.cluster_id.as_str());
-        let backup = repository.find(backup.as_deref(), first.as_deref(), cluster).await?;
+        let backup = repository.find(backup.as_deref(), first, cluster).await?;
         let report = repository.restore(client, &backup, &options).await?;
         Ok((backup, report))
     })
@@ -278,6 +327,15 @@ pub(super) async fn restore(args: RestoreArgs, global: &Global) -> Result<()> {
         }
         text
     })?;
+    let omitted =
+        backup.exclusions_below(first.filter(|_| options.paths.len() == 1).unwrap_or(backup.path.as_ref()));
+    if !omitted.is_empty() {
+        eprintln!(
+            "ff: warning: this backup omits the directories that match {}",
+            visible(&omitted.join(", "))
+        );
+    }
+    report.coding_warning().inspect(|warning| eprintln!("ff: warning: {}", visible(warning)));
     let error = "it exists and differs from the backup; use --overwrite to replace it";
     let kept = report.kept.into_iter().map(|path| Failure { path, error: error.into() });
     let failures: Vec<_> = report.failures.into_iter().chain(kept).collect();
@@ -291,9 +349,7 @@ pub(super) async fn check(mut args: CheckArgs, global: &Global) -> Result<()> {
     resolve(each(&mut args.dir, Role::READ.or_deleted()), global).await?;
     let (repository, dir) = (args.repository.open(global).await?, args.dir.map(absolute));
     let cluster = global.open().ok().map(|context| context.cluster.cluster_id.clone());
-    let backup = repository
-        .find(args.backup.as_deref(), dir.as_deref().and_then(Path::to_str), cluster.as_deref())
-        .await?;
+    let backup = repository.find(args.backup.as_deref(), dir.as_deref(), cluster.as_deref()).await?;
     let options = CheckOptions { sample: args.sample, read_data: args.read_data };
     let report = match args.no_compare {
         true => repository.check(None, &backup, &options).await?,
@@ -306,6 +362,9 @@ pub(super) async fn check(mut args: CheckArgs, global: &Global) -> Result<()> {
         let (id, sampled) = (backup.short_id(), plural(report.sampled, "file"));
         format!("read {sampled} of backup {id}, and compared {} with its snapshot", report.compared)
     })?;
+    if let ([problem], true) = (&report.problems[..], report.lacks_snapshot) {
+        bail!("{problem}; take a new backup, or check only the repository with --no-compare");
+    }
     let (count, lines) =
         (plural(report.problems.len(), "problem"), indented(report.problems.iter().cloned()));
     ensure!(
@@ -334,6 +393,13 @@ pub(super) async fn forget(mut args: ForgetArgs, global: &Global) -> Result<()> 
         dry_run: args.dry_run,
     };
     let report = repository.forget(&options).await?;
+    if !options.ids.is_empty() && !args.dry_run {
+        // The rules never remove the last backup, but an ID can. Without access to the schedule, its runner notices later.
+        let _ = Cluster::with(global, async |cluster| {
+            firefly_recovery::run(cluster, Selection::Verification, |_, _| ()).await
+        })
+        .await;
+    }
     say(global, &report, || {
         let verb = if args.dry_run { "would remove" } else { "removed" };
         let summary =

@@ -3,12 +3,14 @@
 mod files;
 mod options;
 mod recover;
+mod rehearse;
 mod schedule;
 
 use anyhow::Result;
 use firefly_context::Global;
 use firefly_recovery::{Cluster, RepairOptions};
 use options::RepositoryArgs;
+use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum BackupCommand {
@@ -16,6 +18,7 @@ pub enum BackupCommand {
     #[command(subcommand)]
     Schedule(schedule::ScheduleCommand),
     Recover(recover::RecoverArgs),
+    Rehearse(rehearse::RehearseArgs),
     /// Restore the files that `ff fs fsck` reports as damaged
     ///
     /// A file that has changed since the backup is only reported, unless --accept-older is given. The exit code
@@ -41,12 +44,12 @@ pub enum BackupCommand {
     ///
     /// The destination must be missing or an empty directory, unless --resume or --overwrite is given.
     Restore(files::RestoreArgs),
-    /// Verify the repository, and compare a random sample of files with the backup's snapshot
+    /// Verify the repository, and compare a sample of files with the backup's snapshot
     Check(files::CheckArgs),
     /// Remove old backups, and free their space
     ///
-    /// The rules apply to each directory's complete backups, and their results add up. The newest complete
-    /// backup always stays, unless it is named by its ID.
+    /// The rules apply to each directory and cluster, and their results add up. The newest complete backup and those
+    /// that a recovery needs always stay, unless they are named by their IDs.
     Forget(files::ForgetArgs),
     /// Set damaged objects of the repository aside and keep their intact data, so that the next backup uploads the rest
     RepairRepository {
@@ -59,6 +62,8 @@ pub enum BackupCommand {
 }
 
 pub async fn run(command: BackupCommand, global: &Global) -> Result<()> {
+    // `restic unlock` sends SIGHUP to the owner of a lock, to learn whether it is alive.
+    let _ignored = signal(SignalKind::hangup())?;
     match command {
         BackupCommand::Schedule(command) => {
             Cluster::with(global, async |cluster| schedule::run(command, cluster, global).await).await
@@ -66,6 +71,7 @@ pub async fn run(command: BackupCommand, global: &Global) -> Result<()> {
         BackupCommand::Recover(args) => {
             Cluster::with(global, async |cluster| recover::recover(&args, cluster, global).await).await
         }
+        BackupCommand::Rehearse(args) => rehearse::rehearse(args, global).await,
         BackupCommand::Repair { repository, options } => {
             let repository = repository.open(global).await?;
             Cluster::with(global, async |cluster| {

@@ -33,19 +33,13 @@ pub struct RepositoryArgs {
 
 impl RepositoryArgs {
     fn password(&self) -> Result<String> {
-        let text = match &self.password_file {
-            Some(file) => std::fs::read_to_string(file)
-                .with_context(|| format!("cannot read the password file {}", file.display()))?,
-            None => std::env::var(PASSWORD_VARIABLE).unwrap_or_default(),
-        };
-        // restic trims a password file too, so both programs read the same password from it.
-        match text.trim() {
+        if let Some(file) = &self.password_file {
+            return fs3_backup::read_password(file);
+        }
+        match std::env::var(PASSWORD_VARIABLE).unwrap_or_default().trim() {
             "" => bail!(Usage(format!(
                 "the repository's password is missing: use --password-file or {PASSWORD_VARIABLE}"
             ))),
-            password if password.contains('\n') => {
-                bail!(Usage("the repository's password must be one line".into()))
-            }
             password => Ok(password.to_owned()),
         }
     }
@@ -61,6 +55,7 @@ impl RepositoryArgs {
                 password: self.password()?,
                 s3_access: None,
                 bytes_per_second: None,
+                is_read_only: false,
             },
             (None, None) => {
                 let scheduled = Cluster::with(global, async |cluster| cluster.destination().await).await;
@@ -73,10 +68,13 @@ impl RepositoryArgs {
     }
 
     pub(super) async fn open(&self, global: &Global) -> Result<Repository> {
-        let destination = self.destination(global).await?;
+        self.open_at(&self.destination(global).await?).await
+    }
+
+    pub(super) async fn open_at(&self, destination: &Destination) -> Result<Repository> {
         match self.recovery_file {
-            Some(_) => firefly_recovery::open_repository(&destination).await,
-            None => Repository::open(&destination).await,
+            Some(_) => firefly_recovery::open_repository(destination).await,
+            None => Repository::open(destination).await,
         }
     }
 }

@@ -5,11 +5,13 @@ use crate::date::moment;
 use anyhow::{Result, ensure};
 use firefly_console::plural;
 use firefly_context::Global;
-use firefly_recovery::{Cluster, JobReport, Losses, Outcome, RepairOptions, Repaired, Verdict};
+use firefly_recovery::{
+    Cluster, FinishOptions, JobReport, Losses, Outcome, RepairOptions, Repaired, Verdict,
+};
 use firefly_types::text::visible;
-use fs3_backup::Repository;
+use fs3_backup::{Older, Repository};
 use serde_json::json;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// The report file has the other paths.
 const MAX_SHOWN: usize = 10;
@@ -20,22 +22,25 @@ const MAX_SHOWN: usize = 10;
 /// mount`. If it is interrupted, repeat it.
 #[derive(clap::Args, Clone, Debug)]
 pub struct RecoverArgs {
-    /// Write the complete list of missing and outdated files here
-    #[arg(long, value_name = "FILE", default_value = "firefly-recovery-report.txt")]
-    report: PathBuf,
-    /// Finish although some files cannot be restored
-    #[arg(long)]
-    skip_damaged: bool,
+    #[command(flatten)]
+    options: FinishOptions,
 }
 
 pub(super) async fn recover(args: &RecoverArgs, cluster: &Cluster, global: &Global) -> Result<()> {
-    let outcome = firefly_recovery::finish(cluster, &args.report, args.skip_damaged).await?;
+    let outcome = firefly_recovery::finish(cluster, &args.options).await?;
     if global.json {
         println!("{:#}", json!(outcome));
         return Ok(());
     }
+    print_outcome(&outcome, &args.options.report, "Released");
+    println!("Backups continue on their schedule. Users must log in again, at the new addresses.");
+    Ok(())
+}
+
+/// `released` is the verb for the jobs that continue.
+pub(super) fn print_outcome(outcome: &Outcome, report: &Path, released: &str) {
     let backup = format!("backup {:.8} of {} UTC", outcome.backup, moment(outcome.backup_unix_ms));
-    print_lost(&outcome, &args.report);
+    print_lost(outcome, report);
     match outcome.restored_files {
         Some(files) if outcome.skipped_files > 0 => println!(
             "Restored {} from {backup}, in addition to {} from an earlier attempt.",
@@ -45,13 +50,25 @@ pub(super) async fn recover(args: &RecoverArgs, cluster: &Cluster, global: &Glob
         Some(files) => println!("Restored {} from {backup}.", plural(files, "file")),
         None => println!("The files of {backup} were restored earlier."),
     }
-    outcome.losses.iter().for_each(|losses| print_losses(losses, &args.report));
-    print_kept(&outcome);
-    print_jobs(&outcome.jobs);
+    print_older(outcome, report);
+    outcome.losses.iter().for_each(|losses| print_losses(losses, report));
+    print_kept(outcome);
+    print_jobs(&outcome.jobs, released);
     println!("\nNote: snapshots, the trash and job logs are not in a backup.");
     outcome.notes.iter().for_each(|note| println!("Note: {}.", visible(note)));
-    println!("Backups continue on their schedule. Users must log in again, at the new addresses.");
-    Ok(())
+}
+
+fn print_older(Outcome { older, .. }: &Outcome, report: &Path) {
+    if !older.is_empty() {
+        println!(
+            "\nOLDER: earlier backups supplied {} ({} lists all):",
+            plural(older.len(), "path"),
+            report.display()
+        );
+        for Older { path, backup, backup_unix_ms } in older.iter().take(MAX_SHOWN) {
+            println!("  {}: backup {backup:.8} of {} UTC", visible(path), moment(*backup_unix_ms));
+        }
+    }
 }
 
 fn print_lost(Outcome { lost, .. }: &Outcome, report: &Path) {
@@ -64,9 +81,6 @@ fn print_lost(Outcome { lost, .. }: &Outcome, report: &Path) {
         for failure in lost.iter().take(MAX_SHOWN) {
             println!("  {}: {}", visible(&failure.path), visible(&failure.error));
         }
-        println!(
-            "An older backup may have them: see `ff backup list`, and `ff backup restore PATH --backup-id ID`.\n"
-        );
     }
 }
 
@@ -96,8 +110,8 @@ fn print_losses(losses: &Losses, report: &Path) {
     }
 }
 
-fn print_jobs(JobReport { released, held, ended }: &JobReport) {
-    println!("\nReleased {}.", plural(released.len(), "job"));
+fn print_jobs(JobReport { released, held, ended }: &JobReport, verb: &str) {
+    println!("\n{verb} {}.", plural(released.len(), "job"));
     for (job, step) in released {
         step.iter().for_each(|step| println!("  {job} resumes from step {step}"));
     }

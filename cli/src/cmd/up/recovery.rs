@@ -25,7 +25,7 @@ pub(super) fn check_repeat(cluster: &LocalCluster, args: &RecoverArgs) -> Result
 }
 
 /// Lays out the successor. `backup` is the location of the control plane's backup, if the user has given one.
-pub(super) async fn create(
+pub(in crate::cmd) async fn create(
     cluster: &LocalCluster,
     shape: &Shape,
     file: &Path,

@@ -23,6 +23,8 @@ const OVERDUE_MARGIN_S: u64 = 60;
 const MAX_CLOCK_SKEW_S: u64 = 300;
 /// Any other use of the repository blocks retention, and so does a killed one for 30 minutes. These attempts take longer.
 const MAX_SILENT_RETENTION_ATTEMPTS: u32 = 9;
+/// The status stays healthy for at most this long after the repository has lost the last backup.
+const VERIFICATION_INTERVAL_S: u64 = 60;
 const MAX_ERROR_BYTES: usize = 1000;
 
 /// The two attributes, each empty if it is absent. The metadata server appends this to its `GetBackupReply`.
@@ -131,6 +133,11 @@ pub struct History {
     pub backup: Attempts,
     pub check: Attempts,
     pub retention: Attempts,
+    /// The sequence number of the last successful backup. A recovery must find it, or a newer one.
+    pub promised: u64,
+    /// The time at which that was last verified, and the repository's fingerprint then.
+    pub verified_s: u64,
+    pub fingerprint: String,
 }
 
 impl History {
@@ -204,11 +211,34 @@ impl State {
             Task::Backup => is_older(self.timetable.interval_s),
             Task::Check => is_older(self.timetable.check_interval_s),
             Task::Retention => {
+                // A backup may have failed for lack of space.
                 let backup = &self.history.backup;
-                backup.age(now).is_some()
-                    && (attempts.age(now).is_none() || attempts.succeeded_s < backup.succeeded_s)
+                let ended_s =
+                    if backup.error.is_empty() { backup.succeeded_s } else { Some(backup.latest_s) };
+                ended_s.is_some_and(|time| elapsed(time, now).is_some())
+                    && (attempts.age(now).is_none() || attempts.succeeded_s < ended_s)
             }
         }
+    }
+
+    /// Whether the status claims a backup that a recovery can use.
+    pub fn promises_backup(&self) -> bool {
+        let backup = &self.history.backup;
+        !self.timetable.is_recovering && backup.succeeded_s.is_some() && backup.error.is_empty()
+    }
+
+    pub fn is_verification_due(&self, now: u64) -> bool {
+        self.promises_backup() && now.abs_diff(self.history.verified_s) >= VERIFICATION_INTERVAL_S
+    }
+
+    /// Records a verification and the fingerprint. A failure counts as that of a backup, so a new one follows.
+    pub fn note_verification(&mut self, outcome: Result<String, String>, now: u64) {
+        let History { backup, verified_s, fingerprint, .. } = &mut self.history;
+        if let Err(cause) = &outcome {
+            backup.begin(now);
+            backup.end(Err(&format!("a recovery cannot use it: {cause}")), now);
+        }
+        (*verified_s, *fingerprint) = (now, outcome.unwrap_or_default());
     }
 
     pub fn health(&self, now: u64) -> Health {

@@ -117,3 +117,24 @@ fn stored_values_decode_and_other_generations_do_not_count() {
     assert_eq!(age(b"damaged", history), None);
     assert_eq!(State::decode(b"", history.as_bytes()), None);
 }
+
+#[test]
+fn retention_follows_a_failed_backup_too() {
+    let mut state = hourly();
+    run(&mut state, START, &[]);
+    assert_eq!(run(&mut state, START + HOUR, &[Task::Backup]), [Task::Backup, Task::Retention]);
+    assert_eq!(run(&mut state, START + HOUR + 1, &[]), []);
+}
+
+#[test]
+fn a_backup_that_the_repository_has_lost_is_reported_and_replaced() {
+    let mut state = hourly();
+    assert!(!state.is_verification_due(START));
+    run(&mut state, START, &[]);
+    state.note_verification(Ok("fingerprint".into()), START);
+    assert_eq!([59, 60].map(|later| state.is_verification_due(START + later)), [false, true]);
+    state.note_verification(Err("it is gone".into()), START + 60);
+    assert!(state.health(START + 60).problems[0].ends_with("a recovery cannot use it: it is gone"));
+    assert_eq!(run(&mut state, START + 70, &[])[0], Task::Backup);
+    assert!(state.health(START + 70).healthy);
+}

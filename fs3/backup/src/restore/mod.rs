@@ -3,17 +3,25 @@
 //! One thread walks the backup and creates the directories, and workers write the files. Directories get their attributes
 //! last, because new entries change their times and inherit their ACLs.
 
+mod gaps;
+mod survey;
 mod writer;
 
+pub use gaps::{Older, Recovered};
+pub use survey::Size;
+
+use crate::blobs::Blobs;
 use crate::browse::Browser;
-use crate::catalog::{Backup, Failure, in_parallel};
+use crate::catalog::Backup;
 use crate::content::Client;
 use crate::limits::Applied;
 use crate::lock::Lock;
+use crate::parallel::in_parallel;
 use crate::parts::{Message, Part, Share};
+use crate::record::Failure;
 use crate::repository::{Operation, Repository};
 use anyhow::{Context as _, Result, bail, ensure};
-use firefly_types::{ErrorKind, lock};
+use firefly_types::{ByteSize, ErrorKind, lock};
 use fs3_client::{Inode, InodeKind};
 use rustic_core::repofile::Node;
 use serde::{Deserialize, Serialize};
@@ -22,6 +30,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::mpsc::{SyncSender, sync_channel};
+use survey::{content_id, survey};
 use writer::{Target, Writer};
 
 /// A small file takes a few round trips, so many must be in flight.
@@ -40,6 +49,8 @@ pub struct RestoreOptions {
     pub overwrite: bool,
     /// Restore only a share of the files. It requires `resume` or `overwrite`.
     pub part: Option<Part>,
+    /// Start although the files may not fit.
+    pub ignores_capacity: bool,
 }
 
 /// The result of a restore.
@@ -57,8 +68,20 @@ pub struct RestoreReport {
     pub kept: Vec<String>,
     /// One line for each quota or snapshot schedule that the restore changed.
     pub changed_settings: Vec<String>,
+    /// The directories whose erasure coding could not be turned on.
+    #[serde(default)]
+    pub uncoded: Vec<Failure>,
     /// What could not be restored.
     pub failures: Vec<Failure>,
+}
+
+impl RestoreReport {
+    /// A line for the user, if files have lost their erasure coding.
+    pub fn coding_warning(&self) -> Option<String> {
+        let Failure { path, error } = self.uncoded.iter().min()?;
+        let others = if self.uncoded.len() > 1 { " and in other directories" } else { "" };
+        Some(format!("erasure coding is off in {path}{others}, so their files are replicated: {error}"))
+    }
 }
 
 /// A selected entry, and the path that it gets.
@@ -162,9 +185,12 @@ impl Restore<'_> {
             let meta = &target.node.meta;
             if target.node.is_dir() {
                 return Some((target, above.cloned()));
-            } else if self.share.has(meta.inode) && meta.links > 1 {
+            }
+            // Equal files are in one share, so that they are cloned.
+            let is_own = self.share.has(content_id(&target.node).map_or(meta.inode, |id| id.as_u32().into()));
+            if is_own && meta.links > 1 {
                 links.entry(meta.inode).or_default().push(target);
-            } else if self.share.has(meta.inode) {
+            } else if is_own {
                 // It fails only after a panic of all workers, which their scope reports.
                 let _ = files.send(target);
             }
@@ -181,7 +207,7 @@ impl Restore<'_> {
             writer.operation.health.check()?;
             let entered = writer
                 .directory(&target)
-                .and_then(|inode| Ok((inode, writer.browser.children(&target.node)?)));
+                .and_then(|inode| Ok((inode, writer.browser.blobs.children(&target.node)?)));
             let Ok((inode, children)) = entered.inspect_err(|error| writer.fail(&target.path, error)) else {
                 continue;
             };
@@ -219,10 +245,49 @@ impl Restore<'_> {
     }
 }
 
+/// Fails if the files cannot fit. Existing files may be among them, so such a restore is compared with the whole capacity.
+fn require_space(writer: &Writer<'_>, size: Size) -> Result<()> {
+    let Writer { operation, client, options, .. } = writer;
+    // An access key may not reach the root, and servers that have just started report no capacity.
+    let space = operation.runtime.block_on(client.fs.statfs(fs3_client::ROOT)).unwrap_or_default();
+    let available = if options.resume || options.overwrite { space.total_bytes } else { space.free_bytes };
+    ensure!(
+        options.ignores_capacity || space.total_bytes == 0 || size.bytes <= available,
+        "cannot restore the files: they need {size}, and the file system has space for {}; add disks, select fewer \
+         paths, or try with --ignore-capacity",
+        ByteSize(available)
+    );
+    Ok(())
+}
+
+/// The selected files that the backup lacks.
+fn lacking(backup: &Backup, options: &RestoreOptions) -> Vec<Failure> {
+    let is_selected = |lacking: &Path| {
+        let overlaps = |path: &PathBuf| lacking.starts_with(path) || path.starts_with(lacking);
+        options.paths.is_empty() || options.paths.iter().any(overlaps)
+    };
+    let listed = backup
+        .failures
+        .iter()
+        .map(|Failure { path, error }| (Path::new(path), format!("the backup lacks it: {error}")));
+    let is_unlisted = |gap: &&PathBuf| backup.failures.iter().all(|failure| Path::new(&failure.path) != *gap);
+    let unlisted = backup
+        .gaps
+        .0
+        .iter()
+        .filter(is_unlisted)
+        .map(|gap| (&**gap, "the backup lacks it, or files below it".into()));
+    listed
+        .chain(unlisted)
+        .filter(|(path, _)| is_selected(path))
+        .map(|(path, error)| Failure::new(path, error))
+        .collect()
+}
+
 fn restore(
     operation: &Operation,
     client: &Client,
-    backup: &Backup,
+    (backup, browser): (&Backup, &Browser),
     options: &RestoreOptions,
 ) -> Result<RestoreReport> {
     let single = Part { run: String::new(), index: 0, count: 1 };
@@ -231,15 +296,18 @@ fn restore(
         part.count == 1 || options.resume || options.overwrite,
         "a restore in parts needs --resume or --overwrite, because each part finds the files of the others"
     );
-    let _lock = Lock::for_reading(operation, &part.lock_name(part.index));
-    let browser = &Browser::open(operation, backup)?;
     // Small files are then committed in batches. Several parts would only take the directories from each other.
     if part.count == 1 {
         client.fs.defer_changes();
     }
-    let writer = Writer { operation, client, browser, options, report: Mutex::default() };
-    let restore = Restore { writer, share: part.share()? };
-    let (directories, writer) = (restore.files(restore.select()?)?, &restore.writer);
+    let writer =
+        Writer { operation, client, browser, options, copies: HashMap::new(), report: Mutex::default() };
+    let mut restore = Restore { writer, share: part.share()? };
+    let selected = restore.select()?;
+    let (size, copies) = survey(&browser.blobs, selected.iter().map(|selected| &selected.lineage[..]));
+    require_space(&restore.writer, size)?;
+    restore.writer.copies = copies.into_iter().map(|id| (id, Mutex::default())).collect();
+    let (directories, writer) = (restore.files(selected)?, &restore.writer);
     let result_of = |index| {
         let RestoreOptions { paths, to, .. } = options;
         Message::new(&format!("restore {} {index}/{} {} {paths:?} {to:?}", part.run, part.count, backup.id))
@@ -272,16 +340,6 @@ fn restore(
     report.changed_settings = changes;
     report.kept.sort();
     report.failures.extend(failures.into_iter().map(|(path, error)| Failure::new(path, error)));
-    let is_selected = |lacking: &&Failure| {
-        let overlaps =
-            |path: &PathBuf| Path::new(&lacking.path).starts_with(path) || path.starts_with(&lacking.path);
-        options.paths.is_empty() || options.paths.iter().any(overlaps)
-    };
-    report.failures.extend(backup.failures.iter().filter(is_selected).map(|Failure { path, error }| {
-        Failure { path: path.clone(), error: format!("the backup lacks it: {error}") }
-    }));
-    report.failures.sort();
-    report.failures.dedup();
     Ok(report)
 }
 
@@ -294,8 +352,24 @@ impl Repository {
         backup: &Backup,
         options: &RestoreOptions,
     ) -> Result<RestoreReport> {
-        let (mut client, backup, options) = (client.clone(), backup.clone(), options.clone());
-        client.who.umask = 0;
-        self.operate(move |operation| restore(operation, &client, &backup, &options)).await
+        let (client, backup, options) = (client.without_umask(), backup.clone(), options.clone());
+        self.operate(move |operation| {
+            let name = options.part.as_ref().map(|part| part.lock_name(part.index));
+            let _lock = Lock::for_reading(operation, &name.unwrap_or_default());
+            let browser = Browser::open(Blobs::load(operation)?, &backup)?;
+            let mut report = restore(operation, &client, (&backup, &browser), &options)?;
+            report.failures.extend(lacking(&backup, &options));
+            report.failures.sort();
+            report.failures.dedup();
+            Ok(report)
+        })
+        .await
+    }
+}
+
+impl Browser {
+    /// The space that a restore of the whole backup needs.
+    pub fn size(&self) -> Size {
+        survey(&self.blobs, [std::slice::from_ref(&self.top)].into_iter()).0
     }
 }

@@ -1,11 +1,13 @@
 //! The creation of single files and directories from their nodes.
 
+use super::survey::content_id;
 use super::{RestoreOptions, RestoreReport};
 use crate::backend::hash;
 use crate::browse::Browser;
-use crate::catalog::{Failure, in_parallel};
 use crate::content::Client;
 use crate::node;
+use crate::parallel::in_parallel;
+use crate::record::Failure;
 use crate::repository::Operation;
 use anyhow::{Context as _, Result, bail, ensure};
 use firefly_types::{ErrorKind, lock};
@@ -13,8 +15,9 @@ use fs3_client::{
     Durability, File, FsError, Inode, InodeKind, NewNode, OpenMode, SetAttr, SetTime, symlink_target,
 };
 use fs3_core::new_inode::S_ISVTX;
-use rustic_core::repofile::{Node, NodeType};
-use std::collections::BTreeMap;
+use rustic_core::Id;
+use rustic_core::repofile::{BlobType, Node, NodeType};
+use std::collections::{BTreeMap, HashMap};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -28,9 +31,10 @@ const MAX_DIRECT_BYTES: u64 = 1 << 20;
 const PARALLEL_CHUNKS: usize = 4;
 
 const LAYOUT: &[u8] = b"fs3.layout";
+const CODING: &[u8] = b"fs3.coding";
 const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
-const WRITE: OpenMode = OpenMode { write: true, read: false, execute: false, truncate: false };
+const WRITE: OpenMode = OpenMode { write: true, read: true, execute: false, truncate: false };
 const RENAME_NO_REPLACE: u32 = 1;
 
 /// Parts of a file, each with its offset.
@@ -74,6 +78,8 @@ pub(super) struct Writer<'a> {
     pub(super) client: &'a Client,
     pub(super) browser: &'a Browser,
     pub(super) options: &'a RestoreOptions,
+    /// The contents that several files have, each with a restored file to clone. It is locked while that is written.
+    pub(super) copies: HashMap<Id, Mutex<Option<u64>>>,
     pub(super) report: Mutex<RestoreReport>,
 }
 
@@ -123,6 +129,13 @@ impl Writer<'_> {
         {
             self.fail(&target.path, &error);
         }
+        // A cluster with fewer machines may not support the scheme. The files are intact without it.
+        if let Some((_, scheme)) = node::xattrs(&target.node).into_iter().find(|(name, _)| name == CODING)
+            && let Err(error) =
+                self.wait(self.client.fs.setxattr(&self.client.who, inode.inode_id, CODING, &scheme, 0))
+        {
+            lock(&self.report).uncoded.push(Failure::new(&target.path, error));
+        }
     }
 
     /// Only root restores privileged extended attributes.
@@ -162,7 +175,7 @@ impl Writer<'_> {
     fn set_attributes(&self, inode: &Inode, node: &Node) -> Result<()> {
         let (Client { fs, who }, id, meta) = (self.client, inode.inode_id, &node.meta);
         let (mode, mut xattrs) = (node::mode(node), node::xattrs(node));
-        xattrs.retain(|(name, _)| self.may_set(name));
+        xattrs.retain(|(name, _)| self.may_set(name) && name != CODING);
         let (uid, gid) = self.owner(node);
         let mut change = SetAttr { uid, gid, ..SetAttr::default() };
         // A change of owner clears the set-ID bits and capabilities, so it comes before them.
@@ -231,6 +244,9 @@ impl Writer<'_> {
                     self.reset_attributes(inode, &target.node)?;
                 }
                 lock(&self.report).skipped += 1;
+                if let Some(original) = self.original(&target.node) {
+                    lock(original).get_or_insert(inode.inode_id);
+                }
                 return Ok(Some(inode.inode_id));
             } else if inode.kind() == InodeKind::Directory {
                 bail!("a directory has its name; move that away");
@@ -323,16 +339,59 @@ impl Writer<'_> {
         self.rename(target, replaces, self.set_attributes(&inode, node)).map(|()| inode.inode_id)
     }
 
+    fn original(&self, node: &Node) -> Option<&Mutex<Option<u64>>> {
+        if self.copies.is_empty() { None } else { self.copies.get(&content_id(node)?) }
+    }
+
     fn regular_file(&self, target: &Target, replaces: bool) -> Result<u64> {
+        let write = |is_direct| {
+            let mut pieces = self.pieces(&target.node)?.peekable();
+            // Later creates commit after this one, so the file must not stay open during a download.
+            pieces.peek();
+            self.create_file(target, replaces, is_direct, |file| {
+                self.write_content(file, &target.node, pieces)
+            })
+        };
+        let Some(slot) = self.original(&target.node) else {
+            return write(!replaces && target.node.meta.size <= MAX_DIRECT_BYTES);
+        };
+        let mut slot = lock(slot);
+        let Some(original) = *slot else { return Ok(*slot.insert(write(false)?)) };
+        drop(slot);
+        let clone = |file: &File| self.clone_content(file, original, &target.node);
+        self.create_file(target, replaces, false, clone).or_else(|_| write(false))
+    }
+
+    /// A user may have changed the original since its restore, so the clone is verified.
+    fn clone_content(&self, file: &File, original: u64, node: &Node) -> Result<()> {
+        let (_, original) =
+            self.wait(self.client.fs.open(&self.client.who, original, OpenMode::default()))?;
+        let size = node.meta.size;
+        while file.length() < size {
+            let cloned = self.wait(file.clone_range(&original, file.length(), size - file.length()))?;
+            ensure!(cloned.is_some_and(|bytes| bytes > 0), "it cannot be cloned");
+        }
+        for (range, id) in self.browser.blobs.chunks(node)? {
+            self.operation.health.check()?;
+            let bytes = self.wait(file.read_at(range.start, (range.end - range.start) as usize, false))?;
+            ensure!(hash(&bytes) == *id && file.length() == size, "its original has changed");
+        }
+        lock(&self.report).bytes += size;
+        Ok(())
+    }
+
+    fn create_file(
+        &self,
+        target: &Target,
+        replaces: bool,
+        is_direct: bool,
+        fill: impl FnOnce(&File) -> Result<()>,
+    ) -> Result<u64> {
         let (Client { fs, who }, Target { parent, node, .. }) = (self.client, target);
-        let is_direct = !replaces && node.meta.size <= MAX_DIRECT_BYTES;
-        let mut pieces = self.pieces(node)?.peekable();
-        // Later creates commit after this one, so the file must not stay open during a download.
-        pieces.peek();
         // An empty name creates an unnamed file, which leaves nothing behind if this process is killed.
         let name = if is_direct { target.name() } else { b"" };
         let (inode, file) = self.wait(fs.create(who, *parent, name, UNFINISHED_FILE, is_direct, WRITE))?;
-        let written = self.write_content(&file, node, pieces).and_then(|()| {
+        let written = fill(&file).and_then(|()| {
             if is_direct {
                 // Before the close, so that one commit has the file with its contents and attributes.
                 return self.set_attributes(&inode, node);
@@ -351,12 +410,12 @@ impl Writer<'_> {
 
     /// The data of a file, a few chunks at a time.
     fn pieces(&self, node: &Node) -> Result<impl Iterator<Item = Result<Pieces>>> {
-        let (holes, mut chunks) = (node::holes(node)?, self.browser.chunks(node)?);
-        chunks.retain(|(range, _)| !node::data_ranges(range.clone(), &holes).is_empty());
+        let (holes, chunks) = (node::holes(node)?, self.browser.blobs.chunks(node)?);
         Ok((0..chunks.len()).step_by(PARALLEL_CHUNKS).map(move |first| {
             self.operation.health.check()?;
             let group = &chunks[first..chunks.len().min(first + PARALLEL_CHUNKS)];
-            let contents = in_parallel(group, PARALLEL_CHUNKS, |(_, id)| self.browser.chunk(id));
+            let contents =
+                in_parallel(group, PARALLEL_CHUNKS, |(_, id)| self.browser.blobs.read(BlobType::Data, **id));
             let mut pieces = Pieces::new();
             for ((range, _), bytes) in group.iter().zip(contents) {
                 let bytes = bytes?;

@@ -1,5 +1,7 @@
 //! `ff backup`: round trips, incremental runs, parts, damage, and restic as the second reader.
 
+mod disasters;
+mod histories;
 pub(crate) mod site;
 
 use firefly_tests::servers::S3;
@@ -97,8 +99,8 @@ fn every_kind_of_file_is_restored_by_ff_and_by_restic() {
     site.json("init");
     assert_eq!(site.json("run /data")["method"], "first");
     site.shell("echo more >> data/sub/deep/link");
-    // Both links of the file, and the three directories above them.
-    assert_eq!(work(&site.json("run /data")), json!(["diff", 3, 2]));
+    // The file is read once, and the three directories above its two links are listed.
+    assert_eq!(work(&site.json("run /data")), json!(["diff", 3, 1]));
     assert_eq!(snapshots(&site).len(), 1);
 
     site.json(&format!("restore {mount}/data --to {mount}/copy"));
@@ -113,7 +115,7 @@ fn every_kind_of_file_is_restored_by_ff_and_by_restic() {
     assert!(quotas.lines().any(|line| line.contains("/copy/sub") && line.contains("301")), "{quotas}");
     assert_restic_restores(&site);
 
-    // The largest pack starts with the blob of one small file, and has those of other files.
+    // The largest pack starts with the blob of one file, and has those of other files.
     let pack = &site.objects("data")[0];
     let mut bytes = fs::read(pack).unwrap();
     bytes[20] ^= 1;
@@ -205,25 +207,27 @@ fn slow_holes_cost_nothing_and_an_incomplete_backup_never_counts() {
     assert!(site.json("restore --to /copy")["bytes"].as_u64().unwrap() < 9 * MIB);
     site.assert_equal("data", "copy");
 
-    site.shell("echo b > data/b; truncate -s 17T data/too-sparse");
-    site.backup("run /data").fails(1, "/data/too-sparse: its holes exceed");
-    // One fails before the archiver gets it, and one after its first chunk.
+    site.shell("echo b > data/b; truncate -s 17T data/very-sparse");
+    // One fails in its only chunk, and one after its first.
     for (name, size) in [("data/lost-small", 100_000), ("data/lost-large", 6 * MIB)] {
         fs::write(site.mount.join(name), random_bytes(3, size)).unwrap();
         File::open(site.mount.join(name)).unwrap().sync_all().unwrap();
         crate::missing_data::destroy_from(&site.cluster, name, size - 50_000);
     }
-    site.backup("run /data").fails(1, r"3 files could not be read:\n  /data/lost-large: ");
+    site.backup("run /data").fails(1, r"2 files could not be read:\n  /data/lost-large: ");
     let kept = site.json("forget --keep-last 1")["kept"].clone();
     assert_eq!(
         json!([kept[0]["id"], kept[1]["complete"], kept[2]]),
         json!([good["backup"]["id"], false, null])
     );
-    site.backup("restore /data/b --to /b").fails(1, "not in the backup");
+    site.json("restore /data/b --to /b");
+    site.backup("restore /data/c --to /c").fails(1, "not in any backup");
+    assert!(site.backup("restore --to /whole").err.contains("is newer, but incomplete"));
+    site.assert_equal("copy", "whole");
     site.backup(&format!("restore --to /rest --backup {}", kept[1]["id"].as_str().unwrap()))
         .fails(1, "lacks it");
     assert_eq!(fs::read(site.mount.join("rest/b")).unwrap(), b"b\n");
-    site.shell("rm data/too-sparse data/lost-*");
+    site.shell("rm data/lost-*");
     assert_eq!(work(&site.json("run /data")), json!(["diff", 1, 0]));
 }
 
@@ -439,8 +443,8 @@ fn slow_a_job_spreads_a_backup_to_s3_and_its_restore() {
         ran(job).ok()
     };
     let output = job("run /data --spread");
-    // Each of the 49 names with content is read once. The final step reads the file that resembles a tree again.
-    assert!(output.contains(r#""files_read": 50"#), "{output}");
+    // Each of the 48 files with content is read once.
+    assert!(output.contains(r#""files_read": 48"#), "{output}");
     job("restore --spread --resume --to /copy");
     site.assert_equal("data", "copy");
     assert_restic_restores(&site);

@@ -1,7 +1,7 @@
 //! A cluster with a repository, and the comparison of directory trees.
 
 use firefly_local::Shape;
-use firefly_tests::{Cluster, Ran, ff, ran};
+use firefly_tests::{Cluster, Ran, eventually, ff, ran};
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
@@ -22,6 +22,7 @@ pub(super) struct Site {
     pub(super) cluster: Cluster,
     pub(super) mount: PathBuf,
     pub(super) repo: PathBuf,
+    pub(super) restic: PathBuf,
     /// The environment of `ff backup` and restic.
     pub(super) variables: BTreeMap<&'static str, String>,
 }
@@ -29,13 +30,43 @@ pub(super) struct Site {
 impl Site {
     /// The repository is not created yet.
     pub(super) fn start() -> Self {
-        let mut cluster =
-            Cluster::start_shape(&Shape { port_base: 0, storage_servers: 2, ..Shape::default() });
+        Self::of(Cluster::start_shape(&Shape { port_base: 0, storage_servers: 2, ..Shape::default() }))
+    }
+
+    /// The servers and `ff backup` take the offset of their clock from the file `clock` in the cluster's directory.
+    pub(super) fn with_clock(shape: &Shape, faketime: &Path) -> Self {
+        let cluster = Cluster::laid_out(shape);
+        let clock = cluster.dir().join("clock");
+        fs::write(&clock, "+0\n").unwrap();
+        let variables = [
+            ("LD_PRELOAD", faketime.to_str().unwrap()),
+            ("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap()),
+            ("FAKETIME_CACHE_DURATION", "1"),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+            ("FAKETIME_FORCE_MONOTONIC_FIX", "0"),
+            ("NO_FAKE_STAT", "1"),
+        ];
+        let mut up = Command::new(ff());
+        up.arg("--state").arg(cluster.local.state()).arg("up").envs(variables);
+        ran(up).ok();
+        let mut site = Self::of(cluster);
+        site.variables.extend(variables.map(|(name, value)| (name, value.to_owned())));
+        site
+    }
+
+    fn of(mut cluster: Cluster) -> Self {
+        fs::write(cluster.dir().join("password"), PASSWORD).unwrap();
         let (mount, repo) = (cluster.mount(), cluster.dir().join("repo"));
         let passwords = [("RESTIC_PASSWORD", PASSWORD.to_owned())];
         let places =
             ["FIREFLY_BACKUP_REPO", "RESTIC_REPOSITORY"].map(|name| (name, repo.display().to_string()));
-        Self { cluster, mount, repo, variables: passwords.into_iter().chain(places).collect() }
+        Self {
+            cluster,
+            mount,
+            repo,
+            restic: "restic".into(),
+            variables: passwords.into_iter().chain(places).collect(),
+        }
     }
 
     /// `ff --json backup` with these words.
@@ -46,7 +77,11 @@ impl Site {
             .arg(self.cluster.local.state())
             .args(["--json", "backup"])
             .args(words.split(' '));
-        command.env_remove("AWS_PROFILE").env("HOME", self.cluster.dir()).envs(&self.variables);
+        command
+            .env_remove("AWS_PROFILE")
+            .env("HOME", self.cluster.dir())
+            .envs(&self.variables)
+            .current_dir(self.cluster.dir());
         command
     }
 
@@ -59,8 +94,27 @@ impl Site {
         serde_json::from_str(&self.backup(words).ok()).unwrap()
     }
 
+    /// Schedules backups with the recovery file `recovery`, and waits for the first.
+    pub(super) fn schedule(&self) {
+        self.json(&format!(
+            "schedule set {} --recovery-file recovery --password-file password",
+            self.repo.display()
+        ));
+        eventually("the first backup", || self.json("schedule show")["status"]["healthy"] == true);
+        // This also waits for the retention that follows it.
+        self.json("schedule run");
+    }
+
+    /// Recovers into a cluster that stays, and returns it with the outcome.
+    pub(super) fn rehearse(&self, options: &str) -> (Rehearsal, Value) {
+        let rehearsal = Rehearsal(self.cluster.dir().join("rehearsal"));
+        let done =
+            self.backup(&format!("rehearse --recovery-file recovery --dir rehearsal --keep {options}"));
+        (rehearsal, serde_json::from_str(&done.out).expect(&done.err))
+    }
+
     pub(super) fn restic(&self, words: &str) -> Command {
-        let mut command = Command::new("restic");
+        let mut command = Command::new(&self.restic);
         command
             .arg("--no-cache")
             .args(words.split(' '))
@@ -89,6 +143,33 @@ impl Site {
     #[track_caller]
     pub(super) fn assert_equal(&self, a: &str, b: &str) {
         assert_same(&describe(&self.mount.join(a), true), &describe(&self.mount.join(b), true));
+    }
+}
+
+/// The state directory of a rehearsal's cluster.
+pub(super) struct Rehearsal(PathBuf);
+
+impl Rehearsal {
+    fn command(&self, args: &[&str]) -> Command {
+        let mut command = Command::new(ff());
+        command.arg("--state").arg(&self.0).args(args);
+        command
+    }
+
+    pub(super) fn ff(&self, args: &[&str]) -> Ran {
+        ran(self.command(args))
+    }
+
+    pub(super) fn read(&self, path: &str) -> Option<Vec<u8>> {
+        let output = self.command(&["fs", "cat", path]).output().unwrap();
+        output.status.success().then_some(output.stdout)
+    }
+}
+
+impl Drop for Rehearsal {
+    fn drop(&mut self) {
+        self.ff(&["down"]);
+        let _ = fs::remove_dir_all(&self.0);
     }
 }
 

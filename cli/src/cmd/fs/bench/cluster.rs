@@ -71,7 +71,7 @@ pub(super) async fn run(
 
     let (mut jobs, mut own_worker) = (Jobs::new(&context), JoinSet::new());
     let benchmark = Benchmark::new(&context, phase_time, size.0);
-    let interruption = jobs::termination()?;
+    let interruption = crate::signals::termination()?;
     let measured = tokio::select! {
         measured = measure(args, &context, benchmark, &mut jobs, &mut own_worker) => measured,
         () = interruption => Err(anyhow::anyhow!("the benchmark was interrupted, so it has no report")),

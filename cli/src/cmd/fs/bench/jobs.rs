@@ -15,7 +15,6 @@ use scheduler_client::{is_final, submit};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -144,17 +143,6 @@ impl<'a> Jobs<'a> {
     }
 }
 
-/// Catches Ctrl-C and SIGTERM from now on. The future completes at the first of them.
-pub(super) fn termination() -> Result<impl Future<Output = ()>> {
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-    })
-}
-
 /// The rank of a job.
 pub(super) async fn serve_as_worker(host: &str, global: &Global) -> Result<()> {
     // A job inherits the command's state directory, which this node may lack.
@@ -162,7 +150,7 @@ pub(super) async fn serve_as_worker(host: &str, global: &Global) -> Result<()> {
     let context = Context::open(&state.unwrap_or_else(|| MACHINE_STATE.into()), false)?;
     context.open_network()?;
     let worker = Worker::bind(context, host).await.with_context(|| format!("cannot listen at {host}"))?;
-    let termination = termination()?;
+    let termination = crate::signals::termination()?;
     println!("{}", worker.address()?);
     let suspend_flag = std::env::var_os("FIREFLY_CONTROL").map(|dir| Path::new(&dir).join("suspend"));
     let preemption = async {
