@@ -8,7 +8,10 @@ NODE=$(sed -n 's/.*node=\([0-9]*\).*/\1/p' /proc/cmdline)
 echo >"/share/sync/booted-$NODE"
 mkdir -p /run/bin
 # From memory: every page of a program would be fetched through the shared folder.
-cp /share/bin/* /run/bin/ 2>/dev/null
+# cp would fetch them page by page too, which takes minutes on a busy host.
+for file in /share/bin/*; do
+    [ ! -e "$file" ] || { dd if="$file" of="/run/bin/${file##*/}" bs=4M status=none && chmod 755 "/run/bin/${file##*/}"; }
+done
 export IP=/usr/bin/ip TC=/usr/bin/tc RDMA=/usr/bin/rdma
 export NODE PATH=/run/bin:/bin:/usr/bin HOME=/run RUST_BACKTRACE=1 SHARE=/share
 . /share/vm/topology.sh

@@ -98,15 +98,14 @@ fi
 
 # --- what the scenarios run ---------------------------------------------------------------------
 say "building"
-built=$(cd "$root" && tests/cargo.sh test -q --workspace --lib --bins --tests --no-run --message-format=json) ||
-    die "the tests do not build"
 bin=$work/bin
-# test_binary NAME FOLDER TARGET: the test executable of a package's target, as NAME.
+build() { (cd "$root" && tests/cargo.sh "$@") || die "cannot build the scenarios' programs: cargo $*"; }
+# test_binary NAME PACKAGE TARGET-OPTION: builds a package's test executable, as NAME.
 test_binary() {
     local path
-    path=$(grep -F "\"manifest_path\":\"$root/$2/Cargo.toml\"" <<<"$built" | grep -F "\"name\":\"$3\"" |
-        sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | tail -1)
-    [ -x "$path" ] || die "cargo made no test $3 of $2"
+    path=$(build test -q -p "$2" "$3" --no-run --message-format=json-render-diagnostics |
+        sed -n 's/.*"test":true},"features".*"executable":"\([^"]*\)".*/\1/p')
+    [ -x "$path" ] || die "cargo made no test of $2 for $3"
     put "$path" "$bin/$1"
 }
 # Without symbols: the machine reads it through a slow file system. Line numbers of a panic stay.
@@ -114,14 +113,15 @@ put() { strip -o "$2" "$1"; }
 rm -rf "$bin" && mkdir -p "$bin"
 for need in $(for name in "${wanted[@]}"; do printf '%s\n' ${needs[$name]}; done | sort -u); do
     case $need in
-        net) test_binary net-tests net firefly_net
+        net) test_binary net-tests firefly-net --lib
             # The C header's layouts, for net to check its own declarations against.
             gcc -Wall -o "$work/layout" "$here/layout.c" || die "cannot compile layout.c"
             "$work/layout" >"$bin/layout.txt" ;;
-        agent) test_binary agent-tests agent firefly_agent ;;
-        reduce) test_binary reduce-tests reduce all ;;
-        system) test_binary system-tests tests rdma ;;
-        ff) put "${CARGO_TARGET_DIR:-$root/target}/debug/ff" "$bin/ff" ;;
+        agent) test_binary agent-tests firefly-agent --lib ;;
+        reduce) test_binary reduce-tests firefly-reduce --test=all ;;
+        system) test_binary system-tests firefly-tests --test=rdma ;;
+        ff) build build -q -p firefly-cli
+            put "${CARGO_TARGET_DIR:-$root/target}/debug/ff" "$bin/ff" ;;
         *) die "no such binary: $need" ;;
     esac
 done
