@@ -8,6 +8,8 @@ use std::time::Duration;
 
 /// Failures of two users' jobs on a node within this time may have one cause.
 const SHARED_FAILURE_WINDOW: Duration = Duration::from_secs(60);
+/// Run time without a fault that resets `max_fault_requeues`. Unchanged trainers report no checkpoints.
+const FAULT_FREE_RUN_MS: u64 = 12 * 3_600_000;
 
 /// The fault of the node, its mounts or its network that an exit shows, with the evidence if it is circumstantial.
 fn external_fault(exit: &Exit, stage: Stage) -> Option<(EndCause, Option<&str>)> {
@@ -56,7 +58,13 @@ impl Core {
         let is_charged =
             is_first_failure || matches!(attempt.cause, Some(EndCause::RankFailed | EndCause::Hang));
         let limit = self.policy.max_fault_requeues;
-        let is_within_limit = job.fault_requeues < limit || planted!(self, FaultRequeuesUnbounded);
+        let ran_ms = job.ran(now.mono);
+        let requeues = if ran_ms.saturating_sub(job.ran_ms_at_fault) < FAULT_FREE_RUN_MS {
+            job.fault_requeues
+        } else {
+            0
+        };
+        let is_within_limit = requeues < limit || planted!(self, FaultRequeuesUnbounded);
         let (cause, reason) = match external_fault(exit, attempt.stage) {
             Some((cause, None)) => (cause, reason.to_owned()),
             Some((cause, Some(evidence))) if is_charged => {
@@ -87,7 +95,7 @@ impl Core {
             EndCause::StorageFault | EndCause::NetworkFault => {
                 reached!(self, "failures with evidence");
                 let Some(job) = self.jobs.get_mut(&id) else { return false };
-                job.fault_requeues += 1;
+                (job.fault_requeues, job.ran_ms_at_fault) = (requeues + 1, ran_ms);
                 // Most outages are brief or affect all nodes, so only a repetition is held against this one.
                 if job.attempts.iter().rev().nth(1).is_some_and(|previous| previous.end_reason == reason) {
                     self.avoid(node, id, now, out);

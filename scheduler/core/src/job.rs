@@ -142,6 +142,9 @@ pub struct Job {
     /// Failures that were attributed to storage or the network, since the last checkpoint.
     #[serde(default, skip_serializing_if = "is_default")]
     pub fault_requeues: u64,
+    /// The job's run time at the latest of them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ran_ms_at_fault: u64,
     /// The latest failures, if their step is known.
     #[serde(default, skip_serializing_if = "is_default")]
     pub repeated_failure: Option<RepeatedFailure>,
@@ -209,6 +212,7 @@ impl Job {
             dependency_failed: false,
             hang_restarts: 0,
             fault_requeues: 0,
+            ran_ms_at_fault: 0,
             repeated_failure: None,
             overdue_since: None,
             due_since: None,

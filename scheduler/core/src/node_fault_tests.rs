@@ -57,6 +57,23 @@ fn failures_with_evidence_are_free_up_to_a_limit() {
 }
 
 #[test]
+fn rare_faults_do_not_exhaust_the_requeues_of_a_job_that_reports_no_checkpoints() {
+    for (hours, state) in [(1, JobState::Failed), (13, JobState::Starting)] {
+        let mut b = bench(1);
+        let job = b.submit_spec(firm(1, "a", 0));
+        for _ in 0..3 {
+            b.run(job);
+            b.pass(Duration::from_secs(hours * 3600), &[1]);
+            let exit = Exit { code: Some(2), storage_fault: "EIO".into(), ..Exit::default() };
+            b.say(job, 0, Reported::Exited(exit));
+            answer_checks(&mut b);
+            pass(&mut b, 5, &[1]);
+        }
+        assert_eq!(b.state(job), state, "a fault every {hours} h");
+    }
+}
+
+#[test]
 fn the_evidence_of_a_peer_excuses_a_failure_but_does_not_undo_a_success() {
     for (code, state) in [(1, JobState::Pending), (0, JobState::Succeeded)] {
         let mut b = bench(2);

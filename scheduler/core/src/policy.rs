@@ -53,7 +53,7 @@ pub struct Policy {
     #[serde(skip_serializing_if = "is_default")]
     pub on_node_loss: NodeLossAction,
     /// Maximum number of a job's failures that are attributed to storage or the network, since its last reported
-    /// checkpoint. Further ones count towards `max_restarts`. Default: 10.
+    /// checkpoint or 12 h of run time without one of them. Further ones count towards `max_restarts`. Default: 10.
     #[serde(skip_serializing_if = "equals::<MAX_FAULT_REQUEUES>")]
     pub max_fault_requeues: u64,
     /// Timeout for preparing all ranks of an attempt. Default: 2 min.
