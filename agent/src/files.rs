@@ -189,6 +189,9 @@ pub(crate) struct Prepare {
     pub(crate) snapshot: String,
     #[serde(default)]
     pub(crate) submitted_unix_ms: u64,
+    /// The scheduler has ordered the rank after this time since boot.
+    #[serde(default)]
+    pub(crate) ordered_after: std::time::Duration,
     /// The mount points that the node must have.
     #[serde(default)]
     pub(crate) required_mounts: Vec<PathBuf>,

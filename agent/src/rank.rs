@@ -58,6 +58,8 @@ pub(crate) struct Ranks {
     /// The scheduler's.
     pub(crate) clock: Clock,
     pub(crate) lease: Lease,
+    /// The scheduler has sent the stream's remaining orders after this time since boot.
+    pub(crate) ordered_after: Duration,
     /// The search for what earlier agents have left in shared memory.
     leftovers: Option<Task<Vec<String>>>,
     rounds: Rounds,
@@ -111,6 +113,7 @@ impl Ranks {
             shadows: MemoryCheckpoints::new(state_dir),
             clock: Clock::default(),
             lease: Lease::open(state_dir).map_err(AgentError::state("open the lease"))?,
+            ordered_after: Duration::ZERO,
             leftovers: Some(Task::start(WORKER_TIMEOUT, move |worker| {
                 shared_memory::leftovers(worker, &dir)
             })),
@@ -191,6 +194,7 @@ impl Ranks {
     /// A new stream knows nothing of what was said on the one before.
     pub(crate) fn new_stream(&mut self) {
         self.clock.invalidate();
+        self.ordered_after = sys::boottime();
         self.checks.reset();
         for rank in self.map.values_mut() {
             rank.reported = None;
@@ -390,6 +394,7 @@ impl Ranks {
             snapshot: spec.snapshot,
             pins: spec.pins,
             submitted_unix_ms: order.submitted_unix_ms,
+            ordered_after: self.ordered_after,
             probe: order.probe,
             required_mounts: lock(&self.pulse.required_mounts).clone(),
         };

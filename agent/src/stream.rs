@@ -120,6 +120,7 @@ pub(crate) async fn attach(
                 Event::Pong { sent, received, unix_ns } => {
                     *connected = true;
                     ranks.pulse.is_connected.store(true, Ordering::Relaxed);
+                    ranks.ordered_after = sent;
                     ranks.clock.observe(sent, received, unix_ns);
                 }
                 Event::Closed(reason) => return Err(reason),

@@ -16,8 +16,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// After [`TIMEOUT`] the other ranks may start, and truncation would destroy their output.
-const SHARED_TRUNCATION_TIMEOUT: Duration = Duration::from_secs(15);
+/// It runs from the scheduler's order. Later, truncation could destroy the output of other ranks, which may start after
+/// [`TIMEOUT`], or of the next attempt, if this node was lost meanwhile.
+const TRUNCATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy)]
 enum Purpose {
@@ -132,15 +133,18 @@ impl JobPaths {
 fn requests(prepare: &Prepare) -> VecDeque<(Purpose, Request)> {
     let Prepare { output, error, .. } = prepare;
     let host = firefly_types::procfs::host_name().unwrap_or_default();
-    let timeout = if prepare.world_size > 1 { SHARED_TRUNCATION_TIMEOUT } else { Duration::MAX };
-    let truncate_within = (prepare.epoch == 1 && !prepare.append).then_some(timeout);
+    let timeout = match prepare.orphan_lease_ms {
+        0 => TRUNCATION_TIMEOUT,
+        lease_ms => TRUNCATION_TIMEOUT.min(Duration::from_millis(lease_ms)),
+    };
+    let truncate_before = (prepare.epoch == 1 && !prepare.append).then_some(prepare.ordered_after + timeout);
     let is_one_file = error.is_empty() || error == output;
     let files =
         [(output, [true, is_one_file]), (if is_one_file { &String::new() } else { error }, [false, true])];
     let mut requests = VecDeque::new();
     for (pattern, targets) in files.into_iter().filter(|(pattern, _)| !pattern.is_empty()) {
         let path = file_name(pattern, prepare, &host);
-        requests.push_back((Purpose::Output(targets), Request::Output { path, truncate_within }));
+        requests.push_back((Purpose::Output(targets), Request::Output { path, truncate_before }));
     }
     if !prepare.snapshot.is_empty() {
         let roots = mount_points(&prepare.mount_source).into_iter().chain(prepare.shared_dir.clone());

@@ -128,8 +128,8 @@ mod tests {
         std::fs::write(&path, "of yesterday").unwrap();
         let open = |path: PathBuf, truncate: bool| {
             let request =
-                Request::Output { path: path.clone(), truncate_within: truncate.then_some(Duration::MAX) };
-            OutputFile::new(request.answer(Instant::now())?.1.unwrap(), path, None)
+                Request::Output { path: path.clone(), truncate_before: truncate.then_some(Duration::MAX) };
+            OutputFile::new(request.answer()?.1.unwrap(), path, None)
         };
         let deadline = Instant::now() + Duration::from_secs(60);
         for (truncate, text, all) in [(true, "one\n", "one\n"), (false, "two\n", "one\ntwo\n")] {
@@ -141,8 +141,8 @@ mod tests {
         }
         let wrong = open(dir.path().join("no/out"), true).err().unwrap();
         assert_eq!(wrong.kind(), io::ErrorKind::NotFound);
-        let late = Request::Output { path: path.clone(), truncate_within: Some(Duration::ZERO) };
-        assert_eq!(late.answer(Instant::now()).unwrap().0, 1);
+        let late = Request::Output { path: path.clone(), truncate_before: Some(Duration::ZERO) };
+        assert_eq!(late.answer().unwrap().0, 1);
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "one\ntwo\n", "other ranks may be writing");
         let full = open("/dev/full".into(), true).unwrap();
         full.write(b"x");

@@ -16,7 +16,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Holds the requests. Other users could read an argument.
 const REQUEST_VARIABLE: &str = "FIREFLY_PATH_REQUEST";
@@ -24,9 +24,9 @@ const LEASE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Opens a file for appending. It is truncated if this much time has not passed yet. The answer is 1 if it has
+    /// Opens a file for appending. It is truncated only before this time since boot. The answer is 1 if that has
     /// passed and the file has content.
-    Output { path: PathBuf, truncate_within: Option<Duration> },
+    Output { path: PathBuf, truncate_before: Option<Duration> },
     /// The answer is the index of the first path that exists.
     Find(Vec<PathBuf>),
 }
@@ -78,21 +78,20 @@ pub(super) fn helper_main() -> ! {
 }
 
 fn serve() -> io::Result<()> {
-    let started = Instant::now();
     let (user, requests): (Option<Credentials>, Vec<Request>) =
         serde_json::from_str(&std::env::var(REQUEST_VARIABLE).unwrap_or_default())?;
     user.as_ref().map(sys::become_user).transpose()?;
-    requests.iter().try_for_each(|request| send(request.answer(started)))
+    requests.iter().try_for_each(|request| send(request.answer()))
 }
 
 impl Request {
-    pub(super) fn answer(&self, started: Instant) -> Answer {
+    pub(super) fn answer(&self) -> Answer {
         match self {
-            Self::Output { path, truncate_within } => {
+            Self::Output { path, truncate_before } => {
                 let file = open_output(path)?;
                 let meta = file.metadata()?;
-                match truncate_within.filter(|_| meta.is_file()) {
-                    Some(timeout) if started.elapsed() >= timeout => {
+                match truncate_before.filter(|_| meta.is_file()) {
+                    Some(deadline) if sys::boottime() >= deadline => {
                         return Ok(((meta.len() > 0).into(), Some(file)));
                     }
                     Some(_) => file.set_len(0)?,

@@ -107,7 +107,7 @@ impl Streams {
 
     /// Takes what is left in the pipes after the rank's end. The files get until `deadline` to accept it.
     pub(super) fn drain(&mut self, deadline: Instant) {
-        self.files.iter().flatten().for_each(|file| _ = file.flush(deadline));
+        self.flush_files(deadline);
         let until = Instant::now() + DRAIN_TIMEOUT;
         self.pump();
         while self.pipes.iter().any(Option::is_some) && Instant::now() < until {

@@ -195,6 +195,41 @@ async fn a_node_that_is_gone_loses_its_attempt_and_the_next_waits_for_the_orphan
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_first_attempt_does_not_truncate_the_output_of_the_next() {
+    let policy = scheduler_server::Policy {
+        silent_after_ms: 1_500,
+        agent_lease_ms: 3_000,
+        orphan_lease_ms: 5_000,
+        orphan_margin_ms: 1_000,
+        ..quick()
+    };
+    let mut cluster = Cluster::start(policy, &[]).await;
+    let [go, output, error] = ["go", "out", "err"].map(|name| cluster.dir.path().join(name));
+    cluster.start_agent(1, 1, Some(&go));
+    let files = wire::JobSpec {
+        output: output.display().to_string(),
+        error: error.display().to_string(),
+        ..script(1, 1, "echo result")
+    };
+    let job = cluster.submit(files).await;
+    let shim_log = cluster.rank_dir(1, "j1.a1.r0").join("shim.log");
+    until("the agent starts the shim", async || shim_log.exists().then_some(())).await;
+    // The log is created just before the shim's process.
+    let lease = || std::fs::read(cluster.agent_dir(1).join("lease")).ok();
+    let before = lease();
+    until("the next heartbeat", async || (lease() != before).then_some(())).await;
+    cluster.kill_agent(1);
+    cluster.start_agent(2, 1, None);
+    cluster.wait_state(job, JobState::Succeeded).await;
+
+    // The shim opens this file after the output file.
+    std::fs::remove_file(&error).unwrap();
+    std::fs::write(&go, "").unwrap();
+    until("the old shim has opened its files", async || error.exists().then_some(())).await;
+    assert_eq!(std::fs::read_to_string(&output).unwrap(), "result\n");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shim_that_is_killed_takes_its_rank_along_and_is_named() {
     let cluster = Cluster::start(quick(), &[1]).await;
     let job = cluster.submit(script(1, 1, "sleep 1000 & sleep 1000")).await;
