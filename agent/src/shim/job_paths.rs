@@ -1,7 +1,7 @@
 //! The paths that a rank needs before it is prepared: its output files, its snapshot and its cluster directory.
 //!
-//! They are requested from a [`PathHelper`]. A path that does not respond fails the job, well before the scheduler's
-//! start timeout would blame the node. Only an outage of the cluster's own file system is waited out.
+//! They are requested from a [`PathHelper`]. A path that does not respond ends the attempt with a storage fault, well
+//! before the scheduler's start timeout would blame the node. Only an outage of the cluster's own file system is waited out.
 
 use super::output_file::{OutputFile, file_name};
 use super::path_helper::{Answer, PathHelper, Request};
@@ -43,6 +43,8 @@ pub(super) struct JobPaths {
     user: Option<Credentials>,
     /// `None` once the rank is delayed.
     deadline: Option<Instant>,
+    /// The error of [`Self::poll`] is that a file system does not respond.
+    pub(super) has_timed_out: bool,
 }
 
 impl JobPaths {
@@ -51,7 +53,7 @@ impl JobPaths {
         let all: Vec<_> = pending.iter().map(|(_, request)| request).collect();
         let helper = (!all.is_empty()).then(|| PathHelper::start(user.as_ref(), &all)).transpose();
         let helper = helper.map_err(|error| format!("cannot open the job's files: {error}"))?;
-        Ok(Self { helper, pending, user, deadline: Some(Instant::now() + TIMEOUT) })
+        Ok(Self { helper, pending, user, deadline: Some(Instant::now() + TIMEOUT), has_timed_out: false })
     }
 
     pub(super) fn socket(&self) -> Option<BorrowedFd<'_>> {
@@ -81,6 +83,7 @@ impl JobPaths {
             let problem =
                 format!("{}: its file system has not responded for {} s", path.display(), TIMEOUT.as_secs());
             if !mount_points(&prepare.mount_source).iter().any(|root| path.starts_with(root)) {
+                self.has_timed_out = true;
                 return Err(format!("cannot open {problem}; check the mount on this node"));
             }
             streams.log(&format!("ff: warning: the job is waiting for {problem}"));

@@ -282,6 +282,9 @@ impl Shim {
                     Ok(Progress::Waiting) => {}
                     Ok(Progress::Delayed | Progress::Done) => self.publish()?,
                     Err(message) => {
+                        if self.paths.as_ref().is_some_and(|paths| paths.has_timed_out) {
+                            self.status.storage_fault = "a file system of the job does not respond".into();
+                        }
                         self.fail(126, message);
                         return Ok(());
                     }

@@ -179,7 +179,7 @@ async fn slow_a_hung_output_file_fails_the_job_and_a_stuck_shim_is_killed() {
     if !has_private_mounts() {
         return;
     }
-    let mut cluster = Cluster::start(Policy { strikes: 1, ..quick() }, &[1]).await;
+    let mut cluster = Cluster::start(Policy { strikes: 1, max_fault_requeues: 0, ..quick() }, &[1]).await;
     let (hung, _device) = Mount::hung(cluster.dir.path().join("hung"));
     let job =
         cluster.submit(wire::JobSpec { output: text(hung.0.join("out")), ..script(1, 1, "true") }).await;
@@ -191,6 +191,24 @@ async fn slow_a_hung_output_file_fails_the_job_and_a_stuck_shim_is_killed() {
     let failed = cluster.wait_state(job, JobState::Failed).await;
     assert!(failed.reason.contains("hung/out: its file system has not responded"), "{}", failed.reason);
     cluster.nodes_ready(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "waits for the timeout of an output file"]
+async fn slow_a_job_outlasts_an_outage_of_its_output_file_system() {
+    if !has_private_mounts() {
+        return;
+    }
+    let cluster = Cluster::start(Policy { strikes: 1, restart_initial_ms: 3_000, ..quick() }, &[1]).await;
+    let (hung, device) = Mount::hung(cluster.dir.path().join("hung"));
+    let output = hung.0.join("out");
+    let job = cluster.submit(wire::JobSpec { output: text(&output), ..script(1, 1, "echo result") }).await;
+    let has_ended = |job: &wire::Job| job.attempts.first().is_some_and(|first| first.ended_unix_ms > 0);
+    let requeued = cluster.wait(job, "the first attempt has ended", has_ended).await;
+    assert_ne!(requeued.state(), JobState::Failed, "{}", requeued.reason);
+    drop((hung, device));
+    cluster.wait_state(job, JobState::Succeeded).await;
+    assert_eq!(fs::read_to_string(output).unwrap(), "result\n");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
