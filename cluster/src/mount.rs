@@ -90,8 +90,6 @@ fn protect(dir: &Path, is_protected: bool) {
 pub(crate) fn install(dir: &Path) -> Result<()> {
     files::create_public_dir(dir)?;
     protect(dir, true);
-    let real = dir.canonicalize().unwrap_or(dir.into());
-    files::write(&files::config_path(MOUNT_POINT_FILE), &format!("{}\n", real.display()), 0o644)?;
     with_entry(&read_fstab()?, dir)?.map_or(Ok(()), |text| write_fstab(&text))
 }
 

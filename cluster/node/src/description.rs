@@ -16,8 +16,27 @@ use std::path::{Path, PathBuf};
 
 /// The file that `ff cluster` writes next to `cluster.toml`.
 pub const JOURNAL_FILE: &str = "machine.toml";
-/// The file in which it records the mount point, because a reinstallation loses `/etc/fstab`.
+/// The file in which the node of such a machine records its mount point, because a reinstallation loses `/etc/fstab`.
 pub const MOUNT_POINT_FILE: &str = "mount-point";
+
+/// Records the first mount point of `/etc/fstab` in `dir`. If there is none, returns the recorded one.
+pub(crate) fn track_mount_point(dir: &Path, in_fstab: &[PathBuf]) -> Option<PathBuf> {
+    let path = dir.join(MOUNT_POINT_FILE);
+    let recorded = fs::read_to_string(&path).ok().map(|line| PathBuf::from(line.trim_end()));
+    let Some(current) = in_fstab.first() else { return recorded };
+    if recorded.as_ref() != Some(current)
+        && dir.join(JOURNAL_FILE).exists()
+        && let Err(error) = atomic_file::replace(
+            &path,
+            format!("{}\n", current.display()),
+            Mode::Exact(0o644),
+            Durability::SyncAll,
+        )
+    {
+        tracing::warn!(%error, "cannot record the mount point in {}", path.display());
+    }
+    None
+}
 
 /// Keeps `cluster.toml` in `dir` up to date, if `ff cluster` has written it.
 pub(crate) async fn follow_members(dir: PathBuf, secret: ClusterSecret) {
@@ -77,6 +96,20 @@ fn with_members(text: &str, key: &str, members: &[String]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_joined_machine_requires_its_latest_mount_point_once_fstab_is_lost() {
+        let dir = tempfile::tempdir().unwrap();
+        let after_reinstallation = |mount_point: &str| {
+            assert_eq!(track_mount_point(dir.path(), &[mount_point.into()]), None);
+            track_mount_point(dir.path(), &[])
+        };
+        assert_eq!(after_reinstallation("/data"), None, "the administrator configures this machine");
+        // Release 0.4.0 has written only the journal.
+        fs::write(dir.path().join(JOURNAL_FILE), "").unwrap();
+        assert_eq!(after_reinstallation("/data"), Some("/data".into()));
+        assert_eq!(after_reinstallation("/moved"), Some("/moved".into()));
+    }
 
     #[test]
     fn only_the_roles_addresses_change_and_only_for_a_missing_member() {

@@ -4,7 +4,7 @@ use crate::config::{
     AgentSection, ManagerSection, MetaSection, NodeConfig, SchedulerSection, StorageSection,
 };
 use crate::control_role::{ControlRole, RoleTask, StartRole, StoreConfig, Term};
-use crate::{file_backup, site};
+use crate::{description, file_backup, site};
 use anyhow::Result;
 use firefly_context::SOURCE_PREFIX;
 use firefly_control::{Directory, Link, follow_routing};
@@ -244,10 +244,8 @@ impl Node {
         config.cluster_dir.clone_from(&self.cluster_dir);
         config.shared_dir.clone_from(&self.shared_dir);
         config.boot_mounts = fs3_mount::mounts_at_boot;
-        if fs3_mount::mounts_at_boot(&config.mount_source).is_empty() {
-            let recorded = std::fs::read_to_string(self.cluster_dir.join(crate::MOUNT_POINT_FILE));
-            config.checks.mounts.extend(recorded.ok().map(|path| path.trim_end().into()));
-        }
+        let in_fstab = fs3_mount::mounts_at_boot(&config.mount_source);
+        config.checks.mounts.extend(description::track_mount_point(&self.cluster_dir, &in_fstab));
         config.place = firefly_agent::Place { zone: section.zone, spine: section.spine, leaf: section.leaf };
         let running = firefly_agent::serve(config, stop.clone()).await?;
         let node_stop = self.stop.clone();
