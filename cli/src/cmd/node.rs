@@ -147,7 +147,9 @@ async fn steer(command: Steer, global: &Global) -> Result<()> {
         Steer::Ls => known,
         Steer::Off { node } => {
             let request = DeclareNodeOffRequest { node_id: resolve(&node, &known)?.0 };
-            scheduler.declare_node_off(request).await.map_err(|s| sentence(&s))?.into_inner().nodes
+            let reply = scheduler.declare_node_off(request).await.map_err(|s| sentence(&s))?;
+            eprintln!("{node} is declared off; its jobs no longer wait for it");
+            reply.into_inner().nodes
         }
         Steer::Cordon { node, reason } => {
             let request = cordon(resolve(&node, &known)?, true, reason, false);

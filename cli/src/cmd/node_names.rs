@@ -1,19 +1,26 @@
-//! The names of compute nodes in commands: an ID, or a host name with or without its domain.
+//! The names of nodes in commands: an ID, or a host name with or without its domain.
 
 use anyhow::Result;
 use firefly_context::Usage;
 use firefly_proto::scheduler::Node;
 use firefly_types::NodeId;
 
-/// An ID wins over a host of that name. An unknown ID is passed on, for the scheduler to refuse.
 pub(super) fn resolve(name: &str, nodes: &[Node]) -> Result<NodeId> {
-    let is_host = |node: &&Node| node.host == name || node.host.split('.').next() == Some(name);
-    let on_host: Vec<NodeId> = nodes.iter().filter(is_host).map(|node| NodeId(node.node_id)).collect();
+    let hosts: Vec<_> = nodes.iter().map(|node| (node.node_id, node.host.as_str())).collect();
+    resolve_among(name, &hosts, "ff node ls")
+}
+
+/// An ID wins over a host of that name. An unknown ID is passed on, for the server to refuse.
+pub(super) fn resolve_among(name: &str, hosts: &[(u32, &str)], list_command: &str) -> Result<NodeId> {
+    let is_host = |host: &str| host == name || host.split('.').next() == Some(name);
+    let on_host: Vec<NodeId> =
+        hosts.iter().filter(|(_, host)| is_host(host)).map(|(id, _)| NodeId(*id)).collect();
     match (name.parse::<NodeId>(), &on_host[..]) {
-        (Ok(id), _) if on_host.is_empty() || nodes.iter().any(|node| node.node_id == id.0) => Ok(id),
+        (Ok(id), _) if on_host.is_empty() || hosts.iter().any(|(known, _)| *known == id.0) => Ok(id),
         (_, [id]) => Ok(*id),
         (_, []) => {
-            Err(Usage(format!("no node has the ID or host name {name:?}: `ff node ls` lists them")).into())
+            Err(Usage(format!("no node has the ID or host name {name:?}: `{list_command}` lists them"))
+                .into())
         }
         (_, ids) => {
             let ids = ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");

@@ -163,6 +163,8 @@ fn files_stay_readable_and_writable_when_a_machine_is_lost() {
     let Some(mut site) = Site::start() else { return };
     let hosts: BTreeSet<String> = site.listed_disks().iter().map(|disk| disk["host"].to_string()).collect();
     assert_eq!(hosts.len(), 3);
+    let host = hosts.first().unwrap().trim_matches('"');
+    site.ff(&["fs", "disk", "drain", host]).fails(2, "has several nodes");
     assert!(site.ff(&["status"]).ok().contains("survive the loss of any one host"));
     site.write("replicated", 1);
 

@@ -96,7 +96,7 @@ pub enum NodeCommand {
     },
     /// Move all targets off a storage server, and place no new ones on it
     Drain {
-        /// Node ID, as shown by `ff fs node ls`
+        /// Node ID, as shown by `ff fs node ls`, or a host with one disk
         node: String,
         /// Cancel the drain
         #[arg(long)]
@@ -110,12 +110,12 @@ pub enum NodeCommand {
     /// Its targets are resynced from the other replicas before they serve. An empty disk at the old mount
     /// point is accepted without this command.
     AcceptDisk {
-        /// Node ID, as shown by `ff fs node ls`
+        /// Node ID, as shown by `ff fs node ls`, or a host with one disk
         node: String,
     },
     /// Remove a drained storage server from the cluster
     Remove {
-        /// Node ID, as shown by `ff fs node ls`
+        /// Node ID, as shown by `ff fs node ls`, or a host with one disk
         node: String,
     },
 }
@@ -126,6 +126,13 @@ pub(super) fn number(text: &str, letter: char) -> Result<u32> {
     digits
         .parse()
         .map_err(|_| Usage(format!("invalid ID {text:?}: expected a number such as 5 or {letter}5")).into())
+}
+
+/// The ID of a storage node that is named by its ID or its host.
+pub(super) async fn storage_node(name: &str, global: &Global) -> Result<u32> {
+    let disks = firefly_control::disks::disks(&table_of(global).await?);
+    let hosts: Vec<_> = disks.iter().map(|disk| (disk.node, disk.host.as_str())).collect();
+    Ok(crate::cmd::node_names::resolve_among(name, &hosts, "ff fs disk ls")?.0)
 }
 
 pub(super) async fn table_of(global: &Global) -> Result<RoutingTable> {
@@ -194,7 +201,7 @@ pub(super) async fn node(command: NodeCommand, global: &Global) -> Result<()> {
             Ok(())
         }
         NodeCommand::Drain { node, cancel, wait } => {
-            let node_id = number(&node, 'n')?;
+            let node_id = storage_node(&node, global).await?;
             order(Order::DrainNode(DrainNode { node_id, cancel }), wait, global).await?;
             if wait {
                 wait_for("drain", global, |table| table.targets.iter().all(|t| t.node_id != node_id)).await?;
@@ -202,10 +209,15 @@ pub(super) async fn node(command: NodeCommand, global: &Global) -> Result<()> {
             Ok(())
         }
         NodeCommand::AcceptDisk { node } => {
-            order(Order::AcceptDisk(AcceptDisk { node_id: number(&node, 'n')? }), false, global).await
+            order(
+                Order::AcceptDisk(AcceptDisk { node_id: storage_node(&node, global).await? }),
+                false,
+                global,
+            )
+            .await
         }
         NodeCommand::Remove { node } => {
-            let node_id = number(&node, 'n')?;
+            let node_id = storage_node(&node, global).await?;
             order(Order::RemoveNode(RemoveNode { node_id }), false, global).await?;
             // Where `ff up` has laid it out, it would start it again.
             if let Some(name) = LocalCluster::at(&global.state_dir()?).remove_storage(node_id)?

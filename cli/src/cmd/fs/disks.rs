@@ -1,6 +1,6 @@
 //! `ff fs disk` and `ff fs replication`.
 
-use super::cluster::{self, NodeCommand, number, table_of};
+use super::cluster::{self, NodeCommand, storage_node, table_of};
 use super::print;
 use super::workers::{order, wait_for};
 use anyhow::Result;
@@ -27,7 +27,7 @@ pub enum DiskCommand {
     },
     /// Move all data off a disk, and place no new data on it
     Drain {
-        /// Node ID, as shown by `ff fs disk ls`
+        /// Node ID, as shown by `ff fs disk ls`, or a host with one disk
         node: String,
         /// Cancel the drain
         #[arg(long)]
@@ -38,12 +38,12 @@ pub enum DiskCommand {
     },
     /// Remove a drained disk from the cluster
     Remove {
-        /// Node ID, as shown by `ff fs disk ls`
+        /// Node ID, as shown by `ff fs disk ls`, or a host with one disk
         node: String,
     },
     /// Return a disk to service that was taken out for being slow
     Resume {
-        /// Node ID, as shown by `ff fs disk ls`
+        /// Node ID, as shown by `ff fs disk ls`, or a host with one disk
         node: String,
     },
 }
@@ -53,8 +53,12 @@ pub(super) async fn run(command: DiskCommand, global: &Global) -> Result<()> {
     let command = match command {
         DiskCommand::Ls => return list(&disks(&table_of(global).await?), global.json),
         DiskCommand::Resume { node } => {
-            return order(Order::ResumeDisk(ResumeDisk { node_id: number(&node, 'n')? }), false, global)
-                .await;
+            return order(
+                Order::ResumeDisk(ResumeDisk { node_id: storage_node(&node, global).await? }),
+                false,
+                global,
+            )
+            .await;
         }
         DiskCommand::Add { node } => NodeCommand::Add { node: Some(node), local: false },
         DiskCommand::Drain { node, cancel, wait } => NodeCommand::Drain { node, cancel, wait },
