@@ -86,6 +86,17 @@ impl Situation {
             && self.steady_helper_at > Some(horizon - MAX_HELPER_PAUSE_MS)
     }
 
+    fn evidence<'a>(
+        &self,
+        ranks: &'a [Rank],
+        processes: &'a [Process<'a>],
+        stacks: &'a [RankStacks],
+        horizon: i64,
+    ) -> Evidence<'a> {
+        let busy_after = (horizon - 2 * REPORT_INTERVAL_MS).max(self.since + REPORT_INTERVAL_MS);
+        Evidence { ranks, processes, stacks: Stacks(stacks), busy_after, has_progress: self.has_progress }
+    }
+
     fn has_io_after(&self, time: i64) -> bool {
         self.io_at > time.max(self.since).max(self.observed_since)
     }
@@ -128,8 +139,9 @@ struct Pause {
     exemption: Option<Exemption>,
     /// After its report, the start of the I/O that still continues.
     io_since: Option<i64>,
-    /// The time of the restart that the job has been warned of.
+    /// The time of the restart that the job has been warned of, and the delay that the warning has stated.
     restart_at: Option<i64>,
+    warning_ms: i64,
 }
 
 /// A reason why a long pause is no hang.
@@ -232,7 +244,7 @@ impl Hangs {
         self.count_activity(ranks, horizon, context);
         self.learn_step_time(context);
         if context.record.open(IncidentKind::Hang).is_some() {
-            return self.follow_incident(&situation, &processes, horizon, context);
+            return self.follow_incident(&situation, ranks, &processes, horizon, context);
         }
         if situation.since > self.pause.since + REPORT_INTERVAL_MS / 10
             || situation.since < self.pause.since - REPORT_INTERVAL_MS
@@ -279,10 +291,7 @@ impl Hangs {
         if let Some(stacks) = samples.latest.as_deref().filter(|_| is_fresh && is_due)
             && (has_step_timeout || !waits_on_purpose(&situation, &processes, Stacks(stacks)))
         {
-            let busy_after = (horizon - 2 * REPORT_INTERVAL_MS).max(situation.since + REPORT_INTERVAL_MS);
-            let has_progress = situation.has_progress;
-            let evidence =
-                Evidence { ranks, processes: &processes, stacks: Stacks(stacks), busy_after, has_progress };
+            let evidence = situation.evidence(ranks, &processes, stacks, horizon);
             let mut incident = evidence.incident();
             incident.lines.extend(exception);
             self.pause.exemption = exemption(&incident, &evidence, samples, &situation, horizon, context);
@@ -296,7 +305,7 @@ impl Hangs {
                     lost_ms: (horizon - began).unsigned_abs(),
                     ..incident
                 });
-                return self.follow_incident(&situation, &processes, horizon, context);
+                return self.follow_incident(&situation, ranks, &processes, horizon, context);
             }
         }
         self.request_stacks(&processes, sample_due, context);

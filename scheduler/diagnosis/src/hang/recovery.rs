@@ -4,9 +4,10 @@ use super::processes::Process;
 use super::{Hangs, MIN_EQUAL_SAMPLES, Pause, REPORT_INTERVAL_MS, Situation, is_proven, timeout_after};
 use crate::bugs::{Bug, has_bug};
 use crate::output::{Context, Output};
-use crate::ranks::millis;
+use crate::ranks::{Rank, millis};
 use crate::record::{Record, close};
 use crate::text::duration;
+use crate::time::Now;
 use firefly_proto::scheduler::{Incident, IncidentKind};
 
 /// The time between the warning and the restart, after a proven hang and after an idle one.
@@ -15,6 +16,8 @@ const IDLE_WARNING_MS: i64 = 90_000;
 const MAX_WARNING_MS: i64 = 1_800_000;
 /// A job that may be healthy is restarted only after this time without visible work.
 const MIN_UNCERTAIN_RESTART_MS: i64 = 300_000;
+/// A helper whose work has led to no progress for this long is taken to be unrelated.
+const MIN_HELPER_TIMEOUT_MS: i64 = 3_600_000;
 /// No restart is based on older reports.
 const MAX_REPORT_AGE_MS: i64 = 15_000;
 /// Shorter I/O can come from a background thread of a process that hangs.
@@ -25,60 +28,101 @@ impl Hangs {
     pub(super) fn follow_incident(
         &mut self,
         situation: &Situation,
+        ranks: &[Rank],
         processes: &[Process<'_>],
         horizon: i64,
         context: &mut Context<'_>,
     ) {
-        let now = context.now;
         let Some(incident) = context.record.open(IncidentKind::Hang).cloned() else { return };
-        let middle = incident.began_unix_ms.midpoint(incident.detected_unix_ms);
-        let is_blocked = situation.blocked_since.is_some_and(|at| now.unix_time(at) < middle);
-        let has_io = situation.has_io_after(horizon - MIN_RESUMED_IO_MS);
-        self.pause.io_since = has_io.then(|| self.pause.io_since.unwrap_or(situation.io_at));
-        let resumed_io = self.pause.io_since.filter(|since| situation.io_at - since >= MIN_RESUMED_IO_MS);
-        let sign = situation.sign.filter(|sign| now.unix_time(*sign) > middle).or(resumed_io);
-        if let Some(sign) = sign.filter(|_| !is_blocked) {
-            return self.end_incident(situation, now.unix_time(sign), context);
+        if let Some(sign) = self.recovery_time(&incident, situation, horizon, context.now) {
+            return self.end_incident(situation, context.now.unix_time(sign), context);
         }
         if !context.settings.restarts || self.has_restarted {
             return;
         }
         let (idle_due, busy_due) = self.deadlines(situation, context);
-        let is_idle = horizon >= idle_due;
-        // The warning depends on the stacks of this pause.
-        let samples = &self.pause.samples;
-        let has_sample = !samples.is_pending && (!is_idle || samples.requested_at >= Some(idle_due));
-        self.request_stacks(processes, if is_idle { idle_due } else { busy_due.min(horizon) }, context);
-        let samples = &self.pause.samples;
-        if !has_sample && self.pause.restart_at.is_none() {
-            return;
+        let (is_idle, samples) = (horizon >= idle_due, &self.pause.samples);
+        if let Some(stacks) =
+            samples.latest.as_deref().filter(|_| !is_idle || samples.requested_at >= Some(idle_due))
+        {
+            // The cause may have changed since the report, as when a stopped process has continued.
+            let cause = situation.evidence(ranks, processes, stacks, horizon).incident().cause;
+            let current = Incident { cause, ..incident };
+            let delay = self.restart_delay(&current, situation, is_idle, horizon, context);
+            self.restart_after(delay, current, horizon, context);
         }
+        self.request_stacks(processes, if is_idle { idle_due } else { busy_due.min(horizon) }, context);
+    }
+
+    /// The time at which the job has continued, if it has.
+    fn recovery_time(
+        &mut self,
+        incident: &Incident,
+        situation: &Situation,
+        horizon: i64,
+        now: Now,
+    ) -> Option<i64> {
+        let middle = incident.began_unix_ms.midpoint(incident.detected_unix_ms);
+        let is_blocked = situation.blocked_since.is_some_and(|at| now.unix_time(at) < middle);
+        let has_io = situation.has_io_after(horizon - MIN_RESUMED_IO_MS);
+        self.pause.io_since = has_io.then(|| self.pause.io_since.unwrap_or(situation.io_at));
+        let resumed_io = self.pause.io_since.filter(|since| situation.io_at - since >= MIN_RESUMED_IO_MS);
+        situation.sign.filter(|sign| now.unix_time(*sign) > middle).or(resumed_io).filter(|_| !is_blocked)
+    }
+
+    /// The time from the warning to the restart. `None` if something works that the job may wait for.
+    fn restart_delay(
+        &self,
+        incident: &Incident,
+        situation: &Situation,
+        is_idle: bool,
+        horizon: i64,
+        context: &Context<'_>,
+    ) -> Option<i64> {
+        let samples = &self.pause.samples;
         let chosen = Some(millis(context.settings.hang_timeout_ms)).filter(|ms| *ms > 0);
-        let is_certain = is_idle && (is_proven(&incident) || situation.blocked_since.is_some());
-        let may_work = situation.waits_for_helper(&incident, horizon)
+        // A regular pause would otherwise end every attempt, and never be learnt.
+        let earlier_ms = 2 * longest_at_same_line(context.record);
+        // Before the first step, a helper may prepare data for any time.
+        let is_helper_unrelated =
+            situation.has_steps && horizon - situation.io_at > MIN_HELPER_TIMEOUT_MS.max(earlier_ms);
+        let is_certain = is_idle && (is_proven(incident) || situation.blocked_since.is_some());
+        let may_work = (situation.waits_for_helper(incident, horizon) && !is_helper_unrelated)
             || situation.burst_at > Some(situation.io_at.max(horizon - MIN_UNCERTAIN_RESTART_MS))
             || (samples.may_serve && !situation.has_waiters && chosen.is_none())
-            || !(is_idle || self.is_spinning_in_vain(&incident, situation, horizon, context));
-        if may_work && !is_certain {
-            let cancelled =
-                self.pause.restart_at.take().map(|_| "the restart is cancelled: the job shows activity");
-            return context.outputs.extend(cancelled.map(|line| Output::Log(line.into())));
-        }
+            || !(is_idle || self.is_spinning_in_vain(incident, situation, horizon, context));
+        let is_spinning = !is_idle && situation.busy_at > horizon - REPORT_INTERVAL_MS;
         let is_uncertain = !situation.has_steps
             || situation.helper_at > Some(situation.since + 2 * REPORT_INTERVAL_MS)
             || !samples.socket_users[0].is_empty();
-        let restart_at = *self.pause.restart_at.get_or_insert_with(|| {
-            let usual = if is_uncertain { MIN_UNCERTAIN_RESTART_MS } else { IDLE_WARNING_MS };
-            let delay = match chosen {
-                Some(timeout) => timeout.min(WARNING_MS),
-                None if is_certain || !is_idle => WARNING_MS,
-                // A regular pause would otherwise end every attempt, and never be learnt.
-                None => (2 * longest_at_same_line(&incident, context.record)).clamp(usual, MAX_WARNING_MS),
-            };
+        let usual = if is_uncertain { MIN_UNCERTAIN_RESTART_MS } else { IDLE_WARNING_MS };
+        (is_certain || !may_work).then(|| match chosen {
+            Some(timeout) => timeout.min(WARNING_MS),
+            None if is_certain || is_spinning => WARNING_MS,
+            None => earlier_ms.clamp(usual, MAX_WARNING_MS),
+        })
+    }
+
+    /// Gives, extends or cancels the warning, and restarts the job at its end.
+    fn restart_after(
+        &mut self,
+        delay: Option<i64>,
+        incident: Incident,
+        horizon: i64,
+        context: &mut Context<'_>,
+    ) {
+        let (pause, now_ms) = (&mut self.pause, context.now.mono_ms);
+        let Some(delay) = delay else {
+            pause.warning_ms = 0;
+            let cancelled =
+                pause.restart_at.take().map(|_| "the restart is cancelled: the job shows activity");
+            return context.outputs.extend(cancelled.map(|line| Output::Log(line.into())));
+        };
+        if delay > pause.warning_ms {
+            (pause.warning_ms, pause.restart_at) = (delay, Some(now_ms + delay));
             context.outputs.push(Output::Log(warning(delay)));
-            now.mono_ms + delay
-        });
-        if horizon >= restart_at && now.mono_ms - horizon <= MAX_REPORT_AGE_MS {
+        }
+        if Some(horizon) >= pause.restart_at && now_ms - horizon <= MAX_REPORT_AGE_MS {
             self.has_restarted = true;
             context
                 .outputs
@@ -141,8 +185,12 @@ fn warning(delay_ms: i64) -> String {
     format!("the job will be restarted in {}, unless it continues", duration(delay_ms.unsigned_abs()))
 }
 
-/// The longest hang of an earlier attempt with the same cause and line.
-fn longest_at_same_line(incident: &Incident, record: &Record) -> i64 {
+/// The longest hang of an earlier attempt with the cause and the line of the latest one.
+fn longest_at_same_line(record: &Record) -> i64 {
+    let Some(incident) = record.incidents.iter().rfind(|incident| incident.kind() == IncidentKind::Hang)
+    else {
+        return 0;
+    };
     let is_alike = |other: &&Incident| {
         other.epoch != incident.epoch
             && (other.kind, &other.cause, &other.location)

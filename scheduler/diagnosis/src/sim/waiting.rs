@@ -78,3 +78,44 @@ fn an_exception_is_named_before_its_process_exits() {
         assert_eq!(why(cluster).matches("bad label").count(), 1, "{}", why(cluster));
     }
 }
+
+#[test]
+fn a_spinning_job_that_turns_idle_gets_the_delay_of_an_idle_one() {
+    let cluster = &mut restartable(1).cluster;
+    while !why(cluster).contains("will be restarted in") {
+        assert!(cluster.ms < 1_000_000);
+        cluster.run(1_000, on_rank_0(Action::Spin));
+    }
+    cluster.run(80_000, on_rank_0(Action::Sleep));
+    assert_eq!(restarts(cluster), []);
+    cluster.run(MAX_DETECTION_MS, on_rank_0(Action::Sleep));
+    assert_eq!(restarts(cluster).len(), 1);
+}
+
+#[test]
+fn a_stopped_process_that_has_continued_may_wait_for_a_helper() {
+    let cluster = &mut restartable(1).cluster;
+    cluster.helper_period_ms = Some(1);
+    while cluster.incidents().is_empty() {
+        assert!(cluster.ms < 1_000_000);
+        cluster.run(1_000, on_rank_0(Action::Stopped));
+    }
+    cluster.run(600_000, on_rank_0(Action::Sleep));
+    assert_eq!(restarts(cluster), []);
+}
+
+#[test]
+fn a_busy_helper_delays_a_restart_by_an_hour_and_then_by_twice_as_long() {
+    let mut job = restartable(1);
+    for (attempt, minutes) in [(1, 60), (2, 130)] {
+        job.cluster.helper_period_ms = Some(1);
+        job.cluster.run(minutes * 60_000, on_rank_0(Action::Sleep));
+        assert_eq!(restarts(&job.cluster).len(), attempt - 1);
+        job.cluster.run(if attempt == 1 { 360_000 } else { 2_100_000 }, on_rank_0(Action::Sleep));
+        assert_eq!(restarts(&job.cluster).len(), attempt);
+        let outputs = job.cluster.diagnosis.finish(crate::Outcome::Other, job.cluster.now());
+        job.cluster.apply(outputs);
+        job.cluster.start_attempt();
+        job.train(50);
+    }
+}
