@@ -7,7 +7,7 @@
 #include <sys/syscall.h>
 
 #define WEAK __attribute__((weak))
-WEAK extern char **environ, *program_invocation_short_name;
+WEAK extern char **environ, *program_invocation_name, *program_invocation_short_name;
 WEAK int Py_IsInitialized(void), access(const char *, int), setenv(const char *, const char *, int);
 WEAK int execvpe(const char *, char *const[], char *const[]), strncmp(const char *, const char *, size_t);
 WEAK char *stpcpy(char *, const char *), *strstr(const char *, const char *);
@@ -23,11 +23,14 @@ WEAK void *dlsym(void *, const char *);
 #define MAX_PATH 1024
 
 typedef int Exec(const char *, char *const[], char *const[]);
+typedef int Spawn(int *, const char *, const void *, const void *, char *const[], char *const[]);
+WEAK Spawn posix_spawnp;
+static Spawn *next_posix_spawn;
 static Exec *next_execve;
 static int (*next_execvp)(const char *, char *const[]);
 static char directory[MAX_PATH];
-// These start their commands through the two functions below.
-static const char SHELLS[][8] = {"sh", "bash", "dash", "zsh", "env", "chroot", "bwrap"};
+// These start their commands through the functions at the end.
+static const char SHELLS[][8] = {"sh", "bash", "dash", "zsh", "env", "chroot", "bwrap", "make", "gmake"};
 static int is_shell;
 
 // AddressSanitizer otherwise ends a program in which any library is loaded before its own.
@@ -52,9 +55,26 @@ static void remove_entry(const char *prefix, char *start, char *end) {
     while ((*start++ = *end++)) continue;
 }
 
+// Whether Python runs with -I, -E or -S. The arguments follow each other in memory, and the environment follows them.
+static int skips_sitecustomize(void) {
+    char *word = program_invocation_name;
+    if (!word || strncmp(program_invocation_short_name, "python", 6)) return 0;
+    while (*(word += strlen(word) + 1) == '-' && word[1]) {
+        char *flag = word + 1;
+        for (; *flag && *flag != 'W' && *flag != 'X'; flag++) {
+            if (*flag == 'I' || *flag == 'E' || *flag == 'S') return 1;
+            if (*flag == 'c' || *flag == 'm' || *flag == '-') return 0;
+        }
+        // The next word is the value of -W or -X.
+        if (*flag && !flag[1]) word = flag + 2;
+    }
+    return 0;
+}
+
 __attribute__((constructor)) static void add_probe(void) {
     if (!strlen) return;
     if (dlsym) next_execve = dlsym(RTLD_NEXT, "execve"), next_execvp = dlsym(RTLD_NEXT, "execvp");
+    if (dlsym) next_posix_spawn = dlsym(RTLD_NEXT, "posix_spawn");
     char *list = value_of("LD_PRELOAD=", environ), *own = value_of("PYTHONPATH=", environ);
     char *start = list ? strstr(list, DIRECTORY LIBRARY) : NULL, *name = program_invocation_short_name;
     if (!start) return;
@@ -62,14 +82,14 @@ __attribute__((constructor)) static void add_probe(void) {
     while (start > list && start[-1] != ':' && start[-1] != ' ') start--;
     if (end - start >= MAX_PATH) return;
     for (int at = 0; start + at < end; at++) directory[at] = start[at];
-    // Python with -I, -E or -S has not restored the variable.
+    // An embedded Python may not have restored the variable.
     int is_in_path = own && !strncmp(own, directory, end - start);
     for (size_t at = 0; name && at < sizeof SHELLS / sizeof *SHELLS; at++)
         is_shell |= !strncmp(name, SHELLS[at], sizeof *SHELLS);
     if (is_shell) {
         if (is_in_path) remove_entry("PYTHONPATH=", own, own + (end - start));
         remove_entry("LD_PRELOAD=", start, end + strlen(LIBRARY));
-    } else if (Py_IsInitialized && !is_in_path && !value_of("FIREFLY_PROBE=0", environ)) {
+    } else if (Py_IsInitialized && !is_in_path && !value_of("FIREFLY_PROBE=0", environ) && !skips_sitecustomize()) {
         char path[MAX_PATH + 1 + (own ? strlen(own) : 0)], *rest = stpcpy(path, directory);
         // An empty entry would add the working directory, so a slash stands for an empty variable.
         if (own) stpcpy(stpcpy(rest, *own ? ":" : "/"), own);
@@ -114,4 +134,24 @@ int execve(const char *file, char *const arguments[], char *const env[]) {
 int execvp(const char *file, char *const arguments[]) {
     if (next_execvp && !needs_entry(file, environ)) return next_execvp(file, arguments);
     return exec_with_probe(execvpe, file, arguments, environ);
+}
+
+struct spawn_call {
+    int *pid;
+    const void *actions, *attributes;
+    char *const *arguments;
+};
+
+// Without dlsym, `posix_spawnp` is the only other entry. It does the same for a path with a slash.
+static int spawn(const char *file, char *const opaque[], char *const env[]) {
+    const struct spawn_call *call = (const void *)opaque;
+    Spawn *next = next_posix_spawn ? next_posix_spawn : posix_spawnp;
+    return next(call->pid, file, call->actions, call->attributes, call->arguments, env);
+}
+
+// `make` calls this one.
+int posix_spawn(int *pid, const char *file, const void *actions, const void *attributes, char *const arguments[],
+                char *const env[]) {
+    struct spawn_call call = {pid, actions, attributes, arguments};
+    return exec_with_probe(spawn, file, (void *)&call, env);
 }

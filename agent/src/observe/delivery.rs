@@ -17,6 +17,7 @@ const LIBRARY_SUFFIX: &str = "/preload.so";
 /// The end of the directory's path, which identifies it in a variable.
 pub(super) const DIR_SUFFIX: &str = "/firefly-probe";
 const PRELOAD: &str = "LD_PRELOAD";
+const PYTHONPATH: &str = "PYTHONPATH";
 const SEPARATORS: [char; 2] = [':', ' '];
 
 /// Writes the files below `parent`, in which the job cannot write. Returns their directory.
@@ -73,6 +74,15 @@ pub(crate) fn set_path(env: &mut Variables, dir: Option<&str>) {
     }
 }
 
+/// Removes the probe of the submitting job. A rank of release 0.4.0 has it in `PYTHONPATH`.
+pub(crate) fn remove_inherited(env: &mut Variables) {
+    set_path(env, None);
+    if let Some(path) = env.remove(PYTHONPATH) {
+        let own: Vec<&str> = path.split(':').filter(|entry| !entry.ends_with(DIR_SUFFIX)).collect();
+        env.extend((!own.is_empty()).then(|| (PYTHONPATH.into(), own.join(":"))));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -92,6 +102,17 @@ mod tests {
         assert_eq!(list(inherited, None).unwrap(), "a:b");
         assert_eq!(list(Some("/r1/firefly-probe/preload.so"), None), None);
         assert_eq!(list(Some(""), None).unwrap(), "");
+    }
+
+    #[test]
+    fn a_job_from_a_rank_of_0_4_0_keeps_only_its_own_path() {
+        for (path, expected) in
+            [("/r/firefly-probe", None), ("/r/firefly-probe:a::b", Some("a::b")), ("", Some(""))]
+        {
+            let mut env = Variables::from([(PYTHONPATH.into(), path.into())]);
+            remove_inherited(&mut env);
+            assert_eq!(env.get(PYTHONPATH).map(String::as_str), expected);
+        }
     }
 
     #[test]
@@ -117,6 +138,7 @@ mod tests {
             "env LD_PRELOAD=libm.so.6",
             "echo ${LD_PRELOAD-unset}; LD_PRELOAD=libm.so.6 bash -c 'echo $LD_PRELOAD';",
             "python3 -Ic 'import os; os.system(\"echo ${PYTHONPATH-unset}\")';",
+            "for flags in -I '-X utf8 -BE' '-Wignore -S'; do python3 $flags -c 'import os; print(os.getenv(\"PYTHONPATH\"))'; done;",
         ]) {
             let [probed, plain] = [Some(dir.as_str()), None].map(|dir| {
                 let mut env = Variables::from([("FIREFLY_TRACE".into(), "/unused".into())]);
@@ -127,5 +149,18 @@ mod tests {
             assert_eq!((probed.status.code(), plain.status.code()), (Some(1), Some(0)), "{export}");
             assert_eq!((probed.stdout, probed.stderr), (plain.stdout, plain.stderr), "{export}");
         }
+    }
+
+    #[test]
+    fn a_makefile_can_set_a_default_library_and_its_python_has_the_probe() {
+        const MAKEFILE: &str = "export LD_PRELOAD ?= libm.so.6\nall: ; @python3 -Wignore::ImportWarning -c \
+            'import sys; print(\"$(LD_PRELOAD)\", hasattr(sys.meta_path[0], \"is_firefly_probe\"))'";
+        let parent = tempfile::tempdir().unwrap();
+        let mut env = Variables::from([("FIREFLY_TRACE".into(), "/unused".into())]);
+        set_path(&mut env, Some(&install(parent.path()).unwrap()));
+        fs::write(parent.path().join("Makefile"), MAKEFILE).unwrap();
+        let ran =
+            Command::new("make").arg("-s").current_dir(&parent).env_remove("MAKEFLAGS").envs(env).output();
+        assert_eq!(String::from_utf8_lossy(&ran.unwrap().stdout), "libm.so.6 True\n");
     }
 }

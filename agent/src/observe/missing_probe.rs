@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Importing torch takes more CPU time than this.
 const MIN_CPU_TIME: Duration = Duration::from_millis(200);
 const TORCH_LIBRARY: &str = "/libtorch_python.so";
-const REPLACED_PATH: &str =
+const CLEARED_PRELOAD: &str =
     "its launcher has cleared LD_PRELOAD; keep that variable, or start Python with `srun`";
 const ISOLATED_PYTHON: &str = "Python runs with -I, -E or -S; remove that option";
 
@@ -68,7 +68,7 @@ fn cause(environment: &str, command: &str) -> Option<&'static str> {
     value(trace::DIR_VARIABLE).filter(|_| value("FIREFLY_PROBE") != Some("0"))?;
     // A rank that release 0.4.0 has started has the probe in PYTHONPATH.
     if !["LD_PRELOAD", "PYTHONPATH"].into_iter().filter_map(value).any(|list| list.contains(DIR_SUFFIX)) {
-        return Some(REPLACED_PATH);
+        return Some(CLEARED_PRELOAD);
     }
     let options = command.split('\0').skip(1).map_while(|argument| argument.strip_prefix('-'));
     // The other options take a value, or are long ones.
@@ -84,8 +84,8 @@ mod tests {
     fn only_an_unintended_absence_has_a_cause() {
         let extended = "FIREFLY_TRACE=/t LD_PRELOAD=/a:/r0/firefly-probe/preload.so";
         for (environment, command, expected) in [
-            ("FIREFLY_TRACE=/t LD_PRELOAD=/a", "python a.py", Some(REPLACED_PATH)),
-            ("FIREFLY_TRACE=/t", "python a.py", Some(REPLACED_PATH)),
+            ("FIREFLY_TRACE=/t LD_PRELOAD=/a", "python a.py", Some(CLEARED_PRELOAD)),
+            ("FIREFLY_TRACE=/t", "python a.py", Some(CLEARED_PRELOAD)),
             ("FIREFLY_TRACE=/t FIREFLY_PROBE=0", "python a.py", None),
             ("", "title", None),
             (extended, "python -u -BI a.py", Some(ISOLATED_PYTHON)),

@@ -149,6 +149,14 @@ mod tests {
     }
 
     #[test]
+    fn an_exception_that_hydra_has_caught_is_found() {
+        let advice = "\nSet the environment variable HYDRA_FULL_ERROR=1 for a complete stack trace.\n";
+        let text =
+            format!("Error executing job with overrides: []\n{}{advice}", traceback("", "ValueError: x"));
+        assert_eq!(found(&text), ["None ValueError: x at train.py:4 in main false"]);
+    }
+
+    #[test]
     fn torchrun_names_a_killed_worker() {
         let summary = "Failures:\n  rank      : 0 (local_rank: 0)\n  traceback : Signal 15 (SIGTERM) received by PID 7\n\
                        Root Cause (first observed failure):\n[0]:\n  rank      : 3 (local_rank: 1)\n  \

@@ -217,6 +217,8 @@ pub(crate) fn classify(name: &str, command_line: &str, is_trainer: bool) -> Kind
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use rustix::process::Signal;
+    use std::process::Stdio;
 
     #[test]
     fn processes_are_classified_by_their_names() {
@@ -251,5 +253,29 @@ mod tests {
             parse_stat(1, &format!("1 ({name}){fields}"));
             classify(&name, &command, false);
         }
+    }
+
+    #[test]
+    fn the_probes_marker_excludes_a_librarys_handler() {
+        use crate::signalling::Evidence;
+        use std::io::BufRead;
+        let mut command = std::process::Command::new("sh");
+        command.args(["-c", "trap : TERM USR1; echo; read line"]);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        std::io::BufReader::new(child.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
+        let (dir, pid) = (tempfile::tempdir().unwrap(), child.id());
+        let receives = |suffix: &str| {
+            std::fs::write(dir.path().join(format!("{pid}.{suffix}")), "").unwrap();
+            let tree = Tree::read(std::process::id().cast_signed(), Some(dir.path()), &[]);
+            [
+                (Signal::TERM, Evidence::Specific),
+                (Signal::USR1, Evidence::Specific),
+                (Signal::TERM, Evidence::Any),
+            ]
+            .map(|(signal, evidence)| !tree.programs(signal, evidence).is_empty())
+        };
+        assert_eq!(receives("probe"), [true; 3]);
+        assert_eq!(receives("unhandled-15"), [false, true, true]);
+        child.wait().unwrap();
     }
 }
