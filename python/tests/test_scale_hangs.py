@@ -21,6 +21,7 @@ from contextlib import redirect_stdout
 from functools import partial
 from pathlib import Path
 
+import probed
 import pytest
 import torch
 import torch._dynamo  # scale.start imports it: once here instead of in every rank
@@ -258,6 +259,17 @@ def test_mismatched_operations_are_errors():
         assert len(said) >= 2, name
         for expected in ERRORS[name][1]:
             assert all(expected in each for each in said), said
+
+
+@pytest.mark.parametrize("probed_ranks", [1, 2])
+def test_ranks_that_all_have_the_probe_leave_the_verdict_to_the_scheduler(tmp_path, probed_ranks):
+    def body(rank):
+        if rank < probed_ranks:
+            probed.activate(tmp_path)
+        scale.start()
+        return any("hang monitor" in thread.name for thread in threading.enumerate())
+
+    assert run(2, body) == [probed_ranks < 2] * 2
 
 
 def waits(number, *missing, group="0", operation="allreduce", line="train.py:5"):

@@ -48,8 +48,11 @@ def monitor_hangs() -> None:
         return
     if _monitor:
         _monitor.stop()
-    _monitor = _Monitor()
-    _monitor.start()
+    # The scheduler diagnoses ranks that have the probe. A second report could name another suspect.
+    probe = getattr(sys.modules.get("_firefly_probe"), "probe", None)
+    _monitor = None if all(gather(getattr(probe, "trainer", None) is not None)) else _Monitor()
+    if _monitor:
+        _monitor.start()
 
 
 class _Monitor(threading.Thread):
