@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import count
-from math import isfinite
+from math import isfinite, nan
 
 __all__ = ["Curve", "Track"]
 
@@ -25,6 +25,8 @@ _MAX_STALE_FILES = 32
 # A later process must not displace the results of a trainer, so those have a limit of their own.
 _MAX_STALE_RESULTS = 64
 _RESULT_SUFFIX = "r"
+_VALUE = "value: "
+_MAX_METRIC_NAME_LENGTH = 200
 _numbers = count()
 
 
@@ -53,13 +55,13 @@ class Track:
         if events:
             self._write([(begin, max(0, end - begin), b"", name) for name, begin, end in events])
 
-    def sample(self, number: float, at: int) -> None:
-        """Records the value of a metric at a time."""
-        self._write([(at, 0, struct.pack("<d", number), "")])
+    def sample(self, number: float, at: int, step: int = -1) -> None:
+        """Records the value of a metric at a time, and at a step unless that is -1."""
+        self._write([(at, step + 1, struct.pack("<d", number), "")])
 
-    def summarize(self, numbers: dict[str, float], at: int) -> None:
-        """Appends named values, which the next events overwrite."""
-        self._write([(at, 0, struct.pack("<d", number), name) for name, number in numbers.items()])
+    def summarize(self, numbers: dict[str, tuple[float, int]], at: int) -> None:
+        """Appends named values with their steps, which the next events overwrite."""
+        self._write([(at, step + 1, struct.pack("<d", number), name) for name, (number, step) in numbers.items()])
         self._count -= len(numbers)
 
     def discard(self) -> None:
@@ -102,11 +104,14 @@ class Track:
         folder = os.environ.get("FIREFLY_TRACE")
         if not folder:
             return
-        suffix = _RESULT_SUFFIX if self._name.startswith(("value: ", "arguments")) else ""
+        suffix = _RESULT_SUFFIX if self._name.startswith((_VALUE, "arguments")) else ""
         path = self._path = os.path.join(folder, f"{self._pid}.p{next(_numbers)}{suffix}")
         try:
             self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             os.pwrite(self._file, _HEADER.pack(_MAGIC, self._pid, _truncate(self._name, 48)), 0)
+            if self._name.startswith(_VALUE) and _truncate(self._name, 48).decode() != self._name:
+                name = self._name[len(_VALUE) :][:_MAX_METRIC_NAME_LENGTH]
+                self._write([(0, 0, struct.pack("<d", nan), piece) for piece in pieces(name)])
             _remove_stale(folder)
         except FileNotFoundError:  # another process removed the file first
             pass
@@ -118,24 +123,26 @@ class Curve:
     """A metric that a program reports repeatedly. The resolution falls as the run gets longer."""
 
     def __init__(self, name: str) -> None:
-        self._track = Track(f"value: {name}")
+        self._track = Track(_VALUE + name)
         self._first = self._last = 0
         self._sum, self._count, self._all = 0.0, 0, 0
-        self._min = self._max = self._latest = float("nan")
+        # Each is a value and its step.
+        self._min = self._max = self._latest = (nan, -1)
         self._is_averaged = False
 
-    def add(self, number: float, at: int = 0) -> None:
-        """Reports the value at a time from `now()`, by default the current one."""
+    def add(self, number: float, at: int = 0, step: int = -1) -> None:
+        """Reports the value at a time from `now()`, by default the current one. The step -1 is unknown."""
         at = at or now()
         self._first = self._first or at
         self._sum, self._count = self._sum + number, self._count + 1
-        self._latest, self._all = number, self._all + 1
+        self._latest, self._all = (number, step), self._all + 1
         if isfinite(number):
-            # A comparison with the initial NaN is false, so the first argument stays.
-            self._min, self._max = min(number, self._min), max(number, self._max)
+            # A comparison with the initial NaN is false.
+            self._min = self._min if self._min[0] <= number else self._latest
+            self._max = self._max if self._max[0] >= number else self._latest
         # This keeps a month below 3,000 points.
         if at - self._last >= (at - self._first) // 200:
-            self._track.sample(self._sum / self._count, at)
+            self._track.sample(self._sum / self._count, at, step)
             self._last, self._sum, self._count = at, 0.0, 0
         else:
             self._is_averaged = True
@@ -149,6 +156,12 @@ class Curve:
     def discard(self) -> None:
         """Removes the metric."""
         self._track.discard()
+
+
+def pieces(text: str) -> list[str]:
+    """Splits a text into the names of consecutive events."""
+    size = 32 if text.isascii() else 8
+    return [text[start : start + size] for start in range(0, len(text), size)]
 
 
 def _remove_stale(folder: str) -> None:

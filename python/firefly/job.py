@@ -130,7 +130,7 @@ def report(**values: float) -> None:
     for name, number in values.items():
         if name not in _curves:
             _curves[name] = _trace.Curve(name)
-        _curves[name].add(float(number))
+        _curves[name].add(float(number), step=_step or -1)
         _curves[name].summarize()
 
 

@@ -65,7 +65,7 @@ def lightning(directory, resumes, *options):
         def training_step(self, batch):
             result = self.model(**batch)
             self.log("loss" if self.training else "val_loss", result["loss"], batch_size=1)
-            if options and self.global_step == 2 and self.global_rank == 1 and pids:
+            if options == ("preempted",) and self.global_step == 2 and self.global_rank == 1 and pids:
                 # Rank 0 is in its backward pass by then.
                 time.sleep(1)
                 while pids:
@@ -73,6 +73,10 @@ def lightning(directory, resumes, *options):
             return result
 
         validation_step = training_step
+
+        def on_train_end(self):
+            if options == ("late",):
+                os.kill(os.getpid(), signal.SIGTERM)
 
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), lr=0.1)
@@ -91,6 +95,7 @@ def lightning(directory, resumes, *options):
         trainer.callbacks.append(pl.pytorch.callbacks.OnExceptionCheckpoint(directory))
     checkpoint = directory / "step=4.ckpt" if resumes else None
     trainer.fit(Module(), DataLoader(SAMPLES), DataLoader(SAMPLES), ckpt_path=checkpoint)
+    assert trainer.received_sigterm == bool(options)
 
 
 def deepspeed(directory, resumes, stage):
@@ -132,6 +137,6 @@ if __name__ == "__main__":
     name, *options = sys.argv[1].split("-")
     os.environ["DS_ACCELERATOR"] = "cpu"
     importlib.import_module("transformers.trainer" if name == "transformers" else name)
-    for resumes in (False,) if options == ["preempted"] else (False, True):
+    for resumes in (False,) if options in (["preempted"], ["late"]) else (False, True):
         arguments = (name, options, Path(sys.argv[2]), resumes)
         torch.multiprocessing.start_processes(rank_main, arguments, nprocs=2, start_method="fork")

@@ -99,14 +99,19 @@ def tracks(directory):
     return sorted(result)
 
 
+def points(directory):
+    """The values of each metric, with their steps. A summary is at their end."""
+    result = {}
+    for data in (path.read_bytes() for path in Path(directory).glob("*.p[0-9]*")):
+        if data[16:].startswith(b"value: "):
+            records = list(struct.iter_unpack("<8xQQd32s", data[64:]))
+            name = b"".join(piece for time, *_, piece in records if not time) or data[23:64]
+            result[name.replace(b"\0", b"").decode()] = [(value, step - 1) for time, step, value, _ in records if time]
+    return result
+
+
 def values(directory):
-    """The values of each metric. A summary is at their end."""
-    files = [path.read_bytes() for path in Path(directory).glob("*.p[0-9]*")]
-    return {
-        data[23:64].rstrip(b"\0").decode(): [value for (value,) in struct.iter_unpack("<24xd32x", data[64:])]
-        for data in files
-        if data[16:].startswith(b"value: ")
-    }
+    return {name: [value for value, _ in pairs] for name, pairs in points(directory).items()}
 
 
 def own_time(result):

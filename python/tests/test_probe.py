@@ -169,6 +169,20 @@ def test_compiled_updates_are_steps(ranks, tmp_path):
     assert [result.steps for result in probed.statuses(tmp_path)] == [4]
 
 
+def test_a_backward_pass_without_an_update_reads_few_parameters(ranks):
+    reads = []
+
+    class Counted(nn.Parameter):
+        _version = property(lambda _: reads.append(1) or 0)
+
+    def program():
+        optimizer = torch.optim.SGD([Counted(torch.ones(1)) for _ in range(500)])
+        optimizer.param_groups[0]["params"][0].sum().backward()
+        return len(reads)
+
+    assert 0 < ranks(program)[0] <= 32
+
+
 def test_a_signal_without_a_handler_in_python_is_marked(ranks, tmp_path):
     def program():
         signal.signal(signal.SIGTERM, print)

@@ -29,6 +29,22 @@ def test_tensorboard_scalars_are_exact_distinct_and_limited(ranks, tmp_path):  #
     assert [values[name] for name in ("pair/a", "pair/b", "val/<b>acc</b>")] == [[1], [2], [0.5]]
 
 
+@pytest.mark.parametrize("package", ["torch.utils.tensorboard", pytest.param("tensorboardX", marks=pytest.mark.slow)])
+def test_a_metric_has_its_whole_name_and_the_steps_of_its_extremes(ranks, tmp_path, package):  # noqa: F811
+    board, name = pytest.importorskip(package), "validation/" + "é" * 40 + "/loss"
+
+    def program():
+        model, optimizer = trainable()
+        with board.SummaryWriter(str(tmp_path / "board")) as writer:
+            for step in range(1, 301):
+                model(torch.ones(4)).sum().backward()
+                optimizer.step()
+                writer.add_scalar(name, max(1, abs(step - 100)), step)
+
+    ranks(program)
+    assert probed.points(tmp_path)[name][-3:] == [(1, 99), (200, 300), (200, 300)]
+
+
 def test_each_optimizer_with_a_backward_pass_has_its_own_loss(ranks, tmp_path):  # noqa: F811
     def program():
         pairs = {1: trainable(), 10: trainable()}

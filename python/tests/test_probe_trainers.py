@@ -45,6 +45,33 @@ def test_lightning_saves_at_a_signal_although_its_ranks_are_at_different_points(
     assert saved == [(3, 3)] * 2, result.stderr
 
 
+def test_lightning_handles_a_signal_after_its_last_batch(tmp_path):
+    if not importlib.util.find_spec("lightning"):
+        pytest.skip("lightning is not installed")
+    result = python(tmp_path, Path(__file__).with_name("probe_trainers.py"), "lightning-late", tmp_path)
+    assert result.returncode == 0, result.stderr
+
+
+HYDRA_SCRIPT = """
+import hydra, torch
+
+@hydra.main(version_base=None)
+def main(config):
+    raise ValueError("bad label")
+
+main()
+"""
+
+
+def test_an_exception_that_hydra_catches_is_recorded(tmp_path):
+    pytest.importorskip("hydra")
+    (tmp_path / "train.py").write_text(HYDRA_SCRIPT)
+    result = python(tmp_path, tmp_path / "train.py", f"hydra.run.dir={tmp_path}/run")
+    assert result.returncode == 1 and "HYDRA_FULL_ERROR" in result.stderr and "probe" not in result.stderr
+    [failure] = [status.details["failure"] for status in probed.statuses(tmp_path)]
+    assert (failure["exception"], failure["location"]) == ("ValueError: bad label", "train.py:6 in main")
+
+
 SCRIPT = """
 import os
 from safetensors.torch import save_file

@@ -20,3 +20,12 @@ def test_third_party_trainers_have_the_losses_of_their_usual_backend(device):
     command = [*launcher, PYTHON, "-m", "pytest", "-q", HERE / "trainers" / device]
     result = subprocess.run(command, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     assert result.returncode == 0, result.stdout
+
+
+@pytest.mark.slow
+def test_the_probe_with_third_party_trainers():
+    if not PYTHON.exists() and os.environ.get("FIREFLY_REQUIRE_ALL") != "1":
+        pytest.skip("THIRD-PARTY TRAINERS WERE NOT TESTED: run `deploy/setup.sh trainers`")
+    command = [PYTHON, "-m", "pytest", "-q", HERE / "test_probe_trainers.py", HERE / "test_probe_results.py"]
+    result = subprocess.run(command, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    assert result.returncode == 0, result.stdout

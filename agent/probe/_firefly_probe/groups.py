@@ -27,11 +27,12 @@ def progress(thread: int | None, wait_location: str) -> list[dict[str, Any]]:
     names, ranks, default = dict(world.pg_names), dict(world.pg_group_ranks), world.default_pg
     backends = {group: _backends(group) for group in names if group in ranks}
     recorders = {name for named in backends.values() for name in named}
-    incomplete = _incomplete_entries(recorders, with_stacks=False)
+    incomplete = _without_batched_messages(_incomplete_entries(recorders, with_stacks=False))
     if incomplete and _can_read_stacks():
         # torch cannot convert a file name that is not UTF-8.
         with suppress(RuntimeError, UnicodeError):
-            incomplete = _incomplete_entries(recorders, with_stacks=True)
+            times = {entry["time_created_ns"] for entry in incomplete}
+            incomplete = [e for e in _incomplete_entries(recorders, with_stacks=True) if e["time_created_ns"] in times]
     groups = []
     for group, named in backends.items():
         enqueued = _enqueued(named.values())
@@ -100,12 +101,17 @@ def _incomplete_entries(backends: set[str], with_stacks: bool) -> list[dict[str,
         dumps.append(module._dump_nccl_trace(True, with_stacks, True))
     # A backend that cannot report completion retires its entries at once.
     entries = [entry for dump in dumps for entry in pickle.loads(dump).get("entries", ()) if not entry.get("retired")]
-    if hasattr(module, "_dump_nccl_trace") and any(entry.get("is_p2p") for entry in entries):
-        # ProcessGroupNCCL leaves the messages of a batch "scheduled" for good. Only the batch's own entry completes.
-        history = pickle.loads(module._dump_nccl_trace(True, False, False)).get("entries", ())
-        batches = {_batch_id(entry) for entry in history if _is_batch(entry)}
-        entries = [entry for entry in entries if _is_batch(entry) or _batch_id(entry) not in batches]
     return sorted((entry for entry in entries if entry["state"] != "completed"), key=lambda e: e["time_created_ns"])
+
+
+def _without_batched_messages(entries: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """ProcessGroupNCCL leaves the messages of a batch "scheduled" for good. Only the batch's own entry completes."""
+    module: Any = torch._C._distributed_c10d
+    if not hasattr(module, "_dump_nccl_trace") or not any(entry.get("is_p2p") for entry in entries):
+        return entries
+    history = pickle.loads(module._dump_nccl_trace(True, False, False)).get("entries", ())
+    batches = {_batch_id(entry) for entry in history if _is_batch(entry)}
+    return [entry for entry in entries if _is_batch(entry) or _batch_id(entry) not in batches]
 
 
 def _is_batch(entry: dict[str, Any]) -> bool:

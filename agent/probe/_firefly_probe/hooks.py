@@ -366,6 +366,14 @@ class ChildProcess(Hook):
         probe.finish()
 
 
+class CaughtException(Hook):
+    """Hydra prints the exception of a run without its rank, and exits."""
+
+    def end(self, trainer: Trainer, token: Any, args: Args, result: Any) -> None:
+        if result is FAILED:
+            probe.record_failure(sys.exc_info()[1])
+
+
 def _count(value: Any) -> int | None:
     return value if isinstance(value, int) and 0 <= value < sys.maxsize else None
 
@@ -416,6 +424,7 @@ HOOKS: dict[str, dict[str, Hook]] = {
     "torch.distributed.checkpoint.state_dict_saver": {"_save_state_dict": _SAVE, "async_save": Phase(CHECKPOINT)},
     "torch.distributed.checkpoint.state_dict_loader": {"_load_state_dict": _RESTORE},
     "multiprocessing.process": {"BaseProcess.run": ChildProcess()},
+    "hydra._internal.hydra": {"Hydra.run": CaughtException()},
     "safetensors.torch": {"save_file": _SAVE, "load_file": FileLoad(RESTORE)},
     "firefly.checkpoint.checkpoints": {"Checkpoints.save": Phase(CHECKPOINT), "Checkpoints.load": _RESTORE},
     "transformers.trainer": {"Trainer._save_checkpoint": _SAVE},
@@ -446,7 +455,8 @@ for _package in ("lightning.pytorch", "pytorch_lightning"):
         "_LoggerConnector.log_metrics": logged.Lightning()
     }
     HOOKS[f"{_package}.trainer.connectors.signal_connector"] = {
-        "_SignalConnector.register_signal_handlers": lightning_signals.Registration()
+        "_SignalConnector.register_signal_handlers": lightning_signals.Registration(),
+        "_SignalConnector.teardown": lightning_signals.Teardown(),
     }
     for _loop, _method in lightning_signals.BATCH_ENDS.items():
         HOOKS[f"{_package}.loops.{_loop}"] = {_method: lightning_signals.BatchEnd()}

@@ -26,7 +26,7 @@ _TERMINATE, _REQUEUE = "_sigterm_notifier_fn", "_slurm_sigusr_handler_fn"
 # A rank that has begun its next batch before the signal needs the others to continue. The last timeout means that only
 # some ranks got the signal, and the handler then runs as it would without the probe.
 _TIMEOUT_SECONDS = (2, 4, 8, 16, 32)
-# By the handler's name: its signal, and the remaining timeouts. A signal after the last batch waits for the next run.
+# By the handler's name: its signal, and the remaining timeouts.
 _pending: dict[str, tuple[int, list[int]]] = {}
 
 
@@ -64,11 +64,24 @@ def _run_deferred_handler(connector: Any, name: str, number: int) -> None:
 
 class BatchEnd(Hook):
     def end(self, trainer: Trainer, token: Any, args: tuple[Any, ...], result: Any) -> None:
-        for name, (number, timeouts) in sorted(_pending.items()) if result is not self.failed else ():
-            key = f"firefly/{name}/{args[0].trainer.global_step}"
-            if _meet(key, trainer.world_size, timeouts.pop(0)) or not timeouts:
-                del _pending[name]
-                _run_deferred_handler(args[0].trainer._signal_connector, name, number)
+        if _pending and result is not self.failed:
+            _try_handlers(args[0].trainer)
+
+
+class Teardown(Hook):
+    """`_SignalConnector.teardown`, which removes the handlers. A signal may have arrived after the last batch."""
+
+    def begin(self, trainer: Trainer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        while _pending and not args[0].trainer.interrupted:
+            _try_handlers(args[0].trainer)
+
+
+def _try_handlers(lightning: Any) -> None:
+    for name, (number, timeouts) in sorted(_pending.items()):
+        key = f"firefly/{name}/{lightning.global_step}"
+        if _meet(key, lightning.world_size, timeouts.pop(0)) or not timeouts:
+            del _pending[name]
+            _run_deferred_handler(lightning._signal_connector, name, number)
 
 
 def _meet(prefix: str, ranks: int, timeout: float) -> bool:

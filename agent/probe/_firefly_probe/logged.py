@@ -18,9 +18,9 @@ class _TrainerLog(Hook):
         raise NotImplementedError
 
     def begin(self, trainer: Trainer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        if trainer.rank:
+        if not trainer.has_charts():
             return None
-        trainer.scalars.add(self.values(trainer, args, kwargs))
+        trainer.log(self.values(trainer, args, kwargs))
         trainer.scalars.is_muted = True
         return True
 
@@ -46,14 +46,14 @@ class Lightning(_TrainerLog):
 
 class TensorBoard(Hook):
     def begin(self, trainer: Trainer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        if trainer.rank or len(args) < 2:
+        if not trainer.has_charts() or len(args) < 2:
             return
         # `add_scalars` writes several series under one tag, each through a writer of its own.
         caller = sys._getframe(2)
         suffix = f"/{caller.f_locals.get('tag')}" if caller.f_code.co_name == "add_scalars" else ""
         for value in getattr(args[1], "value", ()):
             if value.WhichOneof("value") == "simple_value":
-                trainer.scalars.add({value.tag + suffix: value.simple_value})
+                trainer.log({value.tag + suffix: value.simple_value})
             elif value.metadata.plugin_data.plugin_name == "scalars":
                 for number in (*value.tensor.float_val, *value.tensor.double_val):
-                    trainer.scalars.add({value.tag: number})
+                    trainer.log({value.tag: number})

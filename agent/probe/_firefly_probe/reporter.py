@@ -61,54 +61,48 @@ class Reporter:
         # A reading after each step would be a system call in the training thread. Only means over steps are used.
         cpu, run_queue = clock.shares() if clock else (None, None)
         for sample in samples:
-            self._write(file, sample, cpu, run_queue, has_charts, has_charts and not reports_values)
-        if not has_peers:
-            self._wait.discard()
+            own_time, wait = _write_sample(file, sample, cpu, run_queue)
+            step = resumed_step + sample.number
+            self._add_values(sample, step, has_charts and not reports_values)
+            # The first step includes the warm-up, which would flatten the rest of a chart.
+            if has_charts and sample.number > 1:
+                times = 0 if reports_values else own_time, wait if has_peers else 0, sample.spent[DATA]
+                for curve, time in zip((self._total, self._wait, self._data), times):
+                    if time:
+                        curve.add(time / 1e9, sample.end, step)
         for curve in (*self._losses, self._norm, self._total, self._wait, self._data):
             curve.summarize()
 
-    def _write(
-        self,
-        file: StatusFile,
-        sample: Sample,
-        cpu_share: float | None,
-        run_queue_share: float | None,
-        charts_waits: bool,
-        charts_values: bool,
-    ) -> None:
-        spent, end = sample.spent, sample.end
-        total = end - sample.start if sample.device_total is None else sample.device_total
-        other = min(total, spent[CHECKPOINT] + spent[COMPILATION] + spent[EVALUATION] + spent[RESTORE])
-        wait = min(spent[COLLECTIVE], total - other) if sample.has_wait else None
-        file.write_sample(
-            sample.number,
-            total // 1000,
-            UNKNOWN if wait is None else wait // 1000,
-            spent[DATA] // 1000,
-            sample.gc // 1000,
-            other // 1000,
-            UNKNOWN if run_queue_share is None else int(run_queue_share * total) // 1000,
-            UNKNOWN if cpu_share is None else int(cpu_share * total) // 1000,
-        )
-
-        loss = sum(sample.losses) / sample.loss_scale if sample.losses else None
+    def _add_values(self, sample: Sample, step: int, has_charts: bool) -> None:
+        loss = sum(sample.losses) / sample.loss_scale
         norm = None if sample.is_scaled and not isfinite(sample.norm or 0) else sample.norm
-        if not (isfinite(loss or 0) and isfinite(norm or 0)):
+        if not (isfinite(loss) and isfinite(norm or 0)):
             self.non_finite_step = min(self.non_finite_step, sample.number)
-        # The first step includes the warm-up, which would flatten the rest of a chart.
-        is_warm = sample.number > 1
-        if charts_values:
-            if loss is not None:
-                bounds = (0, *sample.loss_ends)
-                for curve, start, stop in zip(self._losses, (bounds[-1], *bounds), (None, *sample.loss_ends)):
-                    if part := sample.losses[start:stop]:
-                        curve.add(sum(part) / sample.loss_scale, end)
+        if has_charts:
+            bounds = (0, *sample.loss_ends)
+            for curve, start, stop in zip(self._losses, (bounds[-1], *bounds), (None, *sample.loss_ends)):
+                if part := sample.losses[start:stop]:
+                    curve.add(sum(part) / sample.loss_scale, sample.end, step)
             if norm is not None:
-                self._norm.add(norm, end)
-            if is_warm:
-                self._total.add((total - other) / 1e9, end)
-        if charts_waits and is_warm:
-            if wait:
-                self._wait.add(wait / 1e9, end)
-            if spent[DATA]:
-                self._data.add(spent[DATA] / 1e9, end)
+                self._norm.add(norm, sample.end, step)
+
+
+def _write_sample(
+    file: StatusFile, sample: Sample, cpu_share: float | None, run_queue_share: float | None
+) -> tuple[int, int | None]:
+    """Returns the step's duration without occasional phases, and its wait for other ranks."""
+    spent = sample.spent
+    total = sample.end - sample.start if sample.device_total is None else sample.device_total
+    other = min(total, spent[CHECKPOINT] + spent[COMPILATION] + spent[EVALUATION] + spent[RESTORE])
+    wait = min(spent[COLLECTIVE], total - other) if sample.has_wait else None
+    file.write_sample(
+        sample.number,
+        total // 1000,
+        UNKNOWN if wait is None else wait // 1000,
+        spent[DATA] // 1000,
+        sample.gc // 1000,
+        other // 1000,
+        UNKNOWN if run_queue_share is None else int(run_queue_share * total) // 1000,
+        UNKNOWN if cpu_share is None else int(cpu_share * total) // 1000,
+    )
+    return total - other, wait

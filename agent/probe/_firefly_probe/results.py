@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import sys
-from binascii import crc32
 from contextlib import suppress
 from numbers import Real
 from typing import Any
@@ -16,7 +15,6 @@ from . import trace
 _MAX_METRICS = 16
 _MAX_WITH_MAIN_METRICS = 20
 _EVALUATION = re.compile(r"(?<![a-z])(eval[a-z]*|val|valid[a-z]*|test)(?![a-z])", re.IGNORECASE)
-_MAX_NAME_BYTES = 41
 _MAX_ARGUMENTS, _MAX_ARGUMENT_LENGTH = 200, 200
 _SECRET_NAME = r"(token|key|secret|password|passwd|credentials?|auth|authorization)"
 _SECRET = re.compile(_SECRET_NAME + "$", re.IGNORECASE)
@@ -32,7 +30,7 @@ class Scalars:
         self.is_muted = self._has_omitted = False
         self._curves: tuple[dict[str, trace.Curve], ...] = ({}, {})
 
-    def add(self, values: dict[str, Any]) -> None:
+    def add(self, values: dict[str, Any], step: int = -1) -> None:
         reported = getattr(sys.modules.get("firefly.job"), "_curves", ())
         for name, value in values.items():
             if self.is_muted or not isinstance(name, str) or not isinstance(value, Real) or name in reported:
@@ -40,22 +38,14 @@ class Scalars:
             curves = self._curves[bool(_EVALUATION.search(name))]
             is_main = name.lower().endswith(("loss", "acc", "accuracy"))
             if name not in curves and len(curves) < (_MAX_WITH_MAIN_METRICS if is_main else _MAX_METRICS):
-                curves[name] = trace.Curve(_shortened(name))
+                curves[name] = trace.Curve(name)
             if curve := curves.get(name):
                 with suppress(OverflowError):
-                    curve.add(float(value))
+                    curve.add(float(value), step=step)
                 curve.summarize()
             elif not self._has_omitted:
                 self._has_omitted = True
                 trace.Track("omitted metrics").ended(name, trace.now())
-
-
-def _shortened(name: str) -> str:
-    """Long names stay distinct, and keep their end, which usually names the metric."""
-    data = name.encode(errors="replace")
-    if len(data) <= _MAX_NAME_BYTES:
-        return name
-    return (data[:14] + b"~%04x~" % (crc32(data) & 0xFFFF) + data[-21:]).decode(errors="ignore")
 
 
 def record_arguments() -> None:
@@ -72,6 +62,6 @@ def record_arguments() -> None:
         else:
             text = _URL_USER.sub("://***@", word)[:_MAX_ARGUMENT_LENGTH] if index else os.path.basename(word)
             text = _SECRET_TAIL.sub(r"\1***", text)
-        previous, size = "" if "=" in word else word, 32 if text.isascii() else 8
-        for start in range(0, len(text), size):
-            track.record(text[start : start + size], time, time, index)
+        previous = "" if "=" in word else word
+        for piece in trace.pieces(text):
+            track.record(piece, time, time, index)

@@ -6,7 +6,8 @@ import os
 import sys
 import weakref
 from binascii import crc32
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -29,6 +30,7 @@ _PRIORITY = [{NO_PHASE: 0, DATA: 1, COLLECTIVE: 2}.get(phase, _TOP_PRIORITY) for
 # Shorter events would only displace the others from the track.
 _MIN_EVENT_NS = 1_000_000
 _MAX_LOSSES = 1024
+_MAX_OUTER_PARAMETERS = 16
 _LONG_WAIT_NS = 500_000_000
 
 
@@ -274,7 +276,7 @@ class Trainer:
         """No hook runs in a compiled `step()`. It shows as a change of the parameters between two backward passes."""
         optimizer = self._newest_optimizer()
         with torch._C.DisableTorchFunction():
-            version = sum(parameter._version for parameter in _parameters(optimizer) if parameter.requires_grad)
+            version = sum(parameter._version for parameter in _outer_parameters(optimizer))
         if self.has_compiled and optimizer is not None and self._version not in (None, version):
             if not self.workload:
                 self.inspect_optimizer(optimizer, updates=1)
@@ -336,12 +338,18 @@ class Trainer:
 
     # Output
 
+    def has_charts(self) -> bool:
+        """An agent reads a limited number of tracks per rank. Only the last stage of a pipeline has the loss."""
+        return self.rank == 0 or (self.rank == self.world_size - 1 and self.flags & IS_PIPELINED > 0)
+
+    def log(self, values: dict[str, Any]) -> None:
+        self.scalars.add(values, (self.resumed_step or 0) + self.steps)
+
     def flush(self) -> None:
         """Writes the queued samples and events, and the state. Only one thread at a time may call it."""
         if self.file:
-            # An agent reads a limited number of tracks per rank. Only the last stage of a pipeline has the loss.
-            has_charts = self.rank == 0 or (self.rank == self.world_size - 1 and self.flags & IS_PIPELINED > 0)
-            self._reporter.flush(self.file, self.resumed_step or 0, has_charts, self.world_size > 1, self._thread_clock)
+            has_charts, has_peers = self.has_charts(), self.world_size > 1
+            self._reporter.flush(self.file, self.resumed_step or 0, has_charts, has_peers, self._thread_clock)
             self.publish()
 
     def finish(self) -> None:
@@ -387,6 +395,14 @@ class Trainer:
 
 def _parameters(optimizer: Any) -> list[Any]:
     return [parameter for group in getattr(optimizer, "param_groups", ()) for parameter in group["params"]]
+
+
+def _outer_parameters(optimizer: Any) -> Iterator[Any]:
+    """The first and the last trainable parameters. A model may have thousands, and may leave some unused."""
+    order: Any
+    for order in (iter, reversed):
+        parameters = (p for group in order(getattr(optimizer, "param_groups", ())) for p in order(group["params"]))
+        yield from islice((parameter for parameter in parameters if parameter.requires_grad), _MAX_OUTER_PARAMETERS)
 
 
 def _is_trainable(layer: Any) -> bool:
