@@ -7,7 +7,7 @@ use crate::shared_memory;
 use crate::sys::{self, Credentials};
 use crate::worker::Worker;
 use firefly_proto::scheduler as wire;
-use firefly_types::trace::{Lane, VALUE, lanes};
+use firefly_types::trace::{ARGUMENTS, Lane, VALUE, lanes};
 use prost::Message;
 use std::fs;
 use std::io;
@@ -21,6 +21,8 @@ const MAX_SAVED_BYTES: u64 = 256 << 20;
 const MAX_EVENTS: usize = 30_000;
 /// A directory with more entries is not read, because that takes memory for each.
 const MAX_FILES: usize = 100_000;
+/// The events that can hold the whole name of a metric.
+const MAX_NAME_PIECES: usize = 32;
 /// Maximum relative clock drift.
 const MAX_DRIFT: f64 = 50e-6;
 
@@ -49,7 +51,34 @@ fn read(_: &Worker, state_dir: &Path, key: &str) -> io::Result<Vec<Lane>> {
     if fs::read_dir(&dir)?.nth(MAX_FILES).is_some() {
         return Err(io::Error::other(format!("$FIREFLY_TRACE exceeds the limit of {MAX_FILES} files")));
     }
-    lanes(&dir)
+    Ok(lanes(&dir)?.into_iter().map(with_whole_name).collect())
+}
+
+/// A metric whose name does not fit into the file's header has it in its first events, which have no time.
+fn with_whole_name(mut lane: Lane) -> Lane {
+    let pieces = lane.events.iter().take(MAX_NAME_PIECES).take_while(|event| event.begin == 0).count();
+    if pieces > 0 && lane.name.starts_with(VALUE) {
+        lane.name =
+            VALUE.to_owned() + &String::from_iter(lane.events.drain(..pieces).map(|piece| piece.name));
+    }
+    lane
+}
+
+/// Keeps the arguments, the last event of each track, and the extremes of each metric.
+fn summarize(lane: &mut wire::TraceLane) {
+    if lane.name == ARGUMENTS {
+        return;
+    }
+    let finite =
+        lane.events.iter().map(|event| f64::from_bits(event.bytes)).filter(|value| value.is_finite());
+    let extremes = [finite.clone().reduce(f64::min), finite.reduce(f64::max)];
+    let extremes = extremes.into_iter().flatten().filter(|_| lane.name.starts_with(VALUE));
+    // The duration of a value is its step.
+    let earliest = extremes.filter_map(|value| {
+        let equal = lane.events.iter().filter(|event| event.bytes == value.to_bits());
+        equal.min_by_key(|event| event.duration_ns)
+    });
+    lane.events = earliest.chain(lane.events.last()).cloned().collect();
 }
 
 /// The assumed error of an unmeasured clock. The machines of a cluster use the same time servers.
@@ -169,7 +198,11 @@ pub(crate) fn report(
         wire::RankTrace { missing, ..wire::RankTrace::default() }
     };
     let (job_id, epoch, rank, request) = (order.job_id, order.epoch, order.rank, order.request);
-    wire::RankTrace { job_id, epoch, rank, request, ..trace.unwrap_or_else(missing) }
+    let mut trace = trace.unwrap_or_else(missing);
+    if order.summary {
+        trace.lanes.iter_mut().for_each(summarize);
+    }
+    wire::RankTrace { job_id, epoch, rank, request, ..trace }
 }
 
 /// Moves a finished rank's trace from shared memory to disk.
@@ -253,7 +286,8 @@ mod tests {
         let leftovers = || shared_memory::leftovers(worker, state.path());
         let place = make(state.path(), &key.to_string()).unwrap();
         Recorder::create(&place, "steps").unwrap().ended("step 1", SECOND, 7);
-        let (order, clock) = (wire::TraceRank { job_id: 3, epoch: 1, rank: 0, request: 9 }, Clock::default());
+        let order = wire::TraceRank { job_id: 3, epoch: 1, rank: 0, request: 9, summary: false };
+        let clock = Clock::default();
         let now = sys::unix_ms() * 1_000_000;
         let live = report(worker, state.path(), &order, &clock);
         let event = &live.lanes[0].events[0];
@@ -270,5 +304,21 @@ mod tests {
         sweep(state.path(), &leftovers(), |_| false);
         assert!(!lost.exists());
         scheduler_job::remove_tree(&memory).unwrap();
+    }
+
+    #[test]
+    fn a_summary_has_the_extremes_and_the_last_event() {
+        let kept = |name: &str| {
+            let event = |(duration_ns, value): (u64, f64)| wire::TraceEvent {
+                duration_ns,
+                bytes: value.to_bits(),
+                ..Default::default()
+            };
+            let events = (0..).zip([3.0, f64::INFINITY, 1.0, 5.0, 1.0, f64::NAN]).map(event).collect();
+            let mut lane = wire::TraceLane { name: name.into(), pid: 1, events };
+            summarize(&mut lane);
+            Vec::from_iter(lane.events.iter().map(|event| event.duration_ns))
+        };
+        assert_eq!((kept("value: loss"), kept("steps"), kept(ARGUMENTS).len()), (vec![2, 3, 5], vec![5], 6));
     }
 }

@@ -175,7 +175,7 @@ async fn one_rank_leaves_for_all_and_what_it_did_is_still_known() {
     let held = cluster.wait_state(id, JobState::Held).await;
     assert_eq!((held.suspensions, held.saved_step, held.attempts[0].end_reason.as_str()), (1, 3, "lunch"));
 
-    let request = wire::TraceRequest { job: id.to_string(), ranks: Vec::new() };
+    let request = wire::TraceRequest { job: id.to_string(), ..Default::default() };
     let mut answers = cluster.client().await.trace(request).await.unwrap().into_inner();
     let mut events = 0;
     for _ in 0..2 {

@@ -369,6 +369,10 @@ pub struct FaultArgs {
     #[arg(long, value_name = "ACTION", value_parser = scheduler_core::NODE_LOSS_ACTIONS, help_heading = "Faults")]
     on_node_loss: Option<String>,
 
+    /// Do not restart the job after N consecutive failures at one step [default: the site's limit, usually none]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), help_heading = "Faults")]
+    max_same_step_failures: Option<u32>,
+
     /// Do not load the probe, which observes the steps of PyTorch programs
     #[arg(long, help_heading = "Faults")]
     no_probe: bool,
@@ -382,6 +386,7 @@ impl FaultArgs {
         spec.idle_gpus_timeout_ms = self.idle_gpus_timeout.map_or(0, Span::nonzero_millis);
         spec.no_probe = self.no_probe;
         spec.on_node_loss = self.on_node_loss.clone().unwrap_or_default();
+        spec.max_same_step_failures = self.max_same_step_failures.unwrap_or(0);
     }
 }
 
@@ -782,6 +787,7 @@ impl SpecArgs {
             idle_timeout: idle_timeout_ms,
             on_hang: on_hang,
             on_node_loss: on_node_loss,
+            max_same_step_failures: max_same_step_failures,
             hang_timeout: hang_timeout_ms,
             on_idle_gpus: on_idle_gpus,
             idle_gpus_timeout: idle_gpus_timeout_ms,

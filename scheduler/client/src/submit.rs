@@ -180,9 +180,9 @@ fn fault_action_check(request: &SubmitRequest) -> Option<SubmitRequest> {
     acts.then_some(check)
 }
 
-/// If the job chooses fencing, an invalid copy that only a scheduler without fencing accepts.
-fn fencing_probe(request: &SubmitRequest) -> Option<SubmitRequest> {
-    request.spec.as_ref().filter(|spec| spec.on_node_loss == "fence")?;
+/// If the job has a fault option of release 0.5.0, an invalid copy that only an older scheduler accepts.
+fn fault_option_probe(request: &SubmitRequest) -> Option<SubmitRequest> {
+    request.spec.as_ref().filter(|spec| spec.on_node_loss == "fence" || spec.max_same_step_failures > 0)?;
     let mut probe = request.clone();
     probe.spec.as_mut()?.on_node_loss = "invalid".into();
     Some(probe)
@@ -286,12 +286,12 @@ async fn send(context: &Context, spec: JobSpec) -> Result<JobId> {
              --on-idle-gpus; upgrade it, or leave those out"
         );
     }
-    if let Some(probe) = fencing_probe(&request)
+    if let Some(probe) = fault_option_probe(&request)
         && scheduler.check_job(probe).await.is_ok()
     {
         anyhow::bail!(
-            "cannot submit the job: the scheduler runs release 0.4.0 or older, which would ignore --on-node-loss; \
-             upgrade it, or leave that out"
+            "cannot submit the job: the scheduler runs release 0.4.0 or older, which would ignore --on-node-loss \
+             and --max-same-step-failures; upgrade it, or leave those out"
         );
     }
     if let Some(probe) = pin_probe(&request) {

@@ -88,6 +88,22 @@ fn a_site_can_end_retries_after_three_failures_at_one_step() {
 }
 
 #[test]
+fn the_lower_limit_of_a_job_and_its_site_ends_failures_at_one_step() {
+    for (site, own, attempts) in [(0, 2, 2), (3, 2, 2), (3, 5, 3)] {
+        let mut b = bench(1, Policy { max_same_step_failures: site, ..Policy::default() });
+        let job = b.submit_spec(JobSpec { max_restarts: 20, max_same_step_failures: own, ..firm(1, "a", 0) });
+        for _ in 0..attempts {
+            b.run(job);
+            assert_eq!(b.state(job), JobState::Running);
+            observe(&mut b, job, Observation::FailureStep(Some(7)));
+            b.end(job, 1);
+            b.wait(300);
+        }
+        assert_eq!(b.state(job), JobState::Failed);
+    }
+}
+
+#[test]
 fn activity_defers_the_progress_timeout() {
     let mut b = bench(1, Policy::default());
     let job = b.submit_spec(JobSpec { progress_timeout_ms: 60_000, ..firm(1, "a", 0) });

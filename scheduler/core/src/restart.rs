@@ -144,8 +144,8 @@ impl Core {
             Verdict::Own => {
                 if let Some(RepeatedFailure { step, attempts }) = repeated {
                     let repetition = format!("{attempts} consecutive attempts failed after step {step}");
-                    let limit = self.policy.max_same_step_failures;
-                    if limit > 0 && u64::from(attempts) >= limit && !retry_same_step {
+                    let limits = [self.policy.max_same_step_failures, job.spec.max_same_step_failures.into()];
+                    if limits.iter().any(|limit| (1..=attempts.into()).contains(limit)) && !retry_same_step {
                         reached!(self, "same-step breakers");
                         let reason = format!("{evidence} ({repetition}, so the job is not restarted again)");
                         return self.finish(id, JobState::Failed, reason, now, out);

@@ -246,6 +246,9 @@ pub struct JobSpec {
     /// One of [`NODE_LOSS_ACTIONS`]. Empty: the site's default.
     #[serde(skip_serializing_if = "is_default")]
     pub on_node_loss: String,
+    /// It is not restarted after this many consecutive failures at one step. 0: only the site's limit applies.
+    #[serde(skip_serializing_if = "is_default")]
+    pub max_same_step_failures: u32,
     /// The time without progress that counts as a hang. 0: it is learnt from the job's steps.
     #[serde(skip_serializing_if = "is_default")]
     pub hang_timeout_ms: u64,

@@ -31,7 +31,9 @@ export function members(job, { data = [], error }, sort) {
   /** @param {string} name @param {string} statistic @returns {Column} */
   const column = (name, statistic) => [`${name} (${statistic})`, (row) => {
     const number = value(row, `${name}:${statistic}`);
-    return number === null ? row.metrics?.[name] && "not finite" : String(Number(number.toPrecision(5)));
+    const step = value(row, `${name}:${statistic}_step`);
+    if (number === null) return row.metrics?.[name] && "not finite";
+    return `${Number(number.toPrecision(5))}${step === null ? "" : ` (step ${count(step)})`}`;
   }, "number", `${statistic === "max" ? "-" : ""}${name}:${statistic}`];
   const started = rows.filter(({ name }) => name !== "pending" && name !== "held");
   return [

@@ -1,10 +1,12 @@
 //! The results of jobs side by side: their differing arguments, and the values that they have logged.
 
-use firefly_proto::scheduler::{RankTrace, TraceEvent};
+use firefly_proto::scheduler::{RankTrace, TraceEvent, TraceRequest};
 use firefly_types::trace::{ARGUMENTS, VALUE};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The track whose events are named `step N`.
+pub(crate) const STEPS_TRACK: &str = "steps";
 /// Words in the names of metrics that should be low, and of those that should be high.
 const LOW_WORDS: &str = "loss error err perplexity ppl nll bpb wer cer mse mae rmse fid";
 const HIGH_WORDS: &str =
@@ -16,6 +18,9 @@ pub struct Scalar {
     pub last: f64,
     pub min: f64,
     pub max: f64,
+    /// The first steps with these values, if they are known.
+    pub min_step: Option<u64>,
+    pub max_step: Option<u64>,
     /// `min` or `max`, if the metric's name says which is better.
     pub best: Option<&'static str>,
 }
@@ -31,6 +36,10 @@ pub struct JobResult {
     pub metrics: BTreeMap<String, Scalar>,
     /// Why some values are unavailable.
     pub missing: BTreeSet<String>,
+}
+
+pub(crate) fn step_number(event: &TraceEvent) -> Option<u64> {
+    event.name.strip_prefix("step ")?.parse().ok()
 }
 
 fn best(name: &str) -> Option<&'static str> {
@@ -62,8 +71,22 @@ fn with_values(words: impl Iterator<Item = String>) -> Vec<String> {
 }
 
 impl JobResult {
-    /// `traces` are those of one rank.
+    /// The request for the traces of [`Self::new`].
+    pub fn request(job: String) -> TraceRequest {
+        TraceRequest { job, ranks: vec![0], summary: true }
+    }
+
+    /// The result of rank 0. The other ranks add only the metrics that it lacks, such as a pipeline's loss.
     pub fn new(job: String, state: &str, traces: &[RankTrace]) -> Self {
+        let (first, others): (Vec<_>, Vec<_>) = traces.iter().partition(|trace| trace.rank == 0);
+        let (mut result, mut others) =
+            (Self::of_rank(job, state, &first), Self::of_rank(String::new(), state, &others));
+        others.metrics.append(&mut result.metrics);
+        result.missing.append(&mut others.missing);
+        Self { metrics: others.metrics, ..result }
+    }
+
+    fn of_rank(job: String, state: &str, traces: &[&RankTrace]) -> Self {
         let missing = traces
             .iter()
             .map(|trace| trace.missing.clone())
@@ -80,12 +103,11 @@ impl JobResult {
                     with_values(words.map(|word| word.iter().map(|piece| &*piece.name).collect()));
             } else if lane.name == "omitted metrics" {
                 result.missing.insert("it logs more metrics than the probe keeps".into());
-            } else if lane.name == "steps" {
-                result.step =
-                    lane.events.last().and_then(|step| step.name.strip_prefix("step ")?.parse().ok());
+            } else if lane.name == STEPS_TRACK {
+                result.step = lane.events.last().and_then(step_number);
             }
         }
-        let has_several_commands = |trace: &RankTrace| {
+        let has_several_commands = |trace: &&RankTrace| {
             let lanes = trace.lanes.iter().filter(|lane| lane.name == ARGUMENTS);
             BTreeSet::from_iter(lanes.map(|lane| Vec::from_iter(lane.events.iter().map(|piece| &piece.name))))
                 .len()
@@ -103,11 +125,18 @@ impl JobResult {
 
     /// A track with averaged points ends with its exact minimum, maximum and last value.
     fn add_values(&mut self, name: &str, events: &[TraceEvent]) {
-        let empty = Scalar { last: f64::NAN, min: f64::NAN, max: f64::NAN, best: best(name) };
+        let (last, min, max) = (f64::NAN, f64::NAN, f64::NAN);
+        let empty = Scalar { last, min, max, min_step: None, max_step: None, best: best(name) };
         let scalar = self.metrics.entry(name.into()).or_insert(empty);
-        for last in events.iter().map(|event| f64::from_bits(event.bytes)) {
-            let finite = if last.is_finite() { last } else { f64::NAN };
-            *scalar = Scalar { last, min: scalar.min.min(finite), max: scalar.max.max(finite), ..*scalar };
+        for event in events {
+            let (value, step) = (f64::from_bits(event.bytes), event.duration_ns.checked_sub(1));
+            scalar.last = value;
+            if value.is_finite() && (scalar.min.is_nan() || (value, step) < (scalar.min, scalar.min_step)) {
+                (scalar.min, scalar.min_step) = (value, step);
+            }
+            if value.is_finite() && (scalar.max.is_nan() || (-value, step) < (-scalar.max, scalar.max_step)) {
+                (scalar.max, scalar.max_step) = (value, step);
+            }
         }
     }
 
@@ -151,7 +180,30 @@ mod tests {
         };
         let result =
             JobResult::new("j1".into(), "", &[attempt(2, &[f64::NAN, 2.0]), attempt(1, &[3.0, 1.0])]);
-        assert_eq!(result.metrics["eval_loss"], Scalar { last: 2.0, min: 1.0, max: 3.0, best: Some("min") });
+        let expected =
+            Scalar { last: 2.0, min: 1.0, max: 3.0, min_step: None, max_step: None, best: Some("min") };
+        assert_eq!(result.metrics["eval_loss"], expected);
+    }
+
+    #[test]
+    fn the_last_rank_adds_only_missing_metrics_and_extremes_have_their_first_steps() {
+        let lane = |name: &str, values: &[f64]| {
+            let event = |(duration_ns, value): (u64, &f64)| TraceEvent {
+                duration_ns,
+                bytes: value.to_bits(),
+                ..Default::default()
+            };
+            TraceLane {
+                name: format!("{VALUE}{name}"),
+                pid: 1,
+                events: (1..).zip(values).map(event).collect(),
+            }
+        };
+        let rank = |rank, lanes| RankTrace { rank, lanes, ..Default::default() };
+        let last = rank(9, vec![lane("loss", &[3.0, 1.0, 1.0, 3.0]), lane("time", &[9.0])]);
+        let metrics = JobResult::new("j1".into(), "", &[last, rank(0, vec![lane("time", &[2.0])])]).metrics;
+        assert_eq!((metrics["loss"].min_step, metrics["loss"].max_step), (Some(1), Some(0)));
+        assert_eq!(metrics["time"].max, 2.0);
     }
 
     #[test]

@@ -55,6 +55,7 @@ impl Traces {
         caller: Caller,
         flow: mpsc::Sender<Result<wire::RankTrace, Status>>,
     ) -> Result<(), Status> {
+        let summary = request.summary;
         let locations = actor.query(move |view| locations(view, &request, &caller)).await??;
         let (answers, mut answered) = mpsc::channel(locations.len().max(1));
         let mut waiting = HashMap::new();
@@ -65,7 +66,7 @@ impl Traces {
             lock(&self.requesters).insert(request, answers.clone());
             waiting.insert(request, location);
             let RankLocation { job, epoch, rank, node } = location;
-            let order = wire::TraceRank { job_id: job.0, epoch, rank, request };
+            let order = wire::TraceRank { job_id: job.0, epoch, rank, request, summary };
             let order = wire::AgentOrder { order: Some(wire::agent_order::Order::Trace(order)) };
             actor.send(Command::Order(node, order)).await?;
         }
@@ -118,7 +119,9 @@ fn locations(
         ranks => ranks.contains(&rank),
     };
     let locations = job.attempts.iter().rev().flat_map(|attempt| {
-        let ranks = attempt.ranks.iter().filter(|slot| is_wanted(slot.rank.0));
+        let last = attempt.ranks.last().map(|slot| slot.rank).filter(|_| request.summary);
+        let ranks =
+            attempt.ranks.iter().filter(move |slot| is_wanted(slot.rank.0) || Some(slot.rank) == last);
         ranks.map(|slot| RankLocation { job: id, epoch: attempt.epoch.0, rank: slot.rank.0, node: slot.node })
     });
     Ok(locations.take(MAX_TRACES).collect())

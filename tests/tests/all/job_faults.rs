@@ -53,5 +53,6 @@ fn a_hang_is_reported_and_restarted_elsewhere_while_a_working_job_keeps_running(
         let why = json(&cluster, "why", job);
         assert_eq!(why["incidents"].as_array().unwrap().len(), 1, "{why}");
         assert!(why["why"].to_string().contains("(attempt 1; ended after"), "{why}");
+        assert_eq!(why["why"].to_string().matches("rank 0 is stopped").count(), 1, "{why}");
     }
 }

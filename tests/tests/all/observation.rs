@@ -126,6 +126,7 @@ optimizer = torch.optim.SGD([weight], lr=float(sys.argv[-1]))
 for step in range(3):
     optimizer.zero_grad(), weight.sum().backward(), optimizer.step()
     writer.add_scalar("val,loss", weight.abs(), step)
+    writer.add_scalar("a name that does not fit into the header of a track", step)
 "#;
     let Some(python) = python() else { return };
     let cluster = Cluster::start();
@@ -138,10 +139,22 @@ for step in range(3):
         "job,state,arguments,step,\"val,loss:last\",\"val,loss:min\"\n\
          j1[50],succeeded,--lr 0.50,3,0.5,0\nj1[25],succeeded,--lr 0.25,3,0.25,0.25\n"
     );
-    results(&["--sort=accuracy"]).fails(1, "the metrics are: backward loss");
+    assert!(results(&["--metric=val,loss:min"]).ok().contains("0.0 (step 2)"));
+    let names = "the metrics are: a name that does not fit into the header of a track, backward loss";
+    results(&["--sort=accuracy"]).fails(1, names);
     results(&["--sort=step time (s)"]).fails(1, "append :min or :max");
     assert!(cluster.ff(&["job", "status", "j1[25]"]).ok().contains("val,loss 0.25"));
     assert_eq!(cluster.ff(&["job", "top", "sweep"]).ok().matches("j1[").count(), 2);
+}
+
+#[test]
+fn the_results_of_a_job_include_the_metrics_of_its_last_rank() {
+    const REPORT: &str = "import os; from firefly import job; job.report(**{'loss' + os.environ['RANK']: 1})";
+    let Some(python) = python() else { return };
+    let cluster = Cluster::start();
+    cluster.ff(&["run", "--ranks-per-node=3", "--", python.to_str().unwrap(), "-c", REPORT]).ok();
+    let metrics = json(&cluster, &["job", "results", "j1"])[0]["metrics"].take();
+    assert_eq!(Vec::from_iter(metrics.as_object().unwrap().keys()), ["loss0", "loss2"]);
 }
 
 #[test]

@@ -125,6 +125,8 @@ pub(super) struct JobFile {
     on_hang: String,
     #[serde(default, skip_serializing_if = "is_default", alias = "on-node-loss")]
     on_node_loss: String,
+    #[serde(default, skip_serializing_if = "is_default", alias = "max-same-step-failures")]
+    max_same_step_failures: u32,
     #[serde(default, skip_serializing_if = "is_default")]
     hang_timeout_ms: u64,
     #[serde(default, skip_serializing_if = "is_default", alias = "on-idle-gpus")]
@@ -299,6 +301,7 @@ impl From<JobSpec> for JobFile {
             idle_timeout_ms: spec.idle_timeout_ms,
             on_hang: spec.on_hang,
             on_node_loss: spec.on_node_loss,
+            max_same_step_failures: spec.max_same_step_failures,
             hang_timeout: None,
             hang_timeout_ms: spec.hang_timeout_ms,
             on_idle_gpus: spec.on_idle_gpus,
@@ -351,6 +354,7 @@ impl JobFile {
             idle_timeout_ms: self.idle_timeout.map_or(self.idle_timeout_ms, Span::millis),
             on_hang: self.on_hang,
             on_node_loss: self.on_node_loss,
+            max_same_step_failures: self.max_same_step_failures,
             hang_timeout_ms: self.hang_timeout.map_or(self.hang_timeout_ms, Span::nonzero_millis),
             on_idle_gpus: self.on_idle_gpus,
             idle_gpus_timeout_ms: self
@@ -541,6 +545,7 @@ mod tests {
             idle_timeout_ms: 32,
             on_hang: "restart".into(),
             on_node_loss: "fence".into(),
+            max_same_step_failures: 43,
             hang_timeout_ms: 41,
             on_idle_gpus: "stop".into(),
             idle_gpus_timeout_ms: 42,

@@ -41,8 +41,10 @@ pub(super) fn step(attempt: &Attempt) -> u64 {
 pub(super) fn speed(attempt: &Attempt) -> Option<f64> {
     let ranks =
         attempt.ranks.iter().filter_map(|rank| rank.progress.as_ref()).filter(|rank| rank.step_us > 0);
-    // The current step may have taken longer already.
-    ranks.map(|rank| rank.step_us.max(rank.idle_ms.saturating_mul(1_000))).max().map(|us| 1e6 / us as f64)
+    // The current step may have taken longer already. An attempt that has ended has no current step.
+    let current_us =
+        |rank: &RankProgress| if attempt.ended_unix_ms == 0 { rank.idle_ms.saturating_mul(1_000) } else { 0 };
+    ranks.map(|rank| rank.step_us.max(current_us(rank))).max().map(|us| 1e6 / us as f64)
 }
 
 /// The cells below [`HEADINGS`].
@@ -100,5 +102,15 @@ mod tests {
                 && cells(&progress)[3].ends_with("(data loading)")
         );
         assert_eq!(cells(&RankProgress::default()), ["", "", "", ""]);
+    }
+
+    #[test]
+    fn the_time_after_the_last_step_does_not_slow_an_attempt_that_has_ended() {
+        let progress = Some(RankProgress { step_us: 250_000, idle_ms: 2_000, ..RankProgress::default() });
+        let ranks = vec![firefly_proto::scheduler::RankStatus { progress, ..Default::default() }];
+        let speeds = [0, 1].map(|ended_unix_ms| {
+            speed(&Attempt { ended_unix_ms, ranks: ranks.clone(), ..Attempt::default() })
+        });
+        assert_eq!(speeds, [Some(0.5), Some(4.0)]);
     }
 }

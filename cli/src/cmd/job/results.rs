@@ -7,6 +7,7 @@ use firefly_proto::scheduler::Job;
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_types::JobId;
 use firefly_types::text::visible;
+use futures::{StreamExt, TryStreamExt};
 use scheduler_client::{label, state_name};
 use scheduler_core::Numbers;
 use scheduler_server::JobResult;
@@ -15,6 +16,8 @@ use std::time::Duration;
 
 const STATISTICS: [&str; 3] = ["last", "min", "max"];
 const MAX_DEFAULT_COLUMNS: usize = 6;
+/// Each counts towards the site's `max_streams_per_user`.
+const MAX_CONCURRENT_REQUESTS: usize = 8;
 /// A node that is down must not delay a job's status.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -55,7 +58,8 @@ pub(super) fn members(job: &Job) -> Vec<(String, &'static str)> {
 /// A line with the latest losses and scores of a job, if it has any.
 pub(super) async fn summary(scheduler: &mut SchedulerClient<Authenticated>, job: &Job) -> Option<String> {
     job.attempts.first().filter(|_| job.parts.is_empty())?;
-    let traces = tokio::time::timeout(SUMMARY_TIMEOUT, super::trace::fetch(scheduler, label(job), vec![0]));
+    let traces =
+        tokio::time::timeout(SUMMARY_TIMEOUT, super::trace::fetch(scheduler, JobResult::request(label(job))));
     let metrics = JobResult::new(label(job), "", &traces.await.ok()?.ok()?).metrics;
     let goals = metrics.iter().filter(|(_, scalar)| scalar.best.is_some()).take(4);
     let values =
@@ -68,14 +72,18 @@ pub(super) async fn run(
     args: ResultsArgs,
     json: bool,
 ) -> Result<()> {
-    let mut results = Vec::new();
+    let mut requests = Vec::new();
     for job in &args.jobs {
         for (job, state) in members(&super::get(scheduler, job).await?) {
-            let traces =
-                super::trace::fetch(scheduler, job.clone(), vec![0]).await.map_err(|s| sentence(&s))?;
-            results.push(JobResult::new(job, state, &traces));
+            let mut scheduler = scheduler.clone();
+            requests.push(async move {
+                let traces = super::trace::fetch(&mut scheduler, JobResult::request(job.clone())).await;
+                traces.map(|traces| JobResult::new(job, state, &traces)).map_err(|s| sentence(&s))
+            });
         }
     }
+    let mut results: Vec<_> =
+        futures::stream::iter(requests).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await?;
     for JobResult { job, missing, .. } in &results {
         missing
             .iter()
@@ -109,12 +117,14 @@ pub(super) async fn run(
         println!("{}", serde_json::to_string_pretty(&results)?);
     } else if args.csv {
         let mut out = csv::Writer::from_writer(firefly_console::out::Out);
-        rows(&results, &chosen, |value| value.to_string())
+        rows(&results, &chosen, |value, _| value.to_string())
             .iter()
             .try_for_each(|row| out.write_record(row))?;
         out.flush()?;
     } else {
-        let rows = rows(&results, &chosen, rounded);
+        let rows = rows(&results, &chosen, |value, step| {
+            rounded(value) + &step.map(|step| format!(" (step {step})")).unwrap_or_default()
+        });
         let mut out = table(&Vec::from_iter(rows[0].iter().map(String::as_str)));
         rows[1..].iter().for_each(|row| out.add_row(row));
         println!("{out}\n{}", available(&goals));
@@ -154,7 +164,10 @@ fn sort<'a>(results: &mut [JobResult], text: &'a str, goals: &Goals) -> Result<C
         ),
     };
     let is_descending = column.1 == "max" || (column.1 == "last" && goals[column.0] == Some("max"));
-    let key = |result: &JobResult| match value(result, column).filter(|value| value.is_finite()) {
+    let key = |result: &JobResult| match value(result, column)
+        .map(|(value, _)| value)
+        .filter(|value| value.is_finite())
+    {
         Some(value) if is_descending => -value,
         other => other.unwrap_or(f64::INFINITY),
     };
@@ -162,11 +175,12 @@ fn sort<'a>(results: &mut [JobResult], text: &'a str, goals: &Goals) -> Result<C
     Ok(column)
 }
 
-fn value(result: &JobResult, (name, statistic): Column<'_>) -> Option<f64> {
+/// A column's value, and the step of an extreme.
+fn value(result: &JobResult, (name, statistic): Column<'_>) -> Option<(f64, Option<u64>)> {
     result.metrics.get(name).map(|scalar| match statistic {
-        "min" => scalar.min,
-        "max" => scalar.max,
-        _ => scalar.last,
+        "min" => (scalar.min, scalar.min_step),
+        "max" => (scalar.max, scalar.max_step),
+        _ => (scalar.last, None),
     })
 }
 
@@ -176,12 +190,18 @@ fn rounded(value: f64) -> String {
 }
 
 /// The header, and a row for each job.
-fn rows(results: &[JobResult], columns: &[Column<'_>], format: fn(f64) -> String) -> Vec<Vec<String>> {
+fn rows(
+    results: &[JobResult],
+    columns: &[Column<'_>],
+    format: fn(f64, Option<u64>) -> String,
+) -> Vec<Vec<String>> {
     let names = columns.iter().map(|(name, statistic)| format!("{}:{statistic}", visible(name)));
     let header = ["job", "state", "arguments", "step"].map(String::from).into_iter().chain(names).collect();
     let row = |result: &JobResult| {
         let step = result.step.map(|step| step.to_string()).unwrap_or_default();
-        let values = columns.iter().map(|column| value(result, *column).map(format).unwrap_or_default());
+        let values = columns.iter().map(|column| {
+            value(result, *column).map(|(value, step)| format(value, step)).unwrap_or_default()
+        });
         [result.job.clone(), result.state.clone(), result.arguments.join(" "), step]
             .into_iter()
             .chain(values)

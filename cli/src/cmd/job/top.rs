@@ -92,7 +92,8 @@ impl Watched {
     fn reported_speed(&self) -> Option<f64> {
         let ((from, first), (to, last)) = (self.steps.front()?, self.steps.back()?);
         let seconds = (*to - *from).as_secs_f64();
-        (*last > 0 && seconds > 0.0).then(|| last.saturating_sub(*first) as f64 / seconds)
+        (*last > 0 && seconds > 0.0 && self.job.attempts.last()?.ended_unix_ms == 0)
+            .then(|| last.saturating_sub(*first) as f64 / seconds)
     }
 
     /// Total CPU cores, total memory and mean GPU utilisation of all ranks.

@@ -33,10 +33,9 @@ pub struct TraceArgs {
 /// The traces of some ranks in all attempts.
 pub(super) async fn fetch(
     scheduler: &mut SchedulerClient<Authenticated>,
-    job: String,
-    ranks: Vec<u32>,
+    request: TraceRequest,
 ) -> Result<Vec<RankTrace>, tonic::Status> {
-    futures::TryStreamExt::try_collect(scheduler.trace(TraceRequest { job, ranks }).await?.into_inner()).await
+    futures::TryStreamExt::try_collect(scheduler.trace(request).await?.into_inner()).await
 }
 
 pub(super) async fn run(
@@ -47,7 +46,8 @@ pub(super) async fn run(
     let job = super::get(scheduler, &args.job).await?;
     // Use the ID from now on, so that a newer job with the same name is not traced instead.
     let id = label(&job);
-    let mut ranks = fetch(scheduler, id.clone(), args.rank).await.map_err(|s| sentence(&s))?;
+    let request = TraceRequest { job: id.clone(), ranks: args.rank, summary: false };
+    let mut ranks = fetch(scheduler, request).await.map_err(|s| sentence(&s))?;
     // No rank has this number, so only the scheduler's messages are returned.
     let request = LogsRequest { job: id.clone(), rank: Some(u32::MAX), ..LogsRequest::default() };
     let mut stream = scheduler.logs(request).await.map_err(|s| sentence(&s))?.into_inner();

@@ -1,6 +1,6 @@
 //! The values that a job logs or reports, as series for charts.
 
-use crate::JobResult;
+use crate::results::{JobResult, STEPS_TRACK, step_number};
 use firefly_proto::scheduler as wire;
 use firefly_types::trace::VALUE;
 use serde_json::{Value, json};
@@ -9,8 +9,6 @@ use std::collections::BTreeMap;
 /// The limits on points per response and per series. Longer series are averaged.
 const MAX_POINTS: usize = 30_000;
 const MAX_SERIES_POINTS: usize = 3_000;
-/// The track that `firefly.job.report_progress` writes, with events named `step N`.
-const STEPS_TRACK: &str = "steps";
 
 /// Unix milliseconds, the value if it is finite, and the training step if it is known.
 type Point = (u64, Option<f64>, Option<u64>);
@@ -49,7 +47,7 @@ struct Step {
 
 impl Step {
     fn of(event: &wire::TraceEvent) -> Option<Self> {
-        let number = event.name.strip_prefix("step ")?.parse().ok()?;
+        let number = step_number(event)?;
         let end_ns = event.begin_unix_ns.saturating_add(event.duration_ns);
         Some(Self { begin_ns: event.begin_unix_ns, end_ns, number })
     }

@@ -24,10 +24,15 @@ pub(super) async fn fetch(
     job: String,
     ranks: Vec<u32>,
 ) -> Result<Vec<wire::RankTrace>, ApiError> {
+    send(session, wire::TraceRequest { job, ranks, summary: false }).await
+}
+
+async fn send(session: &WebSession, request: wire::TraceRequest) -> Result<Vec<wire::RankTrace>, ApiError> {
     let _permit = session.open_stream(StreamKind::Trace).await?;
-    let request = session.ask("Trace", wire::TraceRequest { job, ranks })?;
-    let replies = session.site.service.trace(request).await?.into_inner();
-    let shown = replies.filter(|reply| reply.as_ref().map_or(true, |trace| trace.rank < MAX_RANKS));
+    let summary = request.summary;
+    let replies = session.site.service.trace(session.ask("Trace", request)?).await?.into_inner();
+    let shown =
+        replies.filter(|reply| reply.as_ref().map_or(true, |trace| summary || trace.rank < MAX_RANKS));
     Ok(shown.collect::<Result<_, _>>().await?)
 }
 
@@ -44,7 +49,7 @@ pub(super) async fn results(session: &WebSession, array: String) -> Result<Value
     });
     let mut results = Vec::new();
     for (label, state) in labels.await?? {
-        results.push(JobResult::new(label.clone(), state, &fetch(session, label, vec![0]).await?));
+        results.push(JobResult::new(label.clone(), state, &send(session, JobResult::request(label)).await?));
     }
     JobResult::keep_differences(&mut results);
     Ok(json!(results))
