@@ -54,7 +54,7 @@ def test_the_client_of_sglang_reads_what_it_has_written(tmp_path, monkeypatch):
 
     assert SGLANG.is_dir(), "run `deploy/setup.sh sglang`"
     # Their `__init__.py` files import the whole server.
-    names = "sglang.srt.mem_cache.storage.hf3fs".split(".")
+    names = ["sglang", "srt", "mem_cache", "storage", "hf3fs"]
     for parts in [names[:count] for count in range(1, len(names) + 1)] + [["sglang", "srt", "utils"]]:
         package = types.ModuleType(".".join(parts))
         package.__path__ = [str(SGLANG.joinpath(*parts))]

@@ -18,7 +18,7 @@ _RING_ENTRIES = 1024
 
 
 @dataclass
-class iovec:  # noqa: N801 - the name in 3FS
+class iovec:
     """A range of the program's shared memory. After `wait`, `result` has a byte count or a negative errno."""
 
     shm: Any
@@ -45,8 +45,8 @@ class _Request:
     offset: int
 
 
-class ioring:  # noqa: N801 - the name in 3FS
-    """A queue of reads or of writes. Results come in the order of the requests, because SGLang matches them by position."""
+class ioring:
+    """A queue of reads or of writes. Results keep the order of the requests, because SGLang relies on it."""
 
     def __init__(self, entries: int, for_read: bool) -> None:
         self.entries, self._for_read = entries, for_read
