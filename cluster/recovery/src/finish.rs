@@ -2,6 +2,7 @@
 
 use crate::choice::{Choice, Selected, select};
 use crate::cluster::Cluster;
+use crate::coding;
 use crate::control_plane::{MAX_CONTROL_PLANE_LAG_MS, RoleBackup, close};
 use crate::jobs::{self, JobReport};
 use crate::losses::{self, Losses};
@@ -103,7 +104,7 @@ pub async fn finish(cluster: &Cluster, options: &FinishOptions) -> Result<Outcom
         let selection = RestoreOptions { paths, resume: true, ignores_capacity, ..RestoreOptions::default() };
         let recovered =
             repository.recover(&cluster.client(), &backup, &history, &selection, options.skip_damaged).await;
-        let Recovered { report: restored, older, lost } = recovered.context(if origin.is_rehearsal {
+        let Recovered { report: mut restored, older, lost } = recovered.context(if origin.is_rehearsal {
             "the rehearsal has failed"
         } else {
             "the recovery is not finished; repeat this command to continue"
@@ -114,7 +115,11 @@ pub async fn finish(cluster: &Cluster, options: &FinishOptions) -> Result<Outcom
         for Older { path, backup, .. } in &older {
             writeln!(file, "older\t{}\tfrom backup {backup:.8}", visible(path))?;
         }
-        outcome.notes.extend(restored.coding_warning().filter(|_| !origin.is_rehearsal));
+        // Also after a failure, because encoding frees space for the next attempt.
+        if !origin.is_rehearsal {
+            restored.uncoded = coding::enable(cluster, restored.uncoded).await;
+            outcome.notes.extend(restored.coding_warning());
+        }
         // After an interruption, the versions from older backups exist already.
         let older_paths: BTreeSet<&Path> = older.iter().map(|older| older.path.as_ref()).collect();
         let is_older = |path: &Path| path.ancestors().any(|above| older_paths.contains(above));

@@ -14,6 +14,7 @@
 mod branches;
 mod choice;
 mod cluster;
+mod coding;
 mod control_plane;
 mod finish;
 mod jobs;

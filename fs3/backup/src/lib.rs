@@ -53,7 +53,7 @@ pub use maintenance::RepairReport;
 pub use parts::Part;
 pub use record::Failure;
 pub use repository::{Destination, Repository, wait_for_operations};
-pub use restore::{Older, Recovered, RestoreOptions, RestoreReport, Size};
+pub use restore::{Older, Recovered, RestoreOptions, RestoreReport, Size, Uncoded};
 pub use run::{Method, Plan, RunOptions, RunReport, Transfer};
 pub use selection::{ForgetOptions, Scope};
 pub use text::{read_password, read_text};

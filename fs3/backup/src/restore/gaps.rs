@@ -102,6 +102,7 @@ fn recover(
         report.files += filled.files;
         report.bytes += filled.bytes;
         report.skipped += filled.skipped;
+        report.uncoded.extend(filled.uncoded);
         lost.extend(filled.failures.iter().cloned());
         report.failures.extend(filled.failures);
         gaps.0.extend(failed.0.iter().cloned());

@@ -70,15 +70,28 @@ pub struct RestoreReport {
     pub changed_settings: Vec<String>,
     /// The directories whose erasure coding could not be turned on.
     #[serde(default)]
-    pub uncoded: Vec<Failure>,
+    pub uncoded: Vec<Uncoded>,
     /// What could not be restored.
     pub failures: Vec<Failure>,
+}
+
+/// A restored directory that lacks its erasure coding.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Uncoded {
+    /// Its path in fs3.
+    pub path: String,
+    /// Its inode number.
+    pub inode: u64,
+    /// Such as `6+2`.
+    pub scheme: String,
+    /// The cause.
+    pub error: String,
 }
 
 impl RestoreReport {
     /// A line for the user, if files have lost their erasure coding.
     pub fn coding_warning(&self) -> Option<String> {
-        let Failure { path, error } = self.uncoded.iter().min()?;
+        let Uncoded { path, error, .. } = self.uncoded.iter().min()?;
         let others = if self.uncoded.len() > 1 { " and in other directories" } else { "" };
         Some(format!("erasure coding is off in {path}{others}, so their files are replicated: {error}"))
     }

@@ -1,7 +1,7 @@
 //! The creation of single files and directories from their nodes.
 
 use super::survey::content_id;
-use super::{RestoreOptions, RestoreReport};
+use super::{RestoreOptions, RestoreReport, Uncoded};
 use crate::backend::hash;
 use crate::browse::Browser;
 use crate::content::Client;
@@ -129,12 +129,14 @@ impl Writer<'_> {
         {
             self.fail(&target.path, &error);
         }
-        // A cluster with fewer machines may not support the scheme. The files are intact without it.
+        // The cluster may have no chains for the scheme. The files are intact without it.
         if let Some((_, scheme)) = node::xattrs(&target.node).into_iter().find(|(name, _)| name == CODING)
             && let Err(error) =
                 self.wait(self.client.fs.setxattr(&self.client.who, inode.inode_id, CODING, &scheme, 0))
         {
-            lock(&self.report).uncoded.push(Failure::new(&target.path, error));
+            let (Failure { path, error }, scheme) =
+                (Failure::new(&target.path, error), String::from_utf8_lossy(&scheme).into());
+            lock(&self.report).uncoded.push(Uncoded { path, inode: inode.inode_id, scheme, error });
         }
     }
 
