@@ -55,6 +55,7 @@ mod pins;
 mod quickstart;
 mod quotas;
 mod rclone;
+mod read_ahead;
 mod recovery;
 mod rings;
 mod sessions;

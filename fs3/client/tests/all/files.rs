@@ -333,22 +333,6 @@ async fn whole_blocks_are_read_ahead_only_of_what_is_read_in_sequence() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_that_pauses_fetches_each_byte_once() {
-    let cluster = Cluster::start().await;
-    let fs = cluster.connect().await;
-    let (file, data) = (new_file(&fs, "f").await, vec![7; 4 << 20]);
-    file.write_at(0, &data, Durability::Synced).await.unwrap();
-    let file = fs.open(&ME, file.inode_id(), OpenMode::default()).await.unwrap().1;
-    for nth in 0..32 {
-        assert_eq!(file.read_at(nth << 17, 1 << 17, false).await.unwrap().len(), 1 << 17);
-        if nth == 12 {
-            tokio::time::sleep(fs3_core::leases::LEASE + std::time::Duration::from_millis(100)).await;
-        }
-    }
-    assert_eq!(fs.stats().bytes_read, data.len() as u64);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn equal_steps_are_read_ahead_and_show_what_is_written_meanwhile() {
     let cluster = Cluster::start().await;
     let fs = cluster.connect().await;
