@@ -6,9 +6,10 @@ use crate::state::StateDir;
 use anyhow::{Context as _, Result};
 pub use firefly_control::Authenticated;
 use firefly_control::Link;
+use firefly_proto::mgmtd::administer_request::Order;
 use firefly_proto::mgmtd::manager_client::ManagerClient;
 use firefly_proto::mgmtd::operator_client::OperatorClient;
-use firefly_proto::mgmtd::{GetRoutingRequest, RoutingTable};
+use firefly_proto::mgmtd::{AdministerRequest, GetRoutingRequest, RoutingTable};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{GetCallerRequest, GetFileKeyRequest};
 use firefly_types::ClusterSecret;
@@ -116,6 +117,12 @@ impl Context {
     /// What the fs3 manager answers to operators.
     pub async fn operator(&self) -> Result<Operator> {
         Ok(self.manager_link().await?.operator())
+    }
+
+    /// Sends an order to the fs3 manager, and returns its message.
+    pub async fn administer(&self, order: Order) -> Result<String> {
+        let reply = self.operator().await?.administer(AdministerRequest { order: Some(order) }).await;
+        Ok(reply.map_err(|status| sentence(&status))?.into_inner().message)
     }
 
     /// The scheduler.

@@ -24,6 +24,9 @@ use std::sync::Arc;
 /// The generation that marks erasure-coded data. No file is truncated often enough to reach it.
 pub const CODED: Generation = Generation(u32::MAX);
 
+/// The extended attribute that holds a directory's [`Scheme`].
+pub const CODING_XATTR: &str = "fs3.coding";
+
 /// Limit on data chunks per stripe.
 const MAX_DATA: u8 = 16;
 /// Limit on parity chunks per stripe. With more, the matrix above is not always invertible.

@@ -7,16 +7,9 @@ use anyhow::Result;
 use firefly_context::Global;
 use firefly_proto::mgmtd::LayGroups;
 use firefly_proto::mgmtd::administer_request::Order;
-use firefly_types::ErrorKind;
-use fs3_core::coding::Scheme;
+use fs3_core::coding::{CODING_XATTR, Scheme};
 use serde_json::json;
-use std::time::{Duration, Instant};
-
-/// The extended attribute that holds a directory's erasure coding scheme.
-const CODING_XATTR: &[u8] = b"fs3.coding";
-
-/// Longest wait for the metadata server to learn about the manager's new chains.
-const ROUTING_TIMEOUT: Duration = Duration::from_secs(10);
+use std::time::Instant;
 
 /// `ff fs erasure-coding …`
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -57,15 +50,9 @@ pub(super) async fn run(command: CodingCommand, global: &Global) -> Result<()> {
     let fs = connect(global, "coding").await?;
     match command {
         CodingCommand::On { path, scheme } => {
-            let (root, value, started) = (fs.inode(&path, true).await?, scheme.to_string(), Instant::now());
-            while let Err(error) =
-                fs.client().setxattr(fs.credentials(), root.inode_id, CODING_XATTR, value.as_bytes(), 0).await
-                && error.kind() == ErrorKind::InvalidArgument
-                && started.elapsed() < ROUTING_TIMEOUT
-            {
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-            let (directories, denied) = set_xattr(&fs, &path, CODING_XATTR, Some(&value)).await?;
+            let (root, value) = (fs.inode(&path, true).await?, scheme.to_string());
+            fs.client().set_coding(fs.credentials(), root.inode_id, scheme, Instant::now()).await?;
+            let (directories, denied) = set_xattr(&fs, &path, CODING_XATTR.as_bytes(), Some(&value)).await?;
             let output = json!({ "directories": directories, "others": denied, "scheme": value });
             say(global, &output, || {
                 let summary = describe_changes(directories, denied);
@@ -73,7 +60,7 @@ pub(super) async fn run(command: CodingCommand, global: &Global) -> Result<()> {
             })?;
         }
         CodingCommand::Off { path } => {
-            let (directories, denied) = set_xattr(&fs, &path, CODING_XATTR, None).await?;
+            let (directories, denied) = set_xattr(&fs, &path, CODING_XATTR.as_bytes(), None).await?;
             let output = json!({ "directories": directories, "others": denied, "scheme": null });
             let summary = describe_changes(directories, denied);
             say(global, &output, || format!("new files in {path} will be replicated ({summary})"))?;

@@ -7,8 +7,8 @@ use firefly_console::table::table;
 use firefly_context::{Global, Operator, routing, sentence};
 use firefly_proto::mgmtd::administer_request::Order;
 use firefly_proto::mgmtd::{
-    AdministerRequest, Counter, ListWorkersReply, ListWorkersRequest, PublicState, Rebalance, RoutingTable,
-    Scrub, ServerReport, WorkerInfo, WorkerState,
+    Counter, ListWorkersReply, ListWorkersRequest, PublicState, Rebalance, RoutingTable, Scrub, ServerReport,
+    WorkerInfo, WorkerState,
 };
 use firefly_types::ByteSize;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -42,9 +42,7 @@ pub enum ScrubCommand {
 
 /// Gives an order. Prints what the manager says to it, unless more is to be printed later.
 pub(super) async fn order(order: Order, quiet: bool, global: &Global) -> Result<()> {
-    let mut operator = global.open()?.operator().await?;
-    let request = AdministerRequest { order: Some(order) };
-    let said = operator.administer(request).await.map_err(|s| sentence(&s))?.into_inner().message;
+    let said = global.open()?.administer(order).await?;
     match (global.json, quiet) {
         (true, true) => Ok(()),
         (true, false) => print(&json!({ "message": said })),

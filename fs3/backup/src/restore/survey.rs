@@ -4,6 +4,7 @@ use crate::backend::hash;
 use crate::blobs::Blobs;
 use crate::node;
 use firefly_types::ByteSize;
+use fs3_core::coding::CODING_XATTR;
 use rustic_core::Id;
 use rustic_core::repofile::Node;
 use std::collections::HashSet;
@@ -45,7 +46,7 @@ pub(super) fn content_id(file: &Node) -> Option<Id> {
 pub(super) fn survey<'a>(blobs: &Blobs, lineages: impl Iterator<Item = &'a [Node]>) -> (Size, HashSet<Id>) {
     let (mut size, mut contents, mut links, mut copies) =
         (Size::default(), HashSet::new(), HashSet::new(), HashSet::new());
-    let has_coding = |node: &Node| node::xattr(node, "fs3.coding").is_some();
+    let has_coding = |node: &Node| node::xattr(node, CODING_XATTR).is_some();
     let mut count = |file: &Node, is_coded: bool| {
         if file.meta.size <= MAX_INLINE_BYTES || file.meta.links > 1 && !links.insert(file.meta.inode) {
             return;

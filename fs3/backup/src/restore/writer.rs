@@ -14,6 +14,7 @@ use firefly_types::{ErrorKind, lock};
 use fs3_client::{
     Durability, File, FsError, Inode, InodeKind, NewNode, OpenMode, SetAttr, SetTime, symlink_target,
 };
+use fs3_core::coding::CODING_XATTR;
 use fs3_core::new_inode::S_ISVTX;
 use rustic_core::Id;
 use rustic_core::repofile::{BlobType, Node, NodeType};
@@ -31,7 +32,7 @@ const MAX_DIRECT_BYTES: u64 = 1 << 20;
 const PARALLEL_CHUNKS: usize = 4;
 
 const LAYOUT: &[u8] = b"fs3.layout";
-const CODING: &[u8] = b"fs3.coding";
+const CODING: &[u8] = CODING_XATTR.as_bytes();
 const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 const WRITE: OpenMode = OpenMode { write: true, read: true, execute: false, truncate: false };

@@ -2,6 +2,7 @@
 
 mod capacity;
 pub(crate) mod clone;
+mod coding;
 mod key;
 mod locks;
 mod lookup;

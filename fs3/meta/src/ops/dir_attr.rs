@@ -7,7 +7,7 @@ use crate::error::MetaError;
 use crate::layout::{ClusterLayout, MAX_STRIPE};
 use crate::schema::{FileLayout, InodeRecord, Kind};
 use firefly_types::{ByteSize, DataId};
-use fs3_core::coding::Scheme;
+use fs3_core::coding::{CODING_XATTR, Scheme};
 use fs3_core::layout::{MAX_CHUNK_BYTES, MIN_CHUNK_BYTES};
 
 /// One of these attributes.
@@ -28,7 +28,7 @@ impl DirAttr {
         match self {
             Self::Layout => "fs3.layout",
             Self::Trash => "fs3.trash",
-            Self::Coding => "fs3.coding",
+            Self::Coding => CODING_XATTR,
         }
     }
 
