@@ -9,13 +9,11 @@ use firefly_types::lock;
 use ring::digest::{SHA256, digest};
 use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
 use std::collections::{HashMap, VecDeque};
+use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::thread::JoinHandle;
 use std::time::Instant;
 
-/// The library uploads one pack at a time, which does not fill a link to S3.
-const MAX_UPLOADS: usize = 4;
 /// Small files and directories are neighbours in their packs, so they are read in aligned blocks of this size.
 const BLOCK_BYTES: u32 = 1 << 20;
 const MAX_CACHED_BYTES: usize = 128 << 20;
@@ -74,7 +72,7 @@ impl Location {
 
     /// `None`: the object does not exist.
     pub(crate) fn read_optional(&self, name: &str) -> Result<Option<Bytes>> {
-        let is_missing = |error: &std::io::Error| error.kind() == std::io::ErrorKind::NotFound;
+        let is_missing = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
         match self.read(name, 0, u32::MAX) {
             Err(error) if error.downcast_ref().is_some_and(is_missing) => Ok(None),
             bytes => bytes.map(Some),
@@ -97,9 +95,13 @@ impl Location {
     }
 }
 
+pub(crate) fn io_kind(error: &anyhow::Error) -> io::ErrorKind {
+    error.downcast_ref().map_or(io::ErrorKind::Other, io::Error::kind)
+}
+
 /// Whether an operation may continue. All its threads share this.
 pub(crate) struct Health {
-    failure: OnceLock<String>,
+    failure: OnceLock<(io::ErrorKind, String)>,
     /// Wall-clock time, because other processes judge the lock's age by it, and it advances during a suspend.
     lock_deadline_ms: AtomicU64,
 }
@@ -111,7 +113,11 @@ impl Health {
 
     /// Stops the operation. The first cause is kept.
     pub(crate) fn fail(&self, cause: String) {
-        let _ = self.failure.set(cause);
+        let _ = self.failure.set((io::ErrorKind::Other, cause));
+    }
+
+    pub(crate) fn fail_with(&self, error: &anyhow::Error) {
+        let _ = self.failure.set((io_kind(error), format!("{error:#}")));
     }
 
     pub(crate) fn set_lock_deadline(&self, unix_ms: u64) {
@@ -123,7 +129,7 @@ impl Health {
             self.fail("the lock on the repository was not renewed in time; run the command again".into());
         }
         match self.failure.get() {
-            Some(cause) => bail!("{cause}"),
+            Some((kind, cause)) => Err(io::Error::new(*kind, cause.as_str()).into()),
             None => Ok(()),
         }
     }
@@ -156,7 +162,6 @@ pub(crate) struct Backend {
     location: Arc<Location>,
     health: Arc<Health>,
     view: View,
-    uploads: Mutex<VecDeque<JoinHandle<()>>>,
     blocks: Mutex<Blocks>,
 }
 
@@ -166,26 +171,17 @@ fn to_library<T>(result: Result<T>) -> RusticResult<T> {
 
 impl Backend {
     pub(crate) fn new(location: Arc<Location>, health: Arc<Health>, view: View) -> Self {
-        Self { location, health, view, uploads: Mutex::default(), blocks: Mutex::default() }
+        Self { location, health, view, blocks: Mutex::default() }
     }
 
     fn in_overlay(&self, kind: FileType, id: &Id) -> Option<&Bytes> {
         self.view.overlay.iter().find(|object| (object.0, &object.1) == (kind, id)).map(|object| &object.2)
     }
 
-    /// Waits until at most `remaining` uploads are in flight, and then runs `next` before another one can start.
-    fn after_uploads(
-        &self,
-        remaining: usize,
-        next: impl FnOnce(&mut VecDeque<JoinHandle<()>>) -> Result<()>,
-    ) -> RusticResult<()> {
-        let mut uploads = lock(&self.uploads);
-        let finished = uploads.len().saturating_sub(remaining);
-        if uploads.drain(..finished).filter_map(|upload| upload.join().err()).count() > 0 {
-            self.health.fail("an upload thread panicked".into());
-        }
-        let result = self.health.check().and_then(|()| next(&mut uploads));
-        to_library(result.inspect_err(|error| self.health.fail(format!("{error:#}"))))
+    /// A failure stops the operation, which keeps the error's kind. The library keeps only its text.
+    fn change(&self, change: impl FnOnce() -> Result<()>) -> RusticResult<()> {
+        let result = self.health.check().and_then(|()| change());
+        to_library(result.inspect_err(|error| self.health.fail_with(error)))
     }
 
     fn read_verified(&self, kind: FileType, id: &Id) -> Result<Bytes> {
@@ -276,24 +272,15 @@ impl ReadBackend for Backend {
 impl WriteBackend for Backend {
     fn write_bytes(&self, kind: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
         let (name, bytes) = (object_name(kind.dirname(), id), content.slice().concat());
-        match kind {
-            FileType::Pack => self.after_uploads(MAX_UPLOADS - 1, |uploads| {
+        self.change(|| {
+            if kind == FileType::Pack {
                 self.location.wait(bytes.len());
-                let (location, health) = (self.location.clone(), self.health.clone());
-                uploads.push_back(std::thread::spawn(move || {
-                    if let Err(error) = location.write(&name, &bytes) {
-                        health.fail(format!("{error:#}"));
-                    }
-                }));
-                Ok(())
-            }),
-            // An index must not name a pack that is still in flight.
-            _ => self.after_uploads(0, |_| self.location.write(&name, &bytes)),
-        }
+            }
+            self.location.write(&name, &bytes)
+        })
     }
 
     fn remove(&self, kind: FileType, id: &Id, _: bool) -> RusticResult<()> {
-        self.after_uploads(0, |_| Ok(()))?;
-        to_library(self.location.remove(&object_name(kind.dirname(), id)))
+        self.change(|| self.location.remove(&object_name(kind.dirname(), id)))
     }
 }

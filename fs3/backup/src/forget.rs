@@ -1,16 +1,17 @@
 //! The removal of backups, and of the data that only they used.
 
-use crate::backend::View;
+use crate::backend::{View, io_kind};
 use crate::catalog::{Backup, Listing};
 use crate::lock::{Access, Lock};
 use crate::parts;
-use crate::repository::{Concise as _, Operation, REPAIR_ADVICE, Repository};
+use crate::repository::{Concise as _, Operation, REPAIR_ADVICE, Repository, Session};
 use crate::selection::ForgetOptions;
 use anyhow::{Result, anyhow, bail};
 use firefly_store::ObjectStore;
 use rustic_core::jiff::Span;
-use rustic_core::{LimitOption, PruneOptions};
+use rustic_core::{LimitOption, PruneOptions, PrunePlan};
 use serde::Serialize;
+use std::io::ErrorKind;
 
 /// The result of [`Repository::forget`].
 #[derive(Clone, Debug, Serialize)]
@@ -32,14 +33,29 @@ enum Space {
     None,
 }
 
-/// The library keeps only the text of an error.
 fn is_full(error: &anyhow::Error) -> bool {
-    let text = format!("{error:#}");
-    [rustix::io::Errno::NOSPC, rustix::io::Errno::DQUOT].iter().any(|errno| text.contains(&errno.to_string()))
+    matches!(io_kind(error), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
-/// The outer error has changed no backup. The inner result has the bytes of the wholly unused packs.
-fn prune(operation: &Operation, lock: &Lock, removed: &[Backup], space: Space) -> Result<Result<u64>> {
+/// The removal of unused data. It holds the exclusive lock.
+struct Pruning {
+    session: Session,
+    options: PruneOptions,
+    plan: PrunePlan,
+    _lock: Lock,
+}
+
+impl Pruning {
+    /// Returns the bytes of the wholly unused packs.
+    fn run(self, operation: &Operation) -> Result<u64> {
+        let freed = self.plan.stats.size_sum().remove + self.plan.stats.size_unref;
+        operation.with_cause(self.session.prune(&self.options, self.plan).concise())?;
+        Ok(freed)
+    }
+}
+
+/// Removes the backups, and plans the removal of their data.
+fn prepare(operation: &Operation, lock: Lock, removed: &[Backup], space: Space) -> Result<Pruning> {
     let (session, location) =
         (operation.session(View { verifies_packs: true, ..View::default() })?, operation.location());
     let mut options = PruneOptions::default();
@@ -72,11 +88,11 @@ fn prune(operation: &Operation, lock: &Lock, removed: &[Backup], space: Space) -
     }
     lock.confirm()?;
     session.delete_snapshots(&options.ignore_snaps).concise()?;
-    let freed = plan.stats.size_sum().remove + plan.stats.size_unref;
-    Ok(operation.with_cause(session.prune(&options, plan).concise()).map(|()| freed))
+    Ok(Pruning { session, options, plan, _lock: lock })
 }
 
-fn forget(operation: &Operation, options: &ForgetOptions) -> Result<(ForgetReport, Result<u64>)> {
+/// Also returns the error of pruning, which the caller can repeat with less space.
+fn forget(operation: &Operation, options: &ForgetOptions) -> Result<(ForgetReport, Option<anyhow::Error>)> {
     let lock = (!options.dry_run).then(|| Lock::acquire(operation, Access::Exclusive, "")).transpose()?;
     let listing = Listing::read(operation)?;
     if let Some(error) = listing.damaged.first() {
@@ -85,21 +101,22 @@ fn forget(operation: &Operation, options: &ForgetOptions) -> Result<(ForgetRepor
     let (expired, considered) =
         (listing.expired(options), listing.backups.iter().filter(|backup| options.considers(backup)));
     let (removed, kept): (Vec<_>, _) = considered.cloned().partition(|backup| expired.contains(&*backup.id));
-    let pruned = lock.map_or(Ok(Ok(0)), |lock| prune(operation, &lock, &removed, Space::Ample))?;
-    Ok((ForgetReport { kept, removed }, pruned))
+    let pruning = lock.map(|lock| prepare(operation, lock, &removed, Space::Ample)).transpose()?;
+    Ok((ForgetReport { kept, removed }, pruning.and_then(|pruning| pruning.run(operation).err())))
 }
 
 impl Repository {
     /// Removes backups, and the data that no other backup uses. It fails while another operation runs.
     pub async fn forget(&self, options: &ForgetOptions) -> Result<ForgetReport> {
         let options = options.clone();
-        let (report, pruned) = self.operate(move |operation| forget(operation, &options)).await?;
-        if let Err(error) = pruned {
+        let (report, failure) = self.operate(move |operation| forget(operation, &options)).await?;
+        if let Some(error) = failure {
             // S3 servers report a full bucket in many ways, so any failure counts.
             tracing::warn!("pruning again with less space, after this failure: {error:#}");
             let within = |space| {
                 self.operate(move |operation| {
-                    prune(operation, &Lock::acquire(operation, Access::Exclusive, "")?, &[], space)?
+                    prepare(operation, Lock::acquire(operation, Access::Exclusive, "")?, &[], space)?
+                        .run(operation)
                 })
             };
             let freed = match within(Space::Repack(0)).await {

@@ -181,14 +181,14 @@ impl Packer {
             }
             anyhow::Ok(Id::new(digest))
         };
-        add.await.inspect_err(|error| self.operation.health.fail(format!("{error:#}")))
+        add.await.inspect_err(|error| self.operation.health.fail_with(error))
     }
 
     async fn upload(&self, pending: &mut Pending, pack: Pack) -> Result<()> {
         self.index(pending, MAX_UPLOADS - 1, MAX_INDEX_BLOBS).await?;
         let operation = self.operation.clone();
         pending.uploads.push_back(spawn_blocking(move || {
-            pack.write(&operation).inspect_err(|error| operation.health.fail(format!("{error:#}")))
+            pack.write(&operation).inspect_err(|error| operation.health.fail_with(error))
         }));
         Ok(())
     }
