@@ -318,13 +318,9 @@ impl Diagnoses {
         self.jobs.get(&job).map(|diagnosis| diagnosis.stall_lines(clocks(now))).unwrap_or_default()
     }
 
-    /// Appends [`Diagnosis::explain`]. Each hang is described once, although it is also the reason for an attempt's end.
-    pub(crate) fn explain(&self, job: JobId, now: Now, lines: &mut Vec<String>) {
-        for hang in self.incidents(job).iter().filter(|incident| incident.kind() == IncidentKind::Hang) {
-            let reason = hang.lines.join("; ");
-            lines.iter_mut().for_each(|line| *line = line.replacen(&reason, "hang", 1));
-        }
-        lines.extend(self.jobs.get(&job).into_iter().flat_map(|diagnosis| diagnosis.explain(clocks(now))));
+    /// See [`Diagnosis::explain`].
+    pub(crate) fn explain(&self, job: JobId, now: Now) -> Vec<String> {
+        self.jobs.get(&job).map(|diagnosis| diagnosis.explain(clocks(now))).unwrap_or_default()
     }
 
     /// Why a node is suspected of being slow. Empty if it is not.

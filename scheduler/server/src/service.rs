@@ -523,7 +523,7 @@ impl Scheduler for Service {
                 let mut reply = convert::why_to(explanation);
                 // An incident quotes an exception, so it is as private as the log.
                 if caller.reaches(id, view.core) {
-                    view.diagnoses.explain(id, view.now, &mut reply.lines);
+                    reply.lines.extend(view.diagnoses.explain(id, view.now));
                     reply.incidents = view.diagnoses.incidents(id).to_vec();
                 } else {
                     reply.lines.extend(view.diagnoses.stall_lines(id, view.now));

@@ -36,6 +36,7 @@ fn a_hang_is_reported_and_restarted_elsewhere_while_a_working_job_keeps_running(
         (&status["incidents"][0]["cause"], &status["incidents"][0]["node"]),
         (&"stopped".into(), &node(0))
     );
+    assert!(cluster.ff(&["job", "why", &restarted]).ok().contains("attempt 1 ended: hang in rank 0"));
     assert!(cluster.ff(&["job", "stacks", "--saved", &restarted]).ok().contains("stopped"));
 
     eventually("the hang is logged", || {

@@ -6,7 +6,7 @@ use crate::bugs::{Bug, has_bug};
 use crate::output::{Context, Output};
 use crate::ranks::{Rank, millis};
 use crate::record::{Record, close};
-use crate::text::duration;
+use crate::text::{after_step, duration, optional};
 use crate::time::Now;
 use firefly_proto::scheduler::{Incident, IncidentKind};
 
@@ -126,7 +126,7 @@ impl Hangs {
             self.has_restarted = true;
             context
                 .outputs
-                .push(Output::Restart { node: incident.node_id, reason: incident.lines.join("; ") });
+                .push(Output::Restart { node: incident.node_id, reason: restart_reason(&incident) });
         }
     }
 
@@ -179,6 +179,12 @@ impl Hangs {
             context.outputs.push(Output::Log(line));
         }
     }
+}
+
+/// The reason for the attempt's end. It is short, because `ff job why` also prints the incident.
+fn restart_reason(incident: &Incident) -> String {
+    let rank = incident.process_rank.map(|rank| format!(" in rank {rank}")).unwrap_or_default();
+    format!("hang{}{rank}{}", after_step(incident.step), optional(" at ", &incident.location))
 }
 
 fn warning(delay_ms: i64) -> String {
