@@ -57,6 +57,7 @@ mod server;
 mod service;
 mod shares;
 mod signals;
+pub mod stack_groups;
 mod stacks;
 mod stacks_call;
 mod submission;

@@ -1,14 +1,13 @@
 //! `ff job stacks`: the Python and native stacks of a job's processes.
 
-mod groups;
 mod text;
 
 use anyhow::{Result, bail};
 use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{ProcessRole, StacksRequest};
-use groups::{Group, Grouping, Member};
 use scheduler_client::label;
+use scheduler_server::stack_groups::{Group, Grouping, Member};
 use serde_json::{Value, json};
 
 #[derive(clap::Args, Clone, Debug)]

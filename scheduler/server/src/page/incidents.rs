@@ -1,5 +1,6 @@
 //! The incidents of jobs as JSON.
 
+use crate::stack_groups::{Group, Grouping};
 use firefly_proto::scheduler::{Incident, ProcessRole, RankStacks};
 use firefly_types::NodeId;
 use serde_json::{Value, json};
@@ -43,21 +44,43 @@ pub(super) fn list(mut incidents: Vec<(Option<String>, &Incident)>) -> Value {
     incidents.into_iter().take(MAX_INCIDENTS).map(entry).collect()
 }
 
-/// The main threads of saved stacks. Equal ones are grouped, and the rarest is first, because it is often the cause.
-pub(super) fn stacks(ranks: &[RankStacks]) -> Value {
-    let mut groups: BTreeMap<_, Vec<u32>> = BTreeMap::new();
-    for rank in ranks {
-        for process in rank.processes.iter().filter(|process| process.role() != ProcessRole::Launcher) {
-            let frames = process.threads.iter().take(1).flat_map(|thread| &thread.frames);
-            let lines = Vec::from_iter(frames.map(|f| format!("{} ({}:{})", f.function, f.file, f.line)));
-            let key = (process.role() == ProcessRole::LoaderWorker, &process.program, lines);
-            groups.entry(key).or_default().push(process.process_rank.unwrap_or(rank.rank));
-        }
+/// The main threads of saved stacks, in the groups and the order of `ff job stacks`.
+pub(super) fn stacks(ranks: Vec<RankStacks>) -> Value {
+    let mut grouping = Grouping::default();
+    ranks.into_iter().for_each(|rank| grouping.add(rank));
+    let is_shown = |group: &Group<'_>| group.key.is_main && group.key.role != ProcessRole::Launcher;
+    let entry = |Group { key, members }| {
+        let is_worker = key.role == ProcessRole::LoaderWorker;
+        json!({
+            "ranks": Vec::from_iter(members.iter().map(|member| member.shown_rank())),
+            "program": if is_worker { "data loader worker" } else { &members[0].program },
+            "frames": Vec::from_iter(key.frames.iter().map(|f| format!("{} ({}:{})", f.function, f.file, f.line))),
+        })
+    };
+    let groups = grouping.groups().into_iter().filter(is_shown).take(MAX_STACKS).map(entry);
+    json!({ "attempt": grouping.epoch, "groups": Vec::from_iter(groups) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use firefly_proto::scheduler::{Frame, ProcessStacks, ProcessState, ThreadStack};
+
+    #[test]
+    fn a_stopped_rank_is_shown_first_although_its_stack_equals_the_others() {
+        let rank = |rank, state: ProcessState| {
+            let frames =
+                vec![Frame { function: "main".into(), file: "a.py".into(), line: 7, ..Frame::default() }];
+            let threads = vec![ThreadStack { state: state.into(), frames, ..ThreadStack::default() }];
+            RankStacks {
+                rank,
+                processes: vec![ProcessStacks { threads, ..Default::default() }],
+                ..Default::default()
+            }
+        };
+        let states = [ProcessState::Sleeping, ProcessState::Stopped, ProcessState::Sleeping];
+        let shown = stacks((0..).zip(states).map(|(number, state)| rank(number, state)).collect());
+        let group = |ranks: &[u32]| json!({ "ranks": ranks, "program": "", "frames": ["main (a.py:7)"] });
+        assert_eq!(shown["groups"], json!([group(&[1]), group(&[0, 2])]));
     }
-    let mut groups = Vec::from_iter(groups);
-    groups.sort_by_key(|((is_worker, _, lines), ranks)| (lines.is_empty(), *is_worker, ranks.len()));
-    let groups = groups.into_iter().take(MAX_STACKS).map(|((is_worker, program, lines), ranks)| {
-        json!({ "ranks": ranks, "program": if is_worker { "data loader worker" } else { program }, "frames": lines })
-    });
-    json!({ "attempt": ranks.first().map(|rank| rank.epoch), "groups": Vec::from_iter(groups) })
 }

@@ -186,7 +186,7 @@ async fn saved_stacks(session: WebSession, Path(job): Path<String>) -> Answer {
     let _permit = session.open_stream(StreamKind::Stacks).await?;
     let request = session.ask("Stacks", wire::StacksRequest { job, saved: true, ..Default::default() })?;
     let ranks: Result<Vec<_>, _> = session.site.service.stacks(request).await?.into_inner().collect().await;
-    found(&incidents::stacks(&ranks?))
+    found(&incidents::stacks(ranks?))
 }
 
 async fn trace(session: WebSession, Path(job): Path<String>, query: RawQuery) -> Answer {

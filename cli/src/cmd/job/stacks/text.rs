@@ -1,11 +1,11 @@
 //! Grouped stacks as text.
 
 use super::super::progress::state_name;
-use super::groups::{Group, Grouping, Member};
 use crate::date::moment;
 use firefly_console::plural;
 use firefly_proto::scheduler::{Frame, ProcessRole};
 use firefly_types::text::visible;
+use scheduler_server::stack_groups::{Group, Grouping, Member};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The ranks of a healthy job are at many different lines.

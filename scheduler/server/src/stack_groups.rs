@@ -1,46 +1,46 @@
-//! The grouping of threads with equal stacks.
+//! The grouping of threads with equal stacks, for `ff job stacks` and the web UI.
 
 use firefly_proto::scheduler::{Frame, ProcessRole, ProcessState, RankStacks, ThreadStack};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// The properties that the threads of a group share.
 #[derive(PartialEq, Eq, Hash)]
-pub(super) struct Key {
-    pub(super) role: ProcessRole,
-    pub(super) is_main: bool,
+pub struct Key {
+    pub role: ProcessRole,
+    pub is_main: bool,
     /// Stopped, or in uninterruptible sleep. A thread that polls alternates between the other states.
-    pub(super) blocked: Option<ProcessState>,
-    pub(super) frames: Vec<Frame>,
+    pub blocked: Option<ProcessState>,
+    pub frames: Vec<Frame>,
     /// The program, for threads without frames.
     program: String,
 }
 
 /// One thread, without its frames.
-pub(super) struct Member {
-    pub(super) rank: u32,
-    pub(super) process_rank: Option<u32>,
-    pub(super) node: u32,
-    pub(super) pid: u32,
-    pub(super) program: String,
-    pub(super) thread: ThreadStack,
+pub struct Member {
+    pub rank: u32,
+    pub process_rank: Option<u32>,
+    pub node: u32,
+    pub pid: u32,
+    pub program: String,
+    pub thread: ThreadStack,
 }
 
 impl Member {
     /// The rank that the program knows. It differs from the job's below torchrun.
-    pub(super) fn shown_rank(&self) -> u32 {
+    pub fn shown_rank(&self) -> u32 {
         self.process_rank.unwrap_or(self.rank)
     }
 }
 
-pub(super) struct Group<'a> {
-    pub(super) key: &'a Key,
+pub struct Group<'a> {
+    pub key: &'a Key,
     /// By rank.
-    pub(super) members: Vec<&'a Member>,
+    pub members: Vec<&'a Member>,
 }
 
 impl Group<'_> {
     /// Its part of the output. The main threads of trainers are the first.
-    pub(super) fn section(&self) -> u8 {
+    pub fn section(&self) -> u8 {
         match (self.key.role, self.key.is_main) {
             (ProcessRole::Trainer, true) => 0,
             (ProcessRole::LoaderWorker, true) => 1,
@@ -52,17 +52,17 @@ impl Group<'_> {
 }
 
 #[derive(Default)]
-pub(super) struct Grouping {
+pub struct Grouping {
     threads: HashMap<Key, Vec<Member>>,
     /// Each error, with the ranks that it concerns.
-    pub(super) errors: BTreeMap<String, BTreeSet<u32>>,
-    pub(super) ranks: usize,
-    pub(super) epoch: u32,
-    pub(super) unix_ms: u64,
+    pub errors: BTreeMap<String, BTreeSet<u32>>,
+    pub ranks: usize,
+    pub epoch: u32,
+    pub unix_ms: u64,
 }
 
 impl Grouping {
-    pub(super) fn add(&mut self, stacks: RankStacks) {
+    pub fn add(&mut self, stacks: RankStacks) {
         (self.ranks, self.epoch, self.unix_ms) =
             (self.ranks + 1, stacks.epoch, self.unix_ms.max(stacks.unix_ms));
         let mut note = |error: String| self.errors.entry(error).or_default().insert(stacks.rank);
@@ -100,7 +100,7 @@ impl Grouping {
     }
 
     /// By section. Within one, blocked threads come first, and then the smallest groups.
-    pub(super) fn groups(&self) -> Vec<Group<'_>> {
+    pub fn groups(&self) -> Vec<Group<'_>> {
         let order = |member: &Member| (member.shown_rank(), member.node, member.pid, member.thread.tid);
         let mut groups: Vec<_> = self
             .threads
