@@ -42,6 +42,11 @@ pub(crate) fn step_number(event: &TraceEvent) -> Option<u64> {
     event.name.strip_prefix("step ")?.parse().ok()
 }
 
+/// The step that was recorded with a metric's value, if any.
+pub(crate) fn value_step(event: &TraceEvent) -> Option<u64> {
+    event.duration_ns.checked_sub(1)
+}
+
 fn best(name: &str) -> Option<&'static str> {
     let name = name.to_lowercase();
     let has = |words: &str| {
@@ -71,6 +76,9 @@ fn with_values(words: impl Iterator<Item = String>) -> Vec<String> {
 }
 
 impl JobResult {
+    /// The limit on the jobs whose traces are fetched at once. A node that is down delays its jobs by a timeout.
+    pub const MAX_CONCURRENT_REQUESTS: usize = 8;
+
     /// The request for the traces of [`Self::new`].
     pub fn request(job: String) -> TraceRequest {
         TraceRequest { job, ranks: vec![0], summary: true }
@@ -129,7 +137,7 @@ impl JobResult {
         let empty = Scalar { last, min, max, min_step: None, max_step: None, best: best(name) };
         let scalar = self.metrics.entry(name.into()).or_insert(empty);
         for event in events {
-            let (value, step) = (f64::from_bits(event.bytes), event.duration_ns.checked_sub(1));
+            let (value, step) = (f64::from_bits(event.bytes), value_step(event));
             scalar.last = value;
             if value.is_finite() && (scalar.min.is_nan() || (value, step) < (scalar.min, scalar.min_step)) {
                 (scalar.min, scalar.min_step) = (value, step);

@@ -16,8 +16,6 @@ use std::time::Duration;
 
 const STATISTICS: [&str; 3] = ["last", "min", "max"];
 const MAX_DEFAULT_COLUMNS: usize = 6;
-/// Each counts towards the site's `max_streams_per_user`.
-const MAX_CONCURRENT_REQUESTS: usize = 8;
 /// A node that is down must not delay a job's status.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -83,7 +81,7 @@ pub(super) async fn run(
         }
     }
     let mut results: Vec<_> =
-        futures::stream::iter(requests).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await?;
+        futures::stream::iter(requests).buffered(JobResult::MAX_CONCURRENT_REQUESTS).try_collect().await?;
     for JobResult { job, missing, .. } in &results {
         missing
             .iter()

@@ -1,6 +1,6 @@
 //! The values that a job logs or reports, as series for charts.
 
-use crate::results::{JobResult, STEPS_TRACK, step_number};
+use crate::results::{JobResult, STEPS_TRACK, step_number, value_step};
 use firefly_proto::scheduler as wire;
 use firefly_types::trace::VALUE;
 use serde_json::{Value, json};
@@ -70,8 +70,9 @@ fn step_at(steps: &[Step], ns: u64) -> Option<u64> {
 fn points(samples: &[&wire::TraceEvent], steps: &[Step], limit: usize) -> Vec<Point> {
     let point = |group: &[&wire::TraceEvent]| {
         let mean = group.iter().map(|sample| f64::from_bits(sample.bytes)).sum::<f64>() / group.len() as f64;
-        let ns = group[group.len() / 2].begin_unix_ns;
-        (ns / 1_000_000, mean.is_finite().then_some(mean), step_at(steps, ns))
+        let middle = group[group.len() / 2];
+        let step = step_at(steps, middle.begin_unix_ns).or(value_step(middle));
+        (middle.begin_unix_ns / 1_000_000, mean.is_finite().then_some(mean), step)
     };
     samples.chunks(samples.len().div_ceil(limit).max(1)).map(point).collect()
 }
@@ -89,6 +90,14 @@ mod tests {
     fn trace(epoch: u32, lanes: Vec<(&str, Vec<wire::TraceEvent>)>) -> wire::RankTrace {
         let lane = |(name, events): (&str, _)| wire::TraceLane { name: name.into(), pid: 1, events };
         wire::RankTrace { epoch, lanes: lanes.into_iter().map(lane).collect(), ..Default::default() }
+    }
+
+    #[test]
+    fn a_value_keeps_its_recorded_step_when_the_trace_has_lost_that_step() {
+        let loss = wire::TraceEvent { duration_ns: 41, ..sample(50, 4.0) };
+        let traces = [trace(1, vec![("value: loss", vec![loss])])];
+        assert_eq!(JobResult::new(String::new(), "", &traces).metrics["loss"].min_step, Some(40));
+        assert_eq!(series(&traces)["series"][0]["points"], json!([[50, 4.0, 40]]));
     }
 
     #[test]

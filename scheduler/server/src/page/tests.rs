@@ -452,6 +452,49 @@ async fn queries_overtake_submissions_and_watchers_do_not_poll() {
     bench.end().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_results_of_an_array_are_fetched_concurrently_as_one_stream() {
+    let dir = tempfile::tempdir().unwrap();
+    let bench = Bench::start(dir.path(), Policy { max_streams_per_user: 1, ..Policy::default() }).await;
+    let site = bench.page.site().unwrap();
+    let session = Session { node: NodeId(1), number: 1, close: CancellationToken::new() };
+    let hello =
+        wire::AgentHello { node_id: 1, cores: 8, memory_bytes: 1 << 40, slots: 8, ..Default::default() };
+    let (info, (orders, mut inbox)) = (convert::info_from(&hello), mpsc::channel(64));
+    site.actor
+        .send(Command::Attach { session, info, inventory: Vec::new(), last: JobId(0), orders })
+        .await
+        .unwrap();
+    let (_, token) = bench.token("ann", Role::User).await;
+    submit(&mut bench.member(), wire::JobSpec { array: 3, ..job("sweep", "ann") }, "").await;
+    let mut next_order = async || inbox.recv().await.unwrap().unwrap().order;
+    for _ in 0..3 {
+        while !matches!(next_order().await, Some(wire::agent_order::Order::Prepare(_))) {}
+    }
+
+    // The node replies only when it has all requests, so serial requests would time out.
+    let node = async {
+        let mut requests = Vec::new();
+        while requests.len() < 3 {
+            if let Some(wire::agent_order::Order::Trace(order)) = next_order().await {
+                requests.push(order.request);
+            }
+        }
+        for request in requests.into_iter().rev() {
+            let event = wire::TraceEvent { name: "step 7".into(), ..Default::default() };
+            let lanes = vec![wire::TraceLane { name: "steps".into(), pid: 1, events: vec![event] }];
+            site.service.traces.answered(wire::RankTrace { request, lanes, ..Default::default() });
+        }
+    };
+    let session = bench.log_in(&token).await;
+    let ((_, results), ()) = tokio::join!(bench.get("/api/jobs/sweep/results", &session), node);
+    for index in 0..3 {
+        assert_eq!(results[index]["job"], format!("j1[{index}]"), "{results}");
+        assert_eq!(results[index]["step"], 7, "{results}");
+    }
+    bench.end().await;
+}
+
 /// A fake node that acknowledges every order.
 async fn fake_node(
     actor: crate::actor::Handle,

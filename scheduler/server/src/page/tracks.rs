@@ -9,9 +9,9 @@ use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::scheduler_server::Scheduler;
 use firefly_types::NodeId;
 use firefly_types::trace::{ARGUMENTS, VALUE};
+use futures::{StreamExt, TryStreamExt, future, stream};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use tokio_stream::StreamExt;
 
 /// The number of buckets in the visible time range.
 const BUCKETS: u64 = 500;
@@ -24,16 +24,14 @@ pub(super) async fn fetch(
     job: String,
     ranks: Vec<u32>,
 ) -> Result<Vec<wire::RankTrace>, ApiError> {
+    let _permit = session.open_stream(StreamKind::Trace).await?;
     send(session, wire::TraceRequest { job, ranks, summary: false }).await
 }
 
 async fn send(session: &WebSession, request: wire::TraceRequest) -> Result<Vec<wire::RankTrace>, ApiError> {
-    let _permit = session.open_stream(StreamKind::Trace).await?;
     let summary = request.summary;
     let replies = session.site.service.trace(session.ask("Trace", request)?).await?.into_inner();
-    let shown =
-        replies.filter(|reply| reply.as_ref().map_or(true, |trace| summary || trace.rank < MAX_RANKS));
-    Ok(shown.collect::<Result<_, _>>().await?)
+    Ok(replies.try_filter(|trace| future::ready(summary || trace.rank < MAX_RANKS)).try_collect().await?)
 }
 
 /// The results of the listed jobs of an array.
@@ -47,10 +45,13 @@ pub(super) async fn results(session: &WebSession, array: String) -> Result<Value
                 .collect::<Vec<_>>()
         })
     });
-    let mut results = Vec::new();
-    for (label, state) in labels.await?? {
-        results.push(JobResult::new(label.clone(), state, &send(session, JobResult::request(label)).await?));
-    }
+    let _permit = session.open_stream(StreamKind::Trace).await?;
+    let requests = labels.await??.into_iter().map(|(label, state)| async move {
+        let traces = send(session, JobResult::request(label.clone())).await;
+        traces.map(|traces| JobResult::new(label, state, &traces))
+    });
+    let requests = stream::iter(Vec::from_iter(requests));
+    let mut results: Vec<_> = requests.buffered(JobResult::MAX_CONCURRENT_REQUESTS).try_collect().await?;
     JobResult::keep_differences(&mut results);
     Ok(json!(results))
 }
