@@ -1,7 +1,7 @@
 """The cost of the PyTorch probe: CPU time per training step, and at the start of a process.
 
-One process with the probe and one without take turns of a few steps, so that both see the same load. The model is
-tiny, so that the difference is measurable.
+Processes with and without the probe take turns of a few steps, so that all see the same load. The model is tiny, so
+that the difference is measurable. In a third process the hooks are empty, which gives the floor for the probe's cost.
 """
 
 import argparse
@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 ENTRY = Path(__file__).resolve().parents[2] / "agent" / "probe" / "sitecustomize.py"
 STEPS_PER_TURN = 10
+VARIANTS = ("plain", "probe", "empty hooks")
 
 
 def activate() -> None:
@@ -33,6 +34,15 @@ def activate() -> None:
     assert spec and spec.loader
     spec.loader.exec_module(importlib.util.module_from_spec(spec))
     sys.meta_path[0].on_import(torch)  # type: ignore[attr-defined]
+
+
+def empty_hooks() -> None:
+    """Keeps the probe's wrappers, but they observe nothing."""
+    hooks = sys.modules["_firefly_probe.hooks"]
+    for kind in vars(hooks).values():
+        # This one wraps the optimizer's step.
+        if isinstance(kind, type) and issubclass(kind, hooks.Hook) and kind is not hooks.NewOptimizer:
+            kind.begin, kind.end = hooks.Hook.begin, hooks.Hook.end  # type: ignore[attr-defined]
 
 
 def training(is_distributed: bool) -> Iterator[None]:
@@ -52,46 +62,44 @@ def training(is_distributed: bool) -> Iterator[None]:
         yield
 
 
-def serve(connection: Connection, has_probe: bool, is_distributed: bool) -> None:
+def serve(connection: Connection, variant: str, is_distributed: bool) -> None:
     """Runs each requested number of steps, and replies with the process's CPU seconds per step."""
+    if variant != "plain":
+        activate()
+    if variant == "empty hooks":
+        empty_hooks()
     steps = training(is_distributed)
     while count := connection.recv():
         start = time.process_time()
-        if has_probe:
-            activate()
-            has_probe = False
         for _ in range(count):
             next(steps)
         connection.send((time.process_time() - start) / count)
 
 
-def measure(turns: list[int], is_distributed: bool) -> list[tuple[float, float]]:
-    """For each turn, the seconds per step without and with the probe."""
+def measure(turns: list[int], is_distributed: bool) -> list[list[float]]:
+    """For each turn, the seconds per step of each variant."""
     context = multiprocessing.get_context("fork")
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
         os.environ["FIREFLY_TRACE"] = directory
-        (plain, plain_end), (probed, probed_end) = context.Pipe(), context.Pipe()
-        processes = [
-            context.Process(target=serve, args=(end, end is probed_end, is_distributed), daemon=True)
-            for end in (plain_end, probed_end)
-        ]
-        for process in processes:
-            process.start()
-        plain_end.close()
-        probed_end.close()
+        processes = {}
+        for variant in VARIANTS:
+            connection, end = context.Pipe()
+            processes[connection] = context.Process(target=serve, args=(end, variant, is_distributed), daemon=True)
+            processes[connection].start()
+            end.close()
 
         def turn(connection: Connection, count: int) -> float:
             connection.send(count)
             return connection.recv()
 
-        pairs = [(turn(plain, count), turn(probed, count)) for count in turns]
-        for connection, process in zip((plain, probed), processes, strict=True):
+        seconds = [[turn(connection, count) for connection in processes] for count in turns]
+        for connection, process in processes.items():
             connection.send(0)
             process.join()
         files = [path.read_bytes() for path in Path(directory).glob("*.probe")]
     if len(files) != 1 or b'"error"' in files[0]:
         sys.exit("cannot measure the probe, because it turned itself off; run python/tests/test_probe.py")
-    return pairs
+    return seconds
 
 
 def background_seconds(steps: int) -> float:
@@ -135,13 +143,16 @@ def main() -> None:
     cases = {"a DataLoader": measure(turns, False), "also DDP, clipping and an all-reduce": measure(turns, True)}
     steps = {
         name: {
-            "without": common.spread([plain * 1e6 for plain, _ in pairs[1:]]),
-            "added": common.spread([(probed - plain) * 1e6 for plain, probed in pairs[1:]]),
+            "without": common.spread([plain * 1e6 for plain, _, _ in seconds[1:]]),
+            "added": common.spread([(probed - plain) * 1e6 for plain, probed, _ in seconds[1:]]),
+            "floor": common.spread([(empty - plain) * 1e6 for plain, _, empty in seconds[1:]]),
         }
-        for name, pairs in cases.items()
+        for name, seconds in cases.items()
     }
-    rows = [[name, common.text(case["without"], 0), common.text(case["added"], 0)] for name, case in steps.items()]
-    common.table("CPU time per step (µs)", ["step with", "without the probe", "added by the probe"], rows)
+    rows = [[name, *(common.text(value, 0) for value in case.values())] for name, case in steps.items()]
+    common.table(
+        "CPU time per step (µs)", ["step with", "without the probe", "added by the probe", "by empty hooks"], rows
+    )
     with multiprocessing.get_context("fork").Pool(1) as pool:
         background = pool.apply(background_seconds, (sum(turns),)) * 1e6
     print(f"\nCPU time per step in the background thread (µs): {background:.0f}")
