@@ -20,7 +20,7 @@ WHEELS ?= $(filter-out 3.10/2.15 3.10/2.16,$(foreach python,3.10 3.11 3.12 3.13,
 PYTHON_PROFILE := release
 LIB_DIR := target/$(PYTHON_PROFILE:dev=debug)
 PYTHON := .venv/bin/python
-PRODUCTS := -p firefly-cli -p firefly-reduce-ffi -p firefly-checkpoint
+PRODUCTS := -p firefly-cli -p firefly-reduce-ffi -p firefly-checkpoint -p firefly-nccl
 # For check: the commit to compare with.
 BASE ?= HEAD
 # Arguments for quickstart, sim, ...: make quickstart ARGS=--keep
@@ -90,7 +90,7 @@ wheel: torch $(BUILD_DIST) ## A wheel of the Python package for the torch in .ve
 	@# Modules that are gone would still be packed.
 	@[ ! -d python/build ] || find python/build -name '*.py' -delete
 	trap 'rm -f python/LICENSE python/NOTICE-THIRD-PARTY.txt' EXIT; cp LICENSE python; \
-		$(PYTHON) deploy/release/notices.py python firefly-reduce-ffi firefly-checkpoint; \
+		$(PYTHON) deploy/release/notices.py python firefly-reduce-ffi firefly-checkpoint firefly-nccl; \
 		FIREFLY_LIB_DIR=$(abspath $(DIST)) $(PYTHON) -m pip wheel --quiet --disable-pip-version-check \
 		--no-build-isolation --no-deps --wheel-dir $(PACKAGES) ./python
 	@ls $(PACKAGES)/firefly_cluster-*.whl
@@ -308,7 +308,7 @@ bench-data-path: setup-build ## The targets of the data path: measured, and from
 
 .PHONY: bench
 bench: bench-data-path bench-client digits ## Figures, as ratios against peers in the same run
-	@deploy/setup.sh containers checks
+	@deploy/setup.sh containers checks mpi-peers
 	@# Nothing may be compiled while a cluster is measured.
 	cargo build --profile dist --workspace --bench '*'
 	$(MAKE) python LIB_DIR=$(DIST)

@@ -33,7 +33,7 @@ run_tests() { # LIST PROFILE
 }
 
 build_end_to_end() {
-    local packages=(--package={firefly-cli,firefly-reduce-ffi,firefly-checkpoint,fs3-ring})
+    local packages=(--package={firefly-cli,firefly-reduce-ffi,firefly-checkpoint,firefly-nccl,fs3-ring})
     if wants end-to-end; then
         tests/cargo.sh build "${packages[@]}" --package=firefly-tests --lib --bins --test=all
         list_tests end-to-end --package=firefly-tests --test=all

@@ -5,11 +5,11 @@
 //! ```
 //!
 //! The first table corresponds to figure 7a of the paper, which uses 186 MiB. The second shows the
-//! fastest algorithm for each case, and the default choice.
+//! fastest algorithm for each case, and the default choice. Between them are collectives on GPU tensors.
 
-use firefly_reduce::model::{Network, Node, all_reduce};
+use firefly_reduce::model::{GpuCollective, Network, Node, all_reduce, on_gpus};
 use firefly_reduce::perf::Collective;
-use firefly_reduce::{Algorithm, Cutoffs, Options};
+use firefly_reduce::{Algorithm, Cutoffs, DType, DeviceSums, Operation, Options, ReduceOp};
 
 /// The rank count, and the GB/s of HFReduce and NCCL where the paper's text gives them.
 const PAPER: [(usize, &str, &str); 6] = [
@@ -24,6 +24,28 @@ const ALGORITHMS: [Algorithm; 4] = [Algorithm::Tree, Algorithm::Fold, Algorithm:
 
 fn options(algorithm: Algorithm) -> Options {
     Options { deterministic: false, cutoffs: Cutoffs::always(algorithm), ..Options::default() }
+}
+
+fn on_gpu_tensors(network: &Network, node: &Node) {
+    const BYTES: usize = 512 << 20;
+    println!("\n512 MiB of f32 on GPUs, GB/s\n nodes  all-gather  reduce-scatter  all-reduce");
+    for nodes in [2, 8, 16, 64] {
+        let sum = ReduceOp::Sum;
+        let [gather, scatter, all] =
+            [Operation::AllGather, Operation::ReduceScatter(sum), Operation::AllReduce(sum)].map(
+                |operation| {
+                    let collective = GpuCollective {
+                        operation,
+                        dtype: DType::F32,
+                        sums: DeviceSums::Canonical,
+                        pcie: 27e9,
+                    };
+                    let outcome = on_gpus(network, node, nodes, BYTES, &Options::default(), collective);
+                    outcome.expect("the model runs").bandwidth(BYTES) / 1e9
+                },
+            );
+        println!("{nodes:>6}{gather:>12.1}{scatter:>16.1}{all:>12.1}");
+    }
 }
 
 fn main() {
@@ -47,6 +69,7 @@ fn main() {
         }
         println!("{hfreduce:>10}{nccl:>8}");
     }
+    on_gpu_tensors(&network, &node);
     println!("\nµs, the fastest; chosen by default: in deterministic groups, in others");
     for ranks in [16, 64, 256, 1440] {
         for bytes in [4 << 10, 64 << 10, 1 << 20, 16 << 20] {

@@ -17,6 +17,7 @@ use crate::options::Options;
 use crate::placement::Placement;
 use crate::scratch::Scratch;
 use crate::shm::arena::Arena;
+use crate::shm::numa;
 use crate::shm::ring::{Doorbell, RingLink};
 use crate::shm::segment::Segment;
 use crate::store::{Store, StoreError};
@@ -81,7 +82,7 @@ fn hash64(text: &str) -> u64 {
 }
 
 /// Which node this process is on, if the environment does not say: host name and boot.
-pub(crate) fn default_node_key() -> String {
+pub fn default_node_key() -> String {
     if let Ok(id) = std::env::var("FIREFLY_NODE_ID")
         && !id.is_empty()
     {
@@ -238,6 +239,8 @@ pub(crate) fn form(config: &Config, store: &dyn Store) -> Result<Parts, ReduceEr
     let mut crowded = false;
     if local.len() > 1 {
         let (mine, fd) = Segment::create(rank, tag, local.len())?;
+        let device = config.device.clone().or_else(|| std::env::var("FIREFLY_DEVICE").ok());
+        numa::place_device_slots(&mine, device.as_deref());
         let mine = Arc::new(mine);
         let meeting = local::Meeting {
             group: &config.group,

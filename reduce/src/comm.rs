@@ -2,7 +2,7 @@
 
 use crate::ReduceError;
 use crate::bootstrap;
-use crate::device::{Device, DeviceMemory};
+use crate::device::{Device, DeviceMemory, DeviceSums};
 use crate::dtype::{DType, ReduceOp};
 use crate::environment::{bind_address_from_env, node_key_from_env};
 use crate::group::{Group, Stats, SubmitOptions};
@@ -136,7 +136,9 @@ pub struct Communicator {
 impl Communicator {
     /// Forms a group whose ranks meet through `store`. Blocks until all are there.
     pub fn create(config: &Config, store: &dyn Store) -> Result<Self, ReduceError> {
+        let sums = DeviceSums::from_env(DeviceSums::Canonical)?;
         let group = Group::start(bootstrap::form(config, store)?)?;
+        group.set_device_sums(sums);
         Ok(Self { group, config: config.clone() })
     }
 
@@ -193,6 +195,15 @@ impl Communicator {
     /// What all ranks of the group do alike.
     pub fn options(&self) -> Options {
         self.group.options().clone()
+    }
+
+    /// Selects how later reductions of device memory are summed. All ranks must select the same.
+    pub fn set_device_sums(&self, sums: DeviceSums) {
+        self.group.set_device_sums(sums);
+    }
+
+    pub(crate) fn group(&self) -> &Arc<Group> {
+        &self.group
     }
 
     pub(crate) fn config(&self) -> &Config {
@@ -394,6 +405,10 @@ pub struct Handle {
 }
 
 impl Handle {
+    pub(crate) fn new(group: Arc<Group>, op: Arc<OpState>) -> Self {
+        Self { group, op }
+    }
+
     /// Waits for the outcome, driving progress.
     pub fn wait(&self) -> Result<(), ReduceError> {
         self.wait_until(None).unwrap_or_else(|| {

@@ -3,7 +3,9 @@
 //! slots become free. The owner performs them asynchronously and reports their completion. The
 //! group never touches the device, so it works with any kind.
 
+use crate::ReduceError;
 use crate::shm::segment::{DEVICE_SLOTS, Segment};
+use crate::transfer::Transfer;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
@@ -13,6 +15,33 @@ pub trait Device: Send + Sync {
     /// Starts a copy. It is called with the group's lock held, so it must not block or call the
     /// group. Copies in one direction must be performed in call order.
     fn copy(&self, copy: DeviceCopy);
+}
+
+/// How reductions of device memory are summed across nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DeviceSums {
+    /// Along the canonical tree. Nodes sum their own ranks first only if those form a subtree.
+    #[default]
+    Canonical,
+    /// Each node sums its own ranks first, however many they are. The bits then depend on the placement.
+    PerNode,
+    /// As `PerNode`, and a node rounds its sum of bf16 to bf16 instead of sending f32.
+    RoundedPerNode,
+}
+
+impl DeviceSums {
+    /// The value in `FIREFLY_REDUCE_GPU_SUMS`, or `default`.
+    pub fn from_env(default: Self) -> Result<Self, ReduceError> {
+        match std::env::var("FIREFLY_REDUCE_GPU_SUMS").as_deref() {
+            Err(_) | Ok("") => Ok(default),
+            Ok("canonical") => Ok(Self::Canonical),
+            Ok("node") => Ok(Self::PerNode),
+            Ok("node-bf16") => Ok(Self::RoundedPerNode),
+            Ok(other) => Err(ReduceError::invalid(format!(
+                "FIREFLY_REDUCE_GPU_SUMS must be canonical, node or node-bf16, not {other:?}"
+            ))),
+        }
+    }
 }
 
 /// One copy.
@@ -111,10 +140,20 @@ impl Progress {
 /// The host staging memory of all ranks on this node. Register it with the device to avoid bounce
 /// buffers. It stays mapped while this value lives.
 pub struct DeviceMemory {
+    pub(crate) ranks: Vec<u32>,
     pub(crate) segments: Vec<Arc<Segment>>,
 }
 
 impl DeviceMemory {
+    pub(crate) fn segment_of(&self, rank: u32) -> &Arc<Segment> {
+        &self.segments[self.ranks.iter().position(|&local| local == rank).expect("a rank of this node")]
+    }
+
+    /// The host address of a copy.
+    pub(crate) fn slot(&self, transfer: &Transfer) -> *mut u8 {
+        self.segment_of(transfer.owner).device_slot(transfer.step)
+    }
+
     /// The address and length of each rank's region.
     pub fn regions(&self) -> impl Iterator<Item = (*mut u8, usize)> {
         self.segments.iter().map(|segment| segment.device_memory())

@@ -670,6 +670,7 @@ impl Engine {
     /// Time until something must be looked at even if nothing happens.
     pub(crate) fn patience(&self, now: Instant) -> Duration {
         let most = Duration::from_millis(if self.busy() { 50 } else { 100 });
+        let most = self.poll_interval(now).unwrap_or(most);
         self.next_deadline().map_or(most, |d| d.saturating_duration_since(now).min(most))
     }
 

@@ -5,8 +5,10 @@
 //! thread. The flag `sleeping` in this rank's segment tells local peers whether they must ring
 //! the doorbell; it is set only while operations are under way and nobody spins.
 
+mod streamed;
+
 use crate::ReduceError;
-use crate::device::{Device, DeviceMemory, Waker};
+use crate::device::{Device, DeviceMemory, DeviceSums, Waker};
 use crate::eagerness::Eagerness;
 use crate::engine::{Engine, Finished, Names, Submission};
 use crate::fork;
@@ -121,6 +123,8 @@ impl Stats {
 
 struct Queue {
     sequence: u64,
+    /// The staging steps of all device collectives so far.
+    device_steps: u64,
     items: VecDeque<Submission>,
 }
 
@@ -203,7 +207,7 @@ impl Group {
         let local = engine.local_peers.len() + 1;
         let group = Arc::new(Self {
             shape: Shape::new(names.rank, placement, options),
-            queue: Mutex::new(Queue { sequence: 0, items: VecDeque::new() }),
+            queue: Mutex::new(Queue { sequence: 0, device_steps: 0, items: VecDeque::new() }),
             segment: engine.segment.clone(),
             fabric: engine.scratch.fabric().cloned(),
             engine: Mutex::new(engine),
@@ -249,6 +253,17 @@ impl Group {
             )));
         }
         Ok(())
+    }
+
+    fn check_intact(&self) -> Result<(), ReduceError> {
+        match self.failure.get() {
+            Some(failure) => Err(failure.during(&format!("{}: the group is broken", self.names.us()))),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn set_device_sums(&self, sums: DeviceSums) {
+        *lock(&self.shape.device_sums) = sums;
     }
 
     pub(crate) fn options(&self) -> &Options {
@@ -299,9 +314,7 @@ impl Group {
             Some(device) => request.plan_on_device(&self.shape, device),
         };
         let mut plan = plan.map_err(|e| e.during(&us()))?;
-        if let Some(failure) = self.failure.get() {
-            return Err(failure.during(&format!("{}: the group is broken", us())));
-        }
+        self.check_intact()?;
         let bytes: usize =
             request.input.iter().chain(request.output).map(|b| b.count * request.dtype.size()).sum();
         let callback = match fabric {
@@ -312,6 +325,9 @@ impl Group {
             options.timeout.unwrap_or_else(|| Duration::from_millis(self.timeout_ms.load(Ordering::Relaxed)));
         let inline = options.inline && !self.crowded && bytes <= INLINE_BYTES;
         let mut queue = lock(&self.queue);
+        if let Some(op) = plan.device_op() {
+            op.assign_steps(&mut queue.device_steps);
+        }
         let sequence = match &plan {
             Plan::Collective { .. } => {
                 queue.sequence += 1;

@@ -124,7 +124,8 @@ pub(crate) struct Descriptor {
     pub(crate) root: u32,
     /// Elements; 0 where ranks may differ (all-to-all).
     pub(crate) count: u64,
-    /// How `count` is divided into blocks, one per rank: [`division`].
+    /// How `count` is divided into blocks, one per rank: [`division`]. Blocks on devices are equal, and this is their
+    /// [`crate::DeviceSums`].
     pub(crate) division: u32,
 }
 
@@ -176,7 +177,10 @@ impl Descriptor {
         let rule = if *self == (Self { op: self.op, ..*theirs }) && self.op ^ theirs.op == ON_DEVICES {
             "all ranks must pass tensors on devices, or all on the CPU"
         } else if *self == (Self { division: self.division, ..*theirs }) {
-            "all ranks must pass the same number of elements for the same rank's block"
+            match self.op & ON_DEVICES {
+                0 => "all ranks must pass the same number of elements for the same rank's block",
+                _ => "all ranks must use the same backend name and FIREFLY_REDUCE_GPU_SUMS",
+            }
         } else {
             "all ranks must issue the same collectives in the same order"
         };
@@ -203,7 +207,7 @@ impl fmt::Display for Descriptor {
             if self.op != OpKind::AllToAll as u8 {
                 write!(f, " x {}", self.count)?;
             }
-            if self.division != 0 {
+            if self.division != 0 && self.op & ON_DEVICES == 0 {
                 f.write_str(" in unequal blocks")?;
             }
             if self.op & ON_DEVICES != 0 {

@@ -61,13 +61,16 @@ mod slurm;
 mod split;
 mod status;
 mod store;
+pub mod stream;
 mod traffic;
+mod transfer;
 mod window;
 mod wire;
 
+pub use bootstrap::default_node_key;
 pub use comm::{Communicator, Config, Handle, Meeting, Pending, Scalar, secret_from_env};
 pub use cutoffs::{Algorithm, Cutoff, Cutoffs};
-pub use device::{Device, DeviceCopy, DeviceMemory, Ticket};
+pub use device::{Device, DeviceCopy, DeviceMemory, DeviceSums, Ticket};
 pub use dtype::{DType, ReduceOp};
 pub use environment::{bind_address_from_env, node_key_from_env};
 pub use error::ReduceError;

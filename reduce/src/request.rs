@@ -4,7 +4,7 @@
 
 use crate::ReduceError;
 use crate::cutoffs::Algorithm;
-use crate::device::Device;
+use crate::device::{Device, DeviceSums};
 use crate::dtype::{DType, ReduceOp};
 use crate::header::{Descriptor, NO_REDOP, NO_ROOT, ON_DEVICES, OpKind, division};
 use crate::kernels::{Stage, partial};
@@ -19,12 +19,17 @@ use crate::options::Options;
 use crate::perf::Collective;
 use crate::placement::Placement;
 use crate::shm::arena::{ArenaOp, Mode, Places};
+use crate::shm::segment::DEVICE_SLOTS;
+use firefly_types::lock;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 /// All-gather and reduce-scatter go in two levels from this block size on. Below, one message to each rank
 /// is cheaper than a step in the slots for each rank.
 const LEVELS_BLOCK_BYTES: usize = 32 << 10;
+
+/// On more nodes, the roots of the pieces in flight are too few to keep all links busy.
+const MAX_NODES_WITH_DIRECT_BLOCKS: usize = DEVICE_SLOTS / 2;
 
 /// A caller's memory: address and number of elements.
 #[derive(Clone, Copy, Debug)]
@@ -121,6 +126,15 @@ pub(crate) enum Plan {
 // SAFETY: the raw pointers are memory of a submitted operation, handed over with it.
 unsafe impl Send for Plan {}
 
+impl Plan {
+    pub(crate) fn device_op(&mut self) -> Option<&mut DeviceOp> {
+        match self {
+            Self::Collective { body: Body::Device(op), .. } => Some(op),
+            _ => None,
+        }
+    }
+}
+
 /// The group as far as plans depend on it.
 pub(crate) struct Shape {
     pub(crate) rank: u32,
@@ -137,6 +151,7 @@ pub(crate) struct Shape {
     /// As if every rank were alone on its node: each sends its share itself.
     flat: Arc<Placement>,
     pub(crate) options: Options,
+    pub(crate) device_sums: Mutex<DeviceSums>,
     /// All ranks, in order.
     everyone: Arc<[u32]>,
 }
@@ -157,6 +172,7 @@ impl Shape {
             placement: Arc::new(placement),
             flat: Arc::new(Placement::new(&(0..size).collect::<Vec<_>>())),
             options,
+            device_sums: Mutex::default(),
             everyone: (0..size).collect(),
         }
     }
@@ -601,7 +617,17 @@ impl Request<'_> {
                 return Err(ReduceError::Unsupported { detail });
             }
         };
-        let in_nodes = shape.arena || if way.reduces() { shape.reduces_in_levels } else { shape.mixed };
+        let sums =
+            if way.reduces() && shape.mixed { *lock(&shape.device_sums) } else { DeviceSums::Canonical };
+        let canonical = way.reduces() && sums == DeviceSums::Canonical;
+        let in_nodes = shape.arena || if canonical { shape.reduces_in_levels } else { shape.mixed };
+        let placement = if in_nodes { &shape.placement } else { &shape.flat };
+        let many_nodes = placement.nodes().len() > MAX_NODES_WITH_DIRECT_BLOCKS;
+        let algorithm = match way {
+            Way::ReduceScatter if many_nodes => Algorithm::Direct,
+            Way::AllGather if many_nodes => Algorithm::Tree,
+            _ => self.algorithm(shape, way, count),
+        };
         let root = match way {
             Way::Reduce { root } | Way::Broadcast { root } => root,
             _ => NO_ROOT,
@@ -612,21 +638,21 @@ impl Request<'_> {
             redop: if way.reduces() { op.code() } else { NO_REDOP },
             root,
             count: whole as u64,
-            division: 0,
+            division: sums as u32,
         };
         let task = Task {
             way,
             dtype: self.dtype,
             op,
-            algorithm: self.algorithm(shape, way, count),
+            algorithm,
             rank: shape.rank,
-            placement: if in_nodes { shape.placement.clone() } else { shape.flat.clone() },
+            placement: placement.clone(),
             inputs: inputs.into_iter().map(|ptr| ptr.cast_const()).collect(),
             outputs,
             own: None,
             count,
         };
-        Ok(Plan::Collective { descriptor, body: Body::Device(Box::new(DeviceOp::new(task, device))) })
+        Ok(Plan::Collective { descriptor, body: Body::Device(Box::new(DeviceOp::new(task, device, sums))) })
     }
 
     /// An all-reduce among all ranks, by whichever way suits it.

@@ -364,6 +364,27 @@ ffr_status ffr_comm_device_memory(ffr_comm *comm, ffr_memory **out);
 size_t ffr_memory_regions(const ffr_memory *memory, ffr_buf *regions, size_t n);
 void ffr_memory_free(ffr_memory *memory); /* NULL is nothing */
 
+/* Makes each node sum its own ranks' device memory first, however many they are, unless FIREFLY_REDUCE_GPU_SUMS is set.
+ * That saves network traffic, but the bits then depend on the placement. With `on` 0, sums follow the canonical tree
+ * whatever that variable says. All ranks call it alike, at the same place among their collectives. */
+void ffr_comm_sum_per_node(ffr_comm *comm, int32_t on);
+
+/* ---- stream-ordered collectives on CUDA devices (experimental) --------------------------------- */
+
+/* Loads the CUDA driver, and registers the group's staging memory with a device. Call it at most once for each group, and
+ * do not register that memory yourself. With `only_if_accepted`, *out is NULL unless `python -m firefly.acceptance` has
+ * passed on this kind of GPU. */
+typedef struct ffr_streams ffr_streams;
+ffr_status ffr_streams_create(ffr_comm *comm, int32_t cuda_device, int32_t only_if_accepted, ffr_streams **out);
+
+/* As ffr_submit_on_device, but enqueues all copies on `stream`, a cudaStream_t, and blocks only while the device's queue
+ * is full. The buffers must stay until the stream has passed the collective. A group's collectives run one after another,
+ * also on different streams. After a failure, `done` is called first. Then the streams continue, with invalid outputs. */
+ffr_status ffr_submit_on_stream(ffr_comm *comm, const ffr_args *args, ffr_streams *streams, void *stream, ffr_op **op);
+
+/* Aborts the group if collectives are in flight, and waits for the device. NULL is nothing. */
+void ffr_streams_destroy(ffr_streams *streams);
+
 /* Long-lived buffers in host memory. From its third use by a group with RDMA links, a tracked allocation stays registered, and
  * its payloads are not copied. It must be writable, must not overlap another tracked one, and must keep its pages until
  * ffr_buffer_untrack: call that BEFORE free or munmap, or later operations at that address give wrong results. In a forked

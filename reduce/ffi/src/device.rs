@@ -1,7 +1,8 @@
 //! The C interface for operations on device memory.
 
 use crate::{
-    FFR_OK, FfrArgs, FfrBuf, FfrComm, FfrCopy, FfrCopyFn, FfrOp, guarded, invalid, report, submit_on,
+    FFR_OK, FfrArgs, FfrBuf, FfrComm, FfrCopy, FfrCopyFn, FfrOp, Location, guarded, invalid, report,
+    submit_on,
 };
 use firefly_reduce::{Device, DeviceCopy, DeviceMemory, Ticket};
 use std::ffi::c_void;
@@ -48,7 +49,7 @@ pub unsafe extern "C" fn ffr_submit_on_device(
 ) -> i32 {
     let Some(copy) = copy else { return invalid("ffr_submit_on_device: copy must not be NULL") };
     // SAFETY: the callee's requirements are the same as ours.
-    unsafe { submit_on(comm, args, Some(Arc::new(CopyCallback { copy, context: copy_ctx })), op) }
+    unsafe { submit_on(comm, args, Location::Device(Arc::new(CopyCallback { copy, context: copy_ctx })), op) }
 }
 
 /// See `ffreduce.h`.

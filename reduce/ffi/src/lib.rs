@@ -7,12 +7,15 @@ mod buffers;
 mod device;
 mod log;
 mod store;
+mod stream;
 mod types;
 
 pub use buffers::*;
 pub use device::*;
+pub use stream::*;
 pub use types::*;
 
+use firefly_reduce::stream::{Stream, Streams};
 use firefly_reduce::{
     Communicator, Config, DType, Device, Handle, Meeting, Operation, RawBuf, ReduceError, ReduceOp, Request,
     SubmitOptions, bind_address_from_env, node_key_from_env, secret_from_env,
@@ -445,7 +448,14 @@ unsafe impl Send for Context {}
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ffr_submit(comm: *mut FfrComm, args: *const FfrArgs, op: *mut *mut FfrOp) -> i32 {
     // SAFETY: the caller's promise is the callee's.
-    unsafe { submit_on(comm, args, None, op) }
+    unsafe { submit_on(comm, args, Location::Host, op) }
+}
+
+/// Where an operation's buffers are.
+enum Location<'a> {
+    Host,
+    Device(Arc<dyn Device>),
+    Stream(&'a Streams, Stream),
 }
 
 /// # Safety
@@ -453,7 +463,7 @@ pub unsafe extern "C" fn ffr_submit(comm: *mut FfrComm, args: *const FfrArgs, op
 unsafe fn submit_on(
     comm: *mut FfrComm,
     args: *const FfrArgs,
-    device: Option<Arc<dyn Device>>,
+    location: Location<'_>,
     op: *mut *mut FfrOp,
 ) -> i32 {
     guarded(|| {
@@ -462,7 +472,7 @@ unsafe fn submit_on(
             return invalid("ffr_submit: comm and args must not be NULL");
         };
         // SAFETY: the caller's promise is the callee's.
-        match unsafe { submit(&comm.communicator, args, device) } {
+        match unsafe { submit(&comm.communicator, args, location) } {
             Ok(handle) => {
                 if !op.is_null() {
                     // SAFETY: valid for writing by the caller's promise.
@@ -480,7 +490,7 @@ unsafe fn submit_on(
 unsafe fn submit(
     communicator: &Communicator,
     args: &FfrArgs,
-    device: Option<Arc<dyn Device>>,
+    location: Location<'_>,
 ) -> Result<Handle, ReduceError> {
     let bad = |detail: String| ReduceError::Invalid { detail: format!("ffr_submit: {detail}") };
     if args.struct_size as usize != size_of::<FfrArgs>() {
@@ -538,9 +548,10 @@ unsafe fn submit(
     let request = Request { operation, dtype, input: &input, output: &output };
     // SAFETY: the caller's promise about the memory is the callee's.
     unsafe {
-        match device {
-            None => communicator.submit(&request, options, callback),
-            Some(device) => communicator.submit_on_device(&request, device, options, callback),
+        match location {
+            Location::Host => communicator.submit(&request, options, callback),
+            Location::Device(device) => communicator.submit_on_device(&request, device, options, callback),
+            Location::Stream(streams, stream) => streams.enqueue(&request, stream, options.timeout, callback),
         }
     }
 }

@@ -7,7 +7,11 @@ use crate::ops::Body;
 use crate::shm::device::{DeviceSlots, Node};
 use crate::shm::segment::Segment;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// Streams are polled at an eighth of the time since the last progress, within these limits.
+const MIN_POLL_INTERVAL: Duration = Duration::from_micros(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 impl Active {
     /// Whether the operation is waiting for this rank's device.
@@ -38,6 +42,15 @@ impl Engine {
         let region = unsafe { self.scratch.register(memory, bytes) };
         let slots = DeviceSlots::new(node, region, waker.clone());
         Ok(self.slots.insert(slots).memory())
+    }
+
+    /// The time until the streams' flags must be read again, if a collective waits for them.
+    pub(super) fn poll_interval(&self, now: Instant) -> Option<Duration> {
+        let mut started = self.collectives.iter().take_while(|active| active.began.is_some());
+        let waiting =
+            started.find(|active| matches!(&active.body, Body::Device(op) if op.needs_polling()))?;
+        let idle = now.saturating_duration_since(waiting.began?);
+        Some((idle / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL))
     }
 
     /// Starts later device collectives once the one before has all its slots, to overlap the slow

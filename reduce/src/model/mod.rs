@@ -1,15 +1,17 @@
-//! A performance model of all-reduce on a simulated cluster.
+//! A performance model of collectives on a simulated cluster.
 //! Every rank runs the real engine, with its plans, slots and messages. The model replaces the
 //! network ([`Network`]), the CPUs ([`Node`]) and time. Payloads are never moved, and kernels only
 //! count the bytes that they would touch. A group of 1,440 ranks therefore fits in one process.
 //! The model omits concurrent computation, faults, other jobs, and the delay until a neighbour's
 //! write to shared memory is complete.
 
+mod device;
 mod link;
 mod network;
 
 use crate::ReduceError;
 use crate::bootstrap::allow_descriptors;
+use crate::device::{Ticket, Waker};
 use crate::dtype::{DType, ReduceOp};
 use crate::engine::{Engine, Names, Submission};
 use crate::kernels::Tier;
@@ -21,11 +23,14 @@ use crate::scratch::Lines;
 use crate::shm::arena::Arena;
 use crate::shm::segment::Segment;
 use crate::wire::Wire;
+pub use device::GpuCollective;
+use device::ModelGpu;
 use firefly_net::{Channel, Completion};
 use firefly_types::lock;
 use link::{Arrivals, ModelLink, Posted};
 use network::Links;
 pub use network::Network;
+use rustix::event::{EventfdFlags, eventfd};
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
 use std::net::IpAddr;
@@ -54,7 +59,7 @@ impl Node {
     }
 }
 
-/// The cost of an all-reduce.
+/// The cost of a collective.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Outcome {
     /// The time until the last rank had the result.
@@ -75,6 +80,7 @@ impl Outcome {
 struct Rank {
     engine: Engine,
     node: usize,
+    gpu: Arc<ModelGpu>,
     posted: Arc<Mutex<Vec<Posted>>>,
     /// By peer.
     arrivals: HashMap<u32, Arc<Mutex<Arrivals>>>,
@@ -89,6 +95,7 @@ enum Event {
     Wake,
     Arrives { from: u32, message: firefly_net::Incoming },
     Left { to: u32, token: u64 },
+    Copied(Ticket),
 }
 
 /// A scheduled event. The number orders simultaneous events.
@@ -116,8 +123,11 @@ impl Ord for Scheduled {
     }
 }
 
-/// Bytes that a rank's thread has read and written so far.
-fn touched(engine: &Engine) -> u64 {
+/// Bytes that a rank's thread has read and written so far. `copied` are those of its GPU.
+fn touched(engine: &Engine, copied: u64) -> u64 {
+    if copied > 0 {
+        return engine.traffic.read + engine.traffic.written - copied;
+    }
     let Some(arena) = &engine.arena else { return engine.reduced_bytes() * 3 / 2 };
     let (in_node, ranks) = (arena.counted.get(), arena.size() as u64);
     let between = engine.reduced_bytes() - in_node.reduced;
@@ -128,6 +138,8 @@ fn touched(engine: &Engine) -> u64 {
 
 struct Simulation<'a> {
     node: &'a Node,
+    /// The bandwidth of copies, if the tensors are on GPUs.
+    pcie: Option<f64>,
     links: Links,
     ranks: Vec<Rank>,
     /// The time until which each node's memory is busy.
@@ -148,6 +160,32 @@ pub fn all_reduce(
     bytes: usize,
     options: &Options,
 ) -> Result<Outcome, ReduceError> {
+    simulate(network, node, nodes, bytes, options, None)
+}
+
+/// A collective on GPU tensors over `nodes` nodes. `bytes` is the size of the whole tensor.
+///
+/// # Errors
+/// As [`all_reduce`].
+pub fn on_gpus(
+    network: &Network,
+    node: &Node,
+    nodes: usize,
+    bytes: usize,
+    options: &Options,
+    collective: GpuCollective,
+) -> Result<Outcome, ReduceError> {
+    simulate(network, node, nodes, bytes, options, Some(collective))
+}
+
+fn simulate(
+    network: &Network,
+    node: &Node,
+    nodes: usize,
+    bytes: usize,
+    options: &Options,
+    on_gpus: Option<GpuCollective>,
+) -> Result<Outcome, ReduceError> {
     let began = Instant::now();
     let size = nodes * node.ranks;
     allow_descriptors(size as u32);
@@ -155,12 +193,17 @@ pub fn all_reduce(
     let keys: Vec<usize> = (0..size).map(|rank| rank / node.ranks).collect();
     let zones: Vec<usize> = keys.iter().map(|&node| links.zone(node)).collect();
     let placement = Placement::new(&keys).in_zones(&zones);
-    let count = bytes / DType::F32.size();
+    let sum = (Operation::AllReduce(ReduceOp::Sum), DType::F32);
+    let (operation, dtype) = on_gpus.map_or(sum, |gpus| (gpus.operation, gpus.dtype));
+    let count = bytes / dtype.size();
     // All ranks share one buffer, which is never touched.
     let mut memory = Lines::new(bytes);
-    let buffer = [RawBuf { ptr: memory.as_mut_ptr(), count }];
-    let operation = Operation::AllReduce(ReduceOp::Sum);
-    let request = Request { operation, dtype: DType::F32, input: &buffer, output: &buffer };
+    let [whole, block] = [count, count / size].map(|count| [RawBuf { ptr: memory.as_mut_ptr(), count }]);
+    let input = if operation == Operation::AllGather { &block } else { &whole };
+    let output = if matches!(operation, Operation::ReduceScatter(_)) { &block } else { &whole };
+    let request = Request { operation, dtype, input, output };
+    let doorbell = eventfd(0, EventfdFlags::CLOEXEC).map_err(|e| ReduceError::system("eventfd", e))?;
+    let waker = Arc::new(Waker::new(doorbell));
     let mut ranks = Vec::with_capacity(size);
     for number in 0..nodes {
         let local: Vec<u32> = (number * node.ranks..(number + 1) * node.ranks).map(|r| r as u32).collect();
@@ -186,15 +229,34 @@ pub fn all_reduce(
             let segment = Some(segments[place].clone());
             let mut engine = Engine::new(names, wire, arena, segment, Vec::new(), Vec::new(), None, began);
             engine.tier = Tier::Counting;
-            let plan = request.plan(&Shape::new(rank, placement.clone(), options.clone()))?;
+            let (shape, gpu) =
+                (Shape::new(rank, placement.clone(), options.clone()), Arc::<ModelGpu>::default());
+            let plan = match on_gpus {
+                None => request.plan(&shape)?,
+                Some(gpus) => {
+                    engine.prepare_devices(&waker)?;
+                    *lock(&shape.device_sums) = gpus.sums;
+                    request.plan_on_device(&shape, gpu.clone())?
+                }
+            };
             let op = Arc::new(OpState::new(1, None));
             let timeout = Duration::from_secs(3600);
             engine.accept(Submission { plan, op, submitted: began, timeout, begun: false });
-            ranks.push(Rank { engine, node: number, posted, arrivals, busy: 0, wakes: None, done: None });
+            ranks.push(Rank {
+                engine,
+                node: number,
+                gpu,
+                posted,
+                arrivals,
+                busy: 0,
+                wakes: None,
+                done: None,
+            });
         }
     }
     let mut simulation = Simulation {
         node,
+        pcie: on_gpus.map(|gpus| gpus.pcie),
         links,
         ranks,
         memory: vec![0; nodes],
@@ -227,7 +289,8 @@ impl Simulation<'_> {
     fn wake(&mut self, rank: u32, at: u64) {
         let it = &mut self.ranks[rank as usize];
         let at = at.max(it.busy);
-        if it.done.is_none() && it.wakes.is_none_or(|before| at < before) {
+        // A rank that is done must still free its staging slots.
+        if (it.done.is_none() || self.pcie.is_some()) && it.wakes.is_none_or(|before| at < before) {
             it.wakes = Some(at);
             self.add(at, rank, Event::Wake);
         }
@@ -248,6 +311,10 @@ impl Simulation<'_> {
                     it.engine.rouse(&[from]);
                     self.wake(rank, at);
                 }
+                Event::Copied(ticket) => {
+                    ticket.ended();
+                    self.wake(rank, at);
+                }
                 Event::Left { to, token } => {
                     lock(&it.arrivals[&to]).completions.push(Completion::Sent { token });
                     it.engine.rouse(&[to]);
@@ -261,9 +328,9 @@ impl Simulation<'_> {
     /// Runs a rank's engine once, and charges the time that the work takes.
     fn step(&mut self, rank: u32, at: u64, now: Instant) -> Result<(), ReduceError> {
         let it = &mut self.ranks[rank as usize];
-        let before = touched(&it.engine);
+        let before = touched(&it.engine, it.gpu.copied_bytes());
         let moved = it.engine.progress(now);
-        let touched = touched(&it.engine) - before;
+        let touched = touched(&it.engine, it.gpu.copied_bytes()) - before;
         let mut posted = std::mem::take(&mut *lock(&it.posted));
         let of_messages = self.node.message.as_nanos() as u64 * posted.len() as u64;
         let of_bytes = (touched as f64 / self.node.thread * 1e9) as u64;
@@ -279,6 +346,11 @@ impl Simulation<'_> {
             outcome?;
             it.done = Some(end);
         }
+        for (ends, bytes, ticket) in self.pcie.map(|pcie| it.gpu.start(end, pcie)).unwrap_or_default() {
+            let memory = &mut self.memory[node];
+            *memory = end.max(*memory) + (bytes as f64 / self.node.memory * 1e9) as u64;
+            self.add(ends.max(self.memory[node]), rank, Event::Copied(ticket));
+        }
         for Posted { to, token, message } in posted.drain(..) {
             let to_node = self.ranks[to as usize].node;
             let trip = self.links.carry(node, to_node, firefly_net::HEADER_BYTES + message.len, end);
@@ -289,7 +361,7 @@ impl Simulation<'_> {
         if moved {
             self.wake(rank, end);
         }
-        if touched > 0 {
+        if touched > 0 || moved && self.pcie.is_some() {
             let first = node * self.node.ranks;
             (first..first + self.node.ranks).for_each(|other| self.wake(other as u32, end));
         }

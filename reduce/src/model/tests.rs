@@ -21,3 +21,18 @@ fn the_default_algorithm_keeps_its_bandwidth_on_1440_ranks_and_crosses_the_zones
     assert!((2.0..2.05).contains(&crossings(many)), "once each way, not {}", crossings(many));
     assert!(crossings(ring) > 3.0, "the control: a ring goes round twice");
 }
+
+/// The bandwidth of a collective of 128 MiB on the GPUs of Fire-Flyer 2.
+fn bandwidth_on_gpus(nodes: usize, operation: Operation) -> f64 {
+    let (network, node, bytes) = (Network::fire_flyer_2(), Node::fire_flyer_2(), 128 << 20);
+    let collective = GpuCollective { operation, dtype: DType::F32, sums: Default::default(), pcie: 27e9 };
+    on_gpus(&network, &node, nodes, bytes, &Options::default(), collective).unwrap().bandwidth(bytes)
+}
+
+#[test]
+fn all_gather_and_reduce_scatter_on_gpus_keep_their_bandwidth_with_more_nodes_than_slots() {
+    for operation in [Operation::AllGather, Operation::ReduceScatter(ReduceOp::Sum)] {
+        let [few, many] = [4, 32].map(|nodes| bandwidth_on_gpus(nodes, operation));
+        assert!(few > 10e9 && many > 0.7 * few, "{operation:?}: {few:.3e} and {many:.3e} bytes per second");
+    }
+}

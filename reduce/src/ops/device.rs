@@ -14,25 +14,30 @@
 //! n S read and S written by the reduction, at most 4 S by the network and 3 S by summing across nodes,
 //! and n S read by copies to the devices.
 //!
-//! If a node's ranks do not form a subtree of the canonical tree, every rank is its own leader.
+//! If a node's ranks do not form a subtree of the canonical tree, every rank is its own leader, unless
+//! [`DeviceSums`] says otherwise.
 
 use super::Context;
 use super::between::{Between, PART_BITS};
-use super::levels::{Piece, Task};
+use super::levels::{Piece, Task, Way};
 use crate::ReduceError;
-use crate::device::{Device, DeviceCopy};
-use crate::dtype::ReduceOp;
+use crate::device::{Device, DeviceCopy, DeviceSums};
+use crate::dtype::{DType, ReduceOp};
 use crate::kernels::{self, Stage};
 use crate::scratch::Lent;
 use crate::shm::device::DeviceSlots;
 use crate::shm::segment::DEVICE_SLOT_BYTES;
 use crate::traffic;
+use crate::transfer::Transfer;
 use crate::wire::{Event, Wire};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Smaller pieces cost more to schedule than to copy.
 const MIN_PIECE_BYTES: usize = 256 << 10;
+
+/// Reports the copies that have ended, for a device that cannot do so itself. Returns whether there were any.
+pub(crate) type Poll = Box<dyn Fn() -> bool + Send>;
 
 /// A piece in flight between nodes.
 struct Running {
@@ -47,6 +52,10 @@ pub(crate) struct DeviceOp {
     /// Its buffers are in device memory.
     task: Task,
     device: Arc<dyn Device>,
+    /// Set if the caller has enqueued the copies.
+    poll: Option<Poll>,
+    /// Whether a node's sum is rounded to the element type.
+    rounds: bool,
     /// Elements of a piece.
     stride: usize,
     pieces: usize,
@@ -66,7 +75,7 @@ pub(crate) struct DeviceOp {
 }
 
 impl DeviceOp {
-    pub(crate) fn new(task: Task, device: Arc<dyn Device>) -> Self {
+    pub(crate) fn new(task: Task, device: Arc<dyn Device>, sums: DeviceSums) -> Self {
         let size = task.dtype.size();
         let max_ranks = task.placement.nodes().iter().map(Vec::len).max().unwrap_or(1);
         // Use enough pieces that every rank of a node leads some.
@@ -75,8 +84,12 @@ impl DeviceOp {
         let stride = stride.next_multiple_of(64).min(DEVICE_SLOT_BYTES / size);
         Self {
             pieces: task.pieces(stride),
+            rounds: sums == DeviceSums::RoundedPerNode
+                && task.dtype == DType::BF16
+                && matches!(task.op, ReduceOp::Sum | ReduceOp::Avg),
             task,
             device,
+            poll: None,
             stride,
             first: 0,
             history: 0,
@@ -88,6 +101,37 @@ impl DeviceOp {
             running: Vec::new(),
             begun: false,
         }
+    }
+
+    /// Takes the next steps of the group, in submission order.
+    pub(crate) fn assign_steps(&mut self, total: &mut u64) {
+        self.first = *total;
+        *total += self.pieces as u64;
+    }
+
+    /// Makes this collective stream-ordered. Returns the copies that it will request, sorted by piece.
+    pub(crate) fn stream(&mut self, poll: Poll) -> Vec<Transfer> {
+        self.poll = Some(poll);
+        let both = |number| [false, true].map(|up| self.transfer(number, up));
+        (0..self.pieces).flat_map(both).flatten().collect()
+    }
+
+    /// A piece's copy in one direction, if this rank has one.
+    fn transfer(&self, number: usize, up: bool) -> Option<Transfer> {
+        let (piece, step) = self.piece(number);
+        let (device, owner) = if up {
+            self.wants(piece).then(|| (self.task.output(piece), self.local_leader(piece)))?
+        } else {
+            self.contributes(piece).then(|| (self.task.input(piece).cast_mut(), self.task.rank))?
+        };
+        Some(Transfer { piece: number, up, device, bytes: self.bytes(piece), owner, step })
+    }
+
+    fn request(&self, slots: &DeviceSlots, Transfer { up, device, bytes, owner, step, .. }: Transfer) {
+        let place = slots.place_of(owner);
+        let (host, ticket) = (slots.bytes(place, step), slots.ticket(place, step, up));
+        traffic::count(if up { bytes } else { 0 }, if up { 0 } else { bytes });
+        self.device.copy(DeviceCopy { device, host, bytes, up, ticket });
     }
 
     fn piece(&self, number: usize) -> (Piece, u64) {
@@ -118,6 +162,10 @@ impl DeviceOp {
     fn leader(&self, piece: Piece, node: &[u32]) -> u32 {
         match self.task.root(piece) {
             Some(root) if !self.task.way.reduces() && node.contains(&root) => root,
+            // Consecutive pieces have the same turn, but their sums must be computed concurrently.
+            _ if self.task.way == Way::ReduceScatter => {
+                node[(piece.number + self.task.turn(piece) + self.first as usize) % node.len()]
+            }
             // Rotate, so that consecutive small operations are not all led by the first rank.
             _ => node[(self.task.turn(piece) + self.first as usize) % node.len()],
         }
@@ -134,7 +182,7 @@ impl DeviceOp {
     pub(super) fn begin(&mut self, cx: &mut Context<'_>) {
         self.begun = true;
         let (sequence, descriptor) = (cx.sequence, cx.descriptor);
-        (self.first, self.history) = cx.slots().begin(self.pieces as u64, sequence, &descriptor);
+        self.history = cx.slots().begin(self.pieces as u64, sequence, &descriptor);
     }
 
     pub(super) fn event(&mut self, event: Event) {
@@ -145,26 +193,27 @@ impl DeviceOp {
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Result<bool, ReduceError> {
         let before = (self.assigned, self.staged, self.led, self.fetched, self.enqueued);
+        let copied = self.poll.as_ref().is_some_and(|poll| poll());
         self.assign_slots(cx.slots());
         self.stage(cx.slots());
         self.lead(cx)?;
         let moved = self.poll_links(cx);
         self.fetch(cx)?;
-        Ok(moved || before != (self.assigned, self.staged, self.led, self.fetched, self.enqueued))
+        if self.enqueued > before.4 {
+            cx.slots().check_intact()?;
+        }
+        Ok(copied || moved || before != (self.assigned, self.staged, self.led, self.fetched, self.enqueued))
     }
 
     /// Requests copies to the host for all free slots.
     fn assign_slots(&mut self, slots: &DeviceSlots) {
         while self.assigned < self.pieces {
-            let (piece, step) = self.piece(self.assigned);
+            let (_, step) = self.piece(self.assigned);
             if slots.occupants(step).next().is_some() {
                 return;
             }
-            if self.contributes(piece) {
-                let (device, bytes) = (self.task.input(piece).cast_mut(), self.bytes(piece));
-                let (host, ticket) = (slots.bytes(slots.place, step), slots.ticket(slots.place, step, false));
-                traffic::count(0, bytes);
-                self.device.copy(DeviceCopy { device, host, bytes, up: false, ticket });
+            if let Some(transfer) = self.transfer(self.assigned, false) {
+                self.request(slots, transfer);
             }
             self.assigned += 1;
         }
@@ -198,6 +247,7 @@ impl DeviceOp {
             if self.task.way.reduces() {
                 let Some(factors) = self.factors(cx, step)? else { return Ok(()) };
                 partial = self.reduce(cx, piece, step, &factors);
+                cx.slots().check_intact()?;
             }
             self.led += 1;
             if self.task.placement.nodes().len() == 1 {
@@ -231,6 +281,7 @@ impl DeviceOp {
         let stage = match self.task.placement.nodes().len() {
             1 => Stage::whole(dtype, op, node.len()),
             _ if self.alone() => return Lent::default(),
+            _ if self.rounds => Stage::whole(dtype, ReduceOp::Sum, node.len()),
             _ => Stage::leaves(dtype, op),
         };
         let mut partial = Lent::default();
@@ -261,7 +312,7 @@ impl DeviceOp {
         let slots = cx.slots();
         let slot = slots.bytes(slots.place, step);
         let input = if partial.is_empty() { slot.cast_const() } else { partial.as_mut_ptr().cast_const() };
-        let mut op = self.task.between(piece, members, root, (input, self.alone()), slot);
+        let mut op = self.task.between(piece, members, root, (input, self.alone() || self.rounds), slot);
         op.begin(cx);
         self.running.push(Running { piece, op, _partial: partial });
     }
@@ -293,25 +344,20 @@ impl DeviceOp {
         let slots = cx.slots();
         while self.fetched < self.staged {
             let (piece, step) = self.piece(self.fetched);
-            let (leader, wants) = (self.local_leader(piece), self.wants(piece));
+            let (leader, transfer) = (self.local_leader(piece), self.transfer(self.fetched, true));
             if slots.fetched < step {
                 break;
             }
-            if wants || leader == self.task.rank {
+            if transfer.is_some() || leader == self.task.rank {
                 let place = slots.place_of(leader);
                 if slots.slot(place, step).settled.load(Ordering::Acquire) <= step {
                     break;
                 }
                 slots.input_of(place, step, self.history, sequence)?;
             }
-            if wants {
-                let (device, bytes) = (self.task.output(piece), self.bytes(piece));
-                let place = slots.place_of(leader);
-                let (host, ticket) = (slots.bytes(place, step), slots.ticket(place, step, true));
-                traffic::count(bytes, 0);
-                self.device.copy(DeviceCopy { device, host, bytes, up: true, ticket });
-            } else {
-                slots.progress.skip(step);
+            match transfer {
+                Some(transfer) => self.request(slots, transfer),
+                None => slots.progress.skip(step),
             }
             self.fetched += 1;
             slots.fetched += 1;
@@ -325,6 +371,11 @@ impl DeviceOp {
     /// Whether any requested copies are outstanding.
     pub(crate) fn awaits_device(&self) -> bool {
         self.staged < self.assigned || self.enqueued < self.fetched
+    }
+
+    /// Whether only polling shows the end of its outstanding copies.
+    pub(crate) fn needs_polling(&self) -> bool {
+        self.poll.is_some() && self.awaits_device()
     }
 
     /// Whether all pieces have slots, so that the next operation may take some.

@@ -20,7 +20,7 @@ use crate::header::Descriptor;
 use firefly_net::Region;
 use std::cell::Cell;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{Ordering, fence};
 
 /// The ranks of this node.
 pub(crate) struct Node {
@@ -74,16 +74,26 @@ impl DeviceSlots {
     }
 
     pub(crate) fn memory(&self) -> DeviceMemory {
-        DeviceMemory { segments: self.segments.clone() }
+        DeviceMemory { ranks: self.names.clone(), segments: self.segments.clone() }
     }
 
-    /// Starts an operation with `steps` steps. Returns its first step, and the digest that all of
-    /// its ranks must agree on.
-    pub(crate) fn begin(&mut self, steps: u64, sequence: u64, descriptor: &Descriptor) -> (u64, u64) {
-        let first = self.begun;
+    /// Starts an operation with `steps` steps. Returns the digest that all of its ranks must agree on.
+    pub(crate) fn begin(&mut self, steps: u64, sequence: u64, descriptor: &Descriptor) -> u64 {
         self.begun += steps;
         self.history = descriptor.digest(self.history, sequence);
-        (first, self.history)
+        self.history
+    }
+
+    /// Fails if a rank has released its streams, which then overwrite its slots. Call it after reading slots.
+    pub(crate) fn check_intact(&self) -> Result<(), ReduceError> {
+        fence(Ordering::Acquire);
+        for (&rank, segment) in self.names.iter().zip(&self.segments) {
+            if segment.device_control().overwritten.load(Ordering::Acquire) != 0 {
+                let (code, dead, text) = segment.notice().unwrap_or_default();
+                return Err(ReduceError::from_notice(code, dead, rank, &text));
+            }
+        }
+        Ok(())
     }
 
     /// The local index of a rank on this node.

@@ -4,5 +4,6 @@
 
 pub(crate) mod arena;
 pub(crate) mod device;
+pub(crate) mod numa;
 pub(crate) mod ring;
 pub(crate) mod segment;

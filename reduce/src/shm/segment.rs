@@ -18,6 +18,7 @@
 use crate::ReduceError;
 use crate::cores::{self, Cores};
 use crate::header::Descriptor;
+use crate::transfer::Flag;
 use rustix::fs::{MemfdFlags, SealFlags};
 use rustix::mm::{MapFlags, ProtFlags};
 use std::cell::UnsafeCell;
@@ -184,6 +185,10 @@ pub(crate) struct DeviceControl {
     /// Steps of which the owner and its device will read nothing more.
     pub(crate) taken: Apart<AtomicU64>,
     pub(crate) slots: [DeviceSlot; DEVICE_SLOTS],
+    /// Not 0: the owner has released its streams after a failure, so its slots are invalid.
+    pub(crate) overwritten: AtomicU32,
+    /// The flags of the owner's streams. A forked child would make private memory copy-on-write.
+    pub(crate) stream_flags: [Apart<AtomicU32>; Flag::COUNT],
 }
 
 /// Positions of one ring.

@@ -14,3 +14,4 @@ mod passes;
 mod perf;
 mod rdma;
 mod split;
+mod streams;

@@ -1,0 +1,323 @@
+//! How a communicator's ranks agree on their routes and form their ffreduce group, through NCCL's all-gather.
+//!
+//! This follows the communicator's first collective, during which NCCL also blocks to connect. Once that collective has
+//! ended, every rank is here, so a rank that stays silent lacks the library.
+
+use crate::communicator::{Communicator, Group};
+use crate::log::log_once;
+use crate::nccl::{self, IN_PROGRESS, KNOWN_VERSIONS, NcclResult, SUCCESS};
+use crate::policy::{Call, Kind, Mode, Route, Thresholds, UINT8};
+use firefly_reduce::stream::cuda::Gpu;
+use firefly_reduce::stream::{Stream, Streams, acceptance};
+use firefly_reduce::{Config, DeviceSums, MemoryStore, ReduceError, Store, StoreError};
+use firefly_types::ClusterSecret;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::cell::OnceCell;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Arc, LazyLock, Mutex};
+use std::time::{Duration, Instant};
+
+/// The size of each rank's message.
+const MESSAGE_BYTES: usize = 4096;
+/// Changes with the messages, or with the route of any call.
+const PROTOCOL: &str = concat!("ffnccl ", env!("CARGO_PKG_VERSION"));
+const DEFAULT_TIMEOUT_SECONDS: u64 = 60;
+const DEFAULT_FORCED_MIN_BYTES: u64 = 1 << 20;
+const VERIFIED_CALLS: u32 = 20;
+/// NCCL has no timeouts: the trainer's own apply.
+const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// Tells the processes of a communicator apart. Process ids repeat between containers.
+static PROCESS: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(std::process::id()));
+
+fn invalid(detail: String) -> ReduceError {
+    ReduceError::Invalid { detail }
+}
+
+/// A variable's value, or `default`.
+fn setting<T>(
+    name: &str,
+    default: T,
+    expected: &str,
+    parse: fn(&str) -> Option<T>,
+) -> Result<T, ReduceError> {
+    match std::env::var(name).as_deref() {
+        Err(_) | Ok("") => Ok(default),
+        Ok(text) => parse(text).ok_or_else(|| invalid(format!("{name} must be {expected}, not {text:?}"))),
+    }
+}
+
+/// The route of a collective before the agreement. [`Route::FirstCall`] asks for the agreement.
+pub(crate) fn first_route(communicator: &Communicator, stream: Stream) -> Route {
+    let version = nccl::version().unwrap_or(0);
+    let route = if communicator.size == 1 {
+        Route::OneRank
+    } else if !KNOWN_VERSIONS.contains(&version) {
+        log_once(format!("NCCL gets all calls: its version {version} is unknown; update Firefly"));
+        Route::UnknownVersion
+    } else {
+        match Gpu::open(communicator.device) {
+            Ok(gpu) => return if gpu.is_capturing(stream) { Route::Captured } else { Route::FirstCall },
+            Err(error) => {
+                log_once(format!("NCCL gets all calls: {error}"));
+                Route::Unavailable
+            }
+        }
+    };
+    let _ = communicator.group.set(Err(route));
+    route
+}
+
+/// Runs the agreements of a batch's new communicators.
+pub(crate) fn agree_all(new: &[(Arc<Communicator>, Stream)]) -> Result<(), NcclResult> {
+    // One thread that drives several ranks would wait for itself.
+    let several_gpus = new.windows(2).any(|pair| pair[0].0.device != pair[1].0.device);
+    for (communicator, stream) in new.iter().filter(|(communicator, _)| communicator.group.get().is_none()) {
+        let agreed = if several_gpus { Ok(Err(Route::SeveralGpus)) } else { agree(communicator, *stream) };
+        let _ = communicator.group.set(agreed.map_err(|error| communicator.fail(&error))?);
+    }
+    Ok(())
+}
+
+/// Waits until NCCL has launched its calls and the stream is idle.
+pub(crate) fn await_stream(
+    communicator: &Communicator,
+    gpu: &Gpu,
+    stream: Stream,
+    timeout: Option<Duration>,
+) -> Result<(), ReduceError> {
+    let start = Instant::now();
+    let detail = loop {
+        if communicator.is_closed() || communicator.failure().is_some() {
+            return Err(ReduceError::Aborted { detail: "the communicator has failed or was aborted".into() });
+        }
+        match communicator.comm.state() {
+            SUCCESS if gpu.is_idle(stream)? => return Ok(()),
+            SUCCESS | IN_PROGRESS => {}
+            code => break format!("NCCL has failed with error {code}"),
+        }
+        if let Some(timeout) = timeout.filter(|&timeout| start.elapsed() > timeout) {
+            break format!("no answer within {timeout:?}");
+        }
+        std::thread::sleep((start.elapsed() / 8).min(Duration::from_millis(10)));
+    };
+    Err(ReduceError::System { detail })
+}
+
+#[derive(Serialize, Deserialize)]
+struct Introduction {
+    protocol: String,
+    mode: Mode,
+    node: String,
+    process: u64,
+}
+
+/// Rank 0's decision. An error is the reason why NCCL gets all calls.
+type Decision = Result<(Thresholds, String), (Route, String)>;
+
+struct Exchange<'a> {
+    communicator: &'a Communicator,
+    gpu: Gpu,
+    stream: Stream,
+    timeout: Duration,
+    /// The connection details of all ranks, once this one has sent its own.
+    cards: OnceCell<Result<MemoryStore, ReduceError>>,
+}
+
+impl Exchange<'_> {
+    /// The messages of all ranks.
+    fn all_gather<T: Serialize + DeserializeOwned>(&self, own: &T) -> Result<Vec<T>, ReduceError> {
+        let text = serde_json::to_vec(own).expect("plain data");
+        if text.len() > MESSAGE_BYTES {
+            return Err(invalid(format!(
+                "cannot send {} bytes of settings; shorten FIREFLY_REDUCE_TUNING",
+                text.len()
+            )));
+        }
+        let parse =
+            |text: &[u8]| serde_json::from_slice(text).map_err(|_| "a rank sent other data".to_owned());
+        let all = self.all_gather_bytes(text).map_err(|error| error.to_string());
+        all.and_then(|all| all.chunks(MESSAGE_BYTES).map(parse).collect()).map_err(|cause| {
+            invalid(format!(
+                "rank {} cannot agree on routes with the other ranks: {cause}. Every rank needs the same \
+                 libffnccl.so in LD_PRELOAD, or none",
+                self.communicator.rank
+            ))
+        })
+    }
+
+    fn all_gather_bytes(&self, mut own: Vec<u8>) -> Result<Vec<u8>, ReduceError> {
+        let Self { communicator, gpu, stream, timeout, .. } = *self;
+        own.resize(MESSAGE_BYTES, b' ');
+        let mut all = vec![0; MESSAGE_BYTES * communicator.size as usize];
+        // Leaked after an error: NCCL may still use it, and freeing would wait for that.
+        let buffer = std::mem::ManuallyDrop::new(gpu.allocate(all.len())?);
+        let block = buffer.as_ptr().wrapping_add(MESSAGE_BYTES * communicator.rank as usize);
+        // SAFETY: the block is inside the buffer.
+        unsafe { gpu.copy(block, own.as_ptr(), MESSAGE_BYTES, stream) }?;
+        let (input, output, comm) = (block.cast_const().cast(), buffer.as_ptr().cast(), communicator.comm);
+        let call = Call {
+            kind: Kind::AllGather,
+            input,
+            output,
+            count: MESSAGE_BYTES,
+            datatype: UINT8,
+            op: None,
+            comm,
+            stream,
+        };
+        let code = call.forward();
+        if code != SUCCESS && code != IN_PROGRESS {
+            return Err(ReduceError::System { detail: format!("ncclAllGather failed with error {code}") });
+        }
+        // Another rank may spend one timeout on a connection before it answers.
+        await_stream(communicator, &gpu, stream, Some(2 * timeout))?;
+        // SAFETY: both have this size.
+        unsafe { gpu.copy(all.as_mut_ptr(), buffer.as_ptr(), all.len(), stream) }?;
+        drop(std::mem::ManuallyDrop::into_inner(buffer));
+        Ok(all)
+    }
+
+    /// Sends this rank's connection details, unless it has done so.
+    fn cards(&self, key: &str, card: &str) -> Result<&MemoryStore, ReduceError> {
+        let exchange = || {
+            let store = MemoryStore::default();
+            for (key, card) in self.all_gather(&(key.to_owned(), card.to_owned()))? {
+                store.set(&key, card.as_bytes()).map_err(|error| invalid(error.to_string()))?;
+            }
+            Ok(store)
+        };
+        self.cards.get_or_init(exchange).as_ref().map_err(Clone::clone)
+    }
+}
+
+/// With a secret, forming a group sets only one key.
+impl Store for Exchange<'_> {
+    fn set(&self, key: &str, value: &[u8]) -> Result<(), StoreError> {
+        let cards = self.cards(key, &String::from_utf8_lossy(value));
+        cards.map(drop).map_err(|error| StoreError::Failed(error.to_string()))
+    }
+
+    fn get(&self, key: &str, _: Duration) -> Result<Vec<u8>, StoreError> {
+        self.cards("", "").map_err(|error| StoreError::Failed(error.to_string()))?.get(key, Duration::ZERO)
+    }
+
+    fn is_at_hand(&self) -> bool {
+        true
+    }
+}
+
+fn decide(ranks: &[Introduction], gpu: &Gpu, forced_min_bytes: u64) -> Decision {
+    let first = &ranks[0];
+    let mut processes: Vec<u64> = ranks.iter().map(|rank| rank.process).collect();
+    processes.sort_unstable();
+    if processes.windows(2).any(|pair| pair[0] == pair[1]) {
+        return Err((Route::SeveralGpus, "a process has several ranks".into()));
+    }
+    if let Some(rank) =
+        ranks.iter().position(|rank| (rank.mode, &rank.protocol) != (first.mode, &first.protocol))
+    {
+        return Err((
+            Route::Unavailable,
+            format!("ranks 0 and {rank} differ in FIREFLY_NCCL or in Firefly's version"),
+        ));
+    }
+    let min_bytes = match first.mode {
+        Mode::Nccl => return Err((Route::Forced, "FIREFLY_NCCL is nccl".into())),
+        Mode::Ffreduce | Mode::Verify => [Some(forced_min_bytes); 3],
+        Mode::Auto => measured(ranks, &gpu.name())?,
+    };
+    Ok((Thresholds(min_bytes), ClusterSecret::generate().to_hex()))
+}
+
+/// The acceptance test's thresholds for ranks that are placed like these.
+fn measured(ranks: &[Introduction], gpu: &str) -> Result<[Option<u64>; 3], (Route, String)> {
+    let local = ranks.iter().filter(|rank| rank.node == ranks[0].node).count();
+    let multi_node = local < ranks.len();
+    let results = acceptance::results_for(gpu).map_err(|error| (Route::NoThresholds, error.to_string()))?;
+    let layout =
+        format!("{local} x {gpu} on {}", if multi_node { "each of several nodes" } else { "one node" });
+    match results
+        .iter()
+        .find(|result| (result.ranks_per_node, result.multi_node) == (local as u64, multi_node))
+    {
+        Some(result) if result.min_bytes.iter().any(Option::is_some) => Ok(result.min_bytes),
+        Some(_) => Err((Route::Slower, format!("it was faster in the acceptance test with {layout}"))),
+        None => Err((
+            Route::NoThresholds,
+            format!(
+                "no thresholds are stored for {layout}; run `python -m firefly.acceptance` with these GPUs"
+            ),
+        )),
+    }
+}
+
+fn form(
+    exchange: &Exchange<'_>,
+    secret: &str,
+) -> Result<(firefly_reduce::Communicator, Streams), ReduceError> {
+    let Exchange { communicator, gpu, timeout, .. } = *exchange;
+    let mut config = Config::new(communicator.rank, communicator.size);
+    config.group = "nccl".into();
+    (config.timeout, config.form_timeout) = (NO_TIMEOUT, Some(timeout));
+    config.secret = firefly_reduce::secret_from_env()?.or_else(|| ClusterSecret::from_hex(secret));
+    config.bind_address = firefly_reduce::bind_address_from_env()?;
+    config.node_key = firefly_reduce::node_key_from_env(communicator.rank);
+    // An empty name resolves to nothing, which selects the interface that NCCL would take.
+    config.master_address = Some(std::env::var("MASTER_ADDR").unwrap_or_default());
+    config.device = Some(gpu.pci_address());
+    let members = firefly_reduce::Communicator::create(&config, exchange)?;
+    members.set_device_sums(DeviceSums::from_env(DeviceSums::PerNode)?);
+    let streams = Streams::new(&members, gpu.driver()?)?;
+    streams.hold_after_failure();
+    Ok((members, streams))
+}
+
+/// The communicator's group, or the reason why it has none.
+fn agree(communicator: &Communicator, stream: Stream) -> Result<Result<Group, Route>, ReduceError> {
+    let parse_mode = |text: &str| serde_json::from_value(text.into()).ok();
+    let mode = setting("FIREFLY_NCCL", Mode::Auto, "auto, ffreduce, nccl or verify", parse_mode)?;
+    let number = |name, default| setting(name, default, "a whole number", |text| text.parse().ok());
+    let forced_min_bytes = number("FIREFLY_NCCL_MIN_BYTES", DEFAULT_FORCED_MIN_BYTES)?;
+    let timeout =
+        Duration::from_secs(number("FIREFLY_NCCL_TIMEOUT", DEFAULT_TIMEOUT_SECONDS)?).min(NO_TIMEOUT);
+    let gpu = Gpu::open(communicator.device)?;
+    await_stream(communicator, &gpu, stream, None)?;
+
+    let exchange = Exchange { communicator, gpu, stream, timeout, cards: OnceCell::new() };
+    let node = firefly_reduce::default_node_key();
+    let ranks =
+        exchange.all_gather(&Introduction { protocol: PROTOCOL.into(), mode, node, process: *PROCESS })?;
+    let own_decision = (communicator.rank == 0).then(|| decide(&ranks, &gpu, forced_min_bytes));
+    let fall_back = |route, cause: &str| {
+        if communicator.rank == 0 {
+            log_once(format!("NCCL gets all calls of a communicator: {cause}"));
+        }
+        Ok(Err(route))
+    };
+    let decision = exchange.all_gather(&own_decision)?.swap_remove(0);
+    let (thresholds, secret) = match decision.ok_or_else(|| invalid("rank 0 sent no decision".into()))? {
+        Ok(decision) => decision,
+        Err((route, cause)) => return fall_back(route, &cause),
+    };
+
+    let formed = form(&exchange, &secret);
+    // A rank that failed early must still take part in the exchange of connection details.
+    let sent_card = exchange.cards.get().is_some();
+    exchange.cards("", "")?;
+    let error = formed
+        .as_ref()
+        .err()
+        .map(|error| (sent_card, error.to_string().chars().take(500).collect::<String>()));
+    // The others fail because of a rank that sent no details, so its error comes first.
+    let errors = exchange.all_gather(&error)?.into_iter().enumerate();
+    if let Some((rank, (_, error))) =
+        errors.filter_map(|(rank, error)| Some((rank, error?))).min_by_key(|(_, error)| error.0)
+    {
+        return fall_back(Route::Unavailable, &format!("ffreduce cannot start on rank {rank}: {error}"));
+    }
+    let (members, streams) = formed?;
+    let verifications = if mode == Mode::Verify { VERIFIED_CALLS } else { 0 }.into();
+    Ok(Ok(Group { streams, members: Mutex::new(Some(Arc::new(members))), gpu, thresholds, verifications }))
+}
