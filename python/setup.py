@@ -4,7 +4,7 @@ Without a C++ compiler, the package is built without the ffreduce backend.
 
 Environment:
     FIREFLY_LIB_DIR   directory that holds libffreduce.so, and libffcheckpoint.so for firefly.checkpoint,
-                      fs3:// and packed samples; without it cargo builds them
+                      fs3:// and packed samples, and libffnccl.so for the acceptance test; without it cargo builds them
     FIREFLY_PROFILE   cargo profile for that build: "release" (default), or "dev", which also leaves C++ unoptimised
     CARGO_TARGET_DIR  as usual for cargo
     CXX               the C++ compiler
@@ -44,7 +44,11 @@ def can_compile() -> bool:
 
 WITH_BACKEND = can_compile()
 # By the crates that make them. The first is required.
-LIBRARIES = {"firefly-reduce-ffi": "libffreduce.so", "firefly-checkpoint": "libffcheckpoint.so"}
+LIBRARIES = {
+    "firefly-reduce-ffi": "libffreduce.so",
+    "firefly-checkpoint": "libffcheckpoint.so",
+    "firefly-nccl": "libffnccl.so",
+}
 if not WITH_BACKEND:
     del LIBRARIES["firefly-reduce-ffi"]
 PACKAGES = [argument for crate in LIBRARIES for argument in ("-p", crate)]

@@ -34,6 +34,13 @@ class FireflyBackend : public c10d::Backend {
   // The group was asked for by two names, as in "cpu:gloo,cuda:nccl": this is the second.
   void serveAlso(const std::string& name) {
     ncclOnDevices_ = isNccl(name);
+    if (ncclOnDevices_) ffr_comm_sum_per_node(comm().get(), 1);
+  }
+
+  // Later sums of device tensors follow the canonical tree, whatever the group's name.
+  void sumCanonically() {
+    settle();
+    ffr_comm_sum_per_node(comm().get(), 0);
   }
 
   bool supportsSplitting() const override {
@@ -66,7 +73,7 @@ class FireflyBackend : public c10d::Backend {
     if (status != FFR_OK) throwLast(status);
     if (!comm) return nullptr;
     auto part = c10::make_intrusive<FireflyBackend>(comm, ffr_comm_rank(comm), ffr_comm_size(comm), timeout, name);
-    if (name == name_) part->ncclOnDevices_ = ncclOnDevices_;
+    if (name == name_ && ncclOnDevices_) part->serveAlso("nccl");
     return part;
   }
 
@@ -86,6 +93,7 @@ class FireflyBackend : public c10d::Backend {
     ffr_stats peers{};
     peers.struct_size = sizeof peers;
     spansNodes_ = ffr_comm_stats(comm, &peers) == FFR_OK && peers.remote_peers > 0;
+    if (isNccl(name_)) ffr_comm_sum_per_node(comm, 1); // NCCL's users expect its traffic, and no canonical order
     init();
     Live::add(holder_);
   }
@@ -465,6 +473,7 @@ class FireflyBackend : public c10d::Backend {
     const uint64_t detours = stager ? stager->detours() : 0;
     out["memory_read"] = s.memory_read + detours;
     out["memory_written"] = s.memory_written + detours;
+    out["stream_ordered"] = holder_->streamedCollectives();
     py::dict operations;
     for (int kind = 0; kind < kKinds; kind++) {
       const Counter c = shared_->counters.read(kind);
@@ -642,7 +651,7 @@ class FireflyBackend : public c10d::Backend {
     const int kind = calls[0].args.kind;
     const auto stager = holder_->stager(calls[0].device);
     if (stager && (!calls[0].device.is_cpu() || stager->behind(kind)))
-      return submitStaged(*stager, type, calls, n, timeout, inputs);
+      return submitStaged(*stager, type, calls, n, timeout, asyncOp, inputs);
     auto work = c10::make_intrusive<FireflyWork>(rank_, type, titles_[kind], optional(inputs), kind, n, shared_);
     prepare(*work, calls, n, timeout);
     if (spansNodes_)
@@ -650,12 +659,7 @@ class FireflyBackend : public c10d::Backend {
         for (const Tensor& tensor : *tensors) Tracking::track(tensor);
     work->ops_.reserve(n);
     for (size_t i = 0; i < n; i++) {
-      ffr_args& args = calls[i].args;
-      args.in = calls[i].in.data();
-      args.in_n = calls[i].in.size();
-      args.out = calls[i].out.data();
-      args.out_n = calls[i].out.size();
-      args.timeout_ms = uint64_t(work->timeout_.count());
+      ffr_args args = calls[i].arguments(work->timeout_);
       args.flags = FFR_SUBMIT_INLINE | (asyncOp ? 0 : FFR_SUBMIT_WAIT_FOLLOWS);
       args.done = &FireflyWork::done;
       args.done_ctx = c10::intrusive_ptr<FireflyWork>(work).release();
@@ -676,7 +680,7 @@ class FireflyBackend : public c10d::Backend {
 
   // Tensors of a device, and what was issued behind them.
   c10::intrusive_ptr<c10d::Work> submitStaged(
-      Stager& stager, OpType type, Call* calls, size_t n, milliseconds timeout, const Tensors& inputs) {
+      Stager& stager, OpType type, Call* calls, size_t n, milliseconds timeout, bool asyncOp, const Tensors& inputs) {
     const int kind = calls[0].args.kind;
     const c10::Device device = calls[0].device;
     if (!device.is_cpu()) {
@@ -697,9 +701,20 @@ class FireflyBackend : public c10d::Backend {
       cuts.emplace_back(calls[i], size_);
       pieces += cuts.back().pieces();
     }
+    const bool fed = std::all_of(calls, calls + n, [this](const Call& call) { return isFed(call, size_); });
+    const auto streamer = holder_->streamer(device, fed);
+    if (streamer && fed) {
+      Live::awaitBlockingCopies();
+      const auto outcome = c10::make_intrusive<StreamedOutcome>(rank_, type, titles_[kind], optional(inputs), kind, n, shared_);
+      return gathered(streamer->submit(
+          comm().get(), rank_, type, outcome, calls, n, asyncOp, [&] { prepare(*outcome, calls, n, timeout); }));
+    }
     auto work = c10::make_intrusive<StagedWork>(
         rank_, size_, type, titles_[kind], optional(inputs), kind, pieces, shared_, device);
     prepare(*work, calls, n, timeout);
+    // A collective may use the result of an earlier one that nobody has waited for.
+    c10::OptionalStreamGuard behindStreamed;
+    if (streamer && !Stager::lane(kind)) behindStreamed.reset_stream(streamer->join());
     stager.submit(work, calls, cuts);
     return gathered(work);
   }

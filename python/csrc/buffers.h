@@ -108,6 +108,17 @@ struct Call {
               kind == FFR_ALLREDUCE_LEAVES);
   }
 
+  // The core's arguments, without a callback. They point into this call.
+  ffr_args arguments(milliseconds timeout) const {
+    ffr_args all = args;
+    all.in = in.data();
+    all.in_n = in.size();
+    all.out = out.data();
+    all.out_n = out.size();
+    all.timeout_ms = uint64_t(timeout.count());
+    return all;
+  }
+
   ffr_buf buffer(const Tensor& tensor, uint64_t elements, uint64_t offset) {
     if (type == at::ScalarType::Undefined) {
       type = tensor.scalar_type();

@@ -10,7 +10,7 @@
 #include <thread>
 #include <vector>
 
-#include "staging.h"
+#include "streamed.h"
 
 namespace firefly {
 
@@ -55,6 +55,24 @@ class Holder : public std::enable_shared_from_this<Holder> {
     return stager_;
   }
 
+  // Null unless the group's collectives on this device are stream-ordered. The first call with `decides` settles that.
+  std::shared_ptr<Streamer> streamer(c10::Device device, bool decides) {
+    if (decides)
+      std::call_once(streamerChosen_, [&] {
+        const auto comm = get();
+        auto created = comm ? Streamer::create(comm.get(), device) : nullptr;
+        std::lock_guard<std::mutex> guard(mutex_);
+        streamer_ = std::move(created);
+      });
+    std::lock_guard<std::mutex> guard(mutex_);
+    return streamer_ && streamer_->device() == device ? streamer_ : nullptr;
+  }
+
+  uint64_t streamedCollectives() {
+    std::lock_guard<std::mutex> guard(mutex_);
+    return streamer_ ? streamer_->collectives() : 0;
+  }
+
   // Before the end: returns when all that was submitted is complete, the group is broken, or `limit` has passed.
   void finish(milliseconds limit) {
     const auto comm = get();
@@ -82,6 +100,9 @@ class Holder : public std::enable_shared_from_this<Holder> {
       last.swap(comm_);
     }
     last.reset();
+    std::unique_lock<std::mutex> guard(mutex_);
+    streamer_.reset();
+    guard.unlock();
     if (const auto stager = this->stager()) stager->stop(true);
   }
 
@@ -90,6 +111,8 @@ class Holder : public std::enable_shared_from_this<Holder> {
   std::mutex dropMutex_, mutex_;
   std::shared_ptr<ffr_comm> comm_;
   std::shared_ptr<Stager> stager_;
+  std::once_flag streamerChosen_;
+  std::shared_ptr<Streamer> streamer_;
 };
 
 // All groups of the process.
@@ -100,6 +123,17 @@ class Live {
     auto& all = holders();
     all.erase(std::remove_if(all.begin(), all.end(), [](auto& weak) { return weak.expired(); }), all.end());
     all.push_back(holder);
+  }
+
+  // Before a stream-ordered collective. CUDA can block all enqueuing until that collective ends, so no earlier operation
+  // of any group may still need a copy to be enqueued: a peer could be waiting for it.
+  static void awaitBlockingCopies() {
+    std::unique_lock<std::mutex> guard(mutex());
+    const auto all = holders();
+    guard.unlock();
+    for (auto& weak : all)
+      if (const auto holder = weak.lock())
+        if (const auto stager = holder->stager()) stager->awaitIdle();
   }
 
   // Before the interpreter goes: a progress thread must not ask for the GIL of a finalized one.

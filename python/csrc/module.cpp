@@ -20,6 +20,7 @@
 //   copies.h     copies of device tensors          hazards.h   collectives that share device memory
 //   failure.h    the process's failed collective   tracking.h  tensor memory that may stay registered
 //   pieces.h     other device tensors, cut         staging.h   their way through host memory
+//   streamed.h   stream-ordered collectives
 //   bootstrap.h  meeting through torch's store     monitored_barrier.h
 //   torch_versions.h  what differs between versions of torch
 //   comm.h       who owns the core's group         backend.h   the c10d::Backend
@@ -53,6 +54,8 @@ PYBIND11_MODULE(_C, m) {
            py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("timeout"), py::arg("name") = "ffreduce",
            py::arg("group_name") = "default", py::arg("shares_store") = false, py::call_guard<py::gil_scoped_release>())
       .def("_serve_also", &FireflyBackend::serveAlso, py::arg("name"), "Adds the group's second backend name.")
+      .def("_sum_canonically", &FireflyBackend::sumCanonically, py::call_guard<py::gil_scoped_release>(),
+           "Makes later sums of device tensors follow the canonical tree.")
       .def("_split", &FireflyBackend::splitOff, py::arg("ranks"), py::arg("timeout"), py::arg("name"),
            py::arg("group_name"), py::call_guard<py::gil_scoped_release>(),
            "A group of some ranks of this one; collective over this one.")

@@ -118,6 +118,17 @@ class Stager : public std::enable_shared_from_this<Stager> {
     return lanes_[0].busy() || lanes_[1].waiting > 0;
   }
 
+  // Whether any group of the process has stream-ordered collectives.
+  static inline std::atomic<bool> streamsInUse{false};
+
+  static int lane(int kind) {
+    return kind == FFR_SEND || kind == FFR_RECV || kind == FFR_RECV_ANY;
+  }
+
+  void awaitIdle() {
+    while (busy()) std::this_thread::sleep_for(std::chrono::microseconds(50));
+  }
+
   // Until the core has all collectives issued so far.
   void settle() {
     std::unique_lock<std::mutex> lock(mutex_);
@@ -216,10 +227,6 @@ class Stager : public std::enable_shared_from_this<Stager> {
     }
   };
 
-  static int lane(int kind) {
-    return kind == FFR_SEND || kind == FFR_RECV || kind == FFR_RECV_ANY;
-  }
-
   void run(c10::Device device) {
     // After the last movement this looks again at once for a while: copies of small tensors take microseconds.
     constexpr auto kEager = std::chrono::microseconds(200), kPause = std::chrono::microseconds(50);
@@ -234,7 +241,9 @@ class Stager : public std::enable_shared_from_this<Stager> {
       news_ = false;
       for (auto& flight : returning_) leaving.push_back(std::move(flight));
       returning_.clear();
+      Flights completed = std::exchange(completed_, {});
       lock.unlock();
+      for (auto& flight : completed) insideCallback([&] { finish(std::move(flight)); });
       bool any = copies_.advance();
       for (Lane& lane : lanes_) any |= advance(lane);
       while (!leaving.empty() && (leaving.front()->copies.reached() || leaving.front()->copies.deviceFailed())) {
@@ -438,7 +447,12 @@ class Stager : public std::enable_shared_from_this<Stager> {
     insideCallback([&] {
       if (status != FFR_OK) flight->error = asException(status, message);
       const auto stager = flight->stager;
-      stager->finish(std::move(flight));
+      if (!streamsInUse) return stager->finish(std::move(flight));
+      // CUDA may block this thread until a stream-ordered collective ends, which needs this thread.
+      std::lock_guard<std::mutex> lock(stager->mutex_);
+      stager->completed_.push_back(std::move(flight));
+      stager->news_ = true;
+      stager->wake_.notify_one();
     });
   }
 
@@ -475,6 +489,7 @@ class Stager : public std::enable_shared_from_this<Stager> {
   std::mutex mutex_; // what follows, and what is issued in the lanes
   std::condition_variable wake_, settled_;
   Flights returning_;
+  Flights completed_; // by the core, for the thread to finish
   std::thread::id thread_;
   bool news_ = false, stopping_ = false, ended_ = false;
 };

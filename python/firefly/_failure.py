@@ -1,7 +1,9 @@
-"""The process-wide record of a failed collective, which the native backend keeps (csrc/failure.h)."""
+"""The process-wide record of a failed collective, which the native backend and libffnccl.so keep."""
 
+import ctypes
 import sys
 from types import ModuleType
+from typing import cast
 
 from ._groups import nccl_backends
 
@@ -13,11 +15,22 @@ def _native() -> ModuleType | None:
     return sys.modules.get(f"{__package__}._C")
 
 
+def _preloaded(name: str, result: type[ctypes.c_char_p] | None) -> bytes | None:
+    """Calls a function of libffnccl.so, if that is preloaded."""
+    function = getattr(ctypes.CDLL(None), name, None)
+    if function is None:
+        return None
+    function.restype = result
+    return cast("bytes | None", function())
+
+
 def failure() -> str | None:
     """The error of the first ffreduce collective that failed in this process, or that of a broken NCCL group."""
     native = _native()
     if native and (cause := native.failure()):
         return str(cause)
+    if text := _preloaded("ffnccl_failure", ctypes.c_char_p):
+        return text.decode(errors="replace")
     # The kernels of an aborted NCCL operation end without a result, and the stream continues.
     for group, backend in nccl_backends():
         if (error := backend.get_error().name) != "SUCCESS":
@@ -34,3 +47,4 @@ def clear_failure() -> None:
     """
     if native := _native():
         native.clear_failure()
+    _preloaded("ffnccl_clear_failure", None)

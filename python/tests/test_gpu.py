@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import firefly
 import pytest
 import torch
 
@@ -13,11 +14,22 @@ HERE = Path(__file__).parent
 pytestmark = pytest.mark.skipif(not torch.version.cuda, reason="CPU build of torch: DEVICE TENSORS WERE NOT TESTED")
 
 
+def run_on_stand_in(*arguments, **variables):
+    command = [sys.executable, HERE / "cuda_standin", sys.executable, "-m", "pytest", "-q", *arguments]
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    result = subprocess.run(command, check=False, env=os.environ | variables, text=True, **output)
+    assert result.returncode == 0, result.stdout
+    return result.stdout
+
+
 @pytest.mark.parametrize("marks", ["not slow", pytest.param("slow", marks=pytest.mark.slow)])
 def test_the_gpu_tests_pass_on_the_stand_in(marks):
-    command = [sys.executable, HERE / "cuda_standin", sys.executable, "-m", "pytest", "-q", "-m", marks, HERE / "gpu"]
-    result = subprocess.run(command, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    assert result.returncode == 0, result.stdout
+    run_on_stand_in("-m", marks, HERE / "gpu")
+
+
+def test_the_routes_of_nccl_calls_pass_on_the_stand_in():
+    library = Path(firefly.__file__).with_name("libffnccl.so")
+    assert "skipped" not in run_on_stand_in(HERE / "gpu/test_nccl_routes.py", LD_PRELOAD=str(library))
 
 
 def test_this_machine_has_a_gpu():

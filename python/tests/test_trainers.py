@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import firefly
 import pytest
 
 HERE = Path(__file__).resolve().parent
@@ -18,7 +19,9 @@ def test_third_party_trainers_have_the_losses_of_their_usual_backend(device):
         pytest.skip("THIRD-PARTY TRAINERS WERE NOT TESTED: run `deploy/setup.sh trainers`")
     launcher = [sys.executable, HERE / "cuda_standin"] if device == "cuda" else []
     command = [*launcher, PYTHON, "-m", "pytest", "-q", HERE / "trainers" / device]
-    result = subprocess.run(command, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    preload = {"LD_PRELOAD": str(Path(firefly.__file__).with_name("libffnccl.so"))} if device == "cuda" else {}
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    result = subprocess.run(command, check=False, env=os.environ | preload, text=True, **output)
     assert result.returncode == 0, result.stdout
 
 

@@ -12,9 +12,11 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from .checks import CHECKS, FFREDUCE_ONLY, Settings
+from .checks import CHECKS, FFREDUCE_ONLY
+from .measurement import Settings
 from .report import Report
-from .runner import DEVICES, Supervisor
+from .routes import store_thresholds, thresholds, thresholds_file
+from .runner import DEVICES, Outcome, Supervisor
 
 
 def _parse() -> argparse.Namespace:
@@ -69,10 +71,30 @@ def _run(
     compares = gpus == supervisor.world and not arguments.no_nccl
     for check in dict.fromkeys(arguments.checks or CHECKS):
         backends = ["ffreduce", "nccl"] if compares and check not in FFREDUCE_ONLY else ["ffreduce"]
+        if check == "routes":
+            if not compares:
+                show("skipped routes, which needs NCCL")
+                continue
+            backends = ["nccl"]
         show("\n".join(report.add(check, {backend: supervisor.run(check, backend, settings) for backend in backends})))
         save(complete=False)
     save(complete=True)
+    if 0 in supervisor.ranks and report.has_times and not arguments.checks:
+        show(_store(devices, report))
     return not report.failures
+
+
+def _store(devices: list[Outcome], report: Report) -> str:
+    """Records a complete run's verdict on the hardware. Returns the lines to print."""
+    found = None if report.failures else thresholds(report.seconds("routes"))
+    try:
+        store_thresholds(devices, found)
+    except OSError as error:
+        return f"Cannot store the thresholds: {error}. Set FIREFLY_GPU_THRESHOLDS to a writable file."
+    if found is None:
+        return "No thresholds are stored for this hardware."
+    routes = [f"{name}: {f'ffreduce from {size} bytes' if size else 'NCCL'}" for name, size in found.items()]
+    return "\n".join([*routes, f"These thresholds are stored in {thresholds_file()}."])
 
 
 def main() -> int:

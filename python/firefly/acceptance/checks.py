@@ -7,7 +7,6 @@ import signal
 import time
 import zlib
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -17,9 +16,12 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
+from ..backend import stats
 from ..checkpoint import Checkpoints
+from .measurement import CheckFailed, Measurement, Settings, require, timed
+from .routes import routes
 
-__all__ = ["CHECKS", "FFREDUCE_ONLY", "LOSS_TOLERANCE", "CheckFailed", "Measurement", "Settings", "killed_rank"]
+__all__ = ["CHECKS", "FFREDUCE_ONLY", "LOSS_TOLERANCE", "killed_rank"]
 
 LOSS_TOLERANCE = 1e-3
 """Relative. Summation order differs between backends and from a single process."""
@@ -27,45 +29,6 @@ _LAYERS, _BATCH, _STEPS = 8, 32, 6
 _REPEATS = 10
 _GROUPS = 20
 """More than torch has pairs of streams."""
-
-
-class CheckFailed(Exception):
-    """A result was wrong."""
-
-
-@dataclass(frozen=True)
-class Settings:
-    max_bytes: int
-    """The size of the largest message, and of the model."""
-    directory: str
-    """For checkpoints."""
-
-
-@dataclass
-class Measurement:
-    """What a check returns on one rank."""
-
-    seconds: dict[str, float] = field(default_factory=dict)
-    """The time of one operation or step, by case."""
-    checksum: int | None = None
-    """Of results that must be bitwise identical with NCCL's."""
-    losses: list[float] = field(default_factory=list)
-    peak_bytes: int | None = None
-
-
-def _require(condition: object, message: str) -> None:
-    if not condition:
-        raise CheckFailed(message)
-
-
-def _timed(operation: Callable[[], object], repeats: int) -> float:
-    dist.barrier()
-    torch.cuda.synchronize()
-    started = time.perf_counter()
-    for _ in range(repeats):
-        operation()
-    torch.cuda.synchronize()
-    return (time.perf_counter() - started) / repeats
 
 
 # ---- collectives ----
@@ -128,15 +91,15 @@ def _collective(name: str, settings: Settings) -> Measurement:
         operation()
         if expected is not None:
             wrong = int((output != expected).sum())
-            _require(not wrong, f"{wrong} of {output.numel()} elements are wrong in a message of {size} bytes")
+            require(not wrong, f"{wrong} of {output.numel()} elements are wrong in a message of {size} bytes")
             checksum = zlib.crc32(output.cpu().numpy().data, checksum)
-        result.seconds[f"{size} bytes"] = _timed(operation, _REPEATS)
+        result.seconds[f"{size} bytes"] = timed(operation, _REPEATS)
     result.checksum = checksum
     return result
 
 
 def barrier(settings: Settings) -> Measurement:
-    return Measurement({"call": _timed(dist.barrier, _REPEATS)})
+    return Measurement({"call": timed(dist.barrier, _REPEATS)})
 
 
 def many_groups(settings: Settings) -> Measurement:
@@ -147,7 +110,7 @@ def many_groups(settings: Settings) -> Measurement:
     ]
     for number, (tensor, work) in enumerate(zip(tensors, works, strict=True)):
         work.wait()
-        _require((tensor == dist.get_world_size()).all(), f"the sum in group {number} is wrong")
+        require((tensor == dist.get_world_size()).all(), f"the sum in group {number} is wrong")
     return Measurement()
 
 
@@ -192,7 +155,7 @@ def _training(wrap: Callable[[nn.Sequential], nn.Module], settings: Settings) ->
     for _ in range(2):  # the first steps load kernels and rebuild DDP's buckets
         trainer.step()
     torch.cuda.reset_peak_memory_stats()
-    result = Measurement({"step": _timed(trainer.step, _STEPS - 2)}, peak_bytes=torch.cuda.max_memory_allocated())
+    result = Measurement({"step": timed(trainer.step, _STEPS - 2)}, peak_bytes=torch.cuda.max_memory_allocated())
     losses = torch.stack(trainer.losses)
     dist.all_reduce(losses, dist.ReduceOp.AVG)
     result.losses = losses.tolist()
@@ -200,7 +163,7 @@ def _training(wrap: Callable[[nn.Sequential], nn.Module], settings: Settings) ->
     for _ in range(_STEPS):
         reference.step()
     expected = torch.stack(reference.losses)
-    _require(
+    require(
         torch.allclose(losses, expected, rtol=LOSS_TOLERANCE, atol=0),
         f"the losses are {result.losses}, but those of one process are {expected.tolist()}",
     )
@@ -225,10 +188,10 @@ def checkpoint(settings: Settings) -> Measurement:
             result.seconds["save call" if step == 2 else "follow call"] = time.perf_counter() - started
     trainer.step()
     loaded = checkpoints.load(state)
-    _require(loaded and loaded > 2, f"step {loaded} was loaded instead of an in-memory checkpoint")
-    _require(torch.equal(trainer.weights(), weights[loaded or 0]), "the in-memory checkpoint has wrong weights")
+    require(loaded and loaded > 2, f"step {loaded} was loaded instead of an in-memory checkpoint")
+    require(torch.equal(trainer.weights(), weights[loaded or 0]), "the in-memory checkpoint has wrong weights")
     checkpoints.load(state, step=2)
-    _require(torch.equal(trainer.weights(), weights[2]), "the checkpoint on disk has wrong weights")
+    require(torch.equal(trainer.weights(), weights[2]), "the checkpoint on disk has wrong weights")
     return result
 
 
@@ -248,7 +211,7 @@ def killed_rank(settings: Settings) -> Measurement:
     try:
         dist.all_reduce(tensor)
     except dist.DistBackendError as error:
-        _require(f"rank {victim}" in str(error), f"the error does not name rank {victim}: {error}")
+        require(f"rank {victim}" in str(error), f"the error does not name rank {victim}: {error}")
     else:
         raise CheckFailed(f"all_reduce succeeded although rank {victim} was killed")
     result = Measurement({"detection": time.perf_counter() - started})
@@ -256,9 +219,19 @@ def killed_rank(settings: Settings) -> Measurement:
     try:
         Checkpoints(f"{settings.directory}-invalid", group=alone).save(1, {"tensor": tensor})
     except ValueError as error:
-        _require("collective failed" in str(error), f"save failed for another reason: {error}")
+        require("collective failed" in str(error), f"save failed for another reason: {error}")
         return result
     raise CheckFailed("the result of the failed all_reduce was saved")
+
+
+def streams(settings: Settings) -> Measurement:
+    """Repeats checks with stream-ordered collectives, which become the default on hardware that passes."""
+    os.environ["FIREFLY_REDUCE_STREAMS"] = "1"
+    result = Measurement()
+    for name in ("all_reduce", "reduce", "broadcast", "all_gather", "reduce_scatter", "many_groups", "ddp", "fsdp2"):
+        result.seconds |= {f"{name} {case}": seconds for case, seconds in CHECKS[name](settings).seconds.items()}
+    require(stats()["stream_ordered"], "this GPU or driver has no stream-ordered collectives; see the log")
+    return result
 
 
 _COLLECTIVES = (
@@ -273,6 +246,8 @@ CHECKS: dict[str, Callable[[Settings], Measurement]] = {
     "fsdp2": functools.partial(_training, _shard),
     "checkpoint": checkpoint,
     "killed_rank": killed_rank,
+    "streams": streams,
+    "routes": routes,
 }
-FFREDUCE_ONLY = {"many_groups", "checkpoint", "killed_rank"}
+FFREDUCE_ONLY = {"many_groups", "checkpoint", "killed_rank", "streams"}
 """Checks without an NCCL run. NCCL would notice a killed rank only at its timeout."""

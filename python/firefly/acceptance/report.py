@@ -42,7 +42,7 @@ class Report:
     def add(self, check: str, outcomes: dict[str, list[Outcome]]) -> list[str]:
         """Judges a check by the ranks' outcomes under each backend. Returns the lines to print."""
         failures = [error for backend, ranks in outcomes.items() for error in _errors(f"{check} on {backend}", ranks)]
-        if not failures and "nccl" in outcomes:
+        if not failures and len(outcomes) > 1:
             pairs = enumerate(zip(outcomes["ffreduce"], outcomes["nccl"], strict=True))
             failures = [
                 f"{check}, rank {rank}: the results differ from NCCL's" for rank, pair in pairs if _differ(*pair)
@@ -51,12 +51,17 @@ class Report:
         self._checks[check] = {"passed": not failures, **backends}
         self.failures += failures
         lines = [f"{'FAILED' if failures else 'ok':6} {check}", *(f"       {failure}" for failure in failures)]
-        for case, seconds in backends["ffreduce"].get("seconds", {}).items():
+        for case, seconds in self.seconds(check).items():
             line = f"       {case:>16}: {seconds * 1e3:9.3f} ms"
-            if nccl := backends.get("nccl", {}).get("seconds", {}).get(case):
+            if len(outcomes) > 1 and (nccl := backends["nccl"].get("seconds", {}).get(case)):
                 line += f"   NCCL {nccl * 1e3:9.3f} ms   speed relative to NCCL {nccl / seconds:.2f}"
             lines.append(line)
         return lines
+
+    def seconds(self, check: str) -> dict[str, float]:
+        """A check's times under ffreduce, or under its only backend."""
+        backends = self._checks.get(check, {})
+        return dict(backends.get("ffreduce", backends.get("nccl", {})).get("seconds", {}))
 
     def _summary(self, ranks: list[Outcome]) -> dict[str, Any]:
         """Times and memory are the maximum over all ranks."""

@@ -22,7 +22,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from .checks import CHECKS, Settings
+from .checks import CHECKS
+from .measurement import Settings
+from .routes import LIBRARY
 
 __all__ = ["DEVICES", "Outcome", "Supervisor"]
 
@@ -57,6 +59,10 @@ class Supervisor:
     def __init__(self, ranks: int | None, time_limit: float) -> None:
         for name in _REMOVED_VARIABLES:
             os.environ.pop(name, None)
+        # Whatever an earlier run has stored, only the checks of these features use them.
+        os.environ.update(FIREFLY_REDUCE_STREAMS="0", FIREFLY_NCCL="nccl")
+        # The fork server needs the library from its start.
+        os.environ["LD_PRELOAD"] = f"{LIBRARY} {os.environ.get('LD_PRELOAD', '')}".strip()
         self._time_limit, timeout = time_limit, timedelta(seconds=time_limit + _GRACE_SECONDS)
         # A fork server imports torch once, and has none of the store's threads.
         self._processes = multiprocessing.get_context("forkserver")
@@ -154,7 +160,9 @@ def _run_check(task: _Task) -> Outcome:
     torch.cuda.set_device(device)
     if task.check == DEVICES:
         properties = torch.cuda.get_device_properties(device)
-        return {"host": socket.gethostname(), "device": device, "name": properties.name, "uuid": str(properties.uuid)}
+        host = socket.gethostname()
+        node = os.environ.get("FIREFLY_NODE_ID") or host
+        return {"host": host, "node": node, "device": device, "name": properties.name, "uuid": str(properties.uuid)}
     host, port, prefix = task.store
     # Shorter than the time limit, so that the backend can name the missing rank first.
     timeout = timedelta(seconds=task.time_limit * 0.75)

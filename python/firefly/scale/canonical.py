@@ -361,6 +361,8 @@ class _Exchange(ReduceScatter):
             and output_tensor.dtype.itemsize >= 4
         ):
             # This round is a complete subtree, which the backend sums in tree order.
+            if backend := _native(group, output_tensor.device):
+                backend._sum_canonically()
             dist.reduce_scatter_tensor(output_tensor, input_tensor, group=group)
             return self._take(now, output_tensor, output_tensor)
         received = torch.empty_like(input_tensor)

@@ -64,6 +64,16 @@ def set_delays(seed: int, max_seconds: float = 0.002) -> None:
     library().standinSetDelays(c_uint64(seed), int(max_seconds * 1e6))
 
 
+def set_one_queue(on: bool) -> None:
+    """Makes each device run the work of all of its streams in enqueue order."""
+    library().standinSetOneQueue(on)
+
+
+def set_copy_rate(bytes_per_second: float) -> None:
+    """Makes copies between host and device take time. 0 turns that off."""
+    library().standinSetCopyRate(ctypes.c_double(bytes_per_second))
+
+
 def set_spin(on: bool) -> None:
     """Makes host threads spin while they wait for the device, which is CUDA's default."""
     library().standinSetSpin(on)

@@ -54,7 +54,8 @@ def build() -> Path:
     """Returns the library to preload. It has the driver's name, so that dlopen finds it too."""
     torch = torch_directory()
     includes = [f"-isystem{path}" for path in cuda_includes(torch.parent)]
-    driver = compile_library("libcuda.so.1", ["runtime.cpp", "nccl.cpp"], ["launch.h", "streams.h"], ["-O1", *includes])
+    sources = ["runtime.cpp", "driver.cpp", "nccl.cpp"]
+    driver = compile_library("libcuda.so.1", sources, ["launch.h", "streams.h"], ["-O1", *includes])
     libraries = [f"-L{torch / 'lib'}", "-ltorch_cpu", "-lc10"]
     compile_library("libkernels.so", ["kernels.cpp"], ["launch.h"], [f"-isystem{torch / 'include'}", *libraries])
     return driver
@@ -63,7 +64,8 @@ def build() -> Path:
 def main() -> int:
     if len(sys.argv) < 2:
         sys.exit("usage: python python/tests/cuda_standin COMMAND...")
-    preload = f"{build()} {os.environ.get('LD_PRELOAD', '')}".strip()
+    # A library in front of NCCL must also be in front of the stand-in's.
+    preload = f"{os.environ.get('LD_PRELOAD', '')} {build()}".strip()
     with tempfile.TemporaryDirectory(prefix="cuda-standin-") as messages:
         environment = {**os.environ, "LD_PRELOAD": preload, "FIREFLY_CUDA_STANDIN": messages}
         return subprocess.run(sys.argv[1:], env=environment, check=False).returncode

@@ -21,6 +21,8 @@
 struct ncclComm {
   std::string name;
   int size, rank;
+  int device = standin::currentDevice;
+  cudaEvent_t latest = nullptr; // the end of its latest operation, which the next one waits for
   std::atomic<bool> aborted{false};
   uint64_t collectives = 0;
   std::map<int, uint64_t> sent, received; // messages, by peer
@@ -107,15 +109,33 @@ void reduce(ncclComm_t comm, const std::string& tag, void* output, size_t count,
 
 // Within a group, all operations send before any receives.
 struct Operation {
+  ncclComm_t comm;
   std::function<void()> send, receive;
 };
 thread_local int groupDepth = 0;
 thread_local std::map<cudaStream_t, std::vector<Operation>> grouped;
 
+void launchGroup() {
+  for (auto& [stream, operations] : grouped) {
+    for (const Operation& operation : operations) {
+      if (!operation.comm->latest) cudaEventCreateWithFlags(&operation.comm->latest, cudaEventDisableTiming);
+      else cudaStreamWaitEvent(stream, operation.comm->latest, 0);
+    }
+    standin::launch(stream, "nccl", [operations] {
+      for (const Operation& operation : operations)
+        if (operation.send) operation.send();
+      for (const Operation& operation : operations)
+        if (operation.receive) operation.receive();
+    });
+    for (const Operation& operation : operations) cudaEventRecord(operation.comm->latest, stream);
+  }
+  grouped.clear();
+}
+
 ncclResult_t submit(cudaStream_t stream, Operation operation) {
-  ncclGroupStart();
   grouped[stream].push_back(std::move(operation));
-  return ncclGroupEnd();
+  if (groupDepth == 0) launchGroup();
+  return ncclSuccess;
 }
 
 constexpr int kAllRanks = -1;
@@ -147,7 +167,7 @@ ncclResult_t submit(ncclComm_t comm, cudaStream_t stream, const Collective& c) {
     if (c.source != kAllRanks) return take(comm, tag, c.source, c.output, bytes);
     for (int from = 0; from < comm->size; from++) take(comm, tag, from, static_cast<char*>(c.output) + from * bytes, bytes);
   };
-  return submit(stream, {send, receive});
+  return submit(stream, {comm, send, receive});
 }
 
 } // namespace
@@ -155,6 +175,14 @@ ncclResult_t submit(ncclComm_t comm, cudaStream_t stream, const Collective& c) {
 extern "C" {
 
 // -- communicators
+
+ncclResult_t ncclGetVersion(int* version) {
+  const char* const claimed = getenv("FIREFLY_STANDIN_NCCL_VERSION");
+  *version = claimed ? atoi(claimed) : NCCL_VERSION_CODE;
+  return ncclSuccess;
+}
+
+const char* ncclGetLastError(ncclComm_t) { return ""; }
 
 ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
   std::random_device random;
@@ -197,6 +225,11 @@ ncclResult_t ncclCommUserRank(const ncclComm_t comm, int* rank) {
   return ncclSuccess;
 }
 
+ncclResult_t ncclCommCuDevice(const ncclComm_t comm, int* device) {
+  *device = comm->device;
+  return ncclSuccess;
+}
+
 ncclResult_t ncclCommGetAsyncError(ncclComm_t, ncclResult_t* error) { return *error = ncclSuccess; }
 ncclResult_t ncclCommFinalize(ncclComm_t) { return ncclSuccess; }
 ncclResult_t ncclCommDeregister(const ncclComm_t, void*) { return ncclSuccess; }
@@ -232,15 +265,13 @@ ncclResult_t ncclGroupStart() {
 }
 
 ncclResult_t ncclGroupEnd() {
-  if (--groupDepth > 0) return ncclSuccess;
-  for (auto& [stream, operations] : grouped)
-    standin::launch(stream, "nccl", [operations = std::move(operations)] {
-      for (const Operation& operation : operations)
-        if (operation.send) operation.send();
-      for (const Operation& operation : operations)
-        if (operation.receive) operation.receive();
-    });
-  grouped.clear();
+  if (--groupDepth == 0) launchGroup();
+  return ncclSuccess;
+}
+
+// The stand-in estimates no times, but it drops the operations as NCCL does.
+ncclResult_t ncclGroupSimulateEnd(ncclSimInfo_t*) {
+  if (--groupDepth == 0) grouped.clear();
   return ncclSuccess;
 }
 
@@ -269,7 +300,7 @@ ncclResult_t ncclBroadcast(const void* input, void* output, size_t count, ncclDa
 }
 
 ncclResult_t ncclBcast(void* buffer, size_t count, ncclDataType_t type, int root, ncclComm_t comm, cudaStream_t stream) {
-  return ncclBroadcast(buffer, buffer, count, type, root, comm, stream);
+  return submit(comm, stream, {.input = buffer, .output = buffer, .count = count, .type = type, .source = root});
 }
 
 ncclResult_t ncclAllGather(const void* input, void* output, size_t count, ncclDataType_t type, ncclComm_t comm,
@@ -291,12 +322,12 @@ ncclResult_t ncclAlltoAll(const void* input, void* output, size_t count, ncclDat
 
 ncclResult_t ncclSend(const void* input, size_t count, ncclDataType_t type, int peer, ncclComm_t comm, cudaStream_t stream) {
   const std::string tag = "m" + std::to_string(comm->sent[peer]++);
-  return submit(stream, {.send = [=, bytes = count * sizeOf(type)] { put(comm, tag, peer, input, bytes); }});
+  return submit(stream, {.comm = comm, .send = [=, bytes = count * sizeOf(type)] { put(comm, tag, peer, input, bytes); }});
 }
 
 ncclResult_t ncclRecv(void* output, size_t count, ncclDataType_t type, int peer, ncclComm_t comm, cudaStream_t stream) {
   const std::string tag = "m" + std::to_string(comm->received[peer]++);
-  return submit(stream, {.receive = [=, bytes = count * sizeOf(type)] { take(comm, tag, peer, output, bytes); }});
+  return submit(stream, {.comm = comm, .receive = [=, bytes = count * sizeOf(type)] { take(comm, tag, peer, output, bytes); }});
 }
 
 } // extern "C"

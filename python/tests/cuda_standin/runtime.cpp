@@ -1,4 +1,4 @@
-// The functions of the CUDA runtime and driver that torch needs. Device memory is host memory.
+// The functions of the CUDA runtime that torch needs. Device memory is host memory.
 //
 // A function that is missing here resolves to the real runtime, which fails because it finds no driver.
 #include <dlfcn.h>
@@ -41,12 +41,12 @@ struct State {
   uint64_t releases = 0;
   std::atomic<uint64_t> contexts{0}, pageableBytes{0}, kernels{0};
   std::atomic<int> failingQueries{0};
+  std::atomic<double> copyRate{0};
   std::atomic<bool> capturing{false}, registrationFails{false};
 };
 
 State& state = *new State; // never destroyed, because stream threads outlive static destructors
 Streams& streams = state.streams;
-thread_local int currentDevice = 0;
 thread_local cudaError_t lastError = cudaSuccess;
 thread_local cudaStreamCaptureMode captureMode = cudaStreamCaptureModeGlobal;
 
@@ -131,6 +131,12 @@ void launch(void* handle, const std::string& name, std::function<void()> body) {
   streams.enqueue(stream, {.body = std::move(body)});
 }
 
+void accessWord(void* stream, uint32_t* address, uint32_t value, bool writes) {
+  Task task;
+  (writes ? task.writtenWord : task.awaitedWord) = {address, value};
+  streams.enqueue(useStream(static_cast<cudaStream_t>(stream)), std::move(task));
+}
+
 } // namespace standin
 
 using namespace standin;
@@ -174,6 +180,8 @@ void standinSleep(cudaStream_t stream, int microseconds) {
 }
 
 void standinSetDelays(uint64_t seed, int maxMicroseconds) { streams.setDelays(seed, maxMicroseconds); }
+void standinSetOneQueue(bool on) { streams.oneQueue = on; }
+void standinSetCopyRate(double bytesPerSecond) { state.copyRate = bytesPerSecond; }
 void standinSetSpin(bool on) { streams.spin = on; }
 void standinSetCapturing(bool on) { state.capturing = on; }
 void standinFailRegistration(bool on) { state.registrationFails = on; }
@@ -289,7 +297,13 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const vo
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t bytes, cudaMemcpyKind, cudaStream_t stream) {
   const auto target = locate(to, bytes), source = locate(from, bytes);
   if (!target || !source) return result(cudaErrorInvalidValue);
-  const Position end = streams.enqueue(useStream(stream), {.body = [=] { memmove(to, from, bytes); }});
+  const double seconds = state.copyRate && (*target < 0) != (*source < 0) ? bytes / state.copyRate : 0;
+  const auto copy = [=] {
+    const auto end = std::chrono::steady_clock::now() + std::chrono::duration<double>(seconds);
+    memmove(to, from, bytes);
+    if (seconds) std::this_thread::sleep_until(end);
+  };
+  const Position end = streams.enqueue(useStream(stream), {.body = copy});
   if (target != kPageable && source != kPageable) return result(streams.error);
   state.pageableBytes += bytes;
   return result(streams.wait(end));
@@ -415,36 +429,6 @@ cudaError_t cudaLaunchKernelExC(const cudaLaunchConfig_t*, const void* function,
 
 // The <<<...>>> syntax calls this first, and skips the launch if it fails.
 unsigned __cudaPushCallConfiguration(dim3, dim3, size_t, void*) { return rejectKernel(__builtin_return_address(0)); }
-
-// -- the driver. Its results are CUresult values, of which 0 is success.
-
-int cuInit(unsigned) { return 0; }
-
-int cuDevicePrimaryCtxGetState(int device, unsigned* flags, int* active) {
-  *flags = 0;
-  *active = state.contexts >> device & 1;
-  return 0;
-}
-
-int cuCtxGetCurrent(void** context) {
-  *context = state.contexts >> currentDevice & 1 ? &state : nullptr;
-  return 0;
-}
-
-int cuGetErrorString(int, const char** text) {
-  *text = "error in the CUDA stand-in";
-  return 0;
-}
-
-int cuStreamWaitValue32_v2(cudaStream_t stream, uint32_t* address, uint32_t value, unsigned) {
-  streams.enqueue(useStream(stream), {.awaitedWord = {address, value}});
-  return 0;
-}
-
-int cuStreamWriteValue32_v2(cudaStream_t stream, uint32_t* address, uint32_t value, unsigned) {
-  streams.enqueue(useStream(stream), {.writtenWord = {address, value}});
-  return 0;
-}
 
 cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, unsigned, unsigned long long,
                                              cudaDriverEntryPointQueryResult* status) {

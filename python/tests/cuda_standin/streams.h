@@ -15,11 +15,13 @@
 #include <set>
 #include <string>
 #include <thread>
+#include <utility>
 #include <vector>
+
+#include "launch.h"
 
 namespace standin {
 
-constexpr int kDevices = 8;
 constexpr size_t kMaxQueuedTasks = 1024;
 
 using Lock = std::unique_lock<std::mutex>;
@@ -45,7 +47,7 @@ struct Word {
 
 struct Task {
   std::function<void()> body;
-  Position awaitedEvent;
+  Position awaitedEvent, predecessor; // the latter with one queue
   Word awaitedWord, writtenWord;
 };
 
@@ -71,6 +73,8 @@ class Streams {
   std::atomic<cudaError_t> error{cudaSuccess};
   // Whether host threads spin while they wait, as they do by default in CUDA. Off here to spare the test machine.
   std::atomic<bool> spin{false};
+  // Whether a device runs the tasks of all of its streams in enqueue order.
+  std::atomic<bool> oneQueue{false};
 
   Stream* create(int device, int priority) {
     Lock lock(mutex_);
@@ -89,6 +93,8 @@ class Streams {
   Position enqueue(Stream* stream, Task task) {
     Lock context(devices_[stream->device].context), lock(mutex_);
     progress_.wait(lock, [&] { return stream->tasks.size() < kMaxQueuedTasks; });
+    const Position latest = std::exchange(devices_[stream->device].latest, {stream, stream->enqueued + 1});
+    if (oneQueue) task.predecessor = latest;
     stream->tasks.push_back(std::move(task));
     if (stream->enqueued == 0) std::thread([this, stream] { run(*stream); }).detach();
     stream->wake.notify_one();
@@ -143,6 +149,7 @@ class Streams {
     std::set<std::string> kernels;
     std::once_flag defaultCreated;
     Stream* defaultStream = nullptr;
+    Position latest;
   };
 
   std::vector<Position> ends(int device) {
@@ -158,7 +165,7 @@ class Streams {
     while (true) {
       stream.wake.wait(lock, [&] { return !stream.tasks.empty() && !stopped_; });
       Task& task = stream.tasks.front();
-      progress_.wait(lock, [&] { return task.awaitedEvent.reached(); });
+      progress_.wait(lock, [&] { return task.awaitedEvent.reached() && task.predecessor.reached(); });
       while (!task.awaitedWord.reached() && !error) {
         reportCycle(stream);
         progress_.wait_for(lock, std::chrono::microseconds(300));

@@ -8,6 +8,7 @@ import sys
 import pytest
 from firefly.acceptance.checks import CHECKS, FFREDUCE_ONLY
 from firefly.acceptance.report import Report
+from firefly.acceptance.routes import store_thresholds, thresholds
 from gpu_harness import standin_only
 
 pytestmark = standin_only
@@ -71,3 +72,19 @@ def test_results_and_times_are_compared_with_nccl():
     for different in (outcome(0.002, checksum=2), outcome(0.002, loss=2.1)):
         assert report.add("ddp", {"ffreduce": outcome(0.004), "nccl": different})[0].startswith("FAILED")
     assert report.failures == ["ddp, rank 0: the results differ from NCCL's"] * 2
+
+
+def test_ffreduce_gets_the_sizes_from_which_it_always_wins(tmp_path, monkeypatch):
+    speedups = {"all_reduce": [2, 0.9, 1.5, 1.1], "reduce_scatter": [2, 2, 2, 1.01], "all_gather": [2, 2, 2, 2]}
+    seconds = {}
+    for name, by_size in speedups.items():
+        for size, speedup in zip((1, 4, 25, 256), by_size, strict=True):
+            seconds |= {f"{name} {size} nccl": speedup, f"{name} {size} ffreduce": 1}
+    found = thresholds(seconds)
+    assert found == {"all_reduce": 25, "reduce_scatter": None, "all_gather": 1}
+
+    monkeypatch.setenv("FIREFLY_GPU_THRESHOLDS", str(file := tmp_path / "new/thresholds"))
+    one_node, two_nodes = ([{"name": "L4", "node": node} for node in nodes] for nodes in ("aa", "aabb"))
+    for devices, result in ((one_node, found), (two_nodes, {}), (two_nodes, found), (one_node, None)):
+        store_thresholds(devices, result)
+    assert json.loads(file.read_text()) == [{"gpu": "L4", "ranks_per_node": 2, "multi_node": True, **found}]

@@ -1,8 +1,10 @@
-"""A comparison of a trainer on Gloo or NCCL with the same trainer under the probe, and on ffreduce.
+"""A comparison of a trainer on Gloo or NCCL with the same trainer under the probe, on ffreduce, and with
+its NCCL calls routed to ffreduce.
 
 The ranks are forked, so a trainer is imported once for all variants and configurations.
 """
 
+import ctypes
 import math
 import os
 from collections.abc import Callable
@@ -37,6 +39,7 @@ def losses_of(variant: str, train: Train, configurations: dict[str, Any], direct
         os.environ.update(TORCHELASTIC_USE_AGENT_STORE="True", TORCHELASTIC_RUN_ID="test", GROUP_RANK="0")
         if variant == "ffreduce":
             firefly.install_as("gloo", "nccl")
+        os.environ.update(FIREFLY_NCCL="ffreduce" if variant == "routed" else "nccl", FIREFLY_NCCL_MIN_BYTES="1")
         if variant != "control":
             probed.activate(directory)
         losses = {}
@@ -46,6 +49,8 @@ def losses_of(variant: str, train: Train, configurations: dict[str, Any], direct
             losses[name] = [train(configuration, output, resume) for resume in (False, True)]
         if variant == "ffreduce":
             assert firefly.stats()["ops_completed"] > 0
+        if variant == "routed":
+            assert ctypes.CDLL(None).ffnccl_routed_bytes() != 0
         if variant != "control":
             assert probed.status().steps == len(configurations) * (STEPS + len(steps(resume=True)) + extra_steps)
         return losses
@@ -64,7 +69,8 @@ def compare(train: Train, configurations: dict[str, Any], directory: Path, extra
         complete, resumed = control[-1][name]
         assert len(set(complete)) == STEPS and all(map(math.isfinite, complete)), name
         assert resumed == complete[CHECKPOINT_STEP:], name
-    for variant in ("probe", "ffreduce"):
+    has_library = hasattr(ctypes.CDLL(None), "ffnccl_routed_bytes")
+    for variant in ("probe", "ffreduce", *["routed"] * has_library):
         assert losses_of(variant, train, configurations, directory, extra_steps) == control, variant
 
 
