@@ -9,6 +9,8 @@ use crate::worker::Worker;
 use firefly_proto::scheduler as wire;
 use firefly_types::trace::{ARGUMENTS, Lane, VALUE, lanes};
 use prost::Message;
+use scheduler_job::nccl::NCCL_ROUTES;
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -64,10 +66,14 @@ fn with_whole_name(mut lane: Lane) -> Lane {
     lane
 }
 
-/// Keeps the arguments, the last event of each track, and the extremes of each metric.
+/// Keeps the arguments, the last event of each track and NCCL route, and the extremes of each metric.
 fn summarize(lane: &mut wire::TraceLane) {
     if lane.name == ARGUMENTS {
         return;
+    }
+    if lane.name == NCCL_ROUTES {
+        let latest: BTreeMap<_, _> = lane.events.drain(..).map(|event| (event.name.clone(), event)).collect();
+        return lane.events.extend(latest.into_values());
     }
     let finite =
         lane.events.iter().map(|event| f64::from_bits(event.bytes)).filter(|value| value.is_finite());

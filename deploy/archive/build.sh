@@ -8,7 +8,7 @@ date=${SOURCE_DATE_EPOCH:-$(git -C "$here" log -1 --format=%ct 2> /dev/null || s
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-python3 "$here/../release/notices.py" "$work" firefly-cli
+python3 "$here/../release/notices.py" "$work" firefly-cli firefly-nccl
 "$here/stage.sh" "$1" "$work/$name" "$work"/NOTICE*
 mkdir -p "$2"
 tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$date" -czf "$2/$name.tar.gz" "$name"

@@ -13,6 +13,8 @@ root=$stage/root
 share=$root/usr/local/share
 
 install -D --strip "$ff" "$root/usr/local/bin/ff"
+nccl=$(dirname "$ff")/libffnccl.so
+[ ! -e "$nccl" ] || install -D --strip -m 644 -t "$root/usr/local/lib/firefly" "$nccl"
 # mount(8) looks for its helpers only in /sbin.
 install -d "$root/sbin"
 ln -s /usr/local/bin/ff "$root/sbin/mount.fs3"

@@ -17,7 +17,9 @@ mkdir -p "$tree"
 cp -r deploy/debian deploy/systemd deploy/examples deploy/mount.fs3.8 docs README.md "$tree"
 rm "$tree/debian/build.sh"
 cp "$ff" "$tree/ff"
-python3 deploy/release/notices.py "$tree" firefly-cli
+nccl=$(dirname "$ff")/libffnccl.so
+[ ! -e "$nccl" ] || cp "$nccl" "$tree"
+python3 deploy/release/notices.py "$tree" firefly-cli firefly-nccl
 cat > "$tree/debian/changelog" <<END
 firefly ($version) unstable; urgency=medium
 

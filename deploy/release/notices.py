@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # setuptools adds files named NOTICE* to a wheel.
 FILE_NAME = "NOTICE-THIRD-PARTY.txt"
 # `make dist` builds these together, so each gets the optional dependencies that the others enable.
-DIST_CRATES = ("firefly-cli", "firefly-reduce-ffi", "firefly-checkpoint")
+DIST_CRATES = ("firefly-cli", "firefly-reduce-ffi", "firefly-checkpoint", "firefly-nccl")
 LICENCE_PATH = re.compile(r"(^|/)\.?((un)?licen[cs]e|copying|copyright|notice)", re.IGNORECASE)
 TORCH_LICENCE_PATH = re.compile(r"\.dist-info/(licenses/)?(third_party/(pybind11|fmt)/)?(LICENSE|NOTICE)")
 INTRODUCTION = """Third-party notices for Firefly

@@ -29,7 +29,7 @@ for pair in "$@"; do
     # A copy, so that no file of another build is packed.
     git ls-files python reduce/ffi/include | xargs cp --parents -t "$work"
     cp LICENSE "$work/python"
-    "$work/venv/bin/python" deploy/release/notices.py "$work/python" firefly-reduce-ffi firefly-checkpoint
+    "$work/venv/bin/python" deploy/release/notices.py "$work/python" firefly-reduce-ffi firefly-checkpoint firefly-nccl
     FIREFLY_LIB_DIR=$libraries "${pip[@]}" wheel --no-build-isolation --no-deps --wheel-dir "$output" "$work/python"
     # The name differs if the build has left out the ffreduce backend.
     ls "$output"/firefly_cluster-*"+torch$torch-cp${python/./}"-*.whl

@@ -212,7 +212,7 @@ fn open_binds(
     let mut binds = vec![Bind::open(&tmp, None)?];
     // What the user cannot reach on the host is missing in the container too.
     let optional = mount_points(&prepare.mount_source).into_iter().chain(prepare.shared_dir.clone());
-    let optional = optional.chain(["/etc/firefly".into()]);
+    let optional = optional.chain(["/etc/firefly".into()]).chain(scheduler_job::nccl::library().ok());
     binds.extend(optional.filter_map(|path| Bind::open(&same(&path), user).ok()));
     let directories =
         [container.mount_home.then_some(home), container.workdir.is_empty().then_some(directory)];

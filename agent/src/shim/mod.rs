@@ -533,6 +533,10 @@ impl Shim {
             self.prepare.warnings.iter().for_each(|warning| self.streams.announce(warning));
         }
         self.deliver_probe();
+        if let Err(message) = scheduler_job::nccl::preload(&mut self.prepare.env) {
+            self.fail(126, message);
+            return Ok(false);
+        }
         memory_watch::start(&self.prepare, &self.dir);
         let (namespace, pinned) = (self.namespace.as_ref(), self.sessions.pinned.as_ref());
         match launch::spawn(&self.prepare, &self.secrets, start, &self.dir, namespace, pinned) {

@@ -9,6 +9,7 @@ use crate::container::{Bases, Namespace, Pending, PinNamespace};
 use crate::files::{self, Prepare};
 use crate::observe::delivery;
 use crate::sys::{self, Process};
+use scheduler_job::nccl;
 use scheduler_job::program::program;
 use scheduler_job::steps::session_client::{Entry, SESSION, SOCKET, acceptance, refusal, with_socket_path};
 use scheduler_job::variables::VISIBLE_DEVICES;
@@ -144,6 +145,7 @@ impl Sessions {
                 entry.env.entry("PYTHONPATH".into()).or_insert(path);
             }
             delivery::set_path(&mut entry.env, delivery::directory(env));
+            nccl::preload(&mut entry.env)?;
             let pinned = self.pinned.as_ref();
             return spawn(
                 &client.stream,
@@ -162,6 +164,7 @@ impl Sessions {
         } else if entry.container.is_none() {
             let mut merged = env.clone().into_iter().chain(entry.env).collect();
             delivery::set_path(&mut merged, delivery::directory(env));
+            nccl::preload(&mut merged)?;
             let session = spawn(&client.stream, prepare, &merged, own, self.pinned.as_ref(), &[])?;
             self.interactive.retain(|process| sys::exists(*process));
             self.interactive.push(session);

@@ -5,6 +5,7 @@ mod enter;
 mod file;
 mod goodput;
 mod losses;
+mod nccl_routes;
 mod progress;
 mod results;
 mod show;
@@ -277,6 +278,7 @@ pub async fn run(mut command: JobCommand, global: &Global) -> Result<ExitCode> {
             } else {
                 show::print_status(&job);
                 print!("{}", results::summary(&mut scheduler, &job).await.unwrap_or_default());
+                print!("{}", nccl_routes::summary(&mut scheduler, &job).await.unwrap_or_default());
             }
             Ok(())
         }

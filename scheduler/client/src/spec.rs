@@ -9,7 +9,7 @@ use firefly_proto::scheduler::{Container, Dependency, JobSpec};
 use firefly_types::{ByteSize, JobId};
 use scheduler_core::Numbers;
 use scheduler_job::variables::is_host_setting;
-use scheduler_job::{Mount, variables};
+use scheduler_job::{Mount, nccl, variables};
 use std::collections::{BTreeSet, HashMap};
 use std::str::FromStr;
 use std::time::Duration;
@@ -274,6 +274,13 @@ pub struct SpecArgs {
     /// Variables listed in FIREFLY_SECRET_ENV, separated by commas, are always treated in this way.
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = secret_name)]
     pub secret_env: Vec<String>,
+
+    /// Let ffreduce take the program's large NCCL collectives (experimental)
+    ///
+    /// `auto` does so where the acceptance test measured it faster, and `ffreduce` always. `nccl` only counts the calls.
+    /// `verify` runs the first calls on both routes and compares them. See docs/gpus.md.
+    #[arg(long, value_name = "ROUTE", value_parser = nccl::ROUTES)]
+    pub nccl_route: Option<String>,
 
     /// Send a notification at these events; `end` includes `fail`, and `incident` is a hang, straggler or crash
     ///
@@ -704,6 +711,7 @@ impl SpecArgs {
         };
         self.nodes.unwrap_or_default().apply(&mut spec);
         self.faults.apply(&mut spec);
+        spec.env.extend(self.nccl_route.clone().map(|route| (nccl::ROUTE_VARIABLE.into(), route)));
         Ok(spec)
     }
 }

@@ -6,6 +6,7 @@
 mod bind_mount;
 mod masking;
 mod mounts;
+pub mod nccl;
 pub mod network_defaults;
 mod output_names;
 pub mod program;

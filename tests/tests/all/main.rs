@@ -42,6 +42,7 @@ mod metrics;
 mod missing_data;
 mod mounting;
 mod mounts;
+mod nccl_routes;
 mod nemesis;
 mod nodes;
 mod notifications;

@@ -19,6 +19,9 @@ fn slow_the_debian_package_contains_the_binary_services_and_man_pages() {
     let mut version = Command::new(root.join("usr/bin/ff"));
     version.arg("--version");
     assert!(ran(version).ok().starts_with("ff "));
+    let mut routed = Command::new(root.join("usr/bin/ff"));
+    routed.args(["reduce", "exec", "printenv", "LD_PRELOAD"]);
+    assert!(ran(routed).ok().starts_with(root.join("usr/lib/firefly/libffnccl.so").to_str().unwrap()));
     let mut mount = Command::new(root.join("usr/sbin/mount.fs3"));
     mount.args(["/etc/firefly", "/data", "-f", "-o", "_netdev,nofail"]);
     ran(mount).ok();

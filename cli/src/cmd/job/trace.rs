@@ -8,6 +8,7 @@ use firefly_proto::scheduler::{Attempt, Job, LogChunk, LogsRequest, RankTrace, T
 use firefly_types::NodeId;
 use firefly_types::trace::{ARGUMENTS, RATES, VALUE};
 use scheduler_client::{label, now_ms};
+use scheduler_job::nccl::NCCL_ROUTES;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -221,7 +222,7 @@ fn timeline(job: &Job, notes: &[LogChunk], ranks: &[RankTrace]) -> Value {
                 all.rates(pid, &track.events);
             } else if let Some(name) = track.name.strip_prefix(VALUE) {
                 all.values(pid, name, &track.events);
-            } else if track.name != ARGUMENTS {
+            } else if ![ARGUMENTS, NCCL_ROUTES].contains(&track.name.as_str()) {
                 next += all.tracks(pid, next, &track.name, &track.events);
             }
         }
