@@ -31,6 +31,7 @@
 #   deploy/setup.sh vm       Debian's kernel and a system disk, in .cache; after rdma (two minutes)
 #   deploy/setup.sh slurm    Debian's Slurm and MariaDB, unpacked in .cache    (seconds)
 #   deploy/setup.sh mpi      Open MPI and the PMIx library                     (half a minute)
+#   deploy/setup.sh mpi-peers Open MPI 5, MPICH and Intel MPI, in .cache       (half a minute)
 #   deploy/setup.sh clients  submitit, Lightning, Snakemake, Ray, ..., in .cache (two minutes)
 #   deploy/setup.sh trainers DeepSpeed, torchtitan, Megatron, TRL, ..., in .cache; after checks (two minutes)
 set -euo pipefail
@@ -241,8 +242,6 @@ for part in "$@"; do
             need tc iproute2
             need podman podman
             need mmdebstrap mmdebstrap
-            need mpirun openmpi-bin
-            need mpicc libopenmpi-dev
             need /usr/include/isa-l.h libisal-dev
             install_missing
             ;;
@@ -337,6 +336,16 @@ for part in "$@"; do
                 rm -r .cache/vm/{root,root.tar}
                 echo "$packages" > .cache/vm/packages
             fi
+            ;;
+        mpi-peers)
+            # Each has its own libmpi and mpiexec, so each gets an environment.
+            for packages in openmpi mpich "impi-rt impi-devel"; do
+                peer=.cache/mpi/${packages%%[ -]*}
+                [ ! -e "$peer/include/mpi.h" ] || continue
+                python3 -m venv "$peer"
+                for package in $packages; do echo "$package==$(tool_version "$package")"; done |
+                    xargs "$peer/bin/pip" install --quiet --disable-pip-version-check --no-deps
+            done
             ;;
         mpi)
             need mpirun openmpi-bin

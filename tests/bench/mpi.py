@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""All-reduces of ranks on one machine against Open MPI through shared memory, interleaved.
+"""All-reduces of ranks on one machine against Open MPI, MPICH and Intel MPI through shared memory, interleaved.
 
     tests/bench/mpi.py --ff FF [--ranks 2 4 8] [--rounds 7] [--json FILE]
 
-Both sides are programs without Python or torch: `ff reduce perf`, which calls the library as its C ABI does, and
+`deploy/setup.sh mpi-peers` installs them. Both sides are programs without Python or torch: `ff reduce perf`, which calls the library as its C ABI does, and
 mpi.c. f32, out of place, the slowest rank's mean over the repeats of a round. Small messages are left out where ranks
 outnumber cores: both sides then measure the kernel's scheduler.
 """
@@ -20,6 +20,13 @@ import common
 
 SMALL = [4, 1 << 10, 4 << 10, 16 << 10, 64 << 10]
 LARGE = [1 << 20, 16 << 20, 64 << 20, 256 << 20]
+PEERS_DIRECTORY = Path(__file__).resolve().parents[2] / ".cache/mpi"
+# Each peer's directory, and the options that keep it on shared memory and let it share cores.
+PEERS = {
+    "Open MPI": ("openmpi", "--allow-run-as-root --oversubscribe --mca pml ob1 --mca btl self,sm"),
+    "MPICH": ("mpich", "-launcher fork -hosts 127.0.0.1"),
+    "Intel MPI": ("impi", "-launcher fork -hosts 127.0.0.1 -genv I_MPI_FABRICS shm"),
+}
 
 
 def output(command: list[str]) -> str:
@@ -29,9 +36,23 @@ def output(command: list[str]) -> str:
     return done.stdout
 
 
-def mpi(program: Path, ranks: int, repeats: int, sizes: list[int]) -> dict[int, float]:
-    environment = ["--allow-run-as-root", "--oversubscribe", "--mca", "btl", "self,vader", "-n", str(ranks)]
-    lines = output(["mpirun", *environment, str(program), str(repeats), *map(str, sizes)]).splitlines()
+def compile_for(peer: str, folder: Path) -> Path:
+    root = PEERS_DIRECTORY / PEERS[peer][0]
+    library = min(root.glob("lib/libmpi.so*"), default=None)
+    if library is None:
+        raise SystemExit(f"cannot find {peer} in {root}: run `deploy/setup.sh mpi-peers`")
+    source, program = Path(__file__).with_name("mpi.c"), folder / root.name
+    output(["cc", "-O2", f"-I{root}/include", "-o", str(program), str(source), str(library), f"-Wl,-rpath,{root}/lib"])
+    return program
+
+
+def mpi(peer: str, program: Path, ranks: int, repeats: int, sizes: list[int]) -> dict[int, float]:
+    directory, options = PEERS[peer]
+    launcher = [str(PEERS_DIRECTORY / directory / "bin/mpiexec"), *options.split(), "-n", str(ranks)]
+    # A waiting rank must yield if another one needs its core.
+    if peer == "Intel MPI" and ranks > (os.cpu_count() or 1):
+        launcher[1:1] = ["-genv", "I_MPI_THREAD_YIELD", "2"]
+    lines = output([*launcher, str(program), str(repeats), *map(str, sizes)]).splitlines()
     return {int(line.split()[0]): float(line.split()[1]) for line in lines}
 
 
@@ -55,23 +76,23 @@ def main() -> None:
     ff = os.path.abspath(args.ff)
     rows, results = [], {}
     with tempfile.TemporaryDirectory() as folder:
-        program = Path(folder) / "mpi"
-        output(["mpicc", "-O2", "-o", str(program), str(Path(__file__).with_name("mpi.c"))])
+        programs = {peer: compile_for(peer, Path(folder)) for peer in PEERS}
         for ranks in args.ranks:
-            pairs: dict[int, list[tuple[float, float]]] = {}
+            rounds: dict[int, list[dict[str, float]]] = {}
             for _ in range(args.rounds):
                 for repeats, sizes in ((2000, SMALL), (5, LARGE)):
                     if sizes is SMALL and ranks > (os.cpu_count() or 1):
                         continue
-                    theirs, mine = mpi(program, ranks, repeats, sizes), ours(ff, ranks, repeats, sizes)
+                    sides = {peer: mpi(peer, program, ranks, repeats, sizes) for peer, program in programs.items()}
+                    sides["ffreduce"] = ours(ff, ranks, repeats, sizes)
                     for size in sizes:
-                        pairs.setdefault(size, []).append((theirs[size], mine[size]))
-            for size, measured in pairs.items():
-                times = [common.spread([pair[side] for pair in measured]) for side in (0, 1)]
-                ratio = common.spread([mine / theirs for theirs, mine in measured])
-                results[f"{ranks} ranks, {size} bytes"] = {"mpi_us": times[0], "ffreduce_us": times[1], "ratio": ratio}
-                rows.append([ranks, size, *(common.text(t, 1) for t in times), common.text(ratio)])
-    common.table("all-reduce in a node", ["ranks", "bytes", "Open MPI, µs", "ffreduce, µs", "ours / theirs"], rows)
+                        rounds.setdefault(size, []).append({side: times[size] for side, times in sides.items()})
+            for size, measured in rounds.items():
+                times = {side: common.spread([each[side] for each in measured]) for side in measured[0]}
+                ratio = common.spread([each["ffreduce"] / min(each[peer] for peer in PEERS) for each in measured])
+                results[f"{ranks} ranks, {size} bytes"] = {"us": times, "ratio": ratio}
+                rows.append([ranks, size, *(common.text(t, 1) for t in times.values()), common.text(ratio)])
+    common.table("all-reduce in a node, µs", ["ranks", "bytes", *PEERS, "ffreduce", "ours / the best"], rows)
     common.write(args.json, results)
 
 
