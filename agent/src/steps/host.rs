@@ -27,7 +27,7 @@ pub(super) async fn wait_for_steps(context: JobContext) -> io::Result<i32> {
     let _ = super::link_commands(&context);
     let end = Arc::new(watch::channel(false).0);
     let mut sigterm = signal(SignalKind::terminate())?;
-    let mut serving = std::pin::pin!(serve(Arc::new(context), end.clone()));
+    let mut serving = std::pin::pin!(serve(Arc::new(context), end.clone(), std::future::pending()));
     loop {
         tokio::select! {
             result = &mut serving => return result.map(|()| 0),
@@ -39,10 +39,17 @@ pub(super) async fn wait_for_steps(context: JobContext) -> io::Result<i32> {
 }
 
 /// Runs commands until the script and all commands have ended. Setting `end` terminates running
-/// commands.
-pub(super) async fn serve(context: Arc<JobContext>, end: Arc<watch::Sender<bool>>) -> io::Result<()> {
+/// commands. `script_ended` is for the host in the hub's process, which needs no message.
+pub(super) async fn serve(
+    context: Arc<JobContext>,
+    end: Arc<watch::Sender<bool>>,
+    script_ended: impl Future<Output = ()>,
+) -> io::Result<()> {
     let running = Arc::new(watch::channel(0_usize).0);
-    let connection = offer(&context, &end, &running).await;
+    let connection = tokio::select! {
+        connection = offer(&context, &end, &running) => connection,
+        () = script_ended => Ok(None),
+    };
     end.send_replace(true);
     let _ = running.subscribe().wait_for(|running| *running == 0).await;
     // Closing the connection tells the hub that this host has finished.

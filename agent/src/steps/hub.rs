@@ -32,7 +32,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 struct Hub {
     context: Arc<JobContext>,
     state: Mutex<State>,
-    /// Incremented whenever a host finishes.
+    /// Incremented when the script ends, and whenever a host finishes.
     changed: watch::Sender<u64>,
 }
 
@@ -93,14 +93,8 @@ pub(super) async fn run(context: JobContext, script: Vec<OsString>) -> io::Resul
     let hub =
         Arc::new(Hub { context: context.clone(), state: Mutex::new(state), changed: watch::channel(0).0 });
     tokio::spawn(serve(hub.clone(), listener));
-    // Rank 0 also serves as a host.
     let end = Arc::new(watch::channel(false).0);
-    let mine = host::serve(context.clone(), end.clone());
-    tokio::spawn(async move {
-        if let Err(e) = mine.await {
-            firefly_types::eprintln!("firefly: {e}");
-        }
-    });
+    tokio::spawn(hub.clone().serve_own_rank(end.clone()));
     // The script receives SIGTERM through the shared process group. The hub forwards it to the
     // steps.
     let mut sigterm = signal(SignalKind::terminate())?;
@@ -208,6 +202,21 @@ async fn serve(hub: Arc<Hub>, listener: TcpListener) {
 }
 
 impl Hub {
+    /// Rank 0 also serves as a host. It ends without its connection, which a change of the node's address breaks.
+    async fn serve_own_rank(self: Arc<Self>, end: Arc<watch::Sender<bool>>) {
+        let rank = self.context.settings.rank;
+        lock(&self.state).notified.insert(rank);
+        if let Err(e) = host::serve(self.context.clone(), end, self.until(|state| state.over)).await {
+            firefly_types::eprintln!("firefly: {e}");
+        }
+        self.note_finished(rank);
+    }
+
+    fn note_finished(&self, rank: u32) {
+        lock(&self.state).finished.insert(rank);
+        self.changed.send_modify(|n| *n += 1);
+    }
+
     /// Handles a host that is ready for another command.
     async fn handle_offer(&self, rank: u32, address: String, mut stream: Stream) {
         {
@@ -230,11 +239,13 @@ impl Hub {
             }
             state.notified.insert(rank);
         }
+        if rank == self.context.settings.rank {
+            return;
+        }
         let _ = wire::write(&mut stream, &Message::Over.into()).await;
         // The host closes the connection once its commands have ended.
         let _ = wire::read(&mut stream).await;
-        lock(&self.state).finished.insert(rank);
-        self.changed.send_modify(|n| *n += 1);
+        self.note_finished(rank);
     }
 
     /// Replies with the running steps, after sending one of them a signal.
@@ -348,6 +359,7 @@ impl Hub {
             state.waiters.clear();
             std::mem::take(&mut state.hosts)
         };
+        self.changed.send_modify(|n| *n += 1);
         for (rank, stream) in hosts {
             let hub = self.clone();
             tokio::spawn(async move { hub.handle_offer(rank, String::new(), stream).await });

@@ -2,6 +2,7 @@
 
 use crate::support::{Cluster, PATIENCE, alive, kill, quick, running, script, until};
 use firefly_proto::scheduler as wire;
+use scheduler_job::variables;
 use std::process::{Child, Command, Stdio};
 use wire::JobState;
 
@@ -160,17 +161,20 @@ async fn a_scheduler_that_is_killed_again_and_again_loses_nothing() {
     process.wait().unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_gone_loses_its_attempt_and_the_next_waits_for_the_orphan_lease() {
-    let policy = scheduler_server::Policy {
+fn short_leases() -> scheduler_server::Policy {
+    scheduler_server::Policy {
         // Three reports of an agent, so that a busy machine does not make a second node look lost.
         silent_after_ms: 1_500,
         agent_lease_ms: 3_000,
         orphan_lease_ms: 5_000,
         orphan_margin_ms: 1_000,
         ..quick()
-    };
-    let mut cluster = Cluster::start(policy, &[1, 1]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_gone_loses_its_attempt_and_the_next_waits_for_the_orphan_lease() {
+    let mut cluster = Cluster::start(short_leases(), &[1, 1]).await;
     // The second attempt proves that the first one was over before it.
     let mark = cluster.dir.path().join("first");
     let text = format!(
@@ -196,14 +200,7 @@ async fn a_node_that_is_gone_loses_its_attempt_and_the_next_waits_for_the_orphan
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_first_attempt_does_not_truncate_the_output_of_the_next() {
-    let policy = scheduler_server::Policy {
-        silent_after_ms: 1_500,
-        agent_lease_ms: 3_000,
-        orphan_lease_ms: 5_000,
-        orphan_margin_ms: 1_000,
-        ..quick()
-    };
-    let mut cluster = Cluster::start(policy, &[]).await;
+    let mut cluster = Cluster::start(short_leases(), &[]).await;
     let [go, output, error] = ["go", "out", "err"].map(|name| cluster.dir.path().join(name));
     cluster.start_agent(1, 1, Some(&go));
     let files = wire::JobSpec {
@@ -369,4 +366,25 @@ async fn a_second_agent_with_the_number_of_one_that_lives_is_refused() {
     // Once the first has gone, it may be the node.
     cluster.kill_agent(1);
     attach(&cluster).await.unwrap();
+}
+
+#[test]
+fn a_batch_job_ends_after_its_node_has_lost_its_address() {
+    if !Command::new("unshare").args(["--net", "ss"]).output().is_ok_and(|output| output.status.success()) {
+        return firefly_types::testing::skip("needs root and iproute2 for a network namespace");
+    }
+    let setup = r#"ip link set lo up && ip address add 192.0.2.1/32 dev lo && exec "$@""#;
+    // The host connects to the hub while the script starts.
+    let batch_script = "until ss -Htni 'dport = 7400' | grep -qE 'data_segs_out:[2-9]'; do sleep 0.05; done
+        ip address delete 192.0.2.1/32 dev lo && exit 7";
+    let settings = r#"{"rank":0,"layout":{"nodes":1,"ranks_per_node":1,"tasks":1},"cores_per_node":1,
+        "grace_ms":0,"master_address":"192.0.2.1","exported":[]}"#;
+    let status = Command::new("timeout")
+        .args(["--signal=KILL", &PATIENCE.as_secs().to_string(), "unshare", "--net", "sh", "-c", setup, "sh"])
+        .args([env!("CARGO_BIN_EXE_firefly-agent"), "steps", "sh", "-c", batch_script])
+        .env(variables::STEPS, "192.0.2.1:7400")
+        .env(variables::SETTINGS, settings)
+        .env(variables::JOB_SECRET, firefly_types::ClusterSecret::generate().to_hex())
+        .status();
+    assert_eq!(status.unwrap().code(), Some(7));
 }
