@@ -11,7 +11,7 @@
 #
 # Needs root (to install packages) and a Debian with its package archive. Knobs:
 #   RDMA_VM_ACCEL   "tcg,thread=multi" or "kvm"; default: kvm only where the CPU really has it
-#   RDMA_VM_SLOW    multiplies every time limit; default 1
+#   RDMA_VM_SLOW    multiplies the time limits of boots and scenarios; default: 1 with kvm, otherwise 4
 #   RDMA_VM_APPEND  more parameters for the kernel
 #
 # Exit code: 0 passed, 1 something failed, 77 nothing could be tested (the reason is the last line,
@@ -23,7 +23,11 @@ set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
 work=${CARGO_TARGET_DIR:-$root/target}/rdma-vm
-slow=${RDMA_VM_SLOW:-1}
+# A kvm device alone proves little: some hosts offer one that cannot run a stock kernel.
+if [ -n "${RDMA_VM_ACCEL:-}" ]; then accel=$RDMA_VM_ACCEL
+elif grep -Eqw 'vmx|svm' /proc/cpuinfo && [ -w /dev/kvm ]; then accel=kvm
+else accel=tcg,thread=multi; fi
+if [ "$accel" = kvm ]; then cpu=host slow=${RDMA_VM_SLOW:-1}; else cpu=max slow=${RDMA_VM_SLOW:-4}; fi
 scenarios=${RDMA_VM_SCENARIOS:-$here/scenarios}
 # Until init runs, on a machine with other work; a quiet one takes a tenth of it.
 boot_limit=$((90 * slow))
@@ -127,12 +131,6 @@ for need in $(for name in "${wanted[@]}"; do printf '%s\n' ${needs[$name]}; done
 done
 
 # --- machines -----------------------------------------------------------------------------------
-# A kvm device alone proves little: some hosts offer one that cannot run a stock kernel.
-if [ -n "${RDMA_VM_ACCEL:-}" ]; then accel=$RDMA_VM_ACCEL
-elif grep -Eqw 'vmx|svm' /proc/cpuinfo && [ -w /dev/kvm ]; then accel=kvm
-else accel=tcg,thread=multi; fi
-cpu=max; [ "$accel" = kvm ] && cpu=host
-
 declare -A machine # node -> pid of its qemu
 end_machine() {
     [ -n "${machine[$1]:-}" ] || return 0
@@ -176,7 +174,7 @@ report() { # NAME NODES
         case $rc in
             0) ;;
             none) why+=("machine $node reported no result") ;;
-            143 | 137) why+=("machine $node: longer than its limit of ${limit[$name]} s") ;;
+            143 | 137) why+=("machine $node: longer than its limit of ${limit[$name]} s, times $slow") ;;
             *) why+=("machine $node: exit code $rc") ;;
         esac
         seconds=$(cat "$base.seconds" 2>/dev/null || echo "$seconds")
