@@ -56,7 +56,7 @@ def routes(settings: Settings) -> Measurement:
     """Runs on torch's NCCL backend, with the library preloaded."""
     routed_bytes = ctypes.CDLL(None).ffnccl_routed_bytes
     routed_bytes.restype = ctypes.c_uint64
-    groups = {}
+    groups: dict[str, Any] = {}
     os.environ["FIREFLY_NCCL_MIN_BYTES"] = "1"
     for route in ("nccl", "ffreduce"):
         os.environ["FIREFLY_NCCL"] = route  # a communicator reads it at its first collective

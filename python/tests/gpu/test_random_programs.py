@@ -92,7 +92,9 @@ class Program:
         self.update_model(kind, ranks, root, target, source)
         if self.rank not in ranks:
             return
-        self.wait([target, source], ordered_by=group)
+        # torch's NCCL backend copies the root's block of a scatter outside the group's order.
+        order = "none" if kind == "scatter" and dist.get_backend() == "nccl" else group
+        self.wait([target, source], ordered_by=group if order is group else None)
         out, given, block = self.tensors[target], self.tensors[source], self.size // len(ranks)
         function, *arguments = {
             "all_reduce": (dist.all_reduce, out),
@@ -104,7 +106,7 @@ class Program:
         }[kind]
         work = function(*arguments, group=group, async_op=asynchronous)
         if asynchronous:
-            self.pending.append((work, group, {target, source}))
+            self.pending.append((work, order, {target, source}))
 
     def update_model(self, kind, ranks, root, target, source):
         before = {rank: self.model[rank][target] for rank in ranks}

@@ -30,9 +30,16 @@ fn bandwidth_on_gpus(nodes: usize, operation: Operation) -> f64 {
 }
 
 #[test]
-fn all_gather_and_reduce_scatter_on_gpus_keep_their_bandwidth_with_more_nodes_than_slots() {
-    for operation in [Operation::AllGather, Operation::ReduceScatter(ReduceOp::Sum)] {
-        let [few, many] = [4, 32].map(|nodes| bandwidth_on_gpus(nodes, operation));
-        assert!(few > 10e9 && many > 0.7 * few, "{operation:?}: {few:.3e} and {many:.3e} bytes per second");
-    }
+fn an_all_gather_on_gpus_uses_more_links_than_it_has_pieces_in_flight() {
+    // With one sender for each of the 16 pieces, half of the links would be idle.
+    let share = bandwidth_on_gpus(32, Operation::AllGather) / Network::fire_flyer_2().link;
+    assert!(share > 0.55, "{share:.2} of a link");
+}
+
+#[test]
+fn a_reduce_scatter_on_gpus_sums_on_all_ranks_of_a_node() {
+    let (bandwidth, node) =
+        (bandwidth_on_gpus(16, Operation::ReduceScatter(ReduceOp::Sum)), Node::fire_flyer_2());
+    let one_rank = node.thread / (node.ranks + 1) as f64;
+    assert!(bandwidth > 3.0 * one_rank, "{bandwidth:.3e} bytes per second");
 }

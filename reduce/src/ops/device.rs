@@ -35,6 +35,8 @@ use std::sync::atomic::Ordering;
 
 /// Smaller pieces cost more to schedule than to copy.
 const MIN_PIECE_BYTES: usize = 256 << 10;
+/// A leader reduces this much at a time. All other leaders wait for its announcements meanwhile.
+const REDUCTION_STEP_BYTES: usize = 64 << 10;
 
 /// Reports the copies that have ended, for a device that cannot do so itself. Returns whether there were any.
 pub(crate) type Poll = Box<dyn Fn() -> bool + Send>;
@@ -70,6 +72,9 @@ pub(crate) struct DeviceOp {
     led: usize,
     fetched: usize,
     enqueued: usize,
+    /// The reduced elements of the piece that this rank is leading, and their partial results.
+    reduced: usize,
+    partial: Lent,
     running: Vec<Running>,
     begun: bool,
 }
@@ -98,6 +103,8 @@ impl DeviceOp {
             led: 0,
             fetched: 0,
             enqueued: 0,
+            reduced: 0,
+            partial: Lent::default(),
             running: Vec::new(),
             begun: false,
         }
@@ -192,17 +199,21 @@ impl DeviceOp {
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Result<bool, ReduceError> {
-        let before = (self.assigned, self.staged, self.led, self.fetched, self.enqueued);
+        let (before, enqueued) = (self.positions(), self.enqueued);
         let copied = self.poll.as_ref().is_some_and(|poll| poll());
         self.assign_slots(cx.slots());
         self.stage(cx.slots());
         self.lead(cx)?;
         let moved = self.poll_links(cx);
         self.fetch(cx)?;
-        if self.enqueued > before.4 {
+        if self.enqueued > enqueued {
             cx.slots().check_intact()?;
         }
-        Ok(copied || moved || before != (self.assigned, self.staged, self.led, self.fetched, self.enqueued))
+        Ok(copied || moved || before != self.positions())
+    }
+
+    fn positions(&self) -> [usize; 6] {
+        [self.assigned, self.staged, self.reduced, self.led, self.fetched, self.enqueued]
     }
 
     /// Requests copies to the host for all free slots.
@@ -243,12 +254,15 @@ impl DeviceOp {
                 self.led += 1;
                 continue;
             }
-            let mut partial = Lent::default();
             if self.task.way.reduces() {
                 let Some(factors) = self.factors(cx, step)? else { return Ok(()) };
-                partial = self.reduce(cx, piece, step, &factors);
+                if !self.reduce(cx, piece, step, &factors) {
+                    return Ok(());
+                }
                 cx.slots().check_intact()?;
             }
+            let partial = std::mem::take(&mut self.partial);
+            self.reduced = 0;
             self.led += 1;
             if self.task.placement.nodes().len() == 1 {
                 self.settle(cx.slots(), step);
@@ -274,34 +288,36 @@ impl DeviceOp {
         self.task.placement.nodes().len() == self.task.placement.ranks()
     }
 
-    /// Reduces the node's inputs into this rank's slot, or into the returned buffer if partial
-    /// results use a wider type.
-    fn reduce(&self, cx: &mut Context<'_>, piece: Piece, step: u64, factors: &[f64]) -> Lent {
-        let (dtype, op, node) = (self.task.dtype, self.task.op, self.node());
+    /// Reduces more of the node's inputs into this rank's slot, or into `partial` if partial results use a wider type.
+    /// Returns whether the piece is complete.
+    fn reduce(&mut self, cx: &mut Context<'_>, piece: Piece, step: u64, factors: &[f64]) -> bool {
+        let (dtype, op, node) = (self.task.dtype, self.task.op, self.task.placement.node(self.task.rank));
         let stage = match self.task.placement.nodes().len() {
             1 => Stage::whole(dtype, op, node.len()),
-            _ if self.alone() => return Lent::default(),
+            _ if self.alone() => return true,
             _ if self.rounds => Stage::whole(dtype, ReduceOp::Sum, node.len()),
             _ => Stage::leaves(dtype, op),
         };
-        let mut partial = Lent::default();
         let in_place = stage.from == stage.to;
         if in_place && node.len() == 1 && !matches!(op, ReduceOp::PremulSum(_)) {
-            return partial;
+            return true;
         }
-        if !in_place {
-            partial = cx.scratch.lend(piece.count * stage.to.size());
+        if !in_place && self.reduced == 0 {
+            self.partial = cx.scratch.lend(piece.count * stage.to.size());
         }
-        let slots = cx.slots();
-        let sources: Vec<*const u8> =
-            node.iter().map(|&rank| slots.bytes(slots.place_of(rank), step).cast_const()).collect();
-        let target = if in_place { slots.bytes(slots.place, step) } else { partial.as_mut_ptr() };
+        let (start, slots) = (self.reduced, cx.slots());
+        let count = (piece.count - start).min(REDUCTION_STEP_BYTES / dtype.size());
+        let source = |&rank: &u32| slots.bytes(slots.place_of(rank), step).wrapping_add(start * dtype.size());
+        let sources: Vec<*const u8> = node.iter().map(|rank| source(rank).cast_const()).collect();
+        let target = if in_place { slots.bytes(slots.place, step) } else { self.partial.as_mut_ptr() };
+        let target = target.wrapping_add(start * stage.to.size());
         // SAFETY: every source holds the piece, and its owner does not write it again until this
         // rank has taken the step. The target is either one of the sources, with the same type, or
         // disjoint from them.
-        unsafe { kernels::reduce_stage(cx.tier, stage, target, &sources, factors, piece.count) };
-        *cx.reduced_bytes += (sources.len() * self.bytes(piece)) as u64;
-        partial
+        unsafe { kernels::reduce_stage(cx.tier, stage, target, &sources, factors, count) };
+        *cx.reduced_bytes += (sources.len() * count * dtype.size()) as u64;
+        self.reduced += count;
+        self.reduced == piece.count
     }
 
     /// Starts the exchange of a piece between nodes, from the slot or `partial` into the slot.

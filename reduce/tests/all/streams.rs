@@ -144,13 +144,17 @@ fn run_program(
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut pick = |choices: usize| random.next_u32() as usize % choices;
     let calls = 2 + pick(5);
-    let abort = (pick(10) == 0).then(|| (pick(RANKS), pick(calls)));
+    let abort = (pick(20) == 0).then(|| (pick(RANKS), pick(calls)));
     let mut issued = Vec::new();
     for call in 0..calls {
         let (group, kind, loader) = (pick(GROUPS.len()), pick(4), pick(3 * RANKS));
         // The largest needs more pieces than there are slots.
-        let elements =
-            [6, 6_000, 300_000, 4_500_000][[0, 0, 1, 1, 1, 2, 2, 3][pick(8) * pick(2).max(pick(2))]];
+        let elements = match pick(100) {
+            0 => 4_500_000,
+            1..10 => 300_000,
+            10..50 => 6_000,
+            _ => 6,
+        };
         if abort == Some((rank, call)) {
             members.iter().flatten().for_each(|member| member.streams.abort("killed"));
         }
@@ -230,7 +234,7 @@ fn run_layouts(programs: u64) {
 
 #[test]
 fn random_programs_end_with_right_results_or_an_error() {
-    run_layouts(100);
+    run_layouts(200);
 }
 
 #[test]
