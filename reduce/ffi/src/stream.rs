@@ -13,8 +13,13 @@ fn open_streams(
     ordinal: i32,
     only_if_accepted: bool,
 ) -> Result<Option<Streams>, ReduceError> {
+    let accepted = only_if_accepted.then(acceptance::results).transpose()?;
+    // Without any result, the driver is not even loaded.
+    if accepted.as_ref().is_some_and(Vec::is_empty) {
+        return Ok(None);
+    }
     let gpu = Gpu::open(ordinal)?;
-    if only_if_accepted && acceptance::results_for(&gpu.name())?.is_empty() {
+    if accepted.is_some_and(|results| results.iter().all(|result| result.gpu != gpu.name())) {
         return Ok(None);
     }
     Streams::new(&comm.communicator, gpu.driver()?).map(Some)

@@ -113,8 +113,16 @@ struct Introduction {
     process: u64,
 }
 
+#[derive(Serialize, Deserialize)]
+struct Plan {
+    thresholds: Thresholds,
+    /// Tells a job's communicators apart in errors and hang reports.
+    name: String,
+    secret: String,
+}
+
 /// Rank 0's decision. An error is the reason why NCCL gets all calls.
-type Decision = Result<(Thresholds, String), (Route, String)>;
+type Decision = Result<Plan, (Route, String)>;
 
 struct Exchange<'a> {
     communicator: &'a Communicator,
@@ -228,14 +236,16 @@ fn decide(ranks: &[Introduction], gpu: &Gpu, forced_min_bytes: u64) -> Decision 
         Mode::Ffreduce | Mode::Verify => [Some(forced_min_bytes); 3],
         Mode::Auto => measured(ranks, &gpu.name())?,
     };
-    Ok((Thresholds(min_bytes), ClusterSecret::generate().to_hex()))
+    let name = format!("nccl-{:08x}", RandomState::new().hash_one(()) as u32);
+    Ok(Plan { thresholds: Thresholds(min_bytes), name, secret: ClusterSecret::generate().to_hex() })
 }
 
 /// The acceptance test's thresholds for ranks that are placed like these.
 fn measured(ranks: &[Introduction], gpu: &str) -> Result<[Option<u64>; 3], (Route, String)> {
     let local = ranks.iter().filter(|rank| rank.node == ranks[0].node).count();
     let multi_node = local < ranks.len();
-    let results = acceptance::results_for(gpu).map_err(|error| (Route::NoThresholds, error.to_string()))?;
+    let mut results = acceptance::results().map_err(|error| (Route::NoThresholds, error.to_string()))?;
+    results.retain(|result| result.gpu == gpu);
     let layout =
         format!("{local} x {gpu} on {}", if multi_node { "each of several nodes" } else { "one node" });
     match results
@@ -255,13 +265,13 @@ fn measured(ranks: &[Introduction], gpu: &str) -> Result<[Option<u64>; 3], (Rout
 
 fn form(
     exchange: &Exchange<'_>,
-    secret: &str,
+    plan: &Plan,
 ) -> Result<(firefly_reduce::Communicator, Streams), ReduceError> {
     let Exchange { communicator, gpu, timeout, .. } = *exchange;
     let mut config = Config::new(communicator.rank, communicator.size);
-    config.group = "nccl".into();
+    config.group.clone_from(&plan.name);
     (config.timeout, config.form_timeout) = (NO_TIMEOUT, Some(timeout));
-    config.secret = firefly_reduce::secret_from_env()?.or_else(|| ClusterSecret::from_hex(secret));
+    config.secret = firefly_reduce::secret_from_env()?.or_else(|| ClusterSecret::from_hex(&plan.secret));
     config.bind_address = firefly_reduce::bind_address_from_env()?;
     config.node_key = firefly_reduce::node_key_from_env(communicator.rank);
     // An empty name resolves to nothing, which selects the interface that NCCL would take.
@@ -297,12 +307,12 @@ fn agree(communicator: &Communicator, stream: Stream) -> Result<Result<Group, Ro
         Ok(Err(route))
     };
     let decision = exchange.all_gather(&own_decision)?.swap_remove(0);
-    let (thresholds, secret) = match decision.ok_or_else(|| invalid("rank 0 sent no decision".into()))? {
-        Ok(decision) => decision,
+    let plan = match decision.ok_or_else(|| invalid("rank 0 sent no decision".into()))? {
+        Ok(plan) => plan,
         Err((route, cause)) => return fall_back(route, &cause),
     };
 
-    let formed = form(&exchange, &secret);
+    let formed = form(&exchange, &plan);
     // A rank that failed early must still take part in the exchange of connection details.
     let sent_card = exchange.cards.get().is_some();
     exchange.cards("", "")?;
@@ -319,5 +329,11 @@ fn agree(communicator: &Communicator, stream: Stream) -> Result<Result<Group, Ro
     }
     let (members, streams) = formed?;
     let verifications = if mode == Mode::Verify { VERIFIED_CALLS } else { 0 }.into();
-    Ok(Ok(Group { streams, members: Mutex::new(Some(Arc::new(members))), gpu, thresholds, verifications }))
+    Ok(Ok(Group {
+        streams,
+        members: Mutex::new(Some(Arc::new(members))),
+        gpu,
+        thresholds: plan.thresholds,
+        verifications,
+    }))
 }

@@ -2,11 +2,10 @@
 
 use crate::ReduceError;
 use serde_json::Value;
-use std::io::ErrorKind;
 use std::path::PathBuf;
 
 /// The site's results. A user's own file comes first.
-pub const SITE_FILE: &str = "/etc/firefly/gpu-thresholds.json";
+const SITE_FILE: &str = "/etc/firefly/gpu-thresholds.json";
 
 /// The result for one kind of hardware.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,13 +51,14 @@ fn parse(text: &str) -> Result<Vec<Accepted>, String> {
     entries.iter().map(entry).collect()
 }
 
-/// The stored results for a kind of GPU.
-pub fn results_for(gpu: &str) -> Result<Vec<Accepted>, ReduceError> {
+/// All stored results, the user's first.
+pub fn results() -> Result<Vec<Accepted>, ReduceError> {
     let mut results = Vec::new();
     for file in files() {
         let entries = match std::fs::read_to_string(&file) {
             Ok(text) => parse(&text),
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            // `HOME` may be another user's, or no directory.
+            Err(_) if !file.exists() => continue,
             Err(error) => Err(error.to_string()),
         };
         results.extend(entries.map_err(|cause| {
@@ -68,7 +68,6 @@ pub fn results_for(gpu: &str) -> Result<Vec<Accepted>, ReduceError> {
             ))
         })?);
     }
-    results.retain(|result| result.gpu == gpu);
     Ok(results)
 }
 
