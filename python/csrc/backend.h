@@ -748,6 +748,7 @@ class FireflyBackend : public c10d::Backend {
   // Keeps invalid data from reaching other ranks, which get the cause instead of a timeout.
   void abortAfterFailure() {
     if (!Failure::breaks(number_)) return;
+    Failure::markRaised(); // by the caller
     const auto reason = "an earlier collective on device tensors failed: " + Failure::cause().value_or("");
     if (const auto comm = held()) ffr_comm_abort(comm.get(), reason.c_str());
   }

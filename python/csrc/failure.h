@@ -5,7 +5,11 @@
 // that were enqueued earlier or on other streams may have used the tensors.
 #pragma once
 
+#include <unistd.h>
+
 #include <atomic>
+#include <cstdio>
+#include <cstdlib>
 #include <mutex>
 #include <optional>
 #include <string>
@@ -24,6 +28,16 @@ class Failure {
     all.lastBrokenGroup = all.groups.load();
   }
 
+  // A stream-ordered collective has failed, and no call is waiting to raise that. The process must not exit with 0.
+  static void markUnraised(const std::string& cause) {
+    static const int registered = on_exit(failAtExit, nullptr);
+    if (!state().unraisedIn.exchange(getpid()) || registered != 0) fprintf(stderr, "ffreduce: %s\n", cause.c_str());
+  }
+
+  static void markRaised() {
+    state().unraisedIn = 0;
+  }
+
   // The first failure since clear().
   static std::optional<std::string> cause() {
     std::lock_guard<std::mutex> lock(state().mutex);
@@ -34,6 +48,7 @@ class Failure {
     State& all = state();
     std::lock_guard<std::mutex> lock(all.mutex);
     all.cause.reset();
+    all.unraisedIn = 0;
     all.lastBrokenGroup = 0;
     all.raiseAtShutdown = false;
   }
@@ -59,7 +74,15 @@ class Failure {
     std::optional<std::string> cause;
     std::atomic<uint64_t> groups{0}, lastBrokenGroup{0};
     bool raiseAtShutdown = false;
+    std::atomic<pid_t> unraisedIn{0};
   };
+
+  static void failAtExit(int status, void*) {
+    if (status != 0 || state().unraisedIn != getpid()) return;
+    fputs("ffreduce: exiting with 1, because results computed since the failed collective are invalid\n", stderr);
+    fflush(nullptr);
+    _exit(1);
+  }
 
   // Never destroyed: operations may fail after static destructors have run.
   static State& state() {

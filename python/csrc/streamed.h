@@ -19,6 +19,7 @@ class StreamedOutcome : public PartedWork {
     insideCallback([&] {
       const std::exception_ptr error = status == FFR_OK ? nullptr : asException(status, message);
       if (error) Failure::record(firstLineOf(error), !outcome->shared_->aborted);
+      if (error && !outcome->shared_->aborted) Failure::markUnraised(firstLineOf(error));
       outcome->endParts(1, error);
       outcome.reset();
     });
@@ -54,8 +55,10 @@ class StreamedWork : public c10d::Work {
   bool wait(milliseconds timeout) override {
     if (timeout != kNoTimeout) outcome_->waitForCompletion(timeout, "collective");
     synchronize();
-    if (const std::exception_ptr error = exception()) std::rethrow_exception(error);
-    return true;
+    const std::exception_ptr error = exception();
+    if (!error) return true;
+    Failure::markRaised();
+    std::rethrow_exception(error);
   }
 
   // The allocator may reuse the tensors for work behind this wait.
@@ -106,8 +109,9 @@ class Streamer {
     ffr_streams* streams = nullptr;
     const ffr_status status = ffr_streams_create(comm, device.index(), setting.empty(), &streams);
     // Without the setting, a missing CUDA driver only means another vendor.
-    if (status != FFR_OK && (setting == "1" || status == FFR_ERR_INVALID))
+    if (status != FFR_OK && (setting == "1" || status == FFR_ERR_INVALID)) {
       TORCH_WARN_ONCE("ffreduce: collectives on ", device, " will block the host: ", lastError());
+    }
     return streams ? std::make_shared<Streamer>(streams, device) : nullptr;
   }
 

@@ -28,6 +28,8 @@ pub const RATES: &str = "reads and writes";
 pub const VALUE: &str = "value: ";
 /// The track with a trainer's arguments. Each event's name is a piece of one, and `bytes` is that argument's index.
 pub const ARGUMENTS: &str = "arguments";
+/// The track with the routes of a process's NCCL calls. An event has a route's total bytes, and its calls as the duration.
+pub const NCCL_ROUTES: &str = "NCCL routes";
 
 const MAGIC: u64 = 0x3163_7254_5352_4646; // "FFRSTrc1"
 /// The size of the header and of each record.

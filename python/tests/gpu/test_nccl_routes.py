@@ -1,5 +1,6 @@
 """torch's own NCCL backend, with libffnccl.so in front of NCCL."""
 
+import contextlib
 import ctypes
 import json
 import os
@@ -176,7 +177,8 @@ def test_a_killed_rank_is_reported_as_by_nccl_and_nothing_is_saved(tmp_path):
         tensor, signal_group = filled(LARGE, 1.0), dist.new_group(backend="gloo")
         if rank == 0:
             dist.all_reduce(tensor)
-        error_of(lambda: (dist.barrier(signal_group), 1 / 0))
+        with contextlib.suppress(RuntimeError):  # the other rank may die before this one has left the barrier
+            dist.barrier(signal_group)
         if rank == 1:
             os.kill(os.getpid(), signal.SIGKILL)
         torch.cuda.synchronize()

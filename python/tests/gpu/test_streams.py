@@ -1,5 +1,7 @@
 """The torch backend's stream-ordered collectives."""
 
+import contextlib
+import ctypes
 import json
 import os
 import signal
@@ -12,7 +14,7 @@ import torch
 import torch.distributed as dist
 from firefly.checkpoint import Checkpoints
 from gpu_harness import filled, on_gpus, standin_only, values
-from harness import error_of
+from harness import RankFailed, error_of
 from test_random_programs import SEEDS, Program
 
 pytestmark = standin_only
@@ -97,7 +99,8 @@ def test_a_killed_rank_releases_the_stream_and_nothing_is_saved(tmp_path):
         tensor, signal_group = filled(6 << 20, 1.0), dist.new_group(backend="gloo")
         if rank == 0:
             dist.all_reduce(tensor)
-        error_of(lambda: (dist.barrier(signal_group), 1 / 0))
+        with contextlib.suppress(RuntimeError):  # the other rank may die before this one has left the barrier
+            dist.barrier(signal_group)
         if rank == 1:
             os.kill(os.getpid(), signal.SIGKILL)
         torch.cuda.synchronize()
@@ -122,3 +125,19 @@ def test_the_default_follows_the_acceptance_test(gpu, expected, tmp_path, monkey
         return values(tensor), firefly.stats()["stream_ordered"]
 
     assert on_gpus(2, body) == [([2.0], expected)] * 2
+
+
+def test_a_failure_that_no_call_raises_fails_the_process():
+    def body(rank):
+        tensor, signal_group = filled(1000, 1.0), dist.new_group(backend="gloo")
+        if rank == 0:
+            dist.all_reduce(tensor)
+        with contextlib.suppress(RuntimeError):
+            dist.barrier(signal_group)
+        if rank == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        torch.cuda.synchronize()
+        ctypes.CDLL(None).exit(0)
+
+    with pytest.raises(RankFailed, match=r"(?s)rank 0: died with exit code 1.*rank 1 died.*exiting with 1"):
+        on_gpus(2, body, expect_killed=[1])

@@ -10,7 +10,7 @@ use crate::policy::{Call, Kind, Mode, Route, Thresholds, UINT8};
 use firefly_reduce::stream::cuda::Gpu;
 use firefly_reduce::stream::{Stream, Streams, acceptance};
 use firefly_reduce::{Config, DeviceSums, MemoryStore, ReduceError, Store, StoreError};
-use firefly_types::ClusterSecret;
+use firefly_types::{ByteSize, ClusterSecret};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::cell::OnceCell;
@@ -288,10 +288,12 @@ fn form(
 fn agree(communicator: &Communicator, stream: Stream) -> Result<Result<Group, Route>, ReduceError> {
     let parse_mode = |text: &str| serde_json::from_value(text.into()).ok();
     let mode = setting("FIREFLY_NCCL", Mode::Auto, "auto, ffreduce, nccl or verify", parse_mode)?;
-    let number = |name, default| setting(name, default, "a whole number", |text| text.parse().ok());
-    let forced_min_bytes = number("FIREFLY_NCCL_MIN_BYTES", DEFAULT_FORCED_MIN_BYTES)?;
-    let timeout =
-        Duration::from_secs(number("FIREFLY_NCCL_TIMEOUT", DEFAULT_TIMEOUT_SECONDS)?).min(NO_TIMEOUT);
+    let parse_size = |text: &str| text.parse().ok().map(|size: ByteSize| size.0);
+    let forced_min_bytes =
+        setting("FIREFLY_NCCL_MIN_BYTES", DEFAULT_FORCED_MIN_BYTES, "a size such as 4MiB", parse_size)?;
+    let seconds =
+        setting("FIREFLY_NCCL_TIMEOUT", DEFAULT_TIMEOUT_SECONDS, "whole seconds", |text| text.parse().ok())?;
+    let timeout = Duration::from_secs(seconds).min(NO_TIMEOUT);
     let gpu = Gpu::open(communicator.device)?;
     await_stream(communicator, &gpu, stream, None)?;
 

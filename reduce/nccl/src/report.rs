@@ -4,7 +4,7 @@ use crate::log::log;
 use crate::nccl;
 use crate::policy::Route;
 use firefly_types::lock;
-use firefly_types::trace::Recorder;
+use firefly_types::trace::{NCCL_ROUTES, Recorder};
 use std::ffi::{CStr, CString};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{LazyLock, Mutex};
@@ -64,7 +64,7 @@ fn routes() -> Vec<(&'static str, u64, u64)> {
 /// Writes the counts for the job's status. Returns false outside a job.
 fn publish() -> bool {
     static TRACK: LazyLock<Option<Mutex<Recorder>>> =
-        LazyLock::new(|| Recorder::open("NCCL routes").map(Mutex::new));
+        LazyLock::new(|| Recorder::open(NCCL_ROUTES).map(Mutex::new));
     let Some(mut track) = TRACK.as_ref().map(lock) else { return false };
     for (name, calls, bytes) in routes() {
         track.ended(name, Duration::from_nanos(calls), bytes);

@@ -41,14 +41,20 @@ impl Verification {
             unsafe { group.gpu.copy(host.as_mut_ptr(), from, bytes, call.stream) }.map(|()| host)
         };
         let ranks = if call.kind == Kind::AllGather { 0 } else { communicator.size };
-        let Some(index) = difference(&read(call.output.cast())?, &read(self.copy.as_ptr())?, dtype, ranks)
-        else {
-            return Ok(());
+        let (expected, actual) = (read(call.output.cast())?, read(self.copy.as_ptr())?);
+        let Some(index) = difference(&expected, &actual, dtype, ranks) else { return Ok(()) };
+        let bits = |all: &[u8]| {
+            let element = all[index * dtype.size()..][..dtype.size()].iter();
+            element.rfold(0u64, |bits, &byte| bits << 8 | u64::from(byte))
         };
+        let (operation, _) = call.operation().expect("routed only if it has one");
         let detail = format!(
-            "verification failed on rank {}: element {index} of a {:?} of {dtype} differs between ffreduce and NCCL. \
-             Set FIREFLY_NCCL=nccl, and report this",
-            communicator.rank, call.kind
+            "verification of {operation:?} failed on rank {}: element {index} of {} ({dtype}) is {:#x} with NCCL, but \
+             {:#x} with ffreduce. Use the route nccl, and report this",
+            communicator.rank,
+            bytes / dtype.size(),
+            bits(&expected),
+            bits(&actual)
         );
         Err(ReduceError::Mismatch { detail })
     }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 /// The site's results. A user's own file comes first.
 const SITE_FILE: &str = "/etc/firefly/gpu-thresholds.json";
+const KEYS: [&str; 6] = ["gpu", "ranks_per_node", "multi_node", "all_reduce", "reduce_scatter", "all_gather"];
 
 /// The result for one kind of hardware.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +37,10 @@ fn parse(text: &str) -> Result<Vec<Accepted>, String> {
     let entries: Vec<Value> =
         serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| error.to_string())?;
     let entry = |entry: &Value| {
+        let mut keys = entry.as_object().into_iter().flat_map(|fields| fields.keys());
+        if let Some(key) = keys.find(|key| !KEYS.contains(&key.as_str())) {
+            return Err(format!("unknown key {key:?}, expected one of {}", KEYS.join(", ")));
+        }
         let invalid = |key: &str| format!("an entry has no valid {key:?}");
         let threshold = |key| match &entry[key] {
             Value::Null => Ok(None),
@@ -64,7 +69,7 @@ pub fn results() -> Result<Vec<Accepted>, ReduceError> {
         results.extend(entries.map_err(|cause| {
             let file = file.display();
             ReduceError::invalid(format!(
-                "cannot read {file}: {cause}; remove it, and run `python -m firefly.acceptance`"
+                "cannot read {file}: {cause}; correct it, or run `python -m firefly.acceptance`"
             ))
         })?);
     }
@@ -80,6 +85,11 @@ mod tests {
 
     #[test]
     fn a_collective_without_a_threshold_stays_on_nccl() {
+        assert!(
+            parse(&FILE.replace("all_reduce", "allreduce"))
+                .unwrap_err()
+                .starts_with("unknown key \"allreduce\"")
+        );
         assert_eq!(parse(FILE).unwrap()[0].min_bytes, [Some(1 << 20), None, None]);
         assert_eq!(parse(&format!("\u{feff}{FILE}\r\n")), parse(FILE));
         assert_eq!(

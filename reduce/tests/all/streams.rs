@@ -8,6 +8,7 @@ use firefly_reduce::{
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
+use std::io::Write;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{SyncSender, channel, sync_channel};
 use std::sync::{Arc, Barrier};
@@ -204,11 +205,15 @@ fn run_programs(seeds: std::ops::Range<u64>, nodes: &str, queue: usize) {
             Some(Member::new(Communicator::create(&config, &store).unwrap(), gpu))
         })
     };
+    let program_end = Barrier::new(RANKS);
     let run_rank = |rank| {
         let gpu = Gpu::new(queue);
         let mut members = form(rank, seeds.start, &gpu);
         for seed in seeds.clone() {
-            if run_program(seed, rank, &gpu, &members, &kernels) {
+            let has_aborted = run_program(seed, rank, &gpu, &members, &kernels);
+            // The next program's abort would also fail a slower rank's collectives of this one.
+            program_end.wait();
+            if has_aborted {
                 // A broken group lingers for a moment.
                 let broken = std::mem::replace(&mut members, form(rank, seed + 1, &gpu));
                 std::thread::spawn(move || drop(broken));
@@ -220,7 +225,11 @@ fn run_programs(seeds: std::ops::Range<u64>, nodes: &str, queue: usize) {
             // The other ranks would wait for one that has panicked.
             scope.spawn(move || {
                 let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run_rank(rank)));
-                ran.unwrap_or_else(|_| std::process::exit(1));
+                if let Err(panic) = ran {
+                    // The harness would lose what it has captured.
+                    let _ = writeln!(std::io::stderr(), "rank {rank}: {:?}", panic.downcast_ref::<String>());
+                    std::process::exit(1);
+                }
             });
         }
     });

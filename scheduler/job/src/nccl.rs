@@ -7,7 +7,6 @@ use std::path::PathBuf;
 pub const ROUTE_VARIABLE: &str = "FIREFLY_NCCL";
 /// Its values.
 pub const ROUTES: [&str; 4] = ["auto", "ffreduce", "nccl", "verify"];
-pub const NCCL_ROUTES: &str = "NCCL routes";
 const FILE_NAME: &str = "libffnccl.so";
 const SEPARATORS: [char; 2] = [':', ' '];
 

@@ -23,7 +23,7 @@ fn the_log_and_the_status_show_a_jobs_routes() {
     };
     let (log, status) = run("calls", &[python.to_str().unwrap(), "-c", CALLER]);
     assert!(log.contains("ffnccl: NCCL (other operation): 2 calls, 4096 bytes"), "{log}");
-    assert!(status.contains("2 calls       4KiB  NCCL (other operation)"), "{status}");
+    assert!(status.contains(" 2       4KiB  NCCL (other operation)"), "{status}");
     let (_, status) = run("none", &["true"]);
     assert!(status.contains("no NCCL call has reached libffnccl.so"), "{status}");
 

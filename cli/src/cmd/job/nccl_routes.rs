@@ -5,7 +5,8 @@ use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{Job, TraceEvent};
 use firefly_types::ByteSize;
 use firefly_types::text::visible;
-use scheduler_job::nccl::{NCCL_ROUTES, ROUTE_VARIABLE};
+use firefly_types::trace::NCCL_ROUTES;
+use scheduler_job::nccl::ROUTE_VARIABLE;
 use scheduler_server::JobResult;
 use std::fmt::Write;
 use std::time::Duration;
@@ -26,10 +27,10 @@ pub(super) async fn summary(scheduler: &mut SchedulerClient<Authenticated>, job:
     };
     let mut events: Vec<&TraceEvent> = lane.events.iter().collect();
     events.sort_by_key(|event| std::cmp::Reverse(event.bytes));
-    let mut text = String::from("routes of one process's NCCL calls:\n");
+    let mut text = format!("NCCL calls of one process:\n  {:>9} {:>10}  route\n", "calls", "bytes");
     for event in events {
         let (calls, bytes) = (event.duration_ns, ByteSize(event.bytes).to_string());
-        writeln!(text, "  {calls:>9} calls {bytes:>10}  {}", visible(&event.name)).ok()?;
+        writeln!(text, "  {calls:>9} {bytes:>10}  {}", visible(&event.name)).ok()?;
     }
     Some(text)
 }

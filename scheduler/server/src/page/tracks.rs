@@ -8,7 +8,7 @@ use crate::select::Selection;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::scheduler_server::Scheduler;
 use firefly_types::NodeId;
-use firefly_types::trace::{ARGUMENTS, VALUE};
+use firefly_types::trace::{ARGUMENTS, NCCL_ROUTES, VALUE};
 use futures::{StreamExt, TryStreamExt, future, stream};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,9 +81,8 @@ impl Rank {
     fn take(&mut self, trace: wire::RankTrace) {
         self.nodes.insert(trace.node_id);
         self.missing.extend(Some(trace.missing).filter(|missing| !missing.is_empty()));
-        for lane in
-            trace.lanes.into_iter().filter(|lane| !lane.name.starts_with(VALUE) && lane.name != ARGUMENTS)
-        {
+        let is_timed = |name: &str| !name.starts_with(VALUE) && ![ARGUMENTS, NCCL_ROUTES].contains(&name);
+        for lane in trace.lanes.into_iter().filter(|lane| is_timed(&lane.name)) {
             self.lanes.entry(lane.name).or_default().extend(lane.events);
         }
     }
