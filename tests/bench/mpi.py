@@ -5,7 +5,7 @@
 
 `deploy/setup.sh mpi-peers` installs them. Both sides are programs without Python or torch: `ff reduce perf`, which calls the library as its C ABI does, and
 mpi.c. f32, out of place, the slowest rank's mean over the repeats of a round. Small messages are left out where ranks
-outnumber cores: both sides then measure the kernel's scheduler.
+outnumber cores: both sides then measure the kernel's scheduler. So are the largest, for which a spinning peer needs minutes.
 """
 
 import argparse
@@ -36,6 +36,10 @@ def output(command: list[str]) -> str:
     return done.stdout
 
 
+def has_cores(ranks: int) -> bool:
+    return ranks <= (os.cpu_count() or 1)
+
+
 def compile_for(peer: str, folder: Path) -> Path:
     root = PEERS_DIRECTORY / PEERS[peer][0]
     library = min(root.glob("lib/libmpi.so*"), default=None)
@@ -50,7 +54,7 @@ def mpi(peer: str, program: Path, ranks: int, repeats: int, sizes: list[int]) ->
     directory, options = PEERS[peer]
     launcher = [str(PEERS_DIRECTORY / directory / "bin/mpiexec"), *options.split(), "-n", str(ranks)]
     # A waiting rank must yield if another one needs its core.
-    if peer == "Intel MPI" and ranks > (os.cpu_count() or 1):
+    if peer == "Intel MPI" and not has_cores(ranks):
         launcher[1:1] = ["-genv", "I_MPI_THREAD_YIELD", "2"]
     lines = output([*launcher, str(program), str(repeats), *map(str, sizes)]).splitlines()
     return {int(line.split()[0]): float(line.split()[1]) for line in lines}
@@ -80,9 +84,7 @@ def main() -> None:
         for ranks in args.ranks:
             rounds: dict[int, list[dict[str, float]]] = {}
             for _ in range(args.rounds):
-                for repeats, sizes in ((2000, SMALL), (5, LARGE)):
-                    if sizes is SMALL and ranks > (os.cpu_count() or 1):
-                        continue
+                for repeats, sizes in ((2000, SMALL), (5, LARGE)) if has_cores(ranks) else ((5, LARGE[:2]),):
                     sides = {peer: mpi(peer, program, ranks, repeats, sizes) for peer, program in programs.items()}
                     sides["ffreduce"] = ours(ff, ranks, repeats, sizes)
                     for size in sizes:

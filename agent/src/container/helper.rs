@@ -17,6 +17,7 @@ use firefly_proto::scheduler::Container;
 use firefly_types::ByteSize;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, openat};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use scheduler_job::nccl;
 use scheduler_job::store::{Manifest, Store, normalise};
 use scheduler_job::{Mount, mount_points};
 use serde::{Deserialize, Serialize};
@@ -212,7 +213,8 @@ fn open_binds(
     let mut binds = vec![Bind::open(&tmp, None)?];
     // What the user cannot reach on the host is missing in the container too.
     let optional = mount_points(&prepare.mount_source).into_iter().chain(prepare.shared_dir.clone());
-    let optional = optional.chain(["/etc/firefly".into()]).chain(scheduler_job::nccl::library().ok());
+    let library = nccl::is_wanted(&prepare.env).then(nccl::library).transpose()?;
+    let optional = optional.chain(["/etc/firefly".into()]).chain(library);
     binds.extend(optional.filter_map(|path| Bind::open(&same(&path), user).ok()));
     let directories =
         [container.mount_home.then_some(home), container.workdir.is_empty().then_some(directory)];

@@ -33,9 +33,14 @@ pub fn preload_list(list: &str) -> Result<String, String> {
     Ok(Vec::from_iter([library.as_str()].into_iter().chain(others)).join(":"))
 }
 
+/// Whether an environment selects a route.
+pub fn is_wanted(env: &BTreeMap<String, String>) -> bool {
+    env.get(ROUTE_VARIABLE).is_some_and(|route| !route.is_empty())
+}
+
 /// Adds the library to an environment that selects a route.
 pub fn preload(env: &mut BTreeMap<String, String>) -> Result<(), String> {
-    if env.get(ROUTE_VARIABLE).is_some_and(|route| !route.is_empty()) {
+    if is_wanted(env) {
         let list = preload_list(env.get("LD_PRELOAD").map_or("", String::as_str))?;
         env.insert("LD_PRELOAD".into(), list);
     }
