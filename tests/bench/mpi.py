@@ -5,7 +5,7 @@
 
 `deploy/setup.sh mpi-peers` installs them. Both sides are programs without Python or torch: `ff reduce perf`, which calls the library as its C ABI does, and
 mpi.c. f32, out of place, the slowest rank's mean over the repeats of a round. Small messages are left out where ranks
-outnumber cores: both sides then measure the kernel's scheduler. So are the largest, for which a spinning peer needs minutes.
+outnumber cores: both sides then measure the kernel's scheduler. So is MPICH, which never yields its core.
 """
 
 import argparse
@@ -82,18 +82,20 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         programs = {peer: compile_for(peer, Path(folder)) for peer in PEERS}
         for ranks in args.ranks:
+            peers = [peer for peer in PEERS if has_cores(ranks) or peer != "MPICH"]
             rounds: dict[int, list[dict[str, float]]] = {}
             for _ in range(args.rounds):
-                for repeats, sizes in ((2000, SMALL), (5, LARGE)) if has_cores(ranks) else ((5, LARGE[:2]),):
-                    sides = {peer: mpi(peer, program, ranks, repeats, sizes) for peer, program in programs.items()}
+                for repeats, sizes in ((2000, SMALL), (5, LARGE)) if has_cores(ranks) else ((5, LARGE),):
+                    sides = {peer: mpi(peer, programs[peer], ranks, repeats, sizes) for peer in peers}
                     sides["ffreduce"] = ours(ff, ranks, repeats, sizes)
                     for size in sizes:
                         rounds.setdefault(size, []).append({side: times[size] for side, times in sides.items()})
             for size, measured in rounds.items():
                 times = {side: common.spread([each[side] for each in measured]) for side in measured[0]}
-                ratio = common.spread([each["ffreduce"] / min(each[peer] for peer in PEERS) for each in measured])
+                ratio = common.spread([each["ffreduce"] / min(each[peer] for peer in peers) for each in measured])
                 results[f"{ranks} ranks, {size} bytes"] = {"us": times, "ratio": ratio}
-                rows.append([ranks, size, *(common.text(t, 1) for t in times.values()), common.text(ratio)])
+                cells = [common.text(times[side], 1) if side in times else "" for side in (*PEERS, "ffreduce")]
+                rows.append([ranks, size, *cells, common.text(ratio)])
     common.table("all-reduce in a node, µs", ["ranks", "bytes", *PEERS, "ffreduce", "ours / the best"], rows)
     common.write(args.json, results)
 
