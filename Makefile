@@ -253,6 +253,7 @@ clients-test: torch release ## submitit, Hydra, Lightning, Snakemake, Dask, Pars
 
 .PHONY: torch-suite
 torch-suite: torch release python ## torch's own distributed tests on ffreduce, at 2, 3 and 4 ranks, twice
+	@deploy/setup.sh checks
 	$(PYTHON) python/suite/torch_suite.py $(ARGS)
 
 .PHONY: probe-suites
