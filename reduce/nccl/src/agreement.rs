@@ -176,7 +176,7 @@ impl Exchange<'_> {
             stream,
         };
         let code = call.forward();
-        if code != SUCCESS && code != IN_PROGRESS {
+        if !nccl::is_success(code) {
             return Err(ReduceError::System { detail: format!("ncclAllGather failed with error {code}") });
         }
         // Another rank may spend one timeout on a connection before it answers.

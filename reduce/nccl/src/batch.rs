@@ -4,7 +4,7 @@
 //! call's route, because ranks need not batch alike.
 
 use crate::communicator::{Communicator, Group};
-use crate::nccl::{Comm, IN_PROGRESS, NcclResult, SUCCESS, real};
+use crate::nccl::{Comm, NcclResult, SUCCESS, is_success, real};
 use crate::policy::{Call, Route};
 use crate::verify::Verification;
 use crate::{agreement, report};
@@ -26,10 +26,6 @@ struct Batch {
 thread_local! {
     static DEPTH: Cell<u32> = const { Cell::new(0) };
     static BATCH: RefCell<Batch> = RefCell::default();
-}
-
-fn is_success(result: NcclResult) -> bool {
-    result == SUCCESS || result == IN_PROGRESS
 }
 
 pub(crate) fn start() -> NcclResult {

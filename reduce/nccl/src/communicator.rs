@@ -116,10 +116,9 @@ impl Communicator {
     }
 
     /// Waits for the collectives in flight.
-    pub(crate) fn finish(comm: Comm) {
-        let members = Self::find(comm).and_then(|this| lock(&this.group()?.members).clone());
-        if let Some(members) = members {
-            members.finish(None);
+    pub(crate) fn finish(&self, timeout: Option<Duration>) {
+        if let Some(members) = self.group().and_then(|group| lock(&group.members).clone()) {
+            members.finish(timeout);
         }
     }
 
@@ -148,9 +147,7 @@ impl Communicator {
     pub(crate) fn leave_all() {
         let all: Vec<Arc<Self>> = lock(&ALL).values().cloned().collect();
         for this in all {
-            if let Some(members) = this.group().and_then(|group| lock(&group.members).clone()) {
-                members.finish(Some(EXIT_TIMEOUT));
-            }
+            this.finish(Some(EXIT_TIMEOUT));
             this.leave("its process exited");
         }
     }

@@ -123,7 +123,9 @@ pub unsafe extern "C" fn ncclGetLastError(comm: Comm) -> *const c_char {
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ncclCommDestroy(comm: Comm) -> NcclResult {
-    Communicator::finish(comm);
+    if let Some(communicator) = Communicator::find(comm) {
+        communicator.finish(None);
+    }
     Communicator::close(comm);
     real!(ncclCommDestroy(comm: Comm))
 }

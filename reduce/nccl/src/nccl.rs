@@ -19,6 +19,11 @@ pub(crate) const INVALID_USAGE: NcclResult = 5;
 pub(crate) const REMOTE_ERROR: NcclResult = 6;
 pub(crate) const IN_PROGRESS: NcclResult = 7;
 
+/// A non-blocking communicator may still be working on a call that it has accepted.
+pub(crate) fn is_success(result: NcclResult) -> bool {
+    result == SUCCESS || result == IN_PROGRESS
+}
+
 /// The versions whose headers `python/tests/test_nccl_library.py` compares with this library.
 pub(crate) const KNOWN_VERSIONS: RangeInclusive<c_int> = 21800..=23299;
 
