@@ -41,7 +41,8 @@ def test_the_runner_tells_what_the_table_does_not():
         return {"test": test, "outcome": kind, "text": text, "seconds": 0}
 
     fails = outcome(known["test"], "fail", f"... {known['says']} ...")
-    assert judged([outcome("test_x", "pass"), fails, outcome("test_y", "skip", "no torchvision")]) == []
+    skips = outcome("test_y", "skip", "accelerator is not available.")
+    assert judged([outcome("test_x", "pass"), fails, skips]) == []
     assert "test_x failed" in judged([outcome("test_x", "fail", "boom")])[0]
     assert "otherwise" in judged([outcome(known["test"], "fail", "boom")])[0]
     assert "passes now" in judged([outcome(known["test"], "pass")])[0]
