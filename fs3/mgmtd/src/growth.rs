@@ -1,6 +1,7 @@
 //! Growth without a command: the work that follows when a disk joins.
 //!
 //! A disk is *joining* if it was added to a cluster that started empty, or if it missed the start of any other cluster.
+//! In the former, so is a disk whose targets were rebuilt elsewhere while it was out of service.
 //! The mark is durable, and stays until a rebalance has included the disk. So the work continues after a failover, and
 //! after a restart of the disk's server.
 //!
@@ -40,6 +41,15 @@ impl ManagerState {
             }
         }
         has_late
+    }
+
+    /// Marks a disk that is out of service as joining. A few short outages would otherwise empty it for good.
+    pub(crate) fn rejoin_later(&mut self, id: NodeId, work: &mut Work) {
+        if let Some(node) = self.nodes.get_mut(&id).filter(|node| self.settings.grows() && !node.is_usable())
+        {
+            node.is_joining = true;
+            work.writes.insert(Write::Node(id));
+        }
     }
 
     /// The joining disks that a rebalance can include now. It would skip chains that are down, so it waits for them.

@@ -232,6 +232,9 @@ impl ManagerState {
                 work.note(format!("{id}: cannot resync {goes} on {node}; {stays} stays in the chain"));
             } else {
                 work.note(format!("{id}: {stays} has replaced {goes}"));
+                if moving.cause.kind() == Cause::Rebuild {
+                    self.rejoin_later(node, work);
+                }
             }
         }
         self.adopt(next, work);

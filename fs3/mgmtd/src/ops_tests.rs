@@ -310,6 +310,30 @@ fn a_move_to_a_node_that_dies_or_refuses_is_taken_back_and_tried_elsewhere() {
 }
 
 #[test]
+fn a_failed_rebuild_is_retried_on_the_only_other_node_if_writers_wait() {
+    for has_writers in [true, false] {
+        let mut bench = Bench::running();
+        // Chain 1 is on n3 and n4. Returns its new target, if one is added within 10 s.
+        let rebuild = |bench: &mut Bench, has_writers| {
+            (0..20).find_map(|_| {
+                let mut beat = bench.heartbeat(3, 1);
+                beat.targets.values_mut().for_each(|status| status.has_blocked_writes = has_writers);
+                bench.step(Event::Heartbeat(beat)).reply.unwrap();
+                bench.run(500, &[(5, 1)]);
+                bench.state.chains[&ChainId(1)].moving.map(|moving| moving.to)
+            })
+        };
+        let to = rebuild(&mut bench, true).unwrap();
+        let mut beat = bench.heartbeat(5, 1);
+        beat.targets
+            .insert(to, crate::TargetStatus { reason: "stalled".into(), ..status(LocalState::Offline, 0) });
+        bench.step(Event::Heartbeat(beat)).reply.unwrap();
+        assert!(bench.state.chains[&ChainId(1)].moving.is_none());
+        assert_eq!(rebuild(&mut bench, has_writers).is_some(), has_writers);
+    }
+}
+
+#[test]
 fn a_target_can_be_replaced_on_its_node() {
     let mut bench = Bench::running();
     let from = bench.held_by(4)[0];

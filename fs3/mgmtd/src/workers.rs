@@ -165,6 +165,13 @@ impl Rebuild {
         out.map(|(t, since)| (*t, is_due(*t, state.now.since(*since)))).collect()
     }
 
+    /// Lets the target's chain try again on the disks that have failed it. Of three machines, only one can take a replica.
+    fn forget_failed_moves(state: &mut ManagerState, target: TargetId) {
+        let id = state.owners.get(&target).map(|(_, id)| *id);
+        let (now, delay) = (state.now, crate::config::ms(state.timing.early_rebuild_ms));
+        state.failed_moves.retain(|(chain, _), at| Some(*chain) != id || now.since(*at) < delay);
+    }
+
     /// Whether writers have been waiting for the target for `early_rebuild_ms`. If its server is unreachable, they also
     /// waited while that was detected.
     fn blocks_writers(state: &ManagerState, target: TargetId) -> bool {
@@ -231,7 +238,11 @@ impl ManagerWorker for Rebuild {
             let out = state.out_since.get(&target).map_or(Duration::ZERO, |since| state.now.since(*since));
             let is_early =
                 out < crate::config::ms(state.timing.rebuild_after_ms) && state.format >= format::THIRD;
-            if let Ok(node) = planner.destination(target, true)
+            let destination = planner.destination(target, true);
+            if destination.is_err() && Self::blocks_writers(state, target) {
+                Self::forget_failed_moves(state, target);
+            }
+            if let Ok(node) = destination
                 && (state.has_intake(planner, node) || Self::blocks_writers(state, target))
             {
                 // A chain has one move at a time. `trim_chains` removes the lost target after the stalled one.

@@ -59,6 +59,21 @@ fn one_disk_is_usable_and_later_hosts_get_replicas_and_their_share() {
 }
 
 #[test]
+fn a_host_gets_its_share_again_after_an_outage_has_emptied_it() {
+    let mut fleet = Fleet::new(Vec::new(), |_| (), None);
+    (0..3).for_each(|host| join(&mut fleet, host, 1));
+    finish(&mut fleet);
+    assert!(fleet.write(DATA));
+    let lost = *fleet.disks.keys().next().unwrap();
+    (fleet.has_writers, fleet.disks.get_mut(&lost).unwrap().is_up) = (true, false);
+    fleet.run_until(|fleet| fleet.table().targets.iter().all(|target| target.node_id != lost.0));
+    fleet.fail_over();
+    fleet.disks.get_mut(&lost).unwrap().is_up = true;
+    finish(&mut fleet);
+    assert!(is_balanced(&fleet, DATA), "{:?}", fleet.used());
+}
+
+#[test]
 fn an_operator_s_replication_factor_wins() {
     let mut ordered = Fleet::new(Vec::new(), |_| (), None);
     join(&mut ordered, 0, 1);
