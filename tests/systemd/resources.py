@@ -26,7 +26,7 @@ PROCESS_RESOURCES = [
     Resource("descriptors", EACH_PROCESS.format("ls fd | wc -l"), 150),
 ]
 DISK_RESOURCES = [
-    # Each of the 300 targets keeps 4 MiB after its first write, and releases no less than 1 MiB.
+    # Each of the 300 targets keeps free space for its next writes and for a checkpoint.
     Resource("MiB on data disks", f"du -sm {DATA_DISK} | cut -f 1", 300 * 5),
     Resource("MiB on system disks", "du -smx /var/lib/firefly /var/log/firefly | cut -f 1", 300),
 ]

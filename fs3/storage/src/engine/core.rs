@@ -21,8 +21,8 @@ use std::sync::{Arc, Mutex};
 
 /// Chunks that one log record removes at most: bounds the leaves that must be in memory for it.
 const REMOVE_STEP: usize = 64;
-/// Blocks by which a small volume grows: 4 MiB.
-const LEAST_STEP: u32 = 1024;
+/// Blocks by which a small volume grows: 1 MiB. An emptied volume keeps up to 2.5 steps, and a disk can have 100.
+const LEAST_STEP: u32 = 256;
 
 /// Why the engine could not do something.
 #[derive(Debug, thiserror::Error)]

@@ -56,6 +56,25 @@ fn a_volume_allocates_little_more_than_its_data() {
 }
 
 #[test]
+fn an_emptied_volume_keeps_little_free_space() {
+    for megabytes in [1, 5, 9] {
+        let disk = MemDisk::default();
+        let (engine, _) = open(&disk, EngineOptions::default());
+        let empty = disk.taken();
+        fill(&engine, &disk, 0..megabytes).unwrap();
+        for index in 0..megabytes {
+            remove(&engine, &disk, index..index + 1);
+            settle(&engine, &disk);
+        }
+        assert!(
+            disk.taken() <= empty + 3 * MIB,
+            "{} bytes after {megabytes} MiB, {empty} before",
+            disk.taken()
+        );
+    }
+}
+
+#[test]
 fn a_volume_on_a_small_disk_leaves_the_free_space_to_other_volumes() {
     let disk = MemDisk::with_limit(150 * MIB);
     let (engine, _) = open(&disk, EngineOptions::default());
