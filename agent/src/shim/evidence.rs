@@ -6,6 +6,7 @@ use crate::mounts::{self, MountState};
 use crate::worker::Task;
 use crate::{fencing, sys};
 use firefly_mountinfo::MountEntry;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -16,13 +17,19 @@ const MAX_DISCONNECTION_AGE: Duration = Duration::from_secs(60);
 
 pub(super) struct Evidence {
     initial_mounts: Vec<MountEntry>,
+    /// False for a host name, or behind NAT.
+    had_address: bool,
     /// The end and the length of the latest disconnection.
     disconnection: Option<(Instant, Duration)>,
 }
 
 impl Evidence {
     pub(super) fn new(prepare: &Prepare) -> Self {
-        Self { initial_mounts: mounts::list(&prepare.mount_source), disconnection: None }
+        Self {
+            initial_mounts: mounts::list(&prepare.mount_source),
+            had_address: has_address(prepare) == Some(true),
+            disconnection: None,
+        }
     }
 
     /// Takes the time since the last contact with the scheduler.
@@ -53,6 +60,10 @@ impl Evidence {
         {
             status.network_fault = format!("the node was disconnected for {} s", length.as_secs());
         }
+        // `srun` and `MASTER_ADDR` use the address even on one node, and their connections take minutes to fail.
+        if self.had_address && has_address(prepare) == Some(false) {
+            status.network_fault = format!("the node has lost its address {}", prepare.address);
+        }
         // A replaced mount can still hold writes, but has no path for a flush.
         status.has_unsent_writes = replaced.is_some()
             || !sys::children().is_empty()
@@ -64,6 +75,12 @@ impl Evidence {
             fencing::keep_marker(prepare);
         }
     }
+}
+
+/// Whether an interface has the address that the rank was given.
+fn has_address(prepare: &Prepare) -> Option<bool> {
+    let ip: IpAddr = prepare.address.parse().ok()?;
+    Some(firefly_types::interfaces::addresses().ok()?.iter().any(|own| own.ip == ip))
 }
 
 fn contains(mounts: &[MountEntry], wanted: &MountEntry) -> bool {
@@ -107,5 +124,38 @@ fn fault_of(mount: &MountEntry) -> Option<&'static str> {
         MountState::Serving(_) | MountState::Outdated => None,
         MountState::Dead => Some("has lost its process"),
         MountState::Unresponsive => Some("does not respond"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::process::Command;
+
+    #[test]
+    fn a_lost_address_is_evidence_and_a_foreign_one_is_not() {
+        let test = std::thread::spawn(|| {
+            // SAFETY: the call takes no pointers, and affects only this thread and its children.
+            if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
+                return firefly_types::testing::skip("needs root for a network namespace");
+            }
+            let change = |verb| {
+                let ip = Command::new("ip").args(["address", verb, "192.0.2.1/32", "dev", "lo"]).status();
+                assert!(ip.unwrap().success());
+            };
+            let prepare = Prepare { address: "192.0.2.1".into(), ..Prepare::default() };
+            let fault = |evidence: &Evidence| {
+                let mut status = Status::default();
+                evidence.conclude(&prepare, &mut status);
+                status.network_fault
+            };
+            assert_eq!(fault(&Evidence::new(&prepare)), "");
+            change("add");
+            let evidence = Evidence::new(&prepare);
+            assert_eq!(fault(&evidence), "");
+            change("delete");
+            assert_eq!(fault(&evidence), "the node has lost its address 192.0.2.1");
+        });
+        test.join().unwrap();
     }
 }
