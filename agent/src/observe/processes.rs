@@ -97,6 +97,11 @@ pub(crate) fn io_counters(pid: u32) -> Option<IoCounters> {
     Some(parse_counters(&procfs::read(&format!("/proc/{pid}/io")).ok()?))
 }
 
+/// The bytes that a process's main thread has written.
+pub(super) fn main_thread_writes(pid: u32) -> Option<u64> {
+    Some(parse_counters(&procfs::read(&format!("/proc/{pid}/task/{pid}/io")).ok()?)[1])
+}
+
 /// All bytes that a process has moved to or from files. Some count twice, because each counter misses others: system
 /// calls count only when they return, and mapped files need none.
 pub(super) fn file_bytes(process: &Stat) -> u64 {

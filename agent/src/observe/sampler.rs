@@ -61,6 +61,8 @@ pub(super) struct Sampler {
     /// The sum of the trainers' steps at the previous sample.
     steps: u64,
     redirected_bytes: Counter,
+    /// The bytes that each trainer's main thread has written, and the total that counts as output.
+    trainer_writes: (HashMap<u32, u64>, u64),
     collectives: Counter,
 }
 
@@ -127,7 +129,8 @@ impl Sampler {
         let cpu_ms =
             work.values().map(|[cpu, _]| cpu).sum::<u64>() + shim.map_or(0, |shim| millis(shim.children_cpu));
         self.cpu_ms = self.cpu_ms.max(if is_final { status.cpu_ms } else { cpu_ms });
-        let logged_bytes = spool::end(dir).unwrap_or(status.log_end);
+        let logged_bytes =
+            spool::end(dir).unwrap_or(status.log_end).saturating_add(self.count_writes(&trainers));
         let mut activity = wire::RankActivity {
             waits_for_storage: false,
             job_id: key.job,
@@ -152,6 +155,22 @@ impl Sampler {
         };
         shrink(&mut activity);
         activity
+    }
+
+    /// A result that a trainer writes to a file is output like a printed one. Logging threads also write during a hang.
+    fn count_writes(&mut self, trainers: &[wire::Trainer]) -> u64 {
+        let is_waiting = |trainer: &wire::Trainer| {
+            trainer.phase() == wire::Phase::Collective
+                || trainer.groups.iter().any(|group| group.enqueued > group.completed)
+        };
+        let working = trainers.iter().filter(|trainer| !trainer.has_exited && !is_waiting(trainer));
+        let current =
+            working.filter_map(|trainer| Some((trainer.pid, processes::main_thread_writes(trainer.pid)?)));
+        let (known, total) = &mut self.trainer_writes;
+        for (pid, before) in std::mem::replace(known, current.collect()) {
+            *total += known.get(&pid).map_or(0, |now| now.saturating_sub(before));
+        }
+        *total
     }
 
     /// The traffic matters only during a pause, so a job that makes steps is spared the cost.
@@ -262,6 +281,33 @@ mod tests {
         assert_eq!(blocked('D', 2, 3), Some((7, ProcessState::InKernel, at(2))));
         assert_eq!([blocked('R', 2, 4), blocked('t', 2, 5)], [None, None]);
         assert_eq!(blocked('T', 2, 6), Some((7, ProcessState::Stopped, at(6))));
+    }
+
+    #[test]
+    fn only_the_writes_of_a_main_thread_outside_collectives_are_output() {
+        use std::io::{Read, Write};
+        use std::process::{Command, Stdio};
+        let mut cat = Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        // This process writes too, but not in its main thread.
+        let cases = [
+            (cat.id(), wire::Phase::Unspecified),
+            (cat.id(), wire::Phase::Collective),
+            (std::process::id(), wire::Phase::Unspecified),
+        ];
+        let counted = cases.map(|(pid, phase)| {
+            let (mut sampler, trainers) =
+                (Sampler::default(), [wire::Trainer { pid, phase: phase.into(), ..Default::default() }]);
+            sampler.count_writes(&trainers);
+            // The kernel counts a write only after the reader may have got it.
+            for _ in 0..2 {
+                let input = cat.stdin.as_mut().unwrap();
+                std::thread::scope(|scope| drop(scope.spawn(|| input.write_all(&[0; 32_768]).unwrap())));
+                cat.stdout.as_mut().unwrap().read_exact(&mut [0; 32_768]).unwrap();
+            }
+            sampler.count_writes(&trainers) >= 32_768
+        });
+        cat.wait().unwrap();
+        assert_eq!(counted, [true, false, false]);
     }
 
     #[test]

@@ -15,8 +15,8 @@ const SOCKET_FILES: [&str; 3] = ["/socket.py", "/ssl.py", "/http/client.py"];
 /// The Python modules in which a thread waits for other processes or threads.
 const POOL_FILES: [&str; 5] =
     ["/subprocess.py", "/pool.py", "/popen_fork.py", "/concurrent/futures/", "/joblib/"];
-/// Programs that are inactive on purpose.
-const WAITING_PROGRAMS: [&str; 2] = ["sleep", "tail"];
+/// Programs that are inactive on purpose. The last two wait for other jobs.
+const WAITING_PROGRAMS: [&str; 4] = ["sleep", "tail", "ff", "sbatch"];
 
 /// One sample of the stacks of some ranks.
 #[derive(Clone, Copy)]

@@ -302,6 +302,7 @@ fn without_probe(seed: u64, program: &'static str) -> Cluster {
 fn healthy_program(seed: u64) -> Check {
     let (program, work_ms, action) = [
         ("sleep", 30_000, Action::Sleep),
+        ("ff", 30_000, Action::Sleep),
         ("python", 0, Action::Sleep),
         ("python", 60_000, Action::Serve),
         ("solver", 60_000, Action::Spin),
