@@ -30,8 +30,9 @@ class _ImportWatcher:
     is_firefly_probe = True
 
     def __init__(self):
-        # safetensors.torch may be the module that imports torch.
-        self.names = {"torch", "safetensors.torch"}
+        # The others have hooks, and may be the module that imports torch. They are incomplete at that time.
+        self.names = {"torch", "safetensors.torch", "tensorboardX.writer", "firefly.checkpoint.checkpoints"}
+        self.names.update("transformers." + name for name in ("trainer", "trainer_callback", "modeling_utils"))
         self.on_import = self._activate
         # gevent and eventlet replace these functions later.
         self.threads = dict(vars(sys.modules["_thread"]), main=sys.modules["_thread"].get_ident())

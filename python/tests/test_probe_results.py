@@ -1,6 +1,7 @@
 """The values and arguments that the probe records for `ff job results` and the charts."""
 
 import os
+import subprocess
 import sys
 
 import probed
@@ -43,6 +44,33 @@ def test_a_metric_has_its_whole_name_and_the_steps_of_its_extremes(ranks, tmp_pa
 
     ranks(program)
     assert probed.points(tmp_path)[name][-3:] == [(1, 99), (200, 300), (200, 300)]
+
+
+def test_writers_that_share_a_tag_have_their_own_metrics_also_without_training(ranks, tmp_path):  # noqa: F811
+    board = pytest.importorskip("torch.utils.tensorboard")
+
+    def program():
+        os.environ["FIREFLY_JOB_ID"] = "1"
+        for step, directory in enumerate(["fold-1/val", "fold-1/train", "fold-2/train", "fold-2/val"], 1):
+            with board.SummaryWriter(tmp_path / "board" / directory) as writer:
+                writer.add_scalar("loss", 10 * step, step)
+        with board.SummaryWriter(tmp_path / "board/fold-1/train") as writer:
+            writer.add_hparams({"lr": 1}, {"loss": 20})
+
+    ranks(program)
+    first = {name: points[0] for name, points in probed.points(tmp_path).items()}
+    assert first == {"val/loss": (10, 1), "loss": (20, 2), "fold-2/train/loss": (30, 3), "fold-2/val/loss": (40, 4)}
+    assert "arguments" in dict(probed.tracks(tmp_path))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module", ["tensorboardX.writer", "transformers.trainer_callback", "transformers.trainer"])
+def test_a_module_that_is_the_first_to_import_torch_gets_its_hooks(tmp_path, module):
+    pytest.importorskip(module.split(".")[0])
+    code = f"""import {module} as module, operator, torch
+from _firefly_probe import hooks, patching
+assert all(patching.is_wrapped(operator.attrgetter(path)(module)) for path in hooks.HOOKS[module.__name__])"""
+    subprocess.run([sys.executable, "-c", code], env=probed.environment(tmp_path), check=True, timeout=300)
 
 
 def test_each_optimizer_with_a_backward_pass_has_its_own_loss(ranks, tmp_path):  # noqa: F811

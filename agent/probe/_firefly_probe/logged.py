@@ -48,12 +48,22 @@ class TensorBoard(Hook):
     def begin(self, trainer: Trainer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if not trainer.has_charts() or len(args) < 2:
             return
-        # `add_scalars` writes several series under one tag, each through a writer of its own.
         caller = sys._getframe(2)
-        suffix = f"/{caller.f_locals.get('tag')}" if caller.f_code.co_name == "add_scalars" else ""
+        step = args[2] if len(args) > 2 else kwargs.get("global_step")
         for value in getattr(args[1], "value", ()):
             if value.WhichOneof("value") == "simple_value":
-                trainer.log({value.tag + suffix: value.simple_value})
+                numbers = [value.simple_value]
             elif value.metadata.plugin_data.plugin_name == "scalars":
-                for number in (*value.tensor.float_val, *value.tensor.double_val):
-                    trainer.log({value.tag: number})
+                numbers = [*value.tensor.float_val, *value.tensor.double_val]
+            else:
+                continue
+            # `add_scalars` writes several series under one tag, each through a writer of its own. `add_hparams`
+            # repeats tags through one.
+            if caller.f_code.co_name == "add_scalars":
+                name = f"{value.tag}/{caller.f_locals.get('tag')}"
+            elif caller.f_back and caller.f_back.f_code.co_name == "add_hparams":
+                name = value.tag
+            else:
+                name = trainer.scalars.series_name(str(args[0].get_logdir()), value.tag)
+            for number in numbers:
+                trainer.log({name: number}, step if type(step) is int and 0 <= step < sys.maxsize else 0)

@@ -14,6 +14,7 @@ from . import trace
 # Evaluation begins late, so its metrics have a limit of their own.
 _MAX_METRICS = 16
 _MAX_WITH_MAIN_METRICS = 20
+_MAX_DIRECTORIES = 10_000
 _EVALUATION = re.compile(r"(?<![a-z])(eval[a-z]*|val|valid[a-z]*|test)(?![a-z])", re.IGNORECASE)
 _MAX_ARGUMENTS, _MAX_ARGUMENT_LENGTH = 200, 200
 _SECRET_NAME = r"(token|key|secret|password|passwd|credentials?|auth|authorization)"
@@ -27,8 +28,26 @@ _MIN_GUESSED_LENGTH = 12
 
 class Scalars:
     def __init__(self) -> None:
-        self.is_muted = self._has_omitted = False
+        self.is_muted = self._has_omitted = self._has_arguments = False
         self._curves: tuple[dict[str, trace.Curve], ...] = ({}, {})
+        # The log directory of the first writer of each metric.
+        self._directories: dict[str, str] = {}
+
+    def series_name(self, directory: str, tag: str) -> str:
+        """In TensorBoard, writers with different directories make different series of one tag."""
+        directory = os.path.normpath(directory) + os.sep
+        last = os.path.basename(directory[:-1])
+        name = f"{last}/{tag}" if _EVALUATION.fullmatch(last) and not _EVALUATION.search(tag) else tag
+        if len(self._directories) < _MAX_DIRECTORIES and not self.is_muted:
+            self._directories.setdefault(name, directory)
+        first = self._directories.get(name, directory)
+        shared = os.path.commonprefix([first, directory[:-1]]).rfind(os.sep) + 1
+        return name if first == directory else directory[shared:] + tag
+
+    def record_arguments(self) -> None:
+        if not self._has_arguments and "FIREFLY_JOB_ID" in os.environ:
+            self._has_arguments = True
+            _record_arguments()
 
     def add(self, values: dict[str, Any], step: int = -1) -> None:
         reported = getattr(sys.modules.get("firefly.job"), "_curves", ())
@@ -48,7 +67,7 @@ class Scalars:
                 trace.Track("omitted metrics").ended(name, trace.now())
 
 
-def record_arguments() -> None:
+def _record_arguments() -> None:
     """The jobs of an array have one command, so only their processes know how they differ."""
     names = os.environ.get("FIREFLY_SECRET_ENV", "").split(",")
     variables = dict(os.environ)

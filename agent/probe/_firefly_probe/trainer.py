@@ -16,7 +16,7 @@ from torch._C import _has_torch_function_unary, _len_torch_dispatch_stack
 
 from .clocks import ThreadClock, gc_total, now
 from .reporter import Reporter
-from .results import Scalars, record_arguments
+from .results import Scalars
 from .sample import CHECKPOINT, COLLECTIVE, COMPILATION, DATA, EVALUATION, NO_PHASE, Sample
 from .status import HAS_EXITED, HAS_MIXED_STEPS, IS_DEVICE_TIMED, IS_PIPELINED, UNKNOWN, StatusFile
 from .threads import get_ident
@@ -223,8 +223,8 @@ class Trainer:
                 self.sample.spent, self.sample.gc = [0] * len(self.sample.spent), 0
             self._has_computed, self._first_step = True, self.sample.start
             self._totals[COMPILATION] = self.sample.spent[COMPILATION]
-            if self.rank == 0 and "FIREFLY_JOB_ID" in os.environ:
-                record_arguments()
+            if self.rank == 0:
+                self.scalars.record_arguments()
             self.note_training()
         if self._evaluated is not None:
             if self._is_evaluating():
@@ -342,8 +342,11 @@ class Trainer:
         """An agent reads a limited number of tracks per rank. Only the last stage of a pipeline has the loss."""
         return self.rank == 0 or (self.rank == self.world_size - 1 and self.flags & IS_PIPELINED > 0)
 
-    def log(self, values: dict[str, Any]) -> None:
-        self.scalars.add(values, (self.resumed_step or 0) + self.steps)
+    def log(self, values: dict[str, Any], own_step: int = 0) -> None:
+        """`own_step` is the program's number, which may count epochs. It serves only where no step was seen."""
+        if self.rank == 0:
+            self.scalars.record_arguments()
+        self.scalars.add(values, (self.resumed_step or 0) + self.steps or own_step)
 
     def flush(self) -> None:
         """Writes the queued samples and events, and the state. Only one thread at a time may call it."""
