@@ -277,8 +277,9 @@ pub async fn run(mut command: JobCommand, global: &Global) -> Result<ExitCode> {
                 println!("{}", to_json(&job));
             } else {
                 show::print_status(&job);
-                print!("{}", results::summary(&mut scheduler, &job).await.unwrap_or_default());
-                print!("{}", nccl_routes::summary(&mut scheduler, &job).await.unwrap_or_default());
+                let traces = results::status_traces(&mut scheduler, &job).await.unwrap_or_default();
+                print!("{}", results::summary(&job, &traces).unwrap_or_default());
+                print!("{}", nccl_routes::summary(&job, &traces).unwrap_or_default());
             }
             Ok(())
         }

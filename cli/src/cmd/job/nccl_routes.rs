@@ -1,24 +1,15 @@
 //! The routes of a job's NCCL calls, in `ff job status`.
 
-use firefly_context::Authenticated;
-use firefly_proto::scheduler::scheduler_client::SchedulerClient;
-use firefly_proto::scheduler::{Job, TraceEvent};
+use firefly_proto::scheduler::{Job, RankTrace, TraceEvent};
 use firefly_types::ByteSize;
 use firefly_types::text::visible;
 use firefly_types::trace::NCCL_ROUTES;
 use scheduler_job::nccl::ROUTE_VARIABLE;
-use scheduler_server::JobResult;
 use std::fmt::Write;
-use std::time::Duration;
-
-/// A node that is down must not delay a job's status.
-const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The counts of rank 0 in the latest attempt, if the job has selected a route.
-pub(super) async fn summary(scheduler: &mut SchedulerClient<Authenticated>, job: &Job) -> Option<String> {
-    job.spec.as_ref().filter(|_| job.parts.is_empty())?.env.get(ROUTE_VARIABLE)?;
-    let request = JobResult::request(scheduler_client::label(job));
-    let traces = tokio::time::timeout(TIMEOUT, super::trace::fetch(scheduler, request)).await.ok()?.ok()?;
+pub(super) fn summary(job: &Job, traces: &[RankTrace]) -> Option<String> {
+    job.spec.as_ref()?.env.get(ROUTE_VARIABLE)?;
     let trace = traces.iter().filter(|trace| trace.rank == 0).max_by_key(|trace| trace.epoch)?;
     let lanes = trace.lanes.iter().filter(|lane| lane.name == NCCL_ROUTES);
     let Some(lane) = lanes.min_by_key(|lane| lane.pid) else {

@@ -3,8 +3,8 @@
 use anyhow::{Result, bail};
 use firefly_console::table::table;
 use firefly_context::{Authenticated, sentence};
-use firefly_proto::scheduler::Job;
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
+use firefly_proto::scheduler::{Job, RankTrace};
 use firefly_types::JobId;
 use firefly_types::text::visible;
 use futures::{StreamExt, TryStreamExt};
@@ -53,15 +53,25 @@ pub(super) fn members(job: &Job) -> Vec<(String, &'static str)> {
     states.into_iter().map(|(index, state)| (format!("{}[{index}]", JobId(job.job_id)), state)).collect()
 }
 
-/// A line with the latest losses and scores of a job, if it has any.
-pub(super) async fn summary(scheduler: &mut SchedulerClient<Authenticated>, job: &Job) -> Option<String> {
+/// The summaries of a job's traces for its status, if its nodes answer in time.
+pub(super) async fn status_traces(
+    scheduler: &mut SchedulerClient<Authenticated>,
+    job: &Job,
+) -> Option<Vec<RankTrace>> {
     job.attempts.first().filter(|_| job.parts.is_empty())?;
-    let traces =
-        tokio::time::timeout(SUMMARY_TIMEOUT, super::trace::fetch(scheduler, JobResult::request(label(job))));
-    let metrics = JobResult::new(label(job), "", &traces.await.ok()?.ok()?).metrics;
-    let goals = metrics.iter().filter(|(_, scalar)| scalar.best.is_some()).take(4);
-    let values =
-        Vec::from_iter(goals.map(|(name, scalar)| format!("{} {}", visible(name), rounded(scalar.last))));
+    let traces = super::trace::fetch(scheduler, JobResult::request(label(job)));
+    tokio::time::timeout(SUMMARY_TIMEOUT, traces).await.ok()?.ok()
+}
+
+/// A line with the latest losses and scores of a job, if it has any.
+pub(super) fn summary(job: &Job, traces: &[RankTrace]) -> Option<String> {
+    let metrics = JobResult::new(label(job), "", traces).metrics;
+    let mut goals = Vec::from_iter(metrics.iter().filter(|(_, scalar)| scalar.best.is_some()));
+    // The main metrics have short names, such as `loss` beside `loss/layer7`.
+    goals.sort_by_key(|(name, scalar)| (scalar.last.is_finite(), name.len()));
+    let values = Vec::from_iter(
+        goals.iter().take(4).map(|(name, scalar)| format!("{} {}", visible(name), rounded(scalar.last))),
+    );
     (!values.is_empty()).then(|| format!("latest values: {}; see `ff job results`\n", values.join(", ")))
 }
 

@@ -258,7 +258,8 @@ pub(super) async fn top(
         if let Some(job) = jobs.first().filter(|_| named.is_some()).cloned() {
             named = Some(label(&job));
             if !json {
-                values = results::summary(scheduler, &job).await.unwrap_or_default();
+                let traces = results::status_traces(scheduler, &job).await.unwrap_or_default();
+                values = results::summary(&job, &traces).unwrap_or_default();
                 jobs = shown_members(scheduler, job).await?;
             }
         }
