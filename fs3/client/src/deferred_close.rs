@@ -3,6 +3,8 @@
 //! No program waits for a session to end. But one transaction per close would take half of the
 //! metadata server's disk throughput when a program creates many files. A recall makes this client
 //! end the file's sessions first.
+//!
+//! Until its batch is due, a write session can serve the next open. That saves a commit for each line of a reopened log.
 
 use crate::connection::Connection;
 use firefly_proto::meta::{EndSessionsReply, EndSessionsRequest, Opened};
@@ -27,10 +29,15 @@ pub(crate) struct DeferredCloses {
     done: Notify,
 }
 
+/// The state of an open file, which a reusable session keeps alive.
+pub(crate) type Retained = Arc<dyn Send + Sync>;
+
 #[derive(Default)]
 struct Queue {
     /// Includes the batch in flight.
-    opened: Vec<Opened>,
+    opened: Vec<(Opened, Option<Retained>)>,
+    /// So many of the first are in flight or awaited.
+    due: usize,
     is_sending: bool,
 }
 
@@ -40,32 +47,42 @@ impl DeferredCloses {
     }
 
     /// Queues the session of a closed file that has no dirty attributes.
-    pub(crate) fn add(self: &Arc<Self>, inode_id: u64, session: u64) {
+    pub(crate) fn add(self: &Arc<Self>, inode_id: u64, session: u64, file: Option<Retained>) {
         let mut queue = lock(&self.queue);
-        queue.opened.push(Opened { inode_id, session });
+        queue.opened.push((Opened { inode_id, session }, file));
         if queue.opened.len() == BATCH_SIZE {
-            self.expedite();
+            self.expedite.notify_one();
         }
         if !std::mem::replace(&mut queue.is_sending, true) {
             self.connection.spawn(self.clone().send_batches());
         }
     }
 
+    /// Takes a reusable session of the file out of the queue. The caller has a reference to the file's state.
+    pub(crate) fn reuse(&self, inode: u64) -> Option<u64> {
+        let mut queue = lock(&self.queue);
+        let at =
+            queue.opened.iter().rposition(|(opened, file)| opened.inode_id == inode && file.is_some())?;
+        (at >= queue.due).then(|| queue.opened.remove(at).0.session)
+    }
+
     /// Sends the queued closes without further delay.
     pub(crate) fn expedite(&self) {
+        let mut queue = lock(&self.queue);
+        queue.due = queue.opened.len();
         self.expedite.notify_one();
     }
 
     /// As [`DeferredCloses::expedite`], if the file has a queued close.
     pub(crate) fn expedite_for(&self, inode: u64) {
-        if lock(&self.queue).opened.iter().any(|opened| opened.inode_id == inode) {
+        if lock(&self.queue).opened.iter().any(|(opened, _)| opened.inode_id == inode) {
             self.expedite();
         }
     }
 
     /// Waits until the file has no queued close.
     pub(crate) async fn flush_inode(&self, inode: u64) {
-        self.wait_until(|queue| queue.opened.iter().all(|opened| opened.inode_id != inode)).await;
+        self.wait_until(|queue| queue.opened.iter().all(|(opened, _)| opened.inode_id != inode)).await;
     }
 
     /// Waits until the queue is empty.
@@ -91,15 +108,22 @@ impl DeferredCloses {
             if lock(&self.queue).opened.len() < BATCH_SIZE {
                 let _ = tokio::time::timeout(BATCH_DELAY, self.expedite.notified()).await;
             }
-            let batch: Vec<Opened> = lock(&self.queue).opened.iter().take(BATCH_SIZE).copied().collect();
+            let batch: Vec<Opened> = {
+                let mut queue = lock(&self.queue);
+                queue.due = queue.opened.len();
+                queue.opened.iter().take(BATCH_SIZE).map(|(opened, _)| *opened).collect()
+            };
             let request = |caller| EndSessionsRequest { caller: Some(caller), opened: batch.clone() };
-            let ended = self.connection.change("closing files", method::END_SESSIONS, request).await;
-            if let Err(error) = ended.map(|EndSessionsReply {}| ()) {
+            let end = self.connection.change("closing files", method::END_SESSIONS, request);
+            if !batch.is_empty()
+                && let Err(error) = end.await.map(|EndSessionsReply {}| ())
+            {
                 tracing::warn!(files = batch.len(), %error, "cannot close file sessions; the metadata server keeps the files open until this client \
                      exits");
             }
             let mut queue = lock(&self.queue);
-            queue.opened.drain(..batch.len());
+            let _dropped_without_lock: Vec<_> = queue.opened.drain(..batch.len()).collect();
+            queue.due -= batch.len();
             is_sending = !queue.opened.is_empty();
             queue.is_sending = is_sending;
             drop(queue);

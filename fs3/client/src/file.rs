@@ -537,7 +537,8 @@ async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<
         let news = inode.state().dirty_attrs();
         let asked = inode.shared.leases.stamp();
         if !inode.shared.leases.is_disabled() && (!writes || news.is_empty()) {
-            inode.shared.meta.deferred_closes.add(inode.id, session);
+            let is_reusable = writes && inode.is_reopened.load(Ordering::Relaxed);
+            inode.shared.meta.deferred_closes.add(inode.id, session, is_reusable.then(|| inode.clone() as _));
             break;
         }
         if writes && !inode.may_commit(&news).await? {

@@ -24,6 +24,7 @@ use firefly_proto::methods::meta as method;
 use firefly_types::ErrorKind;
 use futures::future::BoxFuture;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -466,10 +467,10 @@ impl Fs3 {
         }
     }
 
-    /// As [`Fs3::open`], if that needs no request: the file is opened for reading and is cached.
+    /// As [`Fs3::open`], if that needs no request: the file is cached, or a writer has just closed it.
     pub fn open_cached(&self, who: &Credentials, id: u64, mode: OpenMode) -> Option<(Inode, File)> {
         if mode.write || mode.truncate {
-            return None;
+            return self.reopen(who, id, mode);
         }
         let (shared, asked) = (&self.shared, self.asking());
         let rights = if mode.execute { Credentials::EXECUTE } else { Credentials::READ };
@@ -481,6 +482,17 @@ impl Fs3 {
         }
         shared.readers.add(id, &file.hold);
         Some((Inode { lease_ms: attr.lease_ms, ..file.attributes() }, file))
+    }
+
+    /// Continues a write session whose close is deferred, as if its handle had stayed open.
+    fn reopen(&self, who: &Credentials, id: u64, mode: OpenMode) -> Option<(Inode, File)> {
+        // Only the server can check other users' permissions and issue tickets.
+        if mode.truncate || mode.execute || who.uid != 0 || self.grant().is_some() {
+            return None;
+        }
+        let inode = self.shared.find(id).filter(|inode| inode.may_buffer())?;
+        let file = File::new(inode, Hold::Session(self.shared.meta.deferred_closes.reuse(id)?), true);
+        Some((Inode { lease_ms: 0, shared: false, ..file.attributes() }, file))
     }
 
     /// Opens a file; its attributes are as fresh as the moment of opening.
@@ -541,6 +553,7 @@ impl Fs3 {
             let hold = if brief && reply.session == 0 { Hold::Brief } else { Hold::Session(reply.session) };
             let file = File::new(self.shared.opened(&attr)?, hold, mode.write);
             file.inode.told(&attr, asked, ReplyKind::of_open(mode.truncate, mode.write));
+            file.inode.is_reopened.fetch_or(mode.write && !mode.truncate, Ordering::Relaxed);
             if brief {
                 self.shared.meta.cache.insert(&attr, stamp);
                 self.shared.readers.add(id, &file.hold);

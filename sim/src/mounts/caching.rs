@@ -111,6 +111,35 @@ fn an_unchanged_tree_costs_few_requests_once_and_none_later() {
     });
 }
 
+#[test]
+fn a_reopened_log_takes_one_commit_per_line_and_loses_no_line_of_another_node() {
+    run(1, None, async |setup| {
+        let Setup { a, b, .. } = setup;
+        let id = put(a, ROOT, "log", b"").await;
+        let append = async |fs: &Fs3, lines: std::ops::Range<u8>| {
+            for line in lines {
+                let (_, file) = fs.open(ADMIN, id, WRITE).await.unwrap();
+                file.append(&[line], Durability::Buffered).await.unwrap();
+                file.flush().await.unwrap();
+                file.close().await.unwrap();
+            }
+        };
+        sleep(QUIET).await;
+        let requests = setup.requests(append(a, 0..100)).await;
+        assert!(requests <= 110, "{requests} requests");
+        let refused = a.open(&Credentials::user(1000, 1000), id, WRITE).await.err().unwrap();
+        assert_eq!(refused.kind(), ErrorKind::AccessDenied);
+        for (first, fs) in (100..200).step_by(2).zip([a, b].into_iter().cycle()) {
+            append(fs, first..first + 2).await;
+        }
+        assert_eq!(get(a, ADMIN, "/log").await.unwrap(), Vec::from_iter(0..200));
+        // No session remains to keep the file.
+        b.unlink(ADMIN, ROOT, b"log", false).await.unwrap();
+        sleep(QUIET * 6).await;
+        assert_eq!(b.getattr(id).await.unwrap_err().kind(), ErrorKind::NotFound);
+    });
+}
+
 /// The server reuses a listing that it has just sent to another client.
 #[test]
 fn a_listing_is_current_and_recalled_when_another_client_has_just_read_it() {

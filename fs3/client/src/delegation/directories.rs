@@ -305,6 +305,6 @@ impl Delegations {
 
     fn release(&self, id: u64, session: u64) {
         self.cache.drop_attributes(id);
-        self.deferred_closes.add(id, session);
+        self.deferred_closes.add(id, session, None);
     }
 }
