@@ -21,7 +21,7 @@
 //! Requests share no lock. An inode's leases and claims are in one shard, whose lock orders its grants and
 //! changes. A client's liveness is in another shard, which is locked second, and the renewed leases are locked last.
 
-use crate::renewed_leases::{Generations, RenewedLeases};
+use crate::renewed_leases::{Generations, Limits, RenewedLeases};
 use crate::shards::Shards;
 use firefly_types::{ClientId, InodeId, Nanos, lock};
 use std::collections::{BTreeMap, HashMap};
@@ -181,6 +181,11 @@ impl Leases {
     /// An empty table for a server that starts at `now`.
     pub fn new(now: Nanos) -> Self {
         Self { rotated_at: now.0.into(), ..Self::default() }
+    }
+
+    /// As [`Leases::new`], for a server with this much memory.
+    pub fn for_memory(now: Nanos, bytes: u64) -> Self {
+        Self { renewed: RenewedLeases::new(Limits::for_memory(bytes)), ..Self::new(now) }
     }
 
     /// Call it with no shard locked.

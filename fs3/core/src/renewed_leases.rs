@@ -19,6 +19,8 @@ pub const RETENTION: Duration = Duration::from_secs(7);
 /// Each shard has its own lock. Shards also keep the pause of a growing hash table short.
 const SHARDS: usize = 64;
 
+const LEASE_BYTES: u64 = 24;
+
 /// An inode's entry takes as much memory as this many leases.
 const INODE_WEIGHT: usize = 3;
 
@@ -30,13 +32,22 @@ const MAX_PURGE: usize = 32_768;
 pub struct Limits {
     /// Leases in one generation.
     pub generation: usize,
-    /// The table's size, in units of one lease, which is 24 bytes.
+    /// The table's size, in units of one lease.
     pub size: usize,
+}
+
+impl Limits {
+    /// The bounds for a server with this much memory: 1/128 of it, and at least 288 MiB. Even the smallest generation
+    /// holds ImageNet, because a shuffled epoch would ask again for each file whose lease has ended.
+    pub fn for_memory(bytes: u64) -> Self {
+        let size = usize::try_from(bytes / 128 / LEASE_BYTES).unwrap_or(0).max(12 << 20);
+        Self { generation: size / 8, size }
+    }
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { generation: 1 << 18, size: 12 << 20 }
+        Self::for_memory(0)
     }
 }
 
@@ -232,6 +243,15 @@ mod tests {
 
     fn at(ms: u64) -> Nanos {
         Nanos::ZERO.after(Duration::from_millis(ms))
+    }
+
+    #[test]
+    fn a_client_keeps_its_leases_on_imagenet() {
+        let (table, client) = (RenewedLeases::default(), ClientId(1));
+        let first = table.grant(client, InodeId(0), at(0)).unwrap();
+        assert!((1..1_300_000).all(|id| table.grant(client, InodeId(id), at(0)).is_some()));
+        table.trim(client, at(0));
+        assert!(table.generations(client).oldest <= first);
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub struct How {
     /// as on a local disk
     #[arg(long)]
     pub relaxed_close: bool,
-    /// Memory for cached attributes, directory listings and small files [default: 128MiB]
+    /// Memory for cached attributes, directory listings and small files [default: 1/32 of the memory, from 128MiB to 2GiB]
     #[arg(long, value_name = "SIZE")]
     pub metadata_cache: Option<ByteSize>,
     /// Fail a call after it has waited this long for an unavailable cluster [default: wait without a limit]

@@ -79,6 +79,11 @@ async fn await_manager(context: &Context) -> Result<()> {
     }
 }
 
+/// An agent leaves 1/16 of the memory to all services together.
+fn default_metadata_cache_bytes() -> u64 {
+    (firefly_types::memory::usable_bytes() / 32).clamp(128 << 20, 2 << 30)
+}
+
 async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
     let is_restart = how.restarts.is_some_and(|count| count > 0);
     if is_restart {
@@ -93,9 +98,8 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
     let attempts = Arc::<MachineAttempts>::default();
     fencing::guard(&fs, LocalAttempts::Hosted(attempts.clone())).await?;
     let mut late_calls = attempts.late_calls.lock().await;
-    if let Some(size) = how.metadata_cache {
-        fs.set_metadata_cache_bytes(usize::try_from(size.0).unwrap_or(usize::MAX));
-    }
+    let cache_bytes = how.metadata_cache.map_or_else(default_metadata_cache_bytes, |size| size.0);
+    fs.set_metadata_cache_bytes(usize::try_from(cache_bytes).unwrap_or(usize::MAX));
     let source = context.cluster.mount_source();
     let How { read_only, no_exec, relatime, relaxed_close, replace, take_over, .. } = how;
     let dead_mount = if replace { None } else { claim_dead_mount(&context.state, dir)? };

@@ -120,6 +120,10 @@ impl State {
         }
     }
 
+    fn set_attributes(&mut self, attr: Inode) {
+        self.table.update(attr.inode_id, |node| node.attr = Some(self.packer.pack(attr)));
+    }
+
     fn drop_attributes(&mut self, id: u64) {
         self.note_change(id);
         self.table.update(id, |node| (node.attr, node.inline_data, node.private_to) = (None, None, None));
@@ -127,7 +131,7 @@ impl State {
 
     fn drop_name(&mut self, dir: u64, name: &[u8]) {
         self.table.update(dir, |node| {
-            node.listing.set(name, Slot::Unknown);
+            node.listing_mut().set(name, Slot::Unknown);
             node.has_stale_times = true;
         });
     }
@@ -151,7 +155,7 @@ impl MetaCache {
             }
             Scope::Names(names) => {
                 for (dir, name) in names {
-                    match state.node(*dir, now).map_or(Slot::Unknown, |node| node.listing.get(name)) {
+                    match state.node(*dir, now).map_or(Slot::Unknown, |node| node.listing().get(name)) {
                         Slot::Entry(id, _) => {
                             state.remove(id);
                             pinned.push(id);
@@ -212,9 +216,10 @@ impl MetaCache {
 
     /// Caches a file whose deferred create was just committed, unless anything has happened to it since.
     pub(crate) fn insert_created(&self, attr: Inode) {
-        lock(&self.0).table.update(attr.inode_id, |node| {
+        let state = &mut *lock(&self.0);
+        state.table.update(attr.inode_id, |node| {
             if node.private_to.is_some() && attr.lease_ms > 0 {
-                node.attr = Some(attr);
+                node.attr = Some(state.packer.pack(attr));
             }
         });
     }
@@ -237,7 +242,7 @@ impl MetaCache {
     /// Begins a deferred change of a directory in which `who` certainly has these rights.
     pub(crate) fn edit(&self, who: &Credentials, dir: u64, rights: u32) -> Option<Edit<'_>> {
         let (mut state, now) = (lock(&self.0), clock::now());
-        let attr = state.directory(who, dir, rights, now)?.attr.clone()?;
+        let attr = state.directory(who, dir, rights, now)?.attr()?;
         let time = time_of_change(&attr, clock::wall_time())?;
         Some(Edit {
             cache: self,
@@ -278,7 +283,7 @@ impl Edit<'_> {
         self.state
             .table
             .peek(self.dir.inode_id, self.now)
-            .map_or(Slot::Unknown, |node| node.listing.get(name))
+            .map_or(Slot::Unknown, |node| node.listing().get(name))
     }
 
     /// Whether all of [`Edit::dir`] is current.
@@ -290,9 +295,9 @@ impl Edit<'_> {
     pub(crate) fn may_remove(&self, who: &Credentials, id: u64) -> bool {
         const MAX_DEFERRED_EXTENTS: usize = 16;
         const MAX_DEFERRED_HOLES: usize = 256;
-        let attr = self.state.table.peek(id, self.now).and_then(|node| node.attr.as_ref());
+        let attr = self.state.table.peek(id, self.now).and_then(|node| node.attr());
         // A batch is one transaction, which has records for each extent of a file and for its version in a snapshot.
-        if attr.is_some_and(|attr| {
+        if attr.as_ref().is_some_and(|attr| {
             attr.shares.len() > MAX_DEFERRED_EXTENTS
                 || attr.hole_map.as_ref().is_some_and(|holes| holes.bounds.len() > 2 * MAX_DEFERRED_HOLES)
         }) {
@@ -307,7 +312,7 @@ impl Edit<'_> {
 
     /// Whether a subdirectory is known to be empty.
     pub(crate) fn is_empty(&self, id: u64) -> bool {
-        self.state.table.peek(id, self.now).is_some_and(|node| node.listing.is_empty())
+        self.state.table.peek(id, self.now).is_some_and(|node| node.listing().is_empty())
     }
 
     /// Adds, replaces or removes an entry. The inode that it referred to is dropped.
@@ -316,7 +321,7 @@ impl Edit<'_> {
         let before = self.entry(name);
         self.dir.nlink = (self.dir.nlink + is_directory(slot)).saturating_sub(is_directory(before));
         (self.dir.mtime, self.dir.ctime) = (Some(self.time), Some(self.time));
-        self.state.table.update(self.dir.inode_id, |node| node.listing.set(name, slot));
+        self.state.table.update(self.dir.inode_id, |node| node.listing_mut().set(name, slot));
         for slot in [before, slot] {
             if let Slot::Entry(id, _) = slot {
                 self.state.remove(id);
@@ -328,9 +333,9 @@ impl Edit<'_> {
     /// Caches a new directory or symbolic link. The server grants its lease with the commit.
     pub(crate) fn add_inode(&mut self, attr: &Inode) {
         let lease = self.state.lease(self.state.generation, self.now.after(LEASE), self.now);
-        let mut node = Node::new(attr.clone(), lease, self.state.clock);
+        let mut node = Node::new(self.state.packer.pack(attr.clone()), lease, self.state.clock);
         if attr.kind() == InodeKind::Directory {
-            node.listing = Listing::empty();
+            *node.listing_mut() = Listing::empty();
         }
         self.state.table.insert(attr.inode_id, Box::new(node));
     }
@@ -352,13 +357,13 @@ impl Edit<'_> {
     pub(crate) fn set_file(&mut self, attr: Inode) {
         self.pinned.push(attr.inode_id);
         self.edited_file = Some(attr.inode_id);
-        self.state.table.update(attr.inode_id, |node| node.attr = Some(attr));
+        self.state.set_attributes(attr);
     }
 
     /// Continues in a second directory, whose entries `who` may certainly change.
     pub(crate) fn add_directory(&mut self, who: &Credentials, id: u64) -> Option<()> {
         let rights = Credentials::WRITE | Credentials::EXECUTE;
-        let dir = self.state.directory(who, id, rights, self.now)?.attr.clone()?;
+        let dir = self.state.directory(who, id, rights, self.now)?.attr()?;
         self.time = time_of_change(&dir, self.time)?;
         self.other_dir = Some(std::mem::replace(&mut self.dir, dir));
         Some(())
@@ -375,7 +380,7 @@ impl Edit<'_> {
         let directories = 1 + usize::from(other_dir.is_some());
         for dir in other_dir.into_iter().chain([dir]) {
             pinned.push(dir.inode_id);
-            state.table.update(dir.inode_id, |node| node.attr = Some(dir));
+            state.set_attributes(dir);
         }
         pinned.iter().for_each(|id| state.pins.entry(*id).or_default().deferred += 1);
         Pinned { cache: cache.clone(), ids: pinned, directories, edited_file }

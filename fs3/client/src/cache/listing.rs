@@ -45,6 +45,8 @@ pub(super) fn cursor_before(name: &[u8]) -> Vec<u8> {
 }
 
 impl Listing {
+    pub(super) const UNKNOWN: Self = Self { names: BTreeMap::new(), ranges: BTreeMap::new(), bytes: 0 };
+
     /// The complete listing of an empty directory.
     pub(super) fn empty() -> Self {
         let mut listing = Self::default();

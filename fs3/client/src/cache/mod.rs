@@ -12,6 +12,7 @@
 pub(crate) mod changes;
 mod fetch;
 mod listing;
+mod packed;
 mod prefetch;
 mod table;
 #[cfg(test)]
@@ -24,6 +25,7 @@ use changes::Pins;
 use firefly_proto::meta::{Inode, InodeKind, ReadDirReply, ReadInlineReply, Small, WatchReply};
 use firefly_types::{Nanos, lock};
 use fs3_core::leases::LEASE;
+use packed::Packer;
 use prefetch::Prefetch;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -31,7 +33,7 @@ use std::time::Duration;
 use table::{Node, Renewal, Table};
 use tokio::sync::Notify;
 
-/// About 100,000 files.
+/// About 300,000 files.
 const DEFAULT_LIMIT_BYTES: usize = 128 << 20;
 
 /// Changes that are remembered. Forgetting them only keeps the replies in flight out of the cache.
@@ -46,6 +48,7 @@ pub(crate) struct MetaCache(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     table: Table,
+    packer: Packer,
     prefetch: Prefetch,
     /// The lowest generation of leases that the server grants from now on.
     generation: u64,
@@ -109,14 +112,14 @@ impl State {
         let renewal = self.table.renewal;
         let node = self.node(id, now).filter(|node| !node.has_stale_times)?;
         let lease_ms = renewal.end(node).since(now).min(LEASE).as_millis() as u32;
-        let attr = node.attr.as_ref().filter(|_| lease_ms > 0)?;
-        Some(Inode { lease_ms, lease_generation: node.generation, ..attr.clone() })
+        let attr = node.attr().filter(|_| lease_ms > 0)?;
+        Some(Inode { lease_ms, lease_generation: node.generation, ..attr })
     }
 
     /// A directory in which `who` certainly has these rights.
     fn directory(&mut self, who: &Credentials, dir: u64, rights: u32, now: Nanos) -> Option<&Node> {
         let is_allowed =
-            |node: &&Node| who.uid == 0 || node.attr.as_ref().is_some_and(|attr| who.may(attr, rights));
+            |node: &&Node| who.uid == 0 || node.attr().is_some_and(|attr| who.may(&attr, rights));
         self.node(dir, now).filter(is_allowed)
     }
 
@@ -154,8 +157,8 @@ impl State {
     fn insert(&mut self, attr: &Inode, stamp: Stamp, now: Nanos) {
         let id = attr.inode_id;
         // Some requests move a file's data, and no recall tells their own client.
-        let is_older = |known: &Inode| known.kind() == InodeKind::File && known.version < attr.version;
-        if self.table.peek(id, now).is_some_and(|node| node.attr.as_ref().is_some_and(is_older)) {
+        let is_older = |known: Inode| known.kind() == InodeKind::File && known.version < attr.version;
+        if self.table.peek(id, now).is_some_and(|node| node.attr().is_some_and(is_older)) {
             self.remove(id);
         }
         // The server removes a file without a name when its last session ends, and recalls nothing.
@@ -163,12 +166,14 @@ impl State {
             return;
         }
         let mut bare = attr.clone();
-        let inline_data = bare.small.take();
+        let inline_data = bare.small.take().map(Box::new);
+        let bare = self.packer.pack(bare);
         // A lease that has lapsed may have been recalled, so a new one must not revive what was cached under it.
         if self.table.peek(id, now).is_none() {
             let until = stamp.at.after(Duration::from_millis(attr.lease_ms.into()));
-            let node = Node::new(bare, self.lease(attr.lease_generation, until, now), stamp.clock);
-            return self.table.insert(id, Box::new(Node { inline_data, ..node }));
+            let mut node = Node::new(bare, self.lease(attr.lease_generation, until, now), stamp.clock);
+            node.inline_data = inline_data;
+            return self.table.insert(id, Box::new(node));
         }
         self.table.update(id, |node| {
             (node.attr, node.has_stale_times) = (Some(bare), false);
@@ -204,7 +209,9 @@ impl MetaCache {
     pub(crate) fn renew(&self, sent: Nanos, reply: &WatchReply) {
         let mut state = lock(&self.0);
         reply.recalls.iter().filter(|recall| !recall.look).for_each(|recall| state.remove(recall.inode_id));
-        state.generation = reply.generation;
+        if (1..reply.generation).contains(&std::mem::replace(&mut state.generation, reply.generation)) {
+            state.table.note_loss(sent);
+        }
         let (known, after) =
             (&mut state.table.renewal, |ms: u32| sent.after(Duration::from_millis(ms.into())));
         known.active_until = after(reply.presence_ms);
@@ -227,21 +234,21 @@ impl MetaCache {
 
     /// What a name refers to.
     pub(crate) fn entry(&self, dir: u64, name: &[u8]) -> Slot {
-        lock(&self.0).node(dir, clock::now()).map_or(Slot::Unknown, |node| node.listing.get(name))
+        lock(&self.0).node(dir, clock::now()).map_or(Slot::Unknown, |node| node.listing().get(name))
     }
 
     /// Whether any part of the directory is cached.
     pub(crate) fn has_listing(&self, dir: u64) -> bool {
         lock(&self.0)
             .node(dir, clock::now())
-            .is_some_and(|node| node.attr.is_some() && node.listing.bytes() > 0)
+            .is_some_and(|node| node.attr.is_some() && node.listing().bytes() > 0)
     }
 
     /// Looks a name up on behalf of `who`.
     pub(crate) fn lookup(&self, who: &Credentials, dir: u64, name: &[u8]) -> Lookup {
-        let (mut state, now) = (lock(&self.0), clock::now());
-        state.prefetch.note_lookup(dir);
-        match state.directory(who, dir, Credentials::EXECUTE, now).map(|node| node.listing.get(name)) {
+        let (state, now) = (&mut *lock(&self.0), clock::now());
+        state.prefetch.note_lookup(dir, state.table.is_thrashing(now));
+        match state.directory(who, dir, Credentials::EXECUTE, now).map(|node| node.listing().get(name)) {
             Some(Slot::Entry(id, _)) => {
                 state.attributes(id, now).map_or(Lookup::Entry(id), |attr| Lookup::Found(attr.into()))
             }
@@ -260,7 +267,7 @@ impl MetaCache {
     ) -> Option<ReadDirReply> {
         let (mut state, now) = (lock(&self.0), clock::now());
         let node = state.directory(who, dir, Credentials::READ | Credentials::EXECUTE, now)?;
-        let (parent, (mut entries, end)) = (node.attr.as_ref()?.parent, node.listing.page(cursor, limit)?);
+        let (parent, (mut entries, end)) = (node.attr()?.parent, node.listing().page(cursor, limit)?);
         for entry in entries.iter_mut().filter(|_| with_attributes) {
             entry.inode = Some(state.attributes(entry.inode_id, now)?);
         }
@@ -270,15 +277,15 @@ impl MetaCache {
     /// The attributes of a file that `who` may certainly open with these rights, and its inline data if they
     /// are cached.
     pub(crate) fn open(&self, who: &Credentials, id: u64, rights: u32) -> Option<(Inode, OpenUnderLease)> {
-        let (mut state, now) = (lock(&self.0), clock::now());
+        let (state, now) = (&mut *lock(&self.0), clock::now());
         // A server that renews no leases would not keep the file for this handle.
         let is_usable = |attr: &Inode| attr.lease_generation > 0 && attr.kind() == InodeKind::File;
         let mut attr = state.attributes(id, now).filter(|attr| is_usable(attr) && who.may(attr, rights))?;
         let node = state.table.peek(id, now)?;
-        attr.small.clone_from(&node.inline_data);
+        attr.small = node.inline_data.as_deref().cloned();
         let is_private = node.private_to.is_some();
         if let Some(dir) = node.listed_as.as_ref().map(|(dir, _)| *dir) {
-            state.prefetch.note_open(dir, attr.length);
+            state.prefetch.note_open(dir, attr.length, state.table.is_thrashing(now));
         }
         if is_private {
             state.table.update(id, |node| node.private_to = None);
@@ -303,7 +310,7 @@ impl MetaCache {
         for (entry, attr) in page.entries.iter().filter_map(|entry| Some((entry, entry.inode.as_ref()?))) {
             state.insert(attr, stamp, now);
             if attr.is_small || attr.kind() == InodeKind::Directory {
-                state.table.update(attr.inode_id, |node| node.listed_as = Some((dir, entry.name.clone())));
+                state.table.update(attr.inode_id, |node| node.listed_as = Some((dir, entry.name[..].into())));
             }
         }
         let Some(attr) = page.directory.as_ref().filter(|attr| attr.lease_ms > 0) else { return };
@@ -311,7 +318,7 @@ impl MetaCache {
         // Deferred changes affect only known names, which a page does not overwrite.
         let is_changing = state.pins.get(&dir).is_some_and(|pins| pins.in_flight > 0);
         if !is_changing && state.node(dir, now).is_some_and(|node| node.listed_since <= stamp.clock) {
-            state.table.update(dir, |node| node.listing.merge(cursor, &page.entries, page.end));
+            state.table.update(dir, |node| node.listing_mut().merge(cursor, &page.entries, page.end));
         }
     }
 
@@ -323,7 +330,7 @@ impl MetaCache {
         }
         let (limit, is_full) = state.prefetch.entries(dir)?;
         let listing =
-            state.table.peek(dir, now).map(|node| &node.listing).filter(|listing| listing.bytes() > 0);
+            state.table.peek(dir, now).map(|node| node.listing()).filter(|listing| listing.bytes() > 0);
         let Some(listing) = listing else {
             // Most directories fit in one page.
             return Some((if is_full { Vec::new() } else { listing::cursor_before(name) }, limit));
@@ -339,7 +346,7 @@ impl MetaCache {
     /// The unlisted directories that follow this one in its parent, as far as they are worth fetching with it.
     fn plan_directories(&self, dir: u64) -> Vec<u64> {
         let (state, now) = (&mut *lock(&self.0), clock::now());
-        let is_unlisted = |id| state.table.peek(id, now).is_none_or(|node| node.listing.bytes() == 0);
+        let is_unlisted = |id| state.table.peek(id, now).is_none_or(|node| node.listing().bytes() == 0);
         let Some((parent, siblings)) = state.table.siblings(dir, now).filter(|_| is_unlisted(dir)) else {
             return Vec::new();
         };
@@ -355,7 +362,7 @@ impl MetaCache {
         let mut stack = vec![top];
         let walk = std::iter::from_fn(|| {
             let (dir, first) = (stack.pop()?, stack.len());
-            let entries = state.table.peek(dir, now).into_iter().flat_map(|node| node.listing.from(&[]));
+            let entries = state.table.peek(dir, now).into_iter().flat_map(|node| node.listing().from(&[]));
             stack.extend(entries.take(MAX_SIBLINGS).filter_map(Slot::directory));
             stack[first..].reverse();
             Some(dir)
@@ -376,7 +383,7 @@ impl MetaCache {
     pub(crate) fn inline_data(&self, id: u64, version: u64) -> Option<Small> {
         let state = lock(&self.0);
         let node = state.table.peek(id, clock::now())?;
-        node.attr.as_ref().filter(|attr| attr.version == version).and(node.inline_data.clone())
+        node.attr().filter(|attr| attr.version == version).and(node.inline_data.as_deref().cloned())
     }
 
     /// The inline files that follow this one in its directory, as far as their data are worth fetching.
@@ -387,7 +394,7 @@ impl MetaCache {
         for slot in siblings {
             let Slot::Entry(sibling, InodeKind::File) = slot else { continue };
             let node = state.table.peek(sibling, now).filter(|node| node.inline_data.is_none());
-            let attr = node.and_then(|node| node.attr.as_ref()).filter(|attr| attr.is_small);
+            let attr = node.and_then(|node| node.attr()).filter(|attr| attr.is_small);
             let Some(attr) = attr.filter(|_| sibling != id && !ids.contains(&sibling)) else { continue };
             if bytes + attr.length > limit {
                 break;
@@ -404,8 +411,8 @@ impl MetaCache {
         let table = &mut lock(&self.0).table;
         for file in reply.files {
             table.update(file.inode_id, |node| {
-                if node.attr.as_ref().is_some_and(|attr| attr.version == file.version) {
-                    node.inline_data = file.small;
+                if node.attr().is_some_and(|attr| attr.version == file.version) {
+                    node.inline_data = file.small.map(Box::new);
                 }
             });
         }

@@ -1,9 +1,13 @@
 //! How much a miss fetches in addition to what was asked for.
 //!
 //! Each directory has a credit. It starts large enough for a source tree's directory, and only use refills it.
-//! So random access to a huge directory fetches a small multiple of what it needs.
+//! So random access to a directory that exceeds the cache fetches a small multiple of what it needs.
 
 use std::collections::HashMap;
+
+/// Use earns this many times more credit while the cache keeps what is fetched. The misses of a shuffled epoch fall in
+/// proportion.
+const FILL_FACTOR: u32 = 16;
 
 const INITIAL_ENTRIES: u32 = 4096;
 /// Entries that each lookup earns.
@@ -39,6 +43,10 @@ struct Credit {
 #[derive(Default)]
 pub(super) struct Prefetch(HashMap<u64, Credit>);
 
+fn factor(is_thrashing: bool) -> u32 {
+    if is_thrashing { 1 } else { FILL_FACTOR }
+}
+
 impl Prefetch {
     fn credit(&mut self, dir: u64) -> &mut Credit {
         if self.0.len() >= MAX_DIRECTORIES && !self.0.contains_key(&dir) {
@@ -54,15 +62,16 @@ impl Prefetch {
         })
     }
 
-    pub(super) fn note_lookup(&mut self, dir: u64) {
+    pub(super) fn note_lookup(&mut self, dir: u64, is_thrashing: bool) {
         let credit = self.credit(dir);
-        credit.entries = (credit.entries + ENTRIES_PER_LOOKUP).min(INITIAL_ENTRIES);
+        credit.entries = (credit.entries + ENTRIES_PER_LOOKUP * factor(is_thrashing)).min(INITIAL_ENTRIES);
         credit.subdirectories = (credit.subdirectories + 1).min(INITIAL_SUBDIRECTORIES);
     }
 
-    pub(super) fn note_open(&mut self, dir: u64, bytes: u64) {
-        let credit = self.credit(dir);
-        credit.data_bytes = (credit.data_bytes + DATA_FACTOR * bytes).min(INITIAL_DATA_BYTES);
+    pub(super) fn note_open(&mut self, dir: u64, bytes: u64, is_thrashing: bool) {
+        let (credit, earned) = (self.credit(dir), DATA_FACTOR * u64::from(factor(is_thrashing)));
+        credit.data_bytes =
+            (credit.data_bytes + earned * bytes.min(INITIAL_DATA_BYTES)).min(INITIAL_DATA_BYTES);
     }
 
     /// The entries that a miss may fetch, and whether that is a full page. `None`: only look the name up.
@@ -115,7 +124,7 @@ mod tests {
     fn cost(lookups: u32, useful: impl Fn(u32) -> u32) -> (u32, u32) {
         let (mut prefetch, mut requests, mut entries, mut cached) = (Prefetch::default(), 0, 0, 0);
         for _ in 0..lookups {
-            prefetch.note_lookup(1);
+            prefetch.note_lookup(1, true);
             if cached == 0 {
                 let (count, _) = prefetch.entries(1).unwrap();
                 prefetch.charge_entries(1, count as usize);

@@ -2,13 +2,18 @@
 
 use super::MAX_SIBLINGS;
 use super::listing::{Listing, Slot};
+use super::packed::PackedAttr;
+use crate::clock;
 use firefly_proto::meta::{Inode, Small};
 use firefly_types::Nanos;
-use prost::Message;
 use std::collections::HashMap;
+use std::time::Duration;
 
-/// Memory of a node outside its own allocation.
-const OVERHEAD_BYTES: usize = 128;
+/// Memory of a node in the hash table and in the allocator.
+const OVERHEAD_BYTES: usize = 56;
+
+/// A cache that loses entries within this time of their use is too small for the work.
+const MIN_RESIDENCE: Duration = Duration::from_secs(600);
 
 /// Everything that is cached under the lease on one inode.
 #[derive(Default)]
@@ -18,35 +23,46 @@ pub(super) struct Node {
     /// 0: polls do not renew the lease.
     pub(super) generation: u64,
     /// `None` after a change by this client.
-    pub(super) attr: Option<Inode>,
+    pub(super) attr: Option<PackedAttr>,
     /// This client has changed an entry of the directory on the server. Owner and mode still hold.
     pub(super) has_stale_times: bool,
-    pub(super) inline_data: Option<Small>,
+    pub(super) inline_data: Option<Box<Small>>,
     /// The directory and the name under which an inline file or a directory was listed.
-    pub(super) listed_as: Option<(u64, Vec<u8>)>,
+    pub(super) listed_as: Option<(u64, Box<[u8]>)>,
     /// The directory and the delegation under which this client created the file, until it is opened again or changed on
     /// the server.
     pub(super) private_to: Option<(u64, u64)>,
-    pub(super) listing: Listing,
+    listing: Option<Box<Listing>>,
     /// The cache's clock when the listing last lost a name. Older pages must not be merged.
     pub(super) listed_since: u64,
+    last_used: Nanos,
 }
 
 impl Node {
-    pub(super) fn new(attr: Inode, (until, generation): (Nanos, u64), listed_since: u64) -> Self {
-        Self { until, generation, attr: Some(attr), listed_since, ..Self::default() }
+    pub(super) fn new(attr: PackedAttr, (until, generation): (Nanos, u64), listed_since: u64) -> Self {
+        Self { until, generation, attr: Some(attr), listed_since, last_used: clock::now(), ..Self::default() }
+    }
+
+    pub(super) fn attr(&self) -> Option<Inode> {
+        self.attr.as_ref().map(PackedAttr::unpack)
+    }
+
+    pub(super) fn listing(&self) -> &Listing {
+        self.listing.as_deref().unwrap_or(const { &Listing::UNKNOWN })
+    }
+
+    pub(super) fn listing_mut(&mut self) -> &mut Listing {
+        self.listing.get_or_insert_default()
+    }
+
+    fn data_bytes(&self) -> usize {
+        self.inline_data.as_ref().map_or(0, |small| OVERHEAD_BYTES + small.data.len())
     }
 
     fn bytes(&self) -> usize {
-        // Numbers take up to four times their encoded size.
-        let attr = self.attr.as_ref().map_or(0, |attr| {
-            let layout = attr.layout.as_ref().map_or(0, |layout| 4 * layout.chains.len());
-            let has_lists = !attr.shares.is_empty() || attr.has_holes || !attr.symlink_target.is_empty();
-            layout + if has_lists { 4 * attr.encoded_len() } else { 0 }
-        });
-        let data = self.inline_data.as_ref().map_or(0, |small| small.data.len());
-        let name = self.listed_as.as_ref().map_or(0, |(_, name)| name.len());
-        size_of::<Self>() + OVERHEAD_BYTES + attr + data + name + self.listing.bytes()
+        let attr = self.attr.as_ref().map_or(0, |attr| attr.bytes);
+        let name = self.listed_as.as_ref().map_or(0, |(_, name)| name.len().max(32));
+        size_of::<Self>() + OVERHEAD_BYTES + attr + self.data_bytes() + name + self.listing().bytes()
     }
 }
 
@@ -67,14 +83,15 @@ impl Renewal {
     }
 }
 
-/// Two segments of half the limit each. A used node moves to the young one, and the old one is dropped whole.
+/// It evicts nothing below its limit, because a shuffled epoch uses all entries equally.
 #[derive(Default)]
 pub(super) struct Table {
-    young: HashMap<u64, Box<Node>>,
-    old: HashMap<u64, Box<Node>>,
-    young_bytes: usize,
+    nodes: HashMap<u64, Box<Node>>,
+    bytes: usize,
     pub(super) limit: usize,
     pub(super) renewal: Renewal,
+    /// Until then, prefetched entries are likely to be lost before their use.
+    thrashing_until: Nanos,
 }
 
 impl Table {
@@ -84,23 +101,21 @@ impl Table {
 
     /// The node, if its lease holds.
     pub(super) fn peek(&self, id: u64, now: Nanos) -> Option<&Node> {
-        let node = self.young.get(&id).or_else(|| self.old.get(&id))?;
+        let node = self.nodes.get(&id)?;
         (now < self.renewal.end(node)).then_some(node)
     }
 
     /// The directory in which the inode was listed, and the other entries from there on, wrapping around.
     pub(super) fn siblings(&self, id: u64, now: Nanos) -> Option<(u64, impl Iterator<Item = Slot>)> {
         let (dir, name) = self.peek(id, now)?.listed_as.as_ref()?;
-        Some((*dir, self.peek(*dir, now)?.listing.around(name).take(MAX_SIBLINGS)))
+        Some((*dir, self.peek(*dir, now)?.listing().around(name).take(MAX_SIBLINGS)))
     }
 
     /// As [`Table::peek`], and counts as a use.
     pub(super) fn get(&mut self, id: u64, now: Nanos) -> Option<&Node> {
-        self.peek(id, now)?;
-        if let Some(node) = self.old.remove(&id) {
-            self.insert(id, node);
-        }
-        self.peek(id, now)
+        let node = self.nodes.get_mut(&id).filter(|node| now < self.renewal.end(node))?;
+        node.last_used = now;
+        Some(node)
     }
 
     /// Modifies the node, whether its lease holds or not: a late renewal revives it.
@@ -116,26 +131,50 @@ impl Table {
         let bytes = node.bytes();
         // A larger listing would displace everything else each time that it is used.
         if bytes > self.limit / 4 {
-            return;
+            return self.note_loss(node.last_used);
         }
-        if self.young_bytes + bytes > self.limit / 2 {
-            (self.old, self.young_bytes) = (std::mem::take(&mut self.young), 0);
+        while self.bytes + bytes > self.limit {
+            self.evict();
         }
-        self.young_bytes += bytes;
-        self.young.insert(id, node);
+        self.bytes += bytes;
+        self.nodes.insert(id, node);
+    }
+
+    /// Evicts the least recently used quarter of the nodes. Inline data go first if they take much of the memory, because
+    /// a mount's kernel has those that were read.
+    fn evict(&mut self) {
+        let data_bytes: usize = self.nodes.values().map(|node| node.data_bytes()).sum();
+        if data_bytes > self.limit / 8 {
+            self.nodes.values_mut().for_each(|node| node.inline_data = None);
+            self.bytes -= data_bytes;
+            return self.note_loss(clock::now());
+        }
+        let mut uses: Vec<_> = self.nodes.iter().map(|(id, node)| (node.last_used, *id)).collect();
+        let newest = *uses.select_nth_unstable(self.nodes.len() / 4).1;
+        let evicted = self.nodes.extract_if(|id, node| (node.last_used, *id) <= newest);
+        self.bytes -= evicted.map(|(_, node)| node.bytes()).sum::<usize>();
+        self.note_loss(newest.0);
+    }
+
+    /// Records that a limit of this client or of the server has cost an entry that was last used then.
+    pub(super) fn note_loss(&mut self, last_used: Nanos) {
+        self.thrashing_until = self.thrashing_until.max(last_used.after(MIN_RESIDENCE));
+    }
+
+    pub(super) fn is_thrashing(&self, now: Nanos) -> bool {
+        now < self.thrashing_until
     }
 
     pub(super) fn remove(&mut self, id: u64) -> Option<Box<Node>> {
-        let young = self.young.remove(&id).inspect(|node| self.young_bytes -= node.bytes());
-        young.or_else(|| self.old.remove(&id))
+        self.nodes.remove(&id).inspect(|node| self.bytes -= node.bytes())
     }
 
     pub(super) fn clear(&mut self) {
-        *self = Self { renewal: self.renewal, ..Self::new(self.limit) };
+        (self.nodes, self.bytes) = (HashMap::new(), 0);
     }
 
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        self.young.values().chain(self.old.values()).map(|node| node.bytes()).sum()
+        self.nodes.values().map(|node| node.bytes()).sum()
     }
 }

@@ -1,6 +1,9 @@
 use super::changes::Scope;
 use super::*;
 use firefly_proto::meta::{self as wire, Entry, Recall};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 
 const DIR: u64 = 1;
 
@@ -112,4 +115,63 @@ fn memory_stays_below_the_limit_and_used_entries_survive() {
     }
     let bytes = lock(&cache.0).table.bytes();
     assert!((limit / 2..=limit).contains(&bytes), "{bytes}");
+}
+
+fn with_long_leases(limit: usize) -> MetaCache {
+    let (cache, renewal) =
+        (MetaCache::default(), Some(wire::Renewal { lease_ms: u32::MAX, oldest_generation: 5 }));
+    cache.set_limit(limit);
+    cache.renew(clock::now(), &WatchReply { presence_ms: u32::MAX, renewal, ..WatchReply::default() });
+    cache
+}
+
+const FIRST_IMAGE: u64 = 100_000;
+const IMAGES: u64 = 20_000;
+
+/// Looks up all files of one directory in a shuffled order. Returns the numbers of requests and of fetched entries.
+fn shuffled_epoch(cache: &MetaCache) -> (u64, u64) {
+    let ids = Vec::from_iter(FIRST_IMAGE..FIRST_IMAGE + IMAGES);
+    let (mut order, mut requests, mut entries) = (ids.clone(), 0, 0);
+    order.shuffle(&mut StdRng::seed_from_u64(1));
+    for name in order.iter().map(|id| id.to_string().into_bytes()) {
+        if matches!(cache.lookup(&Credentials::ROOT, DIR, &name), Lookup::Found(_)) {
+            continue;
+        }
+        let (cursor, limit) = cache.plan_page(DIR, &name).unwrap();
+        let rest = &ids[ids.partition_point(|id| id.to_string().into_bytes() <= cursor)..];
+        let count = rest.len().min(limit as usize);
+        let mut page = ReadDirReply { end: count == rest.len(), ..page(&rest[..count]) };
+        for attr in page.entries.iter_mut().filter_map(|entry| entry.inode.as_mut()) {
+            attr.layout =
+                Some(wire::Layout { chunk_bytes: 1 << 20, chains: vec![attr.inode_id as u32 % 7; 128] });
+        }
+        cache.insert_page((DIR, &cursor), &page, cache.stamp());
+        cache.note_prefetch(DIR, Some(count));
+        (requests, entries) = (requests + 1, entries + count as u64);
+    }
+    (requests, entries)
+}
+
+#[test]
+fn a_shuffled_epoch_takes_few_requests_and_fetches_little_if_it_does_not_fit() {
+    let cache = with_long_leases(IMAGES as usize * 450);
+    let (first, _) = shuffled_epoch(&cache);
+    assert!(first <= IMAGES / 20, "{first} requests");
+    assert!(shuffled_epoch(&cache).0 <= 1);
+    assert_eq!(cache.attributes(FIRST_IMAGE).unwrap().layout.unwrap().chains, [FIRST_IMAGE as u32 % 7; 128]);
+
+    cache.set_limit(IMAGES as usize * 45);
+    let (_, entries) = shuffled_epoch(&cache);
+    assert!(entries <= 5 * IMAGES, "{entries} entries");
+}
+
+#[test]
+fn inline_data_do_not_displace_attributes() {
+    let cache = with_long_leases(1 << 20);
+    for id in 2..2000 {
+        let small = Some(Small { data: vec![0; 4000], crc32c: 0 });
+        cache.insert(&Inode { small, ..inode(id, InodeKind::File) }, cache.stamp());
+    }
+    assert!((2..2000).all(|id| cache.attributes(id).is_some()) && cache.inline_data(1999, 0).is_some());
+    assert!(lock(&cache.0).table.bytes() <= 1 << 20);
 }

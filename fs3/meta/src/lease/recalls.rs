@@ -135,7 +135,7 @@ impl Recaller {
             instance,
             settled: Instant::now() + LEASE,
             all_polled_by: if is_new { now } else { now.after(LIVENESS_TIMEOUT) },
-            leases: Leases::new(now),
+            leases: Leases::for_memory(now, firefly_types::memory::usable_bytes()),
             state: Mutex::new(state),
             changed: Notify::new(),
             brief_opens: BriefOpens::default(),
