@@ -289,10 +289,10 @@ test-oldest-torch: build ## The Python tests on the oldest supported torch
 test-all: book lint-release test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test mishap-test vm-test slurm-test clients-test kill-matrix torch-suite probe-suites asan valgrind ## The long runs too
 
 .PHONY: bench-client
-bench-client: setup-build ## Everyday work on the mount, and many library clients
-	@deploy/setup.sh bench torch
+bench-client: setup-build ## Everyday work and DLIO beside MooseFS and SeaweedFS, and many clients; needs root
+	@deploy/setup.sh bench torch checks loaders servers fs-peers
 	cargo build --profile dist --workspace --lib --bins --bench many_clients
-	tests/bench/client.sh $(DIST)/ff $(PYTHON)
+	tests/bench/with-peers.sh tests/bench/client.sh $(DIST)/ff .cache/loaders/bin/python
 
 .PHONY: bench-faults
 bench-faults: torch release python ## Hangs, stragglers, goodput and preemption with unchanged trainers

@@ -32,6 +32,8 @@
 #   deploy/setup.sh slurm    Debian's Slurm and MariaDB, unpacked in .cache    (seconds)
 #   deploy/setup.sh mpi      Open MPI and the PMIx library                     (half a minute)
 #   deploy/setup.sh mpi-peers Open MPI 5, MPICH and Intel MPI, in .cache       (half a minute)
+#   deploy/setup.sh loaders  DLIO, WebDataset and Streaming, in .cache; after checks (a minute)
+#   deploy/setup.sh fs-peers MooseFS, unpacked in .cache; after servers        (seconds)
 #   deploy/setup.sh clients  submitit, Lightning, Snakemake, Ray, ..., in .cache (two minutes)
 #   deploy/setup.sh trainers DeepSpeed, torchtitan, Megatron, TRL, ..., in .cache; after checks (two minutes)
 set -euo pipefail
@@ -132,7 +134,7 @@ from_conda() {
     echo "${*:2}" >".cache/$1/complete"
 }
 
-# beside_venv NAME REQUIREMENTS: a Python environment in .cache/NAME. It uses the packages of .venv, torch and pip
+# beside_venv NAME REQUIREMENTS [PIP-OPTION]: a Python environment in .cache/NAME. It uses the packages of .venv, torch and pip
 # among them, and leaves them unchanged.
 beside_venv() {
     ! cmp -s "$2" ".cache/$1/requirements.txt" || return 0
@@ -140,7 +142,7 @@ beside_venv() {
     .venv/bin/python -m venv --without-pip "$(realpath -m ".cache/$1")"
     local packages='import site; print(site.getsitepackages()[0])'
     .venv/bin/python -c "$packages" >"$(".cache/$1/bin/python" -c "$packages")/project.pth"
-    ".cache/$1/bin/python" -m pip install --quiet --disable-pip-version-check -r "$2"
+    ".cache/$1/bin/python" -m pip install --quiet --disable-pip-version-check -r "${@:2}"
     cp "$2" ".cache/$1/requirements.txt"
 }
 
@@ -376,6 +378,13 @@ for part in "$@"; do
             need /usr/share/doc/libwrap0 libwrap0
             install_missing
             unpack containers docker-registry openssh-server openssh-sftp-server
+            ;;
+        loaders) beside_venv loaders tests/bench/loaders-requirements.txt --no-deps ;;
+        fs-peers)
+            need fusermount3 fuse3
+            need ip iproute2
+            install_missing
+            unpack moosefs moosefs-master moosefs-chunkserver moosefs-client libmfsio1
             ;;
         clients) beside_venv clients tests/slurm/clients/requirements.txt ;;
         trainers) beside_venv trainers python/tests/trainers/requirements.txt ;;

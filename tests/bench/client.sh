@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# The benchmarks of the fs3 client: everyday work on a mount, and many library clients.
+# The benchmarks of the fs3 client: everyday work and DLIO on a mount, its counts, and many library clients.
 #
 #   tests/bench/client.sh FF PYTHON [OUT_DIRECTORY]
 #
+# PYTHON is that of `deploy/setup.sh loaders`.
 # PEERS="NAME=MOUNT ..." adds other file systems. SCANNED is the number of files in the memory test.
 set -euo pipefail
 
@@ -39,3 +40,5 @@ mkdir "$work/local"
 read -ra peers <<<"${PEERS:-}"
 "$python" "$(dirname "$0")/everyday.py" --ff "$ff" --local "$work/local" "${mounts[@]}" "${peers[@]}" \
     --json "$out/everyday.json"
+"$python" "$(dirname "$0")/dlio.py" --ff "$ff" --local "$work/local" "${mounts[0]}" "${peers[@]}" --json "$out/dlio.json"
+"$python" "$(dirname "$0")/counts.py" --ff "$ff" --directory "$work" --json "$out/counts.json"

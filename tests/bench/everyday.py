@@ -7,6 +7,7 @@ and a Python with torch, whose dependencies are the tree that is extracted. Ever
 """
 
 import argparse
+import importlib.metadata
 import json
 import multiprocessing
 import os
@@ -15,7 +16,6 @@ import shutil
 import statistics
 import subprocess
 import sys
-import sysconfig
 import tarfile
 import time
 from collections import defaultdict
@@ -26,7 +26,7 @@ from pathlib import Path
 from common import PAUSE_SECONDS, drop_caches, spread, table, text, write
 
 PACKAGES = ["sympy", "mpmath", "networkx"]
-SITE = Path(sysconfig.get_paths()["purelib"])
+SITE = Path(str(importlib.metadata.distribution("torch").locate_file("")))
 IMAGES, IMAGE_BYTES, PROCESSES = 2000, 110_000, 4
 LARGE_MIB = 256
 
