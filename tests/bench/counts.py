@@ -54,7 +54,7 @@ class Bench:
             subprocess.run([self.ff, "fs", "umount", self.mount], check=True, stdout=subprocess.DEVNULL)
 
     def counters(self) -> Counter[str]:
-        stats, server = json.loads(os.getxattr(self.mount, "system.firefly.stats")), metrics("meta")
+        stats, server = json.loads(os.getxattr(self.mount, "user.firefly.stats")), metrics("meta")
         threads = (path.read_text() for path in Path("/proc", self.pid).glob("task/*/status"))
         counts = Counter({f"FUSE {each['operation']}": sum(each["counts"]) for each in stats["operations"]})
         counts.update({name: stats[name] for name in ("bytes_read", "reads", "writes", "meta_calls")})
