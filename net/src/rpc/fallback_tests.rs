@@ -125,6 +125,19 @@ async fn working_ports_do_not_wait_for_unreachable_ones_and_get_the_only_lanes()
 }
 
 #[tokio::test]
+async fn a_server_that_starts_late_keeps_the_connection_of_its_probe() {
+    let (client, first) = (client(auto(Adapter::new(1))), server(Fabric::tcp()));
+    let (addr, peer) = (first.addr, first.peer.clone());
+    first.stop().await;
+    let options = ServerOptions { fabric: auto(Adapter::new(1)), ..Default::default() };
+    // The first bulk lane backs off, so the next call takes the second.
+    assert!(client.call(&peer, call(ECHO, &[0; 20_000])).await.is_err());
+    let _server = start_at(addr, TestService::new(), options);
+    client.call(&peer, call(ECHO, &[0; 20_000])).await.unwrap();
+    until("the lane has moved", || client.transport(&peer) == Some("rdma")).await;
+}
+
+#[tokio::test]
 async fn a_call_in_flight_survives_the_move_to_rdma_but_not_a_disconnect() {
     for disconnects in [false, true] {
         let service = TestService::new();

@@ -428,7 +428,7 @@ impl Peer {
     }
 
     /// Starts the probes that are due, and moves connections to working ports. Only calls trigger it, so an idle client
-    /// sends no probes. A probe's connection can become that of `lane`.
+    /// sends no probes. A probe's connection can become that of a lane of the same class as `lane`.
     fn upgrade(self: &Arc<Self>, lane: usize) {
         let (now, mut ports) = (Instant::now(), Vec::new());
         if lock(&self.routes).is_probe_due(now) {
@@ -463,6 +463,8 @@ impl Peer {
         if self.closed.load(Ordering::SeqCst) {
             return;
         }
+        // With one working port, the plan has only the first bulk lane.
+        let lane = lane.min(1);
         match self.dial_port(lane, port).await {
             Ok(current) => drop(self.install(lane, current)),
             Err(error) if port_failure(&error).is_none() => {
