@@ -33,16 +33,13 @@ use std::time::Duration;
 use table::{Node, Renewal, Table};
 use tokio::sync::Notify;
 
-/// About 300,000 files.
-const DEFAULT_LIMIT_BYTES: usize = 128 << 20;
-
 /// Changes that are remembered. Forgetting them only keeps the replies in flight out of the cache.
 const MAX_CHANGES: usize = 16_384;
 
 /// Entries that one miss examines to choose what to prefetch.
 const MAX_SIBLINGS: usize = 512;
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct MetaCache(Arc<Mutex<State>>);
 
 #[derive(Default)]
@@ -141,7 +138,7 @@ impl State {
         self.clock += 1;
         self.floor = self.clock;
         self.changed.clear();
-        self.table.clear();
+        self.table.reset(self.table.limit());
     }
 
     /// Whether a reply to a request from that moment shows the inode as this client's programs must see it.
@@ -182,22 +179,16 @@ impl State {
     }
 }
 
-impl Default for MetaCache {
-    fn default() -> Self {
-        Self(Arc::new(Mutex::new(State { table: Table::new(DEFAULT_LIMIT_BYTES), ..State::default() })))
-    }
-}
-
 impl MetaCache {
     /// The memory limit in bytes.
     pub(crate) fn limit(&self) -> usize {
-        lock(&self.0).table.limit
+        lock(&self.0).table.limit()
     }
 
     pub(crate) fn set_limit(&self, bytes: usize) {
         let mut state = lock(&self.0);
         state.clear();
-        state.table.limit = bytes;
+        state.table.reset(bytes);
     }
 
     /// Call it before sending a request whose reply may be cached.

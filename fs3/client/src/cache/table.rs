@@ -9,11 +9,18 @@ use firefly_types::Nanos;
 use std::collections::HashMap;
 use std::time::Duration;
 
+/// About 300,000 files.
+const DEFAULT_LIMIT_BYTES: usize = 128 << 20;
+
 /// Memory of a node in the hash table and in the allocator.
 const OVERHEAD_BYTES: usize = 56;
 
 /// A cache that loses entries within this time of their use is too small for the work.
 const MIN_RESIDENCE: Duration = Duration::from_secs(600);
+
+/// An eviction scans one shard under the cache's lock. So its pause does not grow with the cache.
+const SHARD_BYTES: usize = 16 << 20;
+const MAX_SHARDS: usize = 4096;
 
 /// Everything that is cached under the lease on one inode.
 #[derive(Default)]
@@ -84,24 +91,45 @@ impl Renewal {
 }
 
 /// It evicts nothing below its limit, because a shuffled epoch uses all entries equally.
-#[derive(Default)]
 pub(super) struct Table {
-    nodes: HashMap<u64, Box<Node>>,
+    shards: Vec<HashMap<u64, Box<Node>>>,
+    /// The shard of the last eviction.
+    evicted_shard: usize,
     bytes: usize,
-    pub(super) limit: usize,
+    limit: usize,
     pub(super) renewal: Renewal,
     /// Until then, prefetched entries are likely to be lost before their use.
     thrashing_until: Nanos,
 }
 
+impl Default for Table {
+    fn default() -> Self {
+        let (shards, renewal, thrashing_until) = Default::default();
+        let mut table = Self { shards, evicted_shard: 0, bytes: 0, limit: 0, renewal, thrashing_until };
+        table.reset(DEFAULT_LIMIT_BYTES);
+        table
+    }
+}
+
 impl Table {
-    pub(super) fn new(limit: usize) -> Self {
-        Self { limit, ..Self::default() }
+    pub(super) fn limit(&self) -> usize {
+        self.limit
+    }
+
+    /// Drops all nodes, and sets the memory limit.
+    pub(super) fn reset(&mut self, limit: usize) {
+        self.shards = (0..(limit / SHARD_BYTES).clamp(1, MAX_SHARDS)).map(|_| HashMap::new()).collect();
+        (self.bytes, self.limit) = (0, limit);
+    }
+
+    fn shard_of(&self, id: u64) -> usize {
+        // Fibonacci hashing, because the numbers of a data set's files can have a stride.
+        (id.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize % self.shards.len()
     }
 
     /// The node, if its lease holds.
     pub(super) fn peek(&self, id: u64, now: Nanos) -> Option<&Node> {
-        let node = self.nodes.get(&id)?;
+        let node = self.shards[self.shard_of(id)].get(&id)?;
         (now < self.renewal.end(node)).then_some(node)
     }
 
@@ -113,7 +141,8 @@ impl Table {
 
     /// As [`Table::peek`], and counts as a use.
     pub(super) fn get(&mut self, id: u64, now: Nanos) -> Option<&Node> {
-        let node = self.nodes.get_mut(&id).filter(|node| now < self.renewal.end(node))?;
+        let shard = self.shard_of(id);
+        let node = self.shards[shard].get_mut(&id).filter(|node| now < self.renewal.end(node))?;
         node.last_used = now;
         Some(node)
     }
@@ -137,21 +166,28 @@ impl Table {
             self.evict();
         }
         self.bytes += bytes;
-        self.nodes.insert(id, node);
+        let shard = self.shard_of(id);
+        self.shards[shard].insert(id, node);
     }
 
-    /// Evicts the least recently used quarter of the nodes. Inline data go first if they take much of the memory, because
+    /// Evicts the least recently used quarter of a shard. Inline data go first if they take much of the memory, because
     /// a mount's kernel has those that were read.
     fn evict(&mut self) {
-        let data_bytes: usize = self.nodes.values().map(|node| node.data_bytes()).sum();
-        if data_bytes > self.limit / 8 {
-            self.nodes.values_mut().for_each(|node| node.inline_data = None);
+        let (count, next) = (self.shards.len(), self.evicted_shard + 1);
+        self.evicted_shard = next % count;
+        let nodes = &mut self.shards[self.evicted_shard];
+        if nodes.is_empty() {
+            return;
+        }
+        let data_bytes: usize = nodes.values().map(|node| node.data_bytes()).sum();
+        if data_bytes > self.limit / count / 8 {
+            nodes.values_mut().for_each(|node| node.inline_data = None);
             self.bytes -= data_bytes;
             return self.note_loss(clock::now());
         }
-        let mut uses: Vec<_> = self.nodes.iter().map(|(id, node)| (node.last_used, *id)).collect();
-        let newest = *uses.select_nth_unstable(self.nodes.len() / 4).1;
-        let evicted = self.nodes.extract_if(|id, node| (node.last_used, *id) <= newest);
+        let mut uses: Vec<_> = nodes.iter().map(|(id, node)| (node.last_used, *id)).collect();
+        let newest = *uses.select_nth_unstable(nodes.len() / 4).1;
+        let evicted = nodes.extract_if(|id, node| (node.last_used, *id) <= newest);
         self.bytes -= evicted.map(|(_, node)| node.bytes()).sum::<usize>();
         self.note_loss(newest.0);
     }
@@ -166,15 +202,13 @@ impl Table {
     }
 
     pub(super) fn remove(&mut self, id: u64) -> Option<Box<Node>> {
-        self.nodes.remove(&id).inspect(|node| self.bytes -= node.bytes())
-    }
-
-    pub(super) fn clear(&mut self) {
-        (self.nodes, self.bytes) = (HashMap::new(), 0);
+        let shard = self.shard_of(id);
+        self.shards[shard].remove(&id).inspect(|node| self.bytes -= node.bytes())
     }
 
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        self.nodes.values().map(|node| node.bytes()).sum()
+        assert_eq!(self.bytes, self.shards.iter().flatten().map(|(_, node)| node.bytes()).sum::<usize>());
+        self.bytes
     }
 }

@@ -125,6 +125,22 @@ fn with_long_leases(limit: usize) -> MetaCache {
     cache
 }
 
+#[test]
+fn an_eviction_takes_only_a_small_part_of_a_large_cache() {
+    let limit = 128 << 20;
+    let cache = with_long_leases(limit);
+    for id in 2..50_000 {
+        cache.insert(
+            &Inode { symlink_target: vec![0; 4000], ..inode(id * 64, InodeKind::Symlink) },
+            cache.stamp(),
+        );
+        if id > 35_000 && id % 1000 == 0 {
+            let bytes = lock(&cache.0).table.bytes();
+            assert!((limit / 10 * 9..=limit).contains(&bytes), "{bytes}");
+        }
+    }
+}
+
 const FIRST_IMAGE: u64 = 100_000;
 const IMAGES: u64 = 20_000;
 
