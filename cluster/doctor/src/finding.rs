@@ -4,6 +4,9 @@ use firefly_types::text::visible;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
+pub(crate) const MOUNT_FIX: &str =
+    "if its process has exited, run `ff fs mount DIR` on that machine; see docs/mounting.md";
+
 /// The impact of a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -1,7 +1,7 @@
 //! Checks of a machine that runs jobs: cgroups, container tools and GPUs.
 
 use super::{CHECK_TIMEOUT, Plan};
-use crate::finding::{Finding, Severity};
+use crate::finding::{Finding, MOUNT_FIX, Severity};
 use firefly_agent::requirements::{gpu_fault, unavailable_features};
 use firefly_proto::scheduler::{Check, Node};
 use std::collections::BTreeMap;
@@ -31,8 +31,13 @@ pub fn node_findings(node: &Node, known: &[Finding]) -> Vec<Finding> {
     let checks =
         node.checks.iter().filter(|check| !["cgroups", "clock", "disk"].contains(&check.name.as_str()));
     let finding = |check: &Check| {
-        let finding = if check.state == "critical" { Finding::error } else { Finding::warning };
-        let fix = "remove the cause, then `ff node validate NODE`; see docs/nodes.md";
+        let is_mount = check.name == "mount";
+        let finding = if is_mount || check.state == "critical" { Finding::error } else { Finding::warning };
+        let fix = if is_mount {
+            MOUNT_FIX
+        } else {
+            "remove the cause, then `ff node validate NODE`; see docs/nodes.md"
+        };
         finding("agent", format!("the health check `{}` reports: {}", check.name, check.evidence), fix)
     };
     let is_new =

@@ -2,6 +2,7 @@
 
 use super::facts::{Facts, Group, ManagerFacts, Membership, Part, Reach};
 use super::next_failure::{is_in_service, next_failure, write_limit};
+use crate::finding::MOUNT_FIX;
 use crate::words::{clock_offset, list, role_name};
 use firefly_console::plural;
 use firefly_control::disks::{Disk, Redundancy, disks};
@@ -393,12 +394,28 @@ fn node_name(node: &Node) -> String {
     format!("n{} ({})", node.node_id, node.host)
 }
 
+fn failed_mount(node: &Node) -> Option<&str> {
+    let check = node.checks.iter().find(|check| check.name == "mount" && check.state == "warning")?;
+    Some(&check.evidence)
+}
+
 fn compute_nodes(nodes: &[Node]) -> Vec<Problem> {
     let copied = nodes.iter().filter(|node| !node.refused_copy.is_empty());
     let mut problems: Vec<_> = copied.map(|node| attention(&node.refused_copy, "")).collect();
     for node in nodes.iter().filter(|node| node.state == "ready" && !node.slow_evidence.is_empty()) {
         let what = format!("{} may be slow: {}", node_name(node), node.slow_evidence);
         problems.push(attention(what, format!("test it with `ff node validate {}`", node.node_id)));
+    }
+    // A mount that no fstab entry requires does not cordon its node, but it fails the jobs that use it.
+    let has_failed_mount = |node: &&Node| node.state == "ready" && failed_mount(node).is_some();
+    let affected = nodes.iter().filter(has_failed_mount);
+    if let Some(evidence) = affected.clone().find_map(failed_mount) {
+        let what = format!(
+            "a mount has failed on {}: {evidence}",
+            list(&Vec::from_iter(affected.clone().map(node_name)))
+        );
+        let hosts = affected.map(|node| node.address.as_str());
+        problems.push(Problem { checks: NODE_CHECKS, ..attention(what, MOUNT_FIX).on(hosts) });
     }
     let describe = |node: &Node| {
         let separator = if node.reason.is_empty() { "" } else { ": " };
@@ -409,8 +426,8 @@ fn compute_nodes(nodes: &[Node]) -> Vec<Problem> {
         let what = format!("{} not ready: {}", plural(unready.len(), "compute node"), list(&unready));
         let step = match nodes.iter().find(|node| node.state == "lost") {
             Some(lost) => format!(
-                "see `ff node ls`; a node that runs may be waiting for its mount, and `ff node remove {}` forgets one that \
-                 has left",
+                "see `ff node ls`; if the machine runs, check its agent and its mount; `ff node remove {}` forgets a node \
+                 that has left",
                 lost.node_id
             ),
             None => "see `ff node ls`".to_owned(),

@@ -199,6 +199,14 @@ fn excluded_servers_and_refused_copies_are_named() {
 }
 
 #[test]
+fn a_failed_mount_needs_attention_although_its_node_is_ready() {
+    let mut facts = healthy(3);
+    let (name, state, evidence) = ("mount".into(), "warning".into(), "the mount /data failed".into());
+    nodes(&mut facts)[2].checks.push(Check { name, state, evidence, ..Check::default() });
+    only(&facts, &["n3 (gpu3): the mount /data failed"]);
+}
+
+#[test]
 fn the_wrong_clock_is_named_with_and_without_agents() {
     const HOURS_8: i64 = 8 * 3_600_000;
     let mut facts = Facts { scheduler: Part::Absent, ..healthy(3) };
