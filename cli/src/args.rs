@@ -59,7 +59,7 @@ pub enum Command {
     #[command(subcommand)]
     Backup(backup::BackupCommand),
     Run(Box<run::RunArgs>),
-    /// Benchmark collectives and diagnose the network between ranks
+    /// Route NCCL calls, benchmark collectives and diagnose their network
     #[command(subcommand)]
     Reduce(reduce::ReduceCommand),
     /// Submit, monitor and stop jobs

@@ -51,6 +51,7 @@ pub enum Steer {
         reason: String,
     },
     /// Resume scheduling on a cordoned or drained node
+    #[command(alias = "resume")]
     Uncordon {
         /// Node ID or host name
         node: String,
@@ -311,7 +312,7 @@ fn reason(node: &Node) -> String {
     }
     let checks =
         node.checks.iter().map(|check| format!("{} {}: {}", check.name, check.state, check.evidence));
-    checks.collect::<Vec<_>>().join("\n")
+    checks.collect::<Vec<_>>().join("; ")
 }
 
 fn to_json(node: &Node) -> serde_json::Value {

@@ -431,7 +431,7 @@ impl Core {
             let left = last.map(|w| Duration::from_millis(w.until_unix_ms.saturating_sub(now.unix_ms)));
             lines.push(format!(
                 "maintenance{reason} makes {} unavailable: the job starts after the \
-                 maintenance, in {} s",
+                 maintenance, in {} s at the earliest",
                 node_names(&maintained),
                 left.unwrap_or_default().as_secs()
             ));

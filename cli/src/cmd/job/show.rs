@@ -1,6 +1,7 @@
 //! Jobs for people and for programs.
 
 use anyhow::Result;
+use firefly_console::plural;
 use firefly_console::table::table;
 use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
@@ -115,9 +116,9 @@ pub(super) fn print_status(job: &Job) {
     }
     println!("  command   {}", visible(&command_line(&spec)));
     println!(
-        "  size      {} nodes with {} ranks each, priority {}",
-        nodes::describe(job, &spec),
-        spec.ranks_per_node,
+        "  size      {} with {} each, priority {}",
+        plural(nodes::describe(job, &spec), "node"),
+        plural(spec.ranks_per_node, "rank"),
         priority_name(job.priority)
     );
     if job.saved_step > 0 {
