@@ -91,7 +91,7 @@ fn a_link_that_goes_down_in_mid_write_is_replaced_by_tcp_and_used_again_when_it_
     let piece = content(&mut rng, 700_000);
     let pieces = 20;
     write_until_rdma(&mount.join("long"), &piece.repeat(6));
-    let (idle_rate, before) = (Wire::idle_tcp_rate(), Wire::now());
+    let (idle_rate, before) = (Wire::idle_tcp_rate(&mount), Wire::now());
     let (progress, seen) = mpsc::channel();
     let writer = std::thread::spawn({
         let (path, piece) = (mount.join("long"), piece.clone());

@@ -113,7 +113,7 @@ fn files_move_by_rdma_and_outlive_a_storage_server_killed_in_mid_write() {
     // With "auto", which `faults` and `pair` test, the first calls use TCP, and the byte counts would not be exact.
     let mut cluster = cluster_on_rdma(&NetOptions { transport: Transport::Rdma, ..NetOptions::default() });
     let mount = cluster.mount();
-    let idle_rate = Wire::idle_tcp_rate();
+    let idle_rate = Wire::idle_tcp_rate(&mount);
 
     // Written: to the head of a chain, and from there to the second copy.
     let mut files = BTreeMap::new();
@@ -201,7 +201,7 @@ fn with_transport_tcp_nothing_moves_by_rdma() {
     let mut cluster = cluster_on_rdma(&NetOptions { transport: Transport::Tcp, ..NetOptions::default() });
     let mount = cluster.mount();
     let bytes = content(&mut rng, 3_000_000);
-    let (idle_rate, before) = (Wire::idle_tcp_rate(), Wire::now());
+    let (idle_rate, before) = (Wire::idle_tcp_rate(&mount), Wire::now());
     write(&mount.join("f"), &bytes);
     let cold = cluster.mount();
     check(&cold.join("f"), &bytes);

@@ -1,5 +1,7 @@
 //! What the kernel has counted on the RDMA device and on loopback: not our word for it.
 
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Payload of one packet: the network's MTU admits the largest that RDMA knows.
@@ -39,11 +41,20 @@ impl Wire {
         }
     }
 
-    /// The TCP bytes per second of an idle cluster. Its probes and heartbeats alone exceed the payload of a test if the
-    /// emulation is slow.
-    pub(crate) fn idle_tcp_rate() -> f64 {
+    /// The TCP bytes per second of a cluster that moves almost no data. Its probes and heartbeats alone exceed the payload
+    /// of a test if the emulation is slow.
+    pub(crate) fn idle_tcp_rate(mount: &Path) -> f64 {
+        let file = tempfile::NamedTempFile::new_in(mount).unwrap();
+        // Servers send their large probes only while they get requests. At this offset, the byte is not stored inline.
+        let trickle = |seconds| {
+            for _ in 0..seconds {
+                file.as_file().write_all_at(&[1], 100_000).and_then(|()| file.as_file().sync_data()).unwrap();
+                std::thread::sleep(Duration::from_secs(1));
+            }
+        };
+        trickle(3);
         let before = Self::now();
-        std::thread::sleep(Duration::from_secs(10));
+        trickle(8);
         let rate = (Self::now().tcp_bytes - before.tcp_bytes) as f64 / before.at.elapsed().as_secs_f64();
         println!("idle: {rate:.0} bytes per second by TCP");
         rate
