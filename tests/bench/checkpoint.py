@@ -36,7 +36,7 @@ STEPS = 20
 STEP = 0.3
 TICK = os.sysconf("SC_CLK_TCK")
 TENSOR_MIB = 16
-LOAD_TARGETS = {"safetensors": 1.3, "firefly.checkpoint": 1.1}
+LOAD_TARGETS = {"safetensors": 1.3, "torch.load": 1.1, "firefly.checkpoint": 1.1}
 
 
 def trainer(gb: float) -> tuple[nn.Module, torch.optim.Optimizer, float]:
@@ -71,11 +71,15 @@ def cold_load_seconds(places: dict[str, Path], mib: int, rounds: int) -> dict[st
         for name, tensor in load_file(directory / "weights.safetensors").items():
             model[name].copy_(tensor)
 
+    def with_torch(directory: Path) -> None:
+        for name, tensor in torch.load(directory / "weights.pt").items():
+            model[name].copy_(tensor)
+
     def with_firefly(directory: Path) -> None:
         # A new object, because a restarted job has no staging buffer yet.
         Checkpoints(directory / "firefly").load(model)
 
-    loaders = {"safetensors": with_safetensors, "firefly.checkpoint": with_firefly}
+    loaders = {"safetensors": with_safetensors, "torch.load": with_torch, "firefly.checkpoint": with_firefly}
     seconds: dict[str, dict[str, list[float]]] = {loader: {place: [] for place in places} for loader in loaders}
     with ExitStack() as cleanup:
         directories = {
@@ -83,6 +87,7 @@ def cold_load_seconds(places: dict[str, Path], mib: int, rounds: int) -> dict[st
         }
         for directory in directories.values():
             save_file(weights, directory / "weights.safetensors")
+            torch.save(weights, directory / "weights.pt")
             checkpoints = Checkpoints(directory / "firefly")
             checkpoints.save(0, weights)
             checkpoints.wait()

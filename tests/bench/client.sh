@@ -40,5 +40,6 @@ mkdir "$work/local"
 read -ra peers <<<"${PEERS:-}"
 "$python" "$(dirname "$0")/everyday.py" --ff "$ff" --local "$work/local" "${mounts[@]}" "${peers[@]}" \
     --json "$out/everyday.json"
+"$python" "$(dirname "$0")/chart.py" "$out/everyday.json" >"$out/benchmarks.svg"
 "$python" "$(dirname "$0")/dlio.py" --ff "$ff" --local "$work/local" "${mounts[0]}" "${peers[@]}" --json "$out/dlio.json"
 "$python" "$(dirname "$0")/counts.py" --ff "$ff" --directory "$work" --json "$out/counts.json"

@@ -3,9 +3,8 @@
     data_path.py --ff FF [--rows ROW...] [--dir DIR] [--rounds 3] [--mib 1024] [--seconds 2] [--json FILE]
 
 ring        random reads through a ring beside fio, over shared memory and over TCP
-ring-array  the same for 4 KiB, with one Python call for each batch
+ring-array  the same for 4 KiB, with one Python call for each batch, and with two batches in flight
 map-cache   the same for 4 KiB, when the servers' map caches cover 1 % of the data
-mount       unchanged programs on a mount
 load        cold loads of model weights
 all-reduce  16 and 64 MiB on four ranks
 
@@ -21,7 +20,6 @@ import argparse
 import json
 import os
 import random
-import shutil
 import signal
 import statistics
 import subprocess
@@ -31,14 +29,15 @@ import time
 import traceback
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from functools import cached_property, partial
 from pathlib import Path
 
-import everyday
-from common import PAUSE_SECONDS, drop_caches, on_ranks, spread, table, text, write
-from everyday import Sample, machine_cpu_seconds, run, timed
+from common import drop_caches, on_ranks, spread, table, text, write
+from everyday import Sample, machine_cpu_seconds, run
+from floor import null_mount
 
 KIB, MIB = 1 << 10, 1 << 20
 STORAGE_SERVERS, REPLICAS = 3, 2
@@ -48,14 +47,6 @@ MAP_BYTES_PER_MIB = 1300
 RING_LOADS = [(4 * KIB, 256, 0.8, 1.6), (64 * KIB, 128, 0.9, 2.0), (MIB, 16, 1.0, 1.3)]
 """The size of a read, the reads in flight, the minimum rate and the maximum CPU time, both relative to fio."""
 MIN_COLD_MAP_RATE = 0.45
-MAX_MOUNT_TIMES = {
-    "random 4 KiB reads": 2.5,
-    "large buffered read": 1.5,
-    "write 110 KB files": 3.2,
-    "read them, cold": 2.0,
-    "du, again": 1.5,
-}
-MAX_LOAD_TIMES = {"safetensors": 1.3, "firefly.checkpoint": 1.1}
 MIN_ALL_REDUCE_SPEED = 3.0
 
 
@@ -115,13 +106,7 @@ class Testbed:
     @cached_property
     def places(self) -> dict[str, Path]:
         """The local disk, fs3, and a FUSE mount whose server does nothing."""
-        program, null = self._work / "null_fs", self._work / "null"
-        sources = [Path(__file__).with_name(name) for name in ("null_fs.c", "null_ring.c")]
-        run("cc", "-O2", "-pthread", "-I/usr/include/fuse3", "-o", program, *sources, "-lfuse3", "-luring")
-        null.mkdir()
-        run(program, null)
-        self._cleanup.callback(run, "umount", null)
-        read_ahead_setting(null).write_text(read_ahead_setting(self.mount).read_text())
+        null = self._cleanup.enter_context(null_mount(self._work, self.mount))
         return {"local": self.local, "fs3": self.mount, "floor": null}
 
     @cached_property
@@ -144,11 +129,6 @@ class Testbed:
             config.write_text(config.read_text().replace("[storage]\n", f'[storage]\nmap_cache = "{size}"\n'))
         self.ff("up", "--restart")
         self.ff("status", "--wait")
-
-
-def read_ahead_setting(mount: Path) -> Path:
-    device = mount.stat().st_dev
-    return Path(f"/sys/class/bdi/{os.major(device)}:{os.minor(device)}/read_ahead_kb")
 
 
 def alternating(names: Sequence[str], rounds: int) -> Iterator[str]:
@@ -192,13 +172,28 @@ def ring_reads(file: Path, mib: int, size: int, depth: int, seconds: float, as_a
     return Sample(elapsed, cpu, reads)
 
 
+def array_reads(file: Path, mib: int, size: int, depth: int, seconds: float, batches: int = 1) -> Sample:
+    """Each batch in flight has a thread and a ring, as a loader's prefetch would. Together they have `depth` reads."""
+    cpu, read = machine_cpu_seconds(), partial(ring_reads, file, mib, size, depth // batches, seconds, as_array=True)
+    with ThreadPoolExecutor(batches) as threads:
+        samples = list(threads.map(lambda _: read(), range(batches)))
+    elapsed, reads = max(each.seconds for each in samples), sum(each.operations for each in samples)
+    return Sample(elapsed, machine_cpu_seconds() - cpu, reads)
+
+
 def compare_reads(
-    bed: Testbed, work: str, size: int, depth: int, min_rate: float, max_cpu: float | None, as_array: bool = False
+    bed: Testbed,
+    work: str,
+    size: int,
+    depth: int,
+    min_rate: float,
+    max_cpu: float | None,
+    read: Callable[..., Sample] = ring_reads,
 ) -> Iterator[Row]:
     rates: dict[str, list[float]] = defaultdict(list)
     costs: dict[str, list[float]] = defaultdict(list)
     files = bed.data_files
-    readers = {name: partial(ring_reads, file, bed.options.mib, as_array=as_array) for name, file in files.items()}
+    readers = {name: partial(read, file, bed.options.mib) for name, file in files.items()}
     readers["fio"] = partial(fio_reads, files["fio"])
     for name in alternating(list(readers), bed.options.rounds):
         sample = readers[name](size, depth, bed.options.seconds)
@@ -218,7 +213,10 @@ def ring_rows(bed: Testbed) -> Iterator[Row]:
 
 
 def ring_array_rows(bed: Testbed) -> Iterator[Row]:
-    return compare_reads(bed, "ring, 4 KiB, read_many", *RING_LOADS[0], as_array=True)
+    size, depth, min_rate, max_cpu = RING_LOADS[0]
+    for work, batches in ("read_many", 1), ("two batches", 2):
+        read = partial(array_reads, batches=batches)
+        yield from compare_reads(bed, f"ring, 4 KiB, {work}", size, batches * depth, min_rate, max_cpu, read)
 
 
 def map_cache_rows(bed: Testbed) -> Iterator[Row]:
@@ -231,43 +229,12 @@ def map_cache_rows(bed: Testbed) -> Iterator[Row]:
     yield from compare_reads(bed, "ring, 4 KiB, 1 % map cache", size, depth, MIN_COLD_MAP_RATE, None)
 
 
-def du_rows(tree: Path) -> Iterator[tuple[str, Sample]]:
-    du = partial(run, "du", "-s", tree)
-    drop_caches()
-    du()
-    time.sleep(PAUSE_SECONDS)
-    yield "du, again", timed(1, du)
-
-
-def time_row(work: str, seconds: Mapping[str, Sequence[float]], maximum: float) -> Row:
-    return Row(work, "s", seconds["local"], seconds["fs3"], maximum=maximum, floor=seconds["floor"])
-
-
-def mount_rows(bed: Testbed) -> Iterator[Row]:
-    places = bed.places
-    for place in places.values():
-        for package in everyday.PACKAGES:
-            shutil.copytree(everyday.SITE / package, place / "tree" / package)
-    seconds: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
-    for rows in everyday.large_rows, everyday.image_rows, lambda top: du_rows(top.parent / "tree"):
-        for name in alternating(list(places), bed.options.rounds):
-            top = places[name] / "round"
-            top.mkdir()
-            for work, sample in rows(top):
-                seconds[work][name].append(sample.seconds)
-            shutil.rmtree(top)
-            # The servers delete the data in the background.
-            time.sleep(PAUSE_SECONDS)
-    for work, maximum in MAX_MOUNT_TIMES.items():
-        yield time_row(f"mount, {work}", seconds[work], maximum)
-
-
 def load_rows(bed: Testbed) -> Iterator[Row]:
-    from checkpoint import cold_load_seconds
+    from checkpoint import LOAD_TARGETS, cold_load_seconds
 
-    seconds = cold_load_seconds(bed.places, bed.options.mib, bed.options.rounds)
-    for loader, maximum in MAX_LOAD_TIMES.items():
-        yield time_row(f"cold load, {loader}", seconds[loader], maximum)
+    for loader, seconds in cold_load_seconds(bed.places, bed.options.mib, bed.options.rounds).items():
+        maximum = LOAD_TARGETS[loader]
+        yield Row(f"cold load, {loader}", "s", seconds["local"], seconds["fs3"], None, maximum, seconds["floor"])
 
 
 def all_reduce_rows(bed: Testbed) -> Iterator[Row]:
@@ -287,11 +254,10 @@ GROUPS: Mapping[str, Callable[[Testbed], Iterator[Row]]] = {
     "all-reduce": all_reduce_rows,
     "ring": ring_rows,
     "ring-array": ring_array_rows,
-    "mount": mount_rows,
     "load": load_rows,
     "map-cache": map_cache_rows,
 }
-TABLE_ORDER = ["ring", "ring-array", "map-cache", "mount", "load", "all-reduce"]
+TABLE_ORDER = ["ring", "ring-array", "map-cache", "load", "all-reduce"]
 
 
 def measure(bed: Testbed) -> tuple[list[Row], list[str]]:

@@ -3,7 +3,8 @@
     everyday.py --ff FF --local DIR NAME=MOUNT... [--rounds 3] [--only WORD] [--json FILE]
 
 The first mount must be of fs3, in the cluster that `ff` finds. The others may be of any file system. Needs root, fio,
-and a Python with torch, whose dependencies are the tree that is extracted. Every write is timed until it is durable.
+libfuse3, liburing, and a Python with torch, whose dependencies are the tree that is extracted. Trees, images and large
+files are timed until they are durable.
 """
 
 import argparse
@@ -19,22 +20,28 @@ import sys
 import tarfile
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from typing import Any
 
+import trainer_io
 from common import PAUSE_SECONDS, drop_caches, spread, table, text, write
+from floor import null_mount
 
 PACKAGES = ["sympy", "mpmath", "networkx"]
 SITE = Path(str(importlib.metadata.distribution("torch").locate_file("")))
 IMAGES, IMAGE_BYTES, PROCESSES = 2000, 110_000, 4
 LARGE_MIB = 256
+# As in the mdtest runs of IO500, for each of two processes.
+EMPTY_FILES, TINY_FILES, TINY_BYTES = 1000, 700, 3901
 
 TARGETS = {
     "untar": "8; relaxed 4",
     "import, cold": "1.15",
     "import, again": "1.1",
-    "du, again": "2.5",
+    "du, again": "1.5",
     "rm -r": "1.2",
     "write 110 KB files": "3.2",
     "read them, cold": "2",
@@ -42,6 +49,13 @@ TARGETS = {
     "large write and fsync": "2.3",
     "large buffered read": "1.5",
     "random 4 KiB reads": "2.5",
+    "mapped token windows": "0.8",
+    "reopened records": "3",
+    "streamed shards": "1.8",
+    "reopened log": "20",
+    "create empty files": "MooseFS / 1.2",
+    "stat them": "MooseFS / 2",
+    "read 3.9 KB files": "MooseFS / 2",
 }
 
 
@@ -88,14 +102,21 @@ def read_images(paths: list[Path]) -> None:
         raise SystemExit("a file has the wrong length")
 
 
-def in_parallel(work: Callable[[list[Path]], None], paths: list[Path], then: Callable[[], None]) -> Sample:
-    with multiprocessing.Pool(PROCESSES) as pool:
+def for_each(work: Callable[[Path], object], paths: list[Path]) -> None:
+    for path in paths:
+        work(path)
 
-        def all_of_it() -> None:
-            pool.map(work, [paths[nth::PROCESSES] for nth in range(PROCESSES)])
-            then()
 
-        return timed(len(paths), all_of_it)
+def shares(paths: list[Path]) -> list[list[Path]]:
+    return [paths[nth::PROCESSES] for nth in range(PROCESSES)]
+
+
+def in_parallel(
+    operations: int, work: Callable[[Any], None], parts: Sequence, then: Callable[[], object] = lambda: None
+) -> Sample:
+    """Each part gets a process."""
+    with multiprocessing.Pool(len(parts)) as pool:
+        return timed(operations, lambda: (pool.map(work, parts, chunksize=1), then()))
 
 
 def fio(file: Path, *arguments: str) -> Sample:
@@ -145,12 +166,35 @@ def tree_rows(top: Path, archive: Path, files: int) -> Iterator[tuple[str, Sampl
 def image_rows(top: Path) -> Iterator[tuple[str, Sample]]:
     (top / "images").mkdir()
     paths = [top / "images" / f"{nth}.jpg" for nth in range(IMAGES)]
-    yield "write 110 KB files", in_parallel(write_images, paths, lambda: make_durable(top))
+    yield "write 110 KB files", in_parallel(IMAGES, write_images, shares(paths), lambda: make_durable(top))
     drop_caches()
     for when in ("cold", "again"):
         random.shuffle(paths)
-        yield f"read them, {when}", in_parallel(read_images, paths, lambda: None)
+        yield f"read them, {when}", in_parallel(IMAGES, read_images, shares(paths))
         time.sleep(PAUSE_SECONDS)
+
+
+def metadata_rows(top: Path) -> Iterator[tuple[str, Sample]]:
+    empty = [[top / name / str(nth) for nth in range(EMPTY_FILES)] for name in "ab"]
+    tiny = [[top / f"{name}{nth}" for nth in range(TINY_FILES)] for name in "ab"]
+    for paths in empty:
+        paths[0].parent.mkdir()
+    steps: list[tuple[str, Callable[[Path], object], list[list[Path]]]] = [
+        ("create empty files", partial(Path.touch, exist_ok=False), empty),
+        ("stat them", os.stat, empty),
+        ("write 3.9 KB files", partial(Path.write_bytes, data=os.urandom(TINY_BYTES)), tiny),
+        ("read 3.9 KB files", Path.read_bytes, tiny),
+    ]
+    for name, work, files in steps:
+        yield name, in_parallel(sum(map(len, files)), partial(for_each, work), files)
+        time.sleep(PAUSE_SECONDS)
+
+
+def trainer_rows(top: Path) -> Iterator[tuple[str, Sample]]:
+    trainer_io.write_shard(top)
+    for name, (work, count) in trainer_io.WORKLOADS.items():
+        drop_caches()
+        yield name, in_parallel(count * trainer_io.WORKERS, partial(work, top, count), range(trainer_io.WORKERS))
 
 
 def large_rows(top: Path) -> Iterator[tuple[str, Sample]]:
@@ -203,7 +247,13 @@ def make_archive(archive: Path) -> int:
 def measure(places: dict[str, Path], rounds: int, only: str) -> dict[str, dict[str, list[Sample]]]:
     archive = places["local"] / "tree.tar"
     files = make_archive(archive)
-    groups = {"tree": lambda top: tree_rows(top, archive, files), "images": image_rows, "large": large_rows}
+    groups = {
+        "trainers": trainer_rows,
+        "images": image_rows,
+        "large": large_rows,
+        "metadata": metadata_rows,
+        "tree": lambda top: tree_rows(top, archive, files),
+    }
     samples: dict[str, dict[str, list[Sample]]] = defaultdict(lambda: defaultdict(list))
     for number in range(rounds):
         for rows in (rows for group, rows in groups.items() if only in group):
@@ -226,17 +276,20 @@ def main() -> None:
     parser.add_argument("--ff", required=True, type=Path)
     parser.add_argument("--local", required=True, type=Path)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--only", default="", choices=["", "tree", "images", "large", "torch"])
+    parser.add_argument("--only", default="", choices=["", "trainers", "metadata", "tree", "images", "large", "torch"])
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
     if not drop_caches():
         raise SystemExit("cannot drop the caches: run this as root")
     mounts = {name: Path(path).resolve() for name, path in (mount.split("=", 1) for mount in options.mounts)}
-    local = options.local.resolve()
+    local, fs3 = options.local.resolve(), next(iter(mounts.values()))
 
     figures: dict[str, dict] = {}
     rows = []
-    for row, by_place in measure({"local": local, **mounts}, options.rounds, options.only).items():
+    with null_mount(local, fs3) as floor:
+        places = {"local": local, **mounts, "floor": floor}
+        measured = measure(places, options.rounds, options.only)
+    for row, by_place in measured.items():
         cells = [row, TARGETS.get(row, "")]
         for name, samples in by_place.items():
             seconds = spread([sample.seconds for sample in samples])
@@ -245,11 +298,11 @@ def main() -> None:
             figures.setdefault(row, {})[name] = {"seconds": seconds, "ratio": ratio, "cpu_us": cpu}
             cells += [f"{seconds['median']:.3f} s" if name == "local" else text(ratio, 1), f"{cpu:.0f}"]
         rows.append(cells)
-    head = ["work", "target", *(cell for name in ["local", *mounts] for cell in (name, "CPU us"))]
+    head = ["work", "target", *(cell for name in places for cell in (name, "CPU us"))]
     table("Time as a multiple of the local disk's, and the machine's CPU time per file or request", head, rows)
 
     if options.only in "torch":
-        first, again = torch_requests(options.ff, next(iter(mounts.values())), local)
+        first, again = torch_requests(options.ff, fs3, local)
         figures["requests of import torch"] = {"first": first, "again": again}
         rows = [["first", f"{first:.0f}", "<= 600"], ["a minute later", f"{again:.0f}", "<= 10"]]
         table("Metadata requests of import torch", ["when", "requests", "target"], rows)

@@ -3,7 +3,7 @@
  *   null_fs MOUNTPOINT
  *
  * It gives the kernel the same cache times, request sizes and permission checks as fs3, so a program costs about the
- * same requests. One thread serves them. It is only for data_path.py: it frees a file's data at the unlink, and never
+ * same requests. One thread serves them. It is only for benchmarks: it frees a file's data at the unlink, and never
  * frees an inode.
  *
  * It also serves rings. For them, a file contains the path of the local file to read; see null_ring.h. */

@@ -111,13 +111,20 @@ static void serve_ring(int client) {
     munmap(reserved, bytes + HUGE_PAGE_BYTES);
 }
 
+static void *serve_client(void *argument) {
+    int client = (intptr_t)argument;
+    /* An abstract socket has no permissions. */
+    struct ucred peer;
+    require(getsockopt(client, SOL_SOCKET, SO_PEERCRED, &peer, &(socklen_t){sizeof peer}) == 0);
+    if (peer.uid == geteuid()) serve_ring(client);
+    close(client);
+    return NULL;
+}
+
 static void *accept_rings(void *unused) {
-    for (int client; (client = accept(listener, NULL, NULL)) >= 0; close(client)) {
-        /* An abstract socket has no permissions. */
-        struct ucred peer;
-        require(getsockopt(client, SOL_SOCKET, SO_PEERCRED, &peer, &(socklen_t){sizeof peer}) == 0);
-        if (peer.uid == geteuid()) serve_ring(client);
-    }
+    pthread_t thread;
+    for (intptr_t client; (client = accept(listener, NULL, NULL)) >= 0; pthread_detach(thread))
+        require(pthread_create(&thread, NULL, serve_client, (void *)client) == 0);
     abort();
 }
 
@@ -135,8 +142,6 @@ void null_ring_start(void) {
 }
 
 int null_ring_ioctl(unsigned command, const char *path, size_t path_bytes, uint64_t reply[8]) {
-    /* Only the last registered file stays open. */
-    static int file = -1;
     if (command == IOCTL_ADDRESS) {
         memcpy(reply, &address, sizeof address);
     } else if (command != IOCTL_ADMIT) {
@@ -144,8 +149,9 @@ int null_ring_ioctl(unsigned command, const char *path, size_t path_bytes, uint6
     } else if (!path_bytes) {
         reply[2] = NO_FILE;
     } else {
-        close(file);
-        if ((file = open(strndupa(path, path_bytes), O_RDONLY | O_DIRECT)) < 0) return errno;
+        /* It stays open, because a run registers only a few dozen files. */
+        int file = open(strndupa(path, path_bytes), O_RDONLY | O_DIRECT);
+        if (file < 0) return errno;
         reply[2] = file;
     }
     return 0;

@@ -5,7 +5,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-/* Starts the thread that serves rings, one after the other. */
+/* Starts to accept rings. Each gets a thread. */
 void null_ring_start(void);
 
 /* Answers an ioctl on a file that stands for the local file at `path`. With an empty path, reads complete at once and

@@ -74,7 +74,6 @@ fi
 cargo bench --profile dist --workspace --bench crowd -- --dir "$work" | tee "$out/crowd.txt"
 if "$ff" fs mount "$work/mnt" >/dev/null; then
     mkdir "$work/local"
-    "$python" "$here/fs.py" --mount "$work/mnt" --local "$work/local" --json "$out/fs.json"
     "$python" "$here/containers.py" --ff "$ff" --mount "$work/mnt" --local "$work/local" --json "$out/containers.json"
     "$python" "$here/records.py" --mount "$work/mnt" --json "$out/records.json"
     "$ff" fs mount "$work/second" >/dev/null
