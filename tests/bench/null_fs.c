@@ -107,6 +107,8 @@ static void on_getattr(fuse_req_t request, fuse_ino_t inode, struct fuse_file_in
 
 static void on_setattr(fuse_req_t request, fuse_ino_t inode, struct stat *wanted, int fields, struct fuse_file_info *file) {
     if (fields & FUSE_SET_ATTR_SIZE) set_length(node(inode), wanted->st_size, wanted->st_size);
+    /* Python ignores the byte code of a source file whose time differs. */
+    if (fields & FUSE_SET_ATTR_MTIME) node(inode)->attributes.st_mtim = wanted->st_mtim;
     on_getattr(request, inode, file);
 }
 
