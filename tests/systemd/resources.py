@@ -7,9 +7,6 @@ from harness import TIMEOUT_SECONDS
 from lab import DATA_DISK, LabMachine
 
 EACH_PROCESS = "for process in $(pgrep -x 'ff|mount.fs3|fs3-watchdog'); do cd /proc/$process && {} || true; done"
-PRIVATE_MIB = EACH_PROCESS.format("awk '/^RssAnon/ { print $2 / 1024 }' status")
-# The users store ever more files, and the metadata store caches all its pages until it reaches `cache_mib`.
-MINUS_METADATA_MIB = "{ du -m /var/lib/firefly/meta/state.redb 2> /dev/null || true; } | awk '{ print -$1 }'"
 
 
 @dataclass(frozen=True)
@@ -25,7 +22,7 @@ class Resource:
 
 
 PROCESS_RESOURCES = [
-    Resource("MiB of memory", f"{PRIVATE_MIB}; {MINUS_METADATA_MIB}", 300),
+    Resource("MiB of memory", EACH_PROCESS.format("awk '/^RssAnon/ { print $2 / 1024 }' status"), 300),
     Resource("descriptors", EACH_PROCESS.format("ls fd | wc -l"), 150),
 ]
 DISK_RESOURCES = [
