@@ -29,7 +29,7 @@ fn options(algorithm: Algorithm) -> Options {
 fn on_gpu_tensors(network: &Network, node: &Node) {
     const BYTES: usize = 512 << 20;
     println!("\n512 MiB of f32 on GPUs, GB/s\n nodes  all-gather  reduce-scatter  all-reduce");
-    // One node needs no network, so it shows the limit of the copies and sums.
+    // One node needs no network, so it shows the cost of the copies and sums.
     for nodes in [1, 2, 8, 16, 64] {
         let sum = ReduceOp::Sum;
         let [gather, scatter, all] =
