@@ -172,13 +172,14 @@ def ring_reads(file: Path, mib: int, size: int, depth: int, seconds: float, as_a
     return Sample(elapsed, cpu, reads)
 
 
-def array_reads(file: Path, mib: int, size: int, depth: int, seconds: float, batches: int = 1) -> Sample:
+def array_reads(file: Path, mib: int, size: int, depth: int, seconds: float, batches: int) -> Sample:
     """Each batch in flight has a thread and a ring, as a loader's prefetch would. Together they have `depth` reads."""
-    cpu, read = machine_cpu_seconds(), partial(ring_reads, file, mib, size, depth // batches, seconds, as_array=True)
+    read = partial(ring_reads, file, mib, size, depth // batches, seconds, as_array=True)
     with ThreadPoolExecutor(batches) as threads:
         samples = list(threads.map(lambda _: read(), range(batches)))
     elapsed, reads = max(each.seconds for each in samples), sum(each.operations for each in samples)
-    return Sample(elapsed, machine_cpu_seconds() - cpu, reads)
+    # Each sample has the CPU time of the whole machine.
+    return Sample(elapsed, max(each.cpu_seconds for each in samples), reads)
 
 
 def compare_reads(
