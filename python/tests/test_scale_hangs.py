@@ -149,7 +149,7 @@ def share_of_a_core(seconds):
 
 def reports_of_late_ranks():
     """The report for each kind of hang. One group goes through all of them."""
-    gates = {name: multiprocessing.Semaphore(0) for name in [*LATE, OTHER_GROUP]}
+    gates = {name: multiprocessing.Semaphore(0) for name in [OTHER_GROUP, *LATE]}
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
     def body(rank, terminal):
@@ -173,6 +173,12 @@ def reports_of_late_ranks():
 
         if rank == 2:
             threading.Thread(target=open_gates).start()
+        dist.barrier()
+        if rank == 0:
+            gates[OTHER_GROUP].acquire()
+        if rank < 2:
+            dist.all_reduce(torch.ones(10), group=pair)
+        dist.all_reduce(torch.ones(10))
         for name, (hang, _) in LATE.items():
             # Rank 0 writes the reports, unless it is the one that is stopped.
             late = rank == (0 if hang is is_stopped else 1)
@@ -182,12 +188,6 @@ def reports_of_late_ranks():
             if late and hang is not is_cut_off:
                 hang(gates[name])
             dist.all_reduce(torch.ones(10))
-        dist.barrier()
-        if rank == 0:
-            gates[OTHER_GROUP].acquire()
-        if rank < 2:
-            dist.all_reduce(torch.ones(10), group=pair)
-        dist.all_reduce(torch.ones(10))
         while Path(terminal).read_text().count("is over") < len(gates):
             time.sleep(0.02)
         dist.barrier()
@@ -200,7 +200,10 @@ def reports_of_late_ranks():
             said = terminal.read()
             print(said)
     reports = [part.strip() for part in said.split("firefly.scale: ") if "so far" in part]
-    assert len(reports) == len(gates), "each hang is reported once"
+    # Each connection of the repaired link resumes at its own TCP retransmission, so a later operation can stall too.
+    reports, retransmissions = reports[: len(gates)], reports[len(gates) :]
+    assert all(LATE["a cut link"][1] in report for report in retransmissions)
+    assert all("is over" in between for between in said.split("so far")[len(gates) : -1]), "each hang is reported once"
     print(f"the threads that watch took {max(shares):.2%} of a core")
     assert max(shares) < 0.02
     return dict(zip(gates, reports, strict=True))
