@@ -125,7 +125,7 @@ pub(crate) struct Descriptor {
     /// Elements; 0 where ranks may differ (all-to-all).
     pub(crate) count: u64,
     /// How `count` is divided into blocks, one per rank: [`division`]. Blocks on devices are equal, and this is their
-    /// [`crate::DeviceSums`].
+    /// [`crate::DeviceSums`] and slot count.
     pub(crate) division: u32,
 }
 
@@ -179,7 +179,7 @@ impl Descriptor {
         } else if *self == (Self { division: self.division, ..*theirs }) {
             match self.op & ON_DEVICES {
                 0 => "all ranks must pass the same number of elements for the same rank's block",
-                _ => "all ranks must use the same backend name and FIREFLY_REDUCE_GPU_SUMS",
+                _ => "all ranks must use the same release, backend name and FIREFLY_REDUCE_GPU_SUMS",
             }
         } else {
             "all ranks must issue the same collectives in the same order"

@@ -29,7 +29,7 @@ use std::sync::{Arc, Mutex};
 const LEVELS_BLOCK_BYTES: usize = 32 << 10;
 
 /// On more nodes, the roots of the pieces in flight are too few to keep all links busy.
-const MAX_NODES_WITH_DIRECT_BLOCKS: usize = DEVICE_SLOTS / 2;
+const MAX_NODES_WITH_DIRECT_BLOCKS: usize = DEVICE_SLOTS / 4;
 
 /// A caller's memory: address and number of elements.
 #[derive(Clone, Copy, Debug)]
@@ -638,7 +638,8 @@ impl Request<'_> {
             redop: if way.reduces() { op.code() } else { NO_REDOP },
             root,
             count: whole as u64,
-            division: sums as u32,
+            // Releases with other slots cut other pieces, so they must not match.
+            division: sums as u32 | (DEVICE_SLOTS as u32) << 8,
         };
         let task = Task {
             way,

@@ -93,6 +93,7 @@ struct Rank {
 
 enum Event {
     Wake,
+    Departs { to: u32, message: firefly_net::Incoming },
     Arrives { from: u32, message: firefly_net::Incoming },
     Left { to: u32, token: u64 },
     Copied(Ticket),
@@ -306,6 +307,11 @@ impl Simulation<'_> {
                 }
                 // An earlier wake-up has superseded this one.
                 Event::Wake => {}
+                Event::Departs { to, message } => {
+                    let (from, bytes) = (it.node, firefly_net::HEADER_BYTES + message.len);
+                    let arrival = self.links.carry(from, self.ranks[to as usize].node, bytes, at);
+                    self.add(arrival, to, Event::Arrives { from: rank, message });
+                }
                 Event::Arrives { from, message } => {
                     lock(&it.arrivals[&from]).messages.push_back(message);
                     it.engine.rouse(&[from]);
@@ -352,11 +358,10 @@ impl Simulation<'_> {
             self.add(ends.max(self.memory[node]), rank, Event::Copied(ticket));
         }
         for Posted { to, token, message } in posted.drain(..) {
-            let to_node = self.ranks[to as usize].node;
-            let trip = self.links.carry(node, to_node, firefly_net::HEADER_BYTES + message.len, end);
+            let sending = self.links.reserve(node, firefly_net::HEADER_BYTES + message.len, end);
             self.messages += 1;
-            self.add(trip.left, rank, Event::Left { to, token });
-            self.add(trip.arrived, to, Event::Arrives { from: rank, message });
+            self.add(sending.start, rank, Event::Departs { to, message });
+            self.add(sending.end, rank, Event::Left { to, token });
         }
         if moved {
             self.wake(rank, end);

@@ -1,6 +1,7 @@
 //! A model of Fire-Flyer 2's network: a two-level fat tree per zone, with few links between zones.
 //! Each link carries one message at a time, and switches use cut-through forwarding.
 
+use std::ops::Range;
 use std::time::Duration;
 
 /// The network's parameters.
@@ -35,12 +36,6 @@ pub(super) struct Links {
     pub(super) crossed: u64,
 }
 
-/// The times at which a message has left the sender and has arrived.
-pub(super) struct Trip {
-    pub(super) left: u64,
-    pub(super) arrived: u64,
-}
-
 impl Links {
     pub(super) fn new(network: &Network, nodes: usize) -> Self {
         let leaves = nodes.div_ceil(network.leaf);
@@ -53,12 +48,12 @@ impl Links {
         node * self.network.zones / self.nodes
     }
 
-    /// The links that a message uses. Routes are static and chosen by destination.
+    /// The links that a message uses after the sender's. Routes are static and chosen by destination.
     fn route(&self, from: usize, to: usize) -> Vec<usize> {
         let Network { leaf, between_zones, zones, .. } = self.network;
         let (up, down) = (2 * self.nodes, 2 * self.nodes + self.nodes.div_ceil(leaf) * leaf);
         let out = down + (down - up);
-        let mut route = vec![from];
+        let mut route = Vec::new();
         if from / leaf != to / leaf {
             route.push(up + from / leaf * leaf + to % leaf);
             if self.zone(from) != self.zone(to) {
@@ -71,20 +66,24 @@ impl Links {
         route
     }
 
-    pub(super) fn carry(&mut self, from: usize, to: usize, bytes: usize, now: u64) -> Trip {
-        let time = (bytes as f64 / self.network.link * 1e9) as u64;
-        let (mut begins, mut left) = (now, now);
-        for (i, link) in self.route(from, to).into_iter().enumerate() {
-            begins = begins.max(self.busy_until[link]);
-            self.busy_until[link] = begins + time;
-            if i == 0 {
-                left = begins + time;
-            }
-        }
+    /// Queues a message at a link. A node's outgoing link has the node's number. Returns when it carries the message.
+    pub(super) fn reserve(&mut self, link: usize, bytes: usize, now: u64) -> Range<u64> {
+        let start = now.max(self.busy_until[link]);
+        self.busy_until[link] = start + (bytes as f64 / self.network.link * 1e9) as u64;
+        start..self.busy_until[link]
+    }
+
+    /// The arrival time of a message that starts to leave its sender `now`. If it were reserved earlier, the receiver's link
+    /// would idle while the message waits at the sender.
+    pub(super) fn carry(&mut self, from: usize, to: usize, bytes: usize, now: u64) -> u64 {
+        let last = self
+            .route(from, to)
+            .into_iter()
+            .fold(now..now, |time, link| self.reserve(link, bytes, time.start));
         if self.zone(from) != self.zone(to) {
             self.crossed += bytes as u64;
         }
-        Trip { left, arrived: begins + time + self.network.latency.as_nanos() as u64 }
+        last.end + self.network.latency.as_nanos() as u64
     }
 }
 
@@ -96,15 +95,15 @@ mod tests {
     fn messages_contend_only_on_shared_links() {
         let mut links = Links::new(&Network::fire_flyer_2(), 80);
         let mib = 25_000_000;
-        assert_eq!(links.carry(0, 1, mib, 0).arrived, 1_003_000, "a millisecond on the link");
+        assert_eq!(links.carry(0, 1, mib, 0), 1_003_000, "a millisecond on the link");
         // Messages to one receiver are serialised. Disjoint pairs run in parallel.
-        assert_eq!(links.carry(2, 1, mib, 0).arrived, 2_003_000);
-        assert_eq!(links.carry(3, 4, mib, 0).arrived, 1_003_000);
+        assert_eq!(links.carry(2, 1, mib, 0), 2_003_000);
+        assert_eq!(links.carry(3, 4, mib, 0), 1_003_000);
         assert_eq!((links.zone(39), links.zone(40), links.crossed), (0, 1, 0));
-        assert_eq!(links.carry(5, 45, mib, 0).arrived, 1_003_000);
+        assert_eq!(links.carry(5, 45, mib, 0), 1_003_000);
         assert_eq!(links.crossed, mib as u64);
         // Routes to one receiver share their link between zones.
-        assert_eq!(links.carry(6, 46, mib, 0).arrived, 1_003_000);
-        assert_eq!(links.route(7, 45)[2..4], links.route(27, 45)[2..4]);
+        assert_eq!(links.carry(6, 46, mib, 0), 1_003_000);
+        assert_eq!(links.route(7, 45)[1..3], links.route(27, 45)[1..3]);
     }
 }

@@ -30,16 +30,17 @@ fn bandwidth_on_gpus(nodes: usize, operation: Operation) -> f64 {
 }
 
 #[test]
-fn an_all_gather_on_gpus_uses_more_links_than_it_has_pieces_in_flight() {
-    // With one sender for each of the 16 pieces, half of the links would be idle.
+fn an_all_gather_on_gpus_keeps_the_links_busy() {
     let share = bandwidth_on_gpus(32, Operation::AllGather) / Network::fire_flyer_2().link;
-    assert!(share > 0.55, "{share:.2} of a link");
+    assert!(share > 0.7, "{share:.2} of a link");
 }
 
 #[test]
 fn a_reduce_scatter_on_gpus_sums_on_all_ranks_of_a_node() {
-    let (bandwidth, node) =
-        (bandwidth_on_gpus(16, Operation::ReduceScatter(ReduceOp::Sum)), Node::fire_flyer_2());
+    let node = Node::fire_flyer_2();
     let one_rank = node.thread / (node.ranks + 1) as f64;
-    assert!(bandwidth > 3.0 * one_rank, "{bandwidth:.3e} bytes per second");
+    for nodes in [1, 16] {
+        let bandwidth = bandwidth_on_gpus(nodes, Operation::ReduceScatter(ReduceOp::Sum));
+        assert!(bandwidth > 5.0 * one_rank, "{bandwidth:.3e} bytes per second on {nodes} nodes");
+    }
 }

@@ -169,9 +169,9 @@ impl DeviceOp {
     fn leader(&self, piece: Piece, node: &[u32]) -> u32 {
         match self.task.root(piece) {
             Some(root) if !self.task.way.reduces() && node.contains(&root) => root,
-            // Consecutive pieces have the same turn, but their sums must be computed concurrently.
+            // All ranks sum concurrently. Each round starts one rank later, so that they also share the work of a root.
             _ if self.task.way == Way::ReduceScatter => {
-                node[(piece.number + self.task.turn(piece) + self.first as usize) % node.len()]
+                node[(piece.number + piece.number / node.len() + self.first as usize) % node.len()]
             }
             // Rotate, so that consecutive small operations are not all led by the first rank.
             _ => node[(self.task.turn(piece) + self.first as usize) % node.len()],

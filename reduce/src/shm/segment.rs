@@ -38,10 +38,10 @@ pub(crate) const SLOT_BYTES: usize = 256 << 10;
 pub(crate) const ROOT_SLOT_BYTES: usize = 1 << 20;
 
 /// Slots for tensors of devices. A piece holds its slot from the copy down to the last copy up: a millisecond, in which
-/// a node that reduces 10 GB/s takes in ten of them.
-pub(crate) const DEVICE_SLOTS: usize = 16;
+/// a node that reduces 10 GB/s takes in twenty of them.
+pub(crate) const DEVICE_SLOTS: usize = 32;
 /// Large enough that a copy costs much more than to order it.
-pub(crate) const DEVICE_SLOT_BYTES: usize = 1 << 20;
+pub(crate) const DEVICE_SLOT_BYTES: usize = 512 << 10;
 
 const PAGE: usize = 4096;
 /// Control page, the page of issued operations and that of the device slots.

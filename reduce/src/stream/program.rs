@@ -11,7 +11,7 @@ use crate::shm::segment::DEVICE_SLOTS;
 use crate::transfer::{Flag, Transfer};
 
 /// Pieces that share their flag commands. A device's queue has only about a thousand entries.
-const BATCH_PIECES: usize = 4;
+const BATCH_PIECES: usize = 8;
 /// The number of batches that fit in the staging slots.
 const BATCHES_IN_FLIGHT: usize = DEVICE_SLOTS / BATCH_PIECES;
 /// The number of events that a [`super::Driver`] needs: one for each batch in flight, and [`CALLER_EVENT`].
