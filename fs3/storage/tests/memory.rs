@@ -1,17 +1,21 @@
 //! What the engine holds in memory, counted by the allocator.
 
-use firefly_types::{ChunkId, ClusterId, DataId, Generation, TargetId};
+use firefly_types::{ChunkId, ClusterId, DataId, Generation, TargetId, lock};
 use fs3_core::target::{Context, Kind, Update};
-use fs3_storage::engine::{Core, Disk, EngineOptions, Header};
+use fs3_storage::engine::{Core, Disk, Engine, EngineOptions, Header, Way};
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::io;
 use std::ops::Range;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 struct Counting;
 
 static HELD: AtomicUsize = AtomicUsize::new(0);
 static MOST: AtomicUsize = AtomicUsize::new(0);
+/// The counts cover the whole process.
+static ONE_TEST: Mutex<()> = Mutex::new(());
 
 // SAFETY: everything is the system's allocator's; counting touches none of the memory.
 unsafe impl GlobalAlloc for Counting {
@@ -65,27 +69,57 @@ impl Disk for Nowhere {
     }
 }
 
+fn whole_chunk(index: u32, payload: &[u8]) -> Update<&[u8]> {
+    Update {
+        context: Context::default(),
+        chunk: ChunkId { data: DataId(1), generation: Generation(0), index },
+        kind: Kind::Write,
+        offset: 0,
+        length: payload.len() as u32,
+        crc: 0,
+        chunk_bytes: payload.len() as u32,
+        expected_length: 0,
+        payload: Some(payload),
+    }
+}
+
+#[test]
+fn an_idle_target_frees_its_write_buffers() {
+    const BYTES: usize = 1 << 20;
+    let _alone = lock(&ONE_TEST);
+    // An unaligned payload is copied into a buffer.
+    let payload: &'static [u8] = &vec![7; BYTES + 1].leak()[1..];
+    let header = Header { cluster: ClusterId(1), target: TargetId(1) };
+    let (engine, _) =
+        Engine::open(Nowhere::default(), header, EngineOptions::default(), Way::Threads).unwrap();
+    let mut driver = engine.driver();
+    let before = HELD.load(Ordering::Relaxed);
+    let has_buffers = || HELD.load(Ordering::Relaxed) > before + BYTES / 2;
+    engine.write(0, 0, 1, whole_chunk(0, payload), true);
+    engine.turn(&mut driver).unwrap();
+    assert!(has_buffers(), "a busy target reuses them");
+    std::thread::scope(|scope| {
+        scope.spawn(|| while engine.turn(&mut driver).is_some() {});
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while has_buffers() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        let has_kept = has_buffers();
+        assert_eq!((engine.stop(), has_kept), (None, false));
+    });
+}
+
 /// Chunks of two blocks: each has a page of its own, of which it fills some twenty bytes.
 #[test]
 fn many_small_chunks_do_not_take_a_page_of_memory_each() {
     const CHUNKS: u32 = 300_000;
+    let _alone = lock(&ONE_TEST);
     let header = Header { cluster: ClusterId(1), target: TargetId(1) };
     let disk = Nowhere::default();
     let (core, _) = Core::<&'static [u8]>::open(&disk, header, EngineOptions::default()).unwrap();
     let payload: &'static [u8] = &[7; 8192];
     for index in 0..CHUNKS {
-        let update = Update {
-            context: Context::default(),
-            chunk: ChunkId { data: DataId(1), generation: Generation(0), index },
-            kind: Kind::Write,
-            offset: 0,
-            length: payload.len() as u32,
-            crc: 0,
-            chunk_bytes: 8192,
-            expected_length: 0,
-            payload: Some(payload),
-        };
-        core.write(u64::from(index), 0, 1, update, true);
+        core.write(u64::from(index), 0, 1, whole_chunk(index, payload), true);
         if index % 256 == 255 {
             core.run(&disk);
         }

@@ -195,6 +195,11 @@ impl Spare {
         buf
     }
 
+    pub(super) fn clear(&mut self) {
+        self.buffers.clear();
+        self.bytes = 0;
+    }
+
     pub(super) fn put(&mut self, buf: AlignedBuf) {
         if !matches!(buf.owner, Owner::Itself) {
             return;

@@ -412,6 +412,10 @@ impl<B: Payload> Core<B> {
         lock(&self.writer).spare.arena = Some(arena);
     }
 
+    pub(super) fn free_spare_buffers(&self) {
+        lock(&self.writer).spare.clear();
+    }
+
     /// Room used and left on `disk`. Free room that is not needed goes back to the disk after this.
     pub fn usage<D: Disk + ?Sized>(&self, disk: &D) -> Usage {
         self.usage_with(disk, disk.free_bytes())

@@ -26,8 +26,10 @@ use std::time::Duration;
 
 /// Records of commits that nobody waits for go to disk after this at the latest.
 const LAZY: Duration = Duration::from_millis(50);
-/// Small requests of groups that use registered memory at a time.
-const WRITE_SLOTS: usize = 128;
+/// An idle target frees its write buffers after this time, because a server can have hundreds of targets.
+const SPARE_LIFETIME: Duration = Duration::from_secs(1);
+/// Small requests of groups that use registered memory at a time. Every target pins this memory, even an empty one.
+const WRITE_SLOTS: usize = 32;
 
 #[derive(Default)]
 struct Signal {
@@ -296,7 +298,16 @@ impl<D: Disk, B: Payload> Engine<D, B> {
                 }
             } else {
                 signal.sound_asleep = true;
-                signal = self.wake.condvar.wait(signal).unwrap_or_else(PoisonError::into_inner);
+                let (again, timeout) = self
+                    .wake
+                    .condvar
+                    .wait_timeout(signal, SPARE_LIFETIME)
+                    .unwrap_or_else(PoisonError::into_inner);
+                signal = again;
+                if timeout.timed_out() && !(signal.urgent || signal.lazy || signal.stop) {
+                    self.core.free_spare_buffers();
+                    signal = self.wake.condvar.wait(signal).unwrap_or_else(PoisonError::into_inner);
+                }
                 signal.sound_asleep = false;
             }
         }
