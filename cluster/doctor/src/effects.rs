@@ -12,7 +12,7 @@ pub fn status_findings(problems: &[Problem], causes: &[Finding], machines: &[Mac
             causes.iter().filter(|it| it.severity == Severity::Error && problem.checks.contains(&&*it.check));
         let faulty: Vec<&str> = errors.flat_map(|error| error.machine.split(", ")).collect();
         let is_faulty =
-            |host: &String| machines.iter().any(|it| it.host == *host && faulty.contains(&&*it.label()));
+            |host: &String| machines.iter().any(|it| it.has_address(host) && faulty.contains(&&*it.label()));
         !faulty.is_empty() && problem.hosts.iter().all(is_faulty)
     };
     let (effects, others): (Vec<&Problem>, Vec<&Problem>) = problems.iter().partition(is_effect);

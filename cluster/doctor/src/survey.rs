@@ -50,6 +50,12 @@ pub struct Machine {
 }
 
 impl Machine {
+    /// Whether the cluster reaches it at `host`. The servers of `ff up` use loopback addresses.
+    pub fn has_address(&self, host: &str) -> bool {
+        self.host == host
+            || (self.is_local() && host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback()))
+    }
+
     /// Its name in messages.
     pub fn label(&self) -> String {
         if self.name.is_empty() || self.name == self.host {

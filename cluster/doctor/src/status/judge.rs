@@ -394,8 +394,12 @@ fn node_name(node: &Node) -> String {
     format!("n{} ({})", node.node_id, node.host)
 }
 
-fn failed_mount(node: &Node) -> Option<&str> {
-    let check = node.checks.iter().find(|check| check.name == "mount" && check.state == "warning")?;
+/// The evidence of a health check that has found a fault.
+fn failed_check<'a>(node: &'a Node, name: &str) -> Option<&'a str> {
+    let check = node
+        .checks
+        .iter()
+        .find(|check| check.name == name && matches!(&*check.state, "warning" | "critical"))?;
     Some(&check.evidence)
 }
 
@@ -407,9 +411,9 @@ fn compute_nodes(nodes: &[Node]) -> Vec<Problem> {
         problems.push(attention(what, format!("test it with `ff node validate {}`", node.node_id)));
     }
     // A mount that no fstab entry requires does not cordon its node, but it fails the jobs that use it.
-    let has_failed_mount = |node: &&Node| node.state == "ready" && failed_mount(node).is_some();
+    let has_failed_mount = |node: &&Node| node.state == "ready" && failed_check(node, "mount").is_some();
     let affected = nodes.iter().filter(has_failed_mount);
-    if let Some(evidence) = affected.clone().find_map(failed_mount) {
+    if let Some(evidence) = affected.clone().find_map(|node| failed_check(node, "mount")) {
         let what = format!(
             "a mount has failed on {}: {evidence}",
             list(&Vec::from_iter(affected.clone().map(node_name)))
@@ -474,8 +478,7 @@ fn clocks(facts: &Facts) -> Vec<Problem> {
         }));
     }
 
-    let has_warning =
-        |node: &&Node| node.checks.iter().any(|check| check.name == "clock" && check.state != "ok");
+    let has_warning = |node: &&Node| failed_check(node, "clock").is_some();
     let live = facts.compute_nodes().iter().filter(|node| node.state != "lost");
     // If one of its servers is off by as much, the machine or the reference has been named above.
     let is_named = |node: &&Node| !wrong.is_empty() && offsets.contains_key(node.address.as_str());

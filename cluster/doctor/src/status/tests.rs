@@ -204,6 +204,14 @@ fn a_failed_mount_needs_attention_although_its_node_is_ready() {
     let (name, state, evidence) = ("mount".into(), "warning".into(), "the mount /data failed".into());
     nodes(&mut facts)[2].checks.push(Check { name, state, evidence, ..Check::default() });
     only(&facts, &["n3 (gpu3): the mount /data failed"]);
+
+    // As with `ff up`, the doctor knows this machine by its name.
+    nodes(&mut facts)[2].address = "127.0.0.1".into();
+    let report = crate::protocol::Report { system: crate::host::system(), ..Default::default() };
+    let local = crate::survey::Machine { host: "gpu3".into(), report: Some(report), ..Default::default() };
+    let cause = crate::Finding::error("mount", "", "").on("gpu3");
+    let findings = crate::status_findings(&judge(&facts).problems, &[cause], &[local]);
+    assert!(findings.iter().all(|finding| finding.severity == crate::Severity::Note), "{findings:?}");
 }
 
 #[test]
