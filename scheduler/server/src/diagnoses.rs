@@ -132,8 +132,13 @@ impl Diagnoses {
                 .iter()
                 .find(|attempt| attempt.epoch.0 == epoch)
                 .and_then(|attempt| attempt.cause);
-            let outcome =
-                if cause == Some(EndCause::RankFailed) { Outcome::RankFailed } else { Outcome::Other };
+            let outcome = match cause {
+                // The exception shows whether the program has a bug besides the fault.
+                Some(EndCause::RankFailed | EndCause::StorageFault | EndCause::NetworkFault) => {
+                    Outcome::RankFailed
+                }
+                _ => Outcome::Other,
+            };
             let outputs = diagnosis.finish(outcome, now);
             if *diagnosis.record() == Record::default() {
                 self.jobs.remove(&job.id);

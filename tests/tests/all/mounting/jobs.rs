@@ -181,11 +181,16 @@ fn a_dead_mount_cordons_its_node_and_requeues_its_job_while_a_bug_still_fails() 
     cluster.configure("agent-1", |config| config.agent.as_mut().unwrap().checks.mounts = vec![at.clone()]);
     cluster.up();
     cluster.mount();
-    let script = "[ $FIREFLY_EPOCH = 1 ] || exit 3; while touch file; do sleep 0.1; done; exit 1";
-    cluster.ff(&["run", "-d", "-w", at.to_str().unwrap(), "--", "sh", "-c", script]).ok();
+    let program = cluster.dir().join("fail.py");
+    fs::write(&program, "raise OSError('no file')\n").unwrap();
+    let script = format!(
+        "[ $FIREFLY_EPOCH = 1 ] || exit 3; while touch file; do sleep 0.1; done; cd /; python3 {program:?}"
+    );
+    cluster.ff(&["run", "-d", "-w", at.to_str().unwrap(), "--", "sh", "-c", &script]).ok();
     eventually("the job writes", || at.join("file").exists());
     cluster.signal_mount(libc::SIGKILL);
     await_text(&cluster, &["job", "why", "j1"], "had a storage failure");
+    await_text(&cluster, &["job", "why", "j1"], "OSError: no file");
     await_text(&cluster, &["status"], "the check mount failed");
     assert_eq!(cluster.ff(&["status", "--check"]).code, 1);
     cluster.kill_mount();
