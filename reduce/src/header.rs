@@ -174,7 +174,9 @@ impl Descriptor {
         if self == theirs {
             return Ok(());
         }
-        let rule = if *self == (Self { op: self.op, ..*theirs }) && self.op ^ theirs.op == ON_DEVICES {
+        let rule = if *self == (Self { op: self.op, division: self.division, ..*theirs })
+            && self.op ^ theirs.op == ON_DEVICES
+        {
             "all ranks must pass tensors on devices, or all on the CPU"
         } else if *self == (Self { division: self.division, ..*theirs }) {
             match self.op & ON_DEVICES {
