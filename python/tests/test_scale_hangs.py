@@ -188,6 +188,8 @@ def reports_of_late_ranks():
             if late and hang is not is_cut_off:
                 hang(gates[name])
             dist.all_reduce(torch.ones(10))
+        # Ranks that have completed the last all-reduce despite the cut link wait here.
+        dist.barrier()
         while Path(terminal).read_text().count("is over") < len(gates):
             time.sleep(0.02)
         dist.barrier()
