@@ -170,7 +170,9 @@ class _Monitor(threading.Thread):
         # A rank that was stopped may find old notifications that another coordinator has handled.
         if hang is None or self._rank not in self._coordinators:
             return
-        text, again = self._reports.add(hang)
+        # A late notification can start a round in which the ranks have just begun another wait.
+        remaining = _REPORT_AFTER - hang.seconds
+        text, again = (None, remaining) if remaining > 0 else self._reports.add(hang)
         if again:
             self._recheck_at = time.monotonic() + again
         _print(text)
