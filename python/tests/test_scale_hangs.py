@@ -308,6 +308,7 @@ def test_a_hang_is_reported_once_and_a_usual_one_only_when_it_takes_longer():
         return Hang(frozenset({(1, line)}), seconds, "rank 1", "text")
 
     reports = Reports()
+    assert reports.add(hang(0.25)) == (None, 0.75), "too short for a hang"
     assert reports.end() is None
     assert reports.add(hang(1.0)) == ("text", 0.0)
     assert reports.add(hang(1.5, "data.py:10")) == (None, 0.0)

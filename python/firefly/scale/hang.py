@@ -3,9 +3,11 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-__all__ = ["Hang", "RankStatus", "Reports", "Traffic", "Wait", "explain", "format_ranks"]
+__all__ = ["MIN_WAIT_SECONDS", "Hang", "RankStatus", "Reports", "Traffic", "Wait", "explain", "format_ranks"]
 
 
+MIN_WAIT_SECONDS = 1.0
+"""A shorter wait is no hang."""
 _RECHECK_SECONDS = 0.3
 """Seconds between two checks of ranks that have all reached the operation."""
 _DEVICE_WAIT_SECONDS = 10.0
@@ -87,6 +89,9 @@ class Reports:
         """Returns the text to print, and the seconds until the next check (0 for none)."""
         if self.open and {rank for rank, _ in hang.culprits} <= {rank for rank, _ in self.open.culprits}:
             return None, 0.0
+        # A late notification can start a check in which the ranks have just begun another wait.
+        if hang.seconds < MIN_WAIT_SECONDS:
+            return None, MIN_WAIT_SECONDS - hang.seconds
         # On a busy machine, a rank that was stopped or slow needs time to complete the operation.
         before, self._arrived = self._arrived, frozenset() if hang.late else hang.culprits
         if not hang.late and before != hang.culprits:

@@ -22,15 +22,13 @@ from typing import Any
 import torch.distributed as dist
 
 from .._address import bind
-from .hang import RankStatus, Reports, Wait, explain
+from .hang import MIN_WAIT_SECONDS, RankStatus, Reports, Wait, explain
 from .hang_probe import LastLine, Probe, inspect_process, machine
 from .world import gather
 
 __all__ = ["monitor_hangs"]
 
 _POLL_INTERVAL = 0.25
-_REPORT_AFTER = 1.0
-"""Seconds that a rank waits before it notifies the coordinator."""
 _REPLY_TIMEOUT = 0.4
 """Seconds that a rank has to report its status."""
 _RESEND_AFTER = 0.1
@@ -121,7 +119,7 @@ class _Monitor(threading.Thread):
     def _poll(self) -> None:
         self._last_line.update(self._probe.frame())
         wait = self._probe.wait()
-        now = (wait.group, wait.number) if wait and wait.seconds >= _REPORT_AFTER else None
+        now = (wait.group, wait.number) if wait and wait.seconds >= MIN_WAIT_SECONDS else None
         if self._notified and now != self._notified:
             self._notified, self._notify_at = None, 0.0
             self._send(self._coordinator, "on", time.monotonic() - self._since)
@@ -170,9 +168,7 @@ class _Monitor(threading.Thread):
         # A rank that was stopped may find old notifications that another coordinator has handled.
         if hang is None or self._rank not in self._coordinators:
             return
-        # A late notification can start a round in which the ranks have just begun another wait.
-        remaining = _REPORT_AFTER - hang.seconds
-        text, again = (None, remaining) if remaining > 0 else self._reports.add(hang)
+        text, again = self._reports.add(hang)
         if again:
             self._recheck_at = time.monotonic() + again
         _print(text)
