@@ -11,7 +11,6 @@ use firefly_node::NodeConfig;
 use scheduler_client::Span;
 use serde_json::{Value, json};
 use std::io::Write;
-use std::net::IpAddr;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -153,10 +152,7 @@ async fn examine(args: &DiagnoseArgs, context: Option<&Context>, local: &Host) -
                 machines.push(Machine { host: host.clone(), ..Machine::default() });
             }
         }
-        // A cluster on loopback has no diagnostics service, and is checked by this process.
-        machines.retain(|machine| {
-            machine.host != "localhost" && !machine.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-        });
+        machines.retain(|machine| !firefly_doctor::is_loopback(&machine.host));
         let survey = Survey {
             secret: &context.secret,
             port: firefly_doctor::PORT,

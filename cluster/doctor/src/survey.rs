@@ -49,11 +49,15 @@ pub struct Machine {
     pub files: BTreeMap<String, String>,
 }
 
+/// A cluster on loopback has no diagnostics service, so the command's own process examines its machine.
+pub fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
+}
+
 impl Machine {
     /// Whether the cluster reaches it at `host`. The servers of `ff up` use loopback addresses.
     pub fn has_address(&self, host: &str) -> bool {
-        self.host == host
-            || (self.is_local() && host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback()))
+        self.host == host || (self.is_local() && is_loopback(host))
     }
 
     /// Its name in messages.

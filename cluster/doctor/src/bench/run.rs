@@ -6,6 +6,7 @@ use super::plan;
 use super::station::Worker;
 use crate::protocol::{PORT, Request, Ticket};
 use crate::session::{Connector, Session, Silence};
+use crate::survey::is_loopback;
 use anyhow::Result;
 use firefly_context::{Context, routing};
 use firefly_control::{ChainHealth, host_of};
@@ -13,7 +14,7 @@ use firefly_proto::mgmtd::RoutingTable;
 use futures::future::join_all;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -74,11 +75,6 @@ pub struct Benchmark<'a> {
     workers: Vec<Peer>,
     locations: Vec<Location>,
     results: Measurements,
-}
-
-/// A cluster on loopback has no diagnostics service, so this process measures its machine.
-fn is_local(host: &str) -> bool {
-    host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 impl<'a> Benchmark<'a> {
@@ -180,7 +176,7 @@ impl<'a> Benchmark<'a> {
             directories.iter().filter(|(node, _)| node.alive).map(|(node, _)| host_of(&node.address));
         let hosts: BTreeSet<&str> = storage.chain(self.locations.iter().map(|place| &*place.host)).collect();
         // Loopback comes last, because this machine may also have a service at another address.
-        let (local, remote): (Vec<&str>, Vec<&str>) = hosts.into_iter().partition(|host| is_local(host));
+        let (local, remote): (Vec<&str>, Vec<&str>) = hosts.into_iter().partition(|host| is_loopback(host));
         let mut greeted = join_all(remote.iter().map(|host| self.greet(host, PORT))).await;
         for host in &local {
             let worker = Worker::bind(self.context.clone(), host).await?;
@@ -233,7 +229,7 @@ impl<'a> Benchmark<'a> {
                 disks.push(Disk { machine, path: node.path.clone(), file_bytes, ..Disk::default() });
                 // The paths of `ff up` are relative to its state directory.
                 let dir =
-                    if is_local(host) { self.context.state.join(&node.path) } else { (&node.path).into() };
+                    if is_loopback(host) { self.context.state.join(&node.path) } else { (&node.path).into() };
                 tests[machine].extend(size.is_ok().then_some((index, dir)));
             }
             disks[index].data_share += share;

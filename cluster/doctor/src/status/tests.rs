@@ -225,6 +225,7 @@ fn the_wrong_clock_is_named_with_and_without_agents() {
 
     let mut facts = healthy(3);
     let warning = Check { name: "clock".into(), state: "warning".into(), ..Check::default() };
+    nodes(&mut facts)[0].checks.push(Check { state: "unknown".into(), ..warning.clone() });
     nodes(&mut facts)[2].checks.push(warning.clone());
     only(&facts, &["the clock of n3 (gpu3)"]);
     nodes(&mut facts)[1].checks.push(warning);
