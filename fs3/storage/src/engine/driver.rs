@@ -298,16 +298,15 @@ impl<D: Disk, B: Payload> Engine<D, B> {
                 }
             } else {
                 signal.sound_asleep = true;
-                let (again, timeout) = self
-                    .wake
-                    .condvar
-                    .wait_timeout(signal, SPARE_LIFETIME)
-                    .unwrap_or_else(PoisonError::into_inner);
-                signal = again;
-                if timeout.timed_out() && !(signal.urgent || signal.lazy || signal.stop) {
+                let (condvar, is_idle) =
+                    (&self.wake.condvar, |it: &mut Signal| !(it.urgent || it.lazy || it.stop));
+                let waited = condvar.wait_timeout_while(signal, SPARE_LIFETIME, is_idle);
+                if waited.unwrap_or_else(PoisonError::into_inner).1.timed_out() {
                     self.core.free_spare_buffers();
-                    signal = self.wake.condvar.wait(signal).unwrap_or_else(PoisonError::into_inner);
                 }
+                signal = condvar
+                    .wait_while(lock(&self.wake.signal), is_idle)
+                    .unwrap_or_else(PoisonError::into_inner);
                 signal.sound_asleep = false;
             }
         }
