@@ -18,8 +18,9 @@ from pathlib import Path
 
 import common
 
-SMALL = [4, 1 << 10, 4 << 10, 16 << 10, 64 << 10]
-LARGE = [1 << 20, 16 << 20, 64 << 20, 256 << 20]
+# Repeats and sizes. In a sample of a few milliseconds, the first page faults and the placement of ranks would dominate.
+SMALL = [(20_000, [4, 1 << 10, 4 << 10]), (2000, [16 << 10, 64 << 10])]
+LARGE = [(200, [1 << 20]), (5, [16 << 20, 64 << 20, 256 << 20])]
 PEERS_DIRECTORY = Path(__file__).resolve().parents[2] / ".cache/mpi"
 # Each peer's directory, and the options that keep it on shared memory and let it share cores.
 PEERS = {
@@ -85,7 +86,7 @@ def main() -> None:
             peers = [peer for peer in PEERS if has_cores(ranks) or peer != "MPICH"]
             rounds: dict[int, list[dict[str, float]]] = {}
             for _ in range(args.rounds):
-                for repeats, sizes in ((2000, SMALL), (5, LARGE)) if has_cores(ranks) else ((5, LARGE),):
+                for repeats, sizes in SMALL + LARGE if has_cores(ranks) else LARGE:
                     sides = {peer: mpi(peer, programs[peer], ranks, repeats, sizes) for peer in peers}
                     sides["ffreduce"] = ours(ff, ranks, repeats, sizes)
                     for size in sizes:
