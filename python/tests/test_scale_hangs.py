@@ -312,6 +312,7 @@ def test_a_hang_is_reported_once_and_a_usual_one_only_when_it_takes_longer():
     assert reports.end() is None
     assert reports.add(hang(1.0)) == ("text", 0.0)
     assert reports.add(hang(1.5, "data.py:10")) == (None, 0.0)
+    assert reports.add(hang(0.25)) == (None, 0.75), "a new wait is checked again"
     reports.wait_ended(3.0)
     assert reports.end() == "the wait for rank 1 is over, after 3.0 s"
     assert reports.add(hang(1.0)) == (None, 5.0)

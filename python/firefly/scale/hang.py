@@ -87,11 +87,11 @@ class Reports:
 
     def add(self, hang: Hang) -> tuple[str | None, float]:
         """Returns the text to print, and the seconds until the next check (0 for none)."""
-        if self.open and {rank for rank, _ in hang.culprits} <= {rank for rank, _ in self.open.culprits}:
-            return None, 0.0
         # A late notification can start a check in which the ranks have just begun another wait.
         if hang.seconds < MIN_WAIT_SECONDS:
             return None, MIN_WAIT_SECONDS - hang.seconds
+        if self.open and {rank for rank, _ in hang.culprits} <= {rank for rank, _ in self.open.culprits}:
+            return None, 0.0
         # On a busy machine, a rank that was stopped or slow needs time to complete the operation.
         before, self._arrived = self._arrived, frozenset() if hang.late else hang.culprits
         if not hang.late and before != hang.culprits:
