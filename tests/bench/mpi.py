@@ -18,7 +18,7 @@ from pathlib import Path
 
 import common
 
-# Repeats and sizes. In a sample of a few milliseconds, the first page faults and the placement of ranks would dominate.
+# Repeats and sizes. Samples of a few milliseconds vary too much to compare.
 SMALL = [(20_000, [4, 1 << 10, 4 << 10]), (2000, [16 << 10, 64 << 10])]
 LARGE = [(200, [1 << 20]), (5, [16 << 20, 64 << 20, 256 << 20])]
 PEERS_DIRECTORY = Path(__file__).resolve().parents[2] / ".cache/mpi"
