@@ -242,12 +242,14 @@ impl Connection {
     ) -> Result<Bytes, FsError> {
         let (mut retry, mut nth) = (Retry::new(&what, &self.stats, &self.session), 0);
         retry.limit(max_total);
+        // That of the likely leader. Followers only refuse the connection, which would hide the cause.
+        let mut first_failure = None;
         let missing =
             |missing: &str| FsError::NoServer { what: what.to_owned(), missing: missing.to_owned() };
         loop {
             let routing = self.routing.current();
             let servers = routing.meta_servers();
-            let failure = match (self.choose(servers, nth), servers.first()) {
+            let mut failure = match (self.choose(servers, nth), servers.first()) {
                 (Some(server), first) => {
                     let first = first.unwrap_or(server);
                     let call = Call { method, head: head().into(), send: None, recv: None, timeout };
@@ -284,10 +286,12 @@ impl Connection {
             if matches!(failure, FsError::Call { .. }) {
                 nth += 1;
                 if nth < servers.len() && self.fixed.is_none() {
+                    first_failure.get_or_insert(failure);
                     continue;
                 }
-                nth = 0;
+                (nth, failure) = (0, first_failure.unwrap_or(failure));
             }
+            first_failure = None;
             let new_routing = self.routing.wait_newer(routing.version(), Duration::from_secs(60));
             retry.again(failure, new_routing).await?;
         }

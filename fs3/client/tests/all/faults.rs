@@ -1,6 +1,7 @@
 //! Faults of servers, as a client must survive them.
 
 use crate::fakes::{CHUNK, Cluster};
+use firefly_proto::mgmtd::NodeInfo;
 use firefly_types::ErrorKind;
 use fs3_client::{Credentials, Durability, Fs3, OpenMode, ROOT};
 use std::sync::Arc;
@@ -106,6 +107,20 @@ async fn a_create_whose_reply_is_lost_succeeds_once() {
     // Exclusive: a second execution would say that the name exists.
     new_file(&fs, "exclusive").await;
     assert_eq!(cluster.meta.state.lock().unwrap().creates, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_error_after_a_timeout_names_the_silent_leader_and_not_a_follower() {
+    let cluster = Cluster::start().await;
+    let leader = cluster.routing.borrow().nodes[0].clone();
+    let follower = NodeInfo { node_id: 5, address: "127.0.0.1:1".into(), alive: false, ..leader.clone() };
+    cluster.routing.send_modify(|table| table.nodes.push(follower));
+    let fs = cluster.connect().await;
+    fs.set_timeout(Duration::from_millis(100));
+    cluster.meta.state.lock().unwrap().swallow_replies = 100;
+    let created = fs.create(&ME, ROOT, b"file", 0o644, true, OpenMode::default()).await;
+    let error = created.map(drop).unwrap_err().to_string();
+    assert!(error.contains(&format!("no response from {}", leader.address)), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
