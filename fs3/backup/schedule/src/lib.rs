@@ -113,9 +113,9 @@ impl Attempts {
         elapsed(self.succeeded_s?, now)
     }
 
-    fn is_retry_due(&self, now: u64) -> bool {
+    fn is_retry_due(&self, now: u64, max_delay_s: u64) -> bool {
         let delay = MIN_RETRY_DELAY_S << self.unsuccessful.saturating_sub(1).min(16);
-        elapsed(self.latest_s, now).is_none_or(|elapsed| elapsed >= delay.min(MAX_RETRY_DELAY_S))
+        elapsed(self.latest_s, now).is_none_or(|elapsed| elapsed >= delay.min(max_delay_s))
     }
 }
 
@@ -207,7 +207,10 @@ impl State {
         let is_older = |interval| attempts.age(now).is_none_or(|age| age >= interval);
         match task {
             _ if !self.permits(task) => false,
-            _ if attempts.unsuccessful > 0 => attempts.is_retry_due(now),
+            // A retry is never later than the next regular backup.
+            Task::Backup if attempts.unsuccessful > 0 => attempts
+                .is_retry_due(now, self.timetable.interval_s.clamp(MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S)),
+            _ if attempts.unsuccessful > 0 => attempts.is_retry_due(now, MAX_RETRY_DELAY_S),
             Task::Backup => is_older(self.timetable.interval_s),
             Task::Check => is_older(self.timetable.check_interval_s),
             Task::Retention => {

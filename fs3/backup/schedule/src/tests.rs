@@ -59,6 +59,16 @@ fn a_failure_is_retried_with_growing_delays_and_keeps_the_last_success() {
 }
 
 #[test]
+fn a_frequent_backup_resumes_within_its_interval_after_a_long_outage() {
+    let mut state = hourly();
+    state.timetable.interval_s = 180;
+    for now in START..=START + HOUR + 180 {
+        run(&mut state, now, if now < START + HOUR { &[Task::Backup] } else { &[] });
+    }
+    assert!(state.health(START + HOUR + 180).healthy);
+}
+
+#[test]
 fn interrupted_attempts_are_repeated_and_never_count() {
     let mut state = hourly();
     for now in [START, START + 10, START + 30] {
