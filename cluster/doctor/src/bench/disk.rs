@@ -39,11 +39,14 @@ pub(super) fn measure(
         Ok(()) | Err(Errno::OPNOTSUPP) => {}
         Err(error) => return Err(error).context("cannot allocate the test file"),
     }
+    // Some disks and file systems compress. Generating the data must not count as the disk's time.
+    let mut data = vec![0u8; Workload::Write.request_bytes()];
+    rand::rng().fill(&mut data[..]);
     let (mut extent, mut rates) = (max_bytes, PerWorkload::new());
     for workload in Workload::ALL {
         let started = Instant::now();
         let is_due = || started.elapsed() >= duration || stop.is_cancelled();
-        let bytes = transfer(&file, workload, extent, is_due).context(workload.name())?;
+        let bytes = transfer(&file, workload, &data, extent, is_due).context(workload.name())?;
         if workload == Workload::Write {
             file.sync_data().context("cannot sync the test file")?;
             // A read of an unwritten block would not reach the disk.
@@ -54,18 +57,20 @@ pub(super) fn measure(
     Ok(DiskRates { model: model(&file), rates })
 }
 
-/// Writes in order or reads at random within the first `extent` bytes. Returns the number of bytes.
-fn transfer(file: &File, workload: Workload, extent: u64, is_due: impl Fn() -> bool) -> Result<u64> {
+/// Writes `data` in order, or reads at random within the first `extent` bytes. Returns the number of bytes.
+fn transfer(
+    file: &File,
+    workload: Workload,
+    data: &[u8],
+    extent: u64,
+    is_due: impl Fn() -> bool,
+) -> Result<u64> {
     let size = workload.request_bytes();
     let blocks = extent / size as u64;
     ensure!(blocks > 0, "the test file is smaller than one request");
     let depth = if workload == Workload::SmallRead { SMALL_DEPTH } else { LARGE_DEPTH };
     let mut ring = IoUring::new(depth as u32).context("cannot set up io_uring")?;
-    let (mut memory, mut random) = (vec![0u8; depth * size + ALIGNMENT], rand::rng());
-    if workload == Workload::Write {
-        // Some disks and file systems compress.
-        random.fill(&mut memory[..]);
-    }
+    let (mut memory, mut random) = (data[..size].repeat(depth + ALIGNMENT.div_ceil(size)), rand::rng());
     let (base, fd) = (memory.as_mut_ptr(), types::Fd(file.as_raw_fd()));
     let base = base.wrapping_add(base.align_offset(ALIGNMENT));
     let (mut free_slots, mut submitted, mut error) = (Vec::from_iter(0..depth), 0, None);
@@ -150,9 +155,12 @@ mod tests {
 
     #[test]
     fn writes_stay_within_the_limit_and_failed_requests_are_errors() {
-        let file = tempfile::tempfile().unwrap();
-        assert_eq!(transfer(&file, Workload::Write, 3 * MIB, || true).unwrap(), LARGE_DEPTH as u64 * MIB);
+        let (file, data) = (tempfile::tempfile().unwrap(), vec![1; MIB as usize]);
+        assert_eq!(
+            transfer(&file, Workload::Write, &data, 3 * MIB, || true).unwrap(),
+            LARGE_DEPTH as u64 * MIB
+        );
         assert_eq!(file.metadata().unwrap().len(), 3 * MIB);
-        assert!(transfer(&file, Workload::Read, 1 << 40, || false).is_err());
+        assert!(transfer(&file, Workload::Read, &data, 1 << 40, || false).is_err());
     }
 }
