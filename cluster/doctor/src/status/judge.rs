@@ -430,10 +430,16 @@ fn compute_nodes(nodes: &[Node]) -> Vec<Problem> {
         let what = format!("{} not ready: {}", plural(unready.len(), "compute node"), list(&unready));
         let step = match nodes.iter().find(|node| node.state == "lost") {
             Some(lost) => format!(
-                "see `ff node ls`; if the machine runs, check its agent and its mount; `ff node remove {}` forgets a node \
-                 that has left",
+                "see `ff node ls`; if the machine runs, check its agent and its mount; if it is off, `ff node off {}` \
+                 restarts its jobs; if it is gone, see docs/recovery.md",
                 lost.node_id
             ),
+            None if nodes
+                .iter()
+                .any(|node| node.state != "ready" && failed_check(node, "mount").is_some()) =>
+            {
+                format!("see `ff node ls`; for the mount: {MOUNT_FIX}")
+            }
             None => "see `ff node ls`".to_owned(),
         };
         let hosts = nodes.iter().filter(|node| node.state != "ready").map(|node| node.address.as_str());

@@ -30,9 +30,10 @@ pub(super) fn next_failure(facts: &Facts) -> Vec<String> {
         Some(Domain::Disk) => "losing one machine can make file data unavailable, or lose them".to_owned(),
         Some(domain) => format!("losing any one {} leaves all file data readable", domain.name()),
     }));
-    if let Some(step) =
-        table.filter(|table| write_limit(table, 0).is_none()).and_then(|table| write_limit(table, 1))
-    {
+    // A machine that is down must come back: a lower limit would only risk data.
+    let is_whole = |table: &&RoutingTable| disks(table).iter().all(|disk| disk.state != "down");
+    let writable = table.filter(is_whole).filter(|table| write_limit(table, 0).is_none());
+    if let Some(step) = writable.and_then(|table| write_limit(table, 1)) {
         lines.push(format!(
             "writes wait while any machine with disks is off or reboots; add a machine, or {step}"
         ));

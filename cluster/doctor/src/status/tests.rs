@@ -215,6 +215,20 @@ fn a_failed_mount_needs_attention_although_its_node_is_ready() {
 }
 
 #[test]
+fn a_node_that_is_not_ready_gets_the_step_for_its_cause() {
+    let mut facts = healthy(3);
+    nodes(&mut facts)[2].checks.push(Check {
+        name: "mount".into(),
+        state: "critical".into(),
+        ..Check::default()
+    });
+    for (state, step) in [("cordoned", "`ff fs mount DIR`"), ("lost", "`ff node off 3`")] {
+        nodes(&mut facts)[2].state = state.into();
+        only(&facts, &[step]);
+    }
+}
+
+#[test]
 fn the_wrong_clock_is_named_with_and_without_agents() {
     const HOURS_8: i64 = 8 * 3_600_000;
     let mut facts = Facts { scheduler: Part::Absent, ..healthy(3) };
@@ -249,6 +263,8 @@ fn waiting_writes_and_a_shared_disk_are_stated() {
     let forecast = |facts: &Facts| judge(facts).next_failure.join("\n");
     let mut facts = healthy(1);
     manager(&mut facts).routing.min_write_replicas = 2;
+    assert!(!forecast(&facts).contains("writes"));
+    manager(&mut facts).routing.nodes[2].alive = false;
     assert!(!forecast(&facts).contains("writes"));
     manager(&mut facts).routing.nodes.remove(2);
     assert!(forecast(&facts).contains("min_write_replicas = 1") && problems(&facts).is_empty());
