@@ -17,7 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The variable with a join token, which the node and its jobs must not inherit.
 pub(crate) const TOKEN_VARIABLE: &str = "FIREFLY_JOIN_TOKEN";
 
-pub(crate) fn has_systemd() -> bool {
+/// Whether systemd manages this machine.
+pub fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 

@@ -112,7 +112,10 @@ pub(super) async fn run(context: &Context) -> Result<Report> {
         "the cluster has stopped with errors:\n{}",
         [errors, report.lines].concat().join("\n")
     );
-    let start = "systemctl start firefly@node remote-fs.target";
-    report.lines.push(format!("The cluster starts at the next boot, or with `{start}` on each machine."));
+    let start = match firefly_cluster::has_systemd() {
+        true => "at the next boot, or with `systemctl start firefly@node remote-fs.target`",
+        false => "with `ff serve --config /etc/firefly/node.toml` and `ff fs mount DIR`",
+    };
+    report.lines.push(format!("The cluster starts {start} on each machine."));
     Ok(report)
 }

@@ -211,7 +211,7 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
         return Ok(());
     }
     if tokens.is_empty() {
-        println!("no tokens; create one with `ff token create NAME`");
+        println!("no tokens are valid; create one with `ff token create NAME`, or see `ff token ls --all`");
         return Ok(());
     }
     let mut shown = table(&["id", "user", "role", "state", "expires (UTC)", "created by"]);

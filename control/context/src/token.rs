@@ -45,7 +45,9 @@ pub(crate) async fn warn_of_expiry(context: &Context, scheduler: &Link) {
         };
     let step = match caller.token_id {
         0 => "ask an administrator for a new one".to_owned(),
-        id => format!("run `ff token renew {id}` on a machine of the cluster, or ask an administrator"),
+        id => format!(
+            "run `ff token renew {id}` on a machine of the cluster, after `ff logout` there, or ask an administrator"
+        ),
     };
     eprintln!("ff: warning: your token expires in {left}: {step}");
 }

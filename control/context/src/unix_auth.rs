@@ -19,8 +19,8 @@ pub(crate) fn log_in() -> Result<UnixLogin> {
             }
             Err(_) if started.elapsed() < DAEMON_TIMEOUT => std::thread::sleep(RETRY_INTERVAL),
             Err(error) => bail!(
-                "cannot authenticate you: this machine's Firefly service does not respond at {SOCKET}: {error}; use \
-                 another machine, or ask an administrator to run `ff doctor`"
+                "cannot authenticate you: this machine's Firefly service does not respond at {SOCKET}: {error}; unless \
+                 the cluster is stopped, use another machine, or ask an administrator to run `ff doctor`"
             ),
         }
     }
