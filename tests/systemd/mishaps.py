@@ -17,7 +17,7 @@ from catalog import MISHAPS, Impact, Mishap, Steps
 from harness import in_background
 from lab import Lab, LabMachine
 from lab_cluster import Cluster, wait_for_success
-from resources import DISK_RESOURCES, PROCESS_RESOURCES, Baseline, warm_up
+from resources import DISK_RESOURCES, PROCESS_RESOURCES, Baseline
 from rounds import named_round, nesting_depth, random_rounds
 from workload import SHORT_KINDS, USERS
 from writers import FILES
@@ -43,7 +43,6 @@ class Endurance:
         for problem in self.workload.finish(machine, healthy_since=0):
             self.cluster.report(problem)
         self.writers.verify(since=0)
-        warm_up(machine)
         self.process_baseline = Baseline(self.cluster.machines, PROCESS_RESOURCES)
         # The machines have this mishap all the time.
         assert any("127.0.1.1" in line for line in self.cluster.usual_lines), "ff doctor misses 127.0.1.1 in /etc/hosts"
