@@ -425,24 +425,22 @@ fn compute_nodes(nodes: &[Node]) -> Vec<Problem> {
         let separator = if node.reason.is_empty() { "" } else { ": " };
         format!("{} is {}{separator}{}", node_name(node), node.state, node.reason)
     };
-    let unready: Vec<String> = nodes.iter().filter(|node| node.state != "ready").map(describe).collect();
+    let unready: Vec<&Node> = nodes.iter().filter(|node| node.state != "ready").collect();
     if !unready.is_empty() {
-        let what = format!("{} not ready: {}", plural(unready.len(), "compute node"), list(&unready));
+        let states = Vec::from_iter(unready.iter().copied().map(describe));
+        let what = format!("{} not ready: {}", plural(unready.len(), "compute node"), list(&states));
         let step = match nodes.iter().find(|node| node.state == "lost") {
             Some(lost) => format!(
                 "see `ff node ls`; if the machine runs, check its agent and its mount; if it is off, `ff node off {}` \
                  restarts its jobs; if it is gone, see docs/recovery.md",
                 lost.node_id
             ),
-            None if nodes
-                .iter()
-                .any(|node| node.state != "ready" && failed_check(node, "mount").is_some()) =>
-            {
+            None if unready.iter().any(|node| failed_check(node, "mount").is_some()) => {
                 format!("see `ff node ls`; for the mount: {MOUNT_FIX}")
             }
             None => "see `ff node ls`".to_owned(),
         };
-        let hosts = nodes.iter().filter(|node| node.state != "ready").map(|node| node.address.as_str());
+        let hosts = unready.iter().map(|node| node.address.as_str());
         problems.push(Problem { checks: NODE_CHECKS, ..attention(what, step).on(hosts) });
     }
     problems
