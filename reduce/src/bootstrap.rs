@@ -110,7 +110,8 @@ fn default_address(master: Option<&str>) -> IpAddr {
         return *ip;
     }
     // Many hosts call themselves 127.0.1.1 in /etc/hosts, which leads no other host here.
-    let outside = if environment::means_loopback(master) { None } else { environment::first_outside() };
+    let outside =
+        if firefly_types::interfaces::is_loopback(master) { None } else { environment::first_outside() };
     outside.or(routes.first().copied()).unwrap_or(here)
 }
 

@@ -54,11 +54,6 @@ pub(crate) fn is_of_family(ip: &IpAddr) -> bool {
     }
 }
 
-/// Whether `host` means this machine alone, unlike a host's own name that only here leads to 127.0.1.1.
-pub(crate) fn means_loopback(host: &str) -> bool {
-    host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-}
-
 /// The node key where `NCCL_SHM_DISABLE=1` forbids shared memory: one for each rank.
 pub fn node_key_from_env(rank: u32) -> Option<String> {
     let disabled = std::env::var("NCCL_SHM_DISABLE").is_ok_and(|v| v == "1");

@@ -4,7 +4,6 @@
 //! Frames (little-endian): a request is `op u8, timeout ms u64, key length u16, value length u32,
 //! key, value`; an answer is `status u8, value length u32, value`.
 
-use crate::environment;
 use crate::fork::{self, Guarded};
 use crate::store::{MemoryStore, Store, StoreError};
 use firefly_types::lock;
@@ -143,7 +142,7 @@ fn resolve(address: &str) -> Result<SocketAddr, StoreError> {
 fn listening(address: &str, resolved: SocketAddr) -> SocketAddr {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     match resolved {
-        _ if !resolved.ip().is_loopback() || environment::means_loopback(host) => resolved,
+        _ if !resolved.ip().is_loopback() || firefly_types::interfaces::is_loopback(host) => resolved,
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, resolved.port()).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, resolved.port()).into(),
     }

@@ -152,7 +152,8 @@ async fn examine(args: &DiagnoseArgs, context: Option<&Context>, local: &Host) -
                 machines.push(Machine { host: host.clone(), ..Machine::default() });
             }
         }
-        machines.retain(|machine| !firefly_doctor::is_loopback(&machine.host));
+        // A cluster on loopback has no diagnostics service, so this process examines its machine.
+        machines.retain(|machine| !firefly_types::interfaces::is_loopback(&machine.host));
         let survey = Survey {
             secret: &context.secret,
             port: firefly_doctor::PORT,

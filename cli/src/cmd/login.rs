@@ -7,7 +7,6 @@ use firefly_control::{host_of, parse_address};
 use firefly_local::DEFAULT_PORT_BASE;
 use serde_json::json;
 use std::io::{BufRead, IsTerminal, Read, Write};
-use std::net::IpAddr;
 
 /// Far more than a token has.
 const MAX_LINE_BYTES: u64 = 4096;
@@ -28,7 +27,7 @@ pub struct LoginArgs {
 
 /// The command with which a user logs in at these schedulers.
 pub(crate) fn command(mut schedulers: Vec<String>) -> String {
-    let is_loopback = |address: &String| host_of(address).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    let is_loopback = |address: &String| firefly_types::interfaces::is_loopback(host_of(address));
     if !schedulers.iter().all(is_loopback) {
         schedulers.retain(|address| !is_loopback(address));
     }

@@ -35,5 +35,5 @@ pub use protocol::{MAX_RUN_TIME, PORT, Path, Port, PortKind, Report};
 pub use redact::Redactor;
 pub use service::serve;
 pub use session::Silence;
-pub use survey::{Clock, Machine, Survey, is_loopback};
+pub use survey::{Clock, Machine, Survey};
 pub use upstream::check_upstream;

@@ -2,6 +2,7 @@
 
 use crate::protocol::{Path, Port, PortKind, ProbeOrder, Probed, Report, Request, Target, Ticket};
 use crate::session::{Connector, Session, Silence};
+use firefly_types::interfaces::is_loopback;
 use firefly_types::{ClusterSecret, clock};
 use futures::future::join_all;
 use serde::Serialize;
@@ -47,11 +48,6 @@ pub struct Machine {
     /// Its configuration and logs, for a bug report.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, String>,
-}
-
-/// A cluster on loopback has no diagnostics service, so the command's own process examines its machine.
-pub fn is_loopback(host: &str) -> bool {
-    host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
 }
 
 impl Machine {
