@@ -139,6 +139,9 @@ impl AddToken {
 impl tonic::service::Interceptor for AddToken {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         self.add_to(request.metadata_mut());
+        if let Source::Unix(login) = self.0 {
+            login.check_renewal(unix_ms() / 1000)?;
+        }
         if let Some(user) = USER.get() {
             request.metadata_mut().insert(USER_HEADER, user.clone());
         }

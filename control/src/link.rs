@@ -163,7 +163,7 @@ impl Link {
             let timeout = if wait_for_start { [RESTART, ELECTION] } else { [Duration::ZERO; 2] };
             let link = Self::new(addresses, secret, timeout, true)?;
             Ok(match link.0.search.run().await {
-                Err(why) if !why.is_refusal => Err(why),
+                Err(why) if !why.is_refusal() => Err(why),
                 // A refusal is reported as the reply to the first request.
                 found => {
                     *lock(&link.0.search.found) = found.ok();

@@ -83,7 +83,7 @@ fn or_refusal(answer: Result<Response<Body>, Error>) -> Result<Response<Body>, E
     let Err(error) = &answer else { return answer };
     let mut reasons = successors(Some(error as &dyn std::error::Error), |error| error.source());
     match reasons.find_map(|reason| reason.downcast_ref::<Unreachable>()) {
-        Some(reason) if reason.is_refusal => Ok(Status::unauthenticated(&*reason.why).into_http()),
+        Some(reason) if reason.is_refusal() => Ok(Status::unauthenticated(&*reason.why).into_http()),
         _ => answer,
     }
 }

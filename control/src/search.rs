@@ -30,13 +30,27 @@ const LOCAL_HOSTS: [&str; 3] = ["127.0.0.1", "::1", "localhost"];
 #[error("{why}")]
 pub struct Unreachable {
     pub(crate) why: String,
-    /// A server responded and rejected the credentials.
-    pub is_refusal: bool,
+    pub(crate) refuser: Option<Refuser>,
+}
+
+/// The server that responded and rejected the credentials.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Refuser {
+    /// Another address may still have this cluster's leader.
+    OtherCluster,
+    OwnCluster,
+}
+
+impl Unreachable {
+    /// Whether a server responded and rejected the credentials.
+    pub fn is_refusal(&self) -> bool {
+        self.refuser.is_some()
+    }
 }
 
 impl From<String> for Unreachable {
     fn from(why: String) -> Self {
-        Self { why, is_refusal: false }
+        Self { why, refuser: None }
     }
 }
 
@@ -56,7 +70,7 @@ impl Caller {
 /// A connection to the leader, and the servers that it knows.
 pub(crate) type Leader = (Wire, Vec<Server>);
 
-/// Tries each of `addresses` at least once, until one is the leader or `timeout` has passed.
+/// Tries each of `addresses` at least once, until one is the leader, the cluster refuses, or `timeout` has passed.
 pub(crate) async fn search(
     addresses: Vec<String>,
     caller: &Caller,
@@ -77,7 +91,8 @@ pub(crate) async fn search(
     while let Some(tried) = tries.join_next().await {
         match tried {
             Ok(Ok(leader)) => return Ok(leader),
-            Ok(Err(reason)) if reason.is_refusal => refusal = Some(reason),
+            Ok(Err(reason)) if reason.refuser == Some(Refuser::OwnCluster) => return Err(reason),
+            Ok(Err(reason)) if reason.is_refusal() => refusal = Some(reason),
             Ok(Err(reason)) => reasons.push(reason.why),
             Err(error) => reasons.push(error.to_string()),
         }
@@ -90,10 +105,10 @@ pub(crate) async fn search(
 async fn retry_dial(address: String, caller: Caller, until: Instant) -> Result<Leader, Unreachable> {
     loop {
         match dial(&address, &caller).await {
-            Err(reason) if !reason.is_refusal && Instant::now() + RETRY_INTERVAL < until => {
+            Err(reason) if !reason.is_refusal() && Instant::now() + RETRY_INTERVAL < until => {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
-            Err(reason) if !reason.is_refusal => return Err(format!("{address}: {reason}").into()),
+            Err(reason) if !reason.is_refusal() => return Err(format!("{address}: {reason}").into()),
             ended => return ended,
         }
     }
@@ -155,7 +170,7 @@ async fn dial(address: &str, caller: &Caller) -> Result<Leader, Unreachable> {
     for at in found {
         match probe(at, caller).await {
             Ok(found) => return Ok(found),
-            Err(_) if why.is_refusal => {}
+            Err(_) if why.is_refusal() => {}
             Err(error) => why = error,
         }
     }
@@ -172,7 +187,7 @@ async fn probe(at: SocketAddr, caller: &Caller) -> Result<Leader, Unreachable> {
             Code::Unimplemented => "this is not the address of a manager or a scheduler".to_owned(),
             _ => status.message().to_owned(),
         },
-        is_refusal: status.code() == Code::Unauthenticated,
+        refuser: (status.code() == Code::Unauthenticated).then_some(Refuser::OwnCluster),
     })?;
     let reply = reply.into_inner();
     if let Some(offered) = &reply.founding
@@ -243,7 +258,16 @@ mod tests {
         // A refusal of the secret is more informative than a dead address.
         let other = leader(&secret(2)).await;
         let refused = find(&[&gone, &other], Duration::ZERO).await.unwrap_err();
-        assert!(refused.is_refusal && refused.why.contains("another cluster"), "{refused:?}");
+        assert!(refused.is_refusal() && refused.why.contains("another cluster"), "{refused:?}");
+    }
+
+    #[tokio::test]
+    async fn a_refusal_by_the_own_cluster_ends_the_search() {
+        let ((_, follower), leader) = (stopped(), leader(&secret(1)).await);
+        let caller = Caller { token: AddToken::new(&secret(2)), dial: Dial::new(&secret(1)) };
+        let search = search(vec![follower, leader], &caller, Duration::from_secs(3600));
+        let refused = tokio::time::timeout(Duration::from_secs(60), search).await.unwrap().unwrap_err();
+        assert!(refused.is_refusal() && refused.why.contains("invalid token"), "{refused:?}");
     }
 
     #[tokio::test]

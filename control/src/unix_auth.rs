@@ -10,6 +10,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
+use tonic::Status;
 
 /// The socket of the daemon whose secret is in `/etc/firefly`.
 pub const SOCKET: &str = "/run/firefly/auth.sock";
@@ -106,6 +107,19 @@ impl UnixLogin {
         }
         current.text.clone()
     }
+
+    /// Fails if the renewal has failed until the credential is about to expire. Servers would refuse it, which ends a
+    /// command, although the daemon may only be restarting.
+    pub(crate) fn check_renewal(&self, unix_s: u64) -> Result<(), Status> {
+        if unix_s + 1 < lock(&self.credential).expires_unix_s {
+            return Ok(());
+        }
+        Err(Status::unavailable(format!(
+            "cannot renew your credential: this machine's Firefly service at {} gives none; ask an administrator to \
+             run `ff doctor`",
+            self.socket.display()
+        )))
+    }
 }
 
 #[cfg(test)]
@@ -150,6 +164,9 @@ mod tests {
         for seconds in [4_000, 6_000, 7_900] {
             assert_eq!(login.credential(start + seconds), first, "{seconds}");
         }
+        assert!(login.check_renewal(start + 8_100).is_ok());
+        assert_eq!(login.check_renewal(start + 10_000).unwrap_err().code(), tonic::Code::Unavailable);
         assert_eq!(login.credential(start + 8_100), second);
+        assert!(login.check_renewal(start + 10_000).is_ok());
     }
 }

@@ -5,7 +5,7 @@
 //! They never fall back to plain TCP: anyone who can drop a connection could then read their token.
 
 use crate::auth::server_key;
-use crate::search::Unreachable;
+use crate::search::{Refuser, Unreachable};
 use crate::times::{CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT, RETRY_INTERVAL};
 use firefly_tls::ServerKey;
 use firefly_types::ClusterSecret;
@@ -91,7 +91,7 @@ impl Dial {
                     "the server at {at} belongs to another cluster: check the address and the secret or \
                      token"
                 ),
-                is_refusal: true,
+                refuser: Some(Refuser::OtherCluster),
             }),
             // A server without TLS replies with an HTTP/2 error or closes the connection, like one that is stopping.
             Err(error) => Err(format!(

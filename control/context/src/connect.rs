@@ -33,7 +33,7 @@ impl Context {
         let connected =
             Link::connect(addresses, &self.secret, self.may_come()).await.context("cluster.toml")?;
         match connected {
-            Err(refusal) if refusal.is_refusal && self.has_token => {
+            Err(refusal) if refusal.is_refusal() && self.has_token => {
                 Err(refusal).context("authentication failed")
             }
             other => other.with_context(|| {
