@@ -113,8 +113,10 @@ impl Attempts {
         elapsed(self.succeeded_s?, now)
     }
 
-    fn is_retry_due(&self, now: u64, max_delay_s: u64) -> bool {
+    /// A retry is never later than the next regular run would be.
+    fn is_retry_due(&self, now: u64, interval_s: u64) -> bool {
         let delay = MIN_RETRY_DELAY_S << self.unsuccessful.saturating_sub(1).min(16);
+        let max_delay_s = interval_s.clamp(MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S);
         elapsed(self.latest_s, now).is_none_or(|elapsed| elapsed >= delay.min(max_delay_s))
     }
 }
@@ -204,15 +206,12 @@ impl State {
 
     pub fn is_due(&self, task: Task, now: u64) -> bool {
         let attempts = self.history.of(task);
-        let is_older = |interval| attempts.age(now).is_none_or(|age| age >= interval);
+        let Timetable { interval_s, check_interval_s, .. } = self.timetable;
+        let interval_s = if task == Task::Check { check_interval_s } else { interval_s };
         match task {
             _ if !self.permits(task) => false,
-            // A retry is never later than the next regular backup.
-            Task::Backup if attempts.unsuccessful > 0 => attempts
-                .is_retry_due(now, self.timetable.interval_s.clamp(MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S)),
-            _ if attempts.unsuccessful > 0 => attempts.is_retry_due(now, MAX_RETRY_DELAY_S),
-            Task::Backup => is_older(self.timetable.interval_s),
-            Task::Check => is_older(self.timetable.check_interval_s),
+            _ if attempts.unsuccessful > 0 => attempts.is_retry_due(now, interval_s),
+            Task::Backup | Task::Check => attempts.age(now).is_none_or(|age| age >= interval_s),
             Task::Retention => {
                 // A backup may have failed for lack of space.
                 let backup = &self.history.backup;

@@ -59,13 +59,16 @@ fn a_failure_is_retried_with_growing_delays_and_keeps_the_last_success() {
 }
 
 #[test]
-fn a_frequent_backup_resumes_within_its_interval_after_a_long_outage() {
-    let mut state = hourly();
-    state.timetable.interval_s = 180;
-    for now in START..=START + HOUR + 180 {
-        run(&mut state, now, if now < START + HOUR { &[Task::Backup] } else { &[] });
+fn a_frequent_task_resumes_within_its_interval_after_a_long_outage() {
+    for task in Task::ALL {
+        let (mut state, failing) = (hourly(), [task]);
+        (state.timetable.interval_s, state.timetable.check_interval_s) = (180, 180);
+        for now in START..=START + HOUR + 180 {
+            run(&mut state, now, if now < START + HOUR { &failing } else { &[] });
+        }
+        assert!(state.health(START + HOUR + 180).healthy, "{task:?}");
+        assert_eq!(state.history.of(task).unsuccessful, 0, "{task:?}");
     }
-    assert!(state.health(START + HOUR + 180).healthy);
 }
 
 #[test]
