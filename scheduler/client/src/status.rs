@@ -89,6 +89,7 @@ pub fn to_json(job: &Job) -> serde_json::Value {
         "max_restarts": spec.max_restarts,
         "epoch": job.epoch,
         "restarts": job.restarts,
+        "counted_restarts": job.counted_restarts,
         "exit_code": job.exit_code,
         "submitted_unix_ms": job.submitted_unix_ms,
         "ended_unix_ms": job.ended_unix_ms,

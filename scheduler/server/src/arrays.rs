@@ -64,6 +64,7 @@ pub(crate) fn array_to(
         job_id: array.0,
         state: state_to(state).into(),
         restarts: small(sum(|j| u64::from(j.epoch().0.saturating_sub(1)))),
+        counted_restarts: None,
         submitted_unix_ms: first.submitted_unix_ms,
         ended_unix_ms: if ended { jobs.iter().map(|j| j.ended_unix_ms).max().unwrap_or(0) } else { 0 },
         reason: reason_of(jobs),

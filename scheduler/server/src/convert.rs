@@ -313,6 +313,7 @@ pub(crate) fn listed_to(job: &Job, view: View<'_>, detail: Detail, reasons: &mut
         state: state_to(job.state).into(),
         epoch: job.epoch().0,
         restarts: job.epoch().0.saturating_sub(1),
+        counted_restarts: Some(job.failures),
         submitted_unix_ms: job.submitted_unix_ms,
         ended_unix_ms: job.ended_unix_ms,
         reason: notice.unwrap_or_else(|| job.reason.clone()),

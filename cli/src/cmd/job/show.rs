@@ -147,8 +147,9 @@ pub(super) fn print_status(job: &Job) {
     if !spec.ports.is_empty() {
         println!("  ports     {} (see `ff job forward`)", spec.ports.join(", "));
     }
+    let counted = job.counted_restarts.map(|count| format!(": {count} used")).unwrap_or_default();
     println!(
-        "  restarts  {} so far, limit {} (only its own failures count)",
+        "  restarts  {} so far, limit {} (only its own failures count{counted})",
         job.restarts, spec.max_restarts
     );
     println!("  ran       {}", duration(ran(job)));
