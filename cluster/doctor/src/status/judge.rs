@@ -429,12 +429,18 @@ fn compute_nodes(nodes: &[Node]) -> Vec<Problem> {
     if !unready.is_empty() {
         let states = Vec::from_iter(unready.iter().copied().map(describe));
         let what = format!("{} not ready: {}", plural(unready.len(), "compute node"), list(&states));
-        let step = match nodes.iter().find(|node| node.state == "lost") {
-            Some(lost) => format!(
-                "see `ff node ls`; if the machine runs, check its agent and its mount; if it is off, `ff node off {}` \
-                 restarts its jobs; if it is gone, see docs/recovery.md",
-                lost.node_id
-            ),
+        let lost = nodes.iter().filter(|node| node.state == "lost");
+        let step = match lost.min_by_key(|node| node.jobs.is_empty()) {
+            Some(lost) => {
+                let if_off = match lost.jobs.is_empty() {
+                    true => "no job waits for it".to_owned(),
+                    false => format!("`ff node off {}` restarts its jobs", lost.node_id),
+                };
+                format!(
+                    "see `ff node ls`; if the machine runs, check its agent and its mount; if it is off, {if_off}; if it \
+                     is gone, see docs/recovery.md"
+                )
+            }
             None if unready.iter().any(|node| failed_check(node, "mount").is_some()) => {
                 format!("see `ff node ls`; for the mount: {MOUNT_FIX}")
             }

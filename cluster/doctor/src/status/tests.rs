@@ -222,10 +222,12 @@ fn a_node_that_is_not_ready_gets_the_step_for_its_cause() {
         state: "critical".into(),
         ..Check::default()
     });
-    for (state, step) in [("cordoned", "`ff fs mount DIR`"), ("lost", "`ff node off 3`")] {
+    for (state, step) in [("cordoned", "`ff fs mount DIR`"), ("lost", "no job waits for it")] {
         nodes(&mut facts)[2].state = state.into();
         only(&facts, &[step]);
     }
+    nodes(&mut facts)[2].jobs.push(7);
+    only(&facts, &["`ff node off 3`"]);
 }
 
 #[test]
