@@ -34,5 +34,5 @@ pub use join::{JoinArgs, join};
 pub use leave::{LeaveArgs, RemoveArgs, leave, remove};
 pub use mount::set_mount_points;
 pub use report::{Report, describe_seconds};
-pub use service::has_systemd;
+pub use service::start_advice;
 pub use setup::complete_members;

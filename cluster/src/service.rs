@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) const TOKEN_VARIABLE: &str = "FIREFLY_JOIN_TOKEN";
 
 /// Whether systemd manages this machine.
-pub fn has_systemd() -> bool {
+pub(crate) fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
@@ -113,6 +113,20 @@ pub(crate) fn check_running() -> Result<()> {
     }
     let log = fs::read_to_string(log_path()).unwrap_or_default();
     bail!("`ff serve` has exited; {} ends with: {}", log_hint(), log.lines().last().unwrap_or_default())
+}
+
+/// The commands that start the node, and its mount if it has one, on a machine without systemd.
+pub(crate) fn manual_start(mount_point: Option<&Path>) -> String {
+    let mount = mount_point.map(|dir| format!(" and `ff fs mount {}`", dir.display()));
+    format!("`ff serve --config {}`{}", config_path(NODE).display(), mount.unwrap_or_default())
+}
+
+/// When or how a stopped node starts again.
+pub fn start_advice() -> String {
+    match has_systemd() {
+        true => "at the next boot, or with `systemctl start firefly@node remote-fs.target`".to_owned(),
+        false => format!("with {}", manual_start(Some("DIR".as_ref()))),
+    }
 }
 
 /// Makes the node read its configuration again. Jobs and mounts keep running.

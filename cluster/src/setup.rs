@@ -216,12 +216,9 @@ fn summarize(configuration: &Configuration, own: &Machine, machines: &[Machine])
         ));
     }
     if !service::has_systemd() {
-        let mount =
-            configuration.mount_point.as_ref().map(|dir| format!(" and `ff fs mount {}`", dir.display()));
+        let start = service::manual_start(configuration.mount_point.as_deref());
         report.line(format!(
-            "This machine has no systemd, so nothing restarts the node. At boot, run `ff serve --config {}`{}.",
-            config_path(NODE).display(),
-            mount.unwrap_or_default()
+            "This machine has no systemd, so nothing restarts the node. At boot, run {start}."
         ));
     }
     report.field("cluster_id", cluster_id.as_str());

@@ -112,10 +112,6 @@ pub(super) async fn run(context: &Context) -> Result<Report> {
         "the cluster has stopped with errors:\n{}",
         [errors, report.lines].concat().join("\n")
     );
-    let start = match firefly_cluster::has_systemd() {
-        true => "at the next boot, or with `systemctl start firefly@node remote-fs.target`",
-        false => "with `ff serve --config /etc/firefly/node.toml` and `ff fs mount DIR`",
-    };
-    report.lines.push(format!("The cluster starts {start} on each machine."));
+    report.lines.push(format!("The cluster starts {} on each machine.", firefly_cluster::start_advice()));
     Ok(report)
 }
