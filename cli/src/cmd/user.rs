@@ -17,12 +17,14 @@ pub enum UserCommand {
     ///
     /// The user's jobs continue, and the machines' own mounts stay accessible.
     Revoke {
-        /// User name
+        /// User name, or a UID of this machine
+        #[arg(value_parser = clap::builder::StringValueParser::new().map(account_name))]
         name: String,
     },
     /// Admit a revoked user again. The user's old tokens stay revoked
     Restore {
-        /// User name
+        /// User name, or a UID of this machine
+        #[arg(value_parser = clap::builder::StringValueParser::new().map(account_name))]
         name: String,
     },
     /// Admit users by their Unix accounts, on machines that have the cluster secret
@@ -35,6 +37,12 @@ pub enum UserCommand {
         #[arg(value_parser = clap::builder::PossibleValuesParser::new(["on", "off"]).map(|word| word == "on"))]
         is_on: bool,
     },
+}
+
+/// Access is stored by name, so a UID would revoke nobody.
+fn account_name(text: String) -> String {
+    let uid = text.parse().ok().filter(|_| Ids::of(&text).is_none());
+    uid.and_then(firefly_types::account::user_name).unwrap_or(text)
 }
 
 /// Runs `ff user …`.

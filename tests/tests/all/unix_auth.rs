@@ -72,7 +72,7 @@ fn an_account_has_a_users_rights_until_it_is_revoked() {
     let job = "echo started; while /run/bin/ff squeue > /dev/null; do sleep 0.2; done";
     let output = start(&host, format!("ff run -- sh -c \"{job}\""));
     eventually("the job runs", || output().contains("started\n"));
-    host.run("ff user revoke ann").ok();
+    host.run("ff user revoke 52001").ok();
     eventually("the attached command ends", || output().contains("code 1"));
     assert!(output().contains("j3, which continues"), "{}", output());
     host.run("ff job wait j3").ok();
