@@ -90,6 +90,7 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
         set_process_name("ff");
     }
     firefly_context::process::protect_from_oom_killer();
+    firefly_context::process::release_freed_memory();
     let context = global.open()?.for_files().await?;
     context.open_network()?;
     await_manager(&context).await?;
