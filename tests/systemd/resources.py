@@ -17,8 +17,11 @@ class Resource:
     # For caches, connection pools, logs and preallocation. It does not grow with the length of the run.
     max_growth: int
 
+    def parts(self, machines: list[LabMachine]) -> dict[str, list[float]]:
+        return {machine.name: [float(number) for number in machine.run(self.script).split()] for machine in machines}
+
     def measure(self, machines: list[LabMachine]) -> int:
-        return round(sum(float(number) for machine in machines for number in machine.run(self.script).split()))
+        return round(sum(map(sum, self.parts(machines).values())))
 
 
 PROCESS_RESOURCES = [
@@ -49,5 +52,6 @@ class Baseline:
             if time.monotonic() > deadline:
                 # Later rounds report only further growth.
                 self.levels = levels
-                raise AssertionError(f"resource use has not returned to its earlier level: {summary}")
+                parts = {each.name: each.parts(self.machines) for each in levels}
+                raise AssertionError(f"resource use has not returned to its earlier level: {summary}; {parts}")
             time.sleep(5)
