@@ -1,6 +1,6 @@
 """All-reduce speed of CPU tensors through torch, as a ratio to an earlier release, interleaved in one run.
 
-    reduce_releases.py --before DIR [--rounds 31] [--json FILE]
+    reduce_releases.py --before DIR [--ranks 2] [--rounds 31] [--json FILE]
 
 DIR has the earlier Python package, as `pip install --no-deps --target DIR` leaves it.
 """
@@ -15,7 +15,7 @@ from common import spread, table, text, write
 from turns import Ranks, serve
 
 # Bytes, and operations per sample.
-SIZES = {4 << 10: 3000, 1 << 20: 200, 64 << 20: 4}
+SIZES = {4 << 10: 3000, 1 << 20: 200, 16 << 20: 16, 64 << 20: 4}
 
 
 def rank_main() -> None:
@@ -39,6 +39,7 @@ def rank_main() -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--before", type=Path, required=True)
+    parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--rounds", type=int, default=31)
     parser.add_argument("--json", type=Path)
     parser.add_argument("--rank", action="store_true", help=argparse.SUPPRESS)
@@ -50,7 +51,10 @@ def main() -> None:
     command, rows, result = [__file__, "--rank", "--before", str(args.before)], [], {}
     for transport, environment in (("shared memory", {}), ("TCP", {"NCCL_SHM_DISABLE": "1"})):
         earlier = environment | {"PYTHONPATH": str(args.before)}
-        with closing(Ranks(command, 2, earlier)) as before, closing(Ranks(command, 2, environment)) as now:
+        with (
+            closing(Ranks(command, args.ranks, earlier)) as before,
+            closing(Ranks(command, args.ranks, environment)) as now,
+        ):
             for size in SIZES:
                 seconds: dict[Ranks, list[float]] = {before: [], now: []}
                 for number in range(args.rounds + 1):
@@ -60,7 +64,8 @@ def main() -> None:
                 old, new = seconds[before][1:], seconds[now][1:]
                 ratio = result[f"{transport} {size}"] = spread([a / b for a, b in zip(old, new, strict=True)])
                 rows.append([transport, size, *(f"{1e6 * statistics.median(s):.1f}" for s in (old, new)), text(ratio)])
-    table("All-reduce on two ranks", ["transport", "bytes", "before, us", "now, us", "speed ratio (target 0.97)"], rows)
+    columns = ["transport", "bytes", "before, us", "now, us", "speed ratio (target 0.97)"]
+    table(f"All-reduce on {args.ranks} ranks", columns, rows)
     write(args.json, {"ratios": result})
 
 
