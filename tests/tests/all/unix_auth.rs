@@ -100,8 +100,13 @@ fn slow_a_command_outlives_its_credential_and_the_daemon() {
     let job = format!("sleep {LIFETIME_S}; echo expired; until [ -e /run/go ]; do sleep 0.1; done");
     let output = start(&host, format!("ff run -- sh -c \"{job}\""));
     eventually("the first credential has expired", || output().contains("expired\n"));
+    // The scheduler returns while no credential can be renewed, as after a failover to another machine.
+    host.run("pkill -STOP -f '^ff run'").ok();
     restart_daemon(&host);
-    host.run("touch /run/go").ok();
+    host.run("mv /run/firefly/auth.sock /run/firefly/hidden && pkill -CONT -f '^ff run'").ok();
+    eventually("the command has noticed the outage", || output().contains("reconnecting"));
+    host.run(&format!("sleep {LIFETIME_S}; mv /run/firefly/hidden /run/firefly/auth.sock; touch /run/go"))
+        .ok();
     eventually("the command ends", || output().contains("\ncode "));
     assert!(output().ends_with("code 0\n"), "{}", output());
 }
