@@ -80,11 +80,11 @@ fn a_mount_stays_until_it_is_unmounted() {
     for round in 0..50 {
         cluster.ff(&["fs", "mount", mountpoint_text]).ok();
         assert!(is_mounted(&at), "round {round}: mounted, and gone");
-        // Readahead equals the request size, unless a container prevents that setting.
+        // The mount sets the kernel's readahead, unless a container prevents that.
         let device = fs::metadata(&at).unwrap().dev();
         let ahead = format!("/sys/class/bdi/{}:{}/read_ahead_kb", libc::major(device), libc::minor(device));
         if File::options().write(true).open(&ahead).is_ok() {
-            assert_eq!(fs::read_to_string(ahead).unwrap().trim(), "1024");
+            assert_eq!(fs::read_to_string(ahead).unwrap().trim(), "256");
         }
         fs::write(at.join("file"), round.to_string()).unwrap();
         if round % 3 == 0 {

@@ -50,4 +50,14 @@ fn readers_fetch_each_byte_once_and_see_later_writes() {
     }
     let fetched = fs3_mount::stats(&reader).unwrap().bytes_read as usize;
     assert!(fetched <= 2 * FILE_BYTES, "{fetched}");
+
+    // Large samples, each with its own handle. The kernel reads up to a mebibyte past each.
+    const SAMPLE_BYTES: usize = 3 << 20;
+    fs::write(writer.join("large"), vec![1; 12 * SAMPLE_BYTES]).unwrap();
+    for nth in [7, 1, 4] {
+        let file = File::open(reader.join("large")).unwrap();
+        file.read_exact_at(&mut vec![0; SAMPLE_BYTES], (nth * SAMPLE_BYTES) as u64).unwrap();
+    }
+    let fetched = fs3_mount::stats(&reader).unwrap().bytes_read as usize - fetched;
+    assert!(fetched <= 2 * 3 * SAMPLE_BYTES, "{fetched}");
 }

@@ -12,6 +12,13 @@ const SEQUENTIAL_SLACK_READS: u64 = 8;
 /// A read that continues so many contiguous bytes is sequential, in whatever order those were read.
 const MIN_DENSE_BYTES: u64 = 8 << 20;
 
+/// A run within a file may be a large sample that ends at any moment. So a handle reads ahead of it at most this fraction
+/// of what it has read, which bounds the waste.
+const SPECULATION_DIVISOR: u64 = 5;
+
+/// Less read-ahead than one block is none.
+const MIN_SPECULATION_BYTES: u64 = 1 << 20;
+
 /// The kernel reads whole pages, so equal strides can differ by up to a page.
 const PAGE: u64 = 4096;
 
@@ -34,6 +41,7 @@ pub(crate) struct ReadPattern {
     pub(super) history: History,
     /// The range of the history that contains the last read.
     pub(super) contiguous: Range<u64>,
+    bytes_read: u64,
     last: Range<u64>,
     /// Offset of the first read in the strided run.
     first: u64,
@@ -58,11 +66,22 @@ impl ReadPattern {
             .filter(|run| self.contiguous.end - self.contiguous.start <= run.end - run.start)
     }
 
+    /// The limit of read-ahead for the current run.
+    pub(super) fn max_speculation(&self) -> u64 {
+        let is_from_start = self.contiguous.start == 0 || self.runs.current().start == 0;
+        if is_from_start || self.runs.is_descending() {
+            u64::MAX
+        } else {
+            self.bytes_read / SPECULATION_DIVISOR
+        }
+    }
+
     /// Records a read and predicts the next ones, up to `max_bytes` in total.
     pub(crate) fn predict(&mut self, read: Range<u64>, max_bytes: u64) -> Prediction {
         let last = std::mem::replace(&mut self.last, read.clone());
         let (len, stride) = (read.end - read.start, distance(last.start, read.start));
         self.contiguous = self.history.record(&read);
+        self.bytes_read += len;
         // A fresh handle's first read at 0 counts as sequential, a jump does not.
         let follows_last =
             read.start.abs_diff(last.end) <= SEQUENTIAL_SLACK.min(SEQUENTIAL_SLACK_READS * len);
@@ -74,7 +93,8 @@ impl ReadPattern {
         if is_stream || follows_last || is_dense {
             self.strides = 0;
             let is_sample = self.runs.may_be_sample() && !is_dense && !self.runs.is_descending();
-            return if is_sample && self.expected_range().is_none() {
+            let is_unproven = is_sample || self.max_speculation() < MIN_SPECULATION_BYTES;
+            return if is_unproven && self.expected_range().is_none() {
                 Prediction::Unknown
             } else {
                 Prediction::Sequential

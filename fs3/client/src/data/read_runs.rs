@@ -11,7 +11,7 @@ const MAX_RUNS: usize = 16;
 const MIN_STREAM_READS: u64 = 3;
 
 /// The kernel splits one sample into a few reads, and adds its own read-ahead. A run with more reads or bytes is no sample.
-const MAX_SAMPLE_READS: u64 = 5;
+const MAX_SAMPLE_READS: u64 = 10;
 const MIN_STREAM_BYTES: u64 = 2 << 20;
 
 /// A stream is active if it had one of so many last reads.

@@ -57,7 +57,7 @@ impl Window {
     fn expected(&self, pattern: &ReadPattern, depth: u64) -> Range<u64> {
         let ((first, last), runs) = (self.slot_numbers().into_inner(), &pattern.runs);
         // Nothing is read ahead for the first read of a file: most small files are read once.
-        let depth = (depth / runs.streams()).min(
+        let depth = (depth / runs.streams()).min(pattern.max_speculation()).min(
             MAX_AHEAD_FACTOR
                 * (pattern.contiguous.end - pattern.contiguous.start)
                     .max(runs.current().end - runs.current().start),

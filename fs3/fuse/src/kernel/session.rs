@@ -34,8 +34,9 @@ const REQUEST_START: usize = 4096 - WRITE_HEADER_BYTES;
 /// A smaller write is copied, because it would leave most of a write buffer unused.
 const MIN_OWNED_WRITE_BYTES: usize = 64 << 10;
 
-/// The size of the largest read request.
-const READ_AHEAD_KIB: u32 = 1024;
+/// The kernel reads so much around each page fault of a mapping, mostly in vain. Streams would gain little from more,
+/// because the client reads ahead itself.
+const READ_AHEAD_KIB: u32 = 256;
 
 /// A file system that is mounted and served.
 #[derive(Debug)]

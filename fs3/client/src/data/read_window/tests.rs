@@ -87,7 +87,7 @@ fn a_load_of_mapped_weights_fetches_each_byte_about_once() {
         [start + 2 * MIB, start + 8 * MIB].into_iter().flat_map(fault).chain(rests)
     });
     // Only the touches miss.
-    let expected = Counts { fetched_mib: 1025, misses: 128, peak_memory_mib: 23 };
+    let expected = Counts { fetched_mib: 1025, misses: 128, peak_memory_mib: 16 };
     assert_eq!(replay(length, touches.chain(copies)), expected);
 }
 
@@ -102,7 +102,7 @@ fn backward_copies_are_read_ahead() {
 
 #[test]
 fn random_records_are_read_ahead_only_to_their_usual_length() {
-    for (record, bytes, expected) in [(4 * MIB, MIB, (414, 21)), (128 << 10, 32 << 10, (13, 1))] {
+    for (record, bytes, expected) in [(4 * MIB, MIB, (401, 6)), (128 << 10, 32 << 10, (13, 1))] {
         let starts = (0..100).map(|nth: u64| (1 + nth.pow(3) % 101) * 32 * MIB);
         let counts = replay(4096 * MIB, starts.flat_map(|start| ascending(start..start + record, bytes)));
         assert_eq!((counts.fetched_mib, counts.peak_memory_mib), expected, "records of {record}");
@@ -117,6 +117,18 @@ fn shuffled_samples_and_page_faults_start_no_stream() {
         assert_eq!(replay(64 * MIB, ascending(start..start + sample, bytes)).peak_memory_mib, 0);
     }
     assert_eq!(replay(64 * MIB, ascending(0..64 << 10, 16 << 10)).fetched_mib, 2);
+}
+
+/// Each has its own handle, so no earlier run shows its length.
+#[test]
+fn a_large_sample_fetches_little_beyond_its_end() {
+    for mib in [2, 3, 5, 10, 20, 100] {
+        let start = 7 * MIB + 5 * PAGE;
+        let counts = replay(256 * MIB, ascending(start..start + mib * MIB, 256 << 10));
+        // The last block is fetched whole.
+        let limit = if mib < 5 { mib } else { mib + mib / 5 + 1 };
+        assert!(counts.fetched_mib <= limit && counts.misses <= 22, "{mib} MiB: {counts:?}");
+    }
 }
 
 #[test]
