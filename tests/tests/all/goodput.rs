@@ -26,6 +26,7 @@ fn repeated_steps_are_shown_and_the_parts_add_up_to_the_account() {
     let log = format!("{}{}", log.out, log.err);
     assert!(log.contains("attempt 2 resumed after step 2, and repeats 8 steps"), "{log}");
     assert!(ff(&["job", "status", "j1"]).contains("repeated steps (8)"));
+    assert_eq!(json(&["job", "status", "j1"])["counted_restarts"], 1);
     assert!(ff(&["job", "status", "j2"]).contains("goodput   unknown"));
     let job = json(&["job", "status", "j1"]);
     let attempts = [0, 1].map(|index| &job["attempts"][index]["goodput"]);

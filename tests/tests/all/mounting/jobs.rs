@@ -123,6 +123,7 @@ fn lose_node(loss: Loss) {
         cluster.ff(&["node", "off", "n1"]).ok();
     }
     await_text(&cluster, &["job", "logs", "j1"], "attempt 2 is running");
+    await_text(&cluster, &["job", "status", "j1"], "1 so far, limit 0 (only its own failures count: 0 used)");
     // A second mount on this machine would kill the old rank, so the library reads the files.
     let stored = || {
         let copy = tempfile::tempdir().unwrap();
