@@ -72,7 +72,7 @@ fn an_account_has_a_users_rights_until_it_is_revoked() {
     let job = "echo started; while /run/bin/ff squeue > /dev/null; do sleep 0.2; done";
     let output = start(&host, format!("ff run -- sh -c \"{job}\""));
     eventually("the job runs", || output().contains("started\n"));
-    host.run("ff user revoke 52001").ok();
+    host.run("ff user revoke ann").ok();
     eventually("the attached command ends", || output().contains("code 1"));
     assert!(output().contains("j3, which continues"), "{}", output());
     host.run("ff job wait j3").ok();
@@ -85,6 +85,9 @@ fn an_account_has_a_users_rights_until_it_is_revoked() {
     host.run("ff user restore ann").ok();
     ann("ff squeue").ok();
     with_token("squeue").fails(1, "this token was revoked");
+    host.run("ff user revoke 52002").ok();
+    bob("ff squeue").fails(1, "the user bob was revoked");
+    host.run("ff user restore 52002").ok();
     host.run("ff user unix-auth off").ok();
     bob("ff squeue").fails(1, "ff login");
 }
