@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
 /// Largest block, bytes.
-const MOST_BLOCK: u32 = 1 << 20;
+pub(crate) const MOST_BLOCK: u32 = 1 << 20;
 
 /// Age at which a block is fetched anew.
 const MOST_AGE: Duration = Duration::from_secs(1);

@@ -2,6 +2,7 @@
 
 use super::read_history::History;
 use super::read_runs::{Runs, SEQUENTIAL_SLACK};
+use crate::blocks::MOST_BLOCK;
 use std::ops::Range;
 
 /// A read within this many of its own lengths from the last one's end is sequential, because the
@@ -12,12 +13,12 @@ const SEQUENTIAL_SLACK_READS: u64 = 8;
 /// A read that continues so many contiguous bytes is sequential, in whatever order those were read.
 const MIN_DENSE_BYTES: u64 = 8 << 20;
 
+/// A stream reads ahead at most this multiple of what it has read, so a program that reads only a header wastes little.
+const MAX_AHEAD_FACTOR: u64 = 4;
+
 /// A run within a file may be a large sample that ends at any moment. So a handle reads ahead of it at most this fraction
 /// of what it has read, which bounds the waste.
 const SPECULATION_DIVISOR: u64 = 5;
-
-/// Less read-ahead than one block is none.
-const MIN_SPECULATION_BYTES: u64 = 1 << 20;
 
 /// The kernel reads whole pages, so equal strides can differ by up to a page.
 const PAGE: u64 = 4096;
@@ -67,7 +68,13 @@ impl ReadPattern {
     }
 
     /// The limit of read-ahead for the current run.
-    pub(super) fn max_speculation(&self) -> u64 {
+    pub(super) fn max_ahead(&self) -> u64 {
+        let run = self.runs.current();
+        let stream_bytes = (self.contiguous.end - self.contiguous.start).max(run.end - run.start);
+        self.max_speculation().min(MAX_AHEAD_FACTOR * stream_bytes)
+    }
+
+    fn max_speculation(&self) -> u64 {
         let is_from_start = self.contiguous.start == 0 || self.runs.current().start == 0;
         if is_from_start || self.runs.is_descending() {
             u64::MAX
@@ -93,7 +100,8 @@ impl ReadPattern {
         if is_stream || follows_last || is_dense {
             self.strides = 0;
             let is_sample = self.runs.may_be_sample() && !is_dense && !self.runs.is_descending();
-            let is_unproven = is_sample || self.max_speculation() < MIN_SPECULATION_BYTES;
+            // Less read-ahead than one block is none.
+            let is_unproven = is_sample || self.max_speculation() < MOST_BLOCK.into();
             return if is_unproven && self.expected_range().is_none() {
                 Prediction::Unknown
             } else {

@@ -13,9 +13,6 @@ use std::sync::Arc;
 /// A stream releases blocks up to this distance. Those beyond may be ahead of another reader.
 const MAX_RELEASE_DISTANCE: u64 = 16 << 20;
 
-/// A stream reads ahead at most this multiple of what it has read, so a program that reads only a header wastes little.
-const MAX_AHEAD_FACTOR: u64 = 4;
-
 /// A read, in the slots of its file.
 pub(crate) struct Window {
     pub(crate) read: Range<u64>,
@@ -56,12 +53,8 @@ impl Window {
     /// The bytes that the stream is expected to read, including this read.
     fn expected(&self, pattern: &ReadPattern, depth: u64) -> Range<u64> {
         let ((first, last), runs) = (self.slot_numbers().into_inner(), &pattern.runs);
+        let depth = (depth / runs.streams()).min(pattern.max_ahead());
         // Nothing is read ahead for the first read of a file: most small files are read once.
-        let depth = (depth / runs.streams()).min(pattern.max_speculation()).min(
-            MAX_AHEAD_FACTOR
-                * (pattern.contiguous.end - pattern.contiguous.start)
-                    .max(runs.current().end - runs.current().start),
-        );
         let ahead = if self.read.start == 0 { 0 } else { (depth / self.slot_bytes).max(1) };
         let (first, last) =
             if runs.is_descending() { (first.saturating_sub(ahead), last) } else { (first, last + ahead) };
