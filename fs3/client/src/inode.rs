@@ -423,8 +423,7 @@ impl OpenInode {
                 filled: Some(to_wire(&news.filled)),
                 punched: None,
             };
-            let reply: Result<InodeReply, FsError> =
-                self.change("committing a file's size", method::SYNC, request).await;
+            let reply = self.shared.meta.commit(self.id, request).await;
             let reply = reply.inspect_err(|error| self.refused(&news, error))?;
             if self.published(reply.inode.as_ref(), &news, asked)? {
                 self.state().commits.1 = number;

@@ -7,7 +7,7 @@ use crate::deferred_close::DeferredCloses;
 use crate::delegation::Delegations;
 use crate::delegation::fence::Fenced;
 use crate::{Credentials, FsError};
-use firefly_proto::meta::{Caller, GetAttrRequest, Inode};
+use firefly_proto::meta::{Caller, GetAttrRequest, Inode, InodeReply, SyncRequest};
 use firefly_proto::methods::meta as method;
 use prost::Message;
 use std::sync::Arc;
@@ -99,8 +99,32 @@ impl MetaIo {
         limit: Duration,
         what: &str,
         method: u16,
+        who: (&Credentials, Scope<'_>),
+        request: impl Fn(Caller) -> Q + Sync,
+    ) -> Result<R, FsError> {
+        self.send_change(limit, what, method, who, request, |_| None).await
+    }
+
+    /// Commits a file's dirty attributes. The cache keeps the result, so the next `stat` needs no request.
+    pub(crate) async fn commit(
+        &self,
+        inode: u64,
+        request: impl Fn(Caller) -> SyncRequest + Sync,
+    ) -> Result<InodeReply, FsError> {
+        let (what, who) = ("committing a file's size", (&Credentials::ROOT, Scope::Inodes(&[inode])));
+        let attributes: fn(&InodeReply) -> Option<&Inode> = |reply| reply.inode.as_ref();
+        self.send_change(self.connection.timeout, what, method::SYNC, who, request, attributes).await
+    }
+
+    /// `attributes` finds those in the reply that may be cached.
+    async fn send_change<Q: Message, R: Message + Default>(
+        &self,
+        limit: Duration,
+        what: &str,
+        method: u16,
         (who, scope): (&Credentials, Scope<'_>),
         request: impl Fn(Caller) -> Q + Sync,
+        attributes: fn(&R) -> Option<&Inode>,
     ) -> Result<R, FsError> {
         // First, so that no deferred change of the same entries can follow the flush.
         let in_flight = self.cache.begin_change(scope);
@@ -122,7 +146,10 @@ impl MetaIo {
         }
         let result = self.connection.change_as(who, limit, what, method, request).await;
         match (in_flight, &result) {
-            (Some(in_flight), Ok((_, touched))) => in_flight.committed(touched.as_deref()),
+            (Some(in_flight), Ok((reply, touched))) => {
+                attributes(reply).into_iter().for_each(|attr| in_flight.restore_attributes(attr));
+                in_flight.committed(touched.as_deref());
+            }
             (Some(in_flight), Err(FsError::Remote { error, .. })) if !error.kind.is_fault() => {
                 in_flight.refused()
             }

@@ -112,12 +112,13 @@ fn an_unchanged_tree_costs_few_requests_once_and_none_later() {
 }
 
 #[test]
-fn a_reopened_log_takes_one_commit_per_line_and_loses_no_line_of_another_node() {
+fn a_reopened_log_takes_one_request_per_line_and_loses_no_line_of_another_node() {
     run(1, None, async |setup| {
         let Setup { a, b, .. } = setup;
         let id = put(a, ROOT, "log", b"").await;
         let append = async |fs: &Fs3, lines: std::ops::Range<u8>| {
             for line in lines {
+                assert_eq!(fs.getattr(id).await.unwrap().length, u64::from(line));
                 let (_, file) = fs.open(ADMIN, id, WRITE).await.unwrap();
                 file.append(&[line], Durability::Buffered).await.unwrap();
                 file.flush().await.unwrap();

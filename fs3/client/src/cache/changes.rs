@@ -46,6 +46,8 @@ pub(crate) enum Scope<'a> {
 pub(crate) struct InFlight {
     cache: MetaCache,
     pinned: Vec<u64>,
+    /// The cache's clock when the change began.
+    clock: u64,
     is_unscoped: bool,
     is_finished: bool,
     /// Files that may lose a name and have handles that the server does not know.
@@ -56,6 +58,15 @@ impl InFlight {
     /// The change was refused, and has modified nothing.
     pub(crate) fn refused(mut self) {
         self.is_finished = true;
+    }
+
+    /// Replaces the attributes that the change has dropped, unless anything else has happened to the inode since.
+    pub(crate) fn restore_attributes(&self, attr: &Inode) {
+        let (mut state, id) = (lock(&self.cache.0), attr.inode_id);
+        let is_only_change = state.pins.get(&id) == Some(&Pins { deferred: 0, in_flight: 1 });
+        if is_only_change && state.is_unchanged_since(id, self.clock) && attr.lease_ms > 0 && attr.nlink > 0 {
+            state.set_attributes(Inode { small: None, ..attr.clone() });
+        }
     }
 
     /// The change was committed. `touched` is `None` if the reply does not name the inodes.
@@ -177,7 +188,14 @@ impl MetaCache {
             (true, false) => pinned.iter().copied().filter(|id| state.open.contains_key(id)).collect(),
             (true, true) => state.open.keys().copied().collect(),
         };
-        Some(InFlight { cache: self.clone(), pinned, is_unscoped, is_finished: false, open })
+        Some(InFlight {
+            cache: self.clone(),
+            pinned,
+            clock: state.clock,
+            is_unscoped,
+            is_finished: false,
+            open,
+        })
     }
 
     /// Waits until no change in flight keeps the directory's entries out of the cache.

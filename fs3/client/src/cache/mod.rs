@@ -141,10 +141,13 @@ impl State {
         self.table.reset(self.table.limit());
     }
 
+    fn is_unchanged_since(&self, id: u64, clock: u64) -> bool {
+        self.changed.get(&id).copied().unwrap_or(0).max(self.floor) <= clock && self.unscoped_changes == 0
+    }
+
     /// Whether a reply to a request from that moment shows the inode as this client's programs must see it.
     fn is_current(&self, id: u64, stamp: Stamp) -> bool {
-        let last_change = self.changed.get(&id).copied().unwrap_or(0).max(self.floor);
-        last_change <= stamp.clock && self.unscoped_changes == 0 && !self.pins.contains_key(&id)
+        self.is_unchanged_since(id, stamp.clock) && !self.pins.contains_key(&id)
     }
 
     fn lease(&self, generation: u64, until: Nanos, now: Nanos) -> (Nanos, u64) {
@@ -157,6 +160,9 @@ impl State {
         let is_older = |known: Inode| known.kind() == InodeKind::File && known.version < attr.version;
         if self.table.peek(id, now).is_some_and(|node| node.attr().is_some_and(is_older)) {
             self.remove(id);
+        } else if self.pins.get(&id).is_some_and(|pins| pins.in_flight > 0) {
+            // This reply may be newer than that of the change.
+            self.note_change(id);
         }
         // The server removes a file without a name when its last session ends, and recalls nothing.
         if attr.lease_ms == 0 || attr.nlink == 0 || !self.is_current(id, stamp) {

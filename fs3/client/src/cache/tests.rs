@@ -92,6 +92,36 @@ fn a_reply_that_crossed_a_recall_or_an_own_change_is_not_cached() {
 }
 
 #[test]
+fn a_commit_restores_the_attributes_unless_it_crossed_another_event() {
+    let length_after = |lease_ms, event: fn(&MetaCache) -> Option<changes::InFlight>| {
+        let cache = filled();
+        let change = cache.begin_change(Scope::Inodes(&[2])).unwrap();
+        let _in_flight = event(&cache);
+        change.restore_attributes(&Inode { length: 7, lease_ms, ..inode(2, InodeKind::File) });
+        change.committed(Some(&[2]));
+        cache.attributes(2).map(|attr| attr.length)
+    };
+    assert_eq!(length_after(1500, |_| None), Some(7));
+    assert_eq!(length_after(0, |_| None), None);
+    assert_eq!(length_after(1500, |cache| cache.begin_change(Scope::Inodes(&[2]))), None);
+    let recall = |cache: &MetaCache| {
+        poll(cache, 5, &[2]);
+        None
+    };
+    assert_eq!(length_after(1500, recall), None);
+    let newer_reply = |cache: &MetaCache| {
+        cache.insert(&Inode { version: 9, ..inode(2, InodeKind::File) }, cache.stamp());
+        None
+    };
+    assert_eq!(length_after(1500, newer_reply), None);
+
+    let cache = filled();
+    let [_earlier, change] = [(); 2].map(|()| cache.begin_change(Scope::Inodes(&[2])).unwrap());
+    change.restore_attributes(&inode(2, InodeKind::File));
+    assert!(cache.attributes(2).is_none());
+}
+
+#[test]
 fn the_server_does_not_undo_a_deferred_change_even_after_an_eviction() {
     let cache = filled();
     let mut edit = cache.edit(&Credentials::ROOT, DIR, 0).unwrap();
