@@ -21,6 +21,8 @@ PYTHON_PROFILE := release
 LIB_DIR := target/$(PYTHON_PROFILE:dev=debug)
 PYTHON := .venv/bin/python
 PRODUCTS := -p firefly-cli -p firefly-reduce-ffi -p firefly-checkpoint -p firefly-nccl
+# The selection of tests/bench/cargo-bench.sh.
+BUILD_BENCHMARKS := cargo build --profile dist --workspace --lib --bins
 # For check: the commit to compare with.
 BASE ?= HEAD
 # Arguments for quickstart, sim, ...: make quickstart ARGS=--keep
@@ -291,7 +293,7 @@ test-all: book lint-release test-slow test-oldest-torch sim faults rdma kubernet
 .PHONY: bench-client
 bench-client: setup-build ## Everyday work and DLIO beside MooseFS and SeaweedFS, and many clients; needs root
 	@deploy/setup.sh bench torch checks loaders servers fs-peers
-	cargo build --profile dist --workspace --lib --bins --bench many_clients
+	$(BUILD_BENCHMARKS) --bench=many_clients
 	tests/bench/with-peers.sh tests/bench/client.sh $(DIST)/ff .cache/loaders/bin/python
 
 .PHONY: bench-faults
@@ -303,7 +305,7 @@ bench-faults: torch release python ## Hangs, stragglers, goodput and preemption 
 .PHONY: bench-data-path
 bench-data-path: setup-build ## The targets of the data path: measured, and from the instruments
 	@deploy/setup.sh bench test torch valgrind
-	cargo build --profile dist --workspace --lib --bins --bench data_path
+	$(BUILD_BENCHMARKS) --bench=data_path
 	$(MAKE) python LIB_DIR=$(DIST)
 	tests/bench/data_path.sh $(DIST)/ff $(PYTHON)
 
@@ -311,10 +313,10 @@ bench-data-path: setup-build ## The targets of the data path: measured, and from
 bench: bench-data-path bench-client digits ## Figures, as ratios against peers in the same run
 	@deploy/setup.sh containers checks mpi-peers
 	@# Nothing may be compiled while a cluster is measured.
-	cargo build --profile dist --workspace --bench '*'
+	$(BUILD_BENCHMARKS) --bench={kernels,coding,fat_tree,cluster,engine,crowd,scale}
 	$(MAKE) python LIB_DIR=$(DIST)
 	tests/bench/run.sh $(DIST)/ff $(PYTHON)
-	cargo bench --profile dist --workspace --bench scale
+	tests/bench/cargo-bench.sh scale
 
 .PHONY: clean
 clean: ## Remove build output (keeps .venv)

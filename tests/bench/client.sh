@@ -28,7 +28,7 @@ finish() {
 }
 trap finish EXIT
 
-cargo bench --profile dist --workspace --bench many_clients -- ${SCANNED:+--scanned "$SCANNED"} | tee "$out/many-clients.txt"
+"$(dirname "$0")/cargo-bench.sh" many_clients ${SCANNED:+--scanned "$SCANNED"} | tee "$out/many-clients.txt"
 
 "$ff" up --port-base 0 >/dev/null
 if ! mount_as fs3; then

@@ -15,11 +15,8 @@ nextest() { "$here/../cargo.sh" nextest "$@"; }
 costs='test(/cost/) & (package(firefly-net) | package(fs3-storage) | package(fs3-fuse))'
 storage_tests=$(nextest list --workspace --tests --list-type binaries-only --message-format json |
     "$python" -c 'import json, sys; print(json.load(sys.stdin)["rust-binaries"]["fs3-storage"]["binary-path"])')
-# The Makefile's build. With other targets, as in `cargo bench`, cargo would compile every dependency again.
-model=$(cargo build --profile dist --workspace --lib --bins --bench data_path --message-format json |
-    sed -n 's|.*"executable":"\([^"]*/data_path-[^"]*\)".*|\1|p')
 {
-    "$model" --bench
+    "$here/cargo-bench.sh" data_path
     nextest run --workspace --tests --no-capture -E "$costs"
     "$storage_tests" --nocapture --ignored slow_cost
     "$python" "$here/../valgrind/instructions.py" server "$storage_tests"

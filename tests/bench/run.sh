@@ -31,9 +31,9 @@ echo "load average before: $(cut -d' ' -f1-3 /proc/loadavg)"
 "$python" "$here/reduce.py" --json "$out/reduce.json"
 "$python" "$here/transformer.py" --json "$out/transformer.json"
 "$python" "$here/mpi.py" --ff "$ff" --json "$out/mpi.json"
-cargo bench --profile dist --workspace --bench kernels | tee "$out/kernels.txt"
-cargo bench --profile dist --workspace --bench coding | tee "$out/coding.txt"
-cargo bench --profile dist --workspace --bench fat_tree | tee "$out/fat-tree.txt"
+"$here/cargo-bench.sh" kernels | tee "$out/kernels.txt"
+"$here/cargo-bench.sh" coding | tee "$out/coding.txt"
+"$here/cargo-bench.sh" fat_tree | tee "$out/fat-tree.txt"
 if [ "$(id -u)" = 0 ]; then
     "$python" "$here/links.py" --ff "$ff" --algorithms --json "$out/links.json"
 else
@@ -56,13 +56,13 @@ fi
 "$python" "$here/probe.py" --json "$out/probe.json"
 "$python" "$here/llama.py" --json "$out/llama.json"
 
-cargo bench --profile dist --workspace --bench cluster -- --dir "$work/fs3" --json "$out/fs3-cluster.json" | tee "$out/fs3-cluster.txt"
+"$here/cargo-bench.sh" cluster --dir "$work/fs3" --json "$out/fs3-cluster.json" | tee "$out/fs3-cluster.txt"
 # What overwrites cost the device is counted on one that nobody else writes to.
 truncate -s 4G "$image"
 mkfs.ext4 -q "$image"
 mkdir "$work/device"
 if mount -o loop "$image" "$work/device"; then
-    cargo bench --profile dist --workspace --bench engine -- writes --mib 512 --dir "$work/device/bench" | tee "$out/fs3-writes.txt"
+    "$here/cargo-bench.sh" engine writes --mib 512 --dir "$work/device/bench" | tee "$out/fs3-writes.txt"
 else
     echo "no loop device on this machine (needs root): write amplification was not measured" >&2
 fi
@@ -71,7 +71,7 @@ fi
 "$python" "$here/submit.py" --ff "$ff" --json "$out/submit.json"
 "$python" "$here/page_log.py" --ff "$ff" --json "$out/page-log.json"
 "$python" "$here/queries.py" --ff "$ff" --json "$out/queries.json"
-cargo bench --profile dist --workspace --bench crowd -- --dir "$work" | tee "$out/crowd.txt"
+"$here/cargo-bench.sh" crowd --dir "$work" | tee "$out/crowd.txt"
 if "$ff" fs mount "$work/mnt" >/dev/null; then
     mkdir "$work/local"
     "$python" "$here/containers.py" --ff "$ff" --mount "$work/mnt" --local "$work/local" --json "$out/containers.json"
