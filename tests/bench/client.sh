@@ -28,7 +28,7 @@ finish() {
 }
 trap finish EXIT
 
-"$(dirname "$0")/cargo-bench.sh" many_clients ${SCANNED:+--scanned "$SCANNED"} | tee "$out/many-clients.txt"
+"$(dirname "$0")/cargo-bench.sh" many_clients --scanned "${SCANNED:-1000000}" | tee "$out/many-clients.txt"
 
 "$ff" up --port-base 0 >/dev/null
 if ! mount_as fs3; then
