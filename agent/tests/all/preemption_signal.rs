@@ -113,8 +113,7 @@ async fn a_job_in_which_one_rank_polls_gets_a_signal_only_on_request() {
     for preempt_signal in [None, Some(15)] {
         let id = cluster.submit(wire::JobSpec { preempt_signal, ..job(dir, 2, text) }).await;
         files(dir, id, 2, "ready").await;
-        cluster
-            .wait(id, "its step is known", |job| job.attempts.iter().any(|attempt| attempt.step == 1))
+        until("its step is known", async || cluster.job(id).await.filter(|job| job.attempts[0].step == 1))
             .await;
         suspend(&cluster, id).await;
         files(dir, id, 2, "asked").await;

@@ -38,11 +38,6 @@ fn trainer(dir: &Path) -> String {
     )
 }
 
-async fn job(cluster: &Cluster, id: u64) -> Option<wire::Job> {
-    let request = wire::GetJobRequest { job: id.to_string() };
-    Some(cluster.client().await.get_job(request).await.ok()?.into_inner())
-}
-
 fn asked(job: &wire::Job) -> Option<&wire::SuspendStatus> {
     job.attempts.last()?.suspend.as_ref()
 }
@@ -54,18 +49,17 @@ async fn an_opportunistic_job_gives_way_to_a_gang_and_goes_on_whatever_dies_mean
     let filler = cluster.submit(suspendable(script(2, 1, &trainer(&dir)))).await;
     let up = cluster.wait(filler, "it fills the cluster", running).await;
     assert!(up.attempts[0].opportunistic);
-    until("its steps are known", async || job(&cluster, filler).await.filter(|j| j.attempts[0].step > 0))
-        .await;
+    until("its steps are known", async || cluster.job(filler).await.filter(|j| j.attempts[0].step > 0)).await;
 
     let gang = wire::JobSpec {
         priority: 30,
         ..script(2, 1, &format!("until [ -e {}/end ]; do sleep 0.02; done", dir.display()))
     };
     let gang = cluster.submit(gang).await;
-    let seen = async || job(&cluster, filler).await.filter(|j| asked(j).is_some_and(|s| s.received));
+    let seen = async || cluster.job(filler).await.filter(|j| asked(j).is_some_and(|s| s.received));
     let giving = until("the request is seen", seen).await;
     assert_eq!(giving.state(), JobState::Suspending);
-    let waiting = job(&cluster, gang).await.unwrap();
+    let waiting = cluster.job(gang).await.unwrap();
     assert_eq!(waiting.waits_for, format!("nodes of j{filler}"), "{waiting:?}");
 
     // In the middle of the handshake the scheduler goes, an agent is killed, and both come back.
@@ -74,13 +68,13 @@ async fn an_opportunistic_job_gives_way_to_a_gang_and_goes_on_whatever_dies_mean
     cluster.start_scheduler().await;
     cluster.start_agent(2, 1, None);
     cluster.nodes_ready(2).await;
-    let after = job(&cluster, filler).await.unwrap();
+    let after = cluster.job(filler).await.unwrap();
     assert_eq!((after.state(), after.epoch), (JobState::Suspending, 1));
     assert!(asked(&after).unwrap().received, "what was said is still known");
 
     std::fs::write(dir.join("go"), "").unwrap();
     cluster.wait(gang, "the gang runs", running).await;
-    let saved = job(&cluster, filler).await.unwrap();
+    let saved = cluster.job(filler).await.unwrap();
     let checkpoint = dir.join("my checkpoint").display().to_string();
     assert_eq!((saved.state(), saved.suspensions), (JobState::Pending, 1), "{saved:?}");
     assert_eq!((saved.saved_step, &saved.saved_path), (42, &checkpoint));
@@ -104,7 +98,7 @@ async fn who_does_not_save_in_time_is_ended_and_goes_on_from_the_last_checkpoint
                 while :; do sleep 0.02; done";
     let spec = wire::JobSpec { suspend_grace_ms: 300, ..suspendable(script(1, 1, text)) };
     let id = cluster.submit(spec).await;
-    until("it has saved", async || job(&cluster, id).await.filter(|j| j.saved_step == 7)).await;
+    until("it has saved", async || cluster.job(id).await.filter(|j| j.saved_step == 7)).await;
     let request = wire::HoldJobRequest { job: id.to_string(), reason: "lunch".into() };
     cluster.client().await.suspend_job(request).await.unwrap();
     let held = cluster.wait_state(id, JobState::Held).await;
@@ -140,14 +134,14 @@ async fn a_rank_of_another_user_is_heard_and_nobody_else_is() {
             "echo saved 5 /x > $FIREFLY_CONTROL/say; touch $FIREFLY_CONTROL/suspend || sleep 1000",
         ))
         .await;
-    until("it is heard", async || job(&cluster, own).await.filter(|j| j.saved_step == 5)).await;
+    until("it is heard", async || cluster.job(own).await.filter(|j| j.saved_step == 5)).await;
     let fifo = cluster.rank_dir(1, &format!("j{own}.a1.r0")).join("control/say");
     // The control: the same write by another user.
     let stranger = format!("echo saved 9 > {} || echo refused", fifo.display());
     let spec = wire::JobSpec { user: "daemon".into(), uid: 1, gid: 1, ..script(1, 1, &stranger) };
     let other = cluster.submit(spec).await;
     assert!(cluster.lines(other).await.contains(&"0: refused".to_owned()));
-    assert_eq!(job(&cluster, own).await.unwrap().saved_step, 5);
+    assert_eq!(cluster.job(own).await.unwrap().saved_step, 5);
     let request = wire::StopJobRequest { job: own.to_string(), reason: String::new() };
     cluster.client().await.stop_job(request).await.unwrap();
     cluster.wait_state(own, JobState::Stopped).await;

@@ -151,7 +151,12 @@ impl Cluster {
         self.client().await.submit(request).await.unwrap().into_inner().job_id
     }
 
-    /// The job, once it is as wanted.
+    pub(crate) async fn job(&self, id: u64) -> Option<wire::Job> {
+        let request = wire::GetJobRequest { job: id.to_string() };
+        Some(self.client().await.get_job(request).await.ok()?.into_inner())
+    }
+
+    /// The job, once it is as wanted. Progress reports do not change a job's version, so poll [`Cluster::job`] for them.
     pub(crate) async fn wait(&self, job: u64, what: &str, wanted: impl Fn(&wire::Job) -> bool) -> wire::Job {
         let mut last = None;
         let watch = async {
