@@ -64,7 +64,7 @@ impl InFlight {
     pub(crate) fn restore_attributes(&self, attr: &Inode) {
         let (mut state, id) = (lock(&self.cache.0), attr.inode_id);
         let is_only_change = state.pins.get(&id) == Some(&Pins { deferred: 0, in_flight: 1 });
-        if is_only_change && state.is_unchanged_since(id, self.clock) && attr.lease_ms > 0 && attr.nlink > 0 {
+        if is_only_change && state.is_unchanged_since(id, self.clock) && super::is_cacheable(attr) {
             state.set_attributes(Inode { small: None, ..attr.clone() });
         }
     }

@@ -99,6 +99,11 @@ impl Drop for OpenUnderLease {
     }
 }
 
+/// The server removes a file without a name when its last session ends, and recalls nothing.
+fn is_cacheable(attr: &Inode) -> bool {
+    attr.lease_ms > 0 && attr.nlink > 0
+}
+
 impl State {
     fn node(&mut self, id: u64, now: Nanos) -> Option<&Node> {
         if self.unscoped_changes > 0 { None } else { self.table.get(id, now) }
@@ -164,8 +169,7 @@ impl State {
             // This reply may be newer than that of the change.
             self.note_change(id);
         }
-        // The server removes a file without a name when its last session ends, and recalls nothing.
-        if attr.lease_ms == 0 || attr.nlink == 0 || !self.is_current(id, stamp) {
+        if !is_cacheable(attr) || !self.is_current(id, stamp) {
             return;
         }
         let mut bare = attr.clone();
