@@ -21,8 +21,7 @@ PYTHON_PROFILE := release
 LIB_DIR := target/$(PYTHON_PROFILE:dev=debug)
 PYTHON := .venv/bin/python
 PRODUCTS := -p firefly-cli -p firefly-reduce-ffi -p firefly-checkpoint -p firefly-nccl
-# The selection of tests/bench/cargo-bench.sh.
-BUILD_BENCHMARKS := cargo build --profile dist --workspace --lib --bins
+BUILD_BENCHMARKS := tests/bench/cargo-bench.sh --build
 # For check: the commit to compare with.
 BASE ?= HEAD
 # Arguments for quickstart, sim, ...: make quickstart ARGS=--keep
