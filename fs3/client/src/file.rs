@@ -431,8 +431,10 @@ impl File {
     pub async fn start_flush(&self) -> Result<(), FsError> {
         self.report()?;
         let inode = &self.inode;
+        // During a flush, the next open of a log would find neither cached attributes nor a session to reuse.
+        let is_log = inode.reopens.load(Ordering::Relaxed) > 1;
         // Without leases, other nodes would not see the data.
-        if inode.shared.leases.is_disabled() || inode.pending_zeros.bytes() > 0 {
+        if is_log || inode.shared.leases.is_disabled() || inode.pending_zeros.bytes() > 0 {
             return self.flush().await;
         }
         if self.writes && inode.has_dirty() || inode.has_pending_create() {
@@ -537,7 +539,7 @@ async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<
         let news = inode.state().dirty_attrs();
         let asked = inode.shared.leases.stamp();
         if !inode.shared.leases.is_disabled() && (!writes || news.is_empty()) {
-            let is_reusable = writes && inode.is_reopened.load(Ordering::Relaxed);
+            let is_reusable = writes && inode.reopens.load(Ordering::Relaxed) > 0;
             inode.shared.meta.deferred_closes.add(inode.id, session, is_reusable.then(|| inode.clone() as _));
             break;
         }

@@ -553,7 +553,7 @@ impl Fs3 {
             let hold = if brief && reply.session == 0 { Hold::Brief } else { Hold::Session(reply.session) };
             let file = File::new(self.shared.opened(&attr)?, hold, mode.write);
             file.inode.told(&attr, asked, ReplyKind::of_open(mode.truncate, mode.write));
-            file.inode.is_reopened.fetch_or(mode.write && !mode.truncate, Ordering::Relaxed);
+            file.inode.reopens.fetch_add(usize::from(mode.write && !mode.truncate), Ordering::Relaxed);
             if brief {
                 self.shared.meta.cache.insert(&attr, stamp);
                 self.shared.readers.add(id, &file.hold);

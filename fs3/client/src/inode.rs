@@ -43,8 +43,8 @@ pub(crate) struct OpenInode {
     quieted: Notify,
     /// Handles that are open for writing.
     pub(crate) writers: AtomicUsize,
-    /// It was opened for writing with its contents kept, which programs tend to repeat.
-    pub(crate) is_reopened: AtomicBool,
+    /// Requests that opened it for writing with its contents kept, which programs tend to repeat.
+    pub(crate) reopens: AtomicUsize,
     pub(crate) background_flushes: AtomicUsize,
     /// Direct writes that are still in flight after their cancellation.
     pub(crate) cancelled_writes: AtomicUsize,
@@ -82,7 +82,7 @@ impl OpenInode {
             quiet: AtomicBool::new(false),
             quieted: Notify::new(),
             writers: AtomicUsize::new(0),
-            is_reopened: AtomicBool::new(false),
+            reopens: AtomicUsize::new(0),
             background_flushes: AtomicUsize::new(0),
             cancelled_writes: AtomicUsize::new(0),
             pending_zeros: PendingZeros::default(),

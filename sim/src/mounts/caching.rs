@@ -141,6 +141,37 @@ fn a_reopened_log_takes_one_request_per_line_and_loses_no_line_of_another_node()
     });
 }
 
+#[test]
+fn relaxed_close_adds_no_requests_to_a_reopened_log() {
+    run(1, None, async |setup| {
+        let Setup { cluster, a, b } = setup;
+        let id = put(a, ROOT, "log", b"").await;
+        let append = async |line: u8| {
+            assert_eq!(a.getattr(id).await.unwrap().length, u64::from(line));
+            let (_, file) = a.open(ADMIN, id, WRITE).await.unwrap();
+            file.append(&[line], Durability::Buffered).await.unwrap();
+            let started = Instant::now();
+            file.start_flush().await.unwrap();
+            let wait = started.elapsed();
+            // As in a mount, the next open does not wait for the close.
+            drop(file);
+            sleep(Duration::from_millis(1)).await;
+            wait
+        };
+        sleep(QUIET).await;
+        cluster.network.delay_requests(method::SYNC, Duration::from_millis(20));
+        assert_eq!(append(0).await, Duration::ZERO, "a single append waits for its commit");
+        let lines = async {
+            for line in 1..100 {
+                append(line).await;
+            }
+        };
+        let requests = setup.requests(lines).await;
+        assert!(requests <= 120, "{requests} requests");
+        assert_eq!(get(b, ADMIN, "/log").await.unwrap(), Vec::from_iter(0..100));
+    });
+}
+
 /// The server reuses a listing that it has just sent to another client.
 #[test]
 fn a_listing_is_current_and_recalled_when_another_client_has_just_read_it() {
