@@ -95,9 +95,7 @@ fn kill(worker: &Worker, dir: &Path) -> bool {
     false
 }
 
-/// A zombie has closed its files only if no other thread is left.
+/// A zombie without other threads has closed its files, and does not count.
 fn is_alive(process: sys::Process) -> bool {
-    let has_exited = |status: String| status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n");
-    let status = firefly_types::procfs::read(&format!("/proc/{}/status", process.pid));
-    sys::identify(process.pid) == process && status.is_ok_and(|status| !has_exited(status))
+    firefly_control::process::start_ticks(process.pid) == Some(process.start)
 }

@@ -15,8 +15,7 @@ pub fn of_self() -> Option<ProcessIdentity> {
 }
 
 /// Whether it is certain that the process has ended: it ran under this very kernel, in this process
-/// id namespace, and is not there any more. A zombie counts as gone: it serves nothing and its
-/// files are closed.
+/// id namespace, and is not there any more.
 pub fn is_gone(process: &ProcessIdentity) -> bool {
     let Ok(pid) = i32::try_from(process.pid) else { return false };
     is_here(process) && start_ticks(pid) != Some(process.start_ticks)
@@ -42,27 +41,29 @@ fn place() -> Option<(String, u64)> {
     Some(PLACE.get_or_init(|| (boot_id.trim().to_owned(), namespace)).clone())
 }
 
-/// Start time of a process in ticks since boot; `None` when there is no such process or it is a
-/// zombie.
+/// Start time of a process in ticks since boot; `None` once all of its threads have exited.
 pub fn start_ticks(pid: i32) -> Option<u64> {
     let stat = firefly_types::procfs::read(&format!("/proc/{pid}/stat")).ok()?;
     // The second field is the command in parentheses and may itself hold spaces and parentheses.
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
-    if matches!(fields.next()?, "Z" | "X") {
+    let (state, threads) = (fields.next()?, fields.nth(16)?);
+    // The state is that of the main thread. Another thread can still be in a sync, and keep all locks and ports.
+    if matches!(state, "Z" | "X") && matches!(threads, "0" | "1") {
         return None;
     }
-    fields.nth(18)?.parse().ok()
+    fields.nth(1)?.parse().ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::process::{Command, Stdio};
 
     #[test]
     fn only_a_process_of_this_kernel_and_namespace_can_be_seen_to_be_gone() {
         let myself = of_self().unwrap();
         assert!(!is_gone(&myself));
-        let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
+        let mut child = Command::new("sleep").arg("1000").spawn().unwrap();
         let pid = child.id();
         let other = ProcessIdentity { pid, start_ticks: start_ticks(pid as i32).unwrap(), ..myself.clone() };
         assert!(!is_gone(&other));
@@ -74,5 +75,26 @@ mod tests {
         assert!(!is_gone(&ProcessIdentity::default()));
         // The number was given out again.
         assert!(is_gone(&ProcessIdentity { start_ticks: 1, ..myself }));
+    }
+
+    #[test]
+    fn a_process_exists_until_its_last_thread_exits() {
+        let program = "import ctypes, os, threading
+threading.Thread(target=os.read, args=(0, 1)).start()
+ctypes.CDLL(None).pthread_exit(None)";
+        let mut child = Command::new("python3").args(["-c", program]).stdin(Stdio::piped()).spawn().unwrap();
+        let pid = child.id() as i32;
+        let started = start_ticks(pid).unwrap();
+        let wait_for = |line: &str| {
+            while !std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap().contains(line) {
+                std::thread::sleep(std::time::Duration::from_millis(10));
+            }
+        };
+        wait_for("\nState:\tZ");
+        assert_eq!(start_ticks(pid), Some(started));
+        drop(child.stdin.take());
+        wait_for("\nThreads:\t1\n");
+        assert_eq!(start_ticks(pid), None);
+        child.wait().unwrap();
     }
 }
