@@ -118,7 +118,7 @@ def test_jobs_data_and_checkpoints_need_no_compiler(tmp_path):
     python, packages, pip = new_environment(tmp_path)
     source = shutil.copytree(ROOT / "python", tmp_path / "source", ignore=shutil.ignore_patterns("*.so", "_build.py"))
     run(*pip, "install", "--no-build-isolation", "--no-deps", "--ignore-installed", source, env=environment)
-    assert [file.name for file in packages.glob("firefly/*.so")] == ["libffcheckpoint.so"]
+    assert {file.name for file in packages.glob("firefly/*.so")} == {"libffcheckpoint.so", "libffnccl.so"}
     output = run(python, "-c", WITHOUT_BACKEND, cwd=tmp_path, env=environment)
     assert "+nobackend" in output and "built without a C++ compiler" in output
 
