@@ -6,6 +6,9 @@ backward pass. Here the ranks meet through the process group's store. Nothing is
 
 from __future__ import annotations
 
+import math
+import os
+import signal
 import sys
 import time
 from functools import partial
@@ -14,6 +17,7 @@ from typing import Any
 
 from .patching import Hook
 from .probe import probe
+from .threads import start_new_thread
 from .trainer import Trainer
 
 BATCH_ENDS = {
@@ -28,6 +32,9 @@ _TERMINATE, _REQUEUE = "_sigterm_notifier_fn", "_slurm_sigusr_handler_fn"
 _TIMEOUT_SECONDS = (2, 4, 8, 16, 32)
 # By the handler's name: its signal, and the remaining timeouts.
 _pending: dict[str, tuple[int, list[int]]] = {}
+# A long callback must not delay a requeue until the time limit. Without a batch end, the ranks meet wherever they are.
+_MAX_DELAY_SECONDS = 20
+_deadline = math.inf
 
 
 class Registration(Hook):
@@ -47,13 +54,28 @@ class Registration(Hook):
 
 
 def _defer(connector: Any, name: str, number: int, frame: Any) -> None:
+    global _deadline
     if probe.trainer is None:
+        _pending.pop(name, None)
         getattr(connector, name)(number, frame)
     elif name not in _pending:
         _pending[name] = number, list(_TIMEOUT_SECONDS)
-        # The ranks that Lightning has started itself get the signal from rank 0.
-        if name == _TERMINATE and (launcher := connector.trainer.strategy.launcher):
+        if name == _REQUEUE:
+            _deadline = time.monotonic() + _MAX_DELAY_SECONDS
+            start_new_thread(_repeat_requeue_signal, (number,))
+        elif launcher := connector.trainer.strategy.launcher:
+            # The ranks that Lightning has started itself get the signal from rank 0.
             launcher.kill(number)
+    elif time.monotonic() >= _deadline:
+        _try_handlers(connector.trainer)
+
+
+def _repeat_requeue_signal(number: int) -> None:
+    """Only a signal can interrupt the training thread. SIGTERM is not repeated, as the program may handle it too."""
+    while _REQUEUE in _pending and callable(signal.getsignal(number)):
+        if time.monotonic() >= _deadline:
+            os.kill(os.getpid(), number)
+        time.sleep(1)
 
 
 def _run_deferred_handler(connector: Any, name: str, number: int) -> None:
@@ -77,11 +99,16 @@ class Teardown(Hook):
 
 
 def _try_handlers(lightning: Any) -> None:
+    global _deadline
+    # A repeated signal must not start a second meeting within this one.
+    _deadline = math.inf
     for name, (number, timeouts) in sorted(_pending.items()):
         key = f"firefly/{name}/{lightning.global_step}"
         if _meet(key, lightning.world_size, timeouts.pop(0)) or not timeouts:
             del _pending[name]
             _run_deferred_handler(lightning._signal_connector, name, number)
+    if _REQUEUE in _pending:
+        _deadline = time.monotonic() + _MAX_DELAY_SECONDS
 
 
 def _meet(prefix: str, ranks: int, timeout: float) -> bool:
