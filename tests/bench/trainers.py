@@ -23,7 +23,7 @@ BATCH = 32
 
 def step(output: str) -> float:
     """Seconds per step, parsed from the trainer's final output."""
-    found = re.search(r"([\d.]+) a second", output)
+    found = re.search(r"steps, ([\d.]+) per second", output)
     if found is None:
         sys.exit(f"a trainer did not finish:\n{output[-2000:]}")
     return 1 / float(found[1])
