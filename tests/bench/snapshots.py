@@ -28,8 +28,9 @@ SNAPSHOTS = 50
 CHANGES = 100
 WRITER_PAUSE_SECONDS = 0.01
 SPACE_TIMEOUT_SECONDS = 60
-BLOCK_MAP_SHARE = 0.006
-"""A file's block maps take about 0.4 % of its size. They count only from a storage server's next checkpoint on."""
+BLOCK_MAP_SHARE = 0.01
+"""A file's block maps take about 0.4 % of its size. They count from a storage server's next checkpoint on, and those of
+deleted data can count until then. So this covers the maps of both versions of the file."""
 
 Figures = dict[str, dict]
 
