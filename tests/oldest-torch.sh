@@ -22,4 +22,5 @@ FIREFLY_LIB_DIR=$PWD/target/debug "${pip[@]}" install --no-build-isolation --no-
 
 # The expected results of torch's own suite, and the CUDA stand-in, are those of the newest torch.
 exec "$venv/bin/python" -m pytest -q -m "not slow" python/tests --ignore python/tests/test_torch_suite.py \
-    --ignore python/tests/test_gpu.py --ignore python/tests/test_nccl_library.py --ignore python/tests/test_tutorials.py
+    --ignore python/tests/test_gpu.py --ignore python/tests/test_tutorials.py \
+    -k "not test_nccl_library or signatures or real_nccl"
