@@ -35,6 +35,7 @@ _pending: dict[str, tuple[int, list[int]]] = {}
 # A long callback must not delay a requeue until the time limit. Without a batch end, the ranks meet wherever they are.
 _MAX_DELAY_SECONDS = 20
 _deadline = math.inf
+_is_meeting = False
 
 
 class Registration(Hook):
@@ -66,7 +67,7 @@ def _defer(connector: Any, name: str, number: int, frame: Any) -> None:
         elif launcher := connector.trainer.strategy.launcher:
             # The ranks that Lightning has started itself get the signal from rank 0.
             launcher.kill(number)
-    elif time.monotonic() >= _deadline:
+    elif time.monotonic() >= _deadline and not _is_meeting:
         _try_handlers(connector.trainer)
 
 
@@ -99,14 +100,17 @@ class Teardown(Hook):
 
 
 def _try_handlers(lightning: Any) -> None:
-    global _deadline
-    # A repeated signal must not start a second meeting within this one.
-    _deadline = math.inf
-    for name, (number, timeouts) in sorted(_pending.items()):
-        key = f"firefly/{name}/{lightning.global_step}"
-        if _meet(key, lightning.world_size, timeouts.pop(0)) or not timeouts:
-            del _pending[name]
-            _run_deferred_handler(lightning._signal_connector, name, number)
+    global _deadline, _is_meeting
+    # A signal must not start a second meeting within this one, where this rank would count twice.
+    _deadline, _is_meeting = math.inf, True
+    try:
+        for name, (number, timeouts) in sorted(_pending.items()):
+            key = f"firefly/{name}/{lightning.global_step}"
+            if _meet(key, lightning.world_size, timeouts.pop(0)) or not timeouts:
+                del _pending[name]
+                _run_deferred_handler(lightning._signal_connector, name, number)
+    finally:
+        _is_meeting = False
     if _REQUEUE in _pending:
         _deadline = time.monotonic() + _MAX_DELAY_SECONDS
 
