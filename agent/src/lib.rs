@@ -50,7 +50,6 @@ mod memory_checkpoints;
 mod mounts;
 mod observe;
 mod oom;
-mod proc_stat;
 mod processes;
 mod rank;
 pub mod requirements;

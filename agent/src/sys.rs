@@ -1,8 +1,8 @@
 //! The few system calls that need `unsafe`, each behind a safe function, and /proc.
 
-use crate::proc_stat;
 use firefly_types::clock;
 pub(crate) use firefly_types::clock::unix_ms;
+use firefly_types::procfs::{StatFields, read_stat};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde::{Deserialize, Serialize};
@@ -43,7 +43,7 @@ pub(crate) fn lock(path: &Path) -> io::Result<Option<File>> {
 
 /// Start time of a process, in ticks since boot.
 pub(crate) fn start_time(pid: i32) -> Option<u64> {
-    proc_stat::Fields::of(&proc_stat::read(pid)?)?.get(22)
+    StatFields::of(&read_stat(pid)?)?.get(22)
 }
 
 /// The process `pid` as it is now.
@@ -209,8 +209,8 @@ pub(crate) fn used_below(root: u32, processes: &[u32]) -> (u64, u64) {
         (1_000 / u64::try_from(ticks_per_s).unwrap_or(100).max(1), u64::try_from(page).unwrap_or(4096));
     let (mut ticks, mut pages) = (0, 0);
     for pid in processes.iter().chain([&root]) {
-        let stat = proc_stat::read(pid).unwrap_or_default();
-        let Some(fields) = proc_stat::Fields::of(&stat) else { continue };
+        let stat = read_stat(pid).unwrap_or_default();
+        let Some(fields) = StatFields::of(&stat) else { continue };
         let field = |number| fields.get(number).unwrap_or(0);
         ticks += field(16) + field(17);
         if *pid != root {

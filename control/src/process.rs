@@ -3,6 +3,7 @@
 //! list of processes does.
 
 use firefly_proto::mgmtd::ProcessIdentity;
+use firefly_types::procfs::{StatFields, read_stat};
 use std::os::unix::fs::MetadataExt;
 use std::sync::OnceLock;
 
@@ -43,15 +44,14 @@ fn place() -> Option<(String, u64)> {
 
 /// Start time of a process in ticks since boot; `None` once all of its threads have exited.
 pub fn start_ticks(pid: i32) -> Option<u64> {
-    let stat = firefly_types::procfs::read(&format!("/proc/{pid}/stat")).ok()?;
-    // The second field is the command in parentheses and may itself hold spaces and parentheses.
-    let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
-    let (state, threads) = (fields.next()?, fields.nth(16)?);
+    let stat = read_stat(pid)?;
+    let fields = StatFields::of(&stat)?;
+    let (state, threads) = (fields.state()?, fields.get(20)?);
     // The state is that of the main thread. Another thread can still be in a sync, and keep all locks and ports.
-    if matches!(state, "Z" | "X") && matches!(threads, "0" | "1") {
+    if matches!(state, 'Z' | 'X') && threads <= 1 {
         return None;
     }
-    fields.nth(1)?.parse().ok()
+    fields.get(22)
 }
 
 #[cfg(test)]

@@ -15,3 +15,35 @@ pub fn read(path: &str) -> io::Result<String> {
     std::fs::File::open(path)?.take(u64::MAX).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
+
+/// The line in `/proc/PID/stat` of a process that exists.
+pub fn read_stat(pid: impl std::fmt::Display) -> Option<String> {
+    read(&format!("/proc/{pid}/stat")).ok()
+}
+
+/// The fields of `/proc/PID/stat`.
+pub struct StatFields<'a> {
+    /// The command's name, without the parentheses.
+    pub name: &'a str,
+    /// From the state on.
+    rest: Vec<&'a str>,
+}
+
+impl<'a> StatFields<'a> {
+    /// Splits a line of [`read_stat`].
+    pub fn of(line: &'a str) -> Option<Self> {
+        // The name may contain anything, brackets too.
+        let (name, rest) = line.split_once('(')?.1.rsplit_once(')')?;
+        Some(Self { name, rest: rest.split_whitespace().collect() })
+    }
+
+    /// The letter that `ps` shows for the main thread.
+    pub fn state(&self) -> Option<char> {
+        self.rest.first()?.chars().next()
+    }
+
+    /// The field with this number in proc(5), where the state is field 3.
+    pub fn get(&self, number: usize) -> Option<u64> {
+        self.rest.get(number - 3)?.parse().ok()
+    }
+}

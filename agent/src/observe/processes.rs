@@ -1,9 +1,8 @@
 //! A rank's processes as `/proc` shows them.
 
-use crate::proc_stat::{self, Fields};
 use crate::sys::{self, Process};
 use crate::worker::Worker;
-use firefly_types::procfs;
+use firefly_types::procfs::{self, StatFields};
 use std::fs;
 use std::time::Duration;
 
@@ -33,11 +32,11 @@ pub(super) struct Stat {
 
 impl Stat {
     pub(super) fn read(pid: u32) -> Option<Self> {
-        Self::parse(pid, &proc_stat::read(pid)?)
+        Self::parse(pid, &procfs::read_stat(pid)?)
     }
 
     fn parse(pid: u32, text: &str) -> Option<Self> {
-        let fields = Fields::of(text)?;
+        let fields = StatFields::of(text)?;
         let field = |number| fields.get(number);
         Some(Self {
             pid,

@@ -1,7 +1,7 @@
 //! A snapshot of a job's processes: their kinds, and the signals that they catch.
 
-use crate::proc_stat::{self, Fields};
 use crate::sys::{self, Process};
+use firefly_types::procfs::{StatFields, read_stat};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::Path;
@@ -150,12 +150,12 @@ pub(super) fn parent(pid: i32) -> Option<i32> {
 }
 
 fn read_member(pid: i32) -> Option<Member> {
-    parse_stat(pid, &proc_stat::read(pid)?)
+    parse_stat(pid, &read_stat(pid)?)
 }
 
 /// `None` for a zombie.
 fn parse_stat(pid: i32, stat: &str) -> Option<Member> {
-    let fields = Fields::of(stat)?;
+    let fields = StatFields::of(stat)?;
     let field = |number| fields.get(number);
     fields.state().filter(|state| *state != 'Z')?;
     Some(Member {
