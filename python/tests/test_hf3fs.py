@@ -48,6 +48,22 @@ def test_results_come_in_the_order_of_their_requests(tmp_path, shm):
     assert all(reads._rings.values()) == bool(os.environ.get("FIREFLY_TEST_MOUNT"))
 
 
+@pytest.mark.parametrize("read", [True, False])
+def test_a_request_for_a_closed_file_does_not_reach_the_next_file_with_its_descriptor(tmp_path, shm, read):
+    for name in "first", "second":
+        (tmp_path / name).write_text(name)
+    iov, ring = make_iovec(shm, None), make_ioring(None, 2, for_read=read)
+    shm.buf[:4] = b"abcd"
+    with open(tmp_path / "first", "r+b") as first, open(tmp_path / "second", "r+b") as second:
+        ring.prepare(iov[:2], read, first.fileno(), 0)
+        os.dup2(second.fileno(), first.fileno())
+        ring.prepare(iov[2:4], read, first.fileno(), 2)
+        assert [done.result for done in ring.wait(min_results=2)] == [-errno.EBADF, 2]
+    assert bytes(shm.buf[:4]) == (b"abco" if read else b"abcd")
+    assert (tmp_path / "first").read_text() == "first"
+    assert (tmp_path / "second").read_text() == ("second" if read else "secdnd")
+
+
 @pytest.mark.slow
 def test_the_client_of_sglang_reads_what_it_has_written(tmp_path, monkeypatch):
     import torch

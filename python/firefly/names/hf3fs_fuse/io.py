@@ -38,11 +38,21 @@ class iovec:
         return iovec(self.shm, self.base_off + start, max(stop - start, 0))
 
 
+def _identity(fd: int) -> tuple[int, int] | None:
+    """The device and inode of an open file. A duplicate descriptor would not do: closing it releases POSIX locks."""
+    try:
+        status = os.fstat(fd)
+    except OSError:
+        return None
+    return status.st_dev, status.st_ino
+
+
 @dataclass
 class _Request:
     iov: iovec
     fd: int
     offset: int
+    identity: tuple[int, int] | None
 
 
 class ioring:
@@ -57,11 +67,14 @@ class ioring:
 
     def prepare(self, iov: iovec, read: bool, fd: int, off: int, userdata: Any = None) -> ioring:
         """Queues a transfer between all of `iov` and the file at `off`."""
-        if bool(read) != self._for_read or not 0 <= off < 2**63:
-            raise OSError(errno.EINVAL, f"cannot queue a request at offset {off}: check it, and the ring's `for_read`")
+        if bool(read) != self._for_read:
+            raise OSError(errno.EINVAL, f"cannot queue a request: use a ring with `for_read={bool(read)}`")
+        if not 0 <= off < 2**63:
+            raise OSError(errno.EINVAL, f"cannot queue a request: offset {off} is out of range")
         if len(self._prepared) + len(self._done) >= self.entries:
             raise OSError(errno.EAGAIN, "cannot queue a request: all entries are in use; call `wait` first")
-        self._prepared.append(_Request(iovec(iov.shm, iov.base_off, iov.size, userdata=userdata), fd, off))
+        iov = iovec(iov.shm, iov.base_off, iov.size, userdata=userdata)
+        self._prepared.append(_Request(iov, fd, off, _identity(fd)))
         return self
 
     def submit(self) -> ioring:
@@ -72,9 +85,12 @@ class ioring:
             by_file.setdefault(request.fd, []).append(request)
         batches: dict[Ring, list[tuple[int, _Request]]] = {}
         for fd, of_file in by_file.items():
-            opened = self._open(fd)
+            identity, opened = _identity(fd), self._open(fd)
             for request in of_file:
-                if opened and request.iov.size <= _RING_BYTES:
+                if request.identity != identity:
+                    # The file was closed, and its descriptor may now belong to another one.
+                    request.iov.result = -errno.EBADF
+                elif opened and request.iov.size <= _RING_BYTES:
                     batches.setdefault(opened[0], []).append((opened[1], request))
                 else:
                     self._run_alone(request)
