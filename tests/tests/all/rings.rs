@@ -16,6 +16,7 @@ fn python_reads_through_a_shared_memory_ring() {
     tests.args([
         "python/tests/test_ring.py",
         "python/tests/test_hf3fs.py::test_results_come_in_the_order_of_their_requests",
+        "python/tests/test_hf3fs.py::test_a_request_for_a_closed_file_does_not_reach_the_next_file_with_its_descriptor",
         "python/tests/test_read_paths.py",
         "python/tests/test_data_records.py::test_any_samples_in_any_order",
     ]);
