@@ -85,7 +85,8 @@ class ioring:
             by_file.setdefault(request.fd, []).append(request)
         batches: dict[Ring, list[tuple[int, _Request]]] = {}
         for fd, of_file in by_file.items():
-            identity, opened = _identity(fd), self._open(fd)
+            identity = _identity(fd)
+            opened = self._open(fd, device=identity[0]) if identity else None
             for request in of_file:
                 if request.identity != identity:
                     # The file was closed, and its descriptor may now belong to another one.
@@ -109,10 +110,10 @@ class ioring:
         self.submit()
         return [self._done.popleft() for _ in range(min(len(self._done), max(max_results, min_results, 1)))]
 
-    def _open(self, fd: int) -> tuple[Ring, int] | None:
+    def _open(self, fd: int, device: int) -> tuple[Ring, int] | None:
         """The ring for a file, and the file's handle in it."""
+        key = os.getpid(), device
         try:
-            key = os.getpid(), os.fstat(fd).st_dev
             if key not in self._rings:
                 self._rings[key] = None
                 self._rings[key] = Ring(fd, _RING_ENTRIES, _RING_BYTES)
