@@ -51,7 +51,8 @@ if [ "$(id -u)" = 0 ]; then
 else
     echo "snapshots were not measured: mounts need root" >&2
 fi
-"$python" "$here/survive.py" --ff "$ff" --json "$out/survive.json"
+"$python" "$here/survive.py" --ff "$ff" --ways "ff run" --json "$out/survive.json"
+"$python" "$here/survive.py" --ff "$ff" --steps 400 --seconds 0.1 --kills 1 --json "$out/survive-peers.json"
 "$python" "$here/trainers.py" --json "$out/trainers.json"
 "$python" "$here/probe.py" --json "$out/probe.json"
 "$python" "$here/llama.py" --json "$out/llama.json"
