@@ -15,6 +15,7 @@ use fs3_core::shares::Shares;
 use fs3_core::sparse::HoleMap;
 use futures::stream::{self, StreamExt};
 use prost::Message;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -27,6 +28,9 @@ const MAX_STRIPES: usize = 16;
 
 /// Longer than the retries of a server that cannot read or write a chunk.
 const STRIPE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// If a target still serves this long after a write, the manager has stored its log position. It assumes the default timing.
+const ROLLBACK_WINDOW: Duration = Duration::from_secs(3);
 
 fn invalid(why: &str) -> FsError {
     FsError::invalid(ErrorKind::InvalidArgument, format!("cannot run the task: {why}"))
@@ -153,16 +157,55 @@ impl ChunkClient {
         self.dispatch(to, coded, coded.stripes().map(task)).await.map(drop)
     }
 
+    /// The versions of the chains of erasure-coded data. Take them before [`Self::encode`], for [`Self::confirm`].
+    pub fn chain_versions(&self, coded: &Coded) -> Vec<Option<u64>> {
+        let routing = self.io.routing().current();
+        coded.chains().iter().map(|id| routing.chain(*id).map(|chain| chain.version)).collect()
+    }
+
+    /// Waits until the manager would detect a rollback of newly encoded chunks. They have no replica that would reveal it.
+    /// If a chain has changed since `versions`, its disk may have lost some already, so all are verified.
+    pub async fn confirm(
+        &self,
+        data: DataId,
+        coded: &Coded,
+        mut versions: Vec<Option<u64>>,
+    ) -> Result<(), FsError> {
+        let (all, groups) = (coded.stripes(), coded.chains().len() / coded.scheme().width());
+        let one_per_group = all.start..all.end.min(all.start + groups as u32);
+        loop {
+            tokio::time::sleep(ROLLBACK_WINDOW).await;
+            // This shows that each target still serves, and brings the routing table up to date.
+            self.rebuild_stripes(data, coded, one_per_group.clone(), |_| true).await?;
+            let current = self.chain_versions(coded);
+            if current == versions {
+                return Ok(());
+            }
+            versions = current;
+            self.rebuild_stripes(data, coded, all.clone(), |_| true).await?;
+        }
+    }
+
     /// Rebuilds the missing or corrupt erasure-coded chunks on one chain. Returns their number. Idempotent.
     pub async fn rebuild(&self, data: DataId, coded: &Coded, chain: ChainId) -> Result<u64, FsError> {
-        let task = |stripe: u32| {
-            let is_on_chain = |position: &usize| {
-                coded.shard(stripe, *position).chain == chain && coded.shard(stripe, *position).bytes > 0
-            };
-            let position = (0..coded.scheme().width()).find(is_on_chain)?;
-            Some(Ok((chain, StripeRequest { stripe, rebuild: Some(position as u32), ..Default::default() })))
+        self.rebuild_stripes(data, coded, coded.stripes(), |other| other == chain).await
+    }
+
+    async fn rebuild_stripes(
+        &self,
+        data: DataId,
+        coded: &Coded,
+        stripes: Range<u32>,
+        is_chosen: impl Fn(ChainId) -> bool,
+    ) -> Result<u64, FsError> {
+        let task = |(stripe, position): (u32, usize)| {
+            let shard = coded.shard(stripe, position);
+            let task = StripeRequest { stripe, rebuild: Some(position as u32), ..Default::default() };
+            (shard.bytes > 0 && is_chosen(shard.chain)).then_some(Ok((shard.chain, task)))
         };
-        self.dispatch(data, coded, coded.stripes().filter_map(task)).await
+        let places =
+            stripes.flat_map(|stripe| (0..coded.scheme().width()).map(move |position| (stripe, position)));
+        self.dispatch(data, coded, places.filter_map(task)).await
     }
 
     /// Runs each task on the server of its chain, and returns how many have written something. After a failure none is

@@ -11,7 +11,7 @@ use fs3_core::sparse::HoleMap;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::StreamExt;
 use std::sync::{Arc, OnceLock};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, SemaphorePermit};
 
 /// Removals in flight, if each file needs its own call.
 const MAX_CONCURRENT_CALLS: usize = 8;
@@ -114,7 +114,7 @@ pub trait ChunkRemover: Send + Sync + 'static {
         Box::pin(std::future::ready(Err("this server does not support clones".into())))
     }
 
-    /// Writes chunks of a file, which nobody changes, as erasure-coded data.
+    /// Writes chunks of a file, which nobody changes, as erasure-coded data. Releases `slot` when it only waits.
     fn encode<'a>(
         &'a self,
         _from: &'a Shares,
@@ -122,6 +122,7 @@ pub trait ChunkRemover: Send + Sync + 'static {
         _layout: &'a FileLayout,
         _to: DataId,
         _coded: &'a Coded,
+        _slot: SemaphorePermit<'a>,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(std::future::ready(Err("this server does not support erasure coding".into())))
     }
@@ -273,10 +274,14 @@ impl ChunkRemover for ClusterChunks {
         layout: &'a FileLayout,
         to: DataId,
         coded: &'a Coded,
+        slot: SemaphorePermit<'a>,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             let (client, layout) = (self.client().await?, chunk_layout(layout)?);
-            client.encode(from, holes, &layout, to, coded).await.map_err(|e| e.to_string())
+            let versions = client.chain_versions(coded);
+            client.encode(from, holes, &layout, to, coded).await.map_err(|e| e.to_string())?;
+            drop(slot);
+            client.confirm(to, coded, versions).await.map_err(|e| e.to_string())
         })
     }
 

@@ -415,6 +415,7 @@ impl ChunkRemover for Storage {
         _layout: &'a FileLayout,
         to: DataId,
         coded: &'a Coded,
+        _slot: tokio::sync::SemaphorePermit<'a>,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             let data: Vec<usize> = (0..coded.scheme().data() as usize).collect();

@@ -28,6 +28,7 @@ use futures::stream::{self, FuturesUnordered, StreamExt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Interval between passes.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -66,6 +67,8 @@ pub(crate) struct Coder {
     cluster: Arc<Cluster>,
     ids: Arc<Ids>,
     data: Arc<FileData>,
+    /// Limits the files that are being encoded. Those that wait for their confirmation do not count.
+    slots: Semaphore,
     /// Targets that have been rebuilt, until the manager knows.
     refilled: Mutex<BTreeSet<TargetId>>,
 }
@@ -77,7 +80,7 @@ impl Coder {
         ids: Arc<Ids>,
         data: Arc<FileData>,
     ) -> Self {
-        Self { txns, cluster, ids, data, refilled: Mutex::default() }
+        Self { txns, cluster, ids, data, slots: Semaphore::new(MAX_FILES), refilled: Mutex::default() }
     }
 
     /// Encodes the files that have not been written for `idle`.
@@ -107,7 +110,7 @@ impl Coder {
                     (pass.failed, pass.why) = (pass.failed + 1, error.to_string());
                 }
             };
-            run_jobs(jobs, MAX_FILES, take).await;
+            run_jobs(jobs, PAGE, take).await;
         }
         Ok(pass)
     }
@@ -128,6 +131,7 @@ impl Coder {
             return Ok(());
         }
         loop {
+            let slot = self.slots.acquire().await.expect("the semaphore is never closed");
             match self.next_step(id, idle).await? {
                 Next::Done => return Ok(()),
                 Next::Later => {
@@ -145,7 +149,7 @@ impl Coder {
                     return Ok(());
                 }
                 Next::Code(job) => {
-                    pass.bytes += self.encode(&job, chunks).await?;
+                    pass.bytes += self.encode(&job, chunks, slot).await?;
                     pass.coded += 1;
                 }
             }
@@ -168,13 +172,19 @@ impl Coder {
     }
 
     /// Returns the number of bytes encoded.
-    async fn encode(&self, job: &Job, chunks: &dyn ChunkRemover) -> Result<u64, MetaError> {
+    async fn encode(
+        &self,
+        job: &Job,
+        chunks: &dyn ChunkRemover,
+        slot: SemaphorePermit<'_>,
+    ) -> Result<u64, MetaError> {
         let root = Cred::root();
         let (file, coded) = (&job.file, &job.coded);
-        let switched = match chunks.encode(&file.shares, &file.holes, &file.layout, job.data, coded).await {
-            Ok(()) => self.txns.internal(&root, |op| finish(op, job)).await,
-            Err(error) => Err(MetaError::Unavailable(error)),
-        };
+        let switched =
+            match chunks.encode(&file.shares, &file.holes, &file.layout, job.data, coded, slot).await {
+                Ok(()) => self.txns.internal(&root, |op| finish(op, job)).await,
+                Err(error) => Err(MetaError::Unavailable(error)),
+            };
         if switched.is_err() {
             // The next attempt encodes under a new id. If the switch was committed after all, this does nothing.
             self.discard(job.data, coded).await?;

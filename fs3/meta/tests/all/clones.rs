@@ -95,6 +95,7 @@ impl ChunkRemover for Chains {
         _: &'a FileLayout,
         to: DataId,
         coded: &'a Coded,
+        _slot: tokio::sync::SemaphorePermit<'a>,
     ) -> BoxFuture<'a, Result<(), String>> {
         let mut chunks = self.chunks.lock().unwrap();
         let places =

@@ -1,16 +1,15 @@
 //! The faults of the durability test. Each is injected while the programs run, and ends with a healthy
 //! cluster.
 
-use super::site::{SERVERS, Site, role};
+use super::site::{SERVERS, Site, replace, role};
 use firefly_sim::durability::Workload;
-use firefly_tests::{ff, ran};
+use firefly_tests::ff;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
 use std::fs;
 use std::ops::Range;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 /// The processes that stop while a disk is changed.
@@ -68,11 +67,6 @@ pub(super) struct Nemesis<'a> {
     pub(super) rng: ChaCha8Rng,
 }
 
-fn replace(directory: &Path, with: &Path) {
-    fs::remove_dir_all(directory).expect("the disk is there");
-    fs::rename(with, directory).expect("the other disk is there");
-}
-
 impl Nemesis<'_> {
     /// Lets the programs work for a random time. It chooses a moment, and waits for no result.
     fn let_work(&mut self, millis: Range<u64>) {
@@ -92,7 +86,7 @@ impl Nemesis<'_> {
                 self.workload.record("empty disks");
             }
             Fault::StaleDisk(outage) => {
-                self.copy_disk(victim, &spare);
+                site.copy_disk(victim, &spare);
                 self.let_work(500..5000);
                 self.stop(outage, victim);
                 replace(&disk, &spare);
@@ -156,19 +150,6 @@ impl Nemesis<'_> {
         }
         self.site.kill(&role(victim));
         self.let_work(0..1500);
-    }
-
-    /// Copies the directory of a running server, as a snapshot of its disk would.
-    fn copy_disk(&self, server: u32, image: &Path) {
-        let pid = self.site.cluster.local.running(&role(server)).expect("it runs").pid;
-        // SAFETY: kill takes no pointers, and the process belongs to this test's cluster.
-        let signal = |signal| assert_eq!(unsafe { libc::kill(pid, signal) }, 0);
-        let mut copy = Command::new("cp");
-        copy.arg("-a").arg(self.site.directory(&role(server))).arg(image);
-        signal(libc::SIGSTOP);
-        let copied = ran(copy);
-        signal(libc::SIGCONT);
-        copied.ok();
     }
 
     fn swap_disks(&self, servers: [u32; 2], spare: &Path) {

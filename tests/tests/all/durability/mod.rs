@@ -5,6 +5,7 @@
 //!
 //! `make faults SECONDS=600 SEED=7` runs it. `FIREFLY_FAULTS_ONLY=StaleDisk` selects the faults whose names begin so.
 
+mod coding;
 mod faults;
 mod site;
 mod snapshots;

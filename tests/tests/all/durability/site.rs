@@ -2,10 +2,11 @@
 
 use firefly_local::Shape;
 use firefly_sim::durability::Workload;
-use firefly_tests::{Cluster, eventually, ff};
+use firefly_tests::{Cluster, eventually, ff, ran};
 use fs3_client::{ChunkClient, ClientOptions, Fs3};
 use serde_json::Value;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
@@ -27,6 +28,11 @@ pub(super) struct Site {
 
 pub(super) fn role(server: u32) -> String {
     format!("storage-{server}")
+}
+
+pub(super) fn replace(directory: &Path, with: &Path) {
+    std::fs::remove_dir_all(directory).expect("the disk is there");
+    std::fs::rename(with, directory).expect("the other disk is there");
 }
 
 impl Site {
@@ -82,12 +88,25 @@ impl Site {
     }
 
     /// Null if the command prints no JSON.
-    fn json(&self, args: &[&str]) -> Value {
+    pub(super) fn json(&self, args: &[&str]) -> Value {
         serde_json::from_str(&self.cluster.ff(&[&["--json"], args].concat()).out).unwrap_or_default()
     }
 
     pub(super) fn kill(&self, role: &str) {
         self.cluster.local.kill_role(role).expect("the process ends");
+    }
+
+    /// Copies the directory of a running server, as a snapshot of its disk would.
+    pub(super) fn copy_disk(&self, server: u32, image: &Path) {
+        let pid = self.cluster.local.running(&role(server)).expect("it runs").pid;
+        // SAFETY: kill takes no pointers, and the process belongs to this test's cluster.
+        let signal = |signal| assert_eq!(unsafe { libc::kill(pid, signal) }, 0);
+        let mut copy = Command::new("cp");
+        copy.arg("-a").arg(self.directory(&role(server))).arg(image);
+        signal(libc::SIGSTOP);
+        let copied = ran(copy);
+        signal(libc::SIGCONT);
+        copied.ok();
     }
 
     pub(super) fn start_all(&self) {
