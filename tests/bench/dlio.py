@@ -3,7 +3,7 @@
     dlio.py --ff FF --local DIR NAME=MOUNT... [--rounds 3] [--workloads NAME...] [--json FILE]
 
 Run it as root, with the Python of `deploy/setup.sh loaders`. The workloads are scaled down to two cores, so the figures
-are not MLPerf results.
+are not MLPerf results. The floor is null_fs.c, with the read-ahead of the first mount.
 """
 
 import argparse
@@ -17,6 +17,7 @@ import time
 from pathlib import Path
 
 from common import PAUSE_SECONDS, drop_caches, spread, table, text, write
+from floor import null_mount
 
 # DLIO's own workload, and what differs from it. Each emulates one accelerator, with the original sample sizes.
 WORKLOADS = {
@@ -92,12 +93,12 @@ def main() -> None:
     options = parser.parse_args()
     if not drop_caches():
         sys.exit("cannot drop the caches: run this as root")
-    mounts = dict(mount.split("=", 1) for mount in options.mounts)
-    places = {
-        name: Path(path).resolve() / f"dlio-{os.getpid()}" for name, path in {"local": options.local, **mounts}.items()
-    }
+    local = options.local.resolve()
+    mounts = {name: Path(path).resolve() for name, path in (mount.split("=", 1) for mount in options.mounts)}
     figures, rows = {}, []
-    with tempfile.TemporaryDirectory(dir=options.local.resolve()) as output:
+    with tempfile.TemporaryDirectory(dir=local) as output, null_mount(local, next(iter(mounts.values()))) as floor:
+        mounts["floor"] = floor
+        places = {name: path / f"dlio-{os.getpid()}" for name, path in {"local": local, **mounts}.items()}
         # The generator calls this tool of DALI for an index that only DALI reads.
         Path(output, "tfrecord2idx").symlink_to("/bin/true")
         for workload in options.workloads:
