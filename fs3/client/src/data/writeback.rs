@@ -394,16 +394,17 @@ impl OpenInode {
         let pieces: Vec<Piece> = self.state().layout.pieces(offset, data.len() as u64)?.collect();
         let mut sends: Vec<BoxFuture<'_, _>> = Vec::with_capacity(pieces.len());
         for piece in &pieces {
-            sends.push(Box::pin(async move {
+            let send = async move {
                 let begun = self.begin_piece(piece, data, (piece.file_offset - offset) as usize).await?;
                 let (inode, piece, epoch) = (self.clone(), *piece, begun.truncate_epoch);
                 let range = piece.file_offset..piece.file_offset + u64::from(piece.len);
                 let write = Box::pin(async move { inode.send_piece(&piece, begun).await });
                 self.run_to_completion(range, epoch, write).await
-            }));
+            };
+            sends.push(Box::pin(send.map(move |sent| (piece, sent))));
         }
         let mut result = Ok(());
-        for (piece, sent) in pieces.iter().zip(all(sends).await) {
+        for (piece, sent) in all(sends).await {
             if let Err(error) = sent {
                 self.state().write_failed(piece.file_offset, piece.file_offset + u64::from(piece.len));
                 result = Err(error);
