@@ -406,7 +406,7 @@ impl Fs3 {
         open: OpenMode,
     ) -> BoxFuture<'a, Result<(Inode, File), FsError>> {
         Box::pin(async move {
-            let locally = || self.create_locally(who, (parent, name), mode, open);
+            let locally = || self.create_locally(who, (parent, name), (mode, exclusive), open);
             if let Some(created) = self.delegations().defer((parent, &[name]), Intent::Create, locally).await
             {
                 return Ok(created);
@@ -444,7 +444,7 @@ impl Fs3 {
         mode: u32,
         open: OpenMode,
     ) -> Option<(Inode, File)> {
-        let created = self.create_locally(who, (parent, name), mode, open);
+        let created = self.create_locally(who, (parent, name), (mode, false), open);
         self.count_unless(created.is_some(), parent, Intent::Create);
         created
     }
@@ -453,7 +453,7 @@ impl Fs3 {
         &self,
         who: &Credentials,
         name: (u64, &[u8]),
-        mode: u32,
+        mode: (u32, bool),
         open: OpenMode,
     ) -> Option<(Inode, File)> {
         let handle = |inode, session| File::new(inode, Hold::Session(session), open.write);

@@ -393,6 +393,7 @@ impl<'a> Op<'a> {
     /// Names in `dir` are about to be looked at by a change. Whoever else has answered for removals in it carries them out
     /// first, and answers for no more.
     pub(crate) fn settle_names(&mut self, dir: InodeId) -> Result<(), MetaError> {
+        self.claim.note_use(dir);
         // Other pending recalls change no entry, so a request with many steps collects them in one pass.
         if self.recall_delegations(dir)? { self.claim.check() } else { Ok(()) }
     }

@@ -40,6 +40,18 @@ fn may_defer_name(name: &[u8]) -> bool {
     is_plain_name(name) && name != crate::snapshot::DIRECTORY.as_bytes()
 }
 
+/// Whether programs commonly use such a name for a lock.
+fn is_lock_name(name: &[u8]) -> bool {
+    let name = String::from_utf8_lossy(name).to_lowercase().replace("block", "").replace("clock", "");
+    ["lock", "lck", "mutex", ".pid"].iter().any(|word| name.contains(word))
+}
+
+/// Whether a change that succeeds only if the name is free may be deferred. It can be a lock, and if this client then
+/// stalls, the server gives the name to another node too. That node's first use of the directory can be this very lock.
+fn may_defer_exclusive(dirs: &Directories, held: Held, (dir, name): (u64, &[u8])) -> bool {
+    dirs.is_private(dir, held) && !is_lock_name(name)
+}
+
 /// A new inode in the directory, as the server will create it.
 fn new_inode(edit: &Edit<'_>, who: &Credentials, inode_id: u64, kind: InodeKind, mode: u32) -> Inode {
     let (dir, time) = (&edit.dir, Some(edit.time));
@@ -104,9 +116,12 @@ impl Delegations {
         dirs: &mut Directories,
         who: &Credentials,
         (dir, name): (u64, &[u8]),
-        mode: u32,
+        (mode, is_exclusive): (u32, bool),
     ) -> Option<(Held, Edit<'_>)> {
         let (held, edit) = self.edit_entries(dirs, who, dir)?;
+        if is_exclusive && !may_defer_exclusive(dirs, held, (dir, name)) {
+            return None;
+        }
         let is_valid = may_defer_name(name) && mode & !MODE_BITS == 0 && edit.entry(name) == Slot::Absent;
         let is_simple =
             held.chunk_bytes > 0 && !edit.dir.has_default_list && !self.space_grant.is_store_low();
@@ -142,12 +157,12 @@ impl Delegations {
         self: &Arc<Self>,
         who: &Credentials,
         (parent, name): (u64, &[u8]),
-        mode: u32,
+        (mode, is_exclusive): (u32, bool),
         open: impl FnOnce(&Inode) -> Option<Arc<F>>,
         handle: impl FnOnce(Arc<F>, u64) -> T,
     ) -> Option<(Inode, T)> {
         let mut dirs = self.lock();
-        let (held, mut edit) = self.edit_new_entry(&mut dirs, who, (parent, name), mode)?;
+        let (held, mut edit) = self.edit_new_entry(&mut dirs, who, (parent, name), (mode, is_exclusive))?;
         let (id, session, ticket) = self.next_ids()?;
         let quota_id = edit.dir.quota_id;
         let scope = |resource| Scope { quota_id, uid: who.uid, resource };
@@ -192,7 +207,7 @@ impl Delegations {
         };
         let mut dirs = self.lock();
         let (held, mut edit) =
-            self.edit_new_entry(&mut dirs, who, (parent, name), node.mode).filter(|_| is_valid)?;
+            self.edit_new_entry(&mut dirs, who, (parent, name), (node.mode, true)).filter(|_| is_valid)?;
         // Only files carry a reservation until they are committed.
         if !self.reservations.is_unlimited(Scope {
             quota_id: edit.dir.quota_id,
@@ -279,6 +294,9 @@ impl Delegations {
         let (held, mut edit) = self.edit_entries(&mut dirs, who, parent)?;
         let (id, kind) = self.removable(&edit, held, who, name)?;
         let is_file = kind != InodeKind::Directory;
+        if (flags != 0 || !is_file) && !may_defer_exclusive(&dirs, new_held, (new_parent, new_name)) {
+            return None;
+        }
         if new_parent != parent {
             let quota_id = edit.dir.quota_id;
             edit.add_directory(who, new_parent).filter(|()| is_file && edit.dir.quota_id == quota_id)?;
@@ -298,5 +316,18 @@ impl Delegations {
         };
         self.append(edit, request, Summary::Rename(name.to_vec(), new_name.to_vec()));
         Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn names_of_locks_are_told_from_names_of_data() {
+        let is_lock = |name: &str| super::is_lock_name(name.as_bytes());
+        assert!(
+            ["lock", "index.LOCK", ".lockdir", "LCK..tty", "server.pid", "block.lock"].map(is_lock)
+                == [true; 6]
+        );
+        assert!(["block_0001.npy", "clock.jpg", "rapid"].map(is_lock) == [false; 3]);
     }
 }

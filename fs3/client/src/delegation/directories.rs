@@ -53,6 +53,8 @@ pub(super) struct Held {
     pub(super) chunk_bytes: u32,
     /// Other clients may cache the directory's entries until this time, so only new ones can be deferred.
     pub(super) removes_from: Nanos,
+    /// No other client had used the directory before this time.
+    private_at: Option<Nanos>,
     /// Lease expiry count at acquisition. The delegation is invalid once the count changes.
     expiries: u64,
     last_used: Nanos,
@@ -80,6 +82,11 @@ impl Directories {
     /// Whether another node may know files that were created under the directory's delegation.
     pub(super) fn is_observed(&self, id: u64) -> bool {
         self.observed.contains_key(&id)
+    }
+
+    /// Whether no other node has ever used the directory.
+    pub(super) fn is_private(&self, id: u64, held: Held) -> bool {
+        held.private_at.is_some_and(|at| self.observed.get(&id).is_none_or(|observed| *observed < at))
     }
 
     fn recent_removals(&self, now: Nanos) -> usize {
@@ -244,7 +251,7 @@ impl Delegations {
     }
 
     async fn acquire(self: Arc<Self>, id: u64, prefetch: Vec<u64>) {
-        let expiries = self.leases.expiries();
+        let (expiries, began) = (self.leases.expiries(), clock::now());
         // The server takes a new delegation as the sign that all changes from before an expiry have arrived.
         let is_expired = |dir: &Dir| matches!(dir, Dir::Held(held) if held.expiries != expiries);
         if expiries > 0 && self.lock().states.values().any(is_expired) {
@@ -289,6 +296,7 @@ impl Delegations {
                 session: reply.session,
                 chunk_bytes: reply.chunk_bytes,
                 removes_from: now.after(wait),
+                private_at: reply.is_private.then_some(began),
                 expiries,
                 last_used: now,
                 is_ending: false,

@@ -7,6 +7,11 @@ use std::sync::Arc;
 
 impl OpenFiles for Shared {
     async fn flush_before_unlock(&self, inode: u64) {
+        // The next holder checks the link count of a lock file to learn whether the last one has deleted it.
+        if self.meta.cache.has_deferred(inode) {
+            // A loss raises a fence.
+            let _ = self.meta.delegations.flush().await;
+        }
         if let Some(open) = self.find(inode)
             && open.has_dirty()
             && let Err(error) = open.flush().await

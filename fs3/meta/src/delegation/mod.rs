@@ -13,14 +13,14 @@ pub(crate) mod staging;
 
 use crate::error::MetaError;
 use crate::layout::ClusterLayout;
-use crate::lease::recalls::Standing;
+use crate::lease::recalls::{Recaller, Standing};
 use crate::limits::check_number;
 use crate::op::Op;
 use crate::ops::{names, trash};
 use crate::perm::Right;
 use crate::schema::{Kind, Stamp};
 use firefly_proto::meta::{HoldNamesReply, RemoveNamesReply, RemoveNamesRequest};
-use firefly_types::InodeId;
+use firefly_types::{ClientId, InodeId};
 use fs3_core::leases::LEASE;
 use fs3_core::snapshots::is_read_only;
 
@@ -81,10 +81,13 @@ pub(crate) fn open_unused(
     Ok(granted)
 }
 
-/// Marks the directories of a committed grant in which no other client has cached names.
-pub(crate) fn mark_unvisited(reply: &mut HoldNamesReply, is_unvisited: &impl Fn(InodeId) -> bool) {
-    reply.is_unvisited = reply.inode.as_ref().is_some_and(|dir| is_unvisited(InodeId(dir.inode_id)));
-    reply.prefetched.iter_mut().for_each(|reply| mark_unvisited(reply, is_unvisited));
+/// Marks the directories of a committed grant that no other client has cached names in, or has ever used.
+pub(crate) fn mark_unused(reply: &mut HoldNamesReply, recaller: &Recaller, client: ClientId) {
+    if let Some(dir) = &reply.inode {
+        reply.is_unvisited = recaller.is_unvisited(client, InodeId(dir.inode_id));
+        reply.is_private = recaller.is_private(client, dir);
+    }
+    reply.prefetched.iter_mut().for_each(|reply| mark_unused(reply, recaller, client));
 }
 
 /// Fails unless the client still has this delegation of the directory, or any if `session` is 0.

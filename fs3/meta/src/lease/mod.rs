@@ -9,6 +9,7 @@
 //!   expired.
 
 mod brief_opens;
+mod directory_users;
 pub(crate) mod holders;
 pub(crate) mod holds;
 pub(crate) mod recalls;

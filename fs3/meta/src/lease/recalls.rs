@@ -3,9 +3,11 @@
 //! and waits for the acknowledgements.
 
 use super::brief_opens::BriefOpens;
+use super::directory_users::DirectoryUsers;
 use crate::caller::Caller;
 use crate::clock::Clock;
 use crate::error::MetaError;
+use crate::schema::Stamp;
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId, Nanos, lock};
 use fs3_core::leases::{ClaimId, Invalidation, LEASE, LIVENESS_TIMEOUT, Leases, Mark};
@@ -75,6 +77,7 @@ pub(crate) struct Recaller {
     /// Signalled when a client has reported its leases or a claim ends.
     changed: Notify,
     brief_opens: BriefOpens,
+    directory_users: DirectoryUsers,
     /// The clients that may have renewed leases on the inodes of each snapshot, by its slot.
     snapshot_readers: Mutex<HashMap<u16, BTreeSet<ClientId>>>,
 }
@@ -131,6 +134,7 @@ impl Recaller {
         let (now, instance) = (clock.monotonic(), clock.tick());
         let state = State { awaited, ..State::default() };
         Arc::new(Self {
+            directory_users: DirectoryUsers::new(&*clock, is_new),
             clock,
             instance,
             settled: Instant::now() + LEASE,
@@ -253,6 +257,13 @@ impl Recaller {
     /// Records that the client is about to read entries of the directory.
     pub(crate) fn visit(&self, client: ClientId, dir: InodeId) {
         self.leases.visit(client, dir, self.clock.monotonic());
+        self.directory_users.record(client, dir, &*self.clock);
+    }
+
+    /// Whether no other client has ever used the directory.
+    pub(crate) fn is_private(&self, client: ClientId, dir: &wire::Inode) -> bool {
+        let created = dir.btime.and_then(|time| Stamp::from_wire(time).ok());
+        created.is_some_and(|created| self.directory_users.is_private(client, InodeId(dir.inode_id), created))
     }
 
     /// Whether no other client has cached entries of a directory that was just delegated to `client`.
@@ -556,6 +567,13 @@ impl Claim {
             Standing::Current => self.recaller.lock().standings.remove(&self.by),
             _ => self.recaller.lock().standings.insert(self.by, standing),
         };
+    }
+
+    /// Records that the client uses the directory.
+    pub(crate) fn note_use(&self, dir: InodeId) {
+        if self.by != SERVER {
+            self.recaller.directory_users.record(self.by, dir, &*self.recaller.clock);
+        }
     }
 
     /// Declares that the change will modify `inode`.

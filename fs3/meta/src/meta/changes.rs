@@ -345,7 +345,7 @@ impl Meta {
         if let Change::HoldNames { .. } = change {
             // After the commit, no other client gets a lease on a name in the directory.
             let mut granted = door::decode(&reply)?;
-            delegation::mark_unvisited(&mut granted, &|dir| self.recaller.is_unvisited(caller.client, dir));
+            delegation::mark_unused(&mut granted, &self.recaller, caller.client);
             reply = granted.encode_to_vec();
         }
         if caller.renews {
