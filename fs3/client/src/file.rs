@@ -208,6 +208,21 @@ impl File {
         self.inode.write_start()
     }
 
+    /// Whether this client has been unreachable at any time since `start`.
+    pub fn has_expired_since(&self, start: WriteStart) -> bool {
+        self.inode.has_expired_since(start)
+    }
+
+    /// Whether the known attributes show that another node has taken the file over since `start`.
+    pub fn is_fenced_since(&self, start: WriteStart) -> bool {
+        self.inode.is_fenced_since(start)
+    }
+
+    /// The mode that a write would find now.
+    pub async fn current_mode(&self) -> Result<u32, FsError> {
+        self.inode.enter(true).await.map(|_| self.mode())
+    }
+
     /// Fails if another node has taken the file over since `start`, while this client was unreachable.
     pub async fn check_not_fenced(&self, start: WriteStart) -> Result<(), FsError> {
         if self.inode.has_expired_since(start) {

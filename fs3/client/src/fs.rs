@@ -150,6 +150,11 @@ impl Fs3 {
         self.shared.leases.is_active()
     }
 
+    /// How often the server may have proceeded without this client.
+    pub fn expiries(&self) -> u64 {
+        self.shared.leases.expiries()
+    }
+
     /// Waits for [`Fs3::is_connected`], up to the timeout.
     pub async fn wait_connected(&self) -> Result<(), FsError> {
         self.shared.wait_active().await
@@ -293,7 +298,7 @@ impl Fs3 {
                 }
             };
             open.reset(&attr);
-            open.told(&attr, asked, ReplyKind::Settled);
+            open.told(&attr, asked, ReplyKind::Writable);
             // What others here were told of the file before is old, and nobody may know better soon.
             self.shared.leases.recall(id);
             Ok(Inode { lease_ms: attr.lease_ms, ..open.state().view() })
@@ -428,8 +433,7 @@ impl Fs3 {
                 ));
             }
             let file = File::new(self.shared.opened(&attr)?, Hold::Session(reply.session), open.write);
-            let is_new = reply.created || reply.truncated;
-            file.inode.told(&attr, asked, ReplyKind::of_open(is_new, open.write));
+            file.inode.told(&attr, asked, ReplyKind::of_open(open.write));
             Ok((Inode { lease_ms: attr.lease_ms, ..file.attributes() }, file))
         })
     }
@@ -545,14 +549,14 @@ impl Fs3 {
                 let reply = open.quietly(send()).await?;
                 let attr = reply_inode(&what, reply.inode)?;
                 open.reset(&attr);
-                open.told(&attr, asked, ReplyKind::Settled);
+                open.told(&attr, asked, ReplyKind::Writable);
                 return Ok((attr, File::new(open.clone(), Hold::Session(reply.session), mode.write)));
             }
             let reply = send().await?;
             let attr = reply_inode(&what, reply.inode)?;
             let hold = if brief && reply.session == 0 { Hold::Brief } else { Hold::Session(reply.session) };
             let file = File::new(self.shared.opened(&attr)?, hold, mode.write);
-            file.inode.told(&attr, asked, ReplyKind::of_open(mode.truncate, mode.write));
+            file.inode.told(&attr, asked, ReplyKind::of_open(mode.write || mode.truncate));
             file.inode.reopens.fetch_add(usize::from(mode.write && !mode.truncate), Ordering::Relaxed);
             if brief {
                 self.shared.meta.cache.insert(&attr, stamp);

@@ -66,6 +66,7 @@ use fs3_chunks::{chunkio, coding, lanes, options, parallel, retry, stats};
 
 pub use access::Credentials;
 pub use capacity::space::StatFs;
+pub use data::merge::{ChangedPage, Original};
 pub use data::overwrite::WriteStart;
 pub use delegation::fence::CallingThread;
 #[doc(hidden)]

@@ -141,6 +141,19 @@ impl File {
         })
     }
 
+    /// Reads under a hold, whose attributes are current. The caller holds the gate exclusively.
+    pub(crate) async fn read_held(&self, offset: u64, len: usize) -> Result<Vec<u8>, FsError> {
+        let Some((plan, _reading)) = self.plan(offset, len, true)? else { return Ok(Vec::new()) };
+        let mut assembly = Assembly::new(FileRange { file: self, offset, len });
+        match self.fetch(&plan, &mut |at, bytes| assembly.write(at, bytes)).await {
+            Ok(Fetched::Shared(data)) => Ok(data.to_vec()),
+            Ok(Fetched::Split([first, second])) => Ok([&*first, &*second].concat()),
+            Ok(Fetched::Written(len)) => Ok(assembly.finish(len)),
+            Err(ReadFailure::Error(error)) => Err(error),
+            Err(ReadFailure::Miss(miss, _)) => Err(self.inode.data_lost("read", &miss)),
+        }
+    }
+
     async fn read(
         &self,
         offset: u64,

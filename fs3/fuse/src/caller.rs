@@ -35,6 +35,10 @@ impl Caller {
         self.pid
     }
 
+    pub(crate) fn is_root(self) -> bool {
+        self.uid == 0
+    }
+
     /// As [`Request::is_alias`].
     pub(crate) fn is_alias(self) -> bool {
         self.is_alias

@@ -6,7 +6,7 @@ use crate::kernel::{FileAttr, INodeNo, Notifier};
 use crate::known::{Changing, Name};
 use crate::page_cache::{Purpose, REPLY_DELIVERY_TIMEOUT};
 use fs3_client::snapshot::is_read_only;
-use fs3_client::{Cache, Inode, RequestStamp};
+use fs3_client::{Cache, Inode, InodeKind, RequestStamp};
 use futures::future::BoxFuture;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -18,6 +18,9 @@ use tokio::time::Instant;
 /// Longest wait for a busy directory, if the kernel can invalidate all entries instead.
 const ENTRY_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(20);
 
+/// Longest wait for the invalidation of mapped pages. It may wait for a read, which waits for the recall.
+const PAGE_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(20);
+
 /// The kernel's caches for one mount.
 pub(crate) struct KernelCache(pub(crate) Weak<Core>);
 
@@ -26,13 +29,30 @@ impl Cache for KernelCache {
         self.0.upgrade()?.locations.path(directory)
     }
 
+    fn flush(&self, inode: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // A reader on another node must not cost a mapping its pages.
+            if let Some(core) = self.0.upgrade().filter(|core| core.mappings.has_untracked_pages(inode))
+                && !core.fs.committed_attributes(inode).await.is_ok_and(|attr| !attr.shared)
+            {
+                core.flush_pages(inode).await;
+            }
+        })
+    }
+
     fn invalidate<'a>(&'a self, inode: u64, names: &'a [fs3_client::Name]) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             // A view number is no node ID, and nothing that the kernel has of a snapshot can change.
             let Some(core) = self.0.upgrade().filter(|_| !is_read_only(inode)) else { return };
             core.known.recalled(inode);
             core.changed_here();
+            core.page_watch.mark_contended(inode);
             core.invalidate_recalled(inode).await;
+            if core.mappings.has_tracked_pages(inode) {
+                // Nodes that take turns at the same bytes then see each other's merges at once.
+                let invalidation = tokio::spawn(core.clone().drop_tracked_pages(inode));
+                let _ = tokio::time::timeout(PAGE_INVALIDATION_TIMEOUT, invalidation).await;
+            }
             if names.is_empty() {
                 return;
             }
@@ -75,6 +95,9 @@ impl Core {
         sent: RequestStamp,
         reply: impl FnOnce(&FileAttr, &Duration, &Duration),
     ) {
+        if purpose != Purpose::Change && inode.kind() == InodeKind::File {
+            self.force_attributes(inode).await;
+        }
         let needs_refresh = self.known.pages.should_refresh(inode, purpose);
         if needs_refresh {
             self.refresh_pages(inode).await;
@@ -188,6 +211,7 @@ impl Core {
 
     /// Invalidates the file's page cache. This waits for reads in flight.
     pub(crate) async fn drop_pages(&self, id: u64) {
+        let _drop = self.mappings.begin_drop(id);
         self.notify_patiently("pages", move |notifier| notifier.inval_inode(INodeNo(id), 0, 0)).await;
     }
 
@@ -205,4 +229,5 @@ pub(crate) fn connect(core: &Arc<Core>) {
     core.fs.defer_changes();
     core.fs.set_timeout(core.options.timeout.unwrap_or(Duration::MAX));
     core.fs.set_cache(Arc::new(KernelCache(Arc::downgrade(core))));
+    core.runtime.spawn(crate::page_watch::run(Arc::downgrade(core)));
 }

@@ -2,6 +2,7 @@
 //! `names` and `io` implement them.
 
 use crate::caller::Caller;
+use crate::forced_attributes::Deliveries;
 use crate::handles::{Dir, Files, Handles, Opened};
 use crate::io::answer_open;
 use crate::kernel::{
@@ -16,6 +17,7 @@ use crate::locks::FileLocks;
 use crate::mappings::Mappings;
 use crate::mount::MountOptions;
 use crate::outage::{MAX_WAITING_WRITES, not_fenced, unless_cancelled, when_connected};
+use crate::page_watch::PageWatch;
 use crate::read_queue::{MAX_BATCHED_READ_BYTES, QueuedRead, Start};
 use crate::rename_race::RenameRaces;
 use crate::resizes::Resizes;
@@ -52,9 +54,11 @@ pub(crate) struct Core {
     pub(crate) files: Files,
     pub(crate) dirs: Handles<Dir>,
     pub(crate) known: Known,
+    pub(crate) deliveries: Deliveries,
     pub(crate) locations: Locations,
     pub(crate) locks: FileLocks,
     pub(crate) mappings: Mappings,
+    pub(crate) page_watch: PageWatch,
     pub(crate) rename_races: RenameRaces,
     pub(crate) resizes: Resizes,
     pub(crate) snapshot_nodes: SnapshotNodes,
@@ -64,7 +68,7 @@ pub(crate) struct Core {
     pub(crate) delayed: crate::kernel::ProcessLog,
     /// Where a new process asks for this mount.
     pub(crate) door: OnceLock<Address>,
-    runtime: tokio::runtime::Handle,
+    pub(crate) runtime: tokio::runtime::Handle,
     notifier: OnceLock<Notifier>,
     running: AtomicUsize,
     waiting_writes: Arc<Semaphore>,
@@ -88,8 +92,10 @@ impl Core {
             files: Files::default(),
             dirs: Handles::default(),
             known: Known::default(),
+            deliveries: Deliveries::default(),
             locations: Locations::default(),
             mappings: Mappings::default(),
+            page_watch: PageWatch::default(),
             rename_races: RenameRaces::default(),
             resizes: Resizes::default(),
             snapshot_nodes: SnapshotNodes::default(),
@@ -202,7 +208,7 @@ impl Core {
         request: &Request,
         operation: impl Future<Output = ()> + Send + 'static,
     ) {
-        let mut operation: BoxFuture<'static, ()> = Box::pin(operation);
+        let mut operation = self.after_merge(request, operation);
         if !self.fs.is_connected() {
             operation = Box::pin(when_connected(self.fs.clone(), request.clone(), None, operation));
         }
@@ -216,7 +222,28 @@ impl Core {
         operation: impl Future<Output = ()> + Send + 'static,
     ) {
         let limit = Some(self.waiting_writes.clone());
-        self.run(when_connected(self.fs.clone(), request.clone(), limit, Box::pin(operation)));
+        self.run(when_connected(
+            self.fs.clone(),
+            request.clone(),
+            limit,
+            self.after_merge(request, operation),
+        ));
+    }
+
+    /// Delays an operation until the pages are stored that the kernel takes as written ([`crate::mapped_writes`]).
+    fn after_merge(
+        &self,
+        request: &Request,
+        operation: impl Future<Output = ()> + Send + 'static,
+    ) -> BoxFuture<'static, ()> {
+        let operation = Box::pin(operation);
+        let Some(merge) = self.mappings.pending_merge(request.node().0) else { return operation };
+        let request = request.clone();
+        Box::pin(async move {
+            if unless_cancelled(&request, pin!(merge.wait())).await.is_some() {
+                operation.await;
+            }
+        })
     }
 
     pub(crate) fn notifier(&self) -> Option<&Notifier> {
@@ -273,6 +300,8 @@ impl Filesystem for Core {
             InitFlags::FUSE_CACHE_SYMLINKS,
             // Otherwise the kernel asks for file capabilities before every write.
             InitFlags::FUSE_HANDLE_KILLPRIV_V2,
+            // Otherwise `sync` and `syncfs` do not reach the mount.
+            InitFlags::FUSE_HAS_SYNCFS,
         ];
         for flag in wanted {
             if config.add_capabilities(flag).is_err() {
@@ -496,6 +525,10 @@ impl Core {
                     async move { answer_open(core.fs.sync_directories().await, reply) },
                 );
             }
+            Operation::SyncFs => {
+                let reply = ReplyEmpty::to(request);
+                self.serve_write(request, async move { answer_open(core.fs.sync().await, reply) });
+            }
             Operation::StatFs => {
                 let reply = ReplyStatfs::to(request);
                 self.serve(request, async move { core.statfs(id, reply).await });
@@ -557,7 +590,7 @@ impl Core {
                         return reply.error(Errno::EIO);
                     }
                     match unfenced.await {
-                        Ok(()) => core.copy_range(&from, &to, range, reply).await,
+                        Ok(()) => core.copy_range(caller, &from, &to, range, reply).await,
                         Err(errno) => reply.error(errno),
                     }
                 });
@@ -614,16 +647,28 @@ impl Core {
         let reply = ReplyData::to(&request);
         let (core, Read { fh, offset, size, flags, fills_page_cache }) = (self.clone(), read);
         if fills_page_cache {
-            self.mappings.record_page_read(id);
+            file.record_page_read();
         }
         let direct = flags.0 & libc::O_DIRECT != 0;
         // A batch has no read-ahead, and does not wait for locks to be confirmed.
-        if !direct || size > MAX_BATCHED_READ_BYTES || self.locks.unconfirmed_session(id, fh.0).is_some() {
+        if !direct
+            || fills_page_cache
+            || size > MAX_BATCHED_READ_BYTES
+            || self.locks.unconfirmed_session(id, fh.0).is_some()
+            || self.mappings.pending_merge(id).is_some()
+        {
             return self.run_here(async move {
                 if !core.locks_are_valid(id, fh.0).await {
                     return reply.error(Errno::EIO);
                 }
-                unless_cancelled(&request, pin!(core.read(&file, offset, size, direct, reply))).await;
+                let read = async {
+                    core.mappings.merged(id).await;
+                    match fills_page_cache {
+                        true => core.read_pages(&file, (offset, size), direct, reply).await,
+                        false => core.read(&file, offset, size, direct, reply).await,
+                    }
+                };
+                unless_cancelled(&request, pin!(read)).await;
             });
         }
         match file.reads.add(QueuedRead { offset, size, reply }) {
@@ -645,14 +690,22 @@ impl Core {
         self.known.pages.extended(id, offset.saturating_add(data.len() as u64));
         // Pages of shared mappings come with whatever handle the kernel found.
         let from_mapping = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        if from_mapping && self.needs_merge(&file) {
+            let (core, data) = (self.clone(), data.to_vec());
+            return self.run_here(async move { core.merge_pages((fh, file), offset, &data, reply).await });
+        }
+        // Newer kernels get direct handles for all writers, whose writes bypass the pages.
+        if !from_mapping && !self.maps_direct() && flags.0 & (libc::O_DIRECT | libc::O_APPEND) == 0 {
+            self.mappings.record_write(&file, offset, &data);
+        }
         let flags = if from_mapping { 0 } else { flags.0 };
         // The kernel says so with every write of an ordinary user.
-        let kill = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID)
-            && crate::io::without_privilege(file.mode()).is_some();
+        let kill = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         let durability = crate::io::durability(flags);
         // The kernel's offset is the end that it knows of; the file's may have moved.
         let offset = (flags & libc::O_APPEND == 0).then_some(offset);
-        let buffered = !kill
+        let buffered = !(kill && crate::io::without_privilege(file.mode()).is_some())
+            && self.mappings.pending_merge(id).is_none()
             && !caller.is_alias()
             && durability == fs3_client::Durability::Buffered
             && self.locks.unconfirmed_session(id, fh.0).is_none();

@@ -6,7 +6,7 @@ use crate::read_queue::ReadQueue;
 use fs3_client::File;
 use std::collections::HashMap;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 pub(crate) struct Handles<T> {
@@ -57,6 +57,7 @@ pub(crate) struct Opened {
     /// O_APPEND, which the kernel repeats with each of its own writes.
     pub(crate) appends: bool,
     pub(crate) reads: ReadQueue,
+    uses_pages: AtomicBool,
     _mappable: Option<Mappable>,
 }
 
@@ -64,9 +65,21 @@ impl Opened {
     /// `flags`: of open(2). `may_have_pages`: as in [`Mappings::register`].
     pub(crate) fn new(file: File, flags: i32, mappings: &Mappings, may_have_pages: bool) -> Self {
         let may_read = flags & libc::O_ACCMODE != libc::O_WRONLY;
-        let _mappable =
-            (may_read && file.writable()).then(|| mappings.register(file.inode_id(), may_have_pages));
-        Self { file, may_read, appends: flags & libc::O_APPEND != 0, reads: ReadQueue::default(), _mappable }
+        let _mappable = (may_read && file.writable()).then(|| mappings.register(&file, may_have_pages));
+        // A direct handle can map pages that others have read.
+        let may_share_pages = !file.writable() && flags & libc::O_DIRECT == 0;
+        let uses_pages = AtomicBool::new(may_read && (may_have_pages || may_share_pages));
+        let appends = flags & libc::O_APPEND != 0;
+        Self { file, may_read, appends, reads: ReadQueue::default(), uses_pages, _mappable }
+    }
+
+    /// Whether a program may read the kernel's pages through this handle.
+    pub(crate) fn uses_pages(&self) -> bool {
+        self.uses_pages.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn record_page_read(&self) {
+        self.uses_pages.store(true, Ordering::Relaxed);
     }
 }
 

@@ -187,6 +187,7 @@ impl Core {
 
     /// Close of one descriptor by a process.
     pub(crate) async fn flush(&self, file: &File, process: LockOwner, reply: ReplyEmpty) {
+        self.mappings.merged(file.inode_id()).await;
         let result = if self.options.relaxed_close { file.start_flush().await } else { file.flush().await };
         self.release_process_locks(file.inode_id(), process.0).await;
         if file.writable() {
@@ -197,6 +198,7 @@ impl Core {
 
     /// Close of the last one.
     pub(crate) async fn release(&self, handle: FileHandle, file: &File, reply: Option<ReplyEmpty>) {
+        self.mappings.merged(file.inode_id()).await;
         // Others may wait for the locks that end with it.
         self.release_file_locks(file.inode_id(), handle.0).await;
         // The kernel ignores the result, and its other background requests would queue behind this one.
@@ -222,8 +224,8 @@ impl Core {
         kill: bool,
         reply: ReplyWrite,
     ) {
-        if kill {
-            self.drop_privilege(id, file).await;
+        if kill && let Err(error) = self.drop_privilege(file).await {
+            return reply.error(errno(&error));
         }
         let (_writing, bytes) = (self.changing(id), data.len());
         match file.write(offset, data, durability).await {
@@ -245,12 +247,19 @@ impl Core {
     /// Copies by sharing the data. Where that cannot be, the kernel does it with reads and writes.
     pub(crate) async fn copy_range(
         &self,
+        caller: Caller,
         from: &File,
         to: &Arc<Opened>,
         range: CopyRange,
         reply: ReplyWrite,
     ) {
         let id = to.inode_id();
+        self.mappings.merged(id).await;
+        if !caller.is_root()
+            && let Err(error) = self.drop_privilege(to).await
+        {
+            return reply.error(errno(&error));
+        }
         let _resize = self.resizes.begin(id);
         let changing = self.changing(id);
         let most = if range.is_wide { u64::MAX } else { u32::MAX.into() };
@@ -273,14 +282,14 @@ impl Core {
         }
     }
 
-    pub(crate) async fn drop_privilege(&self, id: u64, file: &File) {
-        if let Some(mode) = without_privilege(file.mode()) {
+    /// Clears the set-ID bits before an unprivileged user changes the file's data.
+    pub(crate) async fn drop_privilege(&self, file: &File) -> Result<(), FsError> {
+        if let Some(mode) = without_privilege(file.current_mode().await?) {
             let change = SetAttr { mode: Some(mode), ..SetAttr::default() };
-            match self.fs.setattr(&Credentials::ROOT, id, &change).await {
-                Ok(_) => self.drop_attributes(id),
-                Err(error) => tracing::warn!(inode = id, %error, "cannot clear the set-user-ID bit"),
-            }
+            self.fs.setattr(&Credentials::ROOT, file.inode_id(), &change).await?;
+            self.drop_attributes(file.inode_id());
         }
+        Ok(())
     }
 
     #[allow(clippy::too_many_arguments, reason = "one request's fields")]
@@ -303,8 +312,13 @@ impl Core {
         let _resize = (!keep_size).then(|| self.resizes.begin(id));
         let changing = (!keep_size).then(|| self.changing(id));
         let done = async {
+            // The kernel leaves this to the mount, but has no flag that says when.
+            if !caller.is_root() {
+                self.drop_privilege(file).await?;
+            }
             if mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) != 0 {
                 file.zero_range(offset, length, keep_size).await?;
+                self.mappings.record_zeros(id, offset..offset.saturating_add(length));
             }
             match mode & libc::FALLOC_FL_PUNCH_HOLE {
                 0 => self.fs.allocate(file, offset, length, keep_size).await,

@@ -5,8 +5,7 @@
 //! * Permissions are checked twice: by the kernel (`default_permissions`) and by the meta server for every change.
 //! * A change that has returned is seen by every later look on any mount. The kernel may believe what it is told only
 //!   while the client has a lease on it, and is made to forget what another node is about to change (`coherence`).
-//!   What a program has mapped into its memory is the exception: other nodes' writes show there when it is mapped or
-//!   the file is read again.
+//!   Memory mappings send no request, so they follow within a lease (`page_watch`).
 //! * The kernel's page cache is kept across opens only while the file's version is the same, and
 //!   never holds dirty data (write-back is off) except for shared mappings.
 //! * A program that is killed while it waits for the mount ends at once, whatever the cluster does.
@@ -22,6 +21,7 @@ mod attr;
 mod batch_split;
 mod caller;
 mod coherence;
+mod forced_attributes;
 mod fs;
 mod handles;
 mod handover;
@@ -32,6 +32,7 @@ mod known;
 mod listing;
 mod locations;
 mod locks;
+mod mapped_writes;
 mod mappings;
 mod metrics;
 mod mount;
@@ -39,11 +40,13 @@ mod mount_xattrs;
 mod names;
 mod outage;
 mod page_cache;
+mod page_watch;
 mod read_queue;
 mod rename_race;
 mod resizes;
 mod ring;
 mod ring_listener;
+mod shared_memory;
 mod snapshot_nodes;
 mod snapshots;
 mod stale_retry;

@@ -91,6 +91,10 @@ impl Locations {
         let _ = self.mount_point.set(mount_point);
     }
 
+    pub(crate) fn mount_point(&self) -> Option<&MountPoint> {
+        self.mount_point.get()
+    }
+
     /// Whether the kernel has the directory in another parent, so that a lookup in this one must move its entry.
     pub(crate) fn is_elsewhere(&self, inode: &Inode, parent: u64) -> bool {
         inode.kind() == InodeKind::Directory

@@ -7,6 +7,7 @@
 
 use crate::fs::Core;
 use crate::kernel::{Errno, FileHandle, INodeNo, Lock, LockKind, ReplyGetLk, ReplySetLk, Request};
+use crate::shared_memory::{is_mark, is_mark_range, reserver};
 use fs3_client::{FileLock, Fs3, LockError, LockFamily, LockMode, LockOwner, LockRange, LockSession};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,6 +26,8 @@ struct HeldLock {
     file: u64,
     of: LockOwner,
     session: Arc<LockSession>,
+    /// The owner has marked the file as [shared memory](crate::shared_memory).
+    has_mark: bool,
 }
 
 /// [`HeldLock`] in the handover state.
@@ -83,7 +86,7 @@ fn range(lock: &Lock) -> Option<LockRange> {
     if lock.flock { Some(LockRange::ALL) } else { LockRange::new(lock.start, lock.end) }
 }
 
-fn errno(error: &LockError) -> Errno {
+pub(crate) fn errno(error: &LockError) -> Errno {
     if let LockError::Failed(error) = error {
         tracing::warn!(%error, "file lock request failed");
     }
@@ -117,7 +120,7 @@ impl FileLocks {
     }
 
     pub(crate) fn state(&self) -> Vec<HeldLockState> {
-        let state = |HeldLock { file, of, session }: &HeldLock| HeldLockState {
+        let state = |HeldLock { file, of, session, .. }: &HeldLock| HeldLockState {
             file: *file,
             inode: of.inode,
             whole: of.family == LockFamily::Flock,
@@ -131,7 +134,7 @@ impl FileLocks {
     pub(crate) fn inherit(&self, held: &[HeldLockState], session: &Arc<LockSession>) {
         for &HeldLockState { file, inode, whole, owner, is_lost } in held {
             let session = if is_lost { Arc::new(LockSession::lost()) } else { session.clone() };
-            self.record(file, LockOwner { inode, family: family(whole), owner }, session);
+            self.record(file, LockOwner { inode, family: family(whole), owner }, session, false);
         }
     }
 
@@ -144,12 +147,22 @@ impl FileLocks {
         self.by_inode.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn record(&self, file: u64, of: LockOwner, session: Arc<LockSession>) {
+    fn record(&self, file: u64, of: LockOwner, session: Arc<LockSession>, is_mark: bool) {
         let mut by_inode = self.lock();
         let held = by_inode.entry(of.inode).or_default();
-        held.retain(|held| held.file != file || held.of != of);
-        held.push(HeldLock { file, of, session });
+        let had_mark =
+            held.extract_if(.., |held| held.file == file && held.of == of).any(|held| held.has_mark);
+        held.push(HeldLock { file, of, session, has_mark: had_mark || is_mark });
         self.count.store(by_inode.len(), Ordering::Release);
+    }
+
+    /// A reservation belongs to no open file, and handles start at 1.
+    pub(crate) fn record_reservation(&self, of: LockOwner, session: Arc<LockSession>) {
+        self.record(0, of, session, false);
+    }
+
+    fn has(&self, inode: u64, condition: impl Fn(&HeldLock) -> bool) -> bool {
+        self.lock().get(&inode).is_some_and(|held| held.iter().any(condition))
     }
 
     /// Removes the records that match `ends`, and returns their owners.
@@ -196,6 +209,13 @@ impl Core {
         match self.fs.get_lock(owner(ino, &lock), wanted).await {
             Ok(None) => reply.conflict(None),
             Ok(Some(found)) => {
+                // SQLite asks first. It would take a refusal of the lock itself as temporary, and retry.
+                if is_mark_range(&lock)
+                    && found.mode == LockMode::Shared
+                    && let Err(errno) = self.check_memory(ino.0).await
+                {
+                    return reply.error(errno);
+                }
                 let kind = if found.mode == LockMode::Exclusive { LockKind::Write } else { LockKind::Read };
                 let (start, end, pid) = (found.range.first, found.range.last, found.pid);
                 reply.conflict(Some(&Lock { start, end, kind, pid, ..lock }));
@@ -228,6 +248,17 @@ impl Core {
                 };
             }
         };
+        if lock.flock {
+            self.end_locks(ino.0, |held| held.of == reserver(ino.0)).await;
+        } else if (is_mark(&lock) || self.locks.has(ino.0, |held| held.has_mark))
+            && let Err(errno) = self.reserve_memory(ino.0).await
+        {
+            return reply.error(errno);
+        }
+        // A conversion to a read lock admits other holders.
+        if mode == LockMode::Shared && self.fs.holds_lock(of) {
+            self.flush_locked_pages(ino.0).await;
+        }
         let wanted = FileLock { range, mode, pid: lock.pid };
         // Only blocking requests are interruptible; a non-blocking one is not worth repeating.
         let mut result = match waits {
@@ -242,12 +273,22 @@ impl Core {
         }
         match result {
             Ok(session) => {
-                self.locks.record(file.0, of, session);
-                if !reply.ok() {
-                    // The program died while it waited, and may have closed its files already.
-                    if let Err(error) = self.unlock(of, range).await {
-                        tracing::warn!(inode = ino.0, %error, "cannot release the lock of a killed process yet");
+                self.locks.record(file.0, of, session, is_mark(&lock));
+                // After the grant, because the other node reserves the file before it gives up its write lock.
+                let refusal = if is_mark(&lock) { self.check_memory(ino.0).await.err() } else { None };
+                if let Some(file) = self.files.get(file.0).filter(|_| refusal.is_none()) {
+                    self.refresh_locked_pages(&file).await;
+                }
+                // The program may have died while it waited, and closed its files already.
+                let is_held = match refusal {
+                    Some(errno) => {
+                        reply.error(errno);
+                        false
                     }
+                    None => reply.ok(),
+                };
+                if !is_held && let Err(error) = self.unlock(of, range).await {
+                    tracing::warn!(inode = ino.0, %error, "cannot release a lock that no process has got yet");
                 }
             }
             Err(error) => reply.error(errno(&error)),
@@ -282,15 +323,29 @@ impl Core {
     }
 
     async fn unlock(&self, of: LockOwner, range: LockRange) -> Result<(), LockError> {
+        if self.fs.holds_lock(of) {
+            self.flush_locked_pages(of.inode).await;
+        }
         let result = self.fs.unlock(of, range).await;
         if !self.fs.holds_lock(of) {
-            self.locks.end(of.inode, |held| held.of == of);
+            self.end_locks(of.inode, |held| held.of == of).await;
         }
         result
     }
 
+    /// The next holder may be on another node, and must see what was written to mappings under the lock.
+    async fn flush_locked_pages(&self, inode: u64) {
+        if self.mappings.has_tracked_pages(inode) {
+            self.flush_pages(inode).await;
+        }
+    }
+
     async fn end_locks(&self, inode: u64, ends: impl Fn(&HeldLock) -> bool) {
-        for of in self.locks.end(inode, ends) {
+        let mut owners = self.locks.end(inode, ends);
+        if !owners.is_empty() && !self.locks.has(inode, |held| held.of.family == LockFamily::Posix) {
+            owners.extend(self.locks.end(inode, |held| held.of == reserver(inode)));
+        }
+        for of in owners {
             if let Err(error) = self.fs.release_owner(of).await {
                 tracing::warn!(inode, %error, "cannot release the locks of a closed file yet");
             }

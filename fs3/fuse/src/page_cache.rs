@@ -5,7 +5,8 @@
 //! So the mount *refreshes* the file before it replies. It drops the pages and raises the size by notifications.
 //!
 //! A refresh makes the kernel discard the reply that follows. No notification can lower the size or set
-//! permissions, so a reply with such a change is sent without a refresh and without a TTL.
+//! permissions, so a reply with such a change is sent without a refresh and without a TTL. The mount also
+//! [forces](crate::forced_attributes) the kernel to take one.
 
 use crate::known::Seen;
 use firefly_types::lock;
@@ -57,6 +58,8 @@ struct CachedFile {
     /// An upper bound of the kernel's file size.
     max_size: u64,
     access: [u32; 4],
+    /// The kernel may have discarded the reply with `access`.
+    is_access_in_doubt: bool,
     /// When `access` was first reported.
     access_changed_at: Option<Instant>,
     /// If the newest version is a truncation: when it was first reported.
@@ -72,6 +75,7 @@ impl CachedFile {
             newest: pages.version,
             max_size,
             access: UNKNOWN_ACCESS,
+            is_access_in_doubt: false,
             access_changed_at: None,
             truncated_at: None,
             refresh_lock: None,
@@ -81,6 +85,10 @@ impl CachedFile {
     /// The kernel may have discarded the first replies after a truncation, so the next ones must reach it too.
     fn may_be_longer(&self, inode: &Inode) -> bool {
         self.max_size > inode.length || (inode.version <= self.newest && is_in_flight(self.truncated_at))
+    }
+
+    fn has_access_of(&self, inode: &Inode) -> bool {
+        self.access == access(inode) && !self.is_access_in_doubt
     }
 
     fn is_outdated(&self, inode: &Inode) -> bool {
@@ -132,12 +140,22 @@ impl PageCache {
         let decide = |file: &mut CachedFile| {
             let is_dispensable = match purpose {
                 Purpose::Size => true,
-                Purpose::Attributes => file.access == access(inode) && !is_in_flight(file.access_changed_at),
+                Purpose::Attributes => file.has_access_of(inode) && !is_in_flight(file.access_changed_at),
                 Purpose::Change => false,
             };
             file.is_outdated(inode) && is_dispensable && !file.may_be_longer(inode)
         };
         self.with(inode.inode_id, decide).unwrap_or(false)
+    }
+
+    /// Whether this version has a smaller size or other permissions than the kernel, which only a reply can set.
+    pub(crate) fn needs_reply(&self, inode: &Inode) -> bool {
+        let differs = |file: &mut CachedFile| {
+            let is_shorter = inode.length < file.max_size && file.max_size != UNKNOWN_SIZE;
+            let has_other_rights = file.access != UNKNOWN_ACCESS && file.access[..3] != access(inode)[..3];
+            inode.version >= file.newest && (is_shorter || has_other_rights)
+        };
+        self.with(inode.inode_id, differs).unwrap_or(false)
     }
 
     /// Serialises the refreshes of a file, so that concurrent readers share one.
@@ -155,9 +173,7 @@ impl PageCache {
         self.with(inode.inode_id, |file| {
             file.pages = Seen::of(inode);
             // The refresh may have made the kernel discard the reply with the new permissions.
-            if is_in_flight(file.access_changed_at) {
-                file.access = UNKNOWN_ACCESS;
-            }
+            file.is_access_in_doubt |= is_in_flight(file.access_changed_at);
             if inode.version > file.newest {
                 (file.newest, file.truncated_at) = (inode.version, None);
             }
@@ -175,7 +191,8 @@ impl PageCache {
             if inode.version >= file.newest {
                 file.max_size = if is_changing { file.max_size.max(inode.length) } else { inode.length };
                 file.newest = inode.version;
-                if file.access != access(inode) {
+                if !file.has_access_of(inode) {
+                    file.is_access_in_doubt = false;
                     (file.access, file.access_changed_at) = (access(inode), Some(Instant::now()));
                 }
             }

@@ -388,12 +388,15 @@ impl Ring {
         }
         let data = self.memory.payload(buffer_offset as usize..(buffer_offset + length) as usize);
         // Clear the set-user-ID bit, as the kernel does for unprivileged writers.
-        if self.user != 0 {
-            core.drop_privilege(id, file).await;
+        if self.user != 0
+            && let Err(error) = core.drop_privilege(file).await
+        {
+            return completion(submission, Err(errno(&error)));
         }
         // The kernel first writes back the pages that a shared mapping has changed. Later they would undo this write.
         if core.mappings.may_have_dirty_pages(id) {
             core.drop_page_range(id, if file.appends { file.length() } else { offset }, length).await;
+            core.mappings.merged(id).await;
         }
         let _writing = core.changing(id);
         let written = match file.appends {

@@ -32,6 +32,12 @@ pub trait Cache: Send + Sync + 'static {
     /// use.
     fn invalidate<'a>(&'a self, inode: u64, names: &'a [Name]) -> BoxFuture<'a, ()>;
 
+    /// Stores the changes of `inode` that would undo another client's writes if they came later. Each client makes all
+    /// others flush before it writes beside them.
+    fn flush(&self, _inode: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
     /// The path under which programs know a directory, for messages. It must not call the client.
     fn path(&self, _directory: u64) -> Option<PathBuf> {
         None
@@ -243,6 +249,13 @@ impl Leases {
         self.cache.get()?.path(directory)
     }
 
+    /// As [`Cache::flush`].
+    pub(crate) async fn flush_cache(&self, inode: u64) {
+        if let Some(cache) = self.cache.get() {
+            cache.flush(inode).await;
+        }
+    }
+
     /// Passes a recall on to the cache above this client.
     pub(crate) async fn invalidate_cache(&self, recall: &Recall) {
         if let Some(cache) = self.cache.get() {
@@ -320,18 +333,14 @@ pub(crate) enum ReplyKind {
     /// The server has prepared the file for writing.
     Writable,
     /// As `Writable`, and no truncation was in progress, or the reply would have been recalled.
-    /// Other replies may predate a truncation.
+    /// Other replies may predate a truncation. All other writers have flushed too ([`Cache::flush`]).
     Settled,
 }
 
 impl ReplyKind {
-    /// The kind of an open's reply. Only a create or truncate rules out a concurrent truncation.
-    pub(crate) fn of_open(is_new: bool, write: bool) -> Self {
-        match (is_new, write) {
-            (true, _) => Self::Settled,
-            (false, true) => Self::Writable,
-            (false, false) => Self::Stat,
-        }
+    /// The kind of an open's reply.
+    pub(crate) fn of_open(write: bool) -> Self {
+        if write { Self::Writable } else { Self::Stat }
     }
 }
 

@@ -53,6 +53,11 @@ pub struct FileLock {
     pub pid: u32,
 }
 
+impl FileLock {
+    /// The `pid` of a lock that a node holds for all its processes. Other nodes see it too.
+    pub const WHOLE_NODE: u32 = u32::MAX;
+}
+
 /// The reason why a lock request failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LockError {
@@ -399,7 +404,8 @@ impl Locks {
                 wire::LockMode::Exclusive => LockMode::Exclusive,
                 _ => LockMode::Shared,
             };
-            let pid = if reply.client_id == self.connection.session.client_id { found.pid } else { 0 };
+            let is_local = reply.client_id == self.connection.session.client_id;
+            let pid = if is_local || found.pid == FileLock::WHOLE_NODE { found.pid } else { 0 };
             Some(FileLock { range: LockRange::new(found.first, found.last)?, mode, pid })
         }))
     }

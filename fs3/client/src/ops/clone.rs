@@ -78,7 +78,7 @@ impl File {
             Err(error) => return Err(error),
         };
         inode.reset(&attr);
-        inode.told(&attr, sent, ReplyKind::Settled);
+        inode.told(&attr, sent, ReplyKind::Writable);
         inode.shared.leases.recall(inode.id);
         Ok(Some(attr.length.saturating_sub(at)))
     }

@@ -125,6 +125,17 @@ impl Fs3 {
         unreachable!("the loop retries until it has a reply")
     }
 
+    /// As [`Fs3::getattr`], but it waits for no other client, and so lacks their uncommitted writes.
+    pub async fn committed_attributes(&self, id: u64) -> Result<Inode, FsError> {
+        let meta = &self.shared.meta;
+        let request = GetAttrRequest { inode_id: id, committed_only: true, ..Default::default() };
+        let attr = match meta.cache.attributes(id) {
+            Some(attr) => attr,
+            None => meta.cache.fetch_attr(&meta.connection, request).await?,
+        };
+        Ok(Inode { shared: attr.shared, ..self.as_seen(attr) })
+    }
+
     /// Whether the reply to a request sent at `asked` may lack writes that this client has committed since, to a file
     /// that it has closed.
     fn is_outdated(&self, id: u64, asked: RequestStamp) -> bool {

@@ -127,6 +127,8 @@ fn obstacle(core: &Core) -> Option<&'static str> {
         Some("the mount was created before `ff upgrade finish`")
     } else if std::process::id() == 1 {
         Some("the mount process is PID 1 of a container, which would exit with it")
+    } else if core.mappings.is_tracking() {
+        Some("a program has a writable mapping of a file that another node writes too")
     } else {
         None
     }
@@ -174,6 +176,10 @@ async fn try_quiesce<'a>(core: &'a Core, session: &'a Session) -> io::Result<Qui
     let locks = core.locks.suspend();
     while !core.only_stands_by() {
         sleep(POLL_INTERVAL).await;
+    }
+    // One may have arisen since the first check.
+    if let Some(why) = obstacle(core) {
+        return Err(io::Error::other(why));
     }
     loop {
         flush(core).await?;

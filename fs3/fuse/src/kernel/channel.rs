@@ -102,7 +102,7 @@ pub(super) static OPERATIONS: [&str; 54] = [
     "copy_file_range",
     "",
     "",
-    "",
+    "syncfs",
     "tmpfile",
     "",
     "copy_file_range_64",

@@ -204,6 +204,7 @@ pub(crate) enum Operation<'a> {
     ReadDirPlus(ReadDir),
     ReleaseDir(FileHandle),
     FSyncDir,
+    SyncFs,
     StatFs,
     /// Sent only on a mount without `default_permissions`. `rights` are the bits of access(2).
     Access {
@@ -462,6 +463,7 @@ pub(crate) fn operation(opcode: u32, body: &[u8]) -> Result<Operation<'_>, Malfo
         28 => Operation::ReadDir(f.read_dir()?),
         29 => Operation::ReleaseDir(f.handle()?),
         30 => Operation::FSyncDir,
+        50 => Operation::SyncFs,
         code::GETLK => Operation::GetLk(f.lock()?.1),
         code::SETLK | code::SETLKW => {
             let (fh, lock) = f.lock()?;

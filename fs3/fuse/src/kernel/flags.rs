@@ -29,6 +29,8 @@ bitflags! {
         const FUSE_INIT_EXT = 1 << 30;
         const FUSE_HAS_EXPIRE_ONLY = 1 << 35;
         const FUSE_DIRECT_IO_ALLOW_MMAP = 1 << 36;
+        /// The kernel forwards sync(2) and syncfs(2). New in FUSE 7.47.
+        const FUSE_HAS_SYNCFS = 1 << 44;
     }
 
     /// The kernel's caching mode for an open file.

@@ -1,14 +1,18 @@
 //! Creating, attaching, replacing and detaching a mount.
 
 use super::channel::Channel;
+use super::types::{Generation, INodeNo};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, statx};
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, fsconfig_create,
     fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, move_mount, open_tree, unmount,
 };
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
+
+/// Each attempt fails only if another event of the file overlaps it.
+const MAX_REFRESH_ATTEMPTS: u32 = 20;
 
 /// Mount options for the kernel.
 #[derive(Clone, Debug)]
@@ -59,30 +63,69 @@ impl MountPoint {
 
     /// Makes the kernel look up the directory with these path components. That sends requests to this process.
     pub(crate) async fn look_up(&self, names: Vec<Vec<u8>>) -> io::Result<()> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let step = move |dir, name: &Vec<u8>| rustix::fs::openat(&dir, &name[..], flags, Mode::empty());
+        self.with_root(move |root| Ok(names.iter().try_fold(root, step).map(drop)?)).await
+    }
+
+    /// Makes the kernel ask for the attributes of a cached inode, until it has taken a reply.
+    pub(crate) async fn refresh_attributes(&self, node: INodeNo, generation: Generation) -> io::Result<()> {
+        self.with_root(move |root| {
+            let file = open_by_handle(&root, node, generation)?;
+            let attributes = |sync| {
+                let found = statx(&file, "", AtFlags::EMPTY_PATH | sync, StatxFlags::BASIC_STATS)?;
+                io::Result::Ok((found.stx_size, found.stx_mode, found.stx_uid, found.stx_gid))
+            };
+            for _ in 0..MAX_REFRESH_ATTEMPTS {
+                if attributes(AtFlags::STATX_FORCE_SYNC)? == attributes(AtFlags::STATX_DONT_SYNC)? {
+                    return Ok(());
+                }
+            }
+            Err(io::Error::other("the file keeps changing"))
+        })
+        .await
+    }
+
+    /// Runs `calls` on the mount's root, in a new thread that gives up the process's descriptors.
+    async fn with_root(
+        &self,
+        calls: impl FnOnce(OwnedFd) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<()> {
         let this = self.clone();
-        // A new thread, because it gives up the process's descriptors.
         let thread =
-            move || std::thread::Builder::new().spawn(move || this.walk(&names))?.join().expect("no panic");
+            move || std::thread::Builder::new().spawn(move || calls(this.root()?))?.join().expect("no panic");
         tokio::task::spawn_blocking(thread).await?
     }
 
-    fn walk(&self, names: &[Vec<u8>]) -> io::Result<()> {
+    fn root(&self) -> io::Result<OwnedFd> {
         // If the process is killed, this thread waits for its reply until /dev/fuse is closed. So it must not hold that.
         // SAFETY: it closes only copies in a new table, and this thread uses none of them.
         if unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) } != 0 {
             return Err(io::Error::last_os_error());
         }
         // The clone lacks the mounts below this one, which could hide the path.
-        let mut dir =
+        let dir =
             open_tree(CWD, &self.path, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
         if Device::of(&dir)? != self.device {
             return Err(io::Error::other("the mount was detached or replaced"));
         }
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        for name in names {
-            dir = rustix::fs::openat(&dir, &name[..], flags, Mode::empty())?;
-        }
-        Ok(())
+        Ok(dir)
+    }
+}
+
+/// Opens a cached inode without its name, which it may have lost.
+fn open_by_handle(root: &OwnedFd, INodeNo(node): INodeNo, generation: Generation) -> io::Result<OwnedFd> {
+    const FILEID_INO64_GEN: u32 = 0x81;
+    // The system call does not take an `O_PATH` descriptor.
+    let root = rustix::fs::openat(root, ".", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+    // A `struct file_handle`: the length, the type, and what `fuse_encode_fh` writes.
+    let handle = [12, FILEID_INO64_GEN, (node >> 32) as u32, node as u32, generation.0 as u32];
+    let flags = libc::O_PATH | libc::O_CLOEXEC;
+    // SAFETY: the kernel reads the header and the 12 bytes that it announces.
+    match unsafe { libc::syscall(libc::SYS_open_by_handle_at, root.as_raw_fd(), handle.as_ptr(), flags) } {
+        -1 => Err(io::Error::last_os_error()),
+        // SAFETY: the descriptor is new.
+        file => Ok(unsafe { OwnedFd::from_raw_fd(file as i32) }),
     }
 }
 

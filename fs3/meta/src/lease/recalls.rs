@@ -441,12 +441,13 @@ impl Recaller {
 
     /// Makes other clients flush their writes to these files, and their deferred changes in these directories. Clients
     /// that are stalled on a file are skipped, so that a `stat` does not hang because another node's storage is not
-    /// responding. A delegation is never skipped. Returns false if the caller must retry.
-    pub(crate) async fn flush_writers(&self, writers: &[(ClientId, wire::Inode)]) -> bool {
+    /// responding. None is skipped for a delegation, or for a caller that `may_write`, whose writes a late flush could undo.
+    /// Returns false if the caller must retry.
+    pub(crate) async fn flush_writers(&self, writers: &[(ClientId, wire::Inode)], may_write: bool) -> bool {
         let is_directory = |inode: &wire::Inode| inode.kind() == wire::InodeKind::Directory;
         let pending = |(client, inode): &(ClientId, wire::Inode)| {
             let pending = PendingRecall { client: *client, inode: InodeId(inode.inode_id), writes: true };
-            (is_directory(inode) || !self.is_stalled(&pending)).then_some(pending)
+            (may_write || is_directory(inode) || !self.is_stalled(&pending)).then_some(pending)
         };
         let to_recall: Vec<PendingRecall> = writers.iter().filter_map(pending).collect();
         let look = wire::Recall { look: true, ..Default::default() };

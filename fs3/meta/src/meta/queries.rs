@@ -100,7 +100,8 @@ impl Meta {
                     _ => return reply,
                 }
             }
-            if !self.recaller.flush_writers(&writers).await {
+            let may_write = matches!(question, Question::GetAttr { settled: true, read_only: false, .. });
+            if !self.recaller.flush_writers(&writers, may_write).await {
                 let why = "another node is still flushing its writes to this file: try again";
                 return Err(MetaError::Unavailable(why.into()));
             }
@@ -295,7 +296,7 @@ impl Meta {
         let (max_length, inode) =
             self.txns.inspect(caller, |op| Ok((quota::max_length(op, id, length)?, op.stored(id)?))).await?;
         if max_length < length && caller.answers {
-            self.recaller.flush_writers(&[(caller.client, inode.to_wire())]).await;
+            self.recaller.flush_writers(&[(caller.client, inode.to_wire())], false).await;
             self.reservations.reclaim(self.quotas.numbers(inode.quota, inode.uid)).await?;
         }
         Ok(())

@@ -256,3 +256,24 @@ fn an_open_directory_that_was_removed_or_replaced_is_empty_and_has_no_links() {
         }
     });
 }
+
+#[test]
+fn every_change_of_the_data_by_another_user_clears_the_set_id_bits() {
+    let changes = [
+        "fallocate -l 100000 \"$0\"",
+        "fallocate --punch-hole -l 4096 \"$0\"",
+        "fallocate --zero-range -l 4096 \"$0\"",
+        "truncate -s 10 \"$0\"",
+        "echo new >> \"$0\"",
+        "cp \"$0.source\" \"$0\"",
+    ];
+    on_two_nodes(|here, there| {
+        fs::write(here.join("file.source"), bytes(2, 100_000)).unwrap();
+        for change in changes {
+            fs::write(here.join("file"), bytes(1, 8000)).unwrap();
+            set_mode(&here.join("file"), 0o6777);
+            as_user(change, &there.join("file")).ok();
+            assert_eq!(fs::metadata(here.join("file")).unwrap().mode() & 0o7777, 0o777, "{change}");
+        }
+    });
+}

@@ -4,6 +4,7 @@
 mod attributes;
 mod content;
 mod lengths;
+mod mappings;
 mod names;
 mod page_cache;
 mod programs;
@@ -73,7 +74,11 @@ fn on_two_nodes(test: impl Fn(&Path, &Path)) {
 
 /// Runs one of the programs in `users.py`.
 fn program<A: AsRef<OsStr>>(name: &str, arguments: &[A]) -> Ran {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/all/coherence/users.py");
+    script("users.py", name, arguments)
+}
+
+fn script<A: AsRef<OsStr>>(file: &str, name: &str, arguments: &[A]) -> Ran {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/all/coherence").join(file);
     let mut command = Command::new("python3");
     command.arg(file).arg(name).args(arguments);
     ran(command)

@@ -115,3 +115,27 @@ fn a_new_mode_applies_to_all_concurrent_permission_checks() {
         assert_eq!(wrong, 0);
     });
 }
+
+#[test]
+fn a_new_mode_and_a_smaller_size_apply_to_calls_that_overlap_a_read() {
+    with_nodes(|nodes| {
+        let [here, there] = nodes.directory().map(|directory| directory.join("file"));
+        fs::write(&there, [1; 8]).unwrap();
+        let (file, writer) =
+            (File::open(here).unwrap(), OpenOptions::new().write(true).open(&there).unwrap());
+        let start = Barrier::new(6);
+        for (mode, length) in [(0o755, 8), (0o644, 8), (0o755, 4), (0o644, 9000)].repeat(50) {
+            writer.set_len(length).unwrap();
+            fs::set_permissions(&there, fs::Permissions::from_mode(mode)).unwrap();
+            let check = |nth: u32| {
+                start.wait();
+                match nth % 3 {
+                    0 => assert_eq!(file.read_at(&mut [0; 10_000], 0).unwrap() as u64, length),
+                    1 => assert_eq!((&file).seek(SeekFrom::End(0)).unwrap(), length),
+                    _ => assert_eq!(is_executable(&file), mode == 0o755),
+                }
+            };
+            std::thread::scope(|scope| (0..6).for_each(|nth| drop(scope.spawn(move || check(nth)))));
+        }
+    });
+}
