@@ -232,6 +232,8 @@ fn both_nodes_always_see_the_last_mode_time_and_size() {
             setup.delegate().await;
             for nth in 0..20 {
                 let dir = mkdir(a, ROOT, &nth.to_string()).await;
+                // Both nodes use the root directory, so the new one inherits no delegation.
+                put(a, dir, "first", b"").await;
                 let (attr, file) = a.create(ADMIN, dir, b"file", 0o644, true, WRITE).await.unwrap();
                 let (id, mut mode, mut mtime, mut length) = (attr.inode_id, attr.mode, None, 0);
                 let mut is_known_to_b = false;

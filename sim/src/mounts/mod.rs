@@ -31,6 +31,8 @@ mod pauses;
 mod program;
 mod protocol;
 mod recovery;
+#[cfg(test)]
+mod shared_writers;
 mod snapshots;
 mod storage;
 #[cfg(test)]

@@ -11,7 +11,6 @@ const REACHED: &[&str] = &[
     "replies lost",
     "metadata servers killed",
     "deferred creates",
-    "deferred directories and symbolic links",
     "deferred renames",
     "deferred renames between directories",
     "creates with staged data",
@@ -107,6 +106,7 @@ fn promises_for_deferred_changes_hold_across_pauses() {
             "rounds without a loss",
             "metadata servers killed",
             "deferred attribute changes of files",
+            "deferred directories and symbolic links",
         ],
     );
 }
