@@ -29,7 +29,7 @@ install -D -m 644 -t "$share/man/man8" deploy/mount.fs3.8
 "$ff" completion zsh | install -D -m 644 /dev/stdin "$share/zsh/site-functions/_ff"
 "$ff" completion fish | install -D -m 644 /dev/stdin "$share/fish/vendor_completions.d/ff.fish"
 
-install -D -m 644 -t "$share/doc/firefly" README.md LICENSE "${@:3}"
+install -D -m 644 -t "$share/doc/firefly" README.md CHANGELOG.md LICENSE "${@:3}"
 install -D -m 644 -t "$share/doc/firefly/examples" deploy/examples/*.toml
 cp -r --no-preserve=mode docs "$share/doc/firefly"
 

@@ -14,7 +14,7 @@ date=$(git log -1 --format=%cD 2>/dev/null || date -R)
 tree=$output/tree
 rm -rf "$tree"
 mkdir -p "$tree"
-cp -r deploy/debian deploy/systemd deploy/examples deploy/mount.fs3.8 docs README.md "$tree"
+cp -r deploy/debian deploy/systemd deploy/examples deploy/mount.fs3.8 docs README.md CHANGELOG.md "$tree"
 rm "$tree/debian/build.sh"
 cp "$ff" "$tree/ff"
 nccl=$(dirname "$ff")/libffnccl.so

@@ -130,7 +130,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532}
       containers:
         - name: servers
-          image: firefly:0.5.0
+          image: firefly:0.6.0
           args: [serve, --config, /etc/firefly/$(POD).toml]
           env:
             - name: POD
@@ -201,7 +201,7 @@ spec:
                   matchLabels: {app: firefly-storage}
       containers:
         - name: server
-          image: firefly:0.5.0
+          image: firefly:0.6.0
           args: [serve, --config, /etc/firefly/$(POD).toml]
           env:
             - name: POD

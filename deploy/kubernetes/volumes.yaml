@@ -43,7 +43,7 @@ spec:
         - {operator: Exists}
       containers:
         - name: mount
-          image: firefly:0.5.0
+          image: firefly:0.6.0
           args: [--state, /etc/firefly, fs, mount, --foreground, /var/lib/kubelet/plugins/fs3.firefly/mount]
           securityContext: {privileged: true}
           volumeMounts:
@@ -79,7 +79,7 @@ spec:
         - {operator: Exists}
       containers:
         - name: driver
-          image: firefly:0.5.0
+          image: firefly:0.6.0
           args:
             - csi
             - --socket=/var/lib/kubelet/plugins/fs3.firefly/csi.sock
@@ -127,7 +127,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532}
       containers:
         - name: driver
-          image: firefly:0.5.0
+          image: firefly:0.6.0
           args: [--state, /etc/firefly, csi, --socket=/run/csi/csi.sock]
           securityContext: &least
             allowPrivilegeEscalation: false

@@ -12,7 +12,7 @@ import importlib.util
 
 from ._distribution import warn_of_conflict
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 __all__ = ["clear_failure", "install_as", "register", "stats"]
 
 warn_of_conflict()

@@ -44,6 +44,10 @@ touch "$features/history/old"
 run fs snapshot create /features/history released --protect
 : >"$features/history/truncated"
 mv "$features/history/old" "$features/history/new"
+
+# What release 0.5.0 added.
+run user revoke departed
+
 mkdir -p "$work/backup" "$here/backups"
 run backup schedule set "$work/backup/repository" --recovery-file "$work/backup/recovery"
 run backup schedule run

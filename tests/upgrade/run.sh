@@ -3,12 +3,13 @@
 # and rolls it back. RELEASE is the earlier release's version or commit; the default is the latest release.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-release=${RELEASE:-0.4.0}
+release=${RELEASE:-0.5.0}
 case $release in
     0.1.0 | e8f8e46) echo "cannot run the drill from 0.1.0, which has no TLS: use RELEASE=0.2.0 or later" >&2; exit 2 ;;
     0.2.0) release=6c8025c ;;
     0.3.0) release=9a669be ;;
     0.4.0) release=7265e90 ;;
+    0.5.0) release=80959cc ;;
 esac
 
 before=$PWD/.cache/releases/$release

@@ -25,7 +25,7 @@ fn format_of(archive: &Path) -> u32 {
         "e8f8e46.tar.xz" => format::FIRST,
         "6c8025c.tar.xz" => format::SECOND,
         "9a669be.tar.xz" => format::THIRD,
-        "7265e90.tar.xz" => format::FOURTH,
+        "7265e90.tar.xz" | "80959cc.tar.xz" => format::FOURTH,
         other => panic!("add the format of {other}"),
     }
 }
@@ -85,7 +85,7 @@ fn check_snapshots(cluster: &Cluster, mount: &Path) {
     cluster.ff(&["fs", "snapshot", "create", "/", "stored"]).ok();
     std::fs::write(mount.join("large"), "other").unwrap();
     for entry in std::fs::read_dir(mount).unwrap() {
-        cluster.ff(&["fs", "rm", "-r", entry.unwrap().file_name().to_str().unwrap()]).ok();
+        cluster.ff(&["fs", "rm", "-r", &format!("/{}", entry.unwrap().file_name().display())]).ok();
     }
     check_files(&mount.join(".snapshots/stored"));
     cluster.ff(&["fs", "fsck"]).ok();
@@ -138,7 +138,7 @@ fn can_roll_back(cluster: &Cluster) -> bool {
 fn clusters_of_earlier_releases_open_with_every_file_and_job() {
     let archives = std::fs::read_dir(data()).unwrap().map(|entry| entry.unwrap().path());
     let archives: Vec<_> = archives.filter(|path| path.extension().is_some_and(|e| e == "xz")).collect();
-    assert!(archives.len() >= 4);
+    assert!(archives.len() >= 5);
     for archive in archives {
         println!("{}", archive.display());
         let mut cluster = Cluster::unpacked(&archive);
@@ -152,6 +152,9 @@ fn clusters_of_earlier_releases_open_with_every_file_and_job() {
         }
         if format_of(&archive) >= format::FOURTH {
             check_stored_snapshot(&cluster, &mount);
+        }
+        if archive.ends_with("80959cc.tar.xz") {
+            assert!(cluster.ff(&["user", "ls"]).ok().contains("departed"));
         }
         let pair = |(name, state): (&str, &str)| (name.to_owned(), state.to_owned());
         let stored = [("failed", "failed"), ("finished", "succeeded"), ("waiting", "held")].map(pair);
