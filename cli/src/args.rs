@@ -5,6 +5,8 @@ mod compatibility;
 mod groups;
 #[cfg(test)]
 mod reference;
+#[cfg(test)]
+mod units;
 mod verbs;
 
 use crate::cmd::{

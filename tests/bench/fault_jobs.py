@@ -105,7 +105,7 @@ class Job:
         script = [str(SCRIPTS / f"train_{plan.trainer}.py")]
         if plan.trainer == "exit-handler":
             script = [str(SCRIPTS / "train_ddp.py"), "--exit-signal-handler"]
-        options = [f"--suspendable={GRACE_SECONDS}"] if plan.preemption_step else []
+        options = [f"--suspendable={GRACE_SECONDS}s"] if plan.preemption_step else []
         submit = ["ff", "job", "submit", "--json", *options, *(f"--env={name}" for name in self.environment())]
         submit += ["--max-restarts=1"] if plan.purpose == "restart" else []
         if plan.trainer == "submitit":

@@ -96,7 +96,7 @@ def planned_stops_keep_the_last_checkpoint(operator: Operator) -> None:
         return first.run(f"tail -n 1 {RECORDS}/starts")
 
     first.run("cd /mnt/fs3; touch checkpoint; cat > train.sh", stdin=TRAINER)
-    first.run("cd /mnt/fs3; ff run -d --name trainer --grace 90 -- sh train.sh")
+    first.run("cd /mnt/fs3; ff run -d --name trainer --grace 90s -- sh train.sh")
     await_start(1)
     stop, start = (step for step in operator.steps if step.section == "Stop the cluster")
     operator.run(stop, first)

@@ -71,7 +71,7 @@ def mounting_waits_for_a_busy_manager(machine: Machine) -> None:
 
 def a_job_survives_a_package_upgrade(machine: Machine) -> None:
     machine.run("cat > /root/job.sh", stdin=JOB)
-    machine.run(f"cd '{MOUNT_POINT}'; ff job submit --name trainer --grace 30 -- sh /root/job.sh")
+    machine.run(f"cd '{MOUNT_POINT}'; ff job submit --name trainer --grace 30s -- sh /root/job.sh")
     eventually("the job runs", lambda: job_starts(machine))
     node_process = machine.run(f"systemctl show --value -p MainPID {NODE}")
     machine.run("dpkg -i /root/firefly.deb; ff status --wait; ff fs remount; sha256sum -c /root/checksum")

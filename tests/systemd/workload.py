@@ -25,7 +25,7 @@ KINDS = {
     "sweep": ("cho", 'ff sbatch -J $name --array 0-7%2 --wrap "python3 /opt/test/checkpointer.py $records 10"'),
     "preparation": ("dan", f"{SUBMIT} --output log -- bash /opt/test/prepare.sh"),
     "buggy": ("bob", f"{SUBMIT} -- sh /opt/test/buggy.sh $records"),
-    "saver": ("bob", f"{SUBMIT} --grace 60 -- {TRAINER} 10"),
+    "saver": ("bob", f"{SUBMIT} --grace 60s -- {TRAINER} 10"),
     "fenced": ("bob", f"{SUBMIT} --on-node-loss fence -- {TRAINER}"),
 }
 SHORT_KINDS = ["sweep", "preparation", "buggy"]

@@ -49,4 +49,4 @@ pub use ids::*;
 pub use rank_status::{RankState, RankStatus};
 pub use secret::{ClusterSecret, key_from_hex};
 pub use sync::lock;
-pub use units::{ByteSize, Nanos};
+pub use units::{ByteSize, Nanos, Span};

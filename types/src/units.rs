@@ -1,7 +1,8 @@
-//! Units: byte sizes that people type and read, and a monotonic time for step machines.
+//! Units: sizes and durations that people type and read, and a monotonic time for step machines.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
+use std::str::FromStr;
 use std::time::Duration;
 
 /// A point on some monotonic clock, in nanoseconds. Step machines take it as an argument; what
@@ -24,24 +25,46 @@ impl Nanos {
     }
 }
 
+/// Whether `text` is a positive number and nothing else. Tools disagree on the unit of such a number, so it is refused.
+fn lacks_unit(text: &str) -> bool {
+    text.trim().parse::<f64>().is_ok_and(|number| number > 0.0)
+        && !text.contains(|c: char| c.is_ascii_alphabetic())
+}
+
 /// A number of bytes; parses and prints with binary suffixes (`4KiB`, `1.5GiB`) and also accepts
-/// `K`, `M`, `G`, `T` as their short forms.
+/// `K`, `M`, `G`, `T` as their short forms. Only 0 needs no suffix.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ByteSize(pub u64);
 
 /// Why a text is not a byte size.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("{0:?} is not a size: expected a number with an optional suffix K, M, G or T, such as 64MiB")]
-pub struct ParseByteSizeError(String);
+pub enum ParseByteSizeError {
+    /// The text is no number with a known suffix.
+    #[error("{0:?} is not a size: expected a number with the suffix B, K, M, G or T, such as 64MiB")]
+    Invalid(String),
+    /// The text is only a number.
+    #[error("the size needs a unit: write {0}MiB, {0}GiB or {0}TiB, or {0}B for bytes")]
+    NoUnit(String),
+}
 
 const SUFFIXES: [(&str, u64); 5] =
     [("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40)];
 
-impl std::str::FromStr for ByteSize {
+impl FromStr for ByteSize {
     type Err = ParseByteSizeError;
 
-    fn from_str(s: &str) -> Result<Self, Self::Err> {
-        let bad = || ParseByteSizeError(s.to_owned());
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match Self::parse_or_bytes(text)? {
+            _ if lacks_unit(text) => Err(ParseByteSizeError::NoUnit(text.trim().into())),
+            size => Ok(size),
+        }
+    }
+}
+
+impl ByteSize {
+    /// Also accepts a number without a unit, for text in which that is known to be bytes.
+    pub fn parse_or_bytes(s: &str) -> Result<Self, ParseByteSizeError> {
+        let bad = || ParseByteSizeError::Invalid(s.to_owned());
         let text = s.trim();
         let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
         let (number, suffix) = text.split_at(split);
@@ -112,11 +135,83 @@ impl<'de> Deserialize<'de> for ByteSize {
             }
 
             fn visit_str<E: serde::de::Error>(self, v: &str) -> Result<ByteSize, E> {
-                v.parse().map_err(E::custom)
+                ByteSize::parse_or_bytes(v).map_err(E::custom)
             }
         }
         d.deserialize_any(Visitor)
     }
+}
+
+/// A duration with a unit, such as `90s`, `1.5h` or `7d`, or in Slurm's forms `00:10:00` and `1-12:00:00`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Span(pub Duration);
+
+impl Span {
+    /// The time in milliseconds, saturating.
+    pub fn millis(self) -> u64 {
+        u64::try_from(self.0.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// The time for a field in which 0 stands for the default, so that the scheduler can refuse a time of 0.
+    pub fn nonzero_millis(self) -> u64 {
+        self.millis().max(1)
+    }
+
+    /// Also accepts a number without a unit, for text in which that is known to be seconds.
+    pub fn parse_or_seconds(text: &str) -> Result<Self, String> {
+        if lacks_unit(text) { format!("{}s", text.trim()).parse() } else { text.parse() }
+    }
+}
+
+impl FromStr for Span {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let wrong =
+            || format!("invalid duration {text:?}: use a form such as 90s, 30m, 12h, 7d or 1-12:00:00");
+        if lacks_unit(text) {
+            let number = text.trim();
+            return Err(format!(
+                "the duration needs a unit: write {number}s for seconds, {number}m for minutes, {number}h for hours \
+                 or {number}d for days"
+            ));
+        }
+        if let Some(seconds) = clock(text) {
+            return Ok(Self(Duration::from_secs(seconds)));
+        }
+        let (number, unit) =
+            text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));
+        let seconds = match unit {
+            "ms" => 0.001,
+            "" | "s" => 1.0,
+            "m" | "min" => 60.0,
+            "h" => 3_600.0,
+            "d" => 86_400.0,
+            _ => return Err(wrong()),
+        };
+        let number: f64 = number.trim().parse().map_err(|_| wrong())?;
+        Duration::try_from_secs_f64(number * seconds).map(Span).map_err(|_| wrong())
+    }
+}
+
+/// Seconds of `MM:SS`, `HH:MM:SS`, `D-HH`, `D-HH:MM` and `D-HH:MM:SS`; `None` for anything else.
+pub fn clock(text: &str) -> Option<u64> {
+    let (days, time) = match text.split_once('-') {
+        Some((days, time)) => (Some(days), time),
+        None => (None, text),
+    };
+    let number = |text: &str| text.parse::<u64>().ok().filter(|_| text.bytes().all(|b| b.is_ascii_digit()));
+    let parts: Vec<u64> = time.split(':').map(number).collect::<Option<_>>()?;
+    let seconds = match (days, &parts[..]) {
+        (None, [m, s]) => m.checked_mul(60)?.checked_add(*s),
+        (None, [h, m, s]) | (Some(_), [h, m, s]) => {
+            h.checked_mul(3_600)?.checked_add(m.checked_mul(60)?)?.checked_add(*s)
+        }
+        (Some(_), [h, m]) => h.checked_mul(3_600)?.checked_add(m.checked_mul(60)?),
+        (Some(_), [h]) => h.checked_mul(3_600),
+        _ => None,
+    }?;
+    number(days.unwrap_or("0"))?.checked_mul(86_400)?.checked_add(seconds)
 }
 
 #[cfg(test)]
@@ -126,12 +221,46 @@ mod tests {
     #[test]
     fn sizes_parse_as_people_type_them() {
         for (text, bytes) in
-            [("0", 0), ("17", 17), ("4k", 4096), ("64MiB", 64 << 20), ("1.5 GiB", 3 << 29), ("2T", 2 << 40)]
+            [("0", 0), ("17B", 17), ("4k", 4096), ("64MiB", 64 << 20), ("1.5 GiB", 3 << 29), ("2T", 2 << 40)]
         {
             assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");
         }
         for text in ["", "x", "-1", "4 KB", "1e9", "99999999999T", "."] {
             assert!(text.parse::<ByteSize>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn times_are_those_of_people_and_of_slurm() {
+        let seconds = |text: &str| text.parse::<Span>().map(|s| s.0.as_secs());
+        for (text, is) in
+            [("10s", 10), ("1.5h", 5_400), ("00:10:00", 600), ("10:30", 630), ("1-12:00:00", 129_600)]
+        {
+            assert_eq!(seconds(text), Ok(is), "{text}");
+        }
+        assert_eq!((seconds("2-0"), seconds("1-2:30")), (Ok(172_800), Ok(95_400)));
+        for wrong in ["1:", "-1:00", "1:2:3:4", "1-", "+1:00", "99999999999999999999:00"] {
+            assert!(seconds(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn only_zero_needs_no_unit() {
+        for number in ["7", "0.5", " 64 ", "007"] {
+            let spelling = |unit: &str| format!("{}{unit}", number.trim());
+            assert!(number.parse::<ByteSize>().unwrap_err().to_string().contains(&spelling("GiB")));
+            assert!(number.parse::<Span>().unwrap_err().contains(&spelling("d")));
+        }
+        assert!("+7".parse::<Span>().is_err() && "7e0".parse::<Span>().is_err());
+        assert_eq!(("0".parse(), "0".parse()), (Ok(ByteSize(0)), Ok(Span::default())));
+    }
+
+    #[test]
+    fn stored_numbers_keep_their_unit() {
+        assert_eq!(Span::parse_or_seconds("30"), "30s".parse());
+        assert_eq!(Span::parse_or_seconds("30m"), "30m".parse());
+        for value in [toml::Value::Integer(4096), "4096".into(), "4KiB".into()] {
+            assert_eq!(value.try_into(), Ok(ByteSize(4096)));
         }
     }
 

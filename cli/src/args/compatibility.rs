@@ -36,9 +36,9 @@ fn value_marker(arg: &Arg) -> &'static str {
 }
 
 /// Runs the value parser of `arg` alone, so that other required arguments do not matter.
-fn accepts(arg: &Arg, value: &str) -> bool {
+pub(super) fn parse_value(arg: &Arg, value: &str) -> Result<(), clap::Error> {
     let alone = Arg::new("value").value_parser(arg.get_value_parser().clone());
-    Command::new("test").arg(alone).try_get_matches_from(["test", value]).is_ok()
+    Command::new("test").arg(alone).try_get_matches_from(["test", value]).map(drop)
 }
 
 /// Checks one line of the list.
@@ -58,7 +58,7 @@ fn check(roots: &[Command], line: &str) -> Result<(), String> {
     if value_marker(arg) != marker {
         return Err("it takes a different number of values".into());
     }
-    match values.iter().find(|value| !accepts(arg, value)) {
+    match values.iter().find(|value| parse_value(arg, value).is_err()) {
         Some(value) => Err(format!("{value} is rejected")),
         None => Ok(()),
     }

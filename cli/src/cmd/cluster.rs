@@ -6,7 +6,7 @@ use firefly_console::table::table;
 use firefly_context::Global;
 use firefly_control::unix_seconds;
 use firefly_proto::cluster::{ListReply, Machine, MachineState};
-use scheduler_client::Span;
+use firefly_types::Span;
 use serde_json::json;
 
 /// `ff cluster …`

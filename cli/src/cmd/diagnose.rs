@@ -8,7 +8,7 @@ use firefly_doctor::status::Facts;
 use firefly_doctor::{Finding, Host, MAX_RUN_TIME, Machine, Plan, Severity, Survey, diagnose, node_findings};
 use firefly_local::LocalCluster;
 use firefly_node::NodeConfig;
-use scheduler_client::Span;
+use firefly_types::Span;
 use serde_json::{Value, json};
 use std::io::Write;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};

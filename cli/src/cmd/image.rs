@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result};
 use delegation::Worker;
 use firefly_console::table::table;
 use firefly_context::{Context, Global};
-use firefly_types::ByteSize;
-use scheduler_client::{Span, now_ms};
+use firefly_types::{ByteSize, Span};
+use scheduler_client::now_ms;
 use scheduler_files::{
     Image, Images, ImportOptions, PreparedImport, Removal, has_cluster_secret, request_removal, user_of,
 };
@@ -70,7 +70,7 @@ pub enum ImageCommand {
         #[arg(long)]
         user: String,
         /// The limit on the total size of the user's images
-        #[arg(long)]
+        #[arg(long, value_name = "BYTES", value_parser = ByteSize::parse_or_bytes)]
         quota: ByteSize,
     },
 }

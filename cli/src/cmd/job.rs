@@ -20,8 +20,8 @@ use anyhow::{Context as _, Result, bail};
 use firefly_context::{Authenticated, Context, Global, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{GetJobRequest, Job, LogsRequest, PolicyRequest, UpdateJobRequest, WhyReply};
-use firefly_types::{JobId, NodeId};
-use scheduler_client::{Nodes, Printer, Span, SpecArgs, label, state_word, submit, to_json, why};
+use firefly_types::{JobId, NodeId, Span};
+use scheduler_client::{Nodes, Printer, SpecArgs, label, state_word, submit, to_json, why};
 pub use show::duration;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -163,7 +163,7 @@ pub enum JobCommand {
         /// Job ID or name
         job: String,
         /// New maximum run time, including the time already used: 90s, 30m, 12h, 7d; 0 for no limit
-        #[arg(short = 't', long, value_name = "TIME", required_unless_present = "name", value_parser = with_unit)]
+        #[arg(short = 't', long, value_name = "TIME", required_unless_present = "name")]
         time_limit: Option<Span>,
         /// New name
         #[arg(long)]
@@ -229,14 +229,6 @@ pub enum JobCommand {
         /// Job ID or name
         job: String,
     },
-}
-
-/// Slurm's users would mean minutes by a bare number, and seconds would end their job at once.
-fn with_unit(text: &str) -> Result<Span, String> {
-    match text.parse::<f64>() {
-        Ok(number) if number != 0.0 => Err(format!("add a unit, such as {text}s, {text}m or {text}h")),
-        _ => text.parse(),
-    }
 }
 
 /// Runs `ff job …`.

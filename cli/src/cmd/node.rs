@@ -12,8 +12,7 @@ use firefly_proto::scheduler::{
     ListNodesRequest, Maintenance, Node, RemoveNodeRequest,
 };
 use firefly_types::clock::unix_ms;
-use firefly_types::{ByteSize, JobId, NodeId};
-use scheduler_client::Span;
+use firefly_types::{ByteSize, JobId, NodeId, Span};
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -118,6 +117,7 @@ pub enum MaintenanceCommand {
     /// Cancel a maintenance window and return its nodes to service
     Rm {
         /// Window ID, as shown by `ff node maintenance ls`
+        #[arg(value_name = "ID")]
         window: u32,
     },
 }

@@ -32,7 +32,7 @@ use std::process::ExitCode;
 /// it). 1 if the job failed in another way or was stopped, 2 for wrong usage, 130 after Ctrl-C.
 #[derive(clap::Args, Clone, Debug)]
 #[command(
-    after_help = "Examples:\n  ff run python train.py\n  ff run -n 2 -r 4 --max-restarts 3 python train.py --epochs 10\n  ff run --pty --gpus 1 bash\n  ff run -d --name eval -- ./eval.sh   (then: ff job logs -f eval)\n  ff run -n 2:8 --suspendable -- python train.py   (elastic: 2 to 8 nodes)\n  ff run -n 16 --group a100 --suspendable=120 --time-limit 2d -- python pretrain.py\n  ff run -d --gpus 1 --cores 8 --array 100%10 -- ./sweep.sh   (index in $FIREFLY_ARRAY_INDEX)"
+    after_help = "Examples:\n  ff run python train.py\n  ff run -n 2 -r 4 --max-restarts 3 python train.py --epochs 10\n  ff run --pty --gpus 1 bash\n  ff run -d --name eval -- ./eval.sh   (then: ff job logs -f eval)\n  ff run -n 2:8 --suspendable -- python train.py   (elastic: 2 to 8 nodes)\n  ff run -n 16 --group a100 --suspendable=120s --time-limit 2d -- python pretrain.py\n  ff run -d --gpus 1 --cores 8 --array 100%10 -- ./sweep.sh   (index in $FIREFLY_ARRAY_INDEX)"
 )]
 pub struct RunArgs {
     #[command(flatten)]

@@ -4,6 +4,7 @@ use anyhow::{Context as _, Result};
 use firefly_console::out::Out;
 use firefly_console::table::table;
 use firefly_context::{Global, Usage};
+use firefly_types::Span;
 use indicatif::{ProgressBar, ProgressStyle};
 use scheduler_core::{GroupPolicy, Policy};
 use scheduler_sim::{Cluster, FaultRate, Load, Mix, Named, Plan, Report, Watch};
@@ -62,11 +63,18 @@ fn fault_rate(text: &str) -> Result<FaultRate, String> {
     }
 }
 
+const MAX_DAYS: f64 = 3_650.0;
+
 fn days(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
-        Ok(days) if (0.0..=3_650.0).contains(&days) => Ok(days),
-        _ => Err("use a number of days, at most 3650".into()),
+        Ok(days) if (0.0..=MAX_DAYS).contains(&days) => Ok(days),
+        _ => Err(format!("use a number of days, at most {MAX_DAYS}")),
     }
+}
+
+fn duration_in_days(text: &str) -> Result<f64, String> {
+    let days = text.parse::<Span>()?.0.as_secs_f64() / 86_400.0;
+    if days <= MAX_DAYS { Ok(days) } else { Err(format!("use at most {MAX_DAYS}d")) }
 }
 
 fn load(text: &str) -> Result<f64, String> {
@@ -135,11 +143,11 @@ pub struct ReplayArgs {
     /// Node failure rate: none, low, nominal, high, or interruptions per 1,000 node-days
     #[arg(long, default_value = "nominal", value_parser = fault_rate)]
     faults: FaultRate,
-    /// Simulated days before measurement starts
-    #[arg(long, value_name = "DAYS", default_value = "2", value_parser = days)]
+    /// Simulated time before measurement starts
+    #[arg(long, value_name = "TIME", default_value = "2d", value_parser = duration_in_days)]
     warm_up: f64,
-    /// Simulated days to measure
-    #[arg(long, value_name = "DAYS", default_value = "7", value_parser = days)]
+    /// Simulated time to measure
+    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = duration_in_days)]
     window: f64,
     /// Number of policies to simulate in parallel [default: one per core]
     #[arg(long)]
@@ -241,9 +249,7 @@ impl ReplayArgs {
         let cluster = w.cluster(self.trace)?;
         let days = self.warm_up + self.window;
         if self.window <= 0.0 {
-            return Err(
-                Usage("--window must be greater than 0; fractions of a day are allowed".into()).into()
-            );
+            return Err(Usage("--window must be greater than 0".into()).into());
         }
         if self.suspendable && self.trace != Trace::Sacct {
             return Err(Usage("--suspendable needs --trace sacct".into()).into());

@@ -8,7 +8,7 @@ use firefly_proto::scheduler::{
     CreateTokenRequest, ListTokensRequest, RenewTokenRequest, RevokeTokenRequest, Role, RunsAs, Token,
     UserAccessRequest,
 };
-use scheduler_client::Span;
+use firefly_types::Span;
 use std::ffi::CString;
 use std::str::FromStr;
 

@@ -7,10 +7,9 @@ use anyhow::{Context as _, Result, ensure};
 use firefly_context::{Context, routing};
 use firefly_store::BackupPlace;
 use firefly_types::clock::unix_ms;
-use firefly_types::{ByteSize, ClusterSecret};
+use firefly_types::{ByteSize, ClusterSecret, Span};
 use fs3_backup::Repository;
 use fs3_core::format;
-use scheduler_client::Span;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 

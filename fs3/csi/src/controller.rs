@@ -125,7 +125,7 @@ impl Volumes {
         if self.mark(&dir).await?.is_none() {
             return Err(Status::failed_precondition(format!(
                 "cannot delete {id}: this driver did not create it; to delete it with all its contents, run \
-                 `ff fs rm -r {id}`"
+                 `ff fs rm -r fs3:/{id}`"
             )));
         }
         match self.fs().await?.remove_all(id).await {

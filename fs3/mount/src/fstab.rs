@@ -1,5 +1,6 @@
 //! The fs3 entries of `/etc/fstab`.
 
+use crate::mount_helper::refusal;
 use firefly_context::ClusterDescription;
 use firefly_mountinfo::fstab;
 use std::path::{Path, PathBuf};
@@ -14,6 +15,13 @@ pub fn mounts_at_boot(source: &str) -> Vec<PathBuf> {
     // The mount table lists paths with symbolic links resolved.
     let real = |mountpoint: PathBuf| mountpoint.canonicalize().unwrap_or(mountpoint);
     at_boot(&text).filter(|(state, _)| is_ours(state)).map(|(_, mountpoint)| real(mountpoint)).collect()
+}
+
+/// The mount points of all fs3 entries, mounted or not, with the reason if an entry's options would be refused.
+pub fn fstab_entries() -> Vec<(PathBuf, Option<String>)> {
+    let text = std::fs::read_to_string(fstab::PATH).unwrap_or_default();
+    let entries = text.lines().filter_map(fstab::entry).filter(|entry| entry.kind == "fs3");
+    entries.map(|entry| (entry.mountpoint, refusal(entry.options))).collect()
 }
 
 /// The state directory and mount point of each fs3 entry that is mounted at boot.

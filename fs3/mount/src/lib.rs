@@ -16,7 +16,7 @@ pub mod users;
 mod watchdog;
 
 pub use firefly_mountinfo::MountEntry;
-pub use fstab::mounts_at_boot;
+pub use fstab::{fstab_entries, mounts_at_boot};
 pub use mount::{
     How, MountProcess, MountStats, Operation, Unmounted, Waiting, commit, is_mounted, mount_process, mounts,
     place, stats, unmount, unmount_all, unmount_cluster,

@@ -7,8 +7,8 @@ use firefly_context::process::{ProcessRecord, detached, signal, start_ticks, wai
 use firefly_context::{Origin, SOURCE_PREFIX, StateDir};
 use firefly_metrics::Histogram;
 use firefly_mountinfo::MountEntry;
-use firefly_types::ByteSize;
 use firefly_types::atomic_file::{self, Durability, Mode};
+use firefly_types::{ByteSize, Span};
 use serde::{Deserialize, Serialize};
 use std::ffi::CString;
 use std::fs;
@@ -39,7 +39,7 @@ pub struct How {
     #[arg(long, value_name = "SIZE")]
     pub metadata_cache: Option<ByteSize>,
     /// Fail a call after it has waited this long for an unavailable cluster [default: wait without a limit]
-    #[arg(long, value_name = "SECONDS", value_parser = parse_timeout)]
+    #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     pub timeout: Option<NonZeroU32>,
     /// No effect: mounts of 0.3.0 could receive FUSE requests through io_uring
     #[arg(long, hide = true)]
@@ -58,8 +58,15 @@ pub struct How {
     pub restarts: Option<u32>,
 }
 
-pub(crate) fn parse_timeout(seconds: &str) -> Result<NonZeroU32, &'static str> {
-    seconds.parse().map_err(|_| "not a positive number of seconds; omit the option to wait without a limit")
+/// The timeout in seconds.
+pub(crate) fn parse_timeout(text: &str) -> Result<NonZeroU32, String> {
+    whole_seconds(text.parse()?).ok_or(
+        "expected a whole number of seconds, at least 1s; omit the option to wait without a limit".into(),
+    )
+}
+
+fn whole_seconds(Span(time): Span) -> Option<NonZeroU32> {
+    NonZeroU32::new(time.as_secs().try_into().ok()?).filter(|_| time.subsec_millis() == 0)
 }
 
 impl How {
@@ -72,8 +79,8 @@ impl How {
     pub(crate) fn arguments(mut self) -> Vec<String> {
         let flags = self.flags().into_iter().filter(|(_, is_set)| **is_set);
         let mut arguments: Vec<String> = flags.map(|(flag, _)| flag.into()).collect();
-        arguments.extend(self.metadata_cache.map(|size| format!("--metadata-cache={}", size.0)));
-        arguments.extend(self.timeout.map(|seconds| format!("--timeout={seconds}")));
+        arguments.extend(self.metadata_cache.map(|size| format!("--metadata-cache={}B", size.0)));
+        arguments.extend(self.timeout.map(|seconds| format!("--timeout={seconds}s")));
         arguments.extend(self.restarts.map(|count| format!("--restarts={count}")));
         arguments
     }
@@ -115,8 +122,9 @@ impl How {
             let mut words = line.split(|byte| matches!(byte, 0 | b'=')).skip_while(|word| *word != flag);
             str::from_utf8(words.nth(1)?).ok()
         };
-        how.metadata_cache = value(b"--metadata-cache").and_then(|size| size.parse().ok());
-        how.timeout = value(b"--timeout").and_then(|seconds| seconds.parse().ok());
+        // Processes of 0.5.0 and earlier have numbers without units.
+        how.metadata_cache = value(b"--metadata-cache").and_then(|size| ByteSize::parse_or_bytes(size).ok());
+        how.timeout = value(b"--timeout").and_then(|time| whole_seconds(Span::parse_or_seconds(time).ok()?));
         Ok(how)
     }
 }
@@ -349,14 +357,37 @@ const STATS_XATTR: &str = "system.firefly.stats";
 /// The only name up to 0.4.0. Reading it waits for the cluster.
 const OLD_STATS_XATTR: &str = "user.firefly.stats";
 
+const STATS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Reads an attribute of the mount's root. `None` if the mount does not answer in time.
+fn read_xattr(
+    mountpoint: &Path,
+    name: &'static str,
+    timeout: Duration,
+) -> Option<rustix::io::Result<Vec<u8>>> {
+    let (path, (sender, receiver)) = (mountpoint.to_owned(), std::sync::mpsc::channel());
+    std::thread::spawn(move || {
+        let mut value = vec![0u8; 64 << 10];
+        let length = rustix::fs::getxattr(&path, name, &mut value);
+        sender.send(length.map(|length| value[..length].to_vec()))
+    });
+    receiver.recv_timeout(timeout).ok()
+}
+
 /// Reads the counters of the mount at `mountpoint`.
 pub fn stats(mountpoint: &Path) -> Result<MountStats> {
-    let mut value = vec![0u8; 64 << 10];
-    let mut read = |name| rustix::fs::getxattr(mountpoint, name, &mut value);
-    let length = read(STATS_XATTR).or_else(|_| read(OLD_STATS_XATTR)).with_context(|| {
-        format!("cannot read the statistics of {}: is it an fs3 mount?", mountpoint.display())
-    })?;
-    serde_json::from_slice(&value[..length]).context("the mount returned malformed statistics")
+    let failure = format!("cannot read the statistics of {}", mountpoint.display());
+    let read = |name| read_xattr(mountpoint, name, STATS_TIMEOUT);
+    let Some(value) =
+        read(STATS_XATTR).and_then(|new| if new.is_ok() { Some(new) } else { read(OLD_STATS_XATTR) })
+    else {
+        bail!(
+            "{failure}: its process did not answer within {STATS_TIMEOUT:?}; if it is stopped, continue it with \
+             SIGCONT, and otherwise see logs/mount.log in the state directory"
+        );
+    };
+    let value = value.with_context(|| format!("{failure}: is it an fs3 mount?"))?;
+    serde_json::from_slice(&value).context("the mount returned malformed statistics")
 }
 
 /// Reading this attribute of a mount's root commits its deferred changes. The value is empty, or the error.
@@ -366,18 +397,12 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Commits the mount's deferred changes. Fails if it has lost one that no `fsync` of a directory has reported.
 pub fn commit(mountpoint: &Path) -> Result<()> {
-    let (path, (sender, receiver)) = (mountpoint.to_owned(), std::sync::mpsc::channel());
     // A mount that hangs must not keep the caller from unmounting it.
-    std::thread::spawn(move || {
-        let mut value = vec![0u8; 64 << 10];
+    match read_xattr(mountpoint, COMMIT_XATTR, COMMIT_TIMEOUT) {
+        Some(Ok(error)) if !error.is_empty() => bail!("{}", String::from_utf8_lossy(&error)),
         // A dead mount and one of an older release have nothing to report.
-        let length = rustix::fs::getxattr(&path, COMMIT_XATTR, &mut value).unwrap_or(0);
-        sender.send(String::from_utf8_lossy(&value[..length]).into_owned())
-    });
-    match receiver.recv_timeout(COMMIT_TIMEOUT) {
-        Ok(error) if error.is_empty() => Ok(()),
-        Ok(error) => bail!(error),
-        Err(_) => bail!(
+        Some(_) => Ok(()),
+        None => bail!(
             "the mount did not commit its last changes within {COMMIT_TIMEOUT:?}; check its log for lost changes"
         ),
     }

@@ -8,6 +8,7 @@ use crate::serve::start_mount;
 use anyhow::{Result, ensure};
 use firefly_context::{Context, Global, StateDir, Usage, routing};
 use firefly_proto::mgmtd::NodeRole;
+use firefly_types::Span;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -57,17 +58,15 @@ impl Request {
                                 how.metadata_cache = Some(size.parse().map_err(invalid)?);
                             }
                             ("hard", _) => how.timeout = None,
-                            ("timeout", seconds) => {
-                                let invalid = |error| Usage(format!("timeout={seconds}: {error}"));
-                                how.timeout = Some(parse_timeout(seconds).map_err(invalid)?);
+                            ("timeout", time) => {
+                                let invalid = |error| Usage(format!("timeout={time}: {error}"));
+                                how.timeout = Some(parse_timeout(time).map_err(invalid)?);
                             }
                             ("io_uring", _) => (how.io_uring, how.no_io_uring) = (true, false),
                             ("no_io_uring", _) => (how.io_uring, how.no_io_uring) = (false, true),
-                            ("retry", minutes) => {
-                                let minutes: u64 = minutes.parse().map_err(|_| {
-                                    Usage(format!("retry={minutes}: not a number of minutes"))
-                                })?;
-                                retry_timeout = Some(Duration::from_secs(minutes.saturating_mul(60)));
+                            ("retry", time) => {
+                                let invalid = |error| Usage(format!("retry={time}: {error}"));
+                                retry_timeout = Some(time.parse::<Span>().map_err(invalid)?.0);
                             }
                             // Options that always apply to fs3, or that concern only mount(8) and systemd.
                             ("" | "defaults" | "nosuid" | "nodev" | "async" | "auto" | "noauto", _)
@@ -76,7 +75,7 @@ impl Request {
                             (other, _) => {
                                 return Err(Usage(format!(
                                     "unknown fs3 mount option {other:?}; supported options are ro, noexec, \
-                                     relatime, relaxed_close, metadata_cache=SIZE, timeout=SECONDS and retry=MINUTES"
+                                     relatime, relaxed_close, metadata_cache=SIZE, timeout=TIME and retry=TIME"
                                 )));
                             }
                         }
@@ -130,6 +129,12 @@ impl Request {
     }
 }
 
+/// Why `mount.fs3` would refuse the options of a line in `/etc/fstab`.
+pub(crate) fn refusal(options: &str) -> Option<String> {
+    let arguments = ["STATE", "DIR", "-o", options].map(OsString::from);
+    Request::parse(arguments.into_iter()).err().map(|Usage(text)| text)
+}
+
 /// Checks that the servers needed for mounting are available.
 async fn check_available(context: &Context) -> Result<()> {
     let table = routing(&mut context.manager().await?).await?;
@@ -176,8 +181,12 @@ mod tests {
                 .unwrap()
                 .map(|request| request.how.timeout.map(u32::from))
         };
-        assert_eq!([timeout("timeout=30"), timeout("hard")], [Ok(Some(30)), Ok(None)]);
+        assert_eq!([timeout("timeout=30s"), timeout("hard")], [Ok(Some(30)), Ok(None)]);
         assert!(timeout("timeout=0").unwrap_err().contains("timeout=0"));
+        for (option, spelling) in [("timeout=30", "30s"), ("retry=5", "5m"), ("metadata_cache=512", "512MiB")]
+        {
+            assert!(timeout(option).unwrap_err().contains(spelling), "{option}");
+        }
         let error = called("mount.fs3 /etc/firefly /data -o metadata_cache=lots").unwrap().unwrap_err();
         assert!(error.contains("metadata_cache=lots"), "{error}");
         for invalid in ["mount.fs3 /data", "mount.fs3 a b -o quota", "mount.fs3 a b -o retry=x"] {

@@ -288,7 +288,7 @@ fn form(
 fn agree(communicator: &Communicator, stream: Stream) -> Result<Result<Group, Route>, ReduceError> {
     let parse_mode = |text: &str| serde_json::from_value(text.into()).ok();
     let mode = setting("FIREFLY_NCCL", Mode::Auto, "auto, ffreduce, nccl or verify", parse_mode)?;
-    let parse_size = |text: &str| text.parse().ok().map(|size: ByteSize| size.0);
+    let parse_size = |text: &str| ByteSize::parse_or_bytes(text).ok().map(|size| size.0);
     let forced_min_bytes =
         setting("FIREFLY_NCCL_MIN_BYTES", DEFAULT_FORCED_MIN_BYTES, "a size such as 4MiB", parse_size)?;
     let seconds =

@@ -32,8 +32,6 @@ pub use relay::{ALLOCATION, RemoteJob, enter};
 pub use scheduler_files::{NEW_SNAPSHOT, image_name};
 pub use scheduler_job::Raw;
 pub use signal::{preempt_signal, signal_number};
-pub use spec::{
-    Array, FaultArgs, Predecessor, Span, SpecArgs, clock, is_own, plain, priority, priority_name,
-};
+pub use spec::{Array, FaultArgs, Predecessor, SpecArgs, is_own, plain, priority, priority_name};
 pub use status::{incident_json, is_final, label, ran, state_name, state_word, to_json, why};
 pub use submit::{FollowOptions, check, exit_code, follow_to_end, submit, submit_and_follow, with_input};

@@ -47,8 +47,13 @@ fn locate(context: &Context, given: &str) -> Result<(PathBuf, PathBuf)> {
     let mounts = trusted_mounts(&source);
     let on_mount =
         |path: &Path| Some(locate_on_mount(&table, path).filter(|found| mounts.contains(found.0))?.1);
+    let reaches_mount = || {
+        Path::new(given)
+            .ancestors()
+            .any(|part| on_mount(&part.canonicalize().unwrap_or(part.into())).is_some())
+    };
     let dir = match Path::new(given).canonicalize() {
-        Err(_) if given.starts_with('/') && on_mount(given.as_ref()).is_none() => {
+        Err(_) if given.starts_with('/') && !reaches_mount() => {
             return Ok((given.into(), Path::new(given).components().collect()));
         }
         dir => dir.map_err(|error| usage(&error))?,

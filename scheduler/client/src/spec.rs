@@ -6,13 +6,12 @@ use crate::trainer_variables::is_trainer_setting;
 use anyhow::{Context as _, Result};
 use firefly_context::{Usage, caller};
 use firefly_proto::scheduler::{Container, Dependency, JobSpec};
-use firefly_types::{ByteSize, JobId};
+use firefly_types::{ByteSize, JobId, Span};
 use scheduler_core::Numbers;
 use scheduler_job::variables::is_host_setting;
 use scheduler_job::{Mount, nccl, variables};
 use std::collections::{BTreeSet, HashMap};
 use std::str::FromStr;
-use std::time::Duration;
 
 /// Variables of the caller that a job gets unless told otherwise: what finds programs and
 /// libraries, and what steers the stack below. Everything else stays here; `--env NAME` sends more.
@@ -179,7 +178,7 @@ pub struct SpecArgs {
     /// Allow preemption: on request, the job saves a checkpoint and exits, and it resumes later
     ///
     /// A suspendable job may also use idle nodes beyond its owner's quota, or nodes reserved for other jobs. It is
-    /// preempted when they are needed. TIME (`--suspendable=120`, `--suspendable=5m`) is how long it may take to save;
+    /// preempted when they are needed. TIME (`--suspendable=120s`, `--suspendable=5m`) is how long it may take to save;
     /// the site sets the default. The job receives the request as a signal, through `firefly.job` in Python, or through
     /// the files in $FIREFLY_CONTROL. See docs/jobs.md, "Preemption".
     #[arg(long, visible_alias = "preemptible", value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "0", help_heading = "Scheduling")]
@@ -193,8 +192,6 @@ pub struct SpecArgs {
     pub preempt_signal: Option<u32>,
 
     /// Maximum run time over all attempts: 90s, 30m, 12h, 7d, 1-12:00:00
-    ///
-    /// A number without a unit is seconds. In `sbatch` and `srun`, it is minutes.
     #[arg(
         short = 't',
         long,
@@ -202,7 +199,7 @@ pub struct SpecArgs {
         allow_negative_numbers = true,
         help_heading = "Scheduling"
     )]
-    pub time_limit: Option<Limit>,
+    pub time_limit: Option<Span>,
 
     /// End the attempt as failed after this long without progress; --max-restarts allows a restart
     ///
@@ -296,9 +293,9 @@ pub struct SpecArgs {
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub max_restarts: u32,
 
-    /// Seconds between SIGTERM and SIGKILL when the job is stopped
-    #[arg(long, default_value_t = 10.0, value_name = "SECONDS")]
-    pub grace: f64,
+    /// Time between SIGTERM and SIGKILL when the job is stopped
+    #[arg(long, default_value = "10s", value_name = "TIME")]
+    pub grace: Span,
 
     /// Working directory, the same on every node [default: the current directory]
     #[arg(short = 'w', long, value_name = "DIR")]
@@ -419,81 +416,6 @@ pub fn priority(text: &str) -> Result<i32, String> {
 pub fn priority_name(priority: i32) -> String {
     let named = PRIORITIES.iter().find(|(_, number)| *number == priority);
     named.map_or_else(|| priority.to_string(), |(name, _)| (*name).to_owned())
-}
-
-/// A time as people write it: `90`, `90s`, `1.5h`, `7d`, and as Slurm has it: `00:10:00`, `1-12:00:00`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Span(pub Duration);
-
-impl Span {
-    /// The time in milliseconds, saturating.
-    pub fn millis(self) -> u64 {
-        u64::try_from(self.0.as_millis()).unwrap_or(u64::MAX)
-    }
-
-    /// The time for a field in which 0 stands for the default, so that the scheduler can refuse a time of 0.
-    pub fn nonzero_millis(self) -> u64 {
-        self.millis().max(1)
-    }
-}
-
-impl FromStr for Span {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong =
-            || format!("invalid duration {text:?}: use a form such as 90s, 30m, 12h, 7d or 1-12:00:00");
-        if let Some(seconds) = clock(text) {
-            return Ok(Self(Duration::from_secs(seconds)));
-        }
-        let (number, unit) =
-            text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));
-        let seconds = match unit {
-            "ms" => 0.001,
-            "" | "s" => 1.0,
-            "m" | "min" => 60.0,
-            "h" => 3_600.0,
-            "d" => 86_400.0,
-            _ => return Err(wrong()),
-        };
-        let number: f64 = number.trim().parse().map_err(|_| wrong())?;
-        Duration::try_from_secs_f64(number * seconds).map(Span).map_err(|_| wrong())
-    }
-}
-
-/// Seconds of `MM:SS`, `HH:MM:SS`, `D-HH`, `D-HH:MM` and `D-HH:MM:SS`; `None` for anything else.
-pub fn clock(text: &str) -> Option<u64> {
-    let (days, time) = match text.split_once('-') {
-        Some((days, time)) => (Some(days), time),
-        None => (None, text),
-    };
-    let number = |text: &str| text.parse::<u64>().ok().filter(|_| text.bytes().all(|b| b.is_ascii_digit()));
-    let parts: Vec<u64> = time.split(':').map(number).collect::<Option<_>>()?;
-    let seconds = match (days, &parts[..]) {
-        (None, [m, s]) => m.checked_mul(60)?.checked_add(*s),
-        (None, [h, m, s]) | (Some(_), [h, m, s]) => {
-            h.checked_mul(3_600)?.checked_add(m.checked_mul(60)?)?.checked_add(*s)
-        }
-        (Some(_), [h, m]) => h.checked_mul(3_600)?.checked_add(m.checked_mul(60)?),
-        (Some(_), [h]) => h.checked_mul(3_600),
-        _ => None,
-    }?;
-    number(days.unwrap_or("0"))?.checked_mul(86_400)?.checked_add(seconds)
-}
-
-/// A time limit. A bare number is seconds, as ever; Slurm's are minutes, so that is said.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limit {
-    span: Span,
-    bare: bool,
-}
-
-impl FromStr for Limit {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        Ok(Self { span: text.parse()?, bare: text.trim().parse::<f64>().is_ok() })
-    }
 }
 
 /// A job that must end first.
@@ -621,15 +543,8 @@ impl SpecArgs {
         if command.first().is_none_or(String::is_empty) {
             return Err(Usage("missing command to run".into()).into());
         }
-        if !(0.0..=3600.0).contains(&self.grace) {
-            return Err(Usage("--grace must be between 0 and 3600 seconds".into()).into());
-        }
-        if let Some(Limit { span, bare: true }) = self.time_limit {
-            eprintln!(
-                "ff: the time limit is {} seconds; for minutes write {}m",
-                span.0.as_secs_f64(),
-                span.0.as_secs_f64()
-            );
+        if self.grace.millis() > 3_600_000 {
+            return Err(Usage("--grace must be at most 1h".into()).into());
         }
         let name = match self.name.as_deref().map(str::trim) {
             None | Some("") => default_name(&command),
@@ -685,7 +600,7 @@ impl SpecArgs {
             suspendable: self.suspendable.is_some(),
             suspend_grace_ms: u32::try_from(self.suspendable.unwrap_or_default().0.as_millis())
                 .map_err(|_| Usage("--suspendable: the time is too long".into()))?,
-            time_limit_ms: millis(self.time_limit.map(|limit| limit.span)),
+            time_limit_ms: millis(self.time_limit),
             progress_timeout_ms: millis(self.progress_timeout),
             expected_ms: millis(self.expect),
             one_zone: self.one_zone,
@@ -699,7 +614,7 @@ impl SpecArgs {
             uid,
             gid,
             user: caller(),
-            grace_ms: (self.grace * 1000.0) as u32,
+            grace_ms: self.grace.millis() as u32,
             secret_env: self.secret_env.clone(),
             notify: self.notify.iter().cloned().collect::<BTreeSet<_>>().into_iter().collect(),
             mail_address: self.mail_user.clone().unwrap_or_default(),
@@ -904,7 +819,7 @@ mod tests {
     fn every_wish_reaches_the_wire() {
         let got = spec(
             "-n 4 -p high -g a100 --gpus 8 --gpu-type a100 --cores 16 --memory 64GiB --tmp 1TiB --exclusive --one-zone \
-             --suspendable=2m --time-limit 1.5h --progress-timeout 90 --expect 1h --after j3 --after 4:end --after nightly --array 100%10 \
+             --suspendable=2m --time-limit 1.5h --progress-timeout 90s --expect 1h --after j3 --after 4:end --after nightly --array 100%10 \
              --rank -2 --hold --on n1,n2 --not-on n3",
         )
         .unwrap();
@@ -958,6 +873,7 @@ mod tests {
             ("--time-limit soon", "30m"),
             ("--time-limit -3", "--time-limit"),
             ("--time-limit 3w", "7d"),
+            ("--after j3:start+5", "5m"),
             ("--after :end", "j3:end"),
             ("--after j3:failure", "only `end`"),
             ("--array 0", "100%10"),
@@ -987,20 +903,6 @@ mod tests {
             "CUDA_VISIBLE_DEVICES",
         ] {
             assert!(!is_passed(name, "1"), "{name}");
-        }
-    }
-
-    #[test]
-    fn times_are_those_of_people_and_of_slurm() {
-        let seconds = |text: &str| text.parse::<Span>().map(|s| s.0.as_secs());
-        for (text, is) in
-            [("10", 10), ("1.5h", 5_400), ("00:10:00", 600), ("10:30", 630), ("1-12:00:00", 129_600)]
-        {
-            assert_eq!(seconds(text), Ok(is), "{text}");
-        }
-        assert_eq!((seconds("2-0"), seconds("1-2:30")), (Ok(172_800), Ok(95_400)));
-        for wrong in ["1:", "-1:00", "1:2:3:4", "1-", "+1:00", "99999999999999999999:00"] {
-            assert!(seconds(wrong).is_err(), "{wrong}");
         }
     }
 

@@ -52,7 +52,7 @@ fn assert_nothing_remains(cluster: &Cluster) {
 fn two_nodes_are_compared_with_the_disk_and_nothing_remains() {
     let cluster = Cluster::start();
     let file = cluster.dir().join("report.json");
-    cluster.ff(&["fs", "trash", "on"]).ok();
+    cluster.ff(&["fs", "trash", "on", "/"]).ok();
     cluster.ff(&arguments(&file, &["--seconds", "31"])).fails(2, "at most 30");
     cluster.ff(&arguments(&file, &["--nodes", "n9"])).fails(2, "no node n9");
     cluster.ff(&arguments(&file, &["--nodes", "nope"])).fails(2, "no node has the ID or host name");

@@ -305,7 +305,8 @@ fn a_workload_is_written_replayed_and_reported() {
     let file = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let (jobs, page, plots) = (file("jobs.csv"), file("report.html"), file("plots"));
     ran(bare(&["sim", "gen", "--cluster", "20", "--days", "1", "-o", &jobs])).ok();
-    let replay = ["sim", "replay", "--cluster", "20", "--jobs", &jobs, "--warm-up", "0.2", "--window", "0.8"];
+    let replay =
+        ["sim", "replay", "--cluster", "20", "--jobs", &jobs, "--warm-up", "0.2d", "--window", "0.8d"];
     let mut all = replay.to_vec();
     all.extend(["--policies", "easy,ours", "--html", &page, "--svg", &plots]);
     let table = ran(bare(&all)).ok();

@@ -202,7 +202,7 @@ fn the_queue_survives_down_and_up_and_stopped_jobs_are_listed() {
 fn jobs_start_again_after_a_down_that_was_interrupted() {
     let cluster = Cluster::start();
     let state = |job: &str| json(&cluster, &["job", "status", job])["state"].clone();
-    cluster.ff(&["run", "-d", "--suspendable=300", "--", "sleep", "600"]).ok();
+    cluster.ff(&["run", "-d", "--suspendable=300s", "--", "sleep", "600"]).ok();
     eventually("the job runs", || state("j1") == "running");
     let mut down = std::process::Command::new(firefly_tests::ff());
     let mut down = down.arg("--state").arg(cluster.local.state()).arg("down").spawn().unwrap();
@@ -298,13 +298,12 @@ fn run_reports_why_it_waits_and_returns_the_programs_exit_code() {
     let line = format!("umask 027; exec \"$0\" --state \"$1\" run {} -n 2 -- x", script.display());
     masked.args(["-c", &line]).arg(firefly_tests::ff()).arg(cluster.local.state());
     assert_eq!(firefly_tests::ran(masked).ok(), "0027\njob.sh -n 2 -- x\n");
-    // The owner is the calling user, whatever `$USER` says. A time without a unit is in seconds, and `ff`
-    // says so.
+    // The owner is the calling user, whatever `$USER` says.
     let mut claims = std::process::Command::new(firefly_tests::ff());
     claims.env("FIREFLY_STATE", cluster.local.state()).env("USER", "ann").current_dir(cluster.dir());
-    claims.args(["run", "--name", "whose", "-t", "600", "job.sh"]);
-    let printed = firefly_tests::ran(claims);
-    assert!(printed.code == 0 && printed.err.contains("600 seconds"), "{printed:?}");
+    claims.args(["run", "--name", "whose", "-t", "600s", "job.sh"]);
+    firefly_tests::ran(claims).ok();
+    cluster.ff(&["run", "-t", "600", "job.sh"]).fails(2, "600m for minutes");
     assert_eq!(
         json(&cluster, &["job", "status", "whose"])["user"],
         json(&cluster, &["job", "status", "j1"])["user"]
@@ -406,7 +405,7 @@ fn another_users_job_is_suspended_and_missing_access_is_reported() {
     let run = |state: &std::path::Path, args: &[&str]| members.ff_in(NOBODY, state, args);
     let save =
         "until [ -e $FIREFLY_CONTROL/suspend ]; do sleep 0.05; done; echo saved 3 > $FIREFLY_CONTROL/say";
-    run(theirs, &["job", "submit", "--suspendable=60", "--", "sh", "-c", save]).ok();
+    run(theirs, &["job", "submit", "--suspendable=60s", "--", "sh", "-c", save]).ok();
     let job = |name: &str| json(&cluster, &["job", "status", name]);
     eventually("the job runs", || job("j1")["state"] == "running");
     run(theirs, &["job", "suspend", "--wait", "j1"]).ok();

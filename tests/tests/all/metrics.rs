@@ -155,7 +155,7 @@ fn every_process_exports_the_documented_metrics_and_no_user_data() {
     let write = operations.iter().find(|o| o["operation"] == "write").unwrap_or_else(|| panic!("{profile}"));
     assert!(write["bytes"] == 300_000 && write["failed"] == 0, "{write}");
     assert!(write["seconds"].as_f64().is_some_and(|seconds| seconds > 0.0), "{write}");
-    let now = json(&cluster, &["fs", "stats", "--watch", "--interval", "1"]);
+    let now = json(&cluster, &["fs", "stats", "--watch", "--interval", "1s"]);
     let servers: Vec<&str> =
         now["servers"].as_array().unwrap().iter().filter_map(|s| s["server"].as_str()).collect();
     let is_there = |wanted: &str| servers.iter().any(|server| server.starts_with(wanted));

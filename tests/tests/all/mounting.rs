@@ -172,7 +172,7 @@ fn a_new_mount_replaces_one_that_is_in_use() {
     drop(log);
     eventually("the old mount exits", || !mount_processes(&cluster).contains(&before[0]));
     assert!(is_mounted(&at));
-    assert_eq!(cluster.ff(&["fs", "cat", "/log", "log"]).ok(), "before afterbefore after");
+    assert_eq!(cluster.ff(&["fs", "cat", "/log", "fs3://log"]).ok(), "before afterbefore after");
     cluster.ff(&["fs", "cat", "/"]).fails(1, "is a directory");
     cluster.ff(&["fs", "cat", "/nothing"]).fails(1, "/nothing");
     cluster.ff(&["fs", "umount", mountpoint_text]).ok();

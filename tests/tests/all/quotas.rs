@@ -45,10 +45,10 @@ fn writers_on_every_node_stop_at_the_quota() {
         (&["set", "/team", "--size", "10 parsecs"], 2, "is not a size"),
         (&["set", "/team", "--size", "99999999999T"], 2, "is not a size"),
         (&["set", "/team", "--size", "0"], 2, "quota rm"),
-        (&["set", "/team/inner/old", "--size", "1"], 1, "not a directory"),
-        (&["set", "/absent", "--size", "1"], 1, "/absent"),
-        (&["set", "--user", "nobody-of-that-name", "--size", "1"], 1, "unknown user"),
-        (&["set", "--user", "0", "--size", "1"], 1, "cannot set a quota for root"),
+        (&["set", "/team/inner/old", "--size", "1B"], 1, "not a directory"),
+        (&["set", "/absent", "--size", "1B"], 1, "/absent"),
+        (&["set", "--user", "nobody-of-that-name", "--size", "1B"], 1, "unknown user"),
+        (&["set", "--user", "0", "--size", "1B"], 1, "cannot set a quota for root"),
         (&["rm", "/free"], 1, "has no quota"),
     ] {
         quota(args).fails(code, what);

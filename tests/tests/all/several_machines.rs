@@ -63,7 +63,7 @@ fn the_files_of_ff_init_make_a_cluster_and_mount_finds_it() {
     // `mount -a` repeats the call for an existing mount.
     mount(&data, "rw").ok();
     fs::write(data.join("file"), "text").unwrap();
-    mount(&archive, "ro,retry=1").ok();
+    mount(&archive, "ro,retry=1m").ok();
     assert_eq!(fs::read_to_string(archive.join("file")).unwrap(), "text");
     assert_eq!(fs::write(archive.join("file"), "").unwrap_err().raw_os_error(), Some(libc::EROFS));
     assert!(run(&ff(), &generated, &["fs", "ls", "/"]).ok().contains("file"));

@@ -222,7 +222,7 @@ fn job_steps_get_suspend_requests_and_end_with_their_script() {
         echo saved 3 > $FIREFLY_CONTROL/say'"#;
     std::fs::write(work_dir.join("save.sh"), format!("#!/bin/sh\n#SBATCH -N 2\n{save}\n")).unwrap();
     let submitted = Command::new(ff())
-        .args(["job", "submit", "--suspendable=60", "./save.sh"])
+        .args(["job", "submit", "--suspendable=60s", "./save.sh"])
         .env("FIREFLY_STATE", cluster.local.state())
         .current_dir(&work_dir)
         .output()

@@ -46,16 +46,16 @@ fn deleted_files_can_be_restored_until_the_trash_is_emptied() {
     // Without a trash, deletion is final.
     fs::write(here.join("early"), "text").unwrap();
     fs::remove_file(here.join("early")).unwrap();
-    assert!(trash(0, &["ls"]).ok().contains("`ff fs trash on`"));
+    assert!(trash(0, &["ls"]).ok().contains("`ff fs trash on DIR`"));
     trash(0, &["restore", "/early"]).fails(1, "not in the trash");
-    trash(0, &["on", "--keep", "7 weeks"]).fails(2, "invalid duration");
-    trash(0, &["on", "--keep", "99999d"]).fails(1, "3650 days");
+    trash(0, &["on", "/", "--keep", "7 weeks"]).fails(2, "invalid duration");
+    trash(0, &["on", "/", "--keep", "99999d"]).fails(1, "3650 days");
     for name in ["ann", "bob"] {
         fs::create_dir(here.join(name)).unwrap();
         let user = if name == "ann" { ANN } else { BOB };
         chown(here.join(name), Some(user), Some(user)).unwrap();
     }
-    assert!(trash(0, &["on"]).ok().contains("7d (3 directories)"));
+    assert!(trash(0, &["on", "/"]).ok().contains("7d (3 directories)"));
 
     // A tree with unusual names, and with enough files that the mount gets a delegation for their removal.
     let run = here.join("ann/run");
@@ -84,7 +84,7 @@ fn deleted_files_can_be_restored_until_the_trash_is_emptied() {
     );
     assert!(entries(BOB, "/").is_empty());
     trash(BOB, &["restore", "/ann/run"]).fails(1, "not in the trash");
-    trash(BOB, &["empty"]).ok();
+    trash(BOB, &["empty", "/"]).ok();
     trash(ANN, &["restore", "/ann/run"]).ok();
     assert!(content(&there.join("ann/run")) == before);
     fs::write(here.join("ann/run/new"), "it is a directory like others").unwrap();
@@ -126,7 +126,7 @@ fn deleted_files_can_be_restored_until_the_trash_is_emptied() {
     fs::remove_file(here.join("ann/before")).unwrap();
     assert!(entries(0, "/ann").is_empty());
     // This user owns none of the directories.
-    trash(1002, &["off"]).fails(1, "belongs to another user");
+    trash(1002, &["off", "/"]).fails(1, "belongs to another user");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crate::date::moment;
 use anyhow::{Context as _, Result, bail, ensure};
 use firefly_console::plural;
 use firefly_console::table::table;
-use firefly_context::{Context, Global};
+use firefly_context::{Context, Global, Usage};
 use firefly_recovery::{Cluster, Selection, describe_cluster};
 use firefly_store::BackupPlace;
 use firefly_types::ByteSize;
@@ -65,7 +65,7 @@ pub struct RestoreArgs {
     /// Continue an interrupted restore: skip files with the backup's size and modification time
     #[arg(long)]
     resume: bool,
-    /// Replace existing files, each when its new version is complete
+    /// Replace existing files, each when its new version is complete. Requires a path or --to
     #[arg(long)]
     overwrite: bool,
     /// Start although the files may not fit
@@ -197,7 +197,7 @@ pub(super) async fn init(repository: &RepositoryArgs, global: &Global) -> Result
 
 pub(super) async fn run(args: RunArgs, global: &Global) -> Result<()> {
     let RunArgs { dir: mut path, repository, mut exclude, tag: tags, full, reread, parts } = args;
-    resolve(each([&mut path], Role::READ), global).await?;
+    resolve(each([&mut path], Role::Read), global).await?;
     let (part, destination) = (parts.part()?, repository.destination(global).await?);
     if check_outside(&destination, global).is_err() {
         eprintln!(
@@ -284,8 +284,14 @@ pub(super) async fn restore(args: RestoreArgs, global: &Global) -> Result<()> {
         parts,
     } = args;
     paths.extend(paths_from.as_deref().map(read_paths).transpose()?.into_iter().flatten());
-    let mut arguments = each(&mut paths, Role::ENTRY.or_deleted().destructive(overwrite && to.is_none()));
-    arguments.extend(each(&mut to, if resume || overwrite { Role::CHANGE } else { Role::NEW }));
+    if overwrite && paths.is_empty() && to.is_none() {
+        bail!(Usage(
+            "--overwrite needs the paths to replace; name the backup's directory to replace all its files"
+                .into()
+        ));
+    }
+    let mut arguments = each(&mut paths, if overwrite && to.is_none() { Role::Replace } else { Role::Entry });
+    arguments.extend(each(&mut to, if resume || overwrite { Role::Change } else { Role::Entry }));
     resolve_paths(arguments, global).await?;
     let (paths, to) = (paths.iter().map(absolute).collect(), to.map(absolute));
     let options = RestoreOptions {
@@ -346,7 +352,7 @@ pub(super) async fn restore(args: RestoreArgs, global: &Global) -> Result<()> {
 }
 
 pub(super) async fn check(mut args: CheckArgs, global: &Global) -> Result<()> {
-    resolve(each(&mut args.dir, Role::READ.or_deleted()), global).await?;
+    resolve(each(&mut args.dir, Role::Read), global).await?;
     let (repository, dir) = (args.repository.open(global).await?, args.dir.map(absolute));
     let cluster = global.open().ok().map(|context| context.cluster.cluster_id.clone());
     let backup = repository.find(args.backup.as_deref(), dir.as_deref(), cluster.as_deref()).await?;
@@ -375,7 +381,7 @@ pub(super) async fn check(mut args: CheckArgs, global: &Global) -> Result<()> {
 }
 
 pub(super) async fn forget(mut args: ForgetArgs, global: &Global) -> Result<()> {
-    resolve_paths(each(&mut args.path, Role::CHANGE.or_deleted()), global).await?;
+    resolve_paths(each(&mut args.path, Role::Change), global).await?;
     let (repository, mut ids) = (args.repository.open(global).await?, Vec::new());
     for id in &args.ids {
         ids.push(repository.find(Some(id), None, None).await?.id);

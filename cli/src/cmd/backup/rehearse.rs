@@ -73,11 +73,11 @@ async fn recover(cluster: &LocalCluster, args: &RehearseArgs) -> Result<Outcome>
 }
 
 pub(super) async fn rehearse(mut args: RehearseArgs, global: &Global) -> Result<()> {
+    resolve_paths(each(&mut args.paths, Role::Read), global).await?;
     let dir = std::path::absolute(&args.dir)?;
     let (shown, interrupted) = (dir.display(), termination()?);
     // The command also works on a machine without a cluster.
     if let Ok(context) = global.open() {
-        resolve_paths(each(&mut args.paths, Role::READ.or_deleted()), global).await?;
         firefly_recovery::check_outside(&context, &dir).context("cannot rehearse in this --dir")?;
     }
     let created = std::fs::DirBuilder::new().mode(0o700).create(&dir);

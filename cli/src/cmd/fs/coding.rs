@@ -2,7 +2,7 @@
 
 use super::tree::{describe_changes, set_xattr};
 use super::workers::order;
-use super::{connect, say};
+use super::{say, with_fs};
 use anyhow::Result;
 use firefly_context::Global;
 use firefly_proto::mgmtd::LayGroups;
@@ -47,25 +47,27 @@ pub(super) async fn run(command: CodingCommand, global: &Global) -> Result<()> {
         let request = LayGroups { data_chunks: scheme.data(), parity_chunks: scheme.parity() };
         order(Order::LayGroups(request), true, global).await?;
     }
-    let fs = connect(global, "coding").await?;
-    match command {
-        CodingCommand::On { path, scheme } => {
-            let (root, value) = (fs.inode(&path, true).await?, scheme.to_string());
-            fs.client().set_coding(fs.credentials(), root.inode_id, scheme, Instant::now()).await?;
-            let (directories, denied) = set_xattr(&fs, &path, CODING_XATTR.as_bytes(), Some(&value)).await?;
-            let output = json!({ "directories": directories, "others": denied, "scheme": value });
-            say(global, &output, || {
+    with_fs(global, "coding", async |fs| {
+        match command {
+            CodingCommand::On { path, scheme } => {
+                let (root, value) = (fs.inode(&path, true).await?, scheme.to_string());
+                fs.client().set_coding(fs.credentials(), root.inode_id, scheme, Instant::now()).await?;
+                let (directories, denied) =
+                    set_xattr(fs, &path, CODING_XATTR.as_bytes(), Some(&value)).await?;
+                let output = json!({ "directories": directories, "others": denied, "scheme": value });
+                say(global, &output, || {
+                    let summary = describe_changes(directories, denied);
+                    format!("cold files in {path} will be erasure-coded as {scheme} ({summary})")
+                })?;
+            }
+            CodingCommand::Off { path } => {
+                let (directories, denied) = set_xattr(fs, &path, CODING_XATTR.as_bytes(), None).await?;
+                let output = json!({ "directories": directories, "others": denied, "scheme": null });
                 let summary = describe_changes(directories, denied);
-                format!("cold files in {path} will be erasure-coded as {scheme} ({summary})")
-            })?;
+                say(global, &output, || format!("new files in {path} will be replicated ({summary})"))?;
+            }
         }
-        CodingCommand::Off { path } => {
-            let (directories, denied) = set_xattr(&fs, &path, CODING_XATTR.as_bytes(), None).await?;
-            let output = json!({ "directories": directories, "others": denied, "scheme": null });
-            let summary = describe_changes(directories, denied);
-            say(global, &output, || format!("new files in {path} will be replicated ({summary})"))?;
-        }
-    }
-    fs.shutdown().await?;
-    Ok(())
+        Ok(())
+    })
+    .await
 }

@@ -1,6 +1,6 @@
 //! `ff fs cat` and `clone`.
 
-use super::{connect, print};
+use super::{print, with_fs};
 use anyhow::{Result, bail};
 use firefly_console::out::Out;
 use firefly_console::plural;
@@ -16,26 +16,28 @@ pub(super) async fn cat(paths: &[String], global: &Global) -> Result<()> {
     if global.json {
         bail!(Usage("`ff fs cat` prints raw file contents and does not support --json".into()));
     }
-    let fs = connect(global, "cat").await?;
-    for path in paths {
-        let (file, mut offset) = (fs.open(path).await?, 0);
-        while let data = file.read_at(offset, COPY_BYTES).await?
-            && !data.is_empty()
-        {
-            Out.write_all(&data)?;
-            offset += data.len() as u64;
+    with_fs(global, "cat", async |fs| {
+        for path in paths {
+            let (file, mut offset) = (fs.open(path).await?, 0);
+            while let data = file.read_at(offset, COPY_BYTES).await?
+                && !data.is_empty()
+            {
+                Out.write_all(&data)?;
+                offset += data.len() as u64;
+            }
+            file.close().await?;
         }
-        file.close().await?;
-    }
-    Out.flush()?;
-    Ok(fs.shutdown().await?)
+        Out.flush()?;
+        Ok(())
+    })
+    .await
 }
 
 pub(super) async fn clone(from: &str, to: &str, global: &Global) -> Result<()> {
     let start = Instant::now();
-    let fs = connect(global, "clone").await?;
-    let Cloned { names, bytes } = fs.client().clone_path(fs.credentials(), from, to).await?;
-    fs.shutdown().await?;
+    let Cloned { names, bytes } =
+        with_fs(global, "clone", async |fs| Ok(fs.client().clone_path(fs.credentials(), from, to).await?))
+            .await?;
     let seconds = start.elapsed().as_secs_f64();
     if global.json {
         return print(&json!({ "names": names, "bytes": bytes, "seconds": seconds }));

@@ -1,6 +1,6 @@
 //! `ff fs key`: access keys, for clients that must not hold the cluster secret.
 
-use super::connect;
+use super::with_fs;
 use crate::cmd::token::Ids;
 use crate::date::moment;
 use anyhow::{Context as _, Result, bail};
@@ -10,8 +10,7 @@ use firefly_control::{list_keys, unix_seconds};
 use firefly_proto::meta::InodeKind;
 use firefly_proto::mgmtd::{KeyInfo, RevokeKeyRequest};
 use firefly_types::key::{KeyGrant, KeyUsers, MAX_KEY_GROUPS};
-use firefly_types::{InodeId, NodeId, account};
-use scheduler_client::Span;
+use firefly_types::{InodeId, NodeId, Span, account};
 use serde_json::{Value, json};
 
 /// Access keys. A key takes the place of the cluster secret on a client, and is limited to files.
@@ -110,10 +109,7 @@ async fn new_key(args: CreateArgs, global: &Global) -> Result<KeyInfo> {
         None if no_root_squash => KeyUsers::All,
         None => KeyUsers::SquashRoot,
     };
-    let fs = connect(global, "key").await?;
-    let dir = fs.inode(&path, true).await;
-    fs.shutdown().await?;
-    let dir = dir?;
+    let dir = with_fs(global, "key", async |fs| Ok(fs.inode(&path, true).await?)).await?;
     if dir.kind() != InodeKind::Directory {
         bail!("cannot limit a key to {path}: it is not a directory");
     }

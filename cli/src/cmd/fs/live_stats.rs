@@ -10,12 +10,17 @@ use firefly_context::{Global, sentence};
 use firefly_control::REQUEST_COUNTERS;
 use firefly_metrics::Histogram;
 use firefly_proto::mgmtd::{ListWorkersRequest, ServerReport};
-use firefly_types::ByteSize;
+use firefly_types::{ByteSize, Span};
 use fs3_mount::{MountStats, Operation};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+
+pub(super) fn parse_interval(text: &str) -> Result<Duration, String> {
+    let interval = text.parse::<Span>()?.0;
+    (1..=3600).contains(&interval.as_secs()).then_some(interval).ok_or("expected 1s to 1h".into())
+}
 
 /// The counters at one point in time.
 struct Sample {

@@ -1,6 +1,6 @@
 //! `ff fs ls`, `stat` and `rm`.
 
-use super::{connect, print};
+use super::{print, with_fs};
 use crate::date::Date;
 use anyhow::{Context as _, Result, bail};
 use firefly_console::table::table;
@@ -86,16 +86,18 @@ fn inode_json(name: Option<&[u8]>, inode: &Inode) -> Value {
 }
 
 pub(super) async fn ls(path: &str, long: bool, global: &Global) -> Result<()> {
-    let fs = connect(global, "ls").await?;
-    let found = fs.inode(path, true).await?;
-    let mut entries = if found.kind() == InodeKind::Directory {
-        fs.client().list_inode(fs.credentials(), found.inode_id).await.with_context(|| path.to_owned())?
-    } else {
-        let entry =
-            Entry { name: path.into(), inode_id: found.inode_id, kind: found.kind, ..Entry::default() };
-        vec![Entry { inode: Some(found), ..entry }]
-    };
-    fs.shutdown().await?;
+    let mut entries = with_fs(global, "ls", async |fs| {
+        let found = fs.inode(path, true).await?;
+        let entries = if found.kind() == InodeKind::Directory {
+            fs.client().list_inode(fs.credentials(), found.inode_id).await.with_context(|| path.to_owned())?
+        } else {
+            let entry =
+                Entry { name: path.into(), inode_id: found.inode_id, kind: found.kind, ..Entry::default() };
+            vec![Entry { inode: Some(found), ..entry }]
+        };
+        Ok(entries)
+    })
+    .await?;
     entries.sort_by(|a, b| a.name.cmp(&b.name));
     if global.json {
         let all: Vec<Value> =
@@ -134,9 +136,7 @@ pub(super) async fn ls(path: &str, long: bool, global: &Global) -> Result<()> {
 }
 
 pub(super) async fn stat(path: &str, global: &Global) -> Result<()> {
-    let fs = connect(global, "stat").await?;
-    let inode = fs.inode(path, false).await?;
-    fs.shutdown().await?;
+    let inode = with_fs(global, "stat", async |fs| Ok(fs.inode(path, false).await?)).await?;
     let layout = inode.layout.clone();
     let chunks_of = |is_coded: bool| -> u64 {
         let some = inode.shares.iter().filter(|share| (share.generation == CODED.get()) == is_coded);
@@ -193,15 +193,17 @@ pub(super) async fn stat(path: &str, global: &Global) -> Result<()> {
 }
 
 pub(super) async fn rm(paths: &[String], recursive: bool, global: &Global) -> Result<()> {
-    let fs = connect(global, "rm").await?;
-    let mut removed = 0;
-    for path in paths {
-        removed += match fs.remove(path, recursive).await {
-            Err(error) if error.kind() == ErrorKind::IsADirectory => bail!("{error} with -r"),
-            count => count?,
-        };
-    }
-    fs.shutdown().await?;
+    let removed = with_fs(global, "rm", async |fs| {
+        let mut removed = 0;
+        for path in paths {
+            removed += match fs.remove(path, recursive).await {
+                Err(error) if error.kind() == ErrorKind::IsADirectory => bail!("{error} with -r"),
+                count => count?,
+            };
+        }
+        Ok(removed)
+    })
+    .await?;
     if global.json {
         return print(&json!({ "removed": removed }));
     }

@@ -46,12 +46,18 @@ use std::path::PathBuf;
 use std::time::Duration;
 use transfer::Direction;
 
-/// Connects as this process's user. `purpose` becomes part of the client's name.
-async fn connect(global: &Global, purpose: &str) -> Result<Vfs> {
-    Ok(Vfs::connect_command(global, &format!("ff fs {purpose}")).await?.1)
+/// Runs `work` as this process's user. `purpose` becomes part of the client's name.
+///
+/// The session also ends after an error, because its leases would otherwise delay other nodes' changes until they expire.
+async fn with_fs<T>(global: &Global, purpose: &str, work: impl AsyncFnOnce(&Vfs) -> Result<T>) -> Result<T> {
+    let (_, fs) = Vfs::connect_command(global, &format!("ff fs {purpose}")).await?;
+    let (result, closed) = (work(&fs).await, fs.shutdown().await);
+    let value = result?;
+    closed?;
+    Ok(value)
 }
 
-/// A path is one in fs3 or on a mount. Inside a mount, relative paths start at the working directory.
+/// A path is one in fs3 or on a mount. Relative paths start at the working directory.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum FsCommand {
     /// Mount the file system
@@ -165,9 +171,6 @@ pub enum FsCommand {
     ///
     /// A directory tree of any size is removed immediately. Its disk space is reclaimed in the background;
     /// `ff fs workers` shows the progress.
-    ///
-    /// Inside a mount, ./NAME is in the working directory. So is NAME, unless only the root of fs3 has it. Outside
-    /// a mount, relative paths start at that root.
     Rm {
         /// Remove directories recursively
         #[arg(short = 'r', long)]
@@ -259,7 +262,7 @@ pub enum FsCommand {
     /// Lists data that belongs to no file, as `ff fs fsck` does, and asks for confirmation.
     ///
     /// The space of deleted files is reclaimed automatically, without this command. `ff fs workers` shows the
-    /// progress, and `ff fs trash empty` purges the trash.
+    /// progress, and `ff fs trash empty DIR` purges the trash.
     Gc {
         /// Do not ask for confirmation
         #[arg(long)]
@@ -283,9 +286,9 @@ pub enum FsCommand {
         #[arg(short = 'w', long)]
         watch: bool,
         /// Refresh interval
-        #[arg(short = 'n', long, value_name = "SECONDS", default_value_t = 2, requires = "watch",
-              value_parser = clap::value_parser!(u64).range(1..=3600))]
-        interval: u64,
+        #[arg(short = 'n', long, value_name = "TIME", default_value = "2s", requires = "watch",
+              value_parser = live_stats::parse_interval)]
+        interval: Duration,
     },
     /// Show the time that applications spend in each operation on a mount
     Profile {
@@ -303,21 +306,21 @@ impl FsCommand {
     fn paths(&mut self) -> Arguments<'_> {
         match self {
             Self::Ls { path, .. } | Self::Summary { path } | Self::Df { path } | Self::Info { path } => {
-                each([path], Role::READ)
+                each([path], Role::Read)
             }
-            Self::Stat { path } => each([path], Role::ENTRY),
-            Self::Cat { paths } => each(paths, Role::READ),
-            Self::Clone { from, to } => vec![(from, Role::READ), (to, Role::NEW)],
-            Self::Rm { paths, .. } => each(paths, Role::REMOVE),
+            Self::Stat { path } => each([path], Role::Entry),
+            Self::Cat { paths } => each(paths, Role::Read),
+            Self::Clone { from, to } => vec![(from, Role::Read), (to, Role::Entry)],
+            Self::Rm { paths, .. } => each(paths, Role::Remove),
             Self::Snapshot(command) => command.paths(),
             Self::Trash(command) => command.paths(),
             Self::ErasureCoding(CodingCommand::On { path, .. } | CodingCommand::Off { path }) => {
-                each([path], Role::CHANGE)
+                each([path], Role::Change)
             }
             Self::Quota(QuotaCommand::Set { subject, .. } | QuotaCommand::Rm { subject }) => {
-                each(&mut subject.path, Role::CHANGE)
+                each(&mut subject.path, Role::Change)
             }
-            Self::Key(KeyCommand::Create(key)) => each([&mut key.path], Role::CHANGE),
+            Self::Key(KeyCommand::Create(key)) => each([&mut key.path], Role::Change),
             _ => Vec::new(),
         }
     }
@@ -370,7 +373,7 @@ pub async fn run(mut command: FsCommand, global: &Global) -> Result<()> {
         FsCommand::Scrub(command) => workers::scrub(command, global).await,
         FsCommand::Workers { counters } => workers::list(counters, global).await,
         FsCommand::Stats { dir, watch: true, interval } => {
-            live_stats::watch(dir.as_deref(), Duration::from_secs(interval), global).await
+            live_stats::watch(dir.as_deref(), interval, global).await
         }
         FsCommand::Stats { dir, .. } => mounting::stats(dir.as_deref(), global),
         FsCommand::Profile { dir, seconds } => {

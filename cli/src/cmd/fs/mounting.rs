@@ -1,12 +1,12 @@
 //! `ff fs remount`, `umount` and `stats`.
 
 use super::print;
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use firefly_console::table::table;
 use firefly_context::{Global, StateDir};
 use firefly_types::ByteSize;
 use fs3_mount::remount::{self, Takeover};
-use fs3_mount::{MountEntry, Waiting, place, state_and_program, users};
+use fs3_mount::{MountEntry, MountStats, Waiting, place, state_and_program, users};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -82,11 +82,22 @@ pub(super) fn my_mounts(only: Option<&Path>, global: &Global) -> Result<Vec<Path
 }
 
 pub(super) fn stats(only: Option<&Path>, global: &Global) -> Result<()> {
-    let mut found = Vec::new();
+    let (mut found, mut errors) = (Vec::new(), Vec::new());
     for dir in my_mounts(only, global)? {
-        let stats = fs3_mount::stats(&dir)?;
-        found.push((dir, stats));
+        match fs3_mount::stats(&dir) {
+            Ok(stats) => found.push((dir, stats)),
+            Err(error) => errors.push(format!("{error:#}")),
+        }
     }
+    // A dead or hung mount does not hide the others.
+    if errors.is_empty() || !found.is_empty() {
+        print_stats(found, global)?;
+    }
+    ensure!(errors.is_empty(), "{}", errors.join("\n"));
+    Ok(())
+}
+
+fn print_stats(found: Vec<(PathBuf, MountStats)>, global: &Global) -> Result<()> {
     if global.json {
         let all: Vec<Value> = found.iter().map(|(dir, s)| json!({ "mountpoint": dir, "stats": s })).collect();
         return print(&json!(all));

@@ -1,10 +1,10 @@
 //! The resolver for arguments that name paths in fs3. docs/mounting.md has its rules.
 //!
-//! An argument has two readings: the shell's, through this machine's mounts, and the literal one, from the root of fs3.
+//! A relative path, and an absolute one that reaches a mount, mean what they mean in the shell. Any other absolute path
+//! starts at the root of fs3. What exists in fs3 never decides between the two.
 //! Names on the cluster's mounts are looked up with a client, so that a dead or hung mount does not stop a command.
 
-use super::confirm;
-use super::snapshot::{is_denied, is_in_snapshot, optional};
+use super::snapshot::optional;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use firefly_context::{Global, SOURCE_PREFIX};
 use firefly_mountinfo::MountEntry;
@@ -15,7 +15,6 @@ use fs3_vfs::Vfs;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use scheduler_job::{locate_on_mount, trusted_mounts};
 use std::ffi::OsStr;
-use std::io::IsTerminal;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use tokio::sync::OnceCell;
@@ -25,29 +24,26 @@ const MAX_LINKS: u32 = 40;
 
 /// A command's use of a path.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Role {
-    /// A symbolic link at its end is followed.
-    follows: bool,
-    /// It may exist only in the trash or in a snapshot.
-    may_be_deleted: bool,
-    is_new: bool,
-    is_destructive: bool,
+pub(crate) enum Role {
+    /// The command reads or creates the entry itself, even if that is a symbolic link.
+    Entry,
+    /// The command reads what the path leads to.
+    Read,
+    /// The command overwrites the entry itself.
+    Replace,
+    /// The command changes what the path leads to.
+    Change,
+    /// The command removes the entry itself.
+    Remove,
 }
 
 impl Role {
-    pub(crate) const ENTRY: Self =
-        Self { follows: false, may_be_deleted: false, is_new: false, is_destructive: false };
-    pub(crate) const NEW: Self = Self { is_new: true, ..Self::ENTRY };
-    pub(crate) const READ: Self = Self { follows: true, ..Self::ENTRY };
-    pub(crate) const CHANGE: Self = Self::READ.destructive(true);
-    pub(crate) const REMOVE: Self = Self::ENTRY.destructive(true);
-
-    pub(crate) const fn or_deleted(self) -> Self {
-        Self { may_be_deleted: true, ..self }
+    fn follows_final_link(self) -> bool {
+        matches!(self, Self::Read | Self::Change)
     }
 
-    pub(crate) const fn destructive(self, is_destructive: bool) -> Self {
-        Self { is_destructive, ..self }
+    fn is_destructive(self) -> bool {
+        matches!(self, Self::Replace | Self::Change | Self::Remove)
     }
 }
 
@@ -61,9 +57,12 @@ pub(crate) fn each<'a, P>(paths: impl IntoIterator<Item = &'a mut P>, role: Role
 /// Replaces each argument by its path in fs3.
 pub(crate) async fn resolve_paths(arguments: Arguments<'_, PathBuf>, global: &Global) -> Result<()> {
     let table = firefly_mountinfo::read().unwrap_or_default();
-    let resolver = Resolver { global, table, connection: OnceCell::new() };
+    let fstab = fs3_mount::fstab_entries().into_iter().map(|(mountpoint, _)| mountpoint).collect();
+    let resolver = Resolver { global, table, fstab, connection: OnceCell::new() };
     let resolved = Box::pin(async {
         for (path, role) in arguments {
+            // An unset variable must not select the root.
+            ensure!(!path.as_os_str().is_empty(), "the path is empty; write / for the root of fs3");
             *path = resolver
                 .resolve(path, role)
                 .await
@@ -101,7 +100,7 @@ pub(crate) async fn resolve_exclusions(
     for pattern in patterns.iter_mut().filter(|pattern| pattern.contains('/') && !pattern.contains('*')) {
         let mut path = pattern.clone();
         if path.starts_with('/') || path.starts_with("fs3://") {
-            resolve(each([&mut path], Role::ENTRY), global).await?;
+            resolve(each([&mut path], Role::Entry), global).await?;
         }
         if path != *pattern
             && let Ok(below) = Path::new(&path).strip_prefix(&dir)
@@ -125,36 +124,16 @@ fn bytes(path: &Path) -> &[u8] {
     path.as_os_str().as_bytes()
 }
 
-/// A path in fs3, in the form that has only one reading.
+/// A path in fs3, in the form that does not depend on this machine's mounts.
 fn url(path: &Path) -> String {
     format!("fs3:/{}", path.display())
-}
-
-/// The file system of a local path.
-enum Location {
-    /// This cluster, with the path in it.
-    Cluster(PathBuf),
-    OtherCluster,
-    Local,
-}
-
-impl Location {
-    fn into_path(self) -> Result<PathBuf> {
-        match self {
-            Self::Cluster(path) => Ok(path),
-            Self::OtherCluster => {
-                bail!("it is on a mount of another cluster; select that with --state, or write fs3://PATH")
-            }
-            Self::Local => {
-                bail!("it does not lead to a file on this cluster's mounts; give a path in fs3 as fs3://PATH")
-            }
-        }
-    }
 }
 
 struct Resolver<'a> {
     global: &'a Global,
     table: Vec<MountEntry>,
+    /// The mount points of fs3 in `/etc/fstab`.
+    fstab: Vec<PathBuf>,
     connection: OnceCell<(Vfs, Vec<MountEntry>)>,
 }
 
@@ -170,16 +149,30 @@ impl Resolver<'_> {
         self.connection.get_or_try_init(connect).await
     }
 
-    async fn locate(&self, local: &Path) -> Result<Location> {
-        Ok(
-            match locate_on_mount(&self.table, local)
-                .filter(|(mount, _)| mount.source.starts_with(SOURCE_PREFIX))
-            {
-                Some((mount, path)) if self.connection().await?.1.contains(mount) => Location::Cluster(path),
-                Some(_) => Location::OtherCluster,
-                None => Location::Local,
-            },
-        )
+    /// The path in fs3 of a canonical local path. `None` if that is not on a mount.
+    async fn locate(&self, local: &Path) -> Result<Option<PathBuf>> {
+        let found = locate_on_mount(&self.table, local);
+        let Some((mount, path)) = found.filter(|(mount, _)| mount.source.starts_with(SOURCE_PREFIX)) else {
+            ensure!(
+                !self.fstab.iter().any(|mountpoint| mountpoint == local),
+                "fs3 is not mounted at {}; mount it, or give a path in fs3 as fs3://PATH",
+                local.display()
+            );
+            return Ok(None);
+        };
+        ensure!(
+            self.connection().await?.1.contains(mount),
+            "it is on a mount of another cluster; select that with --state, or write fs3://PATH"
+        );
+        if mount.mountpoint == local && mount.root != Path::new("/") {
+            ensure!(
+                self.is_current(local, &path).await?,
+                "the directory that is mounted at {} is no longer at {}; mount it again",
+                local.display(),
+                url(&path)
+            );
+        }
+        Ok(Some(path))
     }
 
     async fn entry(&self, path: &Path) -> Result<Option<Inode>> {
@@ -187,165 +180,115 @@ impl Resolver<'_> {
         Ok(optional(Box::pin(fs.client().resolve(fs.credentials(), bytes(path), false)).await)?)
     }
 
-    /// A path that the user cannot reach does not count.
-    async fn exists(&self, path: &Path, role: Role) -> Result<bool> {
-        let (fs, _) = self.connection().await?;
-        let is_deleted = async || {
-            if let Ok((dir, name)) = fs.locate(path).await
-                && fs
-                    .client()
-                    .list_trash(fs.credentials(), dir, name)
-                    .await
-                    .is_ok_and(|trash| !trash.names.is_empty())
-            {
-                return true;
-            }
-            is_in_snapshot(fs, &path.to_string_lossy()).await
-        };
-        match self.entry(path).await {
-            Err(error) if error.downcast_ref().is_some_and(is_denied) => Ok(false),
-            entry => Ok(entry?.is_some() || (role.may_be_deleted && Box::pin(is_deleted()).await)),
-        }
+    /// Whether the directory `local` is still at `path`. The kernel does not learn that another node has moved it.
+    async fn is_current(&self, local: &Path, path: &Path) -> Result<bool> {
+        let id = statx(CWD, local, AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO)?.stx_ino;
+        Ok(self.entry(path).await?.is_some_and(|dir| live_inode(dir.inode_id) == live_inode(id)))
     }
 
-    /// Follows `path` from the local directory `at`, as the kernel would. Its last names need not exist.
-    async fn walk(&self, mut at: PathBuf, path: &Path, follows: bool) -> Result<Location> {
+    /// The local directory at which `given` starts.
+    async fn start(&self, given: &Path) -> Result<PathBuf> {
+        if given.is_absolute() {
+            return Ok("/".into());
+        }
+        let lost = |_| anyhow!("the working directory was deleted or unmounted; change to it again");
+        let start = std::env::current_dir().map_err(lost)?;
+        if let Some(here) = self.locate(&start).await? {
+            let is_current = self.is_current("".as_ref(), &here).await?;
+            ensure!(is_current, "the working directory is no longer at {}; change to it again", url(&here));
+        }
+        Ok(start)
+    }
+
+    /// Follows `given` as the kernel would. Its last names need not exist. `None` if it never reaches a mount.
+    async fn walk(&self, given: &Path, role: Role) -> Result<Option<PathBuf>> {
         let reversed = |path: &Path| {
             path.iter().rev().filter(|name| *name != ".").map(OsStr::to_owned).collect::<Vec<_>>()
         };
-        let (mut rest, mut links, mut is_directory) = (reversed(path), 0, true);
+        let wants_directory = bytes(given).ends_with(b"/") || bytes(given).ends_with(b"/.");
+        let follows = role.follows_final_link() || (wants_directory && role != Role::Remove);
+        let (mut at, mut rest, mut links) = (self.start(given).await?, reversed(given), 0);
+        let mut has_reached_mount = self.locate(&at).await?.is_some();
+        // `None` if nothing exists at `at`.
+        let mut is_directory = Some(true);
+        let mut fault = None;
         while let Some(name) = rest.pop() {
-            if links > MAX_LINKS || (name == ".." && !is_directory) {
-                return Ok(Location::Local);
-            } else if name == ".." {
+            if name == ".." && is_directory == Some(true) {
                 at.pop();
                 continue;
+            } else if name == ".." {
+                fault = Some(format!("{} is not a directory", at.display()));
+                break;
             }
             at.push(name);
-            let target;
-            (is_directory, target) = match self.locate(&at).await? {
-                Location::Cluster(path) => {
-                    let inode = self.entry(&path).await?.unwrap_or_default();
-                    let target = || OsStr::from_bytes(symlink_target(&inode)).into();
-                    (inode.kind() == InodeKind::Directory, (inode.kind() == InodeKind::Symlink).then(target))
+            let target = if let Some(path) = self.locate(&at).await? {
+                has_reached_mount = true;
+                let inode = self.entry(&path).await?;
+                is_directory = inode.as_ref().map(|inode| inode.kind() == InodeKind::Directory);
+                let link =
+                    inode.filter(|inode| inode.kind() == InodeKind::Symlink && (follows || !rest.is_empty()));
+                link.map(|link| PathBuf::from(OsStr::from_bytes(symlink_target(&link))))
+            } else {
+                is_directory = at.symlink_metadata().ok().map(|found| found.is_dir());
+                let target = at.read_link().ok();
+                if target.is_some() && rest.is_empty() && role == Role::Remove {
+                    fault = Some("it is a local symbolic link; remove it with rm, or name its target".into());
                 }
-                Location::OtherCluster => return Ok(Location::OtherCluster),
-                Location::Local => {
-                    (at.symlink_metadata().is_ok_and(|found| found.is_dir()), at.read_link().ok())
-                }
+                target
             };
-            if let Some(target) = target.filter(|_| follows || !rest.is_empty()) {
+            if let Some(target) = target {
+                (links, is_directory) = (links + 1, Some(true));
+                if links > MAX_LINKS {
+                    fault = Some("it has too many levels of symbolic links".into());
+                    break;
+                }
                 at.pop();
                 rest.extend(reversed(&target));
-                (links, is_directory) = (links + 1, true);
             }
         }
-        self.locate(&at).await
-    }
-
-    /// The shell's reading of a path that starts outside the mounts. `None`: the literal one applies.
-    async fn read_from_outside(&self, start: &Path, given: &Path, role: Role) -> Result<Option<PathBuf>> {
-        let mut prefix = PathBuf::new();
-        for name in given {
-            prefix.push(name);
-            let follows = prefix != given || role != Role::REMOVE;
-            if matches!(self.walk(start.into(), &prefix, follows).await?, Location::Local) {
-                continue;
-            }
-            let shell = self.walk(start.into(), given, role.follows || (follows && prefix == given)).await;
-            let (shell, literal) = (shell.and_then(Location::into_path), Path::new("/").join(given));
-            // The prefix decides, so that a repeated deletion does not move on to the other reading.
-            if !self.exists(&prefix, role).await? {
-                return shell.map(Some);
-            }
-            if let Ok(shell) = shell
-                && shell != literal
-                && self.exists(&shell, role).await?
-            {
-                if !role.is_destructive && !role.is_new && !self.exists(&literal, role).await? {
-                    return Ok(Some(shell));
-                }
-                warn_of_literal(given, &format!("on the mount, it is {}", url(&shell)), role).await?;
-            }
-            break;
+        if !has_reached_mount {
+            return Ok(None);
+        } else if let Some(fault) = fault {
+            bail!(fault);
         }
-        Ok(None)
-    }
-
-    /// The shell's reading of a relative path in a mount. `None`: the literal one applies.
-    async fn read_from_inside(&self, start: &Path, given: &Path, role: Role) -> Result<Option<PathBuf>> {
-        let here = self.locate(start).await?.into_path().ok();
-        if let Some(here) = &here {
-            // The kernel's path is out of date if another node has moved the directory.
-            let id = statx(CWD, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO)?.stx_ino;
-            let is_current =
-                self.entry(here).await?.is_some_and(|dir| live_inode(dir.inode_id) == live_inode(id));
-            ensure!(is_current, "the working directory is no longer at {}; change to it again", url(here));
-        }
-        let (shell, literal) =
-            (self.walk(start.into(), given, role.follows).await?.into_path(), Path::new("/").join(given));
-        if given.iter().any(|name| name == "." || name == "..") {
-            return shell.map(Some);
-        }
-        let entry = self.walk(start.into(), given, false).await?.into_path().ok();
-        if here.is_some_and(|here| here == Path::new("/")) && entry.is_some() {
-            return Ok(shell.ok().filter(|shell| *shell != literal));
-        }
-        let parent = |path: &Path| path.parent().unwrap_or(path).to_owned();
-        let (is_here, has_parent_here) = match &entry {
-            Some(entry) => (self.exists(entry, role).await?, self.exists(&parent(entry), role).await?),
-            None => (given.symlink_metadata().is_ok(), parent(&start.join(given)).exists()),
-        };
-        let is_at_root = !role.is_new && self.exists(&literal, role).await?;
-        if is_here
-            && is_at_root
-            && let Ok(shell) = &shell
-            && *shell != literal
-        {
-            let (given, shell, literal) = (given.display(), shell.display(), literal.display());
-            bail!(
-                "it is ambiguous, because fs3 has both {shell} and {literal}; write ./{given} or {literal}"
-            );
-        }
-        if !is_here && (is_at_root || (!has_parent_here && self.exists(&parent(&literal), role).await?)) {
-            return warn_of_literal(given, "it is not in the working directory", role).await.map(|()| None);
-        }
-        shell.map(Some)
+        let path = self.locate(&at).await?.with_context(|| {
+            format!("it leads out of the mount, to {}; give a path in fs3 as fs3://PATH", at.display())
+        })?;
+        ensure!(
+            !wants_directory || is_directory != Some(false),
+            "it is not a directory; omit the final slash"
+        );
+        Ok(Some(if wants_directory { path.join("") } else { path }))
     }
 
     async fn resolve(&self, given: &Path, role: Role) -> Result<PathBuf> {
         if let Some(path) = bytes(given).strip_prefix(b"fs3://") {
+            ensure!(
+                !path.is_empty() || !role.is_destructive(),
+                "the path is empty; write / for the root of fs3"
+            );
             return Ok(Path::new("/").join(OsStr::from_bytes(path)));
         }
         let last = bytes(given).rsplit(|byte| *byte == b'/').find(|name| !name.is_empty());
-        // Like rm(1), the removal itself refuses these.
-        if last.is_none() || (role == Role::REMOVE && matches!(last, Some(b"." | b".."))) {
+        // As in rm(1).
+        ensure!(
+            role != Role::Remove || !matches!(last, Some(b"." | b"..")),
+            "it does not name a directory entry"
+        );
+        let has_mounts =
+            !self.fstab.is_empty() || self.table.iter().any(|mount| mount.source.starts_with(SOURCE_PREFIX));
+        let on_mount = if has_mounts { Box::pin(self.walk(given, role)).await? } else { None };
+        let Some(path) = on_mount else {
+            ensure!(
+                given.is_absolute(),
+                "it is a relative path that does not lead to a mount of fs3; change to a directory on a mount, or \
+                 give the path from the root of fs3, such as /PATH or fs3://PATH"
+            );
             return Ok(given.into());
-        }
-        let lost = |_| anyhow!("the working directory was deleted or unmounted; change to it again");
-        let start = if given.is_absolute() { "/".into() } else { std::env::current_dir().map_err(lost)? };
-        let shell = if !self.table.iter().any(|mount| mount.source.starts_with(SOURCE_PREFIX)) {
-            None
-        } else if given.is_absolute() || matches!(self.locate(&start).await?, Location::Local) {
-            Box::pin(self.read_from_outside(&start, given, role)).await?
-        } else {
-            Box::pin(self.read_from_inside(&start, given, role)).await?
         };
-        let full: PathBuf = Path::new("/").join(shell.as_deref().unwrap_or(given)).components().collect();
-        if role.is_destructive && full != given && !self.global.json {
-            eprintln!("ff: {} is {} in fs3", given.display(), full.display());
+        if role.is_destructive() && !self.global.json {
+            eprintln!("ff: {} is {} in fs3", given.display(), path.display());
         }
-        // A final slash asks for a directory.
-        Ok(shell.map_or(given.into(), |path| if bytes(given).ends_with(b"/") { path.join("") } else { path }))
+        Ok(path)
     }
-}
-
-/// Reports that the literal reading applies where the user may expect the shell's.
-async fn warn_of_literal(given: &Path, remark: &str, role: Role) -> Result<()> {
-    let (literal, given) = (Path::new("/").join(given), given.display());
-    eprintln!("ff: warning: {given} stands for {} from the root of fs3; {remark}", literal.display());
-    if role.is_destructive && std::io::stdin().is_terminal() {
-        ensure!(confirm("Continue?").await?, "not confirmed; to avoid the question, write {}", url(&literal));
-    }
-    Ok(())
 }

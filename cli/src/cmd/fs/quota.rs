@@ -1,6 +1,6 @@
 //! `ff fs quota`: directory and user quotas.
 
-use super::{connect, print};
+use super::{print, with_fs};
 use crate::cmd::token::Ids;
 use anyhow::{Context as _, Result, bail};
 use firefly_console::table::table;
@@ -82,33 +82,36 @@ impl QuotaSubject {
 
 /// Runs `ff fs quota …`.
 pub(super) async fn run(command: QuotaCommand, global: &Global) -> Result<()> {
-    let fs = connect(global, "quota").await?;
-    match command {
-        QuotaCommand::Set { subject, size, files, wait } => {
-            if size == Some(ByteSize(0)) {
-                return Err(Usage(
-                    "--size must be greater than 0: use `ff fs quota rm` to remove a quota".into(),
-                )
-                .into());
+    with_fs(global, "quota", async |fs| {
+        match command {
+            QuotaCommand::Set { subject, size, files, wait } => {
+                if size == Some(ByteSize(0)) {
+                    return Err(Usage(
+                        "--size must be greater than 0: use `ff fs quota rm` to remove a quota".into(),
+                    )
+                    .into());
+                }
+                let key = subject.find(fs).await?;
+                let quota = Quota { bytes: size.map_or(0, |size| size.0), inodes: files.unwrap_or(0), ..key };
+                fs.client().set_quota(fs.credentials(), quota, false).await?;
+                while wait && find(fs, &key).await?.is_some_and(|quota| quota.counting) {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
             }
-            let key = subject.find(&fs).await?;
-            let quota = Quota { bytes: size.map_or(0, |size| size.0), inodes: files.unwrap_or(0), ..key };
-            fs.client().set_quota(fs.credentials(), quota, false).await?;
-            while wait && find(&fs, &key).await?.is_some_and(|quota| quota.counting) {
-                tokio::time::sleep(POLL_INTERVAL).await;
+            QuotaCommand::Ls => list(fs, global).await?,
+            QuotaCommand::Rm { subject } => {
+                let quota = subject.find(fs).await?;
+                match fs.client().set_quota(fs.credentials(), quota, true).await {
+                    Err(error) if error.kind() == ErrorKind::NotFound => {
+                        bail!("{} has no quota", subject.name())
+                    }
+                    done => done?,
+                }
             }
         }
-        QuotaCommand::Ls => list(&fs, global).await?,
-        QuotaCommand::Rm { subject } => {
-            let quota = subject.find(&fs).await?;
-            match fs.client().set_quota(fs.credentials(), quota, true).await {
-                Err(error) if error.kind() == ErrorKind::NotFound => bail!("{} has no quota", subject.name()),
-                done => done?,
-            }
-        }
-    }
-    fs.shutdown().await?;
-    Ok(())
+        Ok(())
+    })
+    .await
 }
 
 async fn find(fs: &Vfs, key: &Quota) -> Result<Option<Quota>> {

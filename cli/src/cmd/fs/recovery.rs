@@ -1,6 +1,6 @@
 //! Recovery from lost disks: `ff fs chain promote`, and the problems that `ff status` lists.
 
-use super::{connect, print};
+use super::{print, with_fs};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Global, routing, sentence};
 use firefly_doctor::status::recovery;
@@ -130,15 +130,15 @@ pub(super) async fn promote(chains: &[u32], target: Option<u32>, yes: bool, glob
     let (mut count, mut files) = (0u64, Vec::new());
     if !lossy.is_empty() {
         say("files that may be affected:");
-        let fs = connect(global, "chain promote").await?;
         let each = |path: String| {
             count += 1;
             if global.json { files.push(path) } else { println!("  {path}") }
         };
-        fs.client()
-            .files_on_chains(fs.credentials(), &lossy, each)
-            .await
-            .context("cannot list the files that may be affected")?;
+        with_fs(global, "chain promote", async |fs| {
+            Ok(fs.client().files_on_chains(fs.credentials(), &lossy, each).await?)
+        })
+        .await
+        .context("cannot list the files that may be affected")?;
         say(&format!("{count} files may have lost data or gone back to older contents"));
     }
     let is_confirmed =

@@ -2,7 +2,7 @@
 
 use super::cluster::state_name;
 use super::looking::kind_name;
-use super::{connect, print};
+use super::{print, with_fs};
 use anyhow::{Result, bail};
 use firefly_console::table::table;
 use firefly_context::Global;
@@ -71,35 +71,37 @@ async fn list(fs: &Fs3, who: &Credentials, path: String, id: u64) -> Result<List
 }
 
 pub(super) async fn summary(path: &str, global: &Global) -> Result<()> {
-    let fs = connect(global, "summary").await?;
-    let root = fs.inode(path, true).await?;
-    if root.kind() != InodeKind::Directory {
-        bail!("{path} is not a directory: use `ff fs stat` for a file");
-    }
-    let (mut totals, mut linked) = (Totals::default(), HashSet::new());
-    let (mut waiting, mut running) = (vec![(path.to_owned(), root.inode_id)], FuturesUnordered::new());
-    loop {
-        while running.len() < MAX_IN_FLIGHT
-            && let Some((path, id)) = waiting.pop()
-        {
-            running.push(list(fs.client(), fs.credentials(), path, id));
+    let totals = with_fs(global, "summary", async |fs| {
+        let root = fs.inode(path, true).await?;
+        if root.kind() != InodeKind::Directory {
+            bail!("{path} is not a directory: use `ff fs stat` for a file");
         }
-        let Some(listing) = running.next().await else { break };
-        let listing = listing?;
-        totals.files += listing.totals.files;
-        totals.others += listing.totals.others;
-        totals.bytes += listing.totals.bytes;
-        totals.directories += listing.directories.len() as u64;
-        for file in listing.linked {
-            if linked.insert(file.inode_id) {
-                totals.files += 1;
-                totals.bytes += file.length;
+        let (mut totals, mut linked) = (Totals::default(), HashSet::new());
+        let (mut waiting, mut running) = (vec![(path.to_owned(), root.inode_id)], FuturesUnordered::new());
+        loop {
+            while running.len() < MAX_IN_FLIGHT
+                && let Some((path, id)) = waiting.pop()
+            {
+                running.push(list(fs.client(), fs.credentials(), path, id));
             }
+            let Some(listing) = running.next().await else { break };
+            let listing = listing?;
+            totals.files += listing.totals.files;
+            totals.others += listing.totals.others;
+            totals.bytes += listing.totals.bytes;
+            totals.directories += listing.directories.len() as u64;
+            for file in listing.linked {
+                if linked.insert(file.inode_id) {
+                    totals.files += 1;
+                    totals.bytes += file.length;
+                }
+            }
+            waiting.extend(listing.directories);
         }
-        waiting.extend(listing.directories);
-    }
-    drop(running);
-    fs.shutdown().await?;
+        drop(running);
+        Ok(totals)
+    })
+    .await?;
     let Totals { files, directories, others, bytes } = totals;
     if global.json {
         return print(&json!({
@@ -156,14 +158,16 @@ fn replicas_text(routing: &RoutingTable, chain: u32) -> String {
         let state = if state == PublicState::Serving { "" } else { state_name(state) };
         format!("t{target} on n{node} {address} {state}").trim_end().to_owned()
     });
-    replicas.collect::<Vec<String>>().join("\n")
+    replicas.collect::<Vec<String>>().join(", ")
 }
 
 pub(super) async fn info(path: &str, global: &Global) -> Result<()> {
-    let fs = connect(global, "info").await?;
-    let inode = fs.inode(path, true).await?;
-    let routing = fs.client().routing().current();
-    fs.shutdown().await?;
+    let (inode, routing) = with_fs(global, "info", async |fs| {
+        let inode = fs.inode(path, true).await?;
+        let routing = fs.client().routing().current();
+        Ok((inode, routing))
+    })
+    .await?;
     let Some(layout) = &inode.layout else {
         bail!("{path} is a {}: only files have chunks", kind_name(inode.kind()));
     };

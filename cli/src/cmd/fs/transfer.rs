@@ -1,7 +1,7 @@
 //! `ff fs put` and `get`.
 
 use super::paths::{Role, each, resolve_paths};
-use super::{connect, print};
+use super::{print, with_fs};
 use crate::cmd::progress::progress_bar;
 use anyhow::{Context as _, Result, bail};
 use firefly_console::plural;
@@ -44,26 +44,23 @@ pub(super) async fn run(
     let verb = if direction == Direction::Put { "put" } else { "get" };
     let mut resolved = paths.to_vec();
     let (sources, to) = resolved.split_at_mut(paths.len().saturating_sub(1));
-    let in_fs3 = if direction == Direction::Put { each(to, Role::CHANGE) } else { each(sources, Role::READ) };
+    let in_fs3 = if direction == Direction::Put { each(to, Role::Change) } else { each(sources, Role::Read) };
     resolve_paths(in_fs3, global).await?;
-    let fs = connect(global, verb).await?;
     let (start, bar) = (Instant::now(), progress_bar(verb, global));
     let progress = |done, total| {
         bar.set_length(total);
         bar.set_position(done);
     };
-    let copied = async {
-        let request = request(&fs, direction, paths, &resolved, options).await?;
+    let copied = with_fs(global, verb, async |fs| {
+        let request = request(fs, direction, paths, &resolved, options).await?;
         anyhow::Ok(match direction {
-            Direction::Put => copy::put(&fs, &request, &progress).await?,
-            Direction::Get => copy::get(&fs, &request, &progress).await?,
+            Direction::Put => copy::put(fs, &request, &progress).await?,
+            Direction::Get => copy::get(fs, &request, &progress).await?,
         })
-    };
-    let (copied, closed) = (copied.await, fs.shutdown().await);
+    });
+    let copied = copied.await;
     bar.finish_and_clear();
-    let summary = copied?;
-    closed?;
-    report(summary, start.elapsed().as_secs_f64(), global)
+    report(copied?, start.elapsed().as_secs_f64(), global)
 }
 
 /// False if the path does not exist.

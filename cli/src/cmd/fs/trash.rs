@@ -3,19 +3,18 @@
 use super::looking::kind_name;
 use super::paths::{Arguments, Role, each};
 use super::tree::{Dir, describe_changes, set_xattr, walk};
-use super::{connect, print, say};
+use super::{print, say, with_fs};
 use crate::date::moment;
 use anyhow::{Context as _, Result, bail};
 use firefly_console::plural;
 use firefly_console::table::table;
 use firefly_context::Global;
 use firefly_proto::meta::KeptName;
-use firefly_types::{ByteSize, ErrorKind};
+use firefly_types::{ByteSize, ErrorKind, Span};
 use fs3_client::path::join;
 use fs3_client::{FsError, InodeKind};
 use fs3_vfs::Vfs;
 use futures::future::BoxFuture;
-use scheduler_client::Span;
 use serde_json::json;
 use std::time::Duration;
 
@@ -31,7 +30,6 @@ pub enum TrashCommand {
     /// setting.
     On {
         /// Root of the directory tree
-        #[arg(default_value = "/")]
         path: String,
         /// Retention period
         #[arg(long, value_name = "TIME", default_value = "7d")]
@@ -42,7 +40,6 @@ pub enum TrashCommand {
     /// Files that are already in the trash can be restored until they expire.
     Off {
         /// Root of the directory tree
-        #[arg(default_value = "/")]
         path: String,
     },
     /// List deleted files in a directory tree
@@ -75,7 +72,6 @@ pub enum TrashCommand {
     /// Only affects files that you are allowed to restore.
     Empty {
         /// Root of the directory tree
-        #[arg(default_value = "/")]
         path: String,
     },
 }
@@ -83,48 +79,47 @@ pub enum TrashCommand {
 impl TrashCommand {
     pub(super) fn paths(&mut self) -> Arguments<'_> {
         match self {
-            Self::On { path, .. } | Self::Off { path } | Self::Empty { path } => each([path], Role::CHANGE),
-            Self::Ls { path } => each([path], Role::READ),
-            Self::Restore { paths, recursive: true, .. } => each(paths, Role::READ),
-            Self::Restore { paths, to, .. } => {
-                each(paths, Role::ENTRY.or_deleted()).into_iter().chain(each(to, Role::NEW)).collect()
-            }
+            Self::On { path, .. } | Self::Off { path } | Self::Empty { path } => each([path], Role::Change),
+            Self::Ls { path } => each([path], Role::Read),
+            Self::Restore { paths, recursive: true, .. } => each(paths, Role::Read),
+            Self::Restore { paths, to, .. } => each(paths.iter_mut().chain(to), Role::Entry),
         }
     }
 }
 
 /// Runs `ff fs trash …`.
 pub(super) async fn run(command: TrashCommand, global: &Global) -> Result<()> {
-    let fs = connect(global, "trash").await?;
-    match command {
-        TrashCommand::On { path, keep } => set_retention(&fs, &path, Some(keep.0), global).await?,
-        TrashCommand::Off { path } => set_retention(&fs, &path, None, global).await?,
-        TrashCommand::Ls { path } => list(&fs, &path, global).await?,
-        TrashCommand::Restore { paths, recursive: true, .. } => {
-            let mut restored = 0;
-            for path in &paths {
-                restored += restore_all(&fs, path).await?;
+    with_fs(global, "trash", async |fs| {
+        match command {
+            TrashCommand::On { path, keep } => set_retention(fs, &path, Some(keep.0), global).await?,
+            TrashCommand::Off { path } => set_retention(fs, &path, None, global).await?,
+            TrashCommand::Ls { path } => list(fs, &path, global).await?,
+            TrashCommand::Restore { paths, recursive: true, .. } => {
+                let mut restored = 0;
+                for path in &paths {
+                    restored += restore_all(fs, path).await?;
+                }
+                say(global, &json!({ "restored": restored }), || {
+                    format!("restored {}", plural(restored, "entry"))
+                })?;
             }
-            say(global, &json!({ "restored": restored }), || {
-                format!("restored {}", plural(restored, "entry"))
-            })?;
+            TrashCommand::Restore { paths, to, removed, .. } => {
+                if to.is_some() && paths.len() > 1 {
+                    bail!("--to takes a single PATH: restore the paths one at a time");
+                }
+                for path in &paths {
+                    restore(fs, path, to.as_deref().unwrap_or(path), removed.as_deref()).await?;
+                }
+                say(global, &json!({ "restored": paths.len() }), || match &to {
+                    Some(to) => format!("restored to {to}"),
+                    None => format!("restored {}", paths.join(", ")),
+                })?;
+            }
+            TrashCommand::Empty { path } => empty(fs, &path, global).await?,
         }
-        TrashCommand::Restore { paths, to, removed, .. } => {
-            if to.is_some() && paths.len() > 1 {
-                bail!("--to takes a single PATH: restore the paths one at a time");
-            }
-            for path in &paths {
-                restore(&fs, path, to.as_deref().unwrap_or(path), removed.as_deref()).await?;
-            }
-            say(global, &json!({ "restored": paths.len() }), || match &to {
-                Some(to) => format!("restored to {to}"),
-                None => format!("restored {}", paths.join(", ")),
-            })?;
-        }
-        TrashCommand::Empty { path } => empty(&fs, &path, global).await?,
-    }
-    fs.shutdown().await?;
-    Ok(())
+        Ok(())
+    })
+    .await
 }
 
 async fn set_retention(fs: &Vfs, path: &str, keep: Option<Duration>, global: &Global) -> Result<()> {
@@ -178,7 +173,7 @@ async fn list(fs: &Vfs, path: &str, global: &Global) -> Result<()> {
     if kept.is_empty() {
         match is_enabled {
             true => println!("the trash of {path} is empty"),
-            false => println!("the trash is disabled for {path}; enable it with `ff fs trash on`"),
+            false => println!("the trash is disabled for {path}; enable it with `ff fs trash on DIR`"),
         }
         return Ok(());
     }

@@ -7,8 +7,7 @@ use firefly_console::table::table;
 use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{Account, AccountsRequest, Goodput};
-use firefly_types::JobId;
-use scheduler_client::Span;
+use firefly_types::{JobId, Span};
 use scheduler_client::goodput::PARTS;
 use std::str::FromStr;
 

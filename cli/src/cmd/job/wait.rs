@@ -5,7 +5,8 @@ use anyhow::Result;
 use firefly_context::Authenticated;
 use firefly_proto::scheduler::JobState;
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
-use scheduler_client::{Span, exit_code, is_final, label, to_json, wait_until};
+use firefly_types::Span;
+use scheduler_client::{exit_code, is_final, label, to_json, wait_until};
 use std::process::ExitCode;
 
 /// The exit code of `timeout`.

@@ -14,9 +14,38 @@ pub(super) fn check(plan: &Plan) -> Vec<Finding> {
         at_boot = fs3_mount::mounts_at_boot(source);
         findings = compare(&mounted(&table, source), &at_boot, plan.agent);
     }
+    let entries = fs3_mount::fstab_entries();
+    if plan.mount_point.is_some()
+        || !entries.is_empty()
+        || table.iter().any(|it| it.source.starts_with("fs3:"))
+    {
+        findings.extend(request_timeouts(Path::new("/proc/sys/fs/fuse")));
+    }
+    findings.extend(entries.into_iter().filter_map(|(dir, refusal)| {
+        let problem =
+            format!("{} cannot be mounted with its options in /etc/fstab: {}", dir.display(), refusal?);
+        Some(Finding::error("mount", problem, "correct the line before the next boot"))
+    }));
     let planned = plan.mount_point.iter().filter(|dir| !at_boot.contains(dir));
     findings.extend(planned.filter_map(|dir| obstacle(&table, dir)));
     findings
+}
+
+/// With either of these settings, Linux aborts a whole FUSE mount when one request waits for that long.
+fn request_timeouts(sysctls: &Path) -> Vec<Finding> {
+    let check = |name: &str| {
+        let text = std::fs::read_to_string(sysctls.join(name)).ok()?;
+        let seconds = text.trim().parse::<u32>().ok().filter(|seconds| *seconds > 0)?;
+        Some(Finding::warning(
+            "mount",
+            format!(
+                "fs.fuse.{name} is {seconds}, so the kernel aborts a mount when a call waits for more than {seconds} s \
+                 in an outage, and unwritten data are lost"
+            ),
+            format!("`sysctl fs.fuse.{name}=0`, also in /etc/sysctl.d; then `ff fs remount --no-handover`"),
+        ))
+    };
+    ["default_request_timeout", "max_request_timeout"].into_iter().filter_map(check).collect()
 }
 
 /// Where the file system is mounted, or is to be mounted at boot.
@@ -100,6 +129,21 @@ fn stray_files(dir: &Path) -> Option<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn request_timeouts_of_fuse_are_reported() {
+        let sysctls = tempfile::tempdir().unwrap();
+        assert_eq!(request_timeouts(sysctls.path()), []);
+        for name in ["default_request_timeout", "max_request_timeout"] {
+            std::fs::write(sysctls.path().join(name), "60\n").unwrap();
+            let [finding] = &request_timeouts(sysctls.path())[..] else {
+                panic!("{name} is not reported alone")
+            };
+            assert!(finding.fix.contains(&format!("fs.fuse.{name}=0")), "{finding:?}");
+            std::fs::write(sysctls.path().join(name), "0\n").unwrap();
+        }
+        assert_eq!(request_timeouts(sysctls.path()), []);
+    }
 
     #[test]
     fn mounts_and_fstab_must_agree() {

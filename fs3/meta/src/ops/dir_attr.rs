@@ -90,7 +90,7 @@ fn parse_layout(value: &[u8]) -> Result<FileLayout, MetaError> {
     for part in text.split_ascii_whitespace() {
         match part.split_once('=') {
             Some(("chunk", size)) => {
-                let size: ByteSize = size.parse().map_err(|e| bad(format!("{e}")))?;
+                let size = ByteSize::parse_or_bytes(size).map_err(|e| bad(format!("{e}")))?;
                 layout.chunk_bytes = u32::try_from(size.0)
                     .ok()
                     .filter(|n| n.is_power_of_two() && (MIN_CHUNK_BYTES..=MAX_CHUNK_BYTES).contains(n))

@@ -7,7 +7,7 @@ use super::submit::{Sbatch, array};
 use super::{parse, times};
 use firefly_proto::scheduler::{JobSpec, Node};
 use firefly_types::fuzzing::{Decoder, round_trip};
-use scheduler_client::clock;
+use firefly_types::units::clock;
 use std::str::from_utf8;
 
 const SCRIPTS: &[&str] = &[

@@ -12,7 +12,9 @@ use super::times;
 use anyhow::Result;
 use firefly_context::Usage;
 use firefly_proto::scheduler::{Container, JobSpec, Node};
-use scheduler_client::{FaultArgs, Given, Nodes, Span, clock, preempt_signal};
+use firefly_types::Span;
+use firefly_types::units::clock;
+use scheduler_client::{FaultArgs, Given, Nodes, preempt_signal};
 use scheduler_job::variables::is_host_setting;
 use std::collections::BTreeSet;
 
@@ -66,6 +68,7 @@ pub(super) struct JobOptions {
     pub(super) signal: Option<Warning>,
     /// Allow preemption, with TIME to save, as in `ff run`; Slurm has no such option
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "0")]
+    #[arg(value_parser = Span::parse_or_seconds)]
     suspendable: Option<Span>,
     /// Signal that asks a preempted job to save, or `none`; Slurm has no such option [default: that of --signal]
     #[arg(long, value_name = "SIGNAL", value_parser = preempt_signal)]

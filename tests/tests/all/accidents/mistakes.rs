@@ -173,7 +173,7 @@ fn idle_connections(site: &Site, sizes: &Sizes) {
         open my $file, '>', 'listening'; while ($c = $s->accept) { print $c 'x'; push @open, $c }";
     let job = site.start_job(
         &site.culprit,
-        &["--grace", "1", "--port", "web", "--", "perl", "-MIO::Socket::INET", "-e", server],
+        &["--grace", "1s", "--port", "web", "--", "perl", "-MIO::Socket::INET", "-e", server],
     );
     eventually("the server listens", || site.shared.join("listening").exists());
     let mut forward = Background::start(site, &["--json", "job", "forward", &job, "web"]);

@@ -298,7 +298,7 @@ fn slow_damage_and_bad_destinations_are_reported() {
     };
     flip(&site.objects("data")[0]);
     site.backup("check").fails(1, "/data/file: cannot read blob");
-    site.backup("restore --overwrite").fails(1, "/data/file: cannot read blob");
+    site.backup("restore /data --overwrite").fails(1, "/data/file: cannot read blob");
     assert_eq!(fs::read(site.mount.join("data/file")).unwrap(), random_bytes(1, 2 * MIB));
     heal(&site, " --read-data");
 

@@ -41,7 +41,7 @@ fn a_job_requeues_itself_when_a_shortened_time_limit_brings_its_warning() {
     run(&["sbatch", "--no-requeue", "-H", "--wrap", "true"]).ok();
     run(&["scontrol", "requeue", "4"]).fails(1, "--no-requeue");
     cluster.ff(&["job", "wait", "j4", "--timeout", "0.1s"]).fails(124, "timed out");
-    cluster.ff(&["job", "update", "j4", "-t", "90"]).fails(2, "add a unit");
+    cluster.ff(&["job", "update", "j4", "-t", "90"]).fails(2, "90m");
 }
 
 #[test]

@@ -7,11 +7,10 @@ mod restore;
 mod schedule;
 mod versions;
 
-pub(super) use names::{is_denied, optional};
-pub(super) use versions::is_in_snapshot;
+pub(super) use names::optional;
 
 use super::paths::{Arguments, Role, each, resolve_exclusions};
-use super::{connect, say};
+use super::{say, with_fs};
 use anyhow::{Context as _, Result, anyhow, bail};
 use firefly_context::Global;
 use firefly_recovery::backup_client;
@@ -114,48 +113,45 @@ pub enum SnapshotCommand {
 impl SnapshotCommand {
     pub(super) fn paths(&mut self) -> Arguments<'_> {
         use schedule::ScheduleCommand as Schedule;
-        let (read, change, file) =
-            (Role::READ.or_deleted(), Role::CHANGE.or_deleted(), Role::ENTRY.or_deleted());
         match self {
-            Self::Create { dir, .. } => each([dir], Role::READ),
-            Self::List { dir } | Self::Schedule(Schedule::Show { dir }) => each(dir, read),
-            Self::Diff { dir, .. } | Self::Protect(SnapshotName { dir, .. }) => each([dir], read),
-            Self::Delete { snapshot, .. } | Self::Unprotect(snapshot) => each([&mut snapshot.dir], change),
-            Self::Schedule(Schedule::Set { dir, .. }) => each([dir], Role::CHANGE),
-            Self::Schedule(Schedule::Remove { dir }) => each([dir], change),
-            Self::Versions { path } => each([path], file),
-            Self::Restore { path, to: Some(to), .. } => vec![(path, file), (to, Role::NEW)],
-            Self::Restore { path, in_place, .. } => each([path], file.destructive(*in_place)),
+            Self::List { dir } | Self::Schedule(Schedule::Show { dir }) => each(dir, Role::Read),
+            Self::Create { dir, .. } | Self::Diff { dir, .. } | Self::Protect(SnapshotName { dir, .. }) => {
+                each([dir], Role::Read)
+            }
+            Self::Delete { snapshot, .. } | Self::Unprotect(snapshot) => {
+                each([&mut snapshot.dir], Role::Change)
+            }
+            Self::Schedule(Schedule::Set { dir, .. } | Schedule::Remove { dir }) => each([dir], Role::Change),
+            Self::Restore { path, in_place: true, .. } => each([path], Role::Replace),
+            Self::Restore { path, to, .. } => each([path].into_iter().chain(to), Role::Entry),
+            Self::Versions { path } => each([path], Role::Entry),
         }
     }
 }
 
 /// Runs `ff fs snapshot …`.
 pub(super) async fn run(command: SnapshotCommand, global: &Global) -> Result<()> {
-    let fs = connect(global, "snapshot").await?;
-    let result = match command {
+    with_fs(global, "snapshot", async |fs| match command {
         SnapshotCommand::Create { dir, name, mut exclude, protect } => {
-            resolve_exclusions(&backup_client(&fs), &dir, &mut exclude, global).await?;
+            resolve_exclusions(&backup_client(fs), &dir, &mut exclude, global).await?;
             let new = CreateSnapshotRequest { name, exclude, is_protected: protect, ..Default::default() };
-            create(&fs, &dir, new, global).await.with_context(|| format!("cannot take a snapshot of {dir}"))
+            create(fs, &dir, new, global).await.with_context(|| format!("cannot take a snapshot of {dir}"))
         }
-        SnapshotCommand::List { dir } => list::run(&fs, dir.as_deref(), global).await,
-        SnapshotCommand::Delete { snapshot, force } => delete(&fs, &snapshot, force, global).await,
-        SnapshotCommand::Protect(snapshot) => protect(&fs, &snapshot, true, global).await,
-        SnapshotCommand::Unprotect(snapshot) => protect(&fs, &snapshot, false, global).await,
+        SnapshotCommand::List { dir } => list::run(fs, dir.as_deref(), global).await,
+        SnapshotCommand::Delete { snapshot, force } => delete(fs, &snapshot, force, global).await,
+        SnapshotCommand::Protect(snapshot) => protect(fs, &snapshot, true, global).await,
+        SnapshotCommand::Unprotect(snapshot) => protect(fs, &snapshot, false, global).await,
         SnapshotCommand::Diff { dir, from, to, recursive } => {
-            diff::run(&fs, &dir, [&from, &to], recursive, global).await
+            diff::run(fs, &dir, [&from, &to], recursive, global).await
         }
-        SnapshotCommand::Schedule(command) => schedule::run(&fs, command, global).await,
-        SnapshotCommand::Versions { path } => versions::run(&fs, &path, global).await,
+        SnapshotCommand::Schedule(command) => schedule::run(fs, command, global).await,
+        SnapshotCommand::Versions { path } => versions::run(fs, &path, global).await,
         SnapshotCommand::Restore { path, name, to, in_place } => {
-            let restored = restore::run(&fs, (&path, &name), to.as_deref(), in_place, global).await;
+            let restored = restore::run(fs, (&path, &name), to.as_deref(), in_place, global).await;
             restored.with_context(|| format!("cannot restore {path} from snapshot {name:?}"))
         }
-    };
-    let closed = fs.shutdown().await;
-    result?;
-    Ok(closed?)
+    })
+    .await
 }
 
 /// The server's own message, which names the operation already.

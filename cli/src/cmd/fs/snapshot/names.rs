@@ -31,7 +31,7 @@ pub(crate) fn optional<T>(result: Result<T, FsError>) -> Result<Option<T>, FsErr
     }
 }
 
-pub(crate) fn is_denied(error: &FsError) -> bool {
+pub(super) fn is_denied(error: &FsError) -> bool {
     matches!(error.kind(), ErrorKind::AccessDenied | ErrorKind::PermissionDenied)
 }
 

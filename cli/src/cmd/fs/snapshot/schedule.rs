@@ -8,11 +8,11 @@ use anyhow::{Context as _, Result, bail};
 use firefly_console::table::table;
 use firefly_context::Global;
 use firefly_recovery::backup_client;
+use firefly_types::Span;
 use firefly_types::text::visible;
 use fs3_client::{InodeKind, SnapshotRule, SnapshotSchedule};
 use fs3_core::schedule::{DAY, HOUR, MONTH, WEEK};
 use fs3_vfs::Vfs;
-use scheduler_client::Span;
 use serde_json::{Value, json};
 use std::io::ErrorKind;
 

@@ -113,17 +113,6 @@ impl<'a> History<'a> {
     }
 }
 
-/// Whether a snapshot that the user can read has the path.
-pub(crate) async fn is_in_snapshot(fs: &Vfs, path: &str) -> bool {
-    let Ok(history) = History::of(fs, path).await else { return false };
-    for source in history.sources.values() {
-        if history.resolve(&source.snapshot).await.is_ok_and(|trail| !trail.is_empty()) {
-            return true;
-        }
-    }
-    false
-}
-
 /// The attributes of a directory do not show changes further down, so each snapshot of it counts as a version.
 fn is_same_version(a: &Inode, b: &Inode) -> bool {
     let version = |inode: &Inode| (live_inode(inode.inode_id), inode.ctime, inode.mtime, inode.length);
