@@ -284,8 +284,8 @@ impl Mappings {
             let starts_merge = mappable.last_merge().is_none();
             self.merging.fetch_add(starts_merge.into(), Ordering::AcqRel);
             mappable.next_merge.get_or_insert_default();
-            // During an invalidation, the kernel sends one page at a time. Each would take a merge of its own.
-            let must_wait = mappable.drops == 0 || mappable.queue.len() > MAX_QUEUED_PAGES;
+            // When it drops pages, the kernel writes one and waits for it. Each would take a merge of its own.
+            let must_wait = mappable.queue.len() > MAX_QUEUED_PAGES;
             Queued { starts_merge, merge: mappable.last_merge().filter(|_| must_wait) }
         })
     }
