@@ -48,7 +48,7 @@ impl Cache for KernelCache {
             core.changed_here();
             core.page_watch.mark_contended(inode);
             core.invalidate_recalled(inode).await;
-            if core.mappings.has_tracked_pages(inode) {
+            if core.mappings.has_tracked_pages(inode) && !core.mappings.is_busy(inode) {
                 // Nodes that take turns at the same bytes then see each other's merges at once.
                 let invalidation = tokio::spawn(core.clone().drop_tracked_pages(inode));
                 let _ = tokio::time::timeout(PAGE_INVALIDATION_TIMEOUT, invalidation).await;

@@ -14,13 +14,19 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// The unit of tracking. The kernel's pages are a multiple of it.
 pub(crate) const PAGE_BYTES: usize = 4096;
 
 /// Beyond this many queued pages of one file, the kernel waits for their merge.
 const MAX_QUEUED_PAGES: usize = 16_384;
+
+/// A program is busy with a mapping for this long after a page fault, unless the file is at most this small.
+const BUSY_TIME: Duration = Duration::from_millis(250);
+const SMALL_FILE_BYTES: u64 = 1 << 20;
 
 /// The position of an event among the page reads of a mount.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,6 +40,8 @@ struct MappableFile {
     is_mapped: bool,
     /// By offset.
     originals: BTreeMap<u64, (Serial, Arc<[u8]>)>,
+    /// When a large file last got originals.
+    tracked_at: Option<Instant>,
     /// The last read of an untracked page, and a moment until which this node was the only writer.
     untracked: Option<(Serial, WriteStart)>,
     /// The invalidations of all pages that are running.
@@ -168,6 +176,11 @@ impl Mappings {
         self.is(inode, |file| !file.originals.is_empty())
     }
 
+    /// Whether a program is working through the file's tracked pages, and would have to read dropped ones again.
+    pub(crate) fn is_busy(&self, inode: u64) -> bool {
+        self.is(inode, |file| file.tracked_at.is_some_and(|at| at.elapsed() < BUSY_TIME))
+    }
+
     pub(crate) fn has_untracked_pages(&self, inode: u64) -> bool {
         self.is(inode, |file| file.untracked.is_some())
     }
@@ -187,6 +200,8 @@ impl Mappings {
             if is_only_writer {
                 mappable.add_untracked(serial, file);
                 mappable.originals.extract_if(range, |_, _| true).for_each(drop);
+            } else if file.length() > SMALL_FILE_BYTES {
+                mappable.tracked_at = Some(Instant::now());
             }
             !is_only_writer
         };
@@ -196,7 +211,10 @@ impl Mappings {
     /// Keeps the originals of a read of `len` bytes. Call it before the reply.
     pub(crate) fn track(&self, inode: u64, offset: u64, len: usize, data: &[u8]) {
         let pages = pages(offset, len, data).into_iter();
-        self.with(inode, |file, serial| file.originals.extend(pages.map(|(at, page)| (at, (serial, page)))));
+        self.with(inode, |file, serial| {
+            file.originals.extend(pages.map(|(at, page)| (at, (serial, page))));
+            file.tracked_at = file.tracked_at.map(|_| Instant::now());
+        });
     }
 
     /// The file whose pages must be dropped so that at most `limit` bytes of originals remain.

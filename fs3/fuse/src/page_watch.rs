@@ -59,7 +59,10 @@ pub(crate) async fn run(core: Weak<Core>) {
                 core.page_watch.mark_contended(id);
             }
             // This node's own writes change the version too, and every other node's is preceded by a recall.
-            let is_due = core.page_watch.is_contended(id) || (is_round && !file.is_written_here());
+            let is_due = match core.page_watch.is_contended(id) {
+                true => is_round || !core.mappings.is_busy(id),
+                false => is_round && !file.is_written_here(),
+            };
             if is_due && lock(&core.page_watch.0).checking.insert(id) {
                 let core = core.clone();
                 let check = async move {
