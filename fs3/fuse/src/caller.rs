@@ -3,6 +3,10 @@
 
 use crate::kernel::Request;
 use fs3_client::{Credentials, Fs3};
+use std::sync::Once;
+
+/// The metadata server accepts no more supplementary groups in a request.
+const MAX_GROUPS: usize = 4096;
 
 /// Ids of a request, before its groups are known.
 #[derive(Clone, Copy)]
@@ -63,7 +67,21 @@ impl Caller {
 fn groups_of(pid: u32) -> Vec<u32> {
     // A process that is gone or hidden has no groups that could grant it anything.
     let status = firefly_types::procfs::read(&format!("/proc/{pid}/status")).unwrap_or_default();
-    parse_groups(&status)
+    let mut groups = parse_groups(&status);
+    if groups.len() > MAX_GROUPS {
+        static WARNING: Once = Once::new();
+        WARNING.call_once(|| {
+            tracing::warn!(
+                pid,
+                "a process has {} supplementary groups, and only the lowest {MAX_GROUPS} give it access to fs3; \
+                 use `newgrp` to make another one its primary group",
+                groups.len()
+            );
+        });
+        // This grants nothing, because the kernel has checked the permissions with all groups.
+        groups.truncate(MAX_GROUPS);
+    }
+    groups
 }
 
 fn parse_groups(status: &str) -> Vec<u32> {

@@ -21,9 +21,9 @@ pub const MAX_XATTR_TOTAL: usize = 1 << 20;
 /// Most bytes of a file whose data lie with its inode. What most small files have, in a log and a tree that are made for small
 /// records: each publication writes all of them anew.
 pub const MAX_SMALL: usize = 16 << 10;
-/// Most groups that a caller may be in (Linux NGROUPS_MAX is 65536; more than this in one
-/// request is an attack or a bug).
-pub const MAX_GROUPS: usize = 1024;
+/// Most groups that a caller may be in (Linux NGROUPS_MAX is 65536). They take up to 20 KiB of
+/// [`MAX_REQUEST`].
+pub const MAX_GROUPS: usize = 4096;
 /// Lanes of one client are numbered below this: each holds a record and a reply, and a client
 /// gives a lane up for good when it has asked in vain for half a minute.
 pub const MAX_CHANNELS: u32 = 1 << 20;
