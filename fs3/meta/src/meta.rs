@@ -144,7 +144,7 @@ impl Meta {
             listings: ListingCache::default(),
             reservations: Reservations::new(kv.clone(), clock.clone(), quotas.clone(), recaller.clone()),
             inline_budget: InlineBudget::new(),
-            coder: Coder::new(txns.clone(), cluster.clone(), ids.clone(), data.clone()),
+            coder: Coder::new(txns.clone(), cluster.clone(), ids.clone(), data.clone(), space.clone()),
             locks: Locks::open(kv.clone(), clock.clone(), reconnects.clone())?,
             reconnects,
             collector: Collector::new(txns.clone(), retention.clone()),

@@ -74,6 +74,11 @@ impl DiskSpace {
         state.earlier_writers = std::mem::take(&mut state.writers).len();
     }
 
+    /// The bytes that can still be written to replicated files, if that is known.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        lock(&self.0).report.map(|report| report.free_bytes)
+    }
+
     pub(crate) fn set_free_delay(&self, delay: Duration) {
         lock(&self.0).free_delay = delay;
     }

@@ -7,6 +7,7 @@
 
 use super::FileData;
 use super::retention::Retention;
+use crate::capacity::space::DiskSpace;
 use crate::chunk_store::ChunkRemover;
 use crate::clock::stamp;
 use crate::cluster::Cluster;
@@ -26,6 +27,7 @@ use fs3_core::coding::{CODED, Coded};
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, FuturesUnordered, StreamExt};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -67,6 +69,9 @@ pub(crate) struct Coder {
     cluster: Arc<Cluster>,
     ids: Arc<Ids>,
     data: Arc<FileData>,
+    space: Arc<DiskSpace>,
+    /// The disk space for the output of the files that are being encoded.
+    reserved_bytes: AtomicU64,
     /// Limits the files that are being encoded. Those that wait for their confirmation do not count.
     slots: Semaphore,
     /// Targets that have been rebuilt, until the manager knows.
@@ -79,8 +84,10 @@ impl Coder {
         cluster: Arc<Cluster>,
         ids: Arc<Ids>,
         data: Arc<FileData>,
+        space: Arc<DiskSpace>,
     ) -> Self {
-        Self { txns, cluster, ids, data, slots: Semaphore::new(MAX_FILES), refilled: Mutex::default() }
+        let (reserved_bytes, refilled) = Default::default();
+        Self { txns, cluster, ids, data, space, reserved_bytes, slots: Semaphore::new(MAX_FILES), refilled }
     }
 
     /// Encodes the files that have not been written for `idle`.
@@ -180,18 +187,44 @@ impl Coder {
     ) -> Result<u64, MetaError> {
         let root = Cred::root();
         let (file, coded) = (&job.file, &job.coded);
-        let switched =
-            match chunks.encode(&file.shares, &file.holes, &file.layout, job.data, coded, slot).await {
-                Ok(()) => self.txns.internal(&root, |op| finish(op, job)).await,
-                Err(error) => Err(MetaError::Unavailable(error)),
-            };
+        let bytes = coded.length() - u64::from(coded.first()) * u64::from(coded.chunk_bytes());
+        let needed = bytes.div_ceil(coded.scheme().data().into()) * coded.scheme().width() as u64;
+        // The replicas stay until the end, so an encoding that cannot fit would only fill the disks.
+        let encoded = match self.reserve_space(needed) {
+            Ok(()) => {
+                let encoded =
+                    chunks.encode(&file.shares, &file.holes, &file.layout, job.data, coded, slot).await;
+                self.reserved_bytes.fetch_sub(needed, Relaxed);
+                encoded
+            }
+            Err(error) => Err(error),
+        };
+        let switched = match encoded {
+            Ok(()) => self.txns.internal(&root, |op| finish(op, job)).await,
+            Err(error) => Err(MetaError::Unavailable(error)),
+        };
         if switched.is_err() {
             // The next attempt encodes under a new id. If the switch was committed after all, this does nothing.
             self.discard(job.data, coded).await?;
         }
-        let is_used = switched?;
-        let begin = u64::from(coded.first()) * u64::from(coded.chunk_bytes());
-        Ok(if is_used { coded.length() - begin } else { 0 })
+        Ok(if switched? { bytes } else { 0 })
+    }
+
+    /// Adds `needed` bytes of raw disk space to `reserved_bytes`, if they are free.
+    fn reserve_space(&self, needed: u64) -> Result<(), String> {
+        let copies = u64::from(self.cluster.layout().copies.max(1));
+        let free = self.space.free_bytes().map_or(u64::MAX, |free| free.saturating_mul(copies));
+        let reserved = self.reserved_bytes.fetch_add(needed, Relaxed);
+        let available = free.saturating_sub(reserved);
+        if needed <= available {
+            return Ok(());
+        }
+        self.reserved_bytes.fetch_sub(needed, Relaxed);
+        Err(format!(
+            "encoding a file needs {} of disk space beside its replicas, and {} are free; delete files or add disks",
+            ByteSize(needed),
+            ByteSize(available)
+        ))
     }
 
     /// The next page of placement records. `None` at the end.
