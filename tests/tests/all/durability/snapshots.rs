@@ -95,6 +95,17 @@ async fn take_snapshots(site: &Site, laps: &AtomicU64, stop: &CancellationToken)
     Ok(count)
 }
 
+/// Kills the mount after a failure. Otherwise the relay could wait for ever for a server that nobody restarts.
+struct KillMountOnPanic<'a>(&'a Site);
+
+impl Drop for KillMountOnPanic<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.0.cluster.signal_mount(libc::SIGKILL);
+        }
+    }
+}
+
 #[test]
 #[ignore = "takes a minute or more; make faults runs it"]
 fn snapshots_are_one_instant_while_servers_are_killed() {
@@ -107,7 +118,7 @@ fn snapshots_are_one_instant_while_servers_are_killed() {
     let (laps, stop, started) = (AtomicU64::new(0), CancellationToken::new(), Instant::now());
     let snapshots = std::thread::scope(|scope| {
         // Also if this thread panics.
-        let running = stop.clone().drop_guard();
+        let (running, _mount) = (stop.clone().drop_guard(), KillMountOnPanic(&site));
         let writers = scope.spawn(|| relay(&site, &laps, &stop));
         let user = scope.spawn(|| site.runtime.block_on(take_snapshots(&site, &laps, &stop)));
         while started.elapsed() < limit && !writers.is_finished() && !user.is_finished() {
@@ -120,6 +131,7 @@ fn snapshots_are_one_instant_while_servers_are_killed() {
             firefly_tests::eventually("every chain serves", || site.is_healthy());
         }
         drop(running);
+        firefly_tests::eventually("the workload ends", || writers.is_finished() && user.is_finished());
         writers.join().expect("the relay ends").expect("every write succeeds");
         user.join().expect("every snapshot is right").expect("every request succeeds")
     });
