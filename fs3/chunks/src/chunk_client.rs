@@ -161,7 +161,8 @@ impl ChunkClient {
     ) -> Result<(), FsError> {
         let copies = (from.span.0..=from.span.1).map(|index| {
             let chunk = |(data, generation): Data| ChunkId { data, generation, index };
-            self.copy_chunk(chunk(from.data), coded, chunk(to), layout)
+            let copy = self.copy_chunk(chunk(from.data), coded, chunk(to), layout);
+            self.io.unless_down(layout.chain_of(index), copy)
         });
         run_all(copies).await
     }
@@ -173,7 +174,7 @@ impl ChunkClient {
             let chunk = ChunkId { data: data.0, generation: data.1, index };
             let update =
                 Update { length: chunk_bytes, ..Update::new(UpdateKind::Remove, chunk, chain, chunk_bytes) };
-            match self.io.update(update, None).await {
+            match self.io.unless_down(chain, self.io.update(update, None)).await {
                 Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
                 _ => Ok(()),
             }

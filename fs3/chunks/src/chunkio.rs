@@ -4,12 +4,13 @@
 use crate::FsError;
 use crate::attempt::{Answer, Next, ReadRound, repeats_update};
 use crate::flow::{Attempt, FREE_BYTES};
-use crate::lanes::{Lane, Lanes};
+use crate::lanes::Lanes;
 use crate::latency::{Kind, Latencies};
 use crate::options::ClientOptions;
 use crate::parallel::all;
 use crate::retry::Retry;
 use crate::routing::{Chain, Replica, Routing, RoutingCache};
+use crate::stalls::{Slot, Stalls};
 use crate::stats::{Stats, add};
 use crate::tickets::Tickets;
 use crate::transport::Transport;
@@ -56,6 +57,7 @@ pub struct ChunkIo {
     routing: RoutingCache,
     pub session: Arc<Session>,
     pub lanes: Lanes,
+    pub(crate) stalls: Stalls,
     pub reads: Arc<Window>,
     pub updates: Arc<Window>,
     /// Memory for degraded reads, in KiB. Each holds several buffers while it waits for another, so together they must
@@ -109,6 +111,8 @@ pub struct Wanted {
     pub length: u32,
     /// Where its data lie, if they are coded.
     pub coded: Option<Arc<Coded>>,
+    /// In an outage, the read fails with [`FsError::NoServer`]. Its caller can then release what it holds before it waits.
+    pub is_deferrable: bool,
 }
 
 /// What a request is for, in words if they are wanted.
@@ -163,6 +167,7 @@ impl ChunkIo {
             routing,
             session,
             lanes: Lanes::new(options.update_lanes),
+            stalls: Stalls::default(),
             reads: window(MIN_READ_WINDOW, INITIAL_READ_WINDOW, options.reads_in_flight),
             updates: window(MIN_UPDATE_WINDOW, MIN_UPDATE_WINDOW, options.update_lanes),
             reconstructions: Semaphore::new((max_bytes >> 10) as usize),
@@ -343,6 +348,9 @@ impl ChunkIo {
             if round.is_corrupt_everywhere() && retry.attempts() > 0 {
                 return Err(FsError::Corrupt { what: what.to_string() });
             }
+            if wanted.is_deferrable && (chain.serving.is_empty() || retry.may_wait_long()) {
+                return Err(self.nobody_serves(&what, chain_id));
+            }
             let failure = failure.unwrap_or_else(|| self.nobody_serves(&what, chain_id));
             retry.again(failure, self.routing.wait_newer(version, MOST_PATIENCE)).await?;
         }
@@ -470,12 +478,9 @@ impl ChunkIo {
         };
         let what = What { verb: name(update.kind), chunk: update.chunk, chain: update.chain };
         let bytes = payload.as_ref().map_or(0, |p| p.len() as u64);
-        let permit = self.updates.acquire(bytes).await;
-        let permit = permit.expect("the window for updates never backs off");
-        let lane = self.lanes.take().await;
-        let began = Instant::now();
-        let mut crc = payload.as_deref().map_or(0, payload_crc);
         let mut retry = Retry::new(&what, &self.stats, &self.session);
+        let mut slot = self.take_slot(update.chain, bytes, &mut retry).await?;
+        let mut crc = payload.as_deref().map_or(0, payload_crc);
         let result = loop {
             let routing = self.routing.current();
             let version = routing.version();
@@ -485,9 +490,7 @@ impl ChunkIo {
                 None => self.nobody_serves(&what, update.chain),
                 Some((chain_version, head)) => {
                     let request = UpdateRequest {
-                        context: Some(
-                            self.context_for(update.chunk.data.get(), (lane.channel(), lane.sequence())),
-                        ),
+                        context: Some(self.context_for(update.chunk.data.get(), slot.number())),
                         chain_id: update.chain.get(),
                         chain_version,
                         target_id: head.target.get(),
@@ -539,13 +542,13 @@ impl ChunkIo {
                 copy.copy_from_slice(external);
                 (crc, *external) = (payload_crc(&copy), copy.freeze());
             }
+            slot.failed(&error, matches!(content, Content::Copy(_)));
             // If this gives up, so does the lane: nobody knows whether the update happened.
             retry.again(error, self.routing.wait_newer(version, MOST_PATIENCE)).await?;
         };
         retry.done();
-        lane.answered();
+        slot.answered(result.is_ok());
         if result.is_ok() {
-            permit.answered(began.elapsed());
             add(&self.stats.writes, 1);
             add(&self.stats.bytes_written, bytes);
         }
@@ -563,6 +566,7 @@ impl ChunkIo {
         if length >= end {
             return Ok(());
         }
+        self.check_chains("truncating a file", layout.chains())?;
         let (boundary, keep) = layout.locate(length)?;
         if keep > 0 {
             let update = Update {
@@ -574,7 +578,7 @@ impl ChunkIo {
                 chunk_bytes: layout.chunk_bytes(),
                 expected_length: keep,
             };
-            self.update(update, None).await?;
+            self.unless_down(update.chain, self.update(update, None)).await?;
         }
         let indices = layout.chunk_count(length)..layout.chunk_count(end);
         self.remove_chunks(data, layout, indices, false).await?;
@@ -597,7 +601,12 @@ impl ChunkIo {
             indices.take(layout.chains().len()).map(|index| layout.chain_of(index as u32)).collect();
         let mut removals: Vec<BoxFuture<'_, _>> = Vec::with_capacity(chains.len());
         for chain in chains {
-            removals.push(Box::pin(self.remove_range((data.get(), generation.get()), chain, first, is_over)));
+            let removal = self.remove_range((data.get(), generation.get()), chain, first, is_over);
+            removals.push(if is_over {
+                Box::pin(removal)
+            } else {
+                Box::pin(self.unless_down(chain, removal))
+            });
         }
         let mut removed = 0;
         for result in all(removals).await {
@@ -662,9 +671,9 @@ impl ChunkIo {
         let what = format!("removal of chunks d{}.g{} from {from_index} on chain {chain}", data.0, data.1);
         let mut removed = 0;
         loop {
-            let lane = if is_over { None } else { Some(self.lanes.take().await) };
-            let number = lane.as_ref().map_or((0, 0), |lane| (lane.channel(), lane.sequence()));
             let mut retry = Retry::new(&what, &self.stats, &self.session);
+            let mut slot = if is_over { None } else { Some(self.take_slot(chain, 0, &mut retry).await?) };
+            let number = slot.as_ref().map_or((0, 0), Slot::number);
             let result = loop {
                 let routing = self.routing.current();
                 let version = routing.version();
@@ -697,10 +706,11 @@ impl ChunkIo {
                 if !error.kind().is_retryable() {
                     break Err(error);
                 }
+                slot.iter_mut().for_each(|slot| slot.failed(&error, false));
                 retry.again(error, self.routing.wait_newer(version, MOST_PATIENCE)).await?;
             };
             retry.done();
-            lane.into_iter().for_each(Lane::answered);
+            slot.into_iter().for_each(|slot| slot.answered(result.is_ok()));
             let reply = result?;
             removed += u64::from(reply.removed);
             if !reply.remaining {

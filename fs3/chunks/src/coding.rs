@@ -81,7 +81,12 @@ impl Wanted {
         coded: Option<Arc<Coded>>,
     ) -> Self {
         let chain = coded.as_ref().map_or(chain, |coded| shard_of(coded, chunk.index).chain);
-        Self { chunk, chain, offset, length, coded }
+        Self { chunk, chain, offset, length, coded, is_deferrable: false }
+    }
+
+    /// The same read, with [`Wanted::is_deferrable`].
+    pub fn deferrable(self) -> Self {
+        Self { is_deferrable: true, ..self }
     }
 
     /// Whether a reply has the expected length. Erasure-coded data have no holes, so a short reply
@@ -130,6 +135,9 @@ impl ChunkIo {
                     coded.scheme().parity()
                 );
                 return Err(FsError::invalid(ErrorKind::Corrupt, message));
+            }
+            if wanted.is_deferrable && retry.may_wait_long() {
+                return Err(self.nobody_serves(&what, wanted.chain));
             }
             retry
                 .again(stripe_unavailable(&what, coded), self.routing().wait_newer(version, MOST_PATIENCE))
@@ -207,7 +215,7 @@ impl ChunkIo {
             }
         };
         let chunk = ChunkId { data: part.data, generation: CODED, index: shard.index };
-        let wanted = Wanted { chunk, chain: shard.chain, offset: part.offset, length, coded: None };
+        let wanted = Wanted::new(chunk, shard.chain, (part.offset, length), None);
         let context = Some(self.context((0, 0)));
         let request = ReadRequest { context, ..self.request(&wanted, version, replica) };
         let what = What { verb: "read", chunk, chain: shard.chain };

@@ -15,9 +15,13 @@ const REST: Duration = Duration::from_secs(120);
 /// Servers keep so many channels of one client at least; a quarter of what the meta server does.
 const MOST_CHANNELS: u32 = 1024;
 
+/// The limit on lanes that wait for an outage. With the others, they stay below [`MOST_CHANNELS`].
+const MAX_PARKED_LANES: usize = 768;
+
 pub struct Lanes {
     pool: Mutex<Pool>,
     permits: Semaphore,
+    parked: Semaphore,
     next_channel: AtomicU32,
 }
 
@@ -51,7 +55,7 @@ pub struct Lane<'a> {
     lanes: &'a Lanes,
     state: State,
     answered: bool,
-    _permit: SemaphorePermit<'a>,
+    permit: Mutex<SemaphorePermit<'a>>,
 }
 
 impl Lanes {
@@ -59,6 +63,7 @@ impl Lanes {
         Self {
             pool: Mutex::default(),
             permits: Semaphore::new(most.max(1)),
+            parked: Semaphore::new(MAX_PARKED_LANES),
             // 0 stands for "no lane" on the wire.
             next_channel: AtomicU32::new(1),
         }
@@ -69,7 +74,7 @@ impl Lanes {
         let permit = self.permits.acquire().await.expect("the semaphore is never closed");
         let mut state = self.next();
         state.sequence += 1;
-        Lane { lanes: self, state, answered: false, _permit: permit }
+        Lane { lanes: self, state, answered: false, permit: Mutex::new(permit) }
     }
 
     fn next(&self) -> State {
@@ -129,6 +134,11 @@ impl Lane<'_> {
 
     pub fn sequence(&self) -> u64 {
         self.state.sequence
+    }
+
+    /// Keeps the channel, but lets another update take a lane. False: too many lanes are parked.
+    pub fn park(&self) -> bool {
+        self.lanes.parked.try_acquire().map(|permit| *firefly_types::lock(&self.permit) = permit).is_ok()
     }
 
     /// The server's answer is definite: the channel is free for the next update.

@@ -6,7 +6,7 @@
 //! * Data with a wrong checksum are never returned. Another replica is asked instead.
 //!
 //! Layers, lower ones first: [`probes`], [`transport`], [`attempt`], [`lanes`], [`retry`], [`routing`], [`window`] → [`chunkio`] with
-//! `admission`, `flow` and `hedge` (one request with its retries) → `batch`, [`coding`], `discard`, [`extent_map`] → `chunk_client`, `tasks`.
+//! `admission`, `flow`, `hedge` and `stalls` (one request with its retries) → `batch`, [`coding`], `discard`, [`extent_map`] → `chunk_client`, `tasks`.
 
 mod admission;
 pub mod attempt;
@@ -29,6 +29,7 @@ pub mod probe_ring;
 pub mod probes;
 pub mod retry;
 pub mod routing;
+mod stalls;
 pub mod stats;
 mod tasks;
 pub mod tickets;

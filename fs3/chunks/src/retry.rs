@@ -2,12 +2,15 @@
 
 use crate::FsError;
 use crate::stats::{Stats, add};
-use crate::waits::WaitId;
+use crate::waits::{DEFAULT_TIMEOUT, WaitId};
 use firefly_control::Session;
 use firefly_types::Backoff;
 use std::fmt::Display;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// A failover takes no longer than this.
+const MAX_FAILOVER: Duration = Duration::from_secs(5);
 
 pub struct Retry<'a> {
     what: &'a (dyn Display + Sync),
@@ -54,6 +57,11 @@ impl<'a> Retry<'a> {
     /// Failed tries so far.
     pub(crate) fn attempts(&self) -> u32 {
         self.attempts
+    }
+
+    /// Whether the operation has met an outage, and may wait for it longer than the default timeout.
+    pub(crate) fn may_wait_long(&self) -> bool {
+        self.start.elapsed() >= MAX_FAILOVER && self.stats.waits.timeout() > DEFAULT_TIMEOUT
     }
 
     /// Waits for the next try: the policy's delay, or less if `news` (a newer routing table) comes

@@ -3,8 +3,9 @@
 use crate::FsError;
 use crate::stats::{Stats, add};
 use firefly_control::{Manager, Session, follow_routing, with_retries};
-use firefly_proto::mgmtd::{EndedSession, GetRoutingRequest, NodeRole, PublicState, RoutingTable};
+use firefly_proto::mgmtd::{ChainInfo, EndedSession, GetRoutingRequest, NodeRole, PublicState, RoutingTable};
 use firefly_types::{ChainId, TargetId};
+use fs3_core::target::is_writable;
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -22,6 +23,9 @@ pub struct Routing {
     owners: HashMap<u32, u32>,
     /// Nodes that grant credit and run tasks.
     current: HashSet<u32>,
+    /// Chains with too few replicas for writes.
+    unwritable: HashSet<ChainId>,
+    has_down_chain: bool,
 }
 
 /// One chain: only the targets that serve, head first, tail last.
@@ -51,7 +55,7 @@ impl Routing {
             (!address.is_empty())
                 .then(|| Replica { target: TargetId(*target), address: (*address).to_owned() })
         };
-        let chains = table
+        let chains: HashMap<ChainId, Chain> = table
             .chains
             .iter()
             .map(|chain| {
@@ -75,7 +79,35 @@ impl Routing {
         meta.sort();
         let meta = meta.into_iter().map(|(_, _, address)| address).collect();
         let current = table.nodes.iter().filter(|n| n.location.is_some()).map(|n| n.node_id).collect();
-        Self { table, chains, meta, owners: owner, current }
+        let takes_writes = |chain: &&ChainInfo| {
+            let count = |wanted| chain.states().filter(|state| *state == wanted).count();
+            let needed = if chain.coding.is_some() { 1 } else { table.min_write_replicas.max(1) };
+            let is_resyncing = count(PublicState::Syncing) > 0;
+            is_writable(count(PublicState::Serving), is_resyncing, needed as usize, table.write_during_resync)
+        };
+        let unwritable = table.chains.iter().filter(|chain| !takes_writes(chain));
+        let unwritable = unwritable.map(|chain| ChainId(chain.chain_id)).collect();
+        let has_down_chain = chains.values().any(|chain| chain.serving.is_empty());
+        Self { table, chains, meta, owners: owner, current, unwritable, has_down_chain }
+    }
+
+    /// Whether the chain has too few replicas for writes.
+    pub(crate) fn lacks_replicas(&self, chain: ChainId) -> bool {
+        self.unwritable.contains(&chain)
+    }
+
+    /// Whether any chain has too few replicas for writes.
+    pub fn has_unwritable_chain(&self) -> bool {
+        !self.unwritable.is_empty()
+    }
+
+    /// Whether the chain has no serving replica.
+    pub fn is_down(&self, chain: ChainId) -> bool {
+        self.chain(chain).is_some_and(|chain| chain.serving.is_empty())
+    }
+
+    pub(crate) fn has_down_chain(&self) -> bool {
+        self.has_down_chain
     }
 
     /// The node id of the target's disk.
@@ -168,18 +200,18 @@ impl RoutingCache {
 
     /// Waits until this session of the client is one whose requests are refused.
     pub(crate) async fn session_ended(&self, client: u64, epoch: u64) {
-        let mut newest = self.newest.clone();
-        if newest.wait_for(|routing| routing.has_ended(client, epoch)).await.is_err() {
-            // No more tables come: the client is being closed.
-            std::future::pending::<()>().await;
-        }
+        self.wait_until(|routing| routing.has_ended(client, epoch)).await;
     }
 
     /// Waits until `target` is not the head of the chain any more.
     pub async fn head_replaced(&self, chain: ChainId, target: TargetId) {
-        let mut newest = self.newest.clone();
-        let head = |r: &Arc<Routing>| r.chain(chain).and_then(|c| Some(c.serving.first()?.target));
-        if newest.wait_for(|r| head(r) != Some(target)).await.is_err() {
+        let head = |r: &Routing| r.chain(chain).and_then(|c| Some(c.serving.first()?.target));
+        self.wait_until(|r| head(r) != Some(target)).await;
+    }
+
+    /// Waits until `condition` holds for the newest table.
+    pub async fn wait_until(&self, condition: impl Fn(&Routing) -> bool) {
+        if self.newest.clone().wait_for(|routing| condition(routing)).await.is_err() {
             // No more tables come: the client is being closed.
             std::future::pending::<()>().await;
         }
@@ -187,12 +219,7 @@ impl RoutingCache {
 
     /// Waits until another meta server than `first` is the one that answers.
     pub async fn meta_replaced(&self, first: &str) {
-        let mut newest = self.newest.clone();
-        let is_other = |routing: &Arc<Routing>| routing.meta_servers().first().is_none_or(|s| s != first);
-        if newest.wait_for(is_other).await.is_err() {
-            // No more tables come: the client is being closed.
-            std::future::pending::<()>().await;
-        }
+        self.wait_until(|routing| routing.meta_servers().first().is_none_or(|s| s != first)).await;
     }
 }
 
@@ -224,7 +251,7 @@ pub fn keep_session(kept: Arc<Session>, routing: RoutingCache, stop: Cancellatio
 #[cfg(test)]
 mod tests {
     use super::*;
-    use firefly_proto::mgmtd::{ChainInfo, NodeInfo, TargetInfo};
+    use firefly_proto::mgmtd::{NodeInfo, TargetInfo};
 
     #[test]
     fn only_serving_targets_with_an_address_are_offered_in_chain_order() {

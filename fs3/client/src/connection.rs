@@ -6,7 +6,7 @@ use crate::chunkio::decode;
 use crate::lanes::{Lane, Lanes};
 use crate::local_attempts::FenceProgress;
 use crate::retry::Retry;
-use crate::routing::RoutingCache;
+use crate::routing::{Routing, RoutingCache};
 use crate::stats::{Stats, add};
 use crate::transport::Transport;
 use crate::{ClientOptions, Credentials, FsError};
@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::RwLock;
+use tokio::sync::{RwLock, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 /// Inodes per acknowledgement, which must fit in a request.
@@ -31,6 +31,13 @@ pub(crate) const MAX_ACKNOWLEDGED: usize = 2048;
 /// The server forgets a silent client's changes after a day. A later retry could run one twice.
 const MAX_CHANGE_TIMEOUT: Duration = Duration::from_secs(23 * 3600);
 
+/// In a storage outage, a change that takes this long leaves its lane to others.
+const MIN_PARKED_WAIT: Duration = Duration::from_secs(1);
+
+/// The limit on calls that repeat a refused request in a storage outage. The server may hold each for seconds, and a
+/// connection has 256 calls.
+const MAX_OUTAGE_CALLS: usize = 48;
+
 static ROOT: Credentials = Credentials::ROOT;
 
 /// The reply to a change, and the inodes that it touched if they are known.
@@ -38,6 +45,7 @@ type Changed<R> = (R, Option<Vec<u64>>);
 
 pub(crate) struct Connection {
     pub(crate) net: Arc<dyn Transport>,
+    outage_calls: Semaphore,
     pub(crate) session: Arc<Session>,
     pub(crate) stats: Arc<Stats>,
     pub(crate) lanes: Lanes,
@@ -76,6 +84,7 @@ impl Connection {
             net,
             session,
             lanes: Lanes::new(options.meta_lanes),
+            outage_calls: Semaphore::new(MAX_OUTAGE_CALLS),
             gate: Arc::default(),
             fences: Arc::default(),
             timeout: options.call_timeout,
@@ -186,7 +195,18 @@ impl Connection {
     ) -> Result<Changed<R>, FsError> {
         let _awake = self.gate.read().await;
         let lane = self.lanes.take().await;
-        let result = self.change_on(&lane, who, timeout, what, method, request).await;
+        // The server may need a chain that is down, for a truncation or for another node's flush.
+        let park_in_outage = async {
+            tokio::time::sleep(MIN_PARKED_WAIT).await;
+            self.routing.wait_until(Routing::has_unwritable_chain).await;
+            lane.park();
+            std::future::pending().await
+        };
+        let result = tokio::select! {
+            biased;
+            result = self.change_on(&lane, who, timeout, what, method, request) => result,
+            never = park_in_outage => never,
+        };
         if !matches!(result, Err(FsError::GaveUp { .. })) {
             lane.answered();
         }
@@ -243,10 +263,13 @@ impl Connection {
         let (mut retry, mut nth) = (Retry::new(&what, &self.stats, &self.session), 0);
         retry.limit(max_total);
         // That of the likely leader. Followers only refuse the connection, which would hide the cause.
-        let mut first_failure = None;
+        let (mut first_failure, mut was_refused) = (None, false);
         let missing =
             |missing: &str| FsError::NoServer { what: what.to_owned(), missing: missing.to_owned() };
         loop {
+            let is_limited =
+                was_refused && method != method::WATCH && self.routing.current().has_unwritable_chain();
+            let permit = if is_limited { self.outage_calls.acquire().await.ok() } else { None };
             let routing = self.routing.current();
             let servers = routing.meta_servers();
             let mut failure = match (self.choose(servers, nth), servers.first()) {
@@ -278,6 +301,8 @@ impl Connection {
                 }
                 (None, _) => missing("the routing table lists no metadata server"),
             };
+            drop(permit);
+            was_refused = matches!(failure, FsError::Remote { .. });
             if !failure.kind().is_retryable() {
                 retry.done();
                 return Err(failure);

@@ -2,8 +2,10 @@
 
 use crate::FsError;
 use crate::budget::MOST_AT_ONCE;
+use crate::cancel::cancellable;
 use crate::data::overwrite::WriteStart;
 use crate::data::read_pattern::ReadPattern;
+use crate::data::stalls::Route;
 use crate::hold::{Hold, SharedHold};
 use crate::inode::{Access, OpenInode};
 use crate::readahead::Stream;
@@ -163,6 +165,7 @@ impl File {
         let offset = offset.unwrap_or_else(|| self.length());
         let end = offset.saturating_add(data.len() as u64);
         if !self.inode.may_stay(offset, end)
+            || self.inode.blocking_chain(offset..end, Route::Buffered).is_some()
             || !self.inode.try_reserve(end)
             || !self.inode.take_space(data.len())
         {
@@ -191,9 +194,22 @@ impl File {
         data: Source<'_>,
         durability: Durability,
     ) -> Result<(), FsError> {
+        let (route, at) = (route(&data, durability), offset.unwrap_or_else(|| self.length()));
+        let range = at..at.saturating_add(data.len() as u64);
+        let copy;
+        let data = match data {
+            // Other writers need the write buffers.
+            Source::Owned(buffer) if self.inode.blocking_chain(range.clone(), route).is_some() => {
+                copy = buffer.to_vec();
+                drop(buffer);
+                Source::Borrowed(&copy)
+            }
+            data => data,
+        };
         let Some(offset) = offset else { return self.append_from(data, durability).await.map(drop) };
         let start = self.write_start();
-        let (_shared, access) = self.ready(offset, data.len(), is_unbuffered(&data, durability)).await?;
+        self.inode.wait_for_chains(range, route).await?;
+        let (_shared, access) = self.ready(offset, data.len(), route == Route::Direct).await?;
         self.write_gated(start, offset, data, durability, access).await
     }
 
@@ -255,7 +271,7 @@ impl File {
                 return Ok((gate, access));
             }
             drop(gate);
-            let _alone = self.inode.gate.write().await;
+            let _alone = self.inode.lock_exclusively().await?;
             self.inode.prepare(offset, end).await?;
         }
     }
@@ -271,9 +287,11 @@ impl File {
 
     async fn append_from(&self, data: Source<'_>, durability: Durability) -> Result<u64, FsError> {
         loop {
+            let (length, route) = (self.length(), route(&data, durability));
+            self.inode.wait_for_chains(length..length + data.len() as u64, route).await?;
             let (shared, access) = self.inode.enter(true).await?;
             drop(shared);
-            let _alone = self.inode.gate.write().await;
+            let _alone = self.inode.lock_exclusively().await?;
             if access == Access::Direct {
                 return self.append_held(data, durability).await;
             }
@@ -322,7 +340,15 @@ impl File {
         }
         let (len, end) = (data.len(), offset + data.len() as u64);
         self.inode.reserve(end).await?;
+        let is_copied = is_unbuffered(&data, durability) && matches!(data, Source::Borrowed(_));
+        let permit = if is_copied { Some(self.inode.admit_copy(offset..end).await?) } else { None };
         self.compare_with(start)?;
+        if let Some(permit) = permit {
+            self.inode
+                .hold_until_stalled(permit, offset..end, self.inode.write_through(offset, &data))
+                .await?;
+            return self.publish_as(end, durability).await;
+        }
         if is_unbuffered(&data, durability) {
             match data {
                 Source::Owned(buffer) => {
@@ -356,8 +382,17 @@ impl File {
     async fn buffer(&self, start: WriteStart, offset: u64, data: Source<'_>) -> Result<(), FsError> {
         let budget = &self.inode.shared.budget;
         if !budget.try_take(data.len()) {
-            self.inode.shared.flush_in_background();
-            budget.take(data.len()).await;
+            let range = offset..offset + data.len() as u64;
+            loop {
+                self.inode.shared.flush_in_background();
+                cancellable(budget.take(data.len())).await?;
+                // The chain may have stalled meanwhile, and the memory is then meant for other writers.
+                if self.inode.blocking_chain(range.clone(), Route::Buffered).is_none() {
+                    break;
+                }
+                budget.give(data.len());
+                self.inode.wait_for_chains(range.clone(), Route::Buffered).await?;
+            }
             self.compare_with(start).inspect_err(|_| budget.give(data.len()))?;
         }
         self.inode.buffer(offset, data)
@@ -452,8 +487,9 @@ impl File {
         if is_log || inode.shared.leases.is_disabled() || inode.pending_zeros.bytes() > 0 {
             return self.flush().await;
         }
-        if self.writes && inode.has_dirty() || inode.has_pending_create() {
-            inode.shared.background_flushes.start(inode).await;
+        let needs_flush = self.writes && inode.has_dirty() || inode.has_pending_create();
+        if needs_flush && !inode.shared.background_flushes.start(inode).await {
+            return self.flush().await;
         }
         Ok(())
     }
@@ -474,9 +510,12 @@ impl File {
     /// Makes `offset .. offset + len` read as zeros, and extends the file unless `keep_size`.
     pub async fn zero_range(&self, offset: u64, len: u64, keep_size: bool) -> Result<(), FsError> {
         let start = self.write_start();
+        self.inode
+            .wait_for_chains(offset..offset.saturating_add(len).min(self.length()), Route::Direct)
+            .await?;
         let _alone = loop {
             self.find_end().await?;
-            let alone = self.inode.gate.write().await;
+            let alone = self.inode.lock_exclusively().await?;
             self.check_write(offset, 0)?;
             self.inode.order_write(&mut self.inode.state())?;
             self.inode.prepare_hole(offset, offset.saturating_add(len)).await?;
@@ -487,7 +526,7 @@ impl File {
         self.compare_with(start)?;
         // Nobody else opens the file for writing while the gate is held.
         let is_only_writer = self.inode.may_buffer();
-        self.inode.flush_data().await;
+        cancellable(self.inode.flush_data()).await?;
         self.report()?;
         self.inode.made_holes.store(true, Ordering::Relaxed);
         self.inode.punch(offset, len, is_only_writer).await?;
@@ -504,7 +543,7 @@ impl File {
     pub async fn extend(&self, end: u64) -> Result<(), FsError> {
         loop {
             self.find_end().await?;
-            let _alone = self.inode.gate.write().await;
+            let _alone = self.inode.lock_exclusively().await?;
             self.check_write(end, 0)?;
             self.inode.order_write(&mut self.inode.state())?;
             if end <= self.length() {
@@ -513,7 +552,7 @@ impl File {
             self.inode.reserve(end).await?;
             self.inode.prepare(end, end).await?;
             if !self.was_stopped() {
-                self.inode.flush_data().await;
+                cancellable(self.inode.flush_data()).await?;
                 self.inode.state().extended(end, end);
                 return Ok(());
             }
@@ -537,6 +576,14 @@ impl File {
 /// Whether a write bypasses the dirty data.
 fn is_unbuffered(data: &Source<'_>, durability: Durability) -> bool {
     durability == Durability::Direct || (durability > Durability::Direct && matches!(data, Source::Pooled(_)))
+}
+
+fn route(data: &Source<'_>, durability: Durability) -> Route {
+    match durability {
+        Durability::Buffered => Route::Buffered,
+        _ if is_unbuffered(data, durability) => Route::Direct,
+        _ => Route::Synced,
+    }
 }
 
 async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<(), FsError> {

@@ -3,6 +3,7 @@
 use crate::cache::Slot;
 use crate::cache::changes::Scope;
 use crate::connection::reply_inode;
+use crate::data::stalls::Route;
 use crate::delegation::{Delegations, Intent};
 use crate::file::File;
 use crate::hold::Hold;
@@ -270,7 +271,11 @@ impl Fs3 {
                 ));
             }
             let open = self.shared.opened(&known)?;
-            let _alone = open.gate.write().await;
+            if (1..known.length).contains(&length) && !known.is_small {
+                // The server removes the end from every chain. Waiting there would occupy one of this client's lanes.
+                open.wait_for_chains(0..u64::MAX, Route::Direct).await?;
+            }
+            let _alone = open.lock_exclusively().await?;
             open.flush().await?;
             let most = open.state().layout.max_length();
             if length > most {
@@ -538,8 +543,9 @@ impl Fs3 {
             let (asked, open) = (self.asking(), self.shared.find(id));
             if let (true, Some(open)) = (mode.truncate, &open) {
                 // The file gets new data: nothing of ours may land between. Until it has, others here see what they wrote.
-                let _alone = open.gate.write().await;
+                let _alone = open.lock_exclusively().await?;
                 if let Err(error) = open.flush().await {
+                    crate::cancel::check()?;
                     tracing::debug!(inode = id, %error, "cannot flush buffered writes; they are about to be discarded");
                 }
                 if open.has_pending_create() {

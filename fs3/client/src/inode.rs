@@ -7,6 +7,7 @@
 //! The length that is published never covers bytes that are not on storage: others would read zeros in their place.
 
 use crate::cache::changes::Scope;
+use crate::cancel::{cancellable, to_completion};
 use crate::connection::reply_inode;
 use crate::data::state::{DirtyAttrs, State};
 use crate::lease::{Lease, ReplyKind, RequestStamp};
@@ -23,7 +24,7 @@ use futures::future::BoxFuture;
 use prost::Message;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use tokio::sync::{Notify, RwLock, RwLockReadGuard};
+use tokio::sync::{Notify, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 pub(crate) struct OpenInode {
     pub(crate) id: u64,
@@ -165,8 +166,10 @@ impl OpenInode {
     pub(crate) async fn enter(&self, write: bool) -> Result<(RwLockReadGuard<'_, ()>, Access), FsError> {
         let leases = &self.shared.leases;
         loop {
-            self.shared.wait_active().await?;
-            let gate = self.gate.read().await;
+            if !leases.is_active() {
+                Box::pin(cancellable(self.shared.wait_active())).await??;
+            }
+            let gate = cancellable(self.gate.read()).await?;
             let lease = self.state().lease;
             if leases.is_disabled() || lease.is_writable() || (!write && lease.is_cached()) {
                 return Ok((gate, Access::Cached));
@@ -189,7 +192,7 @@ impl OpenInode {
                 Some(attr) => attr,
                 None => self.settled_attributes(read_only).await?,
             };
-            let gate = self.gate.read().await;
+            let gate = cancellable(self.gate.read()).await?;
             self.told(&attr, asked, if read_only { ReplyKind::Stat } else { ReplyKind::Settled });
             if leases.is_recalled(self.id, asked) || (is_cached && !self.state().lease.is_cached()) {
                 continue;
@@ -197,6 +200,11 @@ impl OpenInode {
             let access = if self.state().lease.is_cached() { Access::Cached } else { Access::Direct };
             return Ok((gate, access));
         }
+    }
+
+    /// Takes the gate exclusively, for a program.
+    pub(crate) async fn lock_exclusively(&self) -> Result<RwLockWriteGuard<'_, ()>, FsError> {
+        cancellable(self.gate.write()).await
     }
 
     /// Sends a change of this file. The server has checked the permissions when the file was opened.
@@ -313,7 +321,8 @@ impl OpenInode {
             self.state().goes_to_chains = true;
             work.await
         };
-        let done = done.await;
+        // Data that stayed in the buffer would later overwrite the appends of other nodes.
+        let done = to_completion(done).await;
         let released = self.publish_and(Some(serial)).await;
         done.and_then(|done| released.map(|()| done))
     }
@@ -584,7 +593,7 @@ impl OpenInode {
     /// Flushes data, then publishes.
     pub(crate) async fn flush(&self) -> Result<(), FsError> {
         loop {
-            let waits = self.flush_data().await;
+            let waits = cancellable(self.flush_data()).await?;
             let published = self.commit(None, true).await;
             if !waits || !self.state().is_on_chains() {
                 return published;
@@ -594,7 +603,7 @@ impl OpenInode {
 
     /// Flushes data, then publishes what a reader needs to find them.
     pub(crate) async fn flush_content(&self) -> Result<(), FsError> {
-        let waits = self.flush_data().await;
+        let waits = cancellable(self.flush_data()).await?;
         let is_known = self.state().has_committed_extent() && !self.has_seen_times.load(Ordering::Acquire);
         if waits || !is_known { self.flush().await } else { Ok(()) }
     }

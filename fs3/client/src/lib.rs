@@ -29,6 +29,7 @@ mod access;
 mod blocks;
 mod budget;
 mod cache;
+pub mod cancel;
 mod capacity;
 mod clock;
 mod connection;

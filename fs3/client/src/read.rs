@@ -143,7 +143,8 @@ impl File {
 
     /// Reads under a hold, whose attributes are current. The caller holds the gate exclusively.
     pub(crate) async fn read_held(&self, offset: u64, len: usize) -> Result<Vec<u8>, FsError> {
-        let Some((plan, _reading)) = self.plan(offset, len, true)? else { return Ok(Vec::new()) };
+        let Some((mut plan, _reading)) = self.plan(offset, len, true)? else { return Ok(Vec::new()) };
+        plan.is_deferrable = false;
         let mut assembly = Assembly::new(FileRange { file: self, offset, len });
         match self.fetch(&plan, &mut |at, bytes| assembly.write(at, bytes)).await {
             Ok(Fetched::Shared(data)) => Ok(data.to_vec()),
@@ -162,7 +163,7 @@ impl File {
         write: Write<'_>,
     ) -> Result<Fetched, FsError> {
         let leases = &self.inode.shared.leases;
-        let (mut torn, mut misses) = (0, 0);
+        let (mut torn, mut misses, mut has_waited) = (0, 0, false);
         loop {
             let (expiries, asked) = (leases.expiries(), leases.stamp());
             let (gate, access) = self.inode.enter(false).await?;
@@ -170,7 +171,7 @@ impl File {
             if is_shared {
                 self.inode.flush_read(offset, len).await?;
             }
-            let is_alone = is_shared || misses > 0 || (direct && len < LARGE);
+            let is_alone = is_shared || misses > 0 || has_waited || (direct && len < LARGE);
             let (data, fetched_len, is_torn) = match self.plan(offset, len, is_alone)? {
                 Some((plan, reading)) if plan.overlay.place == Place::Unknown => {
                     drop((reading, gate));
@@ -182,6 +183,15 @@ impl File {
                     let is_mixed = is_shared && plan.overlay.overlays_storage();
                     match self.fetch(&plan, write).await {
                         Ok(data) => (data, plan.len, is_mixed || reading.may_be_torn()),
+                        Err(ReadFailure::Error(FsError::NoServer { .. })) => {
+                            let parts = plan.pieces.iter().map(|piece| plan.wanted_piece(piece));
+                            let parts = parts.map(|part| Wanted { is_deferrable: false, ..part }).collect();
+                            // The plan holds blocks of read-ahead, whose memory other readers need.
+                            drop((plan, reading));
+                            Box::pin(self.inode.wait_readable(parts, gate)).await?;
+                            has_waited = true;
+                            continue;
+                        }
                         Err(ReadFailure::Error(error)) => return Err(error),
                         Err(ReadFailure::Miss(miss, version)) => {
                             drop((reading, gate));
@@ -235,6 +245,7 @@ impl File {
             codings: state.codings.clone(),
             layout: state.layout.clone(),
             blocks: PlannedBlocks::default(),
+            is_deferrable: true,
         };
         if place == Place::Chains && !direct {
             let (shared, mut readahead) = (&self.inode.shared, lock(&self.readahead));
@@ -384,13 +395,17 @@ struct Plan {
     codings: Arc<Codings>,
     layout: Arc<Layout>,
     blocks: PlannedBlocks,
+    /// See [`Wanted::is_deferrable`].
+    is_deferrable: bool,
 }
 
 impl Plan {
     fn wanted(&self, index: u32, chain: ChainId, part: (u32, u32)) -> Wanted {
         let own = || (self.data.0.into(), self.data.1.into());
         let (data, generation) = self.shares.find(index).unwrap_or_else(own);
-        Wanted::new(ChunkId { data, generation, index }, chain, part, self.codings.get(&data).cloned())
+        let wanted =
+            Wanted::new(ChunkId { data, generation, index }, chain, part, self.codings.get(&data).cloned());
+        Wanted { is_deferrable: self.is_deferrable, ..wanted }
     }
 
     fn wanted_piece(&self, piece: &Piece) -> Wanted {

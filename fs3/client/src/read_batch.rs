@@ -8,13 +8,14 @@ use crate::data::torn_reads::ReadGuard;
 use crate::inode::Access;
 use crate::overlay::{Overlay, Place, write_zeros};
 use crate::parallel::each;
-use crate::read::{Assembly, FileRange, MOST_READ};
+use crate::read::{Assembly, Data, FileRange, MOST_READ};
 use crate::shared::Shared;
 use crate::{Fs3, FsError};
 use firefly_types::ErrorKind;
 use fs3_chunks::batch::{Placement, Received, ReplySink};
 use fs3_core::layout::Piece;
 use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -56,19 +57,26 @@ impl Fs3 {
     /// As [`Fs3::read_ranges`], but without an intermediate copy, and each range completes as soon as its own bytes
     /// have arrived and are verified. Returns when all are complete.
     pub async fn read_ranges_into(&self, ranges: &[FileRange<'_>], sink: &mut dyn RangeSink) {
-        let deferred = read_together(&self.shared, ranges, sink).await;
+        let [deferred, stalled] = read_together(&self.shared, ranges, sink).await;
         // Only now are the gates free. To enter one twice would deadlock with a truncation that waits for it.
-        let mut reads: Vec<BoxFuture<'_, _>> = Vec::with_capacity(deferred.len());
-        for range in deferred {
+        let read = |range: usize| -> BoxFuture<'_, _> {
             let FileRange { file, offset, len } = ranges[range];
-            reads.push(Box::pin(async move { (range, file.read_at(offset, len, true).await) }));
-        }
-        each(reads, &mut |(range, result)| {
+            Box::pin(async move { (range, file.read_at(offset, len, true).await) })
+        };
+        let mut complete = |(range, result): (usize, Result<Data, FsError>)| {
             let result = result.inspect(|data| sink.write(range, 0, data));
             sink.complete(range, result.map(|data| data.len()));
             sink.flush();
-        })
-        .await;
+        };
+        let reads = deferred.into_iter().map(read).collect();
+        each(reads, &mut complete).await;
+        if !stalled.is_empty() {
+            // All at once, so that their timeouts do not add up.
+            let mut reads: FuturesUnordered<_> = stalled.into_iter().map(read).collect();
+            while let Some(result) = reads.next().await {
+                complete(result);
+            }
+        }
     }
 }
 
@@ -84,12 +92,13 @@ impl RangeSink for VecSink<'_> {
     }
 }
 
-/// Completes the ranges for which one attempt is enough. Returns the others, which must be read separately.
+/// Completes the ranges for which one attempt is enough. Returns the others, which must be read separately: those that
+/// need another attempt, and those that wait for an outage.
 async fn read_together(
     shared: &Arc<Shared>,
     ranges: &[FileRange<'_>],
     sink: &mut dyn RangeSink,
-) -> Vec<usize> {
+) -> [Vec<usize>; 2] {
     let expiries = shared.leases.expiries();
     // In one order: two readers that wait for each other's files, each behind a writer, would deadlock.
     let address = |index: &usize| Arc::as_ptr(&ranges[*index].file.inode) as usize;
@@ -120,7 +129,7 @@ async fn read_together(
         files: Vec::with_capacity(gates.len()),
         pending: ranges.iter().map(|_| Pending::default()).collect(),
         pieces: Vec::with_capacity(ranges.len()),
-        deferred: Vec::new(),
+        deferred: Default::default(),
     };
     let mut wanted = Vec::with_capacity(ranges.len());
     for (indices, gate) in &gates {
@@ -162,6 +171,8 @@ struct Pending {
     error: Option<Box<FsError>>,
     /// It must be read separately.
     is_deferred: bool,
+    /// The reason is an outage.
+    is_stalled: bool,
 }
 
 impl Pending {
@@ -194,7 +205,8 @@ struct Batch<'a> {
     pending: Vec<Pending>,
     /// By chunk read.
     pieces: Vec<RangePiece>,
-    deferred: Vec<usize>,
+    /// By [`Pending::is_stalled`].
+    deferred: [Vec<usize>; 2],
 }
 
 impl Batch<'_> {
@@ -262,7 +274,7 @@ impl Batch<'_> {
         }
         let is_current = self.is_current && !self.ranges[index].file.inode.may_have_lost_snapshot();
         if pending.is_deferred || !is_current || self.may_be_torn(index) {
-            return self.deferred.push(index);
+            return self.deferred[usize::from(self.pending[index].is_stalled)].push(index);
         }
         let overlay = std::mem::take(&mut self.pending[index].overlay);
         overlay.write(&mut |at, bytes| self.sink.write(index, at, bytes));
@@ -273,6 +285,7 @@ impl Batch<'_> {
 fn wanted_piece(state: &State, piece: &Piece) -> Wanted {
     let chunk = state.source(piece.index);
     Wanted::new(chunk, piece.chain, (piece.chunk_offset, piece.len), state.codings.get(&chunk.data).cloned())
+        .deferrable()
 }
 
 impl ReplySink for Batch<'_> {
@@ -298,6 +311,7 @@ impl ReplySink for Batch<'_> {
             Ok(received) => {
                 write_zeros(at + received..at + len, &mut |at, zeros| self.sink.write(range, at, zeros))
             }
+            Err(FsError::NoServer { .. }) => (pending.is_deferred, pending.is_stalled) = (true, true),
             Err(error) => pending.fail(error),
         }
         self.finish_if_ready(range);

@@ -1,7 +1,7 @@
 //! What all parts of one client share.
 
 use crate::FsError;
-use crate::budget::Budget;
+use crate::budget::{Budget, MOST_AT_ONCE};
 use crate::cache::MetaCache;
 use crate::capacity::full_disk::FullDisk;
 use crate::capacity::reservations::Reservations;
@@ -32,6 +32,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, UNIX_EPOCH};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) struct Shared {
@@ -42,6 +43,8 @@ pub(crate) struct Shared {
     pub(crate) stats: Arc<Stats>,
     pub(crate) budget: Budget,
     pub(crate) write_buffers: WriteBuffers,
+    /// The bytes of payload memory that direct writes may take for copies of their data.
+    pub(crate) direct_copies: Semaphore,
     pub(crate) readahead: ReadAhead,
     /// Held by the one write that tries again where a disk is full.
     pub(crate) overwriting: tokio::sync::Mutex<()>,
@@ -96,6 +99,7 @@ impl Shared {
             Self {
                 budget: Budget::new(options.dirty_bytes, move || updates.limit() as usize),
                 write_buffers: WriteBuffers::new(io.net().pool().clone()),
+                direct_copies: Semaphore::new((io.net().pool().limit() / 4).max(MOST_AT_ONCE)),
                 readahead: ReadAhead::new(&options),
                 overwriting: tokio::sync::Mutex::default(),
                 readers: Readers::default(),
@@ -179,7 +183,7 @@ impl Shared {
         let buffering = std::mem::take(&mut *lock(&self.buffering));
         for inode in buffering.into_iter().filter_map(|id| self.find(id)) {
             inode.is_buffering.store(false, Ordering::Release);
-            if inode.has_dirty() {
+            if inode.has_dirty() && inode.write_back_beside_stalls() == 0 {
                 self.runtime.spawn(async move {
                     // What cannot be published stays, and is tried again.
                     let _hurry = inode.shared.meta.delegations.journal().hurry();
@@ -229,8 +233,12 @@ impl Shared {
             shared.runtime.spawn(async move { read.atimes.flush(&read.meta).await });
             shared.meta.delegations.return_idle(IDLE_TIMEOUT);
             shared.meta.delegations.fence().prune();
-            let is_memory_short = shared.readahead.take_shortage();
+            // Stalled writes can hold a part of the payload memory that read-ahead counts on.
+            let pool = shared.io.net().pool();
+            let is_memory_short = shared.readahead.take_shortage() || pool.in_use() > pool.limit() / 8 * 7;
+            let mut stalled_bytes = 0;
             for inode in shared.all_open() {
+                stalled_bytes += inode.write_back_beside_stalls();
                 inode.state().blocks.expire(is_memory_short);
                 if inode.has_dirty() && !inode.has_periodic_flush.swap(true, Ordering::AcqRel) {
                     shared.runtime.spawn(async move {
@@ -241,6 +249,7 @@ impl Shared {
                     });
                 }
             }
+            shared.budget.set_stalled(stalled_bytes);
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::locations::Locations;
 use crate::locks::FileLocks;
 use crate::mappings::Mappings;
 use crate::mount::MountOptions;
-use crate::outage::{MAX_WAITING_WRITES, not_fenced, unless_cancelled, when_connected};
+use crate::outage::{cancellable, not_fenced, unless_cancelled, when_connected};
 use crate::page_watch::PageWatch;
 use crate::read_queue::{MAX_BATCHED_READ_BYTES, QueuedRead, Start};
 use crate::rename_race::RenameRaces;
@@ -35,14 +35,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use tokio::sync::Semaphore;
 
 /// Largest read or write, bytes: what this kernel's limit of pages per request allows, and one
 /// read-ahead block.
 const MOST_IO: u32 = 1 << 20;
 
-/// Requests that the kernel may have on their way for read-ahead and asynchronous direct I/O.
-const BACKGROUND: u16 = 128;
+/// Requests that the kernel may have on their way for read-ahead and asynchronous direct I/O. Those that wait for an
+/// outage count too, and at this limit no buffered read of any file proceeds.
+const BACKGROUND: u16 = 8192;
 
 /// In the flags of an open: the kernel opens a program to run it (FMODE_EXEC).
 const OPENED_TO_RUN: i32 = 0x20;
@@ -71,7 +71,6 @@ pub(crate) struct Core {
     pub(crate) runtime: tokio::runtime::Handle,
     notifier: OnceLock<Notifier>,
     running: AtomicUsize,
-    waiting_writes: Arc<Semaphore>,
     changes: AtomicU64,
     maps_direct: AtomicBool,
     has_lists: AtomicBool,
@@ -106,7 +105,6 @@ impl Core {
             runtime,
             notifier: OnceLock::new(),
             running: AtomicUsize::new(0),
-            waiting_writes: Arc::new(Semaphore::new(MAX_WAITING_WRITES)),
             changes: AtomicU64::new(0),
             maps_direct: AtomicBool::new(false),
             has_lists: AtomicBool::new(false),
@@ -210,7 +208,7 @@ impl Core {
     ) {
         let mut operation = self.after_merge(request, operation);
         if !self.fs.is_connected() {
-            operation = Box::pin(when_connected(self.fs.clone(), request.clone(), None, operation));
+            operation = Box::pin(when_connected(self.fs.clone(), request.clone(), operation));
         }
         fs3_client::spawn_eagerly(&self.runtime, Box::pin(self.counted(operation)));
     }
@@ -221,13 +219,8 @@ impl Core {
         request: &Request,
         operation: impl Future<Output = ()> + Send + 'static,
     ) {
-        let limit = Some(self.waiting_writes.clone());
-        self.run(when_connected(
-            self.fs.clone(),
-            request.clone(),
-            limit,
-            self.after_merge(request, operation),
-        ));
+        let operation = self.after_merge(request, cancellable(request, operation));
+        self.run(when_connected(self.fs.clone(), request.clone(), operation));
     }
 
     /// Delays an operation until the pages are stored that the kernel takes as written ([`crate::mapped_writes`]).
@@ -418,14 +411,20 @@ impl Core {
             Operation::SetAttr(change) => {
                 let unfenced = change.size.and(change.fh).and_then(|fh| self.files.get(fh.0)).map(not_fenced);
                 let (change, reply) = (self.attribute_change(request, change), ReplyAttr::to(request));
-                self.serve(request, async move {
+                let operation = async move {
+                    if change.length.is_some_and(|length| length > 0)
+                        && core.wait_for_locked_pages(id).await.is_err()
+                    {
+                        return;
+                    }
                     if let Some(unfenced) = unfenced
                         && let Err(errno) = unfenced.await
                     {
                         return reply.error(errno);
                     }
                     core.setattr(caller, id, change, reply).await;
-                });
+                };
+                self.serve(request, cancellable(request, operation));
             }
             Operation::Access { rights } => {
                 let reply = ReplyEmpty::to(request);
@@ -470,7 +469,8 @@ impl Core {
             }
             Operation::Open { flags } => {
                 let reply = ReplyOpen::to(self.clone(), request, false);
-                self.serve(request, async move { core.open(caller, id, flags.0, reply).await });
+                let open = async move { core.open(caller, id, flags.0, reply).await };
+                self.serve(request, cancellable(request, open));
             }
             Operation::Create { name, mode, umask, flags } => {
                 let (caller, name) = (caller.with_umask(umask), owned(name));
@@ -577,7 +577,8 @@ impl Core {
             }
             Operation::Lseek { fh, offset, whence } => {
                 let (file, reply) = (file(fh)?, ReplyLseek::to(request));
-                self.serve(request, async move { crate::io::lseek(&file, offset, whence, reply).await });
+                let seek = async move { crate::io::lseek(&file, offset, whence, reply).await };
+                self.serve(request, cancellable(request, seek));
             }
             Operation::CopyFileRange(range) => {
                 let (from, to) = (file(range.from)?, file(range.to)?);
@@ -671,8 +672,8 @@ impl Core {
                 unless_cancelled(&request, pin!(read)).await;
             });
         }
-        match file.reads.add(QueuedRead { offset, size, reply }) {
-            Start::Single(QueuedRead { reply, .. }) => self.run_here(async move {
+        match file.reads.add(QueuedRead { offset, size, request, reply }) {
+            Start::Single(QueuedRead { request, reply, .. }) => self.run_here(async move {
                 unless_cancelled(&request, pin!(core.read(&file, offset, size, direct, reply))).await;
                 file.reads.end();
             }),

@@ -152,6 +152,7 @@ impl Core {
                 } else {
                     self.opened(&inode, &file, flags).await
                 };
+                let answer = self.avoid_locked_pages(id, flags, answer).await;
                 reply.opened(self.add_handle(file, flags, answer), answer);
             }
             Err(error) => reply.error(self.refused(caller.thread(), Intent::Use, &error)),

@@ -1,23 +1,24 @@
 //! Requests during an outage.
 //!
 //! A change that has been sent cannot be cancelled. So requests wait here before they start, where a killed or interrupted
-//! program leaves no memory behind, and no change that takes effect later.
+//! program leaves no memory behind, and no change that takes effect later. The client does the same for requests
+//! that need a stalled chain ([`fs3_client::cancel`]).
 
 use crate::attr::errno;
+use crate::fs::Core;
 use crate::handles::Opened;
-use crate::kernel::{Errno, ReplyEmpty, Request};
-use fs3_client::{Fs3, FsError};
+use crate::kernel::{Errno, FopenFlags, ReplyEmpty, Request};
+use fs3_client::{Fs3, FsError, cancel};
 use futures::future::BoxFuture;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
 
 /// Interval between checks of a waiting request's program.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The limit on started writes that wait. Each holds up to 1 MiB, also after its program was killed.
-pub(crate) const MAX_WAITING_WRITES: usize = 256;
+/// Interval between checks of a file's locked pages.
+const LOCKED_PAGES_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs `work`, which must be safe to drop and to repeat. `None`: the program was killed or interrupted.
 pub(crate) async fn unless_cancelled<T>(
@@ -33,26 +34,58 @@ pub(crate) async fn unless_cancelled<T>(
     }
 }
 
-/// Starts `operation` once the metadata server responds and, with a `limit`, one of its permits is free.
-pub(crate) async fn when_connected(
-    fs: Arc<Fs3>,
-    request: Request,
-    limit: Option<Arc<Semaphore>>,
-    operation: BoxFuture<'static, ()>,
-) {
-    let admission = async {
-        let permit = match &limit {
-            Some(limit) => limit.acquire().await.ok(),
-            None => None,
-        };
-        (fs.wait_connected().await, permit)
-    };
-    match unless_cancelled(&request, pin!(admission)).await {
-        Some((Err(error @ FsError::NoServer { .. }), _)) => {
-            ReplyEmpty::to(&request).error(errno(&error));
-        }
-        Some((_, _permit)) if request.is_pending() => operation.await,
+/// Starts `operation` once the metadata server responds.
+pub(crate) async fn when_connected(fs: Arc<Fs3>, request: Request, operation: BoxFuture<'static, ()>) {
+    match unless_cancelled(&request, pin!(fs.wait_connected())).await {
+        Some(Err(error @ FsError::NoServer { .. })) => ReplyEmpty::to(&request).error(errno(&error)),
+        Some(_) if request.is_pending() => operation.await,
         _ => {}
+    }
+}
+
+/// Lets the client end `operation` early once its program has been killed.
+pub(crate) fn cancellable<F: Future<Output = ()>>(
+    request: &Request,
+    operation: F,
+) -> impl Future<Output = ()> + use<F> {
+    cancel::on_behalf_of(Arc::new(request.clone()), operation)
+}
+
+impl Core {
+    fn has_locked_pages(&self, id: u64) -> bool {
+        self.notifier().is_some_and(|kernel| kernel.has_locked_pages(id))
+    }
+
+    /// Waits while another program's read keeps pages of the file locked. Call it before a reply that makes the kernel
+    /// drop those pages, because a program that waits for them in the kernel cannot be killed.
+    pub(crate) async fn wait_for_locked_pages(&self, id: u64) -> Result<(), FsError> {
+        while self.has_locked_pages(id) {
+            tokio::time::sleep(LOCKED_PAGES_INTERVAL).await;
+            cancel::check()?;
+        }
+        Ok(())
+    }
+
+    /// As [`Core::wait_for_locked_pages`], for the `answer` to an open with `flags`. Returns the answer to send.
+    pub(crate) async fn avoid_locked_pages(&self, id: u64, flags: i32, answer: FopenFlags) -> FopenFlags {
+        // The truncation has ended the reads.
+        if answer.contains(FopenFlags::FOPEN_KEEP_CACHE)
+            || flags & libc::O_TRUNC != 0
+            || !self.has_locked_pages(id)
+        {
+            return answer;
+        }
+        if flags & libc::O_ACCMODE != libc::O_WRONLY {
+            // The open was recorded as if the pages were gone already.
+            self.known.pages.drop_at_next_open(id);
+        }
+        if answer.contains(FopenFlags::FOPEN_DIRECT_IO) {
+            // This handle does not use the pages, so its program need not wait.
+            return answer | FopenFlags::FOPEN_KEEP_CACHE;
+        }
+        // After a cancellation, nobody gets the answer.
+        drop(self.wait_for_locked_pages(id).await);
+        answer
     }
 }
 

@@ -5,11 +5,12 @@
 //! grow only when the mount is short of CPU time. Each open file has its own queue, so a slow file delays no other.
 
 use crate::attr::errno;
-use crate::kernel::ReplyData;
+use crate::kernel::{ReplyData, Request};
 use firefly_types::lock;
+use fs3_client::cancel::{Requester, on_behalf_of};
 use fs3_client::{File, FileRange, Fs3, FsError, RangeSink};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 
 /// Larger reads get a call each anyway.
 pub(crate) const MAX_BATCHED_READ_BYTES: u32 = 64 << 10;
@@ -20,6 +21,7 @@ const MAX_SINGLE_READS: usize = 4;
 pub(crate) struct QueuedRead {
     pub(crate) offset: u64,
     pub(crate) size: u32,
+    pub(crate) request: Request,
     pub(crate) reply: ReplyData,
 }
 
@@ -60,8 +62,19 @@ impl ReadQueue {
         let reads = std::mem::take(&mut *lock(&self.queued));
         let range = |read: &QueuedRead| FileRange { file, offset: read.offset, len: read.size as usize };
         let ranges: Vec<_> = reads.iter().map(range).collect();
+        let requests = Arc::new(Requests(reads.iter().map(|read| read.request.clone()).collect()));
         let reads = reads.into_iter().map(|read| Some((vec![0; read.size as usize], read))).collect();
-        fs.read_ranges_into(&ranges, &mut Replies { queue: self, inode: file.inode_id(), reads }).await;
+        let mut replies = Replies { queue: self, inode: file.inode_id(), reads };
+        on_behalf_of(requests, fs.read_ranges_into(&ranges, &mut replies)).await;
+    }
+}
+
+/// The requests of a batch, which may come from several programs.
+struct Requests(Vec<Request>);
+
+impl Requester for Requests {
+    fn has_ended(&self) -> bool {
+        self.0.iter().all(Request::has_ended)
     }
 }
 
@@ -80,7 +93,7 @@ impl RangeSink for Replies<'_> {
     }
 
     fn complete(&mut self, range: usize, result: Result<usize, FsError>) {
-        let Some((data, QueuedRead { offset, size, reply })) = self.reads[range].take() else { return };
+        let Some((data, QueuedRead { offset, size, reply, .. })) = self.reads[range].take() else { return };
         self.queue.end();
         match result {
             Ok(len) => reply.data(&data[..len]),

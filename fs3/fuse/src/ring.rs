@@ -16,6 +16,7 @@ use crate::read_queue::MAX_BATCHED_READ_BYTES;
 use firefly_metrics::Call;
 use firefly_types::costs::{self, Cost};
 use firefly_types::lock;
+use fs3_client::cancel::{Requester, on_behalf_of};
 use fs3_client::{Durability, ExternalMemory, FileRange, FsError, Placement, RangeSink, UnixSocket};
 use fs3ring::layout::{Completion, MAX_IO_BYTES, READ, Submission, WRITE};
 use fs3ring::memory::Shared;
@@ -143,6 +144,12 @@ fn count(core: &Core, ring: &Ring, kind: u64, arrived: Instant, done: &[Completi
         took,
         done.iter().map(call),
     );
+}
+
+impl Requester for Ring {
+    fn has_ended(&self) -> bool {
+        self.has_exited()
+    }
 }
 
 impl Ring {
@@ -323,7 +330,7 @@ impl Ring {
                 core.clone(),
                 budget.split((REQUEST_OVERHEAD_BYTES + submission.length) as usize),
             );
-            core.run(async move {
+            core.run(on_behalf_of(self.clone(), async move {
                 let kind = request.submission.kind;
                 let done = match kind {
                     WRITE => ring.write(&on, &request).await,
@@ -332,7 +339,7 @@ impl Ring {
                 drop(budget);
                 count(&on, &ring, kind, arrived, &[done]);
                 ring.complete([done]);
-            });
+            }));
         }
         if !refused.is_empty() {
             self.complete(refused);
@@ -359,6 +366,7 @@ impl Ring {
             let budget = budget.split(cost as usize).expect("the budget covers each valid request");
             let (ring, on) = (self.clone(), core.clone());
             let task = async move { ring.read_batch(&on, &part, arrived, budget).await };
+            let task = on_behalf_of(self.clone(), task);
             if nth == 0 && uses_shard { core.run_on_shard(task) } else { core.run(task) }
         }
     }

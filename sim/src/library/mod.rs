@@ -126,13 +126,7 @@ fn begin_reads(world: &mut World, io: &Arc<ChunkIo>, count: usize) -> Operation 
     samples.iter_mut().for_each(|sample| sample.shown = world.truth.shown(sample.chunk));
     let part = |&Sample { chunk, slot, slots, .. }| {
         let range = asked_for(slot, slots);
-        Wanted {
-            chunk,
-            chain: chain_of(chunk),
-            offset: range.start,
-            length: range.end - range.start,
-            coded: None,
-        }
+        Wanted::new(chunk, chain_of(chunk), (range.start, range.end - range.start), None)
     };
     let (io, parts): (_, Vec<Wanted>) = (io.clone(), samples.iter().map(part).collect());
     let task = tokio::spawn(async move {
@@ -158,7 +152,15 @@ async fn change(io: Arc<ChunkIo>, chunk: ChunkId, effect: Effect) -> Result<u64,
         Effect::RemoveRange => {
             let layout = Layout::new(1 << 20, vec![chain_of(chunk)])?;
             let (from, end) = (u64::from(chunk.index) << 20, u64::from(CHUNKS) << 20);
-            return io.cut((chunk.data, chunk.generation), &layout, from, end).await.map(|()| 0);
+            // It fails while its chain is down, and the metadata server's client then repeats it.
+            loop {
+                match io.cut((chunk.data, chunk.generation), &layout, from, end).await {
+                    Err(error) if error.kind().is_retryable() && !matches!(error, FsError::GaveUp { .. }) => {
+                        tokio::time::sleep(10 * TURN).await;
+                    }
+                    result => return result.map(|()| 0),
+                }
+            }
         }
     };
     let update = Update { offset, length, ..Update::new(kind, chunk, chain_of(chunk), bytes(SLOTS)) };

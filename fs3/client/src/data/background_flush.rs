@@ -30,11 +30,20 @@ impl BackgroundFlushes {
         MAX_BACKGROUND_FLUSHES - self.0.available_permits()
     }
 
-    pub(crate) async fn start(&self, inode: &Arc<OpenInode>) {
-        let permit = self.0.clone().acquire_owned().await.expect("the semaphore is never closed");
+    /// False: the caller must flush, because files on stalled chains may hold all permits.
+    pub(crate) async fn start(&self, inode: &Arc<OpenInode>) -> bool {
+        let permit = match self.0.clone().try_acquire_owned() {
+            Ok(permit) => permit,
+            Err(_) => tokio::select! {
+                biased;
+                permit = self.0.clone().acquire_owned() => permit.expect("the semaphore is never closed"),
+                () = inode.shared.io.stalled(|_| true) => return false,
+            },
+        };
         inode.background_flushes.fetch_add(1, Ordering::AcqRel);
         // The first poll completes a pending create, so that the program's next operations need not wait for it.
         crate::spawn_eagerly(&inode.shared.runtime, Box::pin(flush(inode.clone(), permit)));
+        true
     }
 }
 

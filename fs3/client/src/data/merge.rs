@@ -6,6 +6,7 @@
 
 use crate::FsError;
 use crate::data::overwrite::WriteStart;
+use crate::data::stalls::Route;
 use crate::file::File;
 use crate::inode::Access;
 use crate::parallel::all;
@@ -88,6 +89,9 @@ impl File {
 
     async fn merge_runs(&self, runs: &[&[ChangedPage]]) -> Result<(), FsError> {
         loop {
+            for (start, end) in runs.iter().map(|run| span(run)) {
+                self.inode.wait_for_chains(start..end, Route::Direct).await?;
+            }
             drop(self.inode.enter(true).await?);
             let _alone = self.inode.gate.write().await;
             for (start, end) in runs.iter().map(|run| span(run)) {

@@ -19,6 +19,7 @@ mod read_history;
 pub(crate) mod read_pattern;
 mod read_runs;
 pub(crate) mod read_window;
+pub(crate) mod stalls;
 pub(crate) mod state;
 pub(crate) mod torn_reads;
 pub(crate) mod writeback;

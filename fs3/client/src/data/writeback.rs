@@ -1,6 +1,7 @@
 //! The write path of an open file: buffered writeback per chunk, and direct writes.
 
 use crate::FsError;
+use crate::cancel::cancellable;
 use crate::chunkio::Update;
 use crate::clock;
 use crate::data::state::State;
@@ -358,8 +359,7 @@ impl OpenInode {
     /// Writes back the dirty data of a range.
     pub(crate) async fn flush_range(&self, offset: u64, len: u64) -> Result<(), FsError> {
         let pieces: Vec<Piece> = self.state().layout.pieces(offset, len)?.collect();
-        self.flush_chunks(pieces.iter().map(|piece| piece.index)).await;
-        Ok(())
+        cancellable(self.flush_chunks(pieces.iter().map(|piece| piece.index))).await
     }
 
     /// Writes back a range that is about to be read. With several writers, only storage knows which

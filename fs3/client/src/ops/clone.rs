@@ -55,7 +55,7 @@ impl File {
             // The request names only the view number, which a later snapshot may have reused.
             drop(source.enter(false).await?);
         }
-        let _alone = inode.gate.write().await;
+        let _alone = inode.lock_exclusively().await?;
         inode.flush().await?;
         self.report()?;
         if self.length() != at {

@@ -6,10 +6,12 @@
 //! deferred until the file is synced or closed, or the program turns out to fill it too slowly.
 
 use crate::FsError;
+use crate::cancel::{self, cancellable};
+use crate::data::stalls::Route;
 use crate::inode::{Access, OpenInode};
 use crate::parallel::all;
 use crate::write_buffer::Source;
-use firefly_types::lock;
+use firefly_types::{ErrorKind, lock};
 use fs3_core::sparse::ByteRanges;
 use futures::FutureExt;
 use std::ops::Range;
@@ -72,7 +74,7 @@ impl PendingZeros {
 }
 
 /// The gaps in `range` between the sorted `extents`.
-fn holes(range: &Range<u64>, extents: &[Range<u64>]) -> Vec<Range<u64>> {
+pub(super) fn holes(range: &Range<u64>, extents: &[Range<u64>]) -> Vec<Range<u64>> {
     let (mut holes, mut at) = (Vec::new(), range.start);
     for extent in extents.iter().chain([&(range.end..range.end)]) {
         holes.push(at..extent.start.min(range.end));
@@ -80,6 +82,10 @@ fn holes(range: &Range<u64>, extents: &[Range<u64>]) -> Vec<Range<u64>> {
     }
     holes.retain(|hole| !hole.is_empty());
     holes
+}
+
+fn is_cancelled(result: &Result<(), FsError>) -> bool {
+    result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Cancelled)
 }
 
 /// Writes the deferred zeros if programs fill the file too slowly. Runs until the file is closed.
@@ -104,8 +110,13 @@ impl OpenInode {
             return Ok(());
         }
         let zeros = &self.pending_zeros;
-        if zeros.add(range) > MAX_PENDING_RANGES || zeros.bytes() > free / FREE_SPACE_FACTOR {
-            return self.write_zeros().await;
+        let earlier: Vec<_> = lock(&zeros.ranges).within(range.clone()).collect();
+        if zeros.add(range.clone()) > MAX_PENDING_RANGES || zeros.bytes() > free / FREE_SPACE_FACTOR {
+            let written = self.write_zeros().await;
+            if is_cancelled(&written) {
+                holes(&range, &earlier).iter().for_each(|added| zeros.remove(added));
+            }
+            return written;
         }
         if !zeros.is_monitored.swap(true, Ordering::AcqRel) {
             self.shared.runtime.spawn(monitor(Arc::downgrade(self)));
@@ -113,11 +124,12 @@ impl OpenInode {
         Ok(())
     }
 
-    /// Writes all deferred zeros. A failure drops the rest, so the program sees the error once.
+    /// Writes all deferred zeros. A failure drops the rest, so the program sees the error once. After a cancellation,
+    /// other programs may still rely on them.
     pub(crate) async fn write_zeros(&self) -> Result<(), FsError> {
-        let _one = self.pending_zeros.filling.lock().await;
+        let _one = cancellable(self.pending_zeros.filling.lock()).await?;
         let written = self.fill_holes().await;
-        if written.is_err() || self.writers.load(Ordering::Acquire) == 0 {
+        if (written.is_err() && !is_cancelled(&written)) || self.writers.load(Ordering::Acquire) == 0 {
             self.pending_zeros.remove(&(0..u64::MAX));
         }
         written
@@ -128,6 +140,7 @@ impl OpenInode {
         while self.writers.load(Ordering::Acquire) > 0
             && let Some(pending) = self.pending_zeros.first()
         {
+            cancel::check()?;
             let hole = self.seek(pending.start, false).await?;
             let end = pending.end.min(self.state().length());
             let step = hole.filter(|hole| *hole < end).map(|hole| hole..end.min(hole + FILL_STEP_BYTES));
@@ -145,9 +158,10 @@ impl OpenInode {
     /// Fills one step while excluding all other writers on any node, so that zeros never overwrite
     /// data. False: the file changed, and nothing was written.
     async fn fill_exclusively(&self, step: &Range<u64>) -> Result<bool, FsError> {
+        self.wait_for_chains(step.clone(), Route::Direct).await?;
         let (shared, access) = self.enter(true).await?;
         drop(shared);
-        let _exclusive = self.gate.write().await;
+        let _exclusive = self.lock_exclusively().await?;
         self.prepare(step.start, step.end).await?;
         if access == Access::Direct {
             return self.held(self.fill_step(step)).await;

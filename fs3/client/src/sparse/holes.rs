@@ -4,10 +4,13 @@
 //! that a nearby result is found quickly. A hole is a chunk or block that was never written or was
 //! punched. Zeros that a program wrote count as data.
 
+use crate::cancel::{self, cancellable};
 use crate::chunkio::{ChunkIo, decode};
+use crate::data::stalls::chains_of;
 use crate::data::state::layout_of;
 use crate::inode::OpenInode;
 use crate::parallel::all;
+use crate::routing::Routing;
 use crate::{FsError, Inode, hole_map};
 use firefly_proto::meta::Share;
 use firefly_proto::methods::storage as method;
@@ -23,7 +26,7 @@ use std::ops::Range;
 /// Chunks per chain in the first query.
 const INITIAL_STRIPES: u32 = 16;
 /// Limit on chunks per chain in later queries.
-const MAX_STRIPES: u32 = 4096;
+pub(super) const MAX_STRIPES: u32 = 4096;
 
 /// The first offset in `at..end` that is data if `content`, or a hole otherwise. `extents` are the
 /// sorted data extents.
@@ -72,7 +75,8 @@ impl OpenInode {
         let bytes = u64::from(chunk_bytes);
         let mut end = length;
         let mut found = Vec::new();
-        for (part, reply) in all(requests).await {
+        cancel::check()?;
+        for (part, reply) in cancellable(all(requests)).await? {
             let (count, extents) = reply?;
             if count < part.count || count == stripes {
                 end = end.min((u64::from(part.from) + u64::from(count) * u64::from(stride)) * bytes);
@@ -89,7 +93,7 @@ impl OpenInode {
         }
         found.sort_unstable_by_key(|extent| extent.start);
         let covered = u32::try_from(end.div_ceil(bytes)).unwrap_or(u32::MAX);
-        let lost = self.lost_ranges(first..covered, &found).await?;
+        let lost = cancellable(self.lost_ranges(first..covered, &found)).await??;
         found.extend(lost);
         found.sort_unstable_by_key(|extent| extent.start);
         Ok((end, found))
@@ -105,7 +109,7 @@ impl OpenInode {
             let length = self.state().length();
             return Ok((offset < length).then_some(if content { offset } else { length }));
         }
-        self.flush_data().await;
+        cancellable(self.flush_data()).await?;
         let (mut at, mut stripes) = (offset, INITIAL_STRIPES);
         loop {
             let length = self.state().length();
@@ -170,7 +174,15 @@ async fn stored_bytes(io: &ChunkIo, inode: &Inode) -> Result<u64, FsError> {
             Ok(decode::<QueryLastChunkReply>(what, &head)?.bytes)
         }));
     }
-    let stored: u64 = all(requests).await.into_iter().sum::<Result<_, _>>()?;
+    // A lookup must not wait for storage: the kernel keeps the directory locked meanwhile.
+    let is_down = |routing: &Routing| chains_of(&layout, 0..inode.length).any(|chain| routing.is_down(chain));
+    let stored: u64 = tokio::select! {
+        biased;
+        () = io.routing().wait_until(is_down) => {
+            return Err(FsError::NoServer { what: what.clone(), missing: "a chain is down".into() });
+        }
+        replies = all(requests) => replies.into_iter().sum::<Result<_, _>>()?,
+    };
     let stored = stored.saturating_add(coded.saturating_mul(layout.chunk_bytes().into()));
     Ok(if inode.shares.is_empty() { stored } else { stored.min(inode.length) })
 }

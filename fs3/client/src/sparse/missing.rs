@@ -163,6 +163,10 @@ impl OpenInode {
         {
             let state = self.state();
             let bytes = u64::from(state.layout.chunk_bytes());
+            let range = u64::from(chunks.start) * bytes..u64::from(chunks.end) * bytes;
+            if state.required(range.clone()) <= range.start {
+                return Ok(Vec::new());
+            }
             for index in chunks {
                 let start = u64::from(index) * bytes;
                 let required = state.required(start..start + bytes);

@@ -3,8 +3,10 @@
 use crate::fakes::{CHUNK, Cluster};
 use firefly_proto::mgmtd::NodeInfo;
 use firefly_types::ErrorKind;
+use fs3_client::cancel::{Requester, on_behalf_of};
 use fs3_client::{Credentials, Durability, Fs3, OpenMode, ROOT};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 const ME: Credentials = Credentials::ROOT;
@@ -213,6 +215,51 @@ async fn a_dead_node_pauses_io_until_the_fail_over() {
     fail_over.await.unwrap();
     assert_eq!(&*file.read_at(0, newer.len(), true).await.unwrap(), &newer[..]);
     assert!(fs.stats().longest_pause.as_nanos() > 0);
+}
+
+/// A program that has ended if the flag is set.
+#[derive(Default)]
+struct Program(AtomicBool);
+
+impl Requester for Program {
+    fn has_ended(&self) -> bool {
+        self.0.load(SeqCst)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_chain_that_refuses_writes_blocks_no_other_and_its_killed_writers_have_no_effect() {
+    let cluster = Cluster::start().await;
+    let fs = Fs3::connect(fs3_client::ClientOptions { update_lanes: 4, ..cluster.options() }).await.unwrap();
+    fs.set_timeout(Duration::MAX);
+    let file = Arc::new(new_file(&fs, "striped").await);
+    let refusing = u64::from(file.attributes().layout.unwrap().chains[0] != 1);
+    let offset = move |stripe: u64, nth: u64| (2 * stripe + nth) * u64::from(CHUNK);
+    file.write_at(offset(100, 0), b"end", Durability::Direct).await.unwrap();
+    cluster.storage.state.lock().unwrap().down_targets.insert(11);
+    let write = |stripe, program: Arc<Program>| {
+        let file = file.clone();
+        let write = async move { file.write_at(offset(stripe, refusing), b"x", Durability::Direct).await };
+        tokio::spawn(on_behalf_of(program, write))
+    };
+    let living: Vec<_> = (0..20).map(|stripe| write(stripe, Arc::default())).collect();
+    while fs.stats().retries < 4 {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    let healthy = file.write_at(offset(0, 1 - refusing), b"x", Durability::Direct);
+    tokio::time::timeout(Duration::from_secs(60), healthy).await.expect("the lanes are free").unwrap();
+    let killed = write(20, Arc::new(Program(true.into()))).await.unwrap();
+    assert_eq!(killed.unwrap_err().kind(), ErrorKind::Cancelled);
+
+    cluster.storage.state.lock().unwrap().down_targets.clear();
+    for write in living {
+        write.await.unwrap().unwrap();
+    }
+    file.fsync().await.unwrap();
+    for stripe in 0..=20 {
+        let expected = if stripe < 20 { b"x" } else { b"\0" };
+        assert_eq!(&*file.read_at(offset(stripe, refusing), 1, true).await.unwrap(), expected);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

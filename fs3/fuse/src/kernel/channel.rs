@@ -131,6 +131,8 @@ pub(crate) struct Channel {
     pub(super) failed: Arc<ProcessLog>,
     /// The changes that continue although their program has ended. It is locked before `pending`.
     abandoned: Mutex<HashSet<u64>>,
+    /// The files whose pages were locked by a waiting read at the last tick. Only the first channel has them.
+    pub(super) locked_files: Mutex<HashSet<u64>>,
 }
 
 impl fmt::Debug for Channel {
@@ -159,8 +161,8 @@ impl Channel {
 
     fn of(device: File, route: Route) -> Self {
         let calls = Arc::new(Calls::new(&OPERATIONS));
-        let (pending, ticks, failed, abandoned) = Default::default();
-        Self { device, route, pending, ticks, calls, failed, abandoned }
+        let (pending, ticks, failed, abandoned, locked_files) = Default::default();
+        Self { device, route, pending, ticks, calls, failed, abandoned, locked_files }
     }
 
     pub(crate) fn is_simulated(&self) -> bool {
@@ -346,18 +348,41 @@ impl Channel {
 
     fn fail_on_sigint(&self, unique: u64, pid: u32, is_repeatable: impl FnOnce(u32) -> bool) {
         let opcode = self.pending().interrupted_after(unique, MIN_INTERRUPTED_WAIT);
-        if opcode.is_some_and(is_repeatable) && signals::has_sigint(pid) {
+        // A failed read for a page fault would become SIGBUS.
+        if opcode.is_some_and(is_repeatable)
+            && !self.pending().is_page_read(unique)
+            && signals::has_sigint(pid)
+        {
             self.abandon(unique);
         }
     }
 
-    /// Fails a request with EINTR if its thread will never see the reply. The operation itself
-    /// continues.
+    /// Fails a request with EINTR if its program will never see the reply. The operation itself
+    /// continues until it can be cancelled.
+    ///
+    /// Failed read-ahead only leaves its pages unread. A program that needs them sends its own request.
     fn release(&self, suspect: Suspect) {
         let Suspect { unique, pid, age } = suspect;
+        let process = self.pending().process(unique);
+        let is_page_read = self.pending().is_page_read(unique);
         match signals::thread_state(pid) {
-            ThreadState::Running => self
-                .fail_on_sigint(unique, pid, |opcode| READ_ONLY_OPERATIONS.contains(&operation_name(opcode))),
+            ThreadState::Running => {
+                if process.is_none() && age > 0 {
+                    let process = signals::process_of(pid);
+                    self.pending().set_process(unique, process);
+                }
+                self.fail_on_sigint(unique, pid, |opcode| {
+                    READ_ONLY_OPERATIONS.contains(&operation_name(opcode))
+                });
+            }
+            _ if is_page_read => self.abandon(unique),
+            // Another thread may collect the result of asynchronous direct I/O.
+            ThreadState::Gone => {
+                if matches!(process.map(signals::thread_state), Some(ThreadState::Killed | ThreadState::Gone))
+                {
+                    self.abandon(unique);
+                }
+            }
             ThreadState::Exiting if age < EXIT_CLOSE_TICKS => {}
             ThreadState::Killed | ThreadState::Exiting => self.abandon(unique),
         }
@@ -405,11 +430,14 @@ impl Connection {
 
     /// Checks for requests whose threads were killed without an interrupt. Call it every [`TICK`].
     pub(crate) fn tick(&self) {
+        let mut locked_files = HashSet::new();
         for channel in &self.0 {
             let suspects = channel.pending().suspects(channel.now());
             suspects.into_iter().for_each(|suspect| channel.release(suspect));
+            locked_files.extend(channel.pending().files_with_locked_pages(channel.now()));
         }
         if let Some(first) = self.0.first() {
+            *lock(&first.locked_files) = locked_files;
             first.ticks.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -421,6 +449,12 @@ pub(crate) struct Request {
     pub(super) header: Header,
     pub(super) channel: Arc<Channel>,
     pub(super) ids: IdMap,
+}
+
+impl fs3_client::cancel::Requester for Request {
+    fn has_ended(&self) -> bool {
+        !self.is_pending()
+    }
 }
 
 impl Request {

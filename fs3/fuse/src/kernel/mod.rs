@@ -4,7 +4,8 @@
 //! parses a request for the [`Filesystem`], which replies at once or later from any thread.
 //!
 //! The kernel lets no program exit before its request is answered. So the request of a killed
-//! program is failed with EINTR while its operation continues (`channel`, `signals`).
+//! program is failed with EINTR while its operation continues to a point where it can be
+//! cancelled (`channel`, `signals`).
 
 mod channel;
 mod decode;

@@ -6,11 +6,17 @@ use super::init::KernelFeatures;
 use super::process_log::ProcessLog;
 use super::types::INodeNo;
 use firefly_metrics::Calls;
+use firefly_types::lock;
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::sync::{Semaphore, oneshot};
+
+/// The runtime has a limited number of blocking threads, and each notification may wait for an outage. So those beyond
+/// these permits get a thread of their own.
+static POOLED_THREADS: Semaphore = Semaphore::const_new(128);
 
 const INVAL_INODE: i32 = 2;
 const INVAL_ENTRY: i32 = 3;
@@ -44,6 +50,11 @@ impl Notifier {
         &self.channel.failed
     }
 
+    /// Whether a read into the file's page cache has been waiting for about half a second.
+    pub(crate) fn has_locked_pages(&self, inode: u64) -> bool {
+        lock(&self.channel.locked_files).contains(&inode)
+    }
+
     /// The mount's call statistics.
     pub(crate) fn calls(&self) -> &Calls {
         &self.channel.calls
@@ -55,7 +66,15 @@ impl Notifier {
         send: impl Fn(&Notifier) -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
         if !self.channel.is_simulated() {
-            return tokio::task::spawn_blocking(move || send(&self)).await.map_err(io::Error::other)?;
+            let ((sender, result), permit) = (oneshot::channel(), POOLED_THREADS.try_acquire().ok());
+            let is_pooled = permit.is_some();
+            let task = move || drop((sender.send(send(&self)), permit));
+            if is_pooled {
+                tokio::task::spawn_blocking(task);
+            } else {
+                std::thread::Builder::new().name("mount-notify".into()).spawn(task)?;
+            }
+            return result.await.map_err(io::Error::other)?;
         }
         loop {
             match send(&self) {

@@ -1,5 +1,6 @@
 //! Pending requests, and the ones that a signal may have interrupted.
 
+use super::types::INodeNo;
 use firefly_metrics::Call;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -9,18 +10,20 @@ use tokio::sync::oneshot;
 /// and none for asynchronous requests.
 const CHECK_TICKS: u32 = 4;
 
-/// The opcode, start time and size of a request, for metrics.
+/// The opcode, start time and size of a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallStart {
     pub(crate) opcode: u32,
     since: Instant,
     bytes: usize,
+    /// The file, for a read into the page cache. The kernel keeps those pages locked until the reply.
+    pub(crate) locks_pages_of: Option<INodeNo>,
 }
 
 impl CallStart {
     /// A request that has just arrived with `bytes` of data.
     pub(crate) fn new(opcode: u32, bytes: usize) -> Self {
-        Self { opcode, since: Instant::now(), bytes }
+        Self { opcode, since: Instant::now(), bytes, locks_pages_of: None }
     }
 
     /// The finished call, whose reply had `sent` bytes.
@@ -33,6 +36,8 @@ impl CallStart {
 struct Waiter {
     call: CallStart,
     pid: u32,
+    /// The process of that thread, once it has been looked up.
+    process: Option<u32>,
     since: u32,
     interrupted: bool,
     listener: Option<oneshot::Sender<()>>,
@@ -57,7 +62,15 @@ impl PendingRequests {
     pub(crate) fn begin(&mut self, unique: u64, pid: u32, now: u32, call: CallStart) {
         self.0.insert(
             unique,
-            Waiter { call, pid, since: now, interrupted: false, listener: None, request: None },
+            Waiter {
+                call,
+                pid,
+                process: None,
+                since: now,
+                interrupted: false,
+                listener: None,
+                request: None,
+            },
         );
     }
 
@@ -88,6 +101,24 @@ impl PendingRequests {
     pub(crate) fn older_than(&self, age: Duration) -> Vec<(u64, u32, u32)> {
         let old = self.0.iter().filter(|(_, waiter)| waiter.call.since.elapsed() >= age);
         old.map(|(unique, waiter)| (*unique, waiter.pid, waiter.call.opcode)).collect()
+    }
+
+    pub(crate) fn is_page_read(&self, unique: u64) -> bool {
+        self.0.get(&unique).is_some_and(|waiter| waiter.call.locks_pages_of.is_some())
+    }
+
+    /// The files with a read into the page cache that has waited for a whole tick.
+    pub(crate) fn files_with_locked_pages(&self, now: u32) -> impl Iterator<Item = u64> {
+        let old = self.0.values().filter(move |waiter| waiter.since != now);
+        old.filter_map(|waiter| Some(waiter.call.locks_pages_of?.0))
+    }
+
+    pub(crate) fn process(&self, unique: u64) -> Option<u32> {
+        self.0.get(&unique)?.process
+    }
+
+    pub(crate) fn set_process(&mut self, unique: u64, process: u32) {
+        self.0.entry(unique).and_modify(|waiter| waiter.process = Some(process));
     }
 
     pub(crate) fn contains(&self, unique: u64) -> bool {

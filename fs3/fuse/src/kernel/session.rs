@@ -255,6 +255,11 @@ fn accept(fs: &Arc<dyn Filesystem>, connection: &Connection, channel: &Arc<Chann
         // These have no reply.
         Ok(Operation::Forget { .. } | Operation::BatchForget { .. }) => {}
         Ok(Operation::Write(ref write)) => channel.begin(&header, CallStart::new(opcode, write.data.len())),
+        Ok(Operation::Read(read)) => {
+            let mut call = CallStart::new(opcode, 0);
+            call.locks_pages_of = read.fills_page_cache.then_some(header.node);
+            channel.begin(&header, call);
+        }
         Ok(Operation::SetLk { wait: true, .. }) => {
             channel.begin(&header, CallStart::new(opcode, 0));
             channel.keep(header.unique, request);

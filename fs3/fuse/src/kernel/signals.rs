@@ -77,6 +77,21 @@ pub(crate) enum ThreadState {
     Killed,
     /// It has exited normally, and its files are being closed.
     Exiting,
+    /// It no longer exists, so the request is an asynchronous one.
+    Gone,
+}
+
+/// Unlike a missing entry in /proc, this cannot be the effect of `hidepid` or of another PID namespace.
+fn is_gone(thread: u32) -> bool {
+    // SAFETY: it only takes a number.
+    let session = unsafe { libc::getsid(thread.cast_signed()) };
+    session < 0 && std::io::Error::last_os_error().raw_os_error() == Some(libc::ESRCH)
+}
+
+/// The process of a thread. 0: unknown.
+pub(super) fn process_of(thread: u32) -> u32 {
+    let status = firefly_types::procfs::read(&format!("/proc/{thread}/status")).unwrap_or_default();
+    field(&status, "Tgid").parse().unwrap_or(0)
 }
 
 pub(crate) fn thread_state(thread: u32) -> ThreadState {
@@ -86,6 +101,7 @@ pub(crate) fn thread_state(thread: u32) -> ThreadState {
         Some(status) if libc::WIFSIGNALED(status) => ThreadState::Killed,
         Some(_) => ThreadState::Exiting,
         None if thread == 0 => ThreadState::Running,
+        None if is_gone(thread) => ThreadState::Gone,
         None if is_killed(&read("status")) => ThreadState::Killed,
         None => ThreadState::Running,
     }
@@ -126,5 +142,8 @@ mod tests {
         assert_eq!(exit_status(&stat(0x0040_0000, 0)), None);
         assert_eq!(exit_status(""), None);
         assert_eq!([thread_state(0), thread_state(std::process::id())], [ThreadState::Running; 2]);
+        let mut child = std::process::Command::new("true").spawn().unwrap();
+        child.wait().unwrap();
+        assert_eq!(thread_state(child.id()), ThreadState::Gone);
     }
 }
