@@ -1,6 +1,7 @@
 //! Seeded, concurrent programs on two real mounts, compared with a local directory and with POSIX's rule for listings.
 //!
 //! Each program owns its files, so its results do not depend on timing. It picks a mount for each call.
+//! The submodules add shared mappings, lock files, huge holes and partial outages.
 //!
 //! | Limit | Size | Exceeded by |
 //! | --- | --- | --- |
@@ -10,6 +11,11 @@
 //! | The journal | 8,192 changes | [`LONG_RUN_NAMES`] |
 //! | The metadata cache | 64 KiB on one mount | [`NAMES`] |
 //! | A kernel page; inline data; a copied write; a FUSE request and a staged file; a chunk | [`BOUNDARIES`] | Offsets and lengths around each |
+
+mod holes;
+mod lock_files;
+mod mappings;
+mod outages;
 
 use firefly_sim::posix::Lifetimes;
 use firefly_tests::Cluster;
@@ -58,7 +64,27 @@ fn sizes(dir: &Path) -> io::Result<std::collections::BTreeMap<std::ffi::OsString
         .collect()
 }
 
+/// The seeds of a submodule's test. `make faults` runs more than one.
+fn seeds() -> impl Iterator<Item = u64> {
+    let all = crate::mounts::number("FIREFLY_FAULTS_SEED").map_or(1..2, |seed| seed * 100..seed * 100 + 4);
+    all.inspect(|seed| println!("seed {seed}"))
+}
+
 impl Run {
+    /// Creates the directory for a seed through the first mount.
+    fn new(mounts: &[PathBuf; 2], local: &Path, seed: u64) -> Self {
+        let name = format!("seed-{seed}");
+        let run = Self {
+            mounts: mounts.each_ref().map(|top| top.join(&name)),
+            local: local.join(&name),
+            start: Instant::now(),
+            lifetimes: Mutex::default(),
+            listings: Mutex::default(),
+        };
+        run.compare(0, |dir| fs::create_dir(dir));
+        run
+    }
+
     fn now(&self) -> u64 {
         self.start.elapsed().as_nanos() as u64
     }
@@ -188,23 +214,11 @@ impl Program<'_> {
 fn run(seeds: impl Iterator<Item = u64>, names: usize, rounds: usize) {
     let mut cluster = Cluster::start();
     let small = How { relaxed_close: true, metadata_cache: Some("64KiB".parse().unwrap()), ..How::default() };
-    let tops = [
-        cluster.mount(),
-        cluster.mount_as(small),
-        cluster.mount_as(How { metadata_cache: None, ..small }),
-        cluster.dir().to_owned(),
-    ];
+    let plain = cluster.mount();
+    let mounts = [cluster.mount_as(How { metadata_cache: None, ..small }), cluster.mount_as(small)];
     for seed in seeds {
         println!("seed {seed}");
-        let [plain, small, relaxed, local] = tops.each_ref().map(|top| top.join(format!("seed-{seed}")));
-        let mut run = Run {
-            mounts: [relaxed, small],
-            local,
-            start: Instant::now(),
-            lifetimes: Mutex::default(),
-            listings: Mutex::default(),
-        };
-        run.compare(0, |dir| fs::create_dir(dir));
+        let mut run = Run::new(&mounts, cluster.dir(), seed);
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut programs = [(); PROGRAMS].map(|()| Program {
             run: &run,
@@ -223,7 +237,7 @@ fn run(seeds: impl Iterator<Item = u64>, names: usize, rounds: usize) {
             assert_eq!(lock(&run.lifetimes).check(listed, during), Ok(()));
         }
         // A mount defers only changes of cached entries.
-        run.mounts[1] = plain;
+        run.mounts[1] = plain.join(run.local.file_name().unwrap());
         if seed % 2 == 0 {
             run.change_all(|path| fs::rename(path, path.with_extension("new")));
         }
