@@ -16,6 +16,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio::io::{AsyncWriteExt, copy, sink, split};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -32,7 +33,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 struct Hub {
     context: Arc<JobContext>,
     state: Mutex<State>,
-    /// Incremented when the script ends, and whenever a host finishes.
+    /// Incremented when the script ends, and whenever a host or a step finishes.
     changed: watch::Sender<u64>,
 }
 
@@ -136,6 +137,8 @@ pub(super) async fn run(context: JobContext, script: Vec<OsString>) -> io::Resul
         )
         .await;
     }
+    // The last output of the commands is still on its way through this process, and through `srun`.
+    let _ = timeout(context.grace(), hub.until(|state| state.running.is_empty())).await;
     Ok(exit_code(status))
 }
 
@@ -186,19 +189,36 @@ async fn serve(hub: Arc<Hub>, listener: TcpListener) {
                     state.running.remove(&step);
                     state.allocator.release(step);
                     state.grant();
+                    drop(state);
+                    hub.changed.send_modify(|n| *n += 1);
                 }
                 Message::List => hub.send_steps(stream, None).await,
                 Message::SignalStep(step, signal) => hub.send_steps(stream, Some((step, signal))).await,
                 Message::Take(rank) => {
-                    if let Some(mut host) = hub.host(rank).await {
-                        // Ends when either side disconnects.
-                        let _ = tokio::io::copy_bidirectional(&mut stream, &mut host).await;
+                    if let Some(host) = hub.host(rank).await {
+                        let _ = relay(stream, host).await;
                     }
                 }
                 _ => {}
             }
         });
     }
+}
+
+/// Connects an `srun` with a host, until the `srun` disconnects.
+async fn relay(srun: Stream, host: Stream) -> io::Result<()> {
+    let ((mut from_srun, mut to_srun), (mut from_host, mut to_host)) = (split(srun), split(host));
+    let orders = async {
+        // An order that comes after its command's end fails, which must not discard that command's last output.
+        let _ = copy(&mut from_srun, &mut to_host).await;
+        let _ = to_host.shutdown().await;
+        copy(&mut from_srun, &mut sink()).await
+    };
+    let output = async {
+        let _ = copy(&mut from_host, &mut to_srun).await;
+        to_srun.shutdown().await
+    };
+    tokio::try_join!(orders, output).map(drop)
 }
 
 impl Hub {
@@ -268,6 +288,9 @@ impl Hub {
             let mut state = lock(&self.state);
             if let Some(host) = state.hosts.remove(&rank) {
                 return Some(host);
+            }
+            if state.over {
+                return None;
             }
             let (waiter, waiting) = oneshot::channel();
             state.waiters.entry(rank).or_default().push(waiter);

@@ -153,10 +153,10 @@ srun -n1 --container-image=other true 2>&1 | grep -o 'no image other'
     assert_eq!(run(&format!("{wrapped} || true; cat out")), "1\n1\n1\n");
 
     // A step in a container gets the grace period of its job.
-    let trap = r#"srun --container-image=train bash -c 'trap "echo saved; exit" TERM; echo ready; sleep 600 & wait'"#;
+    let trap = r#"srun --container-image=train bash -c 'trap "echo saved; exit" TERM; echo trapping; sleep 600 & wait'"#;
     std::fs::write(mount.join("trap.sh"), format!("#!/bin/bash\n{trap}\n")).unwrap();
     run("ff sbatch -J trap -o out trap.sh");
-    await_log(&cluster, "trap", "ready");
+    await_log(&cluster, "trap", "trapping");
     assert_eq!(run("ff job stop --wait trap >/dev/null; grep -c saved out"), "1\n");
 
     let hai = "version: 2\nspec: {workspace: ., entrypoint: show.sh}\nresource: {image: train}\n";

@@ -337,3 +337,23 @@ fn a_job_is_warned_before_its_time_limit() {
     let printed = run(&["sbatch", "--signal=USR1", "--wrap", "true"]);
     assert!(printed.code == 0 && printed.err.contains("because the job has no time limit"), "{printed:?}");
 }
+
+#[test]
+fn the_last_output_of_a_stopped_step_reaches_the_output_file() {
+    let (cluster, work_dir) = start();
+    // The reader is slow, so the output is still on its way when the command and the script have ended.
+    let script = r#"#!/bin/bash
+srun bash -c 'trap "head -c 6000000 /dev/zero; exit" TERM; touch trapping; sleep 600 & wait' |
+    (trap '' TERM; until [ -e stopped ]; do sleep 0.1; done; python3 -c '
+import os, time
+print(sum(time.sleep(0.01) or len(part) for part in iter(lambda: os.read(0, 65536), b"")))')
+"#;
+    std::fs::write(work_dir.join("job.sh"), script).unwrap();
+    tool(&cluster, &work_dir, &["sbatch", "-o", "out", "job.sh"]).ok();
+    eventually("the step runs", || work_dir.join("trapping").exists());
+    cluster.ff(&["job", "stop", "j1"]).ok();
+    std::fs::write(work_dir.join("stopped"), "").unwrap();
+    cluster.ff(&["job", "wait", "j1"]);
+    let out = read(work_dir.join("out"));
+    assert!(out.lines().any(|line| line == "6000000"), "{out}");
+}
