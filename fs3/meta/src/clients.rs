@@ -239,7 +239,10 @@ impl Clients {
         loop {
             // Sessions of a newer epoch stay, so the scan steps over them.
             let page = self.txns.kv().begin().range(&after, &to, STEP)?;
-            let Some((last, _)) = page.last() else { return Ok(()) };
+            let Some((last, _)) = page.last() else {
+                self.quotas.end_discounts(client).await;
+                return Ok(());
+            };
             after = keys::after(last);
             tokio::task::consume_budget().await;
             // Nobody has to be asked: who has the files open still, has sessions of its own.
@@ -286,9 +289,7 @@ impl Clients {
                 ))
             })
             .await?;
-            let ended =
-                closed.iter().filter(|_| client == BRIEF_READERS).filter_map(|id| discounts.remove(id));
-            taken.commit_discounted(ended);
+            taken.commit_discounted(closed.iter().filter_map(|id| discounts.remove(id)));
             drop(discounts);
             self.txns.announce(&effects);
             if !closed.is_empty() {

@@ -12,7 +12,8 @@ use crate::scan::Scan;
 use crate::schema::{InodeRecord, Limited, QuotaRecord, Tally, Usage, Work, keys};
 use firefly_store::{Kv, Txn};
 use firefly_types::{ClientId, InodeId, lock};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 use tokio::sync::{MutexGuard, Notify};
@@ -55,6 +56,8 @@ pub(crate) struct Quotas {
     /// Locked before `known` and `used`, so that usage and reservations are compared with a limit in one step.
     ledger: Mutex<Ledger>,
     discounts: tokio::sync::Mutex<Discounts>,
+    /// The unresponsive clients whose files may be among the discounts. It changes only under their lock.
+    discounted_clients: Mutex<HashSet<ClientId>>,
 }
 
 fn counts(quota: &QuotaRecord) -> bool {
@@ -227,29 +230,49 @@ impl Quotas {
         Ok(())
     }
 
-    /// Stops counting [unlinked files](super::unlinked), until [`Taken::commit_discounted`].
+    /// Stops counting the [unlinked files](super::unlinked) of brief readers and of the `unresponsive` clients, until
+    /// [`Taken::commit_discounted`] or [`Quotas::end_discounts`].
     ///
     /// This changes memory only. The stored usage includes them until they are removed, as servers of 0.2.0 expect.
-    pub(crate) async fn discount_unlinked(&self, kv: &dyn Kv) -> Result<(), MetaError> {
-        if self.is_empty() {
-            return Ok(());
-        }
-        let (mut discounts, mut unlinked) = (self.lock_discounts().await, Unlinked::new());
-        loop {
-            let mut tx = kv.begin();
-            let Some(files) = unlinked.next_page(&tx, |id| !discounts.contains_key(&id))? else {
-                return Ok(());
-            };
-            for file in files {
-                let mut tally = Tally::default();
-                self.charge(&mut tx, &mut tally, &file, Usage { inodes: 1, bytes: file.counted_bytes() })?;
-                for (number, usage) in &tally.quotas {
-                    self.add(*number, Usage { inodes: -usage.inodes, bytes: -usage.bytes });
+    pub(super) async fn discount_unlinked(
+        &self,
+        kv: &dyn Kv,
+        unresponsive: &HashSet<ClientId>,
+    ) -> Result<(), MetaError> {
+        let mut discounts = self.lock_discounts().await;
+        // Before the scans, so that a change that they miss ends the discounts.
+        lock(&self.discounted_clients).extend(unresponsive);
+        let scans: Vec<_> = unresponsive.iter().map(|client| Unlinked::of(*client, unresponsive)).collect();
+        for mut unlinked in [Unlinked::of_brief_readers()].into_iter().chain(scans) {
+            loop {
+                let mut tx = kv.begin();
+                let Some(files) = unlinked.next_page(&tx, |id| !discounts.contains_key(&id))? else { break };
+                for file in files {
+                    // A client can have several sessions on a file.
+                    let Entry::Vacant(discount) = discounts.entry(file.id) else { continue };
+                    let (mut tally, usage) =
+                        (Tally::default(), Usage { inodes: 1, bytes: file.counted_bytes() });
+                    self.charge(&mut tx, &mut tally, &file, usage)?;
+                    for (number, usage) in &tally.quotas {
+                        self.add(*number, Usage { inodes: -usage.inodes, bytes: -usage.bytes });
+                    }
+                    discount.insert(tally);
                 }
-                discounts.insert(file.id, tally);
+                drop(tx);
+                tokio::task::yield_now().await;
             }
-            drop(tx);
-            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Counts all files again if the client was discounted as unresponsive, because it may now remove, link or extend its
+    /// files. The others are discounted again before a request is refused.
+    pub(crate) async fn end_discounts(&self, client: ClientId) {
+        if lock(&self.discounted_clients).contains(&client) {
+            let mut discounts = self.lock_discounts().await;
+            lock(&self.discounted_clients).clear();
+            let all = discounts.drain().flat_map(|(_, tally)| tally.quotas);
+            all.for_each(|(number, usage)| self.add(number, usage));
         }
     }
 

@@ -6,15 +6,20 @@
 
 use super::ledger::{Account, Resource, Scope, Totals};
 use super::quotas::Quotas;
+use super::unlinked::clients_with_sessions;
 use crate::clock::Clock;
 use crate::error::MetaError;
 use crate::lease::recalls::{Liveness, Recaller};
 use firefly_proto::meta as wire;
 use firefly_store::Kv;
-use firefly_types::ClientId;
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use firefly_types::{ClientId, Nanos, lock};
+use std::collections::{BTreeSet, HashSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
+
+/// Programs call `statfs` often, and unresponsive clients can have many files open.
+const MIN_STATFS_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Exclusive access to the reservations of some quotas: nobody else is granted any while this is held.
 pub(crate) struct QuotaLocks {
@@ -28,6 +33,7 @@ pub(crate) struct Reservations {
     clock: Arc<dyn Clock>,
     quotas: Arc<Quotas>,
     recaller: Arc<Recaller>,
+    next_statfs_scan: Mutex<Nanos>,
 }
 
 impl Reservations {
@@ -37,7 +43,7 @@ impl Reservations {
         quotas: Arc<Quotas>,
         recaller: Arc<Recaller>,
     ) -> Self {
-        Self { kv, clock, quotas, recaller }
+        Self { kv, clock, quotas, recaller, next_statfs_scan: Mutex::default() }
     }
 
     /// Records what a client has returned, and grants what it asks for.
@@ -111,9 +117,24 @@ impl Reservations {
             return Err(MetaError::Unavailable(why.into()));
         }
         self.expire();
-        self.quotas.discount_unlinked(self.kv.as_ref()).await?;
+        self.discount_unlinked(false).await?;
         locks.quotas.iter_mut().for_each(|(_, last)| **last = Some(began));
         Ok(())
+    }
+
+    /// Stops counting the unlinked files that no running program uses. Those of a dead client stay for a while, because it
+    /// may only be cut off. But no user can delete them, and its job needs their quota when it restarts.
+    pub(crate) async fn discount_unlinked(&self, is_for_statfs: bool) -> Result<(), MetaError> {
+        if self.quotas.is_empty() {
+            return Ok(());
+        }
+        let (now, mut unresponsive) = (self.clock.monotonic(), HashSet::new());
+        if !is_for_statfs || now >= *lock(&self.next_statfs_scan) {
+            *lock(&self.next_statfs_scan) = now.after(MIN_STATFS_SCAN_INTERVAL);
+            unresponsive.extend(clients_with_sessions(self.kv.as_ref())?);
+            unresponsive.retain(|client| self.recaller.liveness(*client) == Liveness::Dead);
+        }
+        self.quotas.discount_unlinked(self.kv.as_ref(), &unresponsive).await
     }
 
     /// An unresponsive client has stopped using its reservations. If it returns, its buffered data is still

@@ -94,7 +94,7 @@ impl DiskSpace {
     /// Whether a writer that finds the disks full should wait for the space of deleted data.
     pub(crate) fn has_pending_free(&self, kv: &dyn Kv, clock: &dyn Clock) -> Result<bool, MetaError> {
         // In this order: a file that is removed in between is found by the second check.
-        let kept = Unlinked::new().next_page(&kv.begin(), |_| true)?.unwrap_or_default();
+        let kept = Unlinked::of_brief_readers().next_page(&kv.begin(), |_| true)?.unwrap_or_default();
         Ok(kept.iter().any(|file| file.length > MAX_SMALL as u64)
             || clock.monotonic() < lock(&self.0).pending_free_until)
     }

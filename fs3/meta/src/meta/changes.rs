@@ -96,6 +96,7 @@ impl Meta {
         let mut frame = self.txns.frame(&caller.cred, caller.client, caller.epoch);
         let running = self.quotas.begin();
         let outcome = self.commit(number, caller, change, &mut inputs, &mut frame).await?;
+        self.quotas.end_discounts(caller.client).await;
         // Again: a change that waited for long must not leave a record of a client that has expired meanwhile.
         self.clients.note(caller.client, self.clock.monotonic());
         // Also for a recorded reply, because the first attempt may have ended before the truncation.

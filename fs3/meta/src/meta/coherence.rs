@@ -75,6 +75,7 @@ impl Meta {
     ) -> Result<wire::WatchReply, MetaError> {
         self.lease_holders.remember(self.kv(), client, || self.recaller.poll(client, poll)).await?;
         self.reconnects.poll(client, self.clock.monotonic());
+        self.quotas.end_discounts(client).await;
         let recalls = self.recaller.recalls(client, poll).await;
         // The poll was held, and only the current leader may renew leases.
         self.kv.assured().await?;

@@ -47,9 +47,9 @@ impl Meta {
                 self.data.settle_data(caller, *inode, *read_only).await?;
             }
             Question::Lookup { parent, name } => self.snapshots.paths.note_lookup(*parent, name),
-            Question::StatFs { .. } => self.quotas.discount_unlinked(self.kv()).await?,
+            Question::StatFs { .. } => Box::pin(self.reservations.discount_unlinked(true)).await?,
             Question::ListQuotas => {
-                self.quotas.discount_unlinked(self.kv()).await?;
+                Box::pin(self.reservations.discount_unlinked(false)).await?;
                 Box::pin(self.snapshots.refresh_space()).await;
             }
             Question::ListSnapshots(request) if request.with_space && request.after == 0 => {
