@@ -336,6 +336,7 @@ pub(crate) struct Status {
     pub(crate) master_port: u16,
     pub(crate) exit_code: Option<i32>,
     pub(crate) signal: Option<i32>,
+    /// While the rank runs: why its killed processes cannot exit.
     pub(crate) detail: String,
     /// Where the log ends; final once exited.
     pub(crate) log_end: u64,

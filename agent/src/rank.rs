@@ -212,6 +212,7 @@ impl Ranks {
         }
         let runs = |rank: &&Rank| rank.status.as_ref().is_some_and(|s| s.state == State::Running);
         self.pulse.ranks.store(self.map.values().filter(runs).count() as u64, Ordering::Relaxed);
+        self.pulse.has_blocked_rank.store(self.map.values().any(Rank::is_blocked), Ordering::Relaxed);
         self.sweep();
     }
 

@@ -24,6 +24,8 @@ pub(crate) struct AgentStatus {
     pub(crate) is_connected: AtomicBool,
     /// The number of running ranks.
     pub(crate) ranks: AtomicU64,
+    /// A rank keeps its resources, because an outage of fs3 keeps its killed processes from exiting.
+    pub(crate) has_blocked_rank: AtomicBool,
     pub(crate) gpus: Gpus,
     /// The health check results.
     pub(crate) checks: CheckResults,

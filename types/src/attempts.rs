@@ -1,6 +1,7 @@
 //! The interface between a machine's agents and its mounts: the attempts that run there, and the mounts' faults.
 
 use serde::{Deserialize, Serialize};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -12,6 +13,18 @@ pub const MARKER_DIR: &str = "/run/firefly-jobs/attempts";
 pub const AFFECTED_XATTR: &str = "system.firefly.affected";
 /// Reading this attribute of a mount's root sends the changes of all exited processes, or fails with `EAGAIN`.
 pub const FLUSH_XATTR: &str = "system.firefly.flush";
+/// As [`FLUSH_XATTR`], for only the changes of the calling shim's rank.
+pub const RANK_FLUSH_XATTR: &str = "system.firefly.flush-rank";
+/// Holds each [`record_dir`].
+pub const RECORDS_DIR: &str = "/run/firefly-jobs/records";
+/// Holds each [`presence_file`].
+pub const PRESENCE_DIR: &str = "/run/firefly-jobs/mounts";
+/// With a mount's [`presence_id`], the name of the record that the rank has opened or changed something there.
+pub const USED_RECORD: &str = "used-";
+/// With a mount's [`presence_id`], the name of the record that it may hold changes of the rank.
+pub const UNSENT_RECORD: &str = "unsent-";
+/// The name of the record that describes a lost change of the rank.
+pub const LOSS_RECORD: &str = "loss";
 /// The exit code of `ff shim --fence` if killed processes have not exited yet.
 pub const EXIT_STILL_EXITING: i32 = 4;
 
@@ -45,6 +58,40 @@ pub fn markers() -> io::Result<Vec<Marker>> {
     Ok(entries.iter().map(fs::DirEntry::path).filter_map(parse).collect())
 }
 
+/// A symbolic link to the rank's [`record_dir`]. It exists only if the shim has outlived all processes of the rank, so
+/// that mounts have recognised all of its changes.
+pub fn scope_link(marker: &Path) -> PathBuf {
+    marker.with_added_extension("scope")
+}
+
+/// Containers can share `/run` without sharing their process IDs.
+fn in_pid_namespace(dir: &str, name: impl std::fmt::Display) -> PathBuf {
+    static NAMESPACE: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
+    let namespace = NAMESPACE.get_or_init(|| fs::metadata("/proc/self/ns/pid").map_or(0, |own| own.ino()));
+    Path::new(dir).join(format!("{namespace}-{name}"))
+}
+
+/// The directory in which mounts keep their records of a shim's rank. The shim [holds](is_held) it.
+pub fn record_dir(shim: u32) -> PathBuf {
+    in_pid_namespace(RECORDS_DIR, shim)
+}
+
+/// The file that the process of a mount [holds](is_held) if it keeps records. It is empty until the mount has ended in an
+/// orderly way. The records of use and of unsent changes are hard links to it. `device` is `MAJOR:MINOR`.
+pub fn presence_file(device: &str) -> PathBuf {
+    in_pid_namespace(PRESENCE_DIR, device)
+}
+
+/// The identity of an open [`presence_file`]. Unlike a device number, it is not reused while a record refers to it.
+pub fn presence_id(file: &fs::File) -> io::Result<u64> {
+    Ok(file.metadata()?.ino())
+}
+
+/// Whether a living process has a lock on the file or directory.
+pub fn is_held(file: &fs::File) -> bool {
+    file.try_lock().map(|()| file.unlock()).is_err()
+}
+
 /// The processes that a mount has not served properly. Each list includes their ancestors, and so a rank's shim.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -55,4 +102,8 @@ pub struct AffectedProcesses {
     pub delayed: Vec<u32>,
     /// They have recently got `EIO` or `ETIMEDOUT`.
     pub failed: Vec<u32>,
+    /// Some waiting threads that hold a lock in the kernel, each with its operation. The likeliest obstacles come first.
+    pub lock_holders: Vec<(u32, String)>,
+    /// The age in milliseconds and the description of the mount's latest loss of any program's changes.
+    pub last_loss: Option<(u64, String)>,
 }

@@ -132,7 +132,10 @@ impl HealthChecker {
             self.killed.entry(process).or_insert((Instant::now(), of_job));
         }
         let stuck = self.killed.iter().filter(|(_, (since, _))| since.elapsed() >= KILL_TIMEOUT);
-        let stuck: BTreeMap<_, _> = stuck.map(|(process, (_, of_job))| (process.clone(), *of_job)).collect();
+        // No other job gets the resources of a blocked rank, so the rest of the node stays in use.
+        let is_reserved = self.agent.has_blocked_rank.load(Ordering::Relaxed);
+        let stuck: BTreeMap<_, _> =
+            stuck.map(|(process, (_, of_job))| (process.clone(), *of_job && !is_reserved)).collect();
         // While killed processes may still exit, the previous result stands.
         if !stuck.is_empty() || self.killed.is_empty() {
             self.report("processes", readings::processes(&stuck));

@@ -11,6 +11,7 @@ mod readings;
 mod reporter;
 
 pub(crate) use checker::{HealthChecker, mounted};
+pub(crate) use readings::unkillable;
 pub(crate) use reporter::HealthReporter;
 
 use crate::check_result::{CheckResult, State, TimedResult, clean};

@@ -1,6 +1,6 @@
 //! The scheduler's orders to one rank. Each becomes a file for the shim or the rank.
 
-use super::state::Rank;
+use super::state::{Rank, SHIM_STOP_TIMEOUT};
 use crate::files::{self, Start, Stop, Suspend};
 use crate::shim::input;
 use crate::{state_file, sys};
@@ -10,8 +10,6 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::time::{Duration, Instant};
 
-/// The time that a shim gets after the rank's grace period, before the agent kills both.
-const SHIM_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_UNREAD_INPUT_BYTES: u64 = 1 << 20;
 
 impl Rank {

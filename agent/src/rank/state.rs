@@ -15,6 +15,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+/// The time that a shim gets after the rank's grace period, before the agent kills both.
+pub(super) const SHIM_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// A shim that has neither a status nor its lock after this time has failed.
 const SHIM_START_TIMEOUT: Duration = Duration::from_secs(20);
 const USAGE_INTERVAL: Duration = Duration::from_secs(10);
@@ -101,6 +103,11 @@ impl Rank {
 
     pub(super) fn is_over(&self) -> bool {
         self.status.as_ref().is_some_and(|s| s.state == State::Exited)
+    }
+
+    /// Whether its shim waits for killed processes that an outage of fs3 keeps from exiting.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.status.as_ref().is_some_and(|s| s.state == State::Running && !s.detail.is_empty())
     }
 
     pub(super) fn report(&self) -> Option<wire::RankReport> {
@@ -208,6 +215,9 @@ impl Rank {
             } else {
                 self.record_end(detail)
             };
+        }
+        if self.is_blocked() {
+            self.stop_by = self.stop_by.map(|by| by.max(Instant::now() + SHIM_STOP_TIMEOUT));
         }
         if self.stop_by.is_some_and(|by| Instant::now() > by) {
             // A shim that is blocked in the kernel keeps its lock, so the end does not wait for that.

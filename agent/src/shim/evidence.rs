@@ -1,5 +1,6 @@
 //! Evidence that a mount or the network has failed a rank. The scheduler decides what follows from it.
 
+use super::unsent::Unsent;
 use crate::check_result::clean;
 use crate::files::{Prepare, Status};
 use crate::mounts::{self, MountState};
@@ -7,6 +8,7 @@ use crate::worker::Task;
 use crate::{fencing, sys};
 use firefly_mountinfo::MountEntry;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -16,7 +18,7 @@ const MIN_DISCONNECTION: Duration = Duration::from_secs(10);
 const MAX_DISCONNECTION_AGE: Duration = Duration::from_secs(60);
 
 pub(super) struct Evidence {
-    initial_mounts: Vec<MountEntry>,
+    unsent: Arc<Unsent>,
     /// False for a host name, or behind NAT.
     had_address: bool,
     /// The end and the length of the latest disconnection.
@@ -26,10 +28,14 @@ pub(super) struct Evidence {
 impl Evidence {
     pub(super) fn new(prepare: &Prepare) -> Self {
         Self {
-            initial_mounts: mounts::list(&prepare.mount_source),
+            unsent: Arc::new(Unsent::new(prepare)),
             had_address: has_address(prepare) == Some(true),
             disconnection: None,
         }
+    }
+
+    pub(super) fn unsent(&self) -> Arc<Unsent> {
+        self.unsent.clone()
     }
 
     /// Takes the time since the last contact with the scheduler.
@@ -42,12 +48,11 @@ impl Evidence {
     /// Completes the status of a rank whose processes were killed, and removes its marker if its writes are sent.
     pub(super) fn conclude(&self, prepare: &Prepare, status: &mut Status) {
         let current = mounts::list(&prepare.mount_source);
-        let replaced =
-            self.initial_mounts.iter().find(|old| !contains(&current, old)).map(|old| &old.mountpoint);
+        let replaced = self.unsent.lost_mount(&prepare.required_mounts);
         let missing = prepare
             .required_mounts
             .iter()
-            .find(|path| self.initial_mounts.iter().all(|m| m.mountpoint != **path));
+            .find(|path| self.unsent.initial_mount_points().all(|own| own != *path));
         let fault = (missing.map(|path| (path, "was missing")))
             .or(replaced.map(|path| (path, "was restarted or unmounted")))
             .or_else(|| current.iter().find_map(|mount| Some((&mount.mountpoint, fault_of(mount)?))));
@@ -64,16 +69,23 @@ impl Evidence {
         if self.had_address && has_address(prepare) == Some(false) {
             status.network_fault = format!("the node has lost its address {}", prepare.address);
         }
-        // A replaced mount can still hold writes, but has no path for a flush.
-        status.has_unsent_writes = replaced.is_some()
-            || !sys::children().is_empty()
-            || (!current.is_empty()
-                && Task::start(MOUNT_TIMEOUT, move |_| mounts::flush(&current)).wait() != Some(true));
+        // A process that is left can still write, and the mounts would no longer know whose it is.
+        let (unsent, has_processes) = (self.unsent(), !sys::children().is_empty());
+        let flushed = Task::start(MOUNT_TIMEOUT, move |_| unsent.flush()).wait();
+        status.has_unsent_writes =
+            has_processes || flushed.is_none_or(|outcome| outcome.is_pending || outcome.needs_fence);
+        let marker = fencing::marker_of(prepare);
         if !status.has_unsent_writes {
-            let _ = std::fs::remove_file(fencing::marker_of(prepare));
-        } else if replaced.is_some() {
-            fencing::keep_marker(prepare);
+            let _ = std::fs::remove_file(&marker);
+        } else {
+            // A detached mount can still hold writes, but has no path for a flush.
+            let kept = replaced.map(|_| fencing::keep_marker(prepare));
+            for marker in kept.iter().chain([&marker]).filter(|_| !has_processes && self.unsent.is_tracked())
+            {
+                fencing::limit_scope(marker, std::process::id());
+            }
         }
+        self.unsent.remove_records();
     }
 }
 
@@ -83,35 +95,9 @@ fn has_address(prepare: &Prepare) -> Option<bool> {
     Some(firefly_types::interfaces::addresses().ok()?.iter().any(|own| own.ip == ip))
 }
 
-fn contains(mounts: &[MountEntry], wanted: &MountEntry) -> bool {
-    mounts.iter().any(|mount| (mount.id, &mount.device) == (wanted.id, &wanted.device))
-}
-
 fn state_of(mount: &MountEntry) -> MountState {
     let path = mount.mountpoint.clone();
     Task::start(MOUNT_TIMEOUT, move |_| mounts::state(&path)).wait().unwrap_or(MountState::Unresponsive)
-}
-
-/// The mounts that have recently kept the rank waiting in an outage.
-pub(super) fn delaying_mounts(prepare: &Prepare) -> Vec<MountEntry> {
-    let (mut all, shim) = (mounts::list(&prepare.mount_source), std::process::id());
-    all.retain(
-        |mount| matches!(state_of(mount), MountState::Serving(affected) if affected.delayed.contains(&shim)),
-    );
-    all
-}
-
-/// Flushes the mounts, however long that takes. False: one of them has ended meanwhile.
-pub(super) fn flush_patiently(prepare: &Prepare, delaying: Vec<MountEntry>) -> Task<bool> {
-    let source = prepare.mount_source.clone();
-    Task::start(Duration::ZERO, move |_| {
-        let are_mounted = || delaying.iter().all(|mount| contains(&mounts::list(&source), mount));
-        while are_mounted() && !mounts::flush(&delaying) {
-            std::thread::sleep(super::TICK);
-        }
-        delaying.iter().all(|mount| matches!(mounts::state(&mount.mountpoint), MountState::Serving(_)))
-            && are_mounted()
-    })
 }
 
 fn fault_of(mount: &MountEntry) -> Option<&'static str> {

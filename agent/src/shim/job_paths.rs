@@ -111,10 +111,10 @@ impl JobPaths {
                 };
                 let (was_too_late, file) = answer.map_err(failed)?;
                 let file = file.ok_or_else(|| failed(rustix::io::Errno::MFILE.into()))?;
-                streams.add_file(
-                    targets,
-                    &OutputFile::new(file, path.clone(), self.user.clone()).map_err(failed)?,
-                );
+                let is_on_fs3 = crate::mounts::has_file(&prepare.mount_source, &file);
+                let mut file = OutputFile::new(file, path.clone(), self.user.clone()).map_err(failed)?;
+                file.is_on_fs3 = is_on_fs3;
+                streams.add_file(targets, &file);
                 if was_too_late > 0 {
                     streams.log(&format!(
                         "ff: warning: {} keeps its earlier content, because opening it took too long",

@@ -6,6 +6,7 @@ mod children;
 mod code;
 mod control_link;
 mod ear;
+mod ending;
 mod evidence;
 mod gpus;
 mod idle;
@@ -15,6 +16,7 @@ mod launch;
 mod memory_watch;
 mod meter;
 mod network;
+mod obstacle;
 mod output;
 mod output_file;
 mod path_helper;
@@ -28,6 +30,7 @@ mod status_dir;
 mod streams;
 mod termination;
 mod time_warning;
+mod unsent;
 
 use crate::cgroup::RankCgroup;
 use crate::container::{self, Namespace, Pending, PendingPins, PinNamespace};
@@ -35,7 +38,7 @@ use crate::files::{self, Prepare, Start, State, Status, Stop, Suspend};
 use crate::observe::{delivery, stacks};
 use crate::secrets::Secrets;
 use crate::signalling::Tree;
-use crate::{lease, signals, state_file, sys, user, worker};
+use crate::{lease, signals, state_file, sys, user};
 use children::Exit;
 use control_link::ControlLink;
 use ear::Ear;
@@ -161,6 +164,13 @@ struct Shim {
     flush_deadline: Option<Instant>,
     warning: Option<TimeWarning>,
     stop_detail: Option<String>,
+    /// The scheduler has ordered the stop, so the exit code no longer decides the job's result.
+    has_stop_order: bool,
+    has_command_exited: bool,
+    /// When the shim last searched for what keeps its killed processes from exiting.
+    obstacle_checked: Option<Instant>,
+    /// Why a successful command's output is incomplete, and whether that is the cluster's fault.
+    output_loss: Option<(String, bool)>,
     termination: Termination,
     evidence: Evidence,
     secrets: Secrets,
@@ -231,6 +241,10 @@ impl Shim {
             flush_deadline: None,
             warning: None,
             stop_detail: None,
+            has_stop_order: false,
+            has_command_exited: false,
+            obstacle_checked: None,
+            output_loss: None,
             termination: Termination::default(),
             secrets: Secrets::of_shim(),
             host: String::new(),
@@ -315,15 +329,9 @@ impl Shim {
             }
             if let Some(exit) = exit.filter(|_| !self.waits_for_descendants()) {
                 self.status.exit_boot_ns = u64::try_from(sys::boottime().as_nanos()).unwrap_or(0);
-                self.kill_all();
+                self.end_descendants();
                 self.check_layers(true);
-                let deadline = self.flush_deadline();
-                self.streams.drain(deadline);
-                // Its last words may have come after we last listened.
-                self.listen(true);
-                if exit == (Some(0), None) && self.stop_detail.is_none() {
-                    self.await_storage();
-                }
+                let exit = self.complete_output(exit);
                 let failure =
                     self.command.as_mut().and_then(Spawned::take_failure).map(|failure| failure.message);
                 failure.iter().for_each(|message| self.streams.announce(message));
@@ -333,6 +341,7 @@ impl Shim {
             }
             if self.deadline.is_some_and(|d| Instant::now() >= d) {
                 self.kill();
+                self.watch_killed();
             }
             if std::mem::replace(&mut log_end, self.streams.log_end()) != log_end {
                 files::ring(&self.state_dir.join("wake"));
@@ -354,35 +363,10 @@ impl Shim {
                 self.write_notice(slurm::stop_notice(&self.prepare, &self.host, &stop.cause));
                 self.explain_missing_signal(&stop.cause);
             }
+            self.has_stop_order = true;
             self.stop(stop.grace_ms, String::new());
         }
         self.check_lease();
-    }
-
-    /// A mount lets a process exit in an outage. Its job must not succeed while its output can still be lost.
-    fn await_storage(&mut self) {
-        let mounts = evidence::delaying_mounts(&self.prepare);
-        if mounts.is_empty() {
-            return;
-        }
-        self.status.has_unsent_writes = true;
-        self.streams.log("ff: the command has exited; waiting until fs3 has its writes");
-        let _ = self.publish();
-        while self.stop_detail.is_none() && !self.streams.flush_files(Instant::now() + TICK) {
-            self.check_stop();
-        }
-        let flush = evidence::flush_patiently(&self.prepare, mounts);
-        while self.stop_detail.is_none() {
-            match flush.poll() {
-                worker::Progress::Done(true) => return,
-                worker::Progress::Failed => self.interrupt(0, "its writes could not be flushed".into()),
-                worker::Progress::Done(false) => {
-                    self.interrupt(0, "its mount ended before its writes were sent".into())
-                }
-                worker::Progress::Running | worker::Progress::Overdue => std::thread::sleep(TICK),
-            }
-            self.check_stop();
-        }
     }
 
     fn begin_preparation(&mut self) -> Result<(), String> {
@@ -579,8 +563,8 @@ impl Shim {
         if self.stop_detail.is_none() {
             self.stop_detail = Some(detail);
             match self.status.process {
-                // The command has exited, so its process ID may be in use again.
-                _ if self.status.has_unsent_writes => {}
+                // Its process ID may be in use again.
+                _ if self.has_command_exited => {}
                 Some(process) if grace_ms > 0 => self.termination.begin(process.pid, self.trace_dir()),
                 _ => self.kill(),
             }
@@ -733,6 +717,14 @@ impl Shim {
         self.status.out_of_memory = starved.is_some();
         self.prepare.cell.iter().for_each(RankCgroup::remove);
         self.evidence.conclude(&self.prepare, &mut self.status);
+        match self.output_loss.take() {
+            Some((loss, true)) => {
+                (detail, self.status.storage_fault) =
+                    ("its command succeeded, but its output is incomplete".into(), loss);
+            }
+            Some((loss, false)) => detail = loss,
+            None => {}
+        }
         self.status.state = State::Exited;
         (self.status.cpu_ms, self.status.most_memory_bytes) = sys::used_by_children();
         // Mounts and the network go before the shim gets its SIGTERM, and a rank that needs them fails first.

@@ -8,8 +8,8 @@ use scheduler_job::{OutputNames, OutputSource};
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, mpsc};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 /// Maximum buffered output. Beyond it the rank blocks, as if it wrote to the file itself.
@@ -20,7 +20,15 @@ const MAX_BUFFERED_BYTES: usize = 4 << 20;
 pub(crate) struct OutputFile {
     bytes: mpsc::Sender<Vec<u8>>,
     buffered: Arc<AtomicUsize>,
-    failure: Arc<std::sync::Mutex<Option<String>>>,
+    failure: Arc<OnceLock<Failure>>,
+    pub(super) is_on_fs3: bool,
+}
+
+/// The error that has ended the writing.
+struct Failure {
+    message: String,
+    kind: io::ErrorKind,
+    is_reported: AtomicBool,
 }
 
 impl OutputFile {
@@ -29,18 +37,19 @@ impl OutputFile {
         let (bytes, inbox) = mpsc::channel::<Vec<u8>>();
         let (started, answer) = mpsc::channel();
         let buffered = Arc::new(AtomicUsize::new(0));
-        let failure = Arc::new(std::sync::Mutex::new(None));
-        let output = Self { bytes, buffered: buffered.clone(), failure: failure.clone() };
+        let failure = Arc::new(OnceLock::new());
+        let output = Self { bytes, buffered: buffered.clone(), failure: failure.clone(), is_on_fs3: false };
         std::thread::Builder::new().spawn(move || {
             let _ = started.send(user.map_or(Ok(()), |user| sys::become_user_here(&user)));
             for bytes in inbox {
-                if firefly_types::lock(&failure).is_none()
+                if failure.get().is_none()
                     && let Err(e) = file.write_all(&bytes)
                 {
-                    *firefly_types::lock(&failure) = Some(format!(
+                    let message = format!(
                         "cannot write to {}: {e}; the remaining output is in the job log",
                         path.display()
-                    ));
+                    );
+                    failure.get_or_init(|| Failure { message, kind: e.kind(), is_reported: false.into() });
                 }
                 buffered.fetch_sub(bytes.len(), Ordering::Release);
             }
@@ -62,12 +71,14 @@ impl OutputFile {
 
     /// The write error, if any. It is returned only once.
     pub(crate) fn take_error(&self) -> Option<String> {
-        let mut failure = firefly_types::lock(&self.failure);
-        let error = failure.clone().filter(|text| !text.is_empty());
-        if error.is_some() {
-            *failure = Some(String::new());
-        }
-        error
+        let failure = self.failure.get()?;
+        (!failure.is_reported.swap(true, Ordering::Relaxed)).then(|| failure.message.clone())
+    }
+
+    /// The write error, and whether it is the cluster's fault.
+    pub(super) fn error(&self) -> Option<(String, bool)> {
+        let Failure { message, kind, .. } = self.failure.get()?;
+        Some((message.clone(), !matches!(kind, io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge)))
     }
 
     /// Waits until all output is written. Returns false if the deadline comes first.

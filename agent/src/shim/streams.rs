@@ -120,8 +120,18 @@ impl Streams {
     }
 
     /// Returns whether the files have all output by `deadline`.
-    pub(super) fn flush_files(&self, deadline: Instant) -> bool {
+    fn flush_files(&self, deadline: Instant) -> bool {
         self.files.iter().flatten().all(|file| file.flush(deadline))
+    }
+
+    /// Whether the files on fs3 have all output so far.
+    pub(super) fn is_written_to_fs3(&self) -> bool {
+        self.files.iter().flatten().all(|file| !file.is_on_fs3 || file.flush(Instant::now()))
+    }
+
+    /// As [`OutputFile::error`], for the files on fs3.
+    pub(super) fn error_on_fs3(&self) -> Option<(String, bool)> {
+        self.files.iter().flatten().filter(|file| file.is_on_fs3).find_map(OutputFile::error)
     }
 
     /// Waits until the files have all output, at most until `deadline`.

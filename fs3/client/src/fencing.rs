@@ -10,12 +10,14 @@ use firefly_proto::meta::{
 use firefly_proto::methods::meta as method;
 use firefly_proto::mgmtd::{PublicState, RoutingTable};
 use firefly_types::{ErrorKind, WireError};
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// After a shared outage, clients return a few seconds apart.
@@ -27,14 +29,14 @@ const ENFORCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time in which a client that is cut off can show that it has nothing to send.
 const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Fences attempts. Once this succeeds, fs3 accepts none of their writes through a [guarded](guard) client.
-pub fn fence<'a>(fs: &'a Fs3, attempts: &'a [u64]) -> BoxFuture<'a, Result<(), FsError>> {
+/// Fences an attempt. Once this succeeds, fs3 accepts none of its writes through a [guarded](guard) client.
+pub fn fence(fs: &Fs3, attempt: u64) -> BoxFuture<'_, Result<(), FsError>> {
     Box::pin(async move {
         let (connection, root) = (&fs.shared.meta.connection, Credentials::ROOT);
         let (mut enforce, mut announced) = (false, None);
         loop {
             let request =
-                |caller| FenceAttemptsRequest { caller: Some(caller), attempts: attempts.to_vec(), enforce };
+                |caller| FenceAttemptsRequest { caller: Some(caller), attempts: vec![attempt], enforce };
             let FenceAttemptsReply { polling, silent } = connection
                 .ask_as(&root, ENFORCE_TIMEOUT, "fencing job attempts", method::FENCE_ATTEMPTS, request)
                 .await?;
@@ -66,18 +68,6 @@ fn blocks_writes(table: &RoutingTable) -> bool {
 pub fn guard(fs: &Fs3, attempts: LocalAttempts) -> BoxFuture<'_, Result<(), FsError>> {
     watch(&fs.shared, attempts, 1);
     Box::pin(handle_fences(&fs.shared))
-}
-
-/// Sends all buffered changes. Unlike a sync, it leaves losses to be reported, and may be cancelled.
-pub async fn flush(fs: &Fs3) {
-    flush_shared(&fs.shared).await;
-}
-
-async fn flush_shared(shared: &Arc<Shared>) {
-    let flush = |shared: Arc<Shared>| tokio::spawn(async move { shared.flush_everything().await });
-    while !matches!(flush(shared.clone()).await, Ok(Ok(()))) {
-        sleep(POLL_INTERVAL).await;
-    }
 }
 
 /// Guards the successor in a handover, which starts without unsent writes.
@@ -116,9 +106,9 @@ async fn catch_up(client: Weak<Shared>) {
 async fn handle_fences(shared: &Arc<Shared>) -> Result<(), FsError> {
     let fences = &shared.meta.connection.fences;
     let (Some(attempts), _turn) = (fences.attempts.get(), fences.turn.lock().await) else { return Ok(()) };
-    let reply = check(shared, attempts).await?;
-    match attempts {
-        _ if reply.fenced.is_empty() => {}
+    let reply = check(shared, attempts, &BTreeSet::new()).await?;
+    let serial = match attempts {
+        _ if reply.fenced.is_empty() => reply.fence_serial,
         LocalAttempts::Own(_) => {
             let cause = "this process belongs to a job attempt that was fenced; terminate it";
             let error = WireError::new(ErrorKind::PermissionDenied, cause);
@@ -129,25 +119,51 @@ async fn handle_fences(shared: &Arc<Shared>) -> Result<(), FsError> {
             shared.listens.cancel();
             return Err(failure());
         }
-        LocalAttempts::Hosted(host) => {
-            let cut_off = async {
-                while !check(shared, attempts).await.is_ok_and(|reply| reply.is_cut_off) {
-                    sleep(POLL_INTERVAL).await;
-                }
-                sleep(CUT_OFF_TIMEOUT).await;
-            };
-            // The flush carries the old serial number and epoch, so it has no effect once the fence is enforced.
-            tokio::select! {
-                () = async { host.stop(&reply.fenced).await; flush_shared(shared).await } => {}
-                () = cut_off => host.abort(),
-            }
-        }
-    }
-    fences.serial.fetch_max(reply.fence_serial, Ordering::AcqRel);
+        LocalAttempts::Hosted(host) => stop_attempts(shared, host, reply).await,
+    };
+    fences.serial.fetch_max(serial, Ordering::AcqRel);
     Ok(())
 }
 
-async fn check(shared: &Shared, attempts: &LocalAttempts) -> Result<CheckAttemptsReply, FsError> {
+/// Stops the fenced attempts, each independently, and returns the serial number that the client may then confirm. Their
+/// last writes carry an older number and epoch, so they have no effect once the fence is enforced.
+async fn stop_attempts(shared: &Shared, host: &Arc<dyn AttemptHost>, mut reply: CheckAttemptsReply) -> u64 {
+    let attempts = LocalAttempts::Hosted(host.clone());
+    let (mut stops, mut started, mut unflushed) = (JoinSet::new(), BTreeSet::new(), BTreeSet::new());
+    let mut abort_at = None;
+    loop {
+        for attempt in reply.fenced.iter().copied().filter(|attempt| started.insert(*attempt)) {
+            let host = host.clone();
+            stops.spawn(async move { host.stop(attempt).map(|()| attempt).await });
+            unflushed.insert(attempt);
+            // The server did not know that this one is unflushed too.
+            reply.partial_serial = 0;
+        }
+        if unflushed.is_empty() {
+            return reply.fence_serial;
+        }
+        shared.meta.connection.fences.serial.fetch_max(reply.partial_serial, Ordering::AcqRel);
+        if reply.is_cut_off {
+            abort_at.get_or_insert_with(|| Instant::now() + CUT_OFF_TIMEOUT);
+        }
+        let next_check = async {
+            sleep(POLL_INTERVAL).await;
+            check(shared, &attempts, &unflushed).await
+        };
+        tokio::select! {
+            biased;
+            Some(Ok(attempt)) = stops.join_next() => unflushed.retain(|other| *other != attempt),
+            () = sleep_until(abort_at.unwrap_or_else(Instant::now)), if abort_at.is_some() => host.abort(),
+            checked = next_check => reply = checked.unwrap_or(reply),
+        }
+    }
+}
+
+async fn check(
+    shared: &Shared,
+    attempts: &LocalAttempts,
+    unflushed: &BTreeSet<u64>,
+) -> Result<CheckAttemptsReply, FsError> {
     let list = || match attempts {
         LocalAttempts::Own(id) => Ok(BTreeSet::from([*id])),
         LocalAttempts::Hosted(host) => host.attempts().map_err(|error| {
@@ -156,8 +172,11 @@ async fn check(shared: &Shared, attempts: &LocalAttempts) -> Result<CheckAttempt
     };
     loop {
         let asked = list()?;
-        let request =
-            |caller| CheckAttemptsRequest { caller: Some(caller), attempts: asked.iter().copied().collect() };
+        let request = |caller| CheckAttemptsRequest {
+            caller: Some(caller),
+            attempts: asked.iter().copied().collect(),
+            unflushed: unflushed.iter().copied().collect(),
+        };
         match shared.meta.connection.ask("checking job attempts", method::CHECK_ATTEMPTS, request).await {
             // A server of 0.4.0 has no fences.
             Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(CheckAttemptsReply::default()),

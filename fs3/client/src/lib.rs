@@ -60,6 +60,7 @@ mod request;
 mod shared;
 pub mod snapshot;
 mod sparse;
+pub mod unsent;
 mod watch;
 mod write_buffer;
 

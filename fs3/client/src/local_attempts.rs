@@ -10,8 +10,8 @@ use tokio::sync::{Mutex, Notify};
 pub trait AttemptHost: Send + Sync {
     /// The attempts that can write, or whose writes the client may still hold.
     fn attempts(&self) -> std::io::Result<BTreeSet<u64>>;
-    /// Kills the attempts' processes, and completes once their last calls have ended.
-    fn stop<'a>(&'a self, attempts: &'a [u64]) -> BoxFuture<'a, ()>;
+    /// Kills the attempt's processes, and completes once the client holds none of their changes.
+    fn stop(&self, attempt: u64) -> BoxFuture<'_, ()>;
     /// Ends this process without sending anything.
     fn abort(&self) -> !;
 }

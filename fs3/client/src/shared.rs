@@ -12,6 +12,7 @@ use crate::connection::Connection;
 use crate::data::atime::PendingAtimes;
 use crate::data::background_flush::BackgroundFlushes;
 use crate::deferred_close::DeferredCloses;
+use crate::delegation::fence::Fenced;
 use crate::delegation::staging::Slots;
 use crate::delegation::{Delegations, IDLE_TIMEOUT};
 use crate::hold::Readers;
@@ -30,10 +31,12 @@ use firefly_proto::meta::{Inode, QuotaRecall};
 use firefly_types::lock;
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+
+type LossListener = Box<dyn Fn(&HashSet<Fenced>, &str) + Send + Sync>;
 
 pub(crate) struct Shared {
     pub(crate) options: ClientOptions,
@@ -60,6 +63,8 @@ pub(crate) struct Shared {
     pub(crate) staging: Arc<Slots>,
     pub(crate) leases: Arc<Leases>,
     pub(crate) locks: Arc<Locks>,
+    /// See [`crate::unsent::on_loss`].
+    pub(crate) loss_listener: OnceLock<LossListener>,
     pub(crate) runtime: tokio::runtime::Handle,
     /// Ends before `stop` does: the client says that it leaves while it still follows who the servers are.
     pub(crate) listens: CancellationToken,
@@ -113,6 +118,7 @@ impl Shared {
                 staging: Slots::new(connection.clone()),
                 leases,
                 locks: Locks::new(connection.clone()),
+                loss_listener: OnceLock::new(),
                 options,
                 io,
                 meta: Arc::new(MetaIo { connection, cache, deferred_closes, delegations }),

@@ -18,6 +18,7 @@ use crate::mappings::Mappings;
 use crate::mount::MountOptions;
 use crate::outage::{cancellable, not_fenced, unless_cancelled, when_connected};
 use crate::page_watch::PageWatch;
+use crate::ranks::{Claim, Ranks};
 use crate::read_queue::{MAX_BATCHED_READ_BYTES, QueuedRead, Start};
 use crate::rename_race::RenameRaces;
 use crate::resizes::Resizes;
@@ -64,6 +65,7 @@ pub(crate) struct Core {
     pub(crate) snapshot_nodes: SnapshotNodes,
     pub(crate) stale_retries: StaleRetries,
     pub(crate) rings: Rings,
+    pub(crate) ranks: Arc<Ranks>,
     /// The callers that have waited in an outage.
     pub(crate) delayed: crate::kernel::ProcessLog,
     /// Where a new process asks for this mount.
@@ -86,6 +88,7 @@ impl Core {
     ) -> Self {
         Self {
             locks: FileLocks::new(has_locks),
+            ranks: Ranks::new(fs.clone()),
             fs,
             options,
             files: Files::default(),
@@ -136,12 +139,6 @@ impl Core {
         self.changes.load(Ordering::Acquire)
     }
 
-    /// See [`crate::jobs::drain_late_calls`].
-    pub(crate) async fn drain_late_calls(&self) {
-        crate::jobs::drain_late_calls(self.notifier(), || self.rings.processes(|ring| ring.has_exited()))
-            .await;
-    }
-
     /// No operation runs.
     pub(crate) fn is_idle(&self) -> bool {
         self.running.load(Ordering::Acquire) == 0
@@ -188,10 +185,10 @@ impl Core {
         }
         self.running.fetch_add(1, Ordering::AcqRel);
         let running = Running(self.clone());
-        CallingThread::current().run(async move {
+        CallingThread::current().run(Claim::attach(async move {
             let _running = running;
             operation.await;
-        })
+        }))
     }
 
     /// As [`Core::run`], for what takes little time until it is answered or asks a server: begun here, so that no other thread
@@ -332,8 +329,10 @@ impl Filesystem for Core {
     }
 
     fn handle(self: Arc<Self>, request: &Request, operation: Operation<'_>) {
+        let claim = self.ranks.admit(request.pid(), &operation);
+        let dispatch = || Claim::call(claim, || self.dispatch(request, operation));
         // The loss of a deferred change fences the session of its caller.
-        if let Err(errno) = CallingThread(request.pid()).call(|| self.dispatch(request, operation)) {
+        if let Err(errno) = CallingThread(request.pid()).call(dispatch) {
             ReplyEmpty::to(request).error(errno);
         }
     }
@@ -685,12 +684,16 @@ impl Core {
     /// Buffers the write on this thread if it need not wait.
     fn start_write(self: &Arc<Self>, request: &Request, write: Write<Source<'_>>) {
         let Write { fh, offset, write_flags, flags, mut data } = write;
-        let (caller, reply) = (Caller::of(request), ReplyWrite::to(request));
+        let (caller, mut reply) = (Caller::of(request), ReplyWrite::to(request));
         let INodeNo(id) = request.node().unalias().unwrap_or(request.node());
         let Some(file) = self.files.get(fh.0) else { return reply.error(Errno::EBADF) };
         self.known.pages.extended(id, offset.saturating_add(data.len() as u64));
         // Pages of shared mappings come with whatever handle the kernel found.
         let from_mapping = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        if from_mapping {
+            let core = self.clone();
+            reply.on_error(move || core.note_failed_writeback(id));
+        }
         if from_mapping && self.needs_merge(&file) {
             let (core, data) = (self.clone(), data.to_vec());
             return self.run_here(async move { core.merge_pages((fh, file), offset, &data, reply).await });

@@ -2,6 +2,7 @@
 
 use crate::listing::Listed;
 use crate::mappings::{Mappable, Mappings};
+use crate::ranks::Claim;
 use crate::read_queue::ReadQueue;
 use fs3_client::File;
 use std::collections::HashMap;
@@ -57,6 +58,8 @@ pub(crate) struct Opened {
     /// O_APPEND, which the kernel repeats with each of its own writes.
     pub(crate) appends: bool,
     pub(crate) reads: ReadQueue,
+    /// It is set if a rank has opened the file for writing.
+    pub(crate) claim: Option<Claim>,
     uses_pages: AtomicBool,
     _mappable: Option<Mappable>,
 }
@@ -70,7 +73,15 @@ impl Opened {
         let may_share_pages = !file.writable() && flags & libc::O_DIRECT == 0;
         let uses_pages = AtomicBool::new(may_read && (may_have_pages || may_share_pages));
         let appends = flags & libc::O_APPEND != 0;
-        Self { file, may_read, appends, reads: ReadQueue::default(), uses_pages, _mappable }
+        Self {
+            claim: Claim::current(),
+            file,
+            may_read,
+            appends,
+            reads: ReadQueue::default(),
+            uses_pages,
+            _mappable,
+        }
     }
 
     /// Whether a program may read the kernel's pages through this handle.

@@ -187,9 +187,10 @@ impl Core {
     }
 
     /// Close of one descriptor by a process.
-    pub(crate) async fn flush(&self, file: &File, process: LockOwner, reply: ReplyEmpty) {
+    pub(crate) async fn flush(&self, file: &Opened, process: LockOwner, reply: ReplyEmpty) {
         self.mappings.merged(file.inode_id()).await;
         let result = if self.options.relaxed_close { file.start_flush().await } else { file.flush().await };
+        crate::jobs::note_result(&self.ranks, file, &result);
         self.release_process_locks(file.inode_id(), process.0).await;
         if file.writable() {
             self.changed_here();
@@ -198,13 +199,13 @@ impl Core {
     }
 
     /// Close of the last one.
-    pub(crate) async fn release(&self, handle: FileHandle, file: &File, reply: Option<ReplyEmpty>) {
+    pub(crate) async fn release(&self, handle: FileHandle, file: &Arc<Opened>, reply: Option<ReplyEmpty>) {
         self.mappings.merged(file.inode_id()).await;
         // Others may wait for the locks that end with it.
         self.release_file_locks(file.inode_id(), handle.0).await;
         // The kernel ignores the result, and its other background requests would queue behind this one.
         reply.into_iter().for_each(ReplyEmpty::ok);
-        if let Err(error) = file.close().await {
+        if let Err(error) = self.close(file).await {
             tracing::debug!(inode = file.inode_id(), %error, "cannot close the file");
         }
         if file.writable() {

@@ -41,6 +41,8 @@ mod names;
 mod outage;
 mod page_cache;
 mod page_watch;
+mod rank_records;
+mod ranks;
 mod read_queue;
 mod rename_race;
 mod resizes;
@@ -52,7 +54,8 @@ mod snapshots;
 mod stale_retry;
 
 pub use handover::{TakeOverError, take_over};
+pub use jobs::JobChanges;
 pub use kernel::SimulatedKernel;
 #[cfg(any(test, fuzzing))]
 pub use kernel::fuzzing;
-pub use mount::{LateCalls, MountError, MountOptions, Mounted, SimulatedMount, mount};
+pub use mount::{MountError, MountOptions, Mounted, SimulatedMount, mount};

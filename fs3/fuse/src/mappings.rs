@@ -318,6 +318,11 @@ impl Mappings {
         self.with(inode, next).flatten()
     }
 
+    pub(crate) fn merging_files(&self) -> Vec<u64> {
+        let state = lock(&self.state);
+        state.files.iter().filter(|(_, file)| file.last_merge().is_some()).map(|(inode, _)| *inode).collect()
+    }
+
     /// The merge after which all pages are stored that the kernel has written back so far.
     pub(crate) fn pending_merge(&self, inode: u64) -> Option<Merge> {
         if self.merging.load(Ordering::Acquire) == 0 {

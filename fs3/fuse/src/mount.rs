@@ -2,6 +2,7 @@
 
 use crate::fs::Core;
 use crate::handover::{HandoverListener, hand_over};
+use crate::jobs::JobChanges;
 use crate::kernel::{MountConfig, Session, Simulated, SimulatedKernel};
 use firefly_metrics::Registration;
 use fs3_client::Fs3;
@@ -160,6 +161,7 @@ pub fn mount(fs: Arc<Fs3>, mountpoint: &Path, options: MountOptions) -> Result<M
     let has_locks = crate::locks::are_supported(&fs, &runtime);
     let core = Arc::new(Core::new(fs, runtime, options, has_locks));
     crate::coherence::connect(&core);
+    core.ranks.start(None);
     let door = core.open_doors(None);
     let ready = |notifier| core.set_notifier(notifier);
     let session = Session::mount(core.clone(), &path, &config, threads, ready);
@@ -205,19 +207,6 @@ impl SimulatedMount {
     }
 }
 
-/// The calls that continue on a mount after their programs have ended.
-#[derive(Clone)]
-pub struct LateCalls(std::sync::Weak<Core>);
-
-impl LateCalls {
-    /// Waits for those of all programs that have ended by now.
-    pub async fn drain(&self) {
-        if let Some(core) = self.0.upgrade() {
-            core.drain_late_calls().await;
-        }
-    }
-}
-
 /// A mounted file system; unmounted when dropped.
 pub struct Mounted {
     core: Arc<Core>,
@@ -228,14 +217,15 @@ pub struct Mounted {
 
 impl Mounted {
     pub(crate) fn new(core: Arc<Core>, session: Session, door: Option<HandoverListener>) -> Self {
+        core.ranks.publish(&session.mount_point().device());
         core.locations.set_mount_point(session.mount_point());
         let offers = crate::metrics::offer(&core, session.path());
         Self { core, session: Some(session), door, _offers: offers }
     }
 
-    /// A handle that does not keep the mount alive.
-    pub fn late_calls(&self) -> LateCalls {
-        LateCalls(Arc::downgrade(&self.core))
+    /// The changes of jobs on the mount.
+    pub fn job_changes(&self) -> JobChanges {
+        JobChanges { core: Arc::downgrade(&self.core), ranks: self.core.ranks.clone() }
     }
 
     /// The mount's client.
@@ -256,6 +246,8 @@ impl Mounted {
         // umount(8) ends the mount from outside and tells nobody.
         let ended = async {
             while !self.ended() {
+                // Here, because it must end with a handover.
+                self.core.ranks.settle();
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };

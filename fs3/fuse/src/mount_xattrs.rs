@@ -2,7 +2,7 @@
 
 use crate::kernel::Notifier;
 use firefly_metrics::{Calls, Histogram};
-use firefly_types::attempts::{AFFECTED_XATTR, FLUSH_XATTR};
+use firefly_types::attempts::{AFFECTED_XATTR, FLUSH_XATTR, RANK_FLUSH_XATTR};
 use serde_json::json;
 
 /// Extended attribute of the root directory that holds the mount's counters as JSON. It belongs to
@@ -16,7 +16,8 @@ pub(crate) const COMMIT_XATTR: &[u8] = b"trusted.firefly.commit";
 
 /// Whether the mount itself has this attribute.
 pub(crate) fn is_mount_xattr(id: u64, name: &[u8]) -> bool {
-    let others = [COMMIT_XATTR, AFFECTED_XATTR.as_bytes(), FLUSH_XATTR.as_bytes()];
+    let others =
+        [COMMIT_XATTR, AFFECTED_XATTR.as_bytes(), FLUSH_XATTR.as_bytes(), RANK_FLUSH_XATTR.as_bytes()];
     id == fs3_client::ROOT && (STATS_XATTRS.contains(&name) || others.contains(&name))
 }
 

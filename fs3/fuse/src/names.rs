@@ -17,7 +17,7 @@ use crate::page_cache::Purpose;
 use crate::rename_race::LookupResult;
 use crate::stale_retry::Intent;
 use firefly_types::ErrorKind;
-use firefly_types::attempts::{AFFECTED_XATTR, FLUSH_XATTR};
+use firefly_types::attempts::{AFFECTED_XATTR, FLUSH_XATTR, RANK_FLUSH_XATTR};
 use fs3_client::{Credentials, Entry, FsError, Inode, InodeKind, NewNode, OpenMode, RequestStamp, SetAttr};
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
@@ -481,14 +481,16 @@ impl Core {
             && name == AFFECTED_XATTR.as_bytes()
             && let Some(kernel) = self.notifier()
         {
-            let affected =
-                jobs::affected(&self.fs, kernel, self.rings.processes(|ring| ring.is_busy()), &self.delayed);
+            let affected = self.affected(kernel);
             return reply_bytes(&serde_json::to_vec(&affected).unwrap_or_default(), size, reply);
         }
-        if id == fs3_client::ROOT && name == FLUSH_XATTR.as_bytes() {
+        let is_rank_flush = name == RANK_FLUSH_XATTR.as_bytes();
+        if id == fs3_client::ROOT && (is_rank_flush || name == FLUSH_XATTR.as_bytes()) {
             let flush = async {
-                self.drain_late_calls().await;
-                fs3_client::fencing::flush(&self.fs).await
+                match self.ranks.of_thread(caller.thread()).filter(|_| is_rank_flush) {
+                    Some(rank) => self.flush_rank(&rank).await,
+                    None => self.flush_all().await,
+                }
             };
             return match tokio::time::timeout(jobs::FLUSH_TIMEOUT, flush).await {
                 Ok(()) => reply_bytes(&[], size, reply),

@@ -236,7 +236,7 @@ impl Meta {
             let fences = Fences { txns: &self.txns, clients: &self.clients, recaller: &self.recaller };
             match number {
                 method::FENCE_ATTEMPTS => return fences.fence(key, head).await,
-                method::CHECK_ATTEMPTS => return fences.check(key, head),
+                method::CHECK_ATTEMPTS => return fences.check(key, head).await,
                 _ => {}
             }
             let asked = door::look(number, head, key)?;

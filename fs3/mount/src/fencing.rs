@@ -1,11 +1,12 @@
 //! A mount's response to the fence of a job attempt that has run on its machine.
 
 use crate::watchdog::EXECUTABLE;
-use firefly_types::attempts::{EXIT_STILL_EXITING, markers};
+use firefly_types::attempts::{EXIT_STILL_EXITING, markers, scope_link};
 use fs3_client::fencing::AttemptHost;
-use fs3_fuse::LateCalls;
+use fs3_fuse::JobChanges;
 use std::collections::BTreeSet;
 use std::io;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::Duration;
 use tokio::process::Command;
@@ -16,15 +17,16 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(crate) struct MachineAttempts {
     /// `None` before the mount exists. It is locked during mounting.
-    pub(crate) late_calls: Mutex<Option<LateCalls>>,
+    pub(crate) changes: Mutex<Option<JobChanges>>,
 }
 
-/// Kills the attempts' ranks without their agent, which may be down. Returns the helper's exit code.
-async fn kill(attempts: &[u64]) -> io::Result<Option<i32>> {
-    let ranks = markers()?.into_iter().filter(|marker| attempts.contains(&marker.attempt));
+/// Kills the attempt's ranks without their agent, which may be down. Returns the helper's exit code, and their markers.
+async fn kill(attempt: u64) -> io::Result<(Option<i32>, Vec<PathBuf>)> {
+    let ranks = markers()?.into_iter().filter(|marker| marker.attempt == attempt);
+    let ranks: Vec<_> = ranks.map(|marker| marker.path).collect();
     let mut helper = Command::new(EXECUTABLE);
-    helper.arg0("ff").args(["shim", "--fence"]).args(ranks.map(|marker| marker.path));
-    Ok(helper.status().await?.code())
+    helper.arg0("ff").args(["shim", "--fence"]).args(&ranks);
+    Ok((helper.status().await?.code(), ranks))
 }
 
 impl AttemptHost for MachineAttempts {
@@ -32,20 +34,24 @@ impl AttemptHost for MachineAttempts {
         Ok(markers()?.iter().map(|marker| marker.attempt).collect())
     }
 
-    fn stop<'a>(&'a self, attempts: &'a [u64]) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
+    fn stop(&self, attempt: u64) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(async move {
-            tracing::warn!(
-                count = attempts.len(),
-                "job attempts on this machine were fenced; killing their processes"
-            );
-            let late_calls = self.late_calls.lock().await;
+            tracing::warn!("a job attempt on this machine was fenced; killing its processes");
             loop {
-                match (kill(attempts).await, &*late_calls) {
-                    (Ok(Some(0)), Some(calls)) => return calls.drain().await,
+                let guard = self.changes.lock().await;
+                // The lock keeps a new mount from starting. On a running one, it would delay the fences of other attempts.
+                let (changes, _guard) = (guard.clone(), Some(guard).filter(|changes| changes.is_none()));
+                match (kill(attempt).await, changes) {
+                    (Ok((Some(0), ranks)), Some(changes)) => {
+                        for marker in ranks {
+                            changes.flush(std::fs::read_link(scope_link(&marker)).ok().as_deref()).await;
+                        }
+                        return;
+                    }
                     // A killed process cannot start to use a new mount.
-                    (Ok(Some(0 | EXIT_STILL_EXITING)), None) => return,
+                    (Ok((Some(0 | EXIT_STILL_EXITING), _)), None) => return,
                     (result, _) => {
-                        tracing::warn!(?result, "cannot end the processes of fenced attempts; retrying")
+                        tracing::warn!(?result, "cannot end the processes of a fenced attempt; retrying")
                     }
                 }
                 tokio::time::sleep(RETRY_DELAY).await;

@@ -98,7 +98,7 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
     let fs = Fs3::connect(ClientOptions::new(context.cluster.manager.clone(), identity)).await?;
     let attempts = Arc::<MachineAttempts>::default();
     fencing::guard(&fs, LocalAttempts::Hosted(attempts.clone())).await?;
-    let mut late_calls = attempts.late_calls.lock().await;
+    let mut job_changes = attempts.changes.lock().await;
     let cache_bytes = how.metadata_cache.map_or_else(default_metadata_cache_bytes, |size| size.0);
     fs.set_metadata_cache_bytes(usize::try_from(cache_bytes).unwrap_or(usize::MAX));
     let source = context.cluster.mount_source();
@@ -134,8 +134,8 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
         Err(TakeOverError::Impossible(why)) => (fs3_fuse::mount(fs, dir, options)?, Takeover::NewMount(why)),
         Err(error) => bail!("{error}; replace the mount with `ff fs remount --no-handover`"),
     };
-    *late_calls = Some(mounted.late_calls());
-    drop(late_calls);
+    *job_changes = Some(mounted.job_changes());
+    drop(job_changes);
     let discovery_file = StateDir::at(&context.state).metrics_of(&format!("mount-{}", std::process::id()));
     let endpoint = Endpoint::open(&context.cluster.metrics, Some(discovery_file)).await?;
     endpoint.mark_started();
@@ -181,10 +181,11 @@ pub async fn serve_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
     if is_handed_over {
         return Ok(());
     }
-    let fs = mounted.fs();
+    let (fs, job_changes) = (mounted.fs(), mounted.job_changes());
     let end = async {
         let ended = tokio::task::spawn_blocking(move || mounted.unmount()).await?;
         let flushed = tokio::time::timeout(FLUSH_TIMEOUT, fs.shutdown()).await;
+        job_changes.end(matches!(flushed, Ok(Ok(()))));
         ended.with_context(|| format!("cannot unmount {}", dir.display()))?;
         flushed
             .context("cannot flush the last writes: the cluster is not responding")?

@@ -577,6 +577,7 @@ impl Actor {
         }
         let known = job.attempt().map_or(0, |a| a.step);
         let policy = self.state.core.policy();
+        self.state.diagnoses.set_obstacle(id, report.key.rank.0, said.obstacle.clone());
         if let Some(event) = self.state.diagnoses.rank_changed(job, report, said.stall.clone(), policy) {
             self.step(event, facts, effects);
         }

@@ -36,6 +36,8 @@ pub(crate) struct Said {
     pub(crate) uses_control: bool,
     /// The collective in which it stands still.
     pub(crate) stall: Option<wire::Stall>,
+    /// Why it has not ended although it was killed.
+    pub(crate) obstacle: Option<String>,
 }
 
 /// How far a rank says that it has come in giving way.
@@ -306,7 +308,9 @@ pub(crate) fn listed_to(job: &Job, view: View<'_>, detail: Detail, reasons: &mut
     let full = detail == Detail::Ranks;
     let saved = view.checkpoints.get(&job.id);
     let (waits_for, binding) = reasons.with_binding(job, view);
-    let notice = view.core.node_loss_notice(job, view.now).or_else(|| view.diagnoses.storage_wait(job.id));
+    let notice = (view.core.node_loss_notice(job, view.now))
+        .or_else(|| view.diagnoses.obstacle(job))
+        .or_else(|| view.diagnoses.storage_wait(job.id));
     wire::Job {
         job_id: job.id.0,
         spec: Some(spec_to(&job.spec, view.core, detail)),
@@ -555,6 +559,7 @@ pub(crate) fn report_from(report: wire::RankReport) -> Option<(RankReport, Said)
         },
         leaves: report.leaves,
         uses_control: report.uses_control,
+        obstacle: (report.state == "running" && !report.detail.is_empty()).then(|| name(&report.detail)),
         // Its texts come from user code by way of shared memory.
         stall: report.stall.map(|s| wire::Stall {
             group: name(&s.group),

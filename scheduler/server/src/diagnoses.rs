@@ -51,6 +51,8 @@ struct Watch {
     is_saving: bool,
     /// The restart that waits until the stacks are saved.
     restart: Option<Observation>,
+    /// Why killed ranks have not ended.
+    obstacles: BTreeMap<u32, String>,
 }
 
 pub(crate) struct Diagnoses {
@@ -311,6 +313,22 @@ impl Diagnoses {
     /// The incidents of all attempts. The newest is last.
     pub(crate) fn incidents(&self, job: JobId) -> &[wire::Incident] {
         self.jobs.get(&job).map_or(&[], |diagnosis| &diagnosis.record().incidents)
+    }
+
+    pub(crate) fn set_obstacle(&mut self, job: JobId, rank: u32, obstacle: Option<String>) {
+        if let Some(watch) = self.watched.get_mut(&job) {
+            watch.obstacles.remove(&rank);
+            watch.obstacles.extend(obstacle.map(|obstacle| (rank, obstacle)));
+        }
+    }
+
+    /// A description of the first killed rank that cannot end.
+    pub(crate) fn obstacle(&self, job: &Job) -> Option<String> {
+        let (rank, obstacle) = self.watched.get(&job.id)?.obstacles.first_key_value()?;
+        Some(format!(
+            "rank {rank} on {} cannot end: {obstacle}",
+            job.attempt()?.ranks.get(*rank as usize)?.node
+        ))
     }
 
     /// See [`Diagnosis::storage_wait`].

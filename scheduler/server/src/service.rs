@@ -521,6 +521,7 @@ impl Scheduler for Service {
             Selection::find_for_status(view.core, &wanted, &caller).map(|selected| {
                 let (id, explanation) = arrays::explain(&selected, view)?;
                 let mut reply = convert::why_to(explanation);
+                reply.lines.extend(view.core.job(id).and_then(|job| view.diagnoses.obstacle(job)));
                 // An incident quotes an exception, so it is as private as the log.
                 if caller.reaches(id, view.core) {
                     reply.lines.extend(view.diagnoses.explain(id, view.now));

@@ -3,6 +3,7 @@
 mod caching;
 mod fence;
 mod handover;
+mod job_output;
 mod jobs;
 mod restart;
 mod waiting;

@@ -60,6 +60,7 @@ impl LossHandler for Shared {
         fenced: &HashSet<Fenced>,
         loss: &str,
     ) {
+        self.loss_listener.get().into_iter().for_each(|report| report(fenced, loss));
         let is_fenced = |writer: &Fenced| *writer == Fenced::NO_SESSION || fenced.contains(writer);
         for file in self.all_open() {
             if changed.contains(&file.id) {

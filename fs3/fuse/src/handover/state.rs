@@ -14,6 +14,7 @@ use fs3_client::{ClientState, FileState, Quiesced, Successor};
 use prost::Message;
 use std::collections::HashSet;
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -53,6 +54,9 @@ pub(super) struct OpenState {
     paused: u64,
     #[prost(message, repeated, tag = "8")]
     snapshot_nodes: Vec<DirectoryNode>,
+    /// The path of the mount's presence file.
+    #[prost(string, optional, tag = "9")]
+    presence: Option<String>,
 }
 
 /// The clock of [`Instant`], as a value that is comparable across processes.
@@ -70,6 +74,9 @@ struct OpenFile {
     may_read: bool,
     #[prost(bool, tag = "4")]
     appends: bool,
+    /// The shim of the rank that has opened it for writing.
+    #[prost(uint32, optional, tag = "5")]
+    shim: Option<u32>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -90,7 +97,8 @@ impl OpenState {
             (Self { held_locks: core.locks.state(), ..Self::default() }, HashSet::new());
         for (handle, open) in core.files.all() {
             let (may_read, appends) = (open.may_read, open.appends);
-            state.files.push(OpenFile { handle, file: client.file(&open)?, may_read, appends });
+            let shim = open.claim.as_ref().map(|claim| claim.rank().shim);
+            state.files.push(OpenFile { handle, file: client.file(&open)?, may_read, appends, shim });
             inodes.insert(open.inode_id());
         }
         for (handle, dir) in core.dirs.all() {
@@ -101,17 +109,21 @@ impl OpenState {
         (state.stale_retries, state.rename_races) =
             (core.stale_retries.state(paused), core.rename_races.state());
         state.snapshot_nodes = core.snapshot_nodes.state();
+        state.presence = core.ranks.presence_path().map(|path| path.display().to_string());
         state.paused = monotonic().saturating_sub(paused.elapsed()).as_nanos() as u64;
         Some(state)
     }
 
     /// Restores the state into a mount that has served nothing yet. Returns the start of the pause.
     pub(super) fn restore(self, core: &Core, client: &Successor) -> io::Result<Instant> {
-        for OpenFile { handle, file, may_read, appends } in self.files {
+        core.ranks.start(self.presence.as_deref().map(Path::new));
+        for OpenFile { handle, file, may_read, appends, shim } in self.files {
             let file = client.file(&file).map_err(io::Error::other)?;
             let access = if may_read { libc::O_RDWR } else { libc::O_WRONLY };
             let flags = access | if appends { libc::O_APPEND } else { 0 };
-            core.files.put(handle, Opened::new(file, flags, &core.mappings, true));
+            let mut opened = Opened::new(file, flags, &core.mappings, true);
+            opened.claim = shim.and_then(|shim| core.ranks.claim_for(shim));
+            core.files.put(handle, opened);
         }
         for OpenDir { handle, inode, listed } in self.dirs {
             let listed = Listed::from_state(listed)
@@ -165,8 +177,8 @@ mod tests {
         let fenced = field(1, &[&[8, 1, 16, 2], &field(3, &[b"\x03"]), &[32, 4]]);
         let fence =
             field(7, &[&fenced, &field(2, &[b"last"]), &field(3, &[b"first"]), &field(4, &[&[8, 5]])]);
-        let open: [&[u8]; 8] = [
-            &field(1, &[&[8, 1], &file, &[24, 1, 32, 1]]),
+        let open: [&[u8]; 9] = [
+            &field(1, &[&[8, 1], &file, &[24, 1, 32, 1, 40, 9]]),
             &field(2, &[&[8, 1, 16, 2], &listed]),
             &field(3, &[&[8, 1, 16, 2, 24, 1, 32, 4, 40, 1]]),
             &known,
@@ -181,6 +193,7 @@ mod tests {
             ),
             &[56, 7],
             &field(8, &[&[8, 1, 16, 2, 24, 3, 32, 4, 40, 5, 48, 6]]),
+            &field(9, &[b"/run/p"]),
         ];
         [
             field(1, &[b"fs3:a"]),
@@ -214,6 +227,8 @@ mod tests {
             "thread: 1, last: [RecentLookup { inode: 1, name: Some(2), is_cached: true }]",
             "Aliases { inodes: [1], name: 2, which: 3 }) }], paused: 7",
             "node: 1, parent: 2, inode: 3, snapshot_id: 4, index: 5, lookups: 6",
+            "appends: true, shim: Some(9)",
+            "presence: Some(\"/run/p\")",
         ] {
             assert!(read.contains(expected), "{expected} is not in {read}");
         }

@@ -403,6 +403,29 @@ impl Connection {
             .collect()
     }
 
+    /// The threads that have waited for at least `age` while they hold a lock in the kernel, with their operations. Those
+    /// that lock a directory exclusively come first, and among equals the oldest.
+    pub(crate) fn lock_holders(&self, age: Duration) -> Vec<(u32, &'static str)> {
+        let precedence =
+            |operation| match operation {
+                "create" | "mkdir" | "mknod" | "symlink" | "link" | "unlink" | "rmdir" | "rename"
+                | "rename2" => Some(0),
+                "lookup" | "readdir" | "readdirplus" | "fsyncdir" | "setattr" | "setxattr"
+                | "removexattr" => Some(1),
+                "open" | "write" | "fsync" | "flush" | "fallocate" | "copy_file_range"
+                | "copy_file_range_64" => Some(2),
+                _ => None,
+            };
+        let requests = self.0.iter().flat_map(|channel| channel.pending().older_than(age));
+        let holder = |(unique, thread, opcode)| {
+            let operation = operation_name(opcode);
+            Some((precedence(operation)?, unique, thread, operation)).filter(|_| thread != 0)
+        };
+        let mut holders: Vec<_> = requests.filter_map(holder).collect();
+        holders.sort_unstable();
+        holders.into_iter().map(|(.., thread, operation)| (thread, operation)).collect()
+    }
+
     /// The requests that can change something for a program that has ended. The kernel sends some writes asynchronously.
     pub(crate) fn possible_late_changes(&self) -> HashSet<u64> {
         let requests = self.0.iter().flat_map(|channel| channel.pending().older_than(Duration::ZERO));

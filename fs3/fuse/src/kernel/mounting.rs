@@ -57,6 +57,11 @@ pub(crate) struct MountPoint {
 }
 
 impl MountPoint {
+    /// As the mount table shows it.
+    pub(crate) fn device(&self) -> String {
+        format!("{}:{}", self.device.0, self.device.1)
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }

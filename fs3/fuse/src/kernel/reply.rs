@@ -18,11 +18,17 @@ struct Responder {
     channel: Option<Arc<Channel>>,
     /// Applies to the attributes in the reply.
     ids: IdMap,
+    on_error: Option<Box<dyn FnOnce() + Send + Sync>>,
 }
 
 impl Responder {
     fn to(request: &Request) -> Self {
-        Self { unique: request.header.unique, channel: Some(request.channel.clone()), ids: request.ids }
+        Self {
+            unique: request.header.unique,
+            channel: Some(request.channel.clone()),
+            ids: request.ids,
+            on_error: None,
+        }
     }
 
     /// False: the request is no longer pending.
@@ -36,6 +42,7 @@ impl Responder {
 
     fn error(&mut self, errno: Errno) {
         if let Some(channel) = self.channel.take() {
+            self.on_error.take().into_iter().for_each(|report| report());
             channel.fail(self.unique, errno);
         }
     }
@@ -155,6 +162,11 @@ impl ReplyIoctl {
 }
 
 impl ReplyWrite {
+    /// Calls `report` before an error is sent.
+    pub(crate) fn on_error(&mut self, report: impl FnOnce() + Send + Sync + 'static) {
+        self.0.on_error = Some(Box::new(report));
+    }
+
     pub(crate) fn written(mut self, size: u32) {
         self.0.send(Message::new().u32(size).u32(0), &[]);
     }

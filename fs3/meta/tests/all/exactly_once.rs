@@ -298,10 +298,41 @@ async fn an_enforced_fence_refuses_a_clients_changes_until_it_has_handled_it() {
     }
     scheduler.create(&meta, ROOT, b"outside jobs").await.unwrap();
     for expected in [(vec![7], true), (vec![], false)] {
-        let request = CheckAttemptsRequest { caller: mount.same(), attempts: vec![7, 8] };
+        let request = CheckAttemptsRequest { caller: mount.same(), attempts: vec![7, 8], unflushed: vec![] };
         let reply: CheckAttemptsReply = call(&meta, method::CHECK_ATTEMPTS, &request).await.unwrap();
         assert_eq!((reply.fenced, reply.is_cut_off), expected);
         mount.caller.fence_serial = reply.fence_serial;
     }
     mount.create(&meta, ROOT, b"handled").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_fence_that_a_client_cannot_confirm_delays_no_other_and_still_cuts_it_off() {
+    let (_, meta) = in_memory().await;
+    let (mut mount, scheduler) = (Client::new(1, 1, 0), Client::new(2, 1, 0));
+    mount.caller.fence_serial = 1;
+    let clients_behind = async |attempt, enforce| {
+        let request = FenceAttemptsRequest { caller: scheduler.same(), attempts: vec![attempt], enforce };
+        let reply: FenceAttemptsReply = call(&meta, method::FENCE_ATTEMPTS, &request).await.unwrap();
+        reply.polling + reply.silent
+    };
+    let check = async |mount: &mut Client| {
+        let request = CheckAttemptsRequest { caller: mount.same(), attempts: vec![7], unflushed: vec![7] };
+        let reply: CheckAttemptsReply = call(&meta, method::CHECK_ATTEMPTS, &request).await.unwrap();
+        mount.caller.fence_serial = mount.caller.fence_serial.max(reply.partial_serial);
+        reply
+    };
+    clients_behind(7, false).await;
+    check(&mut mount).await;
+    assert_eq!(clients_behind(8, false).await, 1);
+    let postponed = check(&mut mount).await;
+    assert_eq!(check(&mut mount).await, postponed, "a repetition changes nothing");
+    assert_eq!((clients_behind(7, false).await, clients_behind(8, true).await), (1, 0));
+    mount.create(&meta, ROOT, b"other programs").await.unwrap();
+
+    clients_behind(7, true).await;
+    clients_behind(9, false).await;
+    let reply = check(&mut mount).await;
+    assert_eq!((reply.fenced, reply.is_cut_off, reply.partial_serial), (vec![7], true, 0));
+    assert!(matches!(mount.create(&meta, ROOT, b"late").await, Err(MetaError::StaleFence(_))));
 }

@@ -34,12 +34,18 @@ for step in itertools.count():
 "#;
 
 /// A process that is stopped until this is dropped.
-struct Paused(i32);
+pub(super) struct Paused(i32);
 
 impl Paused {
-    fn new(pid: i32) -> Self {
+    pub(super) fn new(pid: i32) -> Self {
         // SAFETY: kill takes no pointers, and the process belongs to the test's cluster.
         assert_eq!(unsafe { libc::kill(pid, libc::SIGSTOP) }, 0);
+        // The other threads run on until one has received the signal.
+        eventually("the process has stopped", || {
+            let runs = |stat: String| !stat.contains(") T ");
+            let mut threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
+            !threads.any(|thread| fs::read_to_string(thread.path().join("stat")).is_ok_and(runs))
+        });
         Self(pid)
     }
 }
@@ -52,7 +58,7 @@ impl Drop for Paused {
 }
 
 #[track_caller]
-fn await_text(cluster: &Cluster, command: &[&str], text: &str) {
+pub(super) fn await_text(cluster: &Cluster, command: &[&str], text: &str) {
     eventually(text, || {
         let printed = cluster.ff(command);
         observe(printed.out + &printed.err).contains(text)

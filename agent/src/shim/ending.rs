@@ -1,0 +1,122 @@
+//! The waits between the end of a rank's command and its report: for killed processes, and for fs3.
+
+use super::children::{self, Exit};
+use super::{Shim, TICK, obstacle};
+use crate::check_result::clean;
+use crate::sys;
+use crate::worker::{Progress, Task};
+use std::time::{Duration, Instant};
+
+/// A killed process normally exits within this time. It is also the interval between searches for its obstacle.
+const OBSTACLE_INTERVAL: Duration = Duration::from_secs(3);
+/// A shorter wait for fs3 is not worth a message.
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// `EX_IOERR` of sysexits.h: the command has succeeded, but its output is incomplete.
+const EXIT_OUTPUT_LOST: i32 = 74;
+
+/// Short waits end promptly, and long ones cost little.
+fn pause(since: Instant) {
+    std::thread::sleep((since.elapsed() / 4).clamp(MIN_POLL_INTERVAL, TICK));
+}
+
+impl Shim {
+    /// Reports what keeps the rank's killed processes from exiting. Call it periodically once they are killed.
+    pub(super) fn watch_killed(&mut self) {
+        if self.obstacle_checked.get_or_insert_with(Instant::now).elapsed() >= OBSTACLE_INTERVAL {
+            self.report_obstacle();
+        }
+    }
+
+    /// Returns whether there is one.
+    fn report_obstacle(&mut self) -> bool {
+        let source = self.prepare.mount_source.clone();
+        let found = Task::start(OBSTACLE_INTERVAL, move |_| obstacle::find(&source)).wait().flatten();
+        self.obstacle_checked = Some(Instant::now());
+        if let Some(obstacle) = found.as_ref().filter(|_| self.status.detail.is_empty()) {
+            self.streams.log(&format!("ff: the rank cannot end: {obstacle}"));
+        }
+        self.status.detail = found.unwrap_or_default();
+        let _ = self.publish();
+        !self.status.detail.is_empty()
+    }
+
+    /// Kills the processes that have outlived the command. Those behind a lock can still change files when they get it, so
+    /// the rank lasts as long as they do.
+    pub(super) fn end_descendants(&mut self) {
+        self.has_command_exited = true;
+        self.kill_all();
+        while !sys::children().is_empty() && self.report_obstacle() {
+            self.check_stop();
+            children::kill_all(None, self.prepare.cell.as_ref());
+        }
+        self.status.detail.clear();
+    }
+
+    /// Whether the scheduler would take an exit with code 0 as a success.
+    fn can_succeed(&self) -> bool {
+        !self.status.interrupted && !self.has_stop_order
+    }
+
+    /// Takes the rest of the output. A rank succeeds only once fs3 has all its changes, because a mount acknowledges them
+    /// earlier, and lets a process exit in an outage. Returns the exit to report.
+    pub(super) fn complete_output(&mut self, exit: Exit) -> Exit {
+        let (is_success, since) = (exit == (Some(0), None), Instant::now());
+        if is_success {
+            self.await_output_files(since);
+        }
+        let deadline = self.flush_deadline();
+        self.streams.drain(deadline);
+        // Its last words may have come after we last listened.
+        self.listen(true);
+        if !is_success {
+            return exit;
+        }
+        self.await_output_files(since);
+        let Some(loss) =
+            self.streams.error_on_fs3().or_else(|| self.await_changes(since).map(|loss| (loss, true)))
+        else {
+            return exit;
+        };
+        let (loss, is_storage_fault) = (clean(&loss.0), loss.1);
+        self.streams.log(&format!("ff: the command exited with code 0, but {loss}"));
+        self.output_loss = Some((loss, is_storage_fault));
+        (Some(EXIT_OUTPUT_LOST), None)
+    }
+
+    fn await_output_files(&mut self, since: Instant) {
+        while self.can_succeed() && !self.streams.is_written_to_fs3() {
+            self.wait_for_storage(since);
+        }
+    }
+
+    /// Returns the description of a loss.
+    fn await_changes(&mut self, since: Instant) -> Option<String> {
+        let start = |shim: &Self| {
+            let unsent = shim.evidence.unsent();
+            Task::start(Duration::ZERO, move |_| unsent.flush())
+        };
+        let mut flush = self.can_succeed().then(|| start(self))?;
+        while self.can_succeed() {
+            self.wait_for_storage(since);
+            match flush.poll() {
+                Progress::Done(outcome) if outcome.loss.is_some() || !outcome.is_pending => {
+                    return outcome.loss;
+                }
+                Progress::Done(_) | Progress::Failed => flush = start(self),
+                Progress::Running | Progress::Overdue => {}
+            }
+        }
+        None
+    }
+
+    fn wait_for_storage(&mut self, since: Instant) {
+        if since.elapsed() >= WAIT_NOTICE_DELAY && !self.status.has_unsent_writes {
+            self.status.has_unsent_writes = true;
+            self.streams.log("ff: the command has exited; waiting until fs3 has its writes");
+            let _ = self.publish();
+        }
+        pause(since);
+        self.check_stop();
+    }
+}
