@@ -79,7 +79,7 @@ fn sweep_records() {
     };
     for dir in fs::read_dir(RECORDS_DIR).into_iter().flatten().flatten() {
         if fs::File::open(dir.path()).is_ok_and(|dir| is_left(&dir)) {
-            let _ = fs::remove_dir_all(dir.path());
+            let _ = scheduler_job::remove_tree(&dir.path());
         }
     }
 }

@@ -169,7 +169,7 @@ impl Unsent {
     }
 
     pub(super) fn remove_records(&self) {
-        self.records.iter().for_each(|(dir, _)| _ = fs::remove_dir_all(dir));
+        self.records.iter().for_each(|(dir, _)| _ = scheduler_job::remove_tree(dir));
     }
 }
 
@@ -177,7 +177,7 @@ fn create_records() -> io::Result<(PathBuf, File)> {
     files::outside_dir()?;
     let dir = record_dir(std::process::id());
     // A killed shim may have had this process ID.
-    let _ = fs::remove_dir_all(&dir);
+    let _ = scheduler_job::remove_tree(&dir);
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
     let lock = File::open(&dir)?;
     lock.lock_shared()?;

@@ -2,9 +2,9 @@
 
 use crate::listing::Listed;
 use crate::mappings::{Mappable, Mappings};
-use crate::ranks::Claim;
+use crate::ranks::{Claim, Ranks};
 use crate::read_queue::ReadQueue;
-use fs3_client::File;
+use fs3_client::{File, FsError};
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -81,6 +81,15 @@ impl Opened {
             reads: ReadQueue::default(),
             uses_pages,
             _mappable,
+        }
+    }
+
+    /// Takes the result of a close. An error counts as a loss, because shells and exiting programs never see it.
+    pub(crate) fn note_close(&self, ranks: &Ranks, result: &Result<(), FsError>) {
+        if let Err(error) = result
+            && self.writable()
+        {
+            ranks.note_loss(self.claim.iter().map(Claim::rank), &error.to_string());
         }
     }
 

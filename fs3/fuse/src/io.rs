@@ -190,7 +190,7 @@ impl Core {
     pub(crate) async fn flush(&self, file: &Opened, process: LockOwner, reply: ReplyEmpty) {
         self.mappings.merged(file.inode_id()).await;
         let result = if self.options.relaxed_close { file.start_flush().await } else { file.flush().await };
-        crate::jobs::note_result(&self.ranks, file, &result);
+        file.note_close(&self.ranks, &result);
         self.release_process_locks(file.inode_id(), process.0).await;
         if file.writable() {
             self.changed_here();

@@ -3,6 +3,7 @@
 use crate::fs::Core;
 use crate::handles::Opened;
 use crate::kernel::{Notifier, ProcessLog};
+use crate::mount::Mounted;
 use crate::rank_records::shim_of;
 use crate::ranks::{Claim, Rank, Ranks};
 use firefly_types::attempts::AffectedProcesses;
@@ -23,8 +24,15 @@ const MAX_LOCK_HOLDERS: usize = 16;
 /// A mount's side of the fences of job attempts. It does not keep the mount alive.
 #[derive(Clone)]
 pub struct JobChanges {
-    pub(crate) core: Weak<Core>,
-    pub(crate) ranks: Arc<Ranks>,
+    core: Weak<Core>,
+    ranks: Arc<Ranks>,
+}
+
+impl Mounted {
+    /// The changes of jobs on the mount.
+    pub fn job_changes(&self) -> JobChanges {
+        JobChanges { core: Arc::downgrade(&self.core), ranks: self.core.ranks.clone() }
+    }
 }
 
 impl JobChanges {
@@ -104,7 +112,7 @@ impl Core {
         };
         let start = |file: Arc<Opened>| {
             let ranks = self.ranks.clone();
-            tokio::spawn(async move { note_result(&ranks, &file, &unsent::flush_file(&file).await) })
+            tokio::spawn(async move { file.note_close(&ranks, &unsent::flush_file(&file).await) })
         };
         futures::future::join_all(files.into_iter().map(start)).await;
         end.flush(&self.fs).await;
@@ -117,12 +125,12 @@ impl Core {
         let is_busy = || Arc::strong_count(file) > 1;
         let was_busy = is_busy();
         let closed = file.close().await;
-        note_result(&self.ranks, file, &closed);
+        file.note_close(&self.ranks, &closed);
         if file.claim.is_some() && (was_busy || closed.is_err()) {
             while is_busy() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            note_result(&self.ranks, file, &unsent::flush_file(file).await);
+            file.note_close(&self.ranks, &unsent::flush_file(file).await);
         }
         closed
     }
@@ -134,14 +142,5 @@ impl Core {
             files.iter().filter(|(_, file)| file.inode_id() == inode).flat_map(|(_, file)| &file.claim);
         let loss = format!("cannot write back the mapped pages of inode {inode}");
         self.ranks.note_loss(claims.map(Claim::rank), &loss);
-    }
-}
-
-/// Takes the result of a file's close. An error counts as a loss, because shells and exiting programs never see it.
-pub(crate) fn note_result(ranks: &Ranks, file: &Opened, result: &Result<(), FsError>) {
-    if let Err(error) = result
-        && file.writable()
-    {
-        ranks.note_loss(file.claim.iter().map(Claim::rank), &error.to_string());
     }
 }

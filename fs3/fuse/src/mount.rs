@@ -2,7 +2,6 @@
 
 use crate::fs::Core;
 use crate::handover::{HandoverListener, hand_over};
-use crate::jobs::JobChanges;
 use crate::kernel::{MountConfig, Session, Simulated, SimulatedKernel};
 use firefly_metrics::Registration;
 use fs3_client::Fs3;
@@ -209,7 +208,7 @@ impl SimulatedMount {
 
 /// A mounted file system; unmounted when dropped.
 pub struct Mounted {
-    core: Arc<Core>,
+    pub(crate) core: Arc<Core>,
     session: Option<Session>,
     door: Option<HandoverListener>,
     _offers: (Registration, Registration),
@@ -221,11 +220,6 @@ impl Mounted {
         core.locations.set_mount_point(session.mount_point());
         let offers = crate::metrics::offer(&core, session.path());
         Self { core, session: Some(session), door, _offers: offers }
-    }
-
-    /// The changes of jobs on the mount.
-    pub fn job_changes(&self) -> JobChanges {
-        JobChanges { core: Arc::downgrade(&self.core), ranks: self.core.ranks.clone() }
     }
 
     /// The mount's client.
