@@ -2,7 +2,7 @@
 
 use super::jobs::{Paused, await_text};
 use super::{SERIAL, cluster, program};
-use firefly_tests::{Cluster, eventually};
+use firefly_tests::{Cluster, eventually, images};
 use fs3_mount::How;
 use std::fs;
 use std::path::Path;
@@ -279,4 +279,32 @@ fn the_deleted_files_of_a_crashed_mount_leave_the_quota() {
 
     cluster.kill_mount();
     assert_eq!((write("new"), write("more")), (Ok(()), Err(std::io::ErrorKind::QuotaExceeded)));
+}
+
+#[test]
+fn a_batch_job_waits_for_the_files_of_a_step_in_a_container() {
+    if !images::is_supported() {
+        return;
+    }
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cluster = cluster();
+    let at = cluster.mount_as(How { relaxed_close: true, ..How::default() });
+    images::Tree::new("1", &[]).import(&cluster, "train");
+    let (top, data) = (cluster.dir().display(), at.display());
+    let step = "printf '' > /top/at-step; until [ -e /top/after-step ]; do sleep 0.1; done; printf %200000s > /data/f";
+    let script =
+        format!("srun --container-image=train --container-mounts={top}:/top,{data}:/data bash -c \"{step}\"");
+    let mut sbatch = std::process::Command::new(firefly_tests::ff());
+    sbatch
+        .args(["sbatch", "--wrap", &script])
+        .env("FIREFLY_STATE", cluster.local.state())
+        .current_dir(cluster.dir());
+    firefly_tests::ran(sbatch).ok();
+    reach(&cluster, "step");
+    let storage = pause_storage(&cluster);
+    pass(&cluster, "step");
+    await_text(&cluster, &["job", "logs", "j1"], WAITING);
+    drop(storage);
+    assert!(!log_of_success(&cluster, "j1").contains("attempt 2"));
+    assert_eq!(fs::read(at.join("f")).unwrap().len(), 200_000);
 }
