@@ -49,7 +49,7 @@ async fn run_all(
 
 impl ChunkClient {
     /// The job id in [`ClientOptions::attempt`] that is reserved for metadata leaders. Their terms are its attempts.
-    pub const LEADER_JOB: u64 = u64::MAX;
+    pub const LEADER_JOB: u64 = crate::chunkio::LEADER_JOB;
 
     /// Connects to the cluster whose manager is at `manager` ("http://ip:port" or "ip:port").
     pub async fn connect(manager: &str, identity: Identity) -> Result<Self, FsError> {

@@ -52,6 +52,9 @@ const INITIAL_READ_WINDOW: u64 = 16 << 20;
 /// The window for updates need not shrink further, because credit protects slow disks and links (see `flow`).
 const MIN_UPDATE_WINDOW: u64 = 64 << 20;
 
+/// The job id that is reserved for metadata leaders.
+pub(crate) const LEADER_JOB: u64 = u64::MAX;
+
 pub struct ChunkIo {
     net: Arc<dyn Transport>,
     routing: RoutingCache,
@@ -202,7 +205,7 @@ impl ChunkIo {
     pub fn context(&self, lane: (u32, u64)) -> RequestContext {
         // Only the manager compares the terms of metadata leaders. Targets remember an attempt for hours, so they would refuse
         // a leader whose term is lower after a restore with a wrong clock.
-        let is_leader = self.session.attempt.1 == crate::ChunkClient::LEADER_JOB;
+        let is_leader = self.session.attempt.1 == LEADER_JOB;
         let (attempt_epoch, job_id) = if is_leader { (0, 0) } else { self.session.attempt };
         RequestContext {
             client_id: self.session.client_id,

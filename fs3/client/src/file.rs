@@ -5,7 +5,7 @@ use crate::budget::MOST_AT_ONCE;
 use crate::cancel::cancellable;
 use crate::data::overwrite::WriteStart;
 use crate::data::read_pattern::ReadPattern;
-use crate::data::stalls::Route;
+use crate::data::route::Route;
 use crate::hold::{Hold, SharedHold};
 use crate::inode::{Access, OpenInode};
 use crate::readahead::Stream;

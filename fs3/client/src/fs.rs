@@ -3,7 +3,7 @@
 use crate::cache::Slot;
 use crate::cache::changes::Scope;
 use crate::connection::reply_inode;
-use crate::data::stalls::Route;
+use crate::data::route::Route;
 use crate::delegation::{Delegations, Intent};
 use crate::file::File;
 use crate::hold::Hold;

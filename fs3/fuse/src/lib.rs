@@ -31,6 +31,7 @@ mod kernel;
 mod known;
 mod listing;
 mod locations;
+mod locked_pages;
 mod locks;
 mod mapped_writes;
 mod mappings;

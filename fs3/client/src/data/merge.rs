@@ -6,7 +6,7 @@
 
 use crate::FsError;
 use crate::data::overwrite::WriteStart;
-use crate::data::stalls::Route;
+use crate::data::route::Route;
 use crate::file::File;
 use crate::inode::Access;
 use crate::parallel::all;

@@ -3,6 +3,7 @@
 //! They wait before they take the file's gate or any memory that other files need, and can be cancelled there.
 //! What was under way when the chain stalled stops counting against the limits that it shares with healthy writes.
 
+use super::route::{Route, chains_of};
 use super::state::State;
 use crate::FsError;
 use crate::budget::MOST_AT_ONCE;
@@ -10,7 +11,6 @@ use crate::cancel::{self, cancellable};
 use crate::chunkio::Wanted;
 use crate::inode::OpenInode;
 use firefly_types::ChainId;
-use fs3_core::layout::Layout;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,24 +22,6 @@ const CHANGE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The least that a direct write counts for, which limits the number of small ones.
 const MIN_COPY_BYTES: usize = 64 << 10;
-
-/// How a change reaches its chains.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Route {
-    /// Through the write buffer, after the call has returned.
-    Buffered,
-    /// Through the write buffer, before the call returns.
-    Synced,
-    /// Directly, even if the file is small.
-    Direct,
-}
-
-/// The chains of a byte range, each once.
-pub(crate) fn chains_of(layout: &Layout, range: Range<u64>) -> impl Iterator<Item = ChainId> {
-    let first = range.start / u64::from(layout.chunk_bytes());
-    let end = if range.is_empty() { first } else { layout.chunk_count(range.end.min(layout.max_length())) };
-    (first..end).take(layout.chains().len()).map(|index| layout.chain_of(index as u32))
-}
 
 impl OpenInode {
     /// A stalled chain for which a change of `range` must wait.

@@ -7,7 +7,7 @@
 
 use crate::FsError;
 use crate::cancel::{self, cancellable};
-use crate::data::stalls::Route;
+use crate::data::route::Route;
 use crate::inode::{Access, OpenInode};
 use crate::parallel::all;
 use crate::write_buffer::Source;

@@ -6,7 +6,7 @@
 
 use crate::cancel::{self, cancellable};
 use crate::chunkio::{ChunkIo, decode};
-use crate::data::stalls::chains_of;
+use crate::data::route::chains_of;
 use crate::data::state::layout_of;
 use crate::inode::OpenInode;
 use crate::parallel::all;
