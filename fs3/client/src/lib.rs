@@ -48,6 +48,7 @@ mod lease;
 mod local_attempts;
 mod locks;
 mod maintenance;
+mod merge;
 mod metaio;
 mod ops;
 mod overlay;
@@ -68,7 +69,6 @@ use fs3_chunks::{chunkio, coding, lanes, options, parallel, retry, stats};
 
 pub use access::Credentials;
 pub use capacity::space::StatFs;
-pub use data::merge::{ChangedPage, Original};
 pub use data::overwrite::WriteStart;
 pub use delegation::fence::CallingThread;
 #[doc(hidden)]
@@ -92,6 +92,7 @@ pub use locks::{FileLock, LockError, LockFamily, LockMode, LockOwner, LockRange,
 pub use maintenance::fsck;
 pub use maintenance::orphans::Orphan;
 pub use maintenance::trash::Trash;
+pub use merge::{ChangedPage, Original};
 pub use ops::clone::Cloned;
 pub use pins::pin_of;
 pub use read::{Data, FileRange};

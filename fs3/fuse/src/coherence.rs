@@ -46,7 +46,7 @@ impl Cache for KernelCache {
             let Some(core) = self.0.upgrade().filter(|_| !is_read_only(inode)) else { return };
             core.known.recalled(inode);
             core.changed_here();
-            core.page_watch.mark_contended(inode);
+            core.contention.mark(inode);
             core.invalidate_recalled(inode).await;
             if core.mappings.has_tracked_pages(inode) && !core.mappings.is_busy(inode) {
                 // Nodes that take turns at the same bytes then see each other's merges at once.
@@ -202,7 +202,7 @@ impl Core {
         // Order matters: a larger size would expose the zeros at the end of the old last page.
         self.drop_pages(id).await;
         // The notification could reach the kernel after the reply to a local truncation.
-        if !self.resizes.is_in_flight(id) && pages.may_raise_size(inode) {
+        if !self.resizes.contains(id) && pages.may_raise_size(inode) {
             self.notify_patiently("size", move |notifier| notifier.raise_size(INodeNo(id), size)).await;
             pages.extended(id, size);
         }
@@ -229,5 +229,5 @@ pub(crate) fn connect(core: &Arc<Core>) {
     core.fs.defer_changes();
     core.fs.set_timeout(core.options.timeout.unwrap_or(Duration::MAX));
     core.fs.set_cache(Arc::new(KernelCache(Arc::downgrade(core))));
-    core.runtime.spawn(crate::page_watch::run(Arc::downgrade(core)));
+    core.runtime.spawn(Core::watch_pages(Arc::downgrade(core)));
 }

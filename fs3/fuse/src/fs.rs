@@ -2,8 +2,9 @@
 //! `names` and `io` implement them.
 
 use crate::caller::Caller;
-use crate::forced_attributes::Deliveries;
+use crate::contention::Contention;
 use crate::handles::{Dir, Files, Handles, Opened};
+use crate::in_flight::InFlight;
 use crate::io::answer_open;
 use crate::kernel::{
     Errno, FileHandle, Filesystem, INodeNo, InitFlags, IoCtl, KernelConfig, Notifier, Operation, Read,
@@ -17,11 +18,9 @@ use crate::locks::FileLocks;
 use crate::mappings::Mappings;
 use crate::mount::MountOptions;
 use crate::outage::{cancellable, not_fenced, unless_cancelled, when_connected};
-use crate::page_watch::PageWatch;
 use crate::ranks::{Claim, Ranks};
 use crate::read_queue::{MAX_BATCHED_READ_BYTES, QueuedRead, Start};
 use crate::rename_race::RenameRaces;
-use crate::resizes::Resizes;
 use crate::ring_listener::Rings;
 use crate::snapshot_nodes::SnapshotNodes;
 use crate::stale_retry::StaleRetries;
@@ -55,13 +54,16 @@ pub(crate) struct Core {
     pub(crate) files: Files,
     pub(crate) dirs: Handles<Dir>,
     pub(crate) known: Known,
-    pub(crate) deliveries: Deliveries,
+    /// See [`crate::forced_attributes`].
+    pub(crate) deliveries: InFlight,
     pub(crate) locations: Locations,
     pub(crate) locks: FileLocks,
     pub(crate) mappings: Mappings,
-    pub(crate) page_watch: PageWatch,
+    pub(crate) contention: Contention,
     pub(crate) rename_races: RenameRaces,
-    pub(crate) resizes: Resizes,
+    /// The truncations, `fallocate` and `copy_file_range` calls. During one, the kernel may discard the size in a reply
+    /// and report its own, which lacks other nodes' writes. So `getattr` waits for them.
+    pub(crate) resizes: InFlight,
     pub(crate) snapshot_nodes: SnapshotNodes,
     pub(crate) stale_retries: StaleRetries,
     pub(crate) rings: Rings,
@@ -94,12 +96,12 @@ impl Core {
             files: Files::default(),
             dirs: Handles::default(),
             known: Known::default(),
-            deliveries: Deliveries::default(),
+            deliveries: InFlight::default(),
             locations: Locations::default(),
             mappings: Mappings::default(),
-            page_watch: PageWatch::default(),
+            contention: Contention::default(),
             rename_races: RenameRaces::default(),
-            resizes: Resizes::default(),
+            resizes: InFlight::default(),
             snapshot_nodes: SnapshotNodes::default(),
             stale_retries: StaleRetries::default(),
             rings: Rings::default(),

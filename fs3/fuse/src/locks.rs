@@ -7,7 +7,7 @@
 
 use crate::fs::Core;
 use crate::kernel::{Errno, FileHandle, INodeNo, Lock, LockKind, ReplyGetLk, ReplySetLk, Request};
-use crate::shared_memory::{is_mark, is_mark_range, reserver};
+use crate::mappings::PAGE_BYTES;
 use fs3_client::{FileLock, Fs3, LockError, LockFamily, LockMode, LockOwner, LockRange, LockSession};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -84,6 +84,20 @@ fn owner(ino: INodeNo, lock: &Lock) -> LockOwner {
 
 fn range(lock: &Lock) -> Option<LockRange> {
     if lock.flock { Some(LockRange::ALL) } else { LockRange::new(lock.start, lock.end) }
+}
+
+/// The owner of this node's reservation of [shared memory](crate::shared_memory).
+pub(crate) fn reserver(inode: u64) -> LockOwner {
+    LockOwner { inode, family: LockFamily::Flock, owner: u64::MAX }
+}
+
+/// Whether the lock has the range with which programs mark shared memory.
+fn is_mark_range(lock: &Lock) -> bool {
+    !lock.flock && lock.start == lock.end && lock.start < PAGE_BYTES as u64
+}
+
+fn is_mark(lock: &Lock) -> bool {
+    is_mark_range(lock) && lock.kind == LockKind::Read
 }
 
 pub(crate) fn errno(error: &LockError) -> Errno {

@@ -23,13 +23,13 @@ impl Core {
     ) {
         let id = file.inode_id();
         // An only writer whose lease has merely timed out would track pages in vain. The read reports a failure.
-        if self.mappings.is_mappable(id) && !file.is_leased() && !self.page_watch.is_contended(id) {
+        if self.mappings.is_mappable(id) && !file.is_leased() && !self.contention.contains(id) {
             let _ = file.revalidate().await;
         }
         if !self.mappings.begin_read(file, offset..offset.saturating_add(size.into())) {
             return self.read(file, offset, size, direct, reply).await;
         }
-        self.page_watch.mark_contended(id);
+        self.contention.mark(id);
         match file.read_at(offset, size as usize, direct).await {
             Ok(data) => {
                 self.mappings.track(id, offset, size as usize, &data);
@@ -48,7 +48,7 @@ impl Core {
     /// Whether whole pages could undo another node's writes.
     pub(crate) fn needs_merge(&self, file: &File) -> bool {
         let id = file.inode_id();
-        self.mappings.needs_merge(file) || (self.page_watch.is_contended(id) && self.mappings.is_mappable(id))
+        self.mappings.needs_merge(file) || (self.contention.contains(id) && self.mappings.is_mappable(id))
     }
 
     /// The writeback of mapped pages. The next `msync` or `close` reports a failed merge.
@@ -83,7 +83,7 @@ impl Core {
     /// Stores the file's dirty pages, and drops all its pages.
     pub(crate) async fn flush_pages(&self, id: u64) {
         let began = self.mappings.serial();
-        self.page_watch.mark_contended(id);
+        self.contention.mark(id);
         self.drop_pages(id).await;
         self.mappings.merged(id).await;
         self.mappings.end_untracked(id, began);

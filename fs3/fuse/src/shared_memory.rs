@@ -7,27 +7,12 @@
 //! The reservation is a `flock` of the whole node, because a record lock would conflict with the programs' own.
 
 use crate::fs::Core;
-use crate::kernel::{Errno, Lock, LockKind};
-use crate::locks::errno;
-use crate::mappings::PAGE_BYTES;
-use fs3_client::{FileLock, LockError, LockFamily, LockMode, LockOwner, LockRange};
+use crate::kernel::Errno;
+use crate::locks::{errno, reserver};
+use fs3_client::{FileLock, LockError, LockMode, LockRange};
 
 const RESERVATION: FileLock =
     FileLock { range: LockRange::ALL, mode: LockMode::Exclusive, pid: FileLock::WHOLE_NODE };
-
-/// The owner of this node's reservation.
-pub(crate) fn reserver(inode: u64) -> LockOwner {
-    LockOwner { inode, family: LockFamily::Flock, owner: u64::MAX }
-}
-
-/// Whether the lock has the range of a mark.
-pub(crate) fn is_mark_range(lock: &Lock) -> bool {
-    !lock.flock && lock.start == lock.end && lock.start < PAGE_BYTES as u64
-}
-
-pub(crate) fn is_mark(lock: &Lock) -> bool {
-    is_mark_range(lock) && lock.kind == LockKind::Read
-}
 
 impl Core {
     /// Reserves the file if it is mapped here. Call it before each record lock on a marked file.

@@ -13,7 +13,6 @@ pub(crate) mod atime;
 pub(crate) mod background_flush;
 mod cancellation;
 mod create;
-pub(crate) mod merge;
 pub(crate) mod overwrite;
 mod read_history;
 pub(crate) mod read_pattern;
