@@ -52,7 +52,8 @@ fn a_program_whose_lock_file_is_lost_changes_nothing_while_others_continue() {
         .find_map(|attempt| {
             let dir = PathBuf::from(attempt.to_string());
             (0..40).for_each(|nth| fs::create_dir_all(holder.join(&dir).join(nth.to_string())).unwrap());
-            let lock = dir.join("lock");
+            // The server decides names that look like those of locks.
+            let lock = dir.join("claim");
             let file = File::create_new(holder.join(&lock)).unwrap();
             assert!(watcher.succeeds(&format!("test ! -e {attempt}/absent")));
             log();
