@@ -38,6 +38,8 @@ pub(crate) struct DiskSpace(Mutex<State>);
 #[derive(Default)]
 struct State {
     report: Option<Report>,
+    /// The free space with the disks' margins, which are never granted.
+    total_free_bytes: Option<u64>,
     /// Clients that wrote since this report arrived, and between it and the one before.
     writers: HashSet<ClientId>,
     earlier_writers: usize,
@@ -76,7 +78,11 @@ impl DiskSpace {
 
     /// The bytes that can still be written to replicated files, if that is known.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
-        lock(&self.0).report.map(|report| report.free_bytes)
+        lock(&self.0).total_free_bytes
+    }
+
+    pub(crate) fn set_free_bytes(&self, bytes: u64) {
+        lock(&self.0).total_free_bytes = Some(bytes);
     }
 
     pub(crate) fn set_free_delay(&self, delay: Duration) {
@@ -100,11 +106,11 @@ impl DiskSpace {
     }
 }
 
-/// Passes the free bytes of each usage report to `report`. Without new reports the grants run out, and clients write through.
-pub(crate) async fn run(manager: &Link, report: impl Fn(u64)) {
+/// Passes the grantable and the free bytes of each usage report to `report`. Without new reports the grants run out, and clients write through.
+pub(crate) async fn run(manager: &Link, report: impl Fn(u64, u64)) {
     loop {
         match fetch_space(manager).await {
-            Ok(space) => space.grantable_bytes.into_iter().for_each(&report),
+            Ok(space) => space.grantable_bytes.into_iter().for_each(|bytes| report(bytes, space.free_bytes)),
             Err(error) => tracing::debug!(%error, "cannot get disk usage from the manager"),
         }
         tokio::time::sleep(REPORT_INTERVAL).await;

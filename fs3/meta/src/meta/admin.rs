@@ -43,8 +43,9 @@ impl Meta {
     }
 
     /// Takes a usage report: the bytes that can be written before the first chain is nearly full.
-    pub fn set_free_space(&self, free_bytes: u64) {
-        self.space.set_report(self.clock.tick(), free_bytes, self.recaller.clients().len());
+    pub fn set_free_space(&self, grantable_bytes: u64, free_bytes: u64) {
+        self.space.set_report(self.clock.tick(), grantable_bytes, self.recaller.clients().len());
+        self.space.set_free_bytes(free_bytes);
     }
 
     /// Sets how long it takes until the space of deleted data is free.

@@ -35,7 +35,7 @@ impl Workers {
         spawn(|w| trash::run(&w.meta.txns, &w.manager, &w.report).boxed());
         spawn(|w| w.meta.retention.run(&w.manager, &w.report).boxed());
         spawn(|w| w.meta.inline_budget.run(w.meta.kv(), w.inline_budget).boxed());
-        spawn(|w| space::run(&w.manager, |bytes| w.meta.set_free_space(bytes)).boxed());
+        spawn(|w| space::run(&w.manager, |grantable, free| w.meta.set_free_space(grantable, free)).boxed());
         spawn(|w| trees::run(&w.meta.txns, &w.report).boxed());
         spawn(|w| w.meta.snapshots.run(&w.report).boxed());
         spawn(|w| w.meta.snapshots.run_schedules(&w.report).boxed());

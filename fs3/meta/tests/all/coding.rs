@@ -26,11 +26,11 @@ async fn a_file_is_not_encoded_until_its_output_fits_on_the_disks() {
     let mut fixture = Fixture::new().await;
     let file = fixture.make("large", &vec![7; 6 * CHUNK]).await;
     let chunks = fixture.chains.chunks.lock().unwrap().len();
-    fixture.meta.set_free_space(CHUNK as u64);
+    fixture.meta.set_free_space(0, CHUNK as u64);
     let pass = fixture.code().await;
     assert!(pass.failed == 1 && pass.why.contains("disk space"), "{pass:?}");
     assert_eq!(fixture.chains.chunks.lock().unwrap().len(), chunks);
-    fixture.meta.set_free_space(9 * CHUNK as u64);
+    fixture.meta.set_free_space(0, 9 * CHUNK as u64);
     fixture.code().await;
     assert_eq!(fixture.coded(file).await.0, 6);
 }

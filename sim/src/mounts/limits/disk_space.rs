@@ -8,7 +8,7 @@ static DATA: [u8; 20_000] = [1; 20_000];
 impl Setup {
     /// Gives the metadata server a usage report, and waits until the clients have polled.
     async fn report_free(&self, bytes: u64) {
-        self.cluster.running_meta().set_free_space(bytes);
+        self.cluster.running_meta().set_free_space(bytes, bytes);
         sleep(Duration::from_secs(3)).await;
     }
 
