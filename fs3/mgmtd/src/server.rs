@@ -461,7 +461,9 @@ impl Service {
         let space =
             space.map_err(|error| Status::internal(format!("cannot compute the free space: {error}")))?;
         let reply = pb::RoutingTable { version, space: Some(space), ..Default::default() };
-        Ok(cached.insert((Instant::now(), reply)).1.clone())
+        // Before any target has reported, the size is zero, which `df` must not show once the chains serve.
+        *cached = space.grantable_bytes.map(|_| (Instant::now(), reply.clone()));
+        Ok(reply)
     }
 
     async fn routing(&self, request: pb::GetRoutingRequest) -> Result<pb::RoutingTable, Status> {
