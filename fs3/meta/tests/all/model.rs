@@ -122,6 +122,11 @@ impl<T: Target> World<T> {
     }
 
     async fn compare_quotas(&self) {
+        // The clock jumps, and the deleted files of a client that does not poll would not count.
+        for client in &self.clients {
+            let poll = WatchRequest { caller: Some(client.caller.clone()), ..Default::default() };
+            call::<_, WatchReply>(&self.meta, method::WATCH, &poll).await.unwrap();
+        }
         let request = ListQuotasRequest { caller: Client::root().same() };
         let reply: ListQuotasReply = call(&self.meta, method::LIST_QUOTAS, &request).await.unwrap();
         for quota in reply.quotas {

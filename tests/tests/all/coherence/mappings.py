@@ -12,8 +12,8 @@ import random
 import sqlite3
 import struct
 import sys
-import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 PAGE = mmap.PAGESIZE
 
@@ -41,20 +41,9 @@ def eventually(condition, what):
 
 
 def in_parallel(work, *arguments):
-    failures = []
-
-    def run(*argument):
-        try:
-            work(*argument)
-        except Exception as error:
-            failures.append(error)
-
-    threads = [threading.Thread(target=run, args=argument) for argument in arguments]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert not failures, failures
+    with ThreadPoolExecutor(len(arguments)) as pool:
+        for future in [pool.submit(work, *argument) for argument in arguments]:
+            future.result()
 
 
 def different_bytes(here, there):
