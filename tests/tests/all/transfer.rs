@@ -103,6 +103,7 @@ fn a_tree_survives_a_round_trip_and_resuming_copies_only_changes() {
 
     cluster.ff(&["fs", "put", from, "/other"]).fails(1, "use -r");
     cluster.ff(&["fs", "put", "-rT", from, "/tree/d1/sub/f1"]).fails(1, "not a directory");
+    cluster.ff(&["fs", "put", &format!("{from}/d1/sub/f1"), "/absent/"]).fails(1, "not a directory");
     cluster.ff(&["fs", "get", "/tree/d1/sub/f1", "/tree/d1/sub/f1", to]).fails(1, "same name");
     assert!(Command::new("mkfifo").arg(source.join("fifo")).status().unwrap().success());
     cluster.ff(&["fs", "put", "-r", from, "/other"]).fails(1, "not a regular file");

@@ -54,6 +54,8 @@ pub(crate) fn each<'a, P>(paths: impl IntoIterator<Item = &'a mut P>, role: Role
     paths.into_iter().map(|path| (path, role)).collect()
 }
 
+const EMPTY_PATH: &str = "the path is empty; check the variable or argument that should hold it";
+
 /// Replaces each argument by its path in fs3.
 pub(crate) async fn resolve_paths(arguments: Arguments<'_, PathBuf>, global: &Global) -> Result<()> {
     let table = firefly_mountinfo::read().unwrap_or_default();
@@ -62,7 +64,7 @@ pub(crate) async fn resolve_paths(arguments: Arguments<'_, PathBuf>, global: &Gl
     let resolved = Box::pin(async {
         for (path, role) in arguments {
             // An unset variable must not select the root.
-            ensure!(!path.as_os_str().is_empty(), "the path is empty; write / for the root of fs3");
+            ensure!(!path.as_os_str().is_empty(), EMPTY_PATH);
             *path = resolver
                 .resolve(path, role)
                 .await
@@ -263,10 +265,7 @@ impl Resolver<'_> {
 
     async fn resolve(&self, given: &Path, role: Role) -> Result<PathBuf> {
         if let Some(path) = bytes(given).strip_prefix(b"fs3://") {
-            ensure!(
-                !path.is_empty() || !role.is_destructive(),
-                "the path is empty; write / for the root of fs3"
-            );
+            ensure!(!path.is_empty() || !role.is_destructive(), EMPTY_PATH);
             return Ok(Path::new("/").join(OsStr::from_bytes(path)));
         }
         let last = bytes(given).rsplit(|byte| *byte == b'/').find(|name| !name.is_empty());

@@ -100,6 +100,12 @@ async fn request(
         if is_tree && !options.recursive {
             bail!("{} is a directory: use -r to copy it recursively", source.display());
         }
+        if has_slash && !into && !is_tree {
+            bail!(
+                "cannot copy a file to {}: it is not a directory; create it, or omit the slash",
+                to.display()
+            );
+        }
         let name = match source.file_name().and(given.file_name()) {
             Some(name) => name.to_owned(),
             // `.`, `..` or `/`.
