@@ -21,6 +21,12 @@ pub const RECORDS_DIR: &str = "/run/firefly-jobs/records";
 pub const PRESENCE_DIR: &str = "/run/firefly-jobs/mounts";
 /// With a mount's [`presence_id`], the name of the record that the rank has opened or changed something there.
 pub const USED_RECORD: &str = "used-";
+/// With a mount's [`presence_id`], the name of the record that the rank has changed something there.
+pub const CHANGED_RECORD: &str = "changed-";
+/// The content of a [`presence_file`] after an orderly end, with and without another mount at its place.
+pub const REPLACED: &str = "replaced\n";
+/// See [`REPLACED`].
+pub const UNMOUNTED: &str = "ended\n";
 /// With a mount's [`presence_id`], the name of the record that it may hold changes of the rank.
 pub const UNSENT_RECORD: &str = "unsent-";
 /// The name of the record that describes a lost change of the rank.

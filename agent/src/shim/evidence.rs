@@ -48,7 +48,7 @@ impl Evidence {
     /// Completes the status of a rank whose processes were killed, and removes its marker if its writes are sent.
     pub(super) fn conclude(&self, prepare: &Prepare, status: &mut Status) {
         let current = mounts::list(&prepare.mount_source);
-        let replaced = self.unsent.lost_mount(&prepare.required_mounts);
+        let replaced = self.unsent.lost_mount();
         let missing = prepare
             .required_mounts
             .iter()

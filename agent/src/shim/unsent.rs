@@ -8,13 +8,14 @@ use crate::files::{self, Prepare};
 use crate::mounts::{self, MountState};
 use firefly_mountinfo::MountEntry;
 use firefly_types::attempts::{
-    LOSS_RECORD, RECORDS_DIR, UNSENT_RECORD, USED_RECORD, is_held, presence_file, presence_id, record_dir,
+    CHANGED_RECORD, LOSS_RECORD, RECORDS_DIR, UNMOUNTED, UNSENT_RECORD, USED_RECORD, is_held, presence_file,
+    presence_id, record_dir,
 };
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 const MOUNT_ENDED: &str = "its mount ended before its writes were sent";
@@ -46,13 +47,19 @@ impl InitialMount {
     }
 
     fn has_ended_in_order(&self) -> bool {
-        self.presence.as_ref().is_some_and(|file| file.metadata().is_ok_and(|file| file.len() > 0))
+        self.end_record_bytes() > 0
+    }
+
+    fn end_record_bytes(&self) -> usize {
+        self.presence.as_ref().and_then(|file| file.metadata().ok()).map_or(0, |file| file.len() as usize)
     }
 }
 
 pub(super) struct Unsent {
     source: String,
     started: Instant,
+    working_directory: PathBuf,
+    required_mounts: Vec<PathBuf>,
     /// The directory of the records, and the lock on it.
     records: Option<(PathBuf, File)>,
     initial_mounts: Vec<InitialMount>,
@@ -67,7 +74,10 @@ impl Unsent {
                 .ok()
         });
         let (source, started) = (prepare.mount_source.clone(), Instant::now());
-        let mut unsent = Self { source, started, records, initial_mounts: Vec::new() };
+        let working_directory = Path::new(&prepare.working_directory).to_owned();
+        let required_mounts = prepare.required_mounts.clone();
+        let mut unsent =
+            Self { source, started, working_directory, required_mounts, records, initial_mounts: Vec::new() };
         let initial = |entry| InitialMount { presence: unsent.presence(&entry), entry };
         unsent.initial_mounts = mounts::list(&unsent.source).into_iter().map(initial).collect();
         unsent
@@ -92,10 +102,10 @@ impl Unsent {
     }
 
     /// A mount of the rank's start whose end can explain a failure. An orderly end of one that it has not used cannot.
-    pub(super) fn lost_mount(&self, required: &[PathBuf]) -> Option<&PathBuf> {
+    pub(super) fn lost_mount(&self) -> Option<&PathBuf> {
         let current = mounts::list(&self.source);
         let is_unrelated = |mount: &InitialMount| {
-            !required.contains(&mount.entry.mountpoint)
+            !self.required_mounts.contains(&mount.entry.mountpoint)
                 && mount.presence.as_ref().is_some_and(|presence| {
                     // In this order, because the process marks the file before it exits.
                     self.record(USED_RECORD, presence).is_none()
@@ -139,12 +149,36 @@ impl Unsent {
                 (outcome.needs_fence, outcome.loss) = (true, Some(MOUNT_ENDED.into()));
             }
         }
+        if outcome.loss.is_none() {
+            outcome.loss = self.initial_mounts.iter().find_map(|mount| self.interruption(mount, &current));
+        }
         // Last, because a mount records a loss before it stops to report the changes as unsent.
         if let Ok(loss) = fs::read(dir.join(LOSS_RECORD)) {
             outcome.loss =
                 Some(format!("fs3 has lost some of its changes: {}", String::from_utf8_lossy(&loss)));
         }
         outcome
+    }
+
+    /// Describes a time without the mount, in which the rank's writes may have missed fs3. After an unmount, they reach the
+    /// local disk. After a crash they fail, which most scripts ignore, and a working directory there stays dead.
+    fn interruption(&self, mount: &InitialMount, current: &[MountEntry]) -> Option<String> {
+        let (presence, path) = (mount.presence.as_ref()?, &mount.entry.mountpoint);
+        let has = |kind| self.record(kind, presence).is_some();
+        let may_write = has(CHANGED_RECORD) || self.working_directory.starts_with(path);
+        // In this order, because the process marks the file before it exits. A successor of 0.5.0 holds no file.
+        let has_crashed = !is_held(presence)
+            && !mount.has_ended_in_order()
+            && (!mount.is_among(current) || matches!(mounts::state(path), MountState::Dead));
+        let was_unmounted = mount.end_record_bytes() == UNMOUNTED.len()
+            || current.iter().all(|other| other.mountpoint != *path);
+        let event = match has_crashed {
+            true => may_write.then_some("crashed"),
+            false => (was_unmounted
+                && (may_write || has(USED_RECORD) || self.required_mounts.contains(path)))
+            .then_some("was unmounted"),
+        };
+        Some(format!("the mount {} {} while it ran, so its output may be incomplete", path.display(), event?))
     }
 
     fn flush_whole(&self, mount: &MountEntry, outcome: &mut Outcome) {

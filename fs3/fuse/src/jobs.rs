@@ -50,9 +50,10 @@ impl JobChanges {
         }
     }
 
-    /// Tells shims that the mount has ended in an orderly way, and whether it has sent everything.
-    pub fn end(&self, is_flushed: bool) {
-        self.ranks.end(is_flushed);
+    /// Tells shims that the mount has ended in an orderly way, whether it has sent everything, and whether another
+    /// mount has taken its place.
+    pub fn end(&self, is_flushed: bool, is_replaced: bool) {
+        self.ranks.end(is_flushed, is_replaced);
     }
 }
 

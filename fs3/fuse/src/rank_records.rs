@@ -1,8 +1,8 @@
 //! The files in `/run` through which a mount tells shims about their ranks. They outlast the mount's process.
 
 use firefly_types::attempts::{
-    LOSS_RECORD, PRESENCE_DIR, RECORDS_DIR, UNSENT_RECORD, USED_RECORD, is_held, presence_file, presence_id,
-    record_dir,
+    CHANGED_RECORD, LOSS_RECORD, PRESENCE_DIR, RECORDS_DIR, REPLACED, UNMOUNTED, UNSENT_RECORD, USED_RECORD,
+    is_held, presence_file, presence_id, record_dir,
 };
 use firefly_types::lock;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, openat, unlinkat};
@@ -61,8 +61,8 @@ impl Presence {
     }
 
     /// Records that the mount's process has not crashed.
-    pub(crate) fn end(&self) {
-        let _ = (&self.file).write_all(b"ended\n");
+    pub(crate) fn end(&self, is_replaced: bool) {
+        let _ = (&self.file).write_all(if is_replaced { REPLACED } else { UNMOUNTED }.as_bytes());
         self.remove();
     }
 
@@ -120,7 +120,7 @@ impl Records {
 
     /// Returns whether the record exists.
     pub(crate) fn note_unsent(&self, presence: &Presence) -> bool {
-        self.link(presence, UNSENT_RECORD)
+        self.link(presence, CHANGED_RECORD) && self.link(presence, UNSENT_RECORD)
     }
 
     pub(crate) fn note_sent(&self, presence: &Presence) {

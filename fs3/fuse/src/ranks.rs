@@ -150,14 +150,14 @@ impl Ranks {
     }
 
     /// Records the mount's orderly end. `is_flushed`: no change was left behind, even in files that are still open.
-    pub(crate) fn end(&self, is_flushed: bool) {
+    pub(crate) fn end(&self, is_flushed: bool, is_replaced: bool) {
         let Some(presence) = self.presence.get() else { return };
         for rank in lock(&self.known).ranks.values() {
             if !rank.settle() && is_flushed {
                 rank.records.note_sent(presence);
             }
         }
-        presence.end();
+        presence.end(is_replaced);
     }
 
     /// Notes the use of the mount by the thread's rank. Returns a claim if the operation can change something.

@@ -184,8 +184,9 @@ pub async fn serve_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
     let (fs, job_changes) = (mounted.fs(), mounted.job_changes());
     let end = async {
         let ended = tokio::task::spawn_blocking(move || mounted.unmount()).await?;
+        let is_replaced = mount::mounts().is_ok_and(|all| all.iter().any(|other| other.mountpoint == dir));
         let flushed = tokio::time::timeout(FLUSH_TIMEOUT, fs.shutdown()).await;
-        job_changes.end(matches!(flushed, Ok(Ok(()))));
+        job_changes.end(matches!(flushed, Ok(Ok(()))), is_replaced);
         ended.with_context(|| format!("cannot unmount {}", dir.display()))?;
         flushed
             .context("cannot flush the last writes: the cluster is not responding")?

@@ -153,7 +153,7 @@ fn a_job_waits_for_its_closed_open_and_mapped_files_and_for_its_output_file() {
 }
 
 #[test]
-fn only_a_job_with_unsent_changes_runs_again_after_its_mount_has_crashed() {
+fn a_writer_runs_again_after_its_mount_has_crashed_and_a_reader_does_not() {
     let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let mut cluster = cluster();
     let at = cluster.mount();
@@ -169,6 +169,57 @@ fn only_a_job_with_unsent_changes_runs_again_after_its_mount_has_crashed() {
     pass(&cluster, "reader");
     assert!(log_of_success(&cluster, "j1").contains("its mount ended before its writes were sent"));
     assert!(!log_of_success(&cluster, "j2").contains("attempt 2"));
+}
+
+#[test]
+fn a_job_without_open_files_runs_again_if_it_has_written_or_works_in_a_crashed_mount() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cluster = cluster();
+    let at = cluster.mount();
+    let script =
+        "os.makedirs(at + '/d', exist_ok=True); os.fsync(os.open(at, 0)); time.sleep(1); checkpoint('idle')";
+    submit(&cluster, &[], &at, script);
+    submit(&cluster, &["-w", at.to_str().unwrap()], &at, "checkpoint('inside')");
+    reach(&cluster, "idle");
+    reach(&cluster, "inside");
+    cluster.kill_mount();
+    cluster.mount();
+    pass(&cluster, "idle");
+    pass(&cluster, "inside");
+    assert!(log_of_success(&cluster, "j1").contains("attempt 2"));
+    assert!(log_of_success(&cluster, "j2").contains("crashed while it ran"));
+}
+
+#[test]
+fn a_job_runs_again_after_an_unmount_but_not_after_a_replacement() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
+    let cluster = cluster();
+    let _unmounts = super::handover::UnmountOnDrop(&cluster);
+    let at = cluster.dir().join("mnt");
+    let change = |words: &[&str]| cluster.ff(&[&["fs"], words, &[at.to_str().unwrap()]].concat()).ok();
+    change(&["mount"]);
+    let script = |name| {
+        format!(
+            "os.listdir(at); checkpoint('{name}'); open(at + '/{name}', 'w').close(); checkpoint('{name}2')"
+        )
+    };
+    submit(&cluster, &[], &at, &script("replaced"));
+    reach(&cluster, "replaced");
+    change(&["remount", "--no-handover"]);
+    pass(&cluster, "replaced");
+    pass(&cluster, "replaced2");
+    assert!(!log_of_success(&cluster, "j1").contains("attempt 2"));
+
+    submit(&cluster, &[], &at, &script("unmounted"));
+    reach(&cluster, "unmounted");
+    change(&["umount"]);
+    pass(&cluster, "unmounted");
+    reach(&cluster, "unmounted2");
+    fs::remove_file(at.join("unmounted")).expect("the file is on the local disk");
+    change(&["mount"]);
+    pass(&cluster, "unmounted2");
+    assert!(log_of_success(&cluster, "j2").contains("was unmounted while it ran"));
+    assert!(at.join("unmounted").exists());
 }
 
 #[test]
