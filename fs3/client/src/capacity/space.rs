@@ -76,7 +76,8 @@ impl SpaceCache {
                 known.map_or_else(|| Space::of(routing.current().table()), |(_, space)| space)
             }
         };
-        *known = Some((Instant::now(), space));
+        // The size is zero until a target has reported, just after the cluster's start.
+        *known = (space != Space::default()).then(|| (Instant::now(), space));
         space
     }
 }
