@@ -156,6 +156,8 @@ pub struct AgentConfig {
     pub state_dir: PathBuf,
     /// Address at which ranks of this node can be reached by ranks of others (no port).
     pub address: String,
+    /// The subnets in which ranks connect without encryption.
+    pub trusted_networks: Vec<String>,
     /// Membership.
     pub secret: ClusterSecret,
     /// Ranks that the node takes. `None`: one per core.
@@ -191,6 +193,7 @@ impl AgentConfig {
             scheduler,
             state_dir,
             address: "127.0.0.1".into(),
+            trusted_networks: Vec::new(),
             secret,
             slots: None,
             group: String::new(),

@@ -67,6 +67,8 @@ pub(crate) struct Prepare {
     /// The address at which other nodes reach this one.
     #[serde(default)]
     pub(crate) address: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) trusted_networks: Vec<String>,
     pub(crate) nodes: u32,
     pub(crate) restart_count: u32,
     pub(crate) max_restarts: u32,

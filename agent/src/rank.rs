@@ -50,6 +50,7 @@ pub(crate) struct Ranks {
     state_dir: PathBuf,
     node_id: NodeId,
     address: String,
+    trusted_networks: Vec<String>,
     shim_command: Vec<String>,
     pub(crate) map: BTreeMap<Key, Rank>,
     /// The newest attempt of each job that has ended here.
@@ -107,6 +108,7 @@ impl Ranks {
             state_dir: state_dir.to_owned(),
             node_id: config.node_id,
             address: config.address.clone(),
+            trusted_networks: config.trusted_networks.clone(),
             shim_command: config.shim_command.clone(),
             map: BTreeMap::new(),
             ended: Arc::new(Mutex::new(ended)),
@@ -339,6 +341,7 @@ impl Ranks {
             node_rank: order.node_rank,
             node_id: self.node_id.0,
             address: self.address.clone(),
+            trusted_networks: self.trusted_networks.clone(),
             nodes: spec.nodes,
             restart_count: order.restart_count,
             max_restarts: spec.max_restarts,

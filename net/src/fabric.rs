@@ -8,8 +8,11 @@
 //! is not is in the [`FabricReport`].
 
 use crate::verbs::{ActiveRail, Device, Rail, Watcher};
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use socket2::SockRef;
 use std::net::IpAddr;
+use std::os::fd::AsFd;
 use std::str::FromStr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -20,6 +23,8 @@ pub const TRANSPORT_VARIABLE: &str = "FIREFLY_TRANSPORT";
 pub const DEVICES_VARIABLE: &str = "FIREFLY_RDMA_DEVICES";
 /// Environment variable that overrides [`NetOptions::partition_key`].
 pub const PARTITION_VARIABLE: &str = "FIREFLY_RDMA_PKEY";
+/// Environment variable that overrides [`NetOptions::trusted_networks`], separated by commas.
+const TRUSTED_VARIABLE: &str = "FIREFLY_TRUSTED_NETWORKS";
 
 /// Which transports may be used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,8 +91,12 @@ pub struct NetOptions {
     /// its call, not for as long as the memory is registered. Costs one work request per payload. Default
     /// false, because it relies on the driver: Soft-RoCE in Linux 6.12 mishandles it when packets are lost.
     pub memory_windows: bool,
-    /// Encrypt traffic within the cluster with TLS 1.3 over TCP, for untrusted networks. It disables RDMA and
-    /// must be the same on all nodes. Default false: the network is trusted, and encryption costs CPU time.
+    /// Subnets within which this machine and its jobs connect without encryption, to save CPU time, such as
+    /// "10.1.0.0/16". Default: none. `FIREFLY_TRUSTED_NETWORKS` (comma-separated) overrides it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub trusted_networks: Vec<IpNet>,
+    /// Refuse all plaintext, also within a machine and a trusted network. It disables RDMA and must be the same on all
+    /// nodes. Default false: only TCP between machines is encrypted.
     pub tls: bool,
     /// Traffic class of file data.
     pub storage: Class,
@@ -113,6 +122,20 @@ impl NetOptions {
         }
     }
 
+    /// Whether a TCP connection that this process has opened is to be encrypted.
+    pub(crate) fn encrypts(&self, socket: &impl AsFd) -> bool {
+        let socket = SockRef::from(socket);
+        let ends = [socket.local_addr(), socket.peer_addr()].map(|end| Some(end.ok()?.as_socket()?.ip()));
+        let [Some(local), Some(peer)] = ends else { return true };
+        self.encrypts_between(local.to_canonical(), peer.to_canonical())
+    }
+
+    fn encrypts_between(&self, local: IpAddr, peer: IpAddr) -> bool {
+        let is_trusted = |ip: IpAddr| self.trusted_networks.iter().any(|network| network.contains(&ip));
+        let is_same_machine = local == peer || crate::socket::is_loopback(peer);
+        self.tls || !(is_same_machine || is_trusted(local) && is_trusted(peer))
+    }
+
     /// The time limit and number of repeats of collectives' queue pairs, as verbs take them. Nothing can stand in for a
     /// rank, so they are longer than those of calls, which have other ways to go.
     pub(crate) fn collective_repeats(&self) -> (u8, u8) {
@@ -127,6 +150,9 @@ impl NetOptions {
         let read = |name| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
         if let Some(text) = read(PARTITION_VARIABLE) {
             self.partition_key = Some(parse_partition_key(&text)?);
+        }
+        if let Some(text) = read(TRUSTED_VARIABLE) {
+            self.trusted_networks = parse_networks(&text)?;
         }
         self.overridden_by(read(TRANSPORT_VARIABLE), read(DEVICES_VARIABLE))
     }
@@ -149,6 +175,11 @@ impl NetOptions {
 fn parse_partition_key(text: &str) -> Result<u16, FabricError> {
     let key = text.strip_prefix("0x").map_or_else(|| text.parse(), |digits| u16::from_str_radix(digits, 16));
     key.map_err(|_| FabricError::PartitionKey(text.to_owned()))
+}
+
+fn parse_networks(text: &str) -> Result<Vec<IpNet>, FabricError> {
+    let networks = text.split(',').map(str::trim).filter(|network| !network.is_empty());
+    networks.map(|network| network.parse().map_err(|_| FabricError::Network(network.to_owned()))).collect()
 }
 
 /// Why options of the network cannot be followed.
@@ -181,6 +212,9 @@ pub enum FabricError {
     /// Not a number of 16 bits.
     #[error("{0:?} is not a valid partition key: set {PARTITION_VARIABLE} to a number such as 0x8002")]
     PartitionKey(String),
+    /// Not an address with a prefix length.
+    #[error("{0:?} is not a valid subnet: set {TRUSTED_VARIABLE} to subnets such as 10.1.0.0/16")]
+    Network(String),
     /// An InfiniBand service level is a number of four bits.
     #[error("service level {0} exceeds the maximum of 15")]
     ServiceLevel(u8),

@@ -30,6 +30,28 @@ fn the_environment_overrides_and_bad_values_are_errors() {
 }
 
 #[test]
+fn connections_are_encrypted_unless_they_stay_on_the_machine_or_in_trusted_networks() {
+    let trusted_networks = parse_networks("10.1.0.0/16, fd00::/8,").unwrap();
+    let trusting = NetOptions { trusted_networks, ..NetOptions::default() };
+    let strict = NetOptions { tls: true, ..trusting.clone() };
+    for (local, peer, expected) in [
+        ("10.2.0.1", "10.2.0.2", [true, true, true]),
+        ("10.2.0.1", "10.2.0.1", [false, false, true]),
+        ("127.0.0.1", "127.0.1.1", [false, false, true]),
+        ("10.1.0.1", "10.1.9.2", [true, false, true]),
+        ("fd00::1", "fd00::2", [true, false, true]),
+        ("192.168.0.7", "10.1.0.2", [true, true, true]),
+        ("10.1.0.1", "10.2.0.2", [true, true, true]),
+    ] {
+        let encrypts =
+            |options: &NetOptions| options.encrypts_between(local.parse().unwrap(), peer.parse().unwrap());
+        assert_eq!([&NetOptions::default(), &trusting, &strict].map(encrypts), expected, "{local} to {peer}");
+    }
+    assert_eq!(parse_networks(""), Ok(Vec::new()));
+    assert_eq!(parse_networks("10.1.0.0"), Err(FabricError::Network("10.1.0.0".into())));
+}
+
+#[test]
 fn names_prefixes_and_ports_choose_devices() {
     let takes = |text: &str, device: &str, port| Wanted::parse(text).unwrap().takes(device, port);
     assert!(takes("mlx5_0", "mlx5_0", 1) && takes("mlx5_0", "mlx5_0", 2));

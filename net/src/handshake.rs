@@ -4,7 +4,7 @@
 //! ```text
 //! client -> HELLO      magic, versions min..max, purpose, grant length, cluster, client nonce
 //! server -> CHALLENGE  status, server's versions, version chosen, server nonce
-//! client -> PROOF      grant, name, hello, HMAC(secret, "client" | transcript)
+//! client -> PROOF      grant, name, hello, whether TLS follows, HMAC(secret, "client" | transcript)
 //! server -> VERDICT    status, HMAC(secret, "server" | transcript)
 //! ```
 //!
@@ -16,8 +16,9 @@
 //!
 //! The grant is that of an access key, whose secret then replaces the cluster's. Members send none.
 //!
-//! What it does not do: it neither encrypts nor authenticates the bytes after it. The data network
-//! is trusted to deliver what members send; end-to-end checksums are the file system's affair.
+//! The client decides whether TLS follows. The proofs cover that choice and the versions, so nobody on the path can
+//! force plaintext. Both sides of TLS then present a key that is derived from the secret and the transcript, so
+//! nobody can relay the handshake and take the connection over.
 
 use crate::error::HandshakeError;
 use bytes::Buf;
@@ -32,7 +33,7 @@ const LABEL: &[u8] = b"firefly net handshake 1";
 /// the lower one only after a release that spoke both.
 pub(crate) const VERSION_MIN: u16 = 1;
 /// See [`VERSION_MIN`].
-pub(crate) const VERSION_MAX: u16 = 4;
+pub(crate) const VERSION_MAX: u16 = 5;
 /// Since this version a reply may wait for its grant (`rpc::incast`), and servers answer
 /// `rpc::INFO_METHOD`.
 pub(crate) const VERSION_GRANTS: u16 = 2;
@@ -40,6 +41,8 @@ pub(crate) const VERSION_GRANTS: u16 = 2;
 pub(crate) const VERSION_SCATTER: u16 = 3;
 /// Since this version a server echoes a full-size RDMA probe.
 pub(crate) const VERSION_FULL_PROBE: u16 = 4;
+/// Since this version the proof has a byte that says whether TLS follows.
+const VERSION_TLS: u16 = 5;
 
 /// Bytes of a random challenge.
 const NONCE: usize = 32;
@@ -58,6 +61,8 @@ pub(crate) enum Purpose {
     Rpc = 1,
     /// Channel messages follow.
     Channel = 2,
+    /// The bytes of a [`crate::Stream`] follow.
+    Stream = 3,
 }
 
 /// What both sides must agree on.
@@ -70,6 +75,8 @@ pub(crate) struct Terms {
     pub(crate) versions: (u16, u16),
     /// The server admits holders of access keys.
     pub(crate) accepts_keys: bool,
+    /// The client asks for TLS.
+    pub(crate) encrypts: bool,
 }
 
 impl Terms {
@@ -80,6 +87,7 @@ impl Terms {
             purpose,
             versions: (VERSION_MIN, VERSION_MAX),
             accepts_keys: false,
+            encrypts: false,
         }
     }
 
@@ -99,6 +107,8 @@ pub(crate) struct Agreed {
     pub(crate) hello: [u8; 32],
     /// The client's access key (`None` for a member, and on the client's side).
     pub(crate) key: Option<Arc<VerifiedKey>>,
+    /// The secret of both sides' TLS key, if TLS follows.
+    pub(crate) tls_key: Option<ClusterSecret>,
 }
 
 /// What to do next.
@@ -156,6 +166,10 @@ impl Status {
 
 fn proof_parts<'a>(role: &'a [u8], transcript: &'a [u8]) -> [&'a [u8]; 3] {
     [LABEL, role, transcript]
+}
+
+fn tls_key(secret: &ClusterSecret, transcript: &[u8]) -> ClusterSecret {
+    ClusterSecret::from_bytes(secret.prove(&proof_parts(b"tls", transcript)))
 }
 
 /// The side that dialled.
@@ -243,6 +257,7 @@ impl Initiator {
         proof.extend_from_slice(&self.name);
         proof.resize(name_end, 0);
         proof.extend_from_slice(&self.hello);
+        proof.extend((self.version >= VERSION_TLS).then_some(u8::from(self.terms.encrypts)));
         self.transcript.extend_from_slice(message);
         self.transcript.extend_from_slice(&proof);
         let mac = self.terms.secret.prove(&proof_parts(b"client", &self.transcript));
@@ -260,7 +275,10 @@ impl Initiator {
         if !self.terms.secret.verify(&proof_parts(b"server", &self.transcript), fields) {
             return Advance::fail(Vec::new(), HandshakeError::WrongSecret);
         }
-        let agreed = Agreed { version: self.version, name: String::new(), hello: self.hello, key: None };
+        let is_encrypted = self.terms.encrypts && self.version >= VERSION_TLS;
+        let tls_key = is_encrypted.then(|| tls_key(&self.terms.secret, &self.transcript));
+        let agreed =
+            Agreed { version: self.version, name: String::new(), hello: self.hello, key: None, tls_key };
         Advance { send: Vec::new(), done: Some(Ok(agreed)) }
     }
 }
@@ -303,7 +321,8 @@ impl Responder {
 
     /// Bytes of the next message to read.
     pub(crate) fn wants(&self) -> usize {
-        if self.challenged { self.grant_bytes + PROOF_BYTES } else { HELLO_BYTES }
+        let proof_bytes = self.grant_bytes + PROOF_BYTES + usize::from(self.version >= VERSION_TLS);
+        if self.challenged { proof_bytes } else { HELLO_BYTES }
     }
 
     /// Takes the next message.
@@ -375,8 +394,8 @@ impl Responder {
         let secret =
             grant.as_ref().map_or_else(|| self.terms.secret.clone(), |g| self.terms.secret.key_secret(g));
         let name_len = usize::from(fields.get_u16_le());
-        let (name, hello) = fields.split_at(NAME_MAX);
-        let hello = hello.try_into().expect("`feed` has checked the length");
+        let (name, rest) = fields.split_at(NAME_MAX);
+        let (&hello, encrypts) = rest.split_first_chunk().expect("`feed` has checked the length");
         let verdict = |status: Status, mac: [u8; 32]| {
             let mut out = (status as u16).to_le_bytes().to_vec();
             out.extend_from_slice(&mac);
@@ -394,7 +413,8 @@ impl Responder {
             String::from_utf8_lossy(name).chars().map(|c| if c.is_control() { '?' } else { c }).collect();
         let mac = secret.prove(&proof_parts(b"server", &self.transcript));
         let key = grant.map(|grant| Arc::new(VerifiedKey::new(&self.terms.secret, grant)));
-        let agreed = Agreed { version: self.version, name, hello, key };
+        let tls_key = (encrypts == [1]).then(|| tls_key(&secret, &self.transcript));
+        let agreed = Agreed { version: self.version, name, hello, key, tls_key };
         Advance { send: verdict(Status::Ok, mac), done: Some(Ok(agreed)) }
     }
 }

@@ -43,6 +43,25 @@ fn members_agree() {
 }
 
 #[test]
+fn tls_follows_if_the_client_asks_and_both_sides_can() {
+    let keys = |encrypts, client_max, server_max| {
+        let client = Terms { encrypts, versions: (1, client_max), ..terms(1) };
+        let (client, server) = run(client, Terms { versions: (1, server_max), ..terms(1) }, |_, _| {});
+        let key = client.unwrap().tls_key;
+        assert_eq!(key, server.unwrap().unwrap().tls_key);
+        key
+    };
+    assert_eq!([keys(false, 5, 5), keys(true, 4, 5), keys(true, 5, 4)], [None, None, None]);
+    assert_ne!(keys(true, 5, 5).unwrap(), keys(true, 5, 5).unwrap(), "each connection has its own key");
+    let (client, _) = run(Terms { encrypts: true, ..terms(1) }, terms(1), |step, message| {
+        if step == 2 {
+            message[PROOF_BYTES - 32] = 0;
+        }
+    });
+    assert_eq!(client, Err(HandshakeError::WrongSecret), "somebody on the path asked for plaintext");
+}
+
+#[test]
 fn each_mismatch_has_its_reason_on_both_sides() {
     let cases = [
         (terms(2), HandshakeError::WrongSecret),
@@ -121,7 +140,7 @@ fn a_proof_sent_back_to_its_maker_is_refused() {
     let challenge = impostor.feed(&hello).send;
     let proof = client.feed(&challenge).send;
     let mut verdict = vec![0, 0];
-    verdict.extend_from_slice(&proof[PROOF_BYTES - 32..]);
+    verdict.extend_from_slice(&proof[proof.len() - 32..]);
     assert_eq!(client.feed(&verdict).done, Some(Err(HandshakeError::WrongSecret)));
 }
 
@@ -141,7 +160,7 @@ fn golden_hello() {
     let (_, hello) = Initiator::start(terms(1), "", [0; 32], [0xAB; NONCE]);
     let hex: String = hello.iter().map(|b| format!("{b:02x}")).collect();
     let nonce = "ab".repeat(NONCE);
-    assert_eq!(hex, format!("46464e455400010a0100040001000000{}{nonce}", "05000000000000000000000000000000"));
+    assert_eq!(hex, format!("46464e455400010a0100050001000000{}{nonce}", "05000000000000000000000000000000"));
 }
 
 /// Pins the whole exchange, proofs included, of this release and of the one before: releases N and
@@ -196,7 +215,7 @@ proptest! {
         }
         let mut server = Responder::new(terms(1), nonce());
         if server.feed(&first).done.is_none() {
-            prop_assert!(matches!(server.feed(&[0; PROOF_BYTES]).done, Some(Err(_))));
+            prop_assert!(matches!(server.feed(&vec![0; server.wants()]).done, Some(Err(_))));
         }
         let (mut client, _) = Initiator::start(terms(1), "", [0; 32], nonce());
         first.resize(CHALLENGE_BYTES, 0);

@@ -33,13 +33,11 @@
 //!   call that was sent; exactly-once is the services' affair (`types::RequestId`).
 //!
 //! A peer is reached by several connections: one for small calls, others for bulk ([`rpc`]). Replies
-//! on their way to one client are bounded over all its peers. With `NetOptions::tls` RPC runs inside
-//! TLS.
+//! on their way to one client are bounded over all its peers. TCP between machines runs inside TLS,
+//! except in `NetOptions::trusted_networks`.
 //!
-//! What this crate does not do: encryption and per-message authentication unless TLS is asked for
-//! (else the data network is trusted to deliver what members send; checksums of stored data travel
-//! end to end in the heads), encryption of channels, retries (callers use `types::Backoff`), and naming (callers know addresses from the routing
-//! table).
+//! What this crate does not do: encryption of RDMA, retries (callers use `types::Backoff`), and naming (callers know
+//! addresses from the routing table).
 
 pub mod buf;
 pub mod channel;
@@ -56,6 +54,7 @@ pub mod rpc;
 mod scatter;
 mod shared;
 mod socket;
+mod stream;
 mod unix_socket;
 mod verbs;
 
@@ -75,6 +74,7 @@ pub use rpc::{
     Service,
 };
 pub use scatter::{Exposure, Scatter};
+pub use stream::Stream;
 pub use unix_socket::UnixSocket;
 
 /// The runtime of a process whose work is to move bytes. A worker for every other core: more of them wake

@@ -61,7 +61,7 @@ def _creator(name: str):
     def create(options, backend_options):
         options = _torch_versions.backend_options(options)
         if getattr(backend_options, "encryption_psk", None) is not None:
-            raise NotImplementedError("ffreduce does not support encryption; use NCCL where encryption_psk is needed")
+            raise NotImplementedError("ffreduce takes no encryption_psk: it encrypts TCP by itself, and RDMA not at all")
         hybrid = _intra_node.enabled()
         if backend_options is not None and not hybrid:
             _environment.warn_of_options(backend_options)

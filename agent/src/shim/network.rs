@@ -28,7 +28,10 @@ pub(super) fn set_variables(prepare: &Prepare, env: &mut BTreeMap<String, String
     let nccl_settings = [user_file, system_file].iter().flatten().map(|path| read(path)).collect::<Vec<_>>();
     let node =
         Node { addresses, host, hosts_file: read("/etc/hosts"), nccl_settings: nccl_settings.join("\n") };
-    let defaults = node.defaults(&prepare.address, prepare.rank);
+    let mut defaults = node.defaults(&prepare.address, prepare.rank);
+    if !prepare.trusted_networks.is_empty() {
+        defaults.push(("FIREFLY_TRUSTED_NETWORKS", prepare.trusted_networks.join(",")));
+    }
     network_defaults::add(env, defaults.iter().map(|(name, value)| (*name, value.as_str())));
 }
 

@@ -237,6 +237,8 @@ impl Node {
             self.secret.clone(),
         );
         config.address = section.address;
+        config.trusted_networks =
+            Fabric::shared().options().trusted_networks.iter().map(ToString::to_string).collect();
         config.slots = section.slots;
         config.group = section.group;
         (config.limits, config.checks) = (section.limits, section.checks);

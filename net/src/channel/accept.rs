@@ -6,11 +6,12 @@ use super::rdma::{Half, VerbsChannel};
 use super::talk::{self, Talk, class, configure, poll, pollfd};
 use super::{Channel, ChannelError, ChannelOptions};
 use crate::error::HandshakeError;
-use crate::handshake::{self, Responder};
+use crate::handshake::{self, Agreed, Responder};
+use crate::stream::Stream;
 use crate::verbs::pairing::Pair;
 use firefly_types::{ClusterSecret, lock};
 use std::io;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 use std::os::fd::AsRawFd;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -25,6 +26,8 @@ const MAX_HANDSHAKES: usize = 256;
 enum Stage {
     /// Nobody is known yet: no verbs object is made for a stranger.
     Handshake(Responder),
+    /// The verdict leaves in clear, before TLS starts.
+    Verdict(Agreed),
     Offer {
         hello: [u8; 32],
     },
@@ -42,7 +45,7 @@ enum Stage {
     Sockets {
         main: Main,
         why: String,
-        others: Vec<Option<TcpStream>>,
+        others: Vec<Option<Stream>>,
     },
     /// Over, once the last words have left.
     Over(Outcome),
@@ -64,7 +67,7 @@ enum Outcome {
     Tcp {
         hello: [u8; 32],
         why: String,
-        others: Vec<TcpStream>,
+        others: Vec<Stream>,
     },
     Rdma {
         hello: [u8; 32],
@@ -117,10 +120,14 @@ impl Making {
                     self.talk.say(&advance.send);
                     self.stage = match advance.done {
                         None => Stage::Handshake(machine),
-                        Some(Ok(agreed)) => Stage::Offer { hello: agreed.hello },
+                        Some(Ok(agreed)) => Stage::Verdict(agreed),
                         Some(Err(reason)) => Stage::Over(Outcome::Refused(reason.to_string())),
                     };
                 }
+                Stage::Verdict(agreed) => match self.talk.stream.start_server(&agreed) {
+                    Ok(()) => self.stage = Stage::Offer { hello: agreed.hello },
+                    Err(e) => return Some(Outcome::Refused(e.to_string())),
+                },
                 Stage::Sockets { main, why, others } => {
                     if others.iter().all(Option::is_some) {
                         let others = others.into_iter().flatten().collect();
@@ -158,7 +165,7 @@ impl Making {
                 Stage::Over(Outcome::Lane { id, index })
             }
             (Stage::Offer { hello }, Frame::Offer { id, wishes }) => {
-                let local = self.talk.stream.local_addr().map_or(self.peer.ip(), |a| a.ip());
+                let local = self.talk.stream.socket().local_addr().map_or(self.peer.ip(), |a| a.ip());
                 let (ours, mut rails) = talk::wishes(options, local);
                 let spread = usize::from(u16::from_le_bytes([id[0], id[1]]));
                 let ports = rails.iter().map(|r| (r.number, &r.port));
@@ -291,7 +298,7 @@ impl ChannelListener {
                         return Ok((tcp_channel(streams, why), hello));
                     }
                     Outcome::Rdma { hello, mut channel } => {
-                        channel.attach(talk.stream, options.common.is_some());
+                        channel.attach(talk.stream.into_socket(), options.common.is_some());
                         return Ok((channel, hello));
                     }
                     Outcome::Lane { id, index } => {

@@ -8,7 +8,8 @@ use super::tcp::TcpChannel;
 use super::{Channel, ChannelError, ChannelOptions};
 use crate::error::HandshakeError;
 use crate::fabric::Transport;
-use crate::handshake::{self, Initiator};
+use crate::handshake::{self, Initiator, Terms};
+use crate::stream::Stream;
 use crate::verbs::ActiveRail;
 use firefly_types::ClusterSecret;
 use std::io;
@@ -22,7 +23,7 @@ const PROBE: Duration = Duration::from_secs(3);
 const LOOK: Duration = Duration::from_millis(2);
 
 /// A channel over TCP from what the negotiation ended with.
-pub(super) fn tcp_channel(mut streams: Vec<TcpStream>, why_not_rdma: String) -> Box<dyn Channel> {
+pub(super) fn tcp_channel(mut streams: Vec<Stream>, why_not_rdma: String) -> Box<dyn Channel> {
     let why = Some(why_not_rdma);
     match streams.len() {
         1 => Box::new(TcpChannel::new(streams.remove(0), why)),
@@ -57,7 +58,7 @@ pub fn connect_channel(
     talk::check(options)?;
     let dial = Dial { addr, secret, deadline, options };
     let talk = dial.authenticate(hello)?;
-    let local = talk.stream.local_addr().map_err(|e| dial.unreachable(e.to_string()))?.ip();
+    let local = talk.stream.socket().local_addr().map_err(|e| dial.unreachable(e.to_string()))?.ip();
     let (wishes, rails) = talk::wishes(options, local);
     dial.negotiate(talk, wishes, &rails)
 }
@@ -92,7 +93,9 @@ impl Dial<'_> {
             Err(e) => return Err(unreachable(e)),
         };
         configure(&stream, class(self.options)).map_err(unreachable)?;
-        let (mut machine, first) = Initiator::start(talk::terms(self.secret), "", hello, handshake::nonce());
+        let terms =
+            Terms { encrypts: self.options.fabric.options().encrypts(&stream), ..talk::terms(self.secret) };
+        let (mut machine, first) = Initiator::start(terms, "", hello, handshake::nonce());
         let mut talk = Talk::new(stream);
         talk.say(&first);
         let failed = |reason| match reason {
@@ -111,7 +114,9 @@ impl Dial<'_> {
             let advance = machine.feed(&message);
             talk.say(&advance.send);
             match advance.done {
-                Some(Ok(_)) => return Ok(talk),
+                Some(Ok(agreed)) => {
+                    return talk.stream.start_client(&agreed).map(|()| talk).map_err(unreachable);
+                }
                 Some(Err(reason)) => return Err(failed(reason)),
                 None => {}
             }
@@ -157,7 +162,7 @@ impl Dial<'_> {
                 };
                 match self.try_rdma(&mut talk, rail, &endpoint)? {
                     Ok(mut channel) => {
-                        channel.attach(talk.stream, self.options.common.is_some());
+                        channel.attach(talk.stream.into_socket(), self.options.common.is_some());
                         return Ok(Box::new(channel));
                     }
                     Err(why) => (sockets, why),

@@ -8,6 +8,7 @@
 //! | --- | --- | --- |
 //! | TCP, one socket | between the memory of both callers by the kernel | 0; up to 4 KiB at the receiver |
 //! | TCP, k sockets | the same, large ones in k parts at once | 0 |
+//! | TCP with TLS | through the buffers of rustls | 1 at the sender and 4 at the receiver, which are not counted |
 //! | RDMA, both memories in a [`Region`] | one WRITE from one to the other | 0 |
 //! | RDMA, one of them in a region | WRITEs between it and the other side's stage or ring | 1 |
 //! | RDMA, neither | stage, WRITE, ring | 2: one on each side |
@@ -107,12 +108,6 @@ pub enum ChannelError {
     /// The options of the network cannot be followed.
     #[error(transparent)]
     Options(FabricError),
-    /// Encryption was asked for.
-    #[error(
-        "net.tls is set, but channels do not support encryption: run collectives in processes without \
-         net.tls"
-    )]
-    NotEncrypted,
     /// The caller broke the channel's rules; nothing was done.
     #[error("misuse of a channel: {0}")]
     Misuse(&'static str),

@@ -9,8 +9,8 @@
 use super::tcp::TcpChannel;
 use super::wire::{Place, WireHeader};
 use super::{Channel, ChannelCounters, ChannelError, Completion, HEADER_BYTES, Incoming};
+use crate::stream::Stream;
 use std::collections::VecDeque;
-use std::net::TcpStream;
 use std::os::fd::RawFd;
 
 /// Payloads of this size and more are cut: a part is then worth its own system calls.
@@ -86,7 +86,7 @@ unsafe impl Send for StripedChannel {}
 impl StripedChannel {
     /// Takes over connected, authenticated, non-blocking streams, at least two, in the order that
     /// both sides have agreed on.
-    pub(super) fn new(streams: Vec<TcpStream>, why_not_rdma: Option<String>) -> StripedChannel {
+    pub(super) fn new(streams: Vec<Stream>, why_not_rdma: Option<String>) -> StripedChannel {
         let mut why = why_not_rdma;
         let expected = streams.iter().map(|_| VecDeque::new()).collect();
         let sockets = streams.into_iter().enumerate().map(|(i, stream)| match i {

@@ -6,6 +6,7 @@ use super::{ChannelError, ChannelOptions};
 use crate::error::HandshakeError;
 use crate::fabric::{Class, Traffic};
 use crate::handshake::{Purpose, Terms};
+use crate::stream::Stream;
 use crate::verbs::ActiveRail;
 use crate::verbs::topology::suits;
 use firefly_types::{ClusterId, ClusterSecret};
@@ -28,13 +29,7 @@ pub(super) fn class(options: &ChannelOptions) -> Class {
 
 /// Options that cannot be followed make no channel.
 pub(super) fn check(options: &ChannelOptions) -> Result<(), ChannelError> {
-    if let Some(error) = options.fabric.invalid() {
-        return Err(ChannelError::Options(error.clone()));
-    }
-    if options.fabric.options().tls {
-        return Err(ChannelError::NotEncrypted);
-    }
-    Ok(())
+    options.fabric.invalid().map_or(Ok(()), |error| Err(ChannelError::Options(error.clone())))
 }
 
 /// Options that every connection of a channel gets.
@@ -64,7 +59,7 @@ pub(super) fn pollfd(fd: RawFd, events: libc::c_short) -> libc::pollfd {
 
 /// See the module.
 pub(super) struct Talk {
-    pub(super) stream: TcpStream,
+    pub(super) stream: Stream,
     output: Vec<u8>,
     input: Vec<u8>,
 }
@@ -75,7 +70,7 @@ fn ended(e: &io::Error) -> HandshakeError {
 
 impl Talk {
     pub(super) fn new(stream: TcpStream) -> Talk {
-        Talk { stream, output: Vec::new(), input: Vec::new() }
+        Talk { stream: Stream::plain(stream), output: Vec::new(), input: Vec::new() }
     }
 
     /// Queues bytes to be sent.
@@ -86,7 +81,7 @@ impl Talk {
     /// What to poll for.
     pub(super) fn pollfd(&self) -> libc::pollfd {
         let events = if self.output.is_empty() { libc::POLLIN } else { libc::POLLOUT };
-        pollfd(self.stream.as_raw_fd(), events)
+        pollfd(self.stream.socket().as_raw_fd(), events)
     }
 
     /// Whether all that was said is on its way.

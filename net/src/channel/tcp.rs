@@ -3,9 +3,9 @@
 
 use super::wire::{MAX_LEN, Place, WIRE_HEADER, WireHeader};
 use super::{Channel, ChannelCounters, ChannelError, Completion, HEADER_BYTES, Incoming};
+use crate::stream::Stream;
 use std::collections::VecDeque;
-use std::io;
-use std::net::TcpStream;
+use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::ops::Range;
 use std::os::fd::{AsRawFd, RawFd};
 
@@ -36,7 +36,7 @@ struct Recv {
 }
 
 pub(super) struct TcpChannel {
-    stream: TcpStream,
+    stream: Stream,
     sends: VecDeque<Send>,
     /// Bytes of the first send that are on their way.
     sent: usize,
@@ -62,7 +62,7 @@ unsafe impl std::marker::Send for TcpChannel {}
 
 impl TcpChannel {
     /// Takes over a connected, authenticated, non-blocking stream.
-    pub(super) fn new(stream: TcpStream, why_not_rdma: Option<String>) -> TcpChannel {
+    pub(super) fn new(stream: Stream, why_not_rdma: Option<String>) -> TcpChannel {
         TcpChannel {
             stream,
             sends: VecDeque::new(),
@@ -81,7 +81,7 @@ impl TcpChannel {
     }
 
     /// The same, as the first of several sockets.
-    pub(super) fn first_of_several(stream: TcpStream, why_not_rdma: Option<String>) -> TcpChannel {
+    pub(super) fn first_of_several(stream: Stream, why_not_rdma: Option<String>) -> TcpChannel {
         TcpChannel { places: &[Place::Follows, Place::Striped], ..TcpChannel::new(stream, why_not_rdma) }
     }
 
@@ -147,31 +147,24 @@ impl TcpChannel {
         self.unread = 0..self.unread.len();
         let ahead = &mut self.ahead[self.unread.end..];
         let wanted = len + ahead.len();
-        let mut pieces = [
-            libc::iovec { iov_base: ptr.cast(), iov_len: len },
-            libc::iovec { iov_base: ahead.as_mut_ptr().cast(), iov_len: ahead.len() },
-        ];
-        let pieces = if len == 0 { &mut pieces[1..] } else { &mut pieces[..] };
-        // SAFETY: msghdr is a plain C struct for which zeros mean "absent".
-        let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
-        message.msg_iov = pieces.as_mut_ptr();
-        message.msg_iovlen = pieces.len() as _;
+        // SAFETY: this is the caller's posted memory, which only we access, by the promise of `post_recv`.
+        let posted = if len == 0 { &mut [] } else { unsafe { std::slice::from_raw_parts_mut(ptr, len) } };
+        let mut pieces = [IoSliceMut::new(posted), IoSliceMut::new(ahead)];
         loop {
-            // SAFETY: the pieces point to the caller's posted memory (valid by the promise of
-            // `post_recv`) and to our own header; both outlive the call.
-            let got = unsafe { libc::recvmsg(self.stream.as_raw_fd(), &mut message, libc::MSG_DONTWAIT) };
-            if got > 0 {
-                self.empty = (got as usize) < wanted;
-                self.counters.bytes_received += got as u64;
-                self.counters.operations += 1;
-                self.unread.end += (got as usize).saturating_sub(len);
-                return Ok(got as usize);
-            }
-            if got == 0 {
-                let reason = "the peer closed it".to_owned();
-                return Err(self.fail(ChannelError::Closed { reason }));
-            }
-            let e = io::Error::last_os_error();
+            let e = match self.stream.read_vectored(&mut pieces[usize::from(len == 0)..]) {
+                Ok(0) => {
+                    let reason = "the peer closed it".to_owned();
+                    return Err(self.fail(ChannelError::Closed { reason }));
+                }
+                Ok(got) => {
+                    self.empty = got < wanted;
+                    self.counters.bytes_received += got as u64;
+                    self.counters.operations += 1;
+                    self.unread.end += got.saturating_sub(len);
+                    return Ok(got);
+                }
+                Err(e) => e,
+            };
             match e.kind() {
                 io::ErrorKind::WouldBlock => {
                     self.empty = true;
@@ -216,8 +209,8 @@ impl TcpChannel {
                     return Ok(());
                 }
             }
-            // Only after completions were reported: what is left keeps the descriptor readable, a
-            // completion does not.
+            // Only after completions were reported: a channel with bytes left is not idle, but a completion alone
+            // would not bring the caller back.
             if self.empty || moved >= BURST {
                 return Ok(());
             }
@@ -252,7 +245,7 @@ impl TcpChannel {
             if self.sends.is_empty() || self.full {
                 return Ok(());
             }
-            let mut pieces = [libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 }; MAX_PIECES];
+            let mut pieces = [IoSlice::new(&[]); MAX_PIECES];
             let mut used = 0;
             let (mut before, mut given) = (self.sent, 0);
             'fill: for send in &self.sends {
@@ -265,30 +258,25 @@ impl TcpChannel {
                         break 'fill;
                     }
                     // SAFETY: `before` < `len`, within the wire header or the posted memory.
-                    let from = unsafe { ptr.add(before) };
-                    pieces[used] = libc::iovec { iov_base: from.cast_mut().cast(), iov_len: len - before };
+                    pieces[used] =
+                        IoSlice::new(unsafe { std::slice::from_raw_parts(ptr.add(before), len - before) });
                     used += 1;
                     given += len - before;
                     before = 0;
                 }
             }
-            // SAFETY: msghdr is a plain C struct for which zeros mean "absent".
-            let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
-            message.msg_iov = pieces.as_mut_ptr();
-            message.msg_iovlen = used as _;
-            let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-            // SAFETY: the pieces point to wire headers in our queue and to posted memory (valid by
-            // the promise of `post_send`); sendmsg only reads them.
-            let put = unsafe { libc::sendmsg(self.stream.as_raw_fd(), &message, flags) };
-            if put >= 0 {
-                self.sent += put as usize;
-                self.full = (put as usize) < given;
-                self.counters.bytes_sent += put as u64;
-                self.counters.operations += 1;
-                moved += put as usize;
-                continue;
-            }
-            let e = io::Error::last_os_error();
+            let e = match self.stream.write_vectored(&pieces[..used]) {
+                Ok(put) => {
+                    self.sent += put;
+                    // TLS takes one buffer at a time, however much room the socket has.
+                    self.full = put < given && !self.stream.is_encrypted();
+                    self.counters.bytes_sent += put as u64;
+                    self.counters.operations += 1;
+                    moved += put;
+                    continue;
+                }
+                Err(e) => e,
+            };
             match e.kind() {
                 io::ErrorKind::WouldBlock => {
                     self.full = true;
@@ -362,7 +350,7 @@ impl Channel for TcpChannel {
     }
 
     fn poll_fds(&self, out: &mut Vec<(RawFd, bool)>) {
-        out.push((self.stream.as_raw_fd(), !self.sends.is_empty()));
+        out.push((self.stream.socket().as_raw_fd(), !self.sends.is_empty()));
     }
 
     fn counters(&self) -> ChannelCounters {

@@ -335,16 +335,11 @@ fn parts_out_of_step_are_noticed() {
     drop(thread.join().unwrap());
 }
 
-/// An option that channels cannot honour is refused, not ignored.
 #[test]
-fn encryption_that_is_asked_for_is_refused() {
+fn encrypted_sockets_keep_the_contract() {
     let fabric = Fabric::open(crate::NetOptions { tls: true, ..Default::default() }).unwrap();
-    let options = ChannelOptions::new(fabric, 1);
-    let listener = listener();
-    let dialled = connect_channel(listener.local_addr(), &secret(1), [0; 32], soon(), &options);
-    let accepted = listener.accept(&secret(1), soon(), &options);
-    for error in [dialled.err().unwrap(), accepted.err().unwrap()] {
-        assert!(matches!(error, ChannelError::NotEncrypted), "{error}");
+    for sockets in [1, 3] {
+        channel_contract(&fabric, &|| pair_of(ChannelOptions::new(fabric.clone(), sockets), tcp(sockets)));
     }
 }
 

@@ -130,6 +130,8 @@ pub(crate) trait ReadHalf: AsyncRead + Unpin + Send + 'static {
 pub(crate) trait WriteHalf: AsyncWrite + Unpin + Send + 'static {
     /// What people call it.
     const NAME: &'static str;
+    /// Whether a write that fails may have delivered some of its bytes.
+    const FAILS_AFTER_WRITING: bool = false;
 
     /// Writes what can be written without waiting.
     fn try_write_vectored(&self, pieces: &[IoSlice<'_>]) -> io::Result<usize>;
@@ -282,13 +284,18 @@ impl<W: WriteHalf> LinkTx for TcpTx<W> {
         let patience = Patience::new(self.stall, batch.iter().map(Outgoing::bytes).sum());
         while !batch.is_empty() {
             let (deadline, error) = patience.next();
-            let bytes = {
+            let written = {
                 let (mut headers, mut pieces) =
                     ([[0; HEADER_BYTES + MOST_PLACES]; MAX_BATCH], [IoSlice::new(&[]); 3 * MAX_BATCH]);
                 let count = self.pieces(batch, &mut headers, &mut pieces)?;
                 let writing = self.stream.write_vectored(&pieces[..count]);
-                tokio::time::timeout_at(deadline, writing).await.map_err(|_| error)??
+                tokio::time::timeout_at(deadline, writing).await.map_err(|_| error)?
             };
+            if written.is_err() && W::FAILS_AFTER_WRITING {
+                // What stays in the batch counts as never sent.
+                batch.drain(..batch.len().min(MAX_BATCH));
+            }
+            let bytes = written?;
             if bytes == 0 {
                 return Err(io::Error::from(io::ErrorKind::WriteZero).into());
             }

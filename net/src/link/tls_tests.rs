@@ -12,12 +12,12 @@ fn of(secret: u8) -> Tls {
 async fn meet(
     client: u8,
     server: u8,
-) -> (Result<TlsStream<TcpStream>, HandshakeError>, Result<TlsStream<TcpStream>, HandshakeError>) {
+) -> (Result<TlsStream, HandshakeError>, Result<TlsStream, HandshakeError>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (far, _) = listener.accept().await.unwrap();
     let (near_tls, far_tls) = (of(client), of(server));
-    tokio::join!(near_tls.connect(near), far_tls.accept(far))
+    tokio::join!(near_tls.connect(near, true), far_tls.accept(far, false))
 }
 
 async fn pair() -> (Pair, Pair) {

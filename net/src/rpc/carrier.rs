@@ -9,6 +9,8 @@
 //! server answers [`USE_LOCAL`] with the name of a Unix socket and a token, the client hands its memory
 //! over there with the token, and says on the stream whether it did. An older server answers `USE_TCP`.
 //!
+//! A connection that stays on TCP continues with TLS, if the handshake has decided so.
+//!
 //! RDMA is used only after a full-size packet has made its way over the queue pair and back. After a
 //! failure, the server continues with TCP on the same connection, which clients up to 0.4.0 use. Later
 //! clients close it, because they have a TCP connection already. A server whose options say `tcp`
@@ -20,6 +22,7 @@ use super::{HandshakeError, ended, near};
 use crate::error::LinkError;
 use crate::fabric::{Fabric, Transport};
 use crate::handshake::{Agreed, VERSION_FULL_PROBE};
+use crate::link::tls::Tls;
 use crate::link::verbs::{Draft, PROBE_TIME};
 use crate::link::{LinkOptions, local, tcp, tls, verbs};
 use crate::shared;
@@ -95,6 +98,7 @@ pub(super) struct Plan {
     invalid: Option<String>,
     /// The server is on this machine.
     local: bool,
+    pub(super) encrypts: bool,
     class: Class,
 }
 
@@ -116,11 +120,7 @@ impl Carriers {
     }
 
     fn stays_on_tcp(&self, ip: IpAddr) -> bool {
-        #[cfg(test)]
-        if ip == crate::verbs::null::REMOTE_HOST {
-            return false;
-        }
-        ip.to_canonical().is_loopback() && self.fabric.options().transport != Transport::Rdma
+        crate::socket::is_loopback(ip) && self.fabric.options().transport != Transport::Rdma
     }
 
     fn may_share(&self) -> bool {
@@ -147,16 +147,23 @@ impl Carriers {
             && self.may_share()
             && is_same_machine(stream)
             && shared::Memory::get().is_some();
-        Plan { rail, invalid: self.fabric.invalid().map(ToString::to_string), local, class }
+        // With the option `tls`, the whole connection is already inside TLS.
+        let options = self.fabric.options();
+        let encrypts = rail.is_none() && !options.tls && options.encrypts(stream);
+        Plan { rail, invalid: self.fabric.invalid().map(ToString::to_string), local, encrypts, class }
     }
 
     /// The server's side, after the handshake.
     pub(super) async fn answer(
         &self,
-        Agreed { hello, key, .. }: &Agreed,
+        Agreed { hello, key, tls_key, .. }: &Agreed,
         mut stream: TcpStream,
         options: LinkOptions,
     ) -> Result<Made, HandshakeError> {
+        if let Some(tls_key) = tls_key {
+            let stream = Tls::new(tls_key).accept(stream, hello[1] == TRIAL_BULK).await?;
+            return Ok(Made { link: Link::Tls(tls::split(stream, options).map_err(ended)?), why_tcp: None });
+        }
         if hello[0] == 0 {
             return Ok(Made { link: Link::Tcp(tcp::split(stream, options)), why_tcp: None });
         }
@@ -317,12 +324,16 @@ impl Plan {
     /// [`HandshakeError::Rail`] if this rail does not reach the peer.
     pub(super) async fn dial(
         self,
-        version: u16,
+        Agreed { version, tls_key, .. }: &Agreed,
         mut stream: TcpStream,
         options: LinkOptions,
     ) -> Result<Link, HandshakeError> {
         if let Some(reason) = self.invalid {
             return Err(HandshakeError::Rail { device: "none".into(), reason });
+        }
+        if let Some(tls_key) = tls_key {
+            let stream = Tls::new(tls_key).connect(stream, self.class == Class::Bulk).await?;
+            return Ok(Link::Tls(tls::split(stream, options).map_err(ended)?));
         }
         if self.local
             && let Some(near) = near::dial(&mut stream).await.map_err(ended)?
@@ -331,7 +342,7 @@ impl Plan {
             return Ok(Link::Local(local::client(near, options)));
         }
         let Some((number, rail)) = &self.rail else { return Ok(Link::Tcp(tcp::split(stream, options))) };
-        match dial_rail(*number, rail, version, &mut stream, &options).await? {
+        match dial_rail(*number, rail, *version, &mut stream, &options).await? {
             Ok(draft) => Ok(Link::Verbs(draft.finish(stream), None)),
             Err(reason) => Err(HandshakeError::Rail { device: rail.name(), reason }),
         }

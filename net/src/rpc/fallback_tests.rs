@@ -98,7 +98,7 @@ async fn the_first_read_does_not_wait_for_eight_unreachable_ports() {
     assert_eq!(reasons(&client), "no probe of an RDMA port has finished yet");
     until("all probes have failed", || reasons(&client).matches("no probe reply").count() == 8).await;
     assert_eq!(client.fabric_report().rails[0].work.queue_pairs, 8);
-    assert_eq!((client.transport(&server.peer), client.stats().connections), (Some("tcp"), 1));
+    assert_eq!((client.transport(&server.peer), client.stats().connections), (Some("tls"), 1));
     await_status(&server, "no probe reply").await;
 }
 
@@ -189,7 +189,7 @@ async fn a_faulty_port_carries_no_call_until_it_is_fixed() {
         transfer(Io::Read, &client, &server).await.unwrap();
         until(reason, || reasons(&client).contains(reason)).await;
         transfer(Io::Write, &client, &server).await.unwrap();
-        assert_eq!(client.transport(&server.peer), Some("tcp"));
+        assert_eq!(client.transport(&server.peer), Some("tls"));
         await_status(&server, reason).await;
         adapters[side].configure(Settings::default());
         move_to_rdma(&client, &server).await;

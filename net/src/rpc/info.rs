@@ -58,7 +58,7 @@ pub struct ConnectionInfo {
     pub name: String,
     /// The other side's address, "ip:port".
     pub address: String,
-    /// "tcp" or "rdma".
+    /// "tcp", "tls", "local" or "rdma".
     pub transport: String,
     /// This side's RDMA device, if one is used.
     pub device: Option<String>,

@@ -104,15 +104,15 @@ impl Dialer {
         let addresses = stream.local_addr().ok().zip(stream.peer_addr().ok());
         lock(routes).is_same_machine = self.has_fallback() && is_same_machine(&stream);
         let Identity { cluster, secret, name } = &self.identity;
-        let terms = Terms::new(*cluster, secret, Purpose::Rpc);
         let plan = self.carriers.plan(want, class, &stream);
+        let terms = Terms { encrypts: plan.encrypts, ..Terms::new(*cluster, secret, Purpose::Rpc) };
         let (mut machine, hello) = Initiator::start(terms, name, plan.hello(), handshake::nonce());
         let shake = async {
             let Some(tls) = &self.tls else {
                 let agreed = greet(&mut stream, &hello, &mut machine).await?;
-                return Ok((agreed.version, plan.dial(agreed.version, stream, link).await?));
+                return Ok((agreed.version, plan.dial(&agreed, stream, link).await?));
             };
-            let mut stream = tls.connect(stream).await?;
+            let mut stream = tls.connect(stream, class == Class::Bulk).await?;
             let agreed = greet(&mut stream, &hello, &mut machine).await?;
             let link = tls::split(stream, link).map_err(|e| HandshakeError::Ended(e.to_string()))?;
             Ok((agreed.version, Link::Tls(link)))

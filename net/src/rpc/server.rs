@@ -292,7 +292,7 @@ async fn serve(
         let begins_with_tls = firefly_tls::begins_with_tls(&stream).await.map_err(ended)?;
         match &shared.tls {
             Some(tls) if begins_with_tls => {
-                let mut stream = tls.accept(stream).await?;
+                let mut stream = tls.accept(stream, false).await?;
                 let agreed =
                     drive_handshake(&mut stream, &mut machine, Responder::wants, Responder::feed).await?;
                 return Ok((agreed, Link::Tls(tls::split(stream, link).map_err(ended)?)));

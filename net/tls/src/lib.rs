@@ -106,7 +106,12 @@ fn server() -> ConfigBuilder<ServerConfig, WantsVerifier> {
 }
 
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
+    let mut provider = ring::default_provider();
+    // These connections carry bulk data, and AES-128 has fewer rounds than AES-256, which rustls prefers.
+    provider
+        .cipher_suites
+        .sort_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
+    Arc::new(provider)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
 //! Replication of in-memory checkpoints to another node.
-//! The sender first sends the receiver's 32-byte secret, which the ranks have exchanged. Each file
+//! Both sides prove the receiver's 32-byte secret, which the ranks have exchanged. Each file
 //! then starts with four numbers: slot, rank, size and header length. The header length forms the
 //! file's first 8 bytes and is written last. The receiver acknowledges each complete file with one
 //! byte.
@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use firefly_net::{NetOptions, Stream};
+use firefly_types::ClusterSecret;
 use rustix::fs::{FallocateFlags, OFlags, fallocate};
 
 use crate::data::Memory;
@@ -24,23 +26,26 @@ pub(crate) type Secret = [u8; 32];
 const PIECE: usize = 1 << 20;
 /// The interval at which a blocked transfer checks for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A peer must send the secret within this time.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A peer must answer each step of the handshake within this time.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The IP traffic class for bulk data, so that training traffic takes priority where the network
 /// honours it.
 const BULK: u8 = 0x28;
 
 /// A connection to the rank that stores our replicas.
 #[derive(Clone)]
-pub struct Link(Arc<Mutex<TcpStream>>);
+pub struct Link(Arc<Mutex<Stream>>);
 
 impl Link {
     pub(crate) fn open(address: &str, secret: &Secret) -> io::Result<Link> {
-        let mut stream = TcpStream::connect(address)?;
-        let _ = rustix::net::sockopt::set_ip_tos(&stream, BULK);
-        stream.write_all(secret)?;
-        stream.set_write_timeout(Some(POLL_INTERVAL))?;
-        stream.set_read_timeout(Some(POLL_INTERVAL))?;
+        let socket = TcpStream::connect(address)?;
+        let _ = rustix::net::sockopt::set_ip_tos(&socket, BULK);
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
+        let options = NetOptions::default().overridden().map_err(io::Error::other)?;
+        let stream = Stream::connect(socket, &ClusterSecret::from_bytes(*secret), &options)?;
+        stream.socket().set_write_timeout(Some(POLL_INTERVAL))?;
+        stream.socket().set_read_timeout(Some(POLL_INTERVAL))?;
         Ok(Link(Arc::new(Mutex::new(stream))))
     }
 
@@ -102,14 +107,10 @@ pub(crate) fn keep(listener: TcpListener, dir: PathBuf, secret: Secret) -> io::R
     std::thread::Builder::new().name("ff-shadow".into()).spawn(serve).map(drop)
 }
 
-fn receive(mut stream: TcpStream, dir: &Path, secret: &Secret) -> io::Result<()> {
-    stream.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
-    let mut greeting = Secret::default();
-    stream.read_exact(&mut greeting)?;
-    if greeting != *secret {
-        return Ok(());
-    }
-    stream.set_read_timeout(None)?;
+fn receive(socket: TcpStream, dir: &Path, secret: &Secret) -> io::Result<()> {
+    socket.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
+    let mut stream = Stream::accept(socket, &ClusterSecret::from_bytes(*secret))?;
+    stream.socket().set_read_timeout(None)?;
     let mut files = HashMap::new();
     let mut buffer = vec![0; PIECE];
     let mut numbers = [0; 32];
@@ -189,12 +190,14 @@ mod tests {
                 file
             );
         }
-        let stranger = Link::open(&address, &[8; 32]).unwrap();
-        stranger.send(0, 13, &[1; 100], || false).unwrap_err();
-        assert!(!dir.path().join("0/13.safetensors").exists());
+        assert!(Link::open(&address, &[8; 32]).is_err());
         // A cancelled send does not wait for an unresponsive node.
         let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-        let link = Link::open(&silent.local_addr().unwrap().to_string(), &[7; 32]).unwrap();
+        let address = silent.local_addr().unwrap().to_string();
+        let secret = ClusterSecret::from_bytes([7; 32]);
+        let receiver = std::thread::spawn(move || Stream::accept(silent.accept()?.0, &secret));
+        let link = Link::open(&address, &[7; 32]).unwrap();
+        let _open = receiver.join().unwrap().unwrap();
         link.send(0, 0, &[1; 100], || true).unwrap_err();
     }
 }

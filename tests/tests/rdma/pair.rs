@@ -124,7 +124,7 @@ async fn a_machine_without_a_device_is_reached_by_tcp() {
     for byte in 1..9 {
         echo(&client, &peer, byte).await.unwrap();
     }
-    assert_eq!(client.transport(&peer), Some("tcp"));
+    assert_eq!(client.transport(&peer), Some("tls"));
     assert_eq!(Wire::now().rdma_packets, before.rdma_packets);
 }
 
