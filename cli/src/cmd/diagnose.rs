@@ -202,6 +202,7 @@ fn cluster_findings(status: Option<&Status>, causes: &[Finding], machines: &[Mac
         )];
     };
     let mut findings = firefly_doctor::status_findings(&verdict.problems, causes, machines);
+    findings.extend(facts.network.up().into_iter().flat_map(firefly_doctor::plaintext_links));
     if facts.is_partial() {
         let problem = "the control plane cannot list all machines now, so some may not have been checked";
         findings.push(Finding::note("status", problem, "name them: `ff doctor HOST...`"));
