@@ -36,6 +36,7 @@ echo "load average before: $(cut -d' ' -f1-3 /proc/loadavg)"
 "$here/cargo-bench.sh" fat_tree | tee "$out/fat-tree.txt"
 if [ "$(id -u)" = 0 ]; then
     "$python" "$here/links.py" --ff "$ff" --algorithms --json "$out/links.json"
+    "$python" "$here/encryption.py" --ff "$ff" --gbit 0 5 --json "$out/encryption.json"
 else
     echo "no network namespaces without root: nothing was measured over links of known speed" >&2
 fi

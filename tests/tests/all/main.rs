@@ -22,6 +22,7 @@ mod differential;
 mod disks;
 mod doctor;
 mod durability;
+mod encryption;
 mod etcd;
 mod faults;
 mod file_backup;
