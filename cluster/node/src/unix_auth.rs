@@ -3,6 +3,7 @@
 use firefly_control::unix_auth::{SOCKET, UnixIdentity};
 use firefly_control::{unix_seconds, with_server_key};
 use firefly_types::{ClusterSecret, account, bugs};
+use std::collections::HashMap;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::ops::RangeInclusive;
@@ -49,6 +50,7 @@ fn serve(socket: &Path, secret: &ClusterSecret) -> io::Result<()> {
     let listener = UnixListener::bind(&temporary)?;
     fs::set_permissions(&temporary, Permissions::from_mode(0o666))?;
     fs::rename(&temporary, socket)?;
+    let mut remote = RemoteAccounts::default();
     loop {
         let Ok((mut stream, _)) = listener.accept() else {
             std::thread::sleep(ACCEPT_RETRY_INTERVAL);
@@ -56,12 +58,39 @@ fn serve(socket: &Path, secret: &ClusterSecret) -> io::Result<()> {
         };
         let Ok(peer) = rustix::net::sockopt::socket_peercred(&stream) else { continue };
         let login_defs = fs::read_to_string("/etc/login.defs").unwrap_or_default();
-        let reply = match identify(peer.uid.as_raw(), &login_defs) {
+        let (uid, passwd) = (peer.uid.as_raw(), fs::read("/etc/passwd").unwrap_or_default());
+        let found = identify(uid, &login_defs);
+        let reply = match remote.complete(uid, found, &String::from_utf8_lossy(&passwd), unix_seconds()) {
             Ok(identity) => with_server_key(&identity.sign(secret), secret),
             Err(refusal) => refusal,
         };
         // Nothing is read, and the reply fits into the socket's buffer, so no client can block this loop.
         let _ = stream.write_all(reply.as_bytes());
+    }
+}
+
+/// The last identities of the accounts that come from a directory service, such as LDAP.
+#[derive(Default)]
+struct RemoteAccounts(HashMap<u32, UnixIdentity>);
+
+impl RemoteAccounts {
+    /// Repeats the last identity of such an account if the lookup has failed, because the service may be down. That
+    /// extends nothing: the user could have kept the credential, and the scheduler refuses a deleted account.
+    fn complete(
+        &mut self,
+        uid: u32,
+        found: Result<UnixIdentity, String>,
+        passwd: &str,
+        unix_s: u64,
+    ) -> Result<UnixIdentity, String> {
+        self.0.retain(|_, identity| identity.expires_unix_s > unix_s);
+        let Ok(identity) = found else { return self.0.get(&uid).cloned().map_or(found, Ok) };
+        if passwd.lines().any(|line| line.split(':').next() == Some(&identity.user)) {
+            self.0.remove(&uid);
+        } else {
+            self.0.insert(uid, identity.clone());
+        }
+        Ok(identity)
     }
 }
 
@@ -82,6 +111,19 @@ fn identify(uid: u32, login_defs: &str) -> Result<UnixIdentity, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_account_of_a_directory_service_outlasts_a_failed_lookup() {
+        let ann = UnixIdentity { user: "ann".into(), uid: 2001, gid: 100, expires_unix_s: 10 };
+        for (passwd, unix_s, is_admitted) in
+            [("", 9, true), ("", 10, false), ("ann:x:2001:100:::\n", 9, false)]
+        {
+            let mut remote = RemoteAccounts::default();
+            remote.complete(2001, Ok(ann.clone()), passwd, 0).unwrap();
+            assert_eq!(remote.complete(2001, Err(String::new()), "", unix_s).is_ok(), is_admitted);
+            assert!(remote.complete(2002, Err(String::new()), "", unix_s).is_err());
+        }
+    }
 
     #[test]
     fn system_accounts_and_unknown_uids_are_refused() {

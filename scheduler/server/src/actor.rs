@@ -1,6 +1,6 @@
 //! The one task that owns the core.
 
-use crate::auth::{Audit, AuditEntry, JobTokens, Refused, Token, TokenRequest, Tokens};
+use crate::auth::{AccountUpdate, Audit, AuditEntry, JobTokens, Refused, Token, TokenRequest, Tokens};
 use crate::convert::{self, Said, SaidPhase};
 use crate::diagnoses::{Diagnoses, Task};
 use crate::events::EventLog;
@@ -77,6 +77,8 @@ pub(crate) enum Command {
     Tokens(TokenRequest, AuditEntry, oneshot::Sender<Result<Arc<Token>, Refused>>),
     /// A change of the users' access.
     Access(wire::user_access_request::Change, AuditEntry, oneshot::Sender<Result<(), Refused>>),
+    /// Changes that lookups of Unix accounts have found.
+    Accounts(Vec<AccountUpdate>, oneshot::Sender<Result<(), Refused>>),
     /// A node has connected.
     Attach {
         session: Session,
@@ -167,6 +169,12 @@ impl Handle {
     ) -> Result<(), tonic::Status> {
         let (reply, answer) = oneshot::channel();
         self.send(Command::Access(change, act, reply)).await?;
+        Ok(answer.await.map_err(|_| gone())??)
+    }
+
+    pub(crate) async fn update_accounts(&self, updates: Vec<AccountUpdate>) -> Result<(), tonic::Status> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Command::Accounts(updates, reply)).await?;
         Ok(answer.await.map_err(|_| gone())??)
     }
 
@@ -418,6 +426,21 @@ impl Actor {
                     }
                     Err(refused) => _ = reply.send(Err(refused)),
                 }
+            }
+            Command::Accounts(updates, reply) => {
+                for update in updates {
+                    let people = Arc::make_mut(&mut self.people);
+                    let Some(ended) = people.update_account(&update, now().unix_ms) else { continue };
+                    facts.extend(ended.into_iter().filter_map(|(_, token)| token).map(Fact::Token));
+                    let (to, uid) = update.id;
+                    tracing::info!(user = to, uid, "the account was deleted, so its credentials are revoked");
+                    let (did, detail) = ("revoke".into(), format!("the account with UID {uid} was deleted"));
+                    let act =
+                        AuditEntry { user: "scheduler".into(), did, to, detail, ..AuditEntry::default() };
+                    self.note(act, &Answer::Site, facts);
+                }
+                facts.push(Fact::Access(self.people.access.clone()));
+                effects.push(Effect::Access(self.people.clone(), reply));
             }
             Command::Tokens(wish, act, reply) => {
                 let mut people = (*self.people).clone();

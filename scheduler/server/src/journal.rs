@@ -26,7 +26,7 @@ mod shared_specs;
 mod size_tests;
 
 use self::shared_specs::{SharedRecord, SharedSpecs};
-use crate::auth::{Access, AuditEntry, Token};
+use crate::auth::{Access, AuditEntry, Kind, Token};
 use crate::error::SchedulerError;
 use crate::goodput::{GoodputUpdate, StoredGoodput};
 use firefly_store::{Kv, StoreError, Txn};
@@ -358,6 +358,16 @@ pub async fn skip_numbers(kv: Arc<dyn Kv>) -> Result<(), SchedulerError> {
     let last = records.iter().filter_map(number).max().unwrap_or(JobId(0));
     journal.commit(vec![Fact::Core(Record::Numbered(JobId(last.0 + SKIPPED)))]).await?;
     Ok(())
+}
+
+/// The ID and the user of each user token in a store that is valid at this time.
+///
+/// # Errors
+/// If the store cannot be read.
+pub fn valid_tokens(kv: Arc<dyn Kv>, unix_ms: u64) -> Result<Vec<(u32, String)>, SchedulerError> {
+    let tokens = Journal::load(kv)?.1.tokens.into_iter();
+    let valid = tokens.filter(|token| token.kind == Kind::Person && token.is_alive(unix_ms));
+    Ok(valid.map(|token| (token.id, token.user)).collect())
 }
 
 /// The first key after all that begin with `prefix`.

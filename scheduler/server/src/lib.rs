@@ -21,6 +21,7 @@
 //! * a log line of a rank is kept once, however often its node sends it (positions tell), and a
 //!   job's log never exceeds its limit.
 
+mod account_watch;
 mod actor;
 mod arrays;
 mod auth;
@@ -71,7 +72,7 @@ pub use config::{SchedulerConfig, load_policy, policy_over};
 pub use convert::once_more;
 pub use error::SchedulerError;
 pub use health::{HEALTH_REFRESH_INTERVAL, HealthSource};
-pub use journal::skip_numbers;
+pub use journal::{skip_numbers, valid_tokens};
 pub use notify::WEBHOOK;
 pub use page::{Certificate, Page};
 pub use results::{JobResult, Scalar};

@@ -1,5 +1,6 @@
 //! The daemon's life.
 
+use crate::account_watch::AccountWatch;
 use crate::actor::{self, Handle, View};
 use crate::auth::{Access, Audit, Gate, Guard, JobTokens, Keys, Tokens};
 use crate::config::SchedulerConfig;
@@ -141,7 +142,10 @@ pub async fn serve_on(
         tokio::spawn(stop.clone().run_until_cancelled_owned(pins.clone().maintain()));
     }
     let (inputs, traces, tunnels) = (Inputs::default(), Traces::default(), Tunnels::default());
+    let accounts = AccountWatch::new(gate.clone(), handle.clone());
+    tokio::spawn(stop.clone().run_until_cancelled_owned(accounts.clone().run()));
     let service = Arc::new(Service {
+        accounts,
         inputs: inputs.clone(),
         traces: traces.clone(),
         stacks: stacks.clone(),

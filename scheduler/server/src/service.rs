@@ -1,5 +1,6 @@
 //! The people's door.
 
+use crate::account_watch::AccountWatch;
 use crate::actor::{Command, Handle, View};
 use crate::arrays::{self, selected_to};
 use crate::auth::{AuditEntry, Caller, Gate, Kind, New, Role, TokenRequest, fresh};
@@ -44,6 +45,7 @@ const DRAIN_MS: u64 = 100 * 365 * 86_400_000;
 const MOST_ACTS: u32 = 1_000;
 
 pub(crate) struct Service {
+    pub(crate) accounts: AccountWatch,
     pub(crate) inputs: Inputs,
     pub(crate) traces: Traces,
     pub(crate) stacks: Stacks,
@@ -878,6 +880,7 @@ impl Scheduler for Service {
             opened_by: 0,
         });
         let token = self.actor.people(wish, act).await?;
+        self.accounts.record(&token).await;
         Ok(Response::new(wire::CreateTokenReply {
             token: Some(token.to_wire()),
             secret: self.gate.hand_out(&secret),
@@ -964,7 +967,7 @@ impl Scheduler for Service {
         let token = Caller::of(&request)?.token.ok_or_else(|| {
             convert::status(ErrorKind::InvalidArgument, "the cluster secret needs no key: use it directly")
         })?;
-        let key = self.gate.keys()?.for_token(&token).await?;
+        let key = self.gate.keys()?.for_token(&token, self.accounts.groups(&token).await).await?;
         // A revocation in the meantime may have missed the new key.
         self.gate.people().revalidate(&token, crate::actor::now().unix_ms)?;
         Ok(Response::new(wire::GetFileKeyReply { key }))

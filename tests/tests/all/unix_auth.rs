@@ -4,18 +4,18 @@ use firefly_tests::host::Host;
 use firefly_tests::netns::Lab;
 use firefly_tests::{Ran, eventually};
 
-fn run_as(host: &Host, user: &str, script: &str) -> Ran {
+pub(crate) fn run_as(host: &Host, user: &str, script: &str) -> Ran {
     let login = format!("HOME=/run/home/{user} setpriv --reuid {user} --regid $(id -g {user}) --init-groups");
     host.run(&format!("cd /; PATH=/run/bin:$PATH {login} sh -ec '{script}'"))
 }
 
-fn create_cluster(host: &Host, variables: &str) {
+/// Creates the users ann and bob, and a cluster. `prefix` precedes the command, for its variables or its umask.
+pub(crate) fn create_cluster(host: &Host, prefix: &str) {
     // Users may be unable to enter the build directory.
     host.run("mkdir /run/bin /run/home && touch /run/bin/ff && mount --bind $(command -v ff) /run/bin/ff")
         .ok();
     host.run("useradd -m -b /run/home -u 52001 ann && useradd -m -b /run/home -u 52002 bob").ok();
-    host.run(&format!("umask 077; {variables} /run/bin/ff cluster create --disks /mnt/disk1 && ff status"))
-        .ok();
+    host.run(&format!("umask 077; {prefix} /run/bin/ff cluster create --disks /mnt/disk1 && ff status")).ok();
     host.run("install -d -o ann -m 700 /mnt/fs3/ann").ok();
 }
 
@@ -90,6 +90,56 @@ fn an_account_has_a_users_rights_until_it_is_revoked() {
     host.run("ff user restore 52002").ok();
     host.run("ff user unix-auth off").ok();
     bob("ff squeue").fails(1, "ff login");
+}
+
+#[test]
+fn access_ends_with_the_account_or_the_group_but_not_with_the_name_service() {
+    let Some(lab) = Lab::enter(&[2]) else { return };
+    let scratch = tempfile::tempdir().unwrap();
+    let host = Host::install(&lab, 2, scratch.path());
+    create_cluster(&host, "");
+    let keys = || host.run("ff fs key ls").ok();
+    let with_token = |user: &str, command: &str| {
+        host.run(&format!("FIREFLY_TOKEN=$(cat /run/{user}) FIREFLY_STATE=/etc/firefly ff {command}"))
+    };
+    host.run("ff token create ann > /run/ann && ff token create bob > /run/bob").ok();
+    // No machine has an account for this user.
+    host.run("ff token create guest --uid 52009 > /run/guest").ok();
+    host.run("groupadd -g 53001 team && usermod -aG team bob && install -d -g team -m 770 /mnt/fs3/team")
+        .ok();
+    run_as(&host, "bob", "ff fs ls /team").ok();
+    assert_eq!(keys().matches("unix-").count(), 1);
+    host.run("gpasswd -d bob team").ok();
+    eventually("the key with the group is revoked", || !keys().contains("unix-"));
+
+    // Each request for a file key looks the account up.
+    host.run("cp /etc/passwd /etc/nsswitch.conf /run && echo 'passwd: absent' > /etc/nsswitch.conf").ok();
+    with_token("bob", "fs ls /").ok();
+    host.run(": > /etc/passwd").ok();
+    with_token("bob", "fs ls /").ok();
+    host.run("cp /run/passwd /run/nsswitch.conf /etc").ok();
+
+    let job = "echo \\$FIREFLY_JOB_TOKEN > /mnt/fs3/ann/token; exec sleep 600";
+    run_as(&host, "ann", &format!("ff fs ls /ann; ff job submit -- sh -c \"{job}\"")).ok();
+    eventually("the job runs", || host.run("grep fft_ /mnt/fs3/ann/token > /run/job").code == 0);
+    with_token("job", "job status j1").ok();
+    with_token("ann", "fs ls /ann").ok();
+    assert!(keys().contains("unix-") && keys().contains("token-1-"));
+    restart_daemon(&host);
+    host.run("userdel --force ann && useradd -m -b /run/home -u 52001 eve").ok();
+    with_token("ann", "fs ls /ann").fails(1, "account was deleted");
+    with_token("job", "job status j1").fails(1, "owner was revoked");
+    eventually("her file keys are revoked", || !keys().contains("unix-") && !keys().contains("token-1-"));
+    assert!(host.run("ff audit").ok().contains("UID 52001 was deleted"));
+    run_as(&host, "eve", "ff squeue").ok();
+    for user in ["bob", "guest"] {
+        with_token(user, "fs ls /").ok();
+    }
+
+    // A new account of the same name works, but the old token does not.
+    host.run("userdel --force eve && useradd -m -b /run/home -u 52001 ann").ok();
+    eventually("the new account is admitted", || run_as(&host, "ann", "ff squeue").code == 0);
+    with_token("ann", "squeue").fails(1, "revoked");
 }
 
 #[test]

@@ -1,8 +1,9 @@
-//! The switch for Unix authentication, and the revoked users. This module does no I/O.
+//! The switch for Unix authentication, the revoked users, and the known accounts. This module does no I/O.
 //!
-//! Nothing is stored for a user who is admitted by a Unix account. Such a user's streams and file keys carry an epoch
+//! No token is stored for a user who is admitted by a Unix account. Such a user's streams and file keys carry an epoch
 //! instead, which a revocation ends for good.
 
+use super::accounts::{Account, AccountId, AccountUpdate};
 use firefly_proto::scheduler as wire;
 use firefly_types::ClusterSecret;
 use firefly_types::secret::to_hex;
@@ -23,10 +24,13 @@ pub(crate) struct Access {
     disabled_unix_ms: u64,
     /// Each user's latest revocation.
     revocations: BTreeMap<String, Revocation>,
+    /// By name and UID.
+    #[serde(default)]
+    accounts: BTreeMap<String, BTreeMap<u32, Account>>,
 }
 
-/// A user's name in the characters and the length that a key's name allows.
-fn digest(user: &str) -> String {
+/// A name in the characters and the length that a key's name allows.
+pub(super) fn digest(user: &str) -> String {
     to_hex(&ClusterSecret::from_bytes([0; _]).prove(&[user.as_bytes()])[..8])
 }
 
@@ -41,7 +45,7 @@ impl Access {
     }
 
     /// It grows with every change that ends somebody's access.
-    pub(super) fn latest_epoch(&self) -> u64 {
+    fn latest_epoch(&self) -> u64 {
         self.epoch(self.revocations.values().max_by_key(|revocation| revocation.unix_ms))
     }
 
@@ -60,7 +64,35 @@ impl Access {
 
     /// Returns whether the user was ever revoked.
     pub(super) fn restore(&mut self, user: &str) -> bool {
+        self.accounts.get_mut(user).into_iter().for_each(|all| all.retain(|_, account| !account.has_ended));
         self.revocations.get_mut(user).map(|revocation| revocation.is_restored = true).is_some()
+    }
+
+    pub(crate) fn account(&self, user: &str, uid: u32) -> Option<&Account> {
+        self.accounts.get(user)?.get(&uid)
+    }
+
+    pub(super) fn accounts(&self) -> impl Iterator<Item = (AccountId, &Account)> {
+        self.accounts.iter().flat_map(|(user, all)| all.iter().map(|(uid, it)| ((user.clone(), *uid), it)))
+    }
+
+    pub(super) fn has_account_ended(&self, user: &str, uid: u32) -> bool {
+        self.account(user, uid).is_some_and(|account| account.has_ended)
+    }
+
+    /// Returns whether this ends the account. That ends the user's epoch too, but admits a later account of that name.
+    pub(super) fn update_account(&mut self, update: &AccountUpdate, unix_ms: u64) -> bool {
+        let AccountUpdate { id: (user, uid), old, new } = update;
+        if self.account(user, *uid).unwrap_or(&Account::default()) != old {
+            return false;
+        }
+        self.accounts.entry(user.clone()).or_default().insert(*uid, new.clone());
+        if new.has_ended {
+            let revocation =
+                Revocation { unix_ms: self.next_epoch(unix_ms), is_restored: !self.is_revoked(user) };
+            self.revocations.insert(user.clone(), revocation);
+        }
+        new.has_ended
     }
 
     /// Whether the user is revoked now, or was revoked at or after this time.

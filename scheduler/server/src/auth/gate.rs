@@ -1,7 +1,7 @@
 //! Authentication and authorisation of every request to the scheduler.
 
 use super::rights::{NODE_METHODS, NOT_FOR_JOBS, may};
-use super::{Caller, JobTokens, Keys, Kind, Refused, Role, Token, Tokens, hash_of};
+use super::{AccountId, Caller, JobTokens, Keys, Kind, Refused, Role, Token, Tokens, hash_of};
 use crate::convert::status;
 use crate::shares::{Share, Shares};
 use firefly_control::unix_auth::UnixIdentity;
@@ -9,10 +9,11 @@ use firefly_control::{
     AddToken, CheckToken, Sender, USER_HEADER, USER_TOKEN_PREFIX, split_token, token_of, with_server_key,
 };
 use firefly_types::key::KeyGrant;
-use firefly_types::{ClusterSecret, ErrorKind};
+use firefly_types::{ClusterSecret, ErrorKind, lock};
 use futures::future::Either;
+use std::collections::BTreeSet;
 use std::future::{Ready, ready};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -38,6 +39,8 @@ pub(crate) struct Gate {
     /// `None` in a cluster without a file system.
     keys: Option<Arc<Keys>>,
     shares: Shares,
+    /// The Unix accounts that had no record when they were admitted.
+    newcomers: Arc<Mutex<BTreeSet<AccountId>>>,
 }
 
 fn now() -> u64 {
@@ -58,7 +61,19 @@ impl Gate {
         keys: Option<Arc<Keys>>,
     ) -> Self {
         let (members, passed) = (CheckToken::new(secret), AddToken::member(secret));
-        Self { secret: secret.clone(), members, passed, people, jobs, keys, shares: Shares::default() }
+        let (shares, newcomers) = Default::default();
+        Self { secret: secret.clone(), members, passed, people, jobs, keys, shares, newcomers }
+    }
+
+    /// Notes an account that is in use, so that its deletion is noticed.
+    pub(crate) fn notice(&self, user: &str, uid: u32) {
+        if self.people.borrow().access.account(user, uid).is_none() {
+            lock(&self.newcomers).insert((user.to_owned(), uid));
+        }
+    }
+
+    pub(crate) fn newcomers(&self) -> BTreeSet<AccountId> {
+        lock(&self.newcomers).clone()
     }
 
     pub(crate) fn secret(&self) -> &ClusterSecret {
@@ -115,6 +130,7 @@ impl Gate {
         let caller = if let Some(attempt) = JobTokens::verify(presented, &self.secret) {
             self.job_caller(&attempt, from)?
         } else if let Some(identity) = UnixIdentity::verify(presented, &self.secret) {
+            self.notice(&identity.user, identity.uid);
             Caller::with_token(self.people().admit_unix(&identity, now())?, from)
         } else {
             Caller::with_token(self.token(presented)?, from)

@@ -1,14 +1,14 @@
 //! The scheduler's use of fs3 access keys: agents attach with node keys, and users exchange tokens for keys.
 
-use super::{Access, Kind, Token, Tokens};
+use super::{Kind, Token, Tokens};
 use crate::convert::status;
 use firefly_control::{Link, check_key, follow_routing, list_keys};
 use firefly_proto::mgmtd::{KeyInfo, RevokeKeyRequest, RoutingTable};
 use firefly_proto::scheduler::ClusterInfo;
 use firefly_proto::status::to_status;
 use firefly_types::key::{KeyGrant, KeyUsers, MAX_KEY_GROUPS};
-use firefly_types::{ClusterSecret, ErrorKind, InodeId, account};
-use std::collections::HashSet;
+use firefly_types::{ClusterSecret, ErrorKind, InodeId};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -18,8 +18,6 @@ use tonic::Status;
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often an attached agent's key is checked for expiry, and a failed revocation is retried.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A key that was being created while its token was revoked is found within this time. Its secret was not handed out.
-const RECONCILE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The connection to the fs3 manager, which keeps the keys.
 pub(crate) struct Keys {
@@ -36,13 +34,44 @@ fn name_prefix(token: &Token) -> String {
     format!("token-{}-{}", token.id, token.hash.get(..8).unwrap_or_default())
 }
 
+/// Whether this is a result of [`name_prefix`] for some user token.
+fn is_token_prefix(prefix: &str) -> bool {
+    let parts = prefix.strip_prefix("token-").and_then(|rest| rest.split_once('-'));
+    parts.is_some_and(|(id, hash)| {
+        id.parse::<u32>().is_ok() && hash.len() == 8 && hash.bytes().all(|byte| byte.is_ascii_hexdigit())
+    })
+}
+
+/// A test for the keys that must be revoked. With `includes_orphans`, those of unknown tokens are among them.
+fn ended_keys(tokens: &Tokens, includes_orphans: bool) -> impl Fn(&str, &KeyGrant) -> bool {
+    let has_epoch_ended = tokens.access.ended_epochs();
+    let is_revoked: HashMap<String, bool> =
+        tokens.tokens().map(|token| (name_prefix(token), token.revoked_unix_ms > 0)).collect();
+    let accounts = tokens.access.accounts();
+    let left: HashSet<(u32, u32)> =
+        accounts.flat_map(|((_, uid), it)| it.left_groups.iter().map(move |gid| (uid, *gid))).collect();
+    move |name, grant| {
+        let (Some((prefix, _)), KeyUsers::One { uid, gid, groups }) = (name.rsplit_once('-'), &grant.users)
+        else {
+            return false;
+        };
+        // The primary group is the credential's own, so the next key would have it again.
+        let has_left_group = groups.iter().any(|group| group != gid && left.contains(&(*uid, *group)));
+        match is_revoked.get(prefix) {
+            Some(is_revoked) => *is_revoked || has_left_group,
+            None if prefix.starts_with("unix-") => has_epoch_ended(prefix) || has_left_group,
+            None => includes_orphans && is_token_prefix(prefix),
+        }
+    }
+}
+
 async fn within_timeout<T>(request: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let late = || status(ErrorKind::Unavailable, "the fs3 manager does not respond: check `ff status`");
     tokio::time::timeout(MANAGER_TIMEOUT, request).await.map_err(|_| late())?
 }
 
 impl Keys {
-    /// Follows the manager's keys, and revokes those of revoked tokens, until `stop`.
+    /// Follows the manager's keys, and revokes those that have lost their token, account or group, until `stop`.
     pub(crate) fn start(
         manager: Link,
         tokens: watch::Receiver<Arc<Tokens>>,
@@ -93,7 +122,7 @@ impl Keys {
     }
 
     /// The text of the key for a token's user. It is the same for as long as the user's groups are.
-    pub(crate) async fn for_token(&self, token: &Token) -> Result<String, Status> {
+    pub(crate) async fn for_token(&self, token: &Token, groups: Vec<u32>) -> Result<String, Status> {
         let denied = |message: String| status(ErrorKind::PermissionDenied, message);
         let (uid, gid) = token.runs_as.ok_or_else(|| {
             denied(format!(
@@ -101,10 +130,6 @@ impl Keys {
                 token.user
             ))
         })?;
-        let user = token.user.clone();
-        // The name service may ask a server.
-        let groups = tokio::task::spawn_blocking(move || account::groups_of(&user, gid)).await;
-        let groups = groups.map_err(|error| status(ErrorKind::Internal, error.to_string()))?;
         if groups.len() > MAX_KEY_GROUPS {
             return Err(denied(format!(
                 "{} has {} groups; the limit is {MAX_KEY_GROUPS}",
@@ -125,38 +150,57 @@ impl Keys {
         Ok(created?.into_inner().secret)
     }
 
-    async fn reconcile(self: Arc<Self>, mut tokens: watch::Receiver<Arc<Tokens>>) {
-        let (mut done, mut done_epoch) = (HashSet::new(), 0);
+    /// The UIDs for which Unix authentication has created keys. Waits for the manager.
+    pub(crate) async fn unix_uids(&self) -> BTreeSet<u32> {
+        let uid = |(info, grant): (KeyInfo, KeyGrant)| match grant.users {
+            KeyUsers::One { uid, .. } if info.name.starts_with("unix-") => Some(uid),
+            _ => None,
+        };
         loop {
-            let now = crate::actor::now().unix_ms;
-            let is_cut_short = |token: &&Arc<Token>| token.revoked_unix_ms > 0 && token.expires_unix_ms > now;
-            let current = tokens.borrow_and_update().clone();
-            let epoch = current.access.latest_epoch();
-            let revoked: HashSet<String> =
-                current.tokens().filter(is_cut_short).map(|token| name_prefix(token)).collect();
-            if (!revoked.is_subset(&done) || epoch != done_epoch)
-                && let Err(error) = self.revoke(&revoked, &current.access).await
-            {
+            match within_timeout(list_keys(&self.manager)).await {
+                Ok(keys) => return keys.into_iter().filter_map(uid).collect(),
+                Err(_) => tokio::time::sleep(CHECK_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Runs after each change of the tokens or the keys. A restore of the manager can bring a revoked key back.
+    async fn reconcile(self: Arc<Self>, mut tokens: watch::Receiver<Arc<Tokens>>) {
+        // A restore of the scheduler can lose a token. Later in a term, an unknown token may be that of a newer leader.
+        let (mut table, mut includes_orphans) = (self.table.clone(), true);
+        loop {
+            tokens.mark_unchanged();
+            let ids = table.borrow_and_update().key_ids.clone();
+            if let Err(error) = self.revoke(&tokens, includes_orphans).await {
                 tracing::debug!(
                     error = error.message(),
-                    "cannot revoke the file keys of revoked tokens; retrying"
+                    "cannot revoke the file keys that have ended; retrying"
                 );
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 continue;
             }
-            (done, done_epoch) = match tokio::time::timeout(RECONCILE_INTERVAL, tokens.changed()).await {
-                Ok(Ok(())) => (revoked, epoch),
-                Ok(Err(_)) => return,
-                Err(_) => (HashSet::new(), 0),
+            includes_orphans = false;
+            let is_open = tokio::select! {
+                changed = tokens.changed() => changed.is_ok(),
+                changed = table.wait_for(|table| table.key_ids != ids) => changed.is_ok(),
             };
+            if !is_open {
+                return;
+            }
         }
     }
 
-    async fn revoke(&self, prefixes: &HashSet<String>, access: &Access) -> Result<(), Status> {
-        let has_ended = access.ended_epochs();
-        for (KeyInfo { name, .. }, _) in within_timeout(list_keys(&self.manager)).await? {
-            if name.rsplit_once('-').is_some_and(|(prefix, _)| prefixes.contains(prefix) || has_ended(prefix))
-            {
+    async fn revoke(
+        &self,
+        tokens: &watch::Receiver<Arc<Tokens>>,
+        includes_orphans: bool,
+    ) -> Result<(), Status> {
+        let keys = within_timeout(list_keys(&self.manager)).await?;
+        // After the listing, so that the token of a key that has just been created is known.
+        let current = tokens.borrow().clone();
+        let has_ended = ended_keys(&current, includes_orphans);
+        for (KeyInfo { name, .. }, grant) in keys {
+            if has_ended(&name, &grant) {
                 within_timeout(self.manager.operator().revoke_key(RevokeKeyRequest { name })).await?;
             }
         }

@@ -205,6 +205,11 @@ impl Tokens {
                     ""
                 }
             ))),
+            _ if token.runs_as.is_some_and(|(uid, _)| self.access.has_account_ended(&token.user, uid)) => {
+                Err(why(
+                    "this token was revoked, because its user's account was deleted: ask an administrator",
+                ))
+            }
             _ => Err(why("this token was revoked")),
         }
     }

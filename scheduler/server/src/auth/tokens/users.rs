@@ -1,5 +1,6 @@
 //! The admission of Unix accounts, the revocation of users, and the renewal of tokens.
 
+use super::super::accounts::{AccountId, AccountUpdate};
 use super::{Change, Kind, Refused, Role, Token, Tokens, check_lifetime};
 use firefly_control::unix_auth::UnixIdentity;
 use firefly_proto::scheduler::user_access_request::Change as AccessChange;
@@ -29,6 +30,7 @@ impl Tokens {
     /// The token for a verified credential. It never expires, so streams and file keys outlive the credential.
     pub(crate) fn admit_unix(&self, identity: &UnixIdentity, unix_ms: u64) -> Result<Arc<Token>, Refused> {
         self.check_unix(&identity.user)?;
+        self.check_account(&identity.user, identity.uid)?;
         if identity.uid == 0 && !self.bug.is(Bug::AdmitsRoot) {
             return refuse("Unix authentication does not admit root: use the cluster secret");
         }
@@ -72,12 +74,46 @@ impl Tokens {
         Ok(())
     }
 
+    /// A Unix credential stays valid for a day, and another machine may still have the account.
+    fn check_account(&self, user: &str, uid: u32) -> Result<(), Refused> {
+        if self.access.has_account_ended(user, uid) {
+            return refuse(format!(
+                "the account {user} was deleted on the scheduler's machine: an administrator can create it there \
+                 again, or run `ff user restore {user}`"
+            ));
+        }
+        Ok(())
+    }
+
+    /// The accounts on which credentials may rest.
+    pub(crate) fn account_ids(&self) -> impl Iterator<Item = AccountId> {
+        let unrevoked = self.tokens().filter(|token| token.revoked_unix_ms == 0);
+        let of_tokens = unrevoked.filter_map(|token| Some((token.user.clone(), token.runs_as?.0)));
+        of_tokens.chain(self.access.accounts().map(|(id, _)| id))
+    }
+
+    /// Stores the result of a lookup. If it ends the account, returns the tokens and web sessions that end with it.
+    pub(crate) fn update_account(&mut self, update: &AccountUpdate, unix_ms: u64) -> Option<Vec<Change>> {
+        let (user, uid) = &update.id;
+        let has_ended = self.access.update_account(update, unix_ms);
+        let is_own =
+            |token: &&Arc<Token>| token.user == *user && token.runs_as.is_none_or(|ids| ids.0 == *uid);
+        has_ended.then(|| {
+            let mut changes = Vec::new();
+            for id in self.tokens().filter(is_own).map(|token| token.id).collect::<Vec<_>>() {
+                self.end(id, unix_ms, &mut changes);
+            }
+            changes
+        })
+    }
+
     /// The present state of a token that was admitted earlier, if it is still valid.
     pub(crate) fn revalidate(&self, token: &Arc<Token>, unix_ms: u64) -> Result<Arc<Token>, Refused> {
         if token.kind != Kind::Unix {
             return self.find(&token.hash, unix_ms);
         }
         self.check_unix(&token.user)?;
+        token.runs_as.map_or(Ok(()), |(uid, _)| self.check_account(&token.user, uid))?;
         if token.hash != self.access.epoch_name(&token.user) {
             return refuse("your access was revoked and restored meanwhile: repeat the command");
         }
@@ -168,6 +204,7 @@ impl Tokens {
 
 #[cfg(test)]
 mod tests {
+    use super::super::super::accounts::{Absences, Finding, Sighting};
     use super::super::{Access, New, TokenRequest};
     use super::AccessChange::{Restore, Revoke, UnixAuth};
     use super::*;
@@ -242,6 +279,37 @@ mod tests {
                     assert_ne!(tokens.access.ended_epochs()(&stream.hash), *is_valid);
                 }
             }
+        }
+    }
+
+    #[test]
+    fn a_deleted_account_loses_its_credentials_and_a_new_one_of_that_name_gets_none_of_them() {
+        let mut tokens = new_cluster();
+        let look_up = |tokens: &Tokens, finding| {
+            let record = tokens.access.account("ann", 2001).cloned().unwrap_or_default();
+            let findings = vec![(("ann".into(), 2001), record, finding)];
+            Absences::default().review("m", findings, Duration::ZERO).remove(0)
+        };
+        let present = || Finding::Present(Sighting { is_local: true, groups: [(100, true)].into() });
+        let [token, session] = [0, UNIX_ID].map(|by| create(&mut tokens, "ann", Role::User, by).unwrap());
+        let other = create(&mut tokens, "bob", Role::User, 0).unwrap();
+        let stream = tokens.admit_unix(&identity("ann"), 0).unwrap();
+        assert!(tokens.update_account(&look_up(&tokens, present()), 1).is_none());
+        let stored = r#"{"unix_auth":true,"disabled_unix_ms":0,"revocations":{},"accounts":{"ann":{"2001":{"sightings":{"m":{"is_local":true,"groups":{"100":true}}},"left_groups":[],"has_ended":false}}}}"#;
+        assert_eq!(serde_json::to_string(&tokens.access).unwrap(), stored);
+        assert_eq!(tokens.access, serde_json::from_str(stored).unwrap());
+
+        let deletion = look_up(&tokens, Finding::Missing);
+        assert_eq!(tokens.update_account(&deletion, 2).unwrap().len(), 2);
+        assert!(tokens.update_account(&deletion, 2).is_none(), "an outdated lookup changes nothing");
+        assert!(tokens.admit_unix(&identity("ann"), 3).unwrap_err().1.contains("was deleted"));
+        let mut restored = tokens.clone();
+        restored.change_access(&Restore("ann".into()), 3).unwrap();
+        tokens.update_account(&look_up(&tokens, present()), 3);
+        for tokens in [tokens, restored] {
+            assert!(tokens.admit_unix(&identity("ann"), 4).is_ok() && tokens.revalidate(&other, 4).is_ok());
+            assert!([&token, &session, &stream].iter().all(|old| tokens.revalidate(old, 4).is_err()));
+            assert!(tokens.access.ended_epochs()(&stream.hash) && tokens.access.was_revoked_since("ann", 1));
         }
     }
 
