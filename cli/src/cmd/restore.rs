@@ -1,6 +1,6 @@
 //! `ff store restore`: restoration of lost control plane roles from their backups.
 
-use super::recover::skip_lost_ids;
+use super::recover::{allow_for_lost_commits, warn_of_revocations};
 use crate::date::moment;
 use anyhow::{Context as _, Result, bail};
 use firefly_context::Global;
@@ -96,7 +96,8 @@ impl RoleStore {
         self.dir.with_extension("restored")
     }
 
-    async fn restore(&self, backup: &Backup) -> Result<()> {
+    /// Returns the credentials that are valid in the restored store.
+    async fn restore(&self, backup: &Backup) -> Result<Vec<String>> {
         let staging_dir = self.staging_dir();
         match fs::remove_dir_all(&staging_dir) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -107,7 +108,8 @@ impl RoleStore {
         backup.restore(&staging_dir, self.member).await?;
         // Machines that have met an empty replacement meanwhile must accept the restored store.
         firefly_node::order_founding(&staging_dir, None)?;
-        skip_lost_ids(self.role, Store::open_alone(&staging_dir, StoreOptions::default(), self.member)?).await
+        let store = Store::open_alone(&staging_dir, StoreOptions::default(), self.member)?;
+        allow_for_lost_commits(self.role, store).await
     }
 
     /// Moves the restored store to the role's data directory.
@@ -157,8 +159,9 @@ pub(super) async fn run(
              first"
         );
     }
+    let mut credentials = Vec::new();
     for (backup, store) in &found {
-        if let Err(error) = store.restore(backup).await {
+        if let Err(error) = store.restore(backup).await.map(|valid| credentials.push(valid)) {
             for (_, store) in &found {
                 // The next attempt removes any leftovers.
                 let _ = fs::remove_dir_all(store.staging_dir());
@@ -169,7 +172,7 @@ pub(super) async fn run(
         }
     }
     let mut list = Vec::new();
-    for (backup, store) in found {
+    for ((backup, store), credentials) in found.into_iter().zip(credentials) {
         store.install()?;
         let name = store.role.name();
         let at = backup.moment.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
@@ -179,7 +182,10 @@ pub(super) async fn run(
                 println!("{name}: WARNING: skipped a newer but damaged part of the backup: {why}");
             }
         }
-        list.push(json!({ "role": name, "folder": store.dir, "unix_ms": at, "skipped": backup.skipped }));
+        warn_of_revocations(store.role, &format!("after {} UTC", moment(at)), &credentials);
+        list.push(json!({
+            "role": name, "folder": store.dir, "unix_ms": at, "skipped": backup.skipped, "valid_credentials": credentials,
+        }));
     }
     if global.json {
         println!("{}", serde_json::to_string_pretty(&list)?);

@@ -15,11 +15,15 @@ fn lost_servers_are_restored_from_their_backup_and_reuse_no_id() {
     }
     cluster.ff(&["run", "-n", "1", "--name", "before", "--", "true"]).ok();
     cluster.unmount();
+    cluster.ff(&["fs", "key", "create", "stolen"]).ok();
+    cluster.ff(&["token", "create", "ann", "--uid", "4001"]).ok();
     cluster.await_backup(&["manager", "meta", "scheduler"]);
 
     // The storage servers and agents keep running, with state that is newer than the backup.
     let (state, old) = (cluster.local.state().to_owned(), cluster.dir().join("old"));
     std::fs::rename(&backup, &old).unwrap();
+    cluster.ff(&["fs", "key", "revoke", "stolen"]).ok();
+    cluster.ff(&["token", "revoke", "1"]).ok();
     let pid = cluster.dir().join("pid");
     let late = format!("echo $$ > {0}.new; mv {0}.new {0}; exec sleep 1000", pid.display());
     cluster.ff(&["run", "-d", "-n", "1", "--name", "late", "--", "sh", "-c", &late]).ok();
@@ -33,7 +37,11 @@ fn lost_servers_are_restored_from_their_backup_and_reuse_no_id() {
     let _ = std::fs::remove_dir_all(&backup);
     std::fs::rename(&old, &backup).unwrap();
     cluster.ff(&["up"]).fails(1, "ff store restore");
-    let printed = cluster.ff(&["store", "restore"]).ok();
+    let restored = cluster.ff(&["store", "restore"]);
+    for returned in ["Valid access keys: stolen", "Valid tokens: 1 (ann)"] {
+        assert!(restored.err.contains(returned), "{restored:?}");
+    }
+    let printed = restored.ok();
     assert_eq!(printed.matches("restored to its state at 20").count(), 3, "{printed}");
     cluster.ff(&["store", "restore"]).fails(1, "nothing to restore");
 

@@ -33,6 +33,9 @@ pub(super) async fn recover(args: &RecoverArgs, cluster: &Cluster, global: &Glob
         return Ok(());
     }
     print_outcome(&outcome, &args.options.report, "Released");
+    println!(
+        "Revocations that the control plane's backup lacked are undone: check `ff token ls`, `ff user ls` and `ff fs key ls`."
+    );
     println!("Backups continue on their schedule. Users must log in again, at the new addresses.");
     Ok(())
 }
