@@ -44,7 +44,8 @@ spec:
       containers:
         - name: mount
           image: firefly:0.6.0
-          args: [--state, /etc/firefly, fs, mount, --foreground, /var/lib/kubelet/plugins/fs3.firefly/mount]
+          # Pods have their own UIDs, so even a mount with a user's key must admit them all.
+          args: [--state, /etc/firefly, fs, mount, --foreground, --allow-other, /var/lib/kubelet/plugins/fs3.firefly/mount]
           securityContext: {privileged: true}
           volumeMounts:
             - {name: plugin, mountPath: /var/lib/kubelet/plugins/fs3.firefly, mountPropagation: Bidirectional}

@@ -330,6 +330,10 @@ impl Filesystem for Core {
         }
     }
 
+    fn only_user(&self) -> Option<u32> {
+        self.options.only_user
+    }
+
     fn handle(self: Arc<Self>, request: &Request, operation: Operation<'_>) {
         let claim = self.ranks.admit(request.pid(), &operation);
         let dispatch = || Claim::call(claim, || self.dispatch(request, operation));

@@ -29,8 +29,8 @@ pub struct MountOptions {
     pub relaxed_close: bool,
     /// How long a call waits for an unavailable cluster before it fails. Default: no limit.
     pub timeout: Option<Duration>,
-    /// Let users other than root in; their rights are checked. Default yes.
-    pub allow_other: bool,
+    /// Refuse all local users but root and the one with this UID. By default, all may use the mount.
+    pub only_user: Option<u32>,
     /// Honour set-user-id bits and device nodes. Default no, as for every mount that other
     /// machines write to.
     pub suid_and_devices: bool,
@@ -55,7 +55,7 @@ impl Default for MountOptions {
             relatime: false,
             relaxed_close: false,
             timeout: None,
-            allow_other: true,
+            only_user: None,
             suid_and_devices: false,
             replaces: false,
             threads: (std::thread::available_parallelism().map_or(1, usize::from) / 4).clamp(2, 32),
@@ -151,7 +151,6 @@ pub fn mount(fs: Arc<Fs3>, mountpoint: &Path, options: MountOptions) -> Result<M
         read_only: options.read_only,
         no_exec: options.no_exec,
         relatime: options.relatime,
-        allow_other: options.allow_other,
         suid_and_devices: options.suid_and_devices,
         default_permissions: !fs.has_fixed_user(),
         replaces,

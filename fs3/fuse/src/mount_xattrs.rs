@@ -21,7 +21,16 @@ pub(crate) fn is_mount_xattr(id: u64, name: &[u8]) -> bool {
     id == fs3_client::ROOT && (STATS_XATTRS.contains(&name) || others.contains(&name))
 }
 
-pub(crate) fn stats_json(fs: &fs3_client::Fs3, kernel: Option<&Notifier>) -> String {
+/// A message without the file names that it quotes.
+fn without_names(message: &str) -> String {
+    match message.split_once('"').zip(message.rsplit_once('"')) {
+        Some(((before, _), (_, after))) => format!("{before}a file{after}"),
+        None => message.to_owned(),
+    }
+}
+
+/// Every user can read the counters, so only root sees the name for which another user's call waits.
+pub(crate) fn stats_json(fs: &fs3_client::Fs3, kernel: Option<&Notifier>, is_root: bool) -> String {
     let operation = |(name, spread, [failed, received, sent]): (&str, Histogram, [u64; 3])| {
         json!({
             "operation": name, "seconds": spread.seconds, "counts": spread.counts[..], "failed": failed,
@@ -30,8 +39,10 @@ pub(crate) fn stats_json(fs: &fs3_client::Fs3, kernel: Option<&Notifier>) -> Str
     };
     let operations: Vec<_> =
         kernel.map(Notifier::calls).into_iter().flat_map(Calls::all).map(operation).collect();
-    let waiting =
-        fs.longest_wait().map(|wait| json!({ "seconds": wait.duration.as_secs(), "reason": wait.reason }));
+    let waiting = fs.longest_wait().map(|wait| {
+        let reason = if is_root { wait.reason } else { without_names(&wait.reason) };
+        json!({ "seconds": wait.duration.as_secs(), "reason": reason })
+    });
     let stats = fs.stats();
     json!({
         "bytes_read": stats.bytes_read, "bytes_written": stats.bytes_written, "reads": stats.reads,
@@ -42,4 +53,16 @@ pub(crate) fn stats_json(fs: &fs3_client::Fs3, kernel: Option<&Notifier>) -> Str
         "lost_changes": stats.lost_changes, "io_uring": false, "waiting": waiting, "operations": operations,
     })
     .to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quoted_names_are_removed() {
+        let message = format!("creating {:?}: timed out", "a\"b");
+        assert_eq!(without_names(&message), "creating a file: timed out");
+        assert_eq!(without_names("reading inode 7"), "reading inode 7");
+    }
 }

@@ -471,7 +471,11 @@ impl Core {
 
     pub(crate) async fn getxattr(&self, caller: Caller, id: u64, name: &[u8], size: u32, reply: ReplyXattr) {
         if id == fs3_client::ROOT && STATS_XATTRS.contains(&name) {
-            return reply_bytes(stats_json(&self.fs, self.notifier()).as_bytes(), size, reply);
+            return reply_bytes(
+                stats_json(&self.fs, self.notifier(), caller.is_root()).as_bytes(),
+                size,
+                reply,
+            );
         }
         if id == fs3_client::ROOT && name == COMMIT_XATTR {
             let error = self.fs.check_committed().await.err().map(|error| error.to_string());

@@ -10,6 +10,7 @@ mod fencing;
 mod fstab;
 mod mount;
 pub mod mount_helper;
+mod owner;
 pub mod remount;
 mod serve;
 pub mod users;

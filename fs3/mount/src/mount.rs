@@ -41,6 +41,13 @@ pub struct How {
     /// Fail a call after it has waited this long for an unavailable cluster [default: wait without a limit]
     #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     pub timeout: Option<NonZeroU32>,
+    /// With a user's key or token: let every local user act as that user
+    #[arg(long)]
+    pub allow_other: bool,
+    /// With a user's key or token: the only local user besides root who may use the mount [default: the owner of the
+    /// credential's file, or else the user of sudo, or else the key's UID]
+    #[arg(long, value_name = "UID", conflicts_with = "allow_other")]
+    pub allow_uid: Option<u32>,
     /// No effect: mounts of 0.3.0 could receive FUSE requests through io_uring
     #[arg(long, hide = true)]
     pub io_uring: bool,
@@ -81,16 +88,18 @@ impl How {
         let mut arguments: Vec<String> = flags.map(|(flag, _)| flag.into()).collect();
         arguments.extend(self.metadata_cache.map(|size| format!("--metadata-cache={}B", size.0)));
         arguments.extend(self.timeout.map(|seconds| format!("--timeout={seconds}s")));
+        arguments.extend(self.allow_uid.map(|uid| format!("--allow-uid={uid}")));
         arguments.extend(self.restarts.map(|count| format!("--restarts={count}")));
         arguments
     }
 
-    fn flags(&mut self) -> [(&'static str, &mut bool); 8] {
+    fn flags(&mut self) -> [(&'static str, &mut bool); 9] {
         let Self {
             read_only,
             no_exec,
             relatime,
             relaxed_close,
+            allow_other,
             io_uring,
             no_io_uring,
             replace,
@@ -102,6 +111,7 @@ impl How {
             ("--no-exec", no_exec),
             ("--relatime", relatime),
             ("--relaxed-close", relaxed_close),
+            ("--allow-other", allow_other),
             ("--io-uring", io_uring),
             ("--no-io-uring", no_io_uring),
             ("--replace", replace),
@@ -125,6 +135,7 @@ impl How {
         // Processes of 0.5.0 and earlier have numbers without units.
         how.metadata_cache = value(b"--metadata-cache").and_then(|size| ByteSize::parse_or_bytes(size).ok());
         how.timeout = value(b"--timeout").and_then(|time| whole_seconds(Span::parse_or_seconds(time).ok()?));
+        how.allow_uid = value(b"--allow-uid").and_then(|uid| uid.parse().ok());
         Ok(how)
     }
 }

@@ -3,6 +3,7 @@
 //! The mount's source is the directory that contains `cluster.toml` and `secret`.
 
 use crate::mount::{How, is_mounted, parse_timeout};
+use crate::owner::owner;
 use crate::remount::mount_unit;
 use crate::serve::start_mount;
 use anyhow::{Result, ensure};
@@ -57,6 +58,13 @@ impl Request {
                                 let invalid = |error| Usage(format!("metadata_cache={size}: {error}"));
                                 how.metadata_cache = Some(size.parse().map_err(invalid)?);
                             }
+                            ("allow_other", _) => (how.allow_other, how.allow_uid) = (true, None),
+                            ("allow_uid", uid) => {
+                                let invalid =
+                                    |_| Usage(format!("allow_uid={uid}: expected a number, as from `id -u`"));
+                                (how.allow_other, how.allow_uid) =
+                                    (false, Some(uid.parse().map_err(invalid)?));
+                            }
                             ("hard", _) => how.timeout = None,
                             ("timeout", time) => {
                                 let invalid = |error| Usage(format!("timeout={time}: {error}"));
@@ -70,12 +78,13 @@ impl Request {
                             }
                             // Options that always apply to fs3, or that concern only mount(8) and systemd.
                             ("" | "defaults" | "nosuid" | "nodev" | "async" | "auto" | "noauto", _)
-                            | ("nodiratime" | "nofail" | "_netdev" | "nouser" | "allow_other", _) => {}
+                            | ("nodiratime" | "nofail" | "_netdev" | "nouser", _) => {}
                             (own, _) if own.starts_with("x-") || own.starts_with("comment") => {}
                             (other, _) => {
                                 return Err(Usage(format!(
                                     "unknown fs3 mount option {other:?}; supported options are ro, noexec, \
-                                     relatime, relaxed_close, metadata_cache=SIZE, timeout=TIME and retry=TIME"
+                                     relatime, relaxed_close, metadata_cache=SIZE, timeout=TIME, retry=TIME, allow_other \
+                                     and allow_uid=UID"
                                 )));
                             }
                         }
@@ -94,7 +103,7 @@ impl Request {
         Ok(Self { state, dir, how, retry_timeout, fake })
     }
 
-    pub async fn run(self) -> Result<()> {
+    pub async fn run(mut self) -> Result<()> {
         if self.fake {
             return Ok(());
         }
@@ -103,6 +112,10 @@ impl Request {
         // `mount -a` does not recognise an existing mount, because the mount table shows the cluster ID as its source.
         if is_mounted(&StateDir::at(&context.state), &self.dir)? {
             return Ok(());
+        }
+        if !self.how.allow_other {
+            // The user of sudo does not count, so that `sudo mount` has the same result as a boot.
+            self.how.allow_uid = self.how.allow_uid.or_else(|| owner(&context, None));
         }
         let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let retry_timeout = self.retry_timeout.unwrap_or_else(|| default_retry_timeout(&groups));
@@ -170,7 +183,8 @@ mod tests {
         assert!(request.how.read_only && request.retry_timeout == Some(Duration::ZERO));
         let request =
             called("mount.fs3 /etc/firefly /data -o relatime,noexec,no_io_uring,allow_other,nosuid");
-        let expected = How { no_exec: true, relatime: true, no_io_uring: true, ..How::default() };
+        let expected =
+            How { no_exec: true, relatime: true, no_io_uring: true, allow_other: true, ..How::default() };
         assert_eq!(request.unwrap().unwrap().how, expected);
         let request = called("mount.fs3 /etc/firefly /data -o relaxed_close,io_uring,metadata_cache=1GiB");
         let metadata_cache = Some(firefly_types::ByteSize(1 << 30));

@@ -1,6 +1,7 @@
 //! Replacement of a mount's process: starting the new process, and reading its result.
 
 use crate::mount::{How, mount_command};
+use crate::owner::{SUDO_UID, sudo_user_of};
 use anyhow::{Context as _, Result, anyhow, bail};
 use firefly_context::process::{ProcessRecord, start_ticks};
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,8 @@ pub(crate) fn report(outcome: Result<&Takeover, &anyhow::Error>) {
 pub fn replace(ff: &Path, state: &Path, previous: &ProcessRecord, skip_handover: bool) -> Result<Takeover> {
     let how = How { replace: true, take_over: !skip_handover, ..How::of(previous)?.with_watchdog() };
     let (mut command, log) = mount_command(ff, state, Path::new(&previous.address), how)?;
+    // A private mount stays with its user, whoever replaces it.
+    command.env_remove(SUDO_UID).envs(sudo_user_of(previous.pid).map(|uid| (SUDO_UID, uid)));
     let is_running = || start_ticks(previous.pid) == Some(previous.start_ticks);
     let started =
         command.stdout(Stdio::piped()).spawn().with_context(|| format!("cannot start {}", ff.display()));

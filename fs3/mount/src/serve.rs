@@ -2,6 +2,7 @@
 
 use crate::fencing::MachineAttempts;
 use crate::mount::{self, How, MountProcess, Recorded, place};
+use crate::owner::{owner, sudo_user};
 use crate::remount::{self, Takeover};
 use crate::watchdog::{Watchdog, is_dead, set_process_name};
 use anyhow::{Context as _, Result, bail};
@@ -41,6 +42,12 @@ pub fn start_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
         return Ok(());
     }
     println!("mounted on {}; unmount with `ff fs umount {}`", dir.display(), dir.display());
+    let context = global.open()?;
+    if !how.allow_other && (context.has_token || owner(&context, None).is_some()) {
+        println!(
+            "the mount acts as one user, so it refuses other local users; see --allow-uid and --allow-other"
+        );
+    }
     Ok(())
 }
 
@@ -107,7 +114,17 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
     if is_restart && dead_mount.is_none() {
         bail!("cannot restart the mount on {}: it was unmounted or replaced meanwhile", dir.display());
     }
+    let only_user =
+        owner(&context, sudo_user()).filter(|_| !how.allow_other).map(|uid| how.allow_uid.unwrap_or(uid));
+    if how.allow_uid.is_some() && only_user.is_none() {
+        bail!(
+            "cannot mount {} for one user: that needs a user's key or token, and with this credential all local users \
+             have their own rights; omit the UID",
+            dir.display()
+        );
+    }
     let options = MountOptions {
+        only_user,
         source,
         read_only: read_only || fs.grant().is_some_and(|grant| grant.read_only),
         no_exec,

@@ -9,7 +9,7 @@ use firefly_tests::{Cluster, Ran, eventually, ff, ran};
 use firefly_types::ErrorKind;
 use firefly_types::key::NOBODY;
 use fs3_client::{ClientOptions, Credentials, Fs3};
-use fs3_mount::MountProcess;
+use fs3_mount::{How, MountProcess};
 use prost::Message;
 use std::fs;
 use std::io::{ErrorKind::PermissionDenied, Write};
@@ -33,7 +33,7 @@ fn state_with(cluster: &Cluster, name: &str, kind: &str, text: &str) -> PathBuf 
     dir
 }
 
-fn key(cluster: &Cluster, name: &str, rights: &[&str]) -> PathBuf {
+pub(crate) fn key(cluster: &Cluster, name: &str, rights: &[&str]) -> PathBuf {
     state_with(cluster, name, "secret", &cluster.ff(&[&["fs", "key", "create", name], rights].concat()).ok())
 }
 
@@ -129,7 +129,8 @@ fn a_mount_with_a_user_key_gives_a_local_user_the_rights_of_that_user_and_no_mor
                  chown 1000:1000 local";
     shell(&admin, 0, setup).ok();
     let state = key(&cluster, "ann", &["--user", "4001:4001"]);
-    let mount = MountProcess::start(&ff(), &state, &state.join("mnt")).unwrap();
+    let how = How { allow_uid: Some(1000), ..How::default() };
+    let mount = MountProcess::start_as(&ff(), &state, &state.join("mnt"), how).unwrap();
     let as_local_user = |script: &str| shell(mount.mountpoint(), 1000, script);
 
     let work =
@@ -156,6 +157,54 @@ fn a_mount_with_a_user_key_gives_a_local_user_the_rights_of_that_user_and_no_mor
         for id in [1000, 0] {
             assert_ne!(shell(mount.mountpoint(), id, refused).code, 0, "user {id} could run `{refused}`");
         }
+    }
+}
+
+#[test]
+fn a_mount_with_a_user_key_stays_with_one_local_user_unless_it_is_shared() {
+    let mut cluster = Cluster::start_shape(&Shape { port_base: 0, agents: 0, ..Shape::default() });
+    populate(&cluster.mount());
+    chmod(cluster.dir(), 0o755);
+    let (state, at) = (key(&cluster, "ann", &["--user", "4001:4001"]), cluster.dir().join("private"));
+    let sudo = |uid: &str, line: &str| {
+        let line = line.replace("FF", &format!("{} --state {}", ff().display(), state.display()));
+        firefly_tests::images::sh(cluster.dir(), &format!("SUDO_UID={uid} {line}")).ok()
+    };
+    let succeeds = |uid: u32, script: &str| {
+        let line = format!("setpriv --reuid {uid} --regid {uid} --clear-groups sh -c '{script}'");
+        firefly_tests::images::sh(cluster.dir(), &line).code == 0
+    };
+    let admitted = || {
+        Vec::from_iter([4001, 4002, 4003].into_iter().filter(|uid| {
+            // Root's access fills the kernel's cache, which must not answer for the others.
+            let is_cached = at.join("other/large").exists();
+            let scripts = ["test -e private/other/large", "cat private/other/large", "ls private"];
+            let results = scripts.map(|script| succeeds(*uid, script));
+            assert!(results == [results[0]; 3] || !is_cached, "{uid}: {results:?}");
+            results[0]
+        }))
+    };
+    std::os::unix::fs::symlink(ff(), cluster.dir().join("mount.fs3")).unwrap();
+    let helper = format!("./mount.fs3 {} private", state.display());
+    for (owner, sudo_uid, line, expected) in [
+        (0, "", "FF fs mount private", &[4001][..]),
+        (0, "4002", "FF fs mount private", &[4002]),
+        (4003, "4002", "FF fs mount private", &[4003]),
+        (0, "4002", &helper, &[4001]),
+        (0, "", &format!("{helper} -o allow_other"), &[4001, 4002, 4003]),
+    ] {
+        std::os::unix::fs::chown(state.join("secret"), Some(owner), None).unwrap();
+        sudo(sudo_uid, line);
+        assert_eq!(admitted(), expected, "{line}");
+        sudo("4003", "FF fs remount private");
+        assert_eq!(admitted(), expected, "{line}, after a handover");
+        if expected == [4002] {
+            let process = fs3_mount::mount_process(&firefly_context::StateDir::at(&state), &at);
+            firefly_context::process::signal(&process.unwrap().unwrap(), libc::SIGKILL).unwrap();
+            eventually("the watchdog has mounted it again", || fs::read_dir(&at).is_ok());
+            assert_eq!(admitted(), expected, "after a restart");
+        }
+        sudo("", "FF fs umount private");
     }
 }
 

@@ -472,6 +472,8 @@ pub(crate) struct Request {
     pub(super) header: Header,
     pub(super) channel: Arc<Channel>,
     pub(super) ids: IdMap,
+    /// Whether the kernel may cache the directory entries in the reply.
+    pub(super) caches_entries: bool,
 }
 
 impl fs3_client::cancel::Requester for Request {

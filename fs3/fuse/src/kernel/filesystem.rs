@@ -18,6 +18,11 @@ pub(crate) trait Filesystem: Send + Sync + 'static {
         None
     }
 
+    /// The only user besides root who may use the mount, if it is private.
+    fn only_user(&self) -> Option<u32> {
+        None
+    }
+
     /// Replies at once, or passes the reply to another thread. The kernel remembers ENOSYS for optional operations.
     fn handle(self: Arc<Self>, request: &Request, operation: Operation<'_>);
 

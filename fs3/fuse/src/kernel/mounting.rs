@@ -22,8 +22,6 @@ pub(crate) struct MountConfig {
     pub(crate) read_only: bool,
     pub(crate) no_exec: bool,
     pub(crate) relatime: bool,
-    /// Allows access by users other than the one who mounts.
-    pub(crate) allow_other: bool,
     pub(crate) suid_and_devices: bool,
     /// The kernel checks permissions, for the local user.
     pub(crate) default_permissions: bool,
@@ -146,9 +144,9 @@ pub(crate) fn create(channel: &Channel, config: &MountConfig) -> io::Result<(Own
     if config.default_permissions {
         fsconfig_set_flag(&fs, "default_permissions")?;
     }
-    if config.allow_other {
-        fsconfig_set_flag(&fs, "allow_other")?;
-    }
+    // Without this flag, the kernel admits one pair of IDs. A private mount must admit root too, for this process's own
+    // calls and for a handover, so it refuses other users itself.
+    fsconfig_set_flag(&fs, "allow_other")?;
     // The kernel keeps no access times for FUSE, so this only affects the displayed options.
     let mut attributes = match config.relatime {
         true => MountAttrFlags::MOUNT_ATTR_RELATIME,

@@ -18,6 +18,7 @@ struct Responder {
     channel: Option<Arc<Channel>>,
     /// Applies to the attributes in the reply.
     ids: IdMap,
+    caches_entries: bool,
     on_error: Option<Box<dyn FnOnce() + Send + Sync>>,
 }
 
@@ -27,8 +28,20 @@ impl Responder {
             unique: request.header.unique,
             channel: Some(request.channel.clone()),
             ids: request.ids,
+            caches_entries: request.caches_entries,
             on_error: None,
         }
+    }
+
+    fn entry(
+        &self,
+        node: INodeNo,
+        generation: u64,
+        [attr_ttl, entry_ttl]: [&Duration; 2],
+        attr: &FileAttr,
+    ) -> Message {
+        let entry_ttl = if self.caches_entries { entry_ttl } else { &Duration::ZERO };
+        Message::new().entry(node, generation, attr_ttl, entry_ttl, &self.ids.attr(attr))
     }
 
     /// False: the request is no longer pending.
@@ -123,10 +136,7 @@ impl ReplyEntry {
         attr: &FileAttr,
         generation: Generation,
     ) {
-        self.0.send(
-            Message::new().entry(attr.ino, generation.0, attr_ttl, entry_ttl, &self.0.ids.attr(attr)),
-            &[],
-        );
+        self.0.send(self.0.entry(attr.ino, generation.0, [attr_ttl, entry_ttl], attr), &[]);
     }
 
     /// Replies with a node ID that differs from the inode number. False: the kernel has not received it.
@@ -137,14 +147,12 @@ impl ReplyEntry {
         entry_ttl: &Duration,
         attr: &FileAttr,
     ) -> bool {
-        self.0.send(Message::new().entry(node, 0, attr_ttl, entry_ttl, &self.0.ids.attr(attr)), &[])
+        self.0.send(self.0.entry(node, 0, [attr_ttl, entry_ttl], attr), &[])
     }
 
     /// Replies with an uncached alias of the inode. See [`INodeNo::alias`] for `which`.
     pub(crate) fn alias(mut self, attr: &FileAttr, which: u8) {
-        let zero = Duration::ZERO;
-        self.0
-            .send(Message::new().entry(attr.ino.alias(which), 0, &zero, &zero, &self.0.ids.attr(attr)), &[]);
+        self.0.send(self.0.entry(attr.ino.alias(which), 0, [&Duration::ZERO; 2], attr), &[]);
     }
 }
 
@@ -254,7 +262,7 @@ impl ReplyOpen {
 
     /// The reply to [`Operation::Create`](super::Operation::Create).
     pub(crate) fn created(self, ttl: &Duration, attr: &FileAttr, fh: FileHandle, flags: FopenFlags) {
-        let entry = Message::new().entry(attr.ino, 0, ttl, ttl, &self.responder.ids.attr(attr));
+        let entry = self.responder.entry(attr.ino, 0, [ttl; 2], attr);
         self.send(entry, fh, flags);
     }
 
@@ -311,7 +319,7 @@ impl ReplyDirectoryPlus {
         attr: &FileAttr,
         generation: Generation,
     ) {
-        let entry = Message::new().entry(node, generation.0, ttl, ttl, &self.0.responder.ids.attr(attr));
+        let entry = self.0.responder.entry(node, generation.0, [ttl; 2], attr);
         let is_full = self.0.entries.add(Some(&entry), attr.ino, offset, attr.kind, name.as_bytes());
         debug_assert!(!is_full);
     }

@@ -14,7 +14,7 @@ use super::notify::Notifier;
 use super::pause::Pause;
 use super::pending::CallStart;
 use super::reply::ReplyEmpty;
-use super::types::Errno;
+use super::types::{Errno, INodeNo};
 use firefly_types::costs::{Cost, count};
 use fs3_client::WriteBuffer;
 use std::io;
@@ -152,7 +152,7 @@ fn handshake(fs: &dyn Filesystem, channel: &Arc<Channel>, request: &[u8]) -> io:
         return Err(kernel_error("did not send FUSE_INIT as its first request"));
     };
     channel.begin(&header, CallStart::new(opcode, 0));
-    let request = Request { header, channel: channel.clone(), ids: IdMap::default() };
+    let request = Request { header, channel: channel.clone(), ids: IdMap::default(), caches_entries: true };
     let Some(mut config) = KernelConfig::new(offered) else {
         ReplyEmpty::to(&request).error(Errno::EPROTO);
         return Err(kernel_error(&format!(
@@ -239,7 +239,30 @@ fn accept_pooled(
 }
 
 fn context(fs: &Arc<dyn Filesystem>, channel: &Arc<Channel>, header: Header) -> Request {
-    Request { ids: IdMap::new(fs.fixed_owner(), &header), header, channel: channel.clone() }
+    // The kernel follows cached entries for any user. Every path into a private mount must cause a request instead.
+    let caches_entries = header.node != INodeNo(1) || fs.only_user().is_none();
+    Request { ids: IdMap::new(fs.fixed_owner(), &header), header, channel: channel.clone(), caches_entries }
+}
+
+/// Whether a private mount refuses this request. An open file stays usable for a process that has inherited it, and the
+/// kernel's own requests have UID 0.
+fn is_refused(only_user: Option<u32>, uid: u32, operation: &Operation<'_>) -> bool {
+    use Operation as Op;
+    only_user.is_some_and(|user| uid != user && uid != 0)
+        && !matches!(
+            operation,
+            Op::Read(_)
+                | Op::Write(_)
+                | Op::GetAttr { fh: Some(_) }
+                | Op::Flush { .. }
+                | Op::FSync { .. }
+                | Op::Release(_)
+                | Op::ReleaseDir(_)
+                | Op::Forget { .. }
+                | Op::BatchForget { .. }
+                | Op::StatFs
+                | Op::Destroy
+        )
 }
 
 fn accept(fs: &Arc<dyn Filesystem>, connection: &Connection, channel: &Arc<Channel>, request: &[u8]) {
@@ -268,6 +291,9 @@ fn accept(fs: &Arc<dyn Filesystem>, connection: &Connection, channel: &Arc<Chann
     }
     let request = context(fs, channel, header);
     match operation {
+        Ok(operation) if is_refused(fs.only_user(), request.uid(), &operation) => {
+            ReplyEmpty::to(&request).error(Errno::from_i32(libc::EACCES));
+        }
         Ok(operation) => fs.clone().handle(&request, operation),
         Err(error) => {
             tracing::error!(%error, opcode, "cannot decode a FUSE request; replying with EIO");

@@ -153,7 +153,6 @@ impl TestMount {
             read_only: false,
             no_exec: false,
             relatime: false,
-            allow_other: true,
             suid_and_devices: false,
             default_permissions: true,
             replaces: false,
