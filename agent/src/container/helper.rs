@@ -270,7 +270,14 @@ fn create_base(
     )?;
     let name =
         if container.digest.is_empty() { normalise(&container.image) } else { container.digest.clone() };
-    let (digest, mut manifest) = store.resolve(&name, &prepare.user)?;
+    let open = || {
+        let (digest, manifest) = store.resolve(&name, &prepare.user)?;
+        Ok::<_, String>((store.open_image(&digest, &prepare.user)?, digest, manifest))
+    };
+    // On NFS with root squash, only its user can read a private image.
+    let as_user =
+        |error| syscalls::as_user(account.credentials, || Ok(open())).ok().and_then(Result::ok).ok_or(error);
+    let (image, digest, mut manifest) = open().or_else(as_user)?;
     // A job without a list of GPUs has the whole node.
     let gpu = if prepare.gpu_ids().is_none_or(|ids| !ids.is_empty()) { cdi::gpu_edits()? } else { None };
     if gpu.is_none() && prepare.gpus != 0 {
@@ -289,7 +296,7 @@ fn create_base(
     fs::create_dir(&dir)
         .and_then(|()| std::env::set_current_dir(&dir))
         .context("create the writable layer")?;
-    layer::mount_image(&store, &digest, state_dir)?;
+    layer::mount_image(image, state_dir)?;
     let limit = ByteSize(prepare.layer_bytes.unwrap_or(DEFAULT_LAYER_BYTES));
     let volume = Some(Volume::create(&dir, state_dir, prepare.uid, limit, layer::VOLUME.as_ref())?);
     let version = format!("{}-{}", digest.digits(), manifest.imported_unix_ms);

@@ -47,6 +47,7 @@ impl Imports {
         let mut command = scheduler_job::program::program(false);
         command.arg("--state").arg(&self.cluster_dir).args(["image", "serve"]);
         command.args([format!("--user={}", prepare.user), format!("--quota={}", self.quota_bytes)]);
+        command.arg(format!("--uid={}", prepare.uid));
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path))).env("TMPDIR", SCRATCH);
         let connection = || stream.try_clone().map(OwnedFd::from);
         command.stdin(connection()?).stdout(connection()?).stderr(connection()?);

@@ -10,13 +10,12 @@ use rustix::mount::{
 };
 use scheduler_job::program::{COMMANDS, LIBRARIES, LOADER, PROGRAM, SLURM_COMMANDS};
 use scheduler_job::remove_tree;
-use scheduler_job::store::{Digest, Store};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The mount point of the root file system, relative to the layer's directory.
 pub(super) const ROOT: &str = "root";
@@ -41,8 +40,7 @@ pub(super) struct Layer {
 }
 
 /// Mounts an image at `image` in the current directory. Jobs share its page cache if they mount the same device.
-pub(super) fn mount_image(store: &Store, digest: &Digest, state_dir: &Path) -> Result<(), String> {
-    let (file, path) = store.open_image(digest)?;
+pub(super) fn mount_image((file, path): (File, PathBuf), state_dir: &Path) -> Result<(), String> {
     let (_device, device) = syscalls::attach_loop(&file, false).context("attach a loop device")?;
     let mount_at_image = |device: &str| mount(device, "image", "squashfs", FLAGS | MountFlags::RDONLY, None);
     let mount_shared = || {

@@ -28,7 +28,7 @@ pub enum ImageCommand {
     /// image. Layers that are compressed with zstd also require that package. Credentials come from `skopeo login`, `podman login` or `docker login`.
     ///
     /// With a user token, you need only skopeo: a short job converts the image on a node. It is named @USER/NAME, and
-    /// your own jobs find it as NAME.
+    /// your own jobs find it as NAME. Only you can see and run it, unless you pass --share.
     #[command(
         after_help = "Examples:\n  ff image import nvcr.io/nvidia/pytorch:25.01-py3\n  ff image import ./train.tar train:v2\n  ff image import /images/nemo.sqsh"
     )]
@@ -42,6 +42,10 @@ pub enum ImageCommand {
         /// Allow a registry without TLS or without a valid certificate
         #[arg(long)]
         insecure: bool,
+        /// With a user token: let all users read and run the image, including its variables. An administrator's images
+        /// are always shared
+        #[arg(long)]
+        share: bool,
         /// Refuse an image that is larger when unpacked
         #[arg(long, default_value = "128GiB", value_name = "SIZE")]
         max_size: ByteSize,
@@ -52,7 +56,7 @@ pub enum ImageCommand {
         #[arg(short = 'g', long, default_value = "", hide_default_value = true)]
         group: String,
     },
-    /// List the images
+    /// List the shared images and your own
     Ls,
     /// Remove names, and each image with its last name; fails if a pending or running job uses the image
     Rm {
@@ -69,6 +73,9 @@ pub enum ImageCommand {
         /// The user
         #[arg(long)]
         user: String,
+        /// The user's UID
+        #[arg(long)]
+        uid: Option<u32>,
         /// The limit on the total size of the user's images
         #[arg(long, value_name = "BYTES", value_parser = ByteSize::parse_or_bytes)]
         quota: ByteSize,
@@ -76,9 +83,9 @@ pub enum ImageCommand {
 }
 
 fn to_json(image: &Image) -> Value {
-    let Image { digest, names, manifest } = image;
+    let Image { digest, names, manifest, is_private } = image;
     json!({
-        "digest": digest.to_string(), "names": names, "bytes": manifest.bytes,
+        "digest": digest.to_string(), "names": names, "bytes": manifest.bytes, "private": is_private,
         "imported_unix_ms": manifest.imported_unix_ms, "owner": Some(&manifest.owner).filter(|user| !user.is_empty()),
     })
 }
@@ -86,8 +93,8 @@ fn to_json(image: &Image) -> Value {
 /// Runs `ff image …`.
 pub async fn run(command: ImageCommand, global: &Global) -> Result<()> {
     match command {
-        ImageCommand::Import { source, name, insecure, max_size, timeout, group } => {
-            let options = ImportOptions { source, name, insecure, max_size, timeout: timeout.0 };
+        ImageCommand::Import { source, name, insecure, share, max_size, timeout, group } => {
+            let options = ImportOptions { source, name, insecure, share, max_size, timeout: timeout.0 };
             let image = Box::pin(import(&global.open()?, &options, group, global)).await?;
             match global.json {
                 true => println!("{}", to_json(&image)),
@@ -112,8 +119,8 @@ pub async fn run(command: ImageCommand, global: &Global) -> Result<()> {
                 }
             }
         }
-        ImageCommand::Serve { user, quota } => {
-            Box::pin(scheduler_files::serve(global.open(), &user, quota)).await
+        ImageCommand::Serve { user, uid, quota } => {
+            Box::pin(scheduler_files::serve(global.open(), &user, uid, quota)).await
         }
     }
     Ok(())
@@ -166,12 +173,13 @@ fn print(images: &[Image], json: bool) {
     if json {
         return println!("{}", Value::from_iter(images.iter().map(to_json)));
     }
-    let mut rows = table(&["names", "digest", "size", "owner", "imported"]);
-    for Image { digest, names, manifest } in images {
+    let mut rows = table(&["names", "digest", "size", "owner", "imported", "access"]);
+    for Image { digest, names, manifest, is_private } in images {
         let age = duration(Duration::from_millis(now_ms().saturating_sub(manifest.imported_unix_ms)));
         let (digest, size) =
             (digest.digits()[..SHORT_DIGITS].to_owned(), ByteSize(manifest.bytes).to_string());
-        rows.add_row([names.join(", "), digest, size, manifest.owner.clone(), format!("{age} ago")]);
+        let access = if *is_private { "private" } else { "shared" }.to_owned();
+        rows.add_row([names.join(", "), digest, size, manifest.owner.clone(), format!("{age} ago"), access]);
     }
     println!("{rows}");
 }

@@ -15,7 +15,7 @@ use firefly_console::out::with_causes;
 use firefly_context::Context;
 use firefly_types::ByteSize;
 use scheduler_job::steps::session_client::Connection;
-use scheduler_job::store::{Digest, Manifest, personal};
+use scheduler_job::store::{Digest, IMAGES, Manifest, NAMES, located, name_path, personal};
 use serde::{Deserialize, Serialize};
 use std::io::{BufRead, Read};
 use std::os::fd::AsFd;
@@ -35,8 +35,18 @@ const FIRST_TOOL_UID: u32 = 0x7100_0000;
 
 #[derive(Serialize, Deserialize)]
 enum Request {
-    Import { name: String, digest: Digest, max_bytes: u64 },
+    /// An import for all users.
+    Import(Import),
+    /// A node of release 0.5.0 refuses this variant, whereas it would ignore a flag and share the image.
+    ImportPrivately(Import),
     Remove(String),
+}
+
+#[derive(Serialize, Deserialize)]
+struct Import {
+    name: String,
+    digest: Digest,
+    max_bytes: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -57,6 +67,9 @@ async fn receive(stream: &mut (impl tokio::io::AsyncBufRead + Unpin)) -> Result<
     let mut lines = stream.lines();
     while let Some(line) = lines.next_line().await? {
         match serde_json::from_str(&line) {
+            Ok(Reply::Failed(cause)) if cause.contains("unknown variant `ImportPrivately`") => {
+                bail!("the node runs release 0.5.0, which has no private images: upgrade it, or pass --share")
+            }
             Ok(Reply::Failed(cause)) => bail!(cause),
             Ok(reply) => return Ok(reply),
             Err(_) => eprintln!("{line}"),
@@ -92,11 +105,12 @@ impl<'a> PreparedImport<'a> {
     /// Runs the import on the node that `connect` reaches.
     pub async fn run<C: Connection>(self, connect: impl Future<Output = Result<C>>) -> Result<Image> {
         let Self { options, source, scratch } = &self;
-        let request = Request::Import {
+        let import = Import {
             name: source.name(options),
             digest: source.digest.clone(),
             max_bytes: options.max_size.0,
         };
+        let request = if options.share { Request::Import(import) } else { Request::ImportPrivately(import) };
         interruptible(async {
             let mut node = connect.await?;
             send(&mut node, &request).await?;
@@ -133,7 +147,7 @@ fn reply(reply: &Reply) {
 }
 
 /// Serves one request of `user` on standard input and output. `quota` limits the total size of the user's images.
-pub async fn serve(context: Result<Context>, user: &str, quota: ByteSize) {
+pub async fn serve(context: Result<Context>, user: &str, uid: Option<u32>, quota: ByteSize) {
     let served = async {
         ensure!(!user.is_empty() && !user.contains('/'), "the user name {user:?} cannot own images");
         let mut line = String::new();
@@ -141,9 +155,13 @@ pub async fn serve(context: Result<Context>, user: &str, quota: ByteSize) {
         let request = serde_json::from_str(&line).context("invalid request")?;
         let images = Images::open_as_root(&context.context("the node has no access to the images")?).await?;
         let done = match request {
-            Request::Import { name, digest, max_bytes } => {
-                import(&images, user, &name, &digest, max_bytes, quota).await.map(Reply::Imported)
-            }
+            Request::Import(wanted) => import(&images, user, None, wanted, quota).await.map(Reply::Imported),
+            Request::ImportPrivately(wanted) => match uid {
+                Some(_) => import(&images, user, uid, wanted, quota).await.map(Reply::Imported),
+                None => Err(anyhow::anyhow!(
+                    "the node's agent has no private images: restart it, or pass --share"
+                )),
+            },
             Request::Remove(wanted) => {
                 async {
                     images
@@ -173,26 +191,61 @@ async fn check_quota(images: &Images, user: &str, more: u64, quota: ByteSize) ->
     Ok(())
 }
 
+/// Imports an image for all users, or for only the one with the UID `reader`.
 async fn import(
     images: &Images,
     user: &str,
-    name: &str,
-    digest: &Digest,
-    max_bytes: u64,
+    reader: Option<u32>,
+    wanted: Import,
     quota: ByteSize,
 ) -> Result<Image> {
     check_quota(images, user, 0, quota).await?;
-    let name = personal(user, &image_name(name));
-    if images.stored(digest).await?.is_some_and(|manifest| manifest.entrypoint.is_some()) {
+    let name = personal(user, &image_name(&wanted.name));
+    let name_file = name_path(&name).map_err(anyhow::Error::msg)?;
+    images.storage.create_layout(&[IMAGES, NAMES]).await?;
+    if let Some(uid) = reader {
+        images.create_private_directory(user, uid).await?;
+    }
+    let image = store(images, user, reader.map(|_| user), Import { name, ..wanted }, quota).await?;
+    // The name moves between the shared and the private directory, and a shared image replaces its private copy.
+    let mut replaced = vec![located(reader.is_none().then_some(user), name_file)];
+    if !image.is_private {
+        replaced
+            .extend(["squashfs", "json"].map(|extension| located(Some(user), image.digest.path(extension))));
+    }
+    images.remove_files(&replaced).await?;
+    if reader.is_some() && !image.is_private && image.manifest.owner == user {
+        eprintln!(
+            "ff: warning: you have shared this image before; to make it private, remove its digest and import it again"
+        );
+    }
+    Ok(image)
+}
+
+async fn store(
+    images: &Images,
+    user: &str,
+    private_to: Option<&str>,
+    wanted: Import,
+    quota: ByteSize,
+) -> Result<Image> {
+    let (name, digest, max_bytes) = (wanted.name, &wanted.digest, wanted.max_bytes);
+    if images.stored(digest, private_to).await?.is_some_and(|(manifest, _)| manifest.entrypoint.is_some()) {
         let convert = async { bail!("the image has just been removed: try again") };
-        return images.tidy_after(images.add(digest, name, None, convert, &|_, _| {})).await;
+        return images.tidy_after(images.add(digest, name, private_to, None, convert, &|_, _| {})).await;
     }
     // The tools parse the user's data. Their user id owns nothing else, and the job cannot touch their files.
     UID.get_or_init(|| FIRST_TOOL_UID + std::process::id());
     let scratch = Scratch::create()?;
     let max_size = ByteSize(max_bytes.min(quota.0));
-    let options =
-        ImportOptions { source: name.clone(), name: None, insecure: false, max_size, timeout: Duration::MAX };
+    let options = ImportOptions {
+        source: name.clone(),
+        name: None,
+        insecure: false,
+        share: false,
+        max_size,
+        timeout: Duration::MAX,
+    };
     let imported = async {
         // No lock is held yet, so a client that stalls delays nobody.
         reply(&Reply::SendLayers);
@@ -211,7 +264,7 @@ async fn import(
             check_quota(images, user, manifest.bytes, quota).await?;
             Ok((file, Manifest { owner: user.into(), ..manifest }))
         };
-        images.add(digest, name, source.manifest.entrypoint.clone(), convert, &|_, _| {}).await
+        images.add(digest, name, private_to, source.manifest.entrypoint.clone(), convert, &|_, _| {}).await
     };
     images.tidy_after(imported).await
 }

@@ -2,6 +2,7 @@
 
 use crate::attributes::Attributes;
 use anyhow::{Context as _, Result, bail, ensure};
+use fs3_client::path::ACL_XATTR;
 use fs3_vfs::copy::Progress;
 use futures::{StreamExt, TryStreamExt, stream};
 use scheduler_job::shared_dir::{check_shared_dir, local_lock_option};
@@ -99,7 +100,7 @@ impl Directory {
     pub(crate) async fn write(&self, path: &Path, contents: &[u8]) -> io::Result<()> {
         let contents = contents.to_vec();
         run("write", self.root.join(path), move |path| {
-            let mut file = OpenOptions::new().write(true).create_new(true).mode(0o644).open(path)?;
+            let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
             file.write_all(&contents).and_then(|()| file.sync_all())
         })
         .await
@@ -122,6 +123,13 @@ impl Directory {
     pub(crate) async fn set_mode(&self, path: &Path, mode: u32) -> io::Result<()> {
         let set = move |path: &Path| fs::set_permissions(path, Permissions::from_mode(mode));
         run("set the mode of", self.root.join(path), set).await
+    }
+
+    pub(crate) async fn set_acl(&self, path: &Path, acl: Vec<u8>) -> io::Result<()> {
+        let set = move |path: &Path| {
+            Ok(rustix::fs::setxattr(path, ACL_XATTR, &acl, rustix::fs::XattrFlags::empty())?)
+        };
+        run("set the ACL of", self.root.join(path), set).await
     }
 
     pub(crate) async fn remove_file(&self, path: &Path) -> io::Result<()> {

@@ -7,10 +7,12 @@ use firefly_context::Context;
 use firefly_proto::scheduler::Container;
 use scheduler_job::mount_points;
 use scheduler_job::store::{
-    Digest, IMAGES, Manifest, NAMES, Store, damaged, name_of, name_path, normalise, personal, unknown,
+    Digest, IMAGES, Manifest, NAMES, Store, candidates, damaged, located, name_of, name_path, normalise,
+    personal, unknown,
 };
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
 /// An image in the store.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
@@ -18,6 +20,16 @@ pub struct Image {
     pub digest: Digest,
     pub names: Vec<String>,
     pub manifest: Manifest,
+    /// Whether only its owner may use it. A node of release 0.5.0 does not send this.
+    #[serde(default)]
+    pub is_private: bool,
+}
+
+impl Image {
+    /// The user whose private directory has it.
+    pub(crate) fn private_to(&self) -> Option<&str> {
+        self.is_private.then_some(&self.manifest.owner)
+    }
 }
 
 /// A connection to the store.
@@ -77,7 +89,9 @@ pub async fn resolve(context: &Context, container: &mut Container) -> Result<()>
     container.image = image_name(&container.image);
     let wanted = if container.digest.is_empty() { &container.image } else { &container.digest };
     let user = user_of(context).await?;
-    let (digest, manifest) = match mounted_store(context).await? {
+    let can_connect = !context.cluster.cluster_id.is_empty();
+    let mounted = mounted_store(context).await?.filter(|store| !(can_connect && store.denies(&user)));
+    let (digest, manifest) = match mounted {
         Some(store) => store.resolve(wanted, &user).map_err(anyhow::Error::msg)?,
         // The node reports a digest that does not exist.
         None if is_out_of_reach(context).await? => {
@@ -129,35 +143,35 @@ impl Images {
         std::iter::once(&self.storage).chain(&self.earlier)
     }
 
-    async fn file_names(&self, dir: &str) -> Result<BTreeSet<String>> {
+    async fn file_names(&self, dir: impl AsRef<Path>) -> Result<BTreeSet<String>> {
         let mut names = BTreeSet::new();
         for storage in self.storages() {
-            let entries = optional(storage.read_dir(dir).await)?.unwrap_or_default();
+            let entries = optional(storage.read_dir(dir.as_ref()).await)?.unwrap_or_default();
             names.extend(entries.into_iter().filter_map(|(name, _)| name.into_string().ok()));
         }
         Ok(names)
     }
 
-    async fn read(&self, path: &Path) -> Result<Option<Vec<u8>>> {
+    /// The first of these files that exists.
+    async fn read(&self, paths: &[PathBuf]) -> Result<Option<Vec<u8>>> {
         for storage in self.storages() {
-            if let Some(contents) = optional(storage.read(path).await)? {
-                return Ok(Some(contents));
+            for path in paths {
+                if let Some(contents) = optional(storage.read(path).await)? {
+                    return Ok(Some(contents));
+                }
             }
         }
         Ok(None)
     }
 
-    async fn digest_of(&self, name: &str) -> Result<Option<Digest>> {
-        let text = self.read(&name_path(name).map_err(anyhow::Error::msg)?).await?;
+    async fn digest_of(&self, name: &str, private_to: Option<&str>) -> Result<Option<Digest>> {
+        let text = self.read(&[located(private_to, name_path(name).map_err(anyhow::Error::msg)?)]).await?;
         Ok(text.and_then(|text| parse_digest(&text)))
     }
 
-    pub(crate) async fn manifest(&self, digest: &Digest) -> Result<Option<Manifest>> {
-        let text = self.read(&digest.path("json")).await?;
-        text.map(|text| {
-            serde_json::from_slice(&text).with_context(|| format!("the record of {digest} is damaged"))
-        })
-        .transpose()
+    pub(crate) async fn manifest(&self, paths: &[PathBuf]) -> Result<Option<Manifest>> {
+        let damaged = || format!("the record {} is damaged", paths[0].display());
+        self.read(paths).await?.map(|text| serde_json::from_slice(&text).with_context(damaged)).transpose()
     }
 
     /// The image with this normalised name or digest.
@@ -166,41 +180,61 @@ impl Images {
             Some(digest) => Some(digest),
             None => {
                 let own = match name_path(&personal(user, name)) {
-                    Ok(path) => self.read(&path).await?,
+                    Ok(path) => self.read(&candidates(user, path)).await?,
                     Err(_) => None,
                 };
                 match own {
                     Some(text) => Some(parse_digest(&text).with_context(|| damaged(name))?),
-                    None => self.digest_of(name).await?,
+                    None => self.digest_of(name, None).await?,
                 }
             }
         };
         let digest = digest.with_context(|| unknown(name))?;
-        let manifest = self.manifest(&digest).await?.with_context(|| unknown(name))?;
-        Ok((digest, manifest))
+        let manifest = self.manifest(&candidates(user, digest.path("json"))).await?;
+        Ok((digest, manifest.with_context(|| unknown(name))?))
     }
 
-    /// All images, the newest first.
+    /// `None` for the shared images, and then each user who has a private directory.
+    pub(crate) async fn directories(&self) -> Result<Vec<Option<String>>> {
+        let files = self.file_names(IMAGES).await?;
+        let users = files.iter().filter_map(|file| file.strip_prefix('@')).map(|file| Some(name_of(file)));
+        Ok([None].into_iter().chain(users).collect())
+    }
+
+    /// All images that the caller may read, the newest first.
     pub async fn list(&self) -> Result<Vec<Image>> {
-        let mut images = Vec::new();
-        for file in self.file_names(IMAGES).await? {
-            if let Some(digest) = file.strip_suffix(".json").and_then(Digest::from_digits)
-                && let Some(manifest) = self.manifest(&digest).await?
-            {
-                images.push(Image { digest, names: Vec::new(), manifest });
+        let is_denied = |error: &anyhow::Error| {
+            error
+                .downcast_ref::<std::io::Error>()
+                .is_some_and(|error| error.kind() == ErrorKind::PermissionDenied)
+        };
+        let mut images: Vec<Image> = Vec::new();
+        for user in self.directories().await? {
+            let user = user.as_deref();
+            let files = match self.file_names(located(user, IMAGES)).await {
+                Err(error) if user.is_some() && is_denied(&error) => continue,
+                files => files?,
+            };
+            for file in files {
+                if let Some(digest) = file.strip_suffix(".json").and_then(Digest::from_digits)
+                    && let Some(manifest) = self.manifest(&[located(user, digest.path("json"))]).await?
+                {
+                    images.push(Image { digest, names: Vec::new(), manifest, is_private: user.is_some() });
+                }
             }
-        }
-        for name in self
-            .file_names(NAMES)
-            .await?
-            .iter()
             // An interrupted import can leave a temporary file.
-            .filter(|file| !file.starts_with('.'))
-            .map(|file| name_of(file))
-        {
-            let digest = self.digest_of(&name).await?;
-            if let Some(image) = images.iter_mut().find(|image| Some(&image.digest) == digest.as_ref()) {
-                image.names.push(name);
+            for file in
+                self.file_names(located(user, NAMES)).await?.iter().filter(|file| !file.starts_with('.'))
+            {
+                let name = name_of(file);
+                let digest = self.digest_of(&name, user).await?;
+                // A private name may stand for a shared image.
+                let is_meant = |image: &&mut Image| {
+                    Some(&image.digest) == digest.as_ref() && [None, user].contains(&image.private_to())
+                };
+                if let Some(image) = images.iter_mut().rfind(is_meant) {
+                    image.names.push(name);
+                }
             }
         }
         images.sort_by_key(|image| std::cmp::Reverse(image.manifest.imported_unix_ms));

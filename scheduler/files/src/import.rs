@@ -7,7 +7,7 @@ use crate::{Image, Images, ImportOptions, optional};
 use anyhow::{Context as _, Result};
 use firefly_types::ByteSize;
 use fs3_vfs::copy::Progress;
-use scheduler_job::store::{Digest, IMAGES, Manifest, NAMES, name_path};
+use scheduler_job::store::{Digest, IMAGES, Manifest, NAMES, located, name_path};
 use std::path::{Path, PathBuf};
 
 /// The extension of the directory that an upload goes to.
@@ -22,7 +22,7 @@ impl Images {
             let source = inspected?;
             let convert = to_squashfs(&source, options, &scratch);
             let entrypoint = source.manifest.entrypoint.clone();
-            self.add(&source.digest, source.name(options), entrypoint, convert, progress).await
+            self.add(&source.digest, source.name(options), None, entrypoint, convert, progress).await
         };
         self.tidy_after(imported).await.with_context(|| format!("cannot import {}", options.source))
     }
@@ -33,36 +33,50 @@ impl Images {
         imported.and_then(|image| swept.map(|()| image))
     }
 
-    /// Names an image. If the store lacks it, `convert` supplies its file and its manifest first. `entrypoint`
-    /// completes a manifest of release 0.3.0.
+    /// Creates the directory for a user's private images. It belongs to root, because nodes mount what is in it.
+    pub(crate) async fn create_private_directory(&self, user: &str, uid: u32) -> Result<()> {
+        let dir = located(Some(user), IMAGES);
+        self.storage.create_dir_all(&dir, 0o700).await?;
+        if let Err(error) = self.storage.admit_only(&dir, uid).await {
+            // The user could not read an empty directory that stays, and so could not look up any name.
+            let _ = self.storage.remove_dir(&dir).await;
+            return Err(error)
+                .context("a private image needs POSIX ACLs; to let all users read it, pass --share");
+        }
+        Ok(self.storage.create_dir_all(located(Some(user), NAMES), 0o755).await?)
+    }
+
+    /// Names an image. If the store lacks it, `convert` supplies its file and its manifest first. What is new goes into
+    /// the directory of `private_to`, if that is given. `entrypoint` completes a manifest of release 0.3.0.
     pub(crate) async fn add(
         &self,
         digest: &Digest,
         name: String,
+        private_to: Option<&str>,
         entrypoint: Option<Vec<String>>,
         convert: impl Future<Output = Result<(PathBuf, Manifest)>>,
         progress: Progress<'_>,
     ) -> Result<Image> {
-        let name_file = name_path(&name).map_err(anyhow::Error::msg)?;
+        let name_file = located(private_to, name_path(&name).map_err(anyhow::Error::msg)?);
         self.storage.create_layout(&[IMAGES, NAMES]).await?;
         if !self.lock(digest, false).await? {
             eprintln!("ff: waiting for another import of this image");
             self.lock(digest, true).await?;
         }
-        let manifest = match self.stored(digest).await? {
-            Some(mut manifest) => {
+        let (manifest, is_private) = match self.stored(digest, private_to).await? {
+            Some((mut manifest, is_private)) => {
                 eprintln!("ff: the cluster already has this image");
-                if manifest.entrypoint.is_none() && entrypoint.is_some() {
+                if !is_private && manifest.entrypoint.is_none() && entrypoint.is_some() {
                     manifest.entrypoint = entrypoint;
                     self.publish(digest, &digest.path("json"), &serde_json::to_vec(&manifest)?).await?;
                 }
-                manifest
+                (manifest, is_private)
             }
             None => {
                 let (file, manifest) = convert.await?;
                 eprintln!("ff: storing {}", ByteSize(manifest.bytes));
-                self.upload(digest, &file, &manifest, progress).await?;
-                manifest
+                self.upload(digest, private_to, &file, &manifest, progress).await?;
+                (manifest, private_to.is_some())
             }
         };
         self.publish(digest, &name_file, digest.to_string().as_bytes()).await?;
@@ -72,22 +86,33 @@ impl Images {
         {
             eprintln!("ff: warning: {error}; machines without fs3 still find the old image under this name");
         }
-        Ok(Image { digest: digest.clone(), names: vec![name], manifest })
+        Ok(Image { digest: digest.clone(), names: vec![name], manifest, is_private })
     }
 
-    /// The manifest of an image that is complete in the place of new images.
-    pub(crate) async fn stored(&self, digest: &Digest) -> Result<Option<Manifest>> {
-        let is_complete = self.has(digest, "squashfs").await? && self.has(digest, "json").await?;
-        Ok(self.manifest(digest).await?.filter(|_| is_complete))
+    /// The manifest of an image that is complete in the place of new images, and whether it is private. Only the shared
+    /// images and those of `private_to` count, because knowing a digest gives no right to an image.
+    pub(crate) async fn stored(
+        &self,
+        digest: &Digest,
+        private_to: Option<&str>,
+    ) -> Result<Option<(Manifest, bool)>> {
+        for user in [None].into_iter().chain(private_to.map(Some)) {
+            if self.has(digest, user, "squashfs").await? && self.has(digest, user, "json").await? {
+                let manifest = self.manifest(&[located(user, digest.path("json"))]).await?;
+                return Ok(manifest.map(|manifest| (manifest, user.is_some())));
+            }
+        }
+        Ok(None)
     }
 
-    async fn has(&self, digest: &Digest, extension: &str) -> Result<bool> {
-        Ok(optional(self.storage.attributes(digest.path(extension)).await)?.is_some())
+    async fn has(&self, digest: &Digest, private_to: Option<&str>, extension: &str) -> Result<bool> {
+        Ok(optional(self.storage.attributes(located(private_to, digest.path(extension))).await)?.is_some())
     }
 
     async fn upload(
         &self,
         digest: &Digest,
+        private_to: Option<&str>,
         file: &Path,
         manifest: &Manifest,
         progress: Progress<'_>,
@@ -99,8 +124,10 @@ impl Images {
         self.storage.put(vec![(file.into(), uploaded.clone())], progress).await?;
         // Nodes with a key that squashes root must be able to read it.
         self.storage.set_mode(&uploaded, 0o444).await?;
-        self.storage.rename(&uploaded, &digest.path("squashfs")).await?;
-        self.publish(digest, &digest.path("json"), &serde_json::to_vec(manifest)?).await
+        let [image, record] =
+            ["squashfs", "json"].map(|extension| located(private_to, digest.path(extension)));
+        self.storage.rename(&uploaded, &image).await?;
+        self.publish(digest, &record, &serde_json::to_vec(manifest)?).await
     }
 
     /// Creates or replaces a small file, which is never writable by others.
@@ -120,8 +147,12 @@ impl Images {
                 && let Some(digest) = Digest::from_digits(digits)
                 && self.lock(&digest, false).await?
             {
-                if !self.has(&digest, "json").await? {
-                    optional(self.storage.remove_file(digest.path("squashfs")).await)?;
+                for user in self.directories().await? {
+                    if !self.has(&digest, user.as_deref(), "json").await? {
+                        optional(
+                            self.storage.remove_file(located(user.as_deref(), digest.path("squashfs"))).await,
+                        )?;
+                    }
                 }
                 optional(self.storage.remove_all(digest.path(UPLOAD)).await)?;
             }

@@ -13,6 +13,8 @@ pub struct ImportOptions {
     pub name: Option<String>,
     /// Allows a registry without a valid certificate.
     pub insecure: bool,
+    /// Lets all users read and run a user's image. An administrator's images are always shared.
+    pub share: bool,
     /// The limit on the unpacked size.
     pub max_size: ByteSize,
     /// The time after which a registry that sends nothing is given up.

@@ -5,7 +5,8 @@ use crate::{Image, Images, image_name, list_jobs, optional};
 use anyhow::{Result, anyhow, bail, ensure};
 use firefly_context::Context;
 use firefly_proto::scheduler::{Container, ListJobsRequest};
-use scheduler_job::store::{Digest, name_path, personal, unknown};
+use scheduler_job::store::{Digest, located, name_path, personal, unknown};
+use std::path::PathBuf;
 
 /// The shortest prefix that selects an image by its digest.
 const MIN_PREFIX_DIGITS: usize = 12;
@@ -14,6 +15,7 @@ const MIN_PREFIX_DIGITS: usize = 12;
 #[derive(Debug, PartialEq, Eq)]
 pub struct Removal {
     digest: Digest,
+    private_to: Option<String>,
     names: Vec<String>,
     /// False if the image stays, because it has other names or another owner.
     pub removes_image: bool,
@@ -24,25 +26,30 @@ impl Removal {
     pub fn plan(images: &[Image], wanted: &str, user: Option<&str>) -> Result<Self> {
         let (name, digits) = (image_name(wanted), wanted.trim_start_matches("sha256:"));
         let own = |name: &str| user.map_or_else(|| name.to_owned(), |user| personal(user, name));
-        let by_name = |name: String| images.iter().find(|image| image.names.contains(&name));
+        let is_visible =
+            |image: &&Image| user.zip(image.private_to()).is_none_or(|(user, owner)| user == owner);
+        let visible = || images.iter().filter(is_visible);
+        let by_name = |name: String| visible().find(|image| image.names.contains(&name));
         let has_digest =
             |image: &&Image| digits.len() >= MIN_PREFIX_DIGITS && image.digest.digits().starts_with(digits);
-        let (image, names) =
-            match (by_name(own(&name)), images.iter().find(has_digest).or(by_name(name.clone()))) {
-                (Some(image), _) => (image, vec![own(&name)]),
-                (None, Some(image)) => {
-                    let is_selected = |other: &&String| has_digest(&image) && own(other) == **other;
-                    (image, image.names.iter().filter(is_selected).cloned().collect())
-                }
-                (None, None) => bail!(unknown(wanted)),
-            };
+        // If a digest has several copies, users mean their own, and an administrator means the shared one.
+        let by_digest = visible().filter(has_digest).min_by_key(|image| image.is_private != user.is_some());
+        let (image, names) = match (by_name(own(&name)), by_digest.or(by_name(name.clone()))) {
+            (Some(image), _) => (image, vec![own(&name)]),
+            (None, Some(image)) => {
+                let is_selected = |other: &&String| has_digest(&image) && own(other) == **other;
+                (image, image.names.iter().filter(is_selected).cloned().collect())
+            }
+            (None, None) => bail!(unknown(wanted)),
+        };
         let removes_image =
             names.len() == image.names.len() && user.is_none_or(|user| image.manifest.owner == user);
         ensure!(
             removes_image || !names.is_empty(),
             "permission denied: the image {wanted} is not only yours"
         );
-        Ok(Self { digest: image.digest.clone(), names, removes_image })
+        let private_to = image.private_to().map(str::to_owned);
+        Ok(Self { digest: image.digest.clone(), private_to, names, removes_image })
     }
 
     /// Fails if an unfinished job would lose its image.
@@ -50,7 +57,11 @@ impl Removal {
         let uses_it =
             |container: &Container| self.removes_image && container.digest == self.digest.to_string();
         for job in list_jobs(context, ListJobsRequest { arrays: true, ..Default::default() }).await? {
-            let container = job.spec.as_ref().and_then(|spec| spec.container.as_ref());
+            let spec = job
+                .spec
+                .as_ref()
+                .filter(|spec| self.private_to.as_ref().is_none_or(|user| *user == spec.user));
+            let container = spec.and_then(|spec| spec.container.as_ref());
             if job.ended_unix_ms == 0 && container.is_some_and(uses_it) {
                 bail!(
                     "cannot remove the image {}: {} uses it; stop the job, or wait for it",
@@ -68,13 +79,20 @@ impl Images {
     pub async fn begin_removal(&self, wanted: &str, user: Option<&str>) -> Result<Removal> {
         let first = Removal::plan(&self.list().await?, wanted, user)?;
         for storage in self.storages() {
-            if optional(storage.attributes(first.digest.path("json")).await)?.is_some() {
+            if optional(
+                storage.attributes(located(first.private_to.as_deref(), first.digest.path("json"))).await,
+            )?
+            .is_some()
+            {
                 lock_in(storage, &first.digest, true).await?;
             }
         }
         // An import may have added or moved a name in the meantime.
         let removal = Removal::plan(&self.list().await?, wanted, user)?;
-        ensure!(removal.digest == first.digest, "the image {wanted} has just been replaced: try again");
+        ensure!(
+            (&removal.digest, &removal.private_to) == (&first.digest, &first.private_to),
+            "the image {wanted} has just been replaced: try again"
+        );
         Ok(removal)
     }
 
@@ -82,15 +100,25 @@ impl Images {
     pub async fn remove(&self, removal: &Removal) -> Result<()> {
         let mut paths = Vec::new();
         for name in &removal.names {
-            paths.push(name_path(name).map_err(|error| anyhow!(error))?);
+            let path = name_path(name).map_err(|error| anyhow!(error))?;
+            let user = name.strip_prefix('@').and_then(|rest| rest.split_once('/'));
+            paths.extend(user.map(|(user, _)| located(Some(user), &path)).into_iter().chain([path]));
         }
         if removal.removes_image {
             // After an interruption between them, the image is still listed, and can be removed again.
-            paths.extend(["squashfs", "json"].map(|extension| removal.digest.path(extension)));
+            paths.extend(
+                ["squashfs", "json"]
+                    .map(|extension| located(removal.private_to.as_deref(), removal.digest.path(extension))),
+            );
         }
+        self.remove_files(&paths).await
+    }
+
+    /// Removes those of the files that exist.
+    pub(crate) async fn remove_files(&self, paths: &[PathBuf]) -> Result<()> {
         // In the other order, a failure would uncover an older image of the same name.
         for storage in self.storages().rev() {
-            for path in &paths {
+            for path in paths {
                 if optional(storage.attributes(path).await)?.is_some() {
                     storage.remove_file(path).await?;
                 }
@@ -111,6 +139,7 @@ mod tests {
             digest: Digest::from_digits(&digit.repeat(64)).unwrap(),
             names: names.iter().map(|name| (*name).to_owned()).collect(),
             manifest: Manifest { owner: owner.into(), ..Manifest::default() },
+            is_private: digit == "1",
         };
         let images = [
             image("1", "ann", &["@ann/a:1"]),

@@ -4,6 +4,7 @@ use crate::attributes::Attributes;
 use crate::directory::Directory;
 use anyhow::{Result, bail, ensure};
 use firefly_context::Context;
+use fs3_client::path::ACL_XATTR;
 use fs3_client::{Credentials, FileLock, LockError, LockFamily, LockMode, LockOwner, LockRange};
 use fs3_vfs::copy::{self, Progress, Request};
 use fs3_vfs::{Replace, Vfs};
@@ -109,8 +110,31 @@ impl Storage {
         forward!(self, read(path.as_ref()))
     }
 
+    /// The new file has mode 0600, whatever the umask permits.
     pub(crate) async fn write(&self, path: impl AsRef<Path>, contents: &[u8]) -> io::Result<()> {
-        forward!(self, write(path.as_ref(), contents))
+        match self {
+            Self::Fs3(fs) => {
+                let who = Credentials { umask: 0o077, ..fs.credentials().clone() };
+                Ok(Vfs::new(fs.client().clone(), who).write(path, contents).await?)
+            }
+            Self::Directory(dir) => dir.write(path.as_ref(), contents).await,
+        }
+    }
+
+    /// Lets only its owner and the user with this UID enter and list a directory.
+    pub(crate) async fn admit_only(&self, path: &Path, uid: u32) -> io::Result<()> {
+        // Linux's format: the version, then the tag, rights and ID for the owner, the user, the group, the mask and others.
+        let entries: [(u32, u32, u32); 5] = [(1, 7, !0), (2, 5, uid), (4, 0, !0), (16, 5, !0), (32, 0, !0)];
+        let words = entries.into_iter().flat_map(|(tag, rights, id)| [tag | rights << 16, id]);
+        let acl: Vec<u8> = [2].into_iter().chain(words).flat_map(u32::to_le_bytes).collect();
+        match self {
+            Self::Fs3(fs) => {
+                let id = fs.inode(path, false).await?.inode_id;
+                let set = fs.client().setxattr(fs.credentials(), id, ACL_XATTR, &acl, 0).await;
+                Ok(set.map_err(fs3_vfs::Error::from)?)
+            }
+            Self::Directory(dir) => dir.set_acl(path, acl).await,
+        }
     }
 
     pub(crate) async fn create_dir(&self, path: impl AsRef<Path>, mode: u32) -> io::Result<()> {

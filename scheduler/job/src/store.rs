@@ -5,6 +5,7 @@
 //!   DIGITS.squashfs     the file system
 //!   DIGITS.json         its `Manifest`; written last, so the image exists once this file does
 //!   names/NAME          the digest that a name stands for
+//!   @USER/              a user's private images and names, in the same layout; an ACL admits only that user
 //! ```
 
 pub use crate::shared_dir::{IMAGES, NAMES, SNAPSHOTS, check_shared_dir};
@@ -122,9 +123,29 @@ pub fn personal(user: &str, name: &str) -> String {
     if name.starts_with(&prefix) { name.to_owned() } else { prefix + name }
 }
 
+fn file_name(name: &str) -> String {
+    name.replace('%', "%25").replace('/', "%2F")
+}
+
+/// A path at or below [`IMAGES`], moved into the private directory of `user` if one is given.
+pub fn located(user: Option<&str>, path: impl AsRef<Path>) -> PathBuf {
+    match (user, path.as_ref().strip_prefix(IMAGES)) {
+        (Some(user), Ok(rest)) => {
+            Path::new(IMAGES).join(format!("@{}", file_name(user))).iter().chain(rest).collect()
+        }
+        _ => path.as_ref().to_owned(),
+    }
+}
+
+/// The places of a file that `user` may use: among the shared images, or among their private ones.
+pub fn candidates(user: &str, path: PathBuf) -> [PathBuf; 2] {
+    let private = located(Some(user), &path);
+    [path, private]
+}
+
 /// The file that holds the digest of a normalised name.
 pub fn name_path(name: &str) -> Result<PathBuf, String> {
-    let file = name.replace('%', "%25").replace('/', "%2F");
+    let file = file_name(name);
     let is_valid = !file.starts_with(['.', ':', '-']) && !file.chars().any(firefly_types::text::is_invisible);
     if !is_valid || file.is_empty() || file.len() > MAX_FILE_NAME_BYTES {
         return Err(format!(
@@ -141,7 +162,9 @@ pub fn name_of(file: &str) -> String {
 
 /// The error for a name that is not in the store.
 pub fn unknown(name: &str) -> String {
-    format!("no image {name}: `ff image ls` lists the images, and `ff image import` adds one")
+    format!(
+        "no image {name}: `ff image ls` lists the images that you may use, and `ff image import` adds one"
+    )
 }
 
 /// The error for a record that cannot be parsed.
@@ -188,8 +211,14 @@ impl Store {
         self.mount.is_some()
     }
 
-    /// The file and its full path, or `None` if no root has it.
-    fn open(&self, path: &Path) -> Result<Option<(File, PathBuf)>, String> {
+    /// Whether the mount denies this process the private images of `user`. A token's user may have another UID.
+    pub fn denies(&self, user: &str) -> bool {
+        let opened = self.mount.as_ref().map(|root| File::open(root.join(located(Some(user), IMAGES))));
+        matches!(opened, Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied)
+    }
+
+    /// The first of these files that exists and its full path, or `None` if no root has one.
+    fn open(&self, paths: &[PathBuf]) -> Result<Option<(File, PathBuf)>, String> {
         for root in self.mount.iter().chain(&self.shared_dir) {
             // The shared directory is only touched if it is needed, because its server may be gone.
             if Some(root) == self.shared_dir.as_ref() {
@@ -198,42 +227,46 @@ impl Store {
                     checked => checked?,
                 }
             }
-            match open_trusted(root, path) {
-                Ok(file) => return Ok(Some((file, root.join(path)))),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(format!("cannot open {}: {error}", root.join(path).display())),
+            for path in paths {
+                match open_trusted(root, path) {
+                    Ok(file) => return Ok(Some((file, root.join(path)))),
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    Err(error) => return Err(format!("cannot open {}: {error}", root.join(path).display())),
+                }
             }
         }
         Ok(None)
     }
 
-    fn read(&self, path: &Path) -> Result<Option<String>, String> {
-        let Some((file, path)) = self.open(path)? else { return Ok(None) };
+    fn read(&self, paths: &[PathBuf]) -> Result<Option<String>, String> {
+        let Some((file, path)) = self.open(paths)? else { return Ok(None) };
         let text = io::read_to_string(file.take(MAX_MANIFEST_BYTES));
         text.map(Some).map_err(|error| format!("cannot read {}: {error}", path.display()))
     }
 
-    /// The image that a normalised name or a digest stands for. The user's own names come first.
+    /// The image that a normalised name or a digest stands for. The user's own names come first, and other users'
+    /// private images are unknown.
     pub fn resolve(&self, name: &str, user: &str) -> Result<(Digest, Manifest), String> {
         let digest = match Digest::parse(name) {
             Some(digest) => digest,
             None => {
                 // After an error, the shared name could stand for another image than the user means.
-                let own = name_path(&personal(user, name)).map_or(Ok(None), |path| self.read(&path))?;
+                let own = name_path(&personal(user, name))
+                    .map_or(Ok(None), |path| self.read(&candidates(user, path)))?;
                 let text = match own {
                     Some(text) => text,
-                    None => self.read(&name_path(name)?)?.ok_or_else(|| unknown(name))?,
+                    None => self.read(&[name_path(name)?])?.ok_or_else(|| unknown(name))?,
                 };
                 Digest::parse(&text).ok_or_else(|| damaged(name))?
             }
         };
-        let record = self.read(&digest.path("json"))?.ok_or_else(|| unknown(name))?;
+        let record = self.read(&candidates(user, digest.path("json")))?.ok_or_else(|| unknown(name))?;
         Ok((digest, serde_json::from_str(&record).map_err(|_| damaged(name))?))
     }
 
     /// Opens an image's file system, and returns its path too.
-    pub fn open_image(&self, digest: &Digest) -> Result<(File, PathBuf), String> {
-        self.open(&digest.path("squashfs"))?.ok_or_else(|| unknown(&digest.to_string()))
+    pub fn open_image(&self, digest: &Digest, user: &str) -> Result<(File, PathBuf), String> {
+        self.open(&candidates(user, digest.path("squashfs")))?.ok_or_else(|| unknown(&digest.to_string()))
     }
 }
 
@@ -257,6 +290,13 @@ mod tests {
         for name in ["", "..", ":latest", "a\n", &"a".repeat(256)] {
             assert!(name_path(name).is_err(), "{name}");
         }
+    }
+
+    #[test]
+    fn a_private_directory_is_one_entry_of_the_store() {
+        assert_eq!(located(Some("ann"), IMAGES).as_os_str(), ".firefly/images/@ann");
+        assert_eq!(located(Some("../a"), NAMES).as_os_str(), ".firefly/images/@..%2Fa/names");
+        assert_eq!(located(None, NAMES), Path::new(NAMES));
     }
 
     proptest::proptest! {

@@ -107,7 +107,7 @@ fn the_scheduler_works_on_a_shared_directory_and_gets_fs3_later() {
     assert_eq!(site.admin("ff --json image ls").ok().matches("sha256:").count(), 2);
     site.admin("ff image rm train; ff run --image train true").fails(1, "no image train");
     site.admin("ff image rm $(basename shared/.firefly/images/*.json .json)").ok();
-    assert_eq!(site.admin("ls shared/.firefly/images").ok(), "lock\nnames\n");
+    assert_eq!(site.admin("ls shared/.firefly/images").ok(), "@nobody\nlock\nnames\n");
 }
 
 #[test]

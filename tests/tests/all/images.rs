@@ -25,7 +25,7 @@ fn listed(cluster: &Cluster) -> Vec<Value> {
 fn leftovers(cluster: &Cluster, mount: &Path) -> String {
     let store = mount.join(".firefly/images");
     let script = format!(
-        "find scratch {} -mindepth 1 ! -name lock ! -name names 2>/dev/null || true",
+        "find scratch {} -mindepth 1 ! -name lock ! -name names ! -name '@???' 2>/dev/null || true",
         store.display()
     );
     sh(cluster.dir(), &script).ok()
@@ -148,12 +148,41 @@ fn a_failed_import_names_its_cause_and_leaves_nothing() {
 }
 
 #[test]
+fn a_node_with_root_squash_runs_a_private_image() {
+    if !is_supported() {
+        return;
+    }
+    let ((mut cluster, mount), tree) = (mounted_cluster(), Tree::new("own", &[]));
+    let token = create_token(&cluster, &["ann", "--uid", "4242"]);
+    let ann = |args: &[&str]| {
+        let mut command = Command::new(ff());
+        command
+            .arg("--state")
+            .arg(cluster.local.state())
+            .args(args)
+            .env("FIREFLY_TOKEN", &token)
+            .current_dir("/");
+        command
+    };
+    let (import, run) = (
+        ann(&["image", "import", &tree.to_oci(), "own"]),
+        ann(&["run", "--image", "own", "cat", "/version"]),
+    );
+    ran(import).ok();
+    cluster.unmount();
+    let _mount =
+        fs3_mount::MountProcess::start(&ff(), &crate::keys::key(&cluster, "node", &[]), &mount).unwrap();
+    assert_eq!(ran(run).ok(), "own\n");
+}
+
+#[test]
 fn users_import_and_remove_their_own_images_through_a_node() {
     if !is_supported() {
         return;
     }
     let (cluster, mount) = mounted_cluster();
-    let [ann, bob] = ["ann", "bob"].map(|name| create_token(&cluster, &[name, "--uid", "4242:4242"]));
+    let [ann, bob] =
+        [("ann", "4242"), ("bob", "4243")].map(|(name, uid)| create_token(&cluster, &[name, "--uid", uid]));
     let user = |token: &str, args: &[&str]| {
         let mut command = Command::new(ff());
         command
@@ -166,10 +195,33 @@ fn users_import_and_remove_their_own_images_through_a_node() {
     };
     let version = |token: &str, image: &str| user(token, &["run", "--image", image, "cat", "/version"]).ok();
     let (own, shared) = (Tree::new("own", &[]), Tree::new("shared", &[]));
-    shared.import(&cluster, "train");
     let oci = own.to_oci();
+    // No administrator has imported an image yet.
     assert!(user(&ann, &["image", "import", &oci, "train"]).ok().starts_with("@ann/train:latest"));
+    let digest = listed(&cluster)[0]["digest"].as_str().unwrap().to_owned();
+    shared.import(&cluster, "train");
     assert_eq!([version(&ann, "train"), version(&bob, "train")], ["own\n", "shared\n"]);
+    for image in ["@ann/train", &digest] {
+        user(&bob, &["run", "--image", image, "true"]).fails(1, "no image");
+        user(&bob, &["image", "rm", image]).fails(1, "no image");
+        // A step's image is looked up on the node.
+        let schedulers = cluster.local.context().unwrap().cluster.scheduler;
+        let mut salloc = Command::new(ff());
+        salloc.arg("salloc").arg(ff()).args(["srun", "--container-image", image, "true"]).current_dir("/");
+        salloc
+            .env("FIREFLY_STATE", cluster.local.state())
+            .env("FIREFLY_TOKEN", &bob)
+            .env("FIREFLY_SCHEDULER", schedulers);
+        let refused = ran(salloc);
+        assert!(refused.code != 0 && refused.err.contains("no image"), "{refused:?}");
+    }
+    assert!(!user(&bob, &["image", "ls"]).ok().contains("ann"));
+    // Knowing the digest is not enough for a copy.
+    assert!(user(&bob, &["image", "import", &oci, "copy"]).err.contains("sending the layers"));
+    user(&bob, &["image", "rm", &digest]).ok();
+    assert_eq!(version(&ann, &digest), "own\n");
+    user(&ann, &["image", "import", "--share", &oci, "train"]).ok();
+    assert_eq!(listed(&cluster).iter().map(|image| &image["private"]).collect::<Vec<_>>(), [false, false]);
     assert_eq!(version(&bob, "@ann/train"), "own\n");
     // The shared image does not replace an own one whose name cannot be read.
     let name = mount.join(".firefly/images/names/@ann%2Ftrain:latest");
