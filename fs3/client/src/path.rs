@@ -2,7 +2,7 @@
 //!
 //! The methods that take a `&str` are the interface of release 0.1.0. They forward to those that take bytes.
 
-use crate::{Credentials, Durability, Entry, File, Fs3, FsError, Inode, InodeKind, OpenMode, ROOT};
+use crate::{Credentials, Durability, Entry, File, Fs3, FsError, Inode, InodeKind, OpenMode, ROOT, SetAttr};
 use firefly_types::ErrorKind;
 use fs3_core::acl::{Acl, Subject};
 use futures::future::BoxFuture;
@@ -191,6 +191,30 @@ impl Fs3 {
         Some(found?)
             .filter(|found| found.kind() == InodeKind::Directory)
             .ok_or(plain(ErrorKind::AlreadyExists))
+    }
+
+    /// Creates the missing directories of an absolute path, for a restore that does not know their former permissions.
+    /// They may have been all that kept others out, so they get mode 0700. If `who` is root, they belong to `owner`.
+    /// Returns the last directory, and the path of the outermost new one.
+    pub async fn create_private_dirs<'a>(
+        &self,
+        who: &Credentials,
+        path: &'a [u8],
+        (uid, gid): (u32, u32),
+    ) -> Result<(Inode, Option<&'a [u8]>), FsError> {
+        let mut outermost = None;
+        for end in (1..=path.len()).filter(|end| path.get(*end).is_none_or(|byte| *byte == b'/')) {
+            let found = self.resolve(who, &path[..end], true).await;
+            if found.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+                let created = self.create_dirs(who, &path[..end], 0o700).await?;
+                outermost.get_or_insert(&path[..end]);
+                if who.uid == 0 {
+                    let change = SetAttr { uid: Some(uid), gid: Some(gid), ..SetAttr::default() };
+                    self.setattr(who, created.inode_id, &change).await?;
+                }
+            }
+        }
+        Ok((self.resolve_directory(who, path).await?, outermost))
     }
 
     /// Opens the regular file at `path`.

@@ -239,6 +239,40 @@ fn the_library_works_by_path_and_checks_permissions() {
 }
 
 #[test]
+fn a_move_into_a_quota_keeps_the_group_or_changes_nothing() {
+    let cluster = small_cluster();
+    let runtime = Runtime::new().unwrap();
+    let client = connect(&cluster, &runtime).client().clone();
+    let root = Vfs::new(client.clone(), Credentials::ROOT);
+    let ann = Vfs::new(client.clone(), Credentials { groups: vec![77], ..Credentials::user(4001, 4001) });
+    runtime.block_on(async {
+        for directory in ["/from", "/team"] {
+            root.create_dir(directory, 0o777).await.unwrap();
+        }
+        for (directory, files) in [("small", 1), ("large", 9)] {
+            ann.create_dir(format!("/from/{directory}"), 0o755).await.unwrap();
+            for file in 0..files {
+                ann.write(format!("/from/{directory}/{file}"), b"x").await.unwrap();
+            }
+        }
+        let change = SetAttr { gid: Some(77), mode: Some(0o640), ..SetAttr::default() };
+        let id = ann.metadata("/from/small/0").await.unwrap().inode;
+        client.setattr(ann.credentials(), id, &change).await.unwrap();
+    });
+    cluster.ff(&["fs", "quota", "set", "/team", "--files", "8", "--wait"]).ok();
+    runtime.block_on(async {
+        copy::rename_or_copy(&ann, "/from/small".as_ref(), "/team/small".as_ref()).await.unwrap();
+        let moved = ann.metadata("/team/small/0").await.unwrap();
+        assert_eq!((moved.gid, moved.mode), (77, 0o640));
+        let refused = copy::rename_or_copy(&ann, "/from/large".as_ref(), "/team/large".as_ref()).await;
+        assert_eq!(refused.unwrap_err().kind(), ErrorKind::QuotaExceeded);
+        for (directory, entries) in [("/team", 1), ("/from", 1), ("/from/large", 9)] {
+            assert_eq!(ann.read_dir(directory).await.unwrap().len(), entries, "{directory}");
+        }
+    });
+}
+
+#[test]
 fn overwriting_needs_write_permission_and_keeps_the_identity_of_the_file() {
     let cluster = small_cluster();
     let runtime = Runtime::new().unwrap();

@@ -328,6 +328,9 @@ pub(super) async fn restore(args: RestoreArgs, global: &Global) -> Result<()> {
                 plural(report.attributes_restored, "existing file")
             );
         }
+        for parent in &report.private_parents {
+            text += &format!("\ncreated {} with mode 0700; use chmod to share it", visible(parent));
+        }
         for change in &report.changed_settings {
             text += &format!("\nchanged {}", visible(change));
         }

@@ -54,7 +54,7 @@ pub(super) async fn run(
     let copied = with_fs(global, verb, async |fs| {
         let request = request(fs, direction, paths, &resolved, options).await?;
         anyhow::Ok(match direction {
-            Direction::Put => copy::put(fs, &request, &progress).await?,
+            Direction::Put => copy::put(&fs.for_process(true)?, &request, &progress).await?,
             Direction::Get => copy::get(fs, &request, &progress).await?,
         })
     });

@@ -68,6 +68,9 @@ pub struct RestoreReport {
     pub kept: Vec<String>,
     /// One line for each quota or snapshot schedule that the restore changed.
     pub changed_settings: Vec<String>,
+    /// The outermost of the parent directories that the backup lacks, and that were created with mode 0700.
+    #[serde(default)]
+    pub private_parents: Vec<String>,
     /// The directories whose erasure coding could not be turned on.
     #[serde(default)]
     pub uncoded: Vec<Uncoded>,
@@ -177,7 +180,14 @@ impl Restore<'_> {
         }
         let path = destination.ancestors().nth(lineage.len() + 1).unwrap_or(Path::new("/"));
         let Client { fs, who } = writer.client;
-        let mut parent = writer.operation.runtime.block_on(fs.create_dirs(who, bytes(path), 0o755))?.inode_id;
+        let top = &lineage.first().unwrap_or(&node).meta;
+        let owner = (top.uid.unwrap_or(0), top.gid.unwrap_or(0));
+        let (dir, created) =
+            writer.operation.runtime.block_on(fs.create_private_dirs(who, bytes(path), owner))?;
+        lock(&writer.report)
+            .private_parents
+            .extend(created.map(|path| String::from_utf8_lossy(path).into_owned()));
+        let mut parent = dir.inode_id;
         let paths: Vec<_> = destination.ancestors().skip(1).take(lineage.len()).collect();
         for (node, above) in lineage.into_iter().zip(paths.into_iter().rev()) {
             let target = Target { parent, path: above.to_owned(), node };

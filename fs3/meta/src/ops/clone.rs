@@ -2,7 +2,7 @@
 
 use super::attr::{may_write, note_truncation};
 use super::snapshot::view;
-use super::{coding, inherit, inline, names, sharing};
+use super::{acl, coding, inherit, inline, names, sharing};
 use crate::error::{MetaError, if_exists};
 use crate::ids::Numbers;
 use crate::limits::check_number;
@@ -68,6 +68,11 @@ pub(crate) fn clone(op: &mut Op<'_>, wanted: &Copies, numbers: &[Numbers]) -> Re
         };
         let mut copy = new_like(op, &from, &dir, numbers.0)?;
         bytes += copy_attributes(op, &from, &copy)?;
+        if copy.gid != from.gid {
+            // The members of the new group had only the rights of others.
+            copy.mode &= !0o070 | (copy.mode & 0o007) << 3;
+            acl::follow_mode(op, &mut copy);
+        }
         if from.kind == Kind::File {
             let [own, rest] = numbers.1;
             let contents = freeze(op, &mut from, rest)?;
@@ -99,8 +104,8 @@ pub(crate) fn clone(op: &mut Op<'_>, wanted: &Copies, numbers: &[Numbers]) -> Re
     Ok(CloneReply { inode_ids })
 }
 
-/// A new inode with the attributes of `from`. It keeps the owner if the caller may assign that owner, and
-/// belongs to the caller otherwise.
+/// A new inode with the attributes of `from`. It keeps the owner and the group as far as the caller may
+/// assign them, and belongs to the caller otherwise.
 fn new_like(
     op: &mut Op<'_>,
     from: &InodeRecord,
@@ -118,7 +123,7 @@ fn new_like(
         (from.uid, from.gid, from.mode)
     } else {
         let (gid, mode) = for_new(op.cred, dir, from.kind, without_set_id(from.kind, from.mode));
-        (op.cred.uid, gid, mode)
+        (op.cred.uid, if op.cred.in_group(from.gid) { from.gid } else { gid }, mode)
     };
     let mut copy = op.new_inode(id, from.kind, uid, gid, mode);
     (copy.atime, copy.mtime) = (from.atime, from.mtime);

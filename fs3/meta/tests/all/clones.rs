@@ -439,6 +439,23 @@ async fn a_clone_has_the_attributes_of_its_original() {
 }
 
 #[tokio::test]
+async fn a_clone_gives_the_rights_of_a_group_to_no_other_group() {
+    let mut fixture = Fixture::new().await;
+    let meta = fixture.meta.clone();
+    let inode_id = fixture.make("file", b"text").await;
+    let change =
+        SetAttrRequest { inode_id, mode: Some(0o660), uid: Some(7), gid: Some(8), ..Default::default() };
+    fixture.client.setattr(&meta, change).await.unwrap();
+    for (id, uid, groups, expected) in [(2, 1000, vec![8], (0o660, 8)), (3, 7, vec![], (0o600, 7))] {
+        fixture.client = Client::new(id, 1, uid);
+        fixture.client.groups = groups;
+        let copy = fixture.clone(ROOT, &[(inode_id, &uid.to_string())]).await.unwrap()[0];
+        let copy = fixture.client.getattr(&meta, copy).await.unwrap();
+        assert_eq!((copy.mode, copy.gid), expected);
+    }
+}
+
+#[tokio::test]
 async fn inline_data_is_copied() {
     let mut fixture = Fixture::new().await;
     let id = fixture.make("a", b"").await;

@@ -7,6 +7,7 @@ use super::side::Side;
 use crate::error::{Context as _, optional};
 use crate::{Error, FileKind, Metadata, Result};
 use rustix::io::Errno;
+use std::path::Path;
 
 const MIN_BLOCK_BYTES: u64 = 4 << 10;
 const MAX_BLOCK_BYTES: u64 = 1 << 20;
@@ -64,7 +65,7 @@ async fn copy_contents(
     partial.version = version(&before);
     let output = match take_over(destination, job, partial).await? {
         Some(output) => output,
-        None => destination.create(&partial.path(&job.to), before.mode).await?,
+        None => create(destination, job, &partial.path(&job.to), before.mode).await?,
     };
     let (start, mut offset) = (partial.synced_bytes, partial.synced_bytes);
     advance(start);
@@ -92,6 +93,32 @@ async fn copy_contents(
     }
     destination.finish(output, before.mtime_ns).await?;
     Ok(Summary { files: 1, bytes: offset - start, skipped_files: 0, skipped_bytes: start })
+}
+
+/// Creates the copy with the source's `mode`, less the rights that the file which it replaces denies to others.
+async fn create<S: Side>(destination: &S, job: &Job, path: &Path, mode: u32) -> Result<S::File> {
+    // Without the set-ID bits, because the copy has another owner.
+    let mode = mode & 0o777;
+    let Some(old) = job.existing.as_ref().filter(|old| old.kind == FileKind::File) else {
+        return destination.create(path, mode).await;
+    };
+    // Whoever could read the old file may execute the new one.
+    let old_mode = old.mode | (old.mode & 0o044) >> 2;
+    let mode = mode & (old_mode | 0o700);
+    let file = destination.create(path, mode).await?;
+    let for_strangers = mode & (!0o070 | (old_mode & 0o007) << 3);
+    if for_strangers == mode {
+        return Ok(file);
+    }
+    // The group bits may have been meant for another group, or for the users in an ACL.
+    let had_acl = optional(destination.has_acl(&job.to).await)?.unwrap_or(false);
+    if destination.file_metadata(&file).await?.gid == old.gid && destination.has_acl(path).await? == had_acl {
+        return Ok(file);
+    }
+    // Somebody may have opened the file already, so a change of its mode would not do.
+    destination.finish(file, 0).await?;
+    destination.remove_file(path).await?;
+    destination.create(path, for_strangers).await
 }
 
 /// Renames and opens the longest partial file of the same source version, if there is one.

@@ -4,6 +4,7 @@ use super::side::Side;
 use crate::error::Context as _;
 use crate::{DirEntry, Metadata, Result};
 use fs3_client::Data;
+use fs3_client::path::ACL_XATTR;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
@@ -44,6 +45,11 @@ impl Side for Local {
 
     async fn metadata(&self, path: &Path) -> Result<Metadata> {
         at_path("stat", path, fs::metadata).await.map(Metadata::from)
+    }
+
+    async fn has_acl(&self, path: &Path) -> Result<bool> {
+        let has_acl = |path| Ok(rustix::fs::getxattr(path, ACL_XATTR, &mut [0_u8; 0][..]).is_ok());
+        at_path("read the ACL of", path, has_acl).await
     }
 
     async fn read_dir(&self, path: &Path) -> Result<Vec<DirEntry>> {
@@ -88,8 +94,7 @@ impl Side for Local {
     }
 
     async fn create(&self, path: &Path, mode: u32) -> Result<Arc<File>> {
-        // Without the set-user-ID bit, because the copy has another owner.
-        let create = move |path| File::options().write(true).create_new(true).mode(mode & 0o777).open(path);
+        let create = move |path| File::options().write(true).create_new(true).mode(mode).open(path);
         at_path("create", path, create).await.map(Arc::new)
     }
 

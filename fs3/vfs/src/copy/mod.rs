@@ -1,7 +1,8 @@
 //! Parallel, resumable copies of trees between the local disk and fs3.
 //!
 //! A file is written under a temporary name, synced, and then renamed. So a file that has its final name is
-//! complete, even after a crash. Modes and the modification times of files are preserved.
+//! complete, even after a crash. The modification times of files are preserved, and so are modes, as far as the
+//! umask allows.
 
 mod file;
 mod local;
@@ -10,8 +11,9 @@ mod plan;
 mod remote;
 mod side;
 
+use crate::error::Context as _;
 use crate::new_file::temporary_name;
-use crate::{FileKind, Replace, Result, Vfs};
+use crate::{Replace, Result, Vfs};
 use futures::{StreamExt, stream};
 use local::Local;
 use remote::Remote;
@@ -59,25 +61,23 @@ pub async fn put(fs: &Vfs, request: &Request, progress: Progress<'_>) -> Result<
     Ok(summary)
 }
 
-/// Copies files and trees from fs3 to the local disk. The umask applies to files.
+/// Copies files and trees from fs3 to the local disk.
 pub async fn get(fs: &Vfs, request: &Request, progress: Progress<'_>) -> Result<Summary> {
     copy(&Remote::new(fs), &Local, request, progress).await
 }
 
-/// Renames a file or a tree. If a quota forbids that, copies it and then removes the source, as `mv` does. The copy
-/// gets its name only when it is complete.
+/// Renames a file or a tree. If a quota forbids that, clones it and then removes the source, as `mv` does. The clone
+/// keeps the group and the ACL, and gets its name only when it is complete.
 pub async fn rename_or_copy(fs: &Vfs, from: &Path, to: &Path) -> Result<()> {
     match fs.rename(from, to, Replace::Yes).await {
-        // The copy would follow a link.
-        Err(error)
-            if error.kind() == ErrorKind::CrossesDevices
-                && fs.symlink_metadata(from).await?.kind != FileKind::Symlink => {}
+        Err(error) if error.kind() == ErrorKind::CrossesDevices => {}
         renamed => return renamed,
     }
-    let (staged, side) = (to.with_file_name(temporary_name()), Remote::new(fs));
-    let request = Request { paths: vec![(from.to_owned(), staged.clone())], resume: false };
+    let (original, name) = (fs.inode(from, false).await?, temporary_name());
+    let staged = to.with_file_name(&name);
     let publish = async {
-        copy(&side, &side, &request, &|_, _| ()).await?;
+        let cloned = fs.client.clone_to(&fs.who, &original, (fs.locate(to).await?.0, &name)).await;
+        cloned.context(&format!("copy {} to", from.display()), to)?;
         fs.rename(&staged, to, Replace::Yes).await?;
         Ok(fs.client.sync_directories().await?)
     };
@@ -108,7 +108,7 @@ async fn copy(
     // A directory is created just before its files, while the delegation that it inherits is still held.
     let jobs = jobs.then(async |job| match job.is_directory() && job.is_new() {
         // The final mode may forbid creating the contents.
-        true => destination.create_dir_all(&job.to, job.metadata.mode | 0o700).await.map(|()| job),
+        true => destination.create_dir_all(&job.to, job.metadata.mode & 0o1777 | 0o700).await.map(|()| job),
         false => Ok(job),
     });
     let copies = jobs.map(async |job| match job? {
@@ -134,8 +134,9 @@ async fn copy(
     }
     // An interrupted run has not set the modes of its directories.
     for job in plan.jobs.iter().rev().filter(|job| job.is_directory() && (job.is_new() || request.resume)) {
-        if destination.metadata(&job.to).await?.mode != job.metadata.mode {
-            destination.set_mode(&job.to, job.metadata.mode).await?;
+        let added = 0o700 & !job.metadata.mode;
+        if added != 0 {
+            destination.set_mode(&job.to, destination.metadata(&job.to).await?.mode & !added).await?;
         }
     }
     Ok(summary)

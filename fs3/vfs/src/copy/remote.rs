@@ -4,7 +4,7 @@ use super::side::Side;
 use crate::error::Context as _;
 use crate::metadata::set_time;
 use crate::{DirEntry, File, Metadata, Result, Vfs};
-use fs3_client::{Credentials, Data, OpenMode, SetAttr};
+use fs3_client::{Data, OpenMode, SetAttr};
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::os::unix::ffi::OsStrExt;
@@ -24,9 +24,7 @@ pub(super) struct Remote {
 
 impl Remote {
     pub(super) fn new(vfs: &Vfs) -> Self {
-        // Copies keep their modes.
-        let vfs = Vfs { who: Credentials { umask: 0, ..vfs.who.clone() }, ..vfs.clone() };
-        Self { vfs, directories: RefCell::default(), turns: RefCell::default() }
+        Self { vfs: vfs.clone(), directories: RefCell::default(), turns: RefCell::default() }
     }
 
     async fn turn(&self, directory: u64) -> OwnedMutexGuard<()> {
@@ -54,6 +52,10 @@ impl Side for Remote {
 
     async fn metadata(&self, path: &Path) -> Result<Metadata> {
         self.vfs.metadata(path).await
+    }
+
+    async fn has_acl(&self, path: &Path) -> Result<bool> {
+        Ok(self.vfs.inode(path, true).await?.has_access_list)
     }
 
     async fn read_dir(&self, path: &Path) -> Result<Vec<DirEntry>> {

@@ -12,6 +12,7 @@ pub(super) trait Side {
 
     /// Follows symbolic links.
     async fn metadata(&self, path: &Path) -> Result<Metadata>;
+    async fn has_acl(&self, path: &Path) -> Result<bool>;
     async fn read_dir(&self, path: &Path) -> Result<Vec<DirEntry>>;
     async fn read_link(&self, path: &Path) -> Result<PathBuf>;
     async fn symlink(&self, target: &Path, path: &Path) -> Result<()>;
@@ -21,7 +22,7 @@ pub(super) trait Side {
     async fn remove_file(&self, path: &Path) -> Result<()>;
 
     async fn open(&self, path: &Path, write: bool) -> Result<Self::File>;
-    /// Fails if the path exists.
+    /// Fails if the path exists. The umask applies, as it does to directories.
     async fn create(&self, path: &Path, mode: u32) -> Result<Self::File>;
     async fn file_metadata(&self, file: &Self::File) -> Result<Metadata>;
     /// Returns no data at the end of the file.

@@ -34,23 +34,26 @@ async fn free_path(fs: &Vfs, path: &[&str], suffix: &str) -> Result<String> {
     unreachable!("a directory has a limited number of entries")
 }
 
-/// Creates the missing parents of `path`. Those in `originals`, which are the innermost ones, get their former owners and
-/// permissions, so that a private file stays private.
-async fn create_parents(fs: &Vfs, path: &[&str], originals: &[Inode]) -> Result<()> {
-    for depth in 1..path.len() {
+/// Creates the missing parents of `path`, so that a private file stays private. Those in `originals`, which are the
+/// innermost ones, get their former owners and permissions. The others get mode 0700 and the owner of `top`, the outermost
+/// entry that the snapshot has. Returns the first of those.
+async fn create_parents(fs: &Vfs, path: &[&str], originals: &[Inode], top: &Inode) -> Result<Option<String>> {
+    let known = path.len().saturating_sub(originals.len());
+    let above = absolute(&path[..known.saturating_sub(1)]);
+    let created =
+        fs.client().create_private_dirs(fs.credentials(), above.as_bytes(), (top.uid, top.gid)).await;
+    let (_, private) =
+        created.map_err(cause).with_context(|| format!("cannot create the directory {above}"))?;
+    for (depth, original) in (known..).zip(originals) {
         let dir = absolute(&path[..depth]);
         if directory(fs, &dir).await?.is_some() {
             continue;
         }
-        let Some(original) = originals.iter().nth_back(path.len() - 1 - depth) else {
-            fs.create_dir(&dir, 0o777).await?;
-            continue;
-        };
         let entry = (fs.locate(dir.as_ref()).await?.0, path[depth - 1]);
         let created = fs.client().clone_inode(fs.credentials(), original.inode_id, entry).await;
         created.map_err(cause).with_context(|| format!("cannot create the directory {dir}"))?;
     }
-    Ok(())
+    Ok(private.map(|path| String::from_utf8_lossy(path).into_owned()))
 }
 
 async fn clone(fs: &Vfs, original: &Inode, to: &str) -> Result<Cloned> {
@@ -87,13 +90,18 @@ pub(super) async fn run(
         bail!("the snapshot does not have this path: see `ff fs snapshot versions {path}`");
     };
     let (path, present) = (absolute(&history.path), existing(fs, path).await?);
+    let mut private_parent = None;
     let mut destination = match (to, &present) {
         (Some(to), _) if existing(fs, to).await?.is_some() => {
             bail!("{to} already exists: choose another path")
         }
         (Some(to), _) => to.to_owned(),
         (None, Some(_)) => free_path(fs, &history.path, &format!("restored-{}", snapshot.name)).await?,
-        (None, None) => create_parents(fs, &history.path, &parents).await.map(|()| path.clone())?,
+        (None, None) => {
+            let top = parents.first().unwrap_or(&original);
+            private_parent = create_parents(fs, &history.path, &parents, top).await?;
+            path.clone()
+        }
     };
     let Cloned { names, bytes } = clone(fs, &original, &destination).await?;
     let mut kept = None;
@@ -104,6 +112,9 @@ pub(super) async fn run(
     let output = json!({ "path": destination, "kept": kept, "names": names, "bytes": bytes });
     say(global, &output, || {
         let mut text = format!("restored {destination}: {}, {}", plural(names, "entry"), ByteSize(bytes));
+        if let Some(parent) = &private_parent {
+            text += &format!("\ncreated {parent} with mode 0700; use chmod to share it");
+        }
         if let (Some(kept), Some(present)) = (&kept, present) {
             text += &format!("\nthe former {destination} is now {kept}");
             if present.kind() == fs3_client::InodeKind::Directory {
