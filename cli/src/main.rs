@@ -57,6 +57,7 @@ fn main() -> ExitCode {
     limits::adapt();
     let (mut name, mut json) = ("ff", false);
     let result = if let Some(request) = mount_helper::Request::called(std::env::args_os()) {
+        deny_writes_by_others();
         alone(Box::pin(async { request?.run().await.map(|()| ExitCode::SUCCESS) }))
     } else if let Some((tool, arguments)) = slurm::Tool::called(std::env::args_os().collect()) {
         name = tool.name();
@@ -89,6 +90,13 @@ fn main() -> ExitCode {
             fail(name, json, &limits::explain(out::with_causes(&error)), code)
         }
     }
+}
+
+/// Tightens the umask of a command that creates or runs services. Whoever can write their directories controls them.
+fn deny_writes_by_others() {
+    use rustix::fs::Mode;
+    let inherited = rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    rustix::process::umask(inherited | Mode::WGRP | Mode::WOTH);
 }
 
 fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
@@ -129,6 +137,17 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
             } else if matches!(command, Command::Fs(_) | Command::Backup(_)) {
                 firefly_context::process::raise_descriptor_limit();
                 limits::exit_at_limit();
+            }
+            if matches!(
+                command,
+                Command::Up(_)
+                    | Command::Init(_)
+                    | Command::Cluster(_)
+                    | Command::Serve(_)
+                    | Command::Store(_)
+                    | Command::Fs(fs::FsCommand::Mount { .. } | fs::FsCommand::Remount { .. })
+            ) {
+                deny_writes_by_others();
             }
             let is_dedicated = matches!(&command, Command::Serve(args) if args.is_dedicated_storage());
             let runtime =

@@ -5,6 +5,7 @@ pub use firefly_control::process::start_ticks;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use std::fs;
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -28,7 +29,8 @@ pub struct ProcessRecord {
 
 /// A command that outlives the terminal. It has its own session and no input, and its output is appended to `log`.
 pub fn detached(program: &Path, log: &Path) -> Result<Command> {
-    let open = fs::OpenOptions::new().create(true).append(true).open(log);
+    // Logs name the files and jobs of all users.
+    let open = fs::OpenOptions::new().create(true).append(true).mode(0o600).open(log);
     let log = open.with_context(|| format!("cannot write {}", log.display()))?;
     let mut command = Command::new(program);
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
