@@ -54,6 +54,7 @@ mod packages;
 mod parts;
 mod paths;
 mod pins;
+mod privacy;
 mod quickstart;
 mod quotas;
 mod rclone;
