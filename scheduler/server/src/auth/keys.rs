@@ -207,3 +207,25 @@ impl Keys {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Caller, Role};
+    use super::*;
+
+    #[test]
+    fn keys_of_revoked_and_lost_tokens_end_but_those_of_administrators_stay() {
+        let token = |id, revoked_unix_ms| {
+            let token = Caller::person("ann", Role::User).token.unwrap();
+            Token { id, revoked_unix_ms, hash: format!("0000000{id}"), ..(*token).clone() }
+        };
+        let tokens = Tokens::of(vec![token(1, 0), token(2, 9)]);
+        let users = KeyUsers::One { uid: 7, gid: 7, groups: vec![7] };
+        let grant =
+            KeyGrant { id: 1, root: InodeId(1), expires_unix_s: 0, read_only: false, node: None, users };
+        let names = ["token-1-00000001-a", "token-2-00000002-a", "token-3-00000003-a", "token-3-for-ann"];
+        let ended = |includes_orphans| names.map(|name| ended_keys(&tokens, includes_orphans)(name, &grant));
+        assert_eq!(ended(true), [false, true, true, false]);
+        assert_eq!(ended(false), [false, true, false, false]);
+    }
+}
