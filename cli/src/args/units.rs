@@ -5,7 +5,7 @@ use clap::{Arg, Command};
 
 /// The value names of numbers that have no unit. A size or a duration is a `ByteSize` or a `Span` instead.
 const UNITLESS: &str = "N K ID PORT RANK RANKS LINES FILES THREADS EPOCHS SEED LOAD FAULTS FACTOR PRIORITY SIGNAL \
-    RESTARTS NODES NODES[/ZONES] NUMBERS[%M] UID[:GID] STANDBYS STEPFACTOR ITERS WARMUP_ITERS CHECK ROOT";
+    RESTARTS NODES NODES[/ZONES] NUMBERS[%M] UID UID[:GID] STANDBYS STEPFACTOR ITERS WARMUP_ITERS CHECK ROOT";
 
 /// The endings of option names that state their unit.
 const UNIT_ENDINGS: [&str; 4] = ["seconds", "days", "bytes", "mib"];

@@ -448,7 +448,7 @@ async fn a_clone_gives_the_rights_of_a_group_to_no_other_group() {
     fixture.client.setattr(&meta, change).await.unwrap();
     for (id, uid, groups, expected) in [(2, 1000, vec![8], (0o660, 8)), (3, 7, vec![], (0o600, 7))] {
         fixture.client = Client::new(id, 1, uid);
-        fixture.client.groups = groups;
+        fixture.client.caller.groups = groups;
         let copy = fixture.clone(ROOT, &[(inode_id, &uid.to_string())]).await.unwrap()[0];
         let copy = fixture.client.getattr(&meta, copy).await.unwrap();
         assert_eq!((copy.mode, copy.gid), expected);
