@@ -160,12 +160,22 @@ fn a_mount_with_a_user_key_gives_a_local_user_the_rights_of_that_user_and_no_mor
     }
 }
 
+/// Unmounts after a failure too. The removal of the cluster's directory would otherwise wait for the stopped cluster.
+struct Unmount(PathBuf);
+
+impl Drop for Unmount {
+    fn drop(&mut self) {
+        let _ = fs3_mount::unmount(&self.0);
+    }
+}
+
 #[test]
 fn a_mount_with_a_user_key_stays_with_one_local_user_unless_it_is_shared() {
     let mut cluster = Cluster::start_shape(&Shape { port_base: 0, agents: 0, ..Shape::default() });
     populate(&cluster.mount());
     chmod(cluster.dir(), 0o755);
     let (state, at) = (key(&cluster, "ann", &["--user", "4001:4001"]), cluster.dir().join("private"));
+    let _unmount = Unmount(at.clone());
     let sudo = |uid: &str, line: &str| {
         let line = line.replace("FF", &format!("{} --state {}", ff().display(), state.display()));
         firefly_tests::images::sh(cluster.dir(), &format!("SUDO_UID={uid} {line}")).ok()
