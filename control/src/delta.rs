@@ -32,7 +32,10 @@ impl Entry for TargetInfo {
 
     fn differs(&self, old: &Self) -> bool {
         let Self { used_bytes, capacity_bytes, disk_free_bytes, scrub, resync, .. } = *old;
+        // The metadata server follows the findings of the scrub, but not its progress.
+        let finding = |target: &Self| target.scrub.map_or(0, |scrub| scrub.last_finding);
         Self { used_bytes, capacity_bytes, disk_free_bytes, scrub, resync, ..self.clone() } != *old
+            || finding(self) != finding(old)
     }
 }
 

@@ -2,7 +2,7 @@
 //! logs and metrics.
 
 /// Of the namespace and file locks, by the lower byte of the number. Empty: nobody uses it.
-pub static META: [&str; 0x3e] = [
+pub static META: [&str; 0x3f] = [
     "",
     "lookup",
     "getattr",
@@ -65,6 +65,7 @@ pub static META: [&str; 0x3e] = [
     "listsnapshotschedules",
     "fenceattempts",
     "checkattempts",
+    "damage",
 ];
 
 /// Of chunks.
@@ -221,6 +222,7 @@ pub mod meta {
     pub const LIST_SNAPSHOT_SCHEDULES: u16 = 0x013b;
     pub const FENCE_ATTEMPTS: u16 = 0x013c;
     pub const CHECK_ATTEMPTS: u16 = 0x013d;
+    pub const DAMAGE: u16 = 0x013e;
 }
 
 /// File locks.

@@ -17,7 +17,7 @@ const FS: Groups = &[
     ("Files, for users", "ls stat summary df put get cat clone rm snapshot trash"),
     ("Mounts, for users", "mount umount remount warmup stats profile"),
     ("Storage, for operators", "quota key erasure-coding disk node replication rebalance"),
-    ("Diagnosis and repair, for operators", "fsck scrub gc workers info chain target bench mdtest"),
+    ("Diagnosis and repair, for operators", "damage fsck scrub gc workers info chain target bench mdtest"),
 ];
 
 pub(super) fn with_grouped_help(ff: Command) -> Command {

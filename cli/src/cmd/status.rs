@@ -5,7 +5,7 @@ use anyhow::{Result, bail};
 use firefly_console::plural;
 use firefly_context::{Context, Global, routing};
 use firefly_control::ChainHealth;
-use firefly_doctor::status::network;
+use firefly_doctor::status::{Problem, network};
 use firefly_types::text::visible;
 use std::time::{Duration, Instant};
 
@@ -122,7 +122,9 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
     } else {
         status.print();
     }
-    conclude(status.verdict.problems.iter().map(|it| (it.to_string(), it.is_failure)).collect(), args)
+    // A script waits for the replicas before it repairs the files.
+    let fails = |problem: &Problem| problem.is_failure && !(args.wait && problem.is_data_loss);
+    conclude(status.verdict.problems.iter().map(|it| (it.to_string(), fails(it))).collect(), args)
 }
 
 /// The command's result, from each problem's text and whether it is a failure.

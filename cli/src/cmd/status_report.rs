@@ -10,7 +10,7 @@ use firefly_context::process::ProcessRecord;
 use firefly_control::ChainHealth;
 use firefly_control::disks::{Redundancy, disks};
 use firefly_doctor::status::backups::{RoleBackup, describe_age};
-use firefly_doctor::status::{Facts, Group, Membership, Part, Problem, Verdict, judge};
+use firefly_doctor::status::{Facts, Group, Membership, Part, Problem, Verdict, damage, judge};
 use firefly_local::LocalCluster;
 use firefly_local::supervise::Restarts;
 use firefly_proto::mgmtd::RoutingTable;
@@ -79,6 +79,7 @@ impl Status {
             "snapshot_bytes": facts.routing().map(|_| facts.snapshot_bytes()),
             "redundancy": facts.routing().map(Redundancy::of),
             "problems": verdict.problems.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "damage": facts.damage.as_ref().map(damage::to_json),
             "next_failure": verdict.next_failure,
             "recovery": facts.manager.up().map(|manager| recovery::to_json(&manager.recovery)),
             "backups": facts.backups,
@@ -141,6 +142,7 @@ impl Status {
                 directory.display()
             );
         }
+        damage::lines(facts).iter().for_each(|line| println!("damaged: {}", visible(line)));
         verdict.next_failure.iter().for_each(|line| println!("next failure: {}", visible(line)));
         verdict.problems.iter().for_each(|problem| println!("attention: {}", visible(&problem.to_string())));
     }

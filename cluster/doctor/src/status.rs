@@ -3,6 +3,7 @@
 //! [`gather`] collects [`Facts`], and [`judge`] draws the conclusions without any I/O.
 
 pub mod backups;
+pub mod damage;
 mod facts;
 mod gather;
 mod judge;

@@ -142,13 +142,17 @@ pub(crate) fn for_users(config: NodeConfig, state: PathBuf, secret: ClusterSecre
             let refresh = move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
                 let verdict = runtime.ok().map(|runtime| {
-                    let verdict = status::judge(&runtime.block_on(facts(&context)));
+                    let facts = runtime.block_on(facts(&context));
+                    let (verdict, damaged_files) = (status::judge(&facts), status::damage::lines(&facts));
                     let problems = verdict
                         .problems
                         .iter()
                         .map(|it| HealthProblem { text: it.to_string(), is_failure: it.is_failure })
                         .collect();
-                    (Instant::now(), GetHealthReply { problems, next_failure: verdict.next_failure })
+                    (
+                        Instant::now(),
+                        GetHealthReply { problems, next_failure: verdict.next_failure, damaged_files },
+                    )
                 });
                 *lock(&cache) = Cache { verdict, is_refreshing: false };
             };

@@ -10,6 +10,7 @@ mod file_backup;
 mod founding;
 pub mod health;
 mod identity;
+mod inspector;
 mod linger;
 mod machine_plan;
 pub mod members;

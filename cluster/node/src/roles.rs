@@ -116,8 +116,10 @@ impl Node {
                     let backups = file_backup::trigger(Arc::downgrade(&store), cluster_dir.clone());
                     let running =
                         fs3_meta::serve_on(store, config.clone(), fs3_meta::cluster_chunks(&config), stop);
+                    let inspector = Arc::new(crate::inspector::Fsck::new(&config));
                     Box::pin(async move {
                         let running = running.await?;
+                        running.meta.set_inspector(inspector);
                         Ok(Box::pin(async move {
                             tokio::select! {
                                 stopped = running.stopped() => Ok(stopped?),

@@ -130,8 +130,8 @@ impl ChunkIo {
                 && self.is_lost(coded, part).await
             {
                 let message = format!(
-                    "{what}: more than {} chunks of its erasure-coded stripe are missing or corrupt; run `ff fs fsck` to \
-                     list the damaged files",
+                    "{what}: more than {} chunks of its erasure-coded stripe are missing or corrupt; `ff fs damage` \
+                     lists the damaged files",
                     coded.scheme().parity()
                 );
                 return Err(FsError::invalid(ErrorKind::Corrupt, message));
@@ -278,7 +278,8 @@ impl ChunkIo {
             offset: part.offset,
             length: bytes.len() as u32,
             chunk_bytes: coded.chunk_bytes(),
-            expected_length: 0,
+            // A chunk has no holes, so zeros in place of its lost beginning would be read as data.
+            expected_length: part.offset,
         };
         self.update(update, Some(bytes)).await.map(drop)
     }
@@ -356,7 +357,10 @@ impl ChunkClient {
         Ok(self.io.payload(&whole).await)
     }
 
-    /// Rewrites one chunk of a stripe if it is missing or corrupt. Returns whether it was.
+    /// Rewrites what is missing or corrupt in one chunk of a stripe. Returns whether there was any such part.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Corrupt`] if a block is lost for good. The other blocks are rebuilt first.
     pub(crate) async fn rebuild_shard(
         &self,
         data: DataId,
@@ -364,20 +368,37 @@ impl ChunkClient {
         stripe: u32,
         position: usize,
     ) -> Result<bool, FsError> {
-        let (shard, mut is_new) = (coded.shard(stripe, position), false);
-        for offset in (0..shard.bytes).step_by(ENCODE_BYTES as usize) {
-            let part = StripeRange { data, stripe, offset, length: ENCODE_BYTES };
-            if self.io.read_shard(coded, part, position).await.is_ok() {
-                continue;
+        let (shard, mut is_new, mut has_loss) = (coded.shard(stripe, position), false, false);
+        let what = format!("rebuild of chunk {} of erasure-coded data {data}", shard.index);
+        let part = |offset, length| StripeRange { data, stripe, offset, length };
+        let offsets = (0..shard.bytes).step_by(ENCODE_BYTES as usize).rev();
+        // A stack, whose next part has the lowest offset.
+        let mut parts: Vec<_> =
+            offsets.map(|offset| part(offset, ENCODE_BYTES.min(shard.bytes - offset))).collect();
+        while let Some(next) = parts.pop() {
+            let Err(own_error) = self.io.read_shard(coded, next, position).await else { continue };
+            if has_loss && own_error == ShardError::Missing {
+                break;
             }
-            let what = format!("chunk {} of erasure-coded data {data}", shard.index);
-            let bytes = self
-                .io
-                .reconstruct(coded, part, position)
-                .await
-                .ok_or_else(|| stripe_unavailable(&what, coded))?;
-            self.io.write_shard(coded, part, shard, bytes).await?;
-            is_new = true;
+            if let Some(bytes) = self.io.reconstruct(coded, next, position).await {
+                self.io.write_shard(coded, next, shard, bytes).await?;
+                is_new = true;
+            } else if !self.io.is_lost(coded, next).await {
+                return Err(stripe_unavailable(&what, coded));
+            } else if next.length > CHECKSUM_BLOCK {
+                // The chunks may be corrupt in different blocks, and then each block can still be reconstructed.
+                let half = (next.length / 2).next_multiple_of(CHECKSUM_BLOCK);
+                parts.extend([part(next.offset + half, next.length - half), part(next.offset, half)]);
+            } else {
+                has_loss = true;
+            }
+        }
+        if has_loss {
+            let message = format!(
+                "{what}: more than {} chunks of its stripe are missing or corrupt; `ff fs damage` lists the damaged files",
+                coded.scheme().parity()
+            );
+            return Err(FsError::invalid(ErrorKind::Corrupt, message));
         }
         Ok(is_new)
     }

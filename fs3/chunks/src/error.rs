@@ -43,8 +43,8 @@ pub enum FsError {
     },
     /// Every replica's bytes fail their checksum.
     #[error(
-        "{what}: checksum mismatch on every reachable replica; run `ff fs scrub start --wait` to \
-         see what can be repaired"
+        "{what}: checksum mismatch on every reachable replica; `ff fs damage` lists the damaged \
+         files"
     )]
     Corrupt {
         /// What was wanted.

@@ -43,4 +43,4 @@ pub use discard::RemovedFiles;
 pub use error::FsError;
 pub use options::ClientOptions;
 pub use stats::ClientStats;
-pub use tasks::COPY_DEADLINE;
+pub use tasks::{COPY_DEADLINE, Rebuilt};

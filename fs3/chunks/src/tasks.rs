@@ -13,11 +13,11 @@ use fs3_core::coding::{Coded, Scheme};
 use fs3_core::layout::{Layout, MAX_CHUNK_BYTES};
 use fs3_core::shares::Shares;
 use fs3_core::sparse::HoleMap;
-use futures::stream::{self, StreamExt};
+use futures::stream::{FuturesUnordered, StreamExt};
 use prost::Message;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 /// A server starts the write of a copy within this time after the request, or never.
@@ -29,8 +29,20 @@ const MAX_STRIPES: usize = 16;
 /// Longer than the retries of a server that cannot read or write a chunk.
 const STRIPE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// If a target still serves this long after a write, the manager has stored its log position. It assumes the default timing.
-const ROLLBACK_WINDOW: Duration = Duration::from_secs(3);
+/// A rebuild gives up on a file after this many failures in a row, because its servers are then probably down.
+const MAX_REBUILD_FAILURES: usize = 2 * MAX_STRIPES;
+
+/// Managers before 0.6.0 do not send their rollback window. This is the one of their default timing.
+const DEFAULT_ROLLBACK_WINDOW: Duration = Duration::from_secs(3);
+
+/// The result of a rebuild, in chunks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Rebuilt {
+    /// They were missing or corrupt, and are complete now.
+    pub written: u64,
+    /// Too few chunks of their stripes are intact.
+    pub lost: u64,
+}
 
 fn invalid(why: &str) -> FsError {
     FsError::invalid(ErrorKind::InvalidArgument, format!("cannot run the task: {why}"))
@@ -57,6 +69,46 @@ fn parse_coded(message: &CodedLayout) -> Result<Coded, FsError> {
 pub(crate) fn parse_chunk(key: Option<ChunkKey>) -> Result<ChunkId, FsError> {
     let key = key.ok_or_else(|| invalid("it names no chunk"))?;
     Ok(ChunkId { data: DataId(key.data_id), generation: Generation(key.generation), index: key.index })
+}
+
+/// One task for each chunk that these chains have of these stripes, with its chain.
+fn rebuild_tasks(
+    coded: &Coded,
+    stripes: Range<u32>,
+    chains: Vec<ChainId>,
+) -> impl Iterator<Item = (ChainId, StripeRequest)> + Send {
+    let width = coded.scheme().width();
+    let places = stripes.flat_map(move |stripe| (0..width).map(move |position| (stripe, position)));
+    places.filter_map(move |(stripe, position)| {
+        let shard = coded.shard(stripe, position);
+        let task = StripeRequest { stripe, rebuild: Some(position as u32), ..Default::default() };
+        (shard.bytes > 0 && chains.contains(&shard.chain)).then_some((shard.chain, task))
+    })
+}
+
+/// The chains that differ between two results of [`ChunkClient::chain_versions`].
+fn changed_chains(coded: &Coded, old: &[Option<u64>], new: &[Option<u64>]) -> Vec<ChainId> {
+    let chains = coded.chains().iter().zip(old.iter().zip(new));
+    chains.filter(|(_, (old, new))| old != new).map(|(chain, _)| *chain).collect()
+}
+
+/// Runs tasks, and returns the first error. After `max_failures` in a row, no further one is started. Those in flight are
+/// awaited, so that the caller's cleanup comes after their writes.
+async fn run_tasks<T>(
+    mut tasks: impl Iterator<Item = impl Future<Output = Result<T, FsError>>>,
+    max_failures: usize,
+) -> Result<(), FsError> {
+    let (mut in_flight, mut failures, mut result) = (FuturesUnordered::new(), 0, Ok(()));
+    loop {
+        if failures < max_failures {
+            in_flight.extend(tasks.by_ref().take(MAX_STRIPES - in_flight.len()));
+        }
+        match in_flight.next().await {
+            None => return result,
+            Some(Ok(_)) if failures < max_failures => failures = 0,
+            Some(done) => (failures, result) = (failures + 1, result.and(done.map(drop))),
+        }
+    }
 }
 
 impl ChunkClient {
@@ -152,9 +204,12 @@ impl ChunkClient {
             let sources =
                 shards.filter(|shard| shard.bytes > 0).map(|shard| source(shard.index, shard.bytes));
             let sources = sources.collect::<Result<_, FsError>>()?;
-            Ok((coded.shard(stripe, 0).chain, StripeRequest { stripe, sources, ..Default::default() }))
+            let task = StripeRequest { stripe, sources, ..Default::default() };
+            Ok::<_, FsError>((coded.shard(stripe, 0).chain, task))
         };
-        self.dispatch(to, coded, coded.stripes().map(task)).await.map(drop)
+        let tasks =
+            coded.stripes().map(task).map(|task| async move { self.delegate(to, coded, task?).await });
+        run_tasks(tasks, 1).await
     }
 
     /// The versions of the chains of erasure-coded data. Take them before [`Self::encode`], for [`Self::confirm`].
@@ -164,7 +219,7 @@ impl ChunkClient {
     }
 
     /// Waits until the manager would detect a rollback of newly encoded chunks. They have no replica that would reveal it.
-    /// If a chain has changed since `versions`, its disk may have lost some already, so all are verified.
+    /// If a chain has changed since `versions`, its disk may have lost some already, so all its chunks are verified.
     pub async fn confirm(
         &self,
         data: DataId,
@@ -173,67 +228,59 @@ impl ChunkClient {
     ) -> Result<(), FsError> {
         let (all, groups) = (coded.stripes(), coded.chains().len() / coded.scheme().width());
         let one_per_group = all.start..all.end.min(all.start + groups as u32);
+        let verify = |stripes: Range<u32>, chains: Vec<ChainId>| {
+            run_tasks(
+                rebuild_tasks(coded, stripes, chains).map(move |task| self.delegate(data, coded, task)),
+                1,
+            )
+        };
         loop {
-            tokio::time::sleep(ROLLBACK_WINDOW).await;
+            let window = match self.io.routing().current().table().rollback_window_ms {
+                0 => DEFAULT_ROLLBACK_WINDOW,
+                ms => Duration::from_millis(ms.into()),
+            };
+            tokio::time::sleep(window).await;
             // This shows that each target still serves, and brings the routing table up to date.
-            self.rebuild_stripes(data, coded, one_per_group.clone(), |_| true).await?;
+            verify(one_per_group.clone(), coded.chains().to_vec()).await?;
             let current = self.chain_versions(coded);
-            if current == versions {
+            let changed = changed_chains(coded, &versions, &current);
+            if changed.is_empty() {
                 return Ok(());
             }
             versions = current;
-            self.rebuild_stripes(data, coded, all.clone(), |_| true).await?;
+            verify(all.clone(), changed).await?;
         }
     }
 
-    /// Rebuilds the missing or corrupt erasure-coded chunks on one chain. Returns their number. Idempotent.
-    pub async fn rebuild(&self, data: DataId, coded: &Coded, chain: ChainId) -> Result<u64, FsError> {
-        self.rebuild_stripes(data, coded, coded.stripes(), |other| other == chain).await
-    }
-
-    async fn rebuild_stripes(
+    /// Rebuilds the missing or corrupt chunks that one chain has of these stripes. Idempotent. A stripe that is lost or
+    /// unavailable does not stop the others.
+    pub async fn rebuild(
         &self,
         data: DataId,
         coded: &Coded,
+        chain: ChainId,
         stripes: Range<u32>,
-        is_chosen: impl Fn(ChainId) -> bool,
-    ) -> Result<u64, FsError> {
-        let task = |(stripe, position): (u32, usize)| {
-            let shard = coded.shard(stripe, position);
-            let task = StripeRequest { stripe, rebuild: Some(position as u32), ..Default::default() };
-            (shard.bytes > 0 && is_chosen(shard.chain)).then_some(Ok((shard.chain, task)))
-        };
-        let places =
-            stripes.flat_map(|stripe| (0..coded.scheme().width()).map(move |position| (stripe, position)));
-        self.dispatch(data, coded, places.filter_map(task)).await
+    ) -> Result<Rebuilt, FsError> {
+        let (written, lost) = (&AtomicUsize::new(0), &AtomicUsize::new(0));
+        let tasks = rebuild_tasks(coded, stripes, vec![chain]).map(|task| async move {
+            match self.delegate(data, coded, task).await {
+                Ok(has_written) => Ok(written.fetch_add(has_written.into(), Relaxed)),
+                Err(error) if error.kind() == ErrorKind::Corrupt => Ok(lost.fetch_add(1, Relaxed)),
+                Err(error) => Err(error),
+            }
+        });
+        run_tasks(tasks, MAX_REBUILD_FAILURES).await?;
+        Ok(Rebuilt { written: written.load(Relaxed) as u64, lost: lost.load(Relaxed) as u64 })
     }
 
-    /// Runs each task on the server of its chain, and returns how many have written something. After a failure none is
-    /// started, but those in flight are awaited, so that the caller's cleanup comes after their writes.
-    async fn dispatch(
+    /// Runs a task on the server of its chain. Returns whether it has written anything.
+    async fn delegate(
         &self,
         data: DataId,
         coded: &Coded,
-        tasks: impl Iterator<Item = Result<(ChainId, StripeRequest), FsError>>,
-    ) -> Result<u64, FsError> {
-        let has_failed = &AtomicBool::new(false);
-        let runs = tasks.take_while(|_| !has_failed.load(Relaxed)).map(|task| async move {
-            let (chain, task) = task?;
-            self.delegate(
-                chain,
-                StripeRequest { data_id: data.get(), coded: Some(coded_message(coded)), ..task },
-            )
-            .await
-        });
-        let (mut results, mut written) = (stream::iter(runs).buffer_unordered(MAX_STRIPES), Ok(0));
-        while let Some(result) = results.next().await {
-            written = written.and_then(|sum| Ok(sum + u64::from(result?)));
-            has_failed.store(written.is_err(), Relaxed);
-        }
-        written
-    }
-
-    async fn delegate(&self, chain: ChainId, task: StripeRequest) -> Result<bool, FsError> {
+        (chain, task): (ChainId, StripeRequest),
+    ) -> Result<bool, FsError> {
+        let task = StripeRequest { data_id: data.get(), coded: Some(coded_message(coded)), ..task };
         if self.runs_tasks(chain, <[_]>::last) {
             let what = format!("erasure coding of stripe {} of data {}", task.stripe, task.data_id);
             let request = |chain_version, target: TargetId| {
@@ -263,5 +310,37 @@ impl ChunkClient {
             Some(position) => self.rebuild_shard(data, &coded, stripe, position as usize).await,
             None => self.encode_stripe(&task.sources, data, &coded, stripe).await.map(|()| true),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[tokio::test]
+    async fn failed_stripes_stop_the_others_only_if_many_fail_in_a_row() {
+        let run = async |fails: fn(usize) -> bool, max_failures| {
+            let started = &Cell::new(0);
+            let task = |number| async move {
+                started.set(started.get() + 1);
+                if fails(number) { Err(invalid("a test")) } else { Ok(()) }
+            };
+            assert!(run_tasks((0..1000).map(task), max_failures).await.is_err());
+            started.get()
+        };
+        assert_eq!(run(|number| number % 2 == 0, MAX_REBUILD_FAILURES).await, 1000);
+        assert!(run(|_| true, MAX_REBUILD_FAILURES).await < MAX_REBUILD_FAILURES + MAX_STRIPES);
+        assert_eq!(run(|number| number == 0, 1).await, MAX_STRIPES);
+    }
+
+    #[test]
+    fn only_the_chunks_of_changed_chains_are_verified() {
+        let chains = [3, 4, 5].map(ChainId).into();
+        let coded = Coded::new(Scheme::new(2, 1).unwrap(), 1 << 16, 0, 20 << 16, chains).unwrap();
+        let changed = changed_chains(&coded, &[Some(1); 3], &[Some(1), Some(2), Some(1)]);
+        let verified: Vec<_> =
+            rebuild_tasks(&coded, coded.stripes(), changed).map(|(chain, _)| chain).collect();
+        assert_eq!(verified, [ChainId(4); 10]);
     }
 }

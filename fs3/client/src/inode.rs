@@ -30,6 +30,7 @@ pub(crate) struct OpenInode {
     pub(crate) id: u64,
     /// 0 for a live file.
     pub(crate) snapshot_id: u64,
+    pub(crate) has_reported_damage: AtomicBool,
     pub(crate) shared: Arc<Shared>,
     /// For writebacks that outlive their callers.
     pub(crate) this: Weak<Self>,
@@ -75,6 +76,7 @@ impl OpenInode {
             this: this.clone(),
             id: attr.inode_id,
             snapshot_id: attr.snapshot_id,
+            has_reported_damage: AtomicBool::new(false),
             shared,
             gate: RwLock::new(()),
             publishing: tokio::sync::Mutex::new(()),

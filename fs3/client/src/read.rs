@@ -192,7 +192,7 @@ impl File {
                             has_waited = true;
                             continue;
                         }
-                        Err(ReadFailure::Error(error)) => return Err(error),
+                        Err(ReadFailure::Error(error)) => return Err(self.inode.report_damage(error)),
                         Err(ReadFailure::Miss(miss, version)) => {
                             drop((reading, gate));
                             misses += 1;

@@ -270,7 +270,7 @@ impl Batch<'_> {
             return;
         }
         if let Some(error) = pending.error.take() {
-            return self.sink.complete(index, Err(*error));
+            return self.sink.complete(index, Err(self.ranges[index].file.inode.report_damage(*error)));
         }
         let is_current = self.is_current && !self.ranges[index].file.inode.may_have_lost_snapshot();
         if pending.is_deferred || !is_current || self.may_be_torn(index) {

@@ -214,6 +214,19 @@ pub struct Shard {
     pub bytes: u32,
 }
 
+/// The chunks that one chain stores of some consecutive stripes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct StripeRun {
+    /// The erasure-coded data.
+    pub data: DataId,
+    /// The chain.
+    pub chain: ChainId,
+    /// The first stripe.
+    pub first: u32,
+    /// The last stripe.
+    pub last: u32,
+}
+
 impl Coded {
     /// Covers a file from the stripe-aligned chunk `first` up to the file offset `length`.
     /// Successive stripes rotate over groups of `chains`, each as wide as a stripe.

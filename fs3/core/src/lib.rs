@@ -19,6 +19,7 @@ pub mod new_inode;
 pub mod node;
 pub mod placement;
 pub mod schedule;
+pub mod scrub;
 pub mod shares;
 pub mod snapshots;
 pub mod sparse;

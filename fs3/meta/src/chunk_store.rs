@@ -3,13 +3,14 @@
 use crate::schema::FileLayout;
 use firefly_net::Identity;
 use firefly_types::{ChainId, ClientId, DataId, ErrorKind, Generation, WireError};
-use fs3_chunks::ChunkClient;
+use fs3_chunks::{ChunkClient, Rebuilt};
 use fs3_core::coding::Coded;
 use fs3_core::layout::Layout;
 use fs3_core::shares::{Data, Share, Shares, Span};
 use fs3_core::sparse::HoleMap;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::StreamExt;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{OnceCell, SemaphorePermit};
 
@@ -127,13 +128,14 @@ pub trait ChunkRemover: Send + Sync + 'static {
         Box::pin(std::future::ready(Err("this server does not support erasure coding".into())))
     }
 
-    /// Rebuilds the chunks of erasure-coded data that a chain lacks, and returns their number. Repeating it is harmless.
+    /// Rebuilds the chunks of these stripes that are missing or corrupt on a chain. Repeating it is harmless.
     fn refill<'a>(
         &'a self,
         _data: DataId,
         _coded: &'a Coded,
         _chain: ChainId,
-    ) -> BoxFuture<'a, Result<u64, String>> {
+        _stripes: Range<u32>,
+    ) -> BoxFuture<'a, Result<Rebuilt, String>> {
         Box::pin(std::future::ready(Err("this server does not support erasure coding".into())))
     }
 
@@ -290,10 +292,11 @@ impl ChunkRemover for ClusterChunks {
         data: DataId,
         coded: &'a Coded,
         chain: ChainId,
-    ) -> BoxFuture<'a, Result<u64, String>> {
-        Box::pin(
-            async move { self.client().await?.rebuild(data, coded, chain).await.map_err(|e| e.to_string()) },
-        )
+        stripes: Range<u32>,
+    ) -> BoxFuture<'a, Result<Rebuilt, String>> {
+        Box::pin(async move {
+            self.client().await?.rebuild(data, coded, chain, stripes).await.map_err(|e| e.to_string())
+        })
     }
 
     fn remove_some<'a>(

@@ -10,6 +10,7 @@
 
 use crate::capacity::quotas::Quotas;
 use crate::error::{MetaError, if_exists};
+use crate::failures::Failures;
 use crate::gate::{self, client_record};
 use crate::lease::recalls::Recaller;
 use crate::op::{ANSWERS, Op};
@@ -131,20 +132,27 @@ impl Clients {
             self.find_clients().await?;
         }
         let (now, mut expired) = (self.txns.clock().monotonic(), 0);
-        let all = self.lock().clone();
+        let (all, mut failures) = (self.lock().clone(), Failures::default());
         for (client, heard) in all {
             tokio::task::consume_budget().await;
-            let record = client_record(&mut self.txns.kv().begin(), client)?;
+            let Some(record) = failures.note(client_record(&mut self.txns.kv().begin(), client)) else {
+                continue;
+            };
             let alive = record.epoch > record.expired_through;
             let is_silent = now.since(heard.at) >= timeout;
             let is_retained = !heard.left && now.since(heard.at) < *lock(&self.retention);
             if alive && (heard.left || is_silent && has_ended(client, SessionEpoch(record.epoch))) {
-                if !heard.left {
-                    tracing::info!(%client, "expiring an unresponsive client");
-                    self.advance_times(client).await?;
+                let expiry = async {
+                    if !heard.left {
+                        tracing::info!(%client, "expiring an unresponsive client");
+                        self.advance_times(client).await?;
+                    }
+                    self.expire(client, record.epoch).await?;
+                    self.drain(client, record.epoch, is_retained).await
+                };
+                if failures.note(expiry.await).is_none() {
+                    continue;
                 }
-                self.expire(client, record.epoch).await?;
-                self.drain(client, record.epoch, is_retained).await?;
                 if !is_retained {
                     self.forget(client, heard);
                 }
@@ -152,13 +160,13 @@ impl Clients {
             } else if record.drained_through < record.expired_through {
                 // In every pass, because other clients may have deleted more of its files.
                 if is_silent || !is_retained {
-                    self.drain(client, record.expired_through, is_retained).await?;
+                    failures.note(self.drain(client, record.expired_through, is_retained).await);
                 }
             } else if !alive && (heard.left || is_silent) {
                 self.forget(client, heard);
             }
         }
-        Ok(expired)
+        failures.finish(expired)
     }
 
     /// Finds those that servers before this one have left. Done once: every command that ever changed something has a record,

@@ -1,6 +1,6 @@
 //! The garbage worker: removes the chunks of data that nothing refers to.
 
-use crate::error::MetaError;
+use crate::failures::Failures;
 use crate::maintenance::collector::{MAX_GROUP_FILES, MAX_INLINE_PER_PASS};
 use crate::meta::Meta;
 use crate::worker::WorkerStatus;
@@ -41,12 +41,14 @@ pub async fn run(
     loop {
         let mut has_more = false;
         let work = async {
-            meta.expire_idle_state().await?;
-            meta.remove_dropped(chunks.as_ref(), min_age).await?;
-            let pass = meta.collect_garbage(chunks.as_ref(), min_age).await?;
-            let small = meta.collect_small().await?;
+            let mut failures = Failures::default();
+            failures.note(meta.expire_idle_state().await);
+            failures.note(meta.remove_dropped(chunks.as_ref(), min_age).await);
+            let pass =
+                failures.note(meta.collect_garbage(chunks.as_ref(), min_age).await).unwrap_or_default();
+            let small = failures.note(meta.collect_small().await).unwrap_or(0);
             has_more = small >= MAX_INLINE_PER_PASS;
-            Ok::<_, MetaError>(Pass { removed: pass.removed + small, ..pass })
+            failures.finish(Pass { removed: pass.removed + small, ..pass })
         };
         let pass = tokio::select! {
             pass = work => pass,
@@ -60,7 +62,7 @@ pub async fn run(
                 pass.failed > 0
             }
             Err(error) => {
-                tracing::error!(%error, "the garbage worker cannot read its queue");
+                worker.fail("cannot delete the data of a deleted file", &error);
                 true
             }
         };

@@ -68,6 +68,7 @@ pub(crate) async fn routing(
         let layout = ClusterLayout::of(&table);
         meta.coder().forget_refilled(&layout.refilling);
         meta.set_layout(layout);
+        meta.damage().follow(&table);
         meta.set_format(table.format_version.max(format::FIRST));
         let version = table.version;
         meta.cluster().set_keys(table);

@@ -32,6 +32,7 @@ use crate::lease::recalls::{Recaller, SERVER};
 use crate::lease::reconnects::Reconnects;
 use crate::locks::Locks;
 use crate::maintenance::collector::Collector;
+use crate::maintenance::damage::Damage;
 use crate::maintenance::orphans::Orphans;
 use crate::op::{Op, ROOT};
 use crate::perm::Cred;
@@ -85,6 +86,7 @@ pub struct Meta {
     retention: Arc<Retention>,
     locks: Locks,
     collector: Collector,
+    damage: Damage,
     orphans: Orphans,
     snapshots: Snapshots,
     /// Off only in the test that shows what it is for.
@@ -148,6 +150,7 @@ impl Meta {
             locks: Locks::open(kv.clone(), clock.clone(), reconnects.clone())?,
             reconnects,
             collector: Collector::new(txns.clone(), retention.clone()),
+            damage: Damage::new(txns.clone(), cluster.clone()),
             snapshots: Snapshots::new(
                 txns.clone(),
                 cluster.clone(),
@@ -237,6 +240,7 @@ impl Meta {
             match number {
                 method::FENCE_ATTEMPTS => return fences.fence(key, head).await,
                 method::CHECK_ATTEMPTS => return fences.check(key, head).await,
+                method::DAMAGE => return self.damage.answer(key, head),
                 _ => {}
             }
             let asked = door::look(number, head, key)?;

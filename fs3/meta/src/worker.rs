@@ -1,5 +1,6 @@
 //! The status of a background worker, for `ff fs workers`.
 
+use crate::error::MetaError;
 use firefly_control::{Activity, Report, Status, Worker};
 use firefly_types::lock;
 use std::sync::{Arc, Mutex};
@@ -16,6 +17,15 @@ impl WorkerStatus {
 
     pub(crate) fn set(&self, status: Status) {
         *lock(&self.0) = status;
+    }
+
+    /// Logs a failed pass. A corrupt record does not go away with a retry, so it also shows as a blocked worker.
+    pub(crate) fn fail(&self, what: &str, error: &MetaError) {
+        tracing::warn!(%error, "{what}; retrying later");
+        if let MetaError::Corrupt { .. } = error {
+            let detail = format!("{what}: {error}; the other items are processed");
+            self.set(Status { activity: Activity::Blocked, done: 0, total: 0, detail });
+        }
     }
 }
 

@@ -23,7 +23,7 @@ pub struct Coding {
     pub group: u32,
     /// The group's scheme.
     pub scheme: Scheme,
-    /// Its target may lack chunks, because it is new or some are damaged.
+    /// Its target may lack chunks, because it is new.
     pub refilling: bool,
 }
 
@@ -179,25 +179,6 @@ impl ManagerState {
         self.dirty.insert(id);
         work.note(format!("{id}: {new} on {node} starts empty and is rebuilt from the rest of its group"));
         Ok(new)
-    }
-
-    /// After a scrub, starts a rebuild of the erasure-coded chains in which it found damage.
-    pub(crate) fn repair_coded(&mut self, pass: u64, work: &mut Work) {
-        let is_bad = |entry: &ChainEntry| {
-            let found = entry.chain.members.iter().filter_map(|member| self.target_status(member.target));
-            found.map(|status| status.scrub).any(|scrub| scrub.pass == pass && scrub.chunks_bad > 0)
-        };
-        let coded =
-            self.chains.iter().filter(|(_, entry)| entry.coding.is_some_and(|coding| !coding.refilling));
-        let bad: Vec<ChainId> = coded.filter(|(_, entry)| is_bad(entry)).map(|(id, _)| *id).collect();
-        for id in bad {
-            if let Some(coding) = self.chains.get_mut(&id).and_then(|entry| entry.coding.as_mut()) {
-                coding.refilling = true;
-                work.writes.insert(Write::Chain(id));
-                work.publishes = true;
-                work.note(format!("{id}: rebuilding damaged chunks from the rest of its group"));
-            }
-        }
     }
 
     /// Records that a metadata server has rebuilt these targets.

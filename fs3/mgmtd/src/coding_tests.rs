@@ -1,6 +1,6 @@
 //! Erasure-coded chains, tested step by step without a clock.
 
-use crate::event::{Event, Heartbeat, Order, Reply, Role, ScrubProgress};
+use crate::event::{Event, Heartbeat, Order, Reply, Role};
 use crate::state::ManagerState;
 use crate::state_tests::{Bench, status};
 use crate::{MgmtdSettings, bootstrap, wire};
@@ -9,7 +9,6 @@ use firefly_types::{ChainId, ErrorKind, NodeId, TargetId};
 use fs3_core::chain::{LocalState, PublicState};
 use fs3_core::format;
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 const ALL: [(u32, u64); 4] = [(3, 1), (4, 1), (5, 1), (6, 1)];
 
@@ -147,31 +146,6 @@ fn an_erasure_coded_target_is_copied_or_rebuilt() {
         2,
         "the new one is filled before the old one goes"
     );
-}
-
-#[test]
-fn damage_found_by_a_scrub_is_rebuilt() {
-    let mut bench = bench();
-    bench.create_groups("2+1").unwrap();
-    bench.run(1000, &ALL);
-    bench.step(Event::Order(Order::Scrub { start: true, rate_bytes: 0 })).reply.unwrap();
-    let (id, target) = bench.chain_on(5);
-    for (node, incarnation) in ALL {
-        let mut beat = bench.heartbeat(node, incarnation);
-        for (at, status) in &mut beat.targets {
-            status.scrub = ScrubProgress {
-                pass: 1,
-                done: true,
-                chunks_bad: (*at == target).into(),
-                ..Default::default()
-            };
-        }
-        bench.step(Event::Heartbeat(beat)).reply.unwrap();
-    }
-    bench.now = bench.now.after(Duration::from_secs(1));
-    bench.step(Event::Tick);
-    let refilling: Vec<ChainId> = bench.coded().iter().filter(|chain| chain.4).map(|chain| chain.0).collect();
-    assert_eq!(refilling, [id]);
 }
 
 #[test]

@@ -383,7 +383,7 @@ fn rebalancing_gives_a_new_node_its_share_of_targets_and_heads_and_survives_a_re
 #[test]
 fn a_scrub_goes_on_until_every_serving_target_has_checked_everything() {
     let mut bench = Bench::running();
-    assert_eq!(bench.worker("scrub").state(), WorkerState::Idle);
+    assert!(bench.worker("scrub").detail.starts_with("continuous"));
     bench.order(Order::Scrub { start: true, rate_bytes: 1000 }).unwrap();
     let pass = bench.state.tables().tasks.scrub_pass;
     let report = |bench: &mut Bench, node: u32, done: bool| {
@@ -420,6 +420,37 @@ fn a_scrub_goes_on_until_every_serving_target_has_checked_everything() {
     assert_eq!(bench.state.tables().tasks.scrub_pass, pass + 1);
     bench.order(Order::Scrub { start: false, rate_bytes: 0 }).unwrap();
     assert!(!bench.state.tables().tasks.scrubbing);
+}
+
+#[test]
+fn findings_of_the_scrub_are_published_once_and_an_overdue_scrub_is_blocked() {
+    let mut bench = Bench::running();
+    let mut publishes = |scrub: crate::ScrubProgress| {
+        let before = bench.state.tables().routing_version;
+        for _ in 0..2 {
+            bench.now = bench.now.after(std::time::Duration::from_millis(300));
+            for node in [3, 4, 5] {
+                let mut beat = bench.heartbeat(node, 1);
+                beat.targets.values_mut().for_each(|status| status.scrub = scrub);
+                bench.step(Event::Heartbeat(beat)).reply.unwrap();
+            }
+            bench.step(Event::Tick);
+        }
+        bench.state.tables().routing_version != before
+    };
+    let finding = crate::ScrubProgress { chunks_bad: 1, last_finding: 7, ..Default::default() };
+    assert!(publishes(finding));
+    assert!(!publishes(crate::ScrubProgress { chunks_checked: 9, is_overdue: true, ..finding }));
+    assert_eq!(bench.worker("scrub").state(), WorkerState::Blocked);
+}
+
+#[test]
+fn the_rollback_window_follows_the_timing() {
+    let mut bench = Bench::running();
+    bench.state.timing = crate::config::Timing::default();
+    assert_eq!(bench.state.rollback_window_ms(), 3000);
+    (bench.state.timing.heartbeat_ms, bench.state.timing.lease_ms) = (1000, 8000);
+    assert_eq!(bench.state.rollback_window_ms(), 13_000);
 }
 
 #[test]

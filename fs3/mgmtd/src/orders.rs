@@ -69,7 +69,8 @@ impl ManagerState {
                 work.publishes = true;
                 if !start {
                     self.tasks.scrubbing = false;
-                    return Ok(format!("scrub {} is stopping", self.tasks.scrub_pass));
+                    let pass = self.tasks.scrub_pass;
+                    return Ok(format!("scrub {pass} is stopping; the continuous scrub keeps running"));
                 }
                 self.tasks.scrub_rate = if rate_bytes == 0 { SCRUB_RATE } else { rate_bytes };
                 if !self.tasks.scrubbing {

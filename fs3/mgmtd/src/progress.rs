@@ -174,6 +174,12 @@ impl ManagerState {
         }
     }
 
+    /// If a target still serves this long after a write, its log position is stored. The position waits for a heartbeat,
+    /// for the workers' turn and for the next store. A target whose heartbeats are lost serves for one more lease.
+    pub(crate) fn rollback_window_ms(&self) -> u32 {
+        (STORE_HEARTBEATS + 2) * self.timing.heartbeat_ms + self.timing.lease_ms
+    }
+
     /// Stores the log positions that have advanced, if that is due.
     pub(crate) fn store_progress(&mut self, work: &mut Work) {
         if self.now >= self.stores_progress_at && !self.unstored_progress.is_empty() {

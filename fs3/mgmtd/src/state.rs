@@ -280,6 +280,8 @@ pub struct ManagerState {
     pub(crate) evicted: BTreeSet<NodeId>,
     /// Disks that new files avoid.
     pub(crate) low_space: BTreeSet<NodeId>,
+    /// The sum of the targets' `last_finding` in the published routing table.
+    pub(crate) published_findings: u64,
     pub(crate) slowness: Slowness,
     pub(crate) reachability: Reachability,
     /// The joining disks that the running rebalance includes.
@@ -358,6 +360,7 @@ impl ManagerState {
             down_since: BTreeMap::new(),
             evicted: BTreeSet::new(),
             low_space: BTreeSet::new(),
+            published_findings: 0,
             slowness: Slowness::default(),
             reachability: Reachability::default(),
             included_disks: BTreeSet::new(),

@@ -385,7 +385,7 @@ pub fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTable {
             },
             is_volatile: status.is_some_and(|s| s.is_volatile),
             retiring: moving(*chain).is_some_and(|m| m.retiring && m.from == *id),
-            scrub: status.map(|s| s.scrub).filter(|s| s.pass > 0),
+            scrub: status.map(|s| s.scrub).filter(|s| *s != pb::ScrubProgress::default()),
             resync: status.filter(|s| s.resync != Resync::default()).map(|s| resync_info(&s.resync)),
             disk_id: status.map_or(0, |s| s.disk.0),
             disk_free_bytes: status.map_or(0, |s| s.disk.1),
@@ -442,6 +442,7 @@ pub fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTable {
             .collect(),
         format_version: state.format,
         write_during_resync: state.writes_during_resync(),
+        rollback_window_ms: state.rollback_window_ms(),
         delta: None,
         space: None,
     }

@@ -340,27 +340,38 @@ impl ManagerWorker for Drain {
     }
 }
 
-/// Has every serving target check what it holds. The checking is done on the nodes; here it is
-/// ordered and its end noticed.
+/// The scrub. Storage servers run it continuously. The manager sums up their reports, publishes their findings, and
+/// ends a pass that an operator has ordered.
 struct Scrub;
 
+/// The reports of the serving targets.
+#[derive(Default)]
+struct ScrubTotals {
+    targets: u64,
+    done: u64,
+    overdue: u64,
+    sum: crate::ScrubProgress,
+}
+
 impl Scrub {
-    /// (serving targets, those that are done, sums over all).
-    fn sums(state: &ManagerState) -> (u64, u64, crate::ScrubProgress) {
-        let pass = state.tasks.scrub_pass;
-        let (mut targets, mut done) = (0, 0);
-        let mut sum = crate::ScrubProgress { pass, ..Default::default() };
+    fn totals(state: &ManagerState) -> ScrubTotals {
+        let mut totals = ScrubTotals::default();
         for target in state.chains.values().flat_map(|e| e.chain.in_state(PublicState::Serving)) {
-            targets += 1;
-            let Some(status) = state.target_status(target).filter(|s| s.scrub.pass == pass) else { continue };
-            done += u64::from(status.scrub.done);
-            sum.chunks_checked += status.scrub.chunks_checked;
-            sum.chunks_total += status.scrub.chunks_total;
-            sum.bytes_checked += status.scrub.bytes_checked;
-            sum.blocks_repaired += status.scrub.blocks_repaired;
-            sum.chunks_bad += status.scrub.chunks_bad;
+            totals.targets += 1;
+            let Some(scrub) = state.target_status(target).map(|status| status.scrub) else { continue };
+            let sum = &mut totals.sum;
+            sum.last_finding = sum.last_finding.wrapping_add(scrub.last_finding);
+            sum.chunks_bad += scrub.chunks_bad;
+            totals.overdue += u64::from(scrub.is_overdue);
+            if !state.tasks.scrubbing || scrub.pass == state.tasks.scrub_pass {
+                totals.done += u64::from(scrub.done);
+                sum.chunks_checked += scrub.chunks_checked;
+                sum.chunks_total += scrub.chunks_total;
+                sum.bytes_checked += scrub.bytes_checked;
+                sum.blocks_repaired += scrub.blocks_repaired;
+            }
         }
-        (targets, done, sum)
+        totals
     }
 }
 
@@ -370,40 +381,47 @@ impl Worker<ManagerState> for Scrub {
     }
 
     fn throttle(&self, state: &ManagerState) -> String {
-        format!("{}/s per node", ByteSize(state.tasks.scrub_rate))
+        match state.tasks.scrubbing {
+            true => format!("{}/s per disk", ByteSize(state.tasks.scrub_rate)),
+            false => "a pass at least weekly, in at most 4 % of a busy disk's time".into(),
+        }
     }
 
     fn status(&self, state: &ManagerState) -> Status {
-        if state.tasks.scrub_pass == 0 {
-            return Status::idle("never run");
-        }
-        let (targets, done, sum) = Self::sums(state);
+        let ScrubTotals { targets, done, overdue, sum } = Self::totals(state);
+        let (activity, pass) = match (state.tasks.scrubbing, overdue) {
+            (true, _) => (Activity::Working, format!("pass {}", state.tasks.scrub_pass)),
+            (false, 1..) => (Activity::Blocked, format!("overdue on {overdue} targets")),
+            (false, 0) if done < targets => (Activity::Working, "continuous".into()),
+            (false, 0) => (Activity::Idle, "continuous".into()),
+        };
         let detail = format!(
-            "pass {}: {done} of {targets} targets, {} chunks, {}; {} blocks repaired, {} chunks beyond repair",
-            sum.pass,
+            "{pass}: {done} of {targets} targets, {} chunks, {}; {} blocks repaired, {} chunks corrupt",
             sum.chunks_checked,
             ByteSize(sum.bytes_checked),
             sum.blocks_repaired,
             sum.chunks_bad
         );
-        if !state.tasks.scrubbing {
+        if activity == Activity::Idle {
             return Status::idle(detail);
         }
-        Status { activity: Activity::Working, done: sum.chunks_checked, total: sum.chunks_total, detail }
+        Status { activity, done: sum.chunks_checked, total: sum.chunks_total, detail }
     }
 }
 
 impl ManagerWorker for Scrub {
     fn work(&self, state: &mut ManagerState, _: &mut Planner, work: &mut Work) {
-        let (targets, done, sum) = Self::sums(state);
+        let ScrubTotals { targets, done, sum, .. } = Self::totals(state);
+        // The metadata server learns from the routing table that there are files to name or to rebuild.
+        work.publishes |=
+            std::mem::replace(&mut state.published_findings, sum.last_finding) != sum.last_finding;
         if state.tasks.scrubbing && targets > 0 && done == targets {
             state.tasks.scrubbing = false;
             work.writes.insert(Write::Tasks);
             work.publishes = true;
-            state.repair_coded(sum.pass, work);
             work.note(format!(
-                "scrub {} is done: {} chunks, {} blocks repaired, {} chunks beyond repair",
-                sum.pass, sum.chunks_checked, sum.blocks_repaired, sum.chunks_bad
+                "scrub {} is done: {} chunks, {} blocks repaired, {} chunks corrupt",
+                state.tasks.scrub_pass, sum.chunks_checked, sum.blocks_repaired, sum.chunks_bad
             ));
         }
     }

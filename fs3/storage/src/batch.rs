@@ -58,7 +58,7 @@ async fn serve(
         None => {
             // The only memory that it waits for: calls that hold some and wait for more could do so for ever.
             let buffer = server.shared.pool.alloc(end).await;
-            let (mut buffer, _) = read_and_repair(&hosts, &mut reads, buffer).await;
+            let mut buffer = read_and_repair(&hosts, &mut reads, buffer).await;
             let crcs = pack(&hosts, &reads, &mut buffer);
             (buffer.into(), crcs)
         }

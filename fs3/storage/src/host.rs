@@ -5,8 +5,9 @@ pub(crate) mod reads;
 
 use crate::checked::Checked;
 use crate::clock::now;
+use crate::corrupt::{CorruptChunks, Versions};
 use crate::engine::{BLOCK_BYTES, Disk, Done, Engine, EngineError, ReadPlan, Usage};
-use crate::meter::{Meter, Metered};
+use crate::meter::{Meter, Metered, work_bytes};
 use crate::wire::{self, Address};
 use firefly_net::{Buf, Call, Client, Said};
 use firefly_proto::{methods::storage as method, storage as pb};
@@ -28,6 +29,9 @@ use tokio::sync::oneshot;
 
 /// Writes of so many bytes in all are given to the disk by whoever has them.
 const SMALL: usize = 32 << 10;
+
+/// The scrub reads a chunk in parts of this size, so that no request of a user waits long behind it.
+const SCRUB_READ_BYTES: usize = 1 << 20;
 
 /// Time for an answer from the successor. Longer than a loaded disk takes; a change of the chain
 /// usually ends the wait earlier.
@@ -90,6 +94,7 @@ pub(crate) struct Host<D> {
     runtime: tokio::runtime::Handle,
     this: OnceLock<Weak<Self>>,
     repaired: AtomicU64,
+    pub(crate) corrupt: Arc<Mutex<CorruptChunks>>,
     /// Writes at the disk, by their ids.
     writes: Mutex<HashMap<u64, Metered>>,
     /// Answered forwards, and their microseconds on the network.
@@ -119,6 +124,7 @@ impl<D: Disk + 'static> Host<D> {
             runtime: tokio::runtime::Handle::current(),
             this: OnceLock::new(),
             repaired: AtomicU64::new(0),
+            corrupt: Arc::default(),
             writes: Mutex::default(),
             forwards: Mutex::default(),
         });
@@ -198,23 +204,73 @@ impl<D: Disk + 'static> Host<D> {
         lock(&self.machine).chain().is_some_and(|c| c.serving.len() > 1)
     }
 
-    /// The first committed chunk after this one, and how many there are in all.
-    pub(crate) fn chunk_after(&self, after: Option<ChunkId>) -> (Option<ChunkId>, u64) {
-        let machine = lock(&self.machine);
+    /// The first committed chunk after this one.
+    pub(crate) fn chunk_after(&self, after: Option<ChunkId>) -> Option<ChunkId> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let next = machine.committed().range((from, Bound::Unbounded)).next().map(|(chunk, _)| *chunk);
-        (next, machine.committed().len() as u64)
+        lock(&self.machine).committed().range((from, Bound::Unbounded)).next().map(|(chunk, _)| *chunk)
     }
 
-    /// Reads a chunk as a whole, verifies it, and repairs it from other replicas: bytes read and
-    /// blocks repaired. A chunk that has gone meanwhile is in order.
-    pub(crate) async fn check_chunk(self: &Arc<Self>, chunk: ChunkId) -> Result<(u64, u64), EngineError> {
-        let Some(mut plan) = self.engine.plan_read(chunk, false, 0..u32::MAX) else { return Ok((0, 0)) };
-        self.engine.core().check_open()?;
-        let length = plan.meta().length as usize;
-        let pool = self.around.client().pool().clone();
-        let read = self.read_plan(&mut plan, 0..length, &pool).await?;
-        Ok((length as u64, read.repairs))
+    /// The last committed chunk, and the number of all.
+    pub(crate) fn last_chunk(&self) -> (Option<ChunkId>, u64) {
+        let machine = lock(&self.machine);
+        (machine.committed().keys().next_back().copied(), machine.committed().len() as u64)
+    }
+
+    pub(crate) fn versions(&self, chunk: ChunkId) -> Versions {
+        let machine = lock(&self.machine);
+        let chain_version = machine.chain().map_or(ChainVersion(0), |chain| chain.version);
+        (machine.committed().get(&chunk).map(|meta| meta.version), chain_version)
+    }
+
+    /// Records that the chunk has a corrupt block which no replica could repair.
+    pub(crate) fn note_corrupt(&self, chunk: ChunkId) {
+        if lock(&self.corrupt).insert(chunk, firefly_types::clock::unix_ns()) {
+            tracing::error!(
+                target_id = %self.id,
+                %chunk,
+                "cannot repair a corrupt chunk from a replica; unless parity restores it, `ff fs damage` names its file"
+            );
+        }
+    }
+
+    /// Verifies a chunk, repairs every block that another replica has, and records whether corruption remains. Returns
+    /// the chunk's length and the work of the reads, or `None` if the target is out of service.
+    pub(crate) async fn verify_chunk(&self, chunk: ChunkId) -> Option<(u64, u64)> {
+        let plan = self.engine.plan_read(chunk, false, 0..u32::MAX);
+        self.engine.core().check_open().ok()?;
+        let Some(mut plan) = plan else {
+            lock(&self.corrupt).remove(chunk);
+            return Some((0, 0));
+        };
+        let (length, pool) = (plan.meta().length as usize, self.around.client().pool().clone());
+        let (mut offset, mut failed_until, mut work, mut is_intact) = (0, 0, 0, true);
+        while offset < length {
+            let size = if offset < failed_until { BLOCK_BYTES } else { SCRUB_READ_BYTES };
+            let range = offset..length.min(offset + size);
+            (offset, work) = (range.end, work + work_bytes(range.len()));
+            match self.read_plan(&mut plan, range.clone(), &pool).await {
+                Ok(_) => {}
+                Err(EngineError::Corrupt { index, .. }) if self.is_replicated() => {
+                    if std::mem::take(&mut is_intact) {
+                        // The other replicas now verify the block too, so that all of them report the chunk.
+                        self.repair(&mut plan, chunk, index, false).await;
+                    }
+                    if range.len() > BLOCK_BYTES {
+                        // Reading this part again by blocks repairs those that are corrupt only here.
+                        (offset, failed_until) = (range.start, range.end);
+                    }
+                }
+                Err(_) => {
+                    self.engine.core().check_open().ok()?;
+                    (offset, is_intact) = (length, false);
+                }
+            }
+        }
+        match is_intact {
+            true => lock(&self.corrupt).remove(chunk),
+            false => self.note_corrupt(chunk),
+        }
+        Some((length as u64, work))
     }
 
     fn arc(&self) -> Option<Arc<Self>> {
@@ -270,7 +326,7 @@ impl<D: Disk + 'static> Host<D> {
             let (started, mut attempt) = (Instant::now(), 0);
             while let Some(mut plan) = host.engine.plan_read(chunk, false, start..start + BLOCK_BYTES as u32)
             {
-                if host.repair(&mut plan, chunk, index).await {
+                if host.repair(&mut plan, chunk, index, true).await {
                     host.engine.queue(id, base, version, update, at_once);
                     return host.engine.begin(false);
                 }
@@ -281,6 +337,7 @@ impl<D: Disk + 'static> Host<D> {
                     None => break,
                 }
             }
+            host.note_corrupt(chunk);
             host.step(Event::Written { chunk, id, result: Err(WriteError::Corrupt(index)) });
         });
     }
@@ -573,19 +630,24 @@ impl<D: Disk + 'static> Host<D> {
     ) -> Result<(), EngineError> {
         match error {
             EngineError::Corrupt { chunk, index, block } => {
-                tracing::warn!(target_id = %self.id, %chunk, index, block, "a block fails its checksum");
-                if mended.last() == Some(&index) || !self.repair(plan, chunk, index).await {
+                if !lock(&self.corrupt).contains(chunk) {
+                    tracing::warn!(target_id = %self.id, %chunk, index, block, "a block fails its checksum");
+                }
+                if mended.last() == Some(&index) || !self.repair(plan, chunk, index, true).await {
+                    self.note_corrupt(chunk);
                     return Err(error);
                 }
                 mended.push(index);
                 Ok(())
             }
-            EngineError::CorruptMap { .. } => {
+            EngineError::CorruptMap { chunk, .. } => {
                 // Nothing tells where the chunk's blocks are. Others have it, if there are others:
                 // then the target is emptied and filled by them.
                 if self.is_replicated() {
                     self.engine.core().end_damaged(&error.to_string());
                     self.step(Event::Failed("its tables are damaged".into()));
+                } else {
+                    self.note_corrupt(chunk);
                 }
                 Err(error)
             }
@@ -594,7 +656,9 @@ impl<D: Disk + 'static> Host<D> {
     }
 
     /// Fetches a block from the other serving replicas until one fits its checksum here.
-    async fn repair(&self, plan: &mut ReadPlan, chunk: ChunkId, index: u32) -> bool {
+    /// Without `verifies`, they verify it too, and try to repair it from here. A read must not ask for that, or two
+    /// corrupt replicas would ask each other without end.
+    async fn repair(&self, plan: &mut ReadPlan, chunk: ChunkId, index: u32, verifies: bool) -> bool {
         let chain = lock(&self.machine).chain().cloned();
         let Some(chain) = chain else { return false };
         let offset = index * BLOCK_BYTES as u32;
@@ -610,7 +674,7 @@ impl<D: Disk + 'static> Host<D> {
                 offset,
                 length,
                 // The block's pointer here proves it.
-                verifies: true,
+                verifies,
                 ticket: 0,
             };
             let client = self.around.client();

@@ -4,7 +4,7 @@ use crate::server::Server;
 use crate::wire;
 use firefly_net::{Reply, Request};
 use firefly_proto::storage as pb;
-use firefly_types::{ChainVersion, ChunkId, DataId, Generation, TargetId, WireError};
+use firefly_types::{ChainVersion, ChunkId, DataId, Generation, TargetId, WireError, lock};
 use fs3_core::target::Meta;
 use prost::Message;
 
@@ -24,6 +24,7 @@ pub(crate) fn handle(server: &Server, request: &Request) -> Result<Reply, WireEr
     let last = DataId(message.last_data_id.unwrap_or(u64::MAX));
     let limit = if message.limit == 0 { MAX_CHUNKS } else { MAX_CHUNKS.min(message.limit as usize) };
     let found = host.list_all(&context, ChainVersion(message.chain_version), after, last, limit)?;
+    let corrupt = lock(&host.corrupt);
     let stored = |(chunk, meta): &(ChunkId, Meta)| pb::StoredChunk {
         data_id: chunk.data.get(),
         generation: chunk.generation.get(),
@@ -31,6 +32,7 @@ pub(crate) fn handle(server: &Server, request: &Request) -> Result<Reply, WireEr
         length: meta.length,
         version: meta.version,
         digest: Some(meta.digest),
+        is_corrupt: corrupt.contains(*chunk),
     };
     let reply =
         pb::ListChunksReply { chunks: found.iter().map(stored).collect(), is_last: found.len() < limit };

@@ -10,7 +10,8 @@ use crate::host::{Host, Surroundings};
 use crate::labels::{self, DataDir};
 use crate::meter::Meter;
 use crate::planted;
-use crate::scrub::{self, Order, Progress};
+use crate::scrub::{Order, TargetScrub};
+use crate::scrub_record::Record;
 use crate::server::Shared;
 use firefly_control::Report;
 use firefly_net::Client;
@@ -67,7 +68,7 @@ pub(crate) struct Node {
     pub(crate) wake_report: Notify,
     pub(crate) report: Report,
     scrub_order: watch::Sender<Order>,
-    pub(crate) scrubs: Mutex<HashMap<TargetId, Progress>>,
+    pub(crate) scrubs: Mutex<HashMap<TargetId, TargetScrub>>,
 }
 
 impl Surroundings for Node {
@@ -403,8 +404,8 @@ impl Node {
     /// Removes what is left of a target that was taken out of its chain for good.
     fn bury(&self, target: TargetId) {
         let dir = self.dir(target);
-        scrub::forget(&self.disk.data_dir, target);
         lock(&self.scrubs).remove(&target);
+        Record::remove(&self.disk.data_dir, target);
         match std::fs::remove_dir_all(&dir) {
             Ok(()) => tracing::info!(%target, "the target was replaced: removed its directory"),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound || self.failure().is_some() => {}
@@ -434,6 +435,9 @@ impl Node {
             is_full: error.is_full(),
             is_unusable: error.is_worthless(),
         })?;
+        let previous = lock(&self.scrubs).remove(&target);
+        let scrub = TargetScrub::open(&running.host, previous, &self.disk.data_dir);
+        lock(&self.scrubs).insert(target, scrub);
         self.shared.add_target(self.disk.node_id, Arc::clone(&running.host));
         lock(&self.open).insert(target, running);
         Ok(())
@@ -501,7 +505,7 @@ impl Node {
                 synced_at_version: report.synced_at.0,
                 reason: report.reason,
                 is_missing: report.is_missing,
-                scrub: lock(&self.scrubs).get(&target).map(Progress::message),
+                scrub: lock(&self.scrubs).get(&target).map(TargetScrub::message),
                 ..pb::TargetReport::default()
             };
             message.set_state(match report.local {
@@ -511,6 +515,9 @@ impl Node {
             });
             if let Ok(host) = self.host(target) {
                 let usage = host.usage(&mut free_bytes);
+                lock(&self.scrubs)
+                    .entry(target)
+                    .and_modify(|scrub| scrub.used_bytes = Some(usage.used_bytes));
                 message.used_bytes = usage.used_bytes;
                 message.capacity_bytes = usage.capacity_bytes;
                 message.is_volatile = usage.is_volatile;

@@ -257,6 +257,9 @@ fn forward(server: &Server, request: Request) -> Result<Asked, WireError> {
     let target = message.update.as_ref().map_or(0, |u| u.target_id);
     let host = server.host(TargetId(target))?;
     let forward = wire::forward(&message, request.payload.map(Buf::from))?;
+    if !message.lost.is_empty() {
+        host.note_corrupt(forward.update.chunk);
+    }
     let event = Box::new(move |reply| Event::Forward { reply, forward });
     let reply = Box::new(move |answer: Result<Answer, WireError>| {
         let Meta { version, length, digest } = updated(answer?)?;

@@ -261,8 +261,31 @@ async fn what_no_replica_can_repair_is_counted() {
     client.write(0, 0, &whole).await;
     corrupt_block(&cluster.target_dir(1), &whole[16 << 10..17 << 10]);
     cluster.manager.scrub(1, 1 << 30);
-    eventually(|| cluster.manager.scrubbed(1).done).await;
+    eventually(|| cluster.manager.scrubbed(1).done && cluster.manager.scrubbed(1).pass == 1).await;
     assert_eq!((cluster.manager.scrubbed(1).chunks_bad, cluster.manager.scrubbed(1).blocks_repaired), (1, 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_finding_reaches_every_replica_outlasts_a_restart_and_ends_with_an_overwrite() {
+    let mut cluster = Cluster::start(2).await;
+    let mut client = cluster.client(1);
+    let whole = pattern(1, 40_000);
+    client.write(0, 0, &whole).await;
+    for target in [1, 2] {
+        corrupt_block(&cluster.target_dir(target), &whole[16 << 10..17 << 10]);
+    }
+    assert!(client.ask(TargetId(1), 0, (0, 40_000), false).await.is_err());
+    eventually(|| (1..=2).all(|target| cluster.manager.scrubbed(target).chunks_bad == 1)).await;
+    let before = cluster.manager.scrubbed(2).last_finding;
+    cluster.stop_node(2).await;
+    assert!(
+        std::fs::read_to_string(cluster.target_dir(2).with_extension("scrub")).unwrap().lines().count() == 3
+    );
+    cluster.start_node(2).await;
+    cluster.manager.wait_serving(2).await;
+    eventually(|| cluster.manager.scrubbed(2).last_finding > before).await;
+    client.write(0, 0, &whole).await;
+    eventually(|| (1..=2).all(|target| cluster.manager.scrubbed(target).chunks_bad == 0)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

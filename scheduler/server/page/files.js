@@ -42,7 +42,7 @@ export const files = {
   title: "Files",
   every: 2000,
   load: async ({ signal }) => Object.assign({}, ...await Promise.all([ask("/api/files", { signal }), ask("/api/health", { signal })])),
-  show: ({ volume: summary, jobs, problems }) => {
+  show: ({ volume: summary, jobs, problems, damaged }) => {
     if (!summary) return [el("h1", {}, "Files"), el("p", {}, "No file system is configured. Set ", el("code", {}, "manager"), " in the scheduler's configuration.")];
     const all = summary.used + summary.free;
     const percent = all ? Math.round((100 * summary.used) / all) : 0;
@@ -56,6 +56,7 @@ export const files = {
       bar(`${percent} % full`, [["runs", summary.used], ["free", summary.free]]),
       health(summary.chains, Boolean(summary.redundancy.survives), isClear),
       attention(problems),
+      damaged.length > 0 && el("section", {}, el("h2", {}, "Damaged files"), el("ul", { class: "because" }, damaged.map((/** @type {string} */ line) => el("li", {}, line)))),
       el("p", {}, summary.redundancy.survives ? `The data survive the loss of any one ${summary.redundancy.survives}.` : "Some data would not survive the loss of one disk.",
         summary.redundancy.misplaced > 0 && ` Replicas share a host, rack or zone needlessly in ${counted(summary.redundancy.misplaced, "chain")}. Run \`ff fs rebalance\`.`),
       summary.blocked.length > 0 && el("ul", { class: "because" }, summary.blocked.map((/** @type {string} */ line) => el("li", {}, line))),

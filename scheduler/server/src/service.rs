@@ -943,7 +943,8 @@ impl Scheduler for Service {
         &self,
         _: Request<wire::GetHealthRequest>,
     ) -> Result<Response<wire::GetHealthReply>, Status> {
-        health::current(self.health.as_ref()).await.map(Response::new)
+        let health = health::current(self.health.as_ref()).await?;
+        Ok(Response::new(wire::GetHealthReply { damaged_files: Vec::new(), ..health }))
     }
 
     async fn audit(

@@ -217,6 +217,7 @@ impl State {
             length: chunk.bytes.len() as u32,
             version: chunk.version,
             digest: Some(payload_crc(&chunk.bytes)),
+            is_corrupt: false,
         });
         ListChunksReply { chunks: page.collect(), is_last: listed.len() <= LIST_PAGE }
     }

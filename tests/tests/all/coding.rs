@@ -104,10 +104,9 @@ fn files_survive_the_loss_of_any_two_servers_and_use_two_thirds_of_the_space() {
     cluster.up();
     eventually("every chain serves again", || cluster.is_whole());
     assert!(get(&cluster) == text);
-    let scrub = || cluster.ff(&["fs", "scrub", "start", "--rate", "1GiB", "--wait"]);
-    scrub().fails(1, "beyond repair");
-    eventually("all damaged chunks are rebuilt", || cluster.is_whole());
-    scrub().ok();
+    let scrub = || json(&cluster, &["scrub", "start", "--rate", "1GiB", "--wait"]);
+    assert_eq!(scrub()["damage"]["files"], Value::Array(vec![]));
+    assert_eq!(scrub()["chunks_bad"], 0);
 
     // New writes are replicated, and tolerate the loss of one server.
     lose(&cluster, "storage-5");

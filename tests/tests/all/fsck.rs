@@ -22,10 +22,10 @@ use std::sync::{Arc, OnceLock};
 use tokio::runtime::Runtime;
 
 const ROOT: &Credentials = &Credentials::ROOT;
-const CHUNK: usize = 64 << 10;
+pub(crate) const CHUNK: usize = 64 << 10;
 
 /// Three storage servers that erase and code without delay, and a client whose files have small chunks.
-fn start(runtime: &Runtime) -> (Cluster, Arc<Fs3>) {
+pub(crate) fn start(runtime: &Runtime) -> (Cluster, Arc<Fs3>) {
     let cluster =
         Cluster::laid_out(&Shape { port_base: 0, storage_servers: 3, agents: 0, ..Shape::default() });
     cluster.configure("meta", |config| {
@@ -59,7 +59,7 @@ fn write_coded(runtime: &Runtime, fs: &Fs3, path: &str) -> Inode {
     inode
 }
 
-fn layout(chains: &[u32]) -> Layout {
+pub(crate) fn layout(chains: &[u32]) -> Layout {
     Layout::new(CHUNK as u32, chains.iter().copied().map(ChainId).collect()).unwrap()
 }
 

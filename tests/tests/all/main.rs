@@ -18,6 +18,7 @@ mod containers;
 mod control;
 mod credentials;
 mod csi;
+mod damage;
 mod differential;
 mod disks;
 mod doctor;

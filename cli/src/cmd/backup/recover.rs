@@ -1,6 +1,6 @@
 //! `ff backup recover` and `ff backup repair`.
 
-use crate::cmd::fs::fsck_report;
+use crate::cmd::fs::{damage, fsck_report};
 use crate::date::moment;
 use anyhow::{Result, ensure};
 use firefly_console::plural;
@@ -139,6 +139,9 @@ pub(super) async fn repair(
     let client = cluster.client();
     let report = fsck_report::check(&client.fs, &client.who, global).await?;
     let (backup, files) = firefly_recovery::repair(cluster, repository, &report, options).await?;
+    if !options.dry_run && !files.is_empty() {
+        damage::note_repair(&client.fs, &client.who).await;
+    }
     if global.json {
         let (dry_run, complete) = (options.dry_run, report.is_complete());
         println!(

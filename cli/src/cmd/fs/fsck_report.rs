@@ -29,14 +29,16 @@ pub(crate) async fn check(fs: &Fs3, who: &Credentials, global: &Global) -> Resul
     };
     let report = fs.fsck(who, &show).await;
     bar.finish_and_clear();
-    Ok(report?)
+    let report = report?;
+    super::damage::note_fsck(fs, who, &report).await;
+    Ok(report)
 }
 
 fn problems(findings: &FileFindings) -> String {
     let mut problems: Vec<String> = findings.metadata_error.iter().cloned().collect();
     if let Some(first) = findings.first_missing.first() {
         problems.push(format!(
-            "{} missing in {} chunks, first at offset {} on chain {}",
+            "{} missing or corrupt in {} chunks, first at offset {} on chain {}",
             ByteSize(findings.missing_bytes),
             findings.missing_chunks,
             first.offset,
@@ -98,7 +100,7 @@ fn readable(report: &Report) -> impl Iterator<Item = &DamagedFile> {
 
 /// Prints everything except orphaned data.
 pub(super) fn show(report: &Report) {
-    let advice = "these files have lost data: restore them from a backup, or remove them";
+    let advice = "these files have lost data: restore them with `ff backup repair`, or remove them";
     let (versions, live): (Vec<_>, Vec<_>) = lost(report).partition(|file| file.name.is_in_snapshot());
     section(["FILE", "LENGTH", "DAMAGE"], live.into_iter().map(file_row), advice);
     let advice =
@@ -106,7 +108,7 @@ pub(super) fn show(report: &Report) {
     section(["FILE IN A SNAPSHOT", "LENGTH", "DAMAGE"], versions.into_iter().map(file_row), advice);
     let advice = "replicas differ: `ff fs target replace TARGET` rebuilds the wrong one from the others";
     section(["FILE", "CHUNKS", "REPLICAS"], report.mismatches.iter().map(mismatch_row), advice);
-    let advice = "these files are readable; `ff fs workers` shows whether missing chunks are being rebuilt";
+    let advice = "these files are readable, and their missing chunks are rebuilt automatically";
     section(["FILE", "LENGTH", "WARNING"], readable(report).map(file_row), advice);
     let mut skipped: BTreeMap<(u32, &str), Vec<String>> = BTreeMap::new();
     for target in &report.unchecked_targets {

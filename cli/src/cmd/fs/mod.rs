@@ -4,6 +4,7 @@ mod bench;
 pub(crate) mod cluster;
 mod coding;
 mod copying;
+pub(crate) mod damage;
 mod df;
 mod disks;
 mod fsck;
@@ -268,7 +269,16 @@ pub enum FsCommand {
         #[arg(long)]
         yes: bool,
     },
-    /// Verify the checksums of all stored data and repair corruption
+    /// List the files that are known to be damaged
+    ///
+    /// The list has the findings of the scrub, of reads, of rebuilds and of `ff fs fsck`. It shows only the paths that
+    /// you may see. Exits with code 1 if a file has lost data.
+    Damage {
+        /// Bring the list up to date first, and wait for the rebuild of incomplete stripes
+        #[arg(long)]
+        check: bool,
+    },
+    /// Show the continuous scrub, which finds and repairs corruption, or run a faster one
     #[command(subcommand)]
     Scrub(ScrubCommand),
     /// Show the progress and throttling of background workers on all servers
@@ -370,6 +380,7 @@ pub async fn run(mut command: FsCommand, global: &Global) -> Result<()> {
             fsck::fsck(if yes { fsck::OrphanAction::Delete } else { fsck::OrphanAction::Confirm }, global)
                 .await
         }
+        FsCommand::Damage { check } => damage::run(check, global).await,
         FsCommand::Scrub(command) => workers::scrub(command, global).await,
         FsCommand::Workers { counters } => workers::list(counters, global).await,
         FsCommand::Stats { dir, watch: true, interval } => {

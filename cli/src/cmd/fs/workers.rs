@@ -1,14 +1,16 @@
 //! Orders to the manager, and the workers that carry them out: `ff fs rebalance`, `scrub`, `workers`.
 
 use super::cluster::role_name;
-use super::print;
+use super::{damage, print};
 use anyhow::{Result, bail};
 use firefly_console::table::table;
 use firefly_context::{Global, Operator, routing, sentence};
+use firefly_control::unix_seconds;
+use firefly_doctor::status::backups::describe_age;
 use firefly_proto::mgmtd::administer_request::Order;
 use firefly_proto::mgmtd::{
-    Counter, ListWorkersReply, ListWorkersRequest, PublicState, Rebalance, RoutingTable, Scrub, ServerReport,
-    WorkerInfo, WorkerState,
+    Counter, ListWorkersReply, ListWorkersRequest, PublicState, Rebalance, RoutingTable, Scrub,
+    ScrubProgress, ServerReport, WorkerInfo, WorkerState,
 };
 use firefly_types::ByteSize;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -22,19 +24,19 @@ const POLL: Duration = Duration::from_millis(250);
 /// `ff fs scrub …`
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum ScrubCommand {
-    /// Start a scrub, or change the rate of the running one
+    /// Verify all data now at a fixed rate, or change that rate
     ///
-    /// Each server reads all of its data in the background, and repairs blocks that fail their checksum from
-    /// another replica. A scrub continues after restarts.
+    /// Each disk is scrubbed continuously without this command, and yields to users. This pass does not yield. It
+    /// continues after restarts.
     Start {
-        /// Read rate limit per server, in bytes per second [default: 64MiB]
+        /// Read rate limit per disk, in bytes per second [default: 64MiB]
         #[arg(long, value_name = "SIZE")]
         rate: Option<ByteSize>,
-        /// Wait for completion and show a progress bar. Exits with code 1 if any data cannot be repaired
+        /// Wait for completion and show a progress bar. Exits with code 1 if a file cannot be repaired
         #[arg(long)]
         wait: bool,
     },
-    /// Stop the running scrub
+    /// Stop the pass that was started. The continuous scrub keeps running
     Stop,
     /// Show the progress and findings for each target
     Status,
@@ -206,12 +208,18 @@ pub(super) async fn scrub(command: ScrubCommand, global: &Global) -> Result<()> 
     }
 }
 
-async fn scrub_status(fails_if_bad: bool, global: &Global) -> Result<()> {
+/// `has_waited`: a pass has just ended, so its findings are named, and they decide the exit code.
+async fn scrub_status(has_waited: bool, global: &Global) -> Result<()> {
+    let damage = if has_waited { Some(damage::fetch(true, global).await?) } else { None };
     let table_now = routing(&mut global.open()?.manager().await?).await?;
     let order = table_now.scrub.unwrap_or_default();
     let serving = |t: &&firefly_proto::mgmtd::TargetInfo| t.state() == PublicState::Serving;
-    let of_pass =
-        |t: &firefly_proto::mgmtd::TargetInfo| t.scrub.filter(|s| s.pass == order.pass).unwrap_or_default();
+    let of_pass = |t: &firefly_proto::mgmtd::TargetInfo| match t.scrub.unwrap_or_default() {
+        ScrubProgress { pass, chunks_bad, completed_unix_s, .. } if order.active && pass != order.pass => {
+            ScrubProgress { chunks_bad, completed_unix_s, ..ScrubProgress::default() }
+        }
+        current => current,
+    };
     let targets: Vec<_> = table_now.targets.iter().filter(serving).map(|t| (t, of_pass(t))).collect();
     let repaired: u64 = targets.iter().map(|(_, s)| s.blocks_repaired).sum();
     let bad: u64 = targets.iter().map(|(_, s)| s.chunks_bad).sum();
@@ -223,19 +231,20 @@ async fn scrub_status(fails_if_bad: bool, global: &Global) -> Result<()> {
                     "target": t.target_id, "node": t.node_id, "done": s.done,
                     "chunks_checked": s.chunks_checked, "chunks_total": s.chunks_total,
                     "bytes_checked": s.bytes_checked, "blocks_repaired": s.blocks_repaired,
-                    "chunks_bad": s.chunks_bad,
+                    "chunks_bad": s.chunks_bad, "completed_unix_s": s.completed_unix_s,
                 })
             })
             .collect();
         print(&json!({
             "pass": order.pass, "active": order.active, "rate_bytes": order.rate_bytes,
             "blocks_repaired": repaired, "chunks_bad": bad, "targets": all,
+            "damage": damage.as_ref().map(firefly_doctor::status::damage::to_json),
         }))?;
-    } else if order.pass == 0 {
-        println!("no scrub has run yet; start one with `ff fs scrub start`");
     } else {
-        let mut out = table(&["TARGET", "NODE", "DONE", "CHUNKS", "READ", "REPAIRED", "BEYOND REPAIR"]);
+        let mut out =
+            table(&["TARGET", "NODE", "DONE", "CHUNKS", "READ", "REPAIRED", "CORRUPT", "LAST PASS"]);
         for (t, s) in &targets {
+            let age = (s.completed_unix_s > 0).then(|| unix_seconds().saturating_sub(s.completed_unix_s));
             out.add_row([
                 format!("t{}", t.target_id),
                 format!("n{}", t.node_id),
@@ -244,20 +253,19 @@ async fn scrub_status(fails_if_bad: bool, global: &Global) -> Result<()> {
                 ByteSize(s.bytes_checked).to_string(),
                 s.blocks_repaired.to_string(),
                 s.chunks_bad.to_string(),
+                describe_age(age),
             ]);
         }
         println!("{out}");
-        let state = if order.active { "is running" } else { "has ended" };
-        println!(
-            "pass {} {state}, {}/s per node: {repaired} blocks repaired, {bad} chunks beyond repair",
-            order.pass,
-            ByteSize(order.rate_bytes)
-        );
+        let state = match (order.active, has_waited) {
+            (true, _) => {
+                format!("pass {} is running at {}/s per disk", order.pass, ByteSize(order.rate_bytes))
+            }
+            (false, true) => format!("pass {} has ended", order.pass),
+            (false, false) => "the scrub runs continuously".to_owned(),
+        };
+        println!("{state}: {repaired} blocks repaired from replicas, {bad} chunks corrupt");
+        damage.iter().for_each(damage::show);
     }
-    if fails_if_bad && bad > 0 {
-        bail!(
-            "{bad} chunks are beyond repair: no replica is intact; restore the affected files from a backup"
-        );
-    }
-    Ok(())
+    damage.iter().try_for_each(damage::ensure_intact)
 }

@@ -87,8 +87,8 @@ pub(super) async fn query_role(role: &'static str, link: Option<&Link>) -> Optio
     Some(reply(role, answer.ok()?.ok()?.into_inner()))
 }
 
-/// Asks the live metadata server among `nodes`, also for the scheduled file backup. `None` if it does not reply.
-pub(super) async fn query_meta(context: &Context, nodes: &[NodeInfo]) -> Option<(Reply, Option<Health>)> {
+/// Sends an empty request to the live metadata server among `nodes`. `None` if it does not reply.
+pub(super) async fn call_meta(context: &Context, nodes: &[NodeInfo], method: u16) -> Option<Bytes> {
     let node = nodes.iter().find(|node| node.role() == NodeRole::Meta && node.alive)?;
     // It may be open already.
     let _ = context.open_network();
@@ -99,9 +99,13 @@ pub(super) async fn query_meta(context: &Context, nodes: &[NodeInfo]) -> Option<
         ..ClientOptions::default()
     };
     let client = Client::with_options(context.identity(MYSELF).ok()?, options);
-    let call =
-        Call { method: GET_BACKUP, head: Bytes::new(), send: None, recv: None, timeout: REQUEST_TIMEOUT };
-    let head = client.call(&node.address, call).await.ok()?.head;
+    let call = Call { method, head: Bytes::new(), send: None, recv: None, timeout: REQUEST_TIMEOUT };
+    Some(client.call(&node.address, call).await.ok()?.head)
+}
+
+/// Asks the live metadata server among `nodes`, also for the scheduled file backup. `None` if it does not reply.
+pub(super) async fn query_meta(context: &Context, nodes: &[NodeInfo]) -> Option<(Reply, Option<Health>)> {
+    let head = call_meta(context, nodes, GET_BACKUP).await?;
     let (answer, files) = (GetBackupReply::decode(head.clone()).ok()?, Attributes::decode(head).ok()?);
     let files = State::decode(&files.timetable, &files.history);
     Some((reply("meta", answer), files.map(|state| state.health(unix_seconds()))))

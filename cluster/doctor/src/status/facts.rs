@@ -6,6 +6,7 @@ use crate::protocol::{Port, PortKind};
 use crate::survey::Machine;
 use firefly_context::ClusterDescription;
 use firefly_control::{host_of, parse_address};
+use firefly_proto::meta::DamageReply;
 use firefly_proto::mgmtd::{ListWorkersReply, NodeInfo, NodeRole, RecoveryReport, RoutingTable};
 use firefly_proto::scheduler::Node;
 use firefly_proto::store::Member;
@@ -100,6 +101,8 @@ pub struct Facts {
     pub roles_without_backup: Vec<&'static str>,
     /// The scheduled backup of file contents.
     pub file_backup: Part<firefly_recovery_core::Health>,
+    /// The list of damaged files, if the metadata server has replied.
+    pub damage: Option<DamageReply>,
     /// The addresses of servers that seem to be down, with the result of a connection.
     pub reach: BTreeMap<String, Reach>,
     /// The names by address of the machines that have joined with `ff cluster`.

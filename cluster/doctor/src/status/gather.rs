@@ -7,9 +7,12 @@ use firefly_context::{Context, routing, sentence};
 use firefly_control::Link;
 use firefly_proto::cluster::registry_client::RegistryClient;
 use firefly_proto::cluster::{ListRequest, MachineState};
+use firefly_proto::meta::DamageReply;
+use firefly_proto::methods::meta::DAMAGE;
 use firefly_proto::mgmtd::{GetRecoveryRequest, ListWorkersRequest, NodeRole, RecoveryReport};
 use firefly_proto::scheduler::{ListNodesRequest, Node};
 use futures::future::join_all;
+use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -40,10 +43,11 @@ pub async fn gather(context: &Context, groups: impl Future<Output = Vec<Group>>)
         let servers = servers.unwrap_or_default();
         let down = servers.iter().filter(|server| !server.alive && server.role() == NodeRole::Storage);
         let down = down.map(|server| &server.address);
-        let (network, own, meta, registry, reach) = tokio::join!(
+        let (network, own, meta, damage, registry, reach) = tokio::join!(
             network,
             backups::query_role("manager", link.as_ref()),
             backups::query_meta(context, servers),
+            backups::call_meta(context, servers, DAMAGE),
             registry(link.as_ref()),
             reach(down.chain(facts.manager_addresses.iter().filter(|_| link.is_none())))
         );
@@ -54,7 +58,8 @@ pub async fn gather(context: &Context, groups: impl Future<Output = Vec<Group>>)
             None if facts.has_file_system => Part::Down("the metadata server does not respond".into()),
             None => Part::Absent,
         };
-        (manager, addresses, network, ([own, meta], files), reach, registry)
+        let damage = damage.and_then(|head| DamageReply::decode(head).ok());
+        (manager, addresses, network, ([own, meta], files, damage), reach, registry)
     };
     let of_scheduler = async {
         let (link, nodes) = ask(cluster.has_scheduler(), context.scheduler_link(), compute_nodes).await;
@@ -69,7 +74,7 @@ pub async fn gather(context: &Context, groups: impl Future<Output = Vec<Group>>)
         facts.manager,
         facts.manager_addresses,
         facts.network,
-        (backups, facts.file_backup),
+        (backups, facts.file_backup, facts.damage),
         facts.reach,
         registry,
     ) = of_manager;

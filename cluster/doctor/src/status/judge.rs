@@ -1,5 +1,6 @@
 //! The problems that follow from the facts. This module does no I/O.
 
+use super::damage;
 use super::facts::{Facts, Group, ManagerFacts, Membership, Part, Reach};
 use super::next_failure::{is_in_service, next_failure, write_limit};
 use crate::finding::MOUNT_FIX;
@@ -7,7 +8,8 @@ use crate::words::{clock_offset, list, role_name};
 use firefly_console::plural;
 use firefly_control::disks::{Disk, Redundancy, disks};
 use firefly_control::{ChainHealth, host_of};
-use firefly_proto::mgmtd::{NodeRole, RoutingTable, WorkerState};
+use firefly_proto::meta::{DamageKind, DamagePlace, DamageReply};
+use firefly_proto::mgmtd::{NodeRole, PublicState, RoutingTable, WorkerState};
 use firefly_proto::scheduler::Node;
 use firefly_types::ByteSize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +36,8 @@ pub struct Problem {
     pub step: String,
     /// Whether `ff status` fails even without `--check`.
     pub is_failure: bool,
+    /// It is about damaged files, in a cluster that may otherwise work.
+    pub is_data_loss: bool,
     /// The addresses of the machines whose faults would explain it. Empty if any machine's would.
     pub hosts: Vec<String>,
     /// The checks of `ff doctor` that find such faults.
@@ -349,21 +353,63 @@ fn file_system(facts: &Facts, manager: &ManagerFacts) -> Vec<Problem> {
             format!("replicas share a host, rack or zone needlessly in {}", plural(misplaced, "chain"));
         problems.push(attention(what, "run `ff fs rebalance`"));
     }
-    let damaged: u64 = table.targets.iter().filter_map(|target| Some(target.scrub?.chunks_bad)).sum();
-    if damaged > 0 {
-        let what = format!("the last scrub could not repair {}", plural(damaged, "chunk"));
-        problems.push(attention(what, "run `ff fs fsck`"));
+    problems.extend(facts.damage.iter().flat_map(damaged_files));
+    let serving = table.targets.iter().filter(|target| target.state() == PublicState::Serving);
+    let overdue = serving.filter(|target| target.scrub.is_some_and(|scrub| scrub.is_overdue));
+    let overdue: BTreeSet<u32> = overdue.map(|target| target.node_id).collect();
+    if !overdue.is_empty() {
+        let names =
+            Vec::from_iter(all_disks.iter().filter(|disk| overdue.contains(&disk.node)).map(disk_name));
+        let what = format!("the scrub is overdue on {}, so corruption may go unnoticed", list(&names));
+        problems.push(attention(what, "run `ff fs scrub start`, which does not yield to users"));
     }
     if !recovery.unknown_targets.is_empty() {
         problems.push(attention("servers hold targets that the manager does not know", "run `ff fs fsck`"));
     }
     let all = workers.servers.iter().flat_map(|server| &server.workers).chain(&workers.workers);
-    // Rotation waits for every resync, which is no problem of its own.
-    let blocked = all.filter(|worker| worker.state() == WorkerState::Blocked && worker.name != "rotate");
+    // Rotation waits for every resync, which is no problem of its own. The other two are reported above.
+    let blocked = all.filter(|worker| {
+        worker.state() == WorkerState::Blocked
+            && !["rotate", "scrub", "damage"].contains(&worker.name.as_str())
+    });
     problems.extend(blocked.map(|worker| {
         attention(format!("the {} worker is blocked: {}", worker.name, worker.detail), "see `ff fs workers`")
             .on(missing())
     }));
+    problems
+}
+
+/// These problems name no path, because all users see them.
+fn damaged_files(reply: &DamageReply) -> Vec<Problem> {
+    let count = |place: DamagePlace, is_readable: bool| {
+        let files = damage::files(reply).filter(|file| file.place() == place);
+        files.filter(|file| (file.kind() == DamageKind::Degraded) == is_readable).count()
+    };
+    let mut problems = Vec::new();
+    if let lost @ 1.. = count(DamagePlace::Live, false) {
+        let step = "`ff fs damage` lists them; restore them with `ff backup repair`, or delete them";
+        let what = format!("data are damaged in {}", plural(lost, "file"));
+        problems.push(Problem { is_data_loss: true, ..failure(what, step) });
+    }
+    if let versions @ 1.. = count(DamagePlace::Snapshot, false) {
+        let what = format!("data are damaged in {} in snapshots", plural(versions, "file"));
+        problems.push(attention(what, "`ff fs damage` lists them; delete those snapshots"));
+    }
+    if let degraded @ 1.. = count(DamagePlace::Live, true) + count(DamagePlace::Snapshot, true) {
+        let what = format!("erasure-coded stripes lack chunks in {}", plural(degraded, "readable file"));
+        let step =
+            "they are rebuilt automatically; if this lasts, rewrite the files that `ff fs damage` lists";
+        problems.push(attention(what, step));
+    }
+    if let omitted @ 1.. = damage::omitted(reply) {
+        problems.push(attention(format!("{omitted} more files are damaged"), "`ff fs fsck` lists all"));
+    }
+    if !reply.failure.is_empty() {
+        problems.push(attention(&reply.failure, "run `ff fs fsck`"));
+    } else if reply.has_unchecked_findings {
+        let what = "damaged data were found, and the affected files are being determined";
+        problems.push(attention(what, "see `ff fs damage --check`"));
+    }
     problems
 }
 

@@ -97,6 +97,35 @@ fn healthy_clusters_of_every_shape_have_no_problem() {
 }
 
 #[test]
+fn damaged_files_are_a_problem_that_names_no_path_until_they_are_deleted() {
+    use firefly_proto::meta::{DamageKind, DamageList, DamagePlace, DamageReply, DamagedFile};
+    let with = |kind: DamageKind, place: DamagePlace| {
+        let file =
+            DamagedFile { inode_id: 9, path: "/secret".into(), kind: kind.into(), place: place.into() };
+        let list = Some(DamageList { files: vec![file], omitted: 0 });
+        Facts { damage: Some(DamageReply { list, ..DamageReply::default() }), ..healthy(3) }
+    };
+    let lost = with(DamageKind::Lost, DamagePlace::Live);
+    assert!(only(&lost, &["damaged in 1 file", "ff backup repair"]));
+    assert!(!problems(&lost)[0].contains("secret"));
+    assert_eq!(super::damage::lines(&lost), ["/secret: data are missing or corrupt"]);
+    assert!(!only(&with(DamageKind::Lost, DamagePlace::Snapshot), &["delete those snapshots"]));
+    assert!(!only(&with(DamageKind::Degraded, DamagePlace::Live), &["stripes lack chunks"]));
+    assert_eq!(problems(&with(DamageKind::Lost, DamagePlace::Deleted)), [""; 0]);
+    let damage = Some(DamageReply { has_unchecked_findings: true, ..DamageReply::default() });
+    assert!(!only(&Facts { damage, ..healthy(3) }, &["being determined"]));
+}
+
+#[test]
+fn an_overdue_scrub_is_a_problem() {
+    let mut facts = healthy(3);
+    let target = &mut manager(&mut facts).routing.targets[1];
+    target.set_state(PublicState::Serving);
+    target.scrub = Some(firefly_proto::mgmtd::ScrubProgress { is_overdue: true, ..Default::default() });
+    assert!(!only(&facts, &["the scrub is overdue on disk n2"]));
+}
+
+#[test]
 fn a_new_chain_is_not_reported_as_lost() {
     let mut facts = healthy(3);
     manager(&mut facts).routing.chains[0].states.fill(PublicState::Lastsrv.into());

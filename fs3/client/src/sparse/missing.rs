@@ -6,9 +6,11 @@ use crate::inode::OpenInode;
 use crate::stats::add;
 use crate::{FsError, Inode};
 use firefly_proto::meta as wire;
+use firefly_proto::methods::meta::DAMAGE;
 use firefly_types::{ChainId, ChunkId, ErrorKind};
 use fs3_core::sparse::{ByteRanges, HoleMap};
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Reads of a file that keeps changing, after which its data count as lost all the same.
@@ -148,7 +150,23 @@ impl OpenInode {
         );
         add(&self.shared.stats.missing_chunks, 1);
         tracing::error!("{message}");
-        FsError::invalid(ErrorKind::Corrupt, message)
+        self.report_damage(FsError::invalid(ErrorKind::Corrupt, message))
+    }
+
+    /// If the error means damage, has the metadata server examine the file for its list. Returns the error.
+    pub(crate) fn report_damage(&self, error: FsError) -> FsError {
+        if error.kind() == ErrorKind::Corrupt && !self.has_reported_damage.swap(true, Ordering::Relaxed) {
+            let (connection, id) = (self.shared.meta.connection.clone(), self.id);
+            self.shared.meta.connection.spawn(async move {
+                let request =
+                    |caller| wire::DamageRequest { caller: Some(caller), suspects: vec![id], check: false };
+                let reply = connection.ask::<_, wire::DamageReply>("reporting damage", DAMAGE, request).await;
+                if let Err(error) = reply {
+                    tracing::debug!(%error, inode = id, "cannot report the damage; the next periodic check finds it");
+                }
+            });
+        }
+        error
     }
 
     /// The ranges of these chunks that have no content on storage although they must have. `content` is sorted.

@@ -12,6 +12,7 @@ use crate::chunk_store::ChunkRemover;
 use crate::clock::stamp;
 use crate::cluster::Cluster;
 use crate::error::MetaError;
+use crate::failures::Failures;
 use crate::ids::Ids;
 use crate::lease::recalls::SERVER;
 use crate::ops::coding::{Job, Next, apply_scheme, begin, discard, finish, is_idle};
@@ -23,10 +24,12 @@ use crate::txn::Transactor;
 use crate::worker::WorkerStatus;
 use firefly_control::{Activity, Report, Status};
 use firefly_types::{ByteSize, ChainId, DataId, InodeId, TargetId, lock};
-use fs3_core::coding::{CODED, Coded};
+use fs3_chunks::Rebuilt;
+use fs3_core::coding::{CODED, Coded, StripeRun};
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, FuturesUnordered, StreamExt};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -43,7 +46,7 @@ const MAX_FILES: usize = 8;
 const MAX_CHAINS: usize = 32;
 
 /// Runs `jobs`, at most `limit` at a time, and passes each result to `take`.
-async fn run_jobs<T>(jobs: Vec<BoxFuture<'_, T>>, limit: usize, mut take: impl FnMut(T)) {
+pub(crate) async fn run_jobs<T>(jobs: Vec<BoxFuture<'_, T>>, limit: usize, mut take: impl FnMut(T)) {
     let mut results = stream::iter(jobs).buffer_unordered(limit);
     while let Some(result) = results.next().await {
         take(result);
@@ -227,10 +230,13 @@ impl Coder {
         ))
     }
 
-    /// The next page of placement records. `None` at the end.
+    /// The next page of placement records. `None` at the end. A corrupt one is left out, and fsck names its files.
     fn placements(&self, scan: &mut Scan) -> Result<Option<Vec<(DataId, Coded)>>, MetaError> {
-        let decode = |(key, value): &(Vec<u8>, Vec<u8>)| Ok((keys::coded_data(key)?, decode_coded(value)?));
-        scan.next_page(self.txns.kv())?.map(|page| page.iter().map(decode).collect()).transpose()
+        let decode = |(key, value): &(Vec<u8>, Vec<u8>)| {
+            let decoded = keys::coded_data(key).and_then(|data| Ok((data, decode_coded(value)?)));
+            decoded.inspect_err(|error| tracing::warn!(%error, "skipping a placement record")).ok()
+        };
+        Ok(scan.next_page(self.txns.kv())?.map(|page| page.iter().filter_map(decode).collect()))
     }
 
     async fn discard(&self, data: DataId, coded: &Coded) -> Result<(), MetaError> {
@@ -254,24 +260,42 @@ impl Coder {
         Ok(())
     }
 
-    /// Rebuilds the missing chunks of encoded data on a chain. Returns the number of chunks written.
-    pub(crate) async fn refill(&self, chunks: &dyn ChunkRemover, chain: ChainId) -> Result<u64, MetaError> {
-        let (mut written, mut scan) = (0, Scan::new(keys::all_coded()));
+    /// Rebuilds the missing chunks of all encoded data on a chain. Lost stripes are only counted, because no retry can
+    /// rebuild them. A failure is passed to `on_failure` at once, and returned after all other data have had their turn.
+    pub(crate) async fn refill(
+        &self,
+        chunks: &dyn ChunkRemover,
+        chain: ChainId,
+        on_failure: impl Fn(&MetaError),
+    ) -> Result<Rebuilt, MetaError> {
+        let (mut total, mut failures) = (Rebuilt::default(), Failures::default());
+        let mut scan = Scan::new(keys::all_coded());
         while let Some(page) = self.placements(&mut scan)? {
-            let (mut jobs, mut result) = (Vec::new(), Ok(written));
+            let mut jobs = Vec::new();
             for (data, coded) in page.into_iter().filter(|(_, coded)| coded.chains().contains(&chain)) {
-                jobs.push(self.refill_data(chunks, data, coded, chain).boxed());
+                let stripes = coded.stripes();
+                jobs.push(self.refill_data(chunks, data, coded, chain, stripes).boxed());
             }
-            // A file that cannot be rebuilt does not hold up the others of its page.
-            let take = |done: Result<u64, MetaError>| match (&mut result, done) {
-                (Ok(sum), Ok(more)) => *sum += more,
-                (_, Err(error)) => result = Err(error),
-                (Err(_), Ok(_)) => {}
+            let take = |done: Result<Rebuilt, MetaError>| {
+                let Rebuilt { written, lost } =
+                    failures.note(done.inspect_err(&on_failure)).unwrap_or_default();
+                total = Rebuilt { written: total.written + written, lost: total.lost + lost };
             };
             run_jobs(jobs, MAX_FILES, take).await;
-            written = result?;
         }
-        Ok(written)
+        failures.finish(total)
+    }
+
+    /// Rebuilds the missing or corrupt chunks of a run, unless its data were deleted.
+    pub(crate) async fn rebuild_run(
+        &self,
+        chunks: &dyn ChunkRemover,
+        run: StripeRun,
+    ) -> Result<Rebuilt, MetaError> {
+        let Some(record) = self.txns.kv().begin().get(&keys::coded(run.data))? else {
+            return Ok(Rebuilt::default());
+        };
+        self.refill_data(chunks, run.data, decode_coded(&record)?, run.chain, run.first..run.last + 1).await
     }
 
     async fn refill_data(
@@ -280,14 +304,16 @@ impl Coder {
         data: DataId,
         coded: Coded,
         chain: ChainId,
-    ) -> Result<u64, MetaError> {
-        let written = chunks.refill(data, &coded, chain).await.map_err(MetaError::Unavailable)?;
+        stripes: Range<u32>,
+    ) -> Result<Rebuilt, MetaError> {
+        let rebuilt = chunks.refill(data, &coded, chain, stripes).await;
         // The last holder may have been deleted meanwhile, with its chunks removed before these were written.
         let exists = self.txns.kv().begin().get(&keys::coded(data))?.is_some();
         if !exists {
             self.discard(data, &coded).await?;
+            return Ok(Rebuilt::default());
         }
-        Ok(written)
+        rebuilt.map_err(MetaError::Unavailable)
     }
 
     /// The rebuilt targets, to report to the manager.
@@ -352,27 +378,33 @@ impl Coder {
         }
     }
 
-    /// Rebuilds the erasure-coded targets that the manager lists as incomplete.
-    pub(crate) async fn run_rebuilds(&self, chunks: &dyn ChunkRemover, report: &Report) {
+    /// Rebuilds the erasure-coded targets that the manager lists as incomplete. Calls `on_loss` if one has lost stripes.
+    pub(crate) async fn run_rebuilds(&self, chunks: &dyn ChunkRemover, on_loss: impl Fn(), report: &Report) {
         let idle = || Status::idle("no erasure-coded target needs a rebuild");
         let worker =
             WorkerStatus::register(report, "parity", format!("{MAX_CHAINS} targets at a time"), idle());
-        let (mut running, mut attempts, mut failure) = (FuturesUnordered::new(), Attempts::default(), None);
+        let failure = &Mutex::new(None);
+        let (mut running, mut attempts) = (FuturesUnordered::new(), Attempts::default());
         loop {
             let mut pending = self.cluster.layout().refilling.clone();
             pending.retain(|(_, target)| !lock(&self.refilled).contains(target));
             for (chain, target) in attempts.start(&pending, Instant::now()) {
-                running.push(async move { (chain, target, self.refill(chunks, chain).await) }.boxed());
+                let note = move |error: &MetaError| {
+                    *lock(failure) =
+                        Some((target, format!("cannot rebuild some chunks of {chain}: {error}")));
+                };
+                let refill = async move { self.refill(chunks, chain, note).await.inspect_err(note) };
+                running.push(refill.map(move |result| (chain, target, result)).boxed());
             }
-            failure.take_if(|(target, _)| pending.iter().all(|(_, other)| other != target));
+            lock(failure).take_if(|(target, _)| pending.iter().all(|(_, other)| other != target));
             let total = pending.len() as u64;
-            worker.set(match &failure {
+            worker.set(match &*lock(failure) {
                 _ if total == 0 => idle(),
                 Some((_, detail)) => {
                     Status { activity: Activity::Blocked, done: 0, total, detail: String::clone(detail) }
                 }
                 None => {
-                    let detail = format!("rebuilding the lost or damaged chunks of {total} chains");
+                    let detail = format!("rebuilding the lost chunks of {total} chains");
                     Status { activity: Activity::Working, done: 0, total, detail }
                 }
             });
@@ -381,14 +413,14 @@ impl Coder {
                 Some((chain, target, result)) = running.next() => {
                     attempts.finish(target, Instant::now());
                     match result {
-                        Ok(written) => {
-                            tracing::info!(%chain, %target, written, "rebuilt the chunks of the target");
+                        Ok(Rebuilt { written, lost }) => {
+                            tracing::info!(%chain, %target, written, lost, "rebuilt the chunks of the target");
+                            if lost > 0 {
+                                on_loss();
+                            }
                             lock(&self.refilled).insert(target);
                         }
-                        Err(error) => {
-                            tracing::warn!(%chain, %error, "cannot rebuild lost chunks; retrying later");
-                            failure = Some((target, format!("cannot rebuild the chunks of {chain}: {error}")));
-                        }
+                        Err(error) => tracing::warn!(%chain, %error, "cannot rebuild lost chunks; retrying later"),
                     }
                 }
             }

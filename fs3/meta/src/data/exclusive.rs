@@ -8,7 +8,7 @@ use crate::lease::holds::{Holder, Standing};
 use crate::lease::recalls::{Claim, Liveness, SERVER};
 use crate::op::{ANSWERS, Op};
 use crate::ops::restored;
-use crate::scan::PAGE;
+use crate::scan::{PAGE, Scan};
 use crate::schema::{InodeRecord, Kind, SessionRecord, keys};
 use firefly_store::transact;
 use firefly_types::{ClientId, InodeId};
@@ -151,11 +151,19 @@ impl FileData {
 
     /// Removes the tails that dead writers have left, to free their space.
     pub(crate) async fn cut_tails(&self) -> Result<(), MetaError> {
-        let (from, to) = keys::tails();
-        for (key, _) in self.txns.kv().begin().snapshot_range(&from, &to, PAGE)? {
-            let id = keys::tail_inode(&key)?;
-            if let Err(error) = self.cut_tail(id, &mut self.txns.claim(SERVER)).await {
-                tracing::debug!(inode = %id, %error, "cannot remove the bytes beyond the end of a file yet");
+        let (mut scan, mut done) = (Scan::new(keys::tails()), 0);
+        // Only successes count towards the limit of a pass, so that files which keep failing do not hold up later ones.
+        while done < PAGE
+            && let Some(page) = scan.next_page(self.txns.kv())?
+        {
+            for (key, _) in page {
+                let id = keys::tail_inode(&key)?;
+                match self.cut_tail(id, &mut self.txns.claim(SERVER)).await {
+                    Ok(()) => done += 1,
+                    Err(error) => {
+                        tracing::debug!(inode = %id, %error, "cannot remove the bytes beyond the end of a file yet")
+                    }
+                }
             }
         }
         Ok(())

@@ -6,6 +6,7 @@
 use crate::chunk_store::{ChunkRemover, Garbage, Removed};
 use crate::data::retention::{Retention, Verdict};
 use crate::error::MetaError;
+use crate::failures::Failures;
 use crate::history;
 use crate::op::Op;
 use crate::ops::coding;
@@ -96,13 +97,13 @@ impl Collector {
         chunks: &dyn ChunkRemover,
         min_age: Duration,
     ) -> Result<Pass, MetaError> {
-        let mut pass = Pass::default();
+        let (mut pass, mut failures) = (Pass::default(), Failures::default());
         let (cutoffs, mut retained) = (self.retention.cutoffs(min_age), 0);
         let mut scan = Scan::new(keys::garbages());
         while let Some(page) = scan.next_page(self.txns.kv())? {
             let mut due = Vec::with_capacity(page.len());
             for (key, value) in page {
-                let record = GarbageRecord::decode(&value)?;
+                let Some(record) = failures.note(GarbageRecord::decode(&value)) else { continue };
                 match cutoffs.judge(u64::try_from(record.since.in_nanos()).unwrap_or(0)) {
                     Verdict::Young => pass.young += 1,
                     Verdict::Retain => retained += 1,
@@ -126,7 +127,7 @@ impl Collector {
             }
         }
         self.retention.set_retained_data(retained);
-        Ok(pass)
+        failures.finish(pass)
     }
 
     /// Deletes the chunks of entries of the queue, and then the entries that every chain has confirmed.
@@ -199,7 +200,7 @@ impl Collector {
         min_age: Duration,
     ) -> Result<(), MetaError> {
         let (cutoffs, mut retained) = (self.retention.cutoffs(min_age), 0);
-        let mut scan = Scan::new(keys::all_dropped());
+        let (mut scan, mut failures) = (Scan::new(keys::all_dropped()), Failures::default());
         while let Some(page) = scan.next_page(self.txns.kv())? {
             let (began, is_full, mut removals) =
                 (tokio::time::Instant::now(), page.len() == PAGE, Vec::new());
@@ -210,8 +211,10 @@ impl Collector {
                     retained += u64::from(verdict == Verdict::Retain);
                     continue;
                 }
-                let DroppedRecord { layout, spans } = DroppedRecord::decode(&value)?;
-                let spans = self.unneeded(data, spans, cutoffs.first_kept())?;
+                let unneeded = DroppedRecord::decode(&value).and_then(|DroppedRecord { layout, spans }| {
+                    Ok((layout, self.unneeded(data, spans, cutoffs.first_kept())?))
+                });
+                let Some((layout, spans)) = failures.note(unneeded) else { continue };
                 spans.iter().for_each(|_| self.retention.note_deletion(verdict));
                 removals.push(
                     async move { remove_spans(chunks, data, spans, &layout).await.then_some((key, data)) }
@@ -228,7 +231,7 @@ impl Collector {
                         coding::note_last_holder(tx, *data)
                     })
                 };
-                transact(self.txns.kv(), forget).await?;
+                failures.note(transact(self.txns.kv(), forget).await);
             }
             if is_full {
                 // Leave half of the time to clients.
@@ -236,7 +239,7 @@ impl Collector {
             }
         }
         self.retention.set_retained_chunks(retained);
-        Ok(())
+        failures.finish(())
     }
 
     /// Which of these chunks of shared data no file refers to. Where none refers to any of the data, those are in the garbage

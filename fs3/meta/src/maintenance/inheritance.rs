@@ -1,6 +1,7 @@
 //! The worker that stores inherited settings in the directories of moved trees ([`crate::ops::inherit`]), in short transactions.
 
 use crate::error::MetaError;
+use crate::failures::Failures;
 use crate::ops::inherit::{Cursor, push_down};
 use crate::perm::Cred;
 use crate::scan::PAGE;
@@ -18,10 +19,18 @@ const CONCURRENCY: usize = 32;
 
 /// Passes inherited settings down from some directories to their subdirectories. Returns from how many; 0: none is left.
 pub(crate) async fn push_settings_down(txns: &Transactor) -> Result<usize, MetaError> {
-    let (from, to) = keys::all_inherited();
-    let markers = txns.kv().begin().snapshot_range(&from, &to, CONCURRENCY)?;
-    let directories = markers.iter().map(|(key, _)| push_directory_down(txns, key));
-    Ok(futures::future::try_join_all(directories).await?.len())
+    let ((mut from, to), mut failures) = (keys::all_inherited(), Failures::default());
+    loop {
+        let markers = txns.kv().begin().snapshot_range(&from, &to, CONCURRENCY)?;
+        let Some((last, _)) = markers.last() else { return failures.finish(0) };
+        let directories = markers.iter().map(|(key, _)| push_directory_down(txns, key));
+        let results = futures::future::join_all(directories).await;
+        match results.into_iter().filter_map(|result| failures.note(result)).count() {
+            // Directories that keep failing must not hold up those behind them.
+            0 => from = keys::after(last),
+            done => return Ok(done),
+        }
+    }
 }
 
 async fn push_directory_down(txns: &Transactor, key: &[u8]) -> Result<(), MetaError> {
@@ -50,7 +59,7 @@ pub(crate) async fn run(txns: &Transactor, report: &Report) {
                 status.set(working(done, "moved directories are inheriting settings"));
                 continue;
             }
-            Err(error) => tracing::warn!(%error, "cannot store inherited directory settings; retrying"),
+            Err(error) => status.fail("cannot store inherited directory settings", &error),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

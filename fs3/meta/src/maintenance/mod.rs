@@ -6,6 +6,8 @@
 
 mod census;
 pub(crate) mod collector;
+pub(crate) mod damage;
+mod damage_list;
 pub(crate) mod inheritance;
 pub(crate) mod orphans;
 pub(crate) mod quota_scan;

@@ -3,6 +3,7 @@
 
 use crate::capacity::quotas::Quotas;
 use crate::error::MetaError;
+use crate::failures::Failures;
 use crate::op::Op;
 use crate::ops::quota::{count_page, move_inode, move_page};
 use crate::perm::Cred;
@@ -11,6 +12,7 @@ use crate::txn::Transactor;
 use crate::worker::{WorkerStatus, working};
 use firefly_control::{Report, Status};
 use firefly_types::InodeId;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Pause after a failed step.
@@ -18,40 +20,64 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Completes the usage of every quota that has a pending scan.
 pub(crate) async fn count(txns: &Transactor, quotas: &Quotas) -> Result<(), MetaError> {
-    let has_work = |(_, record, _): &(u64, QuotaRecord, _)| record.work != Work::Done;
-    while let Some((number, record, _)) = quotas.all().into_iter().find(has_work) {
-        // Wait for operations that started before the quota existed.
-        quotas.settled().await;
-        let cred = Cred::root();
-        match (record.of, record.work) {
-            (Limited::Directory(dir), Work::Join(from)) => move_tree(txns, dir, (from, number)).await?,
-            (Limited::Directory(dir), Work::Leave(to)) => {
-                move_tree(txns, dir, (number, to)).await?;
-                txns.internal(&cred, |op| {
-                    op.tx.delete(&keys::quota(number));
-                    Ok(())
-                })
-                .await?;
-                quotas.forget(number);
-                continue;
+    let (mut failed, mut failures) = (BTreeSet::new(), Failures::default());
+    loop {
+        let is_next = |(number, record, _): &(u64, QuotaRecord, _)| match record.work {
+            _ if failed.contains(number) => false,
+            // Nested quotas pass files to each other, so the usage of both must be complete.
+            Work::Join(other) | Work::Leave(other) => !failed.contains(&other),
+            work => work != Work::Done,
+        };
+        let Some((number, record, _)) = quotas.all().into_iter().find(is_next) else {
+            return failures.finish(());
+        };
+        match count_one(txns, quotas, number, record).await {
+            Err(error @ MetaError::Corrupt { .. }) => {
+                failed.insert(number);
+                failures.note::<()>(Err(error));
             }
-            _ => while !txns.internal(&cred, |op| count_page(op, number)).await? {},
+            result => result?,
         }
-        let done = txns.internal(&cred, |op| {
-            // Its limits may have changed meanwhile.
-            let Some(bytes) = op.tx.get(&keys::quota(number))? else { return Ok(None) };
-            let now = QuotaRecord::decode(&bytes)?;
-            let done = QuotaRecord { work: Work::Done, ..now };
-            if now.work == record.work {
-                op.tx.put(&keys::quota(number), &done.encode());
-                return Ok(Some(done));
-            }
-            Ok(Some(now))
-        });
-        match done.await? {
-            Some(record) => quotas.put(number, record),
-            None => quotas.forget(number),
+    }
+}
+
+async fn count_one(
+    txns: &Transactor,
+    quotas: &Quotas,
+    number: u64,
+    record: QuotaRecord,
+) -> Result<(), MetaError> {
+    // Wait for operations that started before the quota existed.
+    quotas.settled().await;
+    let cred = Cred::root();
+    match (record.of, record.work) {
+        (Limited::Directory(dir), Work::Join(from)) => move_tree(txns, dir, (from, number)).await?,
+        (Limited::Directory(dir), Work::Leave(to)) => {
+            move_tree(txns, dir, (number, to)).await?;
+            txns.internal(&cred, |op| {
+                op.tx.delete(&keys::quota(number));
+                Ok(())
+            })
+            .await?;
+            quotas.forget(number);
+            return Ok(());
         }
+        _ => while !txns.internal(&cred, |op| count_page(op, number)).await? {},
+    }
+    let done = txns.internal(&cred, |op| {
+        // Its limits may have changed meanwhile.
+        let Some(bytes) = op.tx.get(&keys::quota(number))? else { return Ok(None) };
+        let now = QuotaRecord::decode(&bytes)?;
+        let done = QuotaRecord { work: Work::Done, ..now };
+        if now.work == record.work {
+            op.tx.put(&keys::quota(number), &done.encode());
+            return Ok(Some(done));
+        }
+        Ok(Some(now))
+    });
+    match done.await? {
+        Some(record) => quotas.put(number, record),
+        None => quotas.forget(number),
     }
     Ok(())
 }
@@ -96,7 +122,7 @@ pub(crate) async fn run(txns: &Transactor, quotas: &Quotas, report: &Report) {
         match counted {
             Ok(()) => quotas.wait_for_work().await,
             Err(error) => {
-                tracing::warn!(%error, "cannot count the usage of a quota; retrying later");
+                status.fail("cannot count the usage of a quota", &error);
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }

@@ -4,8 +4,10 @@
 use crate::caller::Caller;
 use crate::capacity::space::missing_bytes;
 use crate::error::MetaError;
+use crate::failures::Failures;
 use crate::ops::trash::{Gathered, Purged, Restore, check_restore, gather, purge_oldest};
 use crate::perm::Cred;
+use crate::scan::PAGE;
 use crate::schema::keys;
 use crate::txn::Transactor;
 use crate::worker::{WorkerStatus, working};
@@ -50,21 +52,33 @@ pub(crate) async fn prepare_restore(
 /// Purges expired trash entries.
 pub(crate) async fn expire(txns: &Transactor) -> Result<u64, MetaError> {
     let now = txns.clock().tick();
-    Ok(purge(txns, now, u64::MAX).await?.names)
+    let (purged, failures) = purge(txns, now, u64::MAX).await?;
+    failures.finish(purged.names)
 }
 
 /// Purges trash entries that expire by `until`, earliest first, until `bytes` are freed.
-async fn purge(txns: &Transactor, until: u64, bytes: u64) -> Result<Purged, MetaError> {
-    let cred = Cred::root();
-    let mut all = Purged::default();
+async fn purge(txns: &Transactor, until: u64, bytes: u64) -> Result<(Purged, Failures), MetaError> {
+    let (cred, mut all, mut failures) = (Cred::root(), Purged::default(), Failures::default());
+    // After a page has failed, its entries are purged one by one, so that only the bad ones stay.
+    let (mut rest, mut single_steps) = (keys::all_kept_until(), 0);
     while all.bytes < bytes {
-        let page = txns.internal(&cred, |op| purge_oldest(op, until, bytes - all.bytes)).await?;
-        if page.names == 0 {
-            break;
+        let mut range = rest.clone();
+        if single_steps > 0 {
+            let Some((key, _)) = txns.kv().begin().snapshot_range(&rest.0, &rest.1, 1)?.pop() else { break };
+            range.1 = keys::after(&key);
+            (rest.0, single_steps) = (range.1.clone(), single_steps - 1);
         }
-        all = Purged { names: all.names + page.names, bytes: all.bytes.saturating_add(page.bytes) };
+        match txns.internal(&cred, |op| purge_oldest(op, &range, until, bytes - all.bytes)).await {
+            Ok(page) if page.names == 0 => break,
+            Ok(page) => {
+                all = Purged { names: all.names + page.names, bytes: all.bytes.saturating_add(page.bytes) }
+            }
+            Err(MetaError::Corrupt { .. }) if range == rest => single_steps = PAGE,
+            Err(error @ MetaError::Corrupt { .. }) => drop(failures.note::<()>(Err(error))),
+            Err(error) => return Err(error),
+        }
     }
-    Ok(all)
+    Ok((all, failures))
 }
 
 fn has_trash(txns: &Transactor) -> Result<bool, MetaError> {
@@ -82,14 +96,14 @@ pub(crate) async fn free_space(txns: &Transactor, disks: Space) -> Result<bool, 
     if missing == 0 {
         return Ok(false);
     }
-    let Purged { names, bytes } = purge(txns, u64::MAX, missing).await?;
+    // A bad entry is reported when it expires.
+    let (Purged { names, bytes }, _) = purge(txns, u64::MAX, missing).await?;
     tracing::info!(names, bytes, missing, "disks are nearly full: purged the oldest trash entries");
     Ok(names > 0)
 }
 
-/// Purges what is due. Returns the worker's status, and the pause until the next pass.
+/// Purges entries if disk space is low. Returns the worker's status, and the pause until the next pass.
 async fn pass(txns: &Transactor, manager: &Link) -> Result<(Status, Duration), MetaError> {
-    expire(txns).await?;
     if !has_trash(txns)? {
         return Ok((Status::idle("the trash is empty"), INTERVAL));
     }
@@ -111,16 +125,16 @@ pub(crate) async fn run(txns: &Transactor, manager: &Link, report: &Report) {
     let throttle = format!("checks every {} s", INTERVAL.as_secs());
     let worker = WorkerStatus::register(report, "trash", throttle, Status::idle("the trash is empty"));
     loop {
-        let pause = match pass(txns, manager).await {
-            Ok((status, pause)) => {
-                worker.set(status);
-                pause
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot purge the trash; retrying later");
-                INTERVAL
-            }
-        };
+        let mut failures = Failures::default();
+        failures.note(expire(txns).await);
+        let mut pause = INTERVAL;
+        if let Some((status, wanted)) = failures.note(pass(txns, manager).await) {
+            worker.set(status);
+            pause = wanted;
+        }
+        if let Err(error) = failures.finish(()) {
+            worker.fail("cannot purge an entry of the trash", &error);
+        }
         tokio::time::sleep(pause).await;
     }
 }

@@ -2,6 +2,7 @@
 //! bounded steps. Progress is stored, so a new leader resumes the work.
 
 use crate::error::MetaError;
+use crate::failures::Failures;
 use crate::limits::check_limit;
 use crate::op::Op;
 use crate::ops::acl::with_acl;
@@ -14,6 +15,7 @@ use crate::worker::{WorkerStatus, working};
 use firefly_control::{Report, Status};
 use firefly_store::Txn;
 use firefly_types::InodeId;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Limit on the keys on which the permission to remove a tree depends, because one transaction checks them
@@ -76,13 +78,24 @@ pub(crate) async fn survey(
 /// each step.
 pub(crate) async fn delete_condemned(txns: &Transactor, progress: impl Fn(u64)) -> Result<u64, MetaError> {
     let ((from, to), root, mut removed) = (keys::all_condemned(), Cred::root(), 0);
+    let (mut failed, mut failures) = (BTreeSet::new(), Failures::default());
     loop {
-        let next = txns.kv().begin().snapshot_range(&from, &to, 1)?;
-        let Some((key, _)) = next.first() else { return Ok(removed) };
-        let dir = keys::condemned_inode(key)?;
+        // Each step may condemn subdirectories, which can have lower keys.
+        let next = txns.kv().begin().snapshot_range(&from, &to, failed.len() + 1)?;
+        let Some((key, _)) = next.into_iter().find(|(key, _)| !failed.contains(key)) else {
+            return failures.finish(removed);
+        };
+        let dir = keys::condemned_inode(&key)?;
         let step = |op: &mut Op<'_>| Ok((delete_page(op, dir)?, -op.usage.all.inodes));
-        while let (true, inodes) = txns.internal(&root, step).await? {
-            removed += u64::try_from(inodes).unwrap_or(0);
+        loop {
+            match failures.note(txns.internal(&root, step).await) {
+                Some((true, inodes)) => removed += u64::try_from(inodes).unwrap_or(0),
+                Some((false, _)) => break,
+                None => {
+                    failed.insert(key);
+                    break;
+                }
+            }
             progress(removed);
         }
     }
@@ -118,7 +131,7 @@ pub(crate) async fn run(txns: &Transactor, report: &Report) {
         match pass {
             Ok(_) => txns.wait_for_condemned().await,
             Err(error) => {
-                tracing::warn!(%error, "cannot delete the contents of a removed directory; retrying later");
+                status.fail("cannot delete the contents of a removed directory", &error);
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }

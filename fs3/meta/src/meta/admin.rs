@@ -7,10 +7,12 @@ use crate::delegation::staging;
 use crate::error::MetaError;
 use crate::history::SnapshotGuard;
 use crate::layout::ClusterLayout;
+use crate::maintenance::damage::Inspector;
 use crate::maintenance::{collector, inheritance, quota_scan, term, trash, trees};
 use crate::perm::Cred;
 use firefly_control::{Space, Status};
 use firefly_types::{ChainId, ClientId, SessionEpoch};
+use fs3_chunks::Rebuilt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -30,6 +32,11 @@ impl Meta {
     /// Sets the storage client with which the server truncates, copies and removes chunks.
     pub fn set_chunk_store(&self, chunk_store: Arc<dyn ChunkRemover>) {
         self.txns.set_chunk_store(chunk_store);
+    }
+
+    /// Sets the check of the file system from which the list of damaged files is made.
+    pub fn set_inspector(&self, inspector: Arc<dyn Inspector>) {
+        self.damage.set_inspector(inspector);
     }
 
     /// Sets the size limit for inline data, up to [`MAX_SMALL`](crate::limits::MAX_SMALL).
@@ -211,8 +218,8 @@ impl Meta {
         self.coder.drop_unfinished().await
     }
 
-    /// Rebuilds the missing erasure-coded chunks on a chain. Returns the number of chunks written.
-    pub async fn refill(&self, chunks: &dyn ChunkRemover, chain: ChainId) -> Result<u64, MetaError> {
-        self.coder.refill(chunks, chain).await
+    /// Rebuilds the missing erasure-coded chunks on a chain.
+    pub async fn refill(&self, chunks: &dyn ChunkRemover, chain: ChainId) -> Result<Rebuilt, MetaError> {
+        self.coder.refill(chunks, chain, |_| ()).await
     }
 }

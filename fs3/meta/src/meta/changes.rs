@@ -452,7 +452,7 @@ fn run<'a>(op: &mut Op<'a>, change: &'a Change, inputs: &Inputs<'_>) -> Result<A
         Change::Restore(wanted) => plain(wire::RestoreReply { done: trash::restore(op, wanted)? }),
         Change::EmptyTrash(dir, names) => {
             let removed = if dir.0 == 0 {
-                trash::purge_oldest(op, u64::MAX, u64::MAX)?.names
+                trash::purge_oldest(op, &keys::all_kept_until(), u64::MAX, u64::MAX)?.names
             } else {
                 trash::purge_all(op, names)?
             };

@@ -5,6 +5,8 @@ use crate::capacity::space;
 use crate::chunk_store::ChunkRemover;
 use crate::data::coding::Coder;
 use crate::error::MetaError;
+use crate::failures::Failures;
+use crate::maintenance::damage::Damage;
 use crate::maintenance::{inheritance, quota_scan, trash, trees};
 use firefly_control::{Link, Report};
 use futures::future::{BoxFuture, FutureExt};
@@ -42,13 +44,18 @@ impl Workers {
         spawn(|w| w.meta.snapshots.run_space_count(&w.report).boxed());
         spawn(|w| inheritance::run(&w.meta.txns, &w.report).boxed());
         spawn(|w| w.meta.coder.run(&*w.chunks, w.coding_delay, &w.meta.retention, &w.report).boxed());
-        spawn(|w| w.meta.coder.run_rebuilds(&*w.chunks, &w.report).boxed());
+        spawn(|w| w.meta.coder.run_rebuilds(&*w.chunks, || w.meta.damage.note_finding(), &w.report).boxed());
+        spawn(|w| w.meta.damage.run(&w.meta.coder, &*w.chunks, &w.report).boxed());
     }
 }
 
 impl Meta {
     pub(crate) fn coder(&self) -> &Coder {
         &self.coder
+    }
+
+    pub(crate) fn damage(&self) -> &Damage {
+        &self.damage
     }
 
     /// The file data that only snapshots refer to, at the last count.
@@ -59,11 +66,13 @@ impl Meta {
     /// Ends expired grants and removes what their holders have left. Each pass of the garbage worker begins with this.
     pub(crate) async fn expire_idle_state(&self) -> Result<(), MetaError> {
         self.orphans.drop_idle_census();
-        self.end_brief_sessions().await?;
-        self.expire_staging_slots().await?;
+        let mut failures = Failures::default();
+        failures.note(self.end_brief_sessions().await);
+        failures.note(self.expire_staging_slots().await);
         self.reservations.expire();
-        self.lease_holders.forget(self.kv(), |client| self.recaller.is_absent(client)).await?;
-        self.data.cut_tails().await
+        failures.note(self.lease_holders.forget(self.kv(), |client| self.recaller.is_absent(client)).await);
+        failures.note(self.data.cut_tails().await);
+        failures.finish(())
     }
 
     pub(crate) async fn wait_for_garbage(&self) {

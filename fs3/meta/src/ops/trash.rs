@@ -398,13 +398,17 @@ pub(crate) struct Purged {
     pub(crate) bytes: u64,
 }
 
-/// Purges one page of the trash entries that expire by `until`, earliest first. Stops early once `bytes` are
-/// freed.
-pub(crate) fn purge_oldest(op: &mut Op<'_>, until: u64, bytes: u64) -> Result<Purged, MetaError> {
+/// Purges one page of the trash entries in a range of [`keys::all_kept_until`] that expire by `until`, earliest
+/// first. Stops early once `bytes` are freed.
+pub(crate) fn purge_oldest(
+    op: &mut Op<'_>,
+    (from, to): &keys::KeyRange,
+    until: u64,
+    bytes: u64,
+) -> Result<Purged, MetaError> {
     op.cred.need_root("empty the trash of all users")?;
-    let (from, to) = keys::all_kept_until();
     let mut purged = Purged::default();
-    for (key, _) in op.tx.range(&from, &to, PAGE)? {
+    for (key, _) in op.tx.range(from, to, PAGE)? {
         let (expires, dir, at, name) = keys::kept_until_name(&key)?;
         if expires > until || purged.bytes >= bytes || op.removed_attributes >= MAX_REMOVED_ATTRIBUTES {
             break;

@@ -45,6 +45,7 @@ mod tag {
     pub(super) const CHANGED: u8 = b'c';
     pub(super) const SCHEDULE: u8 = b't';
     pub(super) const FENCE: u8 = b'f';
+    pub(super) const DAMAGE: u8 = b'd';
 }
 
 /// Half-open range of keys.
@@ -320,6 +321,11 @@ pub(crate) fn newest_fence() -> Vec<u8> {
 /// The serial number of the newest fence that is enforced.
 pub(crate) fn enforced_fence() -> Vec<u8> {
     key(tag::FENCE, &[b"e"])
+}
+
+/// The list of damaged files.
+pub fn damage() -> Vec<u8> {
+    key(tag::DAMAGE, &[])
 }
 
 /// The last request executed on one lane of one client, with its reply.
@@ -702,6 +708,7 @@ mod tests {
         assert_eq!(history_origin(&history(&entry, 7)), Ok((entry.clone(), 7)));
         assert_eq!(changed_origin(&changed(7, &entry)), Ok((entry, 7)));
         assert_eq!(schedule(id), joined(b't', &[&n]));
+        assert_eq!(damage(), b"md");
         assert_eq!(backlink(id, InodeId(7), b"a"), joined(b'b', &[&n, &tag, b"a"]));
         assert_eq!(last_directory(id), joined(b'l', &[&n]));
         assert_eq!(tail(id), joined(b'B', &[&n]));

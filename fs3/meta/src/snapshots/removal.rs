@@ -4,6 +4,7 @@ use super::{Snapshots, throttled};
 use crate::data::retention::Verdict;
 use crate::delegation::MAX_REMOVED_ATTRIBUTES;
 use crate::error::MetaError;
+use crate::failures::Failures;
 use crate::history::Table;
 use crate::op::Op;
 use crate::ops::snapshot::{lifecycle, preserve};
@@ -50,8 +51,9 @@ impl Snapshots {
         if !snapshots.iter().any(|snapshot| snapshot.is_deleted || has_expired_hold(snapshot)) {
             return Ok(());
         }
+        let mut failures = Failures::default();
         for snapshot in snapshots.iter().filter(|snapshot| has_expired_hold(snapshot)) {
-            self.txns.internal(&root, |op| lifecycle::expire_holds(op, snapshot.id)).await?;
+            failures.note(self.txns.internal(&root, |op| lifecycle::expire_holds(op, snapshot.id)).await);
         }
         let mut deleted = stored()?;
         deleted.retain(|snapshot| snapshot.is_deleted && !snapshot.is_released);
@@ -61,14 +63,14 @@ impl Snapshots {
         }
         let mut total = 0;
         for snapshot in stored()?.iter().filter(|snapshot| snapshot.is_released) {
-            while let released @ 1.. =
-                throttled(self.txns.internal(&root, |op| release_page(op, snapshot))).await?
+            while let Some(released @ 1..) =
+                failures.note(throttled(self.txns.internal(&root, |op| release_page(op, snapshot))).await)
             {
                 total += released;
                 progress(total);
             }
         }
-        Ok(())
+        failures.finish(())
     }
 
     /// Lets files change the data of these deleted snapshots in place, once nothing can read them any more.
@@ -122,10 +124,11 @@ impl Snapshots {
                 })
                 .await
             };
-            if let Err(error) = pass.await {
-                tracing::warn!(%error, "cannot maintain the snapshots; retrying later");
-            }
+            let result = pass.await;
             status.set(idle());
+            if let Err(error) = result {
+                status.fail("cannot maintain a snapshot", &error);
+            }
             // A timeout starts the next pass too.
             let _ = timeout(INTERVAL, self.txns.wait_for_deleted_snapshot()).await;
         }

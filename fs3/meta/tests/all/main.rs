@@ -1,6 +1,7 @@
 //! Integration tests of the metadata server. They are one binary, to save link time.
 
 mod acl;
+mod bad_items;
 mod clones;
 mod coding;
 mod common;

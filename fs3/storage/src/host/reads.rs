@@ -33,8 +33,6 @@ pub(super) struct Read {
     pub(super) bytes: Buf,
     /// Their CRC-32C.
     crc: u32,
-    /// Blocks that came from another replica.
-    pub(super) repairs: u64,
 }
 
 /// Memory of a client on this machine.
@@ -125,13 +123,13 @@ impl<D: Disk> Host<D> {
     ) -> Result<Read, EngineError> {
         let mut reads = [BlockRead::new(plan, range, 0, 0)];
         let buffer = pool.alloc(reads[0].blocks().end).await;
-        let (buffer, repairs) = read_and_repair(&[self], &mut reads, buffer).await;
+        let buffer = read_and_repair(&[self], &mut reads, buffer).await;
         let [mut read] = reads;
         if let Some(error) = read.error.take() {
             return Err(error);
         }
         let bytes = buffer.freeze().slice(read.bytes());
-        Ok(Read { crc: read.plan.crc(read.range.start, &bytes), bytes, repairs })
+        Ok(Read { crc: read.plan.crc(read.range.start, &bytes), bytes })
     }
 
     fn volume(&self) -> Volume<'_, Checked> {
@@ -184,13 +182,13 @@ pub(crate) async fn read_into_client<D: Disk>(
     payload
 }
 
-/// Reads into `buffer`, and repeats each read whose corrupt block another replica has repaired. Returns the buffer and
-/// the number of repairs. A read's `volume` is an index into `hosts`.
+/// Reads into `buffer`, and repeats each read whose corrupt block another replica has repaired. Returns the buffer.
+/// A read's `volume` is an index into `hosts`.
 pub(crate) async fn read_and_repair<D: Disk>(
     hosts: &[&Host<D>],
     reads: &mut [BlockRead<'_>],
     mut buffer: BufMut,
-) -> (BufMut, u64) {
+) -> BufMut {
     let volumes: Vec<_> = hosts.iter().map(|host| host.volume()).collect();
     let mut repairs = Vec::new();
     loop {
@@ -199,7 +197,7 @@ pub(crate) async fn read_and_repair<D: Disk>(
         if reads.iter().all(|read| read.error.is_none())
             || !Box::pin(repair(hosts, reads, &mut repairs)).await
         {
-            return (buffer, repairs.iter().map(|repairs| repairs.blocks.len() as u64).sum());
+            return buffer;
         }
     }
 }

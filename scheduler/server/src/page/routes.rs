@@ -273,8 +273,11 @@ async fn health(session: WebSession) -> Answer {
     const MAX_VERDICT_AGE: std::time::Duration = std::time::Duration::from_secs(30);
     session.may("GetHealth")?;
     let verdict = session.site.service.health.as_ref().and_then(|source| source.0(MAX_VERDICT_AGE));
+    // Only this role could read the paths anyway, because it can act as any user.
+    let is_admin = session.caller.role().is_none_or(|role| role == crate::auth::Role::Admin);
+    let damaged = verdict.as_ref().filter(|_| is_admin).map(|it| it.damaged_files.clone());
     let problems = verdict.map(|it| it.problems.into_iter().map(|problem| problem.text).collect::<Vec<_>>());
-    found(&json!({ "problems": problems }))
+    found(&json!({ "problems": problems, "damaged": damaged.unwrap_or_default() }))
 }
 
 async fn files(session: WebSession) -> Answer {

@@ -42,6 +42,8 @@ impl Bench {
         let page = Page::open(None, any, Certificate::Own(dir.join("page.pem")), stop.clone()).await.unwrap();
         let mut config = SchedulerConfig::new(any, dir.into(), secret.clone());
         (config.policy, config.page) = (policy, Some(page.clone()));
+        let health = wire::GetHealthReply { damaged_files: vec!["/ann/secret".into()], ..Default::default() };
+        config.health = Some(crate::HealthSource(std::sync::Arc::new(move |_| Some(health.clone()))));
         let running = serve(config, stop.clone()).await.unwrap();
         Self { secret, running, page, stop }
     }
@@ -661,5 +663,19 @@ async fn the_page_speaks_tls_with_its_own_certificate() {
     let mut answer = String::new();
     let _ = stream.read_to_string(&mut answer).await;
     assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("<title>"), "{answer}");
+    bench.end().await;
+}
+
+#[tokio::test]
+async fn only_administrators_see_the_paths_of_damaged_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let bench = Bench::start(dir.path(), Policy::default()).await;
+    for role in Role::ALL {
+        let (_, token) = bench.token(role.name(), role).await;
+        let (_, health) = bench.get("/api/health", &bench.log_in(&token).await).await;
+        assert_eq!(health.to_string().contains("/ann/secret"), role == Role::Admin, "{health}");
+        let reply = bench.person(&token).get_health(wire::GetHealthRequest {}).await.unwrap();
+        assert!(reply.into_inner().damaged_files.is_empty());
+    }
     bench.end().await;
 }

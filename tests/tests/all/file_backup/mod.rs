@@ -457,3 +457,21 @@ fn slow_a_job_spreads_a_backup_to_s3_and_its_restore() {
     server.down();
     site.backup("run /data").fails(1, "is unavailable");
 }
+
+#[test]
+fn a_corrupt_file_is_named_and_restored_and_the_status_then_passes() {
+    let site = Site::start();
+    let content = random_bytes(5, 2 * MIB);
+    fs::write(site.mount.join("weights"), &content).unwrap();
+    site.backup("init").ok();
+    site.backup("run /").ok();
+    crate::damage::blocks(&site.cluster)[&content[..16]].iter().for_each(crate::damage::corrupt);
+    let scrub = site.cluster.ff(&["fs", "scrub", "start", "--wait"]);
+    assert!(scrub.out.contains("/weights: data are missing or corrupt"), "{scrub:?}");
+    scrub.fails(1, "ff backup repair");
+    site.cluster.ff(&["status"]).fails(1, "data are damaged in 1 file");
+    assert_eq!(site.json("repair")["files"][0]["verdict"], "restored");
+    // The backup's snapshot still has the damaged version.
+    site.cluster.ff(&["status", "--check"]).ok();
+    assert!(fs::read(site.mount.join("weights")).unwrap() == content);
+}

@@ -8,7 +8,7 @@ use crate::chunkio::{ChunkIo, ReadOutcome, Wanted, What, decode};
 use crate::routing::Replica;
 use firefly_net::Call;
 use firefly_proto::methods::storage as method;
-use firefly_proto::storage::{ChunkKey, ListChunksReply, ListChunksRequest, ReadRequest};
+use firefly_proto::storage::{ChunkKey, ListChunksReply, ListChunksRequest, ReadRequest, StoredChunk};
 use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, TargetId, lock};
 use fs3_core::shares::Data;
 use futures::future::BoxFuture;
@@ -182,7 +182,8 @@ impl Cursor {
             let (data_id, generation, index) = (found.data_id, found.generation, found.index);
             self.after = Some(ChunkKey { data_id, generation, index });
             let chunk = ChunkId { data: DataId(data_id), generation: Generation(generation), index };
-            let state = ChunkReplica { length: found.length, version: found.version, digest: found.digest };
+            let StoredChunk { length, version, digest, is_corrupt, .. } = found;
+            let state = ChunkReplica { length, version, digest, is_corrupt };
             self.buffer.push_back(Stored { chunk, chain, target, state });
         }
     }

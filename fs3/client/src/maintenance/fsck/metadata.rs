@@ -3,9 +3,9 @@
 use crate::metaio::MetaIo;
 use crate::{Credentials, Fs3, FsError};
 use firefly_proto::meta::{
-    Caller, DataGeneration, FindReferencedReply, FindReferencedRequest, GetAttrRequest, InodeReply,
-    ListFilesReply, ListFilesRequest, ListNamesReply, ListNamesRequest, ListedFile, StatFsReply,
-    StatFsRequest,
+    Caller, DamageReply, DamageRequest, DataGeneration, FindReferencedReply, FindReferencedRequest,
+    GetAttrRequest, InodeReply, ListFilesReply, ListFilesRequest, ListNamesReply, ListNamesRequest,
+    ListedFile, StatFsReply, StatFsRequest,
 };
 use firefly_proto::methods::meta as method;
 use firefly_types::{DataId, ErrorKind, Generation, InodeId};
@@ -69,6 +69,12 @@ impl<'a> Metadata<'a> {
             tracing::debug!(%error, inode_id, "the file's writers did not flush their changes");
         }
         read().await
+    }
+
+    pub(super) async fn damage(&self, suspects: &[u64], check: bool) -> Result<DamageReply, FsError> {
+        let suspects = &suspects[..suspects.len().min(MAX_DATA_PER_REQUEST)];
+        let request = |caller| DamageRequest { caller: Some(caller), suspects: suspects.to_vec(), check };
+        self.ask("listing damaged files", method::DAMAGE, request).await
     }
 
     pub(super) async fn names(&self, cursor: &[u8]) -> Result<ListNamesReply, FsError> {

@@ -28,7 +28,9 @@ pub use report::{
 
 use crate::{Credentials, Fs3, FsError, Orphan};
 use compare::{Comparison, Suspects};
+use firefly_proto::meta::DamageReply;
 use firefly_types::{ChainId, lock};
+use futures::future::BoxFuture;
 use listing::{Listing, Storage};
 use metadata::{FilePages, Metadata};
 use rules::FileMap;
@@ -63,6 +65,30 @@ impl Fs3 {
         check.name_files(&mut report).await?;
         check.note_unchecked(&mut report);
         Ok(report)
+    }
+
+    /// As [`Fs3::fsck`], without the search for orphaned data.
+    pub fn find_damage<'a>(&'a self, who: &'a Credentials) -> BoxFuture<'a, Result<Report, FsError>> {
+        Box::pin(async move {
+            let check = Check::new(self, who, &|_| ());
+            let mut report = Report::default();
+            let suspects = check.scan(true, &mut report).await?;
+            check.verify_files(&suspects, &mut report).await?;
+            check.name_files(&mut report).await?;
+            check.note_unchecked(&mut report);
+            Ok(report)
+        })
+    }
+
+    /// The metadata server's list of damaged files, with the paths that `who` may see. The server examines the files in
+    /// `suspects` unless it lists them already. With `check`, it brings the whole list up to date.
+    pub async fn damage(
+        &self,
+        who: &Credentials,
+        suspects: &[u64],
+        check: bool,
+    ) -> Result<DamageReply, FsError> {
+        Metadata::new(self, who).damage(suspects, check).await
     }
 
     /// Data that no file refers to, and the number of those whose chunks cannot be those of one file; for root.

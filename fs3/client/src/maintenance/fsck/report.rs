@@ -2,6 +2,7 @@
 
 use crate::{FsError, Orphan};
 use firefly_types::{ChainId, ChunkId, InodeId, TargetId};
+use fs3_core::coding::StripeRun;
 use fs3_core::snapshots::is_read_only;
 use std::fmt;
 
@@ -103,7 +104,7 @@ pub struct DamagedFile {
 pub struct FileFindings {
     /// Why the file's record or inline data are unusable.
     pub metadata_error: Option<String>,
-    /// Chunks that are absent or too short on every replica, and cannot be computed from parity.
+    /// Chunks that are absent, too short or corrupt on every replica, and cannot be computed from parity.
     pub missing_chunks: u64,
     /// The bytes that those chunks lack.
     pub missing_bytes: u64,
@@ -111,6 +112,8 @@ pub struct FileFindings {
     pub first_missing: Vec<MissingChunk>,
     /// Erasure-coded stripes that lack chunks although the file's data in them are readable.
     pub degraded_stripes: u64,
+    /// Runs that include all absent, short or corrupt chunks of its stripes, whether degraded or lost.
+    pub incomplete: Vec<StripeRun>,
     /// Stored bytes past the file's length that no writer accounts for, as a restore of the metadata leaves them.
     pub excess_bytes: u64,
 }
@@ -127,7 +130,7 @@ impl FileFindings {
     }
 }
 
-/// A chunk that is absent or too short.
+/// A chunk that is absent, too short or corrupt. A corrupt one counts as absent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MissingChunk {
     /// File offset of the first missing byte.
@@ -164,6 +167,8 @@ pub struct ChunkReplica {
     pub version: u64,
     /// Checksum of the content; `None` if the server is too old to report it.
     pub digest: Option<u32>,
+    /// A read or the scrub has found a corrupt block in it that no replica could repair.
+    pub is_corrupt: bool,
 }
 
 /// A target whose chunks were not listed.

@@ -6,7 +6,7 @@ use crate::data::state::{layout_of, shares_of};
 use crate::{FsError, hole_map};
 use firefly_proto::meta::ListedFile;
 use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, InodeId, TargetId};
-use fs3_core::coding::{Coded, Codings, is_coded};
+use fs3_core::coding::{Coded, Codings, StripeRun, is_coded};
 use fs3_core::layout::Layout;
 use fs3_core::shares::{Data, Shares, Span, uncovered};
 use fs3_core::snapshots::is_read_only;
@@ -15,6 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Missing chunks of one file that are reported individually.
 const MAX_LISTED_CHUNKS: usize = 64;
+
+/// The stripes between two chunks of one [`StripeRun`]. A file's stripes rotate over no more chains than this.
+const MAX_RUN_GAP: u32 = 128;
 
 /// One replica of one chunk. Slices of these are sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,12 +53,13 @@ pub(super) fn differs(replicas: &[Stored], coverage: &Coverage) -> bool {
         || digests.any(|other| Some(other) != digest)
 }
 
-/// The length of the longest replica of a chunk, 0 if there is none. `None`: its chain was not listed.
+/// The length of the longest intact replica of a chunk, 0 if there is none. `None`: its chain was not listed.
 fn stored_length(stored: &[Stored], coverage: &Coverage, chunk: ChunkId, chain: ChainId) -> Option<u32> {
     coverage.get(&chain)?;
     let first = stored.partition_point(|other| (other.chunk, other.chain) < (chunk, chain));
     let replicas = stored[first..].iter().take_while(|other| (other.chunk, other.chain) == (chunk, chain));
-    Some(replicas.map(|replica| replica.state.length).max().unwrap_or(0))
+    let intact = replicas.filter(|replica| !replica.state.is_corrupt);
+    Some(intact.map(|replica| replica.state.length).max().unwrap_or(0))
 }
 
 pub(super) fn inode_of(file: &ListedFile) -> u64 {
@@ -218,6 +222,9 @@ impl FileMap {
                     length.filter(|length| *length < shard.bytes).map(|length| (chunk, shard, length)),
                 );
             }
+            for (_, shard, _) in &absent {
+                note_incomplete(findings, data, shard.chain, stripe);
+            }
             let before = findings.missing_chunks;
             if absent.len() > coded.scheme().parity() as usize {
                 // Parity chunks have indices past all data chunks, so they are in no span.
@@ -254,4 +261,15 @@ fn note_missing(findings: &mut FileFindings, (chunk, chain): (ChunkId, ChainId),
     let place = findings.first_missing.partition_point(|other| *other < missing);
     findings.first_missing.insert(place, missing);
     findings.first_missing.truncate(MAX_LISTED_CHUNKS);
+}
+
+/// Adds a chunk to the runs. A run bridges short gaps, so that a chain which lacks all its chunks takes only one.
+fn note_incomplete(findings: &mut FileFindings, data: DataId, chain: ChainId, stripe: u32) {
+    let is_near = |run: &&mut StripeRun| {
+        (run.data, run.chain) == (data, chain) && (run.last..=run.last + MAX_RUN_GAP).contains(&stripe)
+    };
+    match findings.incomplete.iter_mut().rev().take(MAX_RUN_GAP as usize).find(is_near) {
+        Some(run) => run.last = stripe,
+        None => findings.incomplete.push(StripeRun { data, chain, first: stripe, last: stripe }),
+    }
 }

@@ -39,8 +39,10 @@ fn coverage() -> Coverage {
 }
 
 fn replicas((data, generation): Data, index: u32, chain: ChainId, length: u32) -> Vec<Stored> {
-    let (chunk, state) =
-        (ChunkId { data, generation, index }, ChunkReplica { length, version: 1, digest: Some(7) });
+    let (chunk, state) = (
+        ChunkId { data, generation, index },
+        ChunkReplica { length, version: 1, digest: Some(7), is_corrupt: false },
+    );
     coverage()[&chain].iter().map(|&target| Stored { chunk, chain, target, state }).collect()
 }
 
@@ -67,6 +69,15 @@ fn absent_short_and_misplaced_chunks_are_missing() {
     let mut one_chain = coverage();
     one_chain.remove(&ChainId(2));
     assert_eq!(missing(&inspect(&file, &damaged, &one_chain)), [(2 * FULL + 60, 40)], "chunk 1 is unknown");
+}
+
+#[test]
+fn a_chunk_is_lost_only_if_every_replica_is_corrupt() {
+    let (file, mut stored) = (file(9, 100, |_| ()), chunks(data(9, 0), &[(0, 100)]));
+    stored[0].state.is_corrupt = true;
+    assert!(inspect(&file, &stored, &coverage()).is_clean());
+    stored[1].state.is_corrupt = true;
+    assert_eq!(missing(&inspect(&file, &stored, &coverage())), [(0, 100)]);
 }
 
 #[test]

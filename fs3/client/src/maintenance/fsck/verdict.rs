@@ -63,7 +63,10 @@ impl FileTrial {
         let degraded_stripes = if is_unchanged { findings.degraded_stripes } else { 0 };
         match persistent.is_empty() {
             true if degraded_stripes == 0 => Verdict::Clean,
-            true => Verdict::Confirmed(FileFindings { degraded_stripes, ..FileFindings::default() }),
+            true => {
+                let incomplete = findings.incomplete;
+                Verdict::Confirmed(FileFindings { degraded_stripes, incomplete, ..FileFindings::default() })
+            }
             false if self.may_have_shrunk => Verdict::Busy,
             false => Verdict::Confirmed(FileFindings { excess_bytes: 0, degraded_stripes, ..findings }),
         }
