@@ -4,6 +4,7 @@ Each is a generator. Before its `yield`, it injects the fault and checks what us
 manual asks of the operator, and no more. Other mishaps strike in between, on other machines or on the whole cluster.
 """
 
+import json
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -11,7 +12,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from harness import eventually, run
-from lab import ADDRESSES, MTU, LabMachine
+from lab import ADDRESSES, DATA_DISK, MTU, LabMachine
 from lab_cluster import GID, GROUP, IDLE_UID, IDLE_USER, Cluster, wait_for_success
 from slowness import cpu_starvation, latency, saturation
 from writers import FILES
@@ -251,6 +252,24 @@ def wrong_clock(cluster: Cluster, faulty: LabMachine) -> Steps:
         ahead = int(cluster.observer(faulty).run(f"sync {FILES}; stat -c %Y {FILES}")) - time.time()
         assert abs(ahead) <= 600, f"after the correction, a changed directory is dated {ahead:.0f} s ahead"
     faulty.run(f"rm -r /run/systemd/system/firefly@node.service.d; {RESTART}")
+
+
+@mishap(Impact.NONE, is_outermost=True)
+def silent_corruption(cluster: Cluster, faulty: LabMachine) -> Steps:
+    """A disk corrupts a file that nobody reads. The scrub repairs it before other mishaps take the second replica."""
+    file, original = f"{FILES}/cold", "/var/tmp/cold"
+    faulty.run(f"head -c 32M /dev/urandom > {original}; cp {original} {file}; sync {file}")
+    corrupted = int(faulty.run(f"python3 /opt/test/corrupt.py {original} {DATA_DISK}"))
+    assert corrupted > 0, f"{faulty.name} stores no block of {file}"
+    # The continuous scrub would take longer than a round.
+    scrub = json.loads(faulty.run("ff --json fs scrub start --rate 1GiB --wait"))
+    assert scrub["chunks_bad"] == 0, f"the scrub has left corrupt chunks: {scrub}"
+    repaired = int(faulty.run(f"python3 /opt/test/corrupt.py --count {original} {DATA_DISK}"))
+    assert repaired == corrupted, f"the scrub has repaired {repaired} of {corrupted} blocks"
+    checksum = faulty.run(f"sha256sum < {original}; rm {original}")
+    yield
+    wait_for_success(cluster.observer(faulty), f"test \"$(sha256sum < {file})\" = '{checksum}'")
+    cluster.observer(faulty).run(f"rm {file}")
 
 
 @mishap(Impact.MACHINE, is_outermost=True)
