@@ -55,7 +55,8 @@ const LOST: [(&str, u32, usize); 3] =
 
 async fn restore(dir: &std::path::Path) -> Duration {
     let backup = BackupPlace::Folder(dir.join("backup"));
-    let options = StoreOptions { backup: Some(backup.clone()), ..StoreOptions::default() };
+    let secret = firefly_types::ClusterSecret::generate();
+    let options = StoreOptions { backup: Some((backup.clone(), secret.clone())), ..StoreOptions::default() };
     let store = Store::open(&dir.join("lost"), options).expect("a store");
     for (kind, records, bytes) in LOST {
         for first in (0..records).step_by(1_000) {
@@ -69,7 +70,7 @@ async fn restore(dir: &std::path::Path) -> Duration {
     drop(store);
     let started = Instant::now();
     let backup = Backup::find(&backup).expect("a folder").expect("a backup");
-    backup.restore(&dir.join("new"), 1).await.expect("a restored store");
+    backup.restore(&dir.join("new"), 1, &secret).await.expect("a restored store");
     let took = started.elapsed();
     let store = Store::open(&dir.join("new"), StoreOptions::default()).expect("the new store");
     assert!(store.begin().get(b"job/00049999").expect("a read").is_some());

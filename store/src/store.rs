@@ -18,6 +18,7 @@ use crate::wire::Said;
 use crate::workers::Workers;
 use crate::{Kv, MAX_TXN_BYTES, StoreError, Txn};
 use firefly_metrics::{Sample, Timing, names};
+use firefly_types::ClusterSecret;
 use raft::eraftpb::ConfChangeType;
 use std::future::Future;
 use std::path::Path;
@@ -50,8 +51,9 @@ pub struct StoreOptions {
     pub checkpoint_bytes: u64,
     /// Page cache of the state machine, bytes. Default 64 MiB.
     pub cache_bytes: usize,
-    /// Where a copy is kept that is at most about a second old while the store leads ([`crate::Backup`]). Default: none.
-    pub backup: Option<BackupPlace>,
+    /// Where a copy is kept that is at most about a second old while the store leads ([`crate::Backup`]), and the secret
+    /// that encrypts it. Default: none.
+    pub backup: Option<(BackupPlace, ClusterSecret)>,
 }
 
 impl Default for StoreOptions {
@@ -275,8 +277,9 @@ impl Store {
             .map_err(|e| StoreError::io("starting the store's thread", e))?;
         #[cfg(test)]
         let kept = writes.clone();
-        let source = Source { data: data.clone(), writes, shared, started_empty };
-        let keeper = options.backup.map(|place| Keeper::start(source, &place)).transpose()?;
+        let source = |secret| Source { data: data.clone(), writes, shared, started_empty, secret };
+        let keeper =
+            options.backup.map(|(place, secret)| Keeper::start(source(secret), &place)).transpose()?;
         Ok(Arc::new(Self {
             data,
             queue,
@@ -291,9 +294,9 @@ impl Store {
 
     /// What a backup is made of.
     #[cfg(test)]
-    pub(crate) fn source(&self) -> Source {
+    pub(crate) fn source(&self, secret: ClusterSecret) -> Source {
         let (data, writes, shared) = (self.data.clone(), self.writes.clone(), self.queue.shared.clone());
-        Source { data, writes, shared, started_empty: false }
+        Source { data, writes, shared, started_empty: false, secret }
     }
 
     /// Resolves when this member leads its group. A store that is alone always does.

@@ -167,7 +167,9 @@ def main() -> None:
         directory.mkdir()
     monitor = Monitor()
     try:
-        run(before, state, "up", "--port-base", options.port_base, "--agents", "3")
+        # Each release must continue the control plane backup of the other, whose format may differ.
+        backup = str(scratch / "backup")
+        run(before, state, "up", "--port-base", options.port_base, "--agents", "3", "--backup", backup)
         run(before, state, "fs", "mount", str(mounts["before"]))
         work = mounts["before"] / "job"
         work.mkdir()

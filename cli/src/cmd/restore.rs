@@ -8,7 +8,7 @@ use firefly_local::LocalCluster;
 use firefly_node::NodeConfig;
 use firefly_node::members::Role;
 use firefly_store::{Backup, BackupPlace, Store, StoreOptions};
-use firefly_types::ClusterId;
+use firefly_types::{ClusterId, ClusterSecret};
 use serde_json::json;
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -21,6 +21,7 @@ struct RoleStore {
     dir: PathBuf,
     member: u64,
     cluster: ClusterId,
+    secret: ClusterSecret,
     /// The root of all backups, and the location of this role's backup.
     backup: Option<(BackupPlace, BackupPlace)>,
 }
@@ -34,10 +35,13 @@ fn configured_stores(
     let cluster: ClusterId = config.cluster_id.parse().context("cluster_id is not 32 hexadecimal digits")?;
     config.backup = from.or(config.backup.as_ref()).cloned();
     config.backup_credentials_file = config.backup_credentials_file.map(|keys| base.join(keys));
+    let secret = ClusterSecret::load(&base.join(&config.secret_file))
+        .context("cannot decrypt the backup without the cluster secret; the recovery file has a copy")?;
     let all = config.all_backups();
     let store = |(role, dir, member): (Role, PathBuf, Option<u64>)| {
         let backup = all.clone().map(|all| (all.clone(), NodeConfig::backup_in(&all, cluster, role.name())));
-        RoleStore { role, dir: base.join(dir), member: member.unwrap_or(1), cluster, backup }
+        let (dir, member) = (base.join(dir), member.unwrap_or(1));
+        RoleStore { role, dir, member, cluster, secret: secret.clone(), backup }
     };
     Ok(config.stores().map(store).collect())
 }
@@ -105,7 +109,7 @@ impl RoleStore {
             }
             _ => {}
         }
-        backup.restore(&staging_dir, self.member).await?;
+        backup.restore(&staging_dir, self.member, &self.secret).await?;
         // Machines that have met an empty replacement meanwhile must accept the restored store.
         firefly_node::order_founding(&staging_dir, None)?;
         let store = Store::open_alone(&staging_dir, StoreOptions::default(), self.member)?;

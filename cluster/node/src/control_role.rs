@@ -186,7 +186,7 @@ impl Runner {
     /// Waits until the store may be opened or created.
     async fn admitted(&self) -> Result<()> {
         let StoreConfig { data_dir, dir, options, .. } = &self.config;
-        let backup = BackupCheck::new(data_dir, dir, options.backup.as_ref());
+        let backup = BackupCheck::new(data_dir, dir, options.backup.as_ref().map(|(place, _)| place));
         let Some(host) = &self.host else { return backup.run().await };
         if host.start() == Start::Wait {
             self.started.cancel();

@@ -43,7 +43,7 @@ impl Node {
     /// The store of a role that keeps it in `data_dir`, with the role's own part of the backup location.
     fn store(&self, role: &ControlRole, data_dir: &Path, options: StoreOptions) -> StoreConfig {
         let backup = self.backups.as_ref().map(|all| NodeConfig::backup_in(all, self.cluster, role.role));
-        let options = StoreOptions { backup, ..options };
+        let options = StoreOptions { backup: backup.map(|place| (place, self.secret.clone())), ..options };
         StoreConfig { data_dir: data_dir.to_owned(), dir: data_dir.to_owned(), files: None, options }
     }
 

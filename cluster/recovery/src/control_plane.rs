@@ -3,6 +3,7 @@
 use crate::schedule::Access;
 use anyhow::{Context as _, Result};
 use firefly_store::{Backup, BackupPlace, Store, StoreOptions};
+use firefly_types::ClusterSecret;
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
@@ -51,8 +52,8 @@ impl RoleBackup {
     }
 
     /// Restores it into an empty directory, as the first member of its role.
-    pub(crate) async fn open(&self, dir: &Path) -> Result<Arc<Store>> {
-        self.backup.restore(dir, 1).await?;
+    pub(crate) async fn open(&self, dir: &Path, secret: &ClusterSecret) -> Result<Arc<Store>> {
+        self.backup.restore(dir, 1, secret).await?;
         Ok(Store::open_alone(dir, StoreOptions::default(), 1)?)
     }
 }

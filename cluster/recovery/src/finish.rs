@@ -10,6 +10,7 @@ use crate::schedule::{Access, Origin};
 use anyhow::{Context as _, Result, bail, ensure};
 use firefly_console::plural;
 use firefly_context::routing;
+use firefly_types::ClusterSecret;
 use firefly_types::text::visible;
 use fs3_backup::{Backup, Failure, Older, Recovered, Repository, RestoreOptions};
 use serde::Serialize;
@@ -147,7 +148,8 @@ pub async fn finish(cluster: &Cluster, options: &FinishOptions) -> Result<Outcom
             outcome.notes.push("only a rehearsal of all files lists the changes after the backup".into());
         } else {
             let older = older_paths.iter().map(PathBuf::from).collect();
-            match list_losses(&origin, &schedule.access, &repository, (&backup, older), file).await {
+            let credentials = (&schedule.access, &cluster.context.secret);
+            match list_losses(&origin, credentials, &repository, (&backup, older), file).await {
                 Ok(losses) => outcome.losses = Some(losses),
                 Err(error) => {
                     outcome.notes.push(format!("the changes after the file backup are unknown: {error:#}"))
@@ -184,7 +186,7 @@ pub async fn finish(cluster: &Cluster, options: &FinishOptions) -> Result<Outcom
 
 async fn list_losses(
     origin: &Origin,
-    access: &Access,
+    (access, secret): (&Access, &ClusterSecret),
     repository: &Repository,
     (backup, older): (&Backup, BTreeSet<PathBuf>),
     mut report: BufWriter<File>,
@@ -195,7 +197,7 @@ async fn list_losses(
     let is_current = unix_ms + MAX_CONTROL_PLANE_LAG_MS >= backup.time_ms || backup.is_from_future();
     ensure!(is_current, "the backup of the metadata is older");
     let (scratch, browser) = (tempfile::tempdir()?, repository.browse(backup).await?);
-    let store = metadata.open(scratch.path()).await?;
+    let store = metadata.open(scratch.path(), secret).await?;
     let compared = store.clone();
     let compare = move || {
         let losses = losses::compare(&*compared, &browser, &older, &mut report)?;

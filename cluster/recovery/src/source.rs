@@ -220,7 +220,7 @@ impl Source {
             return Ok((Vec::new(), Vec::new(), vec![note.into()]));
         };
         let scratch = tempfile::tempdir()?;
-        let store = manager.open(scratch.path()).await?;
+        let store = manager.open(scratch.path(), &self.secret).await?;
         let keys = fs3_mgmtd::persist::access_keys(&mut store.begin())?;
         close(store).await?;
         let wanted = keys.iter().map(|key| key.grant.root).filter(|root| *root != ROOT).collect();
@@ -286,7 +286,7 @@ impl Source {
     }
 
     async fn seed_scheduler(&self, backup: &RoleBackup, dir: &Path) -> Result<Arc<Store>> {
-        let store = backup.open(dir).await?;
+        let store = backup.open(dir, &self.secret).await?;
         let terms = Succession {
             unix_ms: backup.unix_ms(),
             hold: HOLD_REASON,

@@ -167,7 +167,10 @@ impl Mock {
     }
 
     fn open_store(&self) -> Arc<Store> {
-        let options = StoreOptions { backup: Some(self.location()), ..StoreOptions::default() };
+        let options = StoreOptions {
+            backup: Some((self.location(), super::tests::secret())),
+            ..StoreOptions::default()
+        };
         Store::open(&self.dir.path().join("store"), options).unwrap()
     }
 }

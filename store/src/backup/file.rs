@@ -1,12 +1,14 @@
-//! The bytes of one file of a backup. `docs/formats.md`, section "store backup", is the specification.
+//! The bytes of one file of a backup, before its encryption. `docs/formats.md`, section "store backup", is the specification.
 
 use crate::record::put_bytes;
 use crate::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use std::io::{self, Read};
+use std::ops::Range;
 
 const MAGIC: [u8; 8] = *b"FFBACKUP";
-const VERSION: u32 = 1;
-const HEAD_BYTES: usize = 32;
+pub(super) const VERSION: u32 = 1;
+pub(super) const VERSION_BYTES: Range<usize> = 8..12;
+pub(super) const HEAD_BYTES: usize = 32;
 
 const END: u8 = 0;
 const PUT: u8 = 1;
@@ -69,7 +71,7 @@ pub(super) struct Reader<R> {
 /// A key with its value, or with `None` if it was removed.
 type Change = (Vec<u8>, Option<Vec<u8>>);
 
-fn damaged(why: impl Into<String>) -> io::Error {
+pub(super) fn damaged(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
 }
 
@@ -86,7 +88,7 @@ impl<R: Read> Reader<R> {
         if short(8) != VERSION {
             let version = short(8);
             return Err(damaged(format!(
-                "it has format {version}, and this release reads {VERSION}: use the release of `ff` that wrote it"
+                "it has the unknown format {version}: use the release of `ff` that wrote it"
             )));
         }
         reader.head = Head { run: long(16), number: short(12), moment: long(24) };

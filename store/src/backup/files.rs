@@ -1,7 +1,7 @@
 //! The interface to a backup location, and checked reads from it.
 
 use super::Name;
-use super::file::Reader;
+use super::encryption::verify;
 use crate::StoreError;
 use std::io::{self, ErrorKind};
 
@@ -69,9 +69,7 @@ pub(super) fn read_checked(files: &dyn Files, name: Name) -> Result<Checked, Rea
 }
 
 fn check(name: Name, bytes: Vec<u8>) -> io::Result<Checked> {
-    let mut reader = Reader::new(bytes.as_slice())?;
-    while reader.next()?.is_some() {}
-    let head = reader.head;
+    let head = verify(&bytes)?;
     if (head.run, head.number) != (name.run, name.number) {
         let original = Name { run: head.run, number: head.number, ..name }.text();
         return Err(io::Error::new(

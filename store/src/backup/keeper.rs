@@ -7,7 +7,7 @@ use crate::StoreError;
 use crate::data::Data;
 use crate::store::Shared;
 use crate::writes::Writes;
-use firefly_types::lock;
+use firefly_types::{ClusterSecret, lock};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::watch;
@@ -22,6 +22,8 @@ pub(crate) struct Source {
     pub(crate) shared: Arc<Shared>,
     /// This process created the store, so no earlier run can be its backup.
     pub(crate) started_empty: bool,
+    /// The keys of the files are derived from it.
+    pub(crate) secret: ClusterSecret,
 }
 
 /// The state of a store's backup.

@@ -18,6 +18,7 @@ mod catalog;
 mod copier;
 mod credentials;
 mod directory;
+mod encryption;
 mod file;
 mod files;
 #[cfg(any(test, fuzzing))]

@@ -3,10 +3,12 @@
 use super::BackupPlace;
 use super::bucket::Retry;
 use super::catalog::{Catalog, Listing, Selection, State};
+use super::encryption::decrypt;
 use super::file::Reader;
 use super::files::{Files, ReadError, read_checked};
 use crate::store::{Store, StoreOptions};
 use crate::{Kv, MAX_TXN_BYTES, MAX_TXN_OPS, StoreError};
+use firefly_types::ClusterSecret;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -102,20 +104,29 @@ impl Backup {
     /// Creates a store from it in `dir`, which must be empty or missing, as member `id` of a new group.
     ///
     /// # Errors
-    /// If a file is damaged, the location is unavailable, or the disk fails. Then `dir` must be discarded.
-    pub async fn restore(&self, dir: &Path, id: u64) -> Result<(), StoreError> {
+    /// If a file is damaged or has another secret, the location is unavailable, or the disk fails. Then `dir` must be
+    /// discarded.
+    pub async fn restore(&self, dir: &Path, id: u64, secret: &ClusterSecret) -> Result<(), StoreError> {
         if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
             return Err(StoreError::Backup(format!("{} is not empty: move it away first", dir.display())));
         }
         let store = Store::found(dir, StoreOptions::default(), id, self.origin.unwrap_or_else(rand::random))?;
-        let (backup, runtime) = (self.clone(), tokio::runtime::Handle::current());
+        let (backup, secret, runtime) = (self.clone(), secret.clone(), tokio::runtime::Handle::current());
         // Reading blocks, and so does closing, which writes a checkpoint.
         let restored = tokio::task::spawn_blocking(move || {
             let files = backup.location.open(Retry::RESTORE);
             // Listing again establishes contact, after which downloads are retried for minutes.
             Listing::read(&*files, backup.state.run)?;
             backup.state.names.iter().try_for_each(|name| match read_checked(&*files, *name) {
-                Ok(file) => runtime.block_on(apply(&file.bytes, &store)),
+                Ok(file) => match decrypt(file.bytes, &secret) {
+                    Some(clear) => runtime.block_on(apply(&clear, &store)),
+                    None => Err(StoreError::Backup(format!(
+                        "cannot decrypt {} in {}: it was written with another cluster secret, or was altered. Use the \
+                         secret of the cluster that wrote the backup; its recovery file has a copy",
+                        name.text(),
+                        files.describe()
+                    ))),
+                },
                 Err(ReadError::Damaged(why)) => Err(damaged(&*files, &why)),
                 Err(ReadError::Unavailable(error)) => Err(error),
             })

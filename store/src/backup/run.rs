@@ -1,6 +1,7 @@
 //! A growing run: the contents of its next file.
 
 use super::Name;
+use super::encryption::encrypt;
 use super::file::{Head, Writer};
 use super::files::Files;
 use super::keeper::Source;
@@ -174,7 +175,7 @@ impl Run {
         if file.len() > 0 || self.needs_file {
             let name = Name { is_part: stamp.is_none(), ..self.next };
             let head = Head { run: name.run, number: name.number, moment: stamp.unwrap_or(0) };
-            self.unsent = Some((head, name, file.end(head)));
+            self.unsent = Some((head, name, encrypt(&file.end(head), &source.secret, rand::random())));
         }
         Ok(true)
     }

@@ -14,7 +14,7 @@ use super::copier::{Clock, Copier, InjectedBug, Limits};
 use super::files::{Entry, Files, read_checked};
 use super::keeper::Source;
 use super::restore::locate;
-use super::tests::replay;
+use super::tests::{replay, secret};
 use crate::group::{Change, Committed};
 use crate::group_sim::seeds;
 use crate::lossy::LossyDisk;
@@ -153,7 +153,7 @@ fn new_copier(machine: &Machine, origin: u64, world: &Handle, bug: Option<Inject
     let mut shared = Shared::default();
     (shared.lease, shared.group) = (u64::MAX.into(), (origin << 32).into());
     let (data, writes) = (machine.data.clone(), machine.writes.clone());
-    let source = Source { data, writes, shared: Arc::new(shared), started_empty: false };
+    let source = Source { data, writes, shared: Arc::new(shared), started_empty: false, secret: secret() };
     let mut copier = Copier::new(source, Box::new(world.clone()), Box::new(world.clone()), LIMITS);
     copier.bug = bug.into();
     copier

@@ -2,6 +2,7 @@
 
 use super::catalog::Listing;
 use super::directory::Directory;
+use super::encryption::{decrypt, encrypt, verify};
 use super::file::{Head, Reader, Writer};
 use super::files::Files;
 use super::keeper::Source;
@@ -9,6 +10,8 @@ use super::run::{Cutoff, Progress, Run};
 use super::*;
 use crate::store::{Store, StoreOptions};
 use crate::{Kv, Pairs, StoreError};
+use firefly_types::ClusterSecret;
+use firefly_types::secret::to_hex;
 use proptest::prelude::*;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
@@ -22,8 +25,13 @@ fn directory(path: &Path) -> BackupPlace {
     BackupPlace::Folder(path.to_owned())
 }
 
+pub(super) fn secret() -> ClusterSecret {
+    ClusterSecret::from_bytes([7; 32])
+}
+
 fn open(dir: &Path, backup: &Path) -> Arc<Store> {
-    Store::open(dir, StoreOptions { backup: Some(directory(backup)), ..StoreOptions::default() }).unwrap()
+    Store::open(dir, StoreOptions { backup: Some((directory(backup), secret())), ..StoreOptions::default() })
+        .unwrap()
 }
 
 pub(super) async fn put(store: &Store, key: &[u8], value: Option<&[u8]>) {
@@ -46,7 +54,7 @@ async fn restored(backup: &Path) -> Result<Pairs, StoreError> {
 pub(super) async fn contents(found: Option<Backup>) -> Result<Pairs, StoreError> {
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("store");
-    found.ok_or(StoreError::Backup("there is none".into()))?.restore(&store, 1).await?;
+    found.ok_or(StoreError::Backup("there is none".into()))?.restore(&store, 1, &secret()).await?;
     Ok(all(&Store::open(&store, StoreOptions::default()).unwrap()))
 }
 
@@ -125,7 +133,7 @@ async fn a_location_that_was_away_gets_what_it_has_missed() {
 pub(super) fn replay(files: &dyn Files, names: &[Name]) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut data = BTreeMap::new();
     for name in names {
-        let bytes = files.read(&name.text()).unwrap();
+        let bytes = decrypt(files.read(&name.text()).unwrap(), &secret()).unwrap();
         let mut reader = Reader::new(bytes.as_slice()).unwrap();
         while let Some((key, value)) = reader.next().unwrap() {
             match value {
@@ -146,7 +154,7 @@ async fn whatever_is_written_while_data_are_copied_each_whole_file_is_one_moment
         let (files, mut time) = (Directory(dir.path().join("backup")), Duration::ZERO);
         files.prepare().unwrap();
         let store = Store::open(&dir.path().join("live"), StoreOptions::default()).unwrap();
-        let source: Source = store.source();
+        let source: Source = store.source(secret());
         let state = || all(&store).into_iter().collect::<BTreeMap<_, _>>();
         let (mut moments, mut newest, mut run) = (vec![state()], 0, None);
         for step in 0..80 {
@@ -215,7 +223,7 @@ async fn what_is_damaged_or_missing_is_named_and_what_is_before_it_can_be_had() 
         std::fs::write(&third, wrong).unwrap();
         assert!(refusal(restored(&backup).await).contains("7-000002.backup"));
     }
-    std::fs::write(&third, [&whole[..8], &[2], &whole[9..]].concat()).unwrap();
+    std::fs::write(&third, [&whole[..8], &[3], &whole[9..]].concat()).unwrap();
     assert!(refusal(restored(&backup).await).contains("use the release of `ff` that wrote it"));
     std::fs::write(&third, &whole).unwrap();
     let bytes = std::fs::read(&second).unwrap();
@@ -230,7 +238,8 @@ async fn what_is_damaged_or_missing_is_named_and_what_is_before_it_can_be_had() 
     let into = dir.path().join("taken");
     std::fs::create_dir_all(into.join("log")).unwrap();
     std::fs::remove_file(&third).unwrap();
-    let taken = Backup::find(&directory(&backup)).unwrap().unwrap().restore(&into, 1).await.unwrap_err();
+    let taken =
+        Backup::find(&directory(&backup)).unwrap().unwrap().restore(&into, 1, &secret()).await.unwrap_err();
     assert!(taken.to_string().contains("is not empty"), "{taken}");
 }
 
@@ -313,7 +322,7 @@ async fn a_store_that_started_empty_does_not_displace_a_backup_but_a_restored_on
     write_run(&backup, 1, &[1]);
     is_refused("empty").await;
     for (name, value) in [("restored", b"2"), ("restored again", b"3")] {
-        Backup::find(&directory(&backup)).unwrap().unwrap().restore(&path(name), 1).await.unwrap();
+        Backup::find(&directory(&backup)).unwrap().unwrap().restore(&path(name), 1, &secret()).await.unwrap();
         put(&open(&path(name), &backup), b"key", Some(value)).await;
         assert_eq!(restored(&backup).await.unwrap(), [(b"key".to_vec(), value.to_vec())]);
     }
@@ -322,6 +331,58 @@ async fn a_store_that_started_empty_does_not_displace_a_backup_but_a_restored_on
     // Also after a restart, when the store no longer knows that it started empty.
     is_refused("empty").await;
     assert_eq!(restored(&backup).await.unwrap(), [(b"key".to_vec(), b"recovered".to_vec())]);
+}
+
+#[tokio::test]
+async fn only_the_cluster_secret_reveals_the_contents() {
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("backup");
+    let has_marker = || {
+        let contents =
+            files(&backup).into_iter().map(|name| std::fs::read(backup.join(name.text())).unwrap());
+        contents.flatten().collect::<Vec<u8>>().windows(3).any(|bytes| bytes == b"key")
+    };
+    // The negative control is a run of an earlier release.
+    write_run(&backup, 1, &[1]);
+    assert!(has_marker());
+    std::fs::remove_dir_all(&backup).unwrap();
+
+    let store = open(&dir.path().join("live"), &backup);
+    put(&store, b"key", Some(b"key")).await;
+    drop(store);
+    assert!(!has_marker());
+    assert_eq!(restored(&backup).await.unwrap(), [(b"key".to_vec(), b"key".to_vec())]);
+    let (found, other) = (Backup::find(&directory(&backup)).unwrap().unwrap(), ClusterSecret::generate());
+    let refusal = found.restore(&dir.path().join("other"), 1, &other).await.unwrap_err().to_string();
+    assert!(refusal.contains("another cluster secret"), "{refusal}");
+}
+
+#[test]
+fn an_encrypted_file_has_golden_bytes_and_every_change_of_it_is_detected() {
+    let (mut writer, head) = (Writer::new(), Head { run: 0x1122, number: 3, moment: 0x4455 });
+    writer.put(b"a", Some(b"bc"));
+    let clear = writer.end(head);
+    let file = encrypt(&clear, &secret(), [9; 32]);
+    let wanted = [
+        "46464241434b5550",                   // magic
+        "0200000003000000",                   // version, number
+        "22110000000000005544000000000000",   // run, moment
+        &"09".repeat(32),                     // salt
+        "2206f1037dbfb20f828cd6c58857ddd819", // the changes, their end and their checksum
+        "0c2ea0ce3ff4673b7ef202bd8d053329",   // tag
+        "2a98708e",                           // checksum
+    ];
+    assert_eq!(to_hex(&file), wanted.concat());
+    assert_eq!((verify(&file).unwrap(), decrypt(file.clone(), &secret())), (head, Some(clear)));
+    for at in 0..file.len() {
+        let mut altered = file.clone();
+        altered[at] ^= 1;
+        assert!(verify(&altered).is_err() && verify(&file[..at]).is_err(), "byte {at}");
+        // A matching checksum does not help.
+        let (rest, crc) = altered.split_last_chunk_mut().unwrap();
+        *crc = crc32c::crc32c(rest).to_le_bytes();
+        assert!(altered == file || verify(&altered).is_err() || decrypt(altered, &secret()).is_none());
+    }
 }
 
 #[test]

@@ -122,6 +122,46 @@ fn a_schedule_repairs_damaged_files_and_recovers_a_single_machine() {
     refused.fails(1, "--backup-id");
 }
 
+/// Whether a file below `dir` contains `marker`.
+fn contains(dir: &Path, marker: &str) -> bool {
+    let mut grep = Command::new("grep");
+    grep.args(["-rqF", marker]).arg(dir);
+    ran(grep).code == 0
+}
+
+#[test]
+fn the_backups_reveal_nothing_and_the_recovery_file_alone_recovers_everything() {
+    let shape = Shape { port_base: 0, storage_servers: 1, replication: 1, agents: 1, ..Shape::default() };
+    let (mut cluster, outside) = (Cluster::laid_out(&shape), tempfile::tempdir().unwrap());
+    let backups = outside.path().join("backups");
+    let paths =
+        ["backups/control", "backups/files", "recovery", "report"].map(|name| outside.path().join(name));
+    let [control, repository, file, report] = paths.each_ref().map(|path| path.to_str().unwrap());
+    let markers @ [contents, name, variable] =
+        ["marker-in-a-file", "marker-in-a-name", "marker-in-a-variable"];
+    cluster.ff(&["up", "--backup", control]).ok();
+    let small_file = cluster.mount().join(name);
+    fs::write(&small_file, contents).unwrap();
+    fs::File::open(&small_file).unwrap().sync_all().unwrap();
+    cluster.ff(&["run", "--name", "before", "--env", &format!("SETTING={variable}"), "--", "true"]).ok();
+    cluster.ff(&["backup", "schedule", "set", repository, "--recovery-file", file]).ok();
+    cluster.ff(&["backup", "schedule", "run"]).ok();
+    cluster.await_backup(&["manager", "meta", "scheduler"]);
+    for marker in markers {
+        assert!(contains(cluster.local.state(), marker), "the search misses {marker} in the stores");
+        assert!(!contains(&backups, marker), "a backup has {marker} in clear");
+    }
+
+    drop(cluster);
+    let successor = Cluster::laid_out(&shape);
+    fs::remove_dir_all(successor.local.state()).unwrap();
+    successor.ff(&["up", "--recover", file, "--port-base=0", "--storage-servers=1", "--replication=1"]).ok();
+    successor.ff(&["backup", "recover", "--report", report]).ok();
+    assert_eq!(successor.ff(&["fs", "cat", &format!("fs3://{name}")]).ok(), contents);
+    assert!(successor.ff(&["job", "ls", "--all"]).ok().contains("before"));
+    assert!(contains(successor.local.state(), variable));
+}
+
 /// Trains one epoch at a time, up to the number in the file `$1`. `$0` is the directory of its checkpoints.
 const TRAINER: &str = r#"set -e; mkdir -p $0; step=${FIREFLY_RESUME_STEP:-0}; echo "from step $step"
 while [ $step -lt 6 ]; do
