@@ -3,9 +3,10 @@
 use anyhow::{Context as _, Result, bail};
 use firefly_context::Global;
 use firefly_group::has_store;
+use firefly_local::LocalCluster;
 use firefly_node::members::{Role, health};
 use firefly_node::{NodeConfig, order_founding};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Fails if the role's group has a leader. A cluster that cannot be reached from here is no obstacle.
 pub(super) async fn refuse_second_group(role: Role, cluster: &str, global: &Global) -> Result<()> {
@@ -22,9 +23,18 @@ pub(super) async fn refuse_second_group(role: Role, cluster: &str, global: &Glob
     Ok(())
 }
 
+/// The directory at which the relative paths of a configuration start. The roles of `ff up` run in their state directory.
+fn working_directory(file: &Path) -> PathBuf {
+    let file = file.canonicalize().unwrap_or_default();
+    let state = file.parent().filter(|dir| dir.ends_with("conf")).and_then(Path::parent);
+    state.filter(|state| LocalCluster::at(state).exists()).map(Path::to_owned).unwrap_or_default()
+}
+
 pub(super) async fn run(file: &Path, only: Option<Role>, yes: bool, global: &Global) -> Result<()> {
     let config = NodeConfig::load(file)?;
-    let stores: Vec<_> = config.stores().filter(|(role, ..)| only.is_none_or(|only| only == *role)).collect();
+    let base = working_directory(file);
+    let stores = config.stores().filter(|(role, ..)| only.is_none_or(|only| only == *role));
+    let stores: Vec<_> = stores.map(|(role, dir, member)| (role, base.join(dir), member)).collect();
     if stores.is_empty() {
         bail!(
             "cannot found: {} configures no {}",

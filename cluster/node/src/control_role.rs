@@ -5,7 +5,8 @@
 use crate::claim;
 use crate::empty_start::BackupCheck;
 use crate::founding::{self, FoundedDirectory, Record};
-use anyhow::{Context as _, Result};
+use crate::lost_metadata::{MetadataCheck, Obstacle};
+use anyhow::{Context as _, Result, bail};
 use firefly_control::{Directory, own_address};
 use firefly_etcd::{Site, announce};
 use firefly_group::{Host, MemberSettings, Servers, has_store};
@@ -34,6 +35,8 @@ const MIN_REOPEN_DELAY: Duration = Duration::from_secs(1);
 const MAX_REOPEN_DELAY: Duration = Duration::from_secs(30);
 /// Interval between checks for `ff store found`.
 const ORDER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between a new metadata server's attempts to reach the manager.
+const MANAGER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A control plane role's identity, as seen by other members and by clients.
 #[derive(Clone)]
@@ -54,6 +57,8 @@ pub(crate) struct StoreConfig {
     /// A directory that is replicated with the store.
     pub(crate) files: Option<PathBuf>,
     pub(crate) options: StoreOptions,
+    /// Only a metadata server has it. The clients of the other roles remember their founding.
+    pub(crate) metadata_check: Option<MetadataCheck>,
 }
 
 /// One period in which a role serves.
@@ -187,7 +192,10 @@ impl Runner {
     async fn admitted(&self) -> Result<()> {
         let StoreConfig { data_dir, dir, options, .. } = &self.config;
         let backup = BackupCheck::new(data_dir, dir, options.backup.as_ref().map(|(place, _)| place));
-        let Some(host) = &self.host else { return backup.run().await };
+        let Some(host) = &self.host else {
+            backup.run().await?;
+            return self.await_metadata_check().await;
+        };
         if host.start() == Start::Wait {
             self.started.cancel();
         } else if self.role.id() == 1 && !self.started.is_cancelled() {
@@ -198,12 +206,32 @@ impl Runner {
         Ok(())
     }
 
+    /// Waits while an empty store would replace a lost file system, until the directory is back or the operator gives it up.
+    async fn await_metadata_check(&self) -> Result<()> {
+        let StoreConfig { dir, metadata_check: Some(check), .. } = &self.config else { return Ok(()) };
+        while !has_store(dir) && !founding::is_ordered(dir) {
+            let (problem, pause) = match check.obstacle(dir, &self.role.secret).await {
+                None => break,
+                Some(Obstacle::StoreIsLost(why)) if check.is_only_role => bail!(why),
+                Some(Obstacle::StoreIsLost(why)) => (why, ORDER_POLL_INTERVAL),
+                Some(Obstacle::ManagerIsSilent(why)) => (why, MANAGER_POLL_INTERVAL),
+            };
+            self.set_problem(problem);
+            self.started.cancel();
+            sleep(pause).await;
+        }
+        Ok(())
+    }
+
     async fn open_store(&self) -> Result<Arc<Store>, StoreError> {
         let (dir, options) = (self.config.dir.clone(), self.config.options.clone());
         let store = match &self.host {
             Some(host) => host.open(options).await?,
-            // Data that vanish under a running node are not a first start.
-            None if self.started.is_cancelled() && !has_store(&dir) => {
+            // Data that vanish under a running node are not a first start. A metadata server has checked that already.
+            None if self.started.is_cancelled()
+                && !has_store(&dir)
+                && self.config.metadata_check.is_none() =>
+            {
                 return Err(StoreError::Failed("its files have disappeared".into()));
             }
             None => {

@@ -12,6 +12,7 @@ pub mod health;
 mod identity;
 mod inspector;
 mod linger;
+mod lost_metadata;
 mod machine_plan;
 pub mod members;
 mod restart;

@@ -4,6 +4,7 @@ use crate::config::{
     AgentSection, ManagerSection, MetaSection, NodeConfig, SchedulerSection, StorageSection,
 };
 use crate::control_role::{ControlRole, RoleTask, StartRole, StoreConfig, Term};
+use crate::lost_metadata::MetadataCheck;
 use crate::{description, file_backup, site};
 use anyhow::Result;
 use firefly_context::SOURCE_PREFIX;
@@ -44,7 +45,13 @@ impl Node {
     fn store(&self, role: &ControlRole, data_dir: &Path, options: StoreOptions) -> StoreConfig {
         let backup = self.backups.as_ref().map(|all| NodeConfig::backup_in(all, self.cluster, role.role));
         let options = StoreOptions { backup: backup.map(|place| (place, self.secret.clone())), ..options };
-        StoreConfig { data_dir: data_dir.to_owned(), dir: data_dir.to_owned(), files: None, options }
+        StoreConfig {
+            data_dir: data_dir.to_owned(),
+            dir: data_dir.to_owned(),
+            files: None,
+            options,
+            metadata_check: None,
+        }
     }
 
     /// Sets `flag` once the cluster has the format `version`.
@@ -90,7 +97,12 @@ impl Node {
     }
 
     /// `is_shared`: this node also runs a storage server or an agent.
-    pub(crate) async fn meta(&self, section: MetaSection, is_shared: bool) -> Result<RoleTask> {
+    pub(crate) async fn meta(
+        &self,
+        section: MetaSection,
+        is_shared: bool,
+        check: MetadataCheck,
+    ) -> Result<RoleTask> {
         let advertise = section.settings.advertise.as_deref();
         let role =
             ControlRole::new("meta", section.listen, advertise, section.member, (self.cluster, &self.secret));
@@ -104,8 +116,9 @@ impl Node {
         };
         // A single-machine cluster runs its other roles in other processes.
         let options = config.settings.store(!is_shared && !config.listen.ip().is_loopback());
-        let (store, site) = (self.store(&role, &config.data_dir, options), self.site.clone());
-        let cluster_dir = self.cluster_dir.clone();
+        let store =
+            StoreConfig { metadata_check: Some(check), ..self.store(&role, &config.data_dir, options) };
+        let (site, cluster_dir) = (self.site.clone(), self.cluster_dir.clone());
         let prepare =
             move |role: &ControlRole, store: &Arc<Store>, closing: &CancellationToken| -> StartRole {
                 if let Some(site) = &site {

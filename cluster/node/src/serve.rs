@@ -3,6 +3,7 @@
 use crate::config::NodeConfig;
 use crate::control_role::RoleTask;
 use crate::health;
+use crate::lost_metadata::MetadataCheck;
 use crate::roles::Node;
 use crate::stop::Stop;
 use crate::{address, identity, restart};
@@ -183,6 +184,7 @@ async fn start(config: NodeConfig, file: &Path, stages: &Arc<Stop>) -> Result<Ve
     tokio::spawn(crate::description::follow_members(cluster_dir.clone(), secret.clone()));
     crate::unix_auth::start(&cluster_dir, secret.clone()).context("cannot start Unix authentication")?;
     let health = health::for_users(config.clone(), cluster_dir.clone(), secret.clone());
+    let has_one_role = config.data_dirs().count() == 1;
     let node = Node {
         health,
         cluster,
@@ -215,7 +217,9 @@ async fn start(config: NodeConfig, file: &Path, stages: &Arc<Stop>) -> Result<Ve
         }
     }
     if let Some(section) = config.meta {
-        endings.push(node.meta(section, config.storage.is_some() || config.agent.is_some()).await?);
+        let (managers, config_file) = (section.manager.clone(), file.to_owned());
+        let check = MetadataCheck { managers, config_file, is_only_role: has_one_role };
+        endings.push(node.meta(section, config.storage.is_some() || config.agent.is_some(), check).await?);
     }
     if let Some(section) = config.storage {
         endings.push(node.storage(section, file, config.agent.is_some()).await?);

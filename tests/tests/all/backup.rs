@@ -120,6 +120,11 @@ fn files_are_salvaged_from_storage_when_the_metadata_is_lost() {
         cluster.unmount();
         cluster.local.stop(Duration::from_secs(10), |_| ()).unwrap();
         std::fs::remove_dir_all(cluster.local.state().join("meta")).unwrap();
+        // An empty file system would hide the loss.
+        cluster.ff(&["up"]).fails(1, "has had a file system");
+        assert_ne!(cluster.ff(&["status", "--check"]).code, 0);
+        let config = cluster.local.state().join("conf/meta.toml");
+        cluster.ff(&["store", "found", config.to_str().unwrap(), "meta", "--yes"]).ok();
         cluster.up();
         eventually("every chain serves", || cluster.is_whole());
     };
