@@ -14,8 +14,10 @@ use std::ffi::OsStr;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 
-/// The holes of a file, as a JSON list of `[start, end]`.
+/// The holes of a file, as a JSON list of `[start, end]`. A long list continues in further attributes of the same name.
 const HOLES: &str = "fs3.holes";
+/// These always fit in 64 KiB. Linux rejects a larger value before it looks at the name, so restic's restore would fail.
+const MAX_HOLES_PER_XATTR: usize = 1024;
 /// The size and the mode of a file that is stored as a directory of its extents, as a JSON list.
 const SPLIT: &str = "fs3.split";
 /// The prefix of an attribute whose name is not UTF-8. The name's bytes follow as a JSON list.
@@ -190,16 +192,20 @@ pub(crate) fn xattrs(node: &Node) -> Xattrs {
 }
 
 pub(crate) fn add_holes(node: &mut Node, holes: &Holes) {
-    if !holes.is_empty() {
-        let pairs: Vec<_> = holes.iter().map(|hole| [hole.start, hole.end]).collect();
+    for part in holes.chunks(MAX_HOLES_PER_XATTR) {
+        let pairs: Vec<_> = part.iter().map(|hole| [hole.start, hole.end]).collect();
         push_xattr(node, HOLES.into(), json!(pairs).to_string().into_bytes());
     }
 }
 
 pub(crate) fn holes(node: &Node) -> Result<Holes> {
-    let Some(value) = xattr(node, HOLES) else { return Ok(Vec::new()) };
-    let pairs: Vec<[u64; 2]> = serde_json::from_slice(value).context("the list of its holes is invalid")?;
-    Ok(pairs.into_iter().map(|[start, end]| start..end).collect())
+    let mut holes = Holes::new();
+    for part in node.meta.extended_attributes.iter().filter(|xattr| xattr.name == HOLES) {
+        let pairs: Vec<[u64; 2]> = serde_json::from_slice(part.value.as_deref().unwrap_or_default())
+            .context("the list of its holes is invalid")?;
+        holes.extend(pairs.into_iter().map(|[start, end]| start..end));
+    }
+    Ok(holes)
 }
 
 /// The parts of `range` that are in none of the ascending `holes`.
@@ -244,6 +250,18 @@ mod tests {
         assert_eq!((&*node.name(), mode(&node), to_time(node.meta.mtime)), (name, 0o5640, mtime));
         assert_eq!((xattrs(&node), holes(&node).unwrap()), (attributes, sparse));
         assert_eq!(to_time(node.meta.atime).seconds, SECONDS.end);
+    }
+
+    #[test]
+    fn many_holes_are_listed_in_attributes_that_linux_accepts() {
+        let inode = Inode { kind: InodeKind::File.into(), ..Inode::default() };
+        let mut node = from_inode("sparse".as_ref(), &inode).unwrap();
+        let many: Holes = (0..4000).map(|nth| u64::MAX - 8000 + 2 * nth).map(|at| at..at + 1).collect();
+        add_holes(&mut node, &many);
+        let node: Node = serde_json::from_value(json!(node)).unwrap();
+        let values = node.meta.extended_attributes.iter().filter_map(|xattr| xattr.value.as_ref());
+        assert!(values.map(Vec::len).max() <= Some(64 << 10));
+        assert_eq!((xattrs(&node), holes(&node).unwrap()), (Xattrs::new(), many));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use crate::backend::{hash, object_name, sha256};
 use crate::blobs::Blobs;
-use crate::repository::{Operation, PACK_BYTES};
+use crate::repository::{CHUNK_BYTES, Operation, PACK_BYTES};
 use anyhow::Result;
 use bytes::Bytes;
 use firefly_types::lock;
@@ -99,8 +99,8 @@ pub(crate) fn write_index(operation: &Operation, packs: &[IndexedPack]) -> Resul
 
 #[derive(Default)]
 struct Pending {
-    /// For data and for trees.
-    packs: [Pack; 2],
+    /// For small data, for trees, and for whole chunks. A large file thus leaves packs that pruning frees without a copy.
+    packs: [Pack; 3],
     uploads: VecDeque<JoinHandle<Result<IndexedPack>>>,
     unindexed: Vec<IndexedPack>,
     bytes_added: u64,
@@ -160,6 +160,7 @@ impl Packer {
     }
 
     async fn add(self: &Arc<Self>, kind: BlobType, plain: Vec<u8>) -> Result<Id> {
+        let is_whole_chunk = kind == BlobType::Data && plain.len() as u64 == CHUNK_BYTES;
         let add = async {
             let (digest, new) = if plain.len() < MIN_OFFLOADED_BYTES {
                 self.encode(kind, &plain)?
@@ -171,7 +172,7 @@ impl Packer {
                 let (mut pending, is_tree) = (self.pending.lock().await, kind == BlobType::Tree);
                 if lock(&self.added).insert((is_tree, digest)) {
                     pending.bytes_added += sealed.len() as u64;
-                    let pack = &mut pending.packs[usize::from(is_tree)];
+                    let pack = &mut pending.packs[if is_whole_chunk { 2 } else { usize::from(is_tree) }];
                     pack.push(kind, digest, &sealed, length)?;
                     if pack.content.len() as u64 >= PACK_BYTES || pack.len() == MAX_PACK_BLOBS {
                         let full = std::mem::take(pack);

@@ -8,7 +8,7 @@ use firefly_types::{ChainVersion, ChunkId, DataId, Generation, TargetId, WireErr
 use fs3_core::target::MAX_CHUNK_BYTES;
 use prost::Message;
 
-/// Chunks per call.
+/// Stored chunks per call.
 const MAX_CHUNKS: u32 = 4096;
 /// Approximate limit on the ranges in a reply, so that it fits in the head of a frame.
 const MAX_RANGES: usize = 16 << 10;
@@ -17,8 +17,8 @@ const MAX_RANGES: usize = 16 << 10;
 pub(crate) async fn handle(server: &Server, request: &Request) -> Result<Reply, WireError> {
     let message: pb::MapRequest = wire::decode(&request.head)?;
     let (count, bytes) = (message.count, message.chunk_bytes);
-    if !(1..=MAX_CHUNKS).contains(&count) || message.stride == 0 || !(1..=MAX_CHUNK_BYTES).contains(&bytes) {
-        return Err(bad("a map request needs 1 to 4096 chunks, a stride above 0 and a valid chunk size"));
+    if count == 0 || message.stride == 0 || !(1..=MAX_CHUNK_BYTES).contains(&bytes) {
+        return Err(bad("a map request needs at least one chunk, a stride above 0 and a valid chunk size"));
     }
     let host = server.host(TargetId(message.target_id))?;
     let context = wire::context(message.context.as_ref())?;
@@ -33,10 +33,12 @@ pub(crate) async fn handle(server: &Server, request: &Request) -> Result<Reply, 
         let offset = chunk.index - first.index;
         (offset / message.stride, offset % message.stride)
     };
-    let found = host.list(&context, version, first, count as usize)?;
+    // Absent chunks cost nothing, so one request can cover a hole of any size.
+    let limit = count.min(MAX_CHUNKS) as usize;
+    let found = host.list(&context, version, first, limit)?;
     let mut covered = match found.last() {
         // More chunks may follow.
-        Some((last, _)) if found.len() == count as usize => (position(*last).0 + 1).min(count),
+        Some((last, _)) if found.len() == limit => position(*last).0.saturating_add(1).min(count),
         _ => count,
     };
     for (chunk, _) in found {

@@ -277,7 +277,7 @@ fn require_space(writer: &Writer<'_>, size: Size) -> Result<()> {
     ensure!(
         options.ignores_capacity || space.total_bytes == 0 || size.bytes <= available,
         "cannot restore the files: they need {size}, and the file system has space for {}; add disks, select fewer \
-         paths, or try with --ignore-capacity",
+         paths, lower `ff fs replication`, or try with --ignore-capacity",
         ByteSize(available)
     );
     Ok(())

@@ -241,6 +241,10 @@ impl Writer<'_> {
                 Some(Err(error)) if error.kind() == ErrorKind::NotFound => None,
                 found => found.transpose()?,
             };
+        // A killed run may have left the replacement of this file, although this run skips or keeps it.
+        if *resume && (*overwrite || existing.is_some()) {
+            self.remove_temporary(target)?;
+        }
         if let Some(inode) = &existing {
             if *resume && is_restored(inode, &target.node) && restored.is_none_or(|id| id == inode.inode_id) {
                 if *overwrite {
@@ -289,6 +293,15 @@ impl Writer<'_> {
         let (_, file) =
             self.wait(self.client.fs.open(&self.client.who, inode.inode_id, OpenMode::default()))?;
         Ok(wanted.starts_with(&self.wait(file.read_at(0, wanted.len() + 1, true))?))
+    }
+
+    /// The lookup comes first, because the user may not be allowed to change a finished directory.
+    fn remove_temporary(&self, target: &Target) -> Result<(), FsError> {
+        let (Client { fs, who }, name) = (self.client, target.temporary_name());
+        match self.wait(fs.lookup(who, target.parent, &name)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            found => found.and_then(|_| self.wait(fs.unlink(who, target.parent, &name, false)).map(drop)),
+        }
     }
 
     /// Creates an entry under the target's temporary name.

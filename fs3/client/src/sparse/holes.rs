@@ -7,7 +7,7 @@
 use crate::cancel::{self, cancellable};
 use crate::chunkio::{ChunkIo, decode};
 use crate::data::route::chains_of;
-use crate::data::state::layout_of;
+use crate::data::state::{State, layout_of};
 use crate::inode::OpenInode;
 use crate::parallel::all;
 use crate::routing::Routing;
@@ -15,7 +15,7 @@ use crate::{FsError, Inode, hole_map};
 use firefly_proto::meta::Share;
 use firefly_proto::methods::storage as method;
 use firefly_proto::storage::{QueryLastChunkReply, QueryLastChunkRequest};
-use firefly_types::TargetId;
+use firefly_types::{ErrorKind, TargetId};
 use fs3_chunks::extent_map::ChainChunks;
 use fs3_core::coding::{CODED, is_coded};
 use futures::future::BoxFuture;
@@ -25,7 +25,7 @@ use std::ops::Range;
 
 /// Chunks per chain in the first query.
 const INITIAL_STRIPES: u32 = 16;
-/// Limit on chunks per chain in later queries.
+/// Limit on chunks per chain in later queries, except within a hole. Servers before 0.6.0 refuse more.
 pub(super) const MAX_STRIPES: u32 = 4096;
 
 /// The first offset in `at..end` that is data if `content`, or a hole otherwise. `extents` are the
@@ -41,6 +41,19 @@ fn find(mut at: u64, end: u64, content: bool, extents: &[Range<u64>]) -> Option<
         }
     }
     (!content && at < end).then_some(at)
+}
+
+impl State {
+    /// Narrows a window from `at` until it has at most [`MAX_STRIPES`], or lies in a hole of the hole map. Elsewhere each of
+    /// its chunks is checked for lost data.
+    fn narrow_to_hole(&self, at: u64, mut stripes: u32) -> u32 {
+        let stripe_bytes = u64::from(self.layout.chunk_bytes()) * self.layout.chains().len() as u64;
+        let end = |stripes: u32| at.saturating_add(stripe_bytes.saturating_mul(stripes.into()));
+        while stripes > MAX_STRIPES && self.required(at..end(stripes)) > at {
+            stripes = MAX_STRIPES.max(stripes / 2);
+        }
+        stripes
+    }
 }
 
 impl OpenInode {
@@ -111,17 +124,25 @@ impl OpenInode {
         }
         cancellable(self.flush_data()).await?;
         let (mut at, mut stripes) = (offset, INITIAL_STRIPES);
+        let mut max_stripes = u32::MAX;
         loop {
             let length = self.state().length();
             if at >= length {
                 return Ok((!content && offset < length).then_some(length));
             }
             let (first, _) = self.state().layout.locate(at)?;
-            let (end, extents) = self.data_extents(first, stripes).await?;
+            stripes = self.state().narrow_to_hole(at, stripes.min(max_stripes));
+            let (end, extents) = match self.data_extents(first, stripes).await {
+                Err(error) if error.kind() == ErrorKind::InvalidArgument && stripes > MAX_STRIPES => {
+                    max_stripes = MAX_STRIPES;
+                    continue;
+                }
+                window => window?,
+            };
             if let Some(found) = find(at, end, content, &extents) {
                 return Ok(Some(found));
             }
-            (at, stripes) = (end, (stripes * 4).min(MAX_STRIPES));
+            (at, stripes) = (end, stripes.saturating_mul(4));
         }
     }
 }

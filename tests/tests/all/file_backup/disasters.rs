@@ -5,6 +5,7 @@ use crate::missing_data::destroy_from;
 use firefly_tests::{eventually, ran};
 use serde_json::{Value, json};
 use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
 use std::process::Stdio;
 
 fn write_synced(site: &Site, name: &str, bytes: &[u8]) {
@@ -99,6 +100,73 @@ fn slow_a_full_destination_is_pruned_and_a_read_only_one_is_checked() {
     site.shell(&format!("mount -o remount,ro {repo}"));
     assert_eq!(site.json("check")["compared"], 4);
     site.shell(&format!("umount {repo}"));
+}
+
+#[test]
+#[ignore = "it runs many commands, and each derives the key"]
+fn slow_a_full_destination_is_pruned_although_no_pack_is_wholly_unused() {
+    let site = Site::start();
+    let repo = site.repo.display();
+    site.shell(&format!("mkdir data {repo}; mount -t tmpfs -o size=160M tmpfs {repo}"));
+    site.json("init");
+    for nth in 0..40 {
+        write_synced(&site, &format!("data/{nth:02}"), &random_bytes(nth, 2 * MIB));
+    }
+    site.json("run /data");
+    site.shell("rm data/?[1-46-9]");
+    site.json("run /data");
+    site.shell(&format!("! cat /dev/zero > {repo}/filler; truncate -s -100K {repo}/filler"));
+    // Without space for one copy, the command must not claim success.
+    site.backup("forget --keep-last 1").fails(1, "free 32");
+    site.shell(&format!("truncate -s -10M {repo}/filler"));
+    site.json("forget --keep-last 1");
+    let stored: u64 = site.objects("data").iter().map(|pack| pack.metadata().unwrap().len()).sum();
+    assert!(stored < 18 * MIB, "{stored} bytes are stored for 16 MiB of files");
+    site.json("check --read-data");
+    site.shell(&format!("umount {repo}"));
+}
+
+#[test]
+#[ignore = "it runs many commands, and each derives the key"]
+fn slow_a_resumed_restore_removes_the_temporary_copies_of_files_that_it_skips() {
+    let site = Site::start();
+    site.shell("mkdir data; for i in {1..200}; do echo $i > data/$i; done");
+    site.json("init");
+    site.json("run /data");
+    let has_copies = || fs::read_dir(site.mount.join("data")).unwrap().count() > 200;
+    for resume in ["restore /data --overwrite --resume", "restore /data --resume"] {
+        // A copy has its temporary name only for a moment.
+        eventually("a killed restore leaves a temporary copy", || {
+            let mut restore = super::spawn(site.command("restore /data --overwrite"));
+            while !has_copies() && restore.try_wait().unwrap().is_none() {
+                std::thread::sleep(std::time::Duration::from_millis(2));
+            }
+            restore.kill().unwrap();
+            restore.wait().unwrap();
+            has_copies()
+        });
+        site.json(resume);
+        assert!(!has_copies(), "{resume}");
+    }
+}
+
+#[test]
+#[ignore = "it runs many commands, and each derives the key"]
+fn slow_a_huge_hole_takes_no_time_and_restic_restores_thousands_of_holes() {
+    let Some(site) = has_restic().then(Site::start) else { return };
+    site.shell("mkdir data far; truncate -s 2P far/file; echo end >> far/file");
+    let file = File::create(site.mount.join("data/sieve")).unwrap();
+    (1..5000).for_each(|nth| file.write_all_at(&[1; 4096], nth * 8192).unwrap());
+    file.sync_all().unwrap();
+    drop(file);
+    site.json("init");
+    let started = std::time::Instant::now();
+    site.json("run /far");
+    assert!(started.elapsed().as_secs() < 60, "the backup took {:?}", started.elapsed());
+    site.json("restore /far --to /near");
+    site.shell("test $(stat -c %s near/file) = $(stat -c %s far/file); test $(tail -c 4 near/file) = end");
+    site.json("run /data");
+    super::assert_restic_restores(&site);
 }
 
 #[test]
