@@ -6,6 +6,7 @@ use firefly_context::{Authenticated, ClusterDescription, Context};
 use firefly_control::{Dial, Link};
 use firefly_proto::cluster::registry_client::RegistryClient;
 use firefly_proto::cluster::{Admission, JoinRequest, ListReply, ListRequest, Progress};
+use firefly_proto::mgmtd::{GetRoutingRequest, RoutingTable};
 use firefly_proto::status::from_status;
 use firefly_registry::JoinToken;
 use firefly_types::{ClusterSecret, ErrorKind};
@@ -140,9 +141,17 @@ impl Client {
         &mut self,
         send: impl Fn(RegistryClient<Authenticated>) -> F,
     ) -> Result<T> {
+        self.call_manager(|link| send(RegistryClient::new(link.authenticated()))).await
+    }
+
+    /// The same for any service of the manager.
+    async fn call_manager<T, F: Future<Output = Result<Response<T>, Status>>>(
+        &mut self,
+        send: impl Fn(Link) -> F,
+    ) -> Result<T> {
         let (started, mut failing_since) = (Instant::now(), None);
         loop {
-            let reply = async { send(RegistryClient::new(self.connect().await?.authenticated())).await };
+            let reply = async { send(self.connect().await?).await };
             let status = match reply.await {
                 Ok(reply) => return Ok(reply.into_inner()),
                 Err(status) => status,
@@ -203,6 +212,10 @@ impl Client {
 
     pub(crate) async fn list(&mut self) -> Result<ListReply> {
         self.call(async |mut registry| registry.list(ListRequest {}).await).await
+    }
+
+    pub(crate) async fn routing(&mut self) -> Result<RoutingTable> {
+        self.call_manager(async |link| link.manager().get_routing(GetRoutingRequest::default()).await).await
     }
 }
 

@@ -9,10 +9,14 @@ use crate::report::{Report, count};
 use crate::{mount, service};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Context, Global};
+use firefly_control::disks::disks;
 use firefly_doctor::{Plan, Severity};
 use firefly_node::{CONFIG_DIR, NodeConfig};
 use firefly_proto::cluster::{ActivateRequest, EnableRequest, Machine, MachineState};
+use firefly_proto::mgmtd::RoutingTable;
 use firefly_store::BackupPlace;
+use firefly_types::ByteSize;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 /// Fails if the machine cannot run `configuration`, and prints lesser problems. `running` is what it runs already.
@@ -168,10 +172,33 @@ pub(crate) async fn activate(client: &mut Client, id: u32, global: &Global) -> R
             "ff: root also has a cluster from `ff up`, which commands use first: pass `--state {CONFIG_DIR}`"
         );
     }
-    Ok(summarize(&configuration, own, &machines))
+    let table = match configuration.mount_point {
+        Some(_) => Some(client.routing().await?),
+        None => None,
+    };
+    Ok(summarize(&configuration, own, &machines, table.as_ref()))
 }
 
-fn summarize(configuration: &Configuration, own: &Machine, machines: &[Machine]) -> Report {
+/// The space for files once all replicas are in place. Only a single machine keeps several replicas on its own disks.
+fn usable_space(table: &RoutingTable) -> u64 {
+    let (mut hosts, mut sizes) = (BTreeMap::<String, u64>::new(), Vec::new());
+    for disk in disks(table) {
+        let size = disk.used_bytes.saturating_add(disk.free_bytes.unwrap_or(0));
+        *hosts.entry(disk.host).or_default() += size;
+        sizes.push(size);
+    }
+    if hosts.len() > 1 {
+        sizes = hosts.into_values().collect();
+    }
+    fs3_mgmtd::usable_bytes(sizes, table.replication)
+}
+
+fn summarize(
+    configuration: &Configuration,
+    own: &Machine,
+    machines: &[Machine],
+    table: Option<&RoutingTable>,
+) -> Report {
     let (mut report, cluster_id) = (Report::default(), &configuration.description.cluster_id);
     report.line(format!("{} ({}) is in cluster {cluster_id}.", own.name, own.address));
     if let Some(dir) = &configuration.mount_point {
@@ -181,6 +208,12 @@ fn summarize(configuration: &Configuration, own: &Machine, machines: &[Machine])
             count(own.disks.len() as u64, "disk")
         ));
     }
+    if let Some(table) = table {
+        let (usable, replicas) = (usable_space(table), count(table.replication, "replica"));
+        report.line(format!("  usable space:  {}, with {replicas} of each file", ByteSize(usable)));
+        report.field("usable_bytes", usable);
+        report.field("replication", table.replication);
+    }
     if configuration.node.agent.is_some() {
         report.line(format!("  compute node:  n{}, with {}", own.id, count(own.gpus, "GPU")));
     }
@@ -189,24 +222,24 @@ fn summarize(configuration: &Configuration, own: &Machine, machines: &[Machine])
     let lacks_part =
         |machine: &&Machine| machine.state() == MachineState::Joined && machine.parts != own.parts;
     let behind: Vec<&str> = machines.iter().filter(lacks_part).map(|machine| &*machine.name).collect();
-    match members.len() {
-        0 => {}
-        1 | 2 => report.line(format!(
-            "  control plane: on {}; it is replicated once three machines run it",
-            members.join(" and ")
-        )),
+    match members[..] {
+        [] => {}
+        [only] => report.line(format!("  control plane: on {only}; a second machine replicates it")),
         _ => report.line(format!("  control plane: replicated on {}", members.join(", "))),
     }
-    let present = || machines.iter().filter(|machine| machine.state() == MachineState::Joined);
-    let has_two_with_disks = present().filter(|machine| !machine.disks.is_empty()).count() == 2;
-    if has_two_with_disks || present().filter(|machine| machine.member_ids.is_some()).count() == 2 {
-        if (1..=2).contains(&members.len()) {
-            report
-                .line(format!("While {} is off or reboots, the whole cluster waits.", members.join(" or ")));
+    let has_disks = |machine: &&Machine| machine.state() == MachineState::Joined && !machine.disks.is_empty();
+    let limit = match members[..] {
+        [first, second] => {
+            Some(format!("While {first} or {second} is off or reboots, the whole cluster waits."))
         }
-        if has_two_with_disks {
-            report.line("Writes wait while either machine with disks is off, unless you set `min_write_replicas = 1`.");
-        }
+        _ if machines.iter().filter(has_disks).count() == 2 => Some(
+            "Writes wait while either machine with disks is off, unless you set `min_write_replicas = 1`."
+                .into(),
+        ),
+        _ => None,
+    };
+    if let Some(limit) = limit {
+        report.line(limit);
         report.line("A third machine avoids that. See docs/lab-setup.md#two-machines.");
     }
     if !behind.is_empty() {

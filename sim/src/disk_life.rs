@@ -245,6 +245,7 @@ impl World {
     }
 
     fn discard(&mut self, node: usize, old: Image) {
+        self.reach("disks that lost their contents");
         for target in self.own_targets(node) {
             self.disk_life.destroyed.insert(target);
             self.disk_life.undetectable.remove(&target);
@@ -321,6 +322,27 @@ impl World {
         (0..CHUNKS).for_each(|index| self.truth.waive(chunk(id, index)));
     }
 
+    fn is_writable(&self, chain: &Chain) -> bool {
+        let (settings, count) = (&self.manager.settings, |state| chain.in_state(state).count());
+        fs3_core::target::is_writable(
+            count(PublicState::Serving),
+            count(PublicState::Syncing) > 0,
+            settings.effective_min_write_replicas() as usize,
+            settings.write_during_resync == Some(true),
+        )
+    }
+
+    /// Measures for how long the chains refuse writes during the faults.
+    pub(crate) fn sample_writable_chains(&mut self) {
+        if self.options.redundancy.is_some() && !self.is_calm {
+            let chains = &self.manager.published.chains;
+            let (all, writable) =
+                (chains.len(), chains.values().filter(|it| self.is_writable(&it.chain)).count());
+            self.reach_times("samples of chains", all as u64);
+            self.reach_times("samples of writable chains", writable as u64);
+        }
+    }
+
     /// Updates the observer's knowledge after a chain change.
     pub(crate) fn watch_replicas(&mut self, old: &Chain, new: &Chain) {
         if new
@@ -342,11 +364,7 @@ impl World {
             self.reach("recent rollbacks without a replica to compare with");
             self.waive_chain(new.id);
         }
-        let (settings, is_resyncing) =
-            (&self.manager.settings, new.in_state(PublicState::Syncing).next().is_some());
-        let needed = settings.effective_min_write_replicas() as usize;
-        let is_writable =
-            fs3_core::target::is_writable(serving.len(), is_resyncing, needed, settings.write_during_resync);
+        let is_writable = self.is_writable(new);
         // A replica that lacked a pending update of its peers may lack an acknowledged one, as far as anybody can prove.
         let progress = &self.manager.published.chains[&new.id].replicas.progress;
         let is_discredited =

@@ -290,8 +290,10 @@ impl World {
 
     /// Takes in a routing table.
     pub(crate) fn node_reads(&mut self, node: usize, table: &Rc<Tables>) {
-        let fewest =
-            (table.min_write_replicas(&self.manager.settings), self.manager.settings.write_during_resync);
+        let fewest = (
+            table.min_write_replicas(&self.manager.settings),
+            self.manager.settings.write_during_resync == Some(true),
+        );
         let me = &mut self.nodes[node];
         if table.routing_version <= me.core.version() || !me.has_accepted_disk(table) {
             return;

@@ -49,12 +49,14 @@ pub struct Options {
     /// The shipped chunk client takes part. The run repeats exactly only if the caller seeds the system's random
     /// numbers and replaces its clock, as for [`crate::mounts`].
     pub library: bool,
+    /// The replication factor and `write_during_resync`, with two replicas for a write. `None`: the seed chooses them.
+    pub redundancy: Option<(u32, bool)>,
 }
 
 impl Options {
     /// The world of `seed`, without injected bugs.
     pub fn seed(seed: u64) -> Self {
-        Self { seed, bug: None, trace: None, library: false }
+        Self { seed, bug: None, trace: None, library: false, redundancy: None }
     }
 }
 
@@ -262,8 +264,12 @@ pub fn run(options: Options) -> Outcome {
 fn live(options: Options) -> Outcome {
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed);
     let mut settings = settings(&mut rng);
-    if !crate::hardware::is_reported(options.seed) {
-        settings.write_during_resync = false;
+    let is_reported = crate::hardware::is_reported(options.seed);
+    settings.write_during_resync = Some(is_reported);
+    if let Some((replication, write_during_resync)) = options.redundancy {
+        (settings.replication, settings.min_write_replicas) = (Some(replication), Some(2));
+        settings.write_during_resync = Some(write_during_resync);
+    } else if !is_reported {
         settings.timing.early_rebuild_ms = settings.timing.rebuild_after_ms;
     }
     settings.check().expect("the simulator's timeouts are valid");
@@ -554,6 +560,7 @@ impl World {
                     let tick = self.manager.settings.timing.tick();
                     self.at(tick, Happens::ManagerTick { life });
                     self.partial_fault_tick();
+                    self.sample_writable_chains();
                 }
             }
             Happens::ManagerStarts => self.manager_starts(),

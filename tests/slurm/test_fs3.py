@@ -18,6 +18,7 @@ start() {
 ff init cluster "${addresses[@]}" --only fs3 --data data >&2
 install -D -t /etc/firefly cluster/secret cluster/cluster.toml
 for n in 0 1 2; do start $n; done
+ff store add >&2
 ff status --wait >&2
 ff status --check >&2
 ff job ls 2>&1 | grep -o 'this cluster has no scheduler' || true
@@ -47,6 +48,7 @@ for n in 0 1 2; do
     start $n
     until ff --json fs target ls | jq -e 'all(.state == "serving")' >/dev/null; do sleep 0.2; done
 done
+ff store add >&2
 ff status --wait >&2
 ff run echo Firefly runs jobs too
 touch end

@@ -100,7 +100,7 @@ def the_first_machine_reboots(operator: Operator) -> None:
 
 def the_recovery_test_runs_the_remaining_commands(operator: Operator) -> None:
     sections = {step.section for step in read_steps(PAGE.read_text())}
-    assert sections - set(operator.seconds) == {"Stop the cluster", "Two machines"}
+    assert sections - set(operator.seconds) == {"Stop the cluster"}
 
 
 def main() -> None:

@@ -55,23 +55,28 @@ def two_machines_are_told_what_a_reboot_does(operator: Operator) -> None:
     first, second, _ = machines(operator)
     operator.follow("Prepare the machines")
     first.run(f"ff cluster create --disks {DATA_DISK} --backup {NFS}")
-    assert "Writes wait" in join(first, second)
+    assert "the whole cluster waits" in join(first, second)
     first.run("mkdir -p /mnt/fs3/ann/results; cd /mnt/fs3/ann/results; head -c 4M /dev/urandom | split -b 100K")
     first.run(f"cd /mnt/fs3/ann/results; sync * .; md5sum * > {RECORDS}/sums; ff status --wait")
-    eventually("the status warns", lambda: "next failure: writes wait" in first.output("ff status"))
-    operator.follow("Two machines")
-    first.run("ff status --wait")
+    eventually("the status warns", lambda: "need each other" in first.output("ff status"))
     second.power_off()
-    first.run("dd if=/dev/zero of=/mnt/fs3/alone bs=1M count=1 conv=fsync")
     second.power_on()
-    for machine in (first, second):
-        machine.run("sed -i /^min_write_replicas/d /etc/firefly/node.toml; systemctl restart firefly@node")
-    assert_is_healthy(first, ["gpu1"])
+    assert_is_healthy(first, ["gpu1", "gpu2"])
 
 
 def the_first_of_two_machines_is_lost(operator: Operator) -> None:
+    first, second, _ = machines(operator)
+    reinstall(operator, first)
+    second.run("systemctl stop firefly@node; ff store recover /etc/firefly/node.toml --yes")
+    second.run("systemctl start firefly@node")
+    operator.follow("Replace a reinstalled machine")
+    assert_is_healthy(first, ["gpu1", "gpu2"])
+
+
+def both_members_are_lost(operator: Operator) -> None:
     first, second, third = machines(operator)
     reinstall(operator, first)
+    second.run("systemctl stop firefly@node; cd /var/lib/firefly; rm -r manager meta scheduler")
     operator.follow("Restore the control plane")
     eventually("the control plane serves", lambda: second.succeeds("ff store status; ff cluster ls"))
     assert_members(second, ["gpu2"])
@@ -157,6 +162,7 @@ def a_disk_and_then_its_machine_are_lost(operator: Operator) -> None:
     eventually("the node is lost", lambda: "lost" in first.output("ff node ls"))
     operator.follow("Remove a lost machine")
     assert_is_healthy(first, ["gpu1", "gpu2"])
+    # The cluster keeps two replicas, so that the next test loses data.
     join(first, third)
     first.run("ff fs rebalance --wait")
 
@@ -205,6 +211,7 @@ def main() -> None:
     tests = [
         two_machines_are_told_what_a_reboot_does,
         the_first_of_two_machines_is_lost,
+        both_members_are_lost,
         a_file_is_lost,
         planned_stops_keep_the_last_checkpoint,
         a_purge_is_undone_by_an_installation,

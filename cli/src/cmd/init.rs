@@ -14,7 +14,7 @@ use firefly_node::{CONFIG_DIR, MachinePlan, NodeConfig};
 use firefly_registry::layout::{FIRST_META_NODE, Role};
 use firefly_store::BackupPlace;
 use firefly_types::{ClusterId, ClusterSecret, NodeId};
-use fs3_mgmtd::MgmtdSettings;
+use fs3_mgmtd::{DEFAULT_REPLICATION, MgmtdSettings};
 use serde_json::json;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ pub struct InitArgs {
     /// Host names or IP addresses at which the machines reach each other, optionally with roles:
     /// `10.0.0.1=manager,meta,scheduler`
     ///
-    /// The roles are manager, meta, storage, scheduler and agent. By default, the first machine runs the
+    /// The roles are manager, meta, storage, scheduler and agent. By default, the first three machines run the
     /// control plane, and every machine is a storage server and a compute node.
     #[arg(required = true, value_name = "ADDRESS[=ROLES]")]
     pub machines: Vec<Machine>,
@@ -39,11 +39,11 @@ pub struct InitArgs {
     /// plane
     #[arg(long, default_value_t = DEFAULT_PORT_BASE, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_PORT_BASE)))]
     pub port_base: u16,
-    /// Run the control plane (manager, metadata server and scheduler) on the first N machines: 1, or 3 or 5
-    /// for high availability
-    #[arg(long, default_value_t = 1, value_name = "N")]
-    pub control: usize,
-    /// Replicas of each chunk [default: 2, or 1 with a single storage server]
+    /// Run the control plane (manager, metadata server and scheduler) on the first N machines: 1, 2, 3 or 5.
+    /// With 1, the loss of one disk loses its state [default: up to 3, or 1 if any machine has ROLES]
+    #[arg(long, value_name = "N")]
+    pub control: Option<usize>,
+    /// Replicas of each chunk [default: 3, 2 with fewer storage servers, or 1 with a single disk]
     #[arg(long, value_name = "K", value_parser = clap::value_parser!(u32).range(1..=8))]
     pub replication: Option<u32>,
     /// Give the machines only the roles of this part. See docs/adoption.md
@@ -257,7 +257,7 @@ fn generate_additional(
     let usage = |text: String| anyhow::Error::new(Usage(text));
     parts::check_roles(args)?;
     let (manager, scheduler) = (&description.manager, &description.scheduler);
-    if args.control != 1 || args.replication.is_some() {
+    if args.control.is_some_and(|members| members != 1) || args.replication.is_some() {
         return Err(usage(
             "with --add, --control and --replication only apply to a part that the cluster lacks".into(),
         ));
@@ -322,14 +322,20 @@ fn generate_additional(
 
 /// Other machines that the configuration of a named machine lists.
 const MAX_PEERS: usize = 3;
+/// The smallest control plane that keeps running without one machine.
+const DEFAULT_MEMBERS: usize = 3;
 
 /// One configuration for each machine.
 fn generate(args: &InitArgs) -> Result<Vec<(Host, NodeConfig)>> {
     use MachineRole::{Agent, Manager, Meta, Scheduler, Storage};
     let usage = |text: String| anyhow::Error::new(Usage(text));
     parts::check_roles(args)?;
-    if args.control > args.machines.len() {
-        return Err(usage(format!("--control {0} needs at least {0} machines", args.control)));
+    // Explicit roles may name members of their own, to which further ones must not be added unasked.
+    let has_roles = args.machines.iter().any(|machine| machine.roles.is_some());
+    let control =
+        args.control.unwrap_or(if has_roles { 1 } else { args.machines.len().min(DEFAULT_MEMBERS) });
+    if control > args.machines.len() {
+        return Err(usage(format!("--control {control} needs at least {control} machines")));
     }
     let defaults = [false, true].map(|has_control_plane| parts::default_roles(has_control_plane, args.only));
     let machines: Vec<(&Host, &[MachineRole])> = args
@@ -337,7 +343,7 @@ fn generate(args: &InitArgs) -> Result<Vec<(Host, NodeConfig)>> {
         .iter()
         .enumerate()
         .map(|(i, machine)| {
-            (&machine.address, machine.roles.as_deref().unwrap_or(&defaults[usize::from(i < args.control)]))
+            (&machine.address, machine.roles.as_deref().unwrap_or(&defaults[usize::from(i < control)]))
         })
         .collect();
     for (i, (address, _)) in machines.iter().enumerate() {
@@ -353,10 +359,11 @@ fn generate(args: &InitArgs) -> Result<Vec<(Host, NodeConfig)>> {
         match machines_with(role).count() {
             0 if !has(Part::of(role)) => {}
             0 => return Err(usage(format!("no machine runs the {name}: assign it with ADDRESS=ROLES"))),
-            1 | 3 | 5 => {}
+            // Two members tolerate no outage, but keep the state when a disk is lost.
+            1 | 2 | 3 | 5 => {}
             n => {
                 return Err(usage(format!(
-                    "{n} machines run the {name}: use one, three or five, because a quorum is a majority"
+                    "{n} machines run the {name}: use up to three, or five, because a quorum is a majority"
                 )));
             }
         }
@@ -383,7 +390,8 @@ fn generate(args: &InitArgs) -> Result<Vec<(Host, NodeConfig)>> {
         return Err(usage("no machine is a storage server: assign the role with ADDRESS=storage".into()));
     }
     let mut settings = MgmtdSettings::new(node_ids.clone());
-    settings.replication = args.replication;
+    let default = (servers.len() >= DEFAULT_REPLICATION as usize).then_some(DEFAULT_REPLICATION);
+    settings.replication = args.replication.or(default);
     // Only a single machine keeps several replicas on its own disks.
     let domains = if servers.len() == 1 { node_ids.len() } else { servers.len() };
     if has(Part::Fs3) && settings.effective_replication() as usize > domains {
@@ -453,16 +461,17 @@ mod tests {
     }
 
     #[test]
-    fn by_default_the_first_machine_has_the_control_plane_and_all_are_workers() {
-        let default = generated("10.0.0.1 10.0.0.2 fd00::3").unwrap();
-        assert!(default.iter().all(|(_, config)| config.storage.is_some() && config.agent.is_some()));
-        let has_control_plane = |config: &NodeConfig| {
-            config.manager.is_some() && config.meta.is_some() && config.scheduler.is_some()
-        };
-        assert_eq!(
-            default.iter().map(|(_, config)| has_control_plane(config)).collect::<Vec<_>>(),
-            [true, false, false]
-        );
+    fn by_default_up_to_three_machines_have_the_control_plane_and_the_replicas() {
+        for (line, members, replicas) in
+            [("10.0.0.1", 1, 1), ("10.0.0.1 10.0.0.2", 2, 2), ("10.0.0.1 10.0.0.2 fd00::3 10.0.0.4", 3, 3)]
+        {
+            let default = generated(line).unwrap();
+            for (nth, (_, config)) in default.iter().enumerate() {
+                assert!(config.storage.is_some() && config.agent.is_some());
+                assert_eq!(config.stores().count(), if nth < members { 3 } else { 0 }, "{line}");
+            }
+            assert_eq!(default[0].1.manager.as_ref().unwrap().settings.effective_replication(), replicas);
+        }
         let explicit = generated("10.0.0.1=manager,meta,scheduler 10.0.0.2=Storage").unwrap();
         assert!(explicit[0].1.storage.is_none() && explicit[1].1.agent.is_none());
     }
@@ -561,7 +570,7 @@ mod tests {
             ("10.0.0.1=boss", "boss"),
             ("10.0.0.1 10.0.0.1", "twice"),
             ("10.0.0.1=storage", "no machine runs the manager"),
-            ("10.0.0.1 10.0.0.2=manager", "one, three or five"),
+            ("10.0.0.1 10.0.0.2 10.0.0.3 10.0.0.4 --control 4", "up to three, or five"),
             ("10.0.0.1 10.0.0.2 --control 3", "at least 3 machines"),
             ("10.0.0.1 --replication 2", "as many storage servers"),
             ("10.0.0.1=manager,meta,scheduler", "no machine is a storage server"),

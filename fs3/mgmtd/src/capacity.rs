@@ -19,6 +19,18 @@ pub(crate) struct FileSystem {
     pub(crate) size: u64,
 }
 
+/// The bytes that failure domains of these sizes can store, with each of `replicas` copies in another domain.
+pub fn usable_bytes(sizes: impl IntoIterator<Item = u64>, replicas: u32) -> u64 {
+    let mut sizes: Vec<u64> = sizes.into_iter().collect();
+    sizes.sort_unstable_by(|a, b| b.cmp(a));
+    // The largest domains hold at most one copy each, so the others must hold the remaining copies.
+    let limit = |largest: u32| {
+        let others = sizes.iter().skip(largest as usize).fold(0u64, |sum, size| sum.saturating_add(*size));
+        others / u64::from(replicas - largest)
+    };
+    (0..replicas).map(limit).min().unwrap_or(0)
+}
+
 impl ManagerState {
     pub(crate) fn space(&self, node: NodeId) -> Option<DiskSpace> {
         self.contacts.get(&node)?.health.space
@@ -60,5 +72,19 @@ impl ManagerState {
         let low: BTreeSet<NodeId> = self.nodes.keys().copied().filter(is_low).collect();
         work.publishes |= low != self.low_space;
         self.low_space = low;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::usable_bytes;
+
+    #[test]
+    fn the_usable_space_is_limited_by_the_smaller_domains() {
+        let usable = |sizes: &[u64]| [1, 2, 3].map(|replicas| usable_bytes(sizes.iter().copied(), replicas));
+        assert_eq!(usable(&[60]), [60, 0, 0]);
+        assert_eq!(usable(&[60, 60, 60]), [180, 90, 60]);
+        assert_eq!(usable(&[6, 60, 60]), [126, 63, 6]);
+        assert_eq!(usable(&[10, 600, 10, 10]), [630, 30, 15]);
     }
 }

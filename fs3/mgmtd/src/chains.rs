@@ -63,11 +63,25 @@ impl ManagerState {
         }
         let since = *self.reunions.entry(id).or_insert(self.now);
         let factor = if complete.iter().any(|t| self.is_opening(*t)) { OPENING_WAIT_FACTOR } else { 1 };
-        let waits = self.now.since(since) < crate::config::ms(self.timing.replica_wait_ms) * factor;
+        let limit = match back == 1 && self.awaits_witness(id, &complete) {
+            true => crate::config::ms(self.timing.rebuild_after_ms),
+            false => crate::config::ms(self.timing.replica_wait_ms) * factor,
+        };
+        let waits = self.now.since(since) < limit;
         if !waits {
             self.reunions.remove(&id);
         }
         waits
+    }
+
+    /// Whether a replica that is back alone waits long for a second one of `last`, which served last. Only a comparison shows
+    /// that its disk has lost the final writes before the outage, and it could acknowledge no writes alone.
+    fn awaits_witness(&self, id: ChainId, last: &[TargetId]) -> bool {
+        // With two replicas, the loss of one machine would block reads. After a recovery, the others are known to be gone.
+        last.len().min(self.replication as usize) > 2
+            && self.write_quorum(id) > 1
+            && !self.chains[&id].is_doubtful
+            && last.iter().any(|target| self.current_status(*target).is_none())
     }
 
     /// Whether the target's server sends heartbeats, but has not reported the target since it started.

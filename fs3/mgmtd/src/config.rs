@@ -9,8 +9,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The replication factor that a growing cluster reaches by itself.
-pub(crate) const DEFAULT_REPLICATION: u32 = 2;
+/// The replication factor that a growing cluster reaches with its second disk.
+pub(crate) const SECOND_DISK_REPLICATION: u32 = 2;
+/// The replication factor of a cluster with at least as many hosts. Writes then continue on two replicas after a failure.
+pub const DEFAULT_REPLICATION: u32 = 3;
 
 /// Everything that [`crate::serve`] needs.
 #[derive(Clone, Debug)]
@@ -34,9 +36,9 @@ pub struct MgmtdSettings {
     /// running cluster. With an empty list, the file system grows by itself: each added disk gets its share of
     /// the chains and data.
     pub storage_nodes: Vec<NodeId>,
-    /// Replicas of each chunk (targets per chain). Default 2, or 1 on a single node; a file system that grows goes
-    /// from 1 to 2 with its second disk. Raising it takes effect
-    /// when the manager restarts. `ff fs replication` raises or lowers it at any time.
+    /// Replicas of each chunk (targets per chain). A file system that grows goes from 1 to 2 with its second disk, and
+    /// to 3 with its third host. With a list of nodes the default is 2, or 1 on a single node, and `ff init` writes 3 for
+    /// three or more machines. Raising it takes effect when the manager restarts. `ff fs replication` raises or lowers it at any time.
     #[serde(default)]
     pub replication: Option<u32>,
     /// Number of chains whose head is on each disk. Default: chosen by the number and size of the disks, so that a
@@ -51,11 +53,11 @@ pub struct MgmtdSettings {
     /// fails. `ff up` sets 1, because all its servers share one machine and one disk.
     #[serde(default)]
     pub min_write_replicas: Option<u32>,
-    /// Count a resyncing target as the second replica when `min_write_replicas` is 2. Default true, so that writes
-    /// resume within seconds after a failure. If the only serving replica is then lost too, these writes can be lost
-    /// with it. With false, they wait for the end of the resync.
-    #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
-    pub write_during_resync: bool,
+    /// Count a resyncing target as the second replica when `min_write_replicas` is 2. With true, writes resume within
+    /// seconds when only one replica serves, but can be lost with it. With false, they wait for the end of the resync.
+    /// Default false, or true while the disks are on fewer than three hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub write_during_resync: Option<bool>,
     /// Move data without a command: fit a new cluster's chains to its hosts and disk sizes, include disks that join
     /// late or join a file system that grows, and relieve a disk that is over 80 % full while others have space. Default true.
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
@@ -93,7 +95,7 @@ impl MgmtdSettings {
             replication: None,
             chains_per_node: None,
             min_write_replicas: None,
-            write_during_resync: true,
+            write_during_resync: None,
             auto_rebalance: true,
             moves_per_node: default_intake(),
             chunk_bytes: default_chunk(),
@@ -130,7 +132,7 @@ impl MgmtdSettings {
     /// Refuses what cannot work.
     pub fn check(&self) -> Result<(), MgmtdError> {
         let (k, least) = (self.effective_replication(), self.effective_min_write_replicas());
-        let k = if self.grows() { self.replication.unwrap_or(DEFAULT_REPLICATION) } else { k };
+        let k = if self.grows() { self.replication.unwrap_or(SECOND_DISK_REPLICATION) } else { k };
         if self.grows() && !(1..=placement::MAX_REPLICAS).contains(&(k as usize)) {
             return Err(MgmtdError::Config(format!(
                 "replication is {k}; choose 1 to {}",
@@ -193,7 +195,7 @@ pub struct Timing {
     /// After all serving replicas of a chain went offline, how long the chain waits for the others once the
     /// first has returned. Replicas that return later are resynced. Default 1500, so that servers that
     /// restart together after an outage need no resync. A server that is opening its targets gets eight times as
-    /// long.
+    /// long. A lone replica of three or more waits for up to `rebuild_after_ms`.
     #[serde(rename = "reunite_ms", alias = "replica_wait_ms")]
     pub replica_wait_ms: u32,
     /// Interval between rotations of chains back to their preferred order. One chain in 128

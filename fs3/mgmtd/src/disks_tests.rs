@@ -39,15 +39,21 @@ struct Lab {
 impl Lab {
     /// Three servers with six chains of two, which have stored their progress.
     fn new(min_write_replicas: u32) -> Self {
+        let lab = Self::with_replication(2, min_write_replicas);
+        assert_eq!(lab.chain(), [(T1, Serving), (T2, Serving)]);
+        lab
+    }
+
+    fn with_replication(replication: u32, min_write_replicas: u32) -> Self {
         let mut lab = Self { bench: Bench::new(), servers: BTreeMap::new(), starts: 0, plant: None };
-        lab.bench.settings.min_write_replicas = Some(min_write_replicas);
-        lab.restart_manager();
+        let Bench { state, settings, now } = &mut lab.bench;
+        (settings.replication, settings.min_write_replicas) = (Some(replication), Some(min_write_replicas));
+        *state = ManagerState::new(settings.clone(), crate::bootstrap::first_tables(settings).unwrap(), *now);
         for node in [3, 4, 5] {
             lab.start(node, Self::empty(node.into(), "/data"));
             lab.server(node).is_missing = false;
         }
         lab.write(10);
-        assert_eq!(lab.chain(), [(T1, Serving), (T2, Serving)]);
         lab
     }
 
@@ -216,6 +222,42 @@ fn a_chain_waits_for_a_replica_that_is_being_opened_but_not_forever() {
     let mut lab = slow_start();
     lab.run(15_000);
     assert_eq!(lab.chain()[0], (T1, Serving));
+}
+
+#[test]
+fn a_lone_replica_of_three_waits_for_a_second_one_to_compare_with() {
+    // n3 returns first after a power cut, and lacks a write that no heartbeat has reported.
+    let lone_return = |min_write_replicas| {
+        let mut lab = Lab::with_replication(3, min_write_replicas);
+        for node in [4, 5] {
+            (lab.server(node).sequences, lab.server(node).is_running) = ((11, 11), false);
+        }
+        lab.restart_manager();
+        lab.restart(3);
+        lab.run(60_000);
+        lab
+    };
+    let serving_nodes = |lab: &Lab| {
+        let serving = lab.chain().into_iter().filter(|(_, state)| *state == Serving);
+        serving.map(|(target, _)| lab.bench.state.owners[&target].0.0).collect::<Vec<_>>()
+    };
+    let mut lab = lone_return(2);
+    assert_eq!(serving_nodes(&lab), [0; 0]);
+    lab.restart(4);
+    lab.run(6000);
+    assert_eq!(serving_nodes(&lab), [4]);
+
+    // The wait ends after `rebuild_after_ms`, or with a promotion.
+    let mut lab = lone_return(2);
+    lab.run(600_000);
+    assert_eq!(serving_nodes(&lab), [3]);
+    let mut lab = lone_return(2);
+    lab.order(Order::Promote(lab.bench.state.survivor(ChainId(1)).unwrap().target)).unwrap();
+    lab.run(1000);
+    assert_eq!(serving_nodes(&lab), [3]);
+
+    // The negative control: a replica that may acknowledge writes alone does not wait, and the write is lost.
+    assert_eq!(serving_nodes(&lone_return(1)), [3]);
 }
 
 #[test]

@@ -7,16 +7,19 @@
 //!
 //! Missing replicas are added first. The rebalance then creates chains, separates replicas and evens out the data.
 
-use crate::config::DEFAULT_REPLICATION;
+use crate::capacity::usable_bytes;
+use crate::config::{DEFAULT_REPLICATION, SECOND_DISK_REPLICATION};
 use crate::event::{Role, Write};
 use crate::planner::{Disk, Planner};
 use crate::state::{ManagerState, Work};
 use firefly_types::{Incarnation, NodeId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A move takes several heartbeats however small its target is. So during growth, a disk receives up to this many
 /// targets at a time, while they hold fewer bytes than this in all.
 const MAX_SMALL_MOVES: (usize, u64) = (32, 256 << 20);
+/// A third replica is added by itself only if the data then fill no more than this share of the usable space.
+const MAX_FILL_WITH_THIRD_REPLICA: f64 = 0.8;
 
 impl ManagerState {
     /// Whether a rebalance is running for disks that have joined.
@@ -65,11 +68,32 @@ impl ManagerState {
         disks
     }
 
-    /// Whether the replication factor is 1 only because the cluster has had no place for a second replica.
+    /// Whether the replication factor is below `factor` only because the cluster has had no place for more replicas.
+    fn awaits_replicas(&self, factor: u32) -> bool {
+        self.tasks.raises_replication && self.settings.replication.is_none() && self.replication < factor
+    }
+
     pub(crate) fn awaits_second_replica(&self) -> bool {
-        self.tasks.raises_replication
-            && self.settings.replication.is_none()
-            && self.replication < DEFAULT_REPLICATION
+        self.awaits_replicas(SECOND_DISK_REPLICATION)
+    }
+
+    /// Whether three hosts can hold the data. A third replica costs equal hosts a third of their usable space. It may cost
+    /// half, but a small third machine must not shrink the file system to its own size.
+    fn has_space_for_third_replica(&self) -> bool {
+        let (file_systems, mut hosts) = (self.file_systems(), BTreeMap::<_, u64>::new());
+        for (id, node) in self.nodes.iter().filter(|(_, node)| node.is_usable()) {
+            let Some(shared) = self.space(*id).and_then(|space| file_systems.get(&space.file_system_id))
+            else {
+                return false;
+            };
+            let size = hosts.entry(node.domains()[0]).or_default();
+            *size = size.saturating_add(shared.size / shared.disks);
+        }
+        let [with_two, with_three] = [SECOND_DISK_REPLICATION, DEFAULT_REPLICATION]
+            .map(|replicas| usable_bytes(hosts.values().copied(), replicas) as f64);
+        let stored: f64 = file_systems.values().map(|shared| shared.used as f64).sum();
+        let data = stored / f64::from(self.tasks.complete_replication(self.replication));
+        with_three >= with_two / 2.0 && data < with_three * MAX_FILL_WITH_THIRD_REPLICA
     }
 
     /// Raises the replication factor, and starts a rebalance for disks that have appeared.
@@ -77,8 +101,13 @@ impl ManagerState {
         if self.tasks.is_founding {
             return;
         }
+        // After a refusal, the next round tries again.
         if self.awaits_second_replica() && (planner.usable_hosts() > 1 || self.file_systems().len() > 1) {
-            // After a refusal, the next round tries again.
+            let _ = self.set_replication(SECOND_DISK_REPLICATION, work);
+            // No operator has chosen this factor, so it may rise again.
+            self.tasks.raises_replication = true;
+        }
+        if self.awaits_replicas(DEFAULT_REPLICATION) && self.has_space_for_third_replica() {
             let _ = self.set_replication(DEFAULT_REPLICATION, work);
         }
         let disks = self.joining_disks();

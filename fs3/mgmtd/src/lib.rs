@@ -75,8 +75,9 @@ mod state_tests;
 mod wire;
 mod workers;
 
+pub use capacity::usable_bytes;
 pub use coding::Coding;
-pub use config::{MgmtdConfig, MgmtdSettings, Timing};
+pub use config::{DEFAULT_REPLICATION, MgmtdConfig, MgmtdSettings, Timing};
 pub use disks::DiskEntry;
 pub use error::MgmtdError;
 pub use event::{

@@ -155,6 +155,7 @@ impl ManagerState {
             );
         }
         self.nodes.remove(&id);
+        self.recheck_standbys();
         self.contacts.remove(&id);
         self.refused_disks.remove(&id);
         self.refused_copies.remove(&id);

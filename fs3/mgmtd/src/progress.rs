@@ -11,12 +11,12 @@
 //! The records are part of the chain's record. An older manager drops them whenever it changes the chain, so they are
 //! never stale after a rollback of the release.
 
-use crate::event::{DiskReport, Write};
+use crate::event::{DiskReport, Role, Write};
 use crate::state::{ChainEntry, ManagerState, Plant, Work, chains_of};
 use firefly_types::{ChainId, ChainVersion, Incarnation, NodeId, TargetId};
 use fs3_core::chain::{Chain, PublicState};
 use fs3_core::target::{Watermarks, is_writable};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Log positions are stored once per this many heartbeat intervals. Every change of a chain also stores them.
 const STORE_HEARTBEATS: u32 = 3;
@@ -103,7 +103,22 @@ impl ManagerState {
 
     /// See [`crate::MgmtdSettings::write_during_resync`]. Older servers and managers do not know it.
     pub fn writes_during_resync(&self) -> bool {
-        self.settings.write_during_resync && self.format >= fs3_core::format::THIRD
+        // Two hosts have no third replica, so writes would wait for every rebuild.
+        let is_wanted = self.settings.write_during_resync.unwrap_or_else(|| !self.has_three_hosts());
+        is_wanted && self.format >= fs3_core::format::THIRD
+    }
+
+    /// Hosts that are down count too.
+    fn has_three_hosts(&self) -> bool {
+        let disks = self.nodes.values().filter(|node| node.role == Role::Storage && !node.address.is_empty());
+        let mut hosts = BTreeSet::new();
+        disks.map(|node| node.domains()[0]).any(|host| hosts.insert(host) && hosts.len() == 3)
+    }
+
+    /// A change of the hosts can make chains writable, so that their standbys miss writes.
+    pub(crate) fn recheck_standbys(&mut self) {
+        let chains = self.chains.iter().filter(|(_, entry)| !entry.replicas.standbys.is_empty());
+        self.unchecked_standbys.extend(chains.map(|(id, _)| *id));
     }
 
     /// Whether the chain acknowledges writes.

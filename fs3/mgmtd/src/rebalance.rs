@@ -11,7 +11,7 @@
 //! The manager runs one by itself when a new cluster has reported its hosts and sizes, and for disks that join
 //! ([`crate::growth`]). It also relieves disks that are about to fill while others have space.
 
-use crate::config::DEFAULT_REPLICATION;
+use crate::config::SECOND_DISK_REPLICATION;
 use crate::event::Write;
 use crate::moves::Cause;
 use crate::planner::{Disk, Planner, Replica};
@@ -180,7 +180,8 @@ impl ManagerState {
 
     /// The number of replicated chains that the cluster should have.
     fn wanted_chains(&self, planner: &Planner) -> usize {
-        let replication = if self.awaits_second_replica() { DEFAULT_REPLICATION } else { self.replication };
+        let replication =
+            if self.awaits_second_replica() { SECOND_DISK_REPLICATION } else { self.replication };
         let (disks, replication) = (planner.usable().count().max(1), replication as usize);
         let least = MIN_TARGETS_PER_DISK.min(default_chains_per_node(disks, replication) * replication);
         let per_disk = match self.settings.chains_per_node {

@@ -40,18 +40,19 @@ impl Tables {
 }
 
 impl crate::Tasks {
+    /// The replicas that every chain has had, while the factor is `replication`.
+    pub(crate) fn complete_replication(&self, replication: u32) -> u32 {
+        if self.raised_from == 0 { replication } else { self.raised_from }
+    }
+
     fn min_write_replicas(&self, replication: u32, settings: &MgmtdSettings) -> u32 {
-        settings.min_write_replicas.unwrap_or(2).min(if self.raised_from == 0 {
-            replication
-        } else {
-            self.raised_from
-        })
+        settings.min_write_replicas.unwrap_or(2).min(self.complete_replication(replication))
     }
 
     /// Records that the factor has changed from `old` to `new`.
     pub(crate) fn change_replication(&mut self, old: u32, new: u32) {
         self.raises_replication = false;
-        let complete = if self.raised_from == 0 { old } else { self.raised_from };
+        let complete = self.complete_replication(old);
         self.raised_from = if new > complete { complete } else { 0 };
     }
 }
@@ -163,13 +164,18 @@ impl ManagerWorker for Replicate {
                 state.add_replica(planner, member, node, work);
             }
         }
-        let is_complete = |entry: &ChainEntry| {
+        if state.tasks.raised_from == 0 {
+            return;
+        }
+        let replicas = |entry: &ChainEntry| {
             let stays = |target: &TargetId| entry.moving.is_none_or(|moving| moving.from != *target);
-            entry.coding.is_some()
-                || entry.chain.in_state(PublicState::Serving).filter(stays).count() >= factor
+            entry.chain.in_state(PublicState::Serving).filter(stays).count()
         };
-        if state.tasks.raised_from != 0 && state.chains.values().all(is_complete) {
-            state.tasks.raised_from = 0;
+        let replicated = state.chains.values().filter(|entry| entry.coding.is_none());
+        let reached = replicated.map(replicas).fold(factor, usize::min) as u32;
+        // Step by step, so that writes need a second replica before the third one is complete.
+        if reached > state.tasks.raised_from {
+            state.tasks.raised_from = if reached == state.replication { 0 } else { reached };
             work.writes.insert(Write::Tasks);
             work.publishes = true;
         }

@@ -111,7 +111,8 @@ pub struct Tasks {
     /// The replication factor that all chains have while a higher one is being reached; otherwise zero.
     #[prost(uint32, tag = "7")]
     pub raised_from: u32,
-    /// The cluster started empty, and nobody has chosen a replication factor. It rises to 2 with the second disk.
+    /// The cluster started empty, and nobody has chosen a replication factor. It rises to 2 with the second disk, and to 3
+    /// with the third host.
     #[prost(bool, tag = "20")]
     pub raises_replication: bool,
 }
@@ -642,7 +643,8 @@ impl ManagerState {
         contact.health = beat.health;
         contact.probes.record(beat.probes, now, self.timing.dead_after());
         (contact.grace, contact.pauses) = (Duration::ZERO, 0);
-        if node.address != beat.address || node.location != beat.location {
+        let has_moved = node.address != beat.address || node.location != beat.location;
+        if has_moved {
             (node.address, node.location) = (beat.address, beat.location);
             work.writes.insert(Write::Node(id));
             work.publishes = true;
@@ -668,6 +670,9 @@ impl ManagerState {
             work.writes.insert(Write::Node(id));
             work.publishes = true;
             self.dirty.extend(chains_of(&self.owners, id));
+        }
+        if has_moved {
+            self.recheck_standbys();
         }
         work.answers = Some(id);
         self.note_failure(id, work);

@@ -96,12 +96,11 @@ impl Group {
         let (mut goal, available) = (Goal::default(), &self.voters(registry) | running);
         for machine in registry.machines() {
             match self.role.member_id(machine.member_ids) {
-                None => goal.is_incomplete |= machine.is_member,
                 Some(id) if is_departing(machine) => goal.retired.push(id),
                 // Only another group still has this lost machine. Waiting for it would block every replacement.
-                Some(_) if !available.contains(&machine.id) => goal.is_incomplete |= machine.is_member,
+                Some(_) if !available.contains(&machine.id) => {}
                 Some(id) if machine.is_member => goal.wanted.push(id),
-                Some(_) => {}
+                _ => {}
             }
         }
         goal.running = self.views.values().map(|view| view.own_id).collect();

@@ -22,8 +22,6 @@ pub(crate) enum Change {
 pub(crate) struct Goal {
     /// The members that should vote.
     pub(crate) wanted: Vec<u64>,
-    /// Some machines that should vote do not have the role yet, or cannot be added.
-    pub(crate) is_incomplete: bool,
     /// The members of departing machines.
     pub(crate) retired: Vec<u64>,
     /// The members and standbys that respond.
@@ -42,14 +40,11 @@ pub(crate) fn next_change(members: &[Member], goal: &Goal) -> Option<Change> {
     let voters: Vec<&Member> = staying.into_iter().filter(|member| member.votes).collect();
     let missing: Vec<u64> =
         goal.wanted.iter().copied().filter(|id| voters.iter().all(|voter| voter.id != *id)).collect();
-    // Growth starts only if it can finish, because two members are less available than one.
-    if !goal.is_incomplete || !retired.is_empty() {
-        if let Some(silent) = missing.iter().find(|id| !is_running(id)) {
-            return Some(Change::Await(*silent));
-        }
-        if let Some(id) = missing.first() {
-            return Some(Change::Add(*id));
-        }
+    if let Some(id) = missing.iter().find(|id| is_running(id)) {
+        return Some(Change::Add(*id));
+    }
+    if let Some(silent) = missing.first() {
+        return Some(Change::Await(*silent));
     }
     let leaving = retired.first()?;
     let (up, down): (Vec<&Member>, Vec<&Member>) =
@@ -158,15 +153,15 @@ mod tests {
 
     fn goal(wanted: &[u64], retired: &[u64], running: &[u64]) -> Goal {
         let running = running.iter().copied().collect();
-        Goal { wanted: wanted.to_vec(), retired: retired.to_vec(), running, is_incomplete: false }
+        Goal { wanted: wanted.to_vec(), retired: retired.to_vec(), running }
     }
 
     #[test]
     fn a_group_keeps_its_quorum_through_every_change() {
         use Change::*;
         assert_eq!(changes(&[1], &goal(&[1, 2, 3], &[], &[1, 2, 3])), [Add(2), Add(3)]);
-        assert_eq!(changes(&[1], &goal(&[1, 2, 3], &[], &[1, 2])), [Await(3)]);
-        assert_eq!(changes(&[1], &Goal { is_incomplete: true, ..goal(&[1, 2], &[], &[1, 2]) }), []);
+        assert_eq!(changes(&[1], &goal(&[1, 2, 3], &[], &[1, 2])), [Add(2), Await(3)]);
+        assert_eq!(changes(&[1], &goal(&[1, 2], &[], &[1, 2])), [Add(2)]);
         assert_eq!(changes(&[1], &goal(&[2], &[1], &[1, 2])), [Add(2), TransferLeadership(2), Remove(1)]);
         assert_eq!(changes(&[2, 1, 3], &goal(&[2, 3, 4], &[1], &[2, 3, 4])), [Remove(1), Add(4)]);
         assert_eq!(changes(&[1, 2, 3], &goal(&[1, 2], &[3], &[1, 3])), [Await(2)]);

@@ -16,7 +16,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-/// The size of a replicated control plane. With fewer machines it has one member, because two would be less available.
+/// The size of the control plane, if there are enough machines. Two members are less available than one, but only a second
+/// member keeps every acknowledged change when a system disk is lost.
 const MEMBERS: usize = 3;
 /// Servers whose addresses a new machine gets. It learns the others from them.
 const MAX_ADDRESSES: usize = 7;
@@ -579,7 +580,7 @@ impl Registry {
             is_ready && machine.member_ids.is_some() && !machine.is_member
         };
         let available = staying + machines.iter().filter(|machine| is_standby(machine)).count();
-        let wanted = if available >= MEMBERS { MEMBERS } else { available.min(1) };
+        let wanted = available.min(MEMBERS);
         let promoted = machines.iter_mut().filter(|machine| is_standby(machine));
         promoted.take(wanted.saturating_sub(staying)).for_each(|machine| machine.is_member = true);
         if wanted > 0 {

@@ -26,10 +26,10 @@ fn finish(fleet: &mut Fleet) {
     }
 }
 
-/// Whether every chain has two replicas on different hosts, and no disk lacks its share of the data.
-fn is_balanced(fleet: &Fleet, bytes: u64) -> bool {
-    let share = 2 * bytes / fleet.disks.len() as u64;
-    fleet.table().replication == 2
+/// Whether every chain has its replicas on different hosts, and no disk lacks its share of the data.
+fn is_balanced(fleet: &Fleet, replicas: u32) -> bool {
+    let share = u64::from(replicas) * DATA / fleet.disks.len() as u64;
+    fleet.table().replication == replicas
         && fleet.redundancy().survives == Some(Domain::Host)
         && fleet.used().values().all(|used| used.abs_diff(share) <= share / 4)
 }
@@ -47,20 +47,55 @@ fn one_disk_is_usable_and_later_hosts_get_replicas_and_their_share() {
     fleet.run_until(|fleet| fleet.table().replication == 2);
     assert_eq!(fleet.table().min_write_replicas, 1, "writes continue while the replicas are added");
     finish(&mut fleet);
-    assert!(is_balanced(&fleet, DATA));
-    assert_eq!(fleet.table().min_write_replicas, 2);
+    assert!(is_balanced(&fleet, 2));
+    assert_eq!((fleet.table().min_write_replicas, fleet.table().write_during_resync), (2, true));
     assert_eq!(fleet.totals.copied_bytes, DATA, "each byte is copied once");
 
+    fleet.fail_over();
     join(&mut fleet, 2, 1);
     finish(&mut fleet);
-    assert!(is_balanced(&fleet, DATA), "{:?}", fleet.used());
-    let fixed = Fleet::new((0..3).map(|host| Disk::new(host, 0, DISK_SIZE)).collect(), |_| (), None);
-    assert_eq!(fleet.table().chains.len(), fixed.table().chains.len());
+    assert!(is_balanced(&fleet, 3), "{:?}", fleet.used());
+    assert_eq!((fleet.table().min_write_replicas, fleet.table().write_during_resync), (2, false));
+    assert_eq!(fleet.totals.copied_bytes, 2 * DATA);
+
+    join(&mut fleet, 3, 1);
+    finish(&mut fleet);
+    assert!(is_balanced(&fleet, 3), "{:?}", fleet.used());
+}
+
+#[test]
+fn a_third_replica_waits_for_enough_space_and_no_write_depends_on_one_disk_meanwhile() {
+    // The third host is small, or the first two are nearly full.
+    for (third_size, data) in [(DISK_SIZE / 4, DATA / 10), (DISK_SIZE, DISK_SIZE * 9 / 10)] {
+        let mut fleet = Fleet::new(Vec::new(), |_| (), None);
+        (0..2).for_each(|host| join(&mut fleet, host, 1));
+        finish(&mut fleet);
+        assert!(fleet.write(data));
+        fleet.round();
+        fleet.add(Disk::new(2, 0, third_size));
+        finish(&mut fleet);
+        assert_eq!((fleet.table().replication, fleet.table().write_during_resync), (2, false));
+        join(&mut fleet, 3, 1);
+        finish(&mut fleet);
+        assert_eq!(fleet.table().replication, 3);
+    }
+}
+
+#[test]
+fn writes_need_a_second_replica_before_the_third_is_complete() {
+    let mut fleet = Fleet::new(Vec::new(), |_| (), None);
+    join(&mut fleet, 0, 1);
+    finish(&mut fleet);
+    assert!(fleet.write(DATA));
+    (1..3).for_each(|host| join(&mut fleet, host, 1));
+    fleet.run_until(|fleet| fleet.table().replication == 3);
+    fleet.disks.values_mut().last().unwrap().is_up = false;
+    fleet.run_until(|fleet| fleet.table().min_write_replicas == 2);
 }
 
 #[test]
 fn a_host_gets_its_share_again_after_an_outage_has_emptied_it() {
-    let mut fleet = Fleet::new(Vec::new(), |_| (), None);
+    let mut fleet = Fleet::new(Vec::new(), |settings| settings.replication = Some(2), None);
     (0..3).for_each(|host| join(&mut fleet, host, 1));
     finish(&mut fleet);
     assert!(fleet.write(DATA));
@@ -70,7 +105,7 @@ fn a_host_gets_its_share_again_after_an_outage_has_emptied_it() {
     fleet.fail_over();
     fleet.disks.get_mut(&lost).unwrap().is_up = true;
     finish(&mut fleet);
-    assert!(is_balanced(&fleet, DATA), "{:?}", fleet.used());
+    assert!(is_balanced(&fleet, 2), "{:?}", fleet.used());
 }
 
 #[test]
@@ -102,7 +137,7 @@ fn a_cluster_with_a_list_of_disks_waits_for_the_operator() {
     assert!(fleet.table().targets.iter().all(|target| target.node_id == 1));
 }
 
-/// Three hosts join while the manager fails over and hosts restart. Returns whether the cluster ends up balanced.
+/// Four hosts join while the manager fails over and hosts restart. Returns whether the cluster ends up balanced.
 fn grows_through_faults(seed: u64, plant: Option<Plant>) -> bool {
     let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
     let mut fleet = Fleet::new(Vec::new(), |_| (), plant);
@@ -110,7 +145,7 @@ fn grows_through_faults(seed: u64, plant: Option<Plant>) -> bool {
     join(&mut fleet, 0, disks);
     finish(&mut fleet);
     assert!(fleet.write(DATA));
-    for host in 1..3 {
+    for host in 1..4 {
         join(&mut fleet, host, disks);
         for _ in 0..rng.random_range(1..5) {
             let victim = format!("h{}", rng.random_range(0..=2 * host));
@@ -125,7 +160,7 @@ fn grows_through_faults(seed: u64, plant: Option<Plant>) -> bool {
         }
     }
     finish(&mut fleet);
-    is_balanced(&fleet, DATA)
+    is_balanced(&fleet, 3)
 }
 
 #[test]
@@ -158,6 +193,6 @@ fn servers_that_start_very_late_get_their_share_of_the_first_chains() {
         fleet.disks.values_mut().for_each(|disk| disk.is_up = true);
         finish(&mut fleet);
         assert!(fleet.write(DATA));
-        assert!(is_balanced(&fleet, DATA), "{disks_per_host} {early_hosts}: {:?}", fleet.used());
+        assert!(is_balanced(&fleet, 2), "{disks_per_host} {early_hosts}: {:?}", fleet.used());
     }
 }

@@ -166,6 +166,41 @@ fn promises_hold_for_regression_seeds() {
     }
 }
 
+/// Prints the table in docs/disks.md, from which the defaults were chosen.
+#[test]
+#[ignore = "many seeds for each setting"]
+fn slow_three_replicas_lose_the_least() {
+    const LOSSES: [&str; 3] = [
+        "survivors promoted",
+        "chains restarted empty",
+        "recent rollbacks without a replica to compare with",
+    ];
+    let runs = variable("FIREFLY_SIM_SEEDS").unwrap_or(80) as usize;
+    // These worlds have whole-disk faults, and no operator who changes the replication factor.
+    let seeds: Vec<u64> = (0..).filter(|seed| seed % 3 == 2 && seed % 5 != 0).take(runs).collect();
+    println!(
+        "| replicas | write_during_resync | runs with a loss, of {runs} | lost disks | time without writes |"
+    );
+    let losses = [(2, true), (2, false), (3, true), (3, false)].map(|(replicas, writes)| {
+        let options =
+            |nth: u64| Options { redundancy: Some((replicas, writes)), ..Options::seed(seeds[nth as usize]) };
+        let outcomes = run_on_all_cores(0..runs as u64, |nth| run(options(nth)), |_| false);
+        for (nth, outcome) in &outcomes {
+            assert_eq!(outcome.violation, None, "{:?}", options(*nth));
+        }
+        let total = |what| outcomes.iter().filter_map(|(_, outcome)| outcome.reached.get(what)).sum::<u64>();
+        let has_loss = |outcome: &Outcome| LOSSES.iter().any(|loss| outcome.reached.contains_key(loss));
+        let losses = outcomes.iter().filter(|(_, outcome)| has_loss(outcome)).count();
+        let blocked = 100 - 100 * total("samples of writable chains") / total("samples of chains");
+        println!(
+            "| {replicas} | {writes} | {losses} | {} | {blocked} % |",
+            total("disks that lost their contents")
+        );
+        losses
+    });
+    assert!(losses[3] < losses[0].min(losses[1]), "{losses:?}");
+}
+
 #[test]
 fn a_seed_replays_its_world() {
     for seed in [0, 7] {

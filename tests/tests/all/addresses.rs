@@ -27,7 +27,7 @@ fn program(lab: &Lab, n: u32, dir: &Path) -> PathBuf {
 
 fn init(dir: &Path, machines: &[&str]) -> PathBuf {
     let mut init = Command::new(ff());
-    init.arg("init").arg(dir.join("cluster")).args(machines);
+    init.arg("init").arg(dir.join("cluster")).args(machines).args(["--control", "1"]);
     ran(init).ok();
     dir.join("cluster")
 }

@@ -130,6 +130,50 @@ fn three_commands_make_a_replicated_cluster_and_bad_input_changes_nothing() {
 }
 
 #[test]
+fn two_machines_without_a_backup_lose_nothing_with_a_system_disk() {
+    let Some(lab) = Lab::enter(&[2, 3]) else { return };
+    let scratch = tempfile::tempdir().unwrap();
+    let [first, second] = [2, 3].map(|n| Host::install(&lab, n, scratch.path()));
+    let created = first.run(CREATE).ok();
+    assert!(created.contains("usable space:") && created.contains("with 1 replica of"), "{created}");
+    let joined = second.run(&format!("{} --disks /mnt/disk1", command_in(&created))).ok();
+    assert!(joined.contains("with 2 replicas of") && joined.contains("whole cluster waits"), "{joined}");
+    assert_members(&first, &[2, 3]);
+
+    // A periodic copy would lack these last changes.
+    first.run("ff job submit --name last --nodes 2 -- true").ok();
+    first.run("cd /mnt/fs3 && head -c 1M /dev/urandom > data && md5sum data > sums && sync data sums .").ok();
+    drop(first);
+    second.run("kill $(pgrep -f '^[^ ]*ff serve')").ok();
+    eventually("the survivor has stopped", || second.run("pgrep -f '^[^ ]*ff serve'").code == 1);
+    second.run("ff store recover /etc/firefly/node.toml --yes").ok();
+    second.run("setsid -f ff serve --config /etc/firefly/node.toml >> /var/lib/firefly/node.log 2>&1").ok();
+    let first = Host::install(&lab, 2, scratch.path());
+    first.run(&format!("{} --replace", invite(&second, ""))).ok();
+    assert_members(&first, &[2, 3]);
+    first.run("cd /mnt/fs3 && md5sum -c sums").ok();
+    assert!(first.run("ff job ls --all").ok().contains("last"));
+}
+
+#[test]
+#[ignore = "waits for a rebuild"]
+fn slow_one_of_three_machines_is_removed_after_its_loss() {
+    let Some(lab) = Lab::enter(&[2, 3, 4]) else { return };
+    let scratch = tempfile::tempdir().unwrap();
+    let [first, second, third] = [2, 3, 4].map(|n| Host::install(&lab, n, scratch.path()));
+    let join = command_in(&first.run(CREATE).ok());
+    second.run(&join).ok();
+    assert!(third.run(&join).ok().contains("with 3 replicas of"));
+    await_replicas(&first, 3);
+    drop(third);
+    first.run("cd /mnt/fs3 && head -c 4M /dev/urandom > data && md5sum data > sums && sync data sums").ok();
+    first.run("ff cluster remove gpu4").fails(1, "ff fs replication 2");
+    first.run("ff fs replication 2 && ff cluster remove gpu4").ok();
+    await_replicas(&first, 2);
+    second.run("cd /mnt/fs3 && md5sum -c sums").ok();
+}
+
+#[test]
 #[ignore = "moves data and memberships several times"]
 fn slow_machines_are_replaced_and_leave_without_a_loss() {
     let Some(lab) = Lab::enter(&[2, 3, 4, 5]) else { return };
@@ -142,7 +186,7 @@ fn slow_machines_are_replaced_and_leave_without_a_loss() {
     third.run(&join).ok();
     first.run("cd /mnt/fs3 && head -c 8M /dev/urandom > data && md5sum data > sums && sync data sums").ok();
     let verify = |host: &Host| host.run("cd /mnt/fs3 && md5sum -c sums").ok();
-    await_replicas(&first, 2);
+    await_replicas(&first, 3);
     second.run("ff cluster remove gpu2").fails(1, "still up");
 
     eventually("the first machine lists the other members", || {
@@ -164,7 +208,7 @@ fn slow_machines_are_replaced_and_leave_without_a_loss() {
     assert_eq!(ask(&first, "cluster ls")["machines"][2]["disks"][0]["node"], 3);
     assert_eq!(names(&first), ["gpu2", "gpu3", "gpu4"]);
     verify(&first);
-    await_replicas(&first, 2);
+    await_replicas(&first, 3);
 
     // This one loses its data too, and somebody restores its configuration.
     let saved = scratch.path().join("saved.tar").display().to_string();
@@ -174,7 +218,7 @@ fn slow_machines_are_replaced_and_leave_without_a_loss() {
     second.run(&format!("tar -C / -xf {saved}")).ok();
     assert_refused(&second, &invite(&third, ""), "--replace");
     second.run(&format!("{} --replace", invite(&third, ""))).ok();
-    await_replicas(&first, 2);
+    await_replicas(&first, 3);
     verify(&second);
 
     // A standby takes the place of a member that is gone.
@@ -185,7 +229,8 @@ fn slow_machines_are_replaced_and_leave_without_a_loss() {
     first.run("ff cluster remove gpu4").ok();
     assert_members(&first, &[2, 3, 5]);
 
-    first.run("ff cluster leave").ok();
+    first.run("ff cluster leave").fails(1, "ff fs replication 2");
+    first.run("ff fs replication 2 --wait && ff cluster leave").ok();
     assert_members(&second, &[3, 5]);
     second.run("ff cluster leave").fails(1, "ff fs replication 1");
     first.run(&format!("{} --disks /mnt/disk1", invite(&second, ""))).ok();
@@ -262,6 +307,7 @@ fn slow_commands_that_are_killed_at_every_step_succeed_when_repeated() {
     assert_eq!(ask(&first, "fs disk ls").as_array().unwrap().len(), 3);
 
     kill_at_every_step(&compute, "ff cluster leave");
+    first.run("ff fs replication 2 --wait").ok();
     kill_at_every_step(&first, "ff cluster leave");
     assert_eq!(names(&second), ["gpu3", "gpu4"]);
     assert_members(&second, &[3, 4]);

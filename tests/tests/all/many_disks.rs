@@ -16,7 +16,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-const DISK_BYTES: u64 = 256 * MIB;
+/// Each of a disk's targets takes several MiB even when it is empty, and a rebuild adds more.
+const DISK_BYTES: u64 = 512 * MIB;
 /// Enough chunks to use many chains.
 const FILE_BYTES: usize = 20 << 20;
 
@@ -42,10 +43,11 @@ struct Site {
 
 impl Site {
     fn start() -> Option<Self> {
-        Lab::enter(&[2, 3]).map(Self::start_in)
+        Lab::enter(&[2, 3]).map(|lab| Self::start_in(lab, &[]))
     }
 
-    fn start_in(lab: Lab) -> Self {
+    /// `options` are added to the guide's command.
+    fn start_in(lab: Lab, options: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let addresses = [HUB.to_owned(), Lab::address(2), Lab::address(3)];
         let mut init = Command::new(ff());
@@ -54,7 +56,7 @@ impl Site {
                 .map(|n| addresses[n.parse::<usize>().unwrap() - 1].clone())
                 .unwrap_or(word)
         };
-        init.args(command_of_the_guide().into_iter().map(address)).current_dir(dir.path());
+        init.args(command_of_the_guide().into_iter().map(address)).args(options).current_dir(dir.path());
         ran(init).ok();
 
         let (generated, mut disks) = (dir.path().join("cluster"), Vec::new());
@@ -78,6 +80,9 @@ impl Site {
         let machines = addresses.iter().zip(&programs).map(start).collect();
         let mut site = Self { mount: None, machines, disks, dir, lab };
         assert_eq!(site.disks.len(), 12);
+        if !options.contains(&"--control=1") {
+            site.ff(&["store", "add"]).ok();
+        }
         site.ff(&["status", "--wait"]).ok();
         site.await_health();
         site.mount = Some(MountProcess::start(&ff(), &generated, &site.path("")).unwrap());
@@ -222,7 +227,9 @@ fn a_failed_disk_is_rebuilt_and_replaced_while_its_server_runs() {
 #[test]
 #[ignore = "slow"]
 fn slow_disks_are_added_and_removed_and_the_replication_is_changed_while_clients_write() {
-    let Some(mut site) = Site::start() else { return };
+    let Some(lab) = Lab::enter(&[2, 3]) else { return };
+    // The control plane must outlast two machines.
+    let mut site = Site::start_in(lab, &["--control=1", "--replication=2"]);
     site.write("file", 1);
     let added = Disk::new(2 * DISK_BYTES, false);
     let change_disks = |change: &dyn Fn(&mut Vec<DiskSection>)| {
@@ -264,7 +271,9 @@ fn slow_disks_are_added_and_removed_and_the_replication_is_changed_while_clients
 #[ignore = "slow"]
 fn slow_writers_that_outrun_the_servers_wait_and_send_their_data_once() {
     const WRITERS: u64 = 8;
-    let Some(site) = Site::start() else { return };
+    let Some(lab) = Lab::enter(&[2, 3]) else { return };
+    // Only data may cross the slow links.
+    let site = Site::start_in(lab, &["--control=1", "--replication=2"]);
     let tc = |args: String| {
         let mut command = Command::new("tc");
         command.args(args.split(' '));
@@ -305,7 +314,7 @@ fn slow_writers_that_outrun_the_servers_wait_and_send_their_data_once() {
 fn slow_a_machine_with_an_mtu_fault_or_a_one_way_link_leaves_its_chains_and_returns() {
     let Some(lab) = Lab::enter(&[2, 3]) else { return };
     lab.use_jumbo_frames();
-    let site = Site::start_in(lab);
+    let site = Site::start_in(lab, &["--control=1", "--replication=2"]);
     site.write("file", 1);
     let nodes: Vec<Value> = serde_json::from_str(&site.ff(&["--json", "fs", "node", "ls"]).ok()).unwrap();
     let address = &nodes.iter().find(|node| node["role"] == "storage").unwrap()["address"];

@@ -24,6 +24,7 @@ fn the_files_of_ff_init_make_a_cluster_and_mount_finds_it() {
         .zip(&programs)
         .map(|(address, program)| Machine::start(address, &generated, &dir.join(address), program))
         .collect();
+    run(&ff(), &generated, &["store", "add"]).ok();
     run(&ff(), &generated, &["status", "--wait"]).ok();
     eventually("all compute nodes are ready", || {
         run(&ff(), &generated, &["status"]).ok().contains("compute nodes: 3 of 3 ready")

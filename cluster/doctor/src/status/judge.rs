@@ -124,7 +124,7 @@ fn control_plane(facts: &Facts) -> Vec<Problem> {
         }
     }
     problems.extend(members(facts));
-    problems.extend(membership(facts));
+    problems.extend(membership(facts).or_else(|| single_copy(facts)));
     problems
 }
 
@@ -242,6 +242,33 @@ fn membership(facts: &Facts) -> Option<Problem> {
     })
 }
 
+/// Roles whose state is on one disk only, although the cluster has several machines.
+fn single_copy(facts: &Facts) -> Option<Problem> {
+    let with_disks: BTreeSet<String> =
+        facts.routing().into_iter().flat_map(disks).map(|disk| disk.host).collect();
+    let with_agents: BTreeSet<String> = facts.compute_nodes().iter().map(|node| node.host.clone()).collect();
+    // A disk that has never reported has no host.
+    let has_several =
+        [with_disks, with_agents].iter().any(|hosts| hosts.iter().filter(|it| !it.is_empty()).count() > 1);
+    let is_single = |group: &&Group| {
+        (matches!(group.membership, Membership::NotReplicated) || group.voters() == 1)
+            && facts.roles_without_backup.contains(&group.role)
+    };
+    let roles: Vec<&str> = facts.groups.iter().filter(is_single).map(|group| role_name(group.role)).collect();
+    let step = match has_no_registry(facts) {
+        true => "add members as in docs/high-availability.md, or enable the backup",
+        false => {
+            "run `ff store add`; if all other machines are compute-only, join a full one or enable the backup"
+        }
+    };
+    (has_several && !roles.is_empty()).then(|| {
+        attention(
+            format!("losing one disk would lose the state of the {}, which has no second copy", list(&roles)),
+            step,
+        )
+    })
+}
+
 fn disk_name(disk: &Disk) -> String {
     let place: Vec<&str> =
         [&disk.host, &disk.path].into_iter().filter(|part| !part.is_empty()).map(String::as_str).collect();
@@ -316,7 +343,8 @@ fn file_system(facts: &Facts, manager: &ManagerFacts) -> Vec<Problem> {
     problems.extend(unreachable_servers(facts));
     let has_quorum = facts.groups.iter().all(|group| group.role != "meta" || no_quorum(group).is_none());
     if has_quorum && !table.nodes.iter().any(|node| node.role() == NodeRole::Meta && node.alive) {
-        let step = "start one; if it is running, `ff doctor` shows what blocks it";
+        let step = "start one; if it is running, `ff doctor` shows what blocks it; if its data directory is lost, see \
+                    docs/recovery.md";
         problems
             .push(attention("no metadata server is running, or the manager has no heartbeat from it", step));
     }

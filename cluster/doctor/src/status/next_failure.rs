@@ -33,7 +33,9 @@ pub(super) fn next_failure(facts: &Facts) -> Vec<String> {
     // A machine that is down must come back: a lower limit would only risk data.
     let is_whole = |table: &&RoutingTable| disks(table).iter().all(|disk| disk.state != "down");
     let writable = table.filter(is_whole).filter(|table| write_limit(table, 0).is_none());
-    if let Some(step) = writable.and_then(|table| write_limit(table, 1)) {
+    // A lower limit would not help while the control plane needs both machines.
+    let needs_both = facts.groups.iter().any(|group| group.voters() == 2);
+    if let Some(step) = writable.filter(|_| !needs_both).and_then(|table| write_limit(table, 1)) {
         lines.push(format!(
             "writes wait while any machine with disks is off or reboots; add a machine, or {step}"
         ));

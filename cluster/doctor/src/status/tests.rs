@@ -290,6 +290,21 @@ fn stale_and_failing_backups_need_attention() {
 }
 
 #[test]
+fn a_control_plane_on_one_disk_needs_attention_from_the_second_machine_on() {
+    let without_backup = |members| Facts { roles_without_backup: ROLES.into(), ..healthy(members) };
+    only(&without_backup(0), &["metadata server", "no second copy", "add members"]);
+    let mut facts = Facts { registry: [("10.0.0.1".into(), "gpu1".into())].into(), ..without_backup(1) };
+    only(&facts, &["no second copy", "`ff store add`"]);
+    assert_eq!(problems(&without_backup(2)), [""; 0]);
+
+    nodes(&mut facts).truncate(1);
+    for server in &mut manager(&mut facts).routing.nodes {
+        server.location = Some(Location { host: "gpu1".into(), ..Location::default() });
+    }
+    assert_eq!(problems(&facts), [""; 0]);
+}
+
+#[test]
 fn waiting_writes_and_a_shared_disk_are_stated() {
     let forecast = |facts: &Facts| judge(facts).next_failure.join("\n");
     let mut facts = healthy(1);

@@ -122,7 +122,7 @@ fn a_compute_only_token_never_leads_to_the_secret_or_a_vote() {
     let machine = join(&mut registry, "c", &Candidate { compute_only: false, ..compute_only(3) }).unwrap();
     assert!(machine.compute_only && machine.member_ids.is_none());
     registry.mark_joined(3).unwrap();
-    assert_eq!(members(&mut registry, &[1, 2, 3]), [1]);
+    assert_eq!(members(&mut registry, &[1, 2, 3]), [1, 2]);
     assert_refused(join(&mut registry, "c", &candidate(4)), "has no disks");
     let takeover = Candidate { name: "gpu2".into(), replaces: true, ..compute_only(4) };
     assert_refused(join(&mut registry, "c", &takeover), "cannot replace gpu2");
@@ -131,13 +131,13 @@ fn a_compute_only_token_never_leads_to_the_secret_or_a_vote() {
 }
 
 #[test]
-fn three_running_machines_vote_and_a_standby_succeeds_one_that_leaves() {
-    assert_eq!(members(&mut cluster(2), &[1, 2]), [1]);
+fn up_to_three_running_machines_vote_and_a_standby_succeeds_one_that_leaves() {
     let mut registry = cluster(2);
+    assert_eq!(members(&mut registry, &[1, 2]), [1, 2]);
     join(&mut registry, "t", &candidate(3)).unwrap();
-    assert_eq!(members(&mut registry, &[1, 2, 3]), [1], "the third machine has not started");
+    assert_eq!(members(&mut registry, &[1, 2, 3]), [1, 2], "the third machine has not started");
     registry.mark_joined(3).unwrap();
-    assert_eq!(members(&mut registry, &[1, 3]), [1], "the second machine is down");
+    assert_eq!(members(&mut registry, &[1, 2]), [1, 2], "the third machine is down");
     assert_eq!(members(&mut registry, &[1, 2, 3]), [1, 2, 3]);
 
     let mut registry = cluster(5);
@@ -249,7 +249,7 @@ fn members_that_a_recovery_has_dropped_are_no_longer_wanted() {
     registry.record_voters(&BTreeSet::new());
     assert_eq!(members(&mut registry, &[1, 4]), [1, 2, 3], "being down ends no membership");
     registry.record_voters(&registry.machines_of(Role::Manager, &[1]));
-    assert_eq!(members(&mut registry, &[1, 4]), [1]);
+    assert_eq!(members(&mut registry, &[1, 4]), [1, 4]);
     assert_eq!(members(&mut registry, &[1, 4, 5]), [1, 4, 5]);
     registry.record_voters(&[2].into());
     assert_eq!(members(&mut registry, &[2]), [2], "the backup was restored on a standby");
