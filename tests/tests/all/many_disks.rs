@@ -32,6 +32,13 @@ fn command_of_the_guide() -> Vec<String> {
     line.expect("the guide has the command").split_whitespace().skip(1).map(str::to_owned).collect()
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Layout {
+    Default,
+    /// Two replicas, and the control plane on the first machine only.
+    Minimal,
+}
+
 struct Site {
     mount: Option<MountProcess>,
     machines: Vec<Machine>,
@@ -43,11 +50,10 @@ struct Site {
 
 impl Site {
     fn start() -> Option<Self> {
-        Lab::enter(&[2, 3]).map(|lab| Self::start_in(lab, &[]))
+        Lab::enter(&[2, 3]).map(|lab| Self::start_in(lab, Layout::Default))
     }
 
-    /// `options` are added to the guide's command.
-    fn start_in(lab: Lab, options: &[&str]) -> Self {
+    fn start_in(lab: Lab, layout: Layout) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let addresses = [HUB.to_owned(), Lab::address(2), Lab::address(3)];
         let mut init = Command::new(ff());
@@ -56,7 +62,11 @@ impl Site {
                 .map(|n| addresses[n.parse::<usize>().unwrap() - 1].clone())
                 .unwrap_or(word)
         };
-        init.args(command_of_the_guide().into_iter().map(address)).args(options).current_dir(dir.path());
+        init.args(command_of_the_guide().into_iter().map(address)).current_dir(dir.path());
+        if layout == Layout::Minimal {
+            // Without a backup, the status of a single member would not be healthy.
+            init.args(["--control=1", "--replication=2", "--backup"]).arg(dir.path());
+        }
         ran(init).ok();
 
         let (generated, mut disks) = (dir.path().join("cluster"), Vec::new());
@@ -80,7 +90,7 @@ impl Site {
         let machines = addresses.iter().zip(&programs).map(start).collect();
         let mut site = Self { mount: None, machines, disks, dir, lab };
         assert_eq!(site.disks.len(), 12);
-        if !options.contains(&"--control=1") {
+        if layout == Layout::Default {
             site.ff(&["store", "add"]).ok();
         }
         site.ff(&["status", "--wait"]).ok();
@@ -229,7 +239,7 @@ fn a_failed_disk_is_rebuilt_and_replaced_while_its_server_runs() {
 fn slow_disks_are_added_and_removed_and_the_replication_is_changed_while_clients_write() {
     let Some(lab) = Lab::enter(&[2, 3]) else { return };
     // The control plane must outlast two machines.
-    let mut site = Site::start_in(lab, &["--control=1", "--replication=2"]);
+    let mut site = Site::start_in(lab, Layout::Minimal);
     site.write("file", 1);
     let added = Disk::new(2 * DISK_BYTES, false);
     let change_disks = |change: &dyn Fn(&mut Vec<DiskSection>)| {
@@ -273,7 +283,7 @@ fn slow_writers_that_outrun_the_servers_wait_and_send_their_data_once() {
     const WRITERS: u64 = 8;
     let Some(lab) = Lab::enter(&[2, 3]) else { return };
     // Only data may cross the slow links.
-    let site = Site::start_in(lab, &["--control=1", "--replication=2"]);
+    let site = Site::start_in(lab, Layout::Minimal);
     let tc = |args: String| {
         let mut command = Command::new("tc");
         command.args(args.split(' '));
@@ -314,7 +324,7 @@ fn slow_writers_that_outrun_the_servers_wait_and_send_their_data_once() {
 fn slow_a_machine_with_an_mtu_fault_or_a_one_way_link_leaves_its_chains_and_returns() {
     let Some(lab) = Lab::enter(&[2, 3]) else { return };
     lab.use_jumbo_frames();
-    let site = Site::start_in(lab, &["--control=1", "--replication=2"]);
+    let site = Site::start_in(lab, Layout::Minimal);
     site.write("file", 1);
     let nodes: Vec<Value> = serde_json::from_str(&site.ff(&["--json", "fs", "node", "ls"]).ok()).unwrap();
     let address = &nodes.iter().find(|node| node["role"] == "storage").unwrap()["address"];
