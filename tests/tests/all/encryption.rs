@@ -54,7 +54,7 @@ fn use_cluster(settings: &str) -> Option<(BTreeSet<&'static str>, String)> {
     let (dir, state) = (scratch.path(), scratch.path().join("cluster"));
     let addresses = [2, 3].map(Lab::address);
     let mut init = Command::new(ff());
-    init.arg("init").arg(&state).args(&addresses);
+    init.arg("init").arg(&state).args(&addresses).args(["--control", "1"]);
     ran(init).ok();
     for name in [&addresses[0], &addresses[1], "cluster"] {
         let file = state.join(format!("{name}.toml"));
