@@ -24,9 +24,11 @@ fn contents(cluster: &Cluster, mount: &std::path::Path) -> Vec<String> {
     let mut all = Vec::new();
     for image in listed {
         let digits = &image["digest"].as_str().unwrap()[7..];
-        let text = sh(mount, &format!("unsquashfs -cat .firefly/images/{digits}.squashfs name")).ok();
-        let names = image["names"].as_array().unwrap().iter().map(|name| name.as_str().unwrap());
-        all.extend(names.map(|name| format!("{name} {}", text.trim())));
+        for name in image["names"].as_array().unwrap().iter().map(|name| name.as_str().unwrap()) {
+            let private = name.split('/').next().filter(|first| first.starts_with('@')).unwrap_or(".");
+            let file = format!(".firefly/images/{private}/{digits}.squashfs");
+            all.push(format!("{name} {}", sh(mount, &format!("unsquashfs -cat {file} name")).ok().trim()));
+        }
     }
     all.sort();
     all
