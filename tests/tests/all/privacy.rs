@@ -33,6 +33,9 @@ ff fs put ~/tree/$M /pub/replaced; ff fs get /pub/tree/$M /run/pub/replaced
 # Bob is in Ann's primary group, but not in the group of these files.
 for file in /mnt/fs3/pub/team /mnt/fs3/pub/team-replaced; do install -m 660 -g team $M-file $file; done
 ff fs put ~/tree/$M /pub/team-replaced; ff fs clone /pub/of-team /pub/team-clone
+# Ann cannot give a restored file its group.
+(export FIREFLY_BACKUP_REPO=~/repo RESTIC_PASSWORD=password
+ff backup init; ff backup run /pub/foreign; ff backup restore --to /pub/foreign-restored)
 
 ff fs trash on /pub; ff fs clone /pub/tree /pub/deleted; rm -r /mnt/fs3/pub/deleted; ff fs trash restore /pub/deleted
 mv /mnt/fs3/pub/secret.tmp /mnt/fs3/pub/$M; rm /mnt/fs3/pub/$M
@@ -98,7 +101,9 @@ fn a_second_user_finds_nothing(umask: &str) {
         mount -t tmpfs none /sys/fs/cgroup # crun insists on a mount there.
         install -d -o ann -m 755 /mnt/fs3/pub /run/pub; install -d -m 755 /mnt/fs3/.firefly
         install -d -m 1777 /mnt/fs3/.firefly/snapshots; ff token create ann > /run/home/ann/token
-        chown ann /run/home/ann/token; echo $M | install -m 640 -g team /dev/stdin /mnt/fs3/pub/of-team"#;
+        chown ann /run/home/ann/token; echo $M | install -m 640 -g team /dev/stdin /mnt/fs3/pub/of-team
+        install -d -o ann /mnt/fs3/pub/foreign
+        echo $M | install -m 640 -o ann -g daemon /dev/stdin /mnt/fs3/pub/foreign/file"#;
     run("root", setup).ok();
     run("ann", FEATURES).ok();
     if is_supported() {

@@ -200,10 +200,12 @@ impl Writer<'_> {
             result =
                 result.and(set.with_context(|| format!("cannot set {}", String::from_utf8_lossy(&name))));
         }
-        // A set-ID bit for another owner than the original one would grant that owner's rights.
-        let lost = |id: Option<u32>, expected, bit| if id == expected { 0 } else { bit };
-        let lost_bits =
-            lost(uid.or(Some(inode.uid)), meta.uid, 0o4000) | lost(gid.or(Some(inode.gid)), meta.gid, 0o2000);
+        // A set-ID bit for another owner than the original one would grant that owner's rights. The members of
+        // another group were among the others, and get no more than those.
+        let lost = |id: Option<u32>, expected, bits| if id == expected { 0 } else { bits };
+        let group_bits = 0o2000 | (0o070 & !(mode << 3));
+        let lost_bits = lost(uid.or(Some(inode.uid)), meta.uid, 0o4000)
+            | lost(gid.or(Some(inode.gid)), meta.gid, group_bits);
         change.mode = (!node.is_symlink()).then_some(mode & !lost_bits);
         (change.atime, change.mtime) =
             [meta.atime, meta.mtime].map(|time| Some(SetTime::At(node::to_time(time)))).into();
