@@ -68,7 +68,9 @@ class Output(io.RawIOBase):
     `_outputs` keeps both alive, so that the garbage collector cannot finalise them before the wrappers above them.
     """
 
-    def __init__(self, state: str | None, path: str, mode: str, autocommit: bool, codec: Codec | None) -> None:
+    def __init__(
+        self, state: str | None, path: str, mode: str, autocommit: bool, codec: Codec | None, permissions: int
+    ) -> None:
         self._state, self.path, self.mode, self.appends = state, path, mode, mode == "ab"
         self._autocommit, self._exception_at_open = autocommit or self.appends, exc_info()[1]
         self._handle: int | None = None
@@ -76,6 +78,7 @@ class Output(io.RawIOBase):
         self._encoder: Any = None
         self._close_error: Any = None
         self._serial, self.is_abandoned = next(_serials), False
+        self._permissions = permissions
         self._destination = _Destination() if self.appends else _destinations.setdefault((state, path), _Destination())
         self._open()
         if codec is not None:
@@ -92,7 +95,8 @@ class Output(io.RawIOBase):
             self._handle, details = _client.call(connection, "open", path=self.path, write=True)
             self._position.value = details["size"]
         else:
-            self._handle = _client.call(connection, "create", path=self.path, replace=self.mode == "wb")
+            replace = self.mode == "wb"
+            self._handle = _client.call(connection, "create", path=self.path, replace=replace, mode=self._permissions)
         self._pid, self._thread, self._lock = getpid(), get_ident(), Lock()
         _outputs.add(self)
 
@@ -291,9 +295,11 @@ class Writer(io.BufferedIOBase):
 
     _output: Output
 
-    def __init__(self, state: str | None, path: str, mode: str, autocommit: bool, codec: Codec | None) -> None:
+    def __init__(
+        self, state: str | None, path: str, mode: str, autocommit: bool, codec: Codec | None, permissions: int
+    ) -> None:
         self.path, self.mode, self._is_muted = path, mode, False
-        self._output = Output(state, path, mode, autocommit, codec)
+        self._output = Output(state, path, mode, autocommit, codec, permissions)
         _writers.add(self)
 
     def writable(self) -> bool:

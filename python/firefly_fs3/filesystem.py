@@ -26,6 +26,7 @@ Info = dict[str, Any]
 MISSING = (FileNotFoundError, NotADirectoryError)
 UNRESOLVABLE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
 WRITE_MODES = ("wb", "xb", "ab")
+FILE_MODE, DIRECTORY_MODE = 0o666, 0o777
 # The temporary names of fs3/vfs.
 INCOMPLETE = re.compile(r"\.ff-part-[0-9a-f-]+")
 
@@ -37,6 +38,11 @@ def _raise_unless_missing(error: OSError) -> None:
 
 def _is_called_from(module: str, depth: int = 1) -> bool:
     return sys._getframe(depth + 1).f_globals.get("__name__") == module
+
+
+def _mode_of_copy(usual: int, source: int) -> int:
+    """A new copy gives other users no rights that they lack for its source."""
+    return usual & (source | 0o700)
 
 
 def _copy_links(plan: _paths.Plan, read_link: Callable[[str], str], destination: AbstractFileSystem) -> None:
@@ -167,14 +173,18 @@ class Fs3FileSystem(AbstractFileSystem):
         if create_parents:
             # If the parent is not a directory, the next call reports that.
             with suppress(FileExistsError):
-                self._call("mkdir", self._parent(path), parents=True)
-        self._call("mkdir", path, parents=False)
+                self._call("mkdir", self._parent(path), parents=True, mode=DIRECTORY_MODE)
+        self._call("mkdir", path, parents=False, mode=DIRECTORY_MODE)
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
         if exist_ok:
-            self._call("mkdir", path, parents=True)
+            self._call("mkdir", path, parents=True, mode=DIRECTORY_MODE)
         else:
             self.mkdir(path)
+
+    def _copy_directory(self, path: str, source_mode: int) -> None:
+        self.makedirs(self._parent(path), exist_ok=True)
+        self._call("mkdir", path, parents=True, mode=_mode_of_copy(DIRECTORY_MODE, source_mode))
 
     def rmdir(self, path: str) -> None:
         self._call("rmdir", path)
@@ -210,11 +220,11 @@ class Fs3FileSystem(AbstractFileSystem):
             raise FileNotFoundError(errno.ENOENT, f"cannot copy {path1}: no such file or directory")
         source = self.info(path1)
         if source["type"] == "directory":
-            self.makedirs(path2, exist_ok=True)
+            self._copy_directory(path2, source["mode"])
         elif self.exists(path2) and self.info(path2)["ino"] == source["ino"]:
             raise shutil.SameFileError(f"cannot copy {path1} to {path2}: they are the same file")
         else:
-            self._call("copy", path1, to=self._strip_protocol(path2))
+            self._call("copy", path1, to=self._strip_protocol(path2), mode=_mode_of_copy(FILE_MODE, source["mode"]))
 
     def copy(
         self,
@@ -244,12 +254,31 @@ class Fs3FileSystem(AbstractFileSystem):
         _copy_links(plan, self._read_link, local)
 
     def get_file(self, rpath: str, lpath: Any, *args: Any, **kwargs: Any) -> None:
-        if isinstance(lpath, (str, os.PathLike)) and os.path.isfile(lpath):
-            source, local = self.info(rpath), os.stat(lpath)
+        if not isinstance(lpath, (str, os.PathLike)):
+            super().get_file(rpath, lpath, *args, **kwargs)
+            return
+        source = self.info(rpath)
+        if source["type"] == "directory":
+            os.makedirs(lpath, _mode_of_copy(DIRECTORY_MODE, source["mode"]), exist_ok=True)
+            return
+        if os.path.isfile(lpath):
+            local = os.stat(lpath)
             # A mount shows fs3's inode numbers. The time rules out a coincidence.
             if source["ino"] == local.st_ino and abs(source["mtime"] - local.st_mtime) < 1e-3:
                 raise shutil.SameFileError(f"cannot copy {rpath} to {lpath}: they are the same file")
+        elif not os.path.lexists(lpath):
+            # An unreadable source must leave no empty copy.
+            self.open(rpath).close()
+            os.makedirs(os.path.dirname(os.path.abspath(lpath)), exist_ok=True)
+            os.close(os.open(lpath, os.O_WRONLY | os.O_CREAT, _mode_of_copy(FILE_MODE, source["mode"])))
         super().get_file(rpath, lpath, *args, **kwargs)
+
+    def put_file(self, lpath: str, rpath: str, *args: Any, **kwargs: Any) -> None:
+        source_mode = os.stat(lpath).st_mode
+        if os.path.isdir(lpath):
+            self._copy_directory(rpath, source_mode)
+        else:
+            super().put_file(lpath, rpath, *args, permissions=_mode_of_copy(FILE_MODE, source_mode), **kwargs)
 
     def put(
         self,
@@ -298,7 +327,7 @@ class Fs3FileSystem(AbstractFileSystem):
             if self._type(source, follow=False) != "directory":
                 self._rename(source, destination)
             elif self._strip_protocol(source) != self._strip_protocol(destination):
-                self.makedirs(destination, exist_ok=True)
+                self._copy_directory(destination, self.info(source)["mode"])
                 directories.append(source)
         for directory in reversed(directories):
             # Unlike `ls`, this shows incomplete files.
@@ -360,6 +389,7 @@ class Fs3FileSystem(AbstractFileSystem):
         autocommit: bool = True,
         cache_options: object = None,
         codec: Codec | None = None,
+        permissions: int = FILE_MODE,
         **kwargs: Any,
     ) -> Reader | CachedReader | Writer:
         if mode == "rb" and kwargs.get("cache_type"):
@@ -369,9 +399,9 @@ class Fs3FileSystem(AbstractFileSystem):
         if mode not in WRITE_MODES:
             raise NotImplementedError(f"cannot open {path} with mode {mode!r}: fs3:// supports r, w, x and a")
         try:
-            return Writer(self.state, path, mode, autocommit, codec)
+            return Writer(self.state, path, mode, autocommit, codec, permissions)
         except MISSING:
             if not self.auto_mkdir:
                 raise
         self.makedirs(self._parent(path), exist_ok=True)
-        return Writer(self.state, path, mode, autocommit, codec)
+        return Writer(self.state, path, mode, autocommit, codec, permissions)

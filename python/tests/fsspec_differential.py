@@ -60,6 +60,16 @@ CALLS: dict[str, Call] = {
 }
 
 
+class Reference(LocalFileSystem):
+    """fsspec's local file system, except that new copies get no wider mode than their source, as with `cp`."""
+
+    def cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
+        is_new = not os.path.exists(path2)
+        super().cp_file(path1, path2, **kwargs)
+        if is_new:
+            os.chmod(path2, os.stat(path2).st_mode & (os.stat(path1).st_mode | 0o700))
+
+
 def tree(fs: AbstractFileSystem, root: str) -> Tree:
     def describe(path: str, info: dict[str, Any]) -> tuple[Any, ...]:
         if info["islink"]:
@@ -98,7 +108,7 @@ def agree(name: str, expected: str | Exception, actual: str | Exception) -> bool
 
 def compare(fs: AbstractFileSystem, root: str, local_root: str, seed: int, steps: int) -> set[str]:
     """Returns the calls that succeeded at least once."""
-    local, rng, history, succeeded = LocalFileSystem(auto_mkdir=True), random.Random(seed), [], set()
+    local, rng, history, succeeded = Reference(auto_mkdir=True), random.Random(seed), [], set()
     expected_tree: Tree = {}
 
     def random_path() -> str:

@@ -153,6 +153,24 @@ def test_a_move_is_a_rename(fs, root):
     assert {name: info["ino"] for name, info in fs.find(root, detail=True).items()} == {f"{root}/d/b/file": inode}
 
 
+def test_copies_of_private_files_stay_private(fs, root, tmp_path):
+    modes = {"closed": 0o700, "closed/file": 0o644, "open": 0o755, "open/secret": 0o600}
+    for name, mode in modes.items():
+        path = tmp_path / "tree" / name
+        path.write_text(name) if "/" in name else path.mkdir(parents=True)
+        path.chmod(mode)
+    umask = os.umask(0o022)
+    try:
+        fs.put(str(tmp_path / "tree"), f"{root}/put", recursive=True)
+        fs.cp(f"{root}/put", f"{root}/copied", recursive=True)
+        fs.mv(f"{root}/copied/*", f"{root}/moved/", recursive=True)
+        fs.get(f"{root}/moved", str(tmp_path / "got"), recursive=True)
+    finally:
+        os.umask(umask)
+    assert {name: (tmp_path / "got" / name).stat().st_mode & 0o777 for name in modes} == modes
+    assert (tmp_path / "got/open/secret").read_text() == "open/secret"
+
+
 def test_append_and_replacement_keep_the_mode(fs, root):
     path = f"{root}/log"
     for line in ("a", "b"):

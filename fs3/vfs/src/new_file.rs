@@ -56,7 +56,7 @@ impl Vfs {
                 return Err(Errno::EXIST.into());
             }
             let (parent, name, old) = self.destination(path, false).await?;
-            self.stage((parent, name), path, old.as_ref(), replace).await
+            self.stage((parent, name), path, old.as_ref(), replace, DEFAULT_FILE_MODE).await
         };
         create.await.context("create", path)
     }
@@ -67,10 +67,15 @@ impl Vfs {
     /// If a new inode cannot have these, [`NewFile::commit`] copies the contents into the old one, which is not
     /// atomic. If the user may not write the directory, the file is truncated at once and written in place.
     pub async fn overwrite(&self, path: impl AsRef<Path>) -> Result<NewFile> {
+        self.overwrite_with_mode(path, DEFAULT_FILE_MODE).await
+    }
+
+    /// As [`Vfs::overwrite`]. A file that does not exist yet gets `mode`, less the umask.
+    pub async fn overwrite_with_mode(&self, path: impl AsRef<Path>, mode: u32) -> Result<NewFile> {
         let path = path.as_ref();
         let overwrite = async {
             let (parent, name, old) = self.destination(path, true).await?;
-            let staged = self.stage((parent, name.clone()), path, old.as_ref(), Replace::Yes).await;
+            let staged = self.stage((parent, name.clone()), path, old.as_ref(), Replace::Yes, mode).await;
             match (staged, old) {
                 (Ok(new), Some(old)) => new.keep_identity(&old).await,
                 (Err(error), Some(_)) if error.kind() == ErrorKind::PermissionDenied => {
@@ -125,9 +130,9 @@ impl Vfs {
         path: &Path,
         old: Option<&Inode>,
         replace: Replace,
+        mode: u32,
     ) -> Result<NewFile> {
-        let (umask, mode) =
-            old.map_or((self.who.umask, DEFAULT_FILE_MODE), |old| (0, old.mode & PERMISSION_BITS));
+        let (umask, mode) = old.map_or((self.who.umask, mode), |old| (0, old.mode & PERMISSION_BITS));
         let (who, temporary) = (Credentials { umask, ..self.who.clone() }, temporary_name());
         let (_, inner) = self.client.create(&who, parent, temporary.as_bytes(), mode, true, WRITE).await?;
         Ok(NewFile {

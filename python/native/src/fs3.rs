@@ -171,18 +171,18 @@ enum Request {
     Connect { state: Option<BytePath> },
     Stat { path: BytePath, follow: bool },
     List { path: BytePath },
-    Mkdir { path: BytePath, parents: bool },
+    Mkdir { path: BytePath, parents: bool, mode: u32 },
     Rmdir { path: BytePath },
     Remove { path: BytePath, recursive: bool },
     Rename { path: BytePath, to: BytePath },
     ReadLink { path: BytePath },
     Symlink { path: BytePath, target: BytePath },
-    Copy { path: BytePath, to: BytePath },
+    Copy { path: BytePath, to: BytePath, mode: u32 },
     Chmod { path: BytePath, mode: u32 },
     Touch { path: BytePath },
     Open { path: BytePath, write: bool },
     OpenMany { paths: Vec<BytePath> },
-    Create { path: BytePath, replace: bool },
+    Create { path: BytePath, replace: bool, mode: u32 },
     StatFile {},
     Sync {},
     Close { commit: bool },
@@ -275,20 +275,23 @@ async fn execute_on_path(process: &Process, fs: &Vfs, request: Request) -> Resul
             return Ok(json!([process.add(object), info]));
         }
         Request::OpenMany { paths } => return Ok(open_many(process, fs, paths).await),
-        Request::Create { path, replace } => {
-            let file = if replace { fs.overwrite(path).await? } else { fs.create(path, Replace::No).await? };
+        Request::Create { path, replace, mode } => {
+            let file = match replace {
+                true => fs.overwrite_with_mode(path, mode).await?,
+                false => fs.create(path, Replace::No).await?,
+            };
             return Ok(process.add(Object::NewFile(file)).into());
         }
-        Request::Mkdir { path, parents: true } => fs.create_dir_all(path, 0o777).await?,
-        Request::Mkdir { path, parents: false } => fs.create_dir(path, 0o777).await?,
+        Request::Mkdir { path, parents: true, mode } => fs.create_dir_all(path, mode).await?,
+        Request::Mkdir { path, parents: false, mode } => fs.create_dir(path, mode).await?,
         Request::Rmdir { path } => fs.remove_dir(path).await?,
         Request::Remove { path, recursive } => drop(fs.remove(path, recursive).await?),
         Request::Rename { path, to } => copy::rename_or_copy(fs, &path.0, &to.0).await?,
         Request::ReadLink { path } => return Ok(encode(fs.read_link(path).await?.as_os_str()).into()),
         Request::Symlink { path, target } => fs.symlink(target, path).await?,
-        Request::Copy { path, to } => {
+        Request::Copy { path, to, mode } => {
             let source = fs.open(path).await?;
-            fs.overwrite(to).await?.commit_copy_of(source).await?;
+            fs.overwrite_with_mode(to, mode).await?.commit_copy_of(source).await?;
         }
         Request::Chmod { path, mode } => fs.set_mode(path, mode).await?,
         Request::Touch { path } => fs.touch(path).await?,
