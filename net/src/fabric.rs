@@ -112,6 +112,15 @@ pub struct NetOptions {
     pub collective_retries: Option<u8>,
 }
 
+/// Whether a connection to `ip` stays on this machine.
+pub(crate) fn is_loopback(ip: IpAddr) -> bool {
+    #[cfg(test)]
+    if ip == crate::verbs::null::REMOTE_HOST {
+        return false;
+    }
+    ip.to_canonical().is_loopback()
+}
+
 impl NetOptions {
     /// How `traffic` is marked.
     pub fn class(&self, traffic: Traffic) -> Class {
@@ -132,7 +141,7 @@ impl NetOptions {
 
     fn encrypts_between(&self, local: IpAddr, peer: IpAddr) -> bool {
         let is_trusted = |ip: IpAddr| self.trusted_networks.iter().any(|network| network.contains(&ip));
-        let is_same_machine = local == peer || crate::socket::is_loopback(peer);
+        let is_same_machine = local == peer || is_loopback(peer);
         self.tls || !(is_same_machine || is_trusted(local) && is_trusted(peer))
     }
 

@@ -5,15 +5,6 @@ use socket2::{SockAddr, SockRef};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-/// Whether a connection to `ip` stays on this machine.
-pub(crate) fn is_loopback(ip: IpAddr) -> bool {
-    #[cfg(test)]
-    if ip == crate::verbs::null::REMOTE_HOST {
-        return false;
-    }
-    ip.to_canonical().is_loopback()
-}
-
 /// Small messages leave at once, and packets are marked.
 pub(crate) fn configure(socket: &SockRef<'_>, class: Class) -> io::Result<()> {
     let address = |end: SockAddr| end.as_socket().as_ref().map(SocketAddr::ip);

@@ -623,7 +623,7 @@ def test_options_without_effect_are_named():
             refused = error_of(
                 lambda: dist.init_process_group("ffreduce", store=dist.HashStore(), rank=0, world_size=1, pg_options=options)
             )
-            assert refused[0] == "NotImplementedError" and "does not support encryption" in refused[1], refused
+            assert refused[0] == "NotImplementedError" and "takes no encryption_psk" in refused[1], refused
         return texts
 
     usual, changed = run(1, body, init=False)[0]

@@ -120,7 +120,7 @@ impl Carriers {
     }
 
     fn stays_on_tcp(&self, ip: IpAddr) -> bool {
-        crate::socket::is_loopback(ip) && self.fabric.options().transport != Transport::Rdma
+        crate::fabric::is_loopback(ip) && self.fabric.options().transport != Transport::Rdma
     }
 
     fn may_share(&self) -> bool {

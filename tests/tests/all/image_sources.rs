@@ -26,7 +26,9 @@ fn contents(cluster: &Cluster, mount: &std::path::Path) -> Vec<String> {
         let digits = &image["digest"].as_str().unwrap()[7..];
         for name in image["names"].as_array().unwrap().iter().map(|name| name.as_str().unwrap()) {
             let private = name.split('/').next().filter(|first| first.starts_with('@')).unwrap_or(".");
-            let file = format!(".firefly/images/{private}/{digits}.squashfs");
+            // A user's name stands for the shared image if that has the same digest.
+            let [shared, own] = [".", private].map(|dir| format!(".firefly/images/{dir}/{digits}.squashfs"));
+            let file = if mount.join(&shared).exists() { shared } else { own };
             all.push(format!("{name} {}", sh(mount, &format!("unsquashfs -cat {file} name")).ok().trim()));
         }
     }
