@@ -5,6 +5,7 @@ Names and shapes are those of the unsharded model, so they do not depend on the 
 
 import operator
 import random
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, pairwise, product
@@ -68,6 +69,22 @@ class RandomState:
         torch.manual_seed(seed)
         random.seed(seed)
         np.random.seed(seed % 2**32)
+
+
+class Varying(ABC):
+    """State whose entries differ from one checkpoint to the next."""
+
+    @abstractmethod
+    def entries(self) -> dict[str, Any]:
+        """Returns the entries to save."""
+
+    @abstractmethod
+    def targets(self, saved: set[str]) -> dict[str, Any]:
+        """Returns the entries to load into. `saved` has the checkpoint's names below this object."""
+
+    @abstractmethod
+    def install(self, entries: dict[str, Any]) -> None:
+        """Takes the result of `targets` once it is loaded."""
 
 
 @dataclass
@@ -218,6 +235,8 @@ class _Walk:
             self.optimizer(path, value)
         elif isinstance(value, RandomState):
             self.random(path, value)
+        elif isinstance(value, Varying):
+            self.varying(path, value)
         elif isinstance(value, Stateful):
             content = value.state_dict()
             if _has_tensors(content):
@@ -234,6 +253,15 @@ class _Walk:
                 self.item((*path, at), each, _setter(value, at))
         else:
             raise TypeError(f"{name_of(path)} is a {type(value).__name__} that contains tensors; use a list or a dict")
+
+    def varying(self, path: Path, value: Varying) -> None:
+        if self.index is None:
+            self.mapping(path, value.entries())
+            return
+        prefix, names = f"{name_of(path)}.", (*self.index.tensors, *self.index.values)
+        entries = value.targets({name.removeprefix(prefix) for name in names if name.startswith(prefix)})
+        self.mapping(path, entries)
+        self.into.after.append(lambda: value.install(entries))
 
     def tensor(self, path: Path, tensor: torch.Tensor, stable: bool = False) -> None:
         name = name_of(path)
