@@ -54,7 +54,7 @@ need() {
 constraints=deploy/constraints.txt
 torch_packages=(torch numpy scikit-learn pytest ninja expecttest setuptools wheel)
 # The linters, and the libraries that the tests run Firefly with.
-check_packages=(ruff mypy griffe fsspec pandas pyarrow datasets transformers peft timm accelerate tensorboard wandb)
+check_packages=(ruff mypy griffe fsspec pandas pyarrow datasets transformers peft torchao timm accelerate tensorboard wandb)
 
 tool_version() { sed -n "s/^# tool: $1==//p" "$constraints"; }
 torch_version() { .venv/bin/python -c 'import importlib.metadata as m; print(m.version("torch"))' 2>/dev/null || true; }

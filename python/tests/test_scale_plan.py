@@ -39,7 +39,7 @@ def test_a_plan_round_trips_through_text(text, message):
         ("tp=2 pp=3", 4, "tp * pp = 6 does not divide the 4 ranks"),
         ("fsdp copies=3", 4, "copies=3 does not divide dp=4"),
         ("ep=3", 4, "ep=3 does not divide dp=4"),
-        ("precision=fp8", 2, "precision must be auto or bf16"),
+        ("precision=fp4", 2, "precision must be auto or bf16 or fp8"),
         ("cp=3", 4, "cp = 3 does not divide the 4 ranks"),
         ("cp=2 tp=2", 4, "cp=2 cannot be used with tp=2"),
         ("offload", 2, "offload needs zero"),

@@ -10,6 +10,7 @@ expert's home rank has its parameters and optimizer state. It sends the weights 
 receives their gradients.
 """
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -25,17 +26,21 @@ from torch.nn import functional
 
 from .fused_experts import fused_experts
 from .plan import PlanError
+from .routers import BIAS_NAMES, LOAD_NAME, balanced_routers, mark_routers, router_state
+from .routing import adjust_bias, check_groups, count_choices, counts_pass, select_experts, sequence_balance_loss
 from .tree import ScaledGradient
 
 __all__ = [
     "MixtureOfExperts",
     "balance",
+    "balanced_modules",
     "check_experts",
     "ddp_ignored",
     "divided_experts",
     "expert_groups",
     "moe_layers",
     "placement",
+    "set_balance_speed",
     "shard_experts",
     "without_experts",
 ]
@@ -75,15 +80,28 @@ class MixtureOfExperts(nn.Module):
     load: torch.Tensor
 
     def __init__(
-        self, width: int, experts: int, top: int, expert: Callable[[], nn.Module], *, room: int = 0, speed: float = 1e-3
+        self,
+        width: int,
+        experts: int,
+        top: int,
+        expert: Callable[[], nn.Module],
+        *,
+        room: int = 0,
+        speed: float = 1e-3,
+        groups: int = 1,
+        top_groups: int = 1,
     ) -> None:
         """Creates the router and the experts.
 
-        expert  creates one expert; all must have the same structure
-        room    the maximum number of other ranks' experts that a rank helps with
-        speed   the change of the bias per step, relative to scores between 0 and 1
+        expert      creates one expert; all must have the same structure
+        room        the maximum number of other ranks' experts that a rank helps with
+        speed       the change of the bias per step, relative to scores between 0 and 1
+        groups      for group-limited routing: the number of groups of consecutive experts
+        top_groups  the number of groups from which a token chooses its experts
         """
         super().__init__()
+        check_groups(experts, top, groups, top_groups)
+        self.groups, self.top_groups = groups, top_groups
         self.top, self.room, self.speed = top, room, speed
         # The tensor-parallel ranks. They have the same tokens, and each has its own copy of the experts.
         self.tp_mesh: DeviceMesh | None = None
@@ -121,23 +139,38 @@ class MixtureOfExperts(nn.Module):
         """Assigns the experts to the ranks in `places`, from the next pass. All ranks must pass the same value."""
         self.experts.place(places)
 
-    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        if self.tp_mesh is None:
-            return self._mix(inputs)
-        whole = inputs.full_tensor() if isinstance(inputs, DTensor) else inputs
-        return DTensor.from_local(self._mix(whole), self.tp_mesh, [Replicate()])
+    def forward(self, inputs: torch.Tensor, mask: torch.Tensor | None = None, *, balance_loss: bool = False) -> Any:
+        """Returns the output, or with `balance_loss` the output and the sequence-wise balance loss.
 
-    def _mix(self, inputs: torch.Tensor) -> torch.Tensor:
+        mask          zero for padding, which counts neither for the bias nor for the loss. Its shape is that of
+                      `inputs` without the last dimension
+        balance_loss  the loss is 1 for an even load. Add a small multiple, such as 1e-4, to the model's loss
+        """
+        whole, mask = (each.full_tensor() if isinstance(each, DTensor) else each for each in (inputs, mask))
+        if mask is not None and mask.shape != inputs.shape[:-1]:
+            raise ValueError(
+                f"MixtureOfExperts needs a mask of the shape {list(inputs.shape[:-1])}, one value per token, not "
+                f"{list(mask.shape)}"
+            )
+        results = self._mix(whole, mask, balance_loss)
+        if self.tp_mesh is not None:
+            results = [DTensor.from_local(each, self.tp_mesh, [Replicate()]) for each in results]
+        return tuple(results) if balance_loss else results[0]
+
+    def _mix(self, inputs: Any, mask: torch.Tensor | None, balance_loss: bool) -> list[torch.Tensor]:
         tokens = inputs.flatten(0, -2)
         # Many scores tie in bf16, so a change in a token's last bit would select another expert.
-        scores = functional.linear(tokens.float(), self.router.weight.float()).sigmoid()
-        chosen = (scores + self.bias).topk(self.top, dim=-1).indices
+        with torch.autocast(tokens.device.type, enabled=False):
+            scores = functional.linear(tokens.float(), self.router.weight.float()).sigmoid()
+        chosen = select_experts(scores.detach() + self.bias, self.top, self.groups, self.top_groups)
+        losses = [sequence_balance_loss(scores.view(*inputs.shape[:-1], -1), self.top, mask)] if balance_loss else []
         weights = scores.gather(1, chosen)
         weights = (weights / weights.sum(-1, keepdim=True)).to(inputs.dtype)
-        if self.training:
-            self.load += chosen.flatten().bincount(minlength=len(self.load))
+        if self.training and counts_pass(self):
+            count_choices(self.load, chosen, mask)
         outputs = self.experts(tokens.repeat_interleave(self.top, 0), chosen.flatten())
-        return (outputs.view(-1, self.top, outputs.shape[-1]) * weights.unsqueeze(-1)).sum(1).view(inputs.shape)
+        output = (outputs.view(-1, self.top, outputs.shape[-1]) * weights.unsqueeze(-1)).sum(1)
+        return [output.view(inputs.shape), *losses]
 
 
 class _Experts(nn.ModuleDict):
@@ -289,6 +322,7 @@ def ddp_ignored(model: nn.Module) -> list[str]:
     """Returns the names of the tensors that differ between ranks, which DDP must not synchronise."""
     divided = {param for experts in divided_experts(model) for param in experts.parameters()}
     loads = [f"{name}.load".lstrip(".") for name, layer in model.named_modules() if isinstance(layer, MixtureOfExperts)]
+    loads += [name for name, _ in model.named_buffers() if name.rpartition(".")[2] == LOAD_NAME]
     return loads + [name for name, param in model.named_parameters() if param in divided]
 
 
@@ -306,19 +340,47 @@ def divided_experts(*modules: nn.Module) -> list[Any]:
     return [experts for experts in expert_groups(*modules) if getattr(experts, "replicas", None) is not None]
 
 
+def set_balance_speed(model: nn.Module, speed: float | None, reproducible: bool) -> None:
+    """Implements `balance=` of `Run.shard`."""
+    if speed is None:
+        return
+    if isinstance(speed, bool) or not isinstance(speed, int | float) or not 0 <= speed < math.inf:
+        raise PlanError(f"balance must be the change of the routing bias per step, such as 0.001, not {speed!r}")
+    layers = moe_layers(model)
+    for layer in layers:
+        layer.speed = speed
+    if speed and reproducible:
+        raise PlanError("balance cannot be used with reproducible, whose ranks repeat microbatches; remove one")
+    if speed and not mark_routers(model, speed) and not layers:
+        raise PlanError(
+            f"balance does not fit {type(model).__name__}: it has no MixtureOfExperts, and no routing bias named "
+            f"{' or '.join(BIAS_NAMES)}. Remove `balance`, and use the model's auxiliary loss if it has one"
+        )
+
+
+def balanced_modules(*modules: nn.Module) -> list[nn.Module]:
+    """Returns the modules whose bias `balance` adjusts."""
+    return [*moe_layers(*modules), *balanced_routers(*modules)]
+
+
 def balance(modules: Iterable[nn.Module], group: dist.ProcessGroup | None = None) -> None:
     """Raises the bias of underused experts and assigns helpers to the busiest ranks. Call it once per step.
 
     group  the data-parallel ranks
     """
-    found = moe_layers(*modules)
-    if not found:
+    modules = list(modules)
+    layers = moe_layers(*modules)
+    states = [(layer.bias, layer.load, layer.speed) for layer in layers]
+    states += map(router_state, balanced_routers(*modules))
+    if not states:
         return
-    loads = torch.cat([layer.load for layer in found])
+    loads = torch.cat([load for _, load, _ in states])
     if group is not None:
         dist.all_reduce(loads, group=group)
-    for layer, load in zip(found, loads.split([len(layer.load) for layer in found]), strict=True):
-        layer.bias += layer.speed * (load.float().mean() - load).sign()
-        layer.load.zero_()
+    totals = loads.split([len(load) for _, load, _ in states])
+    for (bias, load, speed), total in zip(states, totals, strict=True):
+        adjust_bias(bias, total, speed)
+        load.zero_()
+    for layer, total in zip(layers, totals, strict=False):
         if layer.room and layer.experts.group is not None:
-            layer.place(placement(load.tolist(), layer.experts.group.size(), layer.room))
+            layer.place(placement(total.tolist(), layer.experts.group.size(), layer.room))

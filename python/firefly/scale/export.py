@@ -27,6 +27,7 @@ from firefly.checkpoint.state import original_name
 
 from .gather import FullTensors
 from .pretrained import read_json
+from .routers import BIAS_NAMES
 
 __all__ = ["save_pretrained"]
 
@@ -52,7 +53,9 @@ def save_pretrained(model: nn.Module, directory: Path, dtype: torch.dtype | None
         if ranks.rank == 0:
             adapter = peft_model(model)
             _check_directory(directory, base, adapter is not None)
-            meta = {name: _cast(tensor, dtype if name in parameters else None) for name, tensor in full.meta.items()}
+            # A routing bias needs f32, also in the models that keep it as a parameter.
+            converted = {name for name in parameters if not name.endswith(BIAS_NAMES)}
+            meta = {name: _cast(tensor, dtype if name in converted else None) for name, tensor in full.meta.items()}
             if adapter:
                 export = _Adapter(adapter, base, meta, parameters)
             else:
@@ -135,6 +138,8 @@ class _Model:
         """Writes everything but the tensors' data."""
         config = self._fresh.config
         config.architectures, config.dtype = [type(self._fresh).__name__], self._dtype
+        # Weights that were loaded from FP8 files are no longer quantised.
+        vars(config).pop("quantization_config", None)
         if self._fresh._auto_class is not None:
             custom_object_save(self._fresh, staging, config=config)
         config.save_pretrained(staging)

@@ -11,7 +11,7 @@ from typing import Any
 __all__ = ["SCHEDULES", "Plan", "PlanError"]
 
 SCHEDULES = ("gpipe", "1f1b", "interleaved", "zero-bubble")
-PRECISIONS = ("auto", "bf16")
+PRECISIONS = ("auto", "bf16", "fp8")
 
 
 class PlanError(ValueError):
@@ -46,7 +46,8 @@ class Plan:
     cp: int = 1
     """Context-parallel size: ranks that divide each sequence, and all have the same weights."""
     precision: str = "auto"
-    """`bf16` computes in bfloat16 with f32 master weights. `auto` keeps the model's own dtypes."""
+    """`bf16` computes in bfloat16 with f32 master weights, and `fp8` also multiplies the layers' matrices in FP8.
+    `auto` keeps the model's own dtypes."""
     recompute: bool = False
     """Activation checkpointing: each layer keeps only its inputs, and runs again in the backward pass."""
     offload: bool = False

@@ -20,6 +20,7 @@ from firefly.checkpoint.ranks import Ranks
 from firefly.checkpoint.reading import listed
 from firefly.checkpoint.state import named_tensors
 
+from .quantized import dequantized
 from .world import is_dry_run
 
 __all__ = ["Pretrained", "read_json"]
@@ -60,7 +61,10 @@ class Pretrained:
         # The weights must be of the revision that the configuration came from.
         self._revision = getattr(base.config, "_commit_hash", None) if base.name_or_path == self._name else None
         config = self._config(base)
-        found = match(model, read_files(self._weight_files()))
+        stored = read_files(self._weight_files())
+        if quantization := config.get("quantization_config"):
+            stored = dequantized(stored, quantization)
+        found = match(model, stored)
         adapter_prefix = getattr(getattr(adapter, "base_model", None), "prefix", None)
         # Adapters and the modules of a wrapper keep their own initialisation.
         missing = {
@@ -112,8 +116,11 @@ class Pretrained:
                 f"cannot load {self._name} into {type(base).__name__}: {file} describes the architecture {kinds[0]}, "
                 f"not {base.config.model_type}. Build the model from that configuration"
             )
-        if config.get("quantization_config"):
-            raise CheckpointError(f"cannot load {self._name}: {file} describes quantized weights; dequantize them")
+        if (quantization := config.get("quantization_config")) and quantization.get("quant_method") != "fp8":
+            raise CheckpointError(
+                f"cannot load {self._name}: {file} describes quantized weights of a method other than fp8; dequantize "
+                "them"
+            )
         return config
 
     def _weight_files(self) -> list[str]:

@@ -18,7 +18,8 @@ from firefly.data import Batches
 from .backward import InBackward
 from .canonical import Reproducible, digest
 from .ddp import inner
-from .experts import balance, moe_layers
+from .experts import balance as balance_experts
+from .experts import balanced_modules, set_balance_speed
 from .foreach import select_foreach
 from .gradients import Gradients
 from .hang_monitor import monitor_hangs
@@ -128,6 +129,7 @@ class Run:
         layers: Sequence[str] | None = None,
         methods: Sequence[str] = (),
         pretrained: str | os.PathLike[str] | None = None,
+        balance: float | None = None,
     ) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Shards a model over the ranks, and returns it with its optimizer. Call it once for each model.
 
@@ -141,6 +143,8 @@ class Run:
         methods    the model's methods that the loop calls, besides `forward` and `forward_*`
         pretrained a Hugging Face directory or hub name. Each rank reads only its shards of the weights, so build the
                    model on the meta device
+        balance    the change per step of the experts' routing biases, such as DeepSeek-V3's 0.001. Without it, the
+                   biases of a published model stay as they are
         """
         if isinstance(optimizer, torch.optim.Optimizer):
             raise TypeError(
@@ -154,6 +158,7 @@ class Run:
             raise PlanError(f"{word} supports only one model, but run.shard was called again; use dp, tp or zero")
         if isinstance(optimizer, InBackward):
             optimizer.check(self.plan)
+        set_balance_speed(model, balance, self.plan.reproducible)
         stored = None
         if pretrained is not None:
             from .pretrained import Pretrained
@@ -192,8 +197,8 @@ class Run:
         parts[-1].register_forward_hook(lambda module, inputs, output: check.output(output))
         made.register_step_pre_hook(check)
         select_foreach(made, self.plan)
-        if moe_layers(*parts):
-            made.register_step_post_hook(lambda *_: balance(parts, self.mesh["dp"].get_group()))
+        if balanced := balanced_modules(*parts):
+            made.register_step_post_hook(lambda *_: balance_experts(balanced, self._group))
         if self._reproducible:
             self._reproducible.attach(model, made)
         self._trained.append(Trained(model, made, parts, worker, gradients))

@@ -16,11 +16,13 @@ from firefly._torch_versions import since
 
 from .ddp import DistributedDataParallel, inner
 from .experts import check_experts, ddp_ignored, divided_experts, shard_experts, without_experts
+from .fp8 import Float8
 from .fused_experts import Dispatcher, fused_experts
 from .initial import Initialiser
 from .layers import find_layers
 from .methods import route_methods
 from .plan import Plan, PlanError
+from .routers import observe_routers
 from .tensor import explain_errors, full_tensors, parallelize, place_gradients, replicate_inputs
 from .tensor_plan import parameter_dims
 from .transforms import autocast_forward, check_recompute, disable_cache, fsdp_policies, keep_master_weights, recompute
@@ -55,15 +57,16 @@ class Sharder:
         if plan.recompute:
             check_recompute(model, self._layers)
         self.initialiser = Initialiser(model, plan.seed, device)
+        self._fp8 = Float8(model, self._layers, device) if plan.precision == "fp8" else None
 
     def shard(self, module: nn.Module) -> nn.Module:
         """Returns `module` with only this rank's shards. Weights on the meta device are created on the way."""
         plan, tensor_mesh = self.plan, self._tensor_mesh
         if self._experts is not None:
             shard_experts(module, self._experts)
-        if plan.pp == 1 and (self._zero or tensor_mesh is not None or plan.precision == "bf16"):
+        if plan.pp == 1 and (self._zero or tensor_mesh is not None or plan.precision != "auto"):
             route_methods(module, self._methods)
-        if plan.precision == "bf16":
+        if plan.precision != "auto":
             autocast_forward(module, self._device, widen_output=plan.pp == 1)
         # Older versions of torch cannot concatenate a shard of a sequence to the empty cache.
         if plan.recompute or (plan.cp > 1 and not since(16)):
@@ -76,6 +79,7 @@ class Sharder:
         # Layer by layer, so that no rank ever holds the full model.
         for name in [*units, ""]:
             self._shard_unit(modules[name], name, unsharded)
+        observe_routers(module, self._device)
         if tensor_mesh is not None:
             explain_errors(module, f"{plan.tensor_dim}={plan.tensor_ranks}")
             if plan.pp == 1:
@@ -106,10 +110,8 @@ class Sharder:
     def _shard_unit(self, unit: nn.Module, name: str, unsharded: set[nn.Parameter]) -> None:
         plan = self.plan
         self.initialiser.materialize(unit, name)
-        if plan.precision == "bf16":
+        if plan.precision != "auto":
             keep_master_weights(unit)
-        if plan.recompute and name:
-            recompute(unit)
         if self._experts is not None or self._tensor_mesh is not None:
             for experts in fused_experts(unit):
                 if not isinstance(next(experts.parameters()), DTensor):
@@ -117,6 +119,10 @@ class Sharder:
         if self._tensor_mesh is not None:
             with without_experts(unit, self._tensor_mesh) as rest:
                 parallelize(rest, name, self._tensor_mesh, self._dims)
+        if self._fp8 and name:
+            self._fp8.convert(unit, name)
+        if plan.recompute and name:
+            recompute(unit)
         # Experts are averaged only over the ranks that have them. The wrapper of the rest then skips them.
         for experts in divided_experts(unit):
             if self._experts is None or isinstance(experts, FSDPModule):

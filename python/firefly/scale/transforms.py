@@ -60,6 +60,7 @@ def fsdp_policies(unit: nn.Module, plan: Plan, device: torch.device) -> dict[str
     if plan.offload:
         policies["offload_policy"] = CPUOffloadPolicy(pin_memory=device.type != "cpu")
     # With `reproducible`, one rank and several must run the same operations.
+    # FP8 is rounded from the f32 weights, as in one process.
     # Before 2.15, torch can only gather all of a unit's parameters in one dtype, so all stay in f32.
     if plan.precision == "bf16" and not plan.reproducible and since(15):
         # Autocast would round the matrices anyway. Norms, embeddings and routers stay in f32, as in one process.

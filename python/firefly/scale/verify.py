@@ -124,7 +124,7 @@ class _Run(Run):
     ) -> None:
         super().__init__(plan, device)
         self._result, self._directory, self._max_steps, self._records = result, directory, steps, records
-        self._low_precision = plan.precision == "bf16"
+        self._low_precision = plan.precision != "auto"
         self._optimizer_steps = 0
         self._gradients: dict[str, torch.Tensor] = {}
         self._previous: dict[str, torch.Tensor] = {}
