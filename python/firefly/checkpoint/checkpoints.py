@@ -12,10 +12,11 @@
 docs/checkpoint.md is the manual.
 """
 
+import math
 import os
 import warnings
-from collections.abc import MutableMapping
-from typing import Any
+from collections.abc import MutableMapping, Sequence
+from typing import Any, SupportsFloat
 
 import torch
 import torch.distributed as dist
@@ -26,11 +27,13 @@ from firefly._paths import local_path
 
 from . import native
 from .in_memory import FoundSnapshot, InMemoryCheckpoints
-from .layout import CheckpointError, Held, Index, Path, share
+from .layout import CheckpointError, Held, Index, Path, check_shapes, share
 from .memory import Memory
+from .per_rank import Comparison, RankView
 from .ranks import Ranks
 from .reading import Loaded, files_for, listed, mismatches, read_index
 from .replicas import RankContent, first_owners
+from .retention import Retention, mark_loaded
 from .state import State, TensorCache, flatten
 from .writing import Share, require_valid_state, write
 
@@ -48,16 +51,25 @@ class Checkpoints:
         keep: int = 3,
         group: dist.ProcessGroup | None = None,
         shadow: bool = True,
+        *,
+        keep_every: int | None = None,
+        keep_best: int = 1,
+        any_rank: Sequence[str] = (),
     ) -> None:
         """Creates no files before the first `save` or `follow`.
 
-        keep    the number of checkpoints to retain; older ones are deleted
-        group   the ranks that save together; by default all
-        shadow  whether `follow` takes in-memory checkpoints and `load` uses them
+        keep        the number of latest checkpoints to retain; this run's older ones are deleted
+        group       the ranks that save together; by default all
+        shadow      whether `follow` takes in-memory checkpoints and `load` uses them
+        keep_every  the first checkpoint at or after each multiple of this many steps is never deleted
+        keep_best   the number of checkpoints with the lowest `loss` to retain
+        any_rank    names in the state, such as "meter" or "model.head", for which one rank's copy serves all ranks
+                    even if they differ
         """
-        if not isinstance(keep, int) or keep < 1:
-            raise ValueError(f"`keep` must be an integer of at least 1, got {keep!r}")
         self.folder, self.keep = os.path.abspath(local_path(folder)), keep
+        self._retention = Retention(self.folder, keep, keep_every, keep_best)
+        self._comparison = Comparison([any_rank] if isinstance(any_rank, str) else list(any_rank))
+        self._follows = 0
         self._group = group
         self.saved: int | None = None
         """The last step that was loaded from the directory or committed to it."""
@@ -70,29 +82,33 @@ class Checkpoints:
         self._cache = TensorCache()
         self._in_memory = InMemoryCheckpoints(self.folder) if shadow else None
 
-    def save(self, step: int, state: MutableMapping[str, Any]) -> None:
+    def save(self, step: int, state: MutableMapping[str, Any], loss: SupportsFloat | None = None) -> None:
         """Saves `state`: models, optimizers, tensors, small values, and objects with `state_dict` and
         `load_state_dict`.
 
         Returns as soon as the state is copied to host memory. The next call raises any error from writing it.
+
+        loss  ranks the checkpoint for `keep_best`, by the mean over the ranks. Lower is better, so negate an accuracy
         """
         with _track.during(f"save {step}"):
-            self._save(step, state)
+            self._save(step, state, loss)
 
-    def _save(self, step: int, state: MutableMapping[str, Any]) -> None:
+    def _save(self, step: int, state: MutableMapping[str, Any], loss: SupportsFloat | None) -> None:
         ranks = Ranks(self._group)
         flat = _FlatState(self._cache, ranks, step, state)
         changed = not flat.fits(self._planned_for) or flat.step <= self._step
-        any_changed, highest, lowest = self._finish_save(
-            ranks, self._write_error() or flat.problem, changed, flat.step, -flat.step
+        checksums = flat.checksums(self._comparison, changed)
+        any_changed, any_loss, highest, lowest, *checksums = self._finish_save(
+            ranks, self._write_error() or flat.problem, changed, loss is not None, flat.step, -flat.step, *checksums
         )
         if highest != -lowest:
             raise ValueError(f"cannot save: the ranks passed different steps, {-lowest} to {highest}")
-        if any_changed:
+        mean = _mean(ranks, loss) if any_loss else None
+        if any_changed or Comparison.differs(checksums):
             self._plan(ranks, flat)
         self._step = step
         try:
-            self._start(ranks, step, flat)
+            self._start(ranks, step, flat, mean)
         except Exception as error:
             if ranks.size == 1:
                 raise
@@ -116,23 +132,26 @@ class Checkpoints:
         ranks = Ranks(self._group)
         flat = _FlatState(self._cache, ranks, step, state)
         changed = not in_memory.planned or not flat.fits(self._planned_for) or flat.step <= in_memory.step
-        any_changed, busy, broken, highest, lowest = ranks.agree(
-            flat.problem, changed, in_memory.is_busy(), in_memory.problem is not None, flat.step, -flat.step
+        checksums = flat.checksums(self._comparison, changed, self._follows)
+        failed = in_memory.problem is not None
+        any_changed, busy, broken, highest, lowest, *checksums = ranks.agree(
+            flat.problem, changed, in_memory.is_busy(), failed, flat.step, -flat.step, *checksums
         )
         if highest != -lowest:
             raise ValueError(f"cannot follow: the ranks passed different steps, {-lowest} to {highest}")
         if busy:
             return
+        self._follows += 1
         problem = None
         if broken:
             texts = ranks.gather(None if in_memory.problem is None else str(in_memory.problem))
             problem = next(f"rank {rank}: {text}" for rank, text in enumerate(texts) if text is not None)
-        elif any_changed:
+        elif any_changed or Comparison.differs(checksums):
             # A new run fences the saves of the previous one.
             self._finish_save(ranks, self._write_error())
             problem = self._plan(ranks, flat, follows=True)
         if problem is None:
-            in_memory.start(step, self._run, ranks, flat.parts, flat.encoded)
+            in_memory.start(step, self._run, ranks, *flat.stored(self._comparison))
             if not still:
                 in_memory.wait()
             return
@@ -170,10 +189,12 @@ class Checkpoints:
             if step is None and self._in_memory is not None:
                 copied = self._load_copy(ranks, state, self._in_memory, found, partial)
                 if copied is not None:
+                    mark_loaded(self.folder, found and found.path)
                     return copied
             if found is None:
                 if step is not None:
                     raise CheckpointError(f"{self.folder} has no checkpoint of step {step}")
+                mark_loaded(self.folder, None)
                 return None
             index = None
             if ranks.rank == 0:
@@ -183,6 +204,7 @@ class Checkpoints:
                     problem = error
             ranks.agree(problem)
             self._load(ranks, state, found.path, ranks.broadcast(index), partial)
+            mark_loaded(self.folder, found.path)
             self.saved = found.step
             return found.step
         finally:
@@ -216,6 +238,23 @@ class Checkpoints:
     def wait(self) -> None:
         """Waits until the last save is committed, and raises its error if it failed."""
         self._finish_save(Ranks(self._group), self._write_error())
+
+    def record_loss(self, loss: SupportsFloat) -> None:
+        """Gives the last checkpoint a `loss`, as in `save`, if that is known only afterwards. Waits for its commit."""
+        self.wait()
+        ranks = Ranks(self._group)
+        mean = _mean(ranks, loss)
+        with ranks.together():
+            if ranks.rank == 0:
+                self._retention.record_loss(self.saved, mean)
+
+    def best(self) -> int | None:
+        """Returns the step of the checkpoint with the lowest `loss`, or None if none has a loss."""
+        self.wait()
+        ranks = Ranks(self._group)
+        with ranks.together():
+            step = self._retention.best() if ranks.rank == 0 else None
+        return ranks.broadcast(step)
 
     def _write_error(self) -> Exception | None:
         """Waits until this rank's part of the last save is written, and returns its error."""
@@ -260,11 +299,16 @@ class Checkpoints:
         Returns the reason if in-memory checkpoints are impossible.
         """
         self._planned_for = None
+        contents: list[RankContent] = ranks.gather((flat.holds, flat.values))
+        # Ranks that disagree on a tensor's type or shape cannot compare it.
+        check_shapes([tensors for tensors, _ in contents])
+        contents = self._comparison.plan(ranks, contents, flat.parts, flat.encoded)
+        shares = share([tensors for tensors, _ in contents], self._comparison.any_rank)
         problem: Exception | None = None
         run = 0
         if ranks.rank == 0:
             try:
-                run = native.begin(self.folder)
+                run = self._retention.begin(flat.step)
             except (CheckpointError, OSError) as error:
                 problem = error
         ranks.agree(problem)
@@ -274,27 +318,27 @@ class Checkpoints:
                 f"this rank does not see what rank 0 writes to {self.folder}; use a directory that all nodes have mounted"
             )
         ranks.agree(problem)
-        contents: list[RankContent] = ranks.gather((flat.holds, flat.values))
-        shares = share([tensors for tensors, _ in contents])
+        paths = flat.paths(self._comparison)
         writes = first_owners(contents)[ranks.rank]
-        self._share = Share(ranks.rank, shares[ranks.rank], flat.holds, writes, flat.paths)
+        self._share = Share(ranks.rank, shares[ranks.rank], contents[ranks.rank][0], writes, paths)
         self._run, self._planned_for = run, (ranks.size, flat.holds, flat.values)
         if self._in_memory is not None and (follows or self._in_memory.planned):
-            return self._in_memory.plan(ranks, contents, shares, flat.paths)
+            return self._in_memory.plan(ranks, contents, shares, paths)
         return None
 
-    def _start(self, ranks: Ranks, step: int, flat: "_FlatState") -> None:
+    def _start(self, ranks: Ranks, step: int, flat: "_FlatState", loss: float | None) -> None:
         """Copies this rank's share and starts to write it."""
         assert self._share is not None
+        parts, encoded = flat.stored(self._comparison)
         self._saving = write(
             self.folder,
             {"step": step, "run": self._run, "rank": ranks.rank, "ranks": ranks.size},
             self._share.content,
-            self._share.tensors(flat.parts),
-            [flat.encoded[name] for name in self._share.values],
+            self._share.tensors(parts),
+            [encoded[name] for name in self._share.values],
             self._memory,
             commits=ranks.rank == 0,
-            keep=self.keep,
+            prepare=lambda: self._retention.add(self._run, step, loss) if ranks.rank == 0 else (),
         )
 
     def _load(
@@ -307,13 +351,17 @@ class Checkpoints:
         copy: FoundSnapshot | None = None,
     ) -> None:
         problem: Exception | None = None
-        parts = State()
+        parts, taken = State(), []
+        view = RankView.of(index, ranks.rank, ranks.size)
+        index = view.index
         try:
             with torch.no_grad():
                 parts = flatten(state, ranks.rank, index)
             wrong = mismatches(parts, index, path)
             if wrong:
                 raise CheckpointError(wrong)
+            replicas = {name for name, tensor in parts.tensors.items() if tensor.replica}
+            taken = view.check(path, {*parts.tensors, *parts.values}, replicas, self._comparison.any_rank)
         except Exception as error:  # noqa: BLE001 - raised on all ranks below
             problem = error
         ranks.agree(problem)
@@ -336,6 +384,9 @@ class Checkpoints:
         assert loaded is not None
         loaded.install()
         clear_failure()
+        if ranks.rank == 0 and taken:
+            what = f"these differ between the {index.ranks} ranks that saved {path}, so the first rank's is used"
+            warnings.warn(str(listed(what, taken)), stacklevel=4)
 
     def _check_all_used(
         self, ranks: Ranks, state: MutableMapping[str, Any], parts: State, path: str, index: Index
@@ -355,7 +406,7 @@ class _FlatState:
     """This rank's flattened state. An error is kept in `problem`, so that all ranks can raise it."""
 
     def __init__(self, cache: TensorCache, ranks: Ranks, step: int, state: MutableMapping[str, Any]) -> None:
-        self.step, self._ranks = -1, ranks.size
+        self.step, self._rank, self._ranks = -1, ranks.rank, ranks.size
         self.parts = State()
         self.encoded: dict[str, tuple[Path, Any]] = {}
         self.problem: Exception | None = None
@@ -370,13 +421,35 @@ class _FlatState:
         self.holds = {name: tensor.held for name, tensor in self.parts.tensors.items()}
         self.values = frozenset(self.parts.values)
 
-    @property
-    def paths(self) -> dict[str, Path]:
-        return {name: tensor.path for name, tensor in self.parts.tensors.items()}
+    def checksums(self, comparison: Comparison, changed: bool, turn: int | None = None) -> list[int]:
+        """The numbers for the comparison of replicas. A changed state is compared when it is planned."""
+        try:
+            return comparison.numbers(None if changed else self.parts, self.encoded, turn)
+        except Exception as error:  # noqa: BLE001 - the caller raises it on all ranks
+            self.problem = error
+            return comparison.numbers(None, {})
+
+    def paths(self, comparison: Comparison) -> dict[str, Path]:
+        """The paths that the tensors are stored with."""
+        paths = {name: tensor.path for name, tensor in self.parts.tensors.items()}
+        return comparison.stored(self._rank, paths, lambda prefix, path: prefix + path)
+
+    def stored(self, comparison: Comparison) -> tuple[State, dict[str, tuple[Path, Any]]]:
+        """The tensors and the encoded values, by the names that they are stored with."""
+        values = comparison.stored(self._rank, self.encoded, lambda prefix, item: (prefix + item[0], item[1]))
+        return State(comparison.stored(self._rank, self.parts.tensors), optimizers=self.parts.optimizers), values
 
     def fits(self, plan: tuple[int, dict[str, Held], frozenset[str]] | None) -> bool:
         """Whether the number of ranks and this rank's content are those of `plan`."""
         return plan == (self._ranks, self.holds, self.values)
+
+
+def _mean(ranks: Ranks, loss: SupportsFloat | None) -> float | None:
+    """The mean over the ranks that have a loss, or None if it is not finite."""
+    with ranks.together():
+        number = None if loss is None else float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
+    losses = [each for each in ranks.gather(number) if each is not None]
+    return sum(losses) / len(losses) if losses and math.isfinite(sum(losses)) else None
 
 
 def _checked_step(step: int) -> int:

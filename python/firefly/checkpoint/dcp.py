@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.distributed.checkpoint import storage
 from torch.distributed.checkpoint.metadata import (
     BytesStorageMetadata,
@@ -27,26 +28,35 @@ from torch.distributed.checkpoint.planner import (
     LoadPlanner,
     SavePlan,
     SavePlanner,
+    WriteItem,
     WriteItemType,
 )
 from torch.futures import Future
 
 from .._paths import local_path
 from . import native
-from .layout import Box, CheckpointError, Content, Index, Path, Place, Stored, name_of
+from .checksums import checksum
+from .layout import Box, CheckpointError, Content, Path, Place, Stored, name_of
 from .memory import Memory
+from .per_rank import RankView, is_incidental, is_similar
 from .reading import read_index, read_places, within
-from .values import decode
+from .retention import Retention, mark_loaded
+from .values import decode, encode
 from .writing import file_order, write
 
 __all__ = ["StorageReader", "StorageWriter"]
 
 
 class StorageWriter(storage.StorageWriter):
-    """Writes a checkpoint of `step` to the directory `folder`, and retains the latest `keep` checkpoints."""
+    """Writes a checkpoint of `step` to the directory `folder`. `keep` and `keep_every` are as in `Checkpoints`."""
 
-    def __init__(self, folder: str | os.PathLike[str], step: int, keep: int = 3) -> None:
+    def __init__(
+        self, folder: str | os.PathLike[str], step: int, keep: int = 3, *, keep_every: int | None = None
+    ) -> None:
         self.folder, self.step, self.keep = os.path.abspath(local_path(folder)), step, keep
+        self._keep_every = keep_every
+        self._items: list[WriteItem] = []
+        self._expired: list[str] = []
         self._memory = Memory()
         self._place: dict[str, int] = {}
 
@@ -59,10 +69,14 @@ class StorageWriter(storage.StorageWriter):
             raise ValueError("cannot save: an atomic commit needs collectives; remove use_collectives=False")
 
     def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
+        # The global plan will drop all but one of the replicas.
+        self._items = plan.items
         return plan
 
     def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
-        run = native.begin(self.folder)
+        retention = Retention(self.folder, self.keep, self._keep_every)
+        run = retention.begin(self.step)
+        self._expired = retention.add(run, self.step)
         places = [{"step": self.step, "run": run, "rank": rank, "ranks": len(plans)} for rank in range(len(plans))]
         self._place = places[0]
         return [replace(plan, storage_data=place) for plan, place in zip(plans, places, strict=True)]
@@ -87,19 +101,32 @@ class StorageWriter(storage.StorageWriter):
                 results.append(storage.WriteResult(item.index, data.nbytes, None))
         pieces.sort(key=lambda piece: file_order(piece[0]))
         content, tensors = Content(stored for stored, _ in pieces), [tensor for _, tensor in pieces]
-        save = write(
-            self.folder, plan.storage_data, content, tensors, values, self._memory, commits=False, keep=self.keep
-        )
+        save = write(self.folder, plan.storage_data, content, tensors, values, self._memory, commits=False)
         try:
             save.wait(committed=False)
         finally:
             save.close()
+        if plan.storage_data["ranks"] > 1:
+            results.append(storage.WriteResult(MetadataIndex(""), 0, _summaries(self._items, planner, self._memory)))
         future: Future[list[storage.WriteResult]] = Future()
         future.set_result(results)
         return future
 
     def finish(self, metadata: Metadata, results: list[list[storage.WriteResult]]) -> None:
-        native.commit(self.folder, self._place["run"], self.step, self._place["ranks"], self.keep)
+        first: dict[MetadataIndex, tuple[int, Any]] = {}
+        for rank, written in enumerate(results if len(results) > 1 else ()):
+            for index, summary in written[-1].storage_data.items():
+                other, expected = first.setdefault(index, (rank, summary))
+                if not is_similar(index.fqn, expected, summary):
+                    raise CheckpointError(
+                        f"cannot save: {index.fqn} differs between ranks {other} and {rank}, but "
+                        "torch.distributed.checkpoint keeps only one copy. Put the rank into its key, make it a "
+                        "DTensor, or save with firefly.checkpoint.Checkpoints"
+                    )
+        run = self._place["run"]
+        native.commit(self.folder, run, self.step, self._place["ranks"], self._expired)
+        # Each save has a new writer, and the next one continues this run.
+        mark_loaded(self.folder, f"step-{self.step}.{run}")
 
     @classmethod
     def validate_checkpoint_id(cls, checkpoint_id: str | os.PathLike[str]) -> bool:
@@ -113,8 +140,9 @@ class StorageReader(storage.StorageReader):
 
     def __init__(self, folder: str | os.PathLike[str], step: int | None = None) -> None:
         self.folder, self.step = os.path.abspath(local_path(folder)), step
-        self._index: Index | None = None
-        self._values: dict[str, Any] = {}
+        self._view: RankView | None = None
+        self._found: native.Found | None = None
+        self._values: dict[str, tuple[str, Any]] = {}
         self._lock: io.FileIO | None = None
 
     def reset(self, checkpoint_id: str | os.PathLike[str] | None = None) -> None:
@@ -122,14 +150,17 @@ class StorageReader(storage.StorageReader):
             self.folder = os.path.abspath(local_path(checkpoint_id))
 
     def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
-        found = native.find(self.folder, self.step)
+        return self._open(self.step)
+
+    def _open(self, step: int | None) -> Metadata:
+        self._found = found = native.find(self.folder, step)
         if found is None:
-            raise CheckpointError(
-                f"{self.folder} has no checkpoint" + ("" if self.step is None else f" of step {self.step}")
-            )
+            raise CheckpointError(f"{self.folder} has no checkpoint" + ("" if step is None else f" of step {step}"))
         # The open lock protects the checkpoint from deletion.
         self._lock = None if found.lock is None else io.FileIO(found.lock)
-        self._index = index = read_index(found.path)
+        rank, ranks = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
+        self._view = RankView.of(read_index(found.path), rank, ranks)
+        index = self._view.index
         described: dict[str, TensorStorageMetadata | BytesStorageMetadata] = {}
         paths: dict[str, Path] = {}
         for name, saved in index.tensors.items():
@@ -142,28 +173,37 @@ class StorageReader(storage.StorageReader):
         for top, value in index.values.values():
             for path, each in _leaves(top, decode(value)):
                 name = name_of(path)
-                described[name], paths[name], self._values[name] = BytesStorageMetadata(), path, each
+                described[name], paths[name], self._values[name] = BytesStorageMetadata(), path, (name_of(top), each)
         return Metadata(described, planner_data=paths)
 
     def set_up_storage_reader(self, metadata: Metadata, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
         pass
 
     def prepare_local_plan(self, plan: LoadPlan) -> LoadPlan:
-        return plan
+        assert self._view is not None and self._found is not None
+        names = {item.storage_index.fqn for item in plan.items}
+        self._view.check(self._found.path, {self._values[name][0] if name in self._values else name for name in names})
+        return replace(plan, storage_data=(self._found.run, self._found.step))
 
     def prepare_global_plan(self, plans: list[LoadPlan]) -> list[LoadPlan]:
-        return plans
+        # Each rank has looked for the latest checkpoint itself, and a running job may have saved one meanwhile.
+        _, step = max(plan.storage_data for plan in plans)
+        return [replace(plan, storage_data=step) for plan in plans]
 
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Future[None]:
-        assert self._index is not None
+        assert self._found is not None
+        if self._found.step != plan.storage_data:
+            self._open(plan.storage_data)
+        assert self._view is not None
+        index = self._view.index
         wanted = [item.storage_index for item in plan.items if item.type != LoadItemType.BYTE_IO]
-        places = [(each.fqn, _place_of(self._index.tensors[each.fqn].places, each)) for each in wanted]
-        contents = zip(places, read_places(self._index, places), strict=True)
+        places = [(each.fqn, _place_of(index.tensors[each.fqn].places, each)) for each in wanted]
+        contents = zip(places, read_places(index, places), strict=True)
         for item in plan.items:
             name = item.storage_index.fqn
             if item.type == LoadItemType.BYTE_IO:
                 pickled = io.BytesIO()
-                torch.save(self._values[name], pickled)
+                torch.save(self._values[name][1], pickled)
                 pickled.seek(0)
                 planner.load_bytes(item, pickled)
                 continue
@@ -174,6 +214,7 @@ class StorageReader(storage.StorageReader):
             target.copy_(content)
             planner.commit_tensor(item, target)
         self._lock = None
+        mark_loaded(self.folder, self._found.path)
         future: Future[None] = Future()
         future.set_result(None)
         return future
@@ -181,6 +222,21 @@ class StorageReader(storage.StorageReader):
     @classmethod
     def validate_checkpoint_id(cls, checkpoint_id: str | os.PathLike[str]) -> bool:
         return "://" not in os.fspath(checkpoint_id)
+
+
+def _summaries(items: list[WriteItem], planner: SavePlanner, memory: Memory) -> dict[MetadataIndex, Any]:
+    """The encoded values and the tensors' checksums, by which the coordinator compares the ranks' replicas."""
+    summaries = {}
+    for item in items:
+        data = planner.resolve_data(item)
+        if isinstance(data, torch.Tensor):
+            summaries[item.index] = None if is_incidental(item.index.fqn, data) else checksum([data], memory)
+            continue
+        try:
+            summaries[item.index] = encode(planner.lookup_object(item.index), item.index.fqn)  # type: ignore[attr-defined]
+        except (AttributeError, TypeError):  # another planner, or a type that only pickle supports
+            summaries[item.index] = native.crc32c(data.getvalue())
+    return summaries
 
 
 def _leaves(path: Path, value: Any) -> Iterator[tuple[Path, Any]]:

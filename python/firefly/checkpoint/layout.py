@@ -24,9 +24,11 @@ __all__ = [
     "Place",
     "Saved",
     "Stored",
+    "check_shapes",
     "contiguous",
     "damaged",
     "file_name",
+    "is_under",
     "merge",
     "name_of",
     "overlap",
@@ -95,6 +97,11 @@ def name_of(path: Path) -> str:
     return ".".join(map(str, path))
 
 
+def is_under(name: str, prefixes: Iterable[str]) -> bool:
+    """Whether `name` is one of `prefixes`, or names something within one."""
+    return any(f"{name}.".startswith(f"{prefix}.") for prefix in prefixes)
+
+
 @dataclass(frozen=True, order=True)
 class Box:
     """A rectangular part of a tensor."""
@@ -145,11 +152,9 @@ class Part:
     box: Box
 
 
-def share(ranks: Sequence[Mapping[str, Held]]) -> list[list[Part]]:
-    """The parts that each rank writes. Everything is written once, and the load is balanced."""
+def check_shapes(ranks: Sequence[Mapping[str, Held]]) -> dict[str, tuple[int, Held]]:
+    """Raises unless each tensor has one type and shape. Returns its first rank and what that holds of it."""
     first: dict[str, tuple[int, Held]] = {}
-    covered: dict[str, int] = {}
-    owners: dict[tuple[str, Box], list[tuple[int, int]]] = {}
     for rank, holds in enumerate(ranks):
         for name, held in holds.items():
             other, known = first.setdefault(name, (rank, held))
@@ -158,11 +163,25 @@ def share(ranks: Sequence[Mapping[str, Held]]) -> list[list[Part]]:
                     f"{name} is {_kind(held.dtype, held.shape)} on rank {rank} and {_kind(known.dtype, known.shape)} "
                     f"on rank {other}"
                 )
+    return first
+
+
+def share(ranks: Sequence[Mapping[str, Held]], unequal: Sequence[str] = ()) -> list[list[Part]]:
+    """The parts that each rank writes. Everything is written once, and the load is balanced.
+
+    Only the first owner writes the tensors under the names `unequal`, whose replicas may differ.
+    """
+    first = check_shapes(ranks)
+    covered: dict[str, int] = {}
+    owners: dict[tuple[str, Box], list[tuple[int, int]]] = {}
+    for rank, holds in enumerate(ranks):
+        for name, held in holds.items():
             for number, box in enumerate(held.boxes):
                 owned = owners.setdefault((name, box), [])
                 if not owned:
                     covered[name] = covered.get(name, 0) + box.elements
-                owned.append((rank, number))
+                if not owned or not (unequal and is_under(name, unequal)):
+                    owned.append((rank, number))
     for name, (_, held) in first.items():
         if covered.get(name, 0) != math.prod(held.shape):
             raise ValueError(

@@ -16,7 +16,21 @@ from .._logging import get_logger
 from .._native import TEXT_BYTES, Text, call, functions, table, threads
 from .layout import CheckpointError
 
-__all__ = ["Found", "Link", "MemoryCopy", "Save", "begin", "commit", "copy", "crc32c", "find", "keep", "read"]
+__all__ = [
+    "Found",
+    "Link",
+    "MemoryCopy",
+    "Save",
+    "begin",
+    "commit",
+    "copy",
+    "crc32c",
+    "crc32c_at",
+    "find",
+    "job_attempt",
+    "keep",
+    "read",
+]
 
 _EXIT_TIMEOUT = 30.0
 """Seconds that an exiting process waits for the parts of other ranks."""
@@ -25,7 +39,8 @@ _EXIT_TIMEOUT = 30.0
 class _Request(Structure):
     _fields_ = (
         ("folder", c_char_p),
-        *((name, c_uint64) for name in ("run", "step", "rank", "ranks", "commits", "keep")),
+        *((name, c_uint64) for name in ("run", "step", "rank", "ranks", "commits")),
+        ("expired", c_char_p),
         *((name, c_uint64) for name in ("file", "bytes", "header", "check_at", "checksums_at")),
         ("pieces", c_void_p),
         ("count", c_uint64),
@@ -45,7 +60,7 @@ class _CopyRequest(Structure):
 
 _library = functions(
     ("ffc_copy", None, (c_void_p, c_size_t, c_size_t)),
-    ("ffc_crc32c", c_uint32, (c_char_p, c_size_t)),
+    ("ffc_crc32c", c_uint32, (c_void_p, c_size_t)),
     ("ffc_begin", c_int, (c_char_p, c_uint64, c_uint64, POINTER(c_uint64), Text)),
     ("ffc_open", c_int, (c_char_p, c_int64, c_void_p, Text)),
     ("ffc_read", c_int, (c_void_p, c_size_t, c_void_p, c_size_t, c_size_t, c_int, POINTER(c_int64), Text)),
@@ -58,7 +73,7 @@ _library = functions(
     ("ffc_wait", c_int, (c_void_p, c_int, Text, Text)),
     ("ffc_give_up", None, (c_void_p, c_uint64)),
     ("ffc_free", None, (c_void_p,)),
-    ("ffc_commit", c_int, (c_char_p, *(c_uint64,) * 4, Text, Text)),
+    ("ffc_commit", c_int, (c_char_p, *(c_uint64,) * 3, c_char_p, Text, Text)),
 )
 _call = partial(call, CheckpointError)
 
@@ -73,11 +88,19 @@ def crc32c(content: bytes) -> int:
     return _library.ffc_crc32c(content, len(content))
 
 
+def crc32c_at(address: int, size: int) -> int:
+    return _library.ffc_crc32c(address, size)
+
+
+def job_attempt() -> tuple[int, int]:
+    """The number and the attempt of this process's job, or zeros outside a job."""
+    return int(os.environ.get("FIREFLY_JOB_ID") or 0), int(os.environ.get("FIREFLY_EPOCH") or 0)
+
+
 def begin(folder: str) -> int:
     """Registers a new run in the directory, which fences older runs."""
     run = c_uint64()
-    job, attempt = (int(os.environ.get(name) or 0) for name in ("FIREFLY_JOB_ID", "FIREFLY_EPOCH"))
-    _call(_library.ffc_begin, os.fsencode(folder), job, attempt, byref(run))
+    _call(_library.ffc_begin, os.fsencode(folder), *job_attempt(), byref(run))
     return run.value
 
 
@@ -113,11 +136,11 @@ def read(pieces: Sequence[tuple[str, int, int, int, int]], cached: bool) -> int 
     return None if wrong.value < 0 else wrong.value
 
 
-def commit(folder: str, run: int, step: int, ranks: int, keep: int) -> str:
+def commit(folder: str, run: int, step: int, ranks: int, expired: Sequence[str]) -> str:
     """Commits the parts of saves without `commits`. Returns a warning, or an empty string."""
     warning = ctypes.create_string_buffer(TEXT_BYTES)
     text = Text(ctypes.addressof(warning), TEXT_BYTES)
-    _call(_library.ffc_commit, os.fsencode(folder), run, step, ranks, keep, text)
+    _call(_library.ffc_commit, os.fsencode(folder), run, step, ranks, " ".join(expired).encode(), text)
     return warning.value.decode(errors="replace")
 
 
@@ -198,19 +221,22 @@ class Save(_Work):
         folder: str,
         place: dict[str, int],
         commits: bool,
-        keep: int,
+        expired: Sequence[str],
         file: tuple[int, int, int],
         check_at: int,
         checksums_at: int,
         pieces: Sequence[tuple[int, int]],
         owner: object,
     ) -> None:
-        """file: address, bytes, and bytes of the header."""
+        """
+        expired  the names of the checkpoints to delete after the commit
+        file     address, bytes, and bytes of the header
+        """
         self.commits = commits
         rows = table(pieces, 2)
         at, size, header = file
         request = _Request(
-            folder=os.fsencode(folder), commits=commits, keep=keep, **place,
+            folder=os.fsencode(folder), commits=commits, expired=" ".join(expired).encode(), **place,
             file=at, bytes=size, header=header, check_at=check_at, checksums_at=checksums_at,
             pieces=rows.ctypes.data, count=len(rows),
         )  # fmt: skip

@@ -91,7 +91,7 @@ def mismatches(state: State, index: Index, where: str) -> str | None:
     faults += [
         f"it has no {name}"
         for name, value in state.values.items()
-        if value.absent is None and index.value(name) is None
+        if value.absent is None and name not in index.values and index.value(name) is None
     ]
     return listed(f"{where} does not match the model", faults)
 

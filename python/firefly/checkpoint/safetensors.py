@@ -14,6 +14,7 @@ from .foreign import fill, full_box, misfit, read_files
 from .layout import SAFETENSORS, CheckpointError, Held, Index, name_of
 from .matching import held_tensors, match
 from .memory import Memory
+from .per_rank import RankView
 from .reading import Loaded, listed, read_index
 from .state import State, Tensor, flatten
 
@@ -32,12 +33,18 @@ def export_safetensors(
     if found is None:
         raise CheckpointError(f"{folder} has no checkpoint" + ("" if step is None else f" of step {step}"))
     try:
-        index = read_index(found.path)
-        _write(index, found.path, file, of)
+        view = RankView.of(read_index(found.path), 0, 1)
+        for path, acceptable in view.differing.items():
+            if path[0] == of and not acceptable and name_of(path) in view.index.tensors:
+                raise CheckpointError(
+                    f"cannot export {found.path}: {name_of(path)} differs between the {view.saved_ranks} ranks that "
+                    "saved it. Load it on as many ranks, and save sharded tensors as DTensors"
+                )
+        _write(view.index, found.path, file, of)
     finally:
         if found.lock is not None:
             os.close(found.lock)
-    return index.step
+    return view.index.step
 
 
 def header(tensors: Mapping[str, torch.Tensor]) -> tuple[bytes, dict[str, int]]:

@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.checkpoint.stateful import Stateful
+from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, Partial
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 from torch.nn.parallel import DistributedDataParallel
@@ -97,6 +98,10 @@ class Tensor:
     """The data of each held box."""
     stable: bool = False
     """Only an optimizer's step changes it."""
+    replica: bool = False
+    """Training assumes that ranks with the same part have the same data."""
+    statistic: bool = False
+    """It is a buffer of a data-parallel model, which each rank may update from its own samples."""
 
 
 @dataclass
@@ -263,7 +268,9 @@ class _Walk:
         self.mapping(path, entries)
         self.into.after.append(lambda: value.install(entries))
 
-    def tensor(self, path: Path, tensor: torch.Tensor, stable: bool = False) -> None:
+    def tensor(
+        self, path: Path, tensor: torch.Tensor, stable: bool = False, replica: bool = False, statistic: bool = False
+    ) -> None:
         name = name_of(path)
         if name in self.into.tensors or name in self.into.values:
             raise ValueError(f"two parts of the state have the name {name}")
@@ -278,7 +285,10 @@ class _Walk:
                 boxes.append(box)
                 local.append(memory)
         if boxes:
-            self.into.tensors[name] = Tensor(path, Held(dtype, tuple(tensor.shape), tuple(boxes)), local, stable)
+            held = Held(dtype, tuple(tensor.shape), tuple(boxes))
+            self.into.tensors[name] = Tensor(
+                path, held, local, stable, replica or isinstance(tensor, DTensor), statistic
+            )
 
     def value(
         self,
@@ -293,23 +303,28 @@ class _Walk:
             raise ValueError(f"two parts of the state have the name {name}")
         self.into.values[name] = Value(path, value, put, absent, validates)
 
-    def module(self, path: Path, module: nn.Module) -> None:
-        module = _unwrap(module)
-        known = self.cache.get(name_of(path), module)
+    def module(self, path: Path, wrapped: nn.Module) -> None:
+        module = _unwrap(wrapped)
+        known = self.cache.get(name_of(path), wrapped)
         if known is not None:
             self.into.tensors.update(known)
             return
         if any(type(each).__name__ == "FullyShardedDataParallel" for each in module.modules()):
             raise TypeError(f"{name_of(path)} is wrapped by FSDP1, which is not supported; use torch's fully_shard")
         before = len(self.into.tensors)
-        buffers = {name for name, _ in module.named_buffers(remove_duplicate=False)}
         extras: dict[str, Any] = {}
         replicated = _replicated(module)
+        buffers = {_clean(name, replicated) for name, _ in module.named_buffers(remove_duplicate=False)}
+        wrappers = [each for each in wrapped.modules() if isinstance(each, (DistributedDataParallel, FSDPModule))]
+        synchronized = {param for each in wrappers for param in getattr(each, "_module_parameters", ())}
+        params = module.named_parameters(remove_duplicate=False)
+        replicas = {_clean(name, replicated) for name, param in params if param in synchronized}
         for name, value in module.state_dict().items():
+            key = _clean(name, replicated)
             if isinstance(value, torch.Tensor):
-                self.tensor((*path, _clean(name, replicated)), value, stable=name not in buffers)
+                self.tensor((*path, key), value, key not in buffers, key in replicas, key in buffers and bool(wrappers))
             else:  # of modules with `get_extra_state`
-                self.item((*path, _clean(name, replicated)), value, _setter(extras, name))
+                self.item((*path, key), value, _setter(extras, name))
         if extras:
 
             def load_extras() -> None:
@@ -326,7 +341,7 @@ class _Walk:
         # Some modules create new tensors in every `state_dict()` call. Those cannot be cached.
         own = {_local(each).untyped_storage().data_ptr() for each in sources() if isinstance(each, torch.Tensor)}
         if all(part.untyped_storage().data_ptr() in own for each in found.values() for part in each.local):
-            self.cache.put(name_of(path), sources, found, module)
+            self.cache.put(name_of(path), sources, found, wrapped)
 
     def optimizer(self, path: Path, optimizer: Optimizer) -> None:
         self.into.optimizers.append(optimizer)

@@ -31,7 +31,8 @@ def encode(value: Any, where: str) -> Any:
     if isinstance(value, tuple):
         return {"$tuple": [encode(each, f"{where}[{at}]") for at, each in enumerate(value)]}
     if kind in (set, frozenset):
-        return {"$set": [encode(each, where) for each in value]}
+        # A set's order differs between processes, which compare their encodings.
+        return {"$set": sorted((encode(each, where) for each in value), key=repr)}
     if kind in (bytes, bytearray):
         return {"$bytes": _text(value)}
     if isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in "biufc":

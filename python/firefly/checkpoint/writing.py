@@ -1,7 +1,7 @@
 """The writing of a rank's share of a checkpoint, to disk or to shared memory."""
 
 import operator
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -90,11 +90,12 @@ def write(
     values: Iterable[tuple[Path, Any]],
     memory: Memory,
     commits: bool,
-    keep: int,
+    prepare: Callable[[], Sequence[str]] = tuple,
 ) -> native.Save:
     """Copies the tensors and starts to write them. The save owns `memory` until it is done.
 
-    `place` has step, run, rank and ranks. `values` are encoded.
+    `place` has step, run, rank and ranks. `values` are encoded. `prepare` is called once the copy is known to be
+    valid, and returns the checkpoints to delete after the commit.
     """
     head = content.header(place, list(values))
     start = len(head.text)
@@ -108,7 +109,7 @@ def write(
         folder,
         place,
         commits=commits,
-        keep=keep,
+        expired=prepare(),
         file=(file.data_ptr(), start + content.bytes, start),
         check_at=head.check_at,
         checksums_at=head.checksums_at,

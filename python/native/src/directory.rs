@@ -84,18 +84,18 @@ pub(crate) fn begin(dir: &Path, job: u64, attempt: u64) -> Result<u64> {
 }
 
 /// Waits until all ranks have written their parts or `given_up` is true, then commits the
-/// checkpoint and removes old ones. A failed removal is only a warning, because the checkpoint
-/// exists.
+/// checkpoint and removes the `expired` ones. A failed removal is only a warning, because the
+/// checkpoint exists.
 pub(crate) fn commit(
     dir: &Path,
     this: Checkpoint,
     ranks: u64,
-    keep: usize,
+    expired: &[Name],
     is_cancelled: impl Fn() -> bool,
 ) -> Result<Option<String>> {
     finish(dir, this, ranks, is_cancelled)?;
     let removed = list(dir).and_then(|names| {
-        names::removable(&names, this, keep).into_iter().try_for_each(|name| remove(dir, name))
+        names::removable(&names, this, expired).into_iter().try_for_each(|name| remove(dir, name))
     });
     Ok(removed.err().map(|error| error.text))
 }
@@ -191,9 +191,10 @@ mod tests {
         fs::write(partial.join(part(rank)), b"data").unwrap();
     }
 
-    fn save(dir: &Path, run: u64, step: u64, keep: usize) -> Result<Option<String>> {
+    fn save(dir: &Path, run: u64, step: u64, expired: &[&str]) -> Result<Option<String>> {
         write_part(dir, Checkpoint { run, step }, 0);
-        commit(dir, Checkpoint { run, step }, 1, keep, || false)
+        let expired: Vec<Name> = expired.iter().map(|name| Name::parse(name).unwrap()).collect();
+        commit(dir, Checkpoint { run, step }, 1, &expired, || false)
     }
 
     fn steps(dir: &Path) -> Vec<String> {
@@ -206,21 +207,21 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_and_open_checkpoints_are_kept() {
+    fn expired_checkpoints_are_removed_unless_they_are_open() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         assert!(open(&dir.join("nothing"), None).unwrap().is_none());
         let run = begin(dir, 0, 0).unwrap();
         for step in 1..=3 {
-            assert_eq!(save(dir, run, step, 2).unwrap(), None);
+            assert_eq!(save(dir, run, step, &["step-1.1"]).unwrap(), None);
         }
         assert_eq!(steps(dir), ["run-1", "step-2.1", "step-3.1"]);
         let (found, reading) = open(dir, Some(2)).unwrap().unwrap();
         assert_eq!(found.step, 2);
-        save(dir, run, 4, 1).unwrap();
+        save(dir, run, 4, &["step-2.1", "step-3.1"]).unwrap();
         assert_eq!(steps(dir), ["run-1", "step-2.1", "step-4.1"]);
         drop(reading);
-        save(dir, run, 5, 1).unwrap();
+        save(dir, run, 5, &["step-2.1", "step-4.1"]).unwrap();
         assert_eq!(steps(dir), ["run-1", "step-5.1"]);
     }
 
@@ -229,13 +230,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let old = begin(dir, 7, 1).unwrap();
-        save(dir, old, 100, 1).unwrap();
+        save(dir, old, 100, &[]).unwrap();
         let new = begin(dir, 7, 2).unwrap();
-        let refused = save(dir, old, 140, 1).unwrap_err();
+        let refused = save(dir, old, 140, &["step-100.1"]).unwrap_err();
         assert_eq!(refused.kind, Kind::Superseded);
         discard(dir, Checkpoint { run: old, step: 140 });
         assert_eq!(open(dir, None).unwrap().unwrap().0, Checkpoint { run: old, step: 100 });
-        save(dir, new, 120, 1).unwrap();
+        save(dir, new, 120, &["step-100.1"]).unwrap();
         assert_eq!(steps(dir), ["run-2", "step-120.2"]);
         assert_eq!(begin(dir, 7, 1).unwrap_err().kind, Kind::Superseded);
     }
@@ -245,11 +246,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let run = begin(dir, 0, 0).unwrap();
-        save(dir, run, 1, 3).unwrap();
+        save(dir, run, 1, &[]).unwrap();
         let second = Checkpoint { run, step: 2 };
         write_part(dir, second, 0);
         write_part(dir, second, 2);
-        let refused = commit(dir, second, 3, 3, || true).unwrap_err();
+        let refused = commit(dir, second, 3, &[], || true).unwrap_err();
         assert!(refused.text.contains("rank 1"), "{}", refused.text);
         assert_eq!(open(dir, None).unwrap().unwrap().0.step, 1);
         discard(dir, second);

@@ -30,7 +30,7 @@ use data::Memory;
 use error::{Error, Kind, Result};
 use link::{Link, Secret, Target};
 use load::Piece;
-use names::Checkpoint;
+use names::{Checkpoint, Name};
 pub use save::Save;
 use save::{Request, Stage};
 
@@ -79,6 +79,13 @@ unsafe fn return_code<T>(result: Result<T>, error: Text, good: impl FnOnce(T) ->
 unsafe fn path(path: *const c_char) -> PathBuf {
     // SAFETY: the caller's promise.
     OsStr::from_bytes(unsafe { CStr::from_ptr(path) }.to_bytes()).into()
+}
+
+/// # Safety
+/// `list` is a NUL-terminated string of checkpoint names, separated by spaces.
+unsafe fn checkpoint_names(list: *const c_char) -> Vec<Name> {
+    // SAFETY: the caller's promise.
+    unsafe { CStr::from_ptr(list) }.to_string_lossy().split(' ').filter_map(Name::parse).collect()
 }
 
 /// # Safety
@@ -211,7 +218,7 @@ pub struct SaveRequest {
     rank: u64,
     ranks: u64,
     commits: u64,
-    keep: u64,
+    expired: *const c_char,
     file: u64,
     bytes: u64,
     header: u64,
@@ -238,7 +245,8 @@ pub unsafe extern "C" fn ffc_save(request: *const SaveRequest, save: *mut *mut S
         rank: raw.rank,
         ranks: raw.ranks,
         commits: raw.commits != 0,
-        keep: raw.keep as usize,
+        // SAFETY: the caller's promise.
+        expired: unsafe { checkpoint_names(raw.expired) },
         file: memory(raw.file, raw.bytes),
         header: raw.header as usize,
         check_at: raw.check_at as usize,
@@ -408,7 +416,7 @@ pub unsafe extern "C" fn ffc_free(save: *mut Save) {
     drop(unsafe { Box::from_raw(save) });
 }
 
-/// Commits a checkpoint whose parts were saved without a commit.
+/// Commits a checkpoint whose parts were saved without a commit, and removes the `expired` ones.
 ///
 /// # Safety
 /// As `ffc_begin`.
@@ -418,13 +426,14 @@ pub unsafe extern "C" fn ffc_commit(
     run: u64,
     step: u64,
     ranks: u64,
-    keep: u64,
+    expired: *const c_char,
     warning: Text,
     error: Text,
 ) -> i32 {
     // SAFETY: the caller's promise.
-    let (dir, this) = (unsafe { path(dir) }, Checkpoint { run, step });
-    let committed = directory::commit(&dir, this, ranks, keep as usize, || true);
+    let (dir, expired) = unsafe { (path(dir), checkpoint_names(expired)) };
+    let this = Checkpoint { run, step };
+    let committed = directory::commit(&dir, this, ranks, &expired, || true);
     if committed.is_err() {
         directory::discard(&dir, this);
     }

@@ -3,7 +3,6 @@
 //! `run-3` marks the start of the third run. `step-120.3` is its checkpoint of step 120,
 //! `step-140.3.partial` is being written, and `step-20.1.removed` is being removed.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -76,28 +75,19 @@ pub(crate) fn newest_run(names: &[Name]) -> Option<u64> {
     runs.max()
 }
 
-/// The entries that may be removed after committing `last`. There are none if a newer run has
-/// started.
-pub(crate) fn removable(names: &[Name], last: Checkpoint, keep: usize) -> Vec<Name> {
+/// The entries that may be removed after committing `last`: leftovers, and the checkpoints that
+/// the run lists as `expired`. There are none if a newer run has started.
+pub(crate) fn removable(names: &[Name], last: Checkpoint, expired: &[Name]) -> Vec<Name> {
     if newest_run(names).is_some_and(|newest| newest > last.run) {
         return Vec::new();
     }
-    let mut saved: Vec<Checkpoint> = names
-        .iter()
-        .filter_map(|name| match name {
-            Name::Saved(checkpoint) if *checkpoint != last => Some(*checkpoint),
-            _ => None,
-        })
-        .collect();
-    saved.sort_by_key(|checkpoint| Reverse(*checkpoint));
-    let old = saved.into_iter().skip(keep.max(1) - 1).map(Name::Saved);
-    let left_over = names.iter().copied().filter(|name| match name {
+    let removable = names.iter().copied().filter(|name| match name {
         Name::Run(run) => *run < last.run,
         Name::Partial(checkpoint) => *checkpoint < last,
         Name::Removed(_) => true,
-        Name::Saved(_) => false,
+        Name::Saved(checkpoint) => *checkpoint != last && expired.contains(name),
     });
-    old.chain(left_over).collect()
+    removable.collect()
 }
 
 /// Another attempt of the same job has taken over.
@@ -197,21 +187,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_newest_checkpoints_are_kept(names in prop::collection::vec(any_name(), 0..20), step in 0..6u64, run in 1..5u64, keep in 0..4usize) {
+        fn only_expired_checkpoints_are_removed(names in prop::collection::vec(any_name(), 0..20), step in 0..6u64, run in 1..5u64, expired in prop::collection::vec(any_name(), 0..20)) {
             let last = at(step, run);
             let mut names = names;
             names.push(Name::Saved(last));
             // Names in a directory are unique.
             names.sort_by_key(ToString::to_string);
             names.dedup();
-            let gone = removable(&names, last, keep);
+            let gone = removable(&names, last, &expired);
             prop_assert!(!gone.contains(&Name::Saved(last)));
             if newest_run(&names) > Some(run) {
                 prop_assert!(gone.is_empty());
             }
-            let saved: Vec<&Name> = names.iter().filter(|name| matches!(name, Name::Saved(_))).collect();
-            let left = saved.iter().filter(|name| !gone.contains(name)).count();
-            prop_assert!(left >= keep.max(1).min(saved.len()));
+            for name in gone.iter().filter(|name| matches!(name, Name::Saved(_))) {
+                prop_assert!(expired.contains(name));
+            }
         }
     }
 }

@@ -22,7 +22,8 @@ pub(crate) struct Request {
     pub(crate) ranks: u64,
     /// Whether this rank commits when all have written.
     pub(crate) commits: bool,
-    pub(crate) keep: usize,
+    /// The checkpoints to remove after the commit.
+    pub(crate) expired: Vec<Name>,
     pub(crate) file: Memory,
     /// The header's size, a multiple of the alignment. It is written last, so a file with a header
     /// is complete.
@@ -183,7 +184,7 @@ unsafe fn run(request: &Request, shared: &Shared) -> Result<Option<String>> {
     }
     let begun = Instant::now();
     let committed =
-        commit(&request.dir, request.checkpoint, request.ranks, request.keep, || shared.is_cancelled());
+        commit(&request.dir, request.checkpoint, request.ranks, &request.expired, || shared.is_cancelled());
     note(&format!("commit {step}"), begun, 0);
     committed
 }
@@ -269,7 +270,7 @@ mod tests {
                 rank: 1,
                 ranks: 2,
                 commits: false,
-                keep: 1,
+                expired: Vec::new(),
                 file: Memory { at: buffer[start..].as_mut_ptr(), bytes: ALIGNMENT },
                 header: ALIGNMENT,
                 check_at: 0,

@@ -247,3 +247,17 @@ def test_a_file_that_grows_is_registered_again(tmp_path):
         return pinned, standin.pinned_bytes()
 
     assert alone(body) == ([4, 4, 3, 8], 0)
+
+
+def test_tensors_that_differ_by_rank_are_found_on_the_device(tmp_path):
+    def body(rank):
+        state, checkpoints = {"equal": filled(1001, 1.0).half(), "own": filled(1000, 1.0)}, Checkpoints(tmp_path)
+        checkpoints.save(1, state)
+        state["own"][-1:].fill_(1.0 + rank)
+        checkpoints.save(2, state)
+        state["own"].zero_()
+        checkpoints.load(state)
+        return values(state["own"])
+
+    assert on_gpus(2, body) == [[1.0], [1.0, 2.0]]
+    assert alone(lambda: Checkpoints(tmp_path).load({"equal": filled(1001, 0.0).half()})) == 2
