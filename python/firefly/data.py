@@ -16,7 +16,7 @@ import os
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import count
+from itertools import count, islice
 from typing import Any
 from zlib import crc32
 
@@ -24,6 +24,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
+from .data_marks import HEAD, Marks, first_difference
 from .data_order import Order, batches_left, smallest_batch
 from .data_read import MapReader, Reader, Request, ShardReader, StreamReader, is_hugging_face_stream, too_small
 from .data_records import Records, write_records
@@ -39,6 +40,10 @@ _REJECTED_ARGUMENTS = {
     "in_order": "batches always come in order",
 }
 
+# torch starts each process with a random seed, which is unlikely to be this small.
+_MAX_USUAL_SEED = 1 << 32
+_SEED_AT_IMPORT = torch.initial_seed()
+
 
 class Batches:
     """The batches of a data set. Each iteration covers one epoch.
@@ -51,31 +56,34 @@ class Batches:
         dataset: Any,
         batch_size: int,
         *,
-        seed: int = 0,
+        seed: int | None = None,
         shuffle: bool | None = None,
         drop_last: bool = False,
         rank: int | Sequence[int] | None = None,
         ranks: int | None = None,
         group: dist.ProcessGroup | None = None,
+        check_order: bool = True,
         collate_fn: Callable[[list], Any] | None = None,
         **loader: Any,
     ) -> None:
         """Creates the loader.
 
         batch_size  the global batch size, over all ranks
-        seed        seeds the order and the samples' random numbers
+        seed        seeds the order and the samples' random numbers; by default the seed that rank 0 gave to
+                    `torch.manual_seed` if all of the job's processes share the batches, and otherwise 0
         shuffle     by default on for indexed and sharded data sets; a stream keeps its order
         drop_last   skip the samples of each epoch that do not fill a batch
         rank, ranks which part of each batch this process gets; by default its rank in `group`. A list of parts is
                     yielded in order, each collated separately
         group       the processes that share the batches; by default all of torch.distributed, or RANK and WORLD_SIZE
                     if that is not initialized
+        check_order compare the samples that an iterable gives to each rank and worker, and after a restart
         collate_fn, loader   DataLoader's own: num_workers, pin_memory, persistent_workers, prefetch_factor, ...
         """
         for name in loader:
             if name in _REJECTED_ARGUMENTS:
                 raise TypeError(f"Batches takes no `{name}`: {_REJECTED_ARGUMENTS[name]}")
-        for name, number, least in (("batch_size", batch_size, 1), ("seed", seed, 0)):
+        for name, number, least in (("batch_size", batch_size, 1), ("seed", 0 if seed is None else seed, 0)):
             if not isinstance(number, int) or number < least:
                 raise ValueError(f"{name} must be an integer of at least {least}, not {number!r}")
         if (rank is None) != (ranks is None):
@@ -105,13 +113,18 @@ class Batches:
         # The same attributes as DataLoader.
         self.dataset, self.batch_size, self.drop_last = dataset, batch_size, drop_last
         self._length = length
-        self._seed, self._epoch, self._position = seed, 0, 0
+        self._seed_pending = seed is None
+        self._seed, self._epoch, self._position = _manual_seed() if seed is None else seed, 0, 0
+        self._check_order = check_order
+        self._marks: Marks = {}
+        # An iterable without fingerprints of its own is identified by the first samples of the current epoch.
+        self._identified_by_head = not (mapped or (length is None and is_hugging_face_stream(dataset)))
         self._weight = 1.0
         self._size = 0
         self._iteration: object = None
         # Until its samples are fingerprinted, the data set is assumed to match the loaded state.
         self._identity = Identity(length, None if mapped or lengths is None else crc32(repr(lengths).encode()))
-        self._fingerprinted = not (mapped or (length is None and is_hugging_face_stream(dataset)))
+        self._fingerprinted = self._identified_by_head
         self._skips = mapped or all(hasattr(each, "skip") for each in getattr(dataset, "shards", [dataset]))
 
         settings = (batch_size, length, self._shuffle, drop_last, collate_fn or default_collate)
@@ -162,9 +175,13 @@ class Batches:
         number = None
         if self._length is not None:
             number = batches_left(self._position, self.batch_size, self._length, self.drop_last)
+        self._settle_seed(ranks)
         first = Request(self._seed, self._epoch, self._position, 0, parts[0], ranks)
         workers = max(1, self._loader.num_workers)
-        self._requests.next = _requests(first, number, parts, workers, fingerprint=not self._fingerprinted)
+        # A lone reader of shards has nothing to compare, and would open a shard only for that.
+        compares = not hasattr(self.dataset, "shards") or workers > 1 or self._communicates(ranks)
+        probes = workers if self._check_order and compares and not _has_indices(self.dataset) else 0
+        self._requests.next = _requests(first, number, parts, workers, not self._fingerprinted, probes)
         if self._position and not self._skips and parts[0] == 0:
             self._skips = True  # warn only once
             warnings.warn(
@@ -176,9 +193,16 @@ class Batches:
             # Before the workers do: a wrapped Hugging Face stream adds up concurrent changes of its epoch.
             self.dataset.set_epoch(self._epoch)
         responses = iter(self._loader)
-        changed = None if self._fingerprinted else self._compare(next(responses)[2])
-        self._agree(parts, ranks, changed or self._too_few(ranks))
-        for at, (size, mine, batch) in enumerate(responses, 1):
+        changed, self._marks = None, {}
+        if not self._fingerprinted:
+            _, _, fingerprints, self._marks = next(responses)
+            changed = self._compare(fingerprints)
+        for *_, marks in islice(responses, probes):
+            changed = self._add_marks(marks) or changed
+        self._agree(parts, ranks, changed or self._compare_head() or self._too_few(ranks))
+        for at, (size, mine, batch, marks) in enumerate(responses, 1):
+            if probes and marks and (error := self._add_marks(marks)):
+                raise ValueError(error)
             if size == 0:
                 break
             self._size = size
@@ -188,6 +212,9 @@ class Batches:
             yield batch
             if self._iteration is not this:
                 raise RuntimeError("this iterator is invalid: another loop has started, or a state was loaded")
+        if probes:
+            # Orders can also diverge after the first samples, for example at the second file.
+            self._agree(parts, ranks, None)
         self._epoch, self._position = self._epoch + 1, 0
 
     def state_dict(self) -> dict[str, Any]:
@@ -208,14 +235,15 @@ class Batches:
                 f"the state was saved with shuffle={saved.shuffle}, and these batches have {self._shuffle}"
             )
         if not accept_changes:
-            changed = saved.identity.difference(self._identity)
+            changed = saved.identity.difference(self._comparable())
             if changed:
                 raise ValueError(_CHANGED.format(changed))
         if self._length is not None and saved.position > self._length:
             raise ValueError(f"cannot resume at sample {saved.position}: the data set has only {self._length} samples")
-        if not self._fingerprinted:
+        if self._identified_by_head or not self._fingerprinted:
             self._identity = replace(self._identity, fingerprints=() if accept_changes else saved.identity.fingerprints)
         self._seed, self._epoch, self._position = saved.seed, saved.epoch, saved.position
+        self._seed_pending &= (saved.epoch, saved.position) == (0, 0)
         self._iteration = None
 
     def _rank(self) -> tuple[tuple[int, ...], int]:
@@ -227,6 +255,47 @@ class Batches:
         if rank < 0:
             raise ValueError("this process is not in the `group` that shares the batches")
         return (rank,), dist.get_world_size(self._group)
+
+    def _communicates(self, ranks: int) -> bool:
+        """Whether there are other processes to compare with."""
+        return _distributed() and (ranks > 1 or self._group is not None) and dist.get_world_size(self._group) > 1
+
+    def _gather(self, value: Any) -> list[Any]:
+        everyone: list[Any] = [None] * dist.get_world_size(self._group)
+        dist.all_gather_object(everyone, value, group=self._group)
+        return everyone
+
+    def _settle_seed(self, ranks: int) -> None:
+        """Replaces this process's own `torch.manual_seed`, because scripts often add their rank to it."""
+        processes = dist.get_world_size() if _distributed() else max(ranks, int(os.environ.get("WORLD_SIZE") or 1))
+        seeds = self._gather(self._seed) if self._communicates(ranks) else [self._seed]
+        if self._seed_pending:
+            # Processes outside the group, such as other pipeline stages, may need the same batches.
+            self._seed, self._seed_pending = seeds[0] if len(seeds) == processes else 0, False
+
+    def _add_marks(self, marks: Marks) -> str | None:
+        """Records a worker's marks, and returns an error message if they contradict another's."""
+        position = first_difference(self._marks, marks)
+        self._marks.update(marks)
+        return None if position is None else _OTHER_ORDER.format(position, "this rank's workers")
+
+    def _comparable(self) -> Identity:
+        """The identity without the fingerprints that depend on the epoch."""
+        return replace(self._identity, fingerprints=()) if self._identified_by_head else self._identity
+
+    def _compare_head(self) -> str | None:
+        """Records an iterable's first samples, and returns an error message if this epoch began with others."""
+        if not self._identified_by_head:
+            return None
+        before = dict(enumerate(self._identity.fingerprints)) if self._position else {}
+        if (position := first_difference(before, self._marks)) is not None:
+            return (
+                _CHANGED.format(f"has another sample at position {position} (does it shuffle without a seed?)")
+                + ". If only the augmentations differ, pass `check_order=False`"
+            )
+        head = tuple(self._marks[at] for at in range(HEAD) if at in self._marks)
+        self._identity = replace(self._identity, fingerprints=head)
+        return None
 
     def _too_few(self, ranks: int) -> str | None:
         """Returns an error message if a rank would get no sample, and so could not take part in a step."""
@@ -258,7 +327,7 @@ class Batches:
 
     def _agree(self, parts: tuple[int, ...], ranks: int, error: str | None) -> None:
         """Raises on every rank if one has an error, or if their settings differ."""
-        if ranks > 1 and _distributed():
+        if self._communicates(ranks):
             mine = {
                 "error": error,
                 "parts": parts,
@@ -266,10 +335,14 @@ class Batches:
                 "batch_size": self.batch_size,
                 "drop_last": self.drop_last,
                 "state": self.state_dict(),
+                "identity": self._comparable(),
+                "marks": self._marks if self._check_order else {},
             }
-            everyone: list[Any] = [None] * dist.get_world_size(self._group)
-            dist.all_gather_object(everyone, mine, group=self._group)
+            everyone = self._gather(mine)
             error = _disagreement(everyone)
+            if not error:
+                # Rounding must not make the ranks' states differ.
+                self._identity = State.from_dict(everyone[0]["state"]).identity
         if error:
             raise ValueError(error)
 
@@ -277,6 +350,11 @@ class Batches:
 _CHANGED = (
     "the data set changed since the state was saved: it {}. Use the original data set, or call "
     "load_state_dict(state, accept_changes=True), which may skip or repeat samples of this epoch"
+)
+_OTHER_ORDER = (
+    "sample {} of the data set differs between {}, so samples would be lost. Batches splits the data itself: remove "
+    "any split by rank or worker, and draw random numbers from a fixed seed, or from `random` or the global generators "
+    "of torch and numpy. If only the augmentations differ, pass `check_order=False`"
 )
 
 
@@ -293,13 +371,21 @@ def _disagreement(everyone: list[dict[str, Any]]) -> str | None:
         for name in ("seed", "epoch", "position", "shuffle"):
             if state[name] != usual[name]:
                 return f"ranks differ: `{name}` is {state[name]} on rank {at} and {usual[name]} on rank 0"
-        other = State.from_dict(usual).identity.difference(State.from_dict(state).identity)
+        other = everyone[0]["identity"].difference(each["identity"])
         if other:
             return f"rank {at} has a different data set from rank 0: in comparison, it {other}"
+        if (position := first_difference(everyone[0]["marks"], each["marks"])) is not None:
+            return _OTHER_ORDER.format(position, f"ranks 0 and {at}")
     missing = set(range(everyone[0]["ranks"])).difference(*(each["parts"] for each in everyone))
     if missing:
         return f"no process has rank {min(missing)} of {everyone[0]['ranks']}: its part of each batch would be missing"
     return None
+
+
+def _manual_seed() -> int:
+    """The seed that the script gave to `torch.manual_seed`, or 0."""
+    seed = torch.initial_seed()
+    return seed if seed < _MAX_USUAL_SEED or seed != _SEED_AT_IMPORT else 0
 
 
 def _distributed() -> bool:
@@ -325,12 +411,13 @@ def _lengths(dataset: Any) -> list[int] | None:
 
 
 def _requests(
-    first: Request, number: int | None, parts: tuple[int, ...], workers: int, fingerprint: bool
+    first: Request, number: int | None, parts: tuple[int, ...], workers: int, fingerprint: bool, probes: int
 ) -> Iterator[Request | None]:
     """Yields the requests of one iteration: `parts` of `number` batches, or of all batches if `number` is None."""
     # Not a method, because an abandoned iteration must not keep its `Batches` and their workers alive.
     if fingerprint:
         yield None
+    yield from [first._replace(probe=True)] * probes
     for each in count() if number is None else range(number):
         for at, part in enumerate(parts):
             # The DataLoader gives requests to its workers in turn.

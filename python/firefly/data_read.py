@@ -2,7 +2,8 @@
 
 To torch's DataLoader, a reader is a map-style data set whose items are batches and whose indices are `Request`s. A
 request holds everything that the order depends on, and the DataLoader returns responses in request order. A response
-is the global batch size (0 after the last batch), this rank's number of samples, and those samples, collated.
+is the global batch size (0 after the last batch), this rank's number of samples, those samples, collated, and the
+marks of the samples that were read for it.
 """
 
 import copy
@@ -13,7 +14,7 @@ import zlib
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import accumulate, islice
+from itertools import accumulate, chain, islice, repeat
 from typing import Any, NamedTuple
 
 import numpy
@@ -22,6 +23,7 @@ from torch.utils.data import Dataset, Subset, get_worker_info
 from torch.utils.data._utils import worker
 
 from . import _trace
+from .data_marks import HEAD, Marks, is_marked, mark
 from .data_order import Order, Turns, batch_at, share
 from .data_records import detached, reads_batches
 from .data_state import probe_indices
@@ -38,9 +40,11 @@ class Request(NamedTuple):
     ranks: int
     following: tuple[int, int] | None = None
     """The number and the rank of the next request to the same worker."""
+    probe: bool = False
+    """Asks only for the marks of the epoch's first samples."""
 
 
-Response = tuple[int, int, Any]
+Response = tuple[int, int, Any, Marks]
 
 _STREAM_PROBE_SAMPLES = 16
 
@@ -63,9 +67,15 @@ class Reader(Dataset[Response]):
         self.size, self.length, self.shuffle, self.drop_last, self.collate = size, length, shuffle, drop_last, collate
         self.epoch: tuple[int, int] | None = None
         self.order = Order(0, 0)
+        self.marks: Marks = {}
 
     def __getitem__(self, request: Request | None) -> Response:
         """Reads a batch. The request None asks for the data set's fingerprints."""
+        response = self._respond(request)
+        marks, self.marks = self.marks, {}
+        return *response, marks
+
+    def _respond(self, request: Request | None) -> tuple[int, int, Any]:
         if request is None:
             with _preserved_random_state():
                 return 0, 0, self.fingerprints()
@@ -73,6 +83,9 @@ class Reader(Dataset[Response]):
             if self.epoch != (request.seed, request.epoch):
                 self.epoch = request.seed, request.epoch
                 self.begin(request.seed, request.epoch)
+            if request.probe:
+                self.probe()
+                return 0, 0, None
             batch = self.batch(request)
             if not batch:
                 return 0, 0, None
@@ -91,6 +104,10 @@ class Reader(Dataset[Response]):
     def begin(self, seed: int, epoch: int) -> None:
         """Starts or resumes an epoch."""
         self.order = Order(seed, epoch, self.length, self.shuffle)
+
+    def probe(self) -> None:
+        """Marks the epoch's first samples."""
+        raise NotImplementedError
 
     def batch(self, request: Request) -> range:
         assert self.length is not None
@@ -144,15 +161,18 @@ class MapReader(Reader):
         fingerprints = []
         assert self.length is not None
         for index in probe_indices(self.length):
-            first, again = (self._fingerprint(index) for _ in range(2))
+            (first, marked), (again, marked_again) = (self._fingerprint(index) for _ in range(2))
             if first != again:
                 return index
             fingerprints.append(first)
+            if marked == marked_again:
+                self.marks[index] = marked
         return fingerprints
 
-    def _fingerprint(self, index: int) -> tuple[int, float]:
+    def _fingerprint(self, index: int) -> tuple[tuple[int, float], tuple[int, float]]:
         _seed(index)
-        return fingerprint(self.dataset[index])
+        sample = self.dataset[index]
+        return fingerprint(sample), mark(sample)
 
 
 def _resolve(dataset: Any, indices: list[int]) -> tuple[Any, list[int]]:
@@ -193,14 +213,43 @@ class _IterableReader(Reader):
             self.dataset = _stream_at(self.dataset, epoch)
         elif hasattr(self.dataset, "set_epoch"):
             self.dataset.set_epoch(epoch)
+        self.shards = getattr(self.dataset, "shards", [self.dataset]) if self.length else [self.dataset]
+        # The shard that the epoch starts with, and the position of its first sample's seed.
+        self.marked = self.first_seed = 0
+        self.head_marks: Marks | None = None
+        # The probe's samples are used, because reading may have consumed them.
+        self.probed: Iterator | None = None
 
-    @staticmethod
-    def open(samples: Any, place: int) -> tuple[Iterator, int]:
+    def probe(self) -> None:
+        if self.head_marks is None:
+            head = []
+            with _no_worker(), suppress(StopIteration):
+                iterator, _ = self.open(self.marked, 0)
+                for place in range(HEAD):
+                    _seed(self.order.seed(self.first_seed + place))
+                    head.append(next(iterator))
+            self.probed, self.head_marks = chain(head, iterator), self.marks
+        self.marks = dict(self.head_marks)
+
+    def open(self, shard: int, place: int) -> tuple[Iterator, int]:
         """Returns an iterator and the index of its next sample: `place`, or 0 if the data set cannot skip."""
+        samples = self.shards[shard]
+        # `__iter__` may shuffle at once, instead of at the first sample.
+        _seed(self.order.seed(~shard))
         # Hugging Face's `skip` gives another order after epoch 0, and it reads the skipped samples anyway.
         if place and hasattr(samples, "skip") and not is_hugging_face_stream(samples):
             return iter(samples.skip(place)), place
-        return iter(samples), 0
+        if shard != self.marked:
+            return iter(samples), 0
+        probed, self.probed = self.probed, None
+        return probed or self._marking(iter(samples)), 0
+
+    def _marking(self, samples: Iterator) -> Iterator:
+        # An iterator need not have `__iter__`.
+        for place, sample in enumerate(map(next, repeat(samples))):
+            if is_marked(place):
+                self.marks[place] = mark(sample)
+            yield sample
 
 
 class ShardReader(_IterableReader):
@@ -215,7 +264,8 @@ class ShardReader(_IterableReader):
     def begin(self, seed: int, epoch: int) -> None:
         super().begin(seed, epoch)
         self.turns = Turns(self.lengths, Order(seed, epoch, len(self.lengths), self.shuffle))
-        self.shards = getattr(self.dataset, "shards", [self.dataset])
+        self.marked = self.turns.at(0)[0]
+        self.first_seed = self.starts[self.marked]
         self.opened.clear()
 
     def samples(self, positions: range) -> list:
@@ -229,7 +279,7 @@ class ShardReader(_IterableReader):
     def _read(self, shard: int, place: int, number: int) -> list:
         iterator, at = self.opened.pop(shard, (None, 0))
         if iterator is None or at > place:
-            iterator, at = self.open(self.shards[shard], place)
+            iterator, at = self.open(shard, place)
         samples = []
         for each in range(at, place + number):
             _seed(self.order.seed(self.starts[shard] + each))
@@ -274,7 +324,7 @@ class StreamReader(_IterableReader):
         iterator, self.iterator = self.iterator, None
         with _no_worker():
             if iterator is None or keep < self.at:
-                iterator, self.at = self.open(self.dataset, keep)
+                iterator, self.at = self.open(0, keep)
                 self.read.clear()
                 self.ended = False
             while not self.ended and self.at + len(self.read) < start + 2 * self.size:
@@ -297,7 +347,7 @@ class StreamReader(_IterableReader):
         return batch_at(request.first, request.number, self.size, end, self.drop_last)
 
     def fingerprints(self) -> list[tuple[int, float]] | int:
-        """Only Hugging Face streams are probed. Reading another stream may consume its samples."""
+        """Only for Hugging Face streams. Reading another stream may consume its samples."""
         found = []
         with _no_worker():
             for _ in range(2):

@@ -300,7 +300,7 @@ def test_weights_make_the_mean_over_ranks_that_of_the_batch():
         for parts in zip(*everyone, strict=True):
             means.append(sum(part.mean() * each.weight for (part,), each in zip(parts, everyone, strict=True)) / ranks)
             weights.update(each.weight for each in everyone)
-        (alone,) = [Batches(TensorDataset(values), 10)]
+        (alone,) = [Batches(TensorDataset(values), 10, seed=0)]
         assert torch.allclose(torch.stack(means), torch.stack([part.mean() for (part,) in alone]))
         assert (weights == {1.0}) == (ranks == 1)
 
