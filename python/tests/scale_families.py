@@ -83,3 +83,22 @@ def samples(family):
 
 def case(family, training=True, **options):
     return Case(partial(make, family, training), samples(family), 8, clip=1.0, **options)
+
+
+class PredictingDeepseek(torch.nn.Module):
+    """transformers' DeepSeek-V3 with one more of its layers, which predicts the token after the next."""
+
+    def __init__(self):
+        super().__init__()
+        self.main = make("DeepSeek-V3", num_hidden_layers=4, pad_token_id=None)
+        self.join = torch.nn.Linear(32, 16, bias=False)
+        self.block = make("DeepSeek-V3").model.layers[1]
+
+    def forward(self, input_ids):
+        model, tokens = self.main.model, input_ids[:, :-2]
+        output = self.main(tokens, output_hidden_states=True, use_cache=False)
+        hidden = self.join(torch.cat([output.hidden_states[-1], model.embed_tokens(input_ids[:, 1:-1])], -1))
+        rotary = model.rotary_emb(hidden, torch.arange(tokens.shape[1]).unsqueeze(0))
+        logits = self.main.lm_head(model.norm(self.block(hidden, position_embeddings=rotary)))
+        loss = torch.nn.functional.cross_entropy(output.logits.flatten(0, 1), input_ids[:, 1:-1].flatten())
+        return loss + 0.3 * torch.nn.functional.cross_entropy(logits.flatten(0, 1), input_ids[:, 2:].flatten())

@@ -10,7 +10,6 @@ import torch.distributed.pipelining.schedules  # slow to import: once here inste
 from firefly import scale
 from firefly.scale.backward import InBackward
 from firefly.scale.ddp import DistributedDataParallel
-from firefly.scale.stages import Call, split
 from harness import run
 from scale_compare import Case, sgd
 from scale_models import whole
@@ -225,33 +224,6 @@ def test_methods_other_than_forward_train_or_are_refused():
         assert model.weight.grad.item() == 0.5
 
     run(2, body)
-
-
-class Auxiliary(nn.Linear):
-    aux = 0.0
-
-    def forward(self, x):
-        x = super().forward(x)
-        self.aux = x.square().mean()
-        return x
-
-
-class WithAuxiliaryLoss(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.layers = nn.Sequential(Auxiliary(4, 4), Auxiliary(4, 4))
-
-    def forward(self, x):
-        return self.layers(x).mean() + sum(getattr(layer, "aux", 0.0) for layer in self.layers)
-
-
-def test_a_pipeline_refuses_auxiliary_losses_of_earlier_stages():
-    def body(rank):
-        (stage,) = split(WithAuxiliaryLoss(), 2, [0])
-        with pytest.raises(scale.PlanError, match="layers.0.aux keeps a result, such as an auxiliary loss"):
-            stage(call=Call((torch.ones(2, 4),), {}, lambda output: output))
-
-    run(1, body, init=False)
 
 
 class SharedEnds(nn.Module):

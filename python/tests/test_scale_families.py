@@ -71,8 +71,7 @@ def test_representative_families():
             running, _ = each.check(plan)
             assert parameter_bytes(running.parts) < fraction * parameter_bytes([each.reference()[0]]), family
         each.check("ep=2", manual=True)
-        with pytest.raises(scale.PlanError, match="pp cannot split MixtralForCausalLM with output_router_logits"):
-            replace(each, make=partial(make, "Mixtral", output_router_logits=True)).train("pp=2")
+        case("T5").check("pp=2 schedule=dualpipe microbatch=4")
 
     run(2, body)
 

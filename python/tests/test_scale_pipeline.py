@@ -200,7 +200,8 @@ def test_two_stages():
         whole_batches()
         memory(rank)
         haiscale(rank)
-        refusals(rank)
+        with pytest.raises(PlanError, match="cannot split Words into 9 stages: it has no .* of at least 9 layers"):
+            split(Words(), 9, [0])
 
     def whole_batches():
         """Hugging Face's convention: named inputs, and an output object with the loss."""
@@ -258,37 +259,6 @@ def test_two_stages():
             for name, param in pipe.named_parameters():
                 name = name.removeprefix("module.").removeprefix("0.").removeprefix("1.")
                 torch.testing.assert_close(param.grad, whole.get_parameter(name).grad, rtol=1e-4, atol=1e-6)
-
-    def refusals(rank):
-        class Skips(Words):
-            def forward(self, tokens):
-                first = hidden = self.words(tokens)
-                for layer in self.layers:
-                    hidden = layer(hidden, 1, None)
-                return self.head(hidden + first)
-
-        class Between(Words):
-            def forward(self, tokens):
-                hidden = self.words(tokens)
-                for layer in self.layers:
-                    hidden = layer(hidden, 1, None) / 2
-                return self.head(hidden)
-
-        loss, tokens = next_word, torch.zeros(2, 6, dtype=torch.long)
-        for model, at, message in (
-            (Skips(), 1, "Skips at layers.3: words.weight is needed on both sides"),
-            (Between(), 0, r"Between after layers.1: .* one tensor that is passed unchanged to the next layer"),
-        ):
-            (part,) = split(model, 2, [at])
-            with pytest.raises(PlanError, match=message):
-                part(*[torch.zeros(2, 6, 8)] * at, call=Call((tokens,), {}, lambda output: loss(output, tokens)))
-        with pytest.raises(
-            PlanError, match="pp=9 does not fit Words: it has no Sequential or ModuleList of at least 9 layers"
-        ):
-            split(Words(), 9, [0])
-        same = Twice()
-        with pytest.raises(PlanError, match="share one tensor: 0.matrix.weight, 1.matrix.weight, 2.matrix.weight"):
-            split(nn.Sequential(same, same, same), 3, [0])
 
     run(2, body)
 

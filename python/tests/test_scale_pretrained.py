@@ -114,7 +114,7 @@ def test_tied_renamed_and_fused_tensors_load_and_save(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("plan", ["dp=2", "zero=1", "zero=3", "tp=2", "pp=2"])
 def test_every_family_loads_and_saves(plan, tmp_path):
-    body = cases(*((family, plan) for family in FAMILIES if (family, plan) != ("T5", "pp=2")))
+    body = cases(*((family, plan) for family in FAMILIES))
     run(2, lambda rank: body(tmp_path))
 
 

@@ -4,6 +4,7 @@ import dataclasses
 from itertools import product
 
 import pytest
+from firefly.scale.dualpipe import dualpipe
 from firefly.scale.schedule import (
     Action,
     Schedule,
@@ -54,6 +55,17 @@ def test_zero_bubble_schedules():
         bound = (ranks - 1) * (1 + 2 - 2) if microbatches >= ranks else 3 * (ranks - 1)
         assert max(played.idle) <= bound * chunks, size
         assert max(played.held) <= (ranks if chunks == 1 else most_held(ranks, chunks)), size
+
+
+def test_dualpipe_schedules():
+    for ranks, microbatches in product(RANKS, range(1, 20)):
+        size = f"{ranks} ranks, {microbatches} microbatches"
+        schedule = dualpipe(ranks, microbatches)
+        # Its stages are half as large as those of 1F1B, which is idle for 3 * (ranks - 1).
+        played = play(schedule, 0.5, 0.5, 0.5)
+        assert max(played.idle) <= (ranks - 1) * (1 if microbatches >= 2 * ranks else 3), size
+        assert max(played.held) <= 2 * ranks + 1, size
+        assert schedule.ranks() == [*range(ranks), *reversed(range(ranks))], size
 
 
 def with_actions(schedule, rank, actions):

@@ -31,13 +31,12 @@ from firefly.data_order import share
 from .experts import ddp_ignored, expert_groups, moe_layers
 from .fused_experts import Dispatcher
 from .memory import format_bytes
-from .pipeline import SCHEDULES
+from .pipeline import SCHEDULES, split
 from .plan import Plan, PlanError
 from .processes import Finished, ScriptError, in_subprocesses, resolve_plan, run_script
 from .run import Run
 from .schedule import Schedule, play
 from .shard import Sharder
-from .stages import Call, split
 from .step import Part
 from .tensor import keep_ties
 from .tree import map_tensors, total_bytes
@@ -111,12 +110,11 @@ class _Run(Run):
             for layer in moe_layers(model):
                 layer.experts.forward = partial(_even_load, layer.experts)  # type: ignore[method-assign]
             if self.plan.pp > 1:
-                number = self.plan.pp * SCHEDULES[self.plan.schedule][1]
-                stages = split(model, number, range(number))
+                stages = split(self, model, every=True)
             shared = super().shard(model, optimizer, loss, **options)
             if self._pipeline:
                 engine = self._pipeline.engine
-                engine.stage_outputs = partial(_stage_outputs, stages)
+                engine.router.models = dict(enumerate(stages))
                 engine.schedule = partial(_with_full_backwards, engine.schedule)
         if len(self._trained) == 1:
             self._memory = _Memory()
@@ -207,20 +205,12 @@ class _Memory(MemTracker):
         self.memory_tracking = modules
 
 
-def _stage_outputs(stages: Sequence[nn.Module], call: Call) -> list[torch.Tensor]:
-    """Returns each pipeline stage's output for a microbatch."""
-    given: list[torch.Tensor] = []
-    for stage in stages:
-        given.append(stage(*given[-1:], call=call))
-    return given
-
-
 def _with_full_backwards(make: Callable[[int, int], Schedule], ranks: int, microbatches: int) -> Schedule:
     """Merges split backward passes, which torch's memory tracker cannot follow."""
     schedule = make(ranks, microbatches)
     actions = [[each for each in actions if each.kind != "W"] for actions in schedule.actions]
     whole = [tuple(each._replace(kind="B") if each.kind == "I" else each for each in some) for some in actions]
-    return replace(schedule, actions=tuple(whole))
+    return replace(schedule, actions=tuple(whole), paired=frozenset())
 
 
 def _even_load(experts: Any, tokens: torch.Tensor, _: torch.Tensor) -> torch.Tensor:

@@ -1,7 +1,9 @@
 """The pipeline engine: Firefly's schedules on torch's stages and action runtime."""
 
 from collections.abc import Callable, Iterator, Sequence
-from itertools import groupby
+from contextlib import nullcontext
+from functools import partial
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -13,15 +15,23 @@ from torch.distributed.pipelining.schedules import _Action, _ComputationType, _P
 
 from firefly._torch_versions import since
 
+from .dualpipe import run_pair
 from .experts import divided_experts
+from .overlap import Overlap
+from .plan import PlanError
+from .replay import Call, Route
+from .routes import Router
 from .schedule import Action, Schedule, play
-from .stages import Call, check_call, ties
+from .stages import runner, ties
 from .tree import local, tensors
+from .world import gather, is_dry_run
 
 __all__ = ["Engine"]
 
-# The number of batch shapes with a cached runtime. A new shape costs the passes of one extra microbatch.
+# The number of batch shapes with a cached runtime. A new shape costs the forward pass of one extra microbatch.
 _MAX_CACHED_RUNTIMES = 64
+# With these settings, Hugging Face models collect a tensor from every layer.
+_COLLECTED_OUTPUTS = ("output_router_logits", "output_hidden_states", "output_attentions")
 
 
 class Engine:
@@ -43,60 +53,109 @@ class Engine:
         self._parts, self._group, self.schedule = list(parts), group, schedule
         self._replicas = replicas
         self._runtimes: dict[Any, tuple[_PipelineScheduleRuntime, list[_Stage]]] = {}
-        self.stage_outputs: Callable[[Call], Sequence[torch.Tensor]] | None = None
-        """Returns each stage's output for a microbatch without communication. If None, torch asks the other ranks."""
+        self._device = next((p.device for part in parts for p in part.parameters()), torch.device("cpu"))
+        self.ranks = schedule(group.size(), 1).ranks()
+        """The rank of each stage."""
+        self.router = Router(parts, self.ranks, group, replicas, self._device)
+        self._exchanges = any(gather(bool(divided_experts(*parts)), group))
+        # Whether the passes themselves contain collectives of the replicas.
+        self._coupled = self._exchanges or isinstance(parts[0], FSDPModule)
+        # Without an all-to-all to hide, a pair of passes would only delay the result of the first.
+        self._overlap = Overlap(self._device) if self._exchanges and schedule(2, 4).paired else None
         for part in parts:
+            runner(part).device = self._device
             if isinstance(part, FSDPModule):
                 # The runtime gathers parameters once per stage, not per pass. A split backward pass would not find
                 # resharded parameters, and would leave no gradients.
                 part.set_reshard_after_forward(False)
         with torch.no_grad():
-            for first, mine, other in self._tied(lambda param: param):
+            for first, param, other in self._tied(lambda param: param):
                 if not first:
-                    mine.copy_(other)
-        self._device = next((p.device for part in parts for p in part.parameters()), torch.device("cpu"))
+                    local(param).copy_(other)
 
-    def prepare(self, calls: Sequence[Call]) -> None:
-        """Builds the runtimes for these shapes ahead of `train`."""
-        for same_shape in _group_by_shape(calls):
-            self._runtime(same_shape, evaluate=False)
+    def prepare(self, calls: Sequence[Call], evaluate: bool = False) -> list[list[Call]]:
+        """Returns the calls in groups of one shape, and builds a runtime for each group that is new."""
+        cuts = {at for at in range(1, len(calls)) if _shapes(calls[at]) != _shapes(calls[at - 1])}
+        replicas = self._replicas if not is_dry_run() and (self._coupled or not evaluate) else None
+        rounds, missing = len(cuts) + 1, self._key(calls, evaluate) not in self._runtimes
+        if replicas is not None and replicas.size() > 1:
+            # Trial runs contain collectives, so all replicas make them if one has to.
+            state = torch.tensor([rounds, missing], device=self._device)
+            dist.all_reduce(state, dist.ReduceOp.MAX, group=replicas)
+            rounds, missing = state.tolist()
+            if rounds > 1:
+                cuts = self._align(cuts, len(calls), replicas) if self._coupled else cuts
+        bounds = [0, *sorted(cuts), len(calls)]
+        groups = [list(calls[begin:end]) for begin, end in pairwise(bounds)]
+        keys = [self._key(group, evaluate) for group in groups]
+        if rounds > 1:
+            mine = len(groups), any(key not in self._runtimes for key in keys)
+            rounds, missing = map(max, zip(*(gather(mine, replicas) if replicas else [mine]), strict=True))
+        for at in range(rounds if missing else 0):
+            group, key = groups[at % len(groups)], keys[at % len(groups)]
+            with torch.set_grad_enabled(not evaluate), torch.compiler.set_stance("force_eager"):
+                routes = self.router.find(group[0], together=replicas is not None)
+            if key not in self._runtimes:
+                self._runtimes[key] = self._build(routes, len(group), evaluate)
+        while len(self._runtimes) > max(_MAX_CACHED_RUNTIMES, len(keys)):
+            del self._runtimes[next(key for key in self._runtimes if key not in keys)]
+        return groups
+
+    def _align(self, cuts: set[int], calls: int, replicas: dist.ProcessGroup) -> set[int]:
+        """Returns where to cut this rank's calls, so that the collectives of each group match the other replicas'."""
+        everyone = gather((cuts, calls), replicas)
+        if len({count for _, count in everyone}) == 1:
+            return set().union(*(some for some, _ in everyone))
+        most = max(len(some) for some, _ in everyone)
+        if any(count <= most for _, count in everyone):
+            raise PlanError(
+                "pp with zero cannot train this batch: one rank has fewer microbatches than another has shapes of "
+                "microbatches. Choose a batch size that dp divides, and pass drop_last=True to run.batches"
+            )
+        return cuts | set([at for at in range(1, calls) if at not in cuts][: most - len(cuts)])
 
     def train(self, calls: Sequence[Call]) -> list[torch.Tensor]:
         """Runs forward and backward, and adds the gradient of the summed losses to `.grad`. Each call's `finish`
         computes its loss. Only the last rank gets the losses."""
         losses: list[torch.Tensor] = []
-        several = _group_by_shape(calls)
+        several = self.prepare(calls)
+        self.router.lend()
         for at, same_shape in enumerate(several):
             runtime, parts = self._runtime(same_shape, evaluate=False)
             for part in parts:
                 part.replicas = self._replicas if at == len(several) - 1 else None
             some: list[torch.Tensor] = []
-            runtime.step(**self._inputs(same_shape), losses=some)
+            with self._overlap.enabled() if self._overlap else nullcontext():
+                runtime.step(**self._inputs(same_shape), losses=some)
             losses += some
             for part in parts:
                 part.end_reduction()
-        for _, grad, other in self._tied(lambda param: param.grad):
-            grad.add_(other)
+        self.router.return_gradients()
+        for _, param, other in self._tied(_gradient):
+            # A parameter that neither stage used has no gradient, as in one process.
+            if param.grad is not None or other.any():
+                param.grad = torch.zeros_like(param) if param.grad is None else param.grad
+                local(param.grad).add_(other)
         return losses
 
     def evaluate(self, calls: Sequence[Call]) -> None:
         """Runs forward only. On the last rank, each call's `finish` receives the output."""
-        for same_shape in _group_by_shape(calls):
+        several = self.prepare(calls, evaluate=True)
+        self.router.lend()
+        for same_shape in several:
             runtime, _ = self._runtime(same_shape, evaluate=True)
             with torch.no_grad():
                 runtime.eval(**self._inputs(same_shape))
 
-    def _tied(self, part_of: Callable[[nn.Parameter], Any]) -> Iterator[tuple[bool, torch.Tensor, torch.Tensor]]:
-        """Yields, for each parameter tied to one on another rank: whether this stage comes first, the local tensor
-        and the remote tensor."""
-        size, rank = self._group.size(), self._group.rank()
+    def _tied(self, part_of: Callable[[nn.Parameter], Any]) -> Iterator[tuple[bool, nn.Parameter, torch.Tensor]]:
+        """Yields, for each parameter tied to one on another rank: whether this stage comes first, the parameter, and
+        the other rank's `part_of` it."""
+        rank = self._group.rank()
         for tie in ties(self._parts[0]):
-            ranks = [stage % size for stage in tie.stages]
-            # Two stages on one rank share the parameter object.
-            if rank in ranks and ranks[0] != ranks[1]:
+            if rank in (ranks := [self.ranks[stage] for stage in tie.stages]):
                 at = ranks.index(rank)
-                whole = part_of(self._parts[tie.stages[at] // size].get_parameter(tie.names[at]))
-                if whole is None:  # a frozen parameter has no gradient
+                param = self.router.parts[tie.stages[at]].get_parameter(tie.names[at])
+                if (whole := part_of(param)) is None:
                     continue
                 mine = local(whole)
                 other = torch.empty_like(mine)
@@ -104,7 +163,7 @@ class Engine:
                 dist.recv(other, group=self._group, group_src=ranks[1 - at])
                 if sent is not None:
                     sent.wait()
-                yield at == 0, mine, other
+                yield at == 0, param, other
 
     def _inputs(self, calls: Sequence[Call]) -> dict[str, Any]:
         # The real targets are in the calls. torch needs placeholders to infer shapes.
@@ -116,35 +175,55 @@ class Engine:
             "return_outputs": False,
         }
 
+    def _key(self, calls: Sequence[Call], evaluate: bool) -> tuple[Any, ...]:
+        """Each of torch's runtimes supports one microbatch count and one shape."""
+        model = self._parts[0]
+        settings = [bool(getattr(getattr(model, "config", None), name, None)) for name in _COLLECTED_OUTPUTS]
+        return len(calls), evaluate, model.training, *settings, _shapes(calls[0])
+
     def _runtime(self, calls: Sequence[Call], evaluate: bool) -> tuple[_PipelineScheduleRuntime, "list[_Stage]"]:
-        """Returns a cached runtime. Each of torch's runtimes supports one microbatch count and one shape."""
-        check_call(self._parts[0], calls[0])
-        key = len(calls), evaluate, _shapes(calls[0])
-        if key not in self._runtimes:
-            ranks, rank = self._group.size(), self._group.rank()
-            schedule = self.schedule(ranks, len(calls))
-            play(schedule)
-            given = [(), *((each,) for each in self.stage_outputs(calls[0]))] if self.stage_outputs else None
-            mine = []
-            for stage, part in zip(range(rank, schedule.stages, ranks), self._parts, strict=True):
-                known: dict[str, Any] = {"input_args": given[stage], "output_args": given[stage + 1]} if given else {}
-                mine.append(_Stage(part, stage, schedule.stages, self._device, group=self._group, **known))
-            runtime = _Runtime(mine, len(calls), loss_fn=lambda loss, target: loss, scale_grads=False)
-            runtime.pipeline_order = dict(enumerate(map(_torch_actions, schedule.actions)))
-            runtime._prepare_schedule_with_comms(runtime.pipeline_order)
-            if len(self._runtimes) == _MAX_CACHED_RUNTIMES:
-                del self._runtimes[next(iter(self._runtimes))]
-            self._runtimes[key] = runtime, mine
+        """Returns the runtime that `prepare` has built, and selects its routes."""
+        key = self._key(calls, evaluate)
+        for stage in self._runtimes[key][1]:
+            runner(stage.submod).route = stage.route
         return self._runtimes[key]
 
+    def _build(self, routes: list[Route], microbatches: int, evaluate: bool) -> tuple[Any, "list[_Stage]"]:
+        schedule = self.schedule(self._group.size(), microbatches)
+        play(schedule)
+        given = [(), *map(_examples, routes)]
+        mine = []
+        for stage, part in self.router.parts.items():
+            shapes: dict[str, Any] = {"input_args": given[stage], "output_args": given[stage + 1]}
+            mine.append(_Stage(part, stage, schedule.stages, self._device, group=self._group, **shapes))
+            mine[-1].route = routes[stage]
+        runtime = _Runtime(mine, microbatches, loss_fn=lambda loss, target: loss, scale_grads=False)
+        paired = schedule.paired if self._overlap and not evaluate else frozenset()
+        runtime.pipeline_order = {rank: _torch_actions(some, paired) for rank, some in enumerate(schedule.actions)}
+        runtime._prepare_schedule_with_comms(runtime.pipeline_order)
+        if self._overlap:
+            runtime.register_custom_function(_ComputationType.OVERLAP_F_B, partial(run_pair, self._overlap))
+        return runtime, mine
 
-def _shapes(call: Call) -> tuple[torch.Size, ...]:
-    return tuple(each.shape for each in tensors((call.args, call.kwargs)))
+
+def _gradient(param: nn.Parameter) -> torch.Tensor | None:
+    """Returns zeros for an unused parameter, and None for a frozen one."""
+    return torch.zeros_like(param) if param.grad is None and param.requires_grad else param.grad
 
 
-def _group_by_shape(calls: Sequence[Call]) -> list[list[Call]]:
-    """Groups consecutive calls of the same shape."""
-    return [list(same_shape) for _, same_shape in groupby(calls, _shapes)]
+def _examples(route: Route) -> tuple[torch.Tensor, ...]:
+    """Returns tensors like those that a stage passes on. If that is its loss or nothing, they are one scalar."""
+    slots = [route.slots[slot] for slot in route.sent]
+    like = [
+        torch.empty(each.shape, dtype=each.dtype, requires_grad=each.requires_grad, device="meta") for each in slots
+    ]
+    return tuple(like) or (torch.empty((), device="meta"),)
+
+
+def _shapes(call: Call) -> tuple[Any, ...]:
+    """Returns what determines the calls and shapes in a microbatch's forward pass."""
+    shapes = [(each.shape, each.dtype) for each in tensors((call.args, call.kwargs))]
+    return *shapes, *((key, each if isinstance(each, bool) else each is None) for key, each in call.kwargs.items())
 
 
 class _OldRuntime(_PipelineScheduleRuntime):
@@ -152,15 +231,6 @@ class _OldRuntime(_PipelineScheduleRuntime):
 
     def _split_inputs(self, args: Any, kwargs: Any = None) -> Any:
         return [()] * len(kwargs["calls"]), [{"call": call} for call in kwargs["calls"]]
-
-    def _initialize_stages(self, *args: Any, **kwargs: Any) -> None:
-        # Shape inference runs a microbatch, which must not count towards running statistics or the load of experts.
-        modules = [] if self._stages_forward_initialized else [stage.submod for stage in self._stages]
-        saved = [(buffer, buffer.clone()) for module in modules for buffer in module.buffers()]
-        super()._initialize_stages(*args, **kwargs)
-        with torch.no_grad():
-            for buffer, value in saved:
-                buffer.copy_(value)
 
 
 _Runtime = _PipelineScheduleRuntime if since(14) else _OldRuntime
@@ -173,7 +243,37 @@ class _Stage(PipelineStage):
     """
 
     replicas: dist.ProcessGroup | None = None
+    route: Route
     _reductions: Sequence[tuple[Any, int, list[torch.Tensor]]] = ()
+
+    def forward_one_chunk(self, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return super().forward_one_chunk(*args, **kwargs)
+        except RuntimeError as error:
+            # torch replaces the message with a description of the microbatch.
+            if isinstance(error.__cause__, PlanError):
+                raise error.__cause__ from None
+            raise
+
+    def backward_one_chunk(
+        self, bwd_chunk_id: int, loss: Any = None, full_backward: bool = True, last_backward: bool = False
+    ) -> None:
+        super().backward_one_chunk(bwd_chunk_id, loss, full_backward or not self.route.separable, last_backward)
+
+    def backward_weight_one_chunk(self, bwd_chunk_id: int, last_backward: bool = False) -> None:
+        if self.route.separable:
+            super().backward_weight_one_chunk(bwd_chunk_id, last_backward)
+
+    def get_local_bwd_output(self, mb_index: int) -> Any:
+        # In an evaluation, torch also asks for the gradients between two stages of one rank.
+        return super().get_local_bwd_output(mb_index) if self.has_backward else None
+
+    def set_local_bwd_input(self, next_stage_bwd_outputs: Any, mb_index: int) -> None:
+        if self.has_backward:
+            super().set_local_bwd_input(next_stage_bwd_outputs, mb_index)
+
+    def _post_metadata_inference_cleanup(self) -> None:
+        """torch infers no shapes here, and would discard the sharded gradients of this step's other shapes."""
 
     def perform_reduce_grad(self, grad_scale_factor: int) -> None:
         if self.replicas is None or isinstance(self.submod, FSDPModule):
@@ -204,11 +304,11 @@ def _all_reduce(tensors: list[torch.Tensor], group: dist.ProcessGroup) -> Any:
     return work
 
 
-def _torch_actions(actions: Sequence[Action]) -> list[_Action | None]:
-    # In a split backward pass, torch 2.12 counts the gradient of a module twice if a stage calls it twice.
-    kinds = {} if since(13) else {"I": "B", "W": None}
-    return [
-        _Action(action.stage, _ComputationType(kind), action.microbatch)
-        for action in actions
-        if (kind := kinds.get(action.kind, action.kind))
-    ]
+def _torch_actions(actions: Sequence[Action], paired: frozenset[Action]) -> list[_Action | None]:
+    found: list[_Action | None] = []
+    for previous, action in zip([None, *actions], actions, strict=False):
+        own = _Action(action.stage, _ComputationType(action.kind), action.microbatch)
+        if previous in paired and (forward := found.pop()):
+            own = _Action(-1, _ComputationType.OVERLAP_F_B, None, (forward, own))
+        found.append(own)
+    return found

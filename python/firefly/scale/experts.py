@@ -18,13 +18,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed._functional_collectives import all_to_all_single
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate
 from torch.func import functional_call
 from torch.nn import functional
 
 from .fused_experts import fused_experts
+from .overlap import all_to_all_single
 from .plan import PlanError
 from .routers import BIAS_NAMES, LOAD_NAME, balanced_routers, mark_routers, router_state
 from .routing import adjust_bias, check_groups, count_choices, counts_pass, select_experts, sequence_balance_loss

@@ -6,6 +6,7 @@ from fnmatch import fnmatchcase
 
 from torch import nn
 
+from .experts import MixtureOfExperts
 from .plan import PlanError
 
 __all__ = ["find_layers", "is_layer_list"]
@@ -29,19 +30,21 @@ def find_layers(model: nn.Module, patterns: Sequence[str] | None = None) -> list
     uses = Counter(id(param) for _, param in model.named_parameters(remove_duplicate=False))
     minimum = sum(param.numel() for param in model.parameters()) * _MIN_LAYER_FRACTION if patterns is None else 0
 
+    kinds = {type(item) for module in model.modules() if is_layer_list(module) for item in module.children()}
+
     def candidates(prefix: str, module: nn.Module) -> Iterator[tuple[str, nn.Module]]:
         for key, child in module.named_children():
             name = f"{prefix}{key}"
             if patterns is None:
-                matches = is_layer_list(module)
+                matches = is_layer_list(module) or (type(child) in kinds and _is_block(child))
             else:
                 matches = any(fnmatchcase(name, pattern) for pattern in patterns)
             if matches and not isinstance(child, nn.ModuleList | nn.ModuleDict):
                 yield name, child
-            elif patterns is not None or not _drops_layers(child):
+            elif patterns is not None or not _is_indivisible(child):
                 yield from candidates(f"{name}.", child)
 
-    found = [] if patterns is None and _drops_layers(model) else list(candidates("", model))
+    found = [] if patterns is None and _is_indivisible(model) else list(candidates("", model))
     for pattern in patterns or ():
         if not any(fnmatchcase(name, pattern) for name, _ in found):
             raise PlanError(f"layers: {pattern!r} matches no layer of {type(model).__name__}; see named_modules()")
@@ -54,6 +57,11 @@ def find_layers(model: nn.Module, patterns: Sequence[str] | None = None) -> list
     return names
 
 
-def _drops_layers(module: nn.Module) -> bool:
-    """With LayerDrop each rank skips other layers, so they cannot be gathered one by one."""
-    return bool(vars(module).get("layerdrop"))
+def _is_block(module: nn.Module) -> bool:
+    """A layer outside the list, such as a multi-token prediction block, has lists of its own that are no layers."""
+    return not is_layer_list(module) and any(map(is_layer_list, module.modules()))
+
+
+def _is_indivisible(module: nn.Module) -> bool:
+    """Each rank has other experts, and with LayerDrop skips other layers, so they cannot be gathered one by one."""
+    return isinstance(module, MixtureOfExperts) or bool(vars(module).get("layerdrop"))

@@ -12,18 +12,15 @@ from torch.distributed.tensor import DTensor
 from .ddp import inner
 from .experts import moe_layers
 from .plan import Plan
-from .stages import ties
+from .stages import runner, ties
 from .tree import local
 
 __all__ = ["clip"]
 
 
-def clip(parts: Sequence[nn.Module], plan: Plan, most: float, stage: int = 0) -> torch.Tensor:
-    """Scales the gradients to a norm of at most `most`. Returns the previous norm on every rank.
-
-    stage  the pipeline position of the first part
-    """
-    duplicates = _tied_duplicates(parts, plan, stage)
+def clip(parts: Sequence[nn.Module], plan: Plan, most: float) -> torch.Tensor:
+    """Scales the gradients to a norm of at most `most`. Returns the previous norm on every rank."""
+    duplicates = _tied_duplicates(parts, plan)
     experts = {param for layer in moe_layers(*parts) for param in layer.experts.parameters()}
     params = [param for part in parts for param in part.parameters() if param.grad is not None]
     grads = [param.grad for param in params if param.grad is not None]
@@ -52,11 +49,11 @@ def clip(parts: Sequence[nn.Module], plan: Plan, most: float, stage: int = 0) ->
     return total
 
 
-def _tied_duplicates(parts: Sequence[nn.Module], plan: Plan, stage: int) -> set[nn.Parameter]:
+def _tied_duplicates(parts: Sequence[nn.Module], plan: Plan) -> set[nn.Parameter]:
     """Returns the tied parameters that an earlier pipeline stage already counts."""
     if plan.pp == 1:
         return set()
-    stages = {stage + at * plan.pp: inner(part) for at, part in enumerate(parts)}
+    stages = {runner(inner(part)).number: inner(part) for part in parts}
     return {
         part.get_parameter(tie.names[1]) for at, part in stages.items() for tie in ties(part) if tie.stages[1] == at
     }

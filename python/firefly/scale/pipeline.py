@@ -14,12 +14,12 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.tensor import DTensor, Replicate
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_map
 
 from . import stages
 from .ddp import inner
+from .dualpipe import dualpipe
 from .engine import Engine
 from .plan import PlanError
 from .schedule import Schedule, gpipe, interleaved, one_forward_one_backward, zero_bubble
@@ -49,6 +49,7 @@ SCHEDULES: dict[str, tuple[Callable[[int, int], Schedule], int]] = {
     "1f1b": (one_forward_one_backward, 1),
     "interleaved": (partial(interleaved, chunks=2), 2),
     "zero-bubble": (zero_bubble, 1),
+    "dualpipe": (dualpipe, 2),
 }
 
 
@@ -60,26 +61,25 @@ class PipelineMethodError(PlanError, AttributeError):
     """A method other than `forward` of a model that is split into pipeline stages."""
 
 
-def split(run: "Run", model: nn.Module) -> list[nn.Module]:
-    """Returns this rank's stages of the model."""
+def split(run: "Run", model: nn.Module, every: bool = False) -> list[nn.Module]:
+    """Returns this rank's stages of the model, or with `every` those of all ranks."""
     ranks, rank = run.plan.pp, run.mesh["pp"].get_local_rank()
-    total = ranks * SCHEDULES[run.plan.schedule][1]
-    parts = stages.split(model, total, range(rank, total, ranks))
+    places = SCHEDULES[run.plan.schedule][0](ranks, 1).ranks()
+    mine = [stage for stage, place in enumerate(places) if every or place == rank]
+    parts = stages.split(model, len(places), mine, ranks=places)
+    if every:
+        return parts
     trainable = any(param.requires_grad for part in parts for param in part.parameters())
     everywhere = torch.tensor(int(trainable), device=run.device)
     dist.all_reduce(everywhere, dist.ReduceOp.MIN, group=run.mesh["pp"].get_group())
     if not everywhere:
         raise PlanError(
-            f"pp={ranks} does not fit {type(model).__name__}: a rank's stages would have only frozen parameters, and "
-            "so no optimizer. Use `zero` instead, or train some parameters in every stage"
+            f"pp={ranks} does not fit {type(model).__name__}: a rank's stages would have only frozen parameters or "
+            "those of other stages, and so no optimizer. Use `zero` instead, or train some parameters in every stage"
         )
     if run.plan.tensor_ranks > 1:
-        # Activations from another stage are replicated, and so must be the gradients that go back.
-        mesh = run.mesh[run.plan.tensor_dim]
         for part in parts:
-            part.register_forward_pre_hook(
-                lambda part, received: tuple(DTensor.from_local(each, mesh, [Replicate()]) for each in received)
-            )
+            stages.runner(part).mesh = run.mesh[run.plan.tensor_dim]
     return parts
 
 
@@ -149,7 +149,7 @@ class Stages(nn.ModuleList):
             return torch.zeros(())
 
         self._engine.evaluate([Call(args, kwargs, finish)])
-        last = self._group.size() - 1
+        last = self._engine.ranks[-1]
         # Broadcast the structure first, then the data.
         like = [map_tensors(lambda each: each.to("meta"), output) for output in outputs] or [None]
         dist.broadcast_object_list(like, group=self._group, group_src=last)
@@ -185,7 +185,11 @@ class Stages(nn.ModuleList):
             yield names.get(name, name), param
 
     def state_dict(self, *args: Any, **kwargs: Any) -> Any:
-        return {name: value for part in self for name, value in part.state_dict(*args, **kwargs).items()}
+        state = {name: value for part in self for name, value in part.state_dict(*args, **kwargs).items()}
+        # A stage that borrows a tied parameter does not hold it, so its home stage supplies that name as well.
+        homes, ties = stages.layout(self[0]).homes, {tie.names[1] for tie in stages.ties(self[0])}
+        params = dict(super().named_parameters(remove_duplicate=False))
+        return {name: state[home] for name, (_, home) in homes.items() if home in params and name not in ties} | state
 
     def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
         """Loads this rank's stages from the full model's state."""

@@ -10,7 +10,7 @@ from typing import Any
 
 __all__ = ["SCHEDULES", "Plan", "PlanError"]
 
-SCHEDULES = ("gpipe", "1f1b", "interleaved", "zero-bubble")
+SCHEDULES = ("gpipe", "1f1b", "interleaved", "zero-bubble", "dualpipe")
 PRECISIONS = ("auto", "bf16", "fp8")
 
 

@@ -322,7 +322,7 @@ class Run:
         if self._reproducible:
             return self._reproducible.clip(most)
         parts = self.parts if model is None or self.plan.pp > 1 else [model]
-        return clip(parts, self.plan, most, self.mesh["pp"].get_local_rank() if self.plan.pp > 1 else 0)
+        return clip(parts, self.plan, most)
 
     def seed(self, first: int, stage: int = 0) -> None:
         """Seeds torch's generators for this rank's samples from index `first`, in a pipeline stage."""

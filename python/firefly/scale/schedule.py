@@ -1,6 +1,6 @@
 """Pipeline schedules as values: the ordered actions of each rank. This module does not need torch.
 
-Each rank has `chunks` stages, and stage s is on rank s % ranks. The schedule factories simulate the pipeline, so that
+In the schedules here, a rank has `chunks` stages, and stage s is on rank s % ranks. They simulate the pipeline, so that
 each rank takes an action that is ready. `play` validates any schedule, including a handwritten one. It finds missing
 actions, duplicates and deadlocks, and measures idle time and memory.
 """
@@ -32,6 +32,13 @@ class Schedule:
     actions: tuple[tuple[Action, ...], ...]
     stages: int
     microbatches: int
+    paired: frozenset[Action] = frozenset()
+    """The forward passes that may take turns with the backward pass after them."""
+
+    def ranks(self) -> list[int]:
+        """Returns the rank of each stage."""
+        found = {action.stage: rank for rank, actions in enumerate(self.actions) for action in actions}
+        return [found[stage] for stage in range(self.stages)]
 
 
 class ScheduleError(ValueError):

@@ -1,21 +1,14 @@
-"""Pipeline stages of an unmodified model.
+"""The partition of an unmodified model into pipeline stages.
 
-The model is split along its list of layers: an `nn.Sequential`, or a container that the model's `forward` iterates
-over. Each stage is a copy of the full model with the original parameter names, but holds only its own layers. The first
-stage also holds the modules before the list, and the last stage those after it. A stage runs the model's `forward`:
-
-* Earlier layers are skipped, and the previous stage's activation replaces their output.
-* The first later layer ends `forward`, and its input becomes the stage's output.
-
-Every stage therefore gets the batch, and computes whatever needs no parameters: positions, masks, rotary embeddings.
-One tensor passes between stages. A model that needs more is rejected at its first batch.
+The model is split along its layers: the items of an `nn.Sequential`, or of containers that the model's `forward`
+iterates over. Each stage is a copy of the full model with the original parameter names, but holds only its own layers.
+Any other module belongs to the stage of the layer that is defined before it. `replay` explains how a stage runs.
 """
 
 import copy
 from bisect import bisect
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -23,83 +16,80 @@ import torch
 from torch import nn
 from torch.distributed import ProcessGroup
 from torch.distributed.device_mesh import DeviceMesh
-from torch.utils._pytree import tree_leaves
-from torch.utils.checkpoint import checkpoint
 
+from .experts import moe_layers
 from .layers import is_layer_list
+from .paths import join_path
 from .plan import PlanError
+from .replay import Call, Remote, Runner, Unit
 
-__all__ = ["Call", "Tie", "balanced", "check_call", "split", "ties"]
+__all__ = ["Call", "Layout", "Tie", "balanced", "layout", "runner", "split", "ties"]
 
-# With these settings, Hugging Face models collect a tensor from every layer.
-_COLLECTED_OUTPUTS = ("output_router_logits", "output_hidden_states", "output_attentions")
-
-
-@dataclass(frozen=True)
-class Call:
-    """One microbatch: the model's arguments, and the function that the last stage applies to the output."""
-
-    args: tuple[Any, ...]
-    kwargs: dict[str, Any]
-    finish: Callable[[Any], Any]
-    begin: Callable[[int], None] = lambda stage: None
-    """Seeds random numbers. It is called with the stage's index before the forward pass."""
-    autocast: Callable[[], AbstractContextManager[Any]] = nullcontext
-    """Creates the context of the forward pass."""
-    checkpoint: bool = False
-    """Whether activations are recomputed in the backward pass."""
+# A list with a smaller share of the parameters is a head or an embedding, and need not run in order.
+_MIN_STACK_FRACTION = 1 / 5
 
 
 class Tie(NamedTuple):
-    """A parameter that two stages share, with its name in each. Their gradients are summed."""
+    """A parameter that stages on two ranks share, with its name in each. Their gradients are summed."""
 
     stages: tuple[int, int]
     names: tuple[str, str]
 
 
-def split(model: nn.Module, stages: int, mine: Sequence[int], balance: Sequence[int] | None = None) -> list[nn.Module]:
-    """Returns the stages with indices `mine`. Call each with the previous stage's output, if any, and `call=Call`.
+class Layout(NamedTuple):
+    """Where the parts of a model are. All its stages have the same layout."""
+
+    layers: dict[str, int]
+    """The stage of each layer."""
+    homes: dict[str, tuple[int, str]]
+    """For each name of a parameter or buffer: the first stage that has the tensor, and its name there."""
+    ties: list[Tie]
+
+
+def split(
+    model: nn.Module,
+    stages: int,
+    mine: Sequence[int],
+    balance: Sequence[int] | None = None,
+    ranks: Sequence[int] | None = None,
+) -> list[nn.Module]:
+    """Returns the stages with indices `mine`, for an `Engine`.
 
     balance  the number of layers per stage; by default the split that minimises the largest stage's parameter bytes
+    ranks    the rank of each stage; by default `mine` are on one rank, and the others follow them in turn
     """
-    name, ends = _choose(model, stages, balance)
-    found = _ties(model, name, ends)
-    return [_stage(model, name, (0, *ends), stage, found) for stage in mine]
+    ranks = ranks or [stage % (stages // len(mine)) for stage in range(stages)]
+    modules = dict(model.named_modules(remove_duplicate=False))
+    layers, ends = _choose(modules, stages, balance)
+    places = {name: bisect(ends, layer) for name, layer in _layer_of(modules, layers).items()}
+    holders: dict[torch.Tensor, list[tuple[int, str]]] = {}
+    for name, module in modules.items():
+        for key, tensor in _own_tensors(module):
+            holders.setdefault(tensor, []).append((places[name], join_path(name, key)))
+    found = Layout({name: places[name] for name in layers}, {}, [])
+    for tensor, held in holders.items():
+        first = min(held, key=lambda each: each[0])
+        found.homes.update({name: first for _, name in held})
+        # Any further stage with this parameter borrows it from the first.
+        last = max((each for each in held if ranks[each[0]] != ranks[first[0]]), key=lambda each: each[0], default=None)
+        if isinstance(tensor, nn.Parameter) and last:
+            found.ties.append(Tie((first[0], last[0]), (first[1], last[1])))
+    return [_stage(model, stage, stage == stages - 1, places, found) for stage in mine]
+
+
+def runner(stage: nn.Module) -> Runner:
+    """Returns the object that runs a stage's `forward`."""
+    return vars(stage)["_runner"]
+
+
+def layout(stage: nn.Module) -> Layout:
+    """Returns the layout of the model that `stage` belongs to."""
+    return vars(stage)["_layout"]
 
 
 def ties(stage: nn.Module) -> list[Tie]:
     """Returns all tied parameters of the model that `stage` belongs to."""
-    runner: Any = stage._runner
-    return runner.ties
-
-
-def check_call(stage: nn.Module, call: Call) -> None:
-    """Rejects a call that asks for results of all layers. Every rank can tell, before any of them waits."""
-    runner: Any = stage._runner
-    for setting in _COLLECTED_OUTPUTS:
-        if call.kwargs.get(setting, getattr(getattr(stage, "config", None), setting, None)):
-            raise PlanError(
-                f"pp cannot split {runner.model} with {setting}: the last stage would see only its own layers. "
-                f"Set {setting}=False, or use a plan without pp"
-            )
-
-
-def _ties(model: nn.Module, name: str, ends: list[int]) -> list[Tie]:
-    holders: dict[nn.Parameter, dict[int, str]] = {}
-    modules = dict(model.named_modules(remove_duplicate=False))
-    for owner, layer in _layer_of(modules, name).items():
-        for key, param in modules[owner].named_parameters(recurse=False):
-            holders.setdefault(param, {}).setdefault(bisect(ends, layer), f"{owner}.{key}".lstrip("."))
-    found = []
-    for names in holders.values():
-        if len(names) > 2:
-            raise PlanError(
-                f"pp={len(ends)} does not fit {type(model).__name__}: more than two stages share one tensor: {', '.join(names.values())}"
-            )
-        if len(names) == 2:
-            (one, first), (other, second) = sorted(names.items())
-            found.append(Tie((one, other), (first, second)))
-    return found
+    return layout(stage).ties
 
 
 def balanced(weights: Sequence[int], parts: int) -> list[int]:
@@ -116,51 +106,83 @@ def balanced(weights: Sequence[int], parts: int) -> list[int]:
     return best[-1][1]
 
 
-def _choose(model: nn.Module, stages: int, balance: Sequence[int] | None) -> tuple[str, list[int]]:
-    """Returns the name of the layer list that balances the parameters best, and the end of each stage in it."""
-    found: list[tuple[int, int, str, list[int]]] = []
-    modules = dict(model.named_modules(remove_duplicate=False))
-    sizes = {
-        name: sum(param.numel() * param.element_size() for param in module.parameters(recurse=False))
+def _choose(modules: dict[str, nn.Module], stages: int, balance: Sequence[int] | None) -> tuple[list[str], list[int]]:
+    """Returns the names of the layers that balance the parameters best, and the end of each stage among them."""
+    sizes = {name: _bytes(module.parameters(recurse=False)) for name, module in modules.items()}
+    experts = {each for layer in moe_layers(modules[""]) for each in layer.modules()}
+    lists = {
+        name: [join_path(name, key) for key, layer in module._modules.items() if layer is not None]
         for name, module in modules.items()
+        if is_layer_list(module) and module not in experts
     }
-    for name, module in modules.items():
-        if not is_layer_list(module) or len(module._modules) < stages:
+    # An encoder and a decoder form one sequence of layers.
+    minimum = _MIN_STACK_FRACTION * _bytes(modules[""].parameters())
+    stacks = [
+        layer
+        for name, layers in lists.items()
+        if not lists.keys() & _ancestors(name) and _bytes(modules[name].parameters()) >= minimum
+        for layer in layers
+    ]
+    most = max((_bytes(modules[name].parameters()) for name in lists), default=0)
+    found: list[tuple[bool, int, int, list[str], list[int]]] = []
+    for layers in *lists.values(), stacks:
+        if len(layers) < stages:
             continue
         if balance is not None:
-            if len(balance) != stages or sum(balance) != len(module._modules) or min(balance) < 1:
+            if len(balance) != stages or sum(balance) != len(layers) or min(balance) < 1:
                 continue
-            return name, list(accumulate(balance))
-        weights = [0] * len(module._modules)
-        for owner, layer in _layer_of(modules, name).items():
+            return layers, list(accumulate(balance))
+        weights = [0] * len(layers)
+        for owner, layer in _layer_of(modules, layers).items():
             weights[layer] += sizes[owner]
         ends = balanced(weights, stages)
         largest = max(sum(weights[begin:end]) for begin, end in zip([0, *ends], ends, strict=False))
-        found.append((largest, len(found), name, ends))
+        # A short list, such as the experts of one layer, may balance better, but its items need not run in order.
+        minor = 2 * _bytes(param for layer in layers for param in modules[layer].parameters()) < most
+        found.append((minor, largest, len(found), layers, ends))
     if not found:
         wanted = f"that matches balance={list(balance)}" if balance else f"of at least {stages} layers"
-        raise PlanError(f"pp={stages} does not fit {type(model).__name__}: it has no Sequential or ModuleList {wanted}")
-    return min(found)[2:]
+        raise PlanError(
+            f"pp cannot split {type(modules['']).__name__} into {stages} stages: it has no Sequential or ModuleList "
+            f"{wanted}. Use a smaller pp, or a schedule with one stage per rank"
+        )
+    return min(found)[3:]
 
 
-def _layer_of(modules: dict[str, nn.Module], name: str) -> dict[str, int]:
-    """Maps each module with parameters to a layer of the list `name`. Modules before the list map to the first
-    layer, and modules after it to the last."""
-    layers = {key: at for at, key in enumerate(modules[name]._modules)}
-    prefix = f"{name}." if name else ""
-    place, found = 0, {}
-    for owner, module in modules.items():
-        if owner == name:
-            place = len(layers) - 1
-        if module._parameters:
-            inside = owner.startswith(prefix) and owner != name
-            found[owner] = layers[owner[len(prefix) :].partition(".")[0]] if inside else place
+def _bytes(params: Iterator[nn.Parameter]) -> int:
+    return sum(param.numel() * param.element_size() for param in params)
+
+
+def _ancestors(name: str) -> set[str]:
+    return {".".join(name.split(".")[:depth]) for depth in range(name.count(".") + 1)} if name else set()
+
+
+def _own_tensors(module: nn.Module) -> list[tuple[str, Any]]:
+    return [(key, each) for key, each in (module._parameters | module._buffers).items() if each is not None]
+
+
+def _layer_of(modules: dict[str, nn.Module], layers: list[str]) -> dict[str, int]:
+    """Maps each module to the latest layer that is defined before it or contains it, or else to the first."""
+    indices, place, found = {name: at for at, name in enumerate(layers)}, 0, {}
+    for name in modules:
+        place = found[name] = indices.get(name, place)
     return found
 
 
-def _stage(model: nn.Module, name: str, ends: Sequence[int], number: int, found: list[Tie]) -> nn.Module:
+def _units(module: nn.Module, path: str, layers: dict[str, int], around: set[str]) -> Iterator[str]:
+    """Yields the layers, and the largest modules with parameters that contain no layer."""
+    for key, child in module._modules.items():
+        name = join_path(path, key)
+        if child is None:
+            continue
+        if name not in layers and (name in around or isinstance(child, nn.ModuleList | nn.ModuleDict)):
+            yield from _units(child, name, layers, around)
+        elif name in layers or list(child.parameters()):
+            yield name
+
+
+def _stage(model: nn.Module, number: int, last: bool, places: dict[str, int], found: Layout) -> nn.Module:
     """Returns a copy of the model that shares the parameters of this stage."""
-    begin, end = ends[number : number + 2]
     # Modules may refer to process groups, which cannot be copied.
     groups = (ProcessGroup, DeviceMesh)
     attributes = [value for module in model.modules() for value in vars(module).values()]
@@ -169,175 +191,31 @@ def _stage(model: nn.Module, name: str, ends: Sequence[int], number: int, found:
     tensors = [*model.buffers(), *(each for each in attributes if isinstance(each, torch.Tensor))]
     copies = {id(each): each.clone() for each in tensors}
     stage = copy.deepcopy(model, copies | {id(each): each for each in shared})
-    layers = stage.get_submodule(name)._modules
-    last = list(layers)[end - 1]
-    runner = _StageRunner(
-        stage, number, layers[last], f"{name}.{last}".lstrip("."), receives=begin > 0, ends=end == len(layers)
-    )
-    runner.ties = found
-    stage.__dict__["_runner"] = runner
-    for at, (key, layer) in enumerate(layers.items()):
-        if layer is not None and not begin <= at < end:
-            layers[key] = _RemoteLayer(layer, runner, enter=at == begin - 1, leave=at >= end)
-    # Remote layers have no parameters now, so the remaining foreign ones are before or after the list.
     modules = dict(stage.named_modules(remove_duplicate=False))
-    positions = _layer_of(modules, name)
-    # One module may have a name on each side of the list.
-    kept = {modules[owner] for owner, at in positions.items() if begin <= at < end}
-    for owner in positions:
-        if modules[owner] not in kept:
-            runner.absent.extend(_remove_parameters(modules[owner], owner))
+    # One module may have a name in several stages.
+    kept = {module for name, module in modules.items() if places[name] == number}
+    units, first_names = [], {module: name for name, module in stage.named_modules()}
+    uses = Counter(modules[name] for name in found.layers)
+    for name in list(_units(stage, "", found.layers, set().union(*map(_ancestors, found.layers)))):
+        parent, _, key = name.rpartition(".")
+        module, remote = modules[name], places[name] != number and (name in found.layers or modules[name] not in kept)
+        # A layer that is repeated in the list needs an identity for each place, one of which may end the stage.
+        own = copy.copy(module) if remote and uses[module] > 1 else module
+        ends_stage = found.layers.get(name, 0) > number
+        units.append(Unit(first_names[module], own, modules[parent], key, remote, name in found.layers, ends_stage))
+    for unit in units:
+        if unit.remote:
+            unit.parent._modules[unit.key] = Remote(unit.module)
+    visible, tied = set(stage.modules()), {tie.names[0] for tie in found.ties if tie.stages[1] == number}
+    run = Runner(stage, number, last, units)
+    for name, module in modules.items():
+        for key, tensor in _own_tensors(module):
+            home, original = found.homes[join_path(name, key)]
+            mine = home == number or original in tied or key in module._buffers
+            if not (mine and module in visible):
+                run.remove(module, key, original, tensor)
+                if module not in kept:
+                    # The stage that has the parameters saves these.
+                    module._non_persistent_buffers_set = set(module._buffers)
+    vars(stage).update(_runner=run, _layout=found)
     return stage
-
-
-class _RemoteParameter(NamedTuple):
-    """A parameter that another stage has."""
-
-    owner: nn.Module
-    key: str
-    shape: torch.Size
-    dtype: torch.dtype
-    name: str
-
-
-def _remove_parameters(owner: nn.Module, name: str) -> Iterator[_RemoteParameter]:
-    """Removes a module's own parameters from a stage."""
-    for key, param in list(owner._parameters.items()):
-        if param is not None:
-            del owner._parameters[key]
-            yield _RemoteParameter(owner, key, param.shape, param.dtype, f"{name}.{key}".lstrip("."))
-    # The stage that has the parameters saves these.
-    owner._non_persistent_buffers_set = set(owner._buffers)
-
-
-class _StageExit(BaseException):
-    """Ends the model's `forward` after the stage's last layer. It is not an `Exception`, which a model might catch."""
-
-
-class _RemoteLayer(nn.Module):
-    """A placeholder for a layer of another stage."""
-
-    def __init__(self, layer: nn.Module, runner: "_StageRunner", enter: bool, leave: bool) -> None:
-        super().__init__()
-        # Models read settings from their layers, such as the attention type.
-        for key, value in vars(layer).items():
-            if not key.startswith("_") and key not in ("forward", "training"):
-                setattr(self, key, value)
-        self._runner, self._enter, self._leave = runner, enter, leave
-
-    def forward(self, hidden: Any, *_: Any, **__: Any) -> Any:
-        if self._leave:
-            self._runner.left = hidden
-            raise _StageExit
-        return self._runner.received if self._enter else hidden
-
-
-class _StageRunner:
-    """A stage's `forward`, which enters and leaves the model's own. The first run checks that the split is valid."""
-
-    def __init__(self, stage: nn.Module, number: int, last: Any, name: str, receives: bool, ends: bool) -> None:
-        self.forward, stage.forward, self.number = stage.forward, self.run, number
-        self.model, self.last, self.name, self.receives, self.ends = type(stage).__name__, last, name, receives, ends
-        self.stage = stage
-        self.absent: list[_RemoteParameter] = []
-        self.ties: list[Tie] = []
-        self.received: Any = None
-        self.left: Any = None
-        self.checked = False
-
-    def run(self, *received: Any, call: Call) -> Any:
-        call.begin(self.number)
-        if self.checked and call.checkpoint:
-            return checkpoint(self._forward, received, call, use_reentrant=False)
-        if self.checked:
-            return self._forward(received, call)
-        zeros = self._substitute_zeros(next(self.last.parameters(), torch.empty(0)).device)
-        outputs: list[Any] = []
-        arguments: list[tuple[Any, int]] = []
-        hooks = [
-            self.last.register_forward_hook(lambda module, inputs, output: outputs.append(output)),
-            self.last.register_forward_pre_hook(
-                lambda module, *given: arguments.append((given, _count_activations(given))), with_kwargs=True
-            ),
-        ]
-        try:
-            output = self._forward(received, call)
-        finally:
-            for hook in hooks:
-                hook.remove()
-        if not self.ends:
-            self._refuse_side_outputs(arguments)
-        if not self.ends and not (isinstance(output, torch.Tensor) and len(outputs) == 1 and output is outputs[0]):
-            raise PlanError(
-                f"pp cannot split {self.model} after {self.name}: the layer's output must be one tensor that is passed "
-                "unchanged to the next layer"
-            )
-        for variable in _leaves(output):
-            if variable in zeros:
-                raise PlanError(
-                    f"pp cannot split {self.model} at {self.name}: {zeros[variable]} is needed on both sides"
-                )
-        # Dependencies are visible only with gradients enabled.
-        self.checked = torch.is_grad_enabled()
-        return output
-
-    def _refuse_side_outputs(self, arguments: list[tuple[Any, int]]) -> None:
-        """Auxiliary losses that layers leave in attributes or arguments would never reach the last stage."""
-        places = [
-            f"{name}.{key}".lstrip(".")
-            for name, module in self.stage.named_modules()
-            for key, value in vars(module).items()
-            # Weight normalisation and pruning keep a computed weight, and `absent` are stand-ins.
-            if key not in ("weight", "bias") and not any(each[:2] == (module, key) for each in self.absent)
-            if _count_activations(value)
-        ]
-        places += [f"an argument of {self.name}" for given, count in arguments if _count_activations(given) > count]
-        if places:
-            raise PlanError(
-                f"pp cannot split {self.model}: {places[0]} keeps a result, such as an auxiliary loss, that later "
-                "stages would not see. Detach it if it is only for logging, or use a plan without pp"
-            )
-
-    def _forward(self, received: tuple[Any, ...], call: Call) -> Any:
-        if self.receives:
-            (self.received,) = received
-        try:
-            with call.autocast():
-                output = self.forward(*call.args, **call.kwargs)
-                if not self.ends:
-                    raise PlanError(
-                        f"pp cannot split {self.model}: its forward does not call the layer after {self.name}"
-                    )
-                return call.finish(output)
-        except _StageExit:
-            return self.left
-        finally:
-            self.received = self.left = None
-
-    def _substitute_zeros(self, device: torch.device) -> dict[torch.Tensor, str]:
-        """Substitutes zeros for remote parameters, so that `forward` can compute values that it then discards. The
-        zeros take no memory, and reveal any result that depends on them."""
-        zeros = {}
-        with torch.enable_grad():
-            for owner, key, shape, dtype, name in self.absent:
-                zero = torch.zeros((), dtype=dtype, device=device, requires_grad=dtype.is_floating_point)
-                setattr(owner, key, zero.expand(shape))
-                zeros[zero] = name
-        return zeros
-
-
-def _count_activations(tree: Any) -> int:
-    return sum(isinstance(each, torch.Tensor) and each.grad_fn is not None for each in tree_leaves(tree))
-
-
-def _leaves(output: Any) -> Iterator[torch.Tensor]:
-    """Yields the leaf tensors that an output's gradient reaches."""
-    nodes = [each.grad_fn for each in tree_leaves(output) if isinstance(each, torch.Tensor) and each.grad_fn]
-    seen = set(nodes)
-    while nodes:
-        node = nodes.pop()
-        if hasattr(node, "variable"):
-            yield node.variable
-        following = {each for each, _ in node.next_functions if each is not None} - seen
-        seen |= following
-        nodes.extend(following)

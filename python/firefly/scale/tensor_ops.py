@@ -61,6 +61,7 @@ def enable(mesh: DeviceMesh) -> None:
     dispatcher.sharding_propagator.decomp_strategy._get_candidate_placements = _only_replicated
     dispatcher._custom_op_handlers.update(dict.fromkeys(_REPLICATED_OPS, _run_replicated))
     dispatcher._custom_op_handlers[aten.embedding.default] = _embedding
+    dispatcher._custom_op_handlers[aten.mean.dim] = _mean
     for view in aten.view.default, aten._unsafe_view.default:
         # Gather a tensor if its new shape cannot stay sharded, as with fewer heads than ranks.
         register_op_strategy_map(view, torch.Tensor.view, RuntimeSchemaInfo(1))
@@ -87,6 +88,16 @@ def _gathered(tensor: DTensor) -> torch.Tensor:
     if any(not placement.is_replicate() for placement in tensor.placements):
         tensor = cast(DTensor, tensor.detach()).redistribute(placements=[Replicate()] * tensor.device_mesh.ndim)
     return tensor._local_tensor
+
+
+def _mean(operation: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Completes a mean over a sharded dimension at once. RMSNorm adds to it in place, which fails on a partial mean."""
+    tensor, dims, *keepdim = args
+    dtype = kwargs.get("dtype") or tensor.dtype
+    total = aten.sum.dim_IntList(tensor.detach(), dims, *keepdim, dtype=torch.promote_types(dtype, torch.float32))
+    if any(each.is_partial() for each in total.placements):
+        total = total.redistribute(placements=[Replicate() if each.is_partial() else each for each in total.placements])
+    return (total / (tensor.numel() // max(total.numel(), 1))).to(dtype)
 
 
 def _embedding(operation: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -1,0 +1,273 @@
+"""Pipelines pass on whatever later stages need, and refuse what they cannot pass on."""
+
+import copy
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.pipelining.schedules  # slow to import: once here instead of in every rank
+from firefly import scale
+from firefly.scale.stages import runner
+from harness import run
+from scale_compare import Case, sgd
+from torch import nn
+from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
+
+
+class Layer(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.linear = nn.Linear(4, 4)
+
+    def forward(self, hidden):
+        return hidden + self.linear(hidden).tanh()
+
+
+class Model(nn.Module):
+    """`step(model, layer, hidden)` runs a layer, and `end(model, states)` returns an additional loss."""
+
+    def __init__(self, step=None, end=None, layer=Layer):
+        super().__init__()
+        self.first, self.layers, self.head = nn.Linear(4, 4), nn.ModuleList(layer() for _ in range(4)), nn.Linear(4, 4)
+        self.step, self.end = step or (lambda model, layer, hidden: layer(hidden)), end or (lambda model, states: 0)
+        self.losses = []
+
+    def forward(self, inputs):
+        states = [self.first(inputs)]
+        for layer in self.layers:
+            states.append(self.step(self, layer, states[-1]))
+        return functional.mse_loss(self.head(states[-1]), inputs) + self.end(self, states)
+
+
+class Returns(Layer):
+    def forward(self, hidden):
+        output = super().forward(hidden)
+        return output, {"loss": output.square().mean()}
+
+
+def returned(model, layer, hidden):
+    hidden, results = layer(hidden)
+    model.losses.append(results["loss"])
+    return hidden
+
+
+def drained(model, states):
+    total = sum(model.losses)
+    model.losses.clear()
+    return total
+
+
+class Keeps(Layer):
+    def forward(self, hidden):
+        output = super().forward(hidden)
+        self.linear.loss = output.square().mean()
+        return output
+
+
+class Collects(Layer):
+    def forward(self, hidden, collect):
+        output = super().forward(hidden)
+        collect(output.square().mean())
+        return output
+
+
+class Adds(Layer):
+    def forward(self, hidden, context):
+        output = super().forward(hidden)
+        context.total = context.total + output.square().mean()
+        context.total += output.mean()
+        return output
+
+
+def adding(model, layer, hidden):
+    if layer is model.layers[0]:
+        model.context = SimpleNamespace(total=0)
+    return layer(hidden, model.context)
+
+
+class Caches(Layer):
+    """All layers share one lazily filled table, as with rotary embeddings."""
+
+    def forward(self, hidden):
+        if getattr(self.table, "values", None) is None:
+            self.table.values = torch.arange(4.0).cos()
+        return super().forward(hidden * self.table.values)
+
+
+def caching():
+    model, table = Model(layer=Caches), nn.Module()
+    for layer in model.layers:
+        layer.table = table
+    return model
+
+
+def repeated():
+    model = Model()
+    model.layers = nn.ModuleList([Layer(), Layer()] * 2)
+    return model
+
+
+def unused_tie():
+    model = Model()
+    model.spare = nn.Linear(4, 4)
+    model.spare.weight = model.first.weight
+    return model
+
+
+def head_first():
+    model = Model()
+    model._modules = dict(reversed(model._modules.items()))
+    return model
+
+
+def attributes(model, states):
+    return sum(each.loss for each in model.modules() if hasattr(each, "loss"))
+
+
+MODELS = {
+    "skip connections": partial(Model, end=lambda model, states: (states[0] * states[1] * states[-1]).mean()),
+    "a detached state": partial(Model, end=lambda model, states: functional.mse_loss(states[-1], states[1].detach())),
+    "operations between layers": partial(Model, lambda model, layer, hidden: layer(hidden).mul_(0.5).add_(1)),
+    "returned losses": partial(Model, returned, drained, Returns),
+    "losses in attributes": partial(Model, end=attributes, layer=Keeps),
+    "a callback": partial(Model, lambda model, layer, hidden: layer(hidden, model.losses.append), drained, Collects),
+    "a shared object": partial(Model, adding, lambda model, states: model.context.total, Adds),
+    "a parameter on both sides": partial(Model, end=lambda model, states: (states[-1] @ model.first.weight).mean()),
+    "checkpointing": partial(Model, lambda model, layer, hidden: checkpoint(layer, hidden, use_reentrant=False)),
+    "a shared cache": caching,
+    "repeated layers": repeated,
+    "a tie that one stage does not use": unused_tie,
+    "modules in another order": head_first,
+}
+
+
+def case(make, samples=8, size=4):
+    return Case(make, list(torch.randn(samples, 4, generator=torch.Generator().manual_seed(1))), size, clip=1.0)
+
+
+def check_with_evaluation(name, plan):
+    each = case(MODELS[name])
+    try:
+        _, model = each.check(plan)
+        whole, inputs = copy.deepcopy(each.reference()[0]), torch.stack(each.data)
+        whole.load_state_dict(each.reference()[1])
+        with torch.no_grad():
+            for _ in range(2):
+                torch.testing.assert_close(model(inputs), whole(inputs))
+    except Exception as error:
+        raise AssertionError(f"{name} under {plan}") from error
+
+
+def test_results_of_earlier_stages_reach_the_loss():
+    def body(rank):
+        for name in MODELS:
+            check_with_evaluation(name, "pp=2 schedule=dualpipe microbatch=2")
+
+    run(2, body)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "ranks, plan",
+    [(2, "pp=2"), (4, "pp=4 schedule=zero-bubble"), (4, "pp=2 zero=3 schedule=interleaved"), (4, "pp=2 tp=2")],
+)
+def test_results_of_earlier_stages_under_other_plans(ranks, plan):
+    run(ranks, lambda rank: [check_with_evaluation(name, plan) for name in MODELS], watchdog=900)
+
+
+COLLECTED = []
+
+
+class Global(Layer):
+    def forward(self, hidden):
+        COLLECTED.append((output := super().forward(hidden)).square().mean())
+        return output
+
+
+def looped(model, states):
+    return model.layers[0](states[-1]).mean()
+
+
+def shared_statistics():
+    model = Model(end=lambda model, states: model.first(states[-1]).mean())
+    model.first = nn.BatchNorm1d(4)
+    return model
+
+
+def test_what_is_sent_and_what_is_refused():
+    def body(rank):
+        for name, tensors in ("operations between layers", 1), ("losses in attributes", 3):
+            route = runner(case(MODELS[name]).train("pp=2")[0].parts[0]).route
+            assert len(route.received + route.sent) == tensors, name
+        reentrant = partial(Model, lambda model, layer, hidden: checkpoint(layer, hidden, use_reentrant=True))
+        for make, message in (
+            (partial(Model, layer=Global), "keeps a result, such as an auxiliary loss, in a global variable"),
+            (partial(Model, end=looped), "stage 1 needs layers.0.linear.bias, which is in a layer of stage 0"),
+            (reentrant, "layers.0 is called inside reentrant checkpointing"),
+            (shared_statistics, "stage 1 needs first.* running statistics cannot be shared"),
+        ):
+            with pytest.raises(scale.PlanError, match=message):
+                case(make).train("pp=2 microbatch=2")
+        noise(rank)
+        changes(rank)
+
+    def noise(rank):
+        """All stages run the code before the layers, and must draw the same target there."""
+
+        class Passes(Layer):
+            def forward(self, hidden):
+                return hidden + 0 * functional.dropout(self.linear(hidden))
+
+        class Denoises(Model):
+            def forward(self, inputs):
+                hidden = noise = torch.randn_like(inputs)
+                for layer in self.layers:
+                    hidden = layer(hidden)
+                return functional.mse_loss(hidden, noise)
+
+        running = scale.start("pp=2")
+        running.shard(Denoises(layer=Passes), sgd)
+        assert running.step(torch.ones(4, 4)) == 0
+
+    def changes(rank):
+        """A call that the first microbatch did not make would compute with parameters that the stage lacks."""
+        model = Model(end=lambda model, states: model.first(states[-1]).mean() if model.losses else 0)
+        running = scale.start("pp=2")
+        running.shard(model, sgd)
+        running.step(torch.ones(1, 4))
+        running.parts[0].losses.append(1)
+        if rank == 1:
+            with pytest.raises(scale.PlanError, match="it calls first, unlike on the first one of this shape"):
+                running.step(torch.ones(1, 4))
+        else:
+            # This stage waits for a gradient until the other rank ends.
+            with pytest.raises(dist.DistError):
+                running.step(torch.ones(1, 4))
+
+    run(2, body)
+
+
+class Words(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embed, self.layers = nn.Embedding(8, 4), nn.Sequential(Layer(), Layer())
+
+    def forward(self, tokens):
+        return functional.cross_entropy(self.layers(self.embed(tokens.clamp(0))).flatten(0, 1), tokens.flatten())
+
+
+def test_replicas_may_have_different_shapes():
+    """Under `zero`, trial runs and groups of microbatches contain collectives."""
+
+    def body(rank):
+        # The ranks have 7 and 6 samples, so only the first has a smaller last microbatch.
+        case(Model, 26, 13).check("pp=2 zero=3 microbatch=2")
+        lengths = [3, 3, 3, 3, 3, 3, 3, 5]
+        pad = partial(nn.utils.rnn.pad_sequence, batch_first=True, padding_value=-100)
+        data = [torch.arange(at, at + length) % 4 for at, length in enumerate(lengths)]
+        Case(Words, data, 4, loader={"collate_fn": pad}).check("pp=2 zero=3")
+
+    run(4, body)
