@@ -178,8 +178,9 @@ class Batches:
         self._settle_seed(ranks)
         first = Request(self._seed, self._epoch, self._position, 0, parts[0], ranks)
         workers = max(1, self._loader.num_workers)
-        # A lone reader of shards has nothing to compare, and would open a shard only for that.
-        compares = not hasattr(self.dataset, "shards") or workers > 1 or self._communicates(ranks)
+        # A reader that nothing is compared with does not open a shard only for the probe.
+        reads_head = not hasattr(self.dataset, "shards") or (ranks == 1 and not (self._position and self._skips))
+        compares = reads_head or workers > 1 or self._communicates(ranks)
         probes = workers if self._check_order and compares and not _has_indices(self.dataset) else 0
         self._requests.next = _requests(first, number, parts, workers, not self._fingerprinted, probes)
         if self._position and not self._skips and parts[0] == 0:
@@ -294,7 +295,7 @@ class Batches:
                 + ". If only the augmentations differ, pass `check_order=False`"
             )
         head = tuple(self._marks[at] for at in range(HEAD) if at in self._marks)
-        self._identity = replace(self._identity, fingerprints=head)
+        self._identity = replace(self._identity, fingerprints=head or tuple(before.values()))
         return None
 
     def _too_few(self, ranks: int) -> str | None:

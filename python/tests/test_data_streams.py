@@ -100,7 +100,7 @@ def test_the_check_consumes_no_samples(kind):
     assert read(Once(lambda: range(40))) == list(range(40))
 
 
-@pytest.mark.parametrize("kind", [Stream, Sized])
+@pytest.mark.parametrize("kind", [Stream, Sized, Sharded])
 def test_resuming_in_another_order_is_refused(kind):
     before = Batches(kind(lambda: shuffled(random.Random(1))), 8, collate_fn=list)
     first = next(iter(before))
@@ -110,10 +110,11 @@ def test_resuming_in_another_order_is_refused(kind):
         batches.load_state_dict(before.state_dict(), **options)
         return [sample for batch in batches for sample in batch]
 
-    assert sorted(first + rest(1)) == list(range(96))
+    whole = read(kind(lambda: shuffled(random.Random(1))), seed=before.state_dict()["seed"])
+    assert first + rest(1) == whole
     with pytest.raises(ValueError, match="the data set changed .* another sample at position 0"):
         rest(2)
-    assert len(rest(2, accept_changes=True)) == 88
+    assert len(rest(2, accept_changes=True)) == len(whole) - 8
 
 
 def test_the_default_seed_is_that_of_torch_manual_seed():

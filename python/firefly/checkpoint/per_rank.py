@@ -25,7 +25,7 @@ _FULL_COMPARISON_BYTES = 4 << 20
 _MAX_TURNS = 64
 """Beyond the size above, an in-memory checkpoint compares a part of the weights and optimizer state in each turn."""
 _ABSENT = -(1 << 62)
-_RANDOM = re.compile(r"(^|[._])(rng|random)([._]?states?)?($|\.)|(^|[._])rng_", re.IGNORECASE)
+_RANDOM = re.compile(r"(^|[._])(rngs?|random)([._]?states?)?($|\.)|(^|[._])rng_", re.IGNORECASE)
 _BATCH_NORM = (".running_mean", ".running_var", ".num_batches_tracked")
 
 _Item = TypeVar("_Item")
@@ -36,8 +36,9 @@ _Encoded = Mapping[str, tuple[Path, Any]]
 
 def is_incidental(name: str, tensor: torch.Tensor, stable: bool = False) -> bool:
     """Whether a tensor is a statistic or a generator's state, so that training can continue with another rank's."""
-    scalar = not stable and tensor.numel() == 1 and tensor.is_floating_point()
-    return scalar or name.endswith(_BATCH_NORM) or bool(_RANDOM.search(name))
+    if tensor.is_floating_point():
+        return (not stable and tensor.numel() == 1) or name.endswith(_BATCH_NORM)
+    return name.endswith(_BATCH_NORM) or bool(_RANDOM.search(name))
 
 
 def is_similar(name: str, first: Any, other: Any) -> bool:
