@@ -62,7 +62,7 @@ def test_passes_take_turns_and_keep_their_random_numbers():
             if fails:
                 raise KeyError(name)
 
-        for counts, wanted in ((2, 4), "FBFBBB"), ((3, 1), "FBFF"), ((0, 2), "BB"):
+        for counts, wanted in ((2, 4), "BFBFBB"), ((3, 1), "BFFF"), ((0, 2), "BB"):
             order.clear(), drawn.clear()
             overlap.run(partial(steps, "F", counts[0]), partial(steps, "B", counts[1]))
             assert "".join(order) == wanted

@@ -37,6 +37,7 @@ echo "load average before: $(cut -d' ' -f1-3 /proc/loadavg)"
 if [ "$(id -u)" = 0 ]; then
     "$python" "$here/links.py" --ff "$ff" --algorithms --json "$out/links.json"
     "$python" "$here/encryption.py" --ff "$ff" --gbit 0 5 --json "$out/encryption.json"
+    "$python" "$here/dualpipe.py" --json "$out/dualpipe.json"
 else
     echo "no network namespaces without root: nothing was measured over links of known speed" >&2
 fi

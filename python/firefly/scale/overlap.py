@@ -50,7 +50,7 @@ def _exchange(tensor: torch.Tensor, received: list[int], sent: list[int], group:
 
 
 class Overlap:
-    """Runs pairs of passes in turns. The second of each pair has its own thread, because it needs its own stack."""
+    """Runs pairs of passes in turns. The backward pass has its own thread, because it needs its own stack."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -76,15 +76,16 @@ class Overlap:
         # Like the current device and stream, this setting belongs to a thread.
         replication = implicit_replication if DTensor._op_dispatcher._allow_implicit_replication else nullcontext
 
-        def second() -> None:
-            self._turns[1].acquire()
+        def in_thread() -> None:
             if stream is not None:
                 torch.accelerator.set_stream(stream)
             with replication():
-                self._complete(1, backward)
+                backward()
 
-        self._turn, self._paired, self._errors = 0, True, []
-        result = self._thread.submit(second)
+        # A layer's backward pass begins with an all-to-all, which the other layer's attention then hides.
+        self._turn, self._paired, self._errors = 1, True, []
+        result = self._thread.submit(self._complete, 1, in_thread)
+        self._turns[0].acquire()
         self._complete(0, forward)
         result.result()
         if self._errors:
