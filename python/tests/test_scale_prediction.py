@@ -81,9 +81,9 @@ def test_passes_take_turns_and_keep_their_random_numbers():
 @pytest.mark.parametrize("ranks", PLANS)
 def test_own_modules_under_every_plan(ranks, tied):
     def body(rank):
-        each = case(partial(Predicts, tied=tied))
         for plan in PLANS[ranks]:
-            each.check(plan)
+            # `reproducible` refuses the load counters of MixtureOfExperts.
+            case(partial(Predicts, tied=tied, experts="reproducible" not in plan)).check(plan)
 
     run(ranks, body, watchdog=900)
 
