@@ -137,6 +137,7 @@ MODELS = {
     "a shared object": partial(Model, adding, lambda model, states: model.context.total, Adds),
     "a parameter on both sides": partial(Model, end=lambda model, states: (states[-1] @ model.first.weight).mean()),
     "checkpointing": partial(Model, lambda model, layer, hidden: checkpoint(layer, hidden, use_reentrant=False)),
+    "direct calls of forward": partial(Model, lambda model, layer, hidden: layer.forward(hidden)),
     "a shared cache": caching,
     "repeated layers": repeated,
     "a tie that one stage does not use": unused_tie,
@@ -212,6 +213,7 @@ def test_what_is_sent_and_what_is_refused():
             with pytest.raises(scale.PlanError, match=message):
                 case(make).train("pp=2 microbatch=2")
         noise(rank)
+        unfreezing(rank)
         changes(rank)
 
     def noise(rank):
@@ -231,6 +233,22 @@ def test_what_is_sent_and_what_is_refused():
         running = scale.start("pp=2")
         running.shard(Denoises(layer=Passes), sgd)
         assert running.step(torch.ones(4, 4)) == 0
+
+    def unfreezing(rank):
+        """At first no gradient goes back to the first of the four stages."""
+        whole = Model()
+        for module in whole.first, whole.layers[0]:
+            module.requires_grad_(False)
+        running = scale.start("pp=2 schedule=interleaved")
+        model, _ = running.shard(copy.deepcopy(whole), lambda params: torch.optim.SGD(params.names, 0.1))
+        optimizer = torch.optim.SGD(whole.parameters(), 0.1)
+        for _ in range(3):
+            optimizer.zero_grad()
+            (wanted := whole(torch.ones(4, 4))).backward()
+            optimizer.step()
+            torch.testing.assert_close(running.step(torch.ones(4, 4)), wanted.detach())
+            for each in whole, model:
+                each.requires_grad_(True)
 
     def changes(rank):
         """A call that the first microbatch did not make would compute with parameters that the stage lacks."""

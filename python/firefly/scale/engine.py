@@ -52,6 +52,7 @@ class Engine:
         """
         self._parts, self._group, self.schedule = list(parts), group, schedule
         self._replicas = replicas
+        self._trainable = self._requires_grad()
         self._runtimes: dict[Any, tuple[_PipelineScheduleRuntime, list[_Stage]]] = {}
         self._device = next((p.device for part in parts for p in part.parameters()), torch.device("cpu"))
         self.ranks = schedule(group.size(), 1).ranks()
@@ -118,6 +119,7 @@ class Engine:
         """Runs forward and backward, and adds the gradient of the summed losses to `.grad`. Each call's `finish`
         computes its loss. Only the last rank gets the losses."""
         losses: list[torch.Tensor] = []
+        self._notice_unfreezing()
         several = self.prepare(calls)
         self.router.lend()
         for at, same_shape in enumerate(several):
@@ -146,6 +148,18 @@ class Engine:
             runtime, _ = self._runtime(same_shape, evaluate=True)
             with torch.no_grad():
                 runtime.eval(**self._inputs(same_shape))
+
+    def _requires_grad(self) -> list[bool]:
+        return [param.requires_grad for part in self._parts for param in part.parameters()]
+
+    def _notice_unfreezing(self) -> None:
+        """Discards the routes if any stage has other trainable parameters now, because other tensors need gradients."""
+        before, self._trainable = self._trainable, self._requires_grad()
+        if not is_dry_run():
+            changed = torch.tensor(int(before != self._trainable), device=self._device)
+            dist.all_reduce(changed, group=self._group)
+            if changed:
+                self._runtimes.clear()
 
     def _tied(self, part_of: Callable[[nn.Parameter], Any]) -> Iterator[tuple[bool, nn.Parameter, torch.Tensor]]:
         """Yields, for each parameter tied to one on another rank: whether this stage comes first, the parameter, and

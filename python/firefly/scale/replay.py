@@ -252,6 +252,8 @@ class Runner:
                 change(module._parameters, key, vars(module)[key])
             for unit in {each.module: each for each in sorted(self.units, key=lambda each: each.is_layer)}.values():
                 whole = unit.module._compiled_call_impl or unit.module._call_impl
+                if unit.is_layer and not unit.module._compiled_call_impl:
+                    change(vars(unit.module), "forward", partial(state.intercept, unit, unit.module.forward))
                 change(vars(unit.module), "_compiled_call_impl", partial(state.intercept, unit, whole))
             for unit in self.units:
                 change(unit.parent._modules, unit.key, unit.module)
