@@ -1,9 +1,11 @@
 """Pipelines pass on whatever later stages need, and refuse what they cannot pass on."""
 
 import copy
+import random
 from functools import partial
 from types import SimpleNamespace
 
+import numpy
 import pytest
 import torch
 import torch.distributed as dist
@@ -127,7 +129,42 @@ def attributes(model, states):
     return sum(each.loss for each in model.modules() if hasattr(each, "loss"))
 
 
+class Masks(Layer):
+    def forward(self, hidden, mask, context):
+        context["depth"] += 1
+        mask.mul_(hidden > -1)
+        return super().forward(hidden * mask.clone()) / context["depth"]
+
+
+class Mutates(Model):
+    """The model changes its batch in place, and the layers change their arguments."""
+
+    def forward(self, inputs):
+        hidden, mask, context = self.first(inputs.mul_(0.5)), torch.ones_like(inputs), {"depth": 0}
+        for layer in self.layers:
+            hidden = layer(hidden, mask, context)
+        return functional.mse_loss(self.head(hidden), inputs)
+
+
+class Taps(Model):
+    """A hook collects features in a local list, and a callback adds to a local variable."""
+
+    def forward(self, inputs):
+        hidden, features, total = self.first(inputs), [], 0
+
+        def add(loss):
+            nonlocal total
+            total = total + loss
+
+        for layer in self.layers:
+            with layer.linear.register_forward_hook(lambda module, args, output: features.append(output)):
+                hidden = layer(hidden, add)
+        return functional.mse_loss(self.head(hidden), inputs) + sum(features).square().mean() + total
+
+
 MODELS = {
+    "changes in place": partial(Mutates, layer=Masks),
+    "hooks and local variables": partial(Taps, layer=Collects),
     "skip connections": partial(Model, end=lambda model, states: (states[0] * states[1] * states[-1]).mean()),
     "a detached state": partial(Model, end=lambda model, states: functional.mse_loss(states[-1], states[1].detach())),
     "operations between layers": partial(Model, lambda model, layer, hidden: layer(hidden).mul_(0.5).add_(1)),
@@ -157,7 +194,7 @@ def check_with_evaluation(name, plan):
         whole.load_state_dict(each.reference()[1])
         with torch.no_grad():
             for _ in range(2):
-                torch.testing.assert_close(model(inputs), whole(inputs))
+                torch.testing.assert_close(model(inputs.clone()), whole(inputs.clone()))
     except Exception as error:
         raise AssertionError(f"{name} under {plan}") from error
 
@@ -212,58 +249,136 @@ def test_what_is_sent_and_what_is_refused():
         ):
             with pytest.raises(scale.PlanError, match=message):
                 case(make).train("pp=2 microbatch=2")
-        noise(rank)
-        unfreezing(rank)
-        changes(rank)
 
-    def noise(rank):
+    run(2, body)
+
+
+def residual(model, layer, hidden):
+    return checkpoint(lambda states: states + layer(states).tanh(), hidden, use_reentrant=False)
+
+
+@pytest.mark.parametrize(
+    "make, message",
+    [
+        (
+            partial(Model, end=lambda model, states: model.first(states[-1]).mean() if model.losses else 0),
+            "calls first",
+        ),
+        (partial(Model, end=lambda model, states: states[1].mean() if model.losses else 0), "a result of layers.0"),
+        (partial(Model, residual), "checkpointing recomputes layers.1 in a stage that does not have this layer"),
+    ],
+)
+def test_a_stage_refuses_to_compute_with_what_it_lacks(make, message):
+    def train():
+        running = scale.start("pp=2")
+        running.shard(make(), sgd)
+        for _ in range(4):
+            running.step(torch.ones(1, 4))
+        running.parts[0].losses.append(1)
+        running.step(torch.ones(1, 4))
+
+    def body(rank):
+        # The first stage waits for a gradient until the other rank ends.
+        with pytest.raises(scale.PlanError, match=message) if rank else pytest.raises(dist.DistError):
+            train()
+
+    run(2, body)
+
+
+class Drops(Layer):
+    def forward(self, hidden):
+        return hidden + functional.dropout(self.linear(hidden))
+
+
+def test_random_numbers():
+    class Passes(Layer):
+        def forward(self, hidden):
+            return hidden + 0 * random.random() * functional.dropout(self.linear(hidden))
+
+    class Denoises(Model):
         """All stages run the code before the layers, and must draw the same target there."""
 
-        class Passes(Layer):
-            def forward(self, hidden):
-                return hidden + 0 * functional.dropout(self.linear(hidden))
+        def forward(self, inputs):
+            hidden = noise = torch.randn_like(inputs) + random.random() + numpy.random.rand()
+            for layer in self.layers:
+                hidden = layer(hidden)
+            return functional.mse_loss(hidden, noise)
 
-        class Denoises(Model):
-            def forward(self, inputs):
-                hidden = noise = torch.randn_like(inputs)
-                for layer in self.layers:
-                    hidden = layer(hidden)
-                return functional.mse_loss(hidden, noise)
+    class Pairs(Model):
+        """Checkpointing must draw the masks of the first pass again."""
 
-        running = scale.start("pp=2")
+        def forward(self, inputs):
+            hidden = self.first(inputs)
+            for at in 0, 2:
+                hidden = self.step(lambda states, at=at: self.layers[at + 1](self.layers[at](states)), hidden)
+            return functional.mse_loss(self.head(hidden), inputs)
+
+    def body(rank):
+        numpy.random.seed(rank)
+        running = scale.start("pp=2 schedule=interleaved")
         running.shard(Denoises(layer=Passes), sgd)
+        before = random.getstate()
         assert running.step(torch.ones(4, 4)) == 0
+        assert random.getstate() == before
+        steps = (lambda function, hidden: function(hidden)), partial(checkpoint, use_reentrant=False)
+        plain, recomputed = (case(partial(Pairs, step, layer=Drops)).train("pp=2")[1].state_dict() for step in steps)
+        torch.testing.assert_close(plain, recomputed)
 
-    def unfreezing(rank):
-        """At first no gradient goes back to the first of the four stages."""
-        whole = Model()
+    run(2, body)
+
+
+def test_changes_between_steps():
+    """At first no gradient goes back to the first of the four stages, and no state skips a stage."""
+
+    def body(rank):
+        whole = Model(end=lambda model, states: model.factor and model.factor * states[1].square().mean())
+        whole.factor = 0
         for module in whole.first, whole.layers[0]:
             module.requires_grad_(False)
-        running = scale.start("pp=2 schedule=interleaved")
-        model, _ = running.shard(copy.deepcopy(whole), lambda params: torch.optim.SGD(params.names, 0.1))
+        running, original = scale.start("pp=2 schedule=interleaved"), copy.deepcopy(whole)
+        model, _ = running.shard(original, lambda params: torch.optim.SGD(params.names, 0.1))
         optimizer = torch.optim.SGD(whole.parameters(), 0.1)
-        for _ in range(3):
+        for changed, change in (
+            (model, lambda each: None),
+            (model, lambda each: each.requires_grad_(True)),
+            (original, lambda each: setattr(each, "factor", 0.3)),
+            (model, lambda each: setattr(each, "factor", 0.1)),
+        ):
+            change(whole), change(changed)
             optimizer.zero_grad()
             (wanted := whole(torch.ones(4, 4))).backward()
             optimizer.step()
             torch.testing.assert_close(running.step(torch.ones(4, 4)), wanted.detach())
-            for each in whole, model:
-                each.requires_grad_(True)
+        original.eval()
+        with torch.no_grad():
+            torch.testing.assert_close(model(torch.ones(4, 4)), whole(torch.ones(4, 4)))
+        assert not any(each.training for each in model.modules() if isinstance(each, Layer))
 
-    def changes(rank):
-        """A call that the first microbatch did not make would compute with parameters that the stage lacks."""
-        model = Model(end=lambda model, states: model.first(states[-1]).mean() if model.losses else 0)
-        running = scale.start("pp=2")
-        running.shard(model, sgd)
-        running.step(torch.ones(1, 4))
-        running.parts[0].losses.append(1)
-        if rank == 1:
-            with pytest.raises(scale.PlanError, match="it calls first, unlike on the first one of this shape"):
-                running.step(torch.ones(1, 4))
-        else:
-            # This stage waits for a gradient until the other rank ends.
-            with pytest.raises(dist.DistError):
-                running.step(torch.ones(1, 4))
+    run(2, body)
+
+
+class Centers(Model):
+    """The end of `forward` updates a buffer that its beginning reads."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("center", torch.zeros(4))
+
+    def forward(self, inputs):
+        hidden = self.first(inputs - self.center)
+        for layer in self.layers:
+            hidden = layer(hidden)
+        self.center.lerp_(hidden.detach().mean(0), 0.5)
+        return functional.mse_loss(self.head(hidden), inputs)
+
+
+def test_all_stages_have_the_buffers_that_the_last_one_updates():
+    def body(rank):
+        each = case(Centers, 3, 1)
+        whole = copy.deepcopy(each.reference()[0])
+        _, model = each.check("pp=2 schedule=dualpipe")
+        assert all(torch.equal(part.center, model.state_dict()["center"]) for part in model)
+        assert not torch.equal(model.center, whole.center)
 
     run(2, body)
 

@@ -1,6 +1,7 @@
 """Analyses of a pipeline stage's trial run: which tensors it reads, and which results it leaves behind."""
 
 import gc
+import time
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from types import CellType
 from typing import Any
@@ -10,9 +11,9 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
-__all__ = ["Holder", "Reads", "Snapshot", "escaped", "get", "holders", "put", "separable", "tensors_in", "version"]
+__all__ = ["Reads", "Snapshot", "escaped", "get", "holders", "put", "reachable", "separable", "tensors_in", "version"]
 
-Holder = list[Any] | dict[Any, Any]
+Holder = list[Any] | dict[Any, Any] | CellType
 MISSING = object()
 
 # These take values out of a tensor, so that their use cannot be followed.
@@ -51,7 +52,7 @@ class Reads(TorchFunctionMode):
     def use(self, value: Any) -> None:
         """Adds the sources of the tensors in `value` to `used`."""
         found = list(tensors_in(value))
-        nodes = _reachable([each.grad_fn for each in found], self._visited)
+        nodes = reachable([each.grad_fn for each in found], self._visited)
         self.used |= self._of([*found, *(node.variable for node in nodes if hasattr(node, "variable"))])
 
     def _of(self, value: Any) -> set[Hashable]:
@@ -75,7 +76,7 @@ class Reads(TorchFunctionMode):
         return result
 
 
-def _reachable(roots: Iterable[Any], visited: set[Any]) -> list[Any]:
+def reachable(roots: Iterable[Any], visited: set[Any]) -> list[Any]:
     """Returns the autograd nodes below `roots` that are not yet in `visited`, each after all nodes below it."""
     found, stack = [], [(node, False) for node in roots]
     while stack:
@@ -95,11 +96,11 @@ def separable(outputs: Sequence[torch.Tensor], inputs: Sequence[torch.Tensor]) -
     roots, given = [each.grad_fn for each in outputs if each.grad_fn is not None], set(map(id, inputs))
     on_path: set[Any] = set()
     below: set[Any] = set()
-    for node in _reachable(roots, set()):
+    for node in reachable(roots, set()):
         children = {each for each, _ in node.next_functions if each is not None}
         if id(getattr(node, "variable", None)) in given or children & on_path:
             on_path.add(node)
-            weights = set(_reachable(children - on_path, set()))
+            weights = set(reachable(children - on_path, set()))
             if weights & below:
                 return False
             below |= weights
@@ -107,7 +108,7 @@ def separable(outputs: Sequence[torch.Tensor], inputs: Sequence[torch.Tensor]) -
 
 
 def holders(roots: dict[Any, Any], path: tuple[Any, ...] = ()) -> dict[tuple[Any, ...], Holder]:
-    """Returns the lists and dictionaries in which a module can leave results, by their paths from `roots`."""
+    """Returns the lists, dictionaries and variables in which a module can leave results, by their paths."""
     found: dict[tuple[Any, ...], Holder] = {}
     for key, value in roots.items():
         if key in _MODULE_FIELDS or isinstance(value, torch.Tensor | type):
@@ -115,7 +116,9 @@ def holders(roots: dict[Any, Any], path: tuple[Any, ...] = ()) -> dict[tuple[Any
         # A callback, such as `losses.append`, leads to the object that it changes.
         value = getattr(value, "__self__", value)
         if cells := getattr(value, "__closure__", None):
-            value = {at: cell.cell_contents for at, cell in enumerate(cells) if cell != CellType()}
+            filled = {at: cell for at, cell in enumerate(cells) if cell != CellType()}
+            found |= {(*path, key, "nonlocal", at): cell for at, cell in filled.items()}
+            value = {at: cell.cell_contents for at, cell in filled.items()}
         elif isinstance(value, nn.Module):
             value = None if path else vars(value)
         elif not isinstance(value, list | dict) and not type(value).__module__.startswith(_LIBRARIES):
@@ -128,13 +131,17 @@ def holders(roots: dict[Any, Any], path: tuple[Any, ...] = ()) -> dict[tuple[Any
 
 
 def get(holder: Any, key: Any) -> Any:
-    """Returns an item of a dictionary, or a copy of a list, whose only key is `...`."""
+    """Returns an item of a dictionary. The only key of other holders is `...`, and a list is copied."""
+    if isinstance(holder, CellType):
+        return holder.cell_contents
     return list(holder) if key is ... else holder.get(key, MISSING)
 
 
 def put(holder: Any, key: Any, value: Any) -> None:
     """The inverse of `get`."""
-    if value is MISSING:
+    if isinstance(holder, CellType):
+        holder.cell_contents = value
+    elif value is MISSING:
         holder.pop(key, None)
     else:
         holder[slice(None) if key is ... else key] = value
@@ -165,14 +172,18 @@ def version(value: Any) -> int:
 def _contents(holder: Holder) -> dict[Any, tuple[Any, Any]]:
     if isinstance(holder, list):
         return {...: (list(holder), [(id(each), version(each)) for each in holder])}
-    return {key: (each, (id(each), version(each))) for key, each in holder.items() if key not in _MODULE_FIELDS}
+    items = {...: holder.cell_contents} if isinstance(holder, CellType) else holder
+    return {key: (each, (id(each), version(each))) for key, each in items.items() if key not in _MODULE_FIELDS}
 
 
 def escaped(numbers: range) -> bool:
-    """Returns whether any tensor is still alive whose autograd node has one of these sequence numbers."""
-
-    def alive() -> bool:
+    """Returns whether any tensor stays alive whose autograd node has one of these sequence numbers."""
+    # A backend's thread may hold the tensors of a collective for a moment after it has ended.
+    for seconds in 0, 0.1, 1, 0:
         found = (each for each in gc.get_objects() if issubclass(type(each), torch.Tensor))
-        return any(each.grad_fn is not None and each.grad_fn._sequence_nr() in numbers for each in found)
-
-    return alive() and (gc.collect(), alive())[1]
+        if not any(each.grad_fn is not None and each.grad_fn._sequence_nr() in numbers for each in found):
+            return False
+        del found
+        gc.collect()
+        time.sleep(seconds)
+    return True

@@ -1,7 +1,7 @@
 """The pipeline engine: Firefly's schedules on torch's stages and action runtime."""
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import pairwise
 from typing import Any
@@ -22,7 +22,7 @@ from .plan import PlanError
 from .replay import Call, Route
 from .routes import Router
 from .schedule import Action, Schedule, play
-from .stages import runner, ties
+from .stages import layout, runner, ties
 from .tree import local, tensors
 from .world import gather, is_dry_run
 
@@ -52,7 +52,8 @@ class Engine:
         """
         self._parts, self._group, self.schedule = list(parts), group, schedule
         self._replicas = replicas
-        self._trainable = self._requires_grad()
+        self._trainable, self._settings = self._requires_grad(), layout(parts[0]).settings
+        self._settings.remember()
         self._runtimes: dict[Any, tuple[_PipelineScheduleRuntime, list[_Stage]]] = {}
         self._device = next((p.device for part in parts for p in part.parameters()), torch.device("cpu"))
         self.ranks = schedule(group.size(), 1).ranks()
@@ -119,7 +120,7 @@ class Engine:
         """Runs forward and backward, and adds the gradient of the summed losses to `.grad`. Each call's `finish`
         computes its loss. Only the last rank gets the losses."""
         losses: list[torch.Tensor] = []
-        self._notice_unfreezing()
+        self._follow_changes()
         several = self.prepare(calls)
         self.router.lend()
         for at, same_shape in enumerate(several):
@@ -132,6 +133,8 @@ class Engine:
             losses += some
             for part in parts:
                 part.end_reduction()
+            self.router.share_statistics(parts[0].statistics)
+        self._settings.remember()
         self.router.return_gradients()
         for _, param, other in self._tied(_gradient):
             # A parameter that neither stage used has no gradient, as in one process.
@@ -142,21 +145,24 @@ class Engine:
 
     def evaluate(self, calls: Sequence[Call]) -> None:
         """Runs forward only. On the last rank, each call's `finish` receives the output."""
+        self._follow_changes()
         several = self.prepare(calls, evaluate=True)
         self.router.lend()
         for same_shape in several:
-            runtime, _ = self._runtime(same_shape, evaluate=True)
+            runtime, parts = self._runtime(same_shape, evaluate=True)
             with torch.no_grad():
                 runtime.eval(**self._inputs(same_shape))
+            self.router.share_statistics(parts[0].statistics)
+        self._settings.remember()
 
     def _requires_grad(self) -> list[bool]:
         return [param.requires_grad for part in self._parts for param in part.parameters()]
 
-    def _notice_unfreezing(self) -> None:
-        """Discards the routes if any stage has other trainable parameters now, because other tensors need gradients."""
-        before, self._trainable = self._trainable, self._requires_grad()
+    def _follow_changes(self) -> None:
+        """Discards the routes if the script has switched a setting, or frozen or unfrozen a parameter, in any stage."""
+        before, self._trainable, switched = self._trainable, self._requires_grad(), self._settings.spread()
         if not is_dry_run():
-            changed = torch.tensor(int(before != self._trainable), device=self._device)
+            changed = torch.tensor(int(switched or before != self._trainable), device=self._device)
             dist.all_reduce(changed, group=self._group)
             if changed:
                 self._runtimes.clear()
@@ -210,7 +216,7 @@ class Engine:
         for stage, part in self.router.parts.items():
             shapes: dict[str, Any] = {"input_args": given[stage], "output_args": given[stage + 1]}
             mine.append(_Stage(part, stage, schedule.stages, self._device, group=self._group, **shapes))
-            mine[-1].route = routes[stage]
+            mine[-1].route, mine[-1].statistics = routes[stage], routes[-1].statistics
         runtime = _Runtime(mine, microbatches, loss_fn=lambda loss, target: loss, scale_grads=False)
         paired = schedule.paired if self._overlap and not evaluate else frozenset()
         runtime.pipeline_order = {rank: _torch_actions(some, paired) for rank, some in enumerate(schedule.actions)}
@@ -258,21 +264,18 @@ class _Stage(PipelineStage):
 
     replicas: dist.ProcessGroup | None = None
     route: Route
+    statistics: list[tuple[int, str]]
     _reductions: Sequence[tuple[Any, int, list[torch.Tensor]]] = ()
 
     def forward_one_chunk(self, *args: Any, **kwargs: Any) -> Any:
-        try:
+        with _plan_errors():
             return super().forward_one_chunk(*args, **kwargs)
-        except RuntimeError as error:
-            # torch replaces the message with a description of the microbatch.
-            if isinstance(error.__cause__, PlanError):
-                raise error.__cause__ from None
-            raise
 
     def backward_one_chunk(
         self, bwd_chunk_id: int, loss: Any = None, full_backward: bool = True, last_backward: bool = False
     ) -> None:
-        super().backward_one_chunk(bwd_chunk_id, loss, full_backward or not self.route.separable, last_backward)
+        with _plan_errors():
+            super().backward_one_chunk(bwd_chunk_id, loss, full_backward or not self.route.separable, last_backward)
 
     def backward_weight_one_chunk(self, bwd_chunk_id: int, last_backward: bool = False) -> None:
         if self.route.separable:
@@ -309,6 +312,17 @@ class _Stage(PipelineStage):
             for grad in grads:
                 grad.div_(size)
         self._reductions = ()
+
+
+@contextmanager
+def _plan_errors() -> Iterator[None]:
+    """Keeps the message of a `PlanError`, which torch would replace with a description of the microbatch."""
+    try:
+        yield
+    except RuntimeError as error:
+        if isinstance(error.__cause__, PlanError):
+            raise error.__cause__ from None
+        raise
 
 
 def _all_reduce(tensors: list[torch.Tensor], group: dist.ProcessGroup) -> Any:

@@ -108,10 +108,13 @@ class Pipeline:
         """Returns the call of each microbatch, which comes with the function that seeds its generators."""
 
         def call(index: int, batch: Any, seed: Callable[..., None]) -> Call:
-            args, kwargs, loss_of = model_call(map_tensors(lambda each: each.to(self._run.device), batch), self._loss)
-            return Call(
-                args, kwargs, lambda output: weights.weigh(index, loss_of(full_tensors(output))), seed, autocast
-            )
+            def finish(output: Any) -> torch.Tensor:
+                # The loss may change its target in place, and runs once more in a trial.
+                loss_of = model_call(map_tensors(torch.clone, batch), self._loss)[2]
+                return weights.weigh(index, loss_of(full_tensors(output)))
+
+            batch = map_tensors(lambda each: each.to(self._run.device), batch)
+            return Call(*model_call(batch, self._loss)[:2], finish, seed, autocast)
 
         return [call(index, *each) for index, each in enumerate(batches)]
 
@@ -135,6 +138,8 @@ class Stages(nn.ModuleList):
     def __init__(self, parts: Sequence[nn.Module], engine: Engine, group: dist.ProcessGroup) -> None:
         super().__init__(parts)
         self._engine, self._group = engine, group
+        (settings := stages.layout(parts[0]).settings).add({"": self})
+        settings.remember()
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Returns the output on all ranks, which must pass the same arguments."""

@@ -14,6 +14,7 @@ A trial run shows which recorded tensors each stage reads. Only those are sent, 
 import io
 import math
 import pickle
+import random
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -21,6 +22,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
+import numpy
 import torch
 from torch import nn
 from torch._subclasses.fake_tensor import is_fake
@@ -29,8 +31,9 @@ from torch.distributed.tensor import DTensor, Replicate
 from torch.overrides import _pop_mode_temporarily
 from torch.utils.checkpoint import checkpoint
 
-from .dataflow import Reads, Snapshot, escaped, get, holders, put, separable, tensors_in, version
+from .dataflow import Reads, Snapshot, escaped, get, holders, put, reachable, separable, tensors_in, version
 from .plan import PlanError
+from .tree import in_backward, map_tensors
 
 __all__ = ["Call", "Remote", "Route", "Runner", "Slot", "Unit"]
 
@@ -45,8 +48,8 @@ class Call:
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
     finish: Callable[[Any], Any]
-    begin: Callable[[int], None] = lambda calls: None
-    """Seeds random numbers, from the number of unit calls so far. Code that all stages run then draws the same ones."""
+    begin: Callable[[int], None] | None = None
+    """Sets torch's seed to that of the microbatch plus the argument."""
     autocast: Callable[[], AbstractContextManager[Any]] = nullcontext
     """Creates the context of the forward pass."""
     checkpoint: bool = False
@@ -96,6 +99,8 @@ class Route:
     """The slots, and the names of other stages' parameters and buffers, that this stage reads."""
     written: set[str] = field(default_factory=set)
     """The buffers that this stage changes."""
+    statistics: list[tuple[int, str]] = field(default_factory=list)
+    """The saved buffers of the modules around the units that change any: the index in `Runner.outer`, and the key."""
     received: list[int] = field(default_factory=list)
     sent: list[int] = field(default_factory=list)
     separable: bool = False
@@ -126,6 +131,7 @@ class Runner:
         self.model = type(stage).__name__
         inside = {module for unit in units for module in unit.module.modules()}
         self.outer = [each for each in stage.modules() if each not in inside and not isinstance(each, Remote)]
+        self._saved = [sorted(each._buffers.keys() - each._non_persistent_buffers_set) for each in self.outer]
         self.route, self.device = Route(), torch.device("cpu")
         self.mesh: DeviceMesh | None = None
         """The tensor-parallel ranks, on which activations are DTensors."""
@@ -136,6 +142,8 @@ class Runner:
         self._trial: Reads | None = None
         self._transient: dict[tuple[int, Any], tuple[Any, Any]] = {}
         self._searched = last
+        self.checkpointed: set[nn.Module] = set()
+        """The units that the model has called inside its own activation checkpointing."""
 
     def remove(self, module: nn.Module, key: str, name: str, tensor: torch.Tensor) -> None:
         """Takes a parameter or buffer out of the stage."""
@@ -172,15 +180,23 @@ class Runner:
         finally:
             self._trial = None
             self._undo(snapshot)
-            now = dict(self.stage.named_buffers())
+            now, changed = dict(self.stage.named_buffers()), set()
             with torch.no_grad():
                 for name, buffer, saved, before in buffers:
+                    owner, _, key = name.rpartition(".")
+                    module = self.stage.get_submodule(owner)
                     if now.get(name) is not buffer or version(buffer) != before:
                         route.written.add(name)
+                        changed.add(module)
                     # Batch normalisation changes its statistics without changing their version.
-                    owner, _, key = name.rpartition(".")
-                    self.stage.get_submodule(owner)._buffers[key] = buffer.copy_(saved)
+                    module._buffers[key] = buffer.copy_(saved)
             self.substitute()
+        route.statistics = [
+            (at, key) for at, each in enumerate(self.outer) if each in changed for key in self._saved[at]
+        ]
+        # NaN cannot stand in for an integer, so a later microbatch could use an old value without a sign.
+        outputs = (slot for results in earlier.calls.values() for slot in results[_OUTPUT,].slots)
+        route.used |= {slot for slot in outputs if route.slots[slot].value is not None}
         if not self._searched and torch.is_grad_enabled():
             if escaped(range(first, torch.autograd._get_sequence_nr())):
                 raise PlanError(
@@ -211,12 +227,13 @@ class Runner:
     def _run(self, route: Route, received: tuple[torch.Tensor, ...], call: Call) -> Any:
         reads = self._trial
         state = _Pass(self, route, dict(zip(route.received, received, strict=False)), call, reads)
-        call.begin(0)
-        with self._whole_model(state), reads or nullcontext(), call.autocast():
+        # The model may change its inputs in place, and this rank may run the microbatch several times.
+        args, kwargs = map_tensors(torch.clone, (call.args, call.kwargs))
+        with state.seeded(), self._whole_model(state), reads or nullcontext(), call.autocast():
             for module, key, name, _ in self.absent if reads else ():
                 state.source(vars(module)[key], name)
             try:
-                output = self.forward(*call.args, **call.kwargs)
+                output = self.forward(*args, **kwargs)
                 loss = call.finish(output) if self.last else None
             except _StageExit:
                 output = loss = None
@@ -229,6 +246,7 @@ class Runner:
             route.separable = not self.borrowed and separable(roots, state.inputs)
             return ()
         if self.last:
+            state.require_received(loss)
             return loss
         for (name, _), results in route.calls.items():
             if any(slot in route.sent and slot not in state.recorded | state.given for slot in _slots(results)):
@@ -269,6 +287,56 @@ class _Pass:
         self.counts = Counter[str]()
         self.recorded: dict[int, torch.Tensor] = {}
         self.inputs: list[torch.Tensor] = []
+        # The autograd nodes of the results that NaN stands in for, with their units, and nodes that lead to none.
+        self._missing: dict[Any, str] = {}
+        self._complete: set[Any] = set()
+        self._hooks = _saved_tensor_hooks()
+
+    @contextmanager
+    def seeded(self) -> Iterator[None]:
+        """Seeds all generators for this pass. Those of Python and NumPy then continue the script's own sequence."""
+        with ExitStack() as restore:
+            if self.call.begin:
+                restore.callback(random.setstate, random.getstate())
+                restore.callback(numpy.random.set_state, numpy.random.get_state())
+            self._seed()
+            yield
+
+    def _seed(self) -> None:
+        """All stages run the code between units, and must draw the same numbers there, whichever units they skip."""
+        if self.call.begin:
+            self.call.begin(self.counts.total())
+            random.seed(seed := torch.initial_seed())
+            numpy.random.seed(seed % 2**32)
+
+    def _prepare_recomputation(self, unit: Unit) -> None:
+        """The model's own checkpointing calls the unit again in the backward pass, where nothing intercepts it."""
+
+        def refuse(*_: Any) -> None:
+            if in_backward():
+                raise PlanError(
+                    f"pp cannot split {model}: its activation checkpointing recomputes {unit.name} in a stage that does "
+                    "not have this layer. Checkpoint only the call of each layer, or use the plan's `recompute` instead"
+                )
+
+        def seed(*_: Any) -> None:
+            if in_backward():
+                torch.manual_seed(torch.initial_seed() + 1)
+
+        model = self.runner.model
+        if unit.module not in self.runner.checkpointed and _saved_tensor_hooks() != self._hooks:
+            self.runner.checkpointed.add(unit.module)
+            if unit.remote and unit.is_layer:
+                unit.module.register_forward_pre_hook(refuse)
+            elif self.call.begin:
+                unit.module.register_forward_hook(seed)
+
+    def require_received(self, value: Any) -> None:
+        """Raises if `value` depends on a result that was not sent. Added to a loss, it would only lack its gradient."""
+        if self._missing:
+            for node in reachable([each.grad_fn for each in tensors_in(value, 0)], self._complete):
+                if node in self._missing:
+                    raise self.deviation(f"it uses a result of {self._missing[node]}")
 
     def source(self, tensor: torch.Tensor, name: int | str) -> torch.Tensor:
         if self.reads:
@@ -298,28 +366,35 @@ class _Pass:
         if unit.remote and self.past_layer and key not in self.route.calls and not self.reads:
             raise self.deviation(f"it calls {unit.name}")
         results = self.route.calls.setdefault(key, {}) if self.reads else self.route.calls.get(key, {})
+        self._prepare_recomputation(unit)
         self.inside = True
         try:
             with _pop_mode_temporarily() if self.reads else nullcontext():
                 if replays:
                     output = self._replay(unit, results, args, kwargs)
                 else:
+                    self.require_received(() if unit.remote else (args, kwargs))
                     output = self._execute(unit, results, partial(function, *args, **kwargs), args, kwargs)
+                    self._complete.update(each.grad_fn for each in tensors_in(output, 0))
         finally:
             self.inside = False
         self.counts[unit.name] += 1
-        self.call.begin(self.counts.total())
+        self._seed()
         return output
 
     def _roots(self, unit: Unit, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[Any, Any]:
         """Returns the objects that a call may change, under keys that all stages agree on."""
         modules = [*unit.module.named_modules(), *enumerate(self.runner.outer)]
-        return {("module", name): each for name, each in modules} | dict(enumerate(args)) | kwargs
+        roots: dict[Any, Any] = {("module", name): each for name, each in modules}
+        for name, module in unit.module.named_modules():
+            for hook in *module._forward_pre_hooks.values(), *module._forward_hooks.values():
+                roots["hook", name, getattr(hook, "__qualname__", None)] = hook
+        return roots | dict(enumerate(args)) | kwargs
 
     def _execute(self, unit: Unit, results: Any, function: Callable[[], Any], args: Any, kwargs: Any) -> Any:
         runner, route, arguments = self.runner, self.route, dict(enumerate(args)) | kwargs
         if self.reads:
-            self.reads.use(arguments)
+            self.reads.use([arguments, list(holders(arguments).values())])
             inner = set(unit.module.modules())
             self.reads.used |= {name for module, _, name, _ in runner.absent if module in inner}
             # Layers may share an object in which they add up a loss.
@@ -328,12 +403,10 @@ class _Pass:
         if runner.last or not (results or self.reads):
             return function()
         sent = set(route.sent)
-        places = [place for place, result in results.items() if place == (_OUTPUT,) or sent.intersection(result.slots)]
+        places = [place for place, (_, slots) in results.items() if not slots or sent.intersection(slots)]
         if self.reads:
-            snapshot, versions = (
-                Snapshot(self._roots(unit, args, kwargs)),
-                {k: version(v) for k, v in arguments.items()},
-            )
+            snapshot = Snapshot(self._roots(unit, args, kwargs))
+            versions = {key: version(each) for key, each in arguments.items()}
             places = [(_HOOKED, name) for name, module in unit.module.named_modules() if name and _collectors(module)]
         values: dict[tuple[Any, ...], Any] = {place: [] for place in places if place[0] == _HOOKED}
         with ExitStack() as hooks:
@@ -342,10 +415,11 @@ class _Pass:
                 hooks.enter_context(unit.module.get_submodule(name).register_forward_hook(keep))
             output = values[_OUTPUT,] = function()
         if self.reads:
-            changes = [each for each in snapshot.changes() if any(True for _ in tensors_in(each[3]))]
-            values |= {(_ITEM, path, key): new for path, key, _, new in changes}
-            modified = {key: each for key, each in arguments.items() if version(each) != versions[key]}
-            values |= {(_ARGUMENT, key): each for key, each in modified.items() if each.requires_grad or not each.ndim}
+            for path, key, _, new in snapshot.changes():
+                # A module's own Python values, such as the size of a cache, are no results.
+                if path[0] in arguments or any(True for _ in tensors_in(new)):
+                    values[_ITEM, path, key] = new
+            values |= {(_ARGUMENT, key): each for key, each in arguments.items() if version(each) != versions[key]}
         else:
             found = holders(self._roots(unit, args, kwargs)) if any(place[0] == _ITEM for place in places) else {}
             values |= {place: get(found[place[1]], place[2]) for place in places if place[0] == _ITEM}
@@ -390,9 +464,9 @@ class _Pass:
         found = holders(self._roots(unit, args, kwargs)) if any(place[0] == _ITEM for place in results) else {}
         for place, (data, slots) in results.items():
             # An attribute may be a cache, which this stage's units would then take for valid.
-            if place[0] == _ITEM and not self.reads and route.touched.isdisjoint(slots):
+            if place[0] == _ITEM and slots and not self.reads and route.touched.isdisjoint(slots):
                 continue
-            value = _Unpickler(data, [self._tensor(slot) for slot in slots]).load()
+            value = _Unpickler(data, [self._tensor(unit, slot) for slot in slots]).load()
             if place[0] == _ITEM and place[1] in found:
                 put(found[place[1]], place[2], value)
             elif place[0] == _ARGUMENT:
@@ -409,7 +483,7 @@ class _Pass:
             hook(unit.module, args, output)
         return output
 
-    def _tensor(self, slot: int) -> torch.Tensor:
+    def _tensor(self, unit: Unit, slot: int) -> torch.Tensor:
         shape, dtype, requires_grad, value = self.route.slots[slot]
         device = self.runner.device
         if slot in self.given:
@@ -420,7 +494,12 @@ class _Pass:
             tensor = torch.zeros(shape, dtype=dtype, device=device, requires_grad=requires_grad)
             self.inputs.append(self.source(tensor, slot))
         else:
-            return self.runner.distributed(torch.full(shape, math.nan, device=device).to(dtype))
+            tensor = (
+                torch.full((), math.nan, device=device, requires_grad=requires_grad).to(dtype).expand(shape).clone()
+            )
+            if tensor.grad_fn is not None:
+                self._missing[tensor.grad_fn] = unit.name
+            return self.runner.distributed(tensor)
         # The model may change the tensor in place.
         with torch.set_grad_enabled(self.training):
             copy = _copy(tensor)
@@ -428,6 +507,11 @@ class _Pass:
                 # The previous stage receives the gradient into a contiguous buffer.
                 copy.register_hook(torch.Tensor.contiguous)
             return self.source(self.runner.distributed(copy), slot)
+
+
+def _saved_tensor_hooks() -> Any:
+    """Returns a value that changes inside activation checkpointing."""
+    return torch._C._autograd._top_saved_tensors_default_hooks(True)
 
 
 def _slots(results: dict[Any, Result]) -> Iterator[int]:

@@ -17,6 +17,7 @@ from .experts import expert_groups
 from .plan import PlanError
 from .replay import Call, Route
 from .stages import layout, runner
+from .tree import local
 from .world import gather, is_dry_run
 
 __all__ = ["Router"]
@@ -148,16 +149,25 @@ class Router:
                 run.substitute()
 
     @torch.no_grad()
+    def share_statistics(self, places: Sequence[tuple[int, str]]) -> None:
+        """Gives all stages the last stage's buffers at `Route.statistics`. Only it runs `forward` to the end."""
+        if places and not is_dry_run():
+            outers = [runner(part).outer for part in self.parts.values()]
+            values = [local(outers[-1][at].get_buffer(key)).cpu() for at, key in places]
+            dist.broadcast_object_list(values, group=self._group, group_src=self._ranks[-1])
+            for outer in outers:
+                for (at, key), value in zip(places, values, strict=True):
+                    local(outer[at].get_buffer(key)).resize_as_(value).copy_(value)
+
+    @torch.no_grad()
     def return_gradients(self) -> None:
         """Adds the gradients of borrowed parameters to those at home, which are already averaged over the replicas."""
         for home, stage, name in self._mine(self._agreed):
             grad = None
             if stage in self.parts:
                 borrowed = runner(self.parts[stage]).borrowed[name]
-                grad, borrowed.grad = (
-                    _whole(torch.zeros_like(borrowed) if borrowed.grad is None else borrowed.grad),
-                    None,
-                )
+                grad = _whole(torch.zeros_like(borrowed) if borrowed.grad is None else borrowed.grad)
+                borrowed.grad = None
                 if self._replicas is not None and grad.is_floating_point():
                     dist.all_reduce(grad := grad.contiguous(), group=self._replicas)
                     grad /= self._replicas.size()

@@ -6,6 +6,7 @@ Any other module belongs to the stage of the layer that is defined before it. `r
 """
 
 import copy
+import weakref
 from bisect import bisect
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -17,16 +18,17 @@ from torch import nn
 from torch.distributed import ProcessGroup
 from torch.distributed.device_mesh import DeviceMesh
 
-from .experts import moe_layers
+from .experts import MixtureOfExperts, moe_layers
 from .layers import is_layer_list
 from .paths import join_path
 from .plan import PlanError
 from .replay import Call, Remote, Runner, Unit
 
-__all__ = ["Call", "Layout", "Tie", "balanced", "layout", "runner", "split", "ties"]
+__all__ = ["Call", "Layout", "Settings", "Tie", "balanced", "layout", "runner", "split", "ties"]
 
 # A list with a smaller share of the parameters is a head or an embedding, and need not run in order.
 _MIN_STACK_FRACTION = 1 / 5
+_SCALARS = int, float, str
 
 
 class Tie(NamedTuple):
@@ -34,6 +36,50 @@ class Tie(NamedTuple):
 
     stages: tuple[int, int]
     names: tuple[str, str]
+
+
+class Settings:
+    """Keeps the numbers, strings and flags in the attributes of a model equal to those of its stages, which are copies.
+
+    A script may change one between two steps, such as the weight of a loss, on any of them."""
+
+    def __init__(self) -> None:
+        # The script may drop the model, whose other layers must then be freed.
+        self._copies: dict[str, list[weakref.ref[nn.Module]]] = {}
+        self._known: dict[str, list[dict[str, Any]]] = {}
+
+    def add(self, modules: dict[str, nn.Module]) -> None:
+        """Takes the modules of one copy by their names."""
+        # Experts are too many to visit in each step.
+        experts = {
+            each for layer in moe_layers(modules[""]) for one in layer.experts.values() for each in one.modules()
+        }
+        for name, module in modules.items():
+            if module not in experts:
+                self._copies.setdefault(name, []).append(weakref.ref(module))
+
+    def remember(self) -> None:
+        """Accepts the current values, such as those that a stage's `forward` has left."""
+        self._known = {name: [_scalars(each()) for each in copies] for name, copies in self._copies.items()}
+
+    def spread(self) -> bool:
+        """Applies the changes since `remember` to all copies. Returns whether one may switch code on or off."""
+        switched = False
+        for name, copies in self._copies.items():
+            changes = {}
+            for each, known in zip(copies, self._known[name], strict=True):
+                if (now := _scalars(each())) != known:
+                    changes |= {key: value for key, value in now.items() if key not in known or value != known[key]}
+                    switched |= any(bool(now[key]) != bool(known.get(key)) for key in now if key != "training")
+            for each in copies if changes else ():
+                getattr(module := each(), "__dict__", {}).update(changes)
+                if isinstance(module, MixtureOfExperts) and "training" in changes:
+                    module.experts.train(module.training)
+        return switched
+
+
+def _scalars(module: nn.Module | None) -> dict[str, Any]:
+    return {key: each for key, each in getattr(module, "__dict__", {}).items() if isinstance(each, _SCALARS)}
 
 
 class Layout(NamedTuple):
@@ -44,6 +90,7 @@ class Layout(NamedTuple):
     homes: dict[str, tuple[int, str]]
     """For each name of a parameter or buffer: the first stage that has the tensor, and its name there."""
     ties: list[Tie]
+    settings: Settings
 
 
 def split(
@@ -66,7 +113,8 @@ def split(
     for name, module in modules.items():
         for key, tensor in _own_tensors(module):
             holders.setdefault(tensor, []).append((places[name], join_path(name, key)))
-    found = Layout({name: places[name] for name in layers}, {}, [])
+    found = Layout({name: places[name] for name in layers}, {}, [], Settings())
+    found.settings.add(modules)
     for tensor, held in holders.items():
         first = min(held, key=lambda each: each[0])
         found.homes.update({name: first for _, name in held})
@@ -187,11 +235,13 @@ def _stage(model: nn.Module, number: int, last: bool, places: dict[str, int], fo
     groups = (ProcessGroup, DeviceMesh)
     attributes = [value for module in model.modules() for value in vars(module).values()]
     shared = [*model.parameters(), *(each for each in attributes if isinstance(each, groups))]
+    shared += [vars(module)["config"] for module in model.modules() if "config" in vars(module)]
     # `deepcopy` needs tensor data, which the fake tensors of a dry run lack.
     tensors = [*model.buffers(), *(each for each in attributes if isinstance(each, torch.Tensor))]
     copies = {id(each): each.clone() for each in tensors}
     stage = copy.deepcopy(model, copies | {id(each): each for each in shared})
     modules = dict(stage.named_modules(remove_duplicate=False))
+    found.settings.add(modules)
     # One module may have a name in several stages.
     kept = {module for name, module in modules.items() if places[name] == number}
     units, first_names = [], {module: name for name, module in stage.named_modules()}
@@ -200,7 +250,8 @@ def _stage(model: nn.Module, number: int, last: bool, places: dict[str, int], fo
         parent, _, key = name.rpartition(".")
         module, remote = modules[name], places[name] != number and (name in found.layers or modules[name] not in kept)
         # A layer that is repeated in the list needs an identity for each place, one of which may end the stage.
-        own = copy.copy(module) if remote and uses[module] > 1 else module
+        if (own := copy.copy(module) if remote and uses[module] > 1 else module) is not module:
+            own._forward_pre_hooks = module._forward_pre_hooks.copy()
         ends_stage = found.layers.get(name, 0) > number
         units.append(Unit(first_names[module], own, modules[parent], key, remote, name in found.layers, ends_stage))
     for unit in units:
