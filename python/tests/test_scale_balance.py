@@ -148,10 +148,10 @@ def test_biases_equal_one_process():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("family", PUBLISHED)
+@pytest.mark.parametrize("family", [*PUBLISHED, "own"])
 def test_biases_under_every_plan(family):
     def start():
-        return published(family)
+        return Own() if family == "own" else published(family)
 
     run(2, lambda rank: check(start(), "dp=2", "zero=3", "zero=2 offload", "ep=2", "tp=2", "cp=2", "pp=2 recompute"))
     plans = ("pp=2 ep=2", "pp=2 ep=2 zero=1 schedule=zero-bubble recompute", "tp=2 ep=2 zero=3 microbatch=2")
@@ -190,6 +190,18 @@ def test_accumulation_with_the_models_own_checkpointing():
             assert model.model.layers[0].mlp.gate.expert_load.sum() == 2 * tokens
             optimizer.step()
             torch.testing.assert_close(biases(model), biases(wanted))
+
+    run(1, body)
+
+
+def test_padding_does_not_count_where_layers_get_another_mask():
+    def body(rank):
+        settings = PUBLISHED["DeepSeek-V3"][1] | {"index_head_dim": 8, "index_n_heads": 2}
+        model = hf.DeepseekV32ForCausalLM(hf.DeepseekV32Config(**settings))
+        model, _ = scale.start().shard(model, sgd, balance=SPEED)
+        batch = collate(DATA[:8])
+        model(**batch, use_cache=False)
+        assert model.model.layers[0].mlp.gate.expert_load.sum() == 2 * batch["attention_mask"].sum()
 
     run(1, body)
 

@@ -6,7 +6,7 @@ keep the bias and in what they return, so their choices are read from the `topk`
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import partial, wraps
+from functools import wraps
 from typing import Any
 
 import torch
@@ -59,18 +59,18 @@ def router_state(router: nn.Module) -> tuple[torch.Tensor, torch.Tensor, float]:
 def observe_routers(model: nn.Module, device: torch.device) -> None:
     """Makes the selected routers of a sharded model count the tokens of each expert."""
     names = {module: name for name, module in model.named_modules()}
-    padding, enclosing = _Padding(), set()
+    paddings: dict[nn.Module, _Padding] = {}
     for router in balanced_routers(model):
         bias, parents = _bias(router), list(_parents(model, names[router]))
-        # Zaya's bias has a last entry for skipping the layer, which is not an expert.
+        # The biases of Zaya and LongCat end with entries for skipping the layer, which are not balanced.
         experts = min(bias.numel(), vars(router).get("num_experts") or bias.numel())
         router.register_buffer(LOAD_NAME, torch.zeros(experts, dtype=torch.long, device=device), persistent=False)
         # ERNIE keeps the bias in a module of its own, whose parent chooses the experts.
         chooses = router._modules or any(key not in BIAS_NAMES for key in router._parameters)
-        _observe(router if chooses or not parents else parents[-1], router, names[router], padding)
-        enclosing.update(parents)
-    for module in enclosing:
-        module.register_forward_pre_hook(partial(padding.note, module is model), with_kwargs=True)
+        enclosing = [paddings.setdefault(parent, _Padding()) for parent in parents]
+        _observe(router if chooses or not parents else parents[-1], router, names[router], enclosing)
+    for module, padding in paddings.items():
+        module.register_forward_pre_hook(padding.note, with_kwargs=True)
 
 
 def _bias(module: nn.Module) -> Any:
@@ -85,18 +85,15 @@ def _parents(model: nn.Module, name: str) -> Iterator[nn.Module]:
 
 @dataclass
 class _Padding:
-    """The attention mask of the current call. Ranks may pad differently, so padding must not add to the load."""
+    """The attention mask of a module's latest call. Ranks may pad differently, so padding must not add to the load."""
 
     mask: torch.Tensor | None = None
 
     @torch.compiler.disable
-    def note(self, outermost: bool, module: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
+    def note(self, module: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
         # A pipeline stage is called with its microbatch in `call`.
         mask = getattr(kwargs.get("call"), "kwargs", kwargs).get("attention_mask")
-        if isinstance(mask, torch.Tensor) and mask.ndim == 2 and not isinstance(mask, DTensor):
-            self.mask = mask
-        elif outermost:
-            self.mask = None
+        self.mask = mask if type(mask) is torch.Tensor and mask.ndim == 2 else None
 
 
 class _Choices(TorchFunctionMode):
@@ -115,7 +112,7 @@ class _Choices(TorchFunctionMode):
         return result
 
 
-def _observe(module: nn.Module, router: nn.Module, name: str, padding: _Padding) -> None:
+def _observe(module: nn.Module, router: nn.Module, name: str, paddings: list[_Padding]) -> None:
     forward = module.forward
 
     @torch.compiler.disable
@@ -131,10 +128,10 @@ def _observe(module: nn.Module, router: nn.Module, name: str, padding: _Padding)
                 "`balance`, and update the bias in your training loop"
             )
         chosen = choices.chosen.full_tensor() if isinstance(choices.chosen, DTensor) else choices.chosen
-        mask = padding.mask
-        # The mask does not describe other tokens, such as those of an image encoder.
-        fits = mask is not None and mask.numel() * chosen.shape[-1] == chosen.numel()
-        count_choices(router.get_buffer(LOAD_NAME), chosen, mask if fits else None)
+        # The outermost mask with one value per token applies. Inner modules may get masks of other meanings.
+        masks = (each.mask for each in paddings if each.mask is not None)
+        mask = next((mask for mask in masks if mask.numel() * chosen.shape[-1] == chosen.numel()), None)
+        count_choices(router.get_buffer(LOAD_NAME), chosen, mask)
         return output
 
     module.forward = counted  # type: ignore[method-assign]
