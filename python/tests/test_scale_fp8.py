@@ -35,11 +35,12 @@ MODELS = {
     "Llama": SIZES,
     "DeepSeek-V3": SIZES | LATENT | {"moe_intermediate_size": 16, "first_k_dense_replace": 0},
 }
-# Relative to the norm of the gradients. The second is for plans that change how the forward pass rounds in bf16,
-# because FP8 amplifies that.
+# Relative to the norm of the gradients. The second is for plans that round differently in bf16, or that weight a
+# rank's loss by other than a power of two, because FP8 amplifies that.
 BOUND, ROUNDING_BOUND = 0.005, 0.1
 PLANS = {
     2: ["dp=2", "zero=3", "zero=1 microbatch=2 recompute", "ep=2", "ep=2 zero=3 recompute", "pp=2", "cp=2", "tp=2"],
+    3: ["dp=3 zero=3"],
     4: ["ep=2 pp=2", "tp=2 zero=3"],
 }
 
@@ -66,10 +67,10 @@ class Separate(nn.Module):
         return output
 
 
-def problem(family, seed=0):
+def problem(family, seed=0, **settings):
     torch.manual_seed(seed)
     tokens = torch.randint(3, VOCABULARY, (8, 16))
-    return make(family, **MODELS[family]), [{"input_ids": row, "labels": row} for row in tokens]
+    return make(family, **MODELS[family], **settings), [{"input_ids": row, "labels": row} for row in tokens]
 
 
 def with_torchao(start, data, convert=True, wide=False):
@@ -127,19 +128,29 @@ def measure(family, plans, seed=0):
 
 def check(family, plans):
     found = measure(family, plans)
-    assert found.pop("bf16")[1] > 3 * BOUND, "the bound tells FP8 from bf16"
+    # A plan that computed in bf16 instead must fail.
+    rounding_bound = min(ROUNDING_BOUND, 0.8 * found.pop("bf16")[1])
+    assert rounding_bound > 3 * BOUND
     for plan, (loss, gradients) in found.items():
-        rounds_differently = any(word in plan for word in ("tp", "cp", "ep"))
-        assert loss < 1e-3 and gradients < (ROUNDING_BOUND if rounds_differently else BOUND), found
+        rounds_differently = any(word in plan for word in ("tp", "cp", "ep", "dp=3"))
+        assert loss < 1e-3 and gradients < (rounding_bound if rounds_differently else BOUND), found
 
 
-def test_sharded_experts_are_close_to_torchao():
+@pytest.mark.parametrize(
+    ("ranks", "plan"),
+    [
+        (2, "ep=2 zero=3"),
+        pytest.param(4, "pp=2 ep=2 schedule=dualpipe", marks=pytest.mark.slow),
+        pytest.param(4, "pp=2 ep=2 schedule=dualpipe recompute", marks=pytest.mark.slow),
+    ],
+)
+def test_sharded_experts_are_close_to_torchao(ranks, plan):
     def body(rank):
-        start, data = problem("DeepSeek-V3")
-        loss, gradients = differences(with_firefly("ep=2 zero=3", start, data), with_torchao(start, data, wide=True))
+        start, data = problem("DeepSeek-V3", num_hidden_layers=ranks)
+        loss, gradients = differences(with_firefly(plan, start, data), with_torchao(start, data, wide=True))
         assert loss < 1e-5 and gradients < BOUND, (loss, gradients)
 
-    run(2, body)
+    run(ranks, body)
 
 
 @pytest.mark.slow

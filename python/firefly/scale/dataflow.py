@@ -101,7 +101,8 @@ def separable(outputs: Sequence[torch.Tensor], inputs: Sequence[torch.Tensor]) -
         if id(getattr(node, "variable", None)) in given or children & on_path:
             on_path.add(node)
             weights = set(reachable(children - on_path, set()))
-            if weights & below:
+            # A loop over stacked experts selects more slices for other tokens, and all ranks must decide alike.
+            if weights & below or any(each.name().startswith("SelectBackward") for each in weights):
                 return False
             below |= weights
     return on_path.issuperset(roots)
