@@ -2,13 +2,12 @@
 
     python python/tests/test_scale_families.py [FAMILY ...]
 
-prints the table of docs/scale-models.md.
+prints the outcome of each plan.
 """
 
 import sys
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import peft
 import pytest
@@ -54,10 +53,10 @@ def row(family):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
-def test_the_documented_table(family):
-    found = row(family)
-    print(found)
-    assert found in (Path(__file__).parents[2] / "docs/scale-models.md").read_text().splitlines()
+def test_the_documented_families(family):
+    has_experts = family in ("Mixtral", "Qwen3-MoE", "DeepSeek-V3")
+    wanted = ["equal" if has_experts or plan != "ep=2" else "no experts" for plan in PLANS]
+    assert row(family) == f"| {family} | {' | '.join(wanted)} |"
 
 
 def test_representative_families():

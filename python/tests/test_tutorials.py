@@ -69,6 +69,11 @@ def test_finetune_tutorial(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+def test_deepseek_tutorial(tmp_path):
+    follow((ROOT / "docs/tutorial-deepseek.md").read_text(encoding="utf-8"), tmp_path, 2 * TIMEOUT_SECONDS)
+
+
+@pytest.mark.slow
 def test_faults_tutorial(tmp_path):
     follow((ROOT / "docs/tutorial-faults.md").read_text(encoding="utf-8"), tmp_path, 2 * TIMEOUT_SECONDS)
 
