@@ -301,6 +301,11 @@ bench-faults: torch release python ## Hangs, stragglers, goodput and preemption 
 	.cache/trainers/bin/python tests/bench/faults.py --ff $(FF) --json .cache/bench/faults.json $(ARGS)
 	$(PYTHON) tests/bench/shapes.py --ff $(FF)
 
+.PHONY: bench-deepseek
+bench-deepseek: torch release python ## A step of a small DeepSeek-V3 with ep=2, against torchtitan
+	@deploy/setup.sh checks torchtitan
+	.cache/torchtitan/bin/python tests/bench/deepseek.py $(ARGS)
+
 .PHONY: bench-data-path
 bench-data-path: setup-build ## The targets of the data path: measured, and from the instruments
 	@deploy/setup.sh bench test torch valgrind

@@ -33,6 +33,7 @@
 #   deploy/setup.sh mpi      Open MPI and the PMIx library                     (half a minute)
 #   deploy/setup.sh mpi-peers Open MPI 5, MPICH and Intel MPI, in .cache       (half a minute)
 #   deploy/setup.sh loaders  DLIO, WebDataset and Streaming, in .cache; after checks (a minute)
+#   deploy/setup.sh torchtitan  the torchtitan of bench-deepseek, in .cache; after checks (seconds)
 #   deploy/setup.sh fs-peers MooseFS, unpacked in .cache; after servers        (seconds)
 #   deploy/setup.sh clients  submitit, Lightning, Snakemake, Ray, ..., in .cache (two minutes)
 #   deploy/setup.sh trainers DeepSpeed, torchtitan, Megatron, TRL, ..., in .cache; after checks (two minutes)
@@ -380,6 +381,7 @@ for part in "$@"; do
             unpack containers docker-registry openssh-server openssh-sftp-server
             ;;
         loaders) beside_venv loaders tests/bench/loaders-requirements.txt --no-deps ;;
+        torchtitan) beside_venv torchtitan tests/bench/torchtitan-requirements.txt --no-deps ;;
         fs-peers)
             need fusermount3 fuse3
             need ip iproute2
