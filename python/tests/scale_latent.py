@@ -1,12 +1,16 @@
 """Small models with the parts of DeepSeek-V3, written as users would write them."""
 
+from contextlib import ExitStack
+
 import torch
 from firefly.scale.experts import MixtureOfExperts
 from scale_compare import Case
+from scale_models import whole
 from torch import nn
 from torch.nn import functional
 
 WIDTH, HEADS, WORDS = 16, 2, 24
+SPEED = 0.02
 
 
 class LatentAttention(nn.Module):
@@ -42,8 +46,7 @@ class Block(nn.Module):
     def __init__(self, experts=True):
         super().__init__()
         self.attention_norm, self.attention, self.norm = nn.RMSNorm(WIDTH), LatentAttention(), nn.RMSNorm(WIDTH)
-        # The reference in `Case` does not balance the experts.
-        self.mlp = MixtureOfExperts(WIDTH, 4, 2, mlp, speed=0) if experts else mlp()
+        self.mlp = MixtureOfExperts(WIDTH, 4, 2, mlp) if experts else mlp()
 
     def forward(self, hidden):
         hidden = hidden + self.attention(self.attention_norm(hidden))
@@ -75,6 +78,34 @@ class Predicts(nn.Module):
         return loss + 0.3 * next_token(self.head(self.norm(hidden)), tokens[:, 2:])
 
 
-def case(make, samples=16, size=8, **options):
+def biases(model):
+    return {name: whole(each) for name, each in model.state_dict().items() if name.endswith(("mlp.bias", "tion_bias"))}
+
+
+class Balanced(Case):
+    """The process of reference applies DeepSeek-V3's rule to the tokens that the experts receive."""
+
+    def forward(self, model, batch):
+        chosen = []
+        with ExitStack() as hooks:
+            for name, module in model.named_modules():
+                if name.endswith(".experts"):
+                    hooks.enter_context(module.register_forward_pre_hook(lambda _, args: chosen.append(args[1])))
+            loss = super().forward(model, batch)
+        self.biases = biases(model)
+        for bias, experts in zip(self.biases.values(), chosen, strict=True):
+            load = experts.flatten().bincount(minlength=len(bias)).float()
+            bias += SPEED * (load.mean() - load).sign()
+        return loss
+
+    def check(self, plan):
+        _, model = super().check(plan)
+        assert any(bias.any() for bias in self.biases.values())
+        for name, bias in biases(model).items():
+            torch.testing.assert_close(bias, self.biases[name.removeprefix("module.")], msg=f"{plan}: {name}")
+
+
+def case(make, samples=16, size=8, balance=True):
     tokens = torch.randint(WORDS, (samples, 6), generator=torch.Generator().manual_seed(1))
-    return Case(make, list(tokens), size, clip=1.0, **options)
+    kind, options = (Balanced, {"balance": SPEED}) if balance else (Case, {})
+    return kind(make, list(tokens), size, clip=1.0, shard=options)

@@ -1,7 +1,6 @@
 """Multi-head latent attention, multi-token prediction and DualPipe, compared with one process."""
 
 import threading
-from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 
@@ -83,7 +82,8 @@ def test_own_modules_under_every_plan(ranks, tied):
     def body(rank):
         for plan in PLANS[ranks]:
             # `reproducible` refuses the load counters of MixtureOfExperts.
-            case(partial(Predicts, tied=tied, experts="reproducible" not in plan)).check(plan)
+            experts = "reproducible" not in plan
+            case(partial(Predicts, tied=tied, experts=experts), balance=experts).check(plan)
 
     run(ranks, body, watchdog=900)
 
@@ -94,10 +94,8 @@ def test_deepseek_v3_under_every_plan(ranks):
     import scale_families as families
 
     def body(rank):
-        data = [{"input_ids": each} for each in case(None).data]
-        each = replace(families.case("DeepSeek-V3"), make=families.PredictingDeepseek, data=data)
         for plan in PLANS[ranks]:
-            each.check(plan)
+            case(families.PredictingDeepseek, balance="reproducible" not in plan).check(plan)
 
     run(ranks, body, watchdog=900)
 
@@ -108,7 +106,7 @@ def test_borrowed_and_tied_parameters_resume_under_another_plan(plans, tmp_path)
     def train(plan, stop):
         each, running = case(partial(Predicts, tied=True)), scale.start(plan)
         torch.manual_seed(0)
-        model, _ = running.shard(each.make(), sgd)
+        model, _ = running.shard(each.make(), sgd, **each.shard)
         for batch in running.batches(each.data, 8, shuffle=False, checkpoints=tmp_path):
             running.step(batch, clip=each.clip)
             if stop:

@@ -7,8 +7,8 @@ collectives in the same order, and the results do not depend on timing.
 
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
+from queue import SimpleQueue
 from typing import Any
 
 import torch
@@ -49,12 +49,19 @@ def _exchange(tensor: torch.Tensor, received: list[int], sent: list[int], group:
     return output
 
 
+def _serve(functions: "SimpleQueue[Callable[[], None]]") -> None:
+    while True:
+        functions.get()()
+
+
 class Overlap:
     """Runs pairs of passes in turns. The backward pass has its own thread, because it needs its own stack."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._thread = ThreadPoolExecutor(1, "firefly-overlap")
+        self._passes: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        # The thread never ends, because torch keeps Python objects in its thread-local state.
+        threading.Thread(target=_serve, args=(self._passes,), name="firefly.scale overlap", daemon=True).start()
         self._turns = threading.Semaphore(0), threading.Semaphore(0)
         self._turn, self._paired = 0, False
         self._errors: list[BaseException] = []
@@ -84,10 +91,11 @@ class Overlap:
 
         # A layer's backward pass begins with an all-to-all, which the other layer's attention then hides.
         self._turn, self._paired, self._errors = 1, True, []
-        result = self._thread.submit(self._complete, 1, in_thread)
+        self._passes.put(lambda: self._complete(1, in_thread))
+        self._passes.put((finished := threading.Event()).set)
         self._turns[0].acquire()
         self._complete(0, forward)
-        result.result()
+        finished.wait()
         if self._errors:
             raise self._errors[0]
 
