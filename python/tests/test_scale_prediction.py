@@ -95,7 +95,7 @@ def test_deepseek_v3_under_every_plan(ranks):
 
     def body(rank):
         for plan in PLANS[ranks]:
-            case(families.PredictingDeepseek, balance="reproducible" not in plan).check(plan)
+            case(families.PredictingDeepseek, 24, balance="reproducible" not in plan).check(plan)
 
     run(ranks, body, watchdog=900)
 

@@ -162,7 +162,18 @@ class Taps(Model):
         return functional.mse_loss(self.head(hidden), inputs) + sum(features).square().mean() + total
 
 
+class Chooses(Layer):
+    def forward(self, hidden):
+        return (output := super().forward(hidden)), output.argmax(-1, keepdim=True)
+
+
+def chosen(model, layer, hidden):
+    hidden, indices = layer(hidden)
+    return hidden * hidden.gather(1, indices).sigmoid()
+
+
 MODELS = {
+    "integer results": partial(Model, chosen, layer=Chooses),
     "changes in place": partial(Mutates, layer=Masks),
     "hooks and local variables": partial(Taps, layer=Collects),
     "skip connections": partial(Model, end=lambda model, states: (states[0] * states[1] * states[-1]).mean()),
@@ -353,6 +364,16 @@ def test_changes_between_steps():
         with torch.no_grad():
             torch.testing.assert_close(model(torch.ones(4, 4)), whole(torch.ones(4, 4)))
         assert not any(each.training for each in model.modules() if isinstance(each, Layer))
+
+    run(2, body)
+
+
+def test_a_compiled_model_compiles_its_layers():
+    def body(rank):
+        graphs = []
+        compiled = partial(torch.compile, backend=lambda graph, inputs: graphs.append(graph) or graph)
+        case(MODELS["losses in attributes"]).check("pp=2 schedule=dualpipe", before=compiled)
+        assert graphs
 
     run(2, body)
 

@@ -141,6 +141,7 @@ class Stages(nn.ModuleList):
         (settings := stages.layout(parts[0]).settings).add({"": self})
         settings.remember()
 
+    @torch.compiler.disable
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Returns the output on all ranks, which must pass the same arguments."""
         if torch.is_grad_enabled():

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import nn
+from torch._dynamo import OptimizedModule
 from torch.distributed import ProcessGroup
 from torch.distributed.device_mesh import DeviceMesh
 
@@ -229,6 +230,15 @@ def _units(module: nn.Module, path: str, layers: dict[str, int], around: set[str
             yield name
 
 
+def _compile_alone(layer: Unit, modules: dict[str, nn.Module]) -> None:
+    """Moves `torch.compile` from the modules around a layer to the layer. A graph cannot span stages."""
+    for name in _ancestors(layer.name):
+        if isinstance(around := modules[name], OptimizedModule):
+            around.forward = around._orig_mod.__call__
+            if not layer.remote:
+                layer.module._compiled_call_impl = around.dynamo_ctx(layer.module._call_impl)
+
+
 def _stage(model: nn.Module, number: int, last: bool, places: dict[str, int], found: Layout) -> nn.Module:
     """Returns a copy of the model that shares the parameters of this stage."""
     # Modules may refer to process groups, which cannot be copied.
@@ -257,6 +267,8 @@ def _stage(model: nn.Module, number: int, last: bool, places: dict[str, int], fo
     for unit in units:
         if unit.remote:
             unit.parent._modules[unit.key] = Remote(unit.module)
+        if unit.is_layer:
+            _compile_alone(unit, modules)
     visible, tied = set(stage.modules()), {tie.names[0] for tie in found.ties if tie.stages[1] == number}
     run = Runner(stage, number, last, units)
     for name, module in modules.items():
