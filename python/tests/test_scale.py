@@ -37,6 +37,7 @@ TOLERANCE_OF_EXPERTS = TOLERANCE | {torch.bfloat16: (5e-2, 5e-2)}
 def train(plan, data, size, epochs=1, dtype=torch.float32, manual=False, **options):
     """Returns the losses and first gradients under a plan, and this rank's bytes by kind."""
     held = {}
+    torch.manual_seed(0)
     running = scale.start(plan)
     model, optimizer = running.shard(Transformer(**options).to(dtype), adamw, loss)
 

@@ -120,8 +120,8 @@ for batch in run.batches(data, 4):
 """)
     assert check(str(script), [], "dp=2", None) == 0
     message, _ = capfd.readouterr()
-    # The gradients, 24 bytes for the loss weight, and 12 per model for its unused parameters.
-    assert "weights            128 B" in message and "all-reduce         176 B" in message
+    # The gradients, 80 bytes for the loss weight, and 20 per model for its unused parameters.
+    assert "weights            128 B" in message and "all-reduce         248 B" in message
 
 
 VERIFIED = """
@@ -141,7 +141,7 @@ if "--by-shard" in sys.argv:
             for param in self.param_groups[0]["params"]:
                 for_rank = getattr(param.grad, "_local_tensor", param.grad)
                 getattr(param, "_local_tensor", param).data.sub_(for_rank / for_rank.norm())
-run.shard(model, optimizer, nn.functional.mse_loss)
+run.shard(model, optimizer, nn.functional.mse_loss, exact="--inexact" not in sys.argv)
 data = list(zip(*torch.randn(2, 64, 4)))
 for batch in run.batches(data, 8, checkpoints=sys.argv[1], every=1):
     run.step(batch)
@@ -162,6 +162,8 @@ def test_verify_compares_a_script_with_one_process(tmp_path, capfd):
         message
     )
     code, message = outcome("--batch-norm")
+    assert code == 1 and "refused: " in message and "2 is a BatchNorm layer" in message
+    code, message = outcome("--batch-norm", "--inexact")
     assert code == 1 and "differs from one process in step 1: the gradient of 0.weight is off by" in message
     code, message = outcome("--by-shard")
     assert code == 1 and "differs from one process in step 1: 0.weight is off by" in message

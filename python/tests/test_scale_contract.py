@@ -69,6 +69,9 @@ def test_the_loss_is_the_mean_over_the_labels_of_the_global_batch():
     def selected_mean(output, labels):
         return output[labels != 0].square().mean(-1).mean()
 
+    def hidden_count(output, labels):
+        return (output.square().mean(-1) * (labels != 0) * (labels.numel() / (labels != 0).sum().clamp(1))).mean()
+
     def body(rank):
         usual = Case(lambda: tagger().eval(), padded(), 7, token_loss, clip=0.3)
         for plan in "dp=2", "microbatch=2", "zero=3 microbatch=2", "pp=2", REPRODUCIBLE:
@@ -81,11 +84,13 @@ def test_the_loss_is_the_mean_over_the_labels_of_the_global_batch():
         shifting.check("dp=2", manual=True)
         shifting.check(REPRODUCIBLE, manual=True)
         Case(tagger, padded(), 7, partial(token_loss, weight=torch.arange(1.0, 9.0))).check("microbatch=2")
-        for loss in masked_mean, normalised_sum, mean_of_selection:
+        for loss in masked_mean, normalised_sum, mean_of_selection, selected_mean:
             Case(tagger, padded(0), 7, loss).check("microbatch=2")
         # The control: this loss hides its count, so it is equal only with a stated weight.
-        hidden = Case(tagger, padded(0), 7, selected_mean)
-        assert hidden.error(hidden.train("dp=2")[1]) > 0.05
+        hidden = Case(tagger, padded(0), 7, hidden_count)
+        with pytest.raises(scale.PlanError, match="pass the count as `weight="):
+            replace(hidden, data=padded(0)[3:], size=11).train("dp=2")
+        assert hidden.error(replace(hidden, shard={"exact": False}).train("dp=2")[1]) > 0.05
         stated = replace(hidden, shard={"weight": lambda batch: (batch[1] != 0).sum()})
         stated.check("microbatch=2")
         stated.check("zero=3", manual=True)
@@ -102,8 +107,9 @@ def test_losses_that_have_no_mean_are_refused():
         for manual in False, True:
             with pytest.raises(ValueError, match="it has no label on any rank"):
                 Case(tagger, unlabelled, 7, token_loss).train("dp=2", manual)
+        Case(tagger, padded()[3:], 11, two_means).check("dp=2")
         with pytest.raises(scale.PlanError, match="no single weight fits. Pass `weight=`"):
-            Case(tagger, padded()[3:], 11, two_means).train("dp=2")
+            Case(tagger, padded()[3:], 11, two_means).train(REPRODUCIBLE)
         with pytest.raises(scale.PlanError, match="no single weight fits"):
             Case(Shifting, padded(0), 7, optimizer=InBackward(sgd)).train("zero=3")
 

@@ -126,7 +126,7 @@ def trained(loop, plan=None):
     models, running = loop.models(), None
     if plan is None:
         optimizers = [sgd([p for p in model.parameters() if p.requires_grad]) for model in models]
-        batches = Batches(DATA, SIZE, rank=0, ranks=1)
+        batches = Batches(DATA, SIZE, seed=1, rank=0, ranks=1)
     else:
         running = scale.start(plan)
         models, optimizers = zip(*(running.shard(model, sgd) for model in models), strict=True)

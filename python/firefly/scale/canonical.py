@@ -14,7 +14,9 @@ import operator
 import os
 import types
 import warnings
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -135,11 +137,13 @@ class Reproducible:
             raise NotReproducible(
                 f"{type(optimizer).__name__}(fused=True) rounds differently on the CPU when a tensor is sharded: remove `fused`"
             )
-        if self.sharded and type(optimizer).__name__ in _NOT_ELEMENTWISE:
+        if self.sharded and (type(optimizer).__name__ in _NOT_ELEMENTWISE or _uses_whole_parameters(optimizer)):
             raise NotReproducible(
                 f"{type(optimizer).__name__} needs full parameters, but they are sharded with "
                 f"zero={self.plan.zero}: remove `zero`, or use an optimizer such as AdamW"
             )
+        if self.sharded:
+            _refuse_torch_clipping(self._names)
         # Learning rate schedulers need a bound method.
         step = partial(self._step, optimizer.step)
         optimizer.step = types.MethodType(lambda _, *args, **kwargs: step(*args, **kwargs), optimizer)  # type: ignore[method-assign]
@@ -310,6 +314,50 @@ class Reproducible:
         result = step(*args, **kwargs)
         self._sums = PartialSums(self.number, _add_all)
         return result
+
+
+def _uses_whole_parameters(optimizer: torch.optim.Optimizer) -> bool:
+    """Returns whether copies of an optimizer update a part of a small matrix differently if they lack the rest."""
+
+    def updated(group: dict[str, Any], rows: int) -> torch.Tensor:
+        values = torch.arange(1.0, 1 + 8 * rows).view(rows, 8)
+        param, trial = nn.Parameter(values.cos()), object.__new__(type(optimizer))
+        # Without the hooks, and without a scheduler's wrapper of `step`, the copy leaves the run unchanged.
+        vars(trial).update(
+            {key: {} if "hooks" in key else each for key, each in vars(optimizer).items() if key != "step"}
+        )
+        trial.param_groups, trial.state = [{**group, "params": [param], "lr": 0.1}], defaultdict(dict)
+        for step in range(1, 3):
+            param.grad = (values * step).sin() * values
+            torch.default_generator.manual_seed(0)
+            trial.step()
+        return param.detach()[:2]
+
+    # A step of the copy would reach a wrapped optimizer itself. One that cannot take the matrix also shows nothing.
+    if any(isinstance(each, torch.optim.Optimizer) for each in vars(optimizer).values()):
+        return False
+    with torch.random.fork_rng([]), suppress(Exception):
+        return not all(torch.allclose(updated(group, 2), updated(group, 8)) for group in optimizer.param_groups)
+    return False
+
+
+def _refuse_torch_clipping(params: Iterable[nn.Parameter]) -> None:
+    """Makes `clip_grad_norm_` raise for `params`. Scripts import it by name, so a function that it calls is wrapped."""
+    for param in params:
+        vars(param)["_clipped_by_run"] = True
+    module = vars(nn.utils.clip_grad)
+    if not hasattr(original := module["_clip_grads_with_norm_"], "guarded"):
+
+        def guarded(parameters: Any, *args: Any, **kwargs: Any) -> None:
+            if any(hasattr(param, "_clipped_by_run") for param in parameters):
+                raise NotReproducible(
+                    "torch's clip_grad_norm_ adds the norms of shards, whose rounding depends on the number of ranks: "
+                    "call run.clip(norm) instead"
+                )
+            original(parameters, *args, **kwargs)
+
+        vars(guarded)["guarded"] = True
+        module["_clip_grads_with_norm_"] = guarded
 
 
 def _like(grads: list[torch.Tensor], flat: torch.Tensor) -> list[torch.Tensor]:

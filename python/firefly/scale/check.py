@@ -168,7 +168,9 @@ class _Run(Run):
         # DDP needs real data. It sends each gradient and buffer once, in place.
         others = ddp_ignored(module)
         params = [param for name, param in module.named_parameters() if name not in others and param.requires_grad]
-        buffers = [buffer for name, buffer in module.named_buffers() if name not in others]
+        buffers = [
+            each for name, each in module.named_buffers() if name not in others and not self._weighting.rules.exact
+        ]
         for operation, given in ("all-reduce", params), ("broadcast", buffers):
             if given:
                 self._sent_by_ddp[operation, "dp"] += total_bytes(given)

@@ -1,7 +1,7 @@
-"""The gradient work that DDP and `fully_shard` leave out: loss weights, unused parameters and unsharded parameters."""
+"""The gradient work that DDP and `fully_shard` leave out: unused parameters and unsharded parameters."""
 
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import zip_longest
 from typing import Any
@@ -15,8 +15,9 @@ from .ddp import DistributedDataParallel, inner
 from .experts import divided_experts
 from .plan import Plan, PlanError
 from .shard import unsharded_parameters
-from .tree import in_backward, local, map_tensors, on_backward
+from .tree import in_backward, local, on_backward
 from .weighting import Weighting
+from .world import is_dry_run
 
 __all__ = ["Gradients"]
 
@@ -39,8 +40,10 @@ class Gradients:
         group: dist.ProcessGroup,
         device: torch.device,
         weighting: Weighting,
+        optimizer: torch.optim.Optimizer,
     ) -> None:
         self._parts, self._plan, self._group, self._device, self._weighting = parts, plan, group, device, weighting
+        self._optimizer = optimizer
         self._all = [param for part in parts for param in part.parameters()]
         experts = divided_experts(*parts)
         skipped = {param for group in experts for param in group.parameters()}
@@ -54,6 +57,8 @@ class Gradients:
         }
         self._calls: list[str] = []
         self._first_step = True
+        self.stepped = False
+        """Whether the optimizer has taken a step during the current batch."""
         if plan.dp == 1 and not plan.reproducible:
             return
         self._hook_parameters()
@@ -62,14 +67,25 @@ class Gradients:
         model = inner(parts[0])
         model.register_forward_hook(weighting.after_forward, with_kwargs=True)
         model.register_forward_hook(lambda module, args, output: on_backward(output, lambda _: self.begin()))
-        for each in experts:
-            # An expert's gradient comes from the tokens of several ranks, so it is weighted before the exchange.
-            each.register_forward_pre_hook(lambda _, *given: _scaled(given, self._inverse_factor), with_kwargs=True)
-            each.register_forward_hook(lambda module, args, output: _scaled(output, weighting.factor))
         if plan.zero and len(self._units) > 1:
             for unit, name in self._units.items():
                 unit.register_forward_pre_hook(partial(self._record_call, name), prepend=True)
             model.register_forward_hook(partial(self._record_call, _END))
+
+    @property
+    def accumulating(self) -> bool:
+        """Whether the current batch has left gradients for a later optimizer step."""
+        return not self.stepped and (self._pending or any(param.grad is not None for param in self._all))
+
+    @torch.no_grad()
+    def prepare_save(self) -> None:
+        """Makes accumulated gradients equal on the ranks that share them. This is a collective."""
+        if self.accumulating:
+            model = self._parts[0]
+            # DDP clears this flag under `no_sync`. Averaging now does not change its later average.
+            if isinstance(model, DistributedDataParallel) and not model.require_forward_param_sync:
+                self._average(self._params)
+            self.finish()
 
     def begin(self) -> None:
         """Marks the start of a backward pass."""
@@ -99,23 +115,29 @@ class Gradients:
         pending, self._pending = self._pending, False
         if not pending or (self._plan.dp == 1 and not self._plan.reproducible):
             return
-        self._average_unsharded()
+        self._average(self._unsharded)
         flags = [
             index in self._used or not param.requires_grad or (param.grad is not None and bool(local(param.grad).any()))
             for index, param in enumerate(self._params)
         ]
-        state = torch.tensor([*self._signature(), *flags], dtype=torch.float32, device=self._device)
+        rates = [float(group.get("lr") or 0) for group in self._optimizer.param_groups]
+        signatures = [*_signature(self._calls), *_signature(rates)]
+        state = torch.tensor([*signatures, *flags], dtype=torch.float32, device=self._device)
         if self._plan.dp > 1:
             dist.all_reduce(state, dist.ReduceOp.MAX, group=self._group)
         self._compare_calls(state)
         self._calls, self._first_step = [], False
-        if not state[2:].all():
-            for param, used in zip(self._params, state[2:].tolist(), strict=True):
+        if not is_dry_run() and state[2] != -state[3]:
+            raise PlanError(
+                f"the ranks have different learning rates, such as {rates} on this one. No step was taken. Give a "
+                "scheduler the same value on all ranks, as in `scheduler.step(run.gather(loss).mean())`"
+            )
+        if not state[4:].all():
+            for param, used in zip(self._params, state[4:].tolist(), strict=True):
                 if not used:
                     param.grad = None
 
     def _hook_parameters(self) -> None:
-        managed = set()
         for unit in self._units:
             slots = [
                 (owner, key, self._index[param])
@@ -123,44 +145,38 @@ class Gradients:
                 for key, param in owner.named_parameters(recurse=False)
                 if param in self._index and param not in self._unsharded
             ]
-            managed |= {index for _, _, index in slots}
             unit.register_forward_pre_hook(partial(self._hook_gathered, slots))
         self._hooked: set[torch.Tensor] = set()
         for index, param in enumerate(self._params):
-            # The gradient of a shard itself, as from a regulariser, is not averaged and so takes no weight.
-            self._hook(param, index, weighted=index not in managed)
+            self._hook(param, index)
 
     @torch.compiler.disable
     def _hook_gathered(self, slots: list[tuple[nn.Module, str, int]], *_: Any) -> None:
         """`fully_shard` creates the gathered parameters at a unit's first forward pass, and then keeps them."""
         while slots:
             owner, key, index = slots.pop()
-            self._hook(owner.get_parameter(key), index, weighted=True)
+            self._hook(owner.get_parameter(key), index)
 
-    def _hook(self, param: torch.Tensor, index: int, weighted: bool) -> None:
+    def _hook(self, param: torch.Tensor, index: int) -> None:
         if param in self._hooked or not (param.is_floating_point() or param.is_complex()):
             return
         self._hooked.add(param)
+        if self._plan.pp == 1:
+            self._weighting.watch(param)
         # A frozen parameter may be unfrozen later, but takes hooks only while it is trainable.
         trainable = param.requires_grad
-        param.requires_grad_(True).register_hook(partial(self._on_gradient, index, weighted))
+        param.requires_grad_(True).register_hook(partial(self._on_gradient, index))
         param.requires_grad_(trainable)
 
-    def _on_gradient(self, index: int, weighted: bool, gradient: torch.Tensor | None) -> torch.Tensor | None:
+    def _on_gradient(self, index: int, gradient: torch.Tensor | None) -> None:
         model = self._parts[0]
         if gradient is None or (isinstance(model, DistributedDataParallel) and model.filling_unused):
-            return None
+            return
         self.begin()
         self._used.add(index)
-        factor = self._weighting.factor() if weighted else 1.0
-        return None if factor == 1 else gradient * factor
 
-    def _inverse_factor(self) -> float:
-        factor = self._weighting.factor()
-        return 1 / factor if factor else 0.0
-
-    def _average_unsharded(self) -> None:
-        for param in self._unsharded:
+    def _average(self, params: Iterable[nn.Parameter]) -> None:
+        for param in params:
             if param.requires_grad:
                 param.grad = torch.zeros_like(param) if param.grad is None else param.grad
                 grad = local(param.grad)
@@ -175,14 +191,9 @@ class Gradients:
         self._calls.append(name)
         # Layers of different sizes fail in the backend, whose error names no layer. The first step checks each one.
         if self._first_step or name == _END:
-            state = torch.tensor(self._signature(), dtype=torch.float32, device=self._device)
+            state = torch.tensor(_signature(self._calls), dtype=torch.float32, device=self._device)
             dist.all_reduce(state, dist.ReduceOp.MAX, group=self._group)
             self._compare_calls(state)
-
-    def _signature(self) -> list[int]:
-        """Returns a hash of the layers that ran, and its negative, so that one MAX gives both extremes."""
-        signature = zlib.crc32(" ".join(self._calls).encode()) % _MAX_SIGNATURE
-        return [signature, -signature]
 
     def _compare_calls(self, state: torch.Tensor) -> None:
         if state[0] == -state[1]:
@@ -198,14 +209,7 @@ class Gradients:
         )
 
 
-@torch.compiler.disable
-def _scaled(tree: Any, factor: Callable[[], float]) -> Any:
-    """Returns `tree` with tensors whose gradients are multiplied by `factor()`."""
-
-    def scaled(tensor: torch.Tensor) -> torch.Tensor:
-        if tensor.requires_grad:
-            tensor = tensor.view_as(tensor)
-            tensor.register_hook(lambda gradient: None if factor() == 1 else gradient * factor())
-        return tensor
-
-    return map_tensors(scaled, tree)
+def _signature(values: list[Any]) -> list[int]:
+    """Returns a hash and its negative, so that one MAX gives both extremes."""
+    signature = zlib.crc32(repr(values).encode()) % _MAX_SIGNATURE
+    return [signature, -signature]

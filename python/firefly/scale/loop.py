@@ -3,6 +3,7 @@
 import os
 import sys
 import warnings
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -13,9 +14,15 @@ from firefly._logging import get_logger
 from firefly.data import Batches
 from firefly.data_state import State
 
+from .gradients import Gradients
+
 __all__ = ["Checkpointer", "Cursor"]
 
 _log = get_logger("firefly.scale")
+
+# A save waits at most so many batches for a moment without accumulated gradients, and then includes them. With several
+# models, that moment may never come, so it waits less once any optimizer has stepped.
+_MAX_WAIT, _MAX_WAIT_AFTER_STEP = 100, 8
 
 
 def _checked(every: int) -> int:
@@ -38,9 +45,12 @@ class Checkpointer:
             from firefly.checkpoint import Checkpoints
 
             # In-memory checkpoints are useless without a launcher that restarts the run.
-            checkpoints = Checkpoints(checkpoints, shadow=bool({"TORCHELASTIC_RUN_ID", "FIREFLY_JOB_ID"} & set(os.environ)))
+            checkpoints = Checkpoints(
+                checkpoints, shadow=bool({"TORCHELASTIC_RUN_ID", "FIREFLY_JOB_ID"} & set(os.environ))
+            )
         self._checkpoints, self._every, self._state, self._still = checkpoints, every, state, still
-        self._saved = 0
+        self._saved = self._waited = 0
+        self._due = False
         # A loop may be closed after the process group is destroyed.
         self._reports = dist.get_rank() == 0
 
@@ -74,9 +84,20 @@ class Checkpointer:
                 job.saved(step)
         return step
 
-    def after(self, step: int) -> None:
-        """Saves if a checkpoint is due, and exits if the job is preempted. All ranks call it after each step."""
+    def after(self, step: int, models: Sequence[Gradients]) -> bool:
+        """Saves if a checkpoint is due, and exits if the job is preempted. All ranks call it after each step.
+
+        Returns False if that has to wait for an optimizer step. A script that counts batches with `enumerate` would
+        otherwise accumulate other batches after a restart."""
         job.report_progress(step)
+        self._due |= step % self._every == 0
+        if self._checkpoints is not None and any(each.accumulating for each in models):
+            self._waited += 1
+            if self._waited <= (_MAX_WAIT_AFTER_STEP if any(each.stepped for each in models) else _MAX_WAIT):
+                return False
+            for each in models:
+                each.prepare_save()
+        self._waited = 0
         leave = "FIREFLY_CONTROL" in os.environ and job.should_suspend_together()
         if leave and self._checkpoints is None:
             warnings.warn(
@@ -85,23 +106,27 @@ class Checkpointer:
                 stacklevel=3,
             )
         elif leave:
-            self.finish(step)
+            self.finish(step, models)
             sys.exit(0)
         elif self._checkpoints is not None:
             self._checkpoints.follow(step, self._state, self._still)
-            if step % self._every == 0:
+            if self._due:
                 self._save(step)
+        return True
 
-    def finish(self, step: int) -> None:
+    def finish(self, step: int, models: Sequence[Gradients]) -> None:
         """Returns when this step is on disk."""
         if self._checkpoints is None:
             return
+        for each in models:
+            each.prepare_save()
         self._save(step)
         self._checkpoints.wait()
         if dist.get_rank() == 0:
             job.saved(step)
 
     def _save(self, step: int) -> None:
+        self._due = False
         if step == self._saved:
             return
         self._checkpoints.save(step, self._state)
@@ -120,7 +145,8 @@ class Cursor:
         self.steps = 0
         self.checkpointer: Checkpointer | None = None
         self._position: tuple[int, int] | None = None
-        self._seed = 0
+        self.seed = 0
+        """The seed of the first loop, or of the run that saved the checkpoint."""
         self._started = False
 
     def resume(self, data: Batches, checkpoints: Any, every: int, state: dict[str, Any], still: bool) -> Checkpointer:
@@ -134,11 +160,11 @@ class Cursor:
         resuming = checkpoints is not None and not self._started
         if self._position is None or (resuming and self._position > (self.epochs, 0)):
             self.steps = self.checkpointer.restore()
-            self._seed = data.state_dict()["seed"]
+            self.seed = data.state_dict()["seed"]
         else:
             epoch, position = self._position
             current = State.from_dict(data.state_dict())
-            data.load_state_dict(replace(current, seed=self._seed, epoch=epoch, position=position).to_dict())
+            data.load_state_dict(replace(current, seed=self.seed, epoch=epoch, position=position).to_dict())
         self._remember(data)
         return self.checkpointer
 

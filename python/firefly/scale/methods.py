@@ -8,7 +8,7 @@ from torch import nn
 
 from .plan import PlanError
 
-__all__ = ["route_methods"]
+__all__ = ["pending_call", "route_methods"]
 
 
 def route_methods(model: nn.Module, names: Sequence[str]) -> None:
@@ -18,9 +18,24 @@ def route_methods(model: nn.Module, names: Sequence[str]) -> None:
             raise PlanError(f"methods: {type(model).__name__} has no method {name!r}")
     usual = [name for name in dir(type(model)) if name.startswith("forward_") and callable(getattr(model, name))]
     if names or usual:
-        router = _Router(model)
+        router = vars(model)["_router"] = _Router(model)
         for name in {*names, *usual}:
             setattr(model, name, router.routed(getattr(model, name)))
+
+
+def pending_call(model: nn.Module) -> Callable[..., Any]:
+    """For a pre-hook: returns a function that makes the same call as the one that is about to run."""
+    router = vars(model).get("_router")
+    method = router and router._requested
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return model(*args, **kwargs)
+        finally:
+            if router:
+                router._requested = method
+
+    return call
 
 
 class _Router:

@@ -230,6 +230,8 @@ class Runner:
         # The model may change its inputs in place, and this rank may run the microbatch several times.
         args, kwargs = map_tensors(torch.clone, (call.args, call.kwargs))
         with state.seeded(), self._whole_model(state), reads or nullcontext(), call.autocast():
+            # The call's context enables gradients if the loss's graph is needed without a backward pass.
+            state.training = torch.is_grad_enabled()
             for module, key, name, _ in self.absent if reads else ():
                 state.source(vars(module)[key], name)
             try:

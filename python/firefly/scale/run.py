@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -11,13 +11,16 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
+from torch.utils.data import IterableDataset
 
 from firefly._logging import get_logger
 from firefly.data import Batches
+from firefly.data_read import read_samples
 
 from .backward import InBackward
 from .canonical import Reproducible, digest
 from .ddp import inner
+from .equality import EqualityChecks
 from .experts import balance as balance_experts
 from .experts import balanced_modules, set_balance_speed
 from .foreach import select_foreach
@@ -29,13 +32,16 @@ from .loop import Cursor
 from .memory import format_bytes, parameter_bytes
 from .microbatches import split_batch
 from .norm import clip
+from .passes import Passes
 from .plan import Plan, PlanError
+from .replicas import OutsideParameters
 from .results import gather_results
+from .seed import Seed
 from .shard import Sharder
 from .step import Context, Part, Worker, current_autocast
 from .tree import count_samples, map_tensors
 from .watch import GradientCheck, Parameters, names_of
-from .weighting import Weighting, Weights
+from .weighting import Weighting, Weights, no_single_weight
 from .world import agree, expert_mesh, join, make_mesh
 
 __all__ = ["Run", "start"]
@@ -66,12 +72,14 @@ class Trained:
     parts: list[nn.Module]
     worker: Worker | None
     gradients: Gradients
+    checks: EqualityChecks
+    passes: Passes
 
 
 class Run:
     """A training run, as returned by `start`.
 
-    plan      the plan, with `dp` resolved
+    plan      the plan, with `dp` and `seed` resolved
     steps     the number of completed steps, including those before a restart
     mesh      a `DeviceMesh` with `dp`, and `pp` and `tp` if the plan has them
     experts   the `dp` ranks as (`replicas`, `ep`), if the plan has `ep`
@@ -92,15 +100,17 @@ class Run:
         self._cursors: dict[Any, Cursor] = {}
         self._stopping = False
         self._updates = 0
+        self._rates: list[Any] = []
+        self._outside = OutsideParameters()
         self._rank, self._group = self.mesh["dp"].get_local_rank(), self.mesh["dp"].get_group()
-        self._part = Part(self._rank, plan.dp, plan.dp, plan.seed)
+        self._seed = Seed(plan.seed)
+        self.plan = replace(plan, seed=self._seed.value)
+        self._part = Part(self._rank, plan.dp, plan.dp, self.plan.seed)
         self._weighting = Weighting(self._group, device)
         # With `reproducible`: the weights of the batch whose gradients are not finished yet.
         self._open_weights: Weights | None = None
         # Whether a batch from `batches` awaits its step, and the samples trained from other loaders.
         self._given, self._others = False, 0
-        # Every rank must build the same model.
-        torch.manual_seed(plan.seed)
 
     @property
     def last(self) -> bool:
@@ -130,14 +140,15 @@ class Run:
         methods: Sequence[str] = (),
         pretrained: str | os.PathLike[str] | None = None,
         balance: float | None = None,
+        reduction: str | None = None,
+        exact: bool = True,
     ) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Shards a model over the ranks, and returns it with its optimizer. Call it once for each model.
 
         optimizer  creates the optimizer from the parameters, whose names are in `params.names`
-        loss       for `step`: `loss(output, target)` returns the mean loss of an (input, target) batch. Without it,
+        loss       for `step`: `loss(output, target)` returns the loss of an (input, target) batch. Without it,
                    the model returns the loss or an object with `.loss`
-        weight     returns the number of terms in a batch's mean loss; by default its labels other than -100, or its
-                   samples
+        weight     returns the number of terms in a batch's mean loss; by default the number that the loss divides by
         layers     name patterns of the modules that `zero` gathers one at a time; by default the items of the
                    outermost lists
         methods    the model's methods that the loop calls, besides `forward` and `forward_*`
@@ -145,6 +156,9 @@ class Run:
                    model on the meta device
         balance    the change per step of the experts' routing biases, such as DeepSeek-V3's 0.001. Without it, the
                    biases of a published model stay as they are
+        reduction  "mean" or "sum", for a loss of which an error says that it could be either
+        exact      if false, BatchNorm and losses that couple samples are computed for each rank and microbatch, as with
+                   DDP, and the loss is taken to be a mean. The result then depends on the plan
         """
         if isinstance(optimizer, torch.optim.Optimizer):
             raise TypeError(
@@ -158,7 +172,10 @@ class Run:
             raise PlanError(f"{word} supports only one model, but run.shard was called again; use dp, tp or zero")
         if isinstance(optimizer, InBackward):
             optimizer.check(self.plan)
+        if reduction not in (None, "mean", "sum"):
+            raise ValueError(f'`reduction` of run.shard must be "mean" or "sum", not {reduction!r}')
         set_balance_speed(model, balance, self.plan.reproducible)
+        self._update_seed()
         stored = None
         if pretrained is not None:
             from .pretrained import Pretrained
@@ -166,6 +183,9 @@ class Run:
             stored = Pretrained(model, pretrained)
         broadcast_weights(model)
         self._weighting.stated = weight or self._weighting.stated
+        rules = self._weighting.rules
+        rules.stated, rules.reduction = self._weighting.stated is not None, reduction or rules.reduction
+        rules.exact &= exact
         self._weighting.shifted |= shifts_labels(model)
         sharder = self._sharder(model, layers, methods)
         if stored:
@@ -186,12 +206,12 @@ class Run:
             stored.load(model)
         names = names_of(parts)
         made = optimizer(Parameters(names))
-        gradients = Gradients(parts, self.plan, self._group, self.device, self._weighting)
+        gradients = Gradients(parts, self.plan, self._group, self.device, self._weighting, made)
+        checks = EqualityChecks(parts, self.plan, self.mesh, self.device, self._weighting)
         if isinstance(optimizer, InBackward) and worker:
             optimizer.attach(made, names, worker, gradients)
             self._steps_in_backward = True
         made.register_step_pre_hook(lambda *_: self._finish_gradients(gradients))
-        made.register_step_post_hook(lambda *_: self._count_update())
         alike = self.plan.dp == dist.get_world_size() and not self.plan.zero and self.plan.ep == 1
         check = GradientCheck(names, self.device, everywhere=alike)
         parts[-1].register_forward_hook(lambda module, inputs, output: check.output(output))
@@ -199,9 +219,13 @@ class Run:
         select_foreach(made, self.plan)
         if balanced := balanced_modules(*parts):
             made.register_step_post_hook(lambda *_: balance_experts(balanced, self._group))
+        made.register_step_post_hook(lambda *_: self._after_update(gradients, checks))
         if self._reproducible:
             self._reproducible.attach(model, made)
-        self._trained.append(Trained(model, made, parts, worker, gradients))
+        passes = Passes(
+            parts, worker or self._pipeline, self._weighting, self.mesh, self.device, self._steps_in_backward
+        )
+        self._trained.append(Trained(model, made, parts, worker, gradients, checks, passes))
         if dist.get_rank() == 0:
             held = format_bytes(parameter_bytes(parts))
             _log.info("%s, %d ranks, %s of weights on each", self.plan, dist.get_world_size(), held)
@@ -225,7 +249,8 @@ class Run:
         epochs       the number of passes over the data set
         checkpoints  a directory or `firefly.checkpoint.Checkpoints`. Without it, a restarted run begins at step 0
         every        steps between checkpoints. The run also saves at the end, and when the job is preempted
-        also         other state to save, by name: tensors, or objects with `state_dict()` and `load_state_dict()`
+        also         other state to save, by name: tensors, or objects with `state_dict()` and `load_state_dict()`.
+                     Schedulers, gradient scalers and `AveragedModel` are saved without it
         loader       arguments of `firefly.data.Batches`: `num_workers`, `collate_fn`, ...
         """
         outer, this = self._loop, object()
@@ -235,32 +260,38 @@ class Run:
         restore, updates, steps_before = self._save_position(), self._updates, self.steps
         reproducible = None if evaluation else self._reproducible
         place, parts = reproducible.divide(batch_size) if reproducible else ([self._rank], self.plan.dp)
+        self._update_seed()
         data = Batches(dataset, batch_size, seed=self.plan.seed, rank=place, ranks=parts, **loader)
-        if reproducible:
-            also = {**(also or {}), "reproducible": reproducible.conditions}
-        state: dict[str, Any] = {"data": data, **({"also": dict(also)} if also else {}), **self._state()}
+        extra = {**(also or {}), **({"reproducible": reproducible.conditions} if reproducible else {})}
+        state: dict[str, Any] = {"data": data, **({"also": extra} if extra else {}), **self._state()}
+        if checkpoints is not None:
+            state |= self._unnamed_state(also)
+        models = [trained.gradients for trained in self._trained]
         cursor = Cursor() if evaluation else self._cursor(dataset, checkpoints, loader.get("shuffle"))
         checkpointer = None if outer else cursor.resume(data, checkpoints, every, state, not self._steps_in_backward)
         end, before = cursor.end_epoch(epochs, checkpoints is not None), self._updates
+        self._weighting.collate = _collated(dataset, loader.get("collate_fn"))
+        seed = cursor.seed if checkpointer else self.plan.seed
         try:
             for first, loaded in self._global_batches(data, end, len(place)):
                 before = self._updates
+                for each in () if evaluation else models:
+                    each.stepped = False
                 for part, batch in self._parts(data, first, loaded, place, reproducible):
-                    self._loop, self.steps, self._part, self._given = this, cursor.steps, part, True
+                    self._loop, self.steps, self._part, self._given = this, cursor.steps, replace(part, seed=seed), True
                     self._weighting.begin(batch, len(part.samples), part.weight)
                     self.seed(0)
                     yield batch
                 cursor.advance(data)
                 if checkpointer:
                     self._loop, self.steps = this, cursor.steps
-                    checkpointer.after(cursor.steps)
-                    if self._stopping:
+                    if checkpointer.after(cursor.steps, models) and self._stopping:
                         break
             else:
                 cursor.finish(data, end)
             self.steps = cursor.steps
             if checkpointer:
-                checkpointer.finish(cursor.steps)
+                checkpointer.finish(cursor.steps, models)
         except GeneratorExit:
             if self._updates > before:
                 cursor.advance(data)
@@ -280,7 +311,9 @@ class Run:
                     self._given = self._stopping = False
 
     def stop(self) -> None:
-        """Ends the training loop over `batches` after the current step, with a checkpoint. All ranks must call it."""
+        """Ends the training loop over `batches` after the current step, with a checkpoint. All ranks must call it.
+
+        A loop that accumulates gradients and has `checkpoints` continues until the next optimizer step."""
         if self._loop is None:
             raise RuntimeError("run.stop() ends a loop over run.batches, but none is running")
         self._stopping = True
@@ -326,11 +359,7 @@ class Run:
 
     def seed(self, first: int, stage: int = 0) -> None:
         """Seeds torch's generators for this rank's samples from index `first`, in a pipeline stage."""
-        seed = self._part.random_seed(first) + stage
-        # torch.manual_seed probes every device type, which takes a hundred times as long.
-        torch.default_generator.manual_seed(seed)
-        if self.device.type != "cpu":
-            torch.get_device_module(self.device).manual_seed(seed)
+        self._seed.begin_step(self._part.random_seed(first) + stage, self.device)
 
     def gather(self, results: Any, *, pad: float | None = None) -> Any:
         """Returns the results of the global batch on every rank, in sample order and in CPU memory.
@@ -385,22 +414,34 @@ class Run:
             for name, value in (("model", trained.model), ("optimizer", trained.optimizer))
         }
 
+    def _unnamed_state(self, also: Mapping[str, Any] | None) -> dict[str, Any]:
+        """Returns the state that the script need not name, by its names in a checkpoint."""
+        from .resume import FoundState, PendingGradients, RateHistory
+
+        found = FoundState([trained.optimizer for trained in self._trained], also or {})
+        self._rates += [RateHistory(trained.optimizer) for trained in self._trained[len(self._rates) :]]
+        state: dict[str, Any] = {"found": found}
+        for number, (trained, rates) in enumerate(zip(self._trained, self._rates, strict=True), 1):
+            rates.enforced = also is None and not found.has_scheduler
+            state[_nth("rates", number)] = rates
+            state[_nth("gradients", number)] = PendingGradients(names_of(trained.parts), trained.gradients)
+        return state
+
     def _backward(self, trained: Trained, batch: Any, autocast: Context) -> torch.Tensor:
         """Computes the gradients of `step`, and returns its loss."""
         if self._reproducible and trained.worker:
             self.seed(0)
             loss = trained.worker.forward(batch, autocast)
-            self._weighting.backward(loss)
+            loss.backward()
             return loss.detach() if self.weight else torch.zeros_like(loss)
         if not self._given:
             self._part = self._foreign_part(batch)
         self._given = False
         microbatches, weights = self._microbatches(batch)
+        pieces = [size.samples for size in weights.sizes]
+        trained.checks.before_step(batch, sum(pieces), pieces, partial(trained.passes.loss, autocast))
         trained.gradients.begin()
-        with self._weighting.suspended():
-            (trained.worker or self._pipeline).backward(microbatches, weights, autocast)
-        groups = [self._group, *([self.mesh["pp"].get_group()] if self._pipeline else [])]
-        totals = weights.totals(self.device, *groups)
+        totals = trained.passes.train(microbatches, weights, autocast)
         trained.gradients.scale(totals.correction)
         return totals.loss if next(trained.model.parameters()).dtype == torch.float64 else totals.loss.float()
 
@@ -409,7 +450,7 @@ class Run:
         pieces = self._pipeline.pieces(self._part) if self._pipeline else self._part.microbatches(self.plan.microbatch)
         pairs = list(zip(split_batch(batch, pieces), pieces, strict=True))
         weights = self._weighting.weights(
-            [self._weighting.count(each, len(piece)) for each, piece in pairs],
+            [self._weighting.size(each, len(piece)) for each, piece in pairs],
             self.plan.dp,
             split=self.plan.dp > 1 or len(pieces) > 1,
             correct=not self._steps_in_backward,
@@ -420,6 +461,7 @@ class Run:
         """Returns the part for a batch of the caller's own loader, whose size may differ between ranks."""
         mine = [count_samples(batch) * (rank == self._rank) for rank in range(self.plan.dp)]
         sizes = tuple(map(int, self._weighting.sum(mine)))
+        self._update_seed()
         first, self._others = self._others, self._others + sum(sizes)
         return Part(self._rank, self.plan.dp, sum(sizes), self.plan.seed, -1, first, sizes)
 
@@ -427,13 +469,24 @@ class Run:
         weights, self._open_weights = self._open_weights, None
         if weights is not None and self._reproducible:
             self._reproducible.complete()
-            gradients.scale(weights.totals(self.device, self._group).correction)
+            if (totals := weights.totals(self.device, self._group)) is None:
+                raise no_single_weight("reproducible")
+            gradients.scale(totals.correction)
         gradients.finish()
 
-    def _count_update(self) -> None:
+    def _update_seed(self) -> None:
+        self.plan = replace(self.plan, seed=self._seed.update())
+
+    def _after_update(self, gradients: Gradients, checks: EqualityChecks) -> None:
+        gradients.stepped = True
         self._updates += 1
         # An autocast region may span several steps, and would keep the old weights.
         torch.clear_autocast_cache()
+        checks.after_update()
+        if checks.updates == min(trained.checks.updates for trained in self._trained) <= 2:
+            self._weighting.stop_examining()
+            if self.plan.dp > 1 and self._weighting.rules.exact:
+                self._outside.check(self.parts, self._group)
 
     def _save_position(self) -> Callable[[], None]:
         """Returns a function that restores the current loop's state after a nested loop, such as an evaluation."""
@@ -477,7 +530,7 @@ class Run:
             yield Part(self._rank, self.plan.dp, data.size, self.plan.seed, data.epoch, first), loaded[0]
             return
         sizes = [len(Part(leaf, reproducible.number, data.size).samples) for leaf in place]
-        counts = list(map(self._weighting.count, loaded, sizes))
+        counts = list(map(self._weighting.size, loaded, sizes))
         weights = self._open_weights = self._weighting.weights(counts, reproducible.number, split=True)
         for index, batch in enumerate(loaded):
             for repeat, part in enumerate(reproducible.microbatches(data.size, data.epoch, first)):
@@ -486,6 +539,18 @@ class Run:
 
     def _sharder(self, model: nn.Module, layers: Sequence[str] | None, methods: Sequence[str]) -> Sharder:
         return Sharder(model, self.plan, self.mesh, self.experts, self.device, layers, methods)
+
+
+def _collated(dataset: Any, collate: Any) -> Any:
+    """Returns the function for `Weighting.collate`. The samples are spread, because a data set may be sorted by length."""
+    if (
+        collate is None
+        or not isinstance(dataset, Sized)
+        or isinstance(dataset, IterableDataset)
+        or not hasattr(dataset, "__getitem__")
+    ):
+        return None
+    return lambda number: (list(read_samples(dataset, [at * len(dataset) // number for at in range(number)])), collate)
 
 
 def _nth(name: str, number: int) -> str:

@@ -12,9 +12,9 @@ from torch.distributed.fsdp import FSDPModule
 
 from firefly.data_order import Order, share
 
-from .ddp import DistributedDataParallel
+from .ddp import DistributedDataParallel, inner
 from .plan import Plan
-from .weighting import Weights, loss_in
+from .weighting import TermWeights, Weights, loss_in
 
 __all__ = ["Part", "Worker", "current_autocast", "model_call"]
 
@@ -100,13 +100,15 @@ class Worker:
         self.last = True
         """Whether the gradients are complete after this backward pass."""
 
-    def forward(self, batch: Any, autocast: Context) -> torch.Tensor:
-        """Returns the mean loss of a microbatch."""
+    def forward(self, batch: Any, autocast: Context, backward: bool = True) -> torch.Tensor:
+        """Returns the loss of a microbatch. DDP must not know of it unless a `backward` pass follows."""
         args, kwargs, loss_of = model_call(batch, self.loss)
         with autocast():
-            return loss_of(self.module(*args, **kwargs))
+            return loss_of((self.module if backward else inner(self.module))(*args, **kwargs))
 
-    def backward(self, microbatches: list[tuple[Any, Callable[[], None]]], weights: Weights, autocast: Context) -> None:
+    def backward(
+        self, microbatches: list[tuple[Any, Callable[[], None]]], weights: Weights | TermWeights, autocast: Context
+    ) -> None:
         """Accumulates the weighted gradients. Each microbatch comes with the function that seeds its generators."""
         for index, (batch, seed) in enumerate(microbatches):
             seed()

@@ -18,6 +18,7 @@ from .plan import Plan, PlanError
 from .processes import Finished, ScriptError, in_subprocesses, resolve_plan, run_script
 from .run import Run
 from .tensor import full_tensors
+from .trial import disable_randomness
 from .world import join
 
 __all__ = ["verify"]
@@ -30,11 +31,7 @@ _WEIGHT_TOLERANCE = 5e-2
 _NEGLIGIBLE = {False: 1e-3, True: 1e-2}
 # Weights, gradients, two optimizer moments and the copies for the comparison.
 _COPIES_IN_MEMORY = 6
-_RANDOM_SETTINGS = ("dropout", "drop_prob", "drop_rate", "layerdrop", "jitter_noise")
-_CAUSES = (
-    "Usual causes: BatchNorm, a loss that couples samples (contrastive, router balancing), a masked loss without "
-    "`weight=` in run.shard, or random numbers in the model or the collator."
-)
+_CAUSES = "Usual causes: `exact=False`, statistics of the batch in the loop or the collator, or random numbers."
 
 
 class _Difference(NamedTuple):
@@ -134,7 +131,7 @@ class _Run(Run):
             _require_memory(model)
             # A bound method would be copied with a model on the meta device.
             model.register_forward_pre_hook(lambda module, _: self._note_precision(module))
-        _disable_randomness(model)
+        disable_randomness(model)
         model, made = super().shard(model, optimizer, loss, **options)
         number = len(self._trained)
         if self._records:
@@ -215,15 +212,6 @@ def _relative(difference: torch.Tensor, scale: float) -> float:
 
 def _copy(tensor: torch.Tensor) -> torch.Tensor:
     return full_tensors(tensor.detach()).to("cpu", torch.float32, copy=True)
-
-
-def _disable_randomness(model: nn.Module) -> None:
-    """Dropout draws other numbers for other microbatches, which would hide every real difference."""
-    for module in model.modules():
-        for name, value in vars(module).items():
-            rate = name == "p" and "Dropout" in type(module).__name__
-            if isinstance(value, float) and (rate or any(word in name for word in _RANDOM_SETTINGS)):
-                setattr(module, name, 0.0)
 
 
 def _require_memory(model: nn.Module) -> None:

@@ -1,23 +1,36 @@
-"""Loss weights that turn the means of ranks and microbatches into the mean over the global batch.
+"""Loss weights that turn the losses of ranks and microbatches into the loss of the global batch.
 
 The labels of a batch give each microbatch an expected count, and one all-reduce gives their total. If the loss shows
-that it divided by another count, that count is used, and the gradients are corrected at the end of the step.
+that it divided by another count, that count is used, and the gradients are corrected at the end of the step. If no one
+weight fits all terms of the loss, the step is computed again with a weight for each term.
 """
 
 import math
+import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any
+from functools import partial, wraps
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
 
-from .labels import count_labels, denominators
+from .coupling import Outputs
+from .labels import count_labels
 from .plan import PlanError
-from .tree import count_samples, on_backward
+from .rules import Rules
+from .terms import Kind, Scalars, Size, Term, number, walk
+from .tree import count_samples, in_backward
+from .world import gather, is_dry_run
 
-__all__ = ["Totals", "Weighting", "Weights", "loss_in"]
+__all__ = ["TermWeights", "Totals", "Weighting", "Weights", "loss_in", "no_single_weight"]
+
+# A custom loop's losses are examined until each optimizer has taken a step, but in at most so many backward passes.
+_MAX_EXAMINED = 16
+
+Counts = list[float | None]
+"""The count of each term of a loss that depends on the samples. A sum has none."""
 
 
 @dataclass(frozen=True)
@@ -30,173 +43,271 @@ class Totals:
 
 
 class Weights:
-    """The weights of this rank's microbatches in one global batch."""
+    """The weights of this rank's microbatches in one global batch, with one weight for each."""
 
-    def __init__(self, expected: Sequence[float], total: float, divisor: int, observe: bool, correct: bool) -> None:
+    def __init__(self, rules: Rules | None, sizes: Sequence[Size], total: float, divisor: int, correct: bool) -> None:
         """Prepares the weights.
 
-        expected  the count of each microbatch
-        total     the expected count of the global batch
-        divisor   what the backend divides the summed gradients by
-        observe   whether to read the counts from the losses
-        correct   whether the gradients can be corrected afterwards; if not, unexpected counts are an error
+        rules    None if the global batch is computed in one piece
+        total    the expected count of the global batch
+        divisor  what the backend divides the summed gradients by
+        correct  whether the gradients can be corrected afterwards; if not, unexpected counts are an error
         """
-        self._expected, self._total, self._divisor = expected, total, divisor
-        self._observe, self._correct = observe, correct
+        self.rules, self.sizes, self.divisor, self._total, self._correct = rules, sizes, divisor, total, correct
         # By index, because a pipeline repeats a microbatch to infer shapes.
-        self._counts: dict[int, tuple[float, float]] = {}
+        self.pieces: dict[int, tuple[Counts, torch.Tensor | None]] = {}
+        self._rows: dict[int, list[float]] = {}
         self._losses: dict[int, torch.Tensor] = {}
+        self._statistics: torch.Tensor | None = None
 
-    def weight(self, index: int, observed: Sequence[float] = ()) -> float:
-        """Returns the weight of a microbatch whose loss has the denominators `observed`."""
-        counts = observed if observed and self._observe else [self._expected[index]]
-        count, other = (max(counts), min(counts)) if self._correct else (self._expected[index], max(counts))
-        self._counts[index] = count, other
-        return count * self._divisor / self._total
+    def global_sum(self, statistics: torch.Tensor) -> torch.Tensor:
+        """Takes statistics that the loss needs of the global batch. Until they are known, the microbatch's stand in."""
+        self._statistics = statistics.cpu() if self.rules else None
+        return statistics
+
+    def weight(self, index: int, terms: Sequence[Term]) -> float:
+        """Returns the weight of a microbatch whose loss has these terms."""
+        row = _summary(terms, None if self._correct else self.sizes[index].labels, self._statistics is not None)
+        self._rows[index], self.pieces[index], self._statistics = row, (_counts(terms), self._statistics), None
+        return self.divisor if None in self.pieces[index][0] else row[0] * self.divisor / self._total
 
     def weigh(self, index: int, loss: torch.Tensor) -> torch.Tensor:
         """Returns the weighted loss of a microbatch, to call `backward()` on."""
-        weight = self.weight(index, denominators(loss) if self._observe else ())
+        size = self.sizes[index]
+        terms = self.rules.terms(loss, size) if self.rules and loss.grad_fn else [Term(None, Kind.LABELS, size.labels)]
+        weight = self.weight(index, terms)
         # The mean over no labels is NaN.
         self._losses[index] = loss.detach().double().reshape(()) * weight if weight else loss.new_zeros(()).double()
         return loss if weight == 1 else loss * weight
 
-    def totals(self, device: torch.device, *groups: dist.ProcessGroup) -> Totals:
-        """Sums over the ranks of `groups`. Raises on all of them if no weight makes the step equal to one process."""
-        rows = [[0.0, 1.0, count, other, _square_ratio(other, count)] for count, other in self._counts.values()]
-        columns = [math.fsum(column) for column in zip([0.0] * 5, *rows, strict=True)]
-        sums = torch.tensor(columns, dtype=torch.float64, device=device)
+    def totals(self, device: torch.device, *groups: dist.ProcessGroup) -> Totals | None:
+        """Sums over the ranks of `groups`. Returns None on all of them if the terms need separate weights."""
+        columns = [math.fsum(column) for column in zip([0.0] * len(_summary([])), *self._rows.values(), strict=True)]
+        sums = torch.tensor([0.0, *columns], dtype=torch.float64, device=device)
         for loss in self._losses.values():
             sums[0] += loss
-        for group in groups:
-            if group.size() > 1:
-                dist.all_reduce(sums, group=group)
-        microbatches, count, other, squares = (float(each) for each in sums[1:])
-        if microbatches:
-            _require_labels(count)
-        _require_proportional(count, other, squares)
-        correction = self._total / count if count else 1.0
-        return Totals(sums[0] * (correction / self._divisor), correction)
+        _reduce(sums, groups)
+        row = [self._total, *columns[1:]] if is_dry_run() else sums[1:].tolist()
+        if not _one_weight_fits(row):
+            return None
+        correction = self._total / row[0] if row[0] else 1.0
+        return Totals(sums[0] * (correction / self.divisor), correction)
+
+
+class TermWeights:
+    """Like `Weights`, with one weight for each term of each microbatch."""
+
+    def __init__(self, counted: Weights, group: dist.ProcessGroup, single: bool) -> None:
+        """Takes the counts of a first pass. That is not needed if each rank has a `single` microbatch."""
+        self._counted, self._group = counted, group
+        pieces = [] if single else [each for theirs in gather([*counted.pieces.values()], group) for each in theirs]
+        self._everyone = [counts for counts, _ in pieces]
+        self._statistics = [statistics for _, statistics in pieces if statistics is not None]
+        self._single, self._scalars = single, Scalars()
+        self._losses: dict[int, tuple[float, torch.Tensor, dict[Any, tuple[float, torch.Tensor, Any]]]] = {}
+
+    @contextmanager
+    def recording(self, outer: Callable[[], Any]) -> Iterator[None]:
+        """The context of the forward passes, which records the values of the terms for the reported loss."""
+        self._scalars = Scalars()
+        with outer(), self._scalars:
+            yield
+
+    def global_sum(self, statistics: torch.Tensor) -> torch.Tensor:
+        if self._single:
+            return _reduce(statistics.clone(), [self._group])
+        return torch.stack(self._statistics).sum(0).to(statistics.device)
+
+    def weigh(self, index: int, loss: torch.Tensor) -> torch.Tensor:
+        rules, divisor, values = self._counted.rules, self._counted.divisor, self._scalars.values
+        if rules is None or not loss.grad_fn:
+            return loss
+        self._scalars.record(loss)
+        terms = rules.terms(loss, self._counted.sizes[index], values)
+        everyone = gather(_counts(terms), self._group) if self._single else self._everyone
+        # Every microbatch has the constant terms, so each contributes an equal share of them.
+        share, parts = divisor / len(everyone), dict[Any, tuple[float, torch.Tensor, Any]]()
+        self._losses[index] = share, loss.detach(), parts
+        weighted = _term_weights(terms, everyone, divisor)
+        for term, weight in weighted:
+            keep = partial(_keep_part, parts, term.owner, weight, values[term.owner])
+            if term.owner not in parts:
+                parts[term.owner] = weight, values[term.owner], 0.0
+                term.owner.register_prehook(keep)
+        for term, weight in weighted:
+            term.node.register_prehook(partial(_scale, weight / share))
+        return loss * share
+
+    def totals(self, device: torch.device, *groups: dist.ProcessGroup) -> Totals:
+        total = 0.0
+        for share, loss, parts in self._losses.values():
+            terms = [(weight, number(value) * number(gradient) / share) for weight, value, gradient in parts.values()]
+            rest = number(loss) - sum(value for _, value in terms)
+            # A term without labels is NaN, and has no weight.
+            total += sum(weight * value for weight, value in terms if weight) + (
+                0 if math.isnan(rest) else share * rest
+            )
+        return Totals(
+            _reduce(torch.tensor(total, dtype=torch.float64, device=device), groups) / self._counted.divisor, 1.0
+        )
 
 
 class Weighting:
     """Counts the labels of a run's batches, and weighs the backward passes of custom training loops."""
 
+    _instances: ClassVar["weakref.WeakSet[Weighting]"] = weakref.WeakSet()
+    automatic = True
+    """False while firefly.scale itself runs a model, and weighs its loss."""
+
     def __init__(self, group: dist.ProcessGroup, device: torch.device) -> None:
         self._group, self._device = group, device
+        self.rules = Rules()
         self.stated: Callable[[Any], Any] | None = None
         """The `weight=` of `Run.shard`."""
         self.shifted = False
         """Whether the model ignores the first label of each sequence."""
         self.batch: tuple[Any, int] | None = None
         """The current batch of `Run.batches`, and its number of samples."""
+        self.collate: Callable[[int], tuple[list[Any], Callable[[list[Any]], Any]]] | None = None
+        """If that loop has a collator: returns so many samples of its data set, and the collator."""
         self.microbatch: tuple[Weights, int] | None = None
         """With `reproducible`: the weights of the current batch, and the current microbatch's index in them."""
         self.weight = 1.0
         """The weight of the latest backward pass."""
-        self._automatic = True
-        self._factor: float | None = None
+        self.examined = 0
+        """The number of backward passes whose losses were examined for terms that couple samples."""
+        self._parameters: set[torch.Tensor] = set()
+        self._current: Any = None
         self._arguments: tuple[Any, Any] = ((), {})
+        self._outputs = Outputs()
+
+    def watch(self, param: torch.Tensor) -> None:
+        """Weighs every backward pass that reaches `param`."""
+        if not hasattr(torch.autograd.backward, "weighted"):
+            torch.autograd.backward = _weighted_backward(torch.autograd.backward)
+        self._instances.add(self)
+        self._parameters.add(param)
 
     def begin(self, batch: Any, samples: int, weight: float) -> None:
         """Starts a batch of `Run.batches`, whose weight by samples is `weight`."""
-        self.batch, self.weight, self._factor = (batch, samples), weight, None
+        self.batch, self.weight = (batch, samples), weight
 
-    def count(self, batch: Any, samples: int) -> float:
-        """Returns the expected number of terms in a batch's mean loss."""
+    def size(self, batch: Any, samples: int) -> Size:
+        """Returns a batch's number of samples, and the expected count of its mean loss."""
         if self.stated is None:
             labels = count_labels(batch, self.shifted)
-            return samples if labels is None else labels
+            return Size(samples, samples if labels is None else labels, self._group.size())
         # Sums of f32 values are exact in f64, and so independent of the number of ranks.
         count = float(torch.as_tensor(self.stated(batch)).float())
         if not 0 <= count < math.inf:
             raise ValueError(f"the `weight` function of run.shard returned {count}; it must return a count from 0 up")
-        return count
+        return Size(samples, count, self._group.size())
 
-    def weights(self, expected: Sequence[float], divisor: int, split: bool, correct: bool = True) -> Weights:
-        """Returns the weights of microbatches with the `expected` counts. This is a collective.
+    def call_size(self, arguments: tuple[Any, Any], samples: int) -> Size:
+        """Like `size`, if only the model's arguments are known."""
+        args, kwargs = arguments
+        return self.size(kwargs or (args[0] if len(args) == 1 else args), samples)
+
+    def weights(self, sizes: Sequence[Size], divisor: int, split: bool, correct: bool = True) -> Weights:
+        """Returns the weights of microbatches. This is a collective.
 
         split  whether the global batch is computed in more than one piece
         """
-        (total,) = self.sum([math.fsum(expected)])
+        (total,) = self.sum([math.fsum(size.labels for size in sizes)])
         _require_labels(total)
-        return Weights(expected, total, divisor, observe=split and self.stated is None, correct=correct)
+        return Weights(self.rules if split else None, sizes, total, divisor, correct)
 
     def sum(self, values: Sequence[float]) -> list[float]:
         """Sums `values` over the data-parallel ranks."""
         if self._group.size() == 1:
             return list(values)
-        sums = torch.tensor(values, dtype=torch.float64, device=self._device)
-        dist.all_reduce(sums, group=self._group)
-        return [float(each) for each in sums]
+        sums = _reduce(torch.tensor(values, dtype=torch.float64, device=self._device), [self._group])
+        return list(values) if is_dry_run() else sums.tolist()
+
+    def global_sum(self, statistics: torch.Tensor) -> torch.Tensor:
+        """Sums, during a forward pass, statistics that the loss needs of the global batch."""
+        if weights := self._current or (self.microbatch and self.microbatch[0]):
+            return weights.global_sum(statistics)
+        return _reduce(statistics.clone(), [self._group])
 
     @contextmanager
-    def suspended(self) -> Iterator[None]:
-        """Turns off the weighting of backward passes, for callers that weigh the loss itself."""
-        self._automatic = False
+    def suspended(self, weights: Any) -> Iterator[None]:
+        """Turns off the weighting of backward passes, for callers that apply `weights` themselves."""
+        Weighting.automatic, self._current = False, weights
         try:
             yield
         finally:
-            self._automatic = True
+            Weighting.automatic, self._current = True, None
+
+    def stop_examining(self) -> None:
+        self.examined, self._outputs = _MAX_EXAMINED, Outputs()
 
     @torch.compiler.disable
-    def after_forward(self, module: Any, args: Any, kwargs: Any, output: Any) -> None:
-        """A forward hook that prepares the weight for the backward pass of a custom loop."""
-        if not self._automatic or not torch.is_grad_enabled():
-            return
-        self._factor, self._arguments = None, (args, kwargs)
-        loss = loss_in(output)
-        if self.stated is None and isinstance(loss, torch.Tensor) and loss.ndim == 0 and loss.requires_grad:
-            observed = denominators(loss)
-            if not observed and (labels := count_labels(kwargs, self.shifted)) is not None:
-                observed = [labels]
-            if observed:
-                loss.register_hook(lambda gradient: self._weigh_loss(gradient, observed))
-        # The weight's all-reduce must precede the other collectives of the backward pass on every rank.
-        on_backward(output, lambda _: self.factor())
+    def after_forward(self, module: Any, args: Any, kwargs: Any, output: Any) -> Any:
+        """A forward hook that prepares the backward pass of a custom loop."""
+        if not self.automatic or not torch.is_grad_enabled():
+            return None
+        self._arguments = args, kwargs
+        return self._outputs.mark((args, kwargs), output) if self._examines() else None
 
-    def backward(self, loss: torch.Tensor) -> None:
-        """Runs the weighted backward pass of a loss that may have been computed outside the model."""
-        weight = self._weight(denominators(loss))
-        with self.suspended():
-            (loss * weight).backward()
+    def _examines(self) -> bool:
+        return self.examined < _MAX_EXAMINED and not is_dry_run()
 
-    def factor(self) -> float:
-        """Returns the factor for the parameter gradients of the current backward pass."""
-        if not self._automatic:
-            return 1.0
-        if self._factor is None:
-            self._factor = self._weight(())
-        return self._factor
+    @contextmanager
+    def weighted(self, losses: Sequence[torch.Tensor]) -> Iterator[None]:
+        """Weighs the terms of `losses` for one backward pass. This is a collective, except with `reproducible`."""
+        if self.batch is not None and (self.stated or count_labels(self._arguments[1], self.shifted) is None):
+            size = self.size(*self.batch)
+        else:
+            size = self.call_size(self._arguments, self.batch[1] if self.batch else count_samples(self._arguments))
+        if self._examines():
+            problem = self._outputs.coupling(losses, size.samples) if self.rules.exact else None
+            self.examined += 1
+            # The ranks of a reproducible run have different numbers of microbatches.
+            if self.microbatch is not None or not self._examines():
+                self.stop_examining()
+            self.rules.compare(losses, size, problem, self._group)
+        terms = [term for loss in losses for term in self.rules.terms(loss, size)]
+        weighted = self._weigh(terms)
+        self.weight = next((weight for _, weight in weighted), 0.0)
+        with ExitStack() as hooks:
+            for node, weight in {term.node: weight for term, weight in weighted if weight != 1}.items():
+                hooks.enter_context(node.register_prehook(partial(_scale, weight)))
+            yield
 
-    def _weigh_loss(self, gradient: torch.Tensor, observed: Sequence[float]) -> torch.Tensor:
-        if not self._automatic:
-            return gradient
-        self._factor = 1.0
-        return gradient * self._weight(observed)
-
-    def _weight(self, observed: Sequence[float]) -> float:
+    def _weigh(self, terms: list[Term]) -> list[tuple[Term, float]]:
+        varying = [term for term in terms if term.kind is not Kind.CONSTANT]
         if self.microbatch is not None:
             weights, index = self.microbatch
+            # Each microbatch counts once in the average, which is right for the constants beside a sum.
+            terms = varying if None in _counts(terms) else terms
             # A negative index is a repeated microbatch, whose gradients are discarded.
-            self.weight = weights.weight(index, observed) if index >= 0 else 1.0
-            return self.weight
-        counts = observed or [self._expected()]
-        count, other = max(counts), min(counts)
-        total, others, squares = self.sum([count, other, _square_ratio(other, count)])
-        _require_labels(total)
-        _require_proportional(total, others, squares)
-        self.weight = count * self._group.size() / total
-        return self.weight
+            weight = weights.weight(index, terms) if index >= 0 else 1.0
+            return [(term, weight) for term in terms]
+        ranks, mine = self._group.size(), _summary(varying)
+        row = self.sum(mine)
+        if not _one_weight_fits(row):
+            return _term_weights(varying, gather(_counts(terms), self._group), ranks)
+        return [(term, ranks if term.count is None else mine[0] * ranks / row[0]) for term in varying]
 
-    def _expected(self) -> float:
-        if self.batch is not None:
-            return self.count(*self.batch)
-        # The batch comes from the caller's own loader, so only the model's arguments are known.
-        args, kwargs = self._arguments
-        if self.stated is not None:
-            return self.count(kwargs or (args[0] if len(args) == 1 else args), 0)
-        return self.count(kwargs, count_samples(self._arguments))
+
+def _weighted_backward(backward: Callable[..., None]) -> Callable[..., None]:
+    """Wraps `torch.autograd.backward`. No hook can see a loss that is computed outside the model before it is used."""
+
+    @wraps(backward)
+    def weighted(tensors: Any, *args: Any, **kwargs: Any) -> None:
+        owner = None
+        if Weighting.automatic and not in_backward():
+            given = tensors if isinstance(tensors, list | tuple) else [tensors]
+            losses = [each for each in given if isinstance(each, torch.Tensor) and each.grad_fn]
+            leaves = (node.variable for node in walk(loss.grad_fn for loss in losses) if hasattr(node, "variable"))
+            runs = list(Weighting._instances)
+            owner = next((run for leaf in leaves for run in runs if leaf in run._parameters), None) if runs else None
+        with owner.weighted(losses) if owner else nullcontext():
+            backward(tensors, *args, **kwargs)
+
+    vars(weighted)["weighted"] = True
+    return weighted
 
 
 def loss_in(output: Any) -> Any:
@@ -206,8 +317,68 @@ def loss_in(output: Any) -> Any:
     return getattr(output, "loss", output)
 
 
-def _square_ratio(other: float, count: float) -> float:
-    return other * other / count if count else math.inf if other else 0.0
+def no_single_weight(obstacle: str) -> PlanError:
+    return PlanError(
+        f"the loss cannot be divided among ranks or microbatches: {obstacle} rules out a weight for each of its terms, and "
+        "no single weight fits. Pass `weight=` to run.shard to state what a batch counts, and `exact=False` to accept that "
+        "the result depends on the plan"
+    )
+
+
+def _counts(terms: Sequence[Term]) -> Counts:
+    return [term.count for term in terms if term.kind is not Kind.CONSTANT]
+
+
+def _summary(terms: Sequence[Term], expected: float | None = None, statistics: bool = False) -> list[float]:
+    """Returns a microbatch's count, and numbers whose sums show whether one weight fits all its terms."""
+    counts = _counts(terms)
+    means = [count for count in counts if count is not None]
+    count = max(means, default=0.0) if expected is None or not means else expected
+    # Irrational factors keep the deviations of different terms from cancelling.
+    factors = [math.sqrt(at + 1) for at in range(len(means))]
+    other = math.fsum(mean * factor for mean, factor in zip(means, factors, strict=True)) / (math.fsum(factors) or 1)
+    own = sum(term.kind is Kind.MEAN for term in terms) if count else 0
+    square = other * other / count if count else math.inf if other else 0.0
+    summed, constant = len(means) < len(counts), len(counts) < len(terms)
+    return [count, other, square, bool(count), own, own * own, bool(means), summed, constant, statistics]
+
+
+def _one_weight_fits(row: Sequence[float]) -> bool:
+    """Takes the sum of all microbatches' summaries."""
+    count, other, squares, pieces, own, own_squares, means, sums, constants, statistics = row
+    if means and not sums and not is_dry_run():
+        _require_labels(count)
+    # By the Cauchy-Schwarz inequality, the two sides are equal only if all microbatches have the same ratio.
+    alike = math.isclose(squares * count, other * other, rel_tol=1e-10) and own_squares * pieces == own * own
+    return is_dry_run() or (alike and not statistics and not (sums and (means or constants)))
+
+
+def _term_weights(terms: Sequence[Term], everyone: Sequence[Counts], divisor: int) -> list[tuple[Term, float]]:
+    """Returns the weight of each term that depends on the samples. `everyone` has the counts of all microbatches."""
+    if len({len(counts) for counts in everyone if counts}) > 1:
+        raise no_single_weight("a term that only some parts of the batch have")
+    totals = [math.fsum(count or 0.0 for count in column) for column in zip(*filter(None, everyone), strict=True)]
+    varying = (term for term in terms if term.kind is not Kind.CONSTANT)
+    return [
+        (term, divisor if term.count is None else term.count * divisor / (total or 1))
+        for term, total in zip(varying, totals, strict=False)
+    ]
+
+
+def _keep_part(parts: dict[Any, Any], owner: Any, weight: float, value: torch.Tensor, gradients: Any) -> None:
+    """The gradient of a term is its coefficient in the loss."""
+    parts[owner] = weight, value, next(each for each in gradients if each is not None).detach()
+
+
+def _scale(weight: float, gradients: Any) -> Any:
+    return tuple(each if each is None else each * weight for each in gradients)
+
+
+def _reduce(tensor: torch.Tensor, groups: Sequence[dist.ProcessGroup]) -> torch.Tensor:
+    for group in groups:
+        if group.size() > 1:
+            dist.all_reduce(tensor, group=group)
+    return tensor
 
 
 def _require_labels(total: float) -> None:
@@ -215,13 +386,4 @@ def _require_labels(total: float) -> None:
         raise ValueError(
             "cannot train on this batch: it has no label on any rank, so its mean loss is undefined. "
             "No step was taken; remove samples whose labels are all ignored"
-        )
-
-
-def _require_proportional(count: float, other: float, squares: float) -> None:
-    """By the Cauchy-Schwarz inequality, the two sides are equal only if all microbatches have one ratio of counts."""
-    if not math.isclose(squares * count, other * other, rel_tol=1e-6):
-        raise PlanError(
-            "the loss cannot be divided among ranks or microbatches: its means are over label counts that no single "
-            "weight fits. Pass `weight=` to run.shard to state what a batch counts"
         )

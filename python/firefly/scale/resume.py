@@ -1,0 +1,177 @@
+"""The state that a resumed run needs although the script does not name it in `also=`."""
+
+import gc
+import random
+import warnings
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.swa_utils import AveragedModel
+
+from firefly.checkpoint.state import Varying
+from firefly.checkpoint.values import encode
+
+from .gradients import Gradients
+from .plan import PlanError
+from .variables import attributes, find_objects
+
+__all__ = ["FoundState", "PendingGradients", "RateHistory"]
+
+_SAVED = (torch.amp.GradScaler, AveragedModel)
+
+
+class FoundState(Varying):
+    """The script's schedulers, gradient scalers and averaged models, and the generators of numpy and `random`."""
+
+    def __init__(self, optimizers: Sequence[Optimizer], also: Mapping[str, Any]) -> None:
+        found = list(find_objects(lambda each: issubclass(type(each), _SAVED) or _drives(each, optimizers)))
+        # torch marks an optimizer that has had a scheduler. Scanning all objects is slow, and so the last resort.
+        for optimizer in optimizers:
+            if hasattr(optimizer.step, "_wrapped_by_lr_sched") and not any(
+                _drives(each, [optimizer]) for each in found
+            ):
+                schedulers = (each for each in gc.get_objects() if issubclass(type(each), LRScheduler))
+                found += [each for each in schedulers if _drives(each, [optimizer])]
+        numbers = Counter[str]()
+        self._objects: dict[str, Any] = {}
+        self._unnamed: set[str] = set()
+        for each in found:
+            numbers[kind := type(each).__name__] += 1
+            if not any(each is other for other in also.values()):
+                self._unnamed.add(f"{kind}{numbers[kind]}")
+            elif isinstance(each, nn.Module):
+                continue
+            # Small objects are saved even if `also` has them, because the resumed script may no longer name them.
+            self._objects[f"{kind}{numbers[kind]}"] = each
+        self._random = f"random{dist.get_rank()}"
+        self.has_scheduler = not all(isinstance(each, _SAVED) for each in found)
+
+    def entries(self) -> dict[str, Any]:
+        states = {
+            name: each if isinstance(each, nn.Module) else _state_of(each) for name, each in self._objects.items()
+        }
+        # An array is encoded much faster than a tuple of 625 integers.
+        version, words, gaussian = random.getstate()
+        return {**states, self._random: [numpy.random.get_state(), version, numpy.array(words, "uint32"), gaussian]}
+
+    def targets(self, saved: set[str]) -> dict[str, Any]:
+        names = {name.partition(".")[0] for name in saved}
+        if missing := sorted(self._unnamed - names):
+            warnings.warn(f"the checkpoint has no state of {', '.join(missing)}, which starts again", stacklevel=2)
+        targets = {name: each if isinstance(each, nn.Module) else None for name, each in self._objects.items()}
+        # A rank that the saved run did not have continues with the generators of rank 0.
+        targets[self._random if self._random in names else "random0"] = None
+        return {name: each for name, each in targets.items() if name in names}
+
+    def install(self, entries: dict[str, Any]) -> None:
+        for name, state in entries.items():
+            if (owner := self._objects.get(name)) is None:
+                generator, version, words, gaussian = state
+                numpy.random.set_state(generator)
+                random.setstate((version, tuple(words.tolist()), gaussian))
+            elif not hasattr(owner, "load_state_dict"):
+                vars(owner).update(_merged(vars(owner), state))
+            elif not isinstance(owner, nn.Module) and state:
+                owner.load_state_dict(_merged(owner.state_dict(), state))
+
+
+class RateHistory(Varying):
+    """An optimizer's pre-step hook that notices a learning rate which a resumed script computes from the start."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self._rates: dict[str, float] = {}
+        self._resumed = False
+        self.enforced = True
+        optimizer.register_step_pre_hook(self._before_step)
+
+    def entries(self) -> dict[str, Any]:
+        return dict(self._rates)
+
+    def targets(self, saved: set[str]) -> dict[str, Any]:
+        return dict.fromkeys(saved)
+
+    def install(self, entries: dict[str, Any]) -> None:
+        self._rates, self._resumed = entries, True
+
+    def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
+        rate = float(optimizer.param_groups[0].get("lr") or 0)
+        first, last = self._rates.get("first", rate), self._rates.get("last", rate)
+        if rate == first != last:
+            if self._resumed and self.enforced:
+                raise PlanError(
+                    f"cannot resume the run: its learning rate was {last:g}, but the script has set that of the first "
+                    f"step, {rate:g}. No step was taken. Compute the rate from run.steps, or save your own counter with "
+                    "`also=` in run.batches. If a second cycle begins at this step, pass `also={}`"
+                )
+            # The schedule is cyclic, so a return to its first rate shows nothing.
+            first = -1.0
+        self._rates, self._resumed = {"first": first, "last": rate}, False
+
+
+class PendingGradients(Varying):
+    """The gradients that one model has accumulated for its next optimizer step."""
+
+    def __init__(self, names: dict[nn.Parameter, str], gradients: Gradients) -> None:
+        self._params, self._gradients = {name: param for param, name in names.items()}, gradients
+
+    def entries(self) -> dict[str, Any]:
+        if not self._gradients.accumulating:
+            return {}
+        return {name: param.grad for name, param in self._params.items() if param.grad is not None}
+
+    def targets(self, saved: set[str]) -> dict[str, Any]:
+        return {name: torch.empty_like(param) for name, param in self._params.items() if name in saved}
+
+    def install(self, entries: dict[str, Any]) -> None:
+        self._gradients.stepped = False
+        for name, param in self._params.items():
+            param.grad = entries.get(name)
+
+
+def _drives(value: Any, optimizers: Sequence[Optimizer]) -> bool:
+    """Returns whether `value` is a scheduler of one of the optimizers. It need not be one of torch's."""
+    if issubclass(type(value), dict) or not any("step" in vars(base) for base in type(value).__mro__):
+        return False
+    held = attributes(value).values()
+    is_trainer = not issubclass(type(value), LRScheduler) and any(issubclass(type(each), nn.Module) for each in held)
+    return not is_trainer and any(each is optimizer for each in held for optimizer in optimizers)
+
+
+def _state_of(owner: Any) -> Any:
+    return _storable(owner.state_dict() if hasattr(owner, "load_state_dict") else vars(owner))
+
+
+def _storable(state: Any) -> Any:
+    """Replaces what a checkpoint cannot hold, such as functions, with None. The restarted script creates it again."""
+    if isinstance(state, dict):
+        return {key: _storable(each) for key, each in state.items()}
+    if isinstance(state, list):
+        return [_storable(each) for each in state]
+    if isinstance(state, torch.Tensor) and state.numel() == 1:
+        return state.item()
+    try:
+        encode(state, "")
+    except TypeError:
+        return None
+    return state
+
+
+def _merged(current: Any, saved: Any) -> Any:
+    """The inverse of `_storable`, which takes the missing parts and the types of containers from `current`."""
+    if isinstance(current, dict) and isinstance(saved, dict):
+        merged = current.copy()
+        for key, each in saved.items():
+            merged[key] = _merged(current.get(key), each)
+        return merged
+    if isinstance(current, list) and isinstance(saved, list) and len(current) == len(saved):
+        return list(map(_merged, current, saved))
+    if isinstance(current, torch.Tensor) and saved is not None:
+        return torch.full_like(current, saved)
+    return current if saved is None else saved

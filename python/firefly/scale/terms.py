@@ -1,0 +1,287 @@
+"""The terms of a loss, read from its autograd graph: the means and sums over samples that it adds up."""
+
+import math
+import re
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from functools import cached_property, partial
+from itertools import combinations, islice
+from typing import Any
+
+import torch
+from torch import nn
+from torch.distributed.tensor import DTensor
+from torch.overrides import TorchFunctionMode
+
+__all__ = ["Kind", "Scalars", "Size", "Term", "find_terms", "inputs_of", "is_regulariser", "number", "walk"]
+
+_MEAN_REDUCTION, _SUM_REDUCTION = 1, 2
+_REDUCTIONS = re.compile("Sum|Mean|Dot|.*Loss|BinaryCrossEntropy")
+_NONLINEAR = re.compile(
+    "(Pow|Sqrt|Rsqrt|Log|Log1P|Log2|Log10|Exp|Clamp.*|Abs|Relu|Tanh|Sigmoid|Softplus|Reciprocal|Maximum|Minimum)Back"
+)
+_ORDER_STATISTICS = re.compile("(Max|Min|Amax|Amin|Median)Back")
+_IN_REGULARISERS = re.compile(
+    "(Add|Sub|Rsub|Mul|Div|Neg|Pow|Sqrt|Abs|Log|Log1P|Exp|Softplus|Relu|Sum|Mean|Mm|Norm|LinalgVectorNorm|MseLoss|Cat"
+    "|Stack|View|UnsafeView|ReshapeAlias|T|Transpose|Permute|ToCopy|Clone|Redistribute|_ToTorchTensor)Back"
+)
+
+
+class Kind(Enum):
+    """How a term of the global batch follows from those of its parts."""
+
+    MEAN = auto()
+    """Their mean, weighted by the term's own counts."""
+    LABELS = auto()
+    """Their mean, weighted by the numbers of labels."""
+    SAMPLES = auto()
+    """Their mean, weighted by the numbers of samples."""
+    SUM = auto()
+    CONSTANT = auto()
+    """It does not depend on the samples, like a weight penalty."""
+    UNCLEAR = auto()
+    """It is a sum that was scaled by a number, which may be a count or a constant."""
+    COUPLED = auto()
+    """It does not follow from them."""
+
+
+@dataclass(frozen=True)
+class Size:
+    """What is known about a rank's part of a batch, or about a microbatch."""
+
+    samples: int
+    labels: float
+    ranks: int = 1
+
+
+@dataclass(frozen=True)
+class Term:
+    node: Any
+    kind: Kind
+    count: float | None = None
+    """What it was divided by."""
+    factor: float = 1.0
+    """The size of its coefficient in the loss."""
+    owner: Any = None
+    """The nearest node at or above `node` whose value is known."""
+    overruled: bool = False
+    """Whether the graph alone suggests another kind."""
+
+    @cached_property
+    def name(self) -> str:
+        """The last operations before the term, which identify it in later steps."""
+        names = (node.name().partition("Backward")[0] for node in _chain(self.node))
+        # Private functions, such as the marks on a model's outputs, are not in every step's graph.
+        return " of ".join(islice((name for name in names if not name.startswith("_")), 6))
+
+
+class Scalars(TorchFunctionMode):
+    """Records the values of a forward pass's scalars by their nodes, because the graph does not keep them."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.values: dict[Any, torch.Tensor] = {}
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        # The results of custom autograd functions appear only as arguments.
+        self.record(*args)
+        result = function(*args, **(kwargs or {}))
+        self.record(result)
+        return result
+
+    def record(self, *values: Any) -> None:
+        for value in values:
+            if isinstance(value, torch.Tensor) and value.requires_grad and value.numel() == 1:
+                node = torch.autograd.graph.get_gradient_edge(value).node if value.is_leaf else value.grad_fn
+                if node not in self.values:
+                    self.values[node] = value.detach().clone()
+
+
+def find_terms(
+    root: Any, size: Size, kinds: Mapping[str, Kind], known: Container[Any] = (), owner: Any = None
+) -> list[Term]:
+    """Returns the terms of the scalar that the node `root` computes.
+
+    kinds  by name, the kinds that are certain. The others are inferred from the graph
+    known  the nodes whose values were recorded
+    """
+    found: list[Term] = []
+    pending, seen = [(root, owner)], set()
+    while pending:
+        node, owner = pending.pop()
+        if node is not None and node not in seen:
+            seen.add(node)
+            owner = node if node in known else owner
+            terms = _terms_at(node, size, partial(find_terms, size=size, kinds=kinds, known=known, owner=owner))
+            if terms is None:
+                pending += [(source, owner) for source, _ in reversed(node.next_functions)]
+            for term in terms or ():
+                if term.node is node:
+                    kind = term.kind if term.kind is Kind.CONSTANT else kinds.get(term.name, term.kind)
+                    term = Term(node, kind, term.count, owner=owner, overruled=kind is not term.kind)
+                found.append(term)
+    return found
+
+
+def _terms_at(node: Any, size: Size, below: Callable[[Any], list[Term]]) -> list[Term] | None:
+    """Returns the terms of a node, or None if they are just those of its inputs."""
+    name, shapes = node.name(), inputs_of(node)
+    if hasattr(node, "variable"):
+        # Any other leaf is a loss from an earlier pipeline stage.
+        return [Term(node, Kind.CONSTANT if isinstance(node.variable, nn.Parameter) else Kind.LABELS)]
+    if any(shape.numel() != 1 or (shape and _REDUCTIONS.match(name)) for shape in shapes):
+        source = _source(node)
+        stacked = source is not None and source.name().startswith(("StackBack", "CatBack"))
+        if stacked and name.startswith(("Sum", "Mean")) and all(each.numel() == 1 for each in inputs_of(source)):
+            terms = below(source)
+            return _averaged(node, terms, shapes[0].numel(), size) if name.startswith("Mean") else terms
+        return [Term(node, Kind.CONSTANT) if is_regulariser(node) else _reduction(node, shapes[0], size)]
+    if not name.startswith(("MulBack", "DivBack")) and not _NONLINEAR.match(name):
+        return None
+    sides = [below(source) for source, _ in node.next_functions]
+    terms = [term for side in sides for term in side]
+    varying = [any(term.kind is not Kind.CONSTANT for term in side) for side in sides]
+    if not any(varying):
+        return terms
+    if _NONLINEAR.match(name) or sum(varying) > 1 or (name.startswith("Div") and not varying[0]):
+        return [Term(node, Kind.COUPLED)]
+    if len(shapes) > 1:
+        # A learned factor belongs to the term that it scales.
+        return [term for term in terms if term.kind is not Kind.CONSTANT]
+    sums = [term for term in terms if term.kind in (Kind.SUM, Kind.UNCLEAR)]
+    if (operand := _operand(node)) is None:
+        return [Term(node, Kind.LABELS)] if sums else terms
+    if sums:
+        summed = next((each for each in _chain(sums[0].node) if _REDUCTIONS.match(each.name())), node)
+        scaled = _scaled_sum(node, operand, inputs_of(summed)[0], size)
+        # A constant factor does not settle a sum that is already unclear.
+        if scaled and (scaled.kind is not Kind.SUM or all(term.kind is Kind.SUM for term in terms)):
+            return [scaled if len(sums) == len(terms) else Term(node, Kind.UNCLEAR)]
+    value = abs(number(operand))
+    if name.startswith("Div"):
+        return _averaged(node, terms, value, size)
+    return [replace(term, factor=term.factor * value) for term in terms if value]
+
+
+def _reduction(node: Any, shape: torch.Size, size: Size) -> Term:
+    """Classifies the reduction of a tensor of `shape` to a scalar."""
+    name, reduction, source = node.name(), getattr(node, "_saved_reduction", None), _source(node)
+    if name.startswith("NllLoss") and reduction == _MEAN_REDUCTION:
+        return Term(node, Kind.MEAN, number(node._saved_total_weight))
+    mean, total = name.startswith("Mean") or reduction == _MEAN_REDUCTION, name.startswith("Sum")
+    if (mean or total) and source.name() in ("MeanBackward1", "SumBackward1"):
+        (before,) = inputs_of(source)
+        # The dimensions are stored as unsigned integers.
+        dims = [(dim - (dim >> 63 << 64)) % max(len(before), 1) for dim in source._saved_dim or ()]
+        if 0 in dims and before[:1] == (size.samples,):
+            return Term(node, Kind.SAMPLES if source.name().startswith("Mean") else Kind.SUM)
+    if mean:
+        return Term(node, Kind.MEAN, shape.numel())
+    if total and source.name().startswith(("DivBack", "MulBack")) and (operand := _operand(source)) is not None:
+        if not isinstance(operand, torch.Tensor) or operand.numel() == 1:
+            scaled = _scaled_sum(source, operand, shape, size) if source.name().startswith("Div") else None
+            return Term(node, scaled.kind, scaled.count) if scaled else Term(node, Kind.SUM)
+        if operand.is_floating_point() and math.isclose(number(operand.sum()), 1, rel_tol=1e-3) and operand.max() < 1:
+            return Term(node, Kind.UNCLEAR)
+    if total or reduction == _SUM_REDUCTION:
+        return Term(node, Kind.SUM)
+    return Term(node, Kind.COUPLED if _ORDER_STATISTICS.match(name) else Kind.UNCLEAR if "Dot" in name else Kind.LABELS)
+
+
+def _scaled_sum(node: Any, operand: Any, shape: torch.Size, size: Size) -> Term | None:
+    """Classifies a sum over a tensor of `shape` that is divided or multiplied by `operand`. None is a plain sum."""
+    divides, value = node.name().startswith("Div"), number(operand)
+    count = value if divides or not value else round(1 / value, 3)
+    if divides and not count:
+        # The gradient of 0 / 0 is NaN, even with a weight of zero.
+        node.register_hook(lambda grads, _: tuple(each if each is None else each.nan_to_num() for each in grads))
+    if divides and (isinstance(operand, torch.Tensor) or not count):
+        # Scripts clamp a count of zero.
+        return Term(node, Kind.MEAN, count if size.labels or count > 1 else 0.0)
+    sizes = {size.samples, size.labels}
+    for at in (at for at, length in enumerate(shape) if not at or length == size.samples):
+        others = [*shape[:at], *shape[at + 1 :]]
+        sizes |= {shape[at] * math.prod(some) for n in range(len(shape)) for some in combinations(others, n)}
+    if not divides:
+        reciprocal = count > 1 and (count in sizes or (isinstance(operand, torch.Tensor) and count % 1 == 0))
+        return Term(node, Kind.UNCLEAR, count) if reciprocal else None
+    # The number may also be the size of the global batch.
+    if count in sizes and (size.ranks == 1 or count == size.labels or count != size.samples * size.ranks):
+        return Term(node, Kind.MEAN, count)
+    return Term(node, Kind.SUM if count % 1 or count < size.samples else Kind.UNCLEAR, count)
+
+
+def _averaged(node: Any, terms: list[Term], divisor: float, size: Size) -> list[Term]:
+    """Recognises a loss that a Python loop computes for each sample, and then averages."""
+    alike = len(terms) == divisor == size.samples and len({term.name for term in terms}) == 1
+    if alike and (size.samples > 2 or re.search("Select|Unbind", terms[0].name)):
+        return [Term(node, Kind.SAMPLES)]
+    return [replace(term, factor=term.factor / (divisor or 1)) for term in terms]
+
+
+def is_regulariser(root: Any) -> bool:
+    """Returns whether a node is computed from parameters and constants alone."""
+    for node in walk([root]):
+        known = (
+            isinstance(node.variable, nn.Parameter)
+            if hasattr(node, "variable")
+            else _IN_REGULARISERS.match(node.name())
+        )
+        if not known:
+            return False
+        # An operand without a gradient is data if it is multiplied as a matrix, or enlarges the result.
+        if len(shapes := inputs_of(node)) < len(node.next_functions) and (
+            node.name().startswith("Mm") or torch.Size(node._input_metadata[0].shape).numel() > shapes[0].numel()
+        ):
+            return False
+    return True
+
+
+def _operand(node: Any) -> Any:
+    """Returns the constant operand of a product or quotient: a tensor, a Python number, or None if unknown."""
+    if len(inputs_of(node)) > 1:
+        return None
+    side = "other" if node.next_functions[0][0] else "self"
+    saved: Any = getattr(node, f"_raw_saved_{side}", None)
+    # It may have been dropped, or reading it would run a checkpointed layer again.
+    if (hook := getattr(saved, "unpack_hook", None)) and (saved.data is None or "checkpoint" in hook.__module__):
+        return None
+    value = getattr(node, f"_saved_{side}")
+    if type(value) is torch.Tensor and not value.ndim and value.dtype in (torch.int64, torch.float64):
+        # torch stores a Python number as a tensor, which only its rules for promoting types reveal.
+        narrow = torch.empty((), dtype=torch.float16 if value.is_floating_point() else torch.int8)
+        return value.item() if torch.result_type(value, narrow) == narrow.dtype else value
+    return value
+
+
+def walk(roots: Iterable[Any], stop: Container[Any] = ()) -> Iterator[Any]:
+    """Yields the nodes that `roots` depend on, nearest first, without those at or behind `stop`."""
+    nodes = [root for root in roots if root is not None and root not in stop]
+    seen = set(nodes)
+    for node in nodes:
+        yield node
+        for source, _ in node.next_functions:
+            if source is not None and source not in seen and source not in stop:
+                seen.add(source)
+                nodes.append(source)
+
+
+def inputs_of(node: Any) -> list[torch.Size]:
+    """Returns the shapes of a node's inputs that need gradients."""
+    return [torch.Size(source._input_metadata[index].shape) for source, index in node.next_functions if source]
+
+
+def number(value: Any) -> float:
+    with torch.no_grad():
+        return float(value.full_tensor() if isinstance(value, DTensor) else value)
+
+
+def _source(node: Any) -> Any:
+    return next((source for source, _ in node.next_functions if source), None)
+
+
+def _chain(node: Any) -> Iterator[Any]:
+    while node is not None:
+        yield node
+        node = _source(node)

@@ -1,0 +1,245 @@
+"""Scripts that pass no option: the run equals one process and resumes exactly, or is refused with the cause."""
+
+import copy
+import warnings
+from dataclasses import replace
+
+import pytest
+import torch
+from firefly import scale
+from firefly.scale.canonical import NotReproducible
+from harness import run
+from scale_compare import Case, sgd
+from scale_models import whole
+from torch import nn
+from torch.nn import functional
+from torch.optim import lr_scheduler
+from torch.optim.swa_utils import AveragedModel
+
+
+def tower(middle=None):
+    return nn.Sequential(nn.Linear(4, 4), middle or nn.Identity(), nn.Tanh(), nn.Linear(4, 4))
+
+
+def pairs(number=14):
+    return list(zip(*torch.randn(2, number, 4, generator=torch.Generator().manual_seed(1)), strict=True))
+
+
+def summed(output, target):
+    return 0.1 * functional.mse_loss(output, target, reduction="sum")
+
+
+def contrastive(output, target):
+    return functional.cross_entropy(output @ target.T, torch.arange(len(output)))
+
+
+class Centre(nn.Module):
+    def forward(self, inputs):
+        return inputs - inputs.mean(0)
+
+
+class RunningMean(nn.Module):
+    def __init__(self, persistent=True):
+        super().__init__()
+        self.register_buffer("mean", torch.zeros(4), persistent=persistent)
+
+    def forward(self, inputs):
+        self.mean.lerp_(inputs.detach().mean(0), 0.5)
+        return inputs
+
+
+def test_sums_and_batch_norm_equal_one_process():
+    def body(rank):
+        sums = Case(tower, pairs(), 7, summed)
+        sums.check("dp=2", manual=True)
+        sums.check("zero=3 microbatch=2")
+        normalised = Case(lambda: tower(nn.BatchNorm1d(4)), pairs(), 7, functional.mse_loss)
+        plain = copy.deepcopy(normalised.reference()[0])
+        optimizer = sgd(plain.parameters())
+        for inputs, target in torch.utils.data.DataLoader(pairs(), 7):
+            functional.mse_loss(plain(inputs), target).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        for plan, manual in ("dp=2", True), ("zero=3", False):
+            _, model = normalised.check(plan, manual=manual)
+            torch.testing.assert_close(list(model.buffers()), list(plain.buffers()))
+        with pytest.raises(scale.PlanError, match="1 is a BatchNorm layer in training mode.*`exact=False`"):
+            normalised.train("microbatch=2")
+        # The options give the result of DDP, which averages the ranks' sums.
+        halved = replace(sums, data=pairs(16), size=8, loss=lambda *given: summed(*given) / 2)
+        for option in {"reduction": "mean"}, {"exact": False}:
+            assert halved.error(replace(halved, loss=summed, shard=option).train("dp=2", manual=True)[1]) < 1e-4
+
+    run(2, body)
+
+
+def test_coupled_samples_are_refused():
+    def body(rank):
+        cases = {
+            "contrastive|Contrastive": Case(tower, pairs(), 7, contrastive),
+            "neither a mean nor a sum": Case(tower, pairs(), 7, lambda *given: functional.mse_loss(*given).sqrt()),
+            "depends on the other samples|statistics": Case(lambda: tower(Centre()), pairs(), 7, functional.mse_loss),
+            "buffer 1.mean .*persistent=False": Case(lambda: tower(RunningMean()), pairs(), 7, functional.mse_loss),
+        }
+        for cause, case in cases.items():
+            for manual in False, True:
+                with pytest.raises(scale.PlanError, match=f"({cause}).*pass `exact=False` to run.shard"):
+                    case.train("dp=2", manual)
+            replace(case, shard={"exact": False}).train("dp=2")
+        _, model = Case(lambda: tower(RunningMean(False)), pairs(), 7, functional.mse_loss).check("dp=2")
+        return model.module[1].mean.tolist()
+
+    one, other = run(2, body)
+    assert one != other
+
+
+def test_ranks_that_train_different_models_are_refused():
+    def train(plan="dp=2", before_step=lambda model, optimizer: None, loss=functional.mse_loss, shift=0):
+        running = scale.start(plan)
+        model, optimizer = running.shard(tower(), sgd)
+        for inputs, target in running.batches(pairs(), 7):
+            loss(model(inputs + shift), target).backward()
+            before_step(model, optimizer)
+            optimizer.step()
+            optimizer.zero_grad()
+
+    def body(rank):
+        with pytest.raises(scale.PlanError, match="3.bias differs between ranks after the optimizer's step"):
+            train(before_step=lambda model, _: model.module[3].bias.grad.add_(rank))
+        with pytest.raises(scale.PlanError, match="the ranks have different learning rates"):
+            train("zero=3", lambda _, optimizer: optimizer.param_groups[0].update(lr=0.1 + rank))
+        with pytest.raises(scale.PlanError, match="tp=2 needs the same batch on ranks 0 and 1"):
+            train("tp=2", shift=rank)
+        offset = nn.Parameter(torch.zeros(4))
+        own = sgd([offset])
+        with pytest.raises(scale.PlanError, match=r"trains a parameter of shape \(4,\) that is in no sharded model"):
+            train("dp=2", lambda *_: own.step(), lambda output, target: functional.mse_loss(output + offset, target))
+
+    run(2, body)
+
+
+def test_whole_parameter_operations_on_shards_are_not_reproducible():
+    class Signs(torch.optim.Optimizer):
+        def __init__(self, params):
+            super().__init__(params, {"lr": 0.1})
+
+        @torch.no_grad()
+        def step(self):
+            for group in self.param_groups:
+                for param in group["params"]:
+                    param.sub_(group["lr"] * self.direction(param.grad))
+
+        def direction(self, gradient):
+            return gradient.sign()
+
+    class Normalised(Signs):
+        def direction(self, gradient):
+            return gradient / gradient.norm()
+
+    def body(rank):
+        plan = "zero=3 reproducible microbatch=2"
+        with pytest.raises(NotReproducible, match="Normalised needs full parameters"):
+            scale.start(plan).shard(tower(), Normalised)
+        running = scale.start(plan)
+        model, _ = running.shard(tower(), Signs)
+        with pytest.raises(NotReproducible, match=r"call run.clip\(norm\) instead"):
+            for inputs, target in running.batches(pairs(), 4):
+                functional.mse_loss(model(inputs), target).backward()
+                nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        other = tower()
+        other(torch.ones(4)).sum().backward()
+        nn.utils.clip_grad_norm_(other.parameters(), 1e-3)
+        assert other[0].weight.grad.norm() <= 1e-3
+
+    run(2, body)
+
+
+def test_the_seed_of_the_script_selects_weights_order_and_dropout():
+    def first(before=None, after=None, plan="dp=2"):
+        if before:
+            torch.manual_seed(before)
+        running = scale.start(plan)
+        if after:
+            torch.manual_seed(after)
+        model, _ = running.shard(tower(), sgd)
+        batches = [(batch.tolist(), torch.rand(1).item()) for batch in running.batches(range(16), 8)]
+        return model.module[0].weight.tolist(), *zip(*batches, strict=True)
+
+    def body(rank):
+        one, two = first(before=1), first(before=2)
+        assert all(mine != theirs for mine, theirs in zip(one, two, strict=True))
+        assert first(after=1) == first(before=1 + rank) == first(before=2, plan="seed=1") == one
+        torch.manual_seed(1)
+        assert tower()[0].weight.tolist() == one[0]
+
+    run(2, body)
+
+
+class Trainer:
+    """Holds its scheduler and its other state in attributes."""
+
+    def __init__(self, plan):
+        self.running = scale.start(plan)
+        torch.manual_seed(0)
+        net = tower()
+        self.average = AveragedModel(net)
+        self.model, self.optimizer = self.running.shard(net, sgd)
+        self.schedule = lr_scheduler.LambdaLR(self.optimizer, lambda step: 1 / (1 + step))
+        self.scaler = torch.amp.GradScaler("cpu", growth_interval=2)
+
+    def train(self, directory=None, stop=None, accumulate=3, **options):
+        running = self.running
+        for inputs, target in running.batches(pairs(), 4, epochs=3, checkpoints=directory, **options):
+            self.scaler.scale(functional.mse_loss(self.model(inputs), target)).backward()
+            if (running.steps + 1) % accumulate == 0:
+                self.scaler.step(self.optimizer)
+                self.scaler.update()
+                self.optimizer.zero_grad()
+                self.schedule.step()
+                self.average.update_parameters(self.model)
+            if running.steps + 1 == stop:
+                running.stop()
+        tensors = [whole(each) for each in (*self.model.parameters(), *self.average.parameters())]
+        return tensors, self.schedule.get_last_lr(), self.scaler.get_scale()
+
+
+def test_a_run_resumes_without_also(tmp_path, monkeypatch):
+    def body(rank):
+        warnings.simplefilter("error", UserWarning)
+        wanted = Trainer("dp=2").train()
+        first = Trainer("dp=2")
+        first.train(tmp_path / "waits", stop=4, also={"schedule": first.schedule})
+        assert first.running.steps == 6
+        del first
+        torch.testing.assert_close(Trainer("dp=2").train(tmp_path / "waits"), wanted)
+        # A save that cannot wait for the optimizer's step includes the gradients.
+        monkeypatch.setattr(scale.loop, "_MAX_WAIT", 0)
+        first = Trainer("dp=2")
+        first.train(tmp_path / "pending", stop=5)
+        assert first.running.steps == 5
+        del first
+        torch.testing.assert_close(Trainer("dp=2").train(tmp_path / "pending"), wanted)
+
+    run(2, body)
+
+
+def test_a_learning_rate_that_starts_again_is_refused(tmp_path):
+    def train(directory, rate, stop=None, **options):
+        running = scale.start()
+        _, optimizer = running.shard(tower(), sgd, functional.mse_loss)
+        for index, batch in enumerate(running.batches(pairs(), 2, checkpoints=tmp_path / directory, **options)):
+            optimizer.param_groups[0]["lr"] = rate(index, running.steps)
+            running.step(batch)
+            if running.steps + 1 == stop:
+                running.stop()
+        return running.steps
+
+    def body(rank):
+        train("a", lambda index, _: 0.1 / (1 + index), stop=2)
+        with pytest.raises(scale.PlanError, match="its learning rate was 0.05, but .* first step, 0.1.*run.steps"):
+            train("a", lambda index, _: 0.1 / (1 + index))
+        assert train("a", lambda _, step: 0.1 / (1 + step)) == 7
+        for stop, options in (2, {}), (4, {"also": {}}), (6, {}), (7, {}):
+            assert train("b", lambda _, step: 0.1 / (1 + step % 2), stop, **options) == stop
+
+    run(1, body)
