@@ -172,7 +172,16 @@ def chosen(model, layer, hidden):
     return hidden * hidden.gather(1, indices).sigmoid()
 
 
+class Repeats(Layer):
+    """The trial run of a later stage gets zeros, and so sees each weight used only once."""
+
+    def forward(self, hidden):
+        weight = self.linear.weight.tanh()
+        return (hidden @ weight).tanh() @ weight + self.linear.bias if hidden.any() else hidden * self.linear.bias
+
+
 MODELS = {
+    "a branch that depends on the data": partial(Model, layer=Repeats),
     "integer results": partial(Model, chosen, layer=Chooses),
     "changes in place": partial(Mutates, layer=Masks),
     "hooks and local variables": partial(Taps, layer=Collects),
@@ -214,6 +223,7 @@ def test_results_of_earlier_stages_reach_the_loss():
     def body(rank):
         for name in MODELS:
             check_with_evaluation(name, "pp=2 schedule=dualpipe microbatch=2")
+        case(MODELS["a branch that depends on the data"]).check("pp=2 schedule=zero-bubble")
 
     run(2, body)
 

@@ -92,7 +92,7 @@ def reachable(roots: Iterable[Any], visited: set[Any]) -> list[Any]:
 def separable(outputs: Sequence[torch.Tensor], inputs: Sequence[torch.Tensor]) -> bool:
     """Returns whether torch can split the backward pass into a half for the inputs and a half for the weights.
 
-    It loses or miscounts the gradient of a weight that does not join the path from the inputs in exactly one place."""
+    It may lose, or fail on, the gradient of a weight that does not join the inputs' path in exactly one place."""
     roots, given = [each.grad_fn for each in outputs if each.grad_fn is not None], set(map(id, inputs))
     on_path: set[Any] = set()
     below: set[Any] = set()

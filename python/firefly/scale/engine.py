@@ -15,6 +15,7 @@ from torch.distributed.pipelining.schedules import _Action, _ComputationType, _P
 
 from firefly._torch_versions import since
 
+from .dataflow import separable
 from .dualpipe import run_pair
 from .experts import divided_experts
 from .overlap import Overlap
@@ -216,6 +217,8 @@ class Engine:
         for stage, part in self.router.parts.items():
             shapes: dict[str, Any] = {"input_args": given[stage], "output_args": given[stage + 1]}
             mine.append(_Stage(part, stage, schedule.stages, self._device, group=self._group, **shapes))
+            actions = schedule.actions[self._group.rank()]
+            mine[-1].halved = {each.microbatch: False for each in actions if (each.kind, each.stage) == ("I", stage)}
             mine[-1].route, mine[-1].statistics = routes[stage], routes[-1].statistics
         runtime = _Runtime(mine, microbatches, loss_fn=lambda loss, target: loss, scale_grads=False)
         paired = schedule.paired if self._overlap and not evaluate else frozenset()
@@ -265,20 +268,31 @@ class _Stage(PipelineStage):
     replicas: dist.ProcessGroup | None = None
     route: Route
     statistics: list[tuple[int, str]]
+    halved: dict[int, bool]
+    """The microbatches whose backward pass the schedule splits, and whether their current graph allows that."""
     _reductions: Sequence[tuple[Any, int, list[torch.Tensor]]] = ()
 
-    def forward_one_chunk(self, *args: Any, **kwargs: Any) -> Any:
+    def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
+        self._microbatch = fwd_chunk_id
         with _plan_errors():
-            return super().forward_one_chunk(*args, **kwargs)
+            return super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)
+
+    def forward_maybe_with_nosync(self, *args: Any, **kwargs: Any) -> Any:
+        output, run = super().forward_maybe_with_nosync(*args, **kwargs), runner(self.submod)
+        if self._microbatch in self.halved:
+            # The second half covers only the stage's own parameters, and would recompute the layers for each.
+            whole = run.borrowed or run.recomputes or run.checkpointed
+            self.halved[self._microbatch] = not whole and separable(list(tensors(output)), args)
+        return output
 
     def backward_one_chunk(
         self, bwd_chunk_id: int, loss: Any = None, full_backward: bool = True, last_backward: bool = False
     ) -> None:
         with _plan_errors():
-            super().backward_one_chunk(bwd_chunk_id, loss, full_backward or not self.route.separable, last_backward)
+            super().backward_one_chunk(bwd_chunk_id, loss, not self.halved.get(bwd_chunk_id), last_backward)
 
     def backward_weight_one_chunk(self, bwd_chunk_id: int, last_backward: bool = False) -> None:
-        if self.route.separable:
+        if self.halved[bwd_chunk_id]:
             super().backward_weight_one_chunk(bwd_chunk_id, last_backward)
 
     def get_local_bwd_output(self, mb_index: int) -> Any:

@@ -77,9 +77,9 @@ def split(run: "Run", model: nn.Module, every: bool = False) -> list[nn.Module]:
             f"pp={ranks} does not fit {type(model).__name__}: a rank's stages would have only frozen parameters or "
             "those of other stages, and so no optimizer. Use `zero` instead, or train some parameters in every stage"
         )
-    if run.plan.tensor_ranks > 1:
-        for part in parts:
-            stages.runner(part).mesh = run.mesh[run.plan.tensor_dim]
+    for runner in map(stages.runner, parts):
+        runner.mesh = run.mesh[run.plan.tensor_dim] if run.plan.tensor_ranks > 1 else None
+        runner.recomputes = run.plan.recompute
     return parts
 
 

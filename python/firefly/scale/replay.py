@@ -31,7 +31,7 @@ from torch.distributed.tensor import DTensor, Replicate
 from torch.overrides import _pop_mode_temporarily
 from torch.utils.checkpoint import checkpoint
 
-from .dataflow import Reads, Snapshot, escaped, get, holders, put, reachable, separable, tensors_in, version
+from .dataflow import Reads, Snapshot, escaped, get, holders, put, reachable, tensors_in, version
 from .plan import PlanError
 from .tree import in_backward, map_tensors
 
@@ -103,7 +103,6 @@ class Route:
     """The saved buffers of the modules around the units that change any: the index in `Runner.outer`, and the key."""
     received: list[int] = field(default_factory=list)
     sent: list[int] = field(default_factory=list)
-    separable: bool = False
 
 
 class Remote(nn.Module):
@@ -144,6 +143,8 @@ class Runner:
         self._searched = last
         self.checkpointed: set[nn.Module] = set()
         """The units that the model has called inside its own activation checkpointing."""
+        self.recomputes = False
+        """Whether the plan has `recompute`."""
 
     def remove(self, module: nn.Module, key: str, name: str, tensor: torch.Tensor) -> None:
         """Takes a parameter or buffer out of the stage."""
@@ -243,9 +244,6 @@ class Runner:
                 reads.use([output if self.last else None, loss, state.recorded])
                 reads.use([list(module.buffers(recurse=False)) for module in self.outer])
         if reads:
-            roots = [loss] if isinstance(loss, torch.Tensor) else list(state.recorded.values())
-            # torch computes the gradients only of a stage's own parameters in the second half.
-            route.separable = not self.borrowed and separable(roots, state.inputs)
             return ()
         if self.last:
             state.require_received(loss)
@@ -288,7 +286,6 @@ class _Pass:
         self.inside, self.past_layer, self.training = False, False, torch.is_grad_enabled()
         self.counts = Counter[str]()
         self.recorded: dict[int, torch.Tensor] = {}
-        self.inputs: list[torch.Tensor] = []
         # The autograd nodes of the results that NaN stands in for, with their units, and nodes that lead to none.
         self._missing: dict[Any, str] = {}
         self._complete: set[Any] = set()
@@ -493,8 +490,7 @@ class _Pass:
         elif value is not None:
             tensor = value.to(device)
         elif self.reads:
-            tensor = torch.zeros(shape, dtype=dtype, device=device, requires_grad=requires_grad)
-            self.inputs.append(self.source(tensor, slot))
+            tensor = self.source(torch.zeros(shape, dtype=dtype, device=device, requires_grad=requires_grad), slot)
         else:
             tensor = (
                 torch.full((), math.nan, device=device, requires_grad=requires_grad).to(dtype).expand(shape).clone()
