@@ -4,6 +4,7 @@ import copy
 import random
 from functools import partial
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy
 import pytest
@@ -15,6 +16,7 @@ from firefly.scale.stages import runner
 from harness import run
 from scale_compare import Case, sgd
 from torch import nn
+from torch.distributed.pipelining import stage
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
@@ -176,8 +178,7 @@ class Repeats(Layer):
     """The trial run of a later stage gets zeros, and so sees each weight used only once."""
 
     def forward(self, hidden):
-        weight = self.linear.weight.tanh()
-        return (hidden @ weight).tanh() @ weight + self.linear.bias if hidden.any() else hidden * self.linear.bias
+        return self.linear(self.linear(hidden) * self.linear.bias) if hidden.any() else hidden * self.linear.bias
 
 
 MODELS = {
@@ -223,7 +224,16 @@ def test_results_of_earlier_stages_reach_the_loss():
     def body(rank):
         for name in MODELS:
             check_with_evaluation(name, "pp=2 schedule=dualpipe microbatch=2")
-        case(MODELS["a branch that depends on the data"]).check("pp=2 schedule=zero-bubble")
+
+    run(2, body)
+
+
+def test_the_backward_pass_is_split_where_the_graph_allows_it():
+    def body(rank):
+        for make, halves in (Model, 8), (MODELS["a branch that depends on the data"], 0):
+            with mock.patch.object(stage, "stage_backward_weight", wraps=stage.stage_backward_weight) as second_half:
+                case(make).check("pp=2 schedule=zero-bubble")
+            assert second_half.call_count == rank * halves
 
     run(2, body)
 

@@ -230,7 +230,7 @@ class Runner:
         state = _Pass(self, route, dict(zip(route.received, received, strict=False)), call, reads)
         # The model may change its inputs in place, and this rank may run the microbatch several times.
         args, kwargs = map_tensors(torch.clone, (call.args, call.kwargs))
-        with state.seeded(), self._whole_model(state), reads or nullcontext(), call.autocast():
+        with state.seeded(), self._whole_model(state), call.autocast(), reads or nullcontext():
             # The call's context enables gradients if the loss's graph is needed without a backward pass.
             state.training = torch.is_grad_enabled()
             for module, key, name, _ in self.absent if reads else ():
@@ -289,7 +289,7 @@ class _Pass:
         # The autograd nodes of the results that NaN stands in for, with their units, and nodes that lead to none.
         self._missing: dict[Any, str] = {}
         self._complete: set[Any] = set()
-        self._hooks = _saved_tensor_hooks()
+        self._checkpoint = _checkpoint()
 
     @contextmanager
     def seeded(self) -> Iterator[None]:
@@ -323,7 +323,7 @@ class _Pass:
                 torch.manual_seed(torch.initial_seed() + 1)
 
         model = self.runner.model
-        if unit.module not in self.runner.checkpointed and _saved_tensor_hooks() != self._hooks:
+        if unit.module not in self.runner.checkpointed and _checkpoint() not in (None, self._checkpoint):
             self.runner.checkpointed.add(unit.module)
             if unit.remote and unit.is_layer:
                 unit.module.register_forward_pre_hook(refuse)
@@ -507,9 +507,10 @@ class _Pass:
             return self.source(self.runner.distributed(copy), slot)
 
 
-def _saved_tensor_hooks() -> Any:
-    """Returns a value that changes inside activation checkpointing."""
-    return torch._C._autograd._top_saved_tensors_default_hooks(True)
+def _checkpoint() -> Any:
+    """Returns an object that identifies the innermost call of torch's `checkpoint`, or None."""
+    pack, _ = torch._C._autograd._top_saved_tensors_default_hooks(True) or (None, None)
+    return pack if getattr(pack, "__module__", None) == checkpoint.__module__ else None
 
 
 def _slots(results: dict[Any, Result]) -> Iterator[int]:
