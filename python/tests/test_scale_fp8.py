@@ -182,6 +182,21 @@ def test_one_rank_and_refusals(monkeypatch):
     run(1, body)
 
 
+def test_a_copy_of_the_model_computes_with_its_own_weights():
+    """`AveragedModel` and reference models are such copies."""
+
+    def body(rank):
+        start, data = problem("DeepSeek-V3")
+        model, _ = scale.start("precision=fp8 recompute").shard(start, torch.optim.SGD, balance=0.1, methods=["generate"])
+        batch = torch.utils.data.default_collate(data)
+        wanted, other = model(**batch).loss, copy.deepcopy(model)
+        for param in model.parameters():
+            nn.init.normal_(param)
+        assert other(**batch).loss == wanted != model(**batch).loss
+
+    run(1, body)
+
+
 def publish(directory, block):
     """Saves a model as DeepSeek does. Returns the model with the values that its files stand for."""
     model = problem("DeepSeek-V3")[0]

@@ -9,7 +9,6 @@ import inspect
 import re
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import wraps
 from types import MethodType
 from typing import Any
 
@@ -19,6 +18,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from .fused_experts import fused_experts
+from .methods import wrap_method
 from .plan import PlanError
 
 __all__ = ["Float8", "fp8_modules"]
@@ -80,15 +80,12 @@ class Float8:
         """Converts a layer, which is called `prefix` in the model."""
         for name, module in layer.named_modules(prefix=prefix):
             if name in self._names:
-                module.forward = self._in_fp8(module.forward)  # type: ignore[method-assign]
+                wrap_method(module, "forward", _in_fp8, self._template)
 
-    def _in_fp8(self, forward: Any) -> Any:
-        @wraps(forward)
-        def in_fp8(*args: Any, **kwargs: Any) -> Any:
-            with _Products(self._template):
-                return forward(*args, **kwargs)
 
-        return in_fp8
+def _in_fp8(template: nn.Module, forward: Any, /, *args: Any, **kwargs: Any) -> Any:
+    with _Products(template):
+        return forward(*args, **kwargs)
 
 
 def _torchao_linear(device: torch.device) -> nn.Module:

@@ -1,14 +1,22 @@
 """Methods other than `forward` that compute with a sharded model's parameters."""
 
 from collections.abc import Callable, Sequence
-from functools import wraps
+from functools import partial, update_wrapper
 from typing import Any
 
 from torch import nn
 
 from .plan import PlanError
 
-__all__ = ["pending_call", "route_methods"]
+__all__ = ["pending_call", "route_methods", "wrap_method"]
+
+
+def wrap_method(module: nn.Module, name: str, wrapper: Callable[..., Any], *bound: Any) -> None:
+    """Replaces a method with `wrapper(*bound, method, ...)`.
+
+    A closure would make a deep copy of the module, such as an `AveragedModel`, compute with the original's weights."""
+    method = getattr(module, name)
+    setattr(module, name, update_wrapper(partial(wrapper, *bound, method), method))
 
 
 def route_methods(model: nn.Module, names: Sequence[str]) -> None:
@@ -20,7 +28,7 @@ def route_methods(model: nn.Module, names: Sequence[str]) -> None:
     if names or usual:
         router = vars(model)["_router"] = _Router(model)
         for name in {*names, *usual}:
-            setattr(model, name, router.routed(getattr(model, name)))
+            wrap_method(model, name, router.call)
 
 
 def pending_call(model: nn.Module) -> Callable[..., Any]:
@@ -44,25 +52,18 @@ class _Router:
     def __init__(self, model: nn.Module) -> None:
         self._model, self._inside = model, False
         self._requested: Callable[..., Any] | None = None
-        forward = model.forward
+        wrap_method(model, "forward", self._dispatch)
 
-        @wraps(forward)
-        def dispatch(*args: Any, **kwargs: Any) -> Any:
-            method, self._requested = self._requested or forward, None
-            outer, self._inside = self._inside, True
-            try:
-                return method(*args, **kwargs)
-            finally:
-                self._inside = outer
+    def _dispatch(self, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        method, self._requested = self._requested or forward, None
+        outer, self._inside = self._inside, True
+        try:
+            return method(*args, **kwargs)
+        finally:
+            self._inside = outer
 
-        model.forward = dispatch  # type: ignore[method-assign]
-
-    def routed(self, method: Callable[..., Any]) -> Callable[..., Any]:
-        @wraps(method)
-        def call(*args: Any, **kwargs: Any) -> Any:
-            if self._inside:
-                return method(*args, **kwargs)
-            self._requested = method
-            return self._model(*args, **kwargs)
-
-        return call
+    def call(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if self._inside:
+            return method(*args, **kwargs)
+        self._requested = method
+        return self._model(*args, **kwargs)

@@ -6,7 +6,6 @@ keep the bias and in what they return, so their choices are read from the `topk`
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import wraps
 from typing import Any
 
 import torch
@@ -14,6 +13,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.overrides import TorchFunctionMode
 
+from .methods import wrap_method
 from .plan import PlanError
 from .routing import count_choices, counts_pass
 
@@ -68,7 +68,8 @@ def observe_routers(model: nn.Module, device: torch.device) -> None:
         # ERNIE keeps the bias in a module of its own, whose parent chooses the experts.
         chooses = router._modules or any(key not in BIAS_NAMES for key in router._parameters)
         enclosing = [paddings.setdefault(parent, _Padding()) for parent in parents]
-        _observe(router if chooses or not parents else parents[-1], router, names[router], enclosing)
+        chooser = router if chooses or not parents else parents[-1]
+        wrap_method(chooser, "forward", _counted, router, names[router], enclosing)
     for module, padding in paddings.items():
         module.register_forward_pre_hook(padding.note, with_kwargs=True)
 
@@ -112,26 +113,20 @@ class _Choices(TorchFunctionMode):
         return result
 
 
-def _observe(module: nn.Module, router: nn.Module, name: str, paddings: list[_Padding]) -> None:
-    forward = module.forward
-
-    @torch.compiler.disable
-    @wraps(forward)
-    def counted(*args: Any, **kwargs: Any) -> Any:
-        if not counts_pass(router):
-            return forward(*args, **kwargs)
-        with _Choices(_bias(router).numel()) as choices:
-            output = forward(*args, **kwargs)
-        if choices.chosen is None:
-            raise PlanError(
-                f"balance cannot count the tokens of {name}: it does not choose its experts with `topk`. Remove "
-                "`balance`, and update the bias in your training loop"
-            )
-        chosen = choices.chosen.full_tensor() if isinstance(choices.chosen, DTensor) else choices.chosen
-        # The outermost mask with one value per token applies. Inner modules may get masks of other meanings.
-        masks = (each.mask for each in paddings if each.mask is not None)
-        mask = next((mask for mask in masks if mask.numel() * chosen.shape[-1] == chosen.numel()), None)
-        count_choices(router.get_buffer(LOAD_NAME), chosen, mask)
-        return output
-
-    module.forward = counted  # type: ignore[method-assign]
+@torch.compiler.disable
+def _counted(router: nn.Module, name: str, paddings: list[_Padding], forward: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if not counts_pass(router):
+        return forward(*args, **kwargs)
+    masks = [each.mask for each in paddings if each.mask is not None]
+    with _Choices(_bias(router).numel()) as choices:
+        output = forward(*args, **kwargs)
+    if choices.chosen is None:
+        raise PlanError(
+            f"balance cannot count the tokens of {name}: it does not choose its experts with `topk`. Remove "
+            "`balance`, and update the bias in your training loop"
+        )
+    chosen = choices.chosen.full_tensor() if isinstance(choices.chosen, DTensor) else choices.chosen
+    # The outermost mask with one value per token applies. Inner modules may get masks of other meanings.
+    mask = next((mask for mask in masks if mask.numel() * chosen.shape[-1] == chosen.numel()), None)
+    count_choices(router.get_buffer(LOAD_NAME), chosen, mask)
+    return output

@@ -6,7 +6,7 @@ the ranks divide the sequence. Context parallelism is the case in which no matri
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial, wraps
+from functools import partial
 from traceback import walk_tb
 from typing import Any
 
@@ -17,6 +17,7 @@ from torch.distributed.tensor import DTensor, Partial, Placement, Replicate, Sha
 from torch.nn import functional
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from .methods import wrap_method
 from .plan import PlanError
 from .tensor_ops import enable, from_shard, sequence_placement
 from .tensor_plan import is_transposed_linear
@@ -94,22 +95,20 @@ def _replicate_arguments(module: nn.Module, args: Any, kwargs: Any) -> Any:
 
 def explain_errors(model: nn.Module, setting: str) -> None:
     """Makes torch's errors about sharded tensors name the setting and the layer."""
-    forward = model.forward
+    wrap_method(model, "forward", _explained, model, setting)
 
-    @wraps(forward)
-    def explained(*args: Any, **kwargs: Any) -> Any:
-        try:
-            return forward(*args, **kwargs)
-        except (RuntimeError, NotImplementedError) as error:
-            text = str(error).partition("\n")[0]
-            if not any(word in str(error).lower() for word in ("shard", "dtensor", "view size")):
-                raise
-            names = {id(module): name for name, module in model.named_modules()}
-            layers = (frame.f_locals.get("self") for frame, _ in walk_tb(error.__traceback__))
-            *_, layer = "", *(names[id(layer)] for layer in layers if id(layer) in names)
-            raise PlanError(f"{setting} does not fit {layer or type(model).__name__}: {text}") from error
 
-    model.forward = explained  # type: ignore[method-assign]
+def _explained(model: nn.Module, setting: str, forward: Any, /, *args: Any, **kwargs: Any) -> Any:
+    try:
+        return forward(*args, **kwargs)
+    except (RuntimeError, NotImplementedError) as error:
+        text = str(error).partition("\n")[0]
+        if not any(word in str(error).lower() for word in ("shard", "dtensor", "view size")):
+            raise
+        names = {id(module): name for name, module in model.named_modules()}
+        layers = (frame.f_locals.get("self") for frame, _ in walk_tb(error.__traceback__))
+        *_, layer = "", *(names[id(layer)] for layer in layers if id(layer) in names)
+        raise PlanError(f"{setting} does not fit {layer or type(model).__name__}: {text}") from error
 
 
 def place_gradients(model: nn.Module) -> None:

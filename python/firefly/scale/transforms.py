@@ -3,7 +3,7 @@
 import inspect
 from collections import Counter
 from collections.abc import Sequence
-from functools import partial, wraps
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,6 +13,7 @@ from torch.utils.checkpoint import checkpoint
 
 from firefly._torch_versions import since
 
+from .methods import wrap_method
 from .plan import Plan, PlanError
 from .tensor_plan import is_transposed_linear
 from .weighting import loss_in
@@ -31,15 +32,13 @@ def autocast_forward(model: nn.Module, device: torch.device, widen_output: bool)
     """Runs a model's `forward` in bf16.
 
     widen_output  whether to return f32 tensors, for a loss that is computed outside the model"""
-    forward = model.forward
+    wrap_method(model, "forward", _in_bf16, device.type, widen_output)
 
-    @wraps(forward)
-    def in_bf16(*args: Any, **kwargs: Any) -> Any:
-        with torch.autocast(device.type, torch.bfloat16, cache_enabled=False):
-            output = forward(*args, **kwargs)
-        return _widened(output) if widen_output else output
 
-    model.forward = in_bf16  # type: ignore[method-assign]
+def _in_bf16(device: str, widen_output: bool, forward: Any, /, *args: Any, **kwargs: Any) -> Any:
+    with torch.autocast(device, torch.bfloat16, cache_enabled=False):
+        output = forward(*args, **kwargs)
+    return _widened(output) if widen_output else output
 
 
 def _widened(output: Any) -> Any:
@@ -98,15 +97,13 @@ def check_recompute(model: nn.Module, layers: Sequence[str]) -> None:
 
 def recompute(layer: nn.Module) -> None:
     """Makes a layer keep only its inputs, and recompute its activations in the backward pass."""
-    forward = layer.forward
+    wrap_method(layer, "forward", _checkpointed)
 
-    @wraps(forward)
-    def checkpointed(*args: Any, **kwargs: Any) -> Any:
-        if not torch.is_grad_enabled():
-            return forward(*args, **kwargs)
-        return checkpoint(partial(forward, **kwargs), *args, use_reentrant=False)
 
-    layer.forward = checkpointed  # type: ignore[method-assign]
+def _checkpointed(forward: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if not torch.is_grad_enabled():
+        return forward(*args, **kwargs)
+    return checkpoint(partial(forward, **kwargs), *args, use_reentrant=False)
 
 
 def disable_cache(model: nn.Module) -> None:
