@@ -173,6 +173,41 @@ def test_biases_survive_a_resume_and_the_export(family, tmp_path):
     run(2, body)
 
 
+def test_a_resume_keeps_the_load_of_accumulated_batches(tmp_path):
+    def train_until(plan, start, batches, directory):
+        job = scale.start(plan)
+        model, optimizer = job.shard(copy.deepcopy(start), sgd, balance=SPEED)
+        for batch in job.batches(DATA[:8], 4, epochs=batches // 2, shuffle=False, checkpoints=directory):
+            output = model(**batch)
+            getattr(output, "loss", output).backward()
+            if job.steps == 2:
+                optimizer.step()
+                optimizer.zero_grad()
+        return model
+
+    def body(rank):
+        for start in published("DeepSeek-V3"), Own():
+            directory = tmp_path / type(start).__name__
+            wanted = train_until("dp=2", start, 4, None)
+            train_until("ep=2", start, 2, directory)
+            torch.testing.assert_close(biases(train_until("dp=2", start, 4, directory)), biases(wanted))
+
+    run(2, body)
+
+
+def test_reproducible_counts_each_microbatch_once():
+    def body(rank):
+        for start in published("DeepSeek-V3"), Own():
+            # With `zero`, one of the two ranks repeats a microbatch.
+            job = scale.start("reproducible zero=3 microbatch=3")
+            model, _ = job.shard(copy.deepcopy(start), sgd, balance=SPEED)
+            for batch in job.batches(DATA, 8, shuffle=False, collate_fn=collate):
+                job.step(batch)
+            assert_equal(model, one_process(start), type(start).__name__)
+
+    run(2, body)
+
+
 def test_accumulation_with_the_models_own_checkpointing():
     def body(rank):
         start = published("DeepSeek-V3")

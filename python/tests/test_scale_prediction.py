@@ -81,9 +81,7 @@ def test_passes_take_turns_and_keep_their_random_numbers():
 def test_own_modules_under_every_plan(ranks, tied):
     def body(rank):
         for plan in PLANS[ranks]:
-            # `reproducible` refuses the load counters of MixtureOfExperts.
-            experts = "reproducible" not in plan
-            case(partial(Predicts, tied=tied, experts=experts), balance=experts).check(plan)
+            case(partial(Predicts, tied=tied)).check(plan)
 
     run(ranks, body, watchdog=900)
 
@@ -95,7 +93,7 @@ def test_deepseek_v3_under_every_plan(ranks):
 
     def body(rank):
         for plan in PLANS[ranks]:
-            case(families.PredictingDeepseek, 24, balance="reproducible" not in plan).check(plan)
+            case(families.PredictingDeepseek, 24).check(plan)
 
     run(ranks, body, watchdog=900)
 

@@ -30,6 +30,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from .canonical_tree import PartialSums, joins, part, rounds
 from .ddp import inner
+from .experts import expert_loads
 from .plan import Plan, PlanError
 from .step import Part
 from .tree import local, on_backward
@@ -207,7 +208,9 @@ class Reproducible:
 
     def _begin(self) -> None:
         if not self._buffers_checked and self._buffers is None:
-            self._buffers = {name: buffer.detach().clone() for name, buffer in inner(self._model).named_buffers()}
+            # The experts' loads are integers, whose sum over the ranks is exact.
+            buffers, loads = inner(self._model).named_buffers(), expert_loads(inner(self._model))
+            self._buffers = {name: buffer.detach().clone() for name, buffer in buffers if name not in loads}
         self._pass = None
         self.round += 1
         if self.now is self._rounds[0]:

@@ -38,6 +38,7 @@ __all__ = [
     "ddp_ignored",
     "divided_experts",
     "expert_groups",
+    "expert_loads",
     "moe_layers",
     "placement",
     "set_balance_speed",
@@ -321,9 +322,14 @@ def without_experts(unit: nn.Module, mesh: DeviceMesh) -> Iterator[nn.Module]:
 def ddp_ignored(model: nn.Module) -> list[str]:
     """Returns the names of the tensors that differ between ranks, which DDP must not synchronise."""
     divided = {param for experts in divided_experts(model) for param in experts.parameters()}
-    loads = [f"{name}.load".lstrip(".") for name, layer in model.named_modules() if isinstance(layer, MixtureOfExperts)]
-    loads += [name for name, _ in model.named_buffers() if name.rpartition(".")[2] == LOAD_NAME]
-    return loads + [name for name, param in model.named_parameters() if param in divided]
+    return [*expert_loads(model), *(name for name, param in model.named_parameters() if param in divided)]
+
+
+def expert_loads(*modules: nn.Module) -> dict[str, torch.Tensor]:
+    """Returns the buffers in which this rank has counted the experts' tokens since the last step, by name."""
+    own = {layer.load for layer in moe_layers(*modules)}
+    buffers = (each for module in modules for each in module.named_buffers())
+    return {name: buffer for name, buffer in buffers if buffer in own or name.rpartition(".")[2] == LOAD_NAME}
 
 
 def moe_layers(*modules: nn.Module) -> list["MixtureOfExperts"]:
@@ -340,7 +346,7 @@ def divided_experts(*modules: nn.Module) -> list[Any]:
     return [experts for experts in expert_groups(*modules) if getattr(experts, "replicas", None) is not None]
 
 
-def set_balance_speed(model: nn.Module, speed: float | None, reproducible: bool) -> None:
+def set_balance_speed(model: nn.Module, speed: float | None) -> None:
     """Implements `balance=` of `Run.shard`."""
     if speed is None:
         return
@@ -349,8 +355,6 @@ def set_balance_speed(model: nn.Module, speed: float | None, reproducible: bool)
     layers = moe_layers(model)
     for layer in layers:
         layer.speed = speed
-    if speed and reproducible:
-        raise PlanError("balance cannot be used with reproducible, whose ranks repeat microbatches; remove one")
     if speed and not mark_routers(model, speed) and not layers:
         raise PlanError(
             f"balance does not fit {type(model).__name__}: it has no MixtureOfExperts, and no routing bias named "

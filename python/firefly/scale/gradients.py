@@ -12,7 +12,7 @@ from torch import nn
 from torch.distributed.fsdp import FSDPModule
 
 from .ddp import DistributedDataParallel, inner
-from .experts import divided_experts
+from .experts import divided_experts, expert_loads
 from .plan import Plan, PlanError
 from .shard import unsharded_parameters
 from .tree import in_backward, local, on_backward
@@ -86,6 +86,13 @@ class Gradients:
             if isinstance(model, DistributedDataParallel) and not model.require_forward_param_sync:
                 self._average(self._params)
             self.finish()
+            for load in expert_loads(*self._parts).values():
+                dist.all_reduce(load, group=self._group)
+                load *= self._group.rank() == 0
+
+    def loads(self) -> dict[str, torch.Tensor]:
+        """Returns the experts' loads on the first data-parallel rank, to which `prepare_save` moves those of all."""
+        return expert_loads(*map(inner, self._parts)) if self._group.rank() == 0 else {}
 
     def begin(self) -> None:
         """Marks the start of a backward pass."""

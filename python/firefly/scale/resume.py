@@ -116,7 +116,7 @@ class RateHistory(Varying):
 
 
 class PendingGradients(Varying):
-    """The gradients that one model has accumulated for its next optimizer step."""
+    """The gradients and the experts' loads that one model has accumulated for its next optimizer step."""
 
     def __init__(self, names: dict[nn.Parameter, str], gradients: Gradients) -> None:
         self._params, self._gradients = {name: param for param, name in names.items()}, gradients
@@ -124,15 +124,19 @@ class PendingGradients(Varying):
     def entries(self) -> dict[str, Any]:
         if not self._gradients.accumulating:
             return {}
-        return {name: param.grad for name, param in self._params.items() if param.grad is not None}
+        grads = {name: param.grad for name, param in self._params.items() if param.grad is not None}
+        return grads | self._gradients.loads()
 
     def targets(self, saved: set[str]) -> dict[str, Any]:
-        return {name: torch.empty_like(param) for name, param in self._params.items() if name in saved}
+        tensors = self._params | self._gradients.loads()
+        return {name: torch.empty_like(tensor) for name, tensor in tensors.items() if name in saved}
 
     def install(self, entries: dict[str, Any]) -> None:
         self._gradients.stepped = False
         for name, param in self._params.items():
             param.grad = entries.get(name)
+        for name, load in self._gradients.loads().items():
+            load[:] = entries.get(name, 0)
 
 
 def _drives(value: Any, optimizers: Sequence[Optimizer]) -> bool:

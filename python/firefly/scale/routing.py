@@ -1,6 +1,7 @@
 """DeepSeek-V3's routing: group-limited selection, the sequence-wise balance loss, and the update of the bias."""
 
 import math
+from collections.abc import Iterable
 
 import torch
 from torch import nn
@@ -9,7 +10,15 @@ from torch.nn import functional
 
 from .tree import in_backward, local
 
-__all__ = ["adjust_bias", "check_groups", "count_choices", "counts_pass", "select_experts", "sequence_balance_loss"]
+__all__ = [
+    "adjust_bias",
+    "check_groups",
+    "count_choices",
+    "counts_pass",
+    "select_experts",
+    "sequence_balance_loss",
+    "set_repeating",
+]
 
 
 def check_groups(experts: int, top: int, groups: int, top_groups: int) -> None:
@@ -49,9 +58,17 @@ def sequence_balance_loss(scores: torch.Tensor, top: int, mask: torch.Tensor | N
     return (fractions * shares).sum() / lengths.sum().clamp(min=1)
 
 
+def set_repeating(routers: Iterable[nn.Module], repeats: bool) -> None:
+    """Tells routers whether the next passes only repeat a microbatch, as ranks do with `reproducible`."""
+    for router in routers:
+        vars(router)["_repeats"] = repeats
+
+
 @torch.compiler.disable
 def counts_pass(router: nn.Module) -> bool:
     """Returns whether the current forward pass adds to the load. An evaluation does not, and no token counts twice."""
+    if vars(router).get("_repeats"):
+        return False
     if in_backward():
         # Reentrant checkpointing runs its first pass without gradients, so its recomputation counts instead.
         return not vars(router).get("_counted", False)

@@ -36,6 +36,7 @@ from .passes import Passes
 from .plan import Plan, PlanError
 from .replicas import OutsideParameters
 from .results import gather_results
+from .routing import set_repeating
 from .seed import Seed
 from .shard import Sharder
 from .step import Context, Part, Worker, current_autocast
@@ -93,6 +94,7 @@ class Run:
         self.parts: list[nn.Module] = []
         self._reproducible = Reproducible(plan, self.mesh["dp"].get_group(), device) if plan.reproducible else None
         self._trained: list[Trained] = []
+        self._balanced: list[nn.Module] = []
         self._pipeline: Any = None
         self._steps_in_backward = False
         # The active `batches` loop, if any.
@@ -174,7 +176,7 @@ class Run:
             optimizer.check(self.plan)
         if reduction not in (None, "mean", "sum"):
             raise ValueError(f'`reduction` of run.shard must be "mean" or "sum", not {reduction!r}')
-        set_balance_speed(model, balance, self.plan.reproducible)
+        set_balance_speed(model, balance)
         self._update_seed()
         stored = None
         if pretrained is not None:
@@ -218,6 +220,7 @@ class Run:
         made.register_step_pre_hook(check)
         select_foreach(made, self.plan)
         if balanced := balanced_modules(*parts):
+            self._balanced += balanced
             made.register_step_post_hook(lambda *_: balance_experts(balanced, self._group))
         made.register_step_post_hook(lambda *_: self._after_update(gradients, checks))
         if self._reproducible:
@@ -535,6 +538,7 @@ class Run:
         for index, batch in enumerate(loaded):
             for repeat, part in enumerate(reproducible.microbatches(data.size, data.epoch, first)):
                 self._weighting.microbatch = weights, -1 if repeat else index
+                set_repeating(self._balanced, repeat > 0)
                 yield part, batch
 
     def _sharder(self, model: nn.Module, layers: Sequence[str] | None, methods: Sequence[str]) -> Sharder:
