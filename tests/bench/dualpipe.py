@@ -1,6 +1,6 @@
-"""The idle time of each pipeline schedule, relative to 1F1B, on 4 ranks with sleeping layers and a shaped link.
+"""The idle time of DualPipe, relative to 1F1B, on 4 ranks with sleeping layers and a shaped link.
 
-    tests/bench/dualpipe.py [--mbit 100] [--microbatches 8] [--rounds 5] [--json FILE]
+    tests/bench/dualpipe.py [--mbit 25] [--microbatches 8] [--rounds 3] [--json FILE]
 
 A layer sleeps equally long for its forward pass, its input gradient and its weight gradient. Idle time is the time of
 `run.step` minus the time asleep, averaged over the ranks, so it includes transfers and Python's own work. All ranks
@@ -110,11 +110,11 @@ def measure(rank: int, ranks: int, port: int, plan: str, args: argparse.Namespac
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--plans", nargs="+", choices=PLANS, default=list(PLANS))
-    parser.add_argument("--schedules", nargs="+", default=["zero-bubble", "dualpipe"], help="those beside 1f1b")
-    parser.add_argument("--mbit", type=int, default=100, help="speed of the link")
-    parser.add_argument("--seconds", type=float, default=0.04, help="duration of each of a layer's three passes")
+    parser.add_argument("--schedules", nargs="+", default=["dualpipe"], help="those beside 1f1b")
+    parser.add_argument("--mbit", type=int, default=25, help="speed of the link")
+    parser.add_argument("--seconds", type=float, default=0.16, help="duration of each of a layer's three passes")
     parser.add_argument("--microbatches", type=int, default=8)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()
     if ctypes.CDLL(None).unshare(CLONE_NEWNET) != 0:
