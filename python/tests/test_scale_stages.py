@@ -354,6 +354,11 @@ def test_random_numbers():
         steps = (lambda function, hidden: function(hidden)), partial(checkpoint, use_reentrant=False)
         plain, recomputed = (case(partial(Pairs, step, layer=Drops)).train("pp=2")[1].state_dict() for step in steps)
         torch.testing.assert_close(plain, recomputed)
+        # The checks before the first step turn dropout off for a moment, in all copies of the model.
+        original = Model(layer=lambda: nn.Sequential(Layer(), nn.Dropout(0.5)))
+        (running := scale.start("pp=2")).shard(original, sgd)
+        running.step(torch.ones(4, 4))
+        assert {each.p for part in (original, *running.parts) for each in part.modules() if hasattr(each, "p")} == {0.5}
 
     run(2, body)
 

@@ -20,10 +20,9 @@ from typing import Any
 import common
 import torch
 import torch.distributed as dist
-from torch import nn
-
 from firefly import scale
 from firefly.scale.experts import MixtureOfExperts
+from torch import nn
 
 CLONE_NEWNET = 0x40000000
 RANKS, TOKENS, WIDTH = 4, 256, 64

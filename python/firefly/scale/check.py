@@ -149,7 +149,7 @@ class _Run(Run):
                     with self._fake, self._record:
                         calls = self._pipeline.calls(*self._microbatches(batch), nullcontext)
                         self._pipeline.engine.prepare(calls)
-                    played = play(SCHEDULES[self.plan.schedule][0](self.plan.pp, len(calls)))
+                    played = play(SCHEDULES[self.plan.schedule](self.plan.pp, len(calls)))
                     self._result.idle = max(played.idle) / played.time
                 # The loop body runs on fake tensors.
                 with self._fake, self._memory, self._record:

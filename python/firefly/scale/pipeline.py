@@ -43,13 +43,12 @@ __all__ = [
     "split",
 ]
 
-# For each `schedule` setting: the schedule's factory and the number of stages per rank.
-SCHEDULES: dict[str, tuple[Callable[[int, int], Schedule], int]] = {
-    "gpipe": (gpipe, 1),
-    "1f1b": (one_forward_one_backward, 1),
-    "interleaved": (partial(interleaved, chunks=2), 2),
-    "zero-bubble": (zero_bubble, 1),
-    "dualpipe": (dualpipe, 2),
+SCHEDULES: dict[str, Callable[[int, int], Schedule]] = {
+    "gpipe": gpipe,
+    "1f1b": one_forward_one_backward,
+    "interleaved": interleaved,
+    "zero-bubble": zero_bubble,
+    "dualpipe": dualpipe,
 }
 
 
@@ -64,7 +63,7 @@ class PipelineMethodError(PlanError, AttributeError):
 def split(run: "Run", model: nn.Module, every: bool = False) -> list[nn.Module]:
     """Returns this rank's stages of the model, or with `every` those of all ranks."""
     ranks, rank = run.plan.pp, run.mesh["pp"].get_local_rank()
-    places = SCHEDULES[run.plan.schedule][0](ranks, 1).ranks()
+    places = SCHEDULES[run.plan.schedule](ranks, 1).ranks()
     mine = [stage for stage, place in enumerate(places) if every or place == rank]
     parts = stages.split(model, len(places), mine, ranks=places)
     if every:
@@ -89,7 +88,7 @@ class Pipeline:
     def __init__(self, run: "Run", loss: Callable[[Any, Any], torch.Tensor] | None) -> None:
         self._run, self._loss = run, loss
         self._group = run.mesh["pp"].get_group()
-        self.engine = Engine(run.parts, self._group, SCHEDULES[run.plan.schedule][0], run.mesh["dp"].get_group())
+        self.engine = Engine(run.parts, self._group, SCHEDULES[run.plan.schedule], run.mesh["dp"].get_group())
         self.model = Stages(run.parts, self.engine, self._group)
 
     def pieces(self, part: Part) -> list[range]:

@@ -67,7 +67,7 @@ class Settings:
         """Applies the changes since `remember` to all copies. Returns whether one may switch code on or off."""
         switched = False
         for name, copies in self._copies.items():
-            changes = {}
+            changes: dict[str, Any] = {}
             for each, known in zip(copies, self._known[name], strict=True):
                 if (now := _scalars(each())) != known:
                     changes |= {key: value for key, value in now.items() if key not in known or value != known[key]}
