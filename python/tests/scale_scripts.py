@@ -44,6 +44,11 @@ def dice(output, target):
     return 1 - (2 * (scores * target).sum(0) / (scores.sum(0) + target.sum(0))).mean()
 
 
+def focal(output, target):
+    each = F.cross_entropy(output, target.argmax(-1), reduction="none")
+    return ((1 - (-each).exp()).square() * each).mean()
+
+
 def two_tokens(output, labels):
     return entropy(output, labels) + 0.3 * entropy(output[:, :-1].flip(-1), labels[:, 1:])
 
@@ -60,6 +65,10 @@ VECTOR_LOSSES = {
     "binary sum": lambda y, t: 0.03 * F.binary_cross_entropy_with_logits(y, (t > 0).float(), reduction="none").sum(),
     "mean and sum": lambda y, t: F.mse_loss(y, t) + 0.015 * y.square().sum(),
     "sum by a constant": lambda y, t: (y - t).square().sum() / 64,
+    "focal": focal,
+    "triplet": lambda y, t: F.triplet_margin_loss(y, t, -t),
+    "sample weights": lambda y, t: ((y - t).square().mean(1) * t[:, 0].abs()).sum() / t[:, 0].abs().sum(),
+    "hard examples": lambda y, t: (y - t).square().mean(1).topk(-(-len(y) // 2)).values.mean(),
     "contrastive": lambda y, t: F.cross_entropy(y @ t.T, torch.arange(len(y))),
     "root of a mean": lambda y, t: F.mse_loss(y, t).sqrt(),
     "dice": dice,
@@ -76,7 +85,7 @@ TOKEN_LOSSES = {
     "two tokens": two_tokens,
     "z-loss": lambda y, t: entropy(y, t) + 0.1 * y.logsumexp(-1).square().mean(),
 }
-COUPLED = ("contrastive", "root of a mean", "dice", "variance")
+COUPLED = ("hard examples", "contrastive", "root of a mean", "dice", "variance")
 UNEQUAL_TERMS = ("mean and sum", "two tokens", "z-loss")
 
 
@@ -111,6 +120,7 @@ PLANS = {
     + ["zero=1", "zero=2 microbatch=3", "zero=3", "zero=3 recompute", "microbatch=2", "microbatch=1", "pp=2", "tp=2"]
     + ["reproducible microbatch=3"],
     3: ["dp=3", "dp=3", "zero=3", "microbatch=2"],
+    4: ["dp=4", "zero=3 copies=2", "dp=2 pp=2", "pp=2 schedule=dualpipe"],
 }
 
 
@@ -143,7 +153,7 @@ class Script:
     @classmethod
     def generate(cls, number):
         choice = random.Random(number).choice
-        ranks = 3 if number % 10 == 9 else 2
+        ranks = {9: 3, 19: 4}.get(number % 20, 2)
         plan = choice(PLANS[ranks])
         reproducible = "reproducible" in plan
         later = plan if reproducible else choice([plan, plan, *(each for each in PLANS[ranks] if "repro" not in each)])
@@ -202,8 +212,9 @@ class Net(nn.Module):
         super().__init__()
         tokens = script.loss in TOKEN_LOSSES
         self.first = nn.Embedding(WORDS, WIDTH) if tokens else nn.Linear(WIDTH, WIDTH)
+        depth = 4 if "dualpipe" in " ".join(script.plans) else 2
         self.layers = nn.ModuleList(
-            nn.Sequential(nn.Linear(WIDTH, WIDTH), NORMS[script.norm](WIDTH), nn.Tanh()) for _ in range(2)
+            nn.Sequential(nn.Linear(WIDTH, WIDTH), NORMS[script.norm](WIDTH), nn.Tanh()) for _ in range(depth)
         )
         self.head = nn.Linear(WIDTH, WORDS if tokens else WIDTH)
         self.criterion, self.penalty = (VECTOR_LOSSES | TOKEN_LOSSES)[script.loss], script.penalty

@@ -48,6 +48,39 @@ class RunningMean(nn.Module):
         return inputs
 
 
+class Uncertain(nn.Module):
+    """Learns the factors of two terms with unrelated counts."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers, self.factors = tower(), nn.Parameter(torch.zeros(2))
+
+    def forward(self, batch):
+        errors = (self.layers(batch[0]) - batch[1]).square()
+        first, second = self.factors[0], self.factors[1]
+        return errors.mean() * (-first).exp() + first + (-second).exp() * errors[batch[1] > 0].mean() + second
+
+
+def test_learned_factors_take_the_weights_of_their_terms():
+    def body(rank):
+        case = Case(Uncertain, pairs(), 7)
+        case.check("dp=2", manual=True)
+        case.check("microbatch=2")
+
+    run(2, body)
+
+
+def test_a_divisor_that_only_looks_like_the_number_of_samples_is_refused_once_that_changes():
+    def body(rank):
+        case = Case(tower, pairs(), 8, lambda *given: summed(*given) / 4)
+        with pytest.raises(scale.PlanError, match='Pass `reduction="mean"` or `reduction="sum"`'):
+            case.train("dp=2", manual=True)
+        replace(case, shard={"reduction": "sum"}).check("dp=2", manual=True)
+        case.check("dp=2")
+
+    run(2, body)
+
+
 def test_sums_and_batch_norm_equal_one_process():
     def body(rank):
         sums = Case(tower, pairs(), 7, summed)
@@ -78,6 +111,8 @@ def test_coupled_samples_are_refused():
         cases = {
             "contrastive|Contrastive": Case(tower, pairs(), 7, contrastive),
             "neither a mean nor a sum": Case(tower, pairs(), 7, lambda *given: functional.mse_loss(*given).sqrt()),
+            "Mean of Topk": Case(tower, pairs(), 7, lambda y, t: (y - t).square().mean(1).topk(len(y) // 2)[0].mean()),
+            "Std of": Case(tower, pairs(), 7, lambda y, t: functional.mse_loss(y, t) + y.std()),
             "depends on the other samples|statistics": Case(lambda: tower(Centre()), pairs(), 7, functional.mse_loss),
             "buffer 1.mean .*persistent=False": Case(lambda: tower(RunningMean()), pairs(), 7, functional.mse_loss),
         }

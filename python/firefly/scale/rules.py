@@ -89,10 +89,10 @@ class Rules:
                 '`reduction="sum"` to run.shard'
             )
         if kind is Kind.SUM:
-            return Term(term.node, kind, owner=term.owner)
+            return replace(term, kind=kind, count=None)
         if self.stated or kind is not Kind.MEAN or term.count is None:
             count = size.samples if kind is Kind.SAMPLES and not self.stated else size.labels
-            return Term(term.node, Kind.LABELS, count, owner=term.owner)
+            return replace(term, kind=Kind.LABELS, count=count)
         return replace(term, kind=kind)
 
     def _decide(self, term: Term, size: Size) -> Kind:

@@ -17,13 +17,15 @@ from torch.overrides import TorchFunctionMode
 __all__ = ["Kind", "Scalars", "Size", "Term", "find_terms", "inputs_of", "is_regulariser", "number", "walk"]
 
 _MEAN_REDUCTION, _SUM_REDUCTION = 1, 2
-_REDUCTIONS = re.compile("Sum|Mean|Dot|.*Loss|BinaryCrossEntropy")
+_REDUCTIONS = re.compile("Sum|Nansum|Mean|Dot|.*Loss|BinaryCrossEntropy")
 _NONLINEAR = re.compile(
     "(Pow|Sqrt|Rsqrt|Log|Log1P|Log2|Log10|Exp|Clamp.*|Abs|Relu|Tanh|Sigmoid|Softplus|Reciprocal|Maximum|Minimum)Back"
 )
 _ORDER_STATISTICS = re.compile("(Max|Min|Amax|Amin|Median)Back")
+_STATISTICS = re.compile("(Std|Var|Logsumexp|Prod|Norm|LinalgVectorNorm)Back")
 _IN_REGULARISERS = re.compile(
     "(Add|Sub|Rsub|Mul|Div|Neg|Pow|Sqrt|Abs|Log|Log1P|Exp|Softplus|Relu|Sum|Mean|Mm|Norm|LinalgVectorNorm|MseLoss|Cat"
+    "|Std|Var|Sigmoid|Tanh|Reciprocal|Select|Slice|Unbind|Squeeze|Unsqueeze"
     "|Stack|View|UnsafeView|ReshapeAlias|T|Transpose|Permute|ToCopy|Clone|Redistribute|_ToTorchTensor)Back"
 )
 
@@ -65,6 +67,8 @@ class Term:
     """The size of its coefficient in the loss."""
     owner: Any = None
     """The nearest node at or above `node` whose value is known."""
+    product: Any = None
+    """Its product with a learned factor, whose gradient needs the term's weight as well."""
     overruled: bool = False
     """Whether the graph alone suggests another kind."""
 
@@ -120,7 +124,7 @@ def find_terms(
                 if term.node is node:
                     kind = term.kind if term.kind is Kind.CONSTANT else kinds.get(term.name, term.kind)
                     term = Term(node, kind, term.count, owner=owner, overruled=kind is not term.kind)
-                found.append(term)
+                found.append(replace(term, owner=owner) if term.product is node else term)
     return found
 
 
@@ -147,8 +151,7 @@ def _terms_at(node: Any, size: Size, below: Callable[[Any], list[Term]]) -> list
     if _NONLINEAR.match(name) or sum(varying) > 1 or (name.startswith("Div") and not varying[0]):
         return [Term(node, Kind.COUPLED)]
     if len(shapes) > 1:
-        # A learned factor belongs to the term that it scales.
-        return [term for term in terms if term.kind is not Kind.CONSTANT]
+        return [replace(term, product=node) for term in terms if term.kind is not Kind.CONSTANT]
     sums = [term for term in terms if term.kind in (Kind.SUM, Kind.UNCLEAR)]
     if (operand := _operand(node)) is None:
         return [Term(node, Kind.LABELS)] if sums else terms
@@ -169,7 +172,12 @@ def _reduction(node: Any, shape: torch.Size, size: Size) -> Term:
     name, reduction, source = node.name(), getattr(node, "_saved_reduction", None), _source(node)
     if name.startswith("NllLoss") and reduction == _MEAN_REDUCTION:
         return Term(node, Kind.MEAN, number(node._saved_total_weight))
-    mean, total = name.startswith("Mean") or reduction == _MEAN_REDUCTION, name.startswith("Sum")
+    mean, total = name.startswith("Mean") or reduction == _MEAN_REDUCTION, name.startswith(("Sum", "Nansum"))
+    of_samples = size.samples > 1 and shape[:1] == (size.samples,)
+    if (of_samples and _STATISTICS.match(name)) or any(
+        _ranks_samples(each, size) for each in islice(_chain(source), 3)
+    ):
+        return Term(node, Kind.COUPLED)
     if (mean or total) and source.name() in ("MeanBackward1", "SumBackward1"):
         (before,) = inputs_of(source)
         # The dimensions are stored as unsigned integers.
@@ -187,6 +195,14 @@ def _reduction(node: Any, shape: torch.Size, size: Size) -> Term:
     if total or reduction == _SUM_REDUCTION:
         return Term(node, Kind.SUM)
     return Term(node, Kind.COUPLED if _ORDER_STATISTICS.match(name) else Kind.UNCLEAR if "Dot" in name else Kind.LABELS)
+
+
+def _ranks_samples(node: Any, size: Size) -> bool:
+    """Returns whether a node selects among the samples or tokens of a batch, as in the mining of hard examples."""
+    if not node.name().startswith(("TopkBack", "SortBack")) or size.samples == 1:
+        return False
+    (shape,) = inputs_of(node)
+    return bool(shape) and (len(shape) == 1 or not node._saved_dim) and shape[0] % size.samples == 0
 
 
 def _scaled_sum(node: Any, operand: Any, shape: torch.Size, size: Size) -> Term | None:

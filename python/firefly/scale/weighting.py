@@ -134,8 +134,8 @@ class TermWeights:
             if term.owner not in parts:
                 parts[term.owner] = weight, values[term.owner], 0.0
                 term.owner.register_prehook(keep)
-        for term, weight in weighted:
-            term.node.register_prehook(partial(_scale, weight / share))
+        for node, weight in _by_node(weighted).items():
+            node.register_prehook(partial(_scale, weight / share))
         return loss * share
 
     def totals(self, device: torch.device, *groups: dist.ProcessGroup) -> Totals:
@@ -271,8 +271,9 @@ class Weighting:
         weighted = self._weigh(terms)
         self.weight = next((weight for _, weight in weighted), 0.0)
         with ExitStack() as hooks:
-            for node, weight in {term.node: weight for term, weight in weighted if weight != 1}.items():
-                hooks.enter_context(node.register_prehook(partial(_scale, weight)))
+            for node, weight in _by_node(weighted).items():
+                if weight != 1:
+                    hooks.enter_context(node.register_prehook(partial(_scale, weight)))
             yield
 
     def _weigh(self, terms: list[Term]) -> list[tuple[Term, float]]:
@@ -363,6 +364,15 @@ def _term_weights(terms: Sequence[Term], everyone: Sequence[Counts], divisor: in
         (term, divisor if term.count is None else term.count * divisor / (total or 1))
         for term, total in zip(varying, totals, strict=False)
     ]
+
+
+def _by_node(weighted: Sequence[tuple[Term, float]]) -> dict[Any, float]:
+    """Returns the nodes whose gradients take the terms' weights."""
+    weights: dict[Any, float] = {}
+    for term, weight in weighted:
+        if not math.isclose(weights.setdefault(term.product or term.node, weight), weight):
+            raise no_single_weight("a learned factor of several terms")
+    return weights
 
 
 def _keep_part(parts: dict[Any, Any], owner: Any, weight: float, value: torch.Tensor, gradients: Any) -> None:
