@@ -58,6 +58,7 @@ fi
 "$python" "$here/trainers.py" --json "$out/trainers.json"
 "$python" "$here/probe.py" --json "$out/probe.json"
 "$python" "$here/llama.py" --json "$out/llama.json"
+"$python" "$here/checks.py" --json "$out/checks.json"
 
 "$here/cargo-bench.sh" cluster --dir "$work/fs3" --json "$out/fs3-cluster.json" | tee "$out/fs3-cluster.txt"
 # What overwrites cost the device is counted on one that nobody else writes to.
