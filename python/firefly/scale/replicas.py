@@ -36,29 +36,26 @@ def require_equal_replicas(parts: Sequence[nn.Module], plan: Plan, mesh: DeviceM
     named = [each for part in parts for each in inner(part).named_parameters()]
     held: dict[dist.ProcessGroup, dict[str, torch.Tensor]] = {}
     for name, tensor in [*named, *(persistent_buffers(parts) if buffers else ())]:
-        placed = (
-            zip(tensor.device_mesh.mesh_dim_names or (), tensor.placements, strict=False)
-            if isinstance(tensor, DTensor)
-            else ()
-        )
-        dims = {dim: placement for dim, placement in placed if dim != plan.tensor_dim}
-        groups = [tensor.device_mesh.get_group(dim) for dim, placement in dims.items() if placement.is_replicate()]  # type: ignore[attr-defined]
-        for group in groups if dims else [experts.get(tensor) or mesh["dp"].get_group()]:
+        groups = [experts.get(tensor) or mesh["dp"].get_group()]
+        if isinstance(tensor, DTensor):
+            placed = zip(tensor.device_mesh.mesh_dim_names or (), tensor.placements, strict=False)
+            if dims := {dim: placement for dim, placement in placed if dim != plan.tensor_dim}:
+                groups = [tensor.device_mesh.get_group(dim) for dim, each in dims.items() if each.is_replicate()]
+        for group in groups:
             if group.size() > 1:
                 held.setdefault(group, {})[name] = tensor
     wrong = [name for group, values in held.items() for name in _differing(values, group, mesh.device_type)]
-    if name := next((names[0] for names in gather(wrong) if names), None):
-        raise (
-            not_equal(
-                f"{name} differs between ranks after the optimizer's step: each rank has changed it with its own samples, "
-                "random numbers or gradient norm (clip with run.clip, and register a buffer for each rank's own state with "
-                "persistent=False)"
-            )
-            if buffers and name not in dict(named)
-            else PlanError(
-                f"{name} differs between ranks after the optimizer's step, so they train different models. Change weights "
-                "and gradients in the same way on every rank, and clip with run.clip"
-            )
+    name = next((names[0] for names in gather(wrong) if names), None)
+    # Under pp, the parameter may be on another stage.
+    if name and any(gather(name in dict(named))):
+        raise PlanError(
+            f"{name} differs between ranks after the optimizer's step, so they train different models. Change weights "
+            "and gradients in the same way on every rank, and clip with run.clip"
+        )
+    if name:
+        raise not_equal(
+            f"each rank has changed the buffer {name} with its own samples or random numbers (if the training does not "
+            "depend on it, register it with persistent=False)"
         )
 
 

@@ -233,7 +233,7 @@ class Trial:
             return True, {}, None, problem
         if not math.isclose(whole.losses[0], again.losses[0], rel_tol=tolerance / 10):
             return not math.isnan(whole.losses[0]), {}, None, problem
-        means = {
+        means: dict[Kind, list[float]] = {
             Kind.LABELS: [each.size.labels for each in (first, second)],
             Kind.SAMPLES: [each.size.samples for each in (first, second)],
         }
