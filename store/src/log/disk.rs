@@ -10,6 +10,11 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+/// The verification reads the whole database, which would delay the start of a larger one for minutes.
+const MAX_VERIFIED_BYTES: u64 = 1 << 30;
+/// A file with this name lets a store with a corrupt page start.
+const UNVERIFIED: &str = "unverified";
+
 /// Bytes of zeros that are written behind the end of a log file when it has reached those before. Where frames replace them,
 /// fdatasync has no new length and no new blocks to record, and takes half the time.
 const AHEAD: usize = 256 << 10;
@@ -138,7 +143,26 @@ impl Disk for RealDisk {
             std::fs::rename(&new, &path).map_err(io)?;
             File::open(&self.dir).and_then(|d| d.sync_all()).map_err(io)?;
         }
-        Database::builder().set_cache_size(cache_bytes).create(path)
+        // The file got its name when it was complete, so an empty one has lost its contents.
+        let bytes = path.metadata().map_err(redb::StorageError::from)?.len();
+        if bytes == 0 {
+            return Err(redb::StorageError::Corrupted("state.redb is empty".into()).into());
+        }
+        let mut database = Database::builder().set_cache_size(cache_bytes).open(path)?;
+        // redb's reads verify no checksums.
+        if bytes <= MAX_VERIFIED_BYTES && !self.dir.join(UNVERIFIED).exists() {
+            database.check_integrity().map_err(|error| match error {
+                redb::DatabaseError::Storage(redb::StorageError::Corrupted(_)) => {
+                    let marker = self.dir.join(UNVERIFIED);
+                    let (marker, cause) = (marker.display(), "a page of state.redb fails its checksum");
+                    let text =
+                        format!("{cause} (to save the rest of an only copy, create the file {marker})");
+                    redb::StorageError::Corrupted(text).into()
+                }
+                other => other,
+            })?;
+        }
+        Ok(database)
     }
 
     fn is_short(&self) -> bool {
