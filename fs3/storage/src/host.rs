@@ -273,6 +273,12 @@ impl<D: Disk + 'static> Host<D> {
         Some((length as u64, work))
     }
 
+    /// Verifies the volume's own structures, and rewrites them if they are damaged.
+    pub(crate) async fn scrub_metadata(&self) {
+        let Some(host) = self.arc() else { return };
+        let _ = tokio::task::spawn_blocking(move || host.engine.scrub_metadata()).await;
+    }
+
     fn arc(&self) -> Option<Arc<Self>> {
         self.this.get()?.upgrade()
     }

@@ -189,6 +189,7 @@ async fn scrub_slice(node: &Node, host: &TargetHost, pacer: &mut Pacer, stored_b
             lock(&node.scrubs).entry(target).and_modify(|scrub| change(&mut scrub.progress));
         };
         let Some(chunk) = host.chunk_after(after).filter(|chunk| Some(*chunk) <= last) else {
+            host.scrub_metadata().await;
             tracing::debug!(%target, "the scrub has finished a pass");
             return update(&|progress| {
                 (progress.done, progress.completed, progress.total) = (true, unix_seconds(), progress.chunks);

@@ -96,7 +96,8 @@ fn plan(
     {
         bail!(
             "cannot promote a replica of c{0}: none is available; start the servers that `ff fs chain show c{0}` lists, \
-             on empty disks if theirs are lost",
+             on empty disks if theirs are lost. If a target's volume is unusable, move its directory away and restart \
+             its server",
             lost.chain_id
         );
     }

@@ -414,6 +414,11 @@ impl Allocator {
         self.cursor = 0;
     }
 
+    /// Makes the next checkpoint write all pages.
+    pub(super) fn mark_all_dirty(&mut self) {
+        self.dirty = (0..self.pages()).collect();
+    }
+
     /// The pages that changed since this was asked last.
     pub(super) fn take_dirty(&mut self) -> BTreeSet<u32> {
         std::mem::take(&mut self.dirty)

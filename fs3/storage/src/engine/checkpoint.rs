@@ -125,6 +125,7 @@ impl<B: Payload> Writer<B> {
         self.checkpoint.is_none()
             && (self.log.used() > self.log.bytes / 2
                 || self.generation == 0
+                || self.is_checkpoint_ordered
                 || self.next_log.is_some()
                 || (self.is_cramped && self.has_written)
                 || lock(&core.shared).state.dirty_bytes() > cache)
@@ -132,7 +133,7 @@ impl<B: Payload> Writer<B> {
 
     /// Freezes the state and prepares all pages. False if there is no room for them.
     pub(super) fn begin_checkpoint(&mut self, core: &Core<B>) -> bool {
-        self.has_written = false;
+        (self.has_written, self.is_checkpoint_ordered) = (false, false);
         let mut shared = lock(&core.shared);
         let end = self.free_end(&mut shared);
         let Shared { state, queue, .. } = &mut *shared;

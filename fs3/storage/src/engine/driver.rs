@@ -351,6 +351,13 @@ impl<D: Disk, B: Payload> Engine<D, B> {
         self.core.repair(&*self.disk, plan, index, bytes)
     }
 
+    /// See [`Core::scrub_metadata`]. Blocks on the disk.
+    pub fn scrub_metadata(&self) {
+        if self.core.check_open().is_ok() && self.core.scrub_metadata(&*self.disk) {
+            self.wake.set(|s| s.urgent = true);
+        }
+    }
+
     /// Room used and left.
     pub fn usage(&self) -> Usage {
         self.usage_with(self.disk.free_bytes())

@@ -364,6 +364,11 @@ impl Index {
         self.pages.values().filter(|p| p.dirty).count()
     }
 
+    /// Makes the next checkpoint write all pages.
+    pub(super) fn mark_all_dirty(&mut self) {
+        self.pages.values_mut().for_each(|page| page.dirty = true);
+    }
+
     /// Encodes every changed page and notes where it will lie: `place` is given its bytes. Returns
     /// the blocks where the previous checkpoint had what changed.
     pub(super) fn write_dirty(&mut self, mut place: impl FnMut(Vec<u8>) -> PagePtr) -> Vec<PagePtr> {

@@ -120,6 +120,24 @@ impl<B: Payload> Core<B> {
         Ok((Self { header, options, shared: Mutex::new(shared), writer: Mutex::new(writer) }, recovered))
     }
 
+    /// Protects what only an opening reads: the superblock, its pages and the log. Damage there would lose the whole
+    /// target at the next start, although memory still has an intact copy. Returns whether a checkpoint is now due.
+    pub fn scrub_metadata<D: Disk + ?Sized>(&self, disk: &D) -> bool {
+        let generation = lock(&self.writer).generation;
+        let superblock = find_superblock(disk).ok().flatten().filter(|found| found.generation >= generation);
+        // A concurrent checkpoint can make this fail, which only costs a rewrite.
+        let is_intact = superblock.is_some_and(|found| Replay::begin(disk, &found, self.options).is_ok());
+        let mut writer = lock(&self.writer);
+        if !is_intact {
+            let state = &mut lock(&self.shared).state;
+            state.index.mark_all_dirty();
+            state.alloc.mark_all_dirty();
+        }
+        // No opening needs the log before a checkpoint.
+        writer.is_checkpoint_ordered = !is_intact || writer.log.used() > 0;
+        writer.is_checkpoint_ordered
+    }
+
     /// Makes a new volume. The superblock comes last: it says that the rest is there.
     fn create<D: Disk + ?Sized>(
         disk: &D,

@@ -94,6 +94,8 @@ pub(super) struct Writer<B> {
     pub(super) checkpoint: Option<Checkpoint>,
     /// Number of the last durable checkpoint.
     pub(super) generation: u64,
+    /// The scrub has asked for a checkpoint.
+    pub(super) is_checkpoint_ordered: bool,
     /// Where the next checkpoint moves the log to.
     pub(super) next_log: Option<Extent>,
     /// There was no room for a larger log.
@@ -130,6 +132,7 @@ impl<B: Payload> Writer<B> {
             seed,
             checkpoint: None,
             generation,
+            is_checkpoint_ordered: false,
             next_log: None,
             keeps_log: false,
             step: Step::Idle,

@@ -36,6 +36,36 @@ fn lost_and_misdirected_writes_show_and_are_repaired_by_the_right_bytes_only() {
     assert_eq!(BTreeSet::from(all).len(), 4);
 }
 
+#[test]
+fn the_scrub_rewrites_every_block_that_only_an_opening_reads() {
+    let bytes: Bytes = (0..40_000u32).map(|i| (i % 250) as u8 + 1).collect();
+    let opens = |damaged: usize, scrubs: bool| {
+        let disk = MemDisk::default();
+        let (engine, _) = open(&disk, SMALL);
+        for index in 0..3 {
+            apply(&engine, &disk, 0, update(chunk(index), Kind::Write, 0, 0, Some(bytes.clone()))).unwrap();
+            engine.run(&disk);
+            if index == 0 {
+                assert!(engine.scrub_metadata(&disk));
+                engine.run(&disk);
+                assert!(!engine.scrub_metadata(&disk), "an idle volume is not written");
+            }
+        }
+        disk.edit(|volume| {
+            volume.chunks_mut(4096).nth(damaged).into_iter().for_each(|block| block.fill(0xa5))
+        });
+        if scrubs {
+            engine.scrub_metadata(&disk);
+            engine.run(&disk);
+        }
+        let reopened = Engine::open(&disk, HEADER, SMALL);
+        reopened.is_ok_and(|(_, recovered)| recovered.committed.len() == 3)
+    };
+    let fatal: Vec<usize> = (0..64).filter(|block| !opens(*block, false)).collect();
+    assert!(fatal.len() >= 4, "the superblock, the root, the table and the bitmap: {fatal:?}");
+    assert_eq!(fatal.into_iter().filter(|block| !opens(*block, true)).collect::<Vec<_>>(), [0_usize; 0]);
+}
+
 /// A history with one silent fault in it, then a look at everything. Whatever is returned is right;
 /// the rest is an error. `Ok(true)` if the fault was seen.
 pub(super) fn with_fault(seed: u64, options: EngineOptions, fault: WriteFault) -> Result<bool, String> {
