@@ -173,7 +173,11 @@ pub(super) async fn repair(
     let is_left =
         |file: &&Repaired| matches!(file.verdict, Verdict::Changed | Verdict::NotInBackup | Verdict::Failed);
     let left = files.iter().filter(is_left).count();
-    ensure!(left == 0, "cannot repair {}", plural(left, "file"));
+    ensure!(
+        left == 0,
+        "cannot repair {}: see the reasons above, and delete what no backup has",
+        plural(left, "file")
+    );
     ensure!(
         report.unchecked_chains.is_empty(),
         "cannot examine all files, because {} had no serving replica: see `ff fs fsck` and docs/recovery.md",

@@ -89,7 +89,8 @@ pub(crate) fn files(
 }
 
 /// One page of the versions of files, by live inode and then by age. Each has its view number in the newest snapshot that
-/// reads it. In this order, the deletion of a snapshot moves no version of another snapshot behind the cursor.
+/// reads it, and in a temporary one only if no other does, because damage there needs no action. In this order, the
+/// deletion of a snapshot moves no version of another snapshot behind the cursor.
 fn versions(op: &mut Op<'_>, request: &wire::ListFilesRequest) -> Result<wire::ListFilesReply, MetaError> {
     let (table, (view, mut id)) = (op.snapshots()?, View::split(InodeId(request.after)));
     let mut listed_through = match view {
@@ -99,8 +100,10 @@ fn versions(op: &mut Op<'_>, request: &wire::ListFilesRequest) -> Result<wire::L
     let (mut reply, mut size) = (wire::ListFilesReply::default(), PageSize::default());
     loop {
         for (_, HistoryRecord(value), readers) in table.history(op.tx, &keys::inode(id))? {
-            let newest = readers.last().filter(|newest| **newest > listed_through);
-            let (Some(value), Some(snapshot)) = (value, newest.and_then(|id| table.by_id(*id))) else {
+            let readers = readers.iter().filter_map(|id| table.by_id(*id));
+            let reader = readers.max_by_key(|snapshot| (!snapshot.is_temporary, snapshot.id));
+            let (Some(value), Some(snapshot)) = (value, reader.filter(|reader| reader.id > listed_through))
+            else {
                 continue;
             };
             let number = snapshot.view().of(id);

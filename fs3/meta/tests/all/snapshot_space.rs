@@ -258,3 +258,18 @@ async fn a_restore_leaves_earlier_snapshots_intact() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_version_is_listed_in_a_users_snapshot_rather_than_in_a_newer_temporary_one() {
+    let mut fixture = Fixture::new().await;
+    let id = fixture.make("file", &[1; CHUNK]).await;
+    let kept = fixture.snapshot(ROOT, "kept", &[]).await.unwrap();
+    let (caller, name) = (fixture.client.next(), "backup".into());
+    let hold = Some(SnapshotHold { name: "backup".into(), lifetime_s: 60, uid: 0 });
+    let request = CreateSnapshotRequest { caller, inode_id: ROOT, name, hold, ..Default::default() };
+    call::<_, SnapshotReply>(&fixture.meta, method::CREATE_SNAPSHOT, &request).await.unwrap();
+    fixture.chmod(id).await;
+    let versions = fixture.listed_files(View::Listing.of(firefly_types::InodeId(0)).0).await;
+    let numbers: Vec<u64> = versions.iter().map(|file| file.inode.as_ref().unwrap().inode_id).collect();
+    assert_eq!(numbers, [kept.root - ROOT + id]);
+}
