@@ -239,6 +239,50 @@ fn the_library_works_by_path_and_checks_permissions() {
 }
 
 #[test]
+fn a_copy_without_the_group_or_the_acl_of_its_source_admits_nobody_else() {
+    let (cluster, runtime) = (small_cluster(), Runtime::new().unwrap());
+    let client = connect(&cluster, &runtime).client().clone();
+    let ann = Vfs::new(client.clone(), Credentials { umask: 0, ..Credentials::user(4001, 4001) });
+    let root = Vfs::new(client.clone(), Credentials { umask: 0, ..Credentials::ROOT });
+    // Everybody may read, except for user 4002.
+    let entries =
+        [(1u16, 6u16, u32::MAX), (2, 0, 4002), (4, 4, u32::MAX), (16, 4, u32::MAX), (32, 4, u32::MAX)];
+    let entries = entries
+        .map(|(tag, rights, id)| [&tag.to_le_bytes()[..], &rights.to_le_bytes(), &id.to_le_bytes()].concat());
+    let acl = [2u32.to_le_bytes().to_vec(), entries.concat()].concat();
+    let (source, copy) = (cluster.dir().join("source"), cluster.dir().join("copy"));
+    fs::create_dir_all(source.join("directory")).unwrap();
+    let modes = [("group", 0o660), ("public", 0o664), ("directory", 0o750)];
+    for (name, mode) in modes {
+        fs::write(source.join(name), "").ok();
+        fs::set_permissions(source.join(name), Permissions::from_mode(mode)).unwrap();
+    }
+    runtime.block_on(async {
+        for (directory, mode, expected) in
+            [("/plain", 0o777, [0o600, 0o644, 0o700]), ("/team", 0o2777, [0o660, 0o664, 0o750])]
+        {
+            root.create_dir(directory, 0o777).await.unwrap();
+            root.set_mode(directory, mode).await.unwrap();
+            let paths = vec![(source.clone(), format!("{directory}/new").into())];
+            copy::put(&ann, &Request { paths, resume: false }, &|_, _| ()).await.unwrap();
+            for ((name, _), expected) in modes.into_iter().zip(expected) {
+                let found = ann.metadata(format!("{directory}/new/{name}")).await.unwrap().mode;
+                assert_eq!(found & 0o777, expected, "{directory} {name}");
+            }
+        }
+        let public = Path::new("/plain/new/public");
+        let id = ann.metadata(public).await.unwrap().inode;
+        client.setxattr(ann.credentials(), id, ACL_XATTR, &acl, 0).await.unwrap();
+        let request =
+            |from: &Path, to: &Path| Request { paths: vec![(from.into(), to.into())], resume: false };
+        copy::get(&ann, &request(public, &copy), &|_, _| ()).await.unwrap();
+        assert_eq!(copy.metadata().unwrap().mode() & 0o777, 0o600);
+        copy::put(&ann, &request(&source.join("public"), public), &|_, _| ()).await.unwrap();
+        assert_eq!(ann.metadata(public).await.unwrap().mode & 0o777, 0o600);
+    });
+}
+
+#[test]
 fn a_move_into_a_quota_keeps_the_group_or_changes_nothing() {
     let cluster = small_cluster();
     let runtime = Runtime::new().unwrap();

@@ -131,8 +131,8 @@ pub enum FsCommand {
     },
     /// Copy local files into the file system
     ///
-    /// Files are copied in parallel, and keep their modes and modification times. Each gets its name only when
-    /// it is complete.
+    /// Files are copied in parallel, and keep their modification times. Modes are kept, or narrowed by the umask.
+    /// Each file gets its name only when it is complete.
     Put {
         #[command(flatten)]
         options: TransferOptions,
@@ -142,8 +142,8 @@ pub enum FsCommand {
     },
     /// Copy files from the file system to the local disk
     ///
-    /// Files are copied in parallel, and keep their modes and modification times. Each gets its name only when
-    /// it is complete.
+    /// Files are copied in parallel, and keep their modification times. Modes are kept, or narrowed by the umask.
+    /// Each file gets its name only when it is complete.
     Get {
         #[command(flatten)]
         options: TransferOptions,

@@ -66,7 +66,7 @@ pub struct RestoreReport {
     pub attributes_restored: u64,
     /// Existing files that differ from the backup, and were not replaced.
     pub kept: Vec<String>,
-    /// One line for each quota or snapshot schedule that the restore changed.
+    /// One line for each quota or snapshot schedule that the restore changed, and for each mode that it withheld.
     pub changed_settings: Vec<String>,
     /// The outermost of the parent directories that the backup lacks, and that were created with mode 0700.
     #[serde(default)]
@@ -360,7 +360,7 @@ fn restore(
     let Applied { changes, failures } =
         operation.runtime.block_on(backup.record.limits.apply(client, &restored.collect(), is_everything))?;
     let mut report = lock(&writer.report).clone();
-    report.changed_settings = changes;
+    report.changed_settings.extend(changes);
     report.kept.sort();
     report.failures.extend(failures.into_iter().map(|(path, error)| Failure::new(path, error)));
     Ok(report)

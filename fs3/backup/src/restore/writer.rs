@@ -125,9 +125,15 @@ impl Writer<'_> {
     }
 
     pub(super) fn finish_directory(&self, target: &Target, inode: &Inode) {
-        if let Err(error) =
-            self.operation.health.check().and_then(|()| self.set_attributes(inode, &target.node))
-        {
+        let mut node = target.node.clone();
+        // A directory that was closed to its group or to others before this restore stays closed.
+        let closed: u32 = [0o070, 0o007].into_iter().filter(|class| inode.mode & class == 0).sum();
+        if !self.options.overwrite && !is_unfinished(inode) && node::mode(&node) & closed != 0 {
+            node.meta.mode = node.meta.mode.map(|mode| mode & !closed);
+            let line = format!("{} stays private; use chmod to share it", target.path.display());
+            lock(&self.report).changed_settings.push(line);
+        }
+        if let Err(error) = self.operation.health.check().and_then(|()| self.set_attributes(inode, &node)) {
             self.fail(&target.path, &error);
         }
         // The cluster may have no chains for the scheme. The files are intact without it.

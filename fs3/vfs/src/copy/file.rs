@@ -65,7 +65,10 @@ async fn copy_contents(
     partial.version = version(&before);
     let output = match take_over(destination, job, partial).await? {
         Some(output) => output,
-        None => create(destination, job, &partial.path(&job.to), before.mode).await?,
+        None => {
+            let mode = job.mode(source, destination, &before).await?;
+            create(destination, job, &partial.path(&job.to), mode).await?
+        }
     };
     let (start, mut offset) = (partial.synced_bytes, partial.synced_bytes);
     advance(start);
@@ -106,12 +109,12 @@ async fn create<S: Side>(destination: &S, job: &Job, path: &Path, mode: u32) -> 
     let old_mode = old.mode | (old.mode & 0o044) >> 2;
     let mode = mode & (old_mode | 0o700);
     let file = destination.create(path, mode).await?;
-    let for_strangers = mode & (!0o070 | (old_mode & 0o007) << 3);
+    // The group bits may have been meant for another group, or for the users in an ACL, which can also deny rights.
+    let had_acl = optional(destination.has_acl(&job.to).await)?.unwrap_or(false);
+    let for_strangers = mode & if had_acl { 0o700 } else { !0o070 | (old_mode & 0o007) << 3 };
     if for_strangers == mode {
         return Ok(file);
     }
-    // The group bits may have been meant for another group, or for the users in an ACL.
-    let had_acl = optional(destination.has_acl(&job.to).await)?.unwrap_or(false);
     if destination.file_metadata(&file).await?.gid == old.gid && destination.has_acl(path).await? == had_acl {
         return Ok(file);
     }

@@ -36,6 +36,11 @@ async fn on_file<T: Send + 'static>(
     Ok(blocking(move || call(&file)).await?)
 }
 
+async fn has_xattr(path: &Path, name: &'static [u8]) -> Result<bool> {
+    let exists = move |path| Ok(rustix::fs::getxattr(path, name, &mut [0_u8; 0][..]).is_ok());
+    at_path("read the ACL of", path, exists).await
+}
+
 impl Side for Local {
     type File = Arc<File>;
 
@@ -43,13 +48,20 @@ impl Side for Local {
         rustix::process::geteuid().as_raw()
     }
 
+    fn gid(&self) -> u32 {
+        rustix::process::getegid().as_raw()
+    }
+
     async fn metadata(&self, path: &Path) -> Result<Metadata> {
         at_path("stat", path, fs::metadata).await.map(Metadata::from)
     }
 
     async fn has_acl(&self, path: &Path) -> Result<bool> {
-        let has_acl = |path| Ok(rustix::fs::getxattr(path, ACL_XATTR, &mut [0_u8; 0][..]).is_ok());
-        at_path("read the ACL of", path, has_acl).await
+        has_xattr(path, ACL_XATTR).await
+    }
+
+    async fn has_default_acl(&self, path: &Path) -> Result<bool> {
+        has_xattr(path, b"system.posix_acl_default").await
     }
 
     async fn read_dir(&self, path: &Path) -> Result<Vec<DirEntry>> {

@@ -2,7 +2,7 @@
 //!
 //! A file is written under a temporary name, synced, and then renamed. So a file that has its final name is
 //! complete, even after a crash. The modification times of files are preserved, and so are modes, as far as the
-//! umask allows.
+//! umask allows and no other people gain access.
 
 mod file;
 mod local;
@@ -13,7 +13,7 @@ mod side;
 
 use crate::error::Context as _;
 use crate::new_file::temporary_name;
-use crate::{Replace, Result, Vfs};
+use crate::{Error, Replace, Result, Vfs};
 use futures::{StreamExt, stream};
 use local::Local;
 use remote::Remote;
@@ -106,10 +106,13 @@ async fn copy(
     // After a failure, the copies in flight still finish or clean up.
     let jobs = stream::iter(plan.jobs.iter().take_while(|_| !has_failed.get()));
     // A directory is created just before its files, while the delegation that it inherits is still held.
-    let jobs = jobs.then(async |job| match job.is_directory() && job.is_new() {
-        // The final mode may forbid creating the contents.
-        true => destination.create_dir_all(&job.to, job.metadata.mode & 0o1777 | 0o700).await.map(|()| job),
-        false => Ok(job),
+    let jobs = jobs.then(async |job| {
+        if job.is_directory() && job.is_new() {
+            let mode = job.mode(source, destination, &job.metadata).await?;
+            // The final mode may forbid creating the contents.
+            destination.create_dir_all(&job.to, mode & 0o1777 | 0o700).await?;
+        }
+        Ok::<_, Error>(job)
     });
     let copies = jobs.map(async |job| match job? {
         job if job.is_directory() => Ok(Summary::default()),

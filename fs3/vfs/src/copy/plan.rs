@@ -12,6 +12,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 const MAX_LISTINGS_IN_FLIGHT: usize = 16;
+const SET_GROUP_ID: u32 = 0o2000;
 
 #[derive(Default)]
 pub(super) struct Plan {
@@ -27,6 +28,8 @@ pub(super) struct Job {
     /// What interrupted copies of this file have left.
     pub(super) partials: Vec<Partial>,
     pub(super) existing: Option<Metadata>,
+    /// The copy's directory passes on its group or an ACL, so the user has chosen to share the copy.
+    is_shared: bool,
 }
 
 impl Job {
@@ -37,6 +40,28 @@ impl Job {
     pub(super) fn is_new(&self) -> bool {
         self.existing.is_none()
     }
+
+    /// The source's mode, less the rights that would reach other people, because a copy has neither its group nor its ACL.
+    pub(super) async fn mode(
+        &self,
+        source: &impl Side,
+        destination: &impl Side,
+        original: &Metadata,
+    ) -> Result<u32> {
+        let (mode, is_shared) = (original.mode, self.is_shared);
+        if mode & 0o077 != 0 && optional(source.has_acl(&self.from).await)?.unwrap_or(true) {
+            return Ok(mode & if is_shared { !0o007 } else { !0o077 });
+        }
+        let for_everybody = mode & mode >> 3 & 0o007;
+        let is_same_group = is_shared || original.gid == destination.gid();
+        Ok(if is_same_group { mode } else { mode & !0o077 | for_everybody << 3 | for_everybody })
+    }
+}
+
+/// Whether new files in a directory get its group or its default ACL. `None`: it does not exist.
+async fn shares(destination: &impl Side, path: &Path) -> Result<Option<bool>> {
+    let Some(directory) = optional(destination.metadata(path).await)? else { return Ok(None) };
+    Ok(Some(directory.mode & SET_GROUP_ID != 0 || destination.has_default_acl(path).await?))
 }
 
 /// The contents of a destination directory.
@@ -61,7 +86,7 @@ impl Listing {
     fn job(&self, from: PathBuf, to: PathBuf, metadata: Metadata) -> Job {
         let existing = to.file_name().and_then(|name| self.entries.get(name)).cloned();
         let partials = self.partials.get(&name_hash(&to)).cloned().unwrap_or_default();
-        Job { from, to, metadata, partials, existing }
+        Job { from, to, metadata, partials, existing, is_shared: false }
     }
 }
 
@@ -112,7 +137,15 @@ async fn roots(source: &impl Side, destination: &impl Side, request: &Request) -
             parents.insert(parent, Listing::read(destination, parent, true).await?);
         }
         let job = parents.get(parent).unwrap_or(&Listing::default()).job(from.clone(), to.clone(), metadata);
-        jobs.push(Job { existing: optional(destination.metadata(to).await)?, ..job });
+        let mut is_shared = None;
+        for directory in parent.ancestors().filter(|directory| *directory != Path::new("")) {
+            is_shared = shares(destination, directory).await?;
+            if is_shared.is_some() {
+                break;
+            }
+        }
+        let existing = optional(destination.metadata(to).await)?;
+        jobs.push(Job { existing, is_shared: is_shared.unwrap_or(false), ..job });
     }
     Ok(jobs)
 }
@@ -124,13 +157,16 @@ async fn children(
     resume: bool,
 ) -> Result<(Job, Vec<Job>)> {
     let Job { from, to, existing, .. } = &directory;
-    let listing = match existing {
-        Some(_) => Listing::read(destination, to, resume).await?,
-        None => Listing::default(),
+    let (listing, is_shared) = match existing {
+        Some(_) => {
+            (Listing::read(destination, to, resume).await?, shares(destination, to).await? == Some(true))
+        }
+        None => (Listing::default(), directory.is_shared),
     };
     let entries = source.read_dir(from).await?.into_iter();
     let children = entries
         .map(|entry| listing.job(from.join(&entry.name), to.join(&entry.name), entry.metadata))
+        .map(|job| Job { is_shared, ..job })
         .collect();
     Ok((directory, children))
 }

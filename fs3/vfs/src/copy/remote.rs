@@ -50,12 +50,20 @@ impl Side for Remote {
         self.vfs.who.uid
     }
 
+    fn gid(&self) -> u32 {
+        self.vfs.who.gid
+    }
+
     async fn metadata(&self, path: &Path) -> Result<Metadata> {
         self.vfs.metadata(path).await
     }
 
     async fn has_acl(&self, path: &Path) -> Result<bool> {
         Ok(self.vfs.inode(path, true).await?.has_access_list)
+    }
+
+    async fn has_default_acl(&self, path: &Path) -> Result<bool> {
+        Ok(self.vfs.inode(path, true).await?.has_default_list)
     }
 
     async fn read_dir(&self, path: &Path) -> Result<Vec<DirEntry>> {

@@ -9,10 +9,13 @@ pub(super) trait Side {
 
     /// The user on whose behalf operations run.
     fn uid(&self) -> u32;
+    /// The group that the user's new files get, unless their directory passes on its own.
+    fn gid(&self) -> u32;
 
     /// Follows symbolic links.
     async fn metadata(&self, path: &Path) -> Result<Metadata>;
     async fn has_acl(&self, path: &Path) -> Result<bool>;
+    async fn has_default_acl(&self, path: &Path) -> Result<bool>;
     async fn read_dir(&self, path: &Path) -> Result<Vec<DirEntry>>;
     async fn read_link(&self, path: &Path) -> Result<PathBuf>;
     async fn symlink(&self, target: &Path, path: &Path) -> Result<()>;

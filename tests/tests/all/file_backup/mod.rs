@@ -253,7 +253,7 @@ fn slow_a_restore_replaces_files_only_on_request() {
     // The new file must not inherit the directory's default ACL.
     site.shell("echo damaged > data/acl/without");
     let list = site.cluster.dir().join("list");
-    fs::write(&list, "/data/setuid\ndata/acl/without\n").unwrap();
+    fs::write(&list, "/data/setuid\nfs3://data/acl/without\n").unwrap();
     assert_eq!(site.json(&format!("restore --overwrite --paths-from {}", list.display()))["files"], 2);
     assert_eq!(site.json("restore /data --resume")["files"], 0);
     assert_same(&before, &describe(&site.mount.join("data"), true));
@@ -264,7 +264,9 @@ fn slow_a_restore_replaces_files_only_on_request() {
 
     site.cluster.ff(&["fs", "snapshot", "schedule", "set", "/data/tuned", "--daily", "7"]).ok();
     site.json("run /data");
+    site.shell("mkdir -m 700 again");
     site.json("restore /data --to /again");
+    assert_eq!(site.mount.join("again").metadata().unwrap().mode() & 0o777, 0o700);
     let schedules = site.cluster.ff(&["fs", "snapshot", "schedule", "show"]).ok();
     assert!(schedules.contains("/again/tuned"), "{schedules}");
 }
