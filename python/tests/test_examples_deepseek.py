@@ -11,6 +11,7 @@ import torch.distributed as dist
 import transformers as hf
 from firefly.data import write_records
 from firefly.examples import deepseek
+from firefly.scale.check import check
 
 run = partial(harness.run, timeout=300, watchdog=900)
 STEPS = 3
@@ -67,3 +68,10 @@ def test_every_plan_exports_the_model_of_one_process(tmp_path, monkeypatch):
     (wanted,) = run(1, lambda rank: one_process(torch.load(tmp_path / "initial"), tokens), init=False)
     for case, weights in found.items():
         torch.testing.assert_close(weights, wanted, rtol=1e-4, atol=1e-5, msg=lambda m, c=case: f"{c}: {m}")
+
+
+@pytest.mark.slow
+def test_the_dry_run_accepts_fp8(tmp_path):
+    write_records(tmp_path / "text", [bytes(range(10))] * 24)
+    arguments = [f"--data={tmp_path}/text", f"--out={tmp_path}/model"]
+    assert check(deepseek.__file__, arguments, "dp=2 ep=2 precision=fp8", None) == 0

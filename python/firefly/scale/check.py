@@ -29,7 +29,7 @@ from firefly.data import Batches
 from firefly.data_order import share
 
 from .experts import ddp_ignored, expert_groups, moe_layers
-from .fused_experts import Dispatcher
+from .fused_experts import Dispatcher, fused_experts
 from .memory import format_bytes
 from .pipeline import SCHEDULES, split
 from .plan import Plan, PlanError
@@ -109,6 +109,10 @@ class _Run(Run):
             self._result.experts = bool(expert_groups(model))
             for layer in moe_layers(model):
                 layer.experts.forward = partial(_even_load, layer.experts)  # type: ignore[method-assign]
+            for experts in fused_experts(model):
+                # The alternative of transformers, a loop over the chosen experts, needs data.
+                if hasattr(getattr(experts, "config", None), "_experts_implementation"):
+                    experts.config._experts_implementation = "grouped_mm"
             if self.plan.pp > 1:
                 stages = split(self, model, every=True)
             shared = super().shard(model, optimizer, loss, **options)
@@ -268,6 +272,9 @@ class _Record(TorchDispatchMode):
 
     def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if function is torch.ops.aten._local_scalar_dense.default:
+            # A number that autograd has saved, such as the factor of a loss, arrives as itself.
+            if not isinstance(args[0], torch.Tensor):
+                return args[0]
             return {torch.bool: True}.get(args[0].dtype, 1.0 if args[0].is_floating_point() else 1)
         if function is torch.ops.aten.bincount.default:
             # The output size depends on the data. Callers that count experts pass `minlength`.

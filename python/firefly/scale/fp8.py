@@ -20,6 +20,7 @@ from torch.overrides import TorchFunctionMode
 from .fused_experts import fused_experts
 from .methods import wrap_method
 from .plan import PlanError
+from .world import is_dry_run
 
 __all__ = ["Float8", "fp8_modules"]
 
@@ -71,7 +72,8 @@ class Float8:
                 f"precision=fp8 does not fit {type(model).__name__}: its layers have no nn.Linear whose sizes are "
                 f"multiples of {_ALIGNMENT}. Name the layers with `layers=` in run.shard, or use precision=bf16"
             )
-        for experts in fused_experts(model):
+        # A dry run has no data for the loop below, and estimates the experts in bf16.
+        for experts in () if is_dry_run() else fused_experts(model):
             # The grouped kernels of transformers do not call `linear`. The class's own loop over the experts does.
             if any(model.get_submodule(name) is experts for name in self._names):
                 experts.forward = MethodType(inspect.unwrap(type(experts).forward), experts)
