@@ -3,10 +3,11 @@
 import pytest
 from scale_scripts import outcomes
 
-FAST = range(9)
+# Script 306 computes its first step twice, and must update BatchNorm's statistics only once.
+FAST = [*range(9), 306]
 
 
-@pytest.mark.parametrize("numbers", [FAST, pytest.param(range(FAST.stop, 200), marks=pytest.mark.slow)], ids=str)
+@pytest.mark.parametrize("numbers", [FAST, pytest.param(range(500), marks=pytest.mark.slow)], ids=["few", "all"])
 def test_generated_scripts_are_equal_or_refused(numbers):
     found = list(outcomes(numbers))
     assert [each for each in found if each[1] not in ("equal", "refused")] == []

@@ -11,6 +11,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from .step import Context, Worker
+from .terms import Kind
 from .trial import SavedBuffers, without_activations
 from .weighting import TermWeights, Totals, Weighting, Weights, no_single_weight
 
@@ -39,8 +40,10 @@ class Passes:
         """Accumulates the gradients of the global batch's loss. This is a collective."""
         single = len(microbatches) == 1 and isinstance(self._engine, Worker)
         if not self._by_term:
-            # A loss with one term is never computed again.
-            buffers = SavedBuffers(self._parts if len(self._weighting.rules.kinds) > 1 else [])
+            # A loss with one mean is never computed again. A sum is, if the loss also has a penalty.
+            kinds = [*self._weighting.rules.kinds.values()]
+            once = weights.rules is None or (len(kinds) == 1 and Kind.SUM not in kinds)
+            buffers = SavedBuffers([] if once else self._parts)
             with self._weighting.suspended(weights):
                 self._engine.backward(microbatches, weights, autocast)
             if totals := weights.totals(self._device, *self._groups):
