@@ -67,6 +67,7 @@ class Engine:
         self._overlap = Overlap(self._device) if self._exchanges and schedule(2, 4).paired else None
         for part in parts:
             runner(part).device = self._device
+            runner(part).substitute()
             if isinstance(part, FSDPModule):
                 # The runtime gathers parameters once per stage, not per pass. A split backward pass would not find
                 # resharded parameters, and would leave no gradients.
@@ -162,11 +163,10 @@ class Engine:
     def _follow_changes(self) -> None:
         """Discards the routes if the script has switched a setting, or frozen or unfrozen a parameter, in any stage."""
         before, self._trainable, switched = self._trainable, self._requires_grad(), self._settings.spread()
-        if not is_dry_run():
-            changed = torch.tensor(int(switched or before != self._trainable), device=self._device)
-            dist.all_reduce(changed, group=self._group)
-            if changed:
-                self._runtimes.clear()
+        changed = torch.tensor(int(switched or before != self._trainable), device=self._device)
+        dist.all_reduce(changed, group=self._group)
+        if not is_dry_run() and changed:
+            self._runtimes.clear()
 
     def _tied(self, part_of: Callable[[nn.Parameter], Any]) -> Iterator[tuple[bool, nn.Parameter, torch.Tensor]]:
         """Yields, for each parameter tied to one on another rank: whether this stage comes first, the parameter, and
