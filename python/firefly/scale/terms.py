@@ -55,6 +55,8 @@ class Size:
     samples: int
     labels: float
     ranks: int = 1
+    settled: bool = False
+    """Whether earlier steps have classified the loss."""
 
 
 @dataclass(frozen=True)
@@ -118,6 +120,11 @@ def find_terms(
             seen.add(node)
             owner = node if node in known else owner
             terms = _terms_at(node, size, partial(find_terms, size=size, kinds=kinds, known=known, owner=owner))
+            if size.settled and terms == [Term(node, Kind.UNCLEAR)] and terms[0].name not in kinds:
+                # A constant divisor of known terms may equal the number of samples in a smaller batch.
+                inner = find_terms(_source(node), size, kinds)
+                if node.name().startswith("Div") and all(t.kind is Kind.CONSTANT or t.name in kinds for t in inner):
+                    terms = None
             if terms is None:
                 pending += [(source, owner) for source, _ in reversed(node.next_functions)]
             for term in terms or ():

@@ -9,7 +9,7 @@ import math
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial, wraps
 from typing import Any, ClassVar
 
@@ -267,6 +267,8 @@ class Weighting:
             if self.microbatch is not None or not self._examines():
                 self.stop_examining()
             self.rules.compare(losses, size, problem, self._group)
+        else:
+            size = replace(size, settled=True)
         terms = [term for loss in losses for term in self.rules.terms(loss, size)]
         weighted = self._weigh(terms)
         self.weight = next((weight for _, weight in weighted), 0.0)
