@@ -244,7 +244,10 @@ def test_the_backward_pass_is_split_where_the_graph_allows_it():
     [(2, "pp=2"), (4, "pp=4 schedule=zero-bubble"), (4, "pp=2 zero=3 schedule=interleaved"), (4, "pp=2 tp=2")],
 )
 def test_results_of_earlier_stages_under_other_plans(ranks, plan):
-    run(ranks, lambda rank: [check_with_evaluation(name, plan) for name in MODELS], watchdog=900)
+    # FSDP needs its hooks. DTensor fails on these uses of `gather` and of a plain tensor that is changed in place.
+    unsupported = {"direct calls of forward": "zero=3", "integer results": "tp=2", "changes in place": "tp=2"}
+    names = [name for name in MODELS if unsupported.get(name) not in plan.split()]
+    run(ranks, lambda rank: [check_with_evaluation(name, plan) for name in names], watchdog=900)
 
 
 COLLECTED = []

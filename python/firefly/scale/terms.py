@@ -99,6 +99,9 @@ class Scalars(TorchFunctionMode):
     def record(self, *values: Any) -> None:
         for value in values:
             if isinstance(value, torch.Tensor) and value.requires_grad and value.numel() == 1:
+                # A view that was made without gradients, as in a custom autograd function, has no node.
+                if value.is_leaf and value._base is not None and value._base.requires_grad:
+                    continue
                 node = torch.autograd.graph.get_gradient_edge(value).node if value.is_leaf else value.grad_fn
                 if node not in self.values:
                     self.values[node] = value.detach().clone()
