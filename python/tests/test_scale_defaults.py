@@ -81,6 +81,109 @@ def test_a_divisor_that_only_looks_like_the_number_of_samples_is_refused_once_th
     run(2, body)
 
 
+def errors(output, target):
+    return (output - target).square()
+
+
+def each_sample(output, target):
+    return [functional.mse_loss(*pair) for pair in zip(output, target, strict=True)]
+
+
+def masked(loss):
+    """Passes the masked errors and the mask to `loss`."""
+    return lambda output, target: loss(errors(output, target) * (target > 0).float(), (target > 0).float())
+
+
+def test_sums_and_masked_means_in_other_forms_equal_one_process():
+    losses = {
+        "Python sum": lambda y, t: 0.07 * sum(each_sample(y, t)),
+        "stacked sum": lambda y, t: 0.07 * torch.stack(each_sample(y, t)).sum(),
+        "rewards": lambda y, t: 0.07 * torch.stack([-p * r for p, r in zip(y[:, 0], t[:, 0], strict=True)]).sum(),
+        "einsum": lambda y, t: 0.03 * torch.einsum("ij,ij->", y - t, y - t),
+        "Python mean": lambda y, t: sum(each_sample(y, t)) / len(y),
+        "mean of means": masked(lambda loss, mask: loss.mean() / mask.mean()),
+        "mean by a number": masked(lambda loss, mask: loss.mean() / mask.mean().item()),
+        "mean of rows": masked(lambda loss, mask: (loss.sum(1) / mask.sum(1).clamp(min=1)).mean()),
+        "weighted columns": lambda y, t: (errors(y, t).mean(0) * torch.linspace(0.1, 0.3, 4)).sum(),
+        "a factor that equals one rank's samples": lambda y, t: functional.mse_loss(y, t) * 6 * 0.1,
+    }
+
+    def body(rank):
+        for name, loss in losses.items():
+            case = Case(tower, pairs(22), 11, loss)
+            assert case.error(case.train("dp=2", manual=True)[1]) < 1e-4, name
+        for name in "Python sum", "mean of means":
+            Case(tower, pairs(22), 11, losses[name]).check("microbatch=3")
+
+    run(2, body)
+
+
+def test_the_advice_for_an_unclear_loss_gives_the_result_of_one_process():
+    count, total = {"weight": lambda batch: (batch[1] > 0).sum()}, {"reduction": "sum"}
+    normalised = masked(lambda loss, mask: (loss * (mask / mask.sum())).sum())
+    cases = [
+        (lambda y, t: functional.mse_loss(y, t) * len(y) * 0.07 + y.abs().mean(), total),
+        (normalised, count),
+    ]
+
+    def by_column(loss, mask):
+        return sum(loss[:, i].sum() / mask[:, i].sum().clamp(min=1) for i in range(4)) / 4
+
+    def body(rank):
+        for loss, option in cases:
+            case = Case(tower, pairs(20), 10, loss)
+            with pytest.raises(scale.PlanError, match=f"`{next(iter(option))}="):
+                case.train("dp=2", manual=True)
+            replace(case, shard=option).check("dp=2", manual=True)
+        with pytest.raises(scale.PlanError, match="pass that sum to run.shard"):
+            Case(tower, pairs(20), 10, normalised, shard={"reduction": "mean"}).train("dp=2", manual=True)
+        columns = Case(tower, pairs(20), 10, masked(lambda loss, mask: (loss.sum(0) / mask.sum(0).clamp(min=1)).mean()))
+        for manual in False, True:
+            with pytest.raises(scale.PlanError, match="write one term for each column"):
+                columns.train("dp=2", manual)
+        replace(columns, loss=masked(by_column)).check("dp=2", manual=True)
+
+    run(2, body)
+
+
+def test_a_sum_over_the_same_batch_on_all_ranks_is_refused():
+    def train(loss, manual, first=0):
+        running = scale.start("dp=2")
+        model, _ = running.shard(tower(), sgd, loss)
+        batch = next(iter(torch.utils.data.DataLoader(pairs()[first:], 7)))
+        return loss(model(batch[0]), batch[1]).backward() if manual else running.step(batch)
+
+    def body(rank):
+        for manual in False, True:
+            with pytest.raises(scale.PlanError, match="each sample would count 2 times.*run.batches"):
+                train(summed, manual)
+            train(summed, manual, first=7 * rank)
+            train(functional.mse_loss, manual)
+
+    run(2, body)
+
+
+def test_clipping_by_hand_uses_the_norms_of_whole_gradients():
+    def optimizer(params):
+        def clip(*_):
+            norm = sum(param.grad.norm().item() ** 2 for param in params) ** 0.5
+            for param in params:
+                param.grad.mul_(min(1, 0.1 / norm))
+
+        made = sgd(params)
+        made.register_step_pre_hook(clip)
+        return made
+
+    def body(rank):
+        case = Case(tower, pairs(), 7, functional.mse_loss, optimizer=optimizer, clip=0.1)
+        case.reference()
+        case.clip = None
+        for plan in "zero=1", "zero=3", "tp=2":
+            case.check(plan, manual=True)
+
+    run(2, body)
+
+
 def test_sums_and_batch_norm_equal_one_process():
     def body(rank):
         sums = Case(tower, pairs(), 7, summed)
@@ -110,7 +213,9 @@ def test_coupled_samples_are_refused():
     def body(rank):
         cases = {
             "contrastive|Contrastive": Case(tower, pairs(), 7, contrastive),
-            "neither a mean nor a sum": Case(tower, pairs(), 7, lambda *given: functional.mse_loss(*given).sqrt()),
+            "neither a mean nor a sum.*root mean": Case(
+                tower, pairs(), 7, lambda *given: functional.mse_loss(*given).sqrt()
+            ),
             "Mean of Topk": Case(tower, pairs(), 7, lambda y, t: (y - t).square().mean(1).topk(len(y) // 2)[0].mean()),
             "Std of": Case(tower, pairs(), 7, lambda y, t: functional.mse_loss(y, t) + y.std()),
             "depends on the other samples|statistics": Case(lambda: tower(Centre()), pairs(), 7, functional.mse_loss),

@@ -54,6 +54,8 @@ class EqualityChecks:
             if not self._trial.done and (microbatched or self._plan.dp > 1):
                 self._trial.run(batch, samples, max(pieces), forward, self._weighting.size)
                 self._weighting.rules.require_separable()
+                if self._weighting.batch is None:
+                    self._weighting.rules.require_distinct(batch, self._mesh["dp"].get_group())
 
     def after_update(self) -> None:
         """Compares the ranks after an optimizer step. This is a collective."""

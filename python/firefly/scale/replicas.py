@@ -49,8 +49,9 @@ def require_equal_replicas(parts: Sequence[nn.Module], plan: Plan, mesh: DeviceM
     # Under pp, the parameter may be on another stage.
     if name and any(gather(name in dict(named))):
         raise PlanError(
-            f"{name} differs between ranks after the optimizer's step, so they train different models. Change weights "
-            "and gradients in the same way on every rank, and clip with run.clip"
+            f"{name} differs between ranks after the optimizer's step, so they train different models. Compute "
+            "gradients with loss.backward(), because torch.autograd.grad does not combine those of the ranks. Change "
+            "weights and gradients in the same way on every rank"
         )
     if name:
         raise not_equal(

@@ -1,17 +1,23 @@
 """The decision how each term of a run's loss adds up over ranks and microbatches, or why it does not."""
 
-from collections.abc import Container, Sequence
+import math
+import re
+import zlib
+from collections.abc import Collection, Container, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
 from .plan import PlanError
-from .terms import Kind, Size, Term, find_terms, inputs_of
+from .terms import Kind, Size, Term, as_sum, find_terms, inputs_of, mask_share
+from .tree import local, tensors
 from .world import gather
 
 __all__ = ["Rules", "not_equal"]
+
+_WEIGHTED = re.compile("(Sum of Mul|Dot|Bmm) ")
 
 
 def not_equal(cause: str) -> PlanError:
@@ -44,23 +50,55 @@ class Rules:
         self, losses: Sequence[torch.Tensor], size: Size, problem: str | None, group: dist.ProcessGroup
     ) -> None:
         """Classifies new terms with what all ranks see. Raises on all ranks if one of them has a `problem`."""
-        terms = [term for loss in losses for term in self._find(loss, size) if term.kind is not Kind.CONSTANT]
-        mine = {term.name: _observe(term, size, len(terms)) for term in terms if term.name not in self.kinds}
-        everyone = gather((mine, problem), group)
-        for name in {name for theirs, _ in everyone for name in theirs}:
-            rows = [theirs[name] for theirs, _ in everyone if name in theirs]
-            kinds, counts, factors, shapes = (set(column) for column in zip(*rows, strict=True))
-            if len(shapes - {None}) > 1 and self.exact and not self.stated:
-                raise not_equal(f"the loss ({name}) is a mean that includes padding, and the ranks pad differently")
-            if len(factors) > 1 and kinds == {Kind.MEAN}:
-                # The script weighs the term itself, as by a task's share of the samples.
-                self.kinds[name] = Kind.SAMPLES
-            elif len(counts - {None}) > 1:
-                self.kinds[name] = Kind.MEAN
-            elif len(kinds) > 1 or Kind.UNCLEAR in kinds:
-                self.kinds[name] = Kind.UNCLEAR
+        new: dict[str, list[Term]] = {}
+        for term in (term for loss in losses for term in self._find(loss, size)):
+            if term.kind is not Kind.CONSTANT and term.name not in self.kinds:
+                new.setdefault(term.name, []).append(term)
+        everyone = gather(({name: _observe(alike, size) for name, alike in new.items()}, problem), group)
         if problem := next((theirs for _, theirs in everyone if theirs), None):
             raise not_equal(problem)
+        names = sorted({name for theirs, _ in everyone for name in theirs})
+        seen = {name: [theirs[name] for theirs, _ in everyone if name in theirs] for name in names}
+        kinds = {name: kind for name, rows in seen.items() if (kind := self._agreed(name, rows))}
+        if self.reduction == "sum" and Kind.UNCLEAR in kinds.values():
+            # The option answers the question about the unclear terms, and leaves the plain means beside them alone.
+            plain = [name for name in names if not name.startswith(("Div", "Sum")) and seen[name][0].kind is Kind.MEAN]
+            kinds = dict.fromkeys(plain, Kind.MEAN) | kinds
+        self.kinds |= kinds
+
+    def _agreed(self, name: str, rows: Sequence["_Observed"]) -> Kind | None:
+        """Returns the kind of a term, if what the ranks see of it says more than one rank's graph."""
+        kinds, counts, factors, shapes, sums, divisors, *_ = (set(column) for column in zip(*rows, strict=True))
+        if self.exact and not self.stated:
+            if len(shapes - {None}) > 1:
+                raise not_equal(f"the loss ({name}) is a mean that includes padding, and the ranks pad differently")
+            # A constant factor may equal the number of samples on some ranks, but then not on the others.
+            if None not in sums and self.reduction != "mean":
+                return Kind.SUM if Kind.SUM in sums else Kind.UNCLEAR
+            masked = [row.factor * row.share for row in rows if row.share]
+            by_mask = len(factors) > 1 and None not in [row.share for row in rows] and _all_close(masked)
+            if by_mask and all(row.recounted for row in rows):
+                return Kind.MEAN
+            # A divisor that equals a rank's number of samples is not listed.
+            if kinds == {Kind.MEAN} and (by_mask or not _all_close(divisors - {1})):
+                raise _coupled(name)
+        if len(factors) > 1 and kinds == {Kind.MEAN}:
+            # The script weighs the term itself, as by a task's share of the samples.
+            return Kind.SAMPLES
+        if len(counts - {None}) > 1:
+            return Kind.MEAN
+        return Kind.UNCLEAR if len(kinds) > 1 or Kind.UNCLEAR in kinds else None
+
+    def require_distinct(self, batch: Any, group: dist.ProcessGroup) -> None:
+        """Raises on all ranks if a sum would count one batch of the script's own loader once for each of them."""
+        if self.exact and group.size() > 1:
+            mine = [_checksum(each) for each in tensors(batch)] if Kind.SUM in self.kinds.values() else []
+            if all(mine and theirs == mine for theirs in gather(mine, group)):
+                raise PlanError(
+                    f"the loss is a sum over samples, and all {group.size()} data-parallel ranks have the same batch, so "
+                    f"each sample would count {group.size()} times. Divide the batches among the ranks with "
+                    "`for batch in run.batches(dataset, batch_size)`"
+                )
 
     def require_separable(self) -> None:
         """Raises if a trial has found a term that couples samples."""
@@ -83,11 +121,7 @@ class Rules:
         varied = self._constants.get(term.name, term.count) != term.count
         stayed = term.overruled and self._samples.get(term.name, -1) == term.count
         if kind is Kind.UNCLEAR or varied or stayed:
-            raise PlanError(
-                f"cannot tell whether the loss ({term.name}) is a mean or a sum: it is scaled by a number that may count "
-                'this rank\'s samples, or be the same for any number of them. Pass `reduction="mean"` or '
-                '`reduction="sum"` to run.shard'
-            )
+            raise _unclear(term.name)
         if kind is Kind.SUM:
             return replace(term, kind=kind, count=None)
         if self.stated or kind is not Kind.MEAN or term.count is None:
@@ -101,7 +135,9 @@ class Rules:
             return self.compiled
         if self.reduction == "sum" and term.kind is not Kind.COUPLED:
             return Kind.SUM
-        if term.kind in (Kind.SUM, Kind.UNCLEAR) and (self.reduction or self.stated or not self.exact):
+        # The graph does not show what the weights of a weighted mean were divided by.
+        averaged = self.reduction and not (term.kind is Kind.UNCLEAR and _WEIGHTED.match(term.name))
+        if term.kind in (Kind.SUM, Kind.UNCLEAR) and (averaged or self.stated or not self.exact):
             return Kind.MEAN
         if term.kind is Kind.SUM:
             self._constants[term.name] = term.count
@@ -111,18 +147,73 @@ class Rules:
 
 
 def _coupled(name: str) -> PlanError:
-    return not_equal(
-        f"a term of the loss ({name}) is neither a mean nor a sum over samples. Contrastive losses, statistics of the "
-        "batch, means over padding and masked means with a hidden count are such terms; for the last, pass the count as "
-        "`weight=lambda batch: ...` to run.shard"
-    )
+    if re.match("(Sqrt|Log|Exp|Pow|Abs|Clamp) of", name):
+        reason = (
+            "It applies a function to the loss of the whole batch, as a root mean squared error does, and each part "
+            "knows only its own loss; apply the function to each sample's loss, or only to the value that you log"
+        )
+    elif re.match("(Mean|Sum) of (Div|Mul) of (Mean|Sum) ", name):
+        reason = (
+            "It may divide each column by its own count; write one term for each column, as in "
+            "`sum(loss[:, i].sum() / mask[:, i].sum().clamp(min=1) for i in range(n)) / n`"
+        )
+    else:
+        reason = (
+            "Contrastive losses, statistics of the batch, means over padding and masked means with a hidden count are "
+            "such terms; for the last, pass the count as `weight=lambda batch: ...` to run.shard"
+        )
+    return not_equal(f"a term of the loss ({name}) is neither a mean nor a sum over samples. {reason}")
 
 
-def _observe(term: Term, size: Size, terms: int) -> tuple[Any, ...]:
-    """Returns what the ranks compare: a term's kind, count and factor, and the shape of a sample in a plain mean."""
+def _unclear(name: str) -> PlanError:
+    if _WEIGHTED.match(name):
+        reason = (
+            "its weights may have been divided by their sum on this rank. If so, pass that sum to run.shard, as in "
+            '`weight=lambda batch: batch["mask"].sum()`. If not, pass `reduction="sum"`'
+        )
+    else:
+        reason = (
+            "it is scaled by a number, or repeated a number of times, that may count this rank's samples, or be the same "
+            'for any number of them. Pass `reduction="mean"` or `reduction="sum"` to run.shard: a sum grows with the '
+            "batch size, and a mean does not. For a mean over a mask, pass its count as `weight=lambda batch: ...` instead"
+        )
+    return PlanError(f"cannot tell whether the loss ({name}) is a mean or a sum: {reason}")
+
+
+class _Observed(NamedTuple):
+    """What the ranks compare of a term."""
+
+    kind: Kind
+    divided_by: float | None
+    factor: float
+    sample_shape: tuple[int, ...] | None
+    as_sum: Kind | None
+    divisor: float
+    share: float | None
+    recounted: bool
+
+
+def _observe(alike: Sequence[Term], size: Size) -> _Observed:
+    term = alike[-1]
     plain = term.kind is Kind.MEAN and not term.name.startswith(("NllLoss", "Div", "Sum"))
     shape = inputs_of(term.node)[0] if plain else ()
     of_sample = tuple(shape[1:]) if size.samples > 1 and shape[:1] == (size.samples,) else None
-    if term.kind is Kind.MEAN and terms == 1 and term.factor == size.samples > 1:
-        return Kind.UNCLEAR, None, 1.0, of_sample
-    return term.kind, term.count, term.factor, of_sample
+    return _Observed(
+        term.kind,
+        term.count,
+        term.factor,
+        of_sample,
+        as_sum(alike, size),
+        term.divisor,
+        mask_share(term),
+        term.recounted,
+    )
+
+
+def _all_close(values: Collection[float]) -> bool:
+    return not values or math.isclose(min(values), max(values), rel_tol=1e-4)
+
+
+def _checksum(tensor: torch.Tensor) -> int:
+    values = local(tensor).detach().to_dense().cpu().flatten().contiguous()
+    return zlib.crc32(values.view(torch.uint8).numpy().data) if values.numel() else 0

@@ -348,7 +348,7 @@ class Run:
     def clip(self, most: float, model: nn.Module | None = None) -> torch.Tensor:
         """Clips the global gradient norm to `most`, and returns the norm before clipping.
 
-        torch's `clip_grad_norm_` sees only one rank's gradients.
+        With `pp`, torch's `clip_grad_norm_` sees only one rank's stages.
 
         model  one of several models that `shard` returned; by default all together
         """

@@ -24,6 +24,7 @@ from .methods import route_methods
 from .plan import Plan, PlanError
 from .routers import observe_routers
 from .tensor import explain_errors, full_tensors, parallelize, place_gradients, replicate_inputs
+from .tensor_ops import complete_numbers
 from .tensor_plan import parameter_dims
 from .transforms import autocast_forward, check_recompute, disable_cache, fsdp_policies, keep_master_weights, recompute
 from .tree import Flat
@@ -62,6 +63,7 @@ class Sharder:
     def shard(self, module: nn.Module) -> nn.Module:
         """Returns `module` with only this rank's shards. Weights on the meta device are created on the way."""
         plan, tensor_mesh = self.plan, self._tensor_mesh
+        complete_numbers()
         if self._experts is not None:
             shard_experts(module, self._experts)
         if plan.pp == 1 and (self._zero or tensor_mesh is not None or plan.precision != "auto"):

@@ -15,7 +15,7 @@ from torch.distributed.tensor._utils import compute_local_shape_and_global_offse
 from torch.distributed.tensor.experimental import implicit_replication
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-__all__ = ["enable", "from_shard", "sequence_placement"]
+__all__ = ["complete_numbers", "enable", "from_shard", "sequence_placement"]
 
 aten = torch.ops.aten
 
@@ -68,6 +68,12 @@ def enable(mesh: DeviceMesh) -> None:
     if mesh.device_type == "cpu":
         dtensor_random._rng_tracker = _CpuRandom()  # type: ignore[assignment]
         dispatcher._custom_op_handlers.update(dict.fromkeys(_CPU_ATTENTION, _cpu_attention))
+
+
+def complete_numbers() -> None:
+    """Makes `item()` a collective for a reduction of shards, such as a gradient's norm. torch returns one shard's value."""
+    dispatcher: Any = DTensor._op_dispatcher
+    dispatcher._custom_op_handlers[aten._local_scalar_dense.default] = lambda _, args, kwargs: _gathered(args[0]).item()
 
 
 def _only_replicated(schema: OpSchema) -> list[tuple[Any, ...]]:

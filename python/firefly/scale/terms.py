@@ -2,11 +2,11 @@
 
 import math
 import re
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import cached_property, partial
-from itertools import combinations, islice
+from itertools import combinations, islice, takewhile
 from typing import Any
 
 import torch
@@ -14,10 +14,22 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.overrides import TorchFunctionMode
 
-__all__ = ["Kind", "Scalars", "Size", "Term", "find_terms", "inputs_of", "is_regulariser", "number", "walk"]
+__all__ = [
+    "Kind",
+    "Scalars",
+    "Size",
+    "Term",
+    "as_sum",
+    "find_terms",
+    "inputs_of",
+    "is_regulariser",
+    "mask_share",
+    "number",
+    "walk",
+]
 
 _MEAN_REDUCTION, _SUM_REDUCTION = 1, 2
-_REDUCTIONS = re.compile("Sum|Nansum|Mean|Dot|.*Loss|BinaryCrossEntropy")
+_REDUCTIONS = re.compile("Sum|Nansum|Mean|Dot|Bmm|.*Loss|BinaryCrossEntropy")
 _NONLINEAR = re.compile(
     "(Pow|Sqrt|Rsqrt|Log|Log1P|Log2|Log10|Exp|Clamp.*|Abs|Relu|Tanh|Sigmoid|Softplus|Reciprocal|Maximum|Minimum)Back"
 )
@@ -25,9 +37,10 @@ _ORDER_STATISTICS = re.compile("(Max|Min|Amax|Amin|Median)Back")
 _STATISTICS = re.compile("(Std|Var|Logsumexp|Prod|Norm|LinalgVectorNorm)Back")
 _IN_REGULARISERS = re.compile(
     "(Add|Sub|Rsub|Mul|Div|Neg|Pow|Sqrt|Abs|Log|Log1P|Exp|Softplus|Relu|Sum|Mean|Mm|Norm|LinalgVectorNorm|MseLoss|Cat"
-    "|Std|Var|Sigmoid|Tanh|Reciprocal|Select|Slice|Unbind|Squeeze|Unsqueeze"
+    "|Std|Var|Sigmoid|Tanh|Reciprocal|Select|Slice|Unbind|Squeeze|Unsqueeze|Dot|Bmm"
     "|Stack|View|UnsafeView|ReshapeAlias|T|Transpose|Permute|ToCopy|Clone|Redistribute|_ToTorchTensor)Back"
 )
+_LAYERS = re.compile("(Addmm|Mm|Mv|Bmm|Convolution|Stack|Cat)Back")
 
 
 class Kind(Enum):
@@ -73,6 +86,12 @@ class Term:
     """Its product with a learned factor, whose gradient needs the term's weight as well."""
     overruled: bool = False
     """Whether the graph alone suggests another kind."""
+    power: int = 0
+    """How often it was multiplied by a count of its samples, less how often it was divided by their number."""
+    divisor: float = 1.0
+    """The product of the other numbers that it was divided by, which `factor` includes."""
+    recounted: bool = False
+    """Whether `count` includes a divisor, as in `(loss * mask).mean() / mask.mean()`."""
 
     @cached_property
     def name(self) -> str:
@@ -133,7 +152,7 @@ def find_terms(
             for term in terms or ():
                 if term.node is node:
                     kind = term.kind if term.kind is Kind.CONSTANT else kinds.get(term.name, term.kind)
-                    term = Term(node, kind, term.count, owner=owner, overruled=kind is not term.kind)
+                    term = replace(term, kind=kind, owner=owner, overruled=kind is not term.kind)
                 found.append(replace(term, owner=owner) if term.product is node else term)
     return found
 
@@ -172,9 +191,28 @@ def _terms_at(node: Any, size: Size, below: Callable[[Any], list[Term]]) -> list
         if scaled and (scaled.kind is not Kind.SUM or all(term.kind is Kind.SUM for term in terms)):
             return [scaled if len(sums) == len(terms) else Term(node, Kind.UNCLEAR)]
     value = abs(number(operand))
-    if name.startswith("Div"):
-        return _averaged(node, terms, value, size)
-    return [replace(term, factor=term.factor * value) for term in terms if value]
+    if name.startswith("Mul"):
+        return [_multiplied(term, operand, value, size) for term in terms if value]
+    may_be_mean = value <= 1 or (isinstance(operand, torch.Tensor) and operand.is_floating_point())
+    if may_be_mean and len(terms) == 1 and (term := terms[0]).kind is Kind.MEAN and term.name.startswith("Mean"):
+        # This count is right for a divisor that is a mean over the same elements, and for a constant.
+        terms = [replace(term, count=term.count and term.count * value, recounted=True)]
+        if not value:
+            _without_nan(node)
+    return _averaged(node, terms, value, size)
+
+
+def _multiplied(term: Term, operand: Any, value: float, size: Size) -> Term:
+    # A gradient scaler's factor is a tensor with a power of two.
+    scaler = isinstance(operand, torch.Tensor) and operand.is_floating_point() and math.frexp(value)[0] == 0.5
+    counts = value > 1 and value in (size.samples, term.count) and not scaler
+    reciprocal = size.samples > 1 and math.isclose(value * size.samples, 1, rel_tol=1e-6)
+    return replace(term, factor=term.factor * value, power=term.power + counts - reciprocal)
+
+
+def _without_nan(node: Any) -> None:
+    """The gradient of 0 / 0 is NaN, even with a weight of zero."""
+    node.register_hook(lambda grads, _: tuple(each if each is None else each.nan_to_num() for each in grads))
 
 
 def _reduction(node: Any, shape: torch.Size, size: Size) -> Term:
@@ -188,12 +226,10 @@ def _reduction(node: Any, shape: torch.Size, size: Size) -> Term:
         _ranks_samples(each, size) for each in islice(_chain(source), 3)
     ):
         return Term(node, Kind.COUPLED)
-    if (mean or total) and source.name() in ("MeanBackward1", "SumBackward1"):
-        (before,) = inputs_of(source)
-        # The dimensions are stored as unsigned integers.
-        dims = [(dim - (dim >> 63 << 64)) % max(len(before), 1) for dim in source._saved_dim or ()]
-        if 0 in dims and before[:1] == (size.samples,):
-            return Term(node, Kind.SAMPLES if source.name().startswith("Mean") else Kind.SUM)
+    if (mean or total) and _first_dimension(source, "Mean", "Sum")[:1] == (size.samples,):
+        return Term(node, Kind.SAMPLES if source.name().startswith("Mean") else Kind.SUM)
+    if (mean or total) and (columns := _scaled_columns(node, shape, size)):
+        return columns
     if mean:
         return Term(node, Kind.MEAN, shape.numel())
     if total and source.name().startswith(("DivBack", "MulBack")) and (operand := _operand(source)) is not None:
@@ -204,7 +240,79 @@ def _reduction(node: Any, shape: torch.Size, size: Size) -> Term:
             return Term(node, Kind.UNCLEAR)
     if total or reduction == _SUM_REDUCTION:
         return Term(node, Kind.SUM)
-    return Term(node, Kind.COUPLED if _ORDER_STATISTICS.match(name) else Kind.UNCLEAR if "Dot" in name else Kind.LABELS)
+    if name.startswith(("DotBack", "BmmBack")):
+        # An operand without a gradient may hold weights that were divided by their sum.
+        return Term(node, Kind.SUM if len(inputs_of(node)) > 1 else Kind.UNCLEAR)
+    return Term(node, Kind.COUPLED if _ORDER_STATISTICS.match(name) else Kind.LABELS)
+
+
+def _first_dimension(node: Any, *operations: str) -> tuple[int, ...]:
+    """Returns the shape of a node's input if the node applies one of `operations` along its first dimension."""
+    dims = getattr(node, "_saved_dim", None) if node.name().partition("Backward")[0] in operations else None
+    if dims is None:
+        return ()
+    (shape,) = inputs_of(node)
+    # The dimensions are stored as unsigned integers.
+    signed = (dim - (dim >> 63 << 64) for dim in ([dims] if isinstance(dims, int) else dims))
+    return tuple(shape) if shape and any(dim % len(shape) == 0 for dim in signed) else ()
+
+
+def _scaled_columns(node: Any, shape: torch.Size, size: Size) -> Term | None:
+    """Classifies a reduction of sums or means over the samples, each of which has its own factor or divisor."""
+    scaling = _source(node)
+    if not scaling.name().startswith(("DivBack", "MulBack")) or size.samples == 1:
+        return None
+    columns = _source(scaling)
+    before = _first_dimension(columns, "Mean", "Sum")
+    # In a model that puts time first, the result has one element for each sample.
+    if not before or before[0] % size.samples or (size.samples in shape and before[0] != size.samples):
+        return None
+    if not isinstance(operand := _operand(scaling), torch.Tensor) or operand.numel() == 1:
+        return None
+    if columns.name().startswith("Sum"):
+        if size.samples in shape or scaling.name().startswith("Mul"):
+            return Term(node, Kind.UNCLEAR)
+        return Term(node, Kind.COUPLED)
+    # The ranks compare this number, to find out whether the operand is a constant.
+    checksum = number((operand.flatten() * torch.linspace(1, 2, operand.numel(), device=operand.device)).sum())
+    return Term(node, Kind.MEAN, before[0], divisor=checksum)
+
+
+def as_sum(alike: Sequence[Term], size: Size) -> Kind | None:
+    """Returns SUM or UNCLEAR if the terms of one name look like means, but are or may be a sum over the samples."""
+    term = alike[0]
+    if term.kind not in (Kind.MEAN, Kind.LABELS):
+        return None
+    rows = _row_of(term.node, size)
+    if term.name.startswith("Div") and len({each.count for each in alike}) == 1:
+        # The samples' sums share one count.
+        rows = ()
+    if rows and (len(alike) > 1 or "Unbind" in term.name):
+        if all(each.power < 0 for each in alike):
+            return None
+        # The loop may also run over time steps or heads, and the divisor may be a count.
+        unclear = size.samples in rows[1:] or any(each.divisor != 1 for each in alike)
+        return Kind.UNCLEAR if unclear else Kind.SUM
+    # A loop may also call the model for each sample.
+    singles = len(alike) == size.samples > 2 and all(each.count == 1 and not each.power for each in alike)
+    return Kind.UNCLEAR if singles or any(each.power > 0 for each in alike) else None
+
+
+def _row_of(node: Any, size: Size) -> tuple[int, ...]:
+    """Returns the shape of the tensor of which a node uses only one sample, as in a Python loop over the batch."""
+    for each in islice(takewhile(lambda each: not _LAYERS.match(each.name()), _chain(node)), 12):
+        if (shape := _first_dimension(each, "Select", "Unbind"))[:1] == (size.samples,):
+            source = _source(each)
+            other = source.name().startswith("Stack") or _first_dimension(source, "Mean", "Sum")
+            return () if other or size.samples == 1 == math.prod(shape[1:2]) else shape
+    return ()
+
+
+def mask_share(term: Term) -> float | None:
+    """Returns the mean of the mask in a term such as `(loss * mask).mean()`."""
+    source = _source(term.node) if term.node.name().startswith("MeanBack") else None
+    mask = _operand(source) if source and source.name().startswith("MulBack") else None
+    return number(mask.float().mean()) if isinstance(mask, torch.Tensor) else None
 
 
 def _ranks_samples(node: Any, size: Size) -> bool:
@@ -220,8 +328,7 @@ def _scaled_sum(node: Any, operand: Any, shape: torch.Size, size: Size) -> Term 
     divides, value = node.name().startswith("Div"), number(operand)
     count = value if divides or not value else round(1 / value, 3)
     if divides and not count:
-        # The gradient of 0 / 0 is NaN, even with a weight of zero.
-        node.register_hook(lambda grads, _: tuple(each if each is None else each.nan_to_num() for each in grads))
+        _without_nan(node)
     if divides and (isinstance(operand, torch.Tensor) or not count):
         # Scripts clamp a count of zero.
         return Term(node, Kind.MEAN, count if size.labels or count > 1 else 0.0)
@@ -243,7 +350,10 @@ def _averaged(node: Any, terms: list[Term], divisor: float, size: Size) -> list[
     alike = len(terms) == divisor == size.samples and len({term.name for term in terms}) == 1
     if alike and (size.samples > 2 or re.search("Select|Unbind", terms[0].name)):
         return [Term(node, Kind.SAMPLES)]
-    return [replace(term, factor=term.factor / (divisor or 1)) for term in terms]
+    terms = [replace(term, factor=term.factor / (divisor or 1)) for term in terms]
+    if divisor == size.samples:
+        return [replace(term, power=term.power - 1) for term in terms]
+    return [replace(term, divisor=term.divisor * divisor) for term in terms]
 
 
 def is_regulariser(root: Any) -> bool:
@@ -258,7 +368,8 @@ def is_regulariser(root: Any) -> bool:
             return False
         # An operand without a gradient is data if it is multiplied as a matrix, or enlarges the result.
         if len(shapes := inputs_of(node)) < len(node.next_functions) and (
-            node.name().startswith("Mm") or torch.Size(node._input_metadata[0].shape).numel() > shapes[0].numel()
+            node.name().startswith(("Mm", "Bmm", "Dot"))
+            or torch.Size(node._input_metadata[0].shape).numel() > shapes[0].numel()
         ):
             return False
     return True

@@ -260,7 +260,7 @@ class Weighting:
             size = self.size(*self.batch)
         else:
             size = self.call_size(self._arguments, self.batch[1] if self.batch else count_samples(self._arguments))
-        if self._examines():
+        if examines := self._examines():
             problem = self._outputs.coupling(losses, size.samples) if self.rules.exact else None
             self.examined += 1
             # The ranks of a reproducible run have different numbers of microbatches.
@@ -270,6 +270,8 @@ class Weighting:
         else:
             size = replace(size, settled=True)
         terms = [term for loss in losses for term in self.rules.terms(loss, size)]
+        if examines and self.batch is None:
+            self.rules.require_distinct(self._arguments, self._group)
         weighted = self._weigh(terms)
         self.weight = next((weight for _, weight in weighted), 0.0)
         with ExitStack() as hooks:
