@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
@@ -103,6 +104,9 @@ class Run:
         self._stopping = False
         self._updates = 0
         self._rates: list[Any] = []
+        # The modules of all models, before and after sharding, and the script's other state by its checkpoint name.
+        self._sharded = WeakSet[nn.Module]()
+        self._found: dict[str, Any] = {}
         self._outside = OutsideParameters()
         self._rank, self._group = self.mesh["dp"].get_local_rank(), self.mesh["dp"].get_group()
         self._seed = Seed(plan.seed)
@@ -184,6 +188,7 @@ class Run:
 
             stored = Pretrained(model, pretrained)
         broadcast_weights(model)
+        self._sharded.update(model.modules())
         self._weighting.stated = weight or self._weighting.stated
         rules = self._weighting.rules
         rules.stated, rules.reduction = self._weighting.stated is not None, reduction or rules.reduction
@@ -206,6 +211,7 @@ class Run:
             worker = Worker(model, self.plan, loss)
         if stored:
             stored.load(model)
+        self._sharded.update(module for part in (model, *parts) for module in part.modules())
         names = names_of(parts)
         made = optimizer(Parameters(names))
         gradients = Gradients(parts, self.plan, self._group, self.device, self._weighting, made)
@@ -253,7 +259,7 @@ class Run:
         checkpoints  a directory or `firefly.checkpoint.Checkpoints`. Without it, a restarted run begins at step 0
         every        steps between checkpoints. The run also saves at the end, and when the job is preempted
         also         other state to save, by name: tensors, or objects with `state_dict()` and `load_state_dict()`.
-                     Schedulers, gradient scalers and `AveragedModel` are saved without it
+                     Schedulers, gradient scalers, random generators and modules that change are saved without it
         loader       arguments of `firefly.data.Batches`: `num_workers`, `collate_fn`, ...
         """
         outer, this = self._loop, object()
@@ -268,7 +274,7 @@ class Run:
         extra = {**(also or {}), **({"reproducible": reproducible.conditions} if reproducible else {})}
         state: dict[str, Any] = {"data": data, **({"also": extra} if extra else {}), **self._state()}
         if checkpoints is not None:
-            state |= self._unnamed_state(also)
+            state |= self._unnamed_state(also, [dataset, *loader.values()])
         models = [trained.gradients for trained in self._trained]
         cursor = Cursor() if evaluation else self._cursor(dataset, checkpoints, loader.get("shuffle"))
         checkpointer = None if outer else cursor.resume(data, checkpoints, every, state, not self._steps_in_backward)
@@ -417,13 +423,15 @@ class Run:
             for name, value in (("model", trained.model), ("optimizer", trained.optimizer))
         }
 
-    def _unnamed_state(self, also: Mapping[str, Any] | None) -> dict[str, Any]:
+    def _unnamed_state(self, also: Mapping[str, Any] | None, loading: Sequence[Any]) -> dict[str, Any]:
         """Returns the state that the script need not name, by its names in a checkpoint."""
-        from .resume import FoundState, PendingGradients, RateHistory
+        from .resume import ChangedModules, FoundState, Generators, PendingGradients, RateHistory
 
         found = FoundState([trained.optimizer for trained in self._trained], also or {})
         self._rates += [RateHistory(trained.optimizer) for trained in self._trained[len(self._rates) :]]
-        state: dict[str, Any] = {"found": found}
+        self._found.setdefault("modules", ChangedModules()).find(self._sharded, also or {})
+        self._found.setdefault("generators", Generators()).find(loading)
+        state: dict[str, Any] = {"found": found, **self._found}
         for number, (trained, rates) in enumerate(zip(self._trained, self._rates, strict=True), 1):
             rates.enforced = also is None and not found.has_scheduler
             state[_nth("rates", number)] = rates
