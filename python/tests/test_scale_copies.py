@@ -1,4 +1,4 @@
-"""Copies of a model and the script's own generators. The oracle is plain torch."""
+"""Copies of a model, the script's own generators, and loops that need whole parameters. The oracle is plain torch."""
 
 import copy
 import random
@@ -11,6 +11,7 @@ from firefly import scale
 from harness import run
 from torch import nn
 from torch.nn import functional
+from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader, TensorDataset
 
 INPUTS, TARGETS = torch.randn(2, 12, 4, generator=torch.Generator().manual_seed(1))
@@ -101,3 +102,83 @@ def test_an_average_and_generators_resume_on_other_ranks(tmp_path):
     run(1, without_average)
     stored = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
     assert b"averages/0" in stored and b"teacher" not in stored
+
+
+def averaged(plan, early, middle=nn.Identity, directory=None):
+    running, model = start(plan), net(middle)
+    average = AveragedModel(model) if early else None
+    model, optimizer = running.shard(model, sgd)
+    average, copies = average or AveragedModel(model), []
+    for inputs, target in epoch(running, checkpoints=directory):
+        update(optimizer, functional.mse_loss(model(inputs), target))
+        average.update_parameters(model)
+        copies += [] if early else [copy.deepcopy(model), copy.deepcopy(getattr(model, "module", model))]
+    if copies:
+        model.load_state_dict(copy.deepcopy(copies[0]).state_dict())
+    return outputs(average, *copies, model)
+
+
+def test_a_model_is_copied_after_sharding(tmp_path):
+    def body(rank):
+        wanted = averaged(None, False, nn.BatchNorm1d)
+        torch.testing.assert_close(averaged("dp=2", False, nn.BatchNorm1d, tmp_path), wanted)
+        torch.testing.assert_close(averaged("tp=2", False), averaged(None, False))
+        with pytest.raises(scale.PlanError, match="cannot copy a model .* before run.shard"):
+            averaged("zero=1", False)
+        return wanted[0]
+
+    wanted = run(2, body)[0]
+    (resumed,) = run(1, lambda rank: averaged("", False, nn.BatchNorm1d, tmp_path)[0])
+    torch.testing.assert_close(resumed, wanted)
+
+
+def test_an_averaged_model_follows_sharded_parameters():
+    def body(rank):
+        for plan in "zero=3", "tp=2":
+            torch.testing.assert_close(averaged(plan, True), averaged(None, True))
+        average = AveragedModel(net())
+        model, _ = scale.start("pp=2").shard(net(), sgd)
+        with pytest.raises(scale.PlanError, match="only some of the model's parameters.*also="):
+            average.update_parameters(model)
+        with pytest.raises(scale.PlanError, match="cannot copy a model"):
+            copy.deepcopy(model)
+
+    run(2, body)
+
+
+def weight_penalty(model, inputs, output):
+    return sum(param.square().sum() for param in model.parameters())
+
+
+def gradient_penalty(model, inputs, output):
+    return torch.autograd.grad(output.sum(), inputs, create_graph=True)[0].square().mean()
+
+
+@pytest.mark.parametrize(
+    ("penalty", "plans", "text"),
+    [(weight_penalty, ["zero=3", "tp=2"], "weight_decay"), (gradient_penalty, ["zero=1", "zero=3"], "gradient penalty")],
+)
+def test_a_penalty_that_needs_whole_parameters_is_refused(penalty, plans, text):
+    def train(plan):
+        running = scale.start(plan)
+        model, optimizer = running.shard(net(), sgd)
+        for inputs, target in epoch(running):
+            output = model(inputs.requires_grad_())
+            update(optimizer, functional.mse_loss(output, target) + penalty(model, inputs, output))
+
+    def body(rank):
+        for plan in plans:
+            with pytest.raises(scale.PlanError, match=text):
+                train(plan)
+
+    run(2, body)
+
+
+def test_adafactor_is_refused_with_sharded_parameters():
+    def body(rank):
+        scale.start("dp=2").shard(net(), torch.optim.Adafactor)
+        for plan in "zero=1", "tp=2":
+            with pytest.raises(scale.PlanError, match="Adafactor cannot update sharded parameters.*AdamW"):
+                scale.start(plan).shard(net(), torch.optim.Adafactor)
+
+    run(2, body)

@@ -40,6 +40,10 @@ class BatchNorms:
             if type(module).forward in (_BatchNorm.forward, nn.SyncBatchNorm.forward):
                 module.forward = partial(self._forward, name, module, module.forward)  # type: ignore[method-assign]
 
+    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
+        """A copy of the model also normalises over the global batch."""
+        return self
+
     def _forward(self, name: str, module: Any, forward: Callable[..., Any], input: torch.Tensor) -> torch.Tensor:
         if not module.training and (module.running_mean is not None or not torch.is_grad_enabled()):
             return forward(input)

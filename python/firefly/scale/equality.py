@@ -8,7 +8,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from .ddp import DistributedDataParallel, inner
-from .methods import pending_call
+from .methods import only_for, pending_call
 from .plan import Plan
 from .replicas import require_equal_replicas, require_same_batch
 from .router_loss import share_router_load
@@ -43,7 +43,7 @@ class EqualityChecks:
                     # Copying rank 0's buffers would hide that they differ, and overwrite each rank's own state.
                     part.broadcast_buffers = False
         if plan.pp == 1 and (self._trial or self._compare_batch):
-            parts[0].register_forward_pre_hook(self._before_forward, with_kwargs=True, prepend=True)
+            parts[0].register_forward_pre_hook(only_for(parts[0], self._before_forward), with_kwargs=True, prepend=True)
 
     def before_step(self, batch: Any, samples: int, pieces: Sequence[int], forward: Forward) -> None:
         """Checks a batch of `Run.step`, whose microbatches have `pieces` samples. This is a collective."""

@@ -13,6 +13,7 @@ from torch.distributed.fsdp import FSDPModule
 
 from .ddp import DistributedDataParallel, inner
 from .experts import divided_experts, expert_loads
+from .methods import only_for
 from .plan import Plan, PlanError
 from .shard import unsharded_parameters
 from .tree import in_backward, local, on_backward
@@ -65,8 +66,8 @@ class Gradients:
         if plan.pp > 1:
             return
         model = inner(parts[0])
-        model.register_forward_hook(weighting.after_forward, with_kwargs=True)
-        model.register_forward_hook(lambda module, args, output: on_backward(output, lambda _: self.begin()))
+        model.register_forward_hook(only_for(model, weighting.after_forward), with_kwargs=True)
+        model.register_forward_hook(only_for(model, lambda _, args, out: on_backward(out, lambda _: self.begin())))
         if plan.zero and len(self._units) > 1:
             for unit, name in self._units.items():
                 unit.register_forward_pre_hook(partial(self._record_call, name), prepend=True)

@@ -4,11 +4,12 @@ from collections.abc import Callable, Sequence
 from functools import partial, update_wrapper
 from typing import Any
 
+import torch
 from torch import nn
 
 from .plan import PlanError
 
-__all__ = ["pending_call", "route_methods", "wrap_method"]
+__all__ = ["only_for", "pending_call", "route_methods", "wrap_method"]
 
 
 def wrap_method(module: nn.Module, name: str, wrapper: Callable[..., Any], *bound: Any) -> None:
@@ -17,6 +18,11 @@ def wrap_method(module: nn.Module, name: str, wrapper: Callable[..., Any], *boun
     A closure would make a deep copy of the module, such as an `AveragedModel`, compute with the original's weights."""
     method = getattr(module, name)
     setattr(module, name, update_wrapper(partial(wrapper, *bound, method), method))
+
+
+def only_for(module: nn.Module, hook: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns a hook that a deep copy of `module` neither copies nor runs."""
+    return torch.compiler.disable(lambda called, *args: hook(called, *args) if called is module else None)
 
 
 def route_methods(model: nn.Module, names: Sequence[str]) -> None:

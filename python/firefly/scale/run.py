@@ -20,6 +20,7 @@ from firefly.data_read import read_samples
 
 from .backward import InBackward
 from .canonical import Reproducible, digest
+from .copies import gather_for_averages, refuse_copy
 from .ddp import inner
 from .equality import EqualityChecks
 from .experts import balance as balance_experts
@@ -204,6 +205,7 @@ class Run:
             parts = self.parts = [sharder.shard(part) for part in pipeline.split(self, model)]
             self._pipeline = pipeline.Pipeline(self, loss)
             model = self._pipeline.model
+            vars(model)["__deepcopy__"] = refuse_copy
         else:
             model = sharder.shard(model)
             parts = [model]
@@ -212,6 +214,8 @@ class Run:
         if stored:
             stored.load(model)
         self._sharded.update(module for part in (model, *parts) for module in part.modules())
+        if self.plan.zero or self.plan.tensor_ranks * self.plan.pp * self.plan.ep > 1:
+            gather_for_averages()
         names = names_of(parts)
         made = optimizer(Parameters(names))
         gradients = Gradients(parts, self.plan, self._group, self.device, self._weighting, made)
@@ -231,6 +235,11 @@ class Run:
         made.register_step_post_hook(lambda *_: self._after_update(gradients, checks))
         if self._reproducible:
             self._reproducible.attach(model, made)
+        if isinstance(made, torch.optim.Adafactor) and (self.plan.tp > 1 or (self.plan.zero and self.plan.dp > 1)):
+            raise PlanError(
+                "torch's Adafactor cannot update sharded parameters, because it needs the norms of whole rows and "
+                "columns. Remove `zero` and `tp` from the plan, or use another optimizer, such as AdamW"
+            )
         passes = Passes(
             parts, worker or self._pipeline, self._weighting, self.mesh, self.device, self._steps_in_backward
         )

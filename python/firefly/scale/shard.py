@@ -14,6 +14,7 @@ from torch.distributed.tensor import DTensor
 
 from firefly._torch_versions import since
 
+from .copies import Replicated, refuse_copy
 from .ddp import DistributedDataParallel, inner
 from .experts import check_experts, ddp_ignored, divided_experts, shard_experts, without_experts
 from .fp8 import Float8
@@ -82,6 +83,8 @@ class Sharder:
         for name in [*units, ""]:
             self._shard_unit(modules[name], name, unsharded)
         observe_routers(module, self._device)
+        if self._zero or plan.ep > 1 or (tensor_mesh is not None and plan.dp > 1):
+            vars(module)["__deepcopy__"] = refuse_copy
         if tensor_mesh is not None:
             explain_errors(module, f"{plan.tensor_dim}={plan.tensor_ranks}")
             if plan.pp == 1:
@@ -105,9 +108,7 @@ class Sharder:
         """Wraps a module in DDP."""
         DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(module, ddp_ignored(module))
         group = self._mesh["dp"].get_group()
-        model = DistributedDataParallel(module, process_group=group, init_sync=False, gradient_as_bucket_view=True)
-        model.allows_unused = True
-        return model
+        return Replicated(module, process_group=group, init_sync=False, gradient_as_bucket_view=True)
 
     def _shard_unit(self, unit: nn.Module, name: str, unsharded: set[nn.Parameter]) -> None:
         plan = self.plan

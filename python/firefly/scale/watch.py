@@ -1,17 +1,20 @@
 """The check that stops a run before an optimizer step with non-finite gradients, and names their origin."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.tensor import DTensor
 
 from .ddp import inner
+from .plan import PlanError
 from .tree import local, tensors
 from .world import gather
 
-__all__ = ["GradientCheck", "NotFinite", "Parameters", "names_of"]
+__all__ = ["GradientCheck", "NotFinite", "Parameters", "explained_backward", "names_of"]
 
 
 def names_of(parts: Iterable[nn.Module]) -> dict[nn.Parameter, str]:
@@ -27,6 +30,26 @@ class Parameters(list[nn.Parameter]):
     def __init__(self, names: dict[nn.Parameter, str]) -> None:
         super().__init__(param for param in names if param.requires_grad)
         self.names = names
+
+
+@contextmanager
+def explained_backward(losses: Any) -> Iterator[None]:
+    """Explains the failures of a backward pass whose loss needs parameters that are sharded."""
+    try:
+        yield
+    except (RuntimeError, AssertionError) as error:
+        if any(isinstance(loss, DTensor) and not loss.ndim for loss in tensors(losses)):
+            raise PlanError(
+                "backward() failed, because the loss uses sharded parameters outside the model's forward, as a weight "
+                "penalty does. Use the optimizer's `weight_decay`, add the penalty's gradient to `param.grad` after "
+                "backward(), or use a plan with only `dp` and at most zero=2"
+            ) from error
+        if "out of bounds for storage of size 0" in str(error):
+            raise PlanError(
+                "backward() needs weights that `zero` has freed after an earlier pass, as with a gradient penalty "
+                "(`create_graph=True`). Use a plan with only `dp`"
+            ) from error
+        raise
 
 
 class NotFinite(ArithmeticError):

@@ -22,6 +22,7 @@ from .plan import PlanError
 from .rules import Rules
 from .terms import Kind, Scalars, Size, Term, number, walk
 from .tree import count_samples, in_backward
+from .watch import explained_backward
 from .world import gather, is_dry_run
 
 __all__ = ["TermWeights", "Totals", "Weighting", "Weights", "loss_in", "no_single_weight"]
@@ -308,7 +309,7 @@ def _weighted_backward(backward: Callable[..., None]) -> Callable[..., None]:
             leaves = (node.variable for node in walk(loss.grad_fn for loss in losses) if hasattr(node, "variable"))
             runs = list(Weighting._instances)
             owner = next((run for leaf in leaves for run in runs if leaf in run._parameters), None) if runs else None
-        with owner.weighted(losses) if owner else nullcontext():
+        with owner.weighted(losses) if owner else nullcontext(), explained_backward(tensors):
             backward(tensors, *args, **kwargs)
 
     vars(weighted)["weighted"] = True
