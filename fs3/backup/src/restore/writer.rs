@@ -126,9 +126,11 @@ impl Writer<'_> {
 
     pub(super) fn finish_directory(&self, target: &Target, inode: &Inode) {
         let mut node = target.node.clone();
-        // A directory that was closed to its group or to others before this restore stays closed.
+        // A directory that was closed to its group or to others before this restore stays closed. A recovery
+        // closes the root until its files are back.
         let closed: u32 = [0o070, 0o007].into_iter().filter(|class| inode.mode & class == 0).sum();
-        if !self.options.overwrite && !is_unfinished(inode) && node::mode(&node) & closed != 0 {
+        let may_open = self.options.overwrite || is_unfinished(inode) || target.name().is_empty();
+        if !may_open && node::mode(&node) & closed != 0 {
             node.meta.mode = node.meta.mode.map(|mode| mode & !closed);
             let line = format!("{} stays private; use chmod to share it", target.path.display());
             lock(&self.report).changed_settings.push(line);

@@ -342,7 +342,9 @@ fn a_batch_job_waits_for_the_files_of_a_step_in_a_container() {
     let at = cluster.mount_as(How { relaxed_close: true, ..How::default() });
     images::Tree::new("1", &[]).import(&cluster, "train");
     let (top, data) = (cluster.dir().display(), at.display());
-    let step = "printf '' > /top/at-step; until [ -e /top/after-step ]; do sleep 0.1; done; printf %200000s > /data/f";
+    // The image is in fs3, so the step must load `sleep` before the storage servers are paused.
+    let step = "sleep 0.1; printf %200000s > /top/at-step; until [ -e /top/after-step ]; do sleep 0.1; done; \
+                printf %200000s > /data/f";
     let script =
         format!("srun --container-image=train --container-mounts={top}:/top,{data}:/data bash -c \"{step}\"");
     let mut sbatch = std::process::Command::new(firefly_tests::ff());
