@@ -122,10 +122,10 @@ impl<T: Target> World<T> {
     }
 
     async fn compare_quotas(&self) {
-        // The clock jumps, and the deleted files of a client that does not poll would not count.
+        // The clock jumps, and the deleted files of a silent client would not count. A poll would make the server wait
+        // for the client's answers to its recalls.
         for client in &self.clients {
-            let poll = WatchRequest { caller: Some(client.caller.clone()), ..Default::default() };
-            call::<_, WatchReply>(&self.meta, method::WATCH, &poll).await.unwrap();
+            client.getattr(&self.meta, 1).await.unwrap();
         }
         let request = ListQuotasRequest { caller: Client::root().same() };
         let reply: ListQuotasReply = call(&self.meta, method::LIST_QUOTAS, &request).await.unwrap();
