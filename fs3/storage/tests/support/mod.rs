@@ -493,7 +493,9 @@ impl TestClient {
             ticket: 0,
         };
         let head = request.encode_to_vec();
-        self.try_call::<sp::ReadReply>(target, method::READ, head, None, range.1 as usize).await
+        // No chunk is larger, and the page faults of a 4 GiB buffer could outlast the timeout.
+        let buffer_bytes = range.1.min(64 << 20) as usize;
+        self.try_call::<sp::ReadReply>(target, method::READ, head, None, buffer_bytes).await
     }
 
     /// Reads from one target; asks again while the answer is retryable.
