@@ -78,12 +78,12 @@ def test_grad_scaler_skips_the_step_of_a_fused_optimizer_after_an_overflow(plan)
         scaler, steps = torch.amp.GradScaler(init_scale=4.0), []
         for factor in (1.0, float("inf") if rank else 1.0, 1.0):
             optimizer.zero_grad()
-            scaler.scale(model(torch.ones(2, 4, device="cuda")).sum() * factor).backward()
+            scaler.scale(model(torch.ones(2, 4, device="cuda") + rank).sum() * factor).backward()
             scaler.step(optimizer)
             scaler.update()
             steps.append(int(next(iter(optimizer.state.values()))["step"]))
         # The control: without the scaler, the same gradients stop the run.
-        (model(torch.ones(2, 4, device="cuda")).sum() * float("inf")).backward()
+        (model(torch.ones(2, 4, device="cuda") + rank).sum() * float("inf")).backward()
         with pytest.raises(NotFinite):
             optimizer.step()
         return steps, scaler.get_scale()
