@@ -58,10 +58,14 @@ impl Job {
     }
 }
 
-/// Whether new files in a directory get its group or its default ACL. `None`: it does not exist.
-async fn shares(destination: &impl Side, path: &Path) -> Result<Option<bool>> {
-    let Some(directory) = optional(destination.metadata(path).await)? else { return Ok(None) };
-    Ok(Some(directory.mode & SET_GROUP_ID != 0 || destination.has_default_acl(path).await?))
+/// Whether new files in a directory get its group or its default ACL. A missing one will inherit both.
+async fn shares(destination: &impl Side, path: &Path) -> Result<bool> {
+    for path in path.ancestors().filter(|path| *path != Path::new("")) {
+        if let Some(directory) = optional(destination.metadata(path).await)? {
+            return Ok(directory.mode & SET_GROUP_ID != 0 || destination.has_default_acl(path).await?);
+        }
+    }
+    Ok(false)
 }
 
 /// The contents of a destination directory.
@@ -126,6 +130,7 @@ pub(super) async fn plan(source: &impl Side, destination: &impl Side, request: &
 
 async fn roots(source: &impl Side, destination: &impl Side, request: &Request) -> Result<Vec<Job>> {
     let (mut jobs, mut parents, mut destinations) = (Vec::new(), HashMap::new(), HashSet::new());
+    let mut sharing = HashMap::new();
     for (from, to) in &request.paths {
         let metadata = source.metadata(from).await?;
         let is_file = metadata.kind != FileKind::Directory;
@@ -137,15 +142,11 @@ async fn roots(source: &impl Side, destination: &impl Side, request: &Request) -
             parents.insert(parent, Listing::read(destination, parent, true).await?);
         }
         let job = parents.get(parent).unwrap_or(&Listing::default()).job(from.clone(), to.clone(), metadata);
-        let mut is_shared = None;
-        for directory in parent.ancestors().filter(|directory| *directory != Path::new("")) {
-            is_shared = shares(destination, directory).await?;
-            if is_shared.is_some() {
-                break;
-            }
+        if !sharing.contains_key(parent) {
+            sharing.insert(parent, shares(destination, parent).await?);
         }
         let existing = optional(destination.metadata(to).await)?;
-        jobs.push(Job { existing, is_shared: is_shared.unwrap_or(false), ..job });
+        jobs.push(Job { existing, is_shared: sharing[parent], ..job });
     }
     Ok(jobs)
 }
@@ -158,9 +159,7 @@ async fn children(
 ) -> Result<(Job, Vec<Job>)> {
     let Job { from, to, existing, .. } = &directory;
     let (listing, is_shared) = match existing {
-        Some(_) => {
-            (Listing::read(destination, to, resume).await?, shares(destination, to).await? == Some(true))
-        }
+        Some(_) => (Listing::read(destination, to, resume).await?, shares(destination, to).await?),
         None => (Listing::default(), directory.is_shared),
     };
     let entries = source.read_dir(from).await?.into_iter();
