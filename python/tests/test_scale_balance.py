@@ -195,6 +195,28 @@ def test_a_resume_keeps_the_load_of_accumulated_batches(tmp_path):
     run(2, body)
 
 
+def test_a_resume_keeps_the_load_of_a_skipped_step(tmp_path):
+    def train_until(start, epochs, directory):
+        job = scale.start("dp=2")
+        model, optimizer = job.shard(copy.deepcopy(start), sgd, balance=SPEED)
+        for batch in job.batches(DATA[:8], 4, epochs=epochs, shuffle=False, checkpoints=directory):
+            model(**batch).backward()
+            job.clip(1.0)
+            # A gradient scaler skips steps in this way.
+            if job.steps >= 2:
+                optimizer.step()
+            optimizer.zero_grad()
+        return biases(model)
+
+    def body(rank):
+        torch.manual_seed(0)
+        start = Own()
+        train_until(start, 1, tmp_path)
+        torch.testing.assert_close(train_until(start, 2, tmp_path), train_until(start, 2, None))
+
+    run(2, body)
+
+
 def test_reproducible_counts_each_microbatch_once():
     def body(rank):
         for start in published("DeepSeek-V3"), Own():

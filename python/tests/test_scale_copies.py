@@ -9,6 +9,7 @@ import torch
 import torch._dynamo  # DDP imports it at its first use, which is slow: once here instead of in every rank
 from firefly import scale
 from harness import run
+from scale_models import whole
 from torch import nn
 from torch.nn import functional
 from torch.optim.swa_utils import AveragedModel
@@ -104,6 +105,46 @@ def test_an_average_and_generators_resume_on_other_ranks(tmp_path):
     assert b"averages/0" in stored and b"teacher" not in stored
 
 
+class Average:
+    """Its decay grows with the number of updates."""
+
+    def __init__(self, model):
+        self.weights, self.updates = [param.detach().clone() for param in model.parameters()], 0
+
+    def update(self, model):
+        self.updates += 1
+        for mean, param in zip(self.weights, model.parameters(), strict=True):
+            mean.lerp_(param.detach(), 1 / (1 + self.updates))
+
+
+def with_tensors(plan, directory=None, stop=None, renamed=False):
+    running = start(plan)
+    model, optimizer = running.shard(net(), sgd)
+    average, unchanged = Average(model), [param.detach().clone() for param in model.parameters()]
+    assigned = {at: each.clone() for at, each in enumerate(unchanged)}
+    generators = {"new" if renamed else "old": random.Random(5)}
+    for _ in range(3):
+        for inputs, target in epoch(running, checkpoints=directory):
+            update(optimizer, next(iter(generators.values())).random() * functional.mse_loss(model(inputs), target))
+            average.update(model)
+            assigned = {at: assigned[at].lerp(param.detach(), 0.3) for at, param in enumerate(model.parameters())}
+            if plan is not None and running.steps + 1 == stop:
+                running.stop()
+        if plan is not None and running.steps == stop:
+            break
+    return [whole(each) for each in (*average.weights, *assigned.values())]
+
+
+def test_averages_of_plain_tensors_and_a_renamed_generator_resume(tmp_path):
+    def body(rank):
+        with_tensors("zero=3", tmp_path, stop=4)
+        torch.testing.assert_close(with_tensors("dp=2", tmp_path, renamed=True), with_tensors(None))
+
+    run(2, body)
+    stored = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+    assert b"assigned" in stored and b"unchanged" not in stored
+
+
 def averaged(plan, early, middle=nn.Identity, directory=None):
     running, model = start(plan), net(middle)
     average = AveragedModel(model) if early else None
@@ -138,7 +179,7 @@ def test_an_averaged_model_follows_sharded_parameters():
             torch.testing.assert_close(averaged(plan, True), averaged(None, True))
         average = AveragedModel(net())
         model, _ = scale.start("pp=2").shard(net(), sgd)
-        with pytest.raises(scale.PlanError, match="only some of the model's parameters.*also="):
+        with pytest.raises(scale.PlanError, match="only some of the model's parameters.*clone"):
             average.update_parameters(model)
         with pytest.raises(scale.PlanError, match="cannot copy a model"):
             copy.deepcopy(model)
@@ -156,7 +197,10 @@ def gradient_penalty(model, inputs, output):
 
 @pytest.mark.parametrize(
     ("penalty", "plans", "text"),
-    [(weight_penalty, ["zero=3", "tp=2"], "weight_decay"), (gradient_penalty, ["zero=1", "zero=3"], "gradient penalty")],
+    [
+        (weight_penalty, ["zero=3", "tp=2"], "weight_decay"),
+        (gradient_penalty, ["zero=1", "zero=3"], "gradient penalty"),
+    ],
 )
 def test_a_penalty_that_needs_whole_parameters_is_refused(penalty, plans, text):
     def train(plan):

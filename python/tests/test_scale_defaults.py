@@ -146,6 +146,45 @@ def test_the_advice_for_an_unclear_loss_gives_the_result_of_one_process():
     run(2, body)
 
 
+class OwnLoss(nn.Module):
+    def __init__(self, factor=1):
+        super().__init__()
+        self.layers, self.factor = tower(), factor
+
+    def forward(self, batch):
+        loss = functional.mse_loss(self.layers(batch[0]), batch[1])
+        return loss if self.factor == 1 else loss * self.factor
+
+
+def test_a_mean_that_is_multiplied_by_its_samples_is_refused():
+    def scaled(factor):
+        return lambda model, batch: factor(batch[0]) * functional.mse_loss(model(batch[0]), batch[1])
+
+    cases = {
+        "one sample": Case(tower, pairs(4), 2, manual=scaled(len)),
+        "own loss": Case(OwnLoss, pairs(8), 4, manual=lambda model, batch: model(batch) * len(batch[0])),
+        "own loss, later": Case(OwnLoss, pairs(14), 8, manual=lambda model, batch: model(batch) * (len(batch[0]) / 8)),
+        "ranks differ": Case(tower, pairs(14), 7, manual=scaled(lambda inputs: 0.1 * len(inputs))),
+        "last batch": Case(tower, pairs(14), 8, manual=scaled(lambda inputs: 0.1 * len(inputs))),
+    }
+
+    def body(rank):
+        for case in cases.values():
+            with pytest.raises(scale.PlanError, match="whether the loss .* is a mean or a sum"):
+                case.train("dp=2")
+        for case in cases.values():
+            replace(case, shard={"reduction": "sum"}).check("dp=2")
+        Case(lambda: OwnLoss(2), pairs(8), 4).check("dp=2", manual=True)
+        Case(tower, pairs(14), 8, manual=scaled(lambda inputs: 0.4)).check("dp=2")
+        # The last batch has half as many samples.
+        halved = Case(
+            tower, pairs(24), 16, lambda y, t: (functional.mse_loss(y, t) / 2 + functional.mse_loss(y, -t)) / 4
+        )
+        halved.check("dp=2", manual=True)
+
+    run(2, body)
+
+
 def test_a_sum_over_the_same_batch_on_all_ranks_is_refused():
     def train(loss, manual, first=0):
         running = scale.start("dp=2")
@@ -180,6 +219,20 @@ def test_clipping_by_hand_uses_the_norms_of_whole_gradients():
         case.clip = None
         for plan in "zero=1", "zero=3", "tp=2":
             case.check(plan, manual=True)
+
+    run(2, body)
+
+
+def test_a_norm_that_only_one_rank_reads_is_refused():
+    def body(rank):
+        model, _ = scale.start("zero=3").shard(tower(), sgd)
+        if rank == 0:
+            with pytest.raises(scale.PlanError, match=r"Call `item\(\)` on all ranks"):
+                model[0].weight.detach().norm().item()
+        else:
+            # It has the size of the norm's own collective.
+            with pytest.raises(torch.distributed.DistError):
+                torch.distributed.all_reduce(torch.ones(()))
 
     run(2, body)
 

@@ -244,10 +244,19 @@ def test_the_backward_pass_is_split_where_the_graph_allows_it():
     [(2, "pp=2"), (4, "pp=4 schedule=zero-bubble"), (4, "pp=2 zero=3 schedule=interleaved"), (4, "pp=2 tp=2")],
 )
 def test_results_of_earlier_stages_under_other_plans(ranks, plan):
-    # FSDP needs its hooks. DTensor fails on these uses of `gather` and of a plain tensor that is changed in place.
-    unsupported = {"direct calls of forward": "zero=3", "integer results": "tp=2", "changes in place": "tp=2"}
-    names = [name for name in MODELS if unsupported.get(name) not in plan.split()]
-    run(ranks, lambda rank: [check_with_evaluation(name, plan) for name in names], watchdog=900)
+    def body(rank):
+        for name in MODELS:
+            if name == "changes in place" and "tp=2" in plan:
+                with pytest.raises(scale.PlanError, match="tp=2 does not fit layers.0: .* in place"):
+                    case(MODELS[name]).train(plan)
+            else:
+                check_with_evaluation(name, plan)
+
+    run(ranks, body, watchdog=900)
+
+
+def test_a_layer_whose_forward_is_called_directly_is_gathered():
+    run(2, lambda rank: [check_with_evaluation("direct calls of forward", f"zero={stage}") for stage in (1, 3)])
 
 
 COLLECTED = []

@@ -62,7 +62,7 @@ def _update_average(average: nn.Module, update: Callable[[Any], None], /, model:
     if [param.shape for param in average.parameters()] != [param.shape for param in model.parameters()]:
         raise PlanError(
             "cannot update an AveragedModel, because this rank has only some of the model's parameters. Average "
-            "`[param.detach().clone() for param in model.parameters()]`, and pass that list to run.batches in `also=`"
+            "`[param.detach().clone() for param in model.parameters()]` instead"
         )
 
     def whole(tensors: Iterable[torch.Tensor]) -> Callable[[], list[torch.Tensor]]:

@@ -73,6 +73,8 @@ class EqualityChecks:
     @torch.compiler.disable
     def _before_forward(self, model: nn.Module, args: Any, kwargs: Any) -> None:
         """Checks the model's arguments in a custom loop, which does not divide them into microbatches."""
+        if self._weighting.automatic and self._weighting.mixing:
+            self._weighting.mixing.pause((args, kwargs) if torch.is_grad_enabled() else ())
         if not self._weighting.automatic or not torch.is_grad_enabled():
             return
         self._check_batch((args, kwargs))

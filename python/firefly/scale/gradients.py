@@ -76,7 +76,11 @@ class Gradients:
     @property
     def accumulating(self) -> bool:
         """Whether the current batch has left gradients for a later optimizer step."""
-        return not self.stepped and (self._pending or any(param.grad is not None for param in self._all))
+        if self.stepped:
+            return False
+        # A step that a gradient scaler has skipped leaves only the experts' loads.
+        loads = expert_loads(*self._parts).values() if self._plan.pp == 1 else ()
+        return self._pending or any(param.grad is not None for param in self._all) or any(map(torch.any, loads))
 
     @torch.no_grad()
     def prepare_save(self) -> None:

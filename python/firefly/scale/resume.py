@@ -5,31 +5,26 @@ import random
 import warnings
 import zlib
 from collections import Counter
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from operator import methodcaller
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import numpy
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.fsdp import FSDPModule
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.swa_utils import AveragedModel
-from torch.utils.data import DataLoader, Dataset, Sampler
 
-from firefly.checkpoint.state import Varying, named_tensors
+from firefly.checkpoint.state import Varying
 from firefly.checkpoint.values import encode
 
-from .ddp import inner
 from .gradients import Gradients
 from .plan import PlanError
-from .tree import local
-from .variables import attributes, find_named, find_objects
+from .variables import attributes, find_objects, find_paths, name_of, unique
 
-__all__ = ["ChangedModules", "FoundState", "Generators", "PendingGradients", "RateHistory"]
+__all__ = ["FoundState", "Generators", "PendingGradients", "RateHistory"]
 
 _SAVED = (torch.amp.GradScaler, AveragedModel)
 # The functions that get and set the state of each kind of generator.
@@ -42,8 +37,6 @@ _GENERATORS: dict[type, tuple[Callable[[Any], Any], Callable[[Any, Any], Any]]] 
     ),
     torch.Generator: (lambda each: each.get_state().numpy(), lambda each, state: each.set_state(torch.tensor(state))),
 }
-# So many values of each parameter show whether a module has changed.
-_SAMPLED = 64
 
 
 class FoundState(Varying):
@@ -101,50 +94,6 @@ class FoundState(Varying):
                 owner.load_state_dict(_merged(owner.state_dict(), state))
 
 
-class ChangedModules(Varying):
-    """The script's other modules whose parameters change: a moving average is saved, and a frozen teacher is not."""
-
-    def __init__(self) -> None:
-        # Each module's name and first checksum. The checksum is None once the module has changed.
-        self._known = WeakKeyDictionary[nn.Module, tuple[str, int | None]]()
-
-    def find(self, sharded: Container[nn.Module], also: Mapping[str, Any]) -> None:
-        """Looks through the script's variables at the start of a loop."""
-
-        def wanted(value: Any) -> bool:
-            return issubclass(type(value), nn.Module) and not any(each in sharded for each in value.modules())
-
-        found, known = list(find_named(wanted, _entered)), self._known
-        skipped = {each for _, module in found for each in module.modules() if each is not module}
-        self._known = WeakKeyDictionary()
-        for name, module in found:
-            saved = isinstance(module, AveragedModel) or any(module is each for each in also.values())
-            if not saved and module not in skipped and not any(isinstance(m, FSDPModule) for m in module.modules()):
-                taken = [name for name, _ in self._known.values()]
-                self._known[module] = known.get(module) or (_unique(name, taken), _sampled_checksum(module))
-
-    def entries(self) -> dict[str, Any]:
-        for module, (name, first) in list(self._known.items()):
-            if first is not None and first != _sampled_checksum(module):
-                self._known[module] = name, None
-        # A module itself would be copied in the background, although the script may change it before the next step.
-        return {name: named_tensors(module) for module, (name, first) in self._known.items() if first is None}
-
-    def targets(self, saved: set[str]) -> dict[str, Any]:
-        names = {name.partition(".")[0] for name in saved}
-        targets = {name: named_tensors(module) for module, (name, _) in self._known.items() if name in names}
-        # A script may keep its average only on rank 0.
-        if dist.get_rank() == 0 and (missing := sorted(names - set(targets))):
-            raise PlanError(
-                f"cannot resume the run: the checkpoint has the weights of `{missing[0]}`, but the script has no such "
-                "module yet. Create it under that name before the first run.batches loop"
-            )
-        return targets
-
-    def install(self, entries: dict[str, Any]) -> None:
-        self._known.update({module: (name, None) for module, (name, _) in self._known.items() if name in entries})
-
-
 class Generators(Varying):
     """The script's own random generators. Each rank saves them with a checksum of the state that they began with."""
 
@@ -153,13 +102,9 @@ class Generators(Varying):
 
     def find(self, loading: Sequence[Any]) -> None:
         """Looks through the script's variables at the start of a loop, but not into the objects in `loading`."""
-
-        def entered(value: Any) -> Any:
-            return None if any(value is each for each in loading) else _entered(value)
-
         known, self._known = self._known, {}
-        for name, each in find_named(lambda value: type(value) in _GENERATORS, entered):
-            name = _unique(f"{name}:{type(each).__name__}", [name for name, _ in self._known.values()])
+        for path, each in find_paths(lambda value: type(value) in _GENERATORS, loading):
+            name = unique(f"{name_of(path)}:{type(each).__name__}", [name for name, _ in self._known.values()])
             first = zlib.crc32(repr(encode(_GENERATORS[type(each)][0](each), name)).encode())
             self._known[each] = known.get(each, (name, first))
 
@@ -173,9 +118,11 @@ class Generators(Varying):
         return dict.fromkeys(sorted(saved))
 
     def install(self, entries: dict[str, Any]) -> None:
+        names = {name for name, _ in self._known.values()}
+        renamed = [entry for key, entry in entries.items() if key.partition(".")[0] not in names]
         for each, (name, first) in self._known.items():
             own = [entries[key]] if (key := f"{name}.{dist.get_rank()}") in entries else []
-            saved = own + [entry for key, entry in entries.items() if key.partition(".")[0] == name]
+            saved = own + [entry for key, entry in entries.items() if key.partition(".")[0] == name] or renamed
             # A generator continues one that was seeded alike. That of a new rank with its own seed stays as it is.
             if chosen := [entry for entry in saved if entry[0] == first] or own:
                 _GENERATORS[type(each)][1](each, chosen[0][1])
@@ -236,28 +183,6 @@ class PendingGradients(Varying):
             param.grad = entries.get(name)
         for name, load in self._gradients.loads().items():
             load[:] = entries.get(name, 0)
-
-
-def _entered(value: Any) -> Any:
-    """Keeps a search out of the data and of the run's own objects, and makes its names the same under every plan."""
-    if issubclass(type(value), nn.Module):
-        return inner(value)
-    is_own = str(type(value).__module__).startswith(("firefly.scale.", "firefly.data"))
-    return None if is_own or {Dataset, DataLoader, Sampler} & set(type(value).__mro__) else value
-
-
-def _unique(name: str, taken: Container[str]) -> str:
-    return _unique(f"{name}'", taken) if name in taken else name
-
-
-def _sampled_checksum(module: nn.Module) -> int:
-    """Reads values, because a tensor's version does not count the changes that are made through `.data`."""
-    samples = [
-        values.flatten()[:: max(values.numel() // _SAMPLED, 1) | 1].float()
-        for values in (local(param.data) for param in module.parameters() if not nn.parameter.is_lazy(param))
-        if type(values) is torch.Tensor and values.is_floating_point() and not (values.is_meta or values.is_sparse)
-    ]
-    return zlib.crc32(torch.cat([each.to(samples[0].device) for each in samples]).cpu().numpy().data) if samples else 0
 
 
 def _drives(value: Any, optimizers: Sequence[Optimizer]) -> bool:

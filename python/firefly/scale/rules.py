@@ -38,13 +38,22 @@ class Rules:
         self.kinds: dict[str, Kind] = {}
         self.compiled: Kind | None = None
         """The kind of the model's whole loss, for compiled code, whose graph shows no terms."""
+        self.tried: dict[str, float] = {}
+        """The `numbers` that the model itself gave to each term in the trial."""
+        # For each mean, its first number of samples and its first `numbers`. That is NaN once they have parted.
+        self._numbers: dict[tuple[int, str], tuple[int, float]] = {}
         # The divisors that the graph alone has taken for a constant or for the number of samples.
         self._constants: dict[str, float | None] = {}
         self._samples: dict[str, float] = {}
 
     def terms(self, loss: torch.Tensor, size: Size, known: Container[Any] = ()) -> list[Term]:
         """Returns the terms of a loss. They are sums, constants, or means with a count."""
-        return [self._resolve(term, size) for term in self._find(loss, size, known)]
+        terms = [self._resolve(term, size) for term in self._find(loss, size, known)]
+        if self.exact and not (self.reduction or self.stated):
+            for place, term in enumerate(terms):
+                if term.count is not None and self._follows_samples(place, term, size):
+                    raise _unclear(term.name)
+        return terms
 
     def compare(
         self, losses: Sequence[torch.Tensor], size: Size, problem: str | None, group: dist.ProcessGroup
@@ -52,19 +61,36 @@ class Rules:
         """Classifies new terms with what all ranks see. Raises on all ranks if one of them has a `problem`."""
         new: dict[str, list[Term]] = {}
         for term in (term for loss in losses for term in self._find(loss, size)):
-            if term.kind is not Kind.CONSTANT and term.name not in self.kinds:
+            if term.kind is not Kind.CONSTANT and (term.name not in self.kinds or self._scaled_outside(term)):
                 new.setdefault(term.name, []).append(term)
         everyone = gather(({name: _observe(alike, size) for name, alike in new.items()}, problem), group)
         if problem := next((theirs for _, theirs in everyone if theirs), None):
             raise not_equal(problem)
         names = sorted({name for theirs, _ in everyone for name in theirs})
         seen = {name: [theirs[name] for theirs, _ in everyone if name in theirs] for name in names}
+        # The trial has classified the model's own terms. Only the loop's factor is new.
+        scaled = {name: seen.pop(name) for name in names if self.tried.pop(name, None) is not None}
         kinds = {name: kind for name, rows in seen.items() if (kind := self._agreed(name, rows))}
+        kinds |= {name: Kind.UNCLEAR for name, rows in scaled.items() if self._by_samples(rows, len(everyone))}
         if self.reduction == "sum" and Kind.UNCLEAR in kinds.values():
             # The option answers the question about the unclear terms, and leaves the plain means beside them alone.
-            plain = [name for name in names if not name.startswith(("Div", "Sum")) and seen[name][0].kind is Kind.MEAN]
+            plain = [name for name in seen if not name.startswith(("Div", "Sum")) and seen[name][0].kind is Kind.MEAN]
             kinds = dict.fromkeys(plain, Kind.MEAN) | kinds
+        elif self.reduction == "sum":
+            kinds |= dict.fromkeys(scaled, Kind.SUM)
         self.kinds |= kinds
+
+    def _scaled_outside(self, term: Term) -> bool:
+        """Returns whether the loop has multiplied the model's own mean by a number, which may be a single sample's 1."""
+        inside = self.tried.get(term.name)
+        return inside is not None and (term.numbers != inside or (term.power > 0 and inside == 1))
+
+    def _by_samples(self, rows: Sequence["_Observed"], ranks: int) -> bool:
+        """Returns whether a mean's factor may be proportional to each rank's number of samples."""
+        factors = [row.numbers for row in rows]
+        proportional = not _all_close(factors) and _all_close([row.numbers / row.samples for row in rows])
+        counted = len(rows) == ranks and all(row.as_sum for row in rows)
+        return (proportional or counted) and self.exact and not self.stated and self.reduction != "mean"
 
     def _agreed(self, name: str, rows: Sequence["_Observed"]) -> Kind | None:
         """Returns the kind of a term, if what the ranks see of it says more than one rank's graph."""
@@ -82,6 +108,8 @@ class Rules:
             # A divisor that equals a rank's number of samples is not listed.
             if kinds == {Kind.MEAN} and (by_mask or not _all_close(divisors - {1})):
                 raise _coupled(name)
+            if self._by_samples(rows, len(rows)):
+                return Kind.UNCLEAR
         if len(factors) > 1 and kinds == {Kind.MEAN}:
             # The script weighs the term itself, as by a task's share of the samples.
             return Kind.SAMPLES
@@ -128,6 +156,14 @@ class Rules:
             count = size.samples if kind is Kind.SAMPLES and not self.stated else size.labels
             return replace(term, kind=Kind.LABELS, count=count)
         return replace(term, kind=kind)
+
+    def _follows_samples(self, place: int, term: Term, size: Size) -> bool:
+        """Returns whether the factor of a mean has changed in proportion to the samples, as `0.1 * len(y)` does."""
+        samples, first = self._numbers.setdefault((place, term.name), (size.samples, term.numbers))
+        proportional = math.isclose(term.numbers * samples, first * size.samples)
+        if not proportional:
+            self._numbers[place, term.name] = samples, math.nan
+        return proportional and samples != size.samples
 
     def _decide(self, term: Term, size: Size) -> Kind:
         """Returns the kind of a term that no trial has classified."""
@@ -191,6 +227,8 @@ class _Observed(NamedTuple):
     divisor: float
     share: float | None
     recounted: bool
+    numbers: float
+    samples: int
 
 
 def _observe(alike: Sequence[Term], size: Size) -> _Observed:
@@ -207,6 +245,8 @@ def _observe(alike: Sequence[Term], size: Size) -> _Observed:
         term.divisor,
         mask_share(term),
         term.recounted,
+        term.numbers,
+        size.samples,
     )
 
 

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -268,7 +269,7 @@ class Run:
         checkpoints  a directory or `firefly.checkpoint.Checkpoints`. Without it, a restarted run begins at step 0
         every        steps between checkpoints. The run also saves at the end, and when the job is preempted
         also         other state to save, by name: tensors, or objects with `state_dict()` and `load_state_dict()`.
-                     Schedulers, gradient scalers, random generators and modules that change are saved without it
+                     Schedulers, gradient scalers, random generators and copies of weights are saved without it
         loader       arguments of `firefly.data.Batches`: `num_workers`, `collate_fn`, ...
         """
         outer, this = self._loop, object()
@@ -299,7 +300,9 @@ class Run:
                     self._loop, self.steps, self._part, self._given = this, cursor.steps, replace(part, seed=seed), True
                     self._weighting.begin(batch, len(part.samples), part.weight)
                     self.seed(0)
-                    yield batch
+                    divided = self._trained and not evaluation and (self.plan.dp > 1 or reproducible)
+                    with self._weighting.following(batch, len(part.samples)) if divided else nullcontext():
+                        yield batch
                 cursor.advance(data)
                 if checkpointer:
                     self._loop, self.steps = this, cursor.steps
@@ -350,6 +353,7 @@ class Run:
                 else "call run.shard(model, optimizer) before run.step(batch)"
             )
         (trained,) = self._trained
+        self._weighting.mixed(batch=batch)()
         autocast = current_autocast(self.device)
         # As in a loop written by hand, autocast covers only the forward passes.
         with torch.autocast(self.device.type, enabled=False):
@@ -434,11 +438,13 @@ class Run:
 
     def _unnamed_state(self, also: Mapping[str, Any] | None, loading: Sequence[Any]) -> dict[str, Any]:
         """Returns the state that the script need not name, by its names in a checkpoint."""
-        from .resume import ChangedModules, FoundState, Generators, PendingGradients, RateHistory
+        from .averages import Averages
+        from .resume import FoundState, Generators, PendingGradients, RateHistory
 
         found = FoundState([trained.optimizer for trained in self._trained], also or {})
         self._rates += [RateHistory(trained.optimizer) for trained in self._trained[len(self._rates) :]]
-        self._found.setdefault("modules", ChangedModules()).find(self._sharded, also or {})
+        params = [[*names_of(trained.parts)] for trained in self._trained]
+        self._found.setdefault("averages", Averages()).find(self._sharded, params, also or {})
         self._found.setdefault("generators", Generators()).find(loading)
         state: dict[str, Any] = {"found": found, **self._found}
         for number, (trained, rates) in enumerate(zip(self._trained, self._rates, strict=True), 1):

@@ -21,7 +21,7 @@ from .fp8 import Float8
 from .fused_experts import Dispatcher, fused_experts
 from .initial import Initialiser
 from .layers import find_layers
-from .methods import route_methods
+from .methods import route_methods, wrap_method
 from .plan import Plan, PlanError
 from .routers import observe_routers
 from .tensor import explain_errors, full_tensors, parallelize, place_gradients, replicate_inputs
@@ -159,6 +159,7 @@ class Sharder:
         else:
             replicate(unit, mesh=self._mesh["dp"], ignored_params=unsharded)
         unit.register_forward_hook(lambda module, inputs, output: output.tree())
+        wrap_method(unit, "forward", _with_hooks, unit)
 
     def _require_forward(self, model: nn.Module, unsharded: set[nn.Parameter]) -> None:
         """Explains the failure of a submodule that is called while its parameters are still sharded."""
@@ -174,6 +175,11 @@ def unsharded_parameters(model: nn.Module) -> list[nn.Parameter]:
     """Returns the parameters that `fully_shard` cannot take. Every rank has all of them."""
     unsharded = vars(inner(model))["_unsharded_parameters"]
     return [param for param in model.parameters() if param in unsharded]
+
+
+def _with_hooks(unit: Any, forward: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """A direct call of `forward` would skip the hooks that gather the parameters and reduce their gradients."""
+    return (unit if unit._get_fsdp_state()._training_state.name == "IDLE" else forward)(*args, **kwargs)
 
 
 def _own_modules(unit: nn.Module, name: str = "") -> list[tuple[str, nn.Module]]:

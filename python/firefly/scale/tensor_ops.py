@@ -5,6 +5,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, cast
 
 import torch
+import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Partial, Placement, Replicate, Shard
 from torch.distributed.tensor import _random as dtensor_random
@@ -15,14 +16,18 @@ from torch.distributed.tensor._utils import compute_local_shape_and_global_offse
 from torch.distributed.tensor.experimental import implicit_replication
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from .plan import PlanError
+
 __all__ = ["complete_numbers", "enable", "from_shard", "sequence_placement"]
 
 aten = torch.ops.aten
 
-# torch's convolution assumes a sharded image, and its mean of a sharded loss ignores uneven label counts.
+# torch's convolution assumes a sharded image, the result of its `gather` can be used only once, and its mean of a sharded
+# loss ignores uneven label counts.
 _REPLICATED_OPS = (
     aten.convolution.default,
     aten.convolution_backward.default,
+    aten.gather.default,
     aten.nll_loss_forward.default,
     aten.nll_loss_backward.default,
     aten.nll_loss2d_forward.default,
@@ -73,7 +78,23 @@ def enable(mesh: DeviceMesh) -> None:
 def complete_numbers() -> None:
     """Makes `item()` a collective for a reduction of shards, such as a gradient's norm. torch returns one shard's value."""
     dispatcher: Any = DTensor._op_dispatcher
-    dispatcher._custom_op_handlers[aten._local_scalar_dense.default] = lambda _, args, kwargs: _gathered(args[0]).item()
+    dispatcher._custom_op_handlers[aten._local_scalar_dense.default] = _item
+
+
+def _item(operation: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    (tensor,) = args
+    try:
+        for dim, placement in enumerate(tensor.placements):
+            if not placement.is_replicate():
+                # With this size, no other collective is taken for it on a rank that has not called `item()`.
+                mark = torch.zeros(13, dtype=torch.uint8, device=tensor.device)
+                dist.all_reduce(mark, dist.ReduceOp.MAX, tensor.device_mesh.get_group(dim))
+    except dist.DistError as error:
+        raise PlanError(
+            "cannot read a number that was computed from sharded tensors, such as a gradient's norm, because other ranks "
+            "did not. Call `item()` on all ranks, and print the result on one"
+        ) from error
+    return _gathered(tensor).item()
 
 
 def _only_replicated(schema: OpSchema) -> list[tuple[Any, ...]]:

@@ -88,6 +88,8 @@ class Term:
     """Whether the graph alone suggests another kind."""
     power: int = 0
     """How often it was multiplied by a count of its samples, less how often it was divided by their number."""
+    numbers: float = 1.0
+    """Like `factor`, but without the tensors that it was multiplied by, such as a gradient scaler's."""
     divisor: float = 1.0
     """The product of the other numbers that it was divided by, which `factor` includes."""
     recounted: bool = False
@@ -205,9 +207,10 @@ def _terms_at(node: Any, size: Size, below: Callable[[Any], list[Term]]) -> list
 def _multiplied(term: Term, operand: Any, value: float, size: Size) -> Term:
     # A gradient scaler's factor is a tensor with a power of two.
     scaler = isinstance(operand, torch.Tensor) and operand.is_floating_point() and math.frexp(value)[0] == 0.5
-    counts = value > 1 and value in (size.samples, term.count) and not scaler
+    counts = (value > 1 or type(operand) is int) and value in (size.samples, term.count) and not scaler
     reciprocal = size.samples > 1 and math.isclose(value * size.samples, 1, rel_tol=1e-6)
-    return replace(term, factor=term.factor * value, power=term.power + counts - reciprocal)
+    numbers = term.numbers * (1 if isinstance(operand, torch.Tensor) else value)
+    return replace(term, factor=term.factor * value, power=term.power + counts - reciprocal, numbers=numbers)
 
 
 def _without_nan(node: Any) -> None:
@@ -350,7 +353,9 @@ def _averaged(node: Any, terms: list[Term], divisor: float, size: Size) -> list[
     alike = len(terms) == divisor == size.samples and len({term.name for term in terms}) == 1
     if alike and (size.samples > 2 or re.search("Select|Unbind", terms[0].name)):
         return [Term(node, Kind.SAMPLES)]
-    terms = [replace(term, factor=term.factor / (divisor or 1)) for term in terms]
+    terms = [
+        replace(term, factor=term.factor / (divisor or 1), numbers=term.numbers / (divisor or 1)) for term in terms
+    ]
     if divisor == size.samples:
         return [replace(term, power=term.power - 1) for term in terms]
     return [replace(term, divisor=term.divisor * divisor) for term in terms]

@@ -4,8 +4,9 @@ import math
 import pickle
 import random
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,6 +17,7 @@ from torch import nn
 
 from .batch_norm import BatchNorms, microbatch_error
 from .microbatches import split_batch
+from .mixing import replaced_halves
 from .plan import Plan, PlanError
 from .replicas import persistent_buffers
 from .rules import not_equal
@@ -44,6 +46,7 @@ class _Result:
     losses: list[float] = field(default_factory=list)
     terms: list[tuple[str, Kind, float | None, float]] = field(default_factory=list)
     """The name, the kind that the graph suggests, the count and the value."""
+    factors: dict[str, float] = field(default_factory=dict)
     outputs: list[torch.Tensor] = field(default_factory=list)
     changes: dict[str, torch.Tensor] = field(default_factory=dict)
     """What the pass added to buffers."""
@@ -99,6 +102,8 @@ class Trial:
         limit  the number of samples whose activations fit into memory
         """
         self.done = True
+        if any(gather(self._collator_mixes(min(samples, _MAX_SAMPLES)), self._group)):
+            raise not_equal("the collator computes one sample from others, as mixup or a normalisation does")
         for source in range(min(self._plan.dp, _MAX_SOURCES)):
             message = [self._pieces(batch, samples, limit) if self._group.rank() == source else None]
             dist.broadcast_object_list(message, group=self._group, group_src=source)
@@ -111,6 +116,7 @@ class Trial:
             try:
                 # The last pass repeats the first, which shows whether random numbers remain.
                 results = [self._pass(forward, *each, size, limit) for each in (*pieces, pieces[0])]
+                self._weighting.rules.tried |= results[0].factors
                 found = self._judge(results, pieces[0][0])
             except Exception as error:
                 # A model need not accept other batch sizes. Other stages of a pipeline would wait, however.
@@ -159,12 +165,37 @@ class Trial:
             )
         return None
 
+    def _collator(self) -> Any:
+        """Returns `Weighting.collate` if the collator sees only a part of the batch."""
+        divided = self._weighting.batch is not None and (self._plan.dp > 1 or self._plan.reproducible)
+        return self._weighting.collate if divided else None
+
+    def _collator_mixes(self, number: int) -> bool:
+        if (collated := self._collator()) is None or number == 1:
+            return False
+
+        def batch_of(indices: Iterable[int]) -> list[torch.Tensor]:
+            with _preserved([], self._device):
+                return list(tensors(collate([deepcopy(samples[at]) for at in indices])))
+
+        # A collator need not accept other batch sizes.
+        with suppress(Exception):
+            with _preserved([], self._device):
+                samples, collate = collated(number)
+            # Samples of different sizes cannot be mixed, and would take different amounts of random numbers.
+            if len({total_bytes(batch_of([at, at])) for at in range(number)}) == 1:
+                batches = map(batch_of, [range(number), range(number), replaced_halves(number)[0]])
+                return any(_rows_changed(number, *each) for each in zip(*batches, strict=True))
+        return False
+
     def _padded(self, batch: Any, number: int, first: int) -> list[Any] | None:
         """Returns pieces that the script's collator has padded separately, as it does the parts of the ranks."""
-        loaded, collated = self._weighting.batch, self._weighting.collate
-        if loaded is None or collated is None or (self._plan.dp == 1 and not self._plan.reproducible):
+        loaded, collated = self._weighting.batch, self._collator()
+        if loaded is None or collated is None:
             return None
-        with _preserved([], self._device):
+        pieces: list[list[torch.Tensor]] = [[]]
+        # A collator need not accept other batch sizes.
+        with suppress(Exception), _preserved([], self._device):
             samples, collate = collated(number)
             samples.sort(key=lambda sample: total_bytes(collate([sample])))
             pieces = [list(tensors(collate(each))) for each in (samples, samples[:first], samples[first:])]
@@ -211,6 +242,7 @@ class Trial:
             result.losses.append(number(tensor))
             for term in find_terms(tensor.grad_fn, result.size, {}, mode.values):
                 if term.kind is not Kind.CONSTANT:
+                    result.factors[term.name] = term.numbers
                     result.terms.append(
                         (term.name, term.kind, term.count, term.factor * number(mode.values[term.owner]))
                     )
@@ -292,6 +324,15 @@ def _fit(values: Sequence[float], means: dict[Kind, list[float]], tolerance: flo
 def _close(one: torch.Tensor, other: torch.Tensor, tolerance: float) -> bool:
     one, other = (each.float().nan_to_num(0, 0, 0) for each in (one, other))
     return one.shape == other.shape and bool((one - other).norm() <= tolerance * one.norm())
+
+
+def _rows_changed(samples: int, real: torch.Tensor, again: torch.Tensor, variant: torch.Tensor) -> bool:
+    """Returns whether the rows of a batch's first half depend on its second half, which `variant` has replaced."""
+    # A collator with its own generator is not repeatable.
+    if not real.is_floating_point() or real.shape[:1] != (samples,) or not torch.equal(real, again):
+        return False
+    kept = sum(any(_close(row, other, 1e-5) for other in variant) for row in real)
+    return real.shape == variant.shape and kept < samples // 2
 
 
 def _is_padded_from(whole: torch.Tensor, *halves: torch.Tensor) -> bool:

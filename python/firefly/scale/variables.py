@@ -1,33 +1,59 @@
 """The search for objects that the training script holds in its variables, but has not passed to firefly.scale."""
 
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from types import ModuleType
 from typing import Any
 
-__all__ = ["attributes", "find_named", "find_objects"]
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from .ddp import inner
+
+__all__ = ["Path", "attributes", "find_objects", "find_paths", "name_of", "unique", "value_at"]
 
 # The search follows this many attributes or items from a variable, and skips larger containers, which hold data.
 _MAX_DEPTH, _MAX_ITEMS = 3, 1000
+
+Path = tuple[Any, ...]
+"""A variable's name, and the attributes or items that lead from it to an object."""
 
 
 def find_objects(wanted: Callable[[Any], bool]) -> Iterator[Any]:
     """Yields the objects that the variables of the calling functions lead to, in an order that a restart repeats.
 
     `wanted` should test `type(value)`, because `isinstance` would run the code of lazy proxies."""
-    return (value for _, value in find_named(wanted))
+    return (value for _, value in _search(wanted, lambda value: value))
 
 
-def find_named(wanted: Callable[[Any], bool], entered: Callable[[Any], Any] | None = None) -> Iterator[tuple[str, Any]]:
-    """Like `find_objects`, but with the way to each object, such as `self/rng`.
+def find_paths(wanted: Callable[[Any], bool], skipped: Sequence[Any]) -> Iterator[tuple[Path, Any]]:
+    """Yields the script's own objects with their paths. It does not look into data, or into the objects `skipped`."""
+    return _search(wanted, lambda value: None if any(value is each for each in skipped) else _entered(value))
 
-    entered  returns the object whose attributes the search follows in place of the given one
-    """
-    level: list[tuple[tuple[Any, ...], Any]] = []
-    frame = inspect.currentframe()
-    while frame := frame and frame.f_back:
-        if frame.f_globals.get("__package__") != __package__:
-            level += [((key,), value) for key, value in (*frame.f_locals.items(), *frame.f_globals.items())]
+
+def value_at(path: Path, wanted: Callable[[Any], bool]) -> Any:
+    """Returns the wanted object that a path leads to now, or None."""
+    for scope in _scopes():
+        value = scope.get(path[0])
+        for key in path[1:]:
+            value = _items(_entered(value)).get(key)
+        if wanted(value):
+            return value
+    return None
+
+
+def unique(name: str, taken: Container[str]) -> str:
+    return unique(f"{name}'", taken) if name in taken else name
+
+
+def name_of(path: Path) -> str:
+    """Returns a path as a name for checkpoints, such as `self/rng`."""
+    return "/".join(str(key).replace(".", "/") for key in path if type(key) in (str, int))
+
+
+def _search(wanted: Callable[[Any], bool], entered: Callable[[Any], Any]) -> Iterator[tuple[Path, Any]]:
+    """`entered` returns the object whose attributes the search follows in place of the given one."""
+    level: list[tuple[Path, Any]] = [((key,), value) for scope in _scopes() for key, value in scope.items()]
     seen = set()
     for _ in range(_MAX_DEPTH + 1):
         values, level = level, []
@@ -36,12 +62,29 @@ def find_named(wanted: Callable[[Any], bool], entered: Callable[[Any], Any] | No
                 continue
             seen.add(id(value))
             if wanted(value):
-                yield "/".join(str(key).replace(".", "/") for key in path if type(key) in (str, int)), value
-                continue
-            value = entered(value) if entered else value
-            if len(items := value if type(value) in (list, tuple) else attributes(value)) <= _MAX_ITEMS:
-                pairs = enumerate(items) if type(items) in (list, tuple) else items.items()
-                level += [((*path, key), each) for key, each in pairs]
+                yield path, value
+            else:
+                level += [((*path, key), each) for key, each in _items(entered(value)).items()]
+
+
+def _entered(value: Any) -> Any:
+    """Keeps a search out of the data and of the run's own objects, and makes its names the same under every plan."""
+    if issubclass(type(value), nn.Module):
+        return inner(value)
+    is_own = str(type(value).__module__).startswith(("firefly.scale.", "firefly.data"))
+    return None if is_own or {Dataset, DataLoader, Sampler} & set(type(value).__mro__) else value
+
+
+def _scopes() -> Iterator[Mapping[str, Any]]:
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        if frame.f_globals.get("__package__") != __package__:
+            yield from (frame.f_locals, frame.f_globals)
+
+
+def _items(value: Any) -> dict[Any, Any]:
+    items = value if type(value) in (list, tuple) else attributes(value)
+    return {} if len(items) > _MAX_ITEMS else items if isinstance(items, dict) else dict(enumerate(items))
 
 
 def attributes(value: Any) -> dict[Any, Any]:

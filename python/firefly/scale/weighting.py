@@ -18,8 +18,9 @@ import torch.distributed as dist
 
 from .coupling import Outputs
 from .labels import count_labels
+from .mixing import Mixing
 from .plan import PlanError
-from .rules import Rules
+from .rules import Rules, not_equal
 from .terms import Kind, Scalars, Size, Term, number, walk
 from .tree import count_samples, in_backward
 from .watch import explained_backward
@@ -181,6 +182,9 @@ class Weighting:
         self._current: Any = None
         self._arguments: tuple[Any, Any] = ((), {})
         self._outputs = Outputs()
+        self.mixing: Mixing | None = None
+        """Follows the first batch of training."""
+        self._followed = False
 
     def watch(self, param: torch.Tensor) -> None:
         """Weighs every backward pass that reaches `param`."""
@@ -192,6 +196,33 @@ class Weighting:
     def begin(self, batch: Any, samples: int, weight: float) -> None:
         """Starts a batch of `Run.batches`, whose weight by samples is `weight`."""
         self.batch, self.weight = (batch, samples), weight
+
+    @contextmanager
+    def following(self, batch: Any, samples: int) -> Iterator[None]:
+        """The context of the loop's body, if a global batch for training is divided before the loop sees it."""
+        if self._followed or not self.rules.exact or is_dry_run():
+            yield
+            return
+        mixing = self.mixing = Mixing(batch, samples)
+        try:
+            yield
+        finally:
+            self.mixing, self._followed = None, True
+            mixing.close()
+
+    def mixed(self, losses: Sequence[torch.Tensor] = (), batch: Any = ()) -> Callable[[], None]:
+        """Stops following the first batch. Returns a collective that raises if the loop has mixed its samples."""
+        mixing, self.mixing = self.mixing, None
+        if mixing is None:
+            return lambda: None
+        mixing.pause(batch)
+        mine = mixing.close(losses, self.rules.stated)
+
+        def check() -> None:
+            if problem := next(filter(None, gather(mine, self._group)), None):
+                raise not_equal(problem)
+
+        return check
 
     def size(self, batch: Any, samples: int) -> Size:
         """Returns a batch's number of samples, and the expected count of its mean loss."""
@@ -246,6 +277,8 @@ class Weighting:
     @torch.compiler.disable
     def after_forward(self, module: Any, args: Any, kwargs: Any, output: Any) -> Any:
         """A forward hook that prepares the backward pass of a custom loop."""
+        if self.automatic and self.mixing:
+            self.mixing.resume()
         if not self.automatic or not torch.is_grad_enabled():
             return None
         self._arguments = args, kwargs
@@ -257,6 +290,7 @@ class Weighting:
     @contextmanager
     def weighted(self, losses: Sequence[torch.Tensor]) -> Iterator[None]:
         """Weighs the terms of `losses` for one backward pass. This is a collective, except with `reproducible`."""
+        require_unmixed = self.mixed(losses)
         if self.batch is not None and (self.stated or count_labels(self._arguments[1], self.shifted) is None):
             size = self.size(*self.batch)
         else:
@@ -271,6 +305,8 @@ class Weighting:
         else:
             size = replace(size, settled=True)
         terms = [term for loss in losses for term in self.rules.terms(loss, size)]
+        # The errors about terms come first, because they give more specific advice.
+        require_unmixed()
         if examines and self.batch is None:
             self.rules.require_distinct(self._arguments, self._group)
         weighted = self._weigh(terms)
