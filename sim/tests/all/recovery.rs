@@ -81,11 +81,12 @@ fn promises_of_snapshots_hold_through_restores() {
     assert!(outcomes.iter().any(|(_, outcome)| outcome.reached.contains_key("snapshots read again")));
 }
 
-/// In 1182, switching a file to its encoded data fails repeatedly, which once leaked each attempt's chunks. In the others, a
-/// client commits a write after a restore that has undone the write's chunks.
+/// In 1182, switching a file to its encoded data fails repeatedly, which once leaked each attempt's chunks. In 983 and
+/// 1342, a write to a clone takes over its shared data while its client reconnects. In the others, a client commits a write
+/// after a restore that has undone the write's chunks.
 #[test]
 fn promises_hold_for_regression_seeds() {
-    for seed in [1182, 2251, 2448, 2627, 2805] {
+    for seed in [983, 1182, 1342, 2251, 2448, 2627, 2805] {
         assert_eq!(simulate(options(seed)).violation, None, "seed {seed}");
     }
 }

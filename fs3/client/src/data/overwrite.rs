@@ -9,14 +9,14 @@ use crate::inode::OpenInode;
 pub struct WriteStart {
     /// `None`: the client had expired.
     expiries: Option<u64>,
-    truncate_version: u64,
+    fence_version: u64,
 }
 
 impl OpenInode {
     pub(crate) fn write_start(&self) -> WriteStart {
         let leases = &self.shared.leases;
         let expiries = Some(leases.expiries()).filter(|_| leases.is_active());
-        WriteStart { expiries, truncate_version: self.state().attr.truncate_version }
+        WriteStart { expiries, fence_version: self.fence_version() }
     }
 
     /// Also true before the poll that counts the expiry, because other replies can arrive first.
@@ -26,6 +26,12 @@ impl OpenInode {
 
     /// Whether the known attributes show a fence since `start`.
     pub(crate) fn is_fenced_since(&self, start: WriteStart) -> bool {
-        self.has_expired_since(start) && self.state().attr.truncate_version != start.truncate_version
+        self.has_expired_since(start) && self.fence_version() != start.fence_version
+    }
+
+    /// The truncate version, without the steps in which a clone has taken over its shared data. The write itself asks for those.
+    fn fence_version(&self) -> u64 {
+        let state = self.state();
+        state.attr.truncate_version.wrapping_sub(state.adoptions)
     }
 }

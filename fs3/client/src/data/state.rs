@@ -18,7 +18,7 @@ use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, Nanos};
 use fs3_chunks::tickets::TicketHolder;
 use fs3_core::coding::Codings;
 use fs3_core::layout::{Layout, Piece};
-use fs3_core::shares::{Shares, Span};
+use fs3_core::shares::{Data, Shares, Span};
 use fs3_core::sparse::{ByteRanges, HoleMap};
 use fs3_core::target::payload_crc;
 use std::collections::BTreeMap;
@@ -32,6 +32,8 @@ pub(crate) struct State {
     pub(crate) layout: Arc<Layout>,
     /// Chunks that are shared with other files. All others belong to `attr.data_id`.
     pub(crate) shares: Arc<Shares>,
+    /// How often shared data have become the file's own. Each time adds one to its truncate version.
+    pub(crate) adoptions: u64,
     /// The placement of the erasure-coded shares.
     pub(crate) codings: Arc<Codings>,
     /// Decoded from `attr`.
@@ -157,6 +159,7 @@ impl State {
             layout: layout_of(attr)?.into(),
             codings: codings_of(attr, &shares)?.into(),
             shares: shares.into(),
+            adoptions: 0,
             hole_map: hole_map(attr),
             filled: Filled::default(),
             lease: Lease::default(),
@@ -452,6 +455,11 @@ impl State {
         {
             // A pending create has no data id yet.
             self.goes_to_chains &= self.attr.data_id == 0 || self.data() == (attr.data_id, attr.generation);
+            let is_new_data =
+                |(data, generation): Data| (data.0, generation.0) == (attr.data_id, attr.generation);
+            let has_other_data = self.data() != (attr.data_id, attr.generation);
+            self.adoptions +=
+                u64::from(has_other_data && self.shares.iter().any(|share| is_new_data(share.data)));
             (self.layout, self.shares, self.codings) = (layout.into(), shares.into(), codings.into());
             if attr.truncate_version != self.attr.truncate_version {
                 self.filled.truncate(0);
