@@ -11,7 +11,7 @@ SUMMARY = ROOT / "docs" / "SUMMARY.md"
 PAGES = sorted(set(SUMMARY.parent.glob("*.md")) - {SUMMARY})
 GENERATED_PAGES = ("cli", "configuration", "metrics", "python-api")
 MAX_PAGES = 60
-MAX_WORDS = 95_000
+MAX_WORDS = 92_136
 # The source and the messages of release 0.4.0 name these pages.
 RELEASED_PAGES = """
 adoption backup-and-restore benchmarks cli code-snapshots configuration containers control-plane-backup deployment
