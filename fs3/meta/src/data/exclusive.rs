@@ -8,6 +8,7 @@ use crate::lease::holds::{Holder, Standing};
 use crate::lease::recalls::{Claim, Liveness, SERVER};
 use crate::op::{ANSWERS, Op};
 use crate::ops::restored;
+use crate::perm::Cred;
 use crate::scan::{PAGE, Scan};
 use crate::schema::{InodeRecord, Kind, SessionRecord, keys};
 use firefly_store::transact;
@@ -58,8 +59,7 @@ impl FileData {
             return Err(MetaError::Unavailable(why.into()));
         }
         if self.holds.request(id, holder)? == Standing::Granted {
-            let stored = self.txns.kv().begin().get(&keys::inode(id))?.ok_or(MetaError::NoInode(id))?;
-            return InodeRecord::decode(id, &stored);
+            return self.txns.read(&Cred::root(), |op| op.inode(id));
         }
         let mut claim = self.txns.claim(holder.client);
         // The client will append to the file's chunks, so inline data must move there first.
