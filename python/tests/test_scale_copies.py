@@ -1,14 +1,17 @@
 """Copies of a model, the script's own generators, and loops that need whole parameters. The oracle is plain torch."""
 
+import atexit
 import copy
 import random
+import sys
+from contextlib import suppress
 
 import numpy
 import pytest
 import torch
 import torch._dynamo  # DDP imports it at its first use, which is slow: once here instead of in every rank
 from firefly import scale
-from harness import run
+from harness import RankFailed, run
 from scale_models import whole
 from torch import nn
 from torch.nn import functional
@@ -143,6 +146,54 @@ def test_averages_of_plain_tensors_and_a_renamed_generator_resume(tmp_path):
     run(2, body)
     stored = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
     assert b"assigned" in stored and b"unchanged" not in stored
+
+
+def test_an_average_that_the_first_step_creates_is_not_lost(tmp_path):
+    def train(directory, epochs, early):
+        running = scale.start("dp=2")
+        model, optimizer = running.shard(net(), sgd)
+        average = {name: param.detach().clone() for name, param in model.named_parameters()} if early else {}
+        for _ in range(epochs):
+            for inputs, target in epoch(running, checkpoints=directory):
+                update(optimizer, functional.mse_loss(model(inputs), target))
+                temporary = [param.detach().clone() for param in model.parameters()]
+                for (name, _), param in zip(model.named_parameters(), temporary, strict=True):
+                    average.setdefault(name, param).lerp_(param, 0.3)
+        return average
+
+    def refused(rank):
+        if rank == 0:
+            with pytest.raises(scale.PlanError, match="weights of `average`.*fill it before"):
+                train(tmp_path, 3, early=False)
+        else:
+            with suppress(Exception):
+                train(tmp_path, 3, early=False)
+
+    run(2, lambda rank: train(tmp_path, 2, early=False) and None)
+    run(2, refused)
+    run(2, lambda rank: torch.testing.assert_close(train(tmp_path, 3, early=True), train(None, 3, early=False)))
+
+
+def test_a_resumed_script_that_stops_before_its_checkpoint_fails(tmp_path, capfd):
+    def train(epochs):
+        running = scale.start()
+        model, optimizer = running.shard(net(), sgd)
+        for _ in range(epochs):
+            for inputs, target in epoch(running, checkpoints=tmp_path):
+                update(optimizer, functional.mse_loss(model(inputs), target))
+
+    def exits(epochs):
+        atexit._clear()
+        # pytest sets it when a test fails.
+        vars(sys).pop("last_value", None)
+        train(epochs)
+        atexit._run_exitfuncs()
+
+    for epochs in 4, 4, 5:
+        run(1, lambda rank, epochs=epochs: exits(epochs))
+    with pytest.raises(RankFailed, match="exit code 1"):
+        run(1, lambda rank: exits(3))
+    assert "ended after 3 epochs without training" in capfd.readouterr().err
 
 
 def averaged(plan, early, middle=nn.Identity, directory=None):

@@ -185,6 +185,98 @@ def test_a_mean_that_is_multiplied_by_its_samples_is_refused():
     run(2, body)
 
 
+def test_loops_over_chunks_and_divided_gradients_equal_one_process_or_are_refused():
+    def train(body, plan="dp=2", **options):
+        torch.manual_seed(0)
+        model, loader = tower(), torch.utils.data.DataLoader(pairs(32), 16)
+        if plan:
+            running = scale.start(plan)
+            model, optimizer = running.shard(model, sgd, **options)
+            loader = running.batches(pairs(32), 16, shuffle=False)
+        else:
+            optimizer = sgd(model.parameters())
+        for batch in loader:
+            body(model, optimizer, *batch)
+            optimizer.step()
+            optimizer.zero_grad()
+        return [whole(param) for param in model.parameters()]
+
+    def chunks(divide, step=False):
+        def body(model, optimizer, inputs, target):
+            for some, wanted in zip(divide(inputs), divide(target), strict=True):
+                (functional.mse_loss(model(some), wanted) / 4).backward()
+                if step:
+                    optimizer.step()
+
+        return body
+
+    def divided(model, optimizer, inputs, target):
+        functional.mse_loss(model(inputs), target, reduction="sum").backward()
+        for param in model.parameters():
+            param.grad /= len(inputs)
+
+    def body(rank):
+        by_size, by_number = chunks(lambda each: each.split(4)), chunks(lambda each: each.chunk(4))
+        torch.testing.assert_close(train(by_number), train(by_number, None))
+        with pytest.raises(scale.PlanError, match='adds up 2 chunks.*`reduction="sum"` to run.shard if .* fixed size'):
+            train(by_size)
+        torch.testing.assert_close(train(by_size, reduction="sum"), train(by_size, None))
+        with pytest.raises(scale.PlanError, match="an optimizer step for each chunk"):
+            train(chunks(lambda each: each.split(4), step=True))
+        for plan in "dp=2", "zero=3":
+            with pytest.raises(scale.PlanError, match="divides the gradients of a sum"):
+                train(divided, plan)
+
+    run(2, body)
+
+
+def test_terms_over_selected_samples_equal_one_process():
+    def shares(output, target):
+        first = target[:, 0] > 0
+        share = first.float().mean()
+        losses = functional.mse_loss(output[first], target[first]), functional.l1_loss(output[~first], target[~first])
+        return share * losses[0] + (1 - share) * losses[1]
+
+    def rare(output, target):
+        loss, chosen = functional.mse_loss(output, target), target[:, 0] > 1.5
+        return loss + functional.l1_loss(output[chosen], target[chosen]) if chosen.any() else loss
+
+    def body(rank):
+        # The ranks have equal shares in the first batch. Later, only one has the rare label.
+        data = pairs(24)
+        for (_, target), label in zip(data, [1, -1] * 4 + [1, 2, 1, -1, -1, -1, 1, -1] * 2, strict=True):
+            target[0] = label
+        for loss in shares, rare:
+            Case(tower, data, 8, loss).check("dp=2", manual=True)
+            Case(tower, data, 8, loss).check("dp=2")
+
+    run(2, body)
+
+
+def test_a_compiled_loss_with_a_hidden_count_is_refused():
+    def body(rank):
+        Case(tower, pairs(), 7, torch.compile(functional.mse_loss, backend="aot_eager")).check("dp=2", manual=True)
+        hidden = Case(
+            tower, pairs(), 7, torch.compile(masked(lambda loss, mask: loss.sum() / mask.sum()), backend="aot_eager")
+        )
+        with pytest.raises(scale.PlanError, match="a compiled or custom function.*`weight="):
+            hidden.train("dp=2", manual=True)
+        replace(hidden, shard={"weight": lambda batch: (batch[1] > 0).sum()}).check("dp=2", manual=True)
+
+    run(2, body)
+
+
+def test_a_batch_with_time_first_is_not_split_along_time():
+    def body(rank):
+        running = scale.start("microbatch=4")
+        running.shard(tower(), sgd, functional.mse_loss)
+        with pytest.raises(scale.PlanError, match="Put the samples along the first dimension"):
+            for batch in running.batches(list(torch.randn(8, 3, 4)), 8):
+                running.step((batch.transpose(0, 1),) * 2)
+
+    run(1, body)
+
+
 def test_a_sum_over_the_same_batch_on_all_ranks_is_refused():
     def train(loss, manual, first=0):
         running = scale.start("dp=2")

@@ -245,10 +245,10 @@ def test_the_backward_pass_is_split_where_the_graph_allows_it():
 )
 def test_results_of_earlier_stages_under_other_plans(ranks, plan):
     def body(rank):
-        for name in MODELS:
+        for name, make in MODELS.items():
             if name == "changes in place" and "tp=2" in plan:
                 with pytest.raises(scale.PlanError, match="tp=2 does not fit layers.0: .* in place"):
-                    case(MODELS[name]).train(plan)
+                    case(make).train(plan)
             else:
                 check_with_evaluation(name, plan)
 

@@ -29,8 +29,6 @@ __all__ = ["Averages"]
 _SAMPLED = 64
 # Longer lists hold data, and not copies of parameters.
 _MAX_TENSORS = 100_000
-# Ends the name of a copy that the script made between two loops. After a resume, the first loop does not have it yet.
-_LATER = "+"
 
 
 class Averages(Varying):
@@ -57,7 +55,7 @@ class Averages(Varying):
         found = list(find_paths(wanted, [*named, *find_objects(lambda each: issubclass(type(each), Optimizer))]))
         modules = [value for _, value in found if isinstance(value, nn.Module)]
         skipped = {each for module in modules for each in module.modules() if each is not module}
-        before, suffix = self._known or {}, "" if self._known is None else _LATER
+        before, is_first = self._known or {}, self._known is None
         self._known = {name: each for name, each in before.items() if each.tensors()}
         for path, value in found:
             if isinstance(value, nn.Module):
@@ -65,7 +63,7 @@ class Averages(Varying):
                 if saved or value in skipped or any(isinstance(each, FSDPModule) for each in value.modules()):
                     continue
             if not any(each.current() is value for each in self._known.values()):
-                self._known[unique(name_of(path) + suffix, self._known)] = _Copy(path, value)
+                self._known[unique(name_of(path), self._known)] = _Copy(path, value, is_first)
 
     def entries(self) -> dict[str, Any]:
         # A module itself would be copied in the background, although the script may change it before the next step.
@@ -74,12 +72,12 @@ class Averages(Varying):
     def targets(self, saved: set[str]) -> dict[str, Any]:
         names = {name.partition(".")[0] for name in saved}
         targets = {name: each.state() for name, each in (self._known or {}).items() if name in names and each.tensors()}
-        missing = sorted(name for name in names - set(targets) if _LATER not in name)
+        missing = sorted(names - set(targets))
         # A script may keep its average only on rank 0.
         if dist.get_rank() == 0 and missing:
             raise PlanError(
                 f"cannot resume the run: the checkpoint has the weights of `{missing[0]}`, but the script has no such "
-                "variable yet. Create it under that name before the first run.batches loop"
+                "variable yet, or it is still empty. Create and fill it before the first run.batches loop"
             )
         return targets
 
@@ -92,13 +90,18 @@ class Averages(Varying):
 class _Copy:
     """One module, list or dictionary, with the counters of the object that holds it."""
 
-    def __init__(self, path: Path, value: Any) -> None:
+    def __init__(self, path: Path, value: Any, is_early: bool) -> None:
         self._path, shapes = path, _shapes(value)
-        # The script may assign a new list or dictionary in each step.
+        # The script may assign a new list or dictionary in each step. If a loop has made it, it is then only temporary.
+        identity = None if is_early else [weakref.ref(each) for each in _held(value).values()]
+
+        def is_same(each: Any) -> bool:
+            if _shapes(each) != shapes or identity is None:
+                return _shapes(each) == shapes
+            return all(known() is now for known, now in zip(identity, _held(each).values(), strict=True))
+
         self.current: Callable[[], Any] = (
-            weakref.ref(value)
-            if isinstance(value, nn.Module)
-            else partial(value_at, path, lambda each: _shapes(each) == shapes)
+            weakref.ref(value) if isinstance(value, nn.Module) else partial(value_at, path, is_same)
         )
         self._checksum: int | None = _sampled_checksum(self.tensors())
         self._initial = self._counters()
@@ -117,7 +120,9 @@ class _Copy:
     def state(self) -> dict[str, Any]:
         value = self.current()
         counters = [[key, each] for key, each in self._counters().items() if each != self._initial.get(key)]
-        return {"weights": named_tensors(value) if isinstance(value, nn.Module) else _held(value), "counters": counters}
+        # Under `dp`, the names of a model's parameters have DDP's prefix.
+        held = {str(key).removeprefix("module."): each for key, each in _held(value).items()}
+        return {"weights": named_tensors(value) if isinstance(value, nn.Module) else held, "counters": counters}
 
     def install(self, counters: list[Any]) -> None:
         self._checksum = None

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from itertools import islice
 from typing import Any
 
 import torch
@@ -11,7 +12,7 @@ from torch.autograd.graph import GradientEdge
 from .terms import inputs_of, is_regulariser, walk
 from .tree import map_tensors, tensors
 
-__all__ = ["Outputs"]
+__all__ = ["Outputs", "takes_output"]
 
 # The operations of a cross entropy, whose second derivatives would take several copies of the logits.
 _HARMLESS = re.compile(
@@ -75,6 +76,11 @@ class Outputs:
             # Some operations have no second derivative.
             return None
         return "the loss of one sample depends on the outputs for the others" if coupled else None
+
+
+def takes_output(node: Any) -> bool:
+    """Returns whether a node is part of a loss that is computed from marked outputs, and not part of the model."""
+    return any(each.name().startswith(_Alias.__name__) for each in islice(walk([node]), _MAX_LOSS_NODES))
 
 
 def _pairs_samples(node: Any, samples: int) -> bool:

@@ -1,5 +1,6 @@
 """The work between two steps: checkpoints, preemption and resumption."""
 
+import atexit
 import os
 import sys
 import warnings
@@ -148,6 +149,7 @@ class Cursor:
         self.seed = 0
         """The seed of the first loop, or of the run that saved the checkpoint."""
         self._started = False
+        self._skipped_loops = 0
 
     def resume(self, data: Batches, checkpoints: Any, every: int, state: dict[str, Any], still: bool) -> Checkpointer:
         """Moves `data` to where the previous loop or the latest checkpoint ended."""
@@ -182,6 +184,24 @@ class Cursor:
         """Records that a loop has reached its last epoch's end."""
         self.epochs = end
         self._remember(data)
+        self._skipped_loops += not self._started
+        if self._skipped_loops == 2 and not self._started and dist.get_rank() == 0:
+            atexit.register(self._require_caught_up)
+
+    def _require_caught_up(self) -> None:
+        """Early stopping sees no improvement in the epochs that a resumed run skips, and would end it with success."""
+        failed = hasattr(sys, "last_value")
+        if not (self._started or failed) and self._position and self._position > (self.epochs, 0):
+            _log.error(
+                "the resumed script ended after %d epochs without training, but its checkpoint of step %d is from a "
+                "later epoch. Finished epochs yield no batches, so skip the validation and early stopping after a loop "
+                "that had none, and save their state with `also=` in run.batches",
+                self.epochs,
+                self.steps,
+            )
+            sys.stdout.flush()
+            # An exit handler cannot change the exit code in another way.
+            os._exit(1)
 
     def _remember(self, data: Batches) -> None:
         self._position = data.epoch, data.position

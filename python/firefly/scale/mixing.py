@@ -96,7 +96,8 @@ class Mixing:
         if _ESCAPING.search(name):
             self.pause()
             self._variants.clear()
-        _set_class(followed := [each for each in operands if type(each) is _Followed], torch.Tensor)
+        followed: list[torch.Tensor] = [each for each in operands if type(each) is _Followed]
+        _set_class(followed, torch.Tensor)
         try:
             with torch._C.DisableTorchFunctionSubclass():
                 variants = self._vary(function, name, leaves, spec) if all(map(_is_ordinary, operands)) else []

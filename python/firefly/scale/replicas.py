@@ -49,9 +49,9 @@ def require_equal_replicas(parts: Sequence[nn.Module], plan: Plan, mesh: DeviceM
     # Under pp, the parameter may be on another stage.
     if name and any(gather(name in dict(named))):
         raise PlanError(
-            f"{name} differs between ranks after the optimizer's step, so they train different models. Compute "
-            "gradients with loss.backward(), because torch.autograd.grad does not combine those of the ranks. Change "
-            "weights and gradients in the same way on every rank"
+            f"{name} differs between ranks after the optimizer's step, so they train different models. Change "
+            "weights and gradients in the same way on every rank: divide the loss by a rank's own count, and not the "
+            "gradients. Use loss.backward(), because torch.autograd.grad does not combine the ranks' gradients"
         )
     if name:
         raise not_equal(

@@ -3,13 +3,16 @@
 import math
 import re
 import zlib
-from collections.abc import Collection, Container, Sequence
+from collections.abc import Collection, Container, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
+from torch.autograd.function import BackwardCFunction
 
+from .coupling import takes_output
 from .plan import PlanError
 from .terms import Kind, Size, Term, as_sum, find_terms, inputs_of, mask_share
 from .tree import local, tensors
@@ -38,10 +41,12 @@ class Rules:
         self.kinds: dict[str, Kind] = {}
         self.compiled: Kind | None = None
         """The kind of the model's whole loss, for compiled code, whose graph shows no terms."""
-        self.tried: dict[str, float] = {}
-        """The `numbers` that the model itself gave to each term in the trial."""
+        # The `numbers` that the model itself gave to each term in the trial.
+        self._tried: dict[str, float] = {}
         # For each mean, its first number of samples and its first `numbers`. That is NaN once they have parted.
         self._numbers: dict[tuple[int, str], tuple[int, float]] = {}
+        # For each mean, its first `numbers`, and their ratio to its share of the samples.
+        self._shares: dict[tuple[int, str], tuple[float, float]] = {}
         # The divisors that the graph alone has taken for a constant or for the number of samples.
         self._constants: dict[str, float | None] = {}
         self._samples: dict[str, float] = {}
@@ -53,7 +58,14 @@ class Rules:
             for place, term in enumerate(terms):
                 if term.count is not None and self._follows_samples(place, term, size):
                     raise _unclear(term.name)
-        return terms
+        return [self._shared(place, term, size) for place, term in enumerate(terms)]
+
+    def note_trial(self, terms: Sequence[Term], size: Size) -> None:
+        """Records the factors of the model's own terms in the trial's first pass, which all ranks compute alike."""
+        for place, term in enumerate(terms):
+            if term.kind is not Kind.CONSTANT:
+                self._tried.setdefault(term.name, term.numbers)
+                self._shared(place, term, size)
 
     def compare(
         self, losses: Sequence[torch.Tensor], size: Size, problem: str | None, group: dist.ProcessGroup
@@ -69,7 +81,7 @@ class Rules:
         names = sorted({name for theirs, _ in everyone for name in theirs})
         seen = {name: [theirs[name] for theirs, _ in everyone if name in theirs] for name in names}
         # The trial has classified the model's own terms. Only the loop's factor is new.
-        scaled = {name: seen.pop(name) for name in names if self.tried.pop(name, None) is not None}
+        scaled = {name: seen.pop(name) for name in names if self._tried.pop(name, None) is not None}
         kinds = {name: kind for name, rows in seen.items() if (kind := self._agreed(name, rows))}
         kinds |= {name: Kind.UNCLEAR for name, rows in scaled.items() if self._by_samples(rows, len(everyone))}
         if self.reduction == "sum" and Kind.UNCLEAR in kinds.values():
@@ -82,7 +94,7 @@ class Rules:
 
     def _scaled_outside(self, term: Term) -> bool:
         """Returns whether the loop has multiplied the model's own mean by a number, which may be a single sample's 1."""
-        inside = self.tried.get(term.name)
+        inside = self._tried.get(term.name)
         return inside is not None and (term.numbers != inside or (term.power > 0 and inside == 1))
 
     def _by_samples(self, rows: Sequence["_Observed"], ranks: int) -> bool:
@@ -128,6 +140,29 @@ class Rules:
                     "`for batch in run.batches(dataset, batch_size)`"
                 )
 
+    @contextmanager
+    def counting_masked(self, terms: Sequence[Term], size: Size, group: dist.ProcessGroup) -> Iterator[None]:
+        """The context of a backward pass. Raises on all ranks if a loss without a graph has counted something else.
+
+        The gradient of a compiled or custom loss function is zero wherever it has masked its input."""
+        used: list[float] = []
+
+        def count(gradients: Any, _: Any) -> None:
+            # f16 rounds small gradients to zero.
+            first = next((local(each) for each in gradients if each is not None and each.dtype != torch.float16), None)
+            if first is not None and first.ndim and size.labels and not len(first) % size.samples:
+                used.append(int(first.count_nonzero()) / size.labels)
+
+        opaque = [term for term in terms if isinstance(term.node, BackwardCFunction) and takes_output(term.node)]
+        with opaque[0].node.register_hook(count) if opaque else nullcontext():
+            yield
+        if not _all_close([each for theirs in gather(used, group) for each in theirs]):
+            raise PlanError(
+                "cannot tell what the loss was divided by: a compiled or custom function computes it, and ignores more "
+                "elements on some ranks than on others. No step was taken. Pass its count to run.shard, as in "
+                "`weight=lambda batch: (batch[1] != 0).sum()`"
+            )
+
     def require_separable(self) -> None:
         """Raises if a trial has found a term that couples samples."""
         if name := next((name for name, kind in self.kinds.items() if kind is Kind.COUPLED), None):
@@ -156,6 +191,16 @@ class Rules:
             count = size.samples if kind is Kind.SAMPLES and not self.stated else size.labels
             return replace(term, kind=Kind.LABELS, count=count)
         return replace(term, kind=kind)
+
+    def _shared(self, place: int, term: Term, size: Size) -> Term:
+        """Corrects the count of a mean whose factor is its share of the samples. That was equal on all ranks at first."""
+        if term.kind is not Kind.MEAN or not term.count or term.recounted:
+            return term
+        first, ratio = self._shares.setdefault(
+            (place, term.name), (term.numbers, term.numbers * size.samples / term.count)
+        )
+        is_share = math.isclose(term.numbers * size.samples / term.count, ratio, rel_tol=1e-5)
+        return replace(term, count=term.count * first / term.numbers) if is_share and term.numbers else term
 
     def _follows_samples(self, place: int, term: Term, size: Size) -> bool:
         """Returns whether the factor of a mean has changed in proportion to the samples, as `0.1 * len(y)` does."""

@@ -304,6 +304,9 @@ class Run:
                     with self._weighting.following(batch, len(part.samples)) if divided else nullcontext():
                         yield batch
                 cursor.advance(data)
+                if checkpoints is not None and before == 0 < self._updates:
+                    # A script may create its average at the first step.
+                    self._find_averages(also)
                 if checkpointer:
                     self._loop, self.steps = this, cursor.steps
                     if checkpointer.after(cursor.steps, models) and self._stopping:
@@ -443,8 +446,8 @@ class Run:
 
         found = FoundState([trained.optimizer for trained in self._trained], also or {})
         self._rates += [RateHistory(trained.optimizer) for trained in self._trained[len(self._rates) :]]
-        params = [[*names_of(trained.parts)] for trained in self._trained]
-        self._found.setdefault("averages", Averages()).find(self._sharded, params, also or {})
+        self._found.setdefault("averages", Averages())
+        self._find_averages(also)
         self._found.setdefault("generators", Generators()).find(loading)
         state: dict[str, Any] = {"found": found, **self._found}
         for number, (trained, rates) in enumerate(zip(self._trained, self._rates, strict=True), 1):
@@ -452,6 +455,9 @@ class Run:
             state[_nth("rates", number)] = rates
             state[_nth("gradients", number)] = PendingGradients(names_of(trained.parts), trained.gradients)
         return state
+
+    def _find_averages(self, also: Mapping[str, Any] | None) -> None:
+        self._found["averages"].find(self._sharded, [[*names_of(each.parts)] for each in self._trained], also or {})
 
     def _backward(self, trained: Trained, batch: Any, autocast: Context) -> torch.Tensor:
         """Computes the gradients of `step`, and returns its loss."""
@@ -492,6 +498,7 @@ class Run:
         return Part(self._rank, self.plan.dp, sum(sizes), self.plan.seed, -1, first, sizes)
 
     def _finish_gradients(self, gradients: Gradients) -> None:
+        self._weighting.before_step()
         weights, self._open_weights = self._open_weights, None
         if weights is not None and self._reproducible:
             self._reproducible.complete()

@@ -89,7 +89,7 @@ class Term:
     power: int = 0
     """How often it was multiplied by a count of its samples, less how often it was divided by their number."""
     numbers: float = 1.0
-    """Like `factor`, but without the tensors that it was multiplied by, such as a gradient scaler's."""
+    """Like `factor`, but without the factor of a gradient scaler."""
     divisor: float = 1.0
     """The product of the other numbers that it was divided by, which `factor` includes."""
     recounted: bool = False
@@ -209,7 +209,7 @@ def _multiplied(term: Term, operand: Any, value: float, size: Size) -> Term:
     scaler = isinstance(operand, torch.Tensor) and operand.is_floating_point() and math.frexp(value)[0] == 0.5
     counts = (value > 1 or type(operand) is int) and value in (size.samples, term.count) and not scaler
     reciprocal = size.samples > 1 and math.isclose(value * size.samples, 1, rel_tol=1e-6)
-    numbers = term.numbers * (1 if isinstance(operand, torch.Tensor) else value)
+    numbers = term.numbers * (1 if scaler and value >= 1 else value)
     return replace(term, factor=term.factor * value, power=term.power + counts - reciprocal, numbers=numbers)
 
 

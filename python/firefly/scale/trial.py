@@ -46,7 +46,6 @@ class _Result:
     losses: list[float] = field(default_factory=list)
     terms: list[tuple[str, Kind, float | None, float]] = field(default_factory=list)
     """The name, the kind that the graph suggests, the count and the value."""
-    factors: dict[str, float] = field(default_factory=dict)
     outputs: list[torch.Tensor] = field(default_factory=list)
     changes: dict[str, torch.Tensor] = field(default_factory=dict)
     """What the pass added to buffers."""
@@ -116,7 +115,6 @@ class Trial:
             try:
                 # The last pass repeats the first, which shows whether random numbers remain.
                 results = [self._pass(forward, *each, size, limit) for each in (*pieces, pieces[0])]
-                self._weighting.rules.tried |= results[0].factors
                 found = self._judge(results, pieces[0][0])
             except Exception as error:
                 # A model need not accept other batch sizes. Other stages of a pipeline would wait, however.
@@ -240,9 +238,10 @@ class Trial:
                 continue
             mode.record(tensor)
             result.losses.append(number(tensor))
-            for term in find_terms(tensor.grad_fn, result.size, {}, mode.values):
+            terms = find_terms(tensor.grad_fn, result.size, {}, mode.values)
+            self._weighting.rules.note_trial(terms, result.size)
+            for term in terms:
                 if term.kind is not Kind.CONSTANT:
-                    result.factors[term.name] = term.numbers
                     result.terms.append(
                         (term.name, term.kind, term.count, term.factor * number(mode.values[term.owner]))
                     )

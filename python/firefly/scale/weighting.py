@@ -7,6 +7,7 @@ weight fits all terms of the loss, the step is computed again with a weight for 
 
 import math
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -16,6 +17,7 @@ from typing import Any, ClassVar
 import torch
 import torch.distributed as dist
 
+from .accumulation import Accumulation
 from .coupling import Outputs
 from .labels import count_labels
 from .mixing import Mixing
@@ -31,8 +33,10 @@ __all__ = ["TermWeights", "Totals", "Weighting", "Weights", "loss_in", "no_singl
 # A custom loop's losses are examined until each optimizer has taken a step, but in at most so many backward passes.
 _MAX_EXAMINED = 16
 
-Counts = list[float | None]
-"""The count of each term of a loss that depends on the samples. A sum has none."""
+Counts = dict[tuple[str, int], float | None]
+"""The count of each term of a loss that depends on the samples. A sum has none.
+
+A key has the term's name if it covers selected samples, and its place among the terms with that name."""
 
 
 @dataclass(frozen=True)
@@ -71,7 +75,7 @@ class Weights:
         """Returns the weight of a microbatch whose loss has these terms."""
         row = _summary(terms, None if self._correct else self.sizes[index].labels, self._statistics is not None)
         self._rows[index], self.pieces[index], self._statistics = row, (_counts(terms), self._statistics), None
-        return self.divisor if None in self.pieces[index][0] else row[0] * self.divisor / self._total
+        return self.divisor if None in self.pieces[index][0].values() else row[0] * self.divisor / self._total
 
     def weigh(self, index: int, loss: torch.Tensor) -> torch.Tensor:
         """Returns the weighted loss of a microbatch, to call `backward()` on."""
@@ -185,6 +189,7 @@ class Weighting:
         self.mixing: Mixing | None = None
         """Follows the first batch of training."""
         self._followed = False
+        self._accumulation: Accumulation | None = Accumulation()
 
     def watch(self, param: torch.Tensor) -> None:
         """Weighs every backward pass that reaches `param`."""
@@ -196,6 +201,12 @@ class Weighting:
     def begin(self, batch: Any, samples: int, weight: float) -> None:
         """Starts a batch of `Run.batches`, whose weight by samples is `weight`."""
         self.batch, self.weight = (batch, samples), weight
+        if self._accumulation and not self._accumulation.begin_batch():
+            self._accumulation = None
+
+    def before_step(self) -> None:
+        if self._accumulation:
+            self._accumulation.before_step(self._parameters)
 
     @contextmanager
     def following(self, batch: Any, samples: int) -> Iterator[None]:
@@ -309,20 +320,28 @@ class Weighting:
         require_unmixed()
         if examines and self.batch is None:
             self.rules.require_distinct(self._arguments, self._group)
+        unstated = self.rules.exact and not (self.rules.reduction or self.stated)
+        if watched := self._accumulation if unstated and self.batch and not self.microbatch else None:
+            varying = [term for term in terms if term.kind is not Kind.CONSTANT]
+            watched.before_backward(varying, size, self._arguments)
         weighted = self._weigh(terms)
         self.weight = next((weight for _, weight in weighted), 0.0)
         with ExitStack() as hooks:
+            if examines and self.rules.exact and not self.stated:
+                hooks.enter_context(self.rules.counting_masked(terms, size, self._group))
             for node, weight in _by_node(weighted).items():
                 if weight != 1:
                     hooks.enter_context(node.register_prehook(partial(_scale, weight)))
             yield
+        if watched:
+            watched.after_backward(self._parameters)
 
     def _weigh(self, terms: list[Term]) -> list[tuple[Term, float]]:
         varying = [term for term in terms if term.kind is not Kind.CONSTANT]
         if self.microbatch is not None:
             weights, index = self.microbatch
             # Each microbatch counts once in the average, which is right for the constants beside a sum.
-            terms = varying if None in _counts(terms) else terms
+            terms = varying if None in _counts(terms).values() else terms
             # A negative index is a repeated microbatch, whose gradients are discarded.
             weight = weights.weight(index, terms) if index >= 0 else 1.0
             return [(term, weight) for term in terms]
@@ -368,12 +387,17 @@ def no_single_weight(obstacle: str) -> PlanError:
 
 
 def _counts(terms: Sequence[Term]) -> Counts:
-    return [term.count for term in terms if term.kind is not Kind.CONSTANT]
+    counts: Counts = {}
+    for term in terms:
+        if term.kind is not Kind.CONSTANT:
+            name = term.name if term.kind is not Kind.LABELS and "of Index of" in term.name else ""
+            counts[name, sum(other == name for other, _ in counts)] = term.count
+    return counts
 
 
 def _summary(terms: Sequence[Term], expected: float | None = None, statistics: bool = False) -> list[float]:
     """Returns a microbatch's count, and numbers whose sums show whether one weight fits all its terms."""
-    counts = _counts(terms)
+    counts = _counts(terms).values()
     means = [count for count in counts if count is not None]
     count = max(means, default=0.0) if expected is None or not means else expected
     # Irrational factors keep the deviations of different terms from cancelling.
@@ -397,13 +421,15 @@ def _one_weight_fits(row: Sequence[float]) -> bool:
 
 def _term_weights(terms: Sequence[Term], everyone: Sequence[Counts], divisor: int) -> list[tuple[Term, float]]:
     """Returns the weight of each term that depends on the samples. `everyone` has the counts of all microbatches."""
-    if len({len(counts) for counts in everyone if counts}) > 1:
+    numbers = [Counter(name for name, _ in counts) for counts in everyone if counts]
+    # A script leaves out a term over selected samples if there are none, because their mean would be NaN.
+    if any(len({each[name] for each in numbers if not name or name in each}) > 1 for name in set().union(*numbers)):
         raise no_single_weight("a term that only some parts of the batch have")
-    totals = [math.fsum(count or 0.0 for count in column) for column in zip(*filter(None, everyone), strict=True)]
+    totals = [math.fsum(counts.get(key) or 0.0 for counts in everyone) for key in _counts(terms)]
     varying = (term for term in terms if term.kind is not Kind.CONSTANT)
     return [
         (term, divisor if term.count is None else term.count * divisor / (total or 1))
-        for term, total in zip(varying, totals, strict=False)
+        for term, total in zip(varying, totals, strict=True)
     ]
 
 
