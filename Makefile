@@ -155,8 +155,6 @@ dist: setup-build ## The same fully optimised, for packages; takes longer
 
 .PHONY: python
 python: ## Build and install the firefly Python package into .venv (release library)
-	@# The distribution's former name. Its files would mix with the new ones.
-	@$(PYTHON) -m pip uninstall --quiet --quiet --yes firefly
 	FIREFLY_PROFILE=$(PYTHON_PROFILE) FIREFLY_LIB_DIR="$(CURDIR)/$(LIB_DIR)" $(PYTHON) -m pip install --quiet \
 		--disable-pip-version-check --no-build-isolation --no-deps ./python
 

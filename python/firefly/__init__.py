@@ -10,12 +10,8 @@ works without torch.
 
 import importlib.util
 
-from ._distribution import warn_of_conflict
-
 __version__ = "0.6.0"
 __all__ = ["clear_failure", "install_as", "register", "stats"]
-
-warn_of_conflict()
 
 if importlib.util.find_spec("torch") is not None:
     from ._autoload import autoload

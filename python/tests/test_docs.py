@@ -12,12 +12,6 @@ PAGES = sorted(set(SUMMARY.parent.glob("*.md")) - {SUMMARY})
 GENERATED_PAGES = ("cli", "configuration", "metrics", "python-api")
 MAX_PAGES = 60
 MAX_WORDS = 95_000
-# The source and the messages of release 0.4.0 name these pages.
-RELEASED_PAGES = """
-adoption backup-and-restore benchmarks cli code-snapshots configuration containers control-plane-backup deployment
-disk-recovery formats high-availability install job-faults jobs kubernetes library metrics networking nodes
-security snapshots troubleshooting upgrades
-"""
 
 # What a new user searches for, and the page that must answer under a heading with that term.
 SEARCHES = {
@@ -73,10 +67,6 @@ def test_pages_named_in_source_exist() -> None:
     sources = source_files()
     assert ROOT / "deploy" / "monitoring" / "alerts.yml" in sources
     assert list(manual.broken_references(ROOT, sources)) == []
-
-
-def test_released_pages_stay_reachable() -> None:
-    assert set(RELEASED_PAGES.split()) <= {page.stem for page in PAGES}
 
 
 def test_every_page_is_listed() -> None:

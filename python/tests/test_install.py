@@ -121,16 +121,3 @@ def test_jobs_data_and_checkpoints_need_no_compiler(tmp_path):
     assert {file.name for file in packages.glob("firefly/*.so")} == {"libffcheckpoint.so", "libffnccl.so"}
     output = run(python, "-c", WITHOUT_BACKEND, cwd=tmp_path, env=environment)
     assert "+nobackend" in output and "built without a C++ compiler" in output
-
-
-def test_the_former_distribution_beside_the_new_one_causes_a_warning(tmp_path):
-    shutil.copytree(INSTALLED, tmp_path / "firefly", ignore=shutil.ignore_patterns("*.so"))
-
-    def warnings_with(distribution):
-        (tmp_path / f"{distribution}.dist-info").mkdir()
-        # Without site-packages, torch is not imported.
-        command = [sys.executable, "-S", "-E", "-c", "import firefly"]
-        return subprocess.run(command, check=True, capture_output=True, text=True, cwd=tmp_path).stderr
-
-    assert warnings_with("firefly_cluster-0.4.0") == ""
-    assert "pip uninstall firefly firefly-cluster" in warnings_with("firefly-0.1.0+torch2.16")
