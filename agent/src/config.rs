@@ -46,11 +46,9 @@ pub struct JobLimits {
     pub tmp: Option<ByteSize>,
     /// Total disk space on the node for private `/tmp` directories requested with `--tmp`. 0
     /// disables them. Default: half of the disk.
-    #[serde(rename = "tmp_room", alias = "tmp_capacity")]
     pub tmp_capacity: Option<ByteSize>,
     /// Directory that stores the private `/tmp` directories requested with `--tmp`. Default: in
     /// `data_dir`.
-    #[serde(rename = "tmp_folder", alias = "tmp_dir")]
     pub tmp_dir: Option<PathBuf>,
     /// Total size of the images that a user without the cluster secret may import through this node. 0 leaves imports
     /// to administrators. Default: 200 GiB.
@@ -95,10 +93,8 @@ impl Default for JobLimits {
 #[serde(default, deny_unknown_fields)]
 pub struct CheckSettings {
     /// Health checks to disable, by the names that `ff node ls` shows. Default: none.
-    #[serde(rename = "off", alias = "disabled")]
     pub disabled: Vec<String>,
     /// Interval between health checks. Default: 1 minute.
-    #[serde(rename = "every_ms", alias = "interval_ms")]
     pub interval_ms: u64,
     /// Directory of custom health checks in the style of Nagios plugins. Exit code 0 means healthy,
     /// 1 is a warning, and 2 cordons the node. The first line of output is the reason. Default:
@@ -115,10 +111,8 @@ pub struct CheckSettings {
     pub mount_timeout_ms: u64,
     /// Minimum free disk space in `data_dir`. Below it the node is cordoned, and below 16 times
     /// this value there is a warning. Default: 16 MiB.
-    #[serde(rename = "least_room", alias = "min_free_space")]
     pub min_free_space: ByteSize,
     /// Clock offset from the scheduler that causes a warning. Default: 1 s.
-    #[serde(rename = "clock_off_ms", alias = "max_clock_skew_ms")]
     pub max_clock_skew_ms: u64,
     /// Number of corrected memory errors since boot that causes a warning. Default: 10,000.
     pub corrected_errors: u64,

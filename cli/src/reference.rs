@@ -1,7 +1,6 @@
 //! docs/configuration.md, made of the comments on the structs that the configurations are read into, so that it says
 //! what this release does. `FIREFLY_WRITE_DOCS=1 cargo test -p firefly-cli reference` writes it.
 
-use firefly_types::config::RENAMED_KEYS;
 use std::fmt::Write;
 use std::fs;
 use std::path::Path;
@@ -51,9 +50,6 @@ fn fields(source: &str, name: &str) -> Vec<(String, String)> {
         if let Some(more) = line.strip_prefix("///") {
             text += more;
         } else if let Some((field, _)) = line.strip_prefix("pub ").and_then(|rest| rest.split_once(':')) {
-            if let Some((former, _)) = RENAMED_KEYS.iter().find(|(_, current)| *current == field) {
-                text += &format!(" Former name: `{former}`.");
-            }
             found.push((field.to_owned(), plain(text.trim())));
             text.clear();
         }
@@ -83,9 +79,7 @@ fn the_page_of_settings_is_what_the_structs_say() {
     let mut page = String::from(
         "# Configuration\n\n\
          `ff init` writes these files, and `ff serve --config FILE` reads a node's file. An unknown key is an\n\
-         error. Relative paths start at the working directory of the process.\n\n\
-         Some keys have a former name, which is still accepted. Setting both names is an error. Release\n\
-         0.2.0 knows only the former names, so keep them as long as you may roll back.\n",
+         error. Relative paths start at the working directory of the process.\n",
     );
     for (title, file, name) in TABLES {
         write!(page, "\n## {title}\n\n| key | meaning |\n| --- | --- |\n").unwrap();

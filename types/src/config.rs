@@ -1,38 +1,11 @@
 //! The one configuration loader: a TOML file into a documented struct. Unknown keys are errors,
 //! because an option without effect is a defect.
 
+use crate::migrate;
 use crate::text::{self, NotText};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, Error as _};
 use std::path::Path;
-
-/// Renamed configuration keys, as (former name, current name). Both names are accepted.
-///
-/// Each field has `#[serde(rename = FORMER, alias = CURRENT)]`, so Firefly still writes the former name. Release 0.2.0
-/// must be able to read its files and stored policies after a rollback, and `--json` output must keep its fields.
-pub const RENAMED_KEYS: &[(&str, &str)] = &[
-    ("backup_keys", "backup_credentials_file"),
-    ("reunite_ms", "replica_wait_ms"),
-    ("coding_delay_s", "erasure_coding_delay_s"),
-    ("small_files", "inline_data_limit"),
-    ("page", "web_listen"),
-    ("page_certificate", "web_cert_file"),
-    ("page_key", "web_key_file"),
-    ("restart_first_ms", "restart_initial_ms"),
-    ("restart_most_ms", "restart_max_ms"),
-    ("most_unstable", "max_unstable_attempts"),
-    ("finished_kept_ms", "finished_retention_ms"),
-    ("finished_jobs_kept", "max_finished_jobs"),
-    ("passing_permille", "overtake_permille"),
-    ("displace", "preemption"),
-    ("most_avoided", "max_avoided_nodes"),
-    ("tmp_room", "tmp_capacity"),
-    ("tmp_folder", "tmp_dir"),
-    ("off", "disabled"),
-    ("every_ms", "interval_ms"),
-    ("least_room", "min_free_space"),
-    ("clock_off_ms", "max_clock_skew_ms"),
-];
 
 /// Why a configuration could not be loaded. The message names file, line and key.
 #[derive(Debug, thiserror::Error)]
@@ -67,34 +40,19 @@ pub fn load<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
     let shown = || path.display().to_string();
     let bytes = std::fs::read(path).map_err(|source| ConfigError::Read { path: shown(), source })?;
     let text = text::decode(&bytes).map_err(|source| ConfigError::NotText { path: shown(), source })?;
-    toml::from_str(&text)
-        .map_err(|source| ConfigError::Parse { path: shown(), source: Box::new(explain_duplicate(source)) })
+    migrate::configuration(&text)
+        .map_err(|source| ConfigError::Parse { path: shown(), source: Box::new(source) })
 }
 
 /// `base` with what `text`, a TOML table, says in place of its own values. Tables within are laid over each other too.
 pub fn laid_over<T: Serialize + DeserializeOwned>(base: &T, text: &str) -> Result<T, toml::de::Error> {
-    let over: toml::Table = toml::from_str(text)?;
-    let mut all = toml::Table::try_from(base).map_err(toml::de::Error::custom)?;
+    let over: toml::Table = migrate::configuration(text)?;
+    let mut all = migrate::configuration(&toml::to_string(base).map_err(toml::de::Error::custom)?)?;
     lay(&mut all, over);
-    all.try_into().map_err(explain_duplicate)
-}
-
-/// Serde reports a key that is set under both of its names as a duplicate of the former name alone.
-fn explain_duplicate(error: toml::de::Error) -> toml::de::Error {
-    let is_duplicate = |former: &str| error.message().contains(&format!("duplicate field `{former}`"));
-    match RENAMED_KEYS.iter().find(|(former, _)| is_duplicate(former)) {
-        Some((former, current)) => toml::de::Error::custom(format!(
-            "both `{current}` and its former name `{former}` are set; remove `{former}`"
-        )),
-        None => error,
-    }
+    all.try_into()
 }
 
 fn lay(under: &mut toml::Table, over: toml::Table) {
-    // `under` was serialised, so it has the former names.
-    for (former, _) in RENAMED_KEYS.iter().filter(|(_, current)| over.contains_key(*current)) {
-        under.remove(*former);
-    }
     for (key, value) in over {
         match (under.get_mut(&key), value) {
             (Some(toml::Value::Table(under)), toml::Value::Table(over)) => lay(under, over),

@@ -31,6 +31,7 @@ pub mod left;
 pub mod listen;
 pub mod machine;
 pub mod memory;
+pub mod migrate;
 pub mod procfs;
 pub mod rank_status;
 pub mod secret;

@@ -49,7 +49,7 @@ impl Drop for Mount {
 async fn cluster_of(policy: Policy, slots: u32, before: impl FnOnce(&Cluster) -> Mount) -> (Cluster, Mount) {
     let mut cluster = Cluster::start(policy, &[]).await;
     let mount = before(&cluster);
-    fs::write(cluster.dir.path().join("agent1.json"), r#"{"checks": {"off": ["disk"]}}"#).unwrap();
+    fs::write(cluster.dir.path().join("agent1.json"), r#"{"checks": {"disabled": ["disk"]}}"#).unwrap();
     cluster.start_agent(1, slots, None);
     cluster.nodes_ready(1).await;
     (cluster, mount)

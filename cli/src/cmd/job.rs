@@ -2,7 +2,7 @@
 
 mod acct;
 mod enter;
-mod file;
+pub(crate) mod file;
 mod goodput;
 mod losses;
 mod nccl_routes;
@@ -360,8 +360,9 @@ fn check_policy(path: &Path, json: bool) -> Result<()> {
 
 async fn policy(scheduler: &mut SchedulerClient<Authenticated>, reload: bool, json: bool) -> Result<()> {
     let reply = scheduler.policy(PolicyRequest { reload }).await.map_err(|s| sentence(&s))?.into_inner();
-    let policy: scheduler_server::Policy = serde_json::from_str(&reply.policy)
-        .context("cannot parse the scheduler's policy: use the same release of ff as the scheduler")?;
+    let policy: scheduler_server::Policy =
+        firefly_types::migrate::policy(&mut serde_json::Deserializer::from_str(&reply.policy))
+            .context("cannot parse the scheduler's policy: use the same release of ff as the scheduler")?;
     if json {
         println!("{}", serde_json::to_string_pretty(&policy)?);
         return Ok(());
@@ -371,21 +372,8 @@ async fn policy(scheduler: &mut SchedulerClient<Authenticated>, reload: bool, js
         (false, "") => println!("# current policy"),
         (false, file) => println!("# current policy; `ff job policy --reload` reloads it from {file}"),
     }
-    // Only top-level keys were renamed. The tables that follow have user names as keys.
-    let mut is_top_level = true;
-    for line in toml::to_string(&policy)?.lines() {
-        is_top_level &= !line.starts_with('[');
-        println!("{}", if is_top_level { with_current_key(line) } else { line.to_owned() });
-    }
+    print!("{}", toml::to_string(&policy)?);
     Ok(())
-}
-
-/// Replaces a former key name in a line of TOML with the documented name.
-fn with_current_key(line: &str) -> String {
-    let renamed = firefly_types::config::RENAMED_KEYS.iter().find_map(|(former, current)| {
-        Some(format!("{current} = {}", line.strip_prefix(former)?.strip_prefix(" = ")?))
-    });
-    renamed.unwrap_or_else(|| line.to_owned())
 }
 
 async fn get(scheduler: &mut SchedulerClient<Authenticated>, job: &str) -> Result<Job> {

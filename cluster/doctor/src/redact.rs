@@ -11,8 +11,8 @@ const MIN_HEX_SECRET_CHARS: usize = 40;
 /// A value is masked if its name contains one of these.
 const SECRET_NAMES: [&str; 8] =
     ["secret", "token", "password", "passwd", "credential", "authorization", "_key", "signature"];
-/// Names with these endings hold a path.
-const PATH_SUFFIXES: [&str; 3] = ["_file", "backup_keys", "page_key"];
+/// Names with this ending hold a path.
+const PATH_SUFFIX: &str = "_file";
 
 /// A filter for text that leaves the cluster.
 #[derive(Clone, Default)]
@@ -68,8 +68,7 @@ impl Redactor {
 
 fn is_secret_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    SECRET_NAMES.iter().any(|word| name.contains(word))
-        && !PATH_SUFFIXES.iter().any(|end| name.ends_with(end))
+    SECRET_NAMES.iter().any(|word| name.contains(word)) && !name.ends_with(PATH_SUFFIX)
 }
 
 /// Keeps only the scheme and host of each URL. A webhook's credential is its path.

@@ -1,8 +1,8 @@
 //! A node's configuration, and the builder that `ff init` and `ff up` use.
 
-#[cfg(test)]
-mod compatibility_tests;
 mod hosts;
+#[cfg(test)]
+mod migration_tests;
 
 use crate::role::Role;
 use firefly_agent::{CheckSettings, JobLimits};
@@ -41,7 +41,6 @@ pub struct NodeConfig {
     /// Credentials file for an S3 `backup`, in the format of `~/.aws/credentials`. It may also set `region` or
     /// `endpoint_url`. Default: the environment and `~/.aws` of the user that runs the servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "backup_keys", alias = "backup_credentials_file")]
     pub backup_credentials_file: Option<PathBuf>,
     /// An existing directory that all nodes mount at this path, for example from NFS. It holds images and code snapshots
     /// in a cluster without fs3. Keep it after adding fs3, so that they stay usable. Default: none.
@@ -188,16 +187,13 @@ pub struct SchedulerSection {
     pub advertise: Option<String>,
     /// Address on which the web UI listens. Default: loopback only, on the port of `listen` plus 100.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "page", alias = "web_listen")]
     pub web_listen: Option<SocketAddr>,
     /// PEM file with the web UI's TLS certificate chain. It can be replaced without a restart. Default: a self-signed
     /// certificate, which browsers warn about.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "page_certificate", alias = "web_cert_file")]
     pub web_cert_file: Option<PathBuf>,
     /// PEM file with the private key of the web UI's certificate. Default: the key is in `web_cert_file`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "page_key", alias = "web_key_file")]
     pub web_key_file: Option<PathBuf>,
     /// Comma-separated addresses (`host:port`) of the fs3 managers. The scheduler needs them for node keys, for file
     /// access with user tokens, and to show the file system in the web UI. Default: none of these work.

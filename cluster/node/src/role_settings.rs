@@ -18,7 +18,8 @@ pub struct RoleSettings {
 impl RoleSettings {
     /// Parses `role_settings` of `cluster.toml`.
     pub fn parse(text: &str) -> Result<Self> {
-        toml::from_str(text).context("cannot read `role_settings`: install the release that wrote them")
+        firefly_types::migrate::configuration(text)
+            .context("cannot read `role_settings`: install the release that wrote them")
     }
 
     /// Replaces the settings of the node's roles. The size of the unnamed node group stays that of the new cluster.

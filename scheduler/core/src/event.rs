@@ -228,7 +228,7 @@ pub enum Event {
         requeue: bool,
     },
     /// The site's policy changes.
-    Configure(Box<Policy>),
+    Configure(#[serde(deserialize_with = "firefly_types::migrate::policy")] Box<Policy>),
     /// Time has passed.
     Tick,
 }

@@ -60,25 +60,20 @@ pub struct Policy {
     pub start_timeout_ms: u64,
     /// Delay before the first restart. It doubles with each attempt that ends before
     /// `stable_after_ms`. Default: 1 s.
-    #[serde(rename = "restart_first_ms", alias = "restart_initial_ms")]
     pub restart_initial_ms: u64,
     /// Maximum delay before a restart. Default: 5 min.
-    #[serde(rename = "restart_most_ms", alias = "restart_max_ms")]
     pub restart_max_ms: u64,
     /// Run time after which an attempt counts as stable, which resets the restart delay. Default:
     /// 10 min.
     pub stable_after_ms: u64,
     /// Maximum number of consecutive unstable attempts that end by node failures before the job
     /// fails. These failures do not count towards `max_restarts`. Default: 20.
-    #[serde(rename = "most_unstable", alias = "max_unstable_attempts")]
     pub max_unstable_attempts: u32,
     /// Retention time of finished jobs and their logs. Default: 30 days.
-    #[serde(rename = "finished_kept_ms", alias = "finished_retention_ms")]
     pub finished_retention_ms: u64,
     /// Maximum number of finished jobs kept per user. The oldest are removed first, and an array is
     /// removed as a whole. Each job uses a few kilobytes of the scheduler's memory. Default:
     /// 10,000, the size of the largest array.
-    #[serde(rename = "finished_jobs_kept", alias = "max_finished_jobs")]
     pub max_finished_jobs: usize,
     /// Maximum number of unfinished jobs per user. All jobs of an array count until the last one ends.
     /// Default: 200,000.
@@ -111,11 +106,9 @@ pub struct Policy {
     /// Size limit, in thousandths of a group's nodes, for jobs that may use nodes reserved for the
     /// job at the head of the queue while that job must wait for other nodes anyway. Default: 1,
     /// which has no effect in groups of fewer than 1,000 nodes. 0 disables it.
-    #[serde(rename = "passing_permille", alias = "overtake_permille")]
     pub overtake_permille: u32,
     /// Preemption rules. A pending job may preempt a running job if any rule allows it. Default:
     /// opportunistic, lower-priority, overdue, due, time-slice.
-    #[serde(rename = "displace", alias = "preemption")]
     pub preemption: Vec<Displace>,
     /// Node selection strategy. Default: topology.
     pub packing: Packing,
@@ -198,7 +191,6 @@ pub struct Policy {
     /// Time for which a job avoids a node whose failure ended its attempt. Default: 24 h.
     pub avoid_ms: u64,
     /// Maximum number of nodes that one job avoids. Default: 16.
-    #[serde(rename = "most_avoided", alias = "max_avoided_nodes")]
     pub max_avoided_nodes: usize,
     /// Number of different jobs that must fail on a node within `strike_window_ms` to cordon it.
     /// A reboot or a lost connection does not count. Default: 3.

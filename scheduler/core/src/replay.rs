@@ -22,6 +22,7 @@ pub struct Start {
     pub version: u32,
     pub now: Now,
     /// The site's policy.
+    #[serde(deserialize_with = "firefly_types::migrate::policy")]
     pub policy: Policy,
     /// What was durable: what [`Core::restore`] began with.
     #[serde(deserialize_with = "records_with_specs")]

@@ -13,9 +13,7 @@ fn visit_listens(table: &mut toml::Table, visit: &mut impl FnMut(&mut String)) {
     for (key, value) in table {
         match value {
             toml::Value::Table(inner) => visit_listens(inner, visit),
-            toml::Value::String(text) if ["listen", "page", "web_listen"].contains(&key.as_str()) => {
-                visit(text)
-            }
+            toml::Value::String(text) if ["listen", "web_listen"].contains(&key.as_str()) => visit(text),
             _ => {}
         }
     }

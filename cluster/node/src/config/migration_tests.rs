@@ -1,8 +1,9 @@
-//! Compatibility of the configuration keys with the releases.
+//! The configuration files of earlier releases still load, and Firefly writes them back with the current keys.
 
 use super::NodeConfig;
+use crate::role_settings::RoleSettings;
 use firefly_context::ClusterDescription;
-use firefly_types::config::{RENAMED_KEYS, laid_over, load};
+use firefly_types::config::{laid_over, load};
 use fs3_mgmtd::MgmtdSettings;
 use scheduler_server::{Policy, policy_over};
 use serde::Serialize;
@@ -13,8 +14,17 @@ const KEYS_0_2_0: &str = include_str!("keys-0.2.0.toml");
 const KEYS_0_3_0: &str = include_str!("keys-0.3.0.toml");
 const KEYS_0_4_0: &str = include_str!("keys-0.4.0.toml");
 
+/// The settings of fs3's servers still have `#[serde(rename)]` on these keys.
+const WRITTEN_UNDER_FORMER_NAME: [&str; 3] = ["reunite_ms", "coding_delay_s", "small_files"];
+
 fn released(keys: &str, table: &str) -> Value {
     keys.parse::<Table>().unwrap().remove(table).unwrap()
+}
+
+/// Pairs of a former key and the current one.
+fn renamed_keys() -> Vec<(String, String)> {
+    let renamed: Table = released(KEYS_0_3_0, "renamed").try_into().unwrap();
+    renamed.into_iter().map(|(former, current)| (former, current.try_into().unwrap())).collect()
 }
 
 /// Loads `config` from a file, and returns what Firefly would write for the result.
@@ -47,14 +57,21 @@ fn assert_keys_have_effect<T: Serialize + DeserializeOwned>(config: &Value) {
     let written = reload::<T>(config).unwrap();
     let written_leaves = leaves(&written);
     for leaf in leaves(config) {
-        assert!(written_leaves.contains(&leaf), "{leaf:?} is lost, or written under another name");
+        let mut expected = leaf.clone();
+        let key = expected.0.last_mut().unwrap();
+        if let Some((_, current)) = renamed_keys().into_iter().find(|(former, _)| former == key)
+            && !WRITTEN_UNDER_FORMER_NAME.contains(&key.as_str())
+        {
+            *key = current;
+        }
+        assert!(written_leaves.contains(&expected), "{leaf:?} is lost, or written under another name");
         let without = edited(config, &leaf.0, |table| drop(table.remove(leaf.0.last().unwrap())));
         assert_ne!(reload::<T>(&without).as_ref(), Ok(&written), "{leaf:?} has no effect");
     }
 }
 
 #[test]
-fn every_released_key_has_its_effect_and_is_written_under_its_released_name() {
+fn every_released_key_has_its_effect_and_is_written_under_its_current_name() {
     for keys in [KEYS_0_2_0, KEYS_0_3_0, KEYS_0_4_0] {
         assert_keys_have_effect::<NodeConfig>(&released(keys, "node"));
         assert_keys_have_effect::<ClusterDescription>(&released(keys, "cluster"));
@@ -63,18 +80,15 @@ fn every_released_key_has_its_effect_and_is_written_under_its_released_name() {
 
 #[test]
 fn a_current_name_equals_the_former_name_and_both_together_are_refused() {
-    for (former, current) in released(KEYS_0_3_0, "renamed").as_table().unwrap() {
-        assert!(RENAMED_KEYS.contains(&(former, current.as_str().unwrap())), "{current} is gone");
-    }
     let config = released(KEYS_0_2_0, "node");
     let expected = reload::<NodeConfig>(&config).unwrap();
-    for (former, current) in RENAMED_KEYS {
+    for (former, current) in &renamed_keys() {
         let (path, value) =
             leaves(&config).into_iter().find(|(path, _)| path.last().unwrap() == former).unwrap();
-        let both = edited(&config, &path, |table| drop(table.insert((*current).into(), value)));
+        let both = edited(&config, &path, |table| drop(table.insert(current.clone(), value)));
         let error = reload::<NodeConfig>(&both).unwrap_err();
         assert!(error.contains(&format!("both `{current}` and its former name `{former}`")), "{error}");
-        let renamed = edited(&both, &path, |table| drop(table.remove(*former)));
+        let renamed = edited(&both, &path, |table| drop(table.remove(former)));
         assert_eq!(reload::<NodeConfig>(&renamed).as_ref(), Ok(&expected), "{current}");
     }
 }
@@ -92,4 +106,10 @@ fn overrides_from_etcd_accept_either_name_but_not_both() {
         let overridden = laid_over(&settings, &format!("timing.{key} = 70")).unwrap();
         assert_eq!(overridden.timing.replica_wait_ms, 70, "{key}");
     }
+}
+
+#[test]
+fn role_settings_in_an_old_backup_load() {
+    let settings = RoleSettings::parse("meta.coding_delay_s = 7\npolicy.most_avoided = 8").unwrap();
+    assert_eq!((settings.meta.erasure_coding_delay_s, settings.policy.max_avoided_nodes), (7, 8));
 }
