@@ -1,7 +1,5 @@
 //! The command tree of `ff`. Each command's arguments are defined with its implementation.
 
-#[cfg(test)]
-mod compatibility;
 mod groups;
 #[cfg(test)]
 mod reference;
@@ -76,7 +74,6 @@ pub enum Command {
     /// Manage the control plane: members, leadership, restore and disaster recovery
     #[command(subcommand)]
     Store(store::StoreCommand),
-    #[command(alias = "page")]
     Dashboard(dashboard::DashboardArgs),
     Csi(csi::CsiArgs),
     /// Create, list, renew and revoke user access tokens

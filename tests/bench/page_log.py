@@ -69,7 +69,7 @@ def main() -> None:
         reply: dict[str, str] = json.loads(done.stdout)
         return reply
 
-    session = WebSession(ff("page")["link"])
+    session = WebSession(ff("dashboard")["link"])
     program = RANK.format(lines=args.lines, rate=args.per_second)
     job = ff("job", "submit", "--", sys.executable, "-c", program)["job"]
     took = sorted(delays(session, job))

@@ -64,7 +64,7 @@ function events(lane, name, later = 0) {
 }
 
 async function logIn(page) {
-  await page.goto(run("page"));
+  await page.goto(run("dashboard"));
   await page.getByRole("button", { name: "Log out" }).waitFor();
 }
 
@@ -88,7 +88,7 @@ async function work() {
   const context = await browser.newContext(VIEWS.light);
   const page = await open(context);
   // A logged-out user sees only the login form, and returns to the requested page afterwards.
-  const address = new URL(run("page")).origin;
+  const address = new URL(run("dashboard")).origin;
   await page.goto(`${address}/jobs`);
   await page.getByLabel("Your token").fill("fft_00");
   await page.getByRole("button", { name: "Log in" }).click();
@@ -166,7 +166,7 @@ async function work() {
     await look.close();
   }
   console.log(`axe-core: ${found} findings on ${paths.length + 1} pages in ${Object.keys(VIEWS).length} views`);
-  faults.push(...await scores(chromium, options, run("page"), ["/jobs?find=log-in", ...paths], screenshots));
+  faults.push(...await scores(chromium, options, run("dashboard"), ["/jobs?find=log-in", ...paths], screenshots));
 }
 
 /** Common questions, the clicks from the overview to the answer, and the expected text. */

@@ -215,7 +215,7 @@ def main() -> None:
         start_rings("new mount", mounts["now"])
         time.sleep(5)
         assert can_roll_back() == has_older_format, "the upgrade was finalised without `ff upgrade finish`"
-        run_phase("rollback", "up", "--restart", "--with", before)
+        run_phase("rollback", "up", "--restart", "--binary", before)
         run_phase("second upgrade", "up", "--restart")
         run_phase("finalise", "upgrade", "finish")
         monitor.stop.set()

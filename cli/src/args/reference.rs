@@ -14,7 +14,6 @@ to every `ff` command. Unless a command says otherwise, the exit code is 0 for s
 failure and 2 for incorrect usage.
 
 The Slurm commands at the end run as `ff sbatch`, or through a symlink to `ff` with their name.
-Renamed commands and flags still accept their [old names](glossary.md#renamed-commands-and-flags).
 `ls` and `list` mean the same everywhere, and so do `rm`, `remove` and `delete`.
 ";
 

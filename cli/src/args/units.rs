@@ -1,6 +1,5 @@
 //! A check that no option of Firefly's own commands guesses the unit of a number.
 
-use super::compatibility::parse_value;
 use clap::{Arg, Command};
 
 /// The value names of numbers that have no unit. A size or a duration is a `ByteSize` or a `Span` instead.
@@ -9,6 +8,12 @@ const UNITLESS: &str = "N K ID PORT RANK RANKS LINES FILES THREADS EPOCHS SEED L
 
 /// The endings of option names that state their unit.
 const UNIT_ENDINGS: [&str; 4] = ["seconds", "days", "bytes", "mib"];
+
+/// Runs the value parser of `arg` alone, so that other required arguments do not matter.
+fn parse_value(arg: &Arg, value: &str) -> Result<(), clap::Error> {
+    let alone = Arg::new("value").value_parser(arg.get_value_parser().clone());
+    Command::new("test").arg(alone).try_get_matches_from(["test", value]).map(drop)
+}
 
 fn value_name(arg: &Arg) -> String {
     arg.get_value_names().map_or_else(|| arg.get_id().as_str().to_uppercase(), |names| names[0].to_string())

@@ -56,7 +56,6 @@ mod tests {
             ["ff backup schedule off", "ff backup schedule remove"],
             ["ff fs snapshot schedule show", "ff fs snapshot schedule list"],
             ["ff image rm x", "ff image delete x"],
-            ["ff backup check --repo /r --backup 1", "ff backup check --repo /r --backup-id 1"],
         ] {
             let [one, other] = lines.map(|line| {
                 format!("{:?}", parse(&line.split(' ').map(Into::into).collect::<Vec<_>>()).unwrap())

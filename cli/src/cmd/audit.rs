@@ -17,7 +17,7 @@ pub struct AuditArgs {
     #[arg(default_value = "", hide_default_value = true, value_name = "JOB|NODE|USER")]
     about: String,
     /// Maximum number of entries
-    #[arg(short = 'n', long, alias = "most", default_value_t = 50, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    #[arg(short = 'n', long, default_value_t = 50, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     limit: u32,
 }
 

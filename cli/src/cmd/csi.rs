@@ -24,7 +24,7 @@ pub struct CsiArgs {
     #[arg(long, value_name = "NAME")]
     pub node: Option<String>,
     /// Directory of the file system in which to create volumes
-    #[arg(long, alias = "folder", value_name = "PATH", default_value = "/volumes", value_parser = fs3_csi::parse_volumes_dir)]
+    #[arg(long, value_name = "PATH", default_value = "/volumes", value_parser = fs3_csi::parse_volumes_dir)]
     pub volumes_dir: String,
 }
 

@@ -50,7 +50,6 @@ pub enum Steer {
         reason: String,
     },
     /// Resume scheduling on a cordoned or drained node
-    #[command(alias = "resume")]
     Uncordon {
         /// Node ID or host name
         node: String,

@@ -108,7 +108,6 @@ pub struct Workload {
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trace {
     /// Firefly's CSV format, as written by `ff sim gen`
-    #[value(alias = "own")]
     Firefly,
     /// Alibaba's openb trace; copies of it are overlaid to reach --load
     Openb,
@@ -182,7 +181,7 @@ pub struct ReplayLogArgs {
     #[arg(long, value_name = "FILE")]
     policy: Option<PathBuf>,
     /// Maximum number of differences to show
-    #[arg(long, alias = "most", default_value_t = 20, value_name = "N")]
+    #[arg(long, default_value_t = 20, value_name = "N")]
     limit: usize,
 }
 

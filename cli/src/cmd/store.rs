@@ -21,7 +21,7 @@ pub enum StoreCommand {
     /// List the members with their leader, replication lag and backup age
     Status {
         /// Addresses of existing members (`member.listen`) [default: found through the state directory]
-        #[arg(long = "members", alias = "at", value_name = "HOST:PORT,...", requires = "role")]
+        #[arg(long = "members", value_name = "HOST:PORT,...", requires = "role")]
         addresses: Option<String>,
         /// Control plane role [default: all]
         role: Option<Role>,
@@ -43,7 +43,7 @@ pub enum StoreCommand {
         /// Address at which the other members reach its `member.listen`
         address: Option<String>,
         /// Addresses of existing members (`member.listen`) [default: found through the state directory]
-        #[arg(long = "members", alias = "at", value_name = "HOST:PORT,...")]
+        #[arg(long = "members", value_name = "HOST:PORT,...")]
         addresses: Option<String>,
     },
     /// Declare this machine's control plane to be the cluster's, and start it empty if it has no data
@@ -67,7 +67,7 @@ pub enum StoreCommand {
         /// Member ID
         id: u64,
         /// Addresses of existing members (`member.listen`) [default: found through the state directory]
-        #[arg(long = "members", alias = "at", value_name = "HOST:PORT,...")]
+        #[arg(long = "members", value_name = "HOST:PORT,...")]
         addresses: Option<String>,
     },
     /// Recover from a permanent loss of quorum, keeping only this machine's members
@@ -99,14 +99,13 @@ pub enum StoreCommand {
         skip_damaged: bool,
     },
     /// Transfer leadership to another member, for example before shutting down the leader's machine
-    #[command(alias = "lead")]
     TransferLeader {
         /// Control plane role
         role: Role,
         /// Member ID
         id: u64,
         /// Addresses of existing members (`member.listen`) [default: found through the state directory]
-        #[arg(long = "members", alias = "at", value_name = "HOST:PORT,...")]
+        #[arg(long = "members", value_name = "HOST:PORT,...")]
         addresses: Option<String>,
     },
 }

@@ -52,7 +52,7 @@ pub struct UpArgs {
     #[arg(long)]
     pub restart: bool,
     /// Restart the roles with this `ff` binary, for example to roll back an upgrade
-    #[arg(long, alias = "with", value_name = "FILE", requires = "restart")]
+    #[arg(long, value_name = "FILE", requires = "restart")]
     pub binary: Option<PathBuf>,
     #[command(flatten)]
     pub recovery: firefly_recovery::RecoverArgs,

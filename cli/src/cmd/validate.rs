@@ -31,6 +31,7 @@ pub struct ValidateArgs {
     /// IDs or host names of the nodes to test [default: all connected nodes]
     nodes: Vec<String>,
     /// Test only this machine. Needs no cluster, and cordons nothing
+    // `ff node validate` of 0.5.0 submits jobs with `--here`, and would cordon an upgraded node that refused it.
     #[arg(long, alias = "here", conflicts_with = "nodes")]
     local: bool,
     #[command(flatten)]
@@ -124,8 +125,7 @@ pub(crate) async fn choose(context: &Context, names: &[String]) -> Result<Vec<No
 fn node_command(options: &TestOptions) -> Result<Vec<String>> {
     let dir = options.dir.to_str().context("the --dir path is not valid UTF-8")?;
     let (memory, disk) = (options.memory.to_string(), options.disk.to_string());
-    // The node may run a release that has only `--here`, the old name of `--local`.
-    let words = ["--json", "node", "validate", "--here", "--memory", &memory, "--disk", &disk, "--dir", dir];
+    let words = ["--json", "node", "validate", "--local", "--memory", &memory, "--disk", &disk, "--dir", dir];
     let mut command = program(&words)?;
     command.extend(options.gpus.map(|count| format!("--gpus={count}")));
     Ok(command)

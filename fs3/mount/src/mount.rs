@@ -48,12 +48,6 @@ pub struct How {
     /// credential's file, or else the user of sudo, or else the key's UID]
     #[arg(long, value_name = "UID", conflicts_with = "allow_other")]
     pub allow_uid: Option<u32>,
-    /// No effect: mounts of 0.3.0 could receive FUSE requests through io_uring
-    #[arg(long, hide = true)]
-    pub io_uring: bool,
-    /// No effect
-    #[arg(long, hide = true, conflicts_with = "io_uring")]
-    pub no_io_uring: bool,
     /// Replace the existing mount, as `ff fs remount` does
     #[arg(long, hide = true)]
     pub replace: bool,
@@ -93,27 +87,14 @@ impl How {
         arguments
     }
 
-    fn flags(&mut self) -> [(&'static str, &mut bool); 9] {
-        let Self {
-            read_only,
-            no_exec,
-            relatime,
-            relaxed_close,
-            allow_other,
-            io_uring,
-            no_io_uring,
-            replace,
-            take_over,
-            ..
-        } = self;
+    fn flags(&mut self) -> [(&'static str, &mut bool); 7] {
+        let Self { read_only, no_exec, relatime, relaxed_close, allow_other, replace, take_over, .. } = self;
         [
             ("--read-only", read_only),
             ("--no-exec", no_exec),
             ("--relatime", relatime),
             ("--relaxed-close", relaxed_close),
             ("--allow-other", allow_other),
-            ("--io-uring", io_uring),
-            ("--no-io-uring", no_io_uring),
             ("--replace", replace),
             ("--take-over", take_over),
         ]

@@ -70,8 +70,6 @@ impl Request {
                                 let invalid = |error| Usage(format!("timeout={time}: {error}"));
                                 how.timeout = Some(parse_timeout(time).map_err(invalid)?);
                             }
-                            ("io_uring", _) => (how.io_uring, how.no_io_uring) = (true, false),
-                            ("no_io_uring", _) => (how.io_uring, how.no_io_uring) = (false, true),
                             ("retry", time) => {
                                 let invalid = |error| Usage(format!("retry={time}: {error}"));
                                 retry_timeout = Some(time.parse::<Span>().map_err(invalid)?.0);
@@ -79,6 +77,8 @@ impl Request {
                             // Options that always apply to fs3, or that concern only mount(8) and systemd.
                             ("" | "defaults" | "nosuid" | "nodev" | "async" | "auto" | "noauto", _)
                             | ("nodiratime" | "nofail" | "_netdev" | "nouser", _) => {}
+                            // These have no effect, but an old line in /etc/fstab must not fail at boot.
+                            ("io_uring" | "no_io_uring", _) => {}
                             (own, _) if own.starts_with("x-") || own.starts_with("comment") => {}
                             (other, _) => {
                                 return Err(Usage(format!(
@@ -183,12 +183,11 @@ mod tests {
         assert!(request.how.read_only && request.retry_timeout == Some(Duration::ZERO));
         let request =
             called("mount.fs3 /etc/firefly /data -o relatime,noexec,no_io_uring,allow_other,nosuid");
-        let expected =
-            How { no_exec: true, relatime: true, no_io_uring: true, allow_other: true, ..How::default() };
+        let expected = How { no_exec: true, relatime: true, allow_other: true, ..How::default() };
         assert_eq!(request.unwrap().unwrap().how, expected);
         let request = called("mount.fs3 /etc/firefly /data -o relaxed_close,io_uring,metadata_cache=1GiB");
         let metadata_cache = Some(firefly_types::ByteSize(1 << 30));
-        let expected = How { relaxed_close: true, io_uring: true, metadata_cache, ..How::default() };
+        let expected = How { relaxed_close: true, metadata_cache, ..How::default() };
         assert_eq!(request.unwrap().unwrap().how, expected);
         let timeout = |option| {
             called(&format!("mount.fs3 /etc/firefly /data -o {option}"))

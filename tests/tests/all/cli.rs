@@ -59,7 +59,7 @@ fn help_completion_and_man_pages_exist() {
     for command in ["quickstart", "up", "down", "status", "fs", "run", "job", "node", "dashboard"] {
         assert!(listed.contains(&command), "{command} is not listed in:\n{help}");
     }
-    assert!(!listed.contains(&"page"), "an old name is listed in:\n{help}");
+    ran(bare(&["page"])).fails(2, "unrecognized subcommand");
     assert!(["shim", "native-train", "supervise"].iter().all(|internal| !help.contains(internal)), "{help}");
     for shell in ["bash", "zsh", "fish"] {
         assert!(ran(bare(&["completion", shell])).ok().contains("quickstart"));

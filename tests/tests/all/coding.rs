@@ -63,9 +63,11 @@ fn files_survive_the_loss_of_any_two_servers_and_use_two_thirds_of_the_space() {
     let used = || df(&here).0 as f64 / BYTES as f64;
     eventually("df sees what was written", || used() >= 1.0);
 
-    cluster.ff(&["fs", "coding", "on", "/data", "--scheme", "7+2"]).fails(1, "needs 9 storage servers");
-    cluster.ff(&["fs", "coding", "on", "/data", "--scheme", "six"]).fails(2, "such as 6+2");
-    assert!(cluster.ff(&["fs", "coding", "on", "/data"]).ok().contains("erasure-coded as 6+2"));
+    cluster
+        .ff(&["fs", "erasure-coding", "on", "/data", "--scheme", "7+2"])
+        .fails(1, "needs 9 storage servers");
+    cluster.ff(&["fs", "erasure-coding", "on", "/data", "--scheme", "six"]).fails(2, "such as 6+2");
+    assert!(cluster.ff(&["fs", "erasure-coding", "on", "/data"]).ok().contains("erasure-coded as 6+2"));
     eventually("the file is erasure-coded", || coded_chunks(&cluster, "/data/set") == 65);
     assert!(fs::read(there.join("data/set")).unwrap() == text);
     eventually("the replicas are removed", || used() < 0.75);
@@ -130,7 +132,7 @@ fn files_survive_the_loss_of_any_two_servers_and_use_two_thirds_of_the_space() {
     assert_eq!(read.unwrap_err().raw_os_error(), Some(libc::EIO));
 
     // Back to replication, and then deleted.
-    cluster.ff(&["fs", "coding", "off", "/data"]).ok();
+    cluster.ff(&["fs", "erasure-coding", "off", "/data"]).ok();
     fs::write(here.join("data/set"), &text).unwrap();
     assert_eq!(coded_chunks(&cluster, "/data/set"), 0);
     fs::remove_file(there.join("data/set")).unwrap();

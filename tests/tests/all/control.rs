@@ -54,7 +54,7 @@ fn a_new_leader_has_the_job_logs_and_leadership_can_be_transferred() {
     // A planned leadership transfer, and then a restart of the whole cluster.
     let next =
         members(&cluster, "meta").iter().find(|m| m["state"] == "stands by").unwrap()["id"].to_string();
-    cluster.ff(&["store", "lead", "meta", &next]).ok();
+    cluster.ff(&["store", "transfer-leader", "meta", &next]).ok();
     assert_eq!(
         leader(&cluster, "meta"),
         if next == "1" { "meta".to_owned() } else { format!("meta-{next}") }
@@ -64,7 +64,7 @@ fn a_new_leader_has_the_job_logs_and_leadership_can_be_transferred() {
     assert!(!status.contains("no heartbeat"), "{status}");
     let metas = members(&cluster, "meta");
     let other = metas.iter().find(|m| m["state"] == "stands by").unwrap()["address"].as_str().unwrap();
-    assert!(cluster.ff(&["store", "status", "meta", "--at", other]).ok().contains("leader"));
+    assert!(cluster.ff(&["store", "status", "meta", "--members", other]).ok().contains("leader"));
     cluster.unmount();
     cluster.ff(&["down"]).ok();
     cluster.ff(&["up"]).ok();

@@ -249,7 +249,7 @@ impl Lab {
         fs::create_dir(&local).unwrap();
         fs::write(local.join("file"), contents(seed)).unwrap();
         self.0.ff(&["fs", "put", "-r", local.to_str().unwrap(), "/coded"]).ok();
-        self.0.ff(&["fs", "coding", "on", "/coded", "--scheme", "2+1"]).ok();
+        self.0.ff(&["fs", "erasure-coding", "on", "/coded", "--scheme", "2+1"]).ok();
         eventually("the file is erasure-coded", || {
             self.json(&["fs", "stat", "/coded/file"])["data"]["coded_chunks"] == 8
         });

@@ -55,7 +55,7 @@ fn slow_the_control_plane_registers_in_etcd_and_survives_its_outages() {
     assert_eq!((first.role.as_str(), first.release.as_str()), ("manager", env!("CARGO_PKG_VERSION")));
 
     let next = (first.member % 3 + 1).to_string();
-    cluster.ff(&["store", "lead", "manager", &next]).ok();
+    cluster.ff(&["store", "transfer-leader", "manager", &next]).ok();
     eventually("the new leader is registered", || {
         leader("manager").is_some_and(|now| now.member.to_string() == next)
     });

@@ -40,7 +40,7 @@ pub(crate) fn start(runtime: &Runtime) -> (Cluster, Arc<Fs3>) {
         fs.mkdir_all(ROOT, "/coded", 0o755).await.unwrap();
         fs
     });
-    cluster.ff(&["fs", "coding", "on", "/coded", "--scheme", "2+1"]).ok();
+    cluster.ff(&["fs", "erasure-coding", "on", "/coded", "--scheme", "2+1"]).ok();
     eventually("the chains for erasure coding serve", || cluster.is_whole());
     (cluster, fs)
 }

@@ -89,7 +89,7 @@ fn lost_data_are_an_error_and_holes_are_zeros() {
     File::options().write(true).open(writer.join("truncated/f")).unwrap().set_len(3 * MIB + 100).unwrap();
     cluster.ff(&["fs", "clone", "/cloned/f", "/cloned/copy"]).ok();
     assert!(write(&writer.join("cloned/copy"), 3 * MIB + 8192, b"x").is_err());
-    cluster.ff(&["fs", "coding", "on", "/coded", "--scheme", "2+1"]).ok();
+    cluster.ff(&["fs", "erasure-coding", "on", "/coded", "--scheme", "2+1"]).ok();
     eventually("erasure coding refuses the file", || {
         cluster.ff(&["fs", "workers"]).ok().contains("cannot erasure-code")
     });

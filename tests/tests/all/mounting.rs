@@ -140,7 +140,7 @@ fn a_new_mount_replaces_one_that_is_in_use() {
     let mountpoint_text = at.to_str().unwrap();
     assert!(cluster.ff(&["fs", "remount"]).ok().contains("not mounted on this machine"));
     cluster.ff(&["fs", "remount", mountpoint_text]).fails(1, "is not a mount of this cluster");
-    cluster.ff(&["fs", "mount", "--no-exec", "--io-uring", mountpoint_text]).ok();
+    cluster.ff(&["fs", "mount", "--no-exec", mountpoint_text]).ok();
     let before = mount_processes(&cluster);
     let mut log = File::create(at.join("log")).unwrap();
     log.write_all(b"before ").unwrap();

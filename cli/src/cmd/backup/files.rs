@@ -57,7 +57,7 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "FILE")]
     paths_from: Option<PathBuf>,
     /// ID of the backup. Default: the newest one that has the first path
-    #[arg(long = "backup-id", alias = "backup", value_name = "ID")]
+    #[arg(long = "backup-id", value_name = "ID")]
     backup: Option<String>,
     /// New path of the one restored file or directory. Default: the original path
     #[arg(long, value_name = "PATH")]
@@ -82,7 +82,7 @@ pub struct CheckArgs {
     #[command(flatten)]
     repository: RepositoryArgs,
     /// ID of the backup to sample
-    #[arg(long = "backup-id", alias = "backup", value_name = "ID", conflicts_with = "dir")]
+    #[arg(long = "backup-id", value_name = "ID", conflicts_with = "dir")]
     backup: Option<String>,
     /// Number of files to sample. Each check continues with other files
     #[arg(long, value_name = "FILES", default_value_t = 100)]

@@ -25,7 +25,7 @@ pub struct BenchArgs {
     #[arg(required_unless_present_any = ["cluster", "worker"], conflicts_with_all = ["cluster", "worker"])]
     pub dir: Option<PathBuf>,
     /// Compare with another directory, such as one on a local disk. The runs are interleaved
-    #[arg(long, alias = "beside", value_name = "DIR", conflicts_with = "cluster")]
+    #[arg(long, value_name = "DIR", conflicts_with = "cluster")]
     pub baseline: Option<PathBuf>,
     /// Size of the test file. With --cluster, the limit for each disk and each client, by default 4GiB
     #[arg(long, default_value = "256MiB", default_value_if("cluster", "true", "4GiB"))]

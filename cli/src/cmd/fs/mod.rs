@@ -85,7 +85,7 @@ pub enum FsCommand {
         /// Only the mount on this directory
         dir: Option<PathBuf>,
         /// Replace the mount with a new one instead of handing it over
-        #[arg(long, alias = "anew")]
+        #[arg(long)]
         no_handover: bool,
     },
     /// Unmount the file system
@@ -187,7 +187,7 @@ pub enum FsCommand {
     #[command(subcommand)]
     Trash(TrashCommand),
     /// Enable or disable erasure coding for a directory
-    #[command(subcommand, alias = "coding")]
+    #[command(subcommand)]
     ErasureCoding(CodingCommand),
     /// Manage directory and user quotas
     #[command(subcommand)]
@@ -250,13 +250,8 @@ pub enum FsCommand {
     /// given. Exits with code 1 if a file has lost data or replicas differ.
     Fsck {
         /// Recover orphaned data as files in /lost+found, accessible only to root
-        #[arg(long, conflicts_with = "remove")]
+        #[arg(long)]
         salvage: bool,
-        /// Same as `ff fs gc --yes`
-        #[arg(long, hide = true, requires = "yes")]
-        remove: bool,
-        #[arg(long, hide = true)]
-        yes: bool,
     },
     /// Permanently delete orphaned data to reclaim disk space
     ///
@@ -368,12 +363,8 @@ pub async fn run(mut command: FsCommand, global: &Global) -> Result<()> {
         FsCommand::Disk(command) => disks::run(command, global).await,
         FsCommand::Replication { factor, wait } => disks::replication(factor, wait, global).await,
         FsCommand::Rebalance { stop, wait } => workers::rebalance(stop, wait, global).await,
-        FsCommand::Fsck { salvage, remove, .. } => {
-            let action = match (salvage, remove) {
-                (true, _) => fsck::OrphanAction::Salvage,
-                (_, true) => fsck::OrphanAction::Delete,
-                _ => fsck::OrphanAction::List,
-            };
+        FsCommand::Fsck { salvage } => {
+            let action = if salvage { fsck::OrphanAction::Salvage } else { fsck::OrphanAction::List };
             fsck::fsck(action, global).await
         }
         FsCommand::Gc { yes } => {

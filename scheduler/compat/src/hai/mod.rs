@@ -31,11 +31,6 @@ struct TrailingOptions {
     follow: bool,
 }
 
-/// The parser of the options after a job file, for the compatibility test.
-pub fn command() -> clap::Command {
-    <TrailingOptions as clap::CommandFactory>::command()
-}
-
 /// A parsed HAI job file.
 pub struct HaiJob {
     path: PathBuf,

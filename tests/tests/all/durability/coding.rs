@@ -11,7 +11,7 @@ fn roll_back_after(field: &str, delay: Duration) {
     let (victim, image) = (SERVERS[0], site.cluster.dir().join("image"));
     std::fs::create_dir(site.mount.join("coded")).unwrap();
     // Each stripe has a chunk on every server.
-    site.cluster.ff(&["fs", "coding", "on", "/coded", "--scheme", "3+1"]).ok();
+    site.cluster.ff(&["fs", "erasure-coding", "on", "/coded", "--scheme", "3+1"]).ok();
     eventually("every chain serves", || site.is_healthy());
     let content: Vec<u8> = (0..9 * CHUNK_BYTES).map(|n| (n % 251) as u8).collect();
     std::fs::write(site.mount.join("file"), &content).unwrap();

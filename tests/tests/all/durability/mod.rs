@@ -76,7 +76,7 @@ fn acknowledged_data_survive_disk_faults_and_operator_commands() {
     let settings =
         Settings { seed: rng.random(), chunk_bytes: CHUNK_BYTES, loss_rate: 0.01, loses_coded_chunks: false };
     let workload = site.runtime.block_on(Workload::prepare(&clients[0], settings)).expect("the directories");
-    site.cluster.ff(&["fs", "coding", "on", CODED, "--scheme", "2+1"]).ok();
+    site.cluster.ff(&["fs", "erasure-coding", "on", CODED, "--scheme", "2+1"]).ok();
     site.heal(&workload);
 
     let (stop, started, operator_seed) = (CancellationToken::new(), Instant::now(), rng.random());

@@ -224,7 +224,7 @@ fn slow_holes_cost_nothing_and_an_incomplete_backup_never_counts() {
     site.backup("restore /data/c --to /c").fails(1, "not in any backup");
     assert!(site.backup("restore --to /whole").err.contains("is newer, but incomplete"));
     site.assert_equal("copy", "whole");
-    site.backup(&format!("restore --to /rest --backup {}", kept[1]["id"].as_str().unwrap()))
+    site.backup(&format!("restore --to /rest --backup-id {}", kept[1]["id"].as_str().unwrap()))
         .fails(1, "lacks it");
     assert_eq!(fs::read(site.mount.join("rest/b")).unwrap(), b"b\n");
     site.shell("rm data/lost-*");

@@ -77,7 +77,7 @@ fn two_mounts() -> (Cluster, PathBuf, PathBuf) {
     LazyLock::force(&SPAWNER);
     let mut cluster = cluster();
     let (at, other) = (cluster.dir().join("mnt"), cluster.mount());
-    cluster.ff(&["fs", "mount", "--no-io-uring", at.to_str().unwrap()]).ok();
+    cluster.ff(&["fs", "mount", at.to_str().unwrap()]).ok();
     (cluster, at, other)
 }
 
@@ -590,7 +590,7 @@ fn the_first_process_of_a_container_keeps_its_mount() {
     let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = cluster();
     let script = r#"(until [ -e "$1/run/mount-1.json" ]; do sleep .1; done
-        exec 9<"$2"; "$0" --state "$1" fs remount "$2") & exec "$0" --state "$1" fs mount --foreground --no-io-uring "$2""#;
+        exec 9<"$2"; "$0" --state "$1" fs remount "$2") & exec "$0" --state "$1" fs mount --foreground "$2""#;
     let mut container = Command::new("unshare");
     container.args(["--pid", "--fork", "--mount-proc", "bash", "-c", script]).arg(firefly_tests::ff());
     container.arg(cluster.local.state()).arg(cluster.dir().join("contained"));
@@ -635,7 +635,7 @@ fn a_mount_from_before_an_upgrade_is_finalised_is_replaced() {
     cluster.up();
     eventually("every chain serves", || cluster.is_whole());
     let at = cluster.dir().join("mnt");
-    cluster.ff(&["fs", "mount", "--no-io-uring", at.to_str().unwrap()]).ok();
+    cluster.ff(&["fs", "mount", at.to_str().unwrap()]).ok();
     assert_replaced(&cluster, &at, "before `ff upgrade finish`");
 }
 
@@ -647,7 +647,7 @@ fn the_new_process_keeps_the_port_and_cgroup_and_inherits_nothing_from_the_shell
     let port = firefly_local::Ports::reserve(0, 1).unwrap().take();
     cluster.configure_commands(|commands| commands.metrics.listen = Some(port));
     let at = cluster.dir().join("mnt");
-    cluster.ff(&["fs", "mount", "--no-io-uring", at.to_str().unwrap()]).ok();
+    cluster.ff(&["fs", "mount", at.to_str().unwrap()]).ok();
     hand_over(&cluster, &at);
     std::net::TcpStream::connect(port).unwrap();
 

@@ -40,7 +40,6 @@ pub enum ScheduleCommand {
         dir: Option<String>,
     },
     /// Remove a schedule, and keep its snapshots
-    #[command(alias = "off")]
     Remove {
         /// The schedule's directory
         dir: String,
