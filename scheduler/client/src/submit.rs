@@ -6,7 +6,7 @@ use crate::status::{state_word, to_json, why};
 use anyhow::Result;
 use firefly_context::{Context, STATE_VARIABLE, Usage, sentence};
 use firefly_proto::scheduler::{
-    GetJobRequest, Job, JobSpec, JobState, LogsRequest, Pin, SubmitReply, SubmitRequest,
+    GetJobRequest, Job, JobSpec, JobState, LogsRequest, SubmitReply, SubmitRequest,
 };
 use firefly_types::text::visible;
 use firefly_types::{Backoff, ErrorKind, JobId, NodeId};
@@ -15,7 +15,6 @@ use scheduler_job::TaskLayout;
 use scheduler_job::variables::SECRET_NAMES;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
-use tonic::Code;
 
 /// The exit code after Ctrl-C, as in shells. The job continues.
 const EXIT_DETACHED: u8 = 130;
@@ -148,54 +147,6 @@ fn request(context: &Context, mut spec: JobSpec) -> SubmitRequest {
     SubmitRequest { spec: Some(spec), idempotency_key: format!("{:032x}", rand::random::<u128>()) }
 }
 
-/// Whether a scheduler of release 0.2.0, which ignores unknown fields, would run the job wrongly or expose a secret.
-fn needs_current_scheduler(spec: &JobSpec) -> bool {
-    let has_new_dependency = spec.any_dependency || spec.after.iter().any(|d| d.start || d.corresponding);
-    let has_new_feature = spec.container.is_some()
-        || !spec.snapshot.is_empty()
-        || !spec.pins.is_empty()
-        || !spec.ports.is_empty()
-        || spec.idle_timeout_ms > 0;
-    has_new_dependency || has_new_feature || spec.tasks > 0 || !spec.secret_env.is_empty()
-}
-
-/// The refusal of [`entrypoint_probe`] by release 0.3.0. Later releases mention the entrypoint.
-const NO_DIGEST_0_3_0: &str = "image has no digest: submit";
-
-/// If the job needs its image's entrypoint, an invalid copy whose refusal shows whether the scheduler knows that field.
-fn entrypoint_probe(request: &SubmitRequest) -> Option<SubmitRequest> {
-    request.spec.as_ref()?.container.as_ref().filter(|container| container.entrypoint)?;
-    let mut probe = request.clone();
-    probe.spec.as_mut()?.container.as_mut()?.digest.clear();
-    Some(probe)
-}
-
-/// If the job asks for an action after a fault, an invalid copy that only a scheduler without such actions accepts.
-fn fault_action_check(request: &SubmitRequest) -> Option<SubmitRequest> {
-    let mut check = request.clone();
-    let spec = check.spec.as_mut()?;
-    let acts =
-        [&spec.on_hang, &spec.on_idle_gpus].iter().any(|action| !["", "report"].contains(&action.as_str()));
-    spec.on_hang = "invalid".into();
-    acts.then_some(check)
-}
-
-/// If the job has a fault option of release 0.5.0, an invalid copy that only an older scheduler accepts.
-fn fault_option_probe(request: &SubmitRequest) -> Option<SubmitRequest> {
-    request.spec.as_ref().filter(|spec| spec.on_node_loss == "fence" || spec.max_same_step_failures > 0)?;
-    let mut probe = request.clone();
-    probe.spec.as_mut()?.on_node_loss = "invalid".into();
-    Some(probe)
-}
-
-/// If the job has pins, an invalid copy that only a scheduler without pins accepts.
-fn pin_probe(request: &SubmitRequest) -> Option<SubmitRequest> {
-    request.spec.as_ref()?.pins.first()?;
-    let mut probe = request.clone();
-    probe.spec.as_mut()?.pins = vec![Pin::default()];
-    Some(probe)
-}
-
 /// Prints a reply's warnings, and returns its job.
 fn accepted(reply: &SubmitReply) -> JobId {
     reply.warnings.iter().for_each(|warning| eprintln!("ff: {warning}"));
@@ -260,50 +211,6 @@ pub async fn submit(context: &Context, mut spec: JobSpec) -> Result<JobId> {
 async fn send(context: &Context, spec: JobSpec) -> Result<JobId> {
     let mut scheduler = context.scheduler().await?;
     let request = request(context, spec);
-    if request.spec.as_ref().is_some_and(needs_current_scheduler) {
-        // An empty request is invalid. Release 0.2.0 does not know the call, and refuses it to tokens.
-        let reply = scheduler.check_job(SubmitRequest::default()).await;
-        if reply.is_err_and(|status| matches!(status.code(), Code::Unimplemented | Code::PermissionDenied)) {
-            anyhow::bail!(
-                "cannot submit the job: the scheduler does not support images, code snapshots, ports, idle timeouts, \
-                 secret variables, uneven task counts or this kind of dependency; upgrade it, or leave those out"
-            );
-        }
-    }
-    if let Some(probe) = entrypoint_probe(&request)
-        && scheduler.check_job(probe).await.is_err_and(|status| status.message().contains(NO_DIGEST_0_3_0))
-    {
-        anyhow::bail!(
-            "cannot submit the job: the scheduler runs release 0.3.0, which would ignore the image's entrypoint; \
-             upgrade it, or start the command with the entrypoint's path"
-        );
-    }
-    if let Some(check) = fault_action_check(&request)
-        && scheduler.check_job(check).await.is_ok()
-    {
-        anyhow::bail!(
-            "cannot submit the job: the scheduler runs release 0.3.0, which would ignore --on-hang and \
-             --on-idle-gpus; upgrade it, or leave those out"
-        );
-    }
-    if let Some(probe) = fault_option_probe(&request)
-        && scheduler.check_job(probe).await.is_ok()
-    {
-        anyhow::bail!(
-            "cannot submit the job: the scheduler runs release 0.4.0 or older, which would ignore --on-node-loss \
-             and --max-same-step-failures; upgrade it, or leave those out"
-        );
-    }
-    if let Some(probe) = pin_probe(&request) {
-        match scheduler.check_job(probe).await {
-            Ok(_) => anyhow::bail!(
-                "cannot submit the job: the scheduler runs release 0.3.0, which would ignore --pin; upgrade it, or \
-                 leave that out"
-            ),
-            Err(status) if !status.message().contains("invalid pins") => return Err(refusal(&status)),
-            Err(_) => {}
-        }
-    }
     let started = Instant::now();
     let mut tries = 0;
     loop {
@@ -320,5 +227,41 @@ async fn send(context: &Context, spec: JobSpec) -> Result<JobId> {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    const CONTRACT: &str = include_str!("../../../proto/proto/firefly/scheduler.proto");
+
+    /// The messages of a submission, each with the highest field number that a scheduler of 0.5.0 knows.
+    const KNOWN_FIELDS: [(&str, u32); 6] = [
+        ("SubmitRequest", 2),
+        ("JobSpec", 67),
+        ("Container", 9),
+        ("Pin", 4),
+        ("Dependency", 7),
+        ("Terminal", 2),
+    ];
+
+    fn highest_field(contract: &str, message: &str) -> Option<u32> {
+        let code: Vec<&str> = contract.lines().filter_map(|line| line.split("//").next()).collect();
+        let code = code.join(" ");
+        let (body, _) = code.split_once(&format!("message {message} {{"))?.1.split_once('}')?;
+        body.split(';').filter_map(|field| field.split_once('=')?.1.trim().parse().ok()).max()
+    }
+
+    #[test]
+    fn a_submission_has_no_field_that_the_previous_release_would_drop() {
+        for (message, known) in KNOWN_FIELDS {
+            assert_eq!(
+                highest_field(CONTRACT, message),
+                Some(known),
+                "a scheduler of 0.5.0 would ignore the new field of {message}: make `send` submit a job that sets it \
+                 through a call that 0.5.0 refuses, and then update KNOWN_FIELDS"
+            );
+        }
+        let extended = CONTRACT.replace("message Pin {", "message Pin {\n  bool is_new = 5;");
+        assert_eq!(highest_field(&extended, "Pin"), Some(5));
     }
 }

@@ -86,7 +86,7 @@ pub(crate) fn validate(spec: &JobSpec) -> Result<(), Refusal> {
     };
     let is_valid = |pin: &Pin| is_path(&pin.path) && (pin.snapshot.is_empty() || is_path(&pin.snapshot));
     if spec.pins.len() > MAX_PINS || !spec.pins.iter().all(is_valid) {
-        // By the first two words, clients tell the scheduler from release 0.3.0, which ignores pins.
+        // `ff` of 0.5.0 submits a job with pins only if a trial request is refused with the first two words.
         return refuse(format!(
             "invalid pins: give at most {MAX_PINS} paths on fs3, without '.', '..' or control characters"
         ));
@@ -94,7 +94,7 @@ pub(crate) fn validate(spec: &JobSpec) -> Result<(), Refusal> {
     let mut texts = vec![&spec.snapshot];
     if let Some(container) = &spec.container {
         if container.digest.is_empty() {
-            // By this addition, clients tell the scheduler from release 0.3.0, which ignores the entrypoint.
+            // `ff` of 0.5.0 submits a job with an entrypoint only if a trial request is refused with this addition.
             let effect = if container.entrypoint { ", so its entrypoint is unknown" } else { "" };
             return refuse(format!("the job's image has no digest{effect}: submit it with `ff run --image`"));
         }
