@@ -6,6 +6,7 @@
 #[macro_use]
 extern crate firefly_console;
 
+mod binding;
 mod change;
 mod follow;
 mod given;
@@ -19,6 +20,7 @@ mod spec;
 mod status;
 mod submit;
 mod trainer_variables;
+mod values;
 pub mod web_ui;
 
 pub use change::{next_change, wait_until};
@@ -32,6 +34,7 @@ pub use relay::{ALLOCATION, RemoteJob, enter};
 pub use scheduler_files::{NEW_SNAPSHOT, image_name};
 pub use scheduler_job::Raw;
 pub use signal::{preempt_signal, signal_number};
-pub use spec::{Array, FaultArgs, Predecessor, SpecArgs, is_own, plain, priority, priority_name};
+pub use spec::{FaultArgs, SpecArgs, is_own, plain, priority, priority_name};
 pub use status::{incident_json, is_final, label, ran, state_name, state_word, to_json, why};
 pub use submit::{FollowOptions, check, exit_code, follow_to_end, submit, submit_and_follow, with_input};
+pub use values::{Array, Predecessor};

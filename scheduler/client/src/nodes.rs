@@ -1,42 +1,15 @@
 //! A job's node count: a fixed number, or a range for an elastic job.
 
 use firefly_proto::scheduler::{Job, JobSpec};
-use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
 /// `4`, or `2:8` for any number from 2 to 8.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "FileForm", into = "FileForm")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Nodes {
     min: u32,
     /// 0 if the count is fixed.
     max: u32,
-}
-
-/// The form in a job file: a number, or a range as text.
-#[derive(Clone, Serialize, Deserialize)]
-#[serde(untagged, expecting = "a number of nodes, or a range as text: \"2:8\"")]
-enum FileForm {
-    Number(u32),
-    Range(String),
-}
-
-impl TryFrom<FileForm> for Nodes {
-    type Error = String;
-
-    fn try_from(form: FileForm) -> Result<Self, String> {
-        match form {
-            FileForm::Number(min) => Ok(Self { min, max: 0 }),
-            FileForm::Range(text) => text.parse(),
-        }
-    }
-}
-
-impl From<Nodes> for FileForm {
-    fn from(nodes: Nodes) -> Self {
-        if nodes.max == 0 { Self::Number(nodes.min) } else { Self::Range(nodes.to_string()) }
-    }
 }
 
 impl Default for Nodes {

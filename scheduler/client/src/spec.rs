@@ -1,17 +1,17 @@
 //! What a job asks for, as options of `ff run` and `ff job submit`.
 
-use crate::Nodes;
+use crate::binding::{NORMAL, job_options};
 use crate::given::Given;
 use crate::trainer_variables::is_trainer_setting;
+use crate::{Array, Nodes, Predecessor};
 use anyhow::{Context as _, Result};
 use firefly_context::{Usage, caller};
-use firefly_proto::scheduler::{Container, Dependency, JobSpec};
+use firefly_proto::scheduler::{Container, JobSpec};
 use firefly_types::{ByteSize, JobId, Span};
-use scheduler_core::Numbers;
 use scheduler_job::variables::is_host_setting;
 use scheduler_job::{Mount, nccl, variables};
-use std::collections::{BTreeSet, HashMap};
-use std::str::FromStr;
+use std::collections::HashMap;
+use std::path::Path;
 
 /// Variables of the caller that a job gets unless told otherwise: what finds programs and
 /// libraries, and what steers the stack below. Everything else stays here; `--env NAME` sends more.
@@ -64,8 +64,6 @@ const KEPT_BACK: [&str; 25] = [
 const HOST_PATHS: [&str; 7] =
     ["PATH", "LD_LIBRARY_PATH", "CUDA_HOME", "CUDA_PATH", "CUDA_VERSION", "CUDNN_PATH", "TRITON_PTXAS_PATH"];
 
-/// The priority of who says nothing.
-const NORMAL: i32 = 10;
 /// Priorities that have a name, the highest first.
 const PRIORITIES: [(&str, i32); 7] = [
     ("extreme", 50),
@@ -77,6 +75,7 @@ const PRIORITIES: [(&str, i32); 7] = [
     ("low", 0),
 ];
 
+job_options! {
 /// What a job asks for; shared by `ff run` and `ff job submit`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct SpecArgs {
@@ -91,26 +90,26 @@ pub struct SpecArgs {
     /// A range such as 2:8 makes the job elastic: it waits for 2 nodes and starts on up to 8. It may resume on more or
     /// fewer after a failure or suspension. It grows while running only if it is --suspendable.
     #[arg(short = 'n', long, value_name = "NODES")]
-    pub nodes: Option<Nodes>,
+    pub nodes: Option<Nodes> => node_count(),
 
     /// Processes (ranks) on each node; each takes one of the node's slots [default: 1]
     #[arg(short = 'r', long, value_name = "RANKS", value_parser = clap::value_parser!(u32).range(1..))]
-    pub ranks_per_node: Option<u32>,
+    pub ranks_per_node: Option<u32> => ranks(),
 
     /// Priority, as a name or a number; higher starts first [default: normal]
     ///
     /// Names: extreme (50), very-high (40), high (30), above-normal (20), normal (10), below-normal (5), low (0).
     /// Suspendable jobs may be preempted by jobs of higher priority. `ff job policy` shows the site's rules.
     #[arg(short = 'p', long, allow_negative_numbers = true, value_parser = priority)]
-    pub priority: Option<i32>,
+    pub priority: Option<i32> => priority(priority),
 
     /// Job name; if several jobs share it, commands select the newest [default: the program's name]
     #[arg(long)]
-    pub name: Option<String>,
+    pub name: Option<String> => optional(name),
 
     /// Node group to run on, as listed by `ff node ls` [default: nodes without a group]
     #[arg(short = 'g', long, value_name = "GROUP", help_heading = "Resources")]
-    pub group: Option<String>,
+    pub group: Option<String> => optional(group),
 
     /// GPUs on each node; the job sees only its own (CUDA_VISIBLE_DEVICES)
     #[arg(
@@ -120,11 +119,11 @@ pub struct SpecArgs {
         value_name = "N",
         help_heading = "Resources"
     )]
-    pub gpus: u32,
+    pub gpus: u32 => plain(gpus_per_node),
 
     /// Run only on nodes with this GPU model or MIG profile, such as h100 or 1g.10gb
     #[arg(long, value_name = "TYPE", help_heading = "Resources")]
-    pub gpu_type: Option<String>,
+    pub gpu_type: Option<String> => optional(gpu_type),
 
     /// CPU cores on each node
     #[arg(
@@ -134,7 +133,7 @@ pub struct SpecArgs {
         value_name = "N",
         help_heading = "Resources"
     )]
-    pub cores: u32,
+    pub cores: u32 => plain(cores_per_node),
 
     /// Memory on each node, for example 64GiB. On a shared node, this is the job's limit
     #[arg(
@@ -144,7 +143,7 @@ pub struct SpecArgs {
         value_name = "SIZE",
         help_heading = "Resources"
     )]
-    pub memory: ByteSize,
+    pub memory: ByteSize => bytes(memory_per_node_bytes),
 
     /// Size of a private /tmp on each node, for example 200GiB; deleted with the job
     ///
@@ -157,23 +156,23 @@ pub struct SpecArgs {
         value_name = "SIZE",
         help_heading = "Resources"
     )]
-    pub tmp: ByteSize,
+    pub tmp: ByteSize => bytes(tmp_per_node_bytes),
 
     /// Allocate a whole node, even for a single-node job
     #[arg(long, help_heading = "Resources")]
-    pub exclusive: bool,
+    pub exclusive: bool => plain(exclusive),
 
     /// Run only on these nodes: IDs or host names, as listed by `ff node ls`
     #[arg(long, value_name = "NODE", value_delimiter = ',', help_heading = "Resources")]
-    pub on: Vec<String>,
+    pub on: Vec<String> => plain(only_nodes),
 
     /// Exclude these nodes
     #[arg(long, value_name = "NODE", value_delimiter = ',', help_heading = "Resources")]
-    pub not_on: Vec<String>,
+    pub not_on: Vec<String> => plain(without_nodes),
 
     /// Keep all nodes in one network zone, even if the site allows spanning zones
     #[arg(long, help_heading = "Resources")]
-    pub one_zone: bool,
+    pub one_zone: bool => plain(one_zone),
 
     /// Allow preemption: on request, the job saves a checkpoint and exits, and it resumes later
     ///
@@ -182,14 +181,14 @@ pub struct SpecArgs {
     /// the site sets the default. The job receives the request as a signal, through `firefly.job` in Python, or through
     /// the files in $FIREFLY_CONTROL. See docs/jobs.md, "Preemption".
     #[arg(long, visible_alias = "preemptible", value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "0", help_heading = "Scheduling")]
-    pub suspendable: Option<Span>,
+    pub suspendable: Option<Span> => suspendable(),
 
     /// Signal that asks a preempted job to save, such as TERM or USR1, or `none`
     ///
     /// It goes to the programs that catch it, but not to their launchers and data loader workers. By default, the signal
     /// is TERM, or USR1 if they catch only that, and a job that uses `firefly.job` or $FIREFLY_CONTROL gets none.
     #[arg(long, value_name = "SIGNAL", value_parser = crate::signal::preempt_signal, help_heading = "Scheduling")]
-    pub preempt_signal: Option<u32>,
+    pub preempt_signal: Option<u32> => signal(preempt_signal),
 
     /// Maximum run time over all attempts: 90s, 30m, 12h, 7d, 1-12:00:00
     #[arg(
@@ -199,18 +198,18 @@ pub struct SpecArgs {
         allow_negative_numbers = true,
         help_heading = "Scheduling"
     )]
-    pub time_limit: Option<Span>,
+    pub time_limit: Option<Span> => millis(time_limit_ms),
 
     /// End the attempt as failed after this long without progress; --max-restarts allows a restart
     ///
     /// Steps, batches and completed collectives are progress. In a job that shows none of these, so are CPU or GPU
     /// use, I/O and output.
     #[arg(long, value_name = "TIME", help_heading = "Scheduling")]
-    pub progress_timeout: Option<Span>,
+    pub progress_timeout: Option<Span> => millis(progress_timeout_ms),
 
     /// Expected run time; used only by sites that schedule short jobs first
     #[arg(long, value_name = "TIME", help_heading = "Scheduling")]
-    pub expect: Option<Span>,
+    pub expect: Option<Span> => millis(expected_ms),
 
     /// Start after JOB succeeds; with `:end`, after it finishes; with `:fail`, only if it fails. May be repeated
     ///
@@ -220,14 +219,14 @@ pub struct SpecArgs {
     /// JOB is an ID or a name. An array's ID means the whole array, and `j12[3]` one job in it. If a job that must
     /// succeed does not, this job fails without running.
     #[arg(long, value_name = "JOB[:end|:fail]", help_heading = "Scheduling")]
-    pub after: Vec<Predecessor>,
+    pub after: Vec<Predecessor> => after(),
 
     /// Submit a job array: a number of jobs, or a list of indices such as 0-99:4 or 1,3,7
     ///
     /// Each job finds its index in FIREFLY_ARRAY_INDEX; `100` means 0 to 99. With `%M`, at most M jobs run at a time.
     /// The array has one ID, such as `j12`, and `j12[3]` selects one job in it.
     #[arg(long, value_name = "NUMBERS[%M]", help_heading = "Scheduling")]
-    pub array: Option<Array>,
+    pub array: Option<Array> => array(),
 
     /// Position among your own jobs of the same priority; lower starts first
     #[arg(
@@ -238,11 +237,11 @@ pub struct SpecArgs {
         value_name = "N",
         help_heading = "Scheduling"
     )]
-    pub rank: i32,
+    pub rank: i32 => plain(user_rank),
 
     /// Submit the job, but do not start it before `ff job resume`
     #[arg(long, help_heading = "Scheduling")]
-    pub hold: bool,
+    pub hold: bool => plain(hold),
 
     /// Also write the job's output to this file, created with your permissions on the job's nodes
     ///
@@ -250,11 +249,11 @@ pub struct SpecArgs {
     /// in the job, %N host name. `%4j` pads with zeros. A relative path starts at the job's working directory. The file
     /// is truncated when the job first starts, and restarts append to it.
     #[arg(short = 'o', long, value_name = "FILE")]
-    pub output: Option<String>,
+    pub output: Option<String> => optional(output),
 
     /// Write standard error to this file, with the patterns of --output [default: the --output file]
     #[arg(long, value_name = "FILE")]
-    pub error: Option<String>,
+    pub error: Option<String> => optional(error),
 
     /// Environment variable for the job: `NAME=VALUE`, or `NAME` to pass on your value. May be repeated
     ///
@@ -270,36 +269,36 @@ pub struct SpecArgs {
     ///
     /// Variables listed in FIREFLY_SECRET_ENV, separated by commas, are always treated in this way.
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = secret_name)]
-    pub secret_env: Vec<String>,
+    pub secret_env: Vec<String> => appended(secret_env),
 
     /// Let ffreduce take the program's large NCCL collectives (experimental)
     ///
     /// `auto` does so where the acceptance test measured it faster, and `ffreduce` always. `nccl` only counts the calls.
     /// `verify` runs the first calls on both routes and compares them. See docs/gpus.md.
     #[arg(long, value_name = "ROUTE", value_parser = nccl::ROUTES)]
-    pub nccl_route: Option<String>,
+    pub nccl_route: Option<String> => nccl_route(env),
 
     /// Send a notification at these events; `end` includes `fail`, and `incident` is a hang, straggler or crash
     ///
     /// Notifications go to the URL in FIREFLY_WEBHOOK, and by mail if the site has a mail command.
     #[arg(long, value_name = "EVENT", value_delimiter = ',', value_parser = scheduler_core::NOTIFY_EVENTS)]
-    pub notify: Vec<String>,
+    pub notify: Vec<String> => unique(notify),
 
     /// Recipient of notifications by mail [default: your user name]
     #[arg(long, value_name = "ADDRESS")]
-    pub mail_user: Option<String>,
+    pub mail_user: Option<String> => optional(mail_address),
 
     /// Maximum number of restarts after the job itself fails; node failures do not count
     #[arg(long, default_value_t = 0, value_name = "N")]
-    pub max_restarts: u32,
+    pub max_restarts: u32 => plain(max_restarts),
 
     /// Time between SIGTERM and SIGKILL when the job is stopped
     #[arg(long, default_value = "10s", value_name = "TIME")]
-    pub grace: Span,
+    pub grace: Span => grace(grace_ms),
 
     /// Working directory, the same on every node [default: the current directory]
     #[arg(short = 'w', long, value_name = "DIR")]
-    pub workdir: Option<std::path::PathBuf>,
+    pub workdir: Option<std::path::PathBuf> => path(working_directory),
 
     /// Run in this container image, as listed by `ff image ls`
     ///
@@ -331,15 +330,15 @@ pub struct SpecArgs {
     /// The job sees the snapshot, read-only, at the directory's usual path. DIR is a path on a mount, or an fs3:// URL.
     /// DIR/.snapshots/NAME selects an existing snapshot. See docs/jobs.md.
     #[arg(long, value_name = "DIR", help_heading = "Environment")]
-    pub pin: Vec<String>,
+    pub pin: Vec<String> => pins(pins),
 
     /// Reserve a free port, which the job finds in FIREFLY_PORT_<NAME>, for `ff job forward`. May be repeated
     #[arg(long, value_name = "NAME", help_heading = "Interactive jobs")]
-    pub port: Vec<String>,
+    pub port: Vec<String> => plain(ports),
 
     /// End the job after this long without a connection, output or CPU use
     #[arg(long, value_name = "TIME", help_heading = "Interactive jobs")]
-    pub idle_timeout: Option<Span>,
+    pub idle_timeout: Option<Span> => millis(idle_timeout_ms),
 
     #[command(flatten)]
     pub faults: FaultArgs,
@@ -352,45 +351,40 @@ pub struct FaultArgs {
     ///
     /// `restart` saves the stacks and avoids the suspected node. It needs no --max-restarts. See docs/job-faults.md.
     #[arg(long, value_name = "ACTION", value_parser = scheduler_core::HANG_ACTIONS, help_heading = "Faults")]
-    on_hang: Option<String>,
+    on_hang: Option<String> => optional(on_hang),
 
     /// Time without progress that counts as a hang [default: learnt from the job's steps]
     #[arg(long, value_name = "TIME", help_heading = "Faults")]
-    hang_timeout: Option<Span>,
+    hang_timeout: Option<Span> => nonzero_millis(hang_timeout_ms),
 
     /// Action when all of the job's GPUs stay idle [default: the site's, usually report]
     #[arg(long, value_name = "ACTION", value_parser = scheduler_core::IDLE_GPU_ACTIONS, help_heading = "Faults")]
-    on_idle_gpus: Option<String>,
+    on_idle_gpus: Option<String> => optional(on_idle_gpus),
 
     /// Time for which the GPUs may be idle [default: the site's, usually 30m]
     #[arg(long, value_name = "TIME", help_heading = "Faults")]
-    idle_gpus_timeout: Option<Span>,
+    idle_gpus_timeout: Option<Span> => nonzero_millis(idle_gpus_timeout_ms),
 
     /// Action after the loss of a node [default: the site's, usually wait]
     ///
     /// `wait` restarts the job once its old ranks must have ended, after about 10 minutes. `fence` restarts it within a
     /// minute. The old ranks can then no longer write to fs3, but may still run. See docs/scheduling.md.
     #[arg(long, value_name = "ACTION", value_parser = scheduler_core::NODE_LOSS_ACTIONS, help_heading = "Faults")]
-    on_node_loss: Option<String>,
+    on_node_loss: Option<String> => optional(on_node_loss),
 
     /// Do not restart the job after N consecutive failures at one step [default: the site's limit, usually none]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), help_heading = "Faults")]
-    max_same_step_failures: Option<u32>,
+    max_same_step_failures: Option<u32> => optional(max_same_step_failures),
 
     /// Do not load the probe, which observes the steps of PyTorch programs
     #[arg(long, help_heading = "Faults")]
-    no_probe: bool,
+    no_probe: bool => plain(no_probe),
+}
 }
 
 impl FaultArgs {
     pub fn apply(&self, spec: &mut JobSpec) {
-        spec.on_hang = self.on_hang.clone().unwrap_or_default();
-        spec.hang_timeout_ms = self.hang_timeout.map_or(0, Span::nonzero_millis);
-        spec.on_idle_gpus = self.on_idle_gpus.clone().unwrap_or_default();
-        spec.idle_gpus_timeout_ms = self.idle_gpus_timeout.map_or(0, Span::nonzero_millis);
-        spec.no_probe = self.no_probe;
-        spec.on_node_loss = self.on_node_loss.clone().unwrap_or_default();
-        spec.max_same_step_failures = self.max_same_step_failures.unwrap_or(0);
+        self.store_fields(spec, &|_| true);
     }
 }
 
@@ -416,98 +410,6 @@ pub fn priority(text: &str) -> Result<i32, String> {
 pub fn priority_name(priority: i32) -> String {
     let named = PRIORITIES.iter().find(|(_, number)| *number == priority);
     named.map_or_else(|| priority.to_string(), |(name, _)| (*name).to_owned())
-}
-
-/// A job that must end first.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Predecessor(pub Dependency);
-
-impl FromStr for Predecessor {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        // Names may have colons, and so may the numbers of an array.
-        let ends = Dependency { any_end: true, ..Dependency::default() };
-        let (job, condition) = match text.rsplit_once(':') {
-            Some((job, "end")) => (job, ends),
-            Some((job, "fail")) => (job, Dependency { failure: true, ..ends }),
-            Some((job, "each")) => (job, Dependency { corresponding: true, ..Dependency::default() }),
-            Some((job, "start")) => (job, Dependency { start: true, ..ends }),
-            Some((job, other)) if other.starts_with("start+") => {
-                let delay_ms = other["start+".len()..].parse::<Span>()?.millis();
-                (job, Dependency { start: true, delay_ms, ..ends })
-            }
-            Some((job, other)) if job.parse::<JobId>().is_ok() => {
-                return Err(format!(
-                    "invalid condition {other:?}: only `end`, `fail`, `start` and `each` are supported"
-                ));
-            }
-            _ => (text, Dependency::default()),
-        };
-        if job.is_empty() {
-            return Err("missing job name or ID: use a form such as j3 or j3:end".into());
-        }
-        // The scheduler reads only `job`. Slurm's syntax for dependencies is printed from the number.
-        let job_id = job.parse::<JobId>().unwrap_or_default().0;
-        Ok(Self(Dependency { job_id, job: job.to_owned(), ..condition }))
-    }
-}
-
-impl std::fmt::Display for Predecessor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let d = &self.0;
-        if d.job.is_empty() { JobId(d.job_id).fmt(f) } else { f.write_str(&d.job) }?;
-        match d.any_end {
-            true if d.start && d.delay_ms > 0 => write!(f, ":start+{}ms", d.delay_ms),
-            true if d.start => f.write_str(":start"),
-            true if d.failure => f.write_str(":fail"),
-            true => f.write_str(":end"),
-            false if d.corresponding => f.write_str(":each"),
-            false => Ok(()),
-        }
-    }
-}
-
-/// `N` jobs, or one for each number of a list; with `%M`, at most `M` at a time.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Array {
-    jobs: u32,
-    numbers: String,
-    parallel: u32,
-}
-
-impl Array {
-    pub fn apply(self, spec: &mut JobSpec) {
-        (spec.array, spec.array_numbers, spec.array_parallel) = (self.jobs, self.numbers, self.parallel);
-    }
-}
-
-impl FromStr for Array {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (jobs, parallel) = text.split_once('%').map_or((text, None), |(n, m)| (n, Some(m)));
-        let number = |text: &str| text.parse().ok().filter(|n| *n > 0);
-        let wrong = || {
-            format!(
-                "invalid array {text:?}: use a count such as 100, a list such as 0-99:4 or 1,3,7, or 100%10 \
-                 to run at most 10 at a time"
-            )
-        };
-        let parallel = parallel.map_or(Some(0), number).ok_or_else(wrong)?;
-        if let Some(jobs) = number(jobs) {
-            return Ok(Self { jobs, numbers: String::new(), parallel });
-        }
-        let numbers: Numbers = jobs.parse().map_err(|_| wrong())?;
-        // A number by itself is a count, and none is no array.
-        let numbers = Some(numbers).filter(|_| jobs.contains(['-', ','])).ok_or_else(wrong)?;
-        let jobs = u32::try_from(numbers.iter().count()).unwrap_or(u32::MAX);
-        Ok(Self { jobs, numbers: numbers.to_string(), parallel })
-    }
-}
-
-fn millis(span: Option<Span>) -> u64 {
-    span.map_or(0, Span::millis)
 }
 
 impl SpecArgs {
@@ -540,20 +442,7 @@ impl SpecArgs {
     }
 
     fn without_container(&self, command: Vec<String>, has_image: bool) -> Result<JobSpec> {
-        if command.first().is_none_or(String::is_empty) {
-            return Err(Usage("missing command to run".into()).into());
-        }
-        if self.grace.millis() > 3_600_000 {
-            return Err(Usage("--grace must be at most 1h".into()).into());
-        }
-        let name = match self.name.as_deref().map(str::trim) {
-            None | Some("") => default_name(&command),
-            Some(name) => name.to_owned(),
-        };
-        let working_directory = match &self.workdir {
-            Some(dir) => std::path::absolute(dir)?,
-            None => std::env::current_dir().context("cannot read the current directory: pass --workdir")?,
-        };
+        self.check(&command)?;
         let mut env: HashMap<String, String> = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
             .filter(|(name, value)| is_passed(name, value))
@@ -562,73 +451,83 @@ impl SpecArgs {
             env.retain(|name, _| !HOST_PATHS.contains(&name.as_str()) && !is_host_setting(name));
         }
         env.extend(self.named_variables()?);
-        let array = self.array.clone().unwrap_or_default();
-        let working_directory = working_directory
-            .into_os_string()
-            .into_string()
-            .map_err(|_| Usage("the path of the working directory is not valid UTF-8".into()))?;
-        // The folder's own signs are no pattern.
-        let place = working_directory.replace('%', "%%");
-        let file = |name: &Option<String>| match name.as_deref() {
-            None | Some("") => String::new(),
-            Some(name) if name.starts_with('/') => name.to_owned(),
-            Some(name) => format!("{place}/{name}"),
-        };
         let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
-        let mut spec = JobSpec {
-            name,
-            command,
-            env,
-            umask: umask(),
-            only_nodes: self.on.clone(),
-            without_nodes: self.not_on.clone(),
-            output: file(&self.output),
-            error: file(&self.error),
-            working_directory,
-            nodes: 0,
-            most_nodes: 0,
-            ranks_per_node: self.ranks_per_node.unwrap_or(1),
-            priority: self.priority.unwrap_or(NORMAL),
-            group: self.group.clone().unwrap_or_default(),
-            gpus_per_node: self.gpus,
-            gpu_type: self.gpu_type.clone().unwrap_or_default(),
-            cores_per_node: self.cores,
-            memory_per_node_bytes: self.memory.0,
-            tmp_per_node_bytes: self.tmp.0,
-            exclusive: self.exclusive,
-            preempt_signal: self.preempt_signal,
-            suspendable: self.suspendable.is_some(),
-            suspend_grace_ms: u32::try_from(self.suspendable.unwrap_or_default().0.as_millis())
-                .map_err(|_| Usage("--suspendable: the time is too long".into()))?,
-            time_limit_ms: millis(self.time_limit),
-            progress_timeout_ms: millis(self.progress_timeout),
-            expected_ms: millis(self.expect),
-            one_zone: self.one_zone,
-            user_rank: self.rank,
-            after: self.after.iter().map(|a| a.0.clone()).collect(),
-            array: array.jobs,
-            array_numbers: array.numbers,
-            array_parallel: array.parallel,
-            hold: self.hold,
-            max_restarts: self.max_restarts,
-            uid,
-            gid,
-            user: caller(),
-            grace_ms: self.grace.millis() as u32,
-            secret_env: self.secret_env.clone(),
-            notify: self.notify.iter().cloned().collect::<BTreeSet<_>>().into_iter().collect(),
-            mail_address: self.mail_user.clone().unwrap_or_default(),
-            ports: self.port.clone(),
-            idle_timeout_ms: millis(self.idle_timeout),
-            snapshot: if self.snapshot { crate::NEW_SNAPSHOT.into() } else { String::new() },
-            pins: self.pin.iter().cloned().map(crate::pins::requested_pin).collect(),
-            ..JobSpec::default()
-        };
-        self.nodes.unwrap_or_default().apply(&mut spec);
-        self.faults.apply(&mut spec);
-        spec.env.extend(self.nccl_route.clone().map(|route| (nccl::ROUTE_VARIABLE.into(), route)));
+        let mut spec =
+            JobSpec { command, env, umask: umask(), uid, gid, user: caller(), ..JobSpec::default() };
+        self.store(&mut spec, &|_| true);
+        if spec.working_directory.is_empty() {
+            spec.working_directory = absolute("")?;
+        }
+        if self.snapshot {
+            spec.snapshot = crate::NEW_SNAPSHOT.into();
+        }
+        complete(&mut spec)?;
         Ok(spec)
     }
+
+    fn check(&self, command: &[String]) -> Result<(), Usage> {
+        let cause = if command.first().is_none_or(String::is_empty) {
+            "missing command to run"
+        } else if self.grace.millis() > 3_600_000 {
+            "--grace must be at most 1h"
+        } else if self.suspendable.is_some_and(|time| time.millis() > u64::from(u32::MAX)) {
+            "--suspendable: the time is too long"
+        } else if self.workdir.as_ref().is_some_and(|dir| dir.to_str().is_none()) {
+            NOT_UTF8
+        } else {
+            return Ok(());
+        };
+        Err(Usage(cause.into()))
+    }
+
+    fn store(&self, spec: &mut JobSpec, is_selected: &dyn Fn(&str) -> bool) {
+        self.store_fields(spec, is_selected);
+        self.faults.store_fields(spec, is_selected);
+    }
+
+    /// Sets the options of a job file in `spec`. Unlike a command line, a file passes on no variables of the caller.
+    pub fn apply_as_file(&self, spec: &mut JobSpec) -> Result<()> {
+        self.store(spec, &|_| true);
+        self.apply_container(spec)?;
+        complete(spec)
+    }
+
+    /// The options that result in `spec`, by their long names.
+    pub fn export(spec: &JobSpec) -> toml::Table {
+        let mut options = toml::Table::new();
+        Self::export_fields(spec, &mut options);
+        FaultArgs::export_fields(spec, &mut options);
+        options
+    }
+}
+
+const NOT_UTF8: &str = "the path of the working directory is not valid UTF-8";
+
+/// The absolute form of a working directory. An empty one is the current directory.
+fn absolute(directory: &str) -> Result<String> {
+    let path = match directory {
+        "" => std::env::current_dir().context("cannot read the current directory: pass --workdir")?,
+        _ => std::path::absolute(directory)?,
+    };
+    Ok(path.into_os_string().into_string().map_err(|_| Usage(NOT_UTF8.into()))?)
+}
+
+/// Gives a job without a name the default one, and makes its paths absolute.
+fn complete(spec: &mut JobSpec) -> Result<()> {
+    spec.name = match spec.name.trim() {
+        "" => default_name(&spec.command),
+        name => name.to_owned(),
+    };
+    if !spec.working_directory.is_empty() {
+        spec.working_directory = absolute(&spec.working_directory)?;
+    }
+    for file in [&mut spec.output, &mut spec.error] {
+        if !file.is_empty() && Path::new(file).is_relative() {
+            // A percent sign in the directory's name is no pattern.
+            *file = format!("{}/{file}", absolute(&spec.working_directory)?.replace('%', "%%"));
+        }
+    }
+    Ok(())
 }
 
 impl SpecArgs {
@@ -662,69 +561,17 @@ impl SpecArgs {
 
     /// A specification from a file, overridden by the options that were given.
     pub fn over(&self, mut spec: JobSpec) -> Result<JobSpec> {
-        let workdir = self
-            .workdir
-            .clone()
-            .or((!spec.working_directory.is_empty()).then(|| spec.working_directory.clone().into()));
-        let given = Self { workdir, ..self.clone() }.without_container(spec.command.clone(), false)?;
-        macro_rules! over {
-            ($($option:ident: $($field:ident)+,)*) => {
-                $(if self.given.contains(stringify!($option)) {
-                    $(spec.$field = given.$field;)+
-                })*
-            };
-        }
-        over!(
-            name: name,
-            workdir: working_directory,
-            nodes: nodes most_nodes tasks,
-            ranks_per_node: ranks_per_node tasks,
-            priority: priority,
-            max_restarts: max_restarts,
-            grace: grace_ms,
-            group: group,
-            gpus: gpus_per_node,
-            gpu_type: gpu_type,
-            cores: cores_per_node,
-            memory: memory_per_node_bytes,
-            tmp: tmp_per_node_bytes,
-            exclusive: exclusive,
-            suspendable: suspendable suspend_grace_ms,
-            preempt_signal: preempt_signal,
-            time_limit: time_limit_ms,
-            progress_timeout: progress_timeout_ms,
-            one_zone: one_zone,
-            rank: user_rank,
-            after: after any_dependency,
-            array: array array_parallel array_numbers,
-            expect: expected_ms,
-            hold: hold,
-            output: output,
-            error: error,
-            on: only_nodes,
-            not_on: without_nodes,
-            notify: notify,
-            mail_user: mail_address,
-            port: ports,
-            pin: pins,
-            idle_timeout: idle_timeout_ms,
-            on_hang: on_hang,
-            on_node_loss: on_node_loss,
-            max_same_step_failures: max_same_step_failures,
-            hang_timeout: hang_timeout_ms,
-            on_idle_gpus: on_idle_gpus,
-            idle_gpus_timeout: idle_gpus_timeout_ms,
-            no_probe: no_probe,
-        );
+        self.check(&spec.command)?;
+        self.store(&mut spec, &|id| self.given.contains(id));
         if self.snapshot || self.no_snapshot {
-            spec.snapshot = given.snapshot;
+            spec.snapshot = if self.snapshot { crate::NEW_SNAPSHOT.into() } else { String::new() };
         }
         self.apply_container(&mut spec)?;
         if self.ranks_per_node.is_some() {
             spec.env.remove(variables::UNSET_VARIABLES);
         }
         spec.env.extend(self.named_variables()?);
-        spec.secret_env.extend(given.secret_env);
+        complete(&mut spec)?;
         Ok(spec)
     }
 }
@@ -802,6 +649,7 @@ fn is_passed(name: &str, value: &str) -> bool {
 mod tests {
     use super::*;
     use clap::Parser as _;
+    use firefly_proto::scheduler::Dependency;
 
     #[derive(clap::Parser)]
     struct Line {

@@ -1,189 +1,66 @@
 //! A job as a file: what `ff job describe` prints and `ff job submit -f` reads.
 
-mod values;
-
 use crate::cmd::run::Wanted;
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow, bail};
+use clap::{ArgAction, Args, FromArgMatches};
 use firefly_context::{STATE_VARIABLE, Usage};
 use firefly_proto::scheduler::{Container, JobSpec, Pin};
-use firefly_types::{ByteSize, Span};
-use scheduler_client::{Array, NEW_SNAPSHOT, Nodes, Predecessor, SpecArgs};
+use firefly_types::migrate;
+use scheduler_client::{NEW_SNAPSHOT, SpecArgs};
 use scheduler_compat::hai::HaiJob;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use values::OrText;
+use toml::{Spanned, Value};
 
-/// The file. What is not said is as `ff run` has it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct JobFile {
-    #[serde(default)]
-    name: String,
-    #[serde(default)]
+/// A job file. The named fields are those that no option can express, so a new option needs none.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct JobFile {
     command: Vec<String>,
-    #[serde(alias = "workdir", default)]
-    working_directory: String,
-    /// `4`, or `"2:8"`.
-    #[serde(default)]
-    nodes: Nodes,
-    #[serde(alias = "ranks-per-node", default = "one")]
-    ranks_per_node: u32,
-    #[serde(default = "normal", deserialize_with = "values::priority")]
-    priority: i32,
-    #[serde(alias = "max-restarts", default)]
-    max_restarts: u32,
-    #[serde(default = "ten_seconds")]
-    grace_ms: u32,
-    #[serde(default, skip_serializing_if = "is_default")]
-    group: String,
-    #[serde(alias = "gpus", default, skip_serializing_if = "is_default")]
-    gpus_per_node: u32,
-    #[serde(alias = "gpu-type", default, skip_serializing_if = "is_default")]
-    gpu_type: String,
-    #[serde(alias = "cores", default, skip_serializing_if = "is_default")]
-    cores_per_node: u32,
-    #[serde(default, skip_serializing_if = "is_default")]
-    memory_per_node_bytes: u64,
-    #[serde(default, skip_serializing_if = "is_default")]
-    tmp_per_node_bytes: u64,
-    #[serde(default, skip_serializing_if = "is_default")]
-    exclusive: bool,
-    #[serde(alias = "one-zone", default, skip_serializing_if = "is_default")]
-    one_zone: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
-    suspendable: OrText<bool>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    suspend_grace_ms: u32,
-    #[serde(
-        alias = "preempt-signal",
-        default,
-        skip_serializing_if = "is_default",
-        deserialize_with = "values::signal"
-    )]
-    preempt_signal: Option<u32>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    time_limit_ms: u64,
-    #[serde(default, skip_serializing_if = "is_default")]
-    progress_timeout_ms: u64,
-    #[serde(default, skip_serializing_if = "is_default")]
-    expected_ms: u64,
-    /// `j3`, `j3:end` or `j3:fail`; also by name.
-    #[serde(default, skip_serializing_if = "is_default")]
-    after: Vec<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    array: OrText<u32>,
-    /// `0-99:4`; `array` is then not looked at.
-    #[serde(default, skip_serializing_if = "is_default")]
-    array_numbers: String,
-    #[serde(default, skip_serializing_if = "is_default")]
-    array_parallel: u32,
-    #[serde(default, skip_serializing_if = "is_default")]
-    rank: i32,
-    #[serde(default, skip_serializing_if = "is_default")]
-    hold: bool,
-    #[serde(alias = "on", default, skip_serializing_if = "is_default")]
-    only_nodes: Vec<String>,
-    #[serde(alias = "not_on", alias = "not-on", default, skip_serializing_if = "is_default")]
-    without_nodes: Vec<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    /// The options of `ff job submit`, by their long names.
+    #[serde(flatten)]
+    options: toml::Table,
+    #[serde(skip_serializing_if = "is_default")]
     slurm: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     batch: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     begin_unix_ms: u64,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     append: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     warn_signal: u32,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     warn_before_ms: u64,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     warn_script: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
-    output: String,
-    #[serde(default, skip_serializing_if = "is_default")]
-    error: String,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     tasks: u32,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     no_requeue: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     any_dependency: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
-    notify: Vec<String>,
-    #[serde(default, skip_serializing_if = "is_default", alias = "mail-user")]
-    mail_user: String,
-    /// Their values come from the environment of `ff job submit`.
-    #[serde(default, skip_serializing_if = "is_default", alias = "secret-env")]
-    secret_env: Vec<String>,
-    #[serde(default, skip_serializing_if = "is_default", alias = "port")]
-    ports: Vec<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    idle_timeout_ms: u64,
-    #[serde(default, skip_serializing_if = "is_default", alias = "on-hang")]
-    on_hang: String,
-    #[serde(default, skip_serializing_if = "is_default", alias = "on-node-loss")]
-    on_node_loss: String,
-    #[serde(default, skip_serializing_if = "is_default", alias = "max-same-step-failures")]
-    max_same_step_failures: u32,
-    #[serde(default, skip_serializing_if = "is_default")]
-    hang_timeout_ms: u64,
-    #[serde(default, skip_serializing_if = "is_default", alias = "on-idle-gpus")]
-    on_idle_gpus: String,
-    #[serde(default, skip_serializing_if = "is_default")]
-    idle_gpus_timeout_ms: u64,
-    #[serde(default, skip_serializing_if = "is_default", alias = "no-probe")]
-    no_probe: bool,
-    #[serde(default, skip_serializing_if = "is_default", alias = "pin")]
-    pins: Vec<OrText<Pin>>,
     /// `true` for a new code snapshot, or the path of an existing one.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     snapshot: Option<OrText<bool>>,
-    // These three are short for keys of `container`.
-    #[serde(default, skip_serializing)]
-    image: Option<String>,
-    #[serde(default, skip_serializing, alias = "mount")]
-    mounts: Vec<String>,
-    #[serde(default, skip_serializing)]
-    entrypoint: bool,
-    // These keys take units, and replace the keys that end in `_ms` and `_bytes`.
-    #[serde(default, skip_serializing, deserialize_with = "values::parsed")]
-    memory: Option<ByteSize>,
-    #[serde(default, skip_serializing, deserialize_with = "values::parsed")]
-    tmp: Option<ByteSize>,
-    #[serde(default, skip_serializing, deserialize_with = "values::parsed", alias = "time-limit")]
-    time_limit: Option<Span>,
-    #[serde(default, skip_serializing, deserialize_with = "values::parsed", alias = "progress-timeout")]
-    progress_timeout: Option<Span>,
-    #[serde(default, skip_serializing, deserialize_with = "values::parsed")]
-    expect: Option<Span>,
-    #[serde(default, skip_serializing, deserialize_with = "values::parsed")]
-    grace: Option<Span>,
-    #[serde(default, skip_serializing, deserialize_with = "values::parsed", alias = "idle-timeout")]
-    idle_timeout: Option<Span>,
-    #[serde(default, skip_serializing, deserialize_with = "values::parsed", alias = "hang-timeout")]
-    hang_timeout: Option<Span>,
-    #[serde(default, skip_serializing, deserialize_with = "values::parsed", alias = "idle-gpus-timeout")]
-    idle_gpus_timeout: Option<Span>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
+    pin: Vec<OrText<Pin>>,
+    /// The container with the digest of its image. The options `image`, `entrypoint` and `mount` change it.
+    #[serde(skip_serializing_if = "is_default")]
     container: Option<Container>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     labels: BTreeMap<String, String>,
-    #[serde(default)]
     env: BTreeMap<String, String>,
 }
 
-fn one() -> u32 {
-    1
-}
-
-fn normal() -> i32 {
-    10
-}
-
-fn ten_seconds() -> u32 {
-    10_000
+/// A value of its own type, or a path.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged, expecting = "expected a value as on the command line")]
+enum OrText<T> {
+    Plain(T),
+    Text(String),
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -204,76 +81,60 @@ pub(super) fn to_submit(spec: &mut SpecArgs, file: Option<&PathBuf>, command: &[
         return Ok(Wanted::Hai(Box::new(job)));
     }
     let bytes = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let wrong = |what: String| anyhow::anyhow!("{}: {}", path.display(), what.trim_end());
+    let wrong = |what: String| anyhow!("{}: {}", path.display(), what.trim_end());
     let text = firefly_types::text::decode(&bytes).map_err(|e| wrong(e.to_string()))?;
-    let mut file: JobFile = toml::from_str(&text).map_err(|e| wrong(e.to_string()))?;
+    let (mut file, options) = JobFile::parse(&text).map_err(|e| wrong(e.to_string()))?;
     if !command.is_empty() {
         file.command = command.to_vec();
     }
     if file.command.is_empty() {
         return Err(wrong("missing field `command`: add it, or give a command after `--`".into()));
     }
-    spec.no_snapshot |= !spec.snapshot && file.snapshot == Some(OrText::Plain(false));
+    spec.no_snapshot |=
+        !spec.snapshot && (options.no_snapshot || file.snapshot == Some(OrText::Plain(false)));
     // Whose job it is, is who submits it, not who wrote the file.
     let mine = scheduler_client::plain(file.command.clone(), None)?;
-    let mut file = file.into_spec().map_err(|e| Usage(format!("{}: {e}", path.display())))?;
+    let mut file = file.into_spec(&options).map_err(|e| Usage(format!("{}: {e}", path.display())))?;
     let webhook = (!file.notify.is_empty()).then_some(scheduler_server::WEBHOOK);
     for name in file.secret_env.iter().map(String::as_str).chain(webhook) {
         if let Ok(value) = std::env::var(name) {
             file.env.entry(name.to_owned()).or_insert(value);
         }
     }
-    if !file.working_directory.is_empty() {
-        file.working_directory = std::path::absolute(&file.working_directory)?.display().to_string();
-    }
-    let directory =
-        if file.working_directory.is_empty() { &mine.working_directory } else { &file.working_directory };
-    for path in [&mut file.output, &mut file.error]
-        .into_iter()
-        .filter(|path| !path.is_empty() && !path.starts_with('/'))
-    {
-        *path = format!("{}/{path}", directory.replace('%', "%%"));
-    }
-    let name = if file.name.trim().is_empty() { mine.name } else { file.name };
-    let file = JobSpec { name, uid: mine.uid, gid: mine.gid, user: mine.user, umask: mine.umask, ..file };
+    let file = JobSpec { uid: mine.uid, gid: mine.gid, user: mine.user, umask: mine.umask, ..file };
     Ok(Wanted::Command(Box::new(spec.over(file)?)))
+}
+
+/// The words that set the option `key` on a command line. Fails if `parser` refuses them.
+fn option_words(parser: &mut clap::Command, key: &str, value: &Value) -> Result<Vec<String>> {
+    let Some(option) = parser.get_arguments().find(|option| option.get_long() == Some(key)) else {
+        bail!("unknown key `{key}`: use the long name of an option of `ff job submit`");
+    };
+    let is_switch = option.get_num_args().is_some_and(|count| count.min_values() == 0);
+    let values = match value {
+        Value::Array(values) if matches!(option.get_action(), ArgAction::Append) => values.as_slice(),
+        value => std::slice::from_ref(value),
+    };
+    let mut words = Vec::new();
+    for value in values {
+        match value {
+            Value::Boolean(is_set) if is_switch => words.extend(is_set.then(|| format!("--{key}"))),
+            Value::String(text) => words.extend((!text.is_empty()).then(|| format!("--{key}={text}"))),
+            Value::Integer(_) | Value::Float(_) => words.push(format!("--{key}={value}")),
+            _ => bail!("invalid value for `{key}`: write it as a string, as on the command line"),
+        }
+    }
+    if let Err(error) = parser.try_get_matches_from_mut(&words) {
+        bail!("{}", error.to_string().trim_start_matches("error: "));
+    }
+    Ok(words)
 }
 
 impl From<JobSpec> for JobFile {
     fn from(spec: JobSpec) -> Self {
-        let after = spec.after.iter().map(|dependency| Predecessor(dependency.clone()).to_string());
-        let nodes = Nodes::of(&spec);
         Self {
-            after: after.collect(),
-            name: spec.name,
+            options: SpecArgs::export(&spec),
             command: spec.command,
-            working_directory: spec.working_directory,
-            nodes,
-            ranks_per_node: spec.ranks_per_node,
-            priority: spec.priority,
-            max_restarts: spec.max_restarts,
-            grace_ms: spec.grace_ms,
-            group: spec.group,
-            gpus_per_node: spec.gpus_per_node,
-            gpu_type: spec.gpu_type,
-            cores_per_node: spec.cores_per_node,
-            memory_per_node_bytes: spec.memory_per_node_bytes,
-            tmp_per_node_bytes: spec.tmp_per_node_bytes,
-            exclusive: spec.exclusive,
-            one_zone: spec.one_zone,
-            suspendable: OrText::Plain(spec.suspendable),
-            suspend_grace_ms: spec.suspend_grace_ms,
-            preempt_signal: spec.preempt_signal,
-            time_limit_ms: spec.time_limit_ms,
-            progress_timeout_ms: spec.progress_timeout_ms,
-            expected_ms: spec.expected_ms,
-            array: OrText::Plain(spec.array),
-            array_numbers: spec.array_numbers,
-            array_parallel: spec.array_parallel,
-            rank: spec.user_rank,
-            hold: spec.hold,
-            only_nodes: spec.only_nodes,
-            without_nodes: spec.without_nodes,
             slurm: spec.slurm,
             batch: spec.batch,
             begin_unix_ms: spec.begin_unix_ms,
@@ -281,134 +142,48 @@ impl From<JobSpec> for JobFile {
             warn_signal: spec.warn_signal,
             warn_before_ms: spec.warn_before_ms,
             warn_script: spec.warn_script,
-            output: spec.output,
-            error: spec.error,
             tasks: spec.tasks,
             no_requeue: spec.no_requeue,
             any_dependency: spec.any_dependency,
-            notify: spec.notify,
-            mail_user: spec.mail_address,
-            secret_env: spec.secret_env,
-            labels: spec.labels.into_iter().collect(),
-            memory: None,
-            tmp: None,
-            time_limit: None,
-            progress_timeout: None,
-            expect: None,
-            grace: None,
-            idle_timeout: None,
-            ports: spec.ports,
-            idle_timeout_ms: spec.idle_timeout_ms,
-            on_hang: spec.on_hang,
-            on_node_loss: spec.on_node_loss,
-            max_same_step_failures: spec.max_same_step_failures,
-            hang_timeout: None,
-            hang_timeout_ms: spec.hang_timeout_ms,
-            on_idle_gpus: spec.on_idle_gpus,
-            idle_gpus_timeout: None,
-            idle_gpus_timeout_ms: spec.idle_gpus_timeout_ms,
-            no_probe: spec.no_probe,
-            pins: spec.pins.into_iter().map(OrText::Plain).collect(),
             snapshot: (!spec.snapshot.is_empty()).then_some(OrText::Text(spec.snapshot)),
-            image: None,
-            mounts: Vec::new(),
-            entrypoint: false,
+            pin: spec.pins.into_iter().map(OrText::Plain).collect(),
             container: spec.container,
+            labels: spec.labels.into_iter().collect(),
             env: spec.env.into_iter().filter(|(name, _)| name != STATE_VARIABLE).collect(),
         }
     }
 }
 
 impl JobFile {
-    fn into_spec(self) -> Result<JobSpec, String> {
-        let after: Result<Vec<_>, String> =
-            self.after.iter().map(|a| a.parse::<Predecessor>().map(|p| p.0)).collect();
-        let short_millis = |span: Span| u32::try_from(span.millis()).unwrap_or(u32::MAX);
-        let (suspendable, suspend_grace_ms) = match &self.suspendable {
-            OrText::Plain(suspendable) => (*suspendable, self.suspend_grace_ms),
-            OrText::Text(time) => {
-                (true, short_millis(time.parse().map_err(|e| format!("suspendable: {e}"))?))
-            }
-        };
-        let mut container = match self.image {
-            Some(image) => {
-                Some(Container { image, digest: String::new(), ..self.container.unwrap_or_default() })
-            }
-            None => self.container,
-        };
-        if self.entrypoint {
-            container.as_mut().ok_or("`entrypoint` requires `image`")?.entrypoint = true;
+    /// Parses the file, and its options with the parser of the command line.
+    pub(crate) fn parse(text: &str) -> Result<(Self, SpecArgs)> {
+        let file: Self = migrate::job_file(text)?;
+        let keys: BTreeMap<Spanned<String>, IgnoredAny> = migrate::job_file(text)?;
+        let parser = clap::Command::new("ff job submit").no_binary_name(true).disable_help_flag(true);
+        let mut parser = SpecArgs::augment_args(parser);
+        parser.build();
+        let mut words = Vec::new();
+        for key in keys.keys() {
+            let Some(value) = file.options.get(key.get_ref()) else { continue };
+            let line = text[..key.span().start].matches('\n').count() + 1;
+            let option = option_words(&mut parser, key.get_ref(), value);
+            words.extend(option.map_err(|error| anyhow!("line {line}: {error}"))?);
         }
-        for mount in &self.mounts {
-            let mount = mount.parse::<scheduler_job::Mount>()?.to_string();
-            container.as_mut().ok_or("`mounts` requires `image`")?.mounts.push(mount);
-        }
+        let options = SpecArgs::from_arg_matches(&parser.try_get_matches_from(words)?)?;
+        Ok((file, options))
+    }
+
+    /// The specification, without its owner.
+    fn into_spec(self, options: &SpecArgs) -> Result<JobSpec> {
+        let env = self.env.into_iter().collect();
+        let mut spec =
+            JobSpec { command: self.command, env, container: self.container, ..JobSpec::default() };
+        options.apply_as_file(&mut spec)?;
         let pin = |pin| match pin {
             OrText::Plain(pin) => pin,
             OrText::Text(path) => scheduler_client::requested_pin(path),
         };
-        let mut spec = JobSpec {
-            after: after?,
-            container,
-            ports: self.ports,
-            idle_timeout_ms: self.idle_timeout.map_or(self.idle_timeout_ms, Span::millis),
-            on_hang: self.on_hang,
-            on_node_loss: self.on_node_loss,
-            max_same_step_failures: self.max_same_step_failures,
-            hang_timeout_ms: self.hang_timeout.map_or(self.hang_timeout_ms, Span::nonzero_millis),
-            on_idle_gpus: self.on_idle_gpus,
-            idle_gpus_timeout_ms: self
-                .idle_gpus_timeout
-                .map_or(self.idle_gpus_timeout_ms, Span::nonzero_millis),
-            no_probe: self.no_probe,
-            pins: self.pins.into_iter().map(pin).collect(),
-            snapshot: match self.snapshot.unwrap_or_default() {
-                OrText::Plain(false) => String::new(),
-                OrText::Plain(true) => NEW_SNAPSHOT.into(),
-                OrText::Text(path) => path,
-            },
-            tasks: self.tasks,
-            no_requeue: self.no_requeue,
-            any_dependency: self.any_dependency,
-            notify: self.notify,
-            mail_address: self.mail_user,
-            secret_env: self.secret_env,
-            labels: self.labels.into_iter().collect(),
-            name: self.name,
-            command: self.command,
-            env: self.env.into_iter().collect(),
-            working_directory: self.working_directory,
-            nodes: 0,
-            most_nodes: 0,
-            ranks_per_node: self.ranks_per_node,
-            priority: self.priority,
-            max_restarts: self.max_restarts,
-            grace_ms: self.grace.map_or(self.grace_ms, short_millis),
-            group: self.group,
-            gpus_per_node: self.gpus_per_node,
-            gpu_type: self.gpu_type,
-            cores_per_node: self.cores_per_node,
-            memory_per_node_bytes: self.memory.map_or(self.memory_per_node_bytes, |size| size.0),
-            tmp_per_node_bytes: self.tmp.map_or(self.tmp_per_node_bytes, |size| size.0),
-            exclusive: self.exclusive,
-            one_zone: self.one_zone,
-            suspendable,
-            suspend_grace_ms,
-            preempt_signal: self.preempt_signal,
-            time_limit_ms: self.time_limit.map_or(self.time_limit_ms, Span::millis),
-            progress_timeout_ms: self.progress_timeout.map_or(self.progress_timeout_ms, Span::millis),
-            expected_ms: self.expect.map_or(self.expected_ms, Span::millis),
-            array: 0,
-            array_numbers: self.array_numbers,
-            array_parallel: self.array_parallel,
-            user_rank: self.rank,
-            hold: self.hold,
-            output: self.output,
-            umask: None,
-            input: false,
-            terminal: None,
-            only_nodes: self.only_nodes,
-            without_nodes: self.without_nodes,
+        Ok(JobSpec {
             slurm: self.slurm,
             batch: self.batch,
             begin_unix_ms: self.begin_unix_ms,
@@ -416,19 +191,18 @@ impl JobFile {
             warn_signal: self.warn_signal,
             warn_before_ms: self.warn_before_ms,
             warn_script: self.warn_script,
-            validates: false,
-            error: self.error,
-            // Whose it is, is known where it is submitted.
-            uid: 0,
-            gid: 0,
-            user: String::new(),
-        };
-        self.nodes.apply(&mut spec);
-        match self.array {
-            OrText::Plain(jobs) => spec.array = jobs,
-            OrText::Text(text) => text.parse::<Array>()?.apply(&mut spec),
-        }
-        Ok(spec)
+            tasks: self.tasks,
+            no_requeue: self.no_requeue,
+            any_dependency: self.any_dependency,
+            snapshot: match self.snapshot {
+                None | Some(OrText::Plain(false)) => String::new(),
+                Some(OrText::Plain(true)) => NEW_SNAPSHOT.into(),
+                Some(OrText::Text(path)) => path,
+            },
+            pins: self.pin.into_iter().map(pin).collect(),
+            labels: self.labels.into_iter().collect(),
+            ..spec
+        })
     }
 }
 
@@ -436,6 +210,15 @@ impl JobFile {
 mod tests {
     use super::*;
     use firefly_proto::scheduler::Dependency;
+
+    fn load(text: &str) -> Result<JobSpec, String> {
+        let spec = JobFile::parse(text).and_then(|(file, options)| file.into_spec(&options));
+        spec.map_err(|error| error.to_string())
+    }
+
+    fn describe(spec: &JobSpec) -> String {
+        toml::to_string(&JobFile::from(spec.clone())).unwrap()
+    }
 
     #[test]
     fn a_file_takes_the_names_and_units_of_the_options_which_override_it() {
@@ -468,18 +251,20 @@ mod tests {
             (spec.max_restarts, spec.name.as_str(), spec.gpus_per_node, spec.env.len()),
             (0, "n", 2, 2)
         );
+        let routed = read(text, "ff --nccl-route verify").unwrap();
+        assert_eq!(routed.env[scheduler_job::nccl::ROUTE_VARIABLE], "verify");
         assert!(read("command = ['x']\ntime_limit = 'soon'", "ff").unwrap_err().contains("line 2"));
     }
 
-    #[test]
-    fn what_describe_prints_can_be_submitted_again() {
+    /// A job that sets every field of a file.
+    fn complete_job() -> JobSpec {
         let after = |job_id, any_end, job: &str| Dependency {
             job_id,
             any_end,
             job: job.into(),
             ..Default::default()
         };
-        let spec = JobSpec {
+        JobSpec {
             name: "train \"big\"".into(),
             command: vec!["python".into(), "-c".into(), "print('a\nb')".into()],
             env: [("A".to_owned(), "x=1".to_owned())].into(),
@@ -562,24 +347,54 @@ mod tests {
             uid: 0,
             gid: 0,
             user: String::new(),
-        };
-        let text = toml::to_string(&JobFile::from(spec.clone())).unwrap();
-        let back: JobFile = toml::from_str(&text).unwrap();
-        assert_eq!(back.into_spec().unwrap(), spec);
+        }
+    }
+
+    #[test]
+    fn what_describe_prints_can_be_submitted_again() {
+        let spec = complete_job();
+        let text = describe(&spec);
+        assert_eq!(load(&text), Ok(spec.clone()));
+        assert_eq!(migrate::job_file(&text), text.parse::<toml::Table>(), "it has a former key");
+        let rounded = JobSpec { time_limit_ms: 7_200_000, memory_per_node_bytes: 3 << 29, ..spec.clone() };
+        for line in ["time-limit = \"2h\"", "memory = \"1536MiB\"", "array = \"1-8%2\"", "gpus = 1"] {
+            assert!(describe(&rounded).lines().any(|printed| printed == line), "{line}");
+        }
+        for edge in [
+            JobSpec { grace_ms: 0, suspend_grace_ms: 0, priority: 0, name: "-x".into(), ..spec.clone() },
+            JobSpec { array: 1, array_numbers: "5".into(), array_parallel: 0, ..spec.clone() },
+            JobSpec { array_numbers: String::new(), most_nodes: 0, ..spec.clone() },
+        ] {
+            assert_eq!(load(&describe(&edge)), Ok(edge));
+        }
         let nodes = |text: &str| {
-            let file: Result<JobFile, _> = toml::from_str(&format!("command = [\"x\"]\nnodes = {text}"));
-            file.map(|f| f.nodes.to_string()).map_err(|e| e.to_string())
+            let spec = load(&format!("command = [\"x\"]\nnodes = {text}"));
+            spec.map(|spec| scheduler_client::Nodes::of(&spec).to_string())
         };
         assert_eq!((nodes("3"), nodes("\"2:8\"")), (Ok("3".into()), Ok("2:8".into())));
         assert!(nodes("\"8:2\"").unwrap_err().contains("2:8"));
-        assert!(nodes("[2, 8]").unwrap_err().contains("a range as text"));
-        let short: JobFile = toml::from_str("command = [\"x\"]").unwrap();
-        assert!(!toml::to_string(&short).unwrap().contains("gpus"), "what is not asked for is not shown");
-        assert!(
-            toml::from_str::<JobFile>("command = [\"x\"]\nprio = 1").is_err(),
-            "an unknown key is an error"
-        );
-        let wrong = JobFile { after: vec!["j3:ok".into()], ..short };
-        assert!(wrong.into_spec().unwrap_err().contains("only `end`"));
+        assert!(nodes("[2, 8]").unwrap_err().contains("as a string"));
+        let short = load("command = [\"x\"]").unwrap();
+        assert!(!describe(&short).contains("gpus"), "what is not asked for is not shown");
+        assert!(load("command = [\"x\"]\nprio = 1").unwrap_err().contains("line 2: unknown key `prio`"));
+        assert!(load("after = [\"j3:ok\"]").unwrap_err().contains("only `end`"));
+        assert!(load("\ntasks = \"many\"").unwrap_err().contains("line 2"));
+    }
+
+    #[test]
+    fn a_file_with_the_former_keys_gives_the_same_job() {
+        assert_eq!(load(include_str!("former-keys.toml")), Ok(complete_job()));
+    }
+
+    /// An option without a binding would be accepted in a file, and then dropped.
+    #[test]
+    fn every_option_is_exported_or_has_its_own_place_in_the_file() {
+        let own_place =
+            ["env", "nccl-route", "image", "entrypoint", "mount", "snapshot", "no-snapshot", "pin"];
+        let exported = SpecArgs::export(&complete_job());
+        let parser = SpecArgs::augment_args(clap::Command::new("ff"));
+        for name in parser.get_arguments().filter_map(clap::Arg::get_long) {
+            assert_ne!(exported.contains_key(name), own_place.contains(&name), "--{name}");
+        }
     }
 }
