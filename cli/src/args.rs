@@ -1,5 +1,7 @@
 //! The command tree of `ff`. Each command's arguments are defined with its implementation.
 
+#[cfg(test)]
+mod examples;
 mod groups;
 #[cfg(test)]
 mod reference;

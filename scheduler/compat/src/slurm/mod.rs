@@ -143,7 +143,7 @@ fn command<T: Parser>() -> clap::Command {
     T::command().version(env!("CARGO_PKG_VERSION")).infer_long_args(true).args_override_self(true)
 }
 
-/// The parsers of all Slurm commands, for the CLI reference and the compatibility test.
+/// The parsers of all Slurm commands, for the CLI reference and the test of the manual's examples.
 pub fn commands() -> impl Iterator<Item = clap::Command> {
     Tool::ALL.into_iter().map(|tool| match tool {
         Tool::Sbatch => command::<submit::Sbatch>(),
