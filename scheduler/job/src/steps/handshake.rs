@@ -1,8 +1,7 @@
 //! Authentication and encryption of the connections to a batch job's hub.
 //!
-//! Both sides prove that they hold the job's secret, using nonces from both. If both nonces end with [`TLS_OFFER`],
-//! the connection continues with TLS, under a key derived from that secret. Release 0.3.0 has no TLS here, and takes
-//! the offer for random bytes. The proofs cover the nonces, so nobody without the secret can remove an offer.
+//! Both sides prove that they hold the job's secret, using nonces from both. The connection then continues with TLS,
+//! under a key derived from that secret.
 
 use super::wire::Connection;
 use firefly_types::ClusterSecret;
@@ -16,6 +15,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// A peer must authenticate within this time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A peer of 0.5.0 starts TLS only if the nonce ends with this. The proofs cover it, so nobody can remove it.
 const TLS_OFFER: &[u8; 16] = b"firefly step tls";
 
 /// An authenticated connection.
@@ -48,9 +48,6 @@ async fn connect_with(mut stream: TcpStream, secret: &ClusterSecret, own: Nonce)
             "authentication failed: the program at this address does not hold the job's secret",
         ));
     }
-    if !both_offer_tls(&own, &theirs) {
-        return Ok(Box::new(stream));
-    }
     let connector = TlsConnector::from(Arc::new(firefly_tls::member(secret)));
     Ok(Box::new(connector.connect(firefly_tls::name(), stream).await?))
 }
@@ -65,14 +62,7 @@ async fn accept_with(mut stream: TcpStream, secret: &ClusterSecret, own: Nonce) 
         return Err(io::Error::other("authentication failed: the peer does not hold the job's secret"));
     }
     stream.write_all(&secret.prove(&[b"step hub", &own, &theirs])).await?;
-    if !both_offer_tls(&own, &theirs) {
-        return Ok(Box::new(stream));
-    }
     Ok(Box::new(TlsAcceptor::from(Arc::new(firefly_tls::of_members(secret))).accept(stream).await?))
-}
-
-fn both_offer_tls(own: &Nonce, theirs: &Nonce) -> bool {
-    own.ends_with(TLS_OFFER) && theirs.ends_with(TLS_OFFER)
 }
 
 /// Enables keepalive, because hosts may be idle for days and firewalls drop idle connections.
@@ -98,7 +88,6 @@ mod tests {
     use tokio::net::TcpListener;
     use tokio::net::tcp::{ReadHalf, WriteHalf};
 
-    /// A nonce as release 0.3.0 sends it.
     const WITHOUT_OFFER: Nonce = [7; 32];
     const VALUE: &[u8] = b"a secret variable's value";
 
@@ -152,10 +141,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_relay_sees_values_only_if_a_peer_is_of_release_0_3_0() {
+    async fn a_relay_never_sees_values() {
+        assert!(nonce().ends_with(b"firefly step tls"));
         assert_eq!(relayed([nonce(), nonce()], [Fault::None; 2]).await, (true, false));
-        assert_eq!(relayed([WITHOUT_OFFER, nonce()], [Fault::None; 2]).await, (true, true));
-        assert_eq!(relayed([nonce(), WITHOUT_OFFER], [Fault::None; 2]).await, (true, true));
+        assert_eq!(relayed([WITHOUT_OFFER, nonce()], [Fault::None; 2]).await, (true, false));
+        assert_eq!(relayed([nonce(), WITHOUT_OFFER], [Fault::None; 2]).await, (true, false));
     }
 
     #[tokio::test]
