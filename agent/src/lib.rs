@@ -80,14 +80,3 @@ pub use gpu::validate_gpus;
 pub use observe::fuzzing;
 pub use shim::shim_main;
 pub use steps::steps_main;
-
-// Release 0.3.0 exported these names from this crate.
-pub use scheduler_job::program::own_program;
-pub use scheduler_job::steps::{BatchJob, Step, StepGpus, StepInfo, Want, output_name, session_client};
-pub use scheduler_job::variables::{
-    GPU_BIND, GPUS_PER_TASK, INPUT_FILE, MOUNT_SOURCE, OPEN_MODE, PORT_PREFIX, SECRET_NAMES, STEP_VARIABLES,
-    STEPS, UNSET_VARIABLES, VISIBLE_DEVICES,
-};
-pub use scheduler_job::{
-    BatchCommand, Mount, OutputNames, Raw, TaskLayout, mount_points, store, terminal_size,
-};

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The shims run the hub and the hosts ([`steps_main`]) as the job's user, in place of the job's
-//! command. Each host registers with the hub. `srun` ([`crate::BatchJob::run`]) requests free ranks from the hub
+//! command. Each host registers with the hub. `srun` ([`scheduler_job::steps::BatchJob::run`]) requests free ranks from the hub
 //! and then talks to their hosts. Every connection is authenticated and encrypted with the job's secret.
 //!
 //! * When an `srun` exits for any reason, its command is terminated on all ranks.

@@ -110,17 +110,6 @@ impl FromStr for Ids {
     }
 }
 
-/// The error of a request that older schedulers do not know.
-pub(crate) fn needs_0_5_0(status: &tonic::Status) -> anyhow::Error {
-    // They refuse an unknown method to users before they look for it.
-    if status.code() == tonic::Code::Unimplemented
-        || status.message().contains("requires the cluster secret, but")
-    {
-        return anyhow::anyhow!("the scheduler runs a release before 0.5.0: upgrade it first");
-    }
-    sentence(status)
-}
-
 /// Runs `ff token …`.
 pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
     let context = global.open()?;
@@ -184,7 +173,7 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
         }
         TokenCommand::Renew { id, expires } => {
             let reply = scheduler.renew_token(RenewTokenRequest { id, lasts_ms: expires.millis() }).await;
-            vec![reply.map_err(|status| needs_0_5_0(&status))?.into_inner()]
+            vec![reply.map_err(|status| sentence(&status))?.into_inner()]
         }
         TokenCommand::Revoke { ids } => {
             let mut revoked = Vec::new();

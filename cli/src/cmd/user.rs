@@ -1,9 +1,9 @@
 //! `ff user`: Unix authentication, and the revocation of users.
 
-use super::token::{Ids, needs_0_5_0};
+use super::token::Ids;
 use anyhow::Result;
 use clap::builder::TypedValueParser;
-use firefly_context::Global;
+use firefly_context::{Global, sentence};
 use firefly_proto::scheduler::UserAccessRequest;
 use firefly_proto::scheduler::user_access_request::Change;
 use firefly_types::text::visible;
@@ -54,7 +54,7 @@ pub async fn run(command: UserCommand, global: &Global) -> Result<()> {
         UserCommand::UnixAuth { is_on } => Some(Change::UnixAuth(is_on)),
     };
     let reply = global.open()?.scheduler().await?.user_access(UserAccessRequest { change }).await;
-    let access = reply.map_err(|status| needs_0_5_0(&status))?.into_inner();
+    let access = reply.map_err(|status| sentence(&status))?.into_inner();
     if global.json {
         println!(
             "{}",

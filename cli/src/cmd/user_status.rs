@@ -1,6 +1,5 @@
 //! `ff status` without the cluster secret: the scheduler checks the cluster, and sends its verdict.
 
-use super::token::needs_0_5_0;
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Context, sentence};
 use firefly_proto::scheduler::{GetHealthRequest, HealthProblem, ListNodesRequest};
@@ -24,7 +23,7 @@ pub(crate) async fn show(context: &Context) -> Result<Vec<HealthProblem>> {
             );
         }
     };
-    let health = scheduler.get_health(GetHealthRequest {}).await.map_err(|status| needs_0_5_0(&status));
+    let health = scheduler.get_health(GetHealthRequest {}).await.map_err(|status| sentence(&status));
     let health = health.context("cannot get the status")?.into_inner();
     let nodes = scheduler.list_nodes(ListNodesRequest {}).await.map_err(|s| sentence(&s))?.into_inner().nodes;
     if context.json {

@@ -34,12 +34,7 @@ pub(super) async fn run(
     let is_selection = !args.rank.is_empty();
     let request =
         StacksRequest { job: job.clone(), ranks: args.rank, native: args.native, saved: args.saved };
-    let mut stream = match scheduler.stacks(request).await {
-        Err(status) if status.code() == tonic::Code::Unimplemented => {
-            bail!("cannot read the stacks of {job}: the scheduler does not support that; upgrade it to 0.4.0")
-        }
-        reply => reply.map_err(|status| sentence(&status))?.into_inner(),
-    };
+    let mut stream = scheduler.stacks(request).await.map_err(|status| sentence(&status))?.into_inner();
     // Each reply is grouped at once, because those of thousands of ranks are large.
     let mut grouping = Grouping::default();
     while let Some(rank) = stream.message().await.map_err(|status| sentence(&status))? {

@@ -178,12 +178,6 @@ impl Servers {
                 // The step must continue even if its messages cannot be shown.
                 Some(Frame::Errors(bytes)) => drop(io::stderr().write_all(&bytes)),
                 Some(Frame::Message(message)) => match *message {
-                    // An agent of release 0.3.0 looks for a program of that name.
-                    Message::Ended(end) if end.detail.contains(SERVER) => {
-                        return Err(ServerError::Unsupported(format!(
-                            "{server} needs an agent of release 0.4.0; upgrade it"
-                        )));
-                    }
                     Message::Ended(end) if end.detail.is_empty() => {
                         return Err(ServerError::Failed(format!("{server} exited with code {}", end.code)));
                     }
