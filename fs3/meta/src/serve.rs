@@ -67,7 +67,6 @@ pub struct MetaSettings {
     pub backup_retention_s: u64,
     /// Seconds after its last change before a file is erasure-coded (`ff fs erasure-coding`). Default 600, so that
     /// files that are still being written are not encoded repeatedly.
-    #[serde(rename = "coding_delay_s", alias = "erasure_coding_delay_s")]
     pub erasure_coding_delay_s: u64,
     /// Seconds after which an unresponsive client loses the deleted files that it has open, if it has no session
     /// with the manager either. Default 900: longer than a short outage. Until then, such files of a dead client
@@ -81,7 +80,6 @@ pub struct MetaSettings {
     /// written and closed in one durable step. They have as many replicas as there are metadata servers. At
     /// most 16KiB; 0 disables inline data. Default: 16KiB with several metadata servers, with a backup, or on
     /// a single-machine cluster; otherwise 0.
-    #[serde(rename = "small_files", alias = "inline_data_limit")]
     pub inline_data_limit: Option<ByteSize>,
     /// Limit on the total size of inline data. Beyond it, new small files are stored on the storage servers. Default
     /// 4GiB, because new members and full backups copy the whole store.

@@ -196,7 +196,6 @@ pub struct Timing {
     /// first has returned. Replicas that return later are resynced. Default 1500, so that servers that
     /// restart together after an outage need no resync. A server that is opening its targets gets eight times as
     /// long. A lone replica of three or more waits for up to `rebuild_after_ms`.
-    #[serde(rename = "reunite_ms", alias = "replica_wait_ms")]
     pub replica_wait_ms: u32,
     /// Interval between rotations of chains back to their preferred order. One chain in 128
     /// is rotated at a time. Default 1000, because each rotation makes the chain's clients retry.

@@ -14,9 +14,6 @@ const KEYS_0_2_0: &str = include_str!("keys-0.2.0.toml");
 const KEYS_0_3_0: &str = include_str!("keys-0.3.0.toml");
 const KEYS_0_4_0: &str = include_str!("keys-0.4.0.toml");
 
-/// The settings of fs3's servers still have `#[serde(rename)]` on these keys.
-const WRITTEN_UNDER_FORMER_NAME: [&str; 3] = ["reunite_ms", "coding_delay_s", "small_files"];
-
 fn released(keys: &str, table: &str) -> Value {
     keys.parse::<Table>().unwrap().remove(table).unwrap()
 }
@@ -59,9 +56,7 @@ fn assert_keys_have_effect<T: Serialize + DeserializeOwned>(config: &Value) {
     for leaf in leaves(config) {
         let mut expected = leaf.clone();
         let key = expected.0.last_mut().unwrap();
-        if let Some((_, current)) = renamed_keys().into_iter().find(|(former, _)| former == key)
-            && !WRITTEN_UNDER_FORMER_NAME.contains(&key.as_str())
-        {
+        if let Some((_, current)) = renamed_keys().into_iter().find(|(former, _)| former == key) {
             *key = current;
         }
         assert!(written_leaves.contains(&expected), "{leaf:?} is lost, or written under another name");
