@@ -4,6 +4,7 @@ import atexit
 import copy
 import random
 import sys
+import weakref
 from contextlib import suppress
 
 import numpy
@@ -194,6 +195,24 @@ def test_a_resumed_script_that_stops_before_its_checkpoint_fails(tmp_path, capfd
     with pytest.raises(RankFailed, match="exit code 1"):
         run(1, lambda rank: exits(3))
     assert "ended after 3 epochs without training" in capfd.readouterr().err
+
+
+def test_the_search_for_state_keeps_no_variable_alive(tmp_path):
+    def train(settings):
+        running, outputs = scale.start("dp=2"), []
+        model, optimizer = running.shard(net(), sgd)
+        for inputs, target in epoch(running, checkpoints=tmp_path):
+            output = model(inputs)
+            assert all(each() is None for each in outputs)
+            outputs.append(weakref.ref(output))
+            update(optimizer, functional.mse_loss(output, target))
+
+    def body(rank):
+        settings = locals()
+        train(settings)
+        assert settings["rank"] == rank
+
+    run(2, body)
 
 
 def averaged(plan, early, middle=nn.Identity, directory=None):

@@ -1,8 +1,9 @@
 """The search for objects that the training script holds in its variables, but has not passed to firefly.scale."""
 
 import inspect
+import sys
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from types import ModuleType
+from types import FrameType, ModuleType
 from typing import Any
 
 from torch import nn
@@ -79,7 +80,18 @@ def _scopes() -> Iterator[Mapping[str, Any]]:
     frame = inspect.currentframe()
     while frame := frame and frame.f_back:
         if frame.f_globals.get("__package__") != __package__:
-            yield from (frame.f_locals, frame.f_globals)
+            yield from (_locals_of(frame), frame.f_globals)
+
+
+def _locals_of(frame: FrameType) -> Mapping[str, Any]:
+    """Before Python 3.13, a function keeps the copy that `f_locals` makes, and with it one step's outputs."""
+    kept = frame.f_locals
+    found = dict(kept)
+    # The script may hold that copy itself, as the result of `locals()`.
+    if frame.f_code.co_flags & inspect.CO_OPTIMIZED and type(kept) is dict and sys.getrefcount(kept) <= 3:
+        for name in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars, *frame.f_code.co_freevars):
+            kept.pop(name, None)
+    return found
 
 
 def _items(value: Any) -> dict[Any, Any]:

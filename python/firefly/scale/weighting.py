@@ -388,10 +388,14 @@ def no_single_weight(obstacle: str) -> PlanError:
 
 def _counts(terms: Sequence[Term]) -> Counts:
     counts: Counts = {}
+    places = Counter[str]()
     for term in terms:
         if term.kind is not Kind.CONSTANT:
-            name = term.name if term.kind is not Kind.LABELS and "of Index of" in term.name else ""
-            counts[name, sum(other == name for other, _ in counts)] = term.count
+            # The operations before the selection can depend on the shape of a part.
+            name, selected, _ = term.name.partition(" of Index of ")
+            name = name if selected and term.kind is not Kind.LABELS else ""
+            places[name] += 1
+            counts[name, places[name]] = term.count
     return counts
 
 
