@@ -4,7 +4,8 @@ import pytest
 from scale_scripts import outcomes
 
 # Script 306 computes its first step twice, and must update BatchNorm's statistics only once.
-FAST = [*range(9), 306]
+# In 487, a constant factor looks like a share of the samples for one step.
+FAST = [*range(9), 306, 487]
 
 
 @pytest.mark.parametrize("numbers", [FAST, pytest.param(range(500), marks=pytest.mark.slow)], ids=["few", "all"])

@@ -45,7 +45,7 @@ class Rules:
         self._tried: dict[str, float] = {}
         # For each mean, its first number of samples and its first `numbers`. That is NaN once they have parted.
         self._numbers: dict[tuple[int, str], tuple[int, float]] = {}
-        # For each mean, its first `numbers`, and their ratio to its share of the samples.
+        # For each mean, its first `numbers`, and their ratio to its share of the samples. That is NaN once it changes.
         self._shares: dict[tuple[int, str], tuple[float, float]] = {}
         # The divisors that the graph alone has taken for a constant or for the number of samples.
         self._constants: dict[str, float | None] = {}
@@ -82,6 +82,7 @@ class Rules:
         seen = {name: [theirs[name] for theirs, _ in everyone if name in theirs] for name in names}
         # The trial has classified the model's own terms. Only the loop's factor is new.
         scaled = {name: seen.pop(name) for name in names if self._tried.pop(name, None) is not None}
+        self._shares = {key: share for key, share in self._shares.items() if key[1] not in scaled}
         kinds = {name: kind for name, rows in seen.items() if (kind := self._agreed(name, rows))}
         kinds |= {name: Kind.UNCLEAR for name, rows in scaled.items() if self._by_samples(rows, len(everyone))}
         if self.reduction == "sum" and Kind.UNCLEAR in kinds.values():
@@ -200,6 +201,8 @@ class Rules:
             (place, term.name), (term.numbers, term.numbers * size.samples / term.count)
         )
         is_share = math.isclose(term.numbers * size.samples / term.count, ratio, rel_tol=1e-5)
+        if not is_share:
+            self._shares[place, term.name] = first, math.nan
         return replace(term, count=term.count * first / term.numbers) if is_share and term.numbers else term
 
     def _follows_samples(self, place: int, term: Term, size: Size) -> bool:
