@@ -13,6 +13,8 @@ use firefly_store::founding::{Obstacle, Presence, may_found};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+const MAX_LEADER_CHANGES: u32 = 3;
+
 /// Adds the members that are configured in the state directory and are not yet in their group.
 pub async fn complete(context: &Context) -> Result<()> {
     for role in Role::ALL {
@@ -57,7 +59,14 @@ impl Members<'_> {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
             let request = AddMemberRequest { id: *id, address: address.clone() };
-            leader.add_member(request).await.map_err(|s| sentence(&s))?;
+            let mut retries = 0..MAX_LEADER_CHANGES;
+            while let Err(status) = leader.add_member(request.clone()).await {
+                // On a busy machine, the leader can change while a member is added. Adding it again does no harm.
+                if status.code() != tonic::Code::Unavailable || retries.next().is_none() {
+                    return Err(sentence(&status));
+                }
+                (leader, _) = self.leader().await?;
+            }
         }
         Ok(())
     }
