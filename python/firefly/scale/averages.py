@@ -35,7 +35,8 @@ class Averages(Varying):
     """The modules, and the lists and dictionaries of tensors, that the script's variables lead to."""
 
     def __init__(self) -> None:
-        self._known: dict[str, _Copy] | None = None
+        self._known: dict[str, _Copy] = {}
+        self._searched = False
 
     def find(
         self, sharded: Container[nn.Module], models: Sequence[Sequence[torch.Tensor]], also: Mapping[str, Any]
@@ -55,8 +56,8 @@ class Averages(Varying):
         found = list(find_paths(wanted, [*named, *find_objects(lambda each: issubclass(type(each), Optimizer))]))
         modules = [value for _, value in found if isinstance(value, nn.Module)]
         skipped = {each for module in modules for each in module.modules() if each is not module}
-        before, is_first = self._known or {}, self._known is None
-        self._known = {name: each for name, each in before.items() if each.tensors()}
+        is_first, self._searched = not self._searched, True
+        self._known = {name: each for name, each in self._known.items() if each.tensors()}
         for path, value in found:
             if isinstance(value, nn.Module):
                 saved = isinstance(value, AveragedModel) or any(value is each for each in named)
@@ -67,11 +68,11 @@ class Averages(Varying):
 
     def entries(self) -> dict[str, Any]:
         # A module itself would be copied in the background, although the script may change it before the next step.
-        return {name: each.state() for name, each in (self._known or {}).items() if each.has_changed()}
+        return {name: each.state() for name, each in self._known.items() if each.has_changed()}
 
     def targets(self, saved: set[str]) -> dict[str, Any]:
         names = {name.partition(".")[0] for name in saved}
-        targets = {name: each.state() for name, each in (self._known or {}).items() if name in names and each.tensors()}
+        targets = {name: each.state() for name, each in self._known.items() if name in names and each.tensors()}
         missing = sorted(names - set(targets))
         # A script may keep its average only on rank 0.
         if dist.get_rank() == 0 and missing:
@@ -82,7 +83,7 @@ class Averages(Varying):
         return targets
 
     def install(self, entries: dict[str, Any]) -> None:
-        for name, each in (self._known or {}).items():
+        for name, each in self._known.items():
             if name in entries:
                 each.install(entries[name]["counters"])
 

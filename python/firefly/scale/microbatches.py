@@ -24,8 +24,8 @@ def split_batch(batch: Any, pieces: Sequence[range]) -> list[Any]:
         # A sample can be empty, or be several sequences.
         parts = pieces if len(bounds) == samples + 1 else _even(len(bounds) - 1, len(pieces))
         return [_unpack(batch, bounds[part.start : part.stop + 1], part.start) for part in parts]
-    time_first = rows != samples and all(each.shape[1:2] == (samples,) for each in tensors(batch) if each.ndim > 1)
-    if not len(pieces) <= rows <= samples or (time_first and any(each.ndim > 1 for each in tensors(batch))):
+    time_first = rows != samples and {each.shape[1] for each in tensors(batch) if each.ndim > 1} == {samples}
+    if not len(pieces) <= rows <= samples or time_first:
         raise PlanError(
             f"microbatch: cannot split a batch into {len(pieces)} microbatches, because its {samples} samples were "
             f"collated into a first dimension of {rows}. Put the samples along the first dimension, or pack them into "

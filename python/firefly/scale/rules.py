@@ -51,17 +51,22 @@ class Rules:
         self._constants: dict[str, float | None] = {}
         self._samples: dict[str, float] = {}
 
+    @property
+    def unstated(self) -> bool:
+        """Whether the run must be exact, and the script has not said how its loss adds up."""
+        return self.exact and not (self.reduction or self.stated)
+
     def terms(self, loss: torch.Tensor, size: Size, known: Container[Any] = ()) -> list[Term]:
         """Returns the terms of a loss. They are sums, constants, or means with a count."""
         terms = [self._resolve(term, size) for term in self._find(loss, size, known)]
-        if self.exact and not (self.reduction or self.stated):
+        if self.unstated:
             for place, term in enumerate(terms):
                 if term.count is not None and self._follows_samples(place, term, size):
                     raise _unclear(term.name)
         return [self._shared(place, term, size) for place, term in enumerate(terms)]
 
     def note_trial(self, terms: Sequence[Term], size: Size) -> None:
-        """Records the factors of the model's own terms in the trial's first pass, which all ranks compute alike."""
+        """Records the factors of the model's own terms in a pass of the trial, which all ranks compute alike."""
         for place, term in enumerate(terms):
             if term.kind is not Kind.CONSTANT:
                 self._tried.setdefault(term.name, term.numbers)
@@ -197,13 +202,12 @@ class Rules:
         """Corrects the count of a mean whose factor is its share of the samples. That was equal on all ranks at first."""
         if term.kind is not Kind.MEAN or not term.count or term.recounted:
             return term
-        first, ratio = self._shares.setdefault(
-            (place, term.name), (term.numbers, term.numbers * size.samples / term.count)
-        )
-        is_share = math.isclose(term.numbers * size.samples / term.count, ratio, rel_tol=1e-5)
-        if not is_share:
+        ratio = term.numbers * size.samples / term.count
+        first, first_ratio = self._shares.setdefault((place, term.name), (term.numbers, ratio))
+        if not math.isclose(ratio, first_ratio, rel_tol=1e-5):
             self._shares[place, term.name] = first, math.nan
-        return replace(term, count=term.count * first / term.numbers) if is_share and term.numbers else term
+            return term
+        return replace(term, count=term.count * first / term.numbers) if term.numbers else term
 
     def _follows_samples(self, place: int, term: Term, size: Size) -> bool:
         """Returns whether the factor of a mean has changed in proportion to the samples, as `0.1 * len(y)` does."""
@@ -225,7 +229,7 @@ class Rules:
             return Kind.MEAN
         if term.kind is Kind.SUM:
             self._constants[term.name] = term.count
-        elif term.count == size.samples and not (self.reduction or self.stated) and self.exact:
+        elif term.count == size.samples and self.unstated:
             self._samples[term.name] = size.samples
         return term.kind
 

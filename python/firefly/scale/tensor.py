@@ -102,13 +102,17 @@ def _explained(model: nn.Module, setting: str, forward: Any, /, *args: Any, **kw
     try:
         return forward(*args, **kwargs)
     except (RuntimeError, NotImplementedError, AssertionError) as error:
-        text, (*_, (last, _)) = str(error).partition("\n")[0], walk_tb(error.__traceback__)
-        if isinstance(error, AssertionError) and last.f_globals["__name__"] == "torch.distributed.tensor._dispatch":
+        text = str(error).partition("\n")[0]
+        frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+        if (
+            isinstance(error, AssertionError)
+            and frames[-1].f_globals["__name__"] == "torch.distributed.tensor._dispatch"
+        ):
             text = "it changes an ordinary tensor in place with a sharded one; write `a = a + b` instead of `a += b`"
         elif not any(word in str(error).lower() for word in ("shard", "dtensor", "view size")):
             raise
         names = {id(module): name for name, module in model.named_modules()}
-        layers = (frame.f_locals.get("self") for frame, _ in walk_tb(error.__traceback__))
+        layers = (frame.f_locals.get("self") for frame in frames)
         *_, layer = "", *(names[id(layer)] for layer in layers if id(layer) in names)
         raise PlanError(f"{setting} does not fit {layer or type(model).__name__}: {text}") from error
 

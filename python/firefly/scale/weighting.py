@@ -320,8 +320,7 @@ class Weighting:
         require_unmixed()
         if examines and self.batch is None:
             self.rules.require_distinct(self._arguments, self._group)
-        unstated = self.rules.exact and not (self.rules.reduction or self.stated)
-        if watched := self._accumulation if unstated and self.batch and not self.microbatch else None:
+        if watched := self._accumulation if self.rules.unstated and self.batch and not self.microbatch else None:
             varying = [term for term in terms if term.kind is not Kind.CONSTANT]
             watched.before_backward(varying, size, self._arguments)
         weighted = self._weigh(terms)
