@@ -47,7 +47,7 @@ pub fn load<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
 /// `base` with what `text`, a TOML table, says in place of its own values. Tables within are laid over each other too.
 pub fn laid_over<T: Serialize + DeserializeOwned>(base: &T, text: &str) -> Result<T, toml::de::Error> {
     let over: toml::Table = migrate::configuration(text)?;
-    let mut all = migrate::configuration(&toml::to_string(base).map_err(toml::de::Error::custom)?)?;
+    let mut all = toml::Table::try_from(base).map_err(toml::de::Error::custom)?;
     lay(&mut all, over);
     all.try_into()
 }
