@@ -71,6 +71,118 @@ def test_mixed_samples_are_refused():
     run(2, body)
 
 
+def loop(body, plan="dp=2", **options):
+    """Trains for four batches, and returns the weights. `body` computes a step's gradients."""
+    torch.manual_seed(0)
+    model, data = tower(), pairs(48)
+    if plan:
+        running = scale.start(plan)
+        model, optimizer = running.shard(model, sgd, **options)
+        batches = running.batches(data, 12, shuffle=False)
+    else:
+        optimizer, batches = sgd(model.parameters()), torch.utils.data.DataLoader(data, 12)
+    for step, (inputs, target) in enumerate(batches):
+        body(model, inputs, target, step)
+        optimizer.step()
+        optimizer.zero_grad()
+    return [param.detach() for param in model.parameters()]
+
+
+def test_mixing_that_starts_later_is_refused():
+    def preparing(prepare):
+        return lambda model, inputs, target, step: F.mse_loss(model(prepare(inputs * 2 - 1, step)), target).backward()
+
+    def by_weight(inputs, step):
+        kept = 0.7 if step > 1 else 1.0
+        return kept * inputs + (1 - kept) * inputs.flip(0)
+
+    def by_order(inputs, step):
+        return 0.7 * inputs + 0.3 * inputs[torch.arange(len(inputs)).roll(3 if step > 1 else 0)]
+
+    def after_backward(model, inputs, target, step):
+        F.mse_loss(model(inputs), target).backward()
+        F.mse_loss(model(cutmix(inputs.clone())), target).backward()
+
+    def statistic(model, inputs, target, step):
+        (advantages if step > 1 else F.mse_loss)(model(inputs), target).backward()
+
+    def from_third(mix):
+        return preparing(lambda inputs, step: mix(inputs) if step > 1 else inputs)
+
+    def body(rank):
+        mixes = cutmix, lambda inputs: inputs - inputs.mean(), lambda inputs: inputs + inputs.roll(3, 0)
+        for each in *map(from_third, mixes), preparing(by_weight), preparing(by_order), after_backward:
+            with pytest.raises(scale.PlanError, match="the loop computes the model's input"):
+                loop(each)
+        with pytest.raises(scale.PlanError, match="a statistic of the batch"):
+            loop(statistic)
+        for each in lambda inputs: inputs.flip(1), lambda inputs: inputs.t().sin().t(), through_numpy:
+            torch.testing.assert_close(loop(from_third(each)), loop(from_third(each), None))
+
+    run(2, body)
+
+
+def test_parts_of_a_batch_are_treated_alike_or_refused():
+    def halves(first, second, cut_output=False, together=True):
+        def body(model, inputs, target, step):
+            half, output = len(inputs) // 2, model(inputs) if cut_output else None
+            losses = (
+                loss(output[rows] if cut_output else model(inputs[rows] + 1), target[rows]) / 2
+                for loss, rows in ((first, slice(half)), (second, slice(half, None)))
+                if loss
+            )
+            for each in [sum(losses)] if together else losses:
+                each.backward()
+
+        return body
+
+    def uneven(weigh):
+        def body(model, inputs, target, step):
+            for some, wanted in zip(inputs.split(4), target.split(4), strict=True):
+                (F.mse_loss(model(some), wanted) * weigh(some, inputs)).backward()
+
+        return body
+
+    def logged_part(model, inputs, target, step):
+        with torch.no_grad():
+            F.l1_loss(model(inputs[:2]), target[:2])
+        F.mse_loss(model(inputs), target).backward()
+
+    def body(rank):
+        for options in {}, {"cut_output": True}, {"together": False}:
+            for second in F.l1_loss, None:
+                with pytest.raises(scale.PlanError, match="takes 3 of this rank's 6 samples by their position"):
+                    loop(halves(F.mse_loss, second, **options))
+            alike = halves(F.mse_loss, F.mse_loss, **options)
+            torch.testing.assert_close(loop(alike), loop(alike, None))
+        loop(halves(F.mse_loss, F.l1_loss), exact=False)
+        for each in halves(F.mse_loss, lambda *pair: 3 * F.mse_loss(*pair)), uneven(lambda *_: 0.5):
+            with pytest.raises(scale.PlanError, match="chunks whose samples get different weights"):
+                loop(each)
+        for each in uneven(lambda some, inputs: len(some) / len(inputs)), logged_part:
+            torch.testing.assert_close(loop(each), loop(each, None))
+
+    run(2, body)
+
+
+def test_noise_that_all_ranks_share_is_refused():
+    def noisy(generator, as_input):
+        def body(model, inputs, target, step):
+            noise = torch.randn(inputs.shape, generator=generator)
+            F.mse_loss(model(noise if as_input else inputs + 0.1 * noise), target).backward()
+
+        return body
+
+    def body(rank):
+        for as_input in False, True:
+            with pytest.raises(scale.PlanError, match="the same noise.*add the rank to the seed"):
+                loop(noisy(torch.Generator().manual_seed(1), as_input))
+            for generator in None, torch.Generator().manual_seed(1 + rank):
+                loop(noisy(generator, as_input))
+
+    run(2, body)
+
+
 def sorted_samples(model, batch):
     order = batch[0][:, 0].argsort()
     return F.mse_loss(model(batch[0][order]), batch[1][order])

@@ -44,6 +44,7 @@ def rank_main(plan: str) -> None:
     import torch
     from firefly import scale
     from firefly.scale.equality import EqualityChecks
+    from firefly.scale.mixing import Mixing
     from firefly.scale.weighting import Weighting, Weights
 
     timer, weights = Timer(), Timer()
@@ -52,6 +53,8 @@ def rank_main(plan: str) -> None:
         timer.wrap(EqualityChecks, name)
     timer.wrap(Weighting, "after_forward")
     timer.wrap(Weights, "weigh")
+    for name in "__init__", "pause", "close":
+        timer.wrap(Mixing, name)
     # firefly.scale wraps `backward`, and only the time between the two timers is its own.
     timer.wrap(torch.autograd, "backward", -1)
     scale.start(plan).shard(torch.nn.Linear(2, 2), torch.optim.SGD)

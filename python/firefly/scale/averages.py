@@ -21,7 +21,7 @@ from firefly.checkpoint.state import Varying, named_tensors
 
 from .plan import PlanError
 from .tree import local
-from .variables import Path, attributes, find_objects, find_paths, name_of, unique, value_at
+from .variables import Path, attributes, find_paths, name_of, unique, value_at
 
 __all__ = ["Averages"]
 
@@ -53,7 +53,7 @@ class Averages(Varying):
             similar = any(len(shapes & theirs) * 2 > len(theirs) for theirs in trained)
             return similar and own.isdisjoint(map(_address, _held(value).values()))
 
-        found = list(find_paths(wanted, [*named, *find_objects(lambda each: issubclass(type(each), Optimizer))]))
+        found = list(find_paths(wanted, named, (Optimizer,)))
         modules = [value for _, value in found if isinstance(value, nn.Module)]
         skipped = {each for module in modules for each in module.modules() if each is not module}
         is_first, self._searched = not self._searched, True

@@ -35,7 +35,7 @@ from .plan import Plan, PlanError
 from .step import Part
 from .tree import local, on_backward
 from .watch import names_of
-from .world import gather
+from .world import gather, restored_generators
 
 __all__ = ["NotReproducible", "Reproducible", "digest"]
 
@@ -339,7 +339,7 @@ def _uses_whole_parameters(optimizer: torch.optim.Optimizer) -> bool:
     # A step of the copy would reach a wrapped optimizer itself. One that cannot take the matrix also shows nothing.
     if any(isinstance(each, torch.optim.Optimizer) for each in vars(optimizer).values()):
         return False
-    with torch.random.fork_rng([]), suppress(Exception):
+    with restored_generators(), suppress(Exception):
         return not all(torch.allclose(updated(group, 2), updated(group, 8)) for group in optimizer.param_groups)
     return False
 

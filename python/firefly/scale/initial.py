@@ -15,6 +15,7 @@ from torch._subclasses.fake_tensor import is_fake
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from .paths import join_path
+from .world import restored_generators
 
 __all__ = ["Initialiser", "broadcast_weights"]
 
@@ -75,8 +76,7 @@ class Initialiser:
         assert self._skeleton is not None
         before = dict(_named_tensors(self._skeleton))
         blank = {name: _empty_like(before[name], self._device) for name in names}
-        devices = [] if self._device.type == "cpu" else [self._device]
-        with torch.no_grad(), torch.random.fork_rng(devices, device_type=self._device.type if devices else "cuda"):
+        with torch.no_grad(), restored_generators(self._device):
             for name, tensor in blank.items():
                 tensor.fill_(_marker(tensor.dtype))
                 _assign(self._skeleton, name, tensor)

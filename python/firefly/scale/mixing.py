@@ -1,12 +1,15 @@
 """The check that a training loop does not mix a batch's samples without gradients, as mixup or a normalisation does.
 
-Such operations leave no trace in the autograd graph. So during the first batch, each operation on it also runs on two
-variants, in each of which one half of the samples is replaced. A value that differs in both depends on both halves.
+Such operations leave no trace in the autograd graph. So an operation on the batch also runs on two variants, in each of
+which one half of the samples is replaced. A value that differs in both depends on both halves. Later batches skip that
+for the operations that have kept each sample in its row.
 """
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any, ClassVar
 
 import torch
@@ -14,8 +17,10 @@ from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
 from torch.utils.weak import WeakIdKeyDictionary
 
 from .dataflow import version
+from .positions import Parts
 from .terms import walk
-from .tree import tensors
+from .tree import checksum, tensors
+from .world import restored_generators
 
 __all__ = ["Mixing", "replaced_halves"]
 
@@ -26,6 +31,11 @@ _INDEXING = re.compile("item__|index|gather|scatter|take|select|repeat|pack")
 # These can change a tensor without changing its version.
 _ESCAPING = re.compile("numpy|__array__|dlpack|data_ptr|storage|distributed|c10d")
 _SCALING = re.compile("mul|div")
+_ADDING = re.compile("add|sub|mul|lerp")
+_CUTTING = re.compile("chunk|split|narrow")
+# In each later batch, only so many known operations run with variants. That bounds the cost of a long augmentation.
+_MAX_REPEATS = 8
+_MAX_EFFECTS = 10_000
 
 
 def replaced_halves(samples: int) -> list[list[int]]:
@@ -35,7 +45,7 @@ def replaced_halves(samples: int) -> list[list[int]]:
 
 
 class _Followed(torch.Tensor):
-    """The class that a tensor has while it has variants."""
+    """The class that a tensor has while it is followed."""
 
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -45,62 +55,111 @@ class _Followed(torch.Tensor):
         return Mixing.active.call(function, args, kwargs or {})
 
 
+class _Effect(Enum):
+    """What an operation did in earlier batches."""
+
+    KEEPS_ROWS = auto()
+    """Each row of its results is computed from the same row of its operands."""
+    MOVES_ROWS = auto()
+    NONE = auto()
+    """It has no result that is worth following."""
+
+
+@dataclass
+class _State:
+    """What is known about a followed tensor."""
+
+    in_order: bool
+    """Whether row i belongs to sample i. Its variants can then be made when they are needed."""
+    is_part: bool = False
+    """Whether it has only some samples, which were chosen by their position."""
+    variants: Sequence[torch.Tensor] = ()
+    offsets: Sequence[int] = ()
+    """The difference between its version and theirs, which only a missed change alters."""
+
+
 class Mixing:
     """Follows one batch from the loader to the model's arguments and into the loss."""
 
     active: ClassVar["Mixing | None"] = None
 
-    def __init__(self, batch: Any, samples: int) -> None:
-        # For each tensor: its variants, and the difference of their versions, which only a missed change alters.
-        self._variants = WeakIdKeyDictionary()
-        self._samples = samples
+    def __init__(self, batch: Any, samples: int, effects: dict[Any, _Effect], compared: bool) -> None:
+        """`effects` is kept between batches. It is empty at first."""
+        self._states = WeakIdKeyDictionary()
+        self._samples, self._effects, self._repeats = samples, effects, _MAX_REPEATS
+        self._new: dict[Any, _Effect] = {}
         self._problem: str | None = None
+        self.noise: set[int] | None = set() if compared else None
+        """Checksums of the values that the loop gave to each sample from elsewhere, if the ranks compare them."""
+        self.parts: Parts | None = Parts(samples)
+        """None once the batch is no longer followed."""
         # The nodes that took a mixed operand, and whether they only scale by it.
         self._nodes: dict[Any, bool] = {}
         found = [each for each in tensors(batch) if each.ndim]
         if Mixing.active is None and samples > 1 and all(_is_ordinary(each) and len(each) == samples for each in found):
             Mixing.active = self
             for each in found:
-                self._follow(each, [each[indices] for indices in replaced_halves(samples)])
+                self._states[each] = _State(in_order=True)
             self.resume()
 
     def pause(self, arguments: Any = ()) -> None:
         """Examines a model's arguments, and gives all tensors their own class until `resume`."""
-        _set_class(self._variants, torch.Tensor)
-        if any(each.ndim and self._is_mixed(each) for each in tensors(arguments)):
+        _set_class(self._states, torch.Tensor)
+        given = [each for each in tensors(arguments) if each.ndim and each in self._states]
+        if any(map(self._is_mixed, given)):
             self._problem = "the loop computes the model's input for one sample from other samples, as mixup does"
+        self._note_noise(tensors(arguments))
+        if self.parts:
+            self.parts.enter_model(next((len(each) for each in given if self._states[each].is_part), None))
 
     def resume(self) -> None:
-        _set_class(self._variants, _Followed)
+        _set_class(self._states, _Followed)
 
-    def close(self, losses: Sequence[torch.Tensor] = (), weighted: bool = False) -> str | None:
-        """Stops following. Returns how the samples were mixed, or None.
+    def problem(self, losses: Sequence[torch.Tensor], weighted: bool) -> str | None:
+        """Returns how the samples were mixed, or None.
 
         weighted  whether the script has stated what its weights are divided by
         """
-        self.pause()
-        self._variants.clear()
-        nodes, self._nodes = self._nodes, {}
-        if Mixing.active is self:
-            Mixing.active = None
-        if any(node in nodes and not (nodes[node] and weighted) for node in walk(loss.grad_fn for loss in losses)):
+        nodes = self._nodes
+        if nodes and any(node in nodes and not (nodes[node] and weighted) for node in walk(x.grad_fn for x in losses)):
             return self._problem or "the loss uses a statistic of the batch, such as class weights or a mean reward"
         return self._problem
 
+    def close(self) -> None:
+        self._forget()
+        self._nodes = {}
+        if len(self._effects) < _MAX_EFFECTS:
+            self._effects |= self._new
+        if Mixing.active is self:
+            Mixing.active = None
+
+    def _forget(self) -> None:
+        _set_class(self._states, torch.Tensor)
+        self._states.clear()
+        self.parts = None
+
     @torch.compiler.disable
     def call(self, function: Any, args: Any, kwargs: Any) -> Any:
-        """Runs an operation, and if it needs no gradient, its variants."""
+        """Runs an operation, and if it needs no gradient and may move rows, its variants."""
         leaves, spec = tree_flatten((args, kwargs))
         operands = [each for each in leaves if isinstance(each, torch.Tensor)]
         name = f"{getattr(function, '__module__', '')}.{getattr(function, '__name__', '')}"
         if _ESCAPING.search(name):
-            self.pause()
-            self._variants.clear()
+            self._forget()
         followed: list[torch.Tensor] = [each for each in operands if type(each) is _Followed]
         _set_class(followed, torch.Tensor)
+        known = [each for each in followed if each in self._states]
         try:
             with torch._C.DisableTorchFunctionSubclass():
-                variants = self._vary(function, name, leaves, spec) if all(map(_is_ordinary, operands)) else []
+                in_order = all(self._states[each].in_order for each in known)
+                key = function, in_order, *(_kind_of(each, known) for each in leaves)
+                effect, variants = self._effects.get(key), []
+                if effect is None or (effect is _Effect.MOVES_ROWS and self._repeats > 0):
+                    variants = self._vary(function, name, leaves, spec) if all(map(_is_ordinary, operands)) else []
+                    self._repeats -= bool(effect and variants)
+                if known and _ADDING.search(name):
+                    self._note_noise(each for each in operands if each.ndim == known[0].ndim)
+                versions = [version(each) for each in known]
             # Without a followed leaf, the tensor is in another kind of container, and would call this method again.
             with nullcontext() if followed else torch._C.DisableTorchFunctionSubclass():
                 result = function(*args, **kwargs)
@@ -108,16 +167,63 @@ class Mixing:
             if nodes := [each.grad_fn for each in results if type(each) is not _Followed and each.grad_fn]:
                 # A single factor is a count or a weight of the loss, which its terms show.
                 scales = bool(_SCALING.search(name))
-                if any(self._is_mixed(each) for each in followed if each.numel() > 1 or not scales):
+                if any(self._is_mixed(each) for each in known if each.numel() > 1 or not scales):
                     self._nodes |= dict.fromkeys(nodes, scales)
-            for real, *others in zip(results, *variants, strict=False) if variants else ():
+            cuts = in_order and len(known) == len(operands) == 1 and _cuts(name, leaves)
+            new = []
+            for real, *others in zip(results, *variants, strict=False):
                 # An operand that was changed in place keeps its variants, or stays without them.
-                new = not any(real is each for each in operands)
-                if new and _is_ordinary(real) and all(each.shape == real.shape for each in others):
-                    followed.append(self._follow(real, others))
+                if not any(real is each for each in operands) and _is_ordinary(real):
+                    state = _State(effect is _Effect.KEEPS_ROWS and real.shape[:1] == (self._samples,))
+                    state.is_part = any(self._is_part(real, each, cuts) for each in known)
+                    if others and all(each.shape == real.shape for each in others):
+                        _set_variants(state, real, others)
+                    if state.in_order or state.is_part or state.variants:
+                        self._states[real] = state
+                        new.append(real)
+            followed += new
+            if variants or effect is None:
+                changed = [each for each, before in zip(known, versions, strict=True) if version(each) != before]
+                # An index that is not from the batch may have another order next time.
+                indexed = (
+                    _INDEXING.search(name) and len(operands) > 1 and not all(map(torch.is_floating_point, operands))
+                )
+                self._learn(key, new + changed if variants else [], may_keep=in_order and not indexed)
             return result
         finally:
-            _set_class([each for each in followed if each in self._variants], _Followed)
+            _set_class([each for each in followed if each in self._states], _Followed)
+
+    def _learn(self, key: Any, results: list[torch.Tensor], may_keep: bool) -> None:
+        """Records which of an operation's results are in order, and what it does in later batches."""
+        half = self._samples // 2
+        for real in results:
+            variants = self._variants_of(real) if real.shape[:1] == (self._samples,) else ()
+            self._states[real].in_order = bool(variants) and all(
+                torch.isclose(real[rows], variant[rows], equal_nan=True).all()
+                for variant, rows in zip(variants, (slice(half), slice(half, None)), strict=True)
+            )
+        if results and may_keep and all(self._states[each].in_order for each in results):
+            self._new.setdefault(key, _Effect.KEEPS_ROWS)
+        elif any(each.is_floating_point() and not self._states[each].is_part for each in results):
+            self._new[key] = _Effect.MOVES_ROWS
+        else:
+            self._new.setdefault(key, _Effect.NONE)
+
+    def _note_noise(self, operands: Iterable[torch.Tensor]) -> None:
+        if self.noise is not None:
+            for each in operands:
+                fits = _is_ordinary(each) and each.is_floating_point() and each.shape[:1] == (self._samples,)
+                if (
+                    fits
+                    and each not in self._states
+                    and len((values := each.flatten()[:64]).unique()) > len(values) / 2 > 2
+                ):
+                    self.noise.add(checksum(each))
+
+    def _is_part(self, result: torch.Tensor, operand: torch.Tensor, cuts: bool) -> bool:
+        if cuts:
+            return result.ndim == operand.ndim and 0 < len(result) < self._samples
+        return self._states[operand].is_part and result.shape[:1] == operand.shape[:1]
 
     def _vary(self, function: Any, name: str, leaves: list[Any], spec: Any) -> list[list[torch.Tensor]]:
         """Returns the tensors that an operation gives for each variant, or nothing if it does not apply to them."""
@@ -125,7 +231,7 @@ class Mixing:
             at: variants
             for at, each in enumerate(leaves)
             if isinstance(each, torch.Tensor) and not (at and _INDEXING.search(name) and not each.is_floating_point())
-            if (variants := self._variants_of(each))
+            if (variants := self._variants_of(each, make=True))
         }
 
         def operand(at: int, variant: int) -> Any:
@@ -142,13 +248,14 @@ class Mixing:
                 results.append([each for each in tree_leaves(result) if isinstance(each, torch.Tensor)])
         return results if len(results) == 2 else []
 
-    def _follow(self, real: torch.Tensor, variants: list[torch.Tensor]) -> torch.Tensor:
-        self._variants[real] = variants, [version(real) - version(each) for each in variants]
-        return real
-
-    def _variants_of(self, real: torch.Tensor) -> list[torch.Tensor]:
-        variants, offsets = self._variants.get(real, ([], []))
-        return variants if offsets == [version(real) - version(each) for each in variants] else []
+    def _variants_of(self, real: torch.Tensor, make: bool = False) -> Sequence[torch.Tensor]:
+        if (state := self._states.get(real)) is None:
+            return ()
+        if state.offsets != [version(real) - version(each) for each in state.variants]:
+            state.variants = ()
+        if make and state.in_order and not state.variants:
+            _set_variants(state, real, [real[indices] for indices in replaced_halves(self._samples)])
+        return state.variants
 
     def _is_mixed(self, real: torch.Tensor) -> bool:
         """Mixed integers are indices and counts, which do no harm."""
@@ -160,6 +267,26 @@ class Mixing:
             rows = ([each.movedim(dim, 0).flatten(1).any(1) for each in (first, second)] for dim in range(real.ndim))
             return all((one & other).any() for one, other in rows)
         return bool((first & second).any())
+
+
+def _set_variants(state: _State, real: torch.Tensor, variants: Sequence[torch.Tensor]) -> None:
+    state.variants, state.offsets = variants, [version(real) - version(each) for each in variants]
+
+
+def _kind_of(operand: Any, followed: list[torch.Tensor]) -> Any:
+    """Returns what decides how an operand makes an operation move rows."""
+    if isinstance(operand, torch.Tensor):
+        return type(operand), operand.dtype, operand.ndim, operand.requires_grad, any(operand is x for x in followed)
+    if isinstance(operand, slice):
+        return operand.start is None, operand.stop is None, operand.step is None
+    return operand if isinstance(operand, int | str | torch.dtype) else type(operand)
+
+
+def _cuts(name: str, leaves: list[Any]) -> bool:
+    """A list of indices may choose the samples by their labels."""
+    return bool(_CUTTING.search(name)) or (
+        name.endswith("__getitem__") and any(type(each) is slice for each in leaves[1:2])
+    )
 
 
 def _is_ordinary(tensor: torch.Tensor) -> bool:
@@ -175,8 +302,8 @@ def _set_class(each: Any, kind: type) -> None:
 
 @contextmanager
 def _same_random_numbers(operands: list[Any]) -> Iterator[None]:
-    devices = list({each.device for each in operands if isinstance(each, torch.Tensor) and not each.is_cpu})
-    with torch.random.fork_rng(devices, device_type=devices[0].type if devices else "cuda"), ExitStack() as stack:
+    devices = (each.device for each in operands if isinstance(each, torch.Tensor))
+    with restored_generators(*devices), ExitStack() as stack:
         for each in operands:
             if isinstance(each, torch.Generator):
                 stack.callback(each.set_state, each.get_state())

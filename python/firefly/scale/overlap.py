@@ -17,6 +17,8 @@ from torch.distributed import _functional_collectives
 from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.experimental import implicit_replication
 
+from .world import restored_generators
+
 __all__ = ["Overlap", "all_to_all_single"]
 
 _active: "Overlap | None" = None
@@ -104,7 +106,7 @@ class Overlap:
         if not self._paired:
             return
         # Dropout and its recomputation in the other pass use the same generators.
-        with torch.random.fork_rng([] if self._device.type == "cpu" else [self._device]):
+        with restored_generators(self._device):
             # The current thread does not identify the pass, because autograd has its own on an accelerator.
             mine, self._turn = self._turn, 1 - self._turn
             self._turns[1 - mine].release()

@@ -18,7 +18,7 @@ from .plan import PlanError
 from .replay import Call, Route
 from .stages import layout, runner
 from .tree import local
-from .world import gather, is_dry_run
+from .world import gather, is_dry_run, restored_generators
 
 __all__ = ["Router"]
 
@@ -74,7 +74,7 @@ class Router:
         result: list[Any] = [None]
         try:
             if (part := self.models.get(stage)) is not None:
-                with torch.random.fork_rng(*([[]] if self._device.type == "cpu" else [[self._device]])):
+                with restored_generators(self._device):
                     result = [runner(part).trial(earlier, call)]
                 for module in part.modules():
                     if isinstance(module, FSDPModule):

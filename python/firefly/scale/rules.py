@@ -2,7 +2,6 @@
 
 import math
 import re
-import zlib
 from collections.abc import Collection, Container, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -15,7 +14,7 @@ from torch.autograd.function import BackwardCFunction
 from .coupling import takes_output
 from .plan import PlanError
 from .terms import Kind, Size, Term, as_sum, find_terms, inputs_of, mask_share
-from .tree import local, tensors
+from .tree import checksum, local, tensors
 from .world import gather
 
 __all__ = ["Rules", "not_equal"]
@@ -58,7 +57,7 @@ class Rules:
 
     def terms(self, loss: torch.Tensor, size: Size, known: Container[Any] = ()) -> list[Term]:
         """Returns the terms of a loss. They are sums, constants, or means with a count."""
-        terms = [self._resolve(term, size) for term in self._find(loss, size, known)]
+        terms = [self._resolve(term, size) for term in self.find(loss, size, known)]
         if self.unstated:
             for place, term in enumerate(terms):
                 if term.count is not None and self._follows_samples(place, term, size):
@@ -77,7 +76,7 @@ class Rules:
     ) -> None:
         """Classifies new terms with what all ranks see. Raises on all ranks if one of them has a `problem`."""
         new: dict[str, list[Term]] = {}
-        for term in (term for loss in losses for term in self._find(loss, size)):
+        for term in (term for loss in losses for term in self.find(loss, size)):
             if term.kind is not Kind.CONSTANT and (term.name not in self.kinds or self._scaled_outside(term)):
                 new.setdefault(term.name, []).append(term)
         everyone = gather(({name: _observe(alike, size) for name, alike in new.items()}, problem), group)
@@ -138,7 +137,7 @@ class Rules:
     def require_distinct(self, batch: Any, group: dist.ProcessGroup) -> None:
         """Raises on all ranks if a sum would count one batch of the script's own loader once for each of them."""
         if self.exact and group.size() > 1:
-            mine = [_checksum(each) for each in tensors(batch)] if Kind.SUM in self.kinds.values() else []
+            mine = [checksum(each) for each in tensors(batch)] if Kind.SUM in self.kinds.values() else []
             if all(mine and theirs == mine for theirs in gather(mine, group)):
                 raise PlanError(
                     f"the loss is a sum over samples, and all {group.size()} data-parallel ranks have the same batch, so "
@@ -174,7 +173,8 @@ class Rules:
         if name := next((name for name, kind in self.kinds.items() if kind is Kind.COUPLED), None):
             raise _coupled(name)
 
-    def _find(self, loss: torch.Tensor, size: Size, known: Container[Any] = ()) -> list[Term]:
+    def find(self, loss: torch.Tensor, size: Size, known: Container[Any] = ()) -> list[Term]:
+        """Returns the terms as the graph shows them."""
         if loss.numel() > 1:
             return [Term(loss.grad_fn, Kind.LABELS)]
         return find_terms(loss.grad_fn, size, self.kinds, known)
@@ -304,8 +304,3 @@ def _observe(alike: Sequence[Term], size: Size) -> _Observed:
 
 def _all_close(values: Collection[float]) -> bool:
     return not values or math.isclose(min(values), max(values), rel_tol=1e-4)
-
-
-def _checksum(tensor: torch.Tensor) -> int:
-    values = local(tensor).detach().to_dense().cpu().flatten().contiguous()
-    return zlib.crc32(values.view(torch.uint8).numpy().data) if values.numel() else 0

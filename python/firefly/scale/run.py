@@ -356,7 +356,9 @@ class Run:
                 else "call run.shard(model, optimizer) before run.step(batch)"
             )
         (trained,) = self._trained
-        self._weighting.mixed(batch=batch)()
+        if self._weighting.mixing:
+            self._weighting.mixing.pause(batch)
+        self._weighting.require_unmixed()
         autocast = current_autocast(self.device)
         # As in a loop written by hand, autocast covers only the forward passes.
         with torch.autocast(self.device.type, enabled=False):

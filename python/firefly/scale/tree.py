@@ -1,5 +1,6 @@
 """Helpers for the tensors in a model's nested inputs and outputs."""
 
+import zlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -10,6 +11,7 @@ from torch.utils._pytree import register_pytree_node, tree_flatten, tree_iter, t
 __all__ = [
     "Flat",
     "ScaledGradient",
+    "checksum",
     "count_samples",
     "in_backward",
     "local",
@@ -112,3 +114,8 @@ class ScaledGradient(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor) -> Any:
         return grads[0] * ctx.factor, None
+
+
+def checksum(tensor: torch.Tensor) -> int:
+    values = local(tensor).detach().to_dense().cpu().flatten().contiguous()
+    return zlib.crc32(values.view(torch.uint8).numpy().data) if values.numel() else 0

@@ -24,7 +24,7 @@ from .rules import not_equal
 from .terms import Kind, Scalars, Size, find_terms, number
 from .tree import Flat, count_samples, local, map_tensors, tensors, total_bytes
 from .weighting import Weighting
-from .world import gather
+from .world import gather, restored_generators
 
 __all__ = ["Forward", "SavedBuffers", "Trial", "disable_randomness", "without_activations"]
 
@@ -380,9 +380,8 @@ def _preserved(parts: Sequence[nn.Module], device: torch.device) -> Iterator[dic
     lists = [(value, list(value)) for value in values if type(value) is list]
     buffers = SavedBuffers(parts)
     generators = random.getstate(), numpy.random.get_state()
-    devices = [] if device.type == "cpu" else [device]
     try:
-        with torch.random.fork_rng(devices, device_type=device.type if devices else "cuda"):
+        with restored_generators(device):
             yield {name: buffers.values[buffer] for name, buffer in persistent_buffers(parts)}
     finally:
         random.setstate(generators[0])

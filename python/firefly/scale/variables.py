@@ -27,9 +27,15 @@ def find_objects(wanted: Callable[[Any], bool]) -> Iterator[Any]:
     return (value for _, value in _search(wanted, lambda value: value))
 
 
-def find_paths(wanted: Callable[[Any], bool], skipped: Sequence[Any]) -> Iterator[tuple[Path, Any]]:
-    """Yields the script's own objects with their paths. It does not look into data, or into the objects `skipped`."""
-    return _search(wanted, lambda value: None if any(value is each for each in skipped) else _entered(value))
+def find_paths(
+    wanted: Callable[[Any], bool], skipped: Sequence[Any], kinds: tuple[type, ...] = ()
+) -> Iterator[tuple[Path, Any]]:
+    """Yields the script's own objects with their paths. It does not look into data, `skipped` or objects of `kinds`."""
+
+    def entered(value: Any) -> Any:
+        return None if issubclass(type(value), kinds) or any(value is each for each in skipped) else _entered(value)
+
+    return _search(wanted, entered)
 
 
 def value_at(path: Path, wanted: Callable[[Any], bool]) -> Any:

@@ -187,8 +187,9 @@ class Weighting:
         self._arguments: tuple[Any, Any] = ((), {})
         self._outputs = Outputs()
         self.mixing: Mixing | None = None
-        """Follows the first batch of training."""
-        self._followed = False
+        """Follows the current batch of training."""
+        self._effects: dict[Any, Any] = {}
+        self._batches, self._compared = 0, False
         self._accumulation: Accumulation | None = Accumulation()
 
     def watch(self, param: torch.Tensor) -> None:
@@ -211,29 +212,32 @@ class Weighting:
     @contextmanager
     def following(self, batch: Any, samples: int) -> Iterator[None]:
         """The context of the loop's body, if a global batch for training is divided before the loop sees it."""
-        if self._followed or not self.rules.exact or is_dry_run():
+        if not self.rules.exact or is_dry_run():
             yield
             return
-        mixing = self.mixing = Mixing(batch, samples)
+        mixing = self.mixing = Mixing(batch, samples, self._effects, not self._compared)
         try:
             yield
+            if mixing.parts and (problem := mixing.parts.problem(not self.rules.unstated)):
+                raise not_equal(problem)
         finally:
-            self.mixing, self._followed = None, True
+            self.mixing, self._batches = None, self._batches + 1
             mixing.close()
 
-    def mixed(self, losses: Sequence[torch.Tensor] = (), batch: Any = ()) -> Callable[[], None]:
-        """Stops following the first batch. Returns a collective that raises if the loop has mixed its samples."""
-        mixing, self.mixing = self.mixing, None
-        if mixing is None:
-            return lambda: None
-        mixing.pause(batch)
-        mine = mixing.close(losses, self.rules.stated)
-
-        def check() -> None:
-            if problem := next(filter(None, gather(mine, self._group)), None):
-                raise not_equal(problem)
-
-        return check
+    def require_unmixed(self, losses: Sequence[torch.Tensor] = ()) -> None:
+        """Raises if the loop has mixed samples. The first call is a collective, and later only that rank raises."""
+        problem = self.mixing and self.mixing.problem(losses, self.rules.stated)
+        if self.mixing and not self._compared:
+            self._compared = True
+            problems, noise = zip(*gather((problem, self.mixing.noise), self._group), strict=True)
+            problem, self.mixing.noise = next(filter(None, problems), None), None
+            if not problem and len(noise) > 1 and set.intersection(*noise):
+                problem = (
+                    "all ranks give their samples the same noise or weights. Draw noise from torch's global generator, "
+                    "or add the rank to the seed of your own"
+                )
+        if problem:
+            raise not_equal(problem)
 
     def size(self, batch: Any, samples: int) -> Size:
         """Returns a batch's number of samples, and the expected count of its mean loss."""
@@ -289,6 +293,8 @@ class Weighting:
     def after_forward(self, module: Any, args: Any, kwargs: Any, output: Any) -> Any:
         """A forward hook that prepares the backward pass of a custom loop."""
         if self.automatic and self.mixing:
+            if self.mixing.parts:
+                self.mixing.parts.leave_model()
             self.mixing.resume()
         if not self.automatic or not torch.is_grad_enabled():
             return None
@@ -301,7 +307,8 @@ class Weighting:
     @contextmanager
     def weighted(self, losses: Sequence[torch.Tensor]) -> Iterator[None]:
         """Weighs the terms of `losses` for one backward pass. This is a collective, except with `reproducible`."""
-        require_unmixed = self.mixed(losses)
+        if mixing := self.mixing:
+            mixing.pause()
         if self.batch is not None and (self.stated or count_labels(self._arguments[1], self.shifted) is None):
             size = self.size(*self.batch)
         else:
@@ -317,7 +324,10 @@ class Weighting:
             size = replace(size, settled=True)
         terms = [term for loss in losses for term in self.rules.terms(loss, size)]
         # The errors about terms come first, because they give more specific advice.
-        require_unmixed()
+        self.require_unmixed(losses)
+        # Only the first batch is searched for cuts of the model's output.
+        if mixing and mixing.parts and (mixing.parts.has_parts or not self._batches):
+            mixing.parts.add(term for loss in losses for term in self.rules.find(loss, size))
         if examines and self.batch is None:
             self.rules.require_distinct(self._arguments, self._group)
         if watched := self._accumulation if self.rules.unstated and self.batch and not self.microbatch else None:
@@ -334,6 +344,8 @@ class Weighting:
             yield
         if watched:
             watched.after_backward(self._parameters)
+        if mixing:
+            mixing.resume()
 
     def _weigh(self, terms: list[Term]) -> list[tuple[Term, float]]:
         varying = [term for term in terms if term.kind is not Kind.CONSTANT]

@@ -13,7 +13,7 @@ from firefly import _intra_node
 
 from .plan import Plan, PlanError
 
-__all__ = ["Mismatch", "agree", "expert_mesh", "gather", "is_dry_run", "join", "make_mesh"]
+__all__ = ["Mismatch", "agree", "expert_mesh", "gather", "is_dry_run", "join", "make_mesh", "restored_generators"]
 
 
 class Mismatch(RuntimeError):
@@ -54,6 +54,12 @@ def _default_backend(device: torch.device, plan: str) -> str:
 def is_dry_run() -> bool:
     """Whether `check` runs the script, in which the other ranks do not exist."""
     return dist.get_backend() == "fake"
+
+
+def restored_generators(*devices: torch.device) -> contextlib.AbstractContextManager[Any]:
+    """A context after which torch's random generators of the CPU and of `devices` are as before."""
+    others = list({device for device in devices if device.type != "cpu"})
+    return torch.random.fork_rng(others, device_type=others[0].type if others else "cuda")
 
 
 def gather(value: Any, group: dist.ProcessGroup | None = None) -> list[Any]:
