@@ -2,7 +2,7 @@
 //! logs and metrics.
 
 /// Of the namespace and file locks, by the lower byte of the number. Empty: nobody uses it.
-pub static META: [&str; 0x3f] = [
+pub static META: [&str; 0x40] = [
     "",
     "lookup",
     "getattr",
@@ -66,6 +66,7 @@ pub static META: [&str; 0x3f] = [
     "fenceattempts",
     "checkattempts",
     "damage",
+    "findunshared",
 ];
 
 /// Of chunks.
@@ -223,6 +224,8 @@ pub mod meta {
     pub const FENCE_ATTEMPTS: u16 = 0x013c;
     pub const CHECK_ATTEMPTS: u16 = 0x013d;
     pub const DAMAGE: u16 = 0x013e;
+    /// Finds the inodes whose deletion or rename a client may defer.
+    pub const FIND_UNSHARED: u16 = 0x013f;
 }
 
 /// File locks.

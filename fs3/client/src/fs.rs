@@ -693,7 +693,7 @@ impl Fs3 {
                 false => &[(parent, &names[..1]), (new_parent, &names[1..])],
             };
             for dir in dirs {
-                if self.delegations().defer(*dir, Intent::Create, locally).await.is_some() {
+                if self.delegations().defer(*dir, Intent::Rename, locally).await.is_some() {
                     return Ok(());
                 }
             }

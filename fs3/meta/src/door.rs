@@ -45,6 +45,7 @@ pub(crate) enum Question {
     },
     ReadDir(wire::ReadDirRequest),
     ReadInline(Vec<u64>),
+    FindUnshared(Vec<u64>),
     StatFs {
         inode: InodeId,
     },
@@ -448,6 +449,11 @@ pub(crate) fn look(number: u16, head: &[u8], key: Option<&Arc<VerifiedKey>>) -> 
             let r: wire::ReadInlineRequest = decode(head)?;
             check_number("a file count", r.inode_ids.len())?;
             question(r.caller, Question::ReadInline(r.inode_ids))
+        }
+        method::FIND_UNSHARED => {
+            let r: wire::FindUnsharedRequest = decode(head)?;
+            check_number("a file count", r.inode_ids.len())?;
+            question(r.caller, Question::FindUnshared(r.inode_ids))
         }
         method::LINK => {
             let r: wire::LinkRequest = decode(head)?;

@@ -33,9 +33,9 @@ pub(crate) struct Readers {
 
 #[derive(Default)]
 struct State {
-    /// Files opened since `turned`, and in the [`BRIEF`] before that.
-    young: HashSet<InodeId>,
-    old: HashSet<InodeId>,
+    /// Files opened since `turned`, and in the [`BRIEF`] before that, with their reader. `None`: several clients.
+    young: HashMap<InodeId, Option<ClientId>>,
+    old: HashMap<InodeId, Option<ClientId>>,
     /// Files that a client without a lease was told of by name, in the same two halves.
     found: [HashSet<InodeId>; 2],
     turned: Nanos,
@@ -50,11 +50,15 @@ impl State {
             self.old = std::mem::take(&mut self.young);
             self.found = [HashSet::new(), std::mem::take(&mut self.found[0])];
             if since >= 2 * BRIEF {
-                self.old = HashSet::new();
+                self.old = HashMap::new();
                 self.found[1] = HashSet::new();
             }
             self.turned = now;
         }
+    }
+
+    fn add(&mut self, client: ClientId, id: InodeId) {
+        self.young.entry(id).or_insert(Some(client)).take_if(|reader| *reader != client);
     }
 }
 
@@ -74,14 +78,14 @@ impl Readers {
 
     /// Notes a brief open: from now on the file stays. Where its removal is being decided, waits
     /// for that; the caller looks afterwards whether the file is there.
-    pub(crate) async fn enter(&self, id: InodeId, now: Nanos) {
+    pub(crate) async fn enter(&self, client: ClientId, id: InodeId, now: Nanos) {
         loop {
             let settled = self.settled.notified();
             {
                 let mut state = self.lock();
                 if !state.going.contains_key(&id) {
                     state.turn(now);
-                    state.young.insert(id);
+                    state.add(client, id);
                     return;
                 }
             }
@@ -91,10 +95,10 @@ impl Readers {
 
     /// Notes files that a client has opened under a lease. Their removal waits for that client, so it is
     /// not decided yet.
-    pub(crate) fn opened_under_lease(&self, ids: &[u64], now: Nanos) {
+    pub(crate) fn opened_under_lease(&self, client: ClientId, ids: &[u64], now: Nanos) {
         let mut state = self.lock();
         state.turn(now);
-        state.young.extend(ids.iter().copied().map(InodeId));
+        ids.iter().for_each(|id| state.add(client, InodeId(*id)));
     }
 
     /// A client was told of the file by its name, and gets no lease on it: it may be about to open it.
@@ -126,12 +130,20 @@ impl Leaving {
         state.found.iter().any(|half| half.contains(&id))
     }
 
+    /// Whether another client may have the file open without a session, or may be about to open it.
+    pub(crate) fn has_other_readers(&self, client: ClientId, id: InodeId) -> bool {
+        let was_found = self.was_found(id);
+        let state = self.readers.lock();
+        let mut readers = [&state.young, &state.old].into_iter().filter_map(|half| half.get(&id));
+        was_found || self.now < self.readers.unknown_until || readers.any(|reader| *reader != Some(client))
+    }
+
     /// Whether the file, which has no session, may go: no for those that somebody may be reading.
     pub(crate) fn may_go(&mut self, id: InodeId) -> bool {
         let mut state = self.readers.lock();
         state.turn(self.now);
         let unknown = self.now < self.readers.unknown_until;
-        if unknown || state.young.contains(&id) || state.old.contains(&id) {
+        if unknown || state.young.contains_key(&id) || state.old.contains_key(&id) {
             return false;
         }
         *state.going.entry(id).or_default() += 1;
@@ -170,7 +182,9 @@ mod tests {
     fn a_brief_open_holds_for_its_time_and_not_for_long() {
         let readers = Readers::new(Nanos(0), true);
         let at = |seconds| Nanos::ZERO.after(Duration::from_secs(seconds));
-        readers.enter(FILE, at(4)).now_or_never().unwrap();
+        readers.enter(ClientId(1), FILE, at(4)).now_or_never().unwrap();
+        let has_others = |client| readers.leaving(at(4)).has_other_readers(ClientId(client), FILE);
+        assert_eq!([has_others(1), has_others(2)], [false, true]);
         assert!(readers.leaving(at(4)).may_go(InodeId(8)));
         for held in [4, 6, 9] {
             assert!(!readers.leaving(at(held)).may_go(FILE), "after {} s", held - 4);
@@ -190,7 +204,7 @@ mod tests {
         let readers = Readers::new(Nanos(0), true);
         let (mut one, mut two) = (readers.leaving(Nanos(1)), readers.leaving(Nanos(1)));
         assert!(one.may_go(FILE) && two.may_go(FILE));
-        let mut enter = Box::pin(readers.enter(FILE, Nanos(2)));
+        let mut enter = Box::pin(readers.enter(ClientId(1), FILE, Nanos(2)));
         assert!(enter.as_mut().now_or_never().is_none());
         drop(one);
         assert!(enter.as_mut().now_or_never().is_none(), "the other transaction goes on");

@@ -108,7 +108,9 @@ pub enum Bug {
     PrivilegedKey,
     /// Deferred changes are committed after another node has used their directory without them.
     LateCommit,
-    /// The deferred removal of a file is committed after another node has used the open file without it.
+    /// A removal is deferred although another node can reach the file without its directory. It has a directed test.
+    SharedRemoval,
+    /// Such a removal is also committed after that node has used the file without it. It has a directed test.
     LateRemoval,
     /// The last step of a refused batch is committed.
     SkippedStep,
@@ -132,15 +134,8 @@ pub const SNAPSHOT_BUGS: &[Bug] = &[
 ];
 
 /// The bugs that runs with [`super::Options::pauses`] must find.
-pub const PAUSE_BUGS: &[Bug] = &[
-    Bug::LateCommit,
-    Bug::LateRemoval,
-    Bug::SkippedStep,
-    Bug::NoFence,
-    Bug::SilentLoss,
-    Bug::CommitTime,
-    Bug::FlushTime,
-];
+pub const PAUSE_BUGS: &[Bug] =
+    &[Bug::LateCommit, Bug::SkippedStep, Bug::NoFence, Bug::SilentLoss, Bug::CommitTime, Bug::FlushTime];
 
 /// The bugs that runs with [`super::Options::recovery`] must find, each by this rule.
 pub const RECOVERY_BUGS: &[(Bug, Rule)] = &[
@@ -383,6 +378,10 @@ pub(super) async fn answer(
                 }
                 (reply, _) => reply,
             }
+        }
+        (Some(Bug::SharedRemoval | Bug::LateRemoval), method::FIND_UNSHARED) => {
+            let inode_ids = FindUnsharedRequest::decode(head).expect("a valid message").inode_ids;
+            Ok(FindUnsharedReply { inode_ids }.encode_to_vec())
         }
         (Some(Bug::LateRemoval), method::BATCH) => {
             // The server then takes the batch for one that was deferred after the client's return.

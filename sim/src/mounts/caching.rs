@@ -513,22 +513,62 @@ fn an_append_whose_hold_ends_during_a_pause_does_not_overwrite_another_nodes() {
 }
 
 #[test]
+fn another_node_sees_a_removal_at_once_through_a_hard_link_or_an_open_file() {
+    let is_current = |bug, is_linked: bool, change: &str| {
+        run(1, bug, async |setup| {
+            let Setup { a, b, .. } = setup;
+            let (id, _) = (put(a, ROOT, "file", b"x").await, put(a, ROOT, "other", b"y").await);
+            put(a, ROOT, "unshared", b"z").await;
+            let dir = a.mkdir(ADMIN, ROOT, b"dir", 0o755).await.unwrap().inode_id;
+            let _open = match is_linked {
+                true => a.link(ADMIN, id, dir, b"link").await.map(|_| None).unwrap(),
+                false => Some(b.open(ADMIN, id, OpenMode { write: false, ..WRITE }).await.unwrap()),
+            };
+            setup.delegate().await;
+            a.unlink(ADMIN, ROOT, b"unshared", false).await.unwrap();
+            assert_eq!(a.uncommitted_changes(), 1);
+            let before = b.getattr(id).await.unwrap();
+            match change {
+                "unlink" => a.unlink(ADMIN, ROOT, b"file", false).await.unwrap(),
+                "replace" => a.rename(ADMIN, (ROOT, b"other"), (ROOT, b"file"), 0).await.unwrap(),
+                _ => a.rename(ADMIN, (ROOT, b"file"), (ROOT, b"moved"), 0).await.unwrap(),
+            }
+            let after = b.getattr(id).await.unwrap();
+            after.ctime != before.ctime && after.nlink == before.nlink - u32::from(change != "rename")
+        })
+    };
+    for (is_linked, change) in [true, false]
+        .into_iter()
+        .flat_map(|is_linked| ["unlink", "replace", "rename"].map(|change| (is_linked, change)))
+    {
+        assert!(is_current(None, is_linked, change), "{change}, linked: {is_linked}");
+        assert!(
+            !is_current(Some(Bug::SharedRemoval), is_linked, change),
+            "the injected bug was not detected"
+        );
+    }
+}
+
+#[test]
 fn a_late_unlink_does_not_change_a_file_that_another_node_has_seen_through_a_hard_link() {
-    run(1, None, async |setup| {
-        let Setup { cluster, a, b } = setup;
-        let (id, dir) =
-            (put(a, ROOT, "file", b"x").await, a.mkdir(ADMIN, ROOT, b"dir", 0o755).await.unwrap());
-        a.link(ADMIN, id, dir.inode_id, b"link").await.unwrap();
-        setup.delegate().await;
-        a.unlink(ADMIN, ROOT, b"file", false).await.unwrap();
-        assert_eq!(a.uncommitted_changes(), 1);
-        cluster.network.cut(1);
-        sleep(QUIET).await;
-        assert_eq!(b.lookup(ADMIN, dir.inode_id, b"link").await.unwrap().nlink, 2);
-        cluster.network.join(1);
-        a.sync_directories().await.unwrap_err();
-        assert_eq!(b.getattr(id).await.unwrap().nlink, 2);
-    });
+    let outcome = |bug| {
+        run(1, Some(bug), async |setup| {
+            let Setup { cluster, a, b } = setup;
+            let (id, dir) =
+                (put(a, ROOT, "file", b"x").await, a.mkdir(ADMIN, ROOT, b"dir", 0o755).await.unwrap());
+            a.link(ADMIN, id, dir.inode_id, b"link").await.unwrap();
+            setup.delegate().await;
+            a.unlink(ADMIN, ROOT, b"file", false).await.unwrap();
+            assert_eq!(a.uncommitted_changes(), 1);
+            cluster.network.cut(1);
+            sleep(QUIET).await;
+            assert_eq!(b.lookup(ADMIN, dir.inode_id, b"link").await.unwrap().nlink, 2);
+            cluster.network.join(1);
+            (a.sync_directories().await.is_ok(), b.getattr(id).await.unwrap().nlink)
+        })
+    };
+    assert_eq!(outcome(Bug::SharedRemoval), (false, 2));
+    assert_eq!(outcome(Bug::LateRemoval), (true, 1), "the injected bug was not detected");
 }
 
 #[test]

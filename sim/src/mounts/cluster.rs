@@ -3,7 +3,6 @@
 
 use super::bugs::{self, Bug};
 use super::counts::Counts;
-use super::link_lag::DeferredRemovals;
 use super::network::{Network, Route, Serve};
 use super::program::Absence;
 use super::storage::{CHAINS, GROUP, RawReply, Storage};
@@ -119,7 +118,6 @@ pub(super) struct Cluster {
     last_poll: Mutex<BTreeMap<u32, Duration>>,
     away: Mutex<Vec<Absence>>,
     recalls: Mutex<Recalls>,
-    pub(super) removals: DeferredRemovals,
     pub(super) options: Options,
 }
 
@@ -143,7 +141,6 @@ impl Cluster {
             last_poll: Mutex::default(),
             away: Mutex::default(),
             recalls: Mutex::default(),
-            removals: DeferredRemovals::default(),
             options,
         });
         // Programs may do the same as on other nodes, but all requests need backlinks and tickets.
@@ -397,9 +394,6 @@ impl Cluster {
             let answer = bugs::answer(options.bug, &meta, method, &head).await;
             if options.verbose {
                 trace::call(node, method, &head, &answer, began);
-            }
-            if method == method::BATCH && answer.is_ok() {
-                cluster.removals.record_commit(node, &head);
             }
             cluster.record_recalls(node, method, &head, answer.as_deref().unwrap_or_default());
             let _ = sender.send(answer.map(|head| (head, Vec::new())).map_err(|error| error.to_wire()));

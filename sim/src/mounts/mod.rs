@@ -21,7 +21,6 @@ mod keys;
 mod library;
 #[cfg(test)]
 mod limits;
-mod link_lag;
 mod network;
 #[cfg(test)]
 mod outages;
@@ -228,7 +227,6 @@ async fn simulate(options: Options) -> Outcome {
     away.iter().for_each(|away| record.death(away.node, away.begin, away.end));
     let hidden: Vec<Absence> = away.into_iter().chain(cluster.late()).collect();
     let mut history = record.take(kernel::PAGE, &hidden);
-    cluster.removals.hide_link_counts(&mut history);
     for loss in uncommitted.losses(|number| nodes[number as usize - 1].killed.is_cancelled()) {
         cluster.counts.add("lost deferred changes");
         if !uncommitted::make_optional(&mut history, &loss) {

@@ -107,8 +107,7 @@ impl<C: Cluster> Round<'_, C> {
         self.cluster.suspend(is_long).await;
         for _ in 0..self.rng.random_range(0..4) {
             let call = match self.rng.random_range(0..4) {
-                // While the holder responds, the link count of an open file may lag.
-                0..=1 if is_shared && is_long => Call::Links(File::Shared),
+                0..=1 if is_shared => Call::Links(File::Shared),
                 0..=2 => self.read(),
                 _ => self.change(),
             };

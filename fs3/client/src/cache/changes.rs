@@ -7,6 +7,7 @@
 //!   is committed.
 
 use super::listing::Listing;
+use super::sharing::Sharing;
 use super::table::Node;
 use super::{MetaCache, Slot, State};
 use crate::{Credentials, clock};
@@ -137,6 +138,7 @@ impl State {
 
     fn drop_attributes(&mut self, id: u64) {
         self.note_change(id);
+        self.sharing.remove(&id);
         self.table.update(id, |node| (node.attr, node.inline_data, node.private_to) = (None, None, None));
     }
 
@@ -326,6 +328,20 @@ impl Edit<'_> {
             self.dir.mode & S_ISVTX == 0 || [Some(0), Some(self.dir.uid), owner].contains(&Some(who.uid));
         let is_changing = self.state.pins.get(&id).is_some_and(|pins| pins.in_flight > 0);
         is_allowed && !is_changing && !self.state.open.contains_key(&id)
+    }
+
+    /// As [`MetaCache::private_to`].
+    pub(crate) fn private_to(&self, id: u64) -> Option<(u64, u64)> {
+        self.state.table.peek(id, self.now)?.private_to
+    }
+
+    pub(crate) fn sharing(&self, id: u64) -> Option<Sharing> {
+        self.state.sharing.get(&id).copied()
+    }
+
+    /// Records that an inode is still unshared after this change has renamed it.
+    pub(crate) fn keep_unshared(&mut self, id: u64) {
+        self.state.sharing.insert(id, Sharing { is_unshared: true, at: self.now });
     }
 
     /// Whether a subdirectory is known to be empty.

@@ -14,6 +14,7 @@ mod fetch;
 mod listing;
 mod packed;
 mod prefetch;
+mod sharing;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -27,6 +28,7 @@ use firefly_types::{Nanos, lock};
 use fs3_core::leases::LEASE;
 use packed::Packer;
 use prefetch::Prefetch;
+use sharing::Sharing;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -64,6 +66,7 @@ struct State {
     in_doubt_until: Nanos,
     /// Handles that were opened without a request and have no session yet, by inode.
     open: HashMap<u64, u32>,
+    sharing: HashMap<u64, Sharing>,
 }
 
 /// The moment before a request is sent.
@@ -137,12 +140,14 @@ impl State {
     fn remove(&mut self, id: u64) {
         self.note_change(id);
         self.table.remove(id);
+        self.sharing.remove(&id);
     }
 
     fn clear(&mut self) {
         self.clock += 1;
         self.floor = self.clock;
         self.changed.clear();
+        self.sharing.clear();
         self.table.reset(self.table.limit());
     }
 

@@ -11,6 +11,7 @@ use super::directories::{Directories, Held, Intent};
 use super::fence::Fenced;
 use super::journal::{Summary, step};
 use super::new_file::{NewFile, PendingCreate};
+use super::removals::is_unshared;
 use crate::cache::Slot;
 use crate::cache::changes::Edit;
 use crate::capacity::reservations::{Resource, Scope};
@@ -99,6 +100,9 @@ impl Delegations {
                 // Otherwise concurrent writers would keep the listing out of the cache for each other forever.
                 let _ = tokio::time::timeout(MAX_DRAIN_TIME, cache.wait_for_changes(dir)).await;
                 self.prefetch_page(dir, name).await;
+            }
+            if intent != Intent::Create {
+                self.check_entry(dir, name).await;
             }
         }
         if defers { operation() } else { None }
@@ -268,6 +272,8 @@ impl Delegations {
             // Only its delegation keeps it empty.
             self.held(&mut dirs, id).filter(|_| edit.is_empty(id))?;
             dirs.end(id);
+        } else if !is_unshared(&dirs, &edit, held, id) {
+            return None;
         }
         edit.set_entry(name, Slot::Absent);
         let caller = Some(self.connection.step_caller(who));
@@ -292,7 +298,8 @@ impl Delegations {
             .held(&mut dirs, new_parent)
             .filter(|_| may_defer_name(new_name) && flags & !NO_REPLACE == 0)?;
         let (held, mut edit) = self.edit_entries(&mut dirs, who, parent)?;
-        let (id, kind) = self.removable(&edit, held, who, name)?;
+        let (id, kind) =
+            self.removable(&edit, held, who, name).filter(|(id, _)| is_unshared(&dirs, &edit, held, *id))?;
         let is_file = kind != InodeKind::Directory;
         if (flags != 0 || !is_file) && !may_defer_exclusive(&dirs, new_held, (new_parent, new_name)) {
             return None;
@@ -304,10 +311,12 @@ impl Delegations {
         if edit.entry(new_name) != Slot::Absent {
             let (target, target_kind) = self.removable(&edit, new_held, who, new_name)?;
             (is_file && target_kind != InodeKind::Directory && target != id && flags == 0).then_some(())?;
+            is_unshared(&dirs, &edit, new_held, target).then_some(())?;
         }
         edit.set_entry(new_name, Slot::Entry(id, kind));
         edit.swap_directories();
         edit.set_entry(name, Slot::Absent);
+        edit.keep_unshared(id);
         let request =
             rename_request(self.connection.step_caller(who), (parent, name), (new_parent, new_name), flags);
         let request = BatchStep {

@@ -35,6 +35,7 @@ const MAX_PREFETCH: usize = 64;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Intent {
     Create,
+    Rename,
     /// A recursive delete empties each directory that it enters, so the first removal justifies a delegation.
     Remove,
 }
@@ -82,6 +83,11 @@ impl Directories {
     /// Whether another node may know files that were created under the directory's delegation.
     pub(super) fn is_observed(&self, id: u64) -> bool {
         self.observed.contains_key(&id)
+    }
+
+    /// From this time on, no other node can have found an entry of the directory. It may be in the future.
+    pub(super) fn alone_since(&self, id: u64, held: Held) -> Nanos {
+        self.observed.get(&id).map_or(Nanos::ZERO, |at| at.after(RECALL_BACKOFF)).max(held.removes_from)
     }
 
     /// Whether no other node has ever used the directory.
@@ -168,7 +174,7 @@ impl Delegations {
         let last_used = Nanos(self.last_used.load(Ordering::Relaxed));
         let threshold = match (last_used > Nanos::ZERO && now.since(last_used) < BURST_WINDOW, intent) {
             (is_burst, Intent::Remove) if is_burst || is_deleting_tree => 1,
-            (true, Intent::Create) => self.threshold.min(MIN_CHANGES_IN_BURST),
+            (true, Intent::Create | Intent::Rename) => self.threshold.min(MIN_CHANGES_IN_BURST),
             _ => self.threshold,
         };
         *dir = Dir::Counting { since, changed };
@@ -177,7 +183,7 @@ impl Delegations {
             let prefetch =
                 if intent == Intent::Remove { dirs.plan_prefetch(&self.cache, id, now) } else { Vec::new() };
             self.connection.spawn(self.clone().acquire(id, prefetch));
-            if intent == Intent::Create {
+            if intent != Intent::Remove {
                 drop(self.refill_ids());
             }
         }
@@ -229,6 +235,7 @@ impl Delegations {
     /// Returns the delegations that have been unused for `idle`.
     pub(crate) fn return_idle(&self, idle: Duration) {
         let now = clock::now();
+        self.cache.expire_sharing(now);
         let is_finished = |id: &u64, dir: &mut Dir| match dir {
             Dir::Held(held) => {
                 (now.since(held.last_used) >= idle || !held.is_valid(&self.leases))
@@ -269,6 +276,18 @@ impl Delegations {
         if reply.is_ok() && !self.cache.has_listing(id) {
             self.prefetch_page(id, &[]).await;
         }
+        self.record_grants(id, &prefetch, reply, (expiries, began));
+        self.acquired.notify_waiters();
+        self.check_directories(&prefetch).await;
+    }
+
+    fn record_grants(
+        &self,
+        id: u64,
+        prefetch: &[u64],
+        reply: Result<HoldNamesReply, FsError>,
+        (expiries, began): (u64, Nanos),
+    ) {
         let now = clock::now();
         let mut dirs = self.lock();
         let granted = match reply {
@@ -303,12 +322,10 @@ impl Delegations {
             });
         }
         for refused in prefetch {
-            if let Some(dir @ Dir::Acquiring) = dirs.states.get_mut(&refused) {
+            if let Some(dir @ Dir::Acquiring) = dirs.states.get_mut(refused) {
                 *dir = Dir::Counting { since: now, changed: 0 };
             }
         }
-        drop(dirs);
-        self.acquired.notify_waiters();
     }
 
     fn release(&self, id: u64, session: u64) {

@@ -17,6 +17,7 @@ pub(crate) mod fence;
 mod ids;
 mod journal;
 pub(crate) mod new_file;
+mod removals;
 pub(crate) mod staging;
 
 use crate::FsError;

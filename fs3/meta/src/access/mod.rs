@@ -250,6 +250,7 @@ pub(crate) fn check_question(op: &mut Op<'_>, question: &Question) -> Result<Opt
         }
         // These omit what the key does not reach.
         Question::ReadInline(_)
+        | Question::FindUnshared(_)
         | Question::ListQuotas
         | Question::ListSchedules { .. }
         | Question::ListSnapshots(wire::ListSnapshotsRequest { inode_id: 0, .. })

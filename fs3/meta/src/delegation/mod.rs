@@ -11,15 +11,15 @@
 pub(crate) mod batch;
 pub(crate) mod staging;
 
-use crate::error::MetaError;
+use crate::error::{MetaError, if_exists};
 use crate::layout::ClusterLayout;
 use crate::lease::recalls::{Recaller, Standing};
 use crate::limits::check_number;
 use crate::op::Op;
 use crate::ops::{names, trash};
 use crate::perm::Right;
-use crate::schema::{Kind, Stamp};
-use firefly_proto::meta::{HoldNamesReply, RemoveNamesReply, RemoveNamesRequest};
+use crate::schema::{InodeRecord, Kind, Stamp};
+use firefly_proto::meta::{FindUnsharedReply, HoldNamesReply, RemoveNamesReply, RemoveNamesRequest};
 use firefly_types::{ClientId, InodeId};
 use fs3_core::leases::LEASE;
 use fs3_core::snapshots::is_read_only;
@@ -104,8 +104,29 @@ pub(crate) fn need(op: &mut Op<'_>, standing: Standing, dir: InodeId, session: u
     Err(refuse(op))
 }
 
+/// Finds the inodes that other clients can reach only through their one directory, whose delegation makes the holder commit first.
+pub(crate) fn find_unshared(op: &mut Op<'_>, ids: &[u64]) -> Result<FindUnsharedReply, MetaError> {
+    let mut reply = FindUnsharedReply::default();
+    for id in ids.iter().copied().map(InodeId) {
+        let Some(inode) = if_exists(op.stored(id))? else { continue };
+        // In this order, because an open file passes from a lease to the brief readers, and then to a session.
+        let is_used = op.claim.has_other_holders(id) || op.leaving.has_other_readers(op.client, id);
+        if !is_used && !is_shared(op, &inode)? && op.reaches(id)? {
+            reply.inode_ids.push(id.0);
+        }
+    }
+    Ok(reply)
+}
+
+/// Whether the inode has another hard link, or a session of another client.
+fn is_shared(op: &mut Op<'_>, inode: &InodeRecord) -> Result<bool, MetaError> {
+    let has_other_names = inode.kind != Kind::Directory && inode.nlink > 1;
+    Ok(has_other_names || op.sessions(inode.id)?.iter().any(|(_, session)| session.client != op.client))
+}
+
 /// Fails if another client may have used the entry's inode while this one was unresponsive. It can reach a file
-/// through a descriptor or another hard link, so the delegation does not show that.
+/// through a descriptor or another hard link, so the delegation does not show that. Clients of 0.5.0 defer such changes
+/// without [`find_unshared`].
 pub(crate) fn need_unseen(
     op: &mut Op<'_>,
     standing: Standing,
@@ -116,10 +137,8 @@ pub(crate) fn need_unseen(
         return Ok(());
     }
     let Some(entry) = op.entry(dir, name)? else { return Ok(()) };
-    let is_open = op.sessions(entry.inode)?.iter().any(|(_, session)| session.client != op.client);
     let inode = op.inode(entry.inode)?;
-    let has_other_names = inode.kind != Kind::Directory && inode.nlink > 1;
-    if is_open || has_other_names || inode.ctime > time { Err(refuse(op)) } else { Ok(()) }
+    if is_shared(op, &inode)? || inode.ctime > time { Err(refuse(op)) } else { Ok(()) }
 }
 
 /// Refuses a deferred change. Later ones depend on its order, and clients of 0.3.0 would still send them.

@@ -39,7 +39,7 @@ impl Meta {
             }
             Caching::Recalled { ids, open } => {
                 self.note_brief_opens(caller, open).await?;
-                self.readers.opened_under_lease(open, self.clock.monotonic());
+                self.readers.opened_under_lease(caller.client, open, self.clock.monotonic());
                 self.recaller.recalled(caller.client, ids);
                 wire::RecalledReply {}.encode_to_vec()
             }

@@ -4,7 +4,7 @@ use super::Meta;
 use crate::access::{self, backlinks, is_confined};
 use crate::cache::listings::Listing;
 use crate::caller::Caller;
-use crate::delegation::staging;
+use crate::delegation::{self, staging};
 use crate::door::Question;
 use crate::error::MetaError;
 use crate::gate;
@@ -38,7 +38,7 @@ impl Meta {
         match question {
             // Before the inode is read, so that a concurrent unlink keeps it.
             Question::OpenBriefly(request) => {
-                self.readers.enter(InodeId(request.inode_id), self.clock.monotonic()).await;
+                self.readers.enter(caller.client, InodeId(request.inode_id), self.clock.monotonic()).await;
             }
             Question::GetAttr { inode, settled: true, read_only, .. } => {
                 if !*read_only && !is_read_only(*inode) {
@@ -223,6 +223,7 @@ impl Meta {
                 }
             }
             Question::ReadInline(ids) => inline::read_many(op, ids)?.encode_to_vec(),
+            Question::FindUnshared(ids) => delegation::find_unshared(op, ids)?.encode_to_vec(),
             Question::StatFs { inode } => {
                 statfs::statfs(op, *inode, &self.snapshots.space())?.encode_to_vec()
             }

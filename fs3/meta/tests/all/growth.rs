@@ -136,6 +136,7 @@ async fn count_all(shape: Shape, n: usize) -> Vec<Count> {
     );
     () = count!(inside, READ_INLINE, ReadInlineRequest { inode_ids: files.clone() });
     () = count!(outside, READ_INLINE, ReadInlineRequest { inode_ids: files.clone() });
+    () = count!(inside, FIND_UNSHARED, FindUnsharedRequest { inode_ids: files.clone() });
     () = count!(outside, WATCH, WatchRequest { held: dirs.clone() });
 
     // The move leaves a setting that the whole tree has yet to inherit.
