@@ -57,6 +57,7 @@ fn a_file_on_the_chains_takes_one_commit() {
 fn a_delayed_writer_takes_one_commit_unless_a_later_file_waits() {
     for (is_relaxed, staged) in [(true, 2), (false, 1)] {
         with_slots(None, async |setup| {
+            setup.cluster.network.make_fast();
             let (_, slow) = setup.a.create(ADMIN, ROOT, b"slow", 0o644, true, WRITE).await.unwrap();
             let (_, fast) = setup.a.create(ADMIN, ROOT, b"fast", 0o644, true, WRITE).await.unwrap();
             fast.write_at(0, b"fast", Durability::Buffered).await.unwrap();

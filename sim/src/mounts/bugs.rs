@@ -379,7 +379,7 @@ pub(super) async fn answer(
                 (reply, _) => reply,
             }
         }
-        (Some(Bug::SharedRemoval | Bug::LateRemoval), method::FIND_UNSHARED) => {
+        (Some(Bug::SharedRemoval | Bug::LateRemoval | Bug::EarlyRemoval), method::FIND_UNSHARED) => {
             let inode_ids = FindUnsharedRequest::decode(head).expect("a valid message").inode_ids;
             Ok(FindUnsharedReply { inode_ids }.encode_to_vec())
         }

@@ -29,6 +29,7 @@ struct Trip {
 struct State {
     rng: ChaCha8Rng,
     is_calm: bool,
+    is_fast: bool,
     /// Partitioned nodes.
     cut: BTreeSet<u32>,
     /// Nodes whose client is paused, as by SIGSTOP.
@@ -61,6 +62,7 @@ impl Network {
         let state = State {
             rng,
             is_calm: false,
+            is_fast: false,
             cut: BTreeSet::new(),
             stopped: BTreeSet::new(),
             late: BTreeMap::new(),
@@ -115,14 +117,20 @@ impl Network {
         lock(&self.state).is_calm = true;
     }
 
+    /// Makes every delay negligible.
+    #[cfg(test)]
+    pub(super) fn make_fast(&self) {
+        lock(&self.state).is_fast = true;
+    }
+
     fn is_cut(&self, node: u32) -> bool {
         lock(&self.state).cut.contains(&node)
     }
 
     /// A random one-way delay, usually negligible.
     pub(super) fn delay(&self) -> Duration {
-        let rng = &mut lock(&self.state).rng;
-        Duration::from_micros(match rng.random_range(0..100) {
+        let State { rng, is_fast, .. } = &mut *lock(&self.state);
+        Duration::from_micros(match rng.random_range(0..if *is_fast { 70 } else { 100 }) {
             0..70 => rng.random_range(20..200),
             70..95 => rng.random_range(200..5_000),
             95..99 => rng.random_range(5_000..60_000),

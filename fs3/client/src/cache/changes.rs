@@ -339,8 +339,8 @@ impl Edit<'_> {
         self.state.sharing.get(&id).copied()
     }
 
-    /// Records that an inode is still unshared after this change has renamed it.
-    pub(crate) fn keep_unshared(&mut self, id: u64) {
+    /// Records that an inode which this change has created or renamed is unshared.
+    pub(crate) fn set_unshared(&mut self, id: u64) {
         self.state.sharing.insert(id, Sharing { is_unshared: true, at: self.now });
     }
 

@@ -232,6 +232,7 @@ impl Delegations {
         }
         edit.set_entry(name, Slot::Entry(id, node.kind));
         edit.add_inode(&attr);
+        edit.set_unshared(id);
         let request = NewFileRequest {
             kind: node.kind.into(),
             symlink_target: node.symlink.clone(),
@@ -316,7 +317,7 @@ impl Delegations {
         edit.set_entry(new_name, Slot::Entry(id, kind));
         edit.swap_directories();
         edit.set_entry(name, Slot::Absent);
-        edit.keep_unshared(id);
+        edit.set_unshared(id);
         let request =
             rename_request(self.connection.step_caller(who), (parent, name), (new_parent, new_name), flags);
         let request = BatchStep {
