@@ -20,6 +20,8 @@ mod invite;
 mod join;
 mod journal;
 mod leave;
+#[cfg(test)]
+mod migration_tests;
 mod mount;
 mod options;
 mod report;
