@@ -110,7 +110,7 @@ checksums: ## Write SHA256SUMS for the packages
 	cd $(PACKAGES) && sha256sum firefly* | tee SHA256SUMS
 
 .PHONY: check-tag
-check-tag: ## Check that a tag names this version: make check-tag TAG=v0.4.0
+check-tag: ## Check that a tag names this version: make check-tag TAG=v0.6.0
 	@version=$$(sed -n 's/^version = "\(.*\)"$$/\1/p' Cargo.toml); [ "$${TAG:-}" = "v$$version" ] || \
 		{ echo "cannot release '$${TAG:-}': Cargo.toml has version $$version, so the tag must be v$$version" >&2; exit 1; }
 
@@ -204,7 +204,7 @@ fuzz: setup-build ## Fuzz the decoders and parsers: make fuzz FUZZ_SECONDS=600 F
 	tests/fuzz/run.sh $(FUZZ_SECONDS) $(FUZZ_TARGETS)
 
 .PHONY: upgrade
-upgrade: setup-build ## Rolling upgrade and rollback under load: make upgrade RELEASE=0.3.0
+upgrade: setup-build ## Rolling upgrade from the previous release, and rollback, under load
 	@deploy/setup.sh bench
 	tests/upgrade/run.sh
 

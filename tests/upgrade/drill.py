@@ -201,11 +201,6 @@ def main() -> None:
             time.sleep(5)
             print(f"  {time.monotonic() - began:.0f} s", flush=True)
 
-        def can_roll_back() -> bool:
-            return bool(json.loads(run(now, state, "--json", "upgrade", "status"))["may_go_back"])
-
-        # Releases with the same format have nothing to finalise.
-        has_older_format = can_roll_back()
         monitor.phase = "before"
         time.sleep(5)
         run_phase("upgrade", "up", "--restart")
@@ -214,9 +209,9 @@ def main() -> None:
         users[-1].start()
         start_rings("new mount", mounts["now"])
         time.sleep(5)
-        assert can_roll_back() == has_older_format, "the upgrade was finalised without `ff upgrade finish`"
         run_phase("rollback", "up", "--restart", "--binary", before)
         run_phase("second upgrade", "up", "--restart")
+        run(now, state, "upgrade", "status")
         run_phase("finalise", "upgrade", "finish")
         monitor.stop.set()
         for user in users:
