@@ -8,7 +8,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .type_attribute(".firefly.scheduler.v1.Container", serde)
         .type_attribute(".firefly.scheduler.v1.Pin", serde)
-        // Release 0.3.0 refuses unknown keys.
+        // Job files omit the default.
         .field_attribute(
             ".firefly.scheduler.v1.Container.entrypoint",
             r#"#[serde(skip_serializing_if = "std::ops::Not::not")]"#,

@@ -9,7 +9,7 @@ use firefly_proto::cluster::{Admission, JoinRequest, ListReply, ListRequest, Pro
 use firefly_proto::mgmtd::{GetRoutingRequest, RoutingTable};
 use firefly_proto::status::from_status;
 use firefly_registry::JoinToken;
-use firefly_types::{ClusterSecret, ErrorKind};
+use firefly_types::{ClusterSecret, ErrorKind, protocol};
 use futures::future::select_ok;
 use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
@@ -60,7 +60,8 @@ fn refusal(status: &Status, started: Instant) -> Option<anyhow::Error> {
         Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal => {
             return None;
         }
-        Code::Unimplemented => "the manager is older than release 0.4.0: upgrade it (docs/upgrades.md)",
+        // The manager has no registry.
+        Code::Unimplemented if status.message().is_empty() => &protocol::refusal("the manager"),
         _ => status.message(),
     };
     Some(Refusal(status.code(), message.to_owned()).into())

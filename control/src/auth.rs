@@ -139,6 +139,7 @@ impl AddToken {
 impl tonic::service::Interceptor for AddToken {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         self.add_to(request.metadata_mut());
+        crate::protocol::announce(request.metadata_mut());
         if let Source::Unix(login) = self.0 {
             login.check_renewal(unix_ms() / 1000)?;
         }
@@ -208,6 +209,7 @@ impl CheckToken {
 
 impl tonic::service::Interceptor for CheckToken {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        crate::protocol::check_client(request.metadata())?;
         if let Some(grant) = self.key(request.metadata()).filter(|_| self.accepts_keys) {
             request.extensions_mut().insert(grant);
             return Ok(request);

@@ -3,8 +3,8 @@
 use crate::auth::CheckToken;
 use firefly_proto::store::directory_server::{Directory as Service, DirectoryServer};
 use firefly_proto::store::{Founding, ListServersReply, ListServersRequest, ReportFoundingReply, Server};
-use firefly_types::ClusterSecret;
 use firefly_types::key::KeyGrant;
+use firefly_types::{ClusterSecret, protocol};
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use tonic::service::interceptor::InterceptedService;
@@ -54,7 +54,8 @@ impl Service for DirectoryHandler {
         _: Request<ListServersRequest>,
     ) -> Result<Response<ListServersReply>, Status> {
         let (founding, member_address) = (self.0.founding(), self.0.member_address());
-        Ok(Response::new(ListServersReply { servers: self.0.servers().await?, founding, member_address }))
+        let (servers, protocol_version) = (self.0.servers().await?, protocol::CURRENT.into());
+        Ok(Response::new(ListServersReply { servers, founding, member_address, protocol_version }))
     }
 
     async fn report_founding(

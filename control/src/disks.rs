@@ -19,7 +19,7 @@ pub struct Disk {
     pub rack: String,
     /// Empty if not configured.
     pub zone: String,
-    /// Its data directory; empty for servers before 0.3.0.
+    /// Its data directory; empty until the manager has heard from its server.
     pub path: String,
     /// `up`, `draining`, `down`, `unreachable`, `failed` or `slow`.
     pub state: &'static str,

@@ -3,11 +3,12 @@
 use crate::backoff::OutageBackoff;
 use crate::heartbeat_timeout::HeartbeatTimeout;
 use crate::link::Link;
+use crate::protocol::is_old_manager;
 use crate::report::Report;
 use crate::target_reports::TargetReports;
 use firefly_proto::mgmtd::{HeartbeatReply, HeartbeatRequest};
-use firefly_types::ErrorKind;
 use firefly_types::bugs::Injected;
+use firefly_types::{ErrorKind, WireError, protocol};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -35,8 +36,8 @@ pub async fn heartbeats<T>(
             HeartbeatRequest { workers, counters, unix_ms: firefly_types::clock::unix_ms(), ..request };
         // After any failure, the reports are sent in full.
         targets.omit(&mut request, std::mem::take(&mut confirmed));
-        let (omits_targets, started, reconnected) =
-            (request.omits_targets, Instant::now(), manager.reconnected());
+        let (omits_targets, targets_version) = (request.omits_targets, request.targets_version);
+        let (started, reconnected) = (Instant::now(), manager.reconnected());
         let mut client = manager.manager();
         let call = manager
             .within(timeout.get(), request, move |request| async move { client.heartbeat(request).await });
@@ -46,9 +47,11 @@ pub async fn heartbeats<T>(
             () = reconnected => continue,
             () = stop.cancelled() => return,
         };
+        let answer = answer.and_then(|reply| match is_old_manager(targets_version, &reply) {
+            true => Err(WireError::new(ErrorKind::Unsupported, protocol::refusal("the manager"))),
+            false => Ok(reply),
+        });
         let wait = match answer {
-            // A manager of an older release has taken over, and has decided without the reports.
-            Ok(reply) if omits_targets && reply.targets_version == 0 => continue,
             Ok(reply) => {
                 backoff.succeeded("heartbeats");
                 let interval = Duration::from_millis(reply.interval_ms.into());

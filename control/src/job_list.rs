@@ -15,7 +15,6 @@ pub async fn visit_jobs(
 ) -> Result<(), Status> {
     let mut spec = Arc::default();
     request.page_start = Some(0);
-    // Schedulers up to 0.3.0 send everything at once, without a next page.
     while request.page_start.is_some() {
         let page = scheduler.list_jobs(request.clone()).await?.into_inner();
         for mut job in page.jobs {

@@ -4,7 +4,6 @@ use firefly_types::clock::unix_ms;
 use std::sync::atomic::{AtomicI64, Ordering};
 use tonic::Response;
 
-/// A header, so that older clients and managers simply ignore it.
 const HEADER: &str = "firefly-unix-ms";
 
 /// The manager's clock minus this machine's.

@@ -14,11 +14,11 @@ use std::iter::successors;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
+use tonic::Code;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{Bytes, Service};
 use tonic::transport::{Channel, Error};
-use tonic::{Code, Status};
 use tower::ServiceExt;
 
 /// The transport of a [`crate::Link`].
@@ -82,9 +82,9 @@ async fn call_with_retries(link: Arc<Inner>, request: Request<Body>) -> Result<R
 fn or_refusal(answer: Result<Response<Body>, Error>) -> Result<Response<Body>, Error> {
     let Err(error) = &answer else { return answer };
     let mut reasons = successors(Some(error as &dyn std::error::Error), |error| error.source());
-    match reasons.find_map(|reason| reason.downcast_ref::<Unreachable>()) {
-        Some(reason) if reason.is_refusal() => Ok(Status::unauthenticated(&*reason.why).into_http()),
-        _ => answer,
+    match reasons.find_map(|reason| reason.downcast_ref::<Unreachable>()).and_then(Unreachable::refusal) {
+        Some(refusal) => Ok(refusal.into_http()),
+        None => answer,
     }
 }
 

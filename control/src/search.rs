@@ -5,19 +5,20 @@
 
 use crate::address::{MEMBER_PORT_OFFSET, host_of, resolve};
 use crate::auth::AddToken;
+use crate::protocol::is_old_server;
 use crate::times::{HANDSHAKE_TIMEOUT, RETRY_INTERVAL};
 use crate::wire::{Dial, Wire, connect_step};
 use firefly_proto::store::directory_client::DirectoryClient;
 use firefly_proto::store::group_client::GroupClient;
 use firefly_proto::store::{ListMembersRequest, ListServersRequest, Server};
-use firefly_types::ClusterSecret;
+use firefly_types::{ClusterSecret, protocol};
 use hyper_util::rt::TokioIo;
 use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
-use tonic::Code;
 use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::{Code, Status};
 
 /// How long a search runs before it asks the followers for their leader, and the pause between two such requests.
 const REFERRAL_DELAY: Duration = Duration::from_millis(250);
@@ -33,18 +34,27 @@ pub struct Unreachable {
     pub(crate) refuser: Option<Refuser>,
 }
 
-/// The server that responded and rejected the credentials.
+/// The server that responded, but cannot be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Refuser {
     /// Another address may still have this cluster's leader.
     OtherCluster,
     OwnCluster,
+    /// The server's protocol version is too old.
+    OldRelease,
 }
 
 impl Unreachable {
-    /// Whether a server responded and rejected the credentials.
+    /// Whether a server responded, but rejected the credentials or runs a release that is too old.
     pub fn is_refusal(&self) -> bool {
         self.refuser.is_some()
+    }
+
+    /// The reply that stands for a refusal.
+    pub(crate) fn refusal(&self) -> Option<Status> {
+        let code =
+            if self.refuser? == Refuser::OldRelease { Code::Unimplemented } else { Code::Unauthenticated };
+        Some(Status::new(code, &*self.why))
     }
 }
 
@@ -91,8 +101,8 @@ pub(crate) async fn search(
     while let Some(tried) = tries.join_next().await {
         match tried {
             Ok(Ok(leader)) => return Ok(leader),
-            Ok(Err(reason)) if reason.refuser == Some(Refuser::OwnCluster) => return Err(reason),
-            Ok(Err(reason)) if reason.is_refusal() => refusal = Some(reason),
+            Ok(Err(reason)) if reason.refuser == Some(Refuser::OtherCluster) => refusal = Some(reason),
+            Ok(Err(reason)) if reason.is_refusal() => return Err(reason),
             Ok(Err(reason)) => reasons.push(reason.why),
             Err(error) => reasons.push(error.to_string()),
         }
@@ -180,7 +190,7 @@ async fn dial(address: &str, caller: &Caller) -> Result<Leader, Unreachable> {
 async fn probe(at: SocketAddr, caller: &Caller) -> Result<Leader, Unreachable> {
     // The probe consumes its connection, so the caller gets a second one.
     let channel = channel_on(caller.dial.to(at).await?).await?;
-    let mut directory = DirectoryClient::with_interceptor(channel, caller.token.clone());
+    let mut directory = DirectoryClient::with_interceptor(channel.clone(), caller.token.clone());
     let reply = connect_step(HANDSHAKE_TIMEOUT, directory.list_servers(ListServersRequest {})).await?;
     let reply = reply.map_err(|status| Unreachable {
         why: match status.code() {
@@ -190,6 +200,10 @@ async fn probe(at: SocketAddr, caller: &Caller) -> Result<Leader, Unreachable> {
         refuser: (status.code() == Code::Unauthenticated).then_some(Refuser::OwnCluster),
     })?;
     let reply = reply.into_inner();
+    if connect_step(HANDSHAKE_TIMEOUT, is_old_server(&reply, channel, caller.token.clone())).await? {
+        let why = protocol::refusal(format_args!("the server at {at}"));
+        return Err(Unreachable { why, refuser: Some(Refuser::OldRelease) });
+    }
     if let Some(offered) = &reply.founding
         && let Err((known, why)) = crate::founding::admit(offered)
     {

@@ -19,7 +19,7 @@ const MAX_EXACT_DISKS: usize = 128;
 /// The current space, without the routing table.
 pub async fn fetch_space(manager: &dyn Manager) -> Result<ClusterSpace, WireError> {
     let reply = manager.get_routing(GetRoutingRequest { only_space: true, ..Default::default() }).await?;
-    // Managers before 0.3.0 send the whole table.
+    // A simulated manager replies with the whole table.
     Ok(reply.space.unwrap_or_else(|| cluster_space(&reply)))
 }
 
@@ -53,7 +53,7 @@ struct Disk {
 impl Space {
     /// Computes the space of the chains in `table`.
     pub fn of(table: &RoutingTable) -> Self {
-        // Servers of release 0.1.0 report no disk. Assume one per server, limited by its fullest target.
+        // Targets in memory report no disk. Assume one per server, limited by its fullest target.
         let disk_of = |t: &TargetInfo| match t.disk_id {
             0 => (u64::from(t.node_id), true),
             id => (id, false),
@@ -102,7 +102,7 @@ fn grantable(table: &RoutingTable) -> Option<u64> {
             continue;
         }
         chains.insert(target.chain_id);
-        // Servers of the first release name no disk.
+        // Targets in memory report no disk.
         let disk = if target.disk_id == 0 { (0, target.node_id) } else { (target.disk_id, 0) };
         let (free, replicas) = disks.entry(disk).or_insert((u64::MAX, 0));
         *free = target.capacity_bytes.saturating_sub(target.used_bytes).min(*free);
@@ -216,7 +216,7 @@ mod tests {
         let uneven =
             [(1, 3, 6, 0, 0, 100), (1, 4, 7, 0, 0, 1000), (2, 4, 7, 0, 0, 1000), (2, 5, 8, 0, 0, 1000)];
         assert_eq!(space(&uneven), (0, 1000));
-        // Servers of release 0.1.0.
+        // Targets without a disk ID.
         assert_eq!(space(&[(1, 3, 0, 10, 0, 600), (1, 4, 0, 10, 0, 600)]), (10, 600));
         assert_eq!(space(&[]), (0, 0));
         // A configured capacity limit takes precedence over the disk's size.

@@ -8,7 +8,7 @@ use crate::auth::server_key;
 use crate::search::{Refuser, Unreachable};
 use crate::times::{CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT, RETRY_INTERVAL};
 use firefly_tls::ServerKey;
-use firefly_types::ClusterSecret;
+use firefly_types::{ClusterSecret, protocol};
 use futures::stream::{self, FuturesUnordered, Stream, StreamExt};
 use std::io;
 use std::net::SocketAddr;
@@ -95,8 +95,8 @@ impl Dial {
             }),
             // A server without TLS replies with an HTTP/2 error or closes the connection, like one that is stopping.
             Err(error) => Err(format!(
-                "the TLS handshake with {at} failed: {error}; if the server runs release 0.1.0, which has no \
-                 TLS, stop it with that release's `ff` or upgrade it to 0.3.0 first"
+                "the TLS handshake with {at} failed: {error}; unless the server is stopping, {}",
+                protocol::refusal("it")
             )
             .into()),
         }
@@ -255,7 +255,7 @@ mod tests {
         ClusterSecret::from_bytes([of; 32])
     }
 
-    /// Starts a server with TLS, or without it like release 0.1.0.
+    /// Starts a server with or without TLS.
     async fn server(has_tls: bool) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap();
@@ -299,7 +299,7 @@ mod tests {
                 let link = Link::open(&at.to_string(), &secret(1)).unwrap();
                 DirectoryClient::new(link.authenticated()).list_servers(ListServersRequest {}).await
             } else {
-                // A client of release 0.1.0, or a user's own program.
+                // A user's own program.
                 let channel = Endpoint::from_shared(format!("http://{at}")).unwrap().connect_lazy();
                 let mut directory = DirectoryClient::with_interceptor(channel, AddToken::new(&secret(1)));
                 directory.list_servers(ListServersRequest {}).await
@@ -344,7 +344,7 @@ mod tests {
     #[tokio::test]
     async fn a_server_without_tls_is_refused_with_the_next_step() {
         let refused = Dial::new(&secret(1)).to(server(false).await).await.unwrap_err();
-        assert!(refused.why.contains("release 0.1.0") && refused.why.contains("upgrade it"), "{refused}");
+        assert!(refused.why.contains(&protocol::refusal("it")), "{refused}");
     }
 
     #[tokio::test]

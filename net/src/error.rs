@@ -1,7 +1,7 @@
 //! Why a call, a handshake or a link failed.
 
 pub use crate::verbs::status::WorkError;
-use firefly_types::{ErrorKind, WireError};
+use firefly_types::{ErrorKind, WireError, protocol};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,9 +97,7 @@ pub enum HandshakeError {
     #[error("a handshake message is malformed: {0}")]
     Malformed(&'static str),
     /// No common protocol version.
-    #[error(
-        "protocol versions do not overlap: the client speaks {client_min} to {client_max}, the server {server_min} to {server_max}; upgrade the older one"
-    )]
+    #[error("{}", version_mismatch((*.client_min, *.client_max), (*.server_min, *.server_max)))]
     Version {
         /// Lowest of the client.
         client_min: u16,
@@ -160,6 +158,18 @@ impl HandshakeError {
             HandshakeError::Version { .. } => ErrorKind::Unsupported,
             _ => ErrorKind::Unauthenticated,
         }
+    }
+}
+
+/// Explains two ranges of protocol versions that do not overlap.
+fn version_mismatch(client: (u16, u16), server: (u16, u16)) -> String {
+    match (client.1, server.1) {
+        (..protocol::OLDEST, _) => protocol::refusal("the client"),
+        (_, ..protocol::OLDEST) => protocol::refusal("the server"),
+        _ => format!(
+            "protocol versions do not overlap: the client speaks {} to {}, the server {} to {}; upgrade the older one",
+            client.0, client.1, server.0, server.1
+        ),
     }
 }
 

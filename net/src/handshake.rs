@@ -23,26 +23,12 @@
 use crate::error::HandshakeError;
 use bytes::Buf;
 use firefly_types::key::{KeyGrant, MAX_GRANT_BYTES, VerifiedKey};
+use firefly_types::protocol::{self, has_data_tls};
 use firefly_types::{ClusterId, ClusterSecret};
 use std::sync::Arc;
 
 const MAGIC: [u8; 8] = *b"FFNET\x00\x01\n";
 const LABEL: &[u8] = b"firefly net handshake 1";
-
-/// Protocol versions that this build speaks. Raise the upper one with each change of a frame,
-/// the lower one only after a release that spoke both.
-pub(crate) const VERSION_MIN: u16 = 1;
-/// See [`VERSION_MIN`].
-pub(crate) const VERSION_MAX: u16 = 5;
-/// Since this version a reply may wait for its grant (`rpc::incast`), and servers answer
-/// `rpc::INFO_METHOD`.
-pub(crate) const VERSION_GRANTS: u16 = 2;
-/// Since this version a request over RDMA may carry a scatter list.
-pub(crate) const VERSION_SCATTER: u16 = 3;
-/// Since this version a server echoes a full-size RDMA probe.
-pub(crate) const VERSION_FULL_PROBE: u16 = 4;
-/// Since this version the proof has a byte that says whether TLS follows.
-const VERSION_TLS: u16 = 5;
 
 /// Bytes of a random challenge.
 const NONCE: usize = 32;
@@ -85,7 +71,7 @@ impl Terms {
             cluster,
             secret: secret.clone(),
             purpose,
-            versions: (VERSION_MIN, VERSION_MAX),
+            versions: (protocol::OLDEST, protocol::CURRENT),
             accepts_keys: false,
             encrypts: false,
         }
@@ -257,7 +243,7 @@ impl Initiator {
         proof.extend_from_slice(&self.name);
         proof.resize(name_end, 0);
         proof.extend_from_slice(&self.hello);
-        proof.extend((self.version >= VERSION_TLS).then_some(u8::from(self.terms.encrypts)));
+        proof.extend(has_data_tls(self.version).then_some(u8::from(self.terms.encrypts)));
         self.transcript.extend_from_slice(message);
         self.transcript.extend_from_slice(&proof);
         let mac = self.terms.secret.prove(&proof_parts(b"client", &self.transcript));
@@ -275,7 +261,7 @@ impl Initiator {
         if !self.terms.secret.verify(&proof_parts(b"server", &self.transcript), fields) {
             return Advance::fail(Vec::new(), HandshakeError::WrongSecret);
         }
-        let is_encrypted = self.terms.encrypts && self.version >= VERSION_TLS;
+        let is_encrypted = self.terms.encrypts && has_data_tls(self.version);
         let tls_key = is_encrypted.then(|| tls_key(&self.terms.secret, &self.transcript));
         let agreed =
             Agreed { version: self.version, name: String::new(), hello: self.hello, key: None, tls_key };
@@ -321,7 +307,7 @@ impl Responder {
 
     /// Bytes of the next message to read.
     pub(crate) fn wants(&self) -> usize {
-        let proof_bytes = self.grant_bytes + PROOF_BYTES + usize::from(self.version >= VERSION_TLS);
+        let proof_bytes = self.grant_bytes + PROOF_BYTES + usize::from(has_data_tls(self.version));
         if self.challenged { proof_bytes } else { HELLO_BYTES }
     }
 

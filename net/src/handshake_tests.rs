@@ -38,8 +38,11 @@ fn run(
 fn members_agree() {
     let (client, server) = run(terms(1), terms(1), |_, _| {});
     let agreed = server.unwrap().unwrap();
-    assert_eq!(client.unwrap().version, VERSION_MAX);
-    assert_eq!((agreed.name.as_str(), agreed.hello, agreed.version), ("storage n3", [9; 32], VERSION_MAX));
+    assert_eq!(client.unwrap().version, protocol::CURRENT);
+    assert_eq!(
+        (agreed.name.as_str(), agreed.hello, agreed.version),
+        ("storage n3", [9; 32], protocol::CURRENT)
+    );
 }
 
 #[test]
@@ -68,18 +71,32 @@ fn each_mismatch_has_its_reason_on_both_sides() {
         (Terms { cluster: ClusterId(6), ..terms(1) }, HandshakeError::WrongCluster),
         (Terms { purpose: Purpose::Channel, ..terms(1) }, HandshakeError::WrongPurpose),
         (
-            Terms { versions: (VERSION_MAX + 1, 9), ..terms(1) },
+            Terms { versions: (protocol::CURRENT + 1, 9), ..terms(1) },
             HandshakeError::Version {
-                client_min: VERSION_MAX + 1,
+                client_min: protocol::CURRENT + 1,
                 client_max: 9,
-                server_min: VERSION_MIN,
-                server_max: VERSION_MAX,
+                server_min: protocol::OLDEST,
+                server_max: protocol::CURRENT,
             },
         ),
     ];
     for (client, want) in cases {
         let (client, server) = run(client, terms(1), |_, _| {});
         assert_eq!((client, server), (Err(want.clone()), Some(Err(want))));
+    }
+}
+
+#[test]
+fn the_previous_release_is_accepted_and_older_ones_get_one_refusal() {
+    let release = |newest| Terms { versions: (1, newest), ..terms(1) };
+    for (client, server) in [(release(protocol::OLDEST), terms(1)), (terms(1), release(protocol::OLDEST))] {
+        assert_eq!(run(client, server, |_, _| {}).0.unwrap().version, protocol::OLDEST);
+    }
+    for newest in 1..protocol::OLDEST {
+        let (client, _) = run(terms(1), release(newest), |_, _| {});
+        assert_eq!(client.unwrap_err().to_string(), protocol::refusal("the server"));
+        let (_, server) = run(release(newest), terms(1), |_, _| {});
+        assert_eq!(server.unwrap().unwrap_err().to_string(), protocol::refusal("the client"));
     }
 }
 
@@ -167,9 +184,9 @@ fn golden_hello() {
 /// N-1 must keep understanding each other.
 #[test]
 fn golden_exchange() {
-    for (versions, proofs) in [
-        ((1, 1), ["d2836172d1452311", "0f8cc307042f23ad"]),
-        ((1, 2), ["b8c461c5bc0b16ff", "d7f7b0655814e4b7"]),
+    for (versions, proof_bytes, proofs) in [
+        ((1, 4), 166, ["7083eff0b24321ee", "9e7a38f33ec70b51"]),
+        ((4, 5), 167, ["b5c6c73c505ae9be", "e3890af03caacc32"]),
     ] {
         let terms = || Terms { versions, ..terms(1) };
         let (mut client, hello) = Initiator::start(terms(), "storage n3", [9; 32], [0xAA; NONCE]);
@@ -178,7 +195,7 @@ fn golden_exchange() {
         let proof = client.feed(&challenge).send;
         let verdict = server.feed(&proof).send;
         let tail = |m: &[u8]| m[m.len() - 8..].iter().map(|b| format!("{b:02x}")).collect::<String>();
-        assert_eq!((hello.len(), challenge.len(), proof.len(), verdict.len()), (64, 48, 166, 34));
+        assert_eq!((hello.len(), challenge.len(), proof.len(), verdict.len()), (64, 48, proof_bytes, 34));
         assert_eq!([tail(&proof).as_str(), tail(&verdict).as_str()], proofs);
     }
 }

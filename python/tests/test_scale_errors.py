@@ -30,12 +30,12 @@ def test_ranks_with_different_plans_or_versions_are_rejected():
     def body(rank):
         os.environ["FIREFLY_PLAN"] = f"tp={1 + rank}"
         plan = error_of(scale.start)
-        firefly.__version__ = "0.0.9" if rank else "0.1.0"
+        firefly.__version__ = "0.0.9" if rank else "1.0.0"
         return plan[:2], error_of(lambda: scale.start("dp=2"))[:2]
 
     for plan, release in run(2, body):
         assert plan == ("Mismatch", "ranks differ: the plan is tp=2 on rank 1 and tp=1 on rank 0")
-        assert release[0] == "Mismatch" and "firefly is 0.0.9 on rank 1 and 0.1.0 on rank 0" in release[1]
+        assert release[0] == "Mismatch" and "firefly is 0.0.9 on rank 1 and 1.0.0 on rank 0" in release[1]
 
 
 @pytest.mark.parametrize("plan", ["dp=2", "zero=3"])

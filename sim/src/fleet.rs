@@ -362,7 +362,6 @@ impl Fleet {
                 address: format!("{}:7503", disk.location.host),
                 targets: targets.remove(node).unwrap_or_default(),
                 routing_version: firefly_types::RoutingVersion(table.version),
-                format: fs3_core::format::NEWEST,
                 refilled: Vec::new(),
                 disk: None,
                 unknown: Vec::new(),

@@ -236,7 +236,6 @@ impl World {
             probes,
             targets: me.reports(sent),
             routing_version: me.core.version(),
-            format: fs3_core::format::NEWEST,
             refilled: Vec::new(),
             disk: Some(me.label.clone()),
             unknown: Vec::new(),

@@ -355,7 +355,7 @@ impl Group {
             }
             return Ok(());
         }
-        // Members before 0.4.0 announce a new address only in this way.
+        // A message may come from a new address before any probe does.
         self.health.hint(message.from, &address);
         if !self.members.addresses.contains_key(&message.from) && self.heard.len() < 2 * MAX_MEMBERS {
             self.heard.insert(message.from, address);

@@ -93,7 +93,7 @@ pub struct MemberStatus {
     pub has_answered: bool,
 }
 
-/// A member's reply to a probe. Members before 0.4.0 report only their ID and the others' addresses.
+/// A member's reply to a probe.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// Its member ID.

@@ -11,7 +11,7 @@ pub(crate) const MAX_MEMBERS: usize = 16;
 /// Longest address, bytes.
 pub(crate) const MAX_ADDRESS_BYTES: usize = 256;
 
-/// The only member of a group that has never grown. Stores of earlier releases know no others.
+/// The only member of a group that has never grown.
 pub(crate) const FIRST: u64 = 1;
 
 /// The upper half of a group's id. Restore and recovery keep it, so it differs only for a store that started empty.

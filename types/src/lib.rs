@@ -33,6 +33,7 @@ pub mod machine;
 pub mod memory;
 pub mod migrate;
 pub mod procfs;
+pub mod protocol;
 pub mod rank_status;
 pub mod secret;
 pub mod sync;

@@ -67,14 +67,12 @@ fn silence(machine: &Machine, all: &[Machine]) -> Option<Finding> {
     Some(match machine.silence.as_ref()? {
         Silence::Refused if machine.is_alive => Finding::note(
             check,
-            format!("not checked: it runs Firefly 0.3.0 or older, or a firewall rejects port {PORT}"),
-            format!("upgrade it, or open the port: {}", paths::open_ports(&[PORT])),
+            format!("not checked: a firewall rejects port {PORT}"),
+            format!("open the port: {}", paths::open_ports(&[PORT])),
         ),
         Silence::Refused => Finding::error(
             check,
-            format!(
-                "not checked: the machine is on, but no `ff serve` of 0.4.0 or newer listens on port {PORT}"
-            ),
+            format!("not checked: the machine is on, but no `ff serve` listens on port {PORT}"),
             "`systemctl start firefly@node`; `journalctl -u firefly@node -n 20` shows why it has stopped",
         ),
         Silence::Foreign => Finding::warning(

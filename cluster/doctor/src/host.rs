@@ -80,7 +80,7 @@ impl Host {
             why_no_rdma: fabric.why_not,
             has_rdma_device: crate::machine::has_rdma_device(),
             users: people(&read("/etc/passwd")),
-            groups: Some(groups(&read("/etc/group"))),
+            groups: groups(&read("/etc/group")),
             mount_points,
             findings,
         }

@@ -112,8 +112,8 @@ pub struct Report {
     pub has_rdma_device: bool,
     /// The UIDs of the people in `/etc/passwd`.
     pub users: BTreeMap<String, u32>,
-    /// The users' groups in `/etc/group`. `None` before release 0.5.0.
-    pub groups: Option<BTreeMap<String, UnixGroup>>,
+    /// The users' groups in `/etc/group`.
+    pub groups: BTreeMap<String, UnixGroup>,
     /// Where the file system is mounted, or is to be mounted at boot.
     pub mount_points: Vec<PathBuf>,
     pub findings: Vec<Finding>,

@@ -20,7 +20,7 @@ pub struct Reply {
 /// The channel on which the diagnostics service passes orders to its node.
 pub type Orders = mpsc::Sender<(Order, oneshot::Sender<Reply>)>;
 
-/// Waits until `host` has carried out the order. A machine before 0.5.0 counts as [`Silence::Foreign`].
+/// Waits until `host` has carried out the order.
 pub async fn send(secret: &ClusterSecret, host: &str, order: Order) -> Result<Reply, Silence> {
     let exchange = async {
         let mut session = Connector::new(secret).open(host, PORT).await?;

@@ -16,7 +16,7 @@ use std::os::unix::ffi::OsStrExt;
 impl LocalCluster {
     /// Records the directory's current location, and makes the paths in its configurations relative.
     pub fn record_location(&self) -> Result<()> {
-        if let Some(old) = self.path_in_configurations()? {
+        if let Some(old) = firefly_context::migrate::former_home(self)? {
             let old = old.to_str().context("the path of the state directory is not valid UTF-8")?.to_owned();
             self.edit_configurations(|text| text.replace(&format!("\"{old}/"), "\""))?;
         }

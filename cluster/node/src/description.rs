@@ -105,7 +105,7 @@ mod tests {
             track_mount_point(dir.path(), &[])
         };
         assert_eq!(after_reinstallation("/data"), None, "the administrator configures this machine");
-        // Release 0.4.0 has written only the journal.
+        // The journal marks a joined machine.
         fs::write(dir.path().join(JOURNAL_FILE), "").unwrap();
         assert_eq!(after_reinstallation("/data"), Some("/data".into()));
         assert_eq!(after_reinstallation("/moved"), Some("/moved".into()));

@@ -14,6 +14,7 @@ mod inspector;
 mod linger;
 mod lost_metadata;
 mod machine_plan;
+mod manager_check;
 pub mod members;
 mod restart;
 mod role;

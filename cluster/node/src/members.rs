@@ -15,7 +15,6 @@ use firefly_group::Member;
 use firefly_proto::mgmtd::{NodeInfo, NodeRole};
 use firefly_proto::store::directory_client::DirectoryClient;
 use firefly_proto::store::{self as proto, ListMembersReply, ListMembersRequest, ListServersRequest};
-use fs3_core::format;
 use futures::FutureExt as _;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use std::collections::{BTreeMap, BTreeSet};
@@ -299,18 +298,4 @@ fn configured(state: &Path, role: Role) -> Result<Vec<(u64, String)>> {
     }
     members.sort();
     Ok(members)
-}
-
-/// Fails for a feature that release 0.1.0 lacks, while a rollback to it is possible.
-pub async fn need_finished(context: &Context, what: &str) -> Result<()> {
-    // Only the manager records a format, and release 0.1.0 cannot run without one.
-    if context.cluster.has_manager()
-        && routing(&mut context.manager().await?).await?.format_version < format::SECOND
-    {
-        bail!(
-            "cannot use {what} until the upgrade is finalised: run `ff upgrade finish` (no rollback after \
-             that)"
-        );
-    }
-    Ok(())
 }

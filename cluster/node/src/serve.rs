@@ -4,16 +4,15 @@ use crate::config::NodeConfig;
 use crate::control_role::RoleTask;
 use crate::health;
 use crate::lost_metadata::MetadataCheck;
+use crate::manager_check::ManagerCheck;
 use crate::roles::Node;
 use crate::stop::Stop;
 use crate::{address, identity, restart};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::etcd;
 use firefly_context::process::raise_descriptor_limit;
-use firefly_control::{Link, Manager};
 use firefly_endpoint::Endpoint;
 use firefly_net::{Fabric, Identity};
-use firefly_proto::mgmtd::{CloseSessionRequest, OpenSessionRequest};
 use firefly_types::machine::MachineIdentity;
 use firefly_types::{ClusterId, ClusterSecret};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -124,28 +123,6 @@ async fn run_roles(config: NodeConfig, args: &ServeArgs, stop: &Arc<Stop>) -> Re
     Ok(())
 }
 
-/// Whether a manager answers. One of another cluster is an error: what a server holds would be written under the
-/// wrong identity, and nobody could read it.
-async fn is_of(cluster: ClusterId, manager: &str, secret: &ClusterSecret) -> Result<bool> {
-    let ask = async {
-        let manager = Link::connect(manager, secret, false).await.ok()?.ok()?;
-        let description = "cluster ID check at server startup".to_owned();
-        let request = OpenSessionRequest { description, ..Default::default() };
-        let session = manager.open_session(request).await.ok()?;
-        let (client_id, session_epoch) = (session.client_id, session.session_epoch);
-        // It expires by itself otherwise.
-        let _ = manager.close_session(CloseSessionRequest { client_id, session_epoch, revoke: false }).await;
-        Some(session.cluster_id)
-    };
-    match tokio::time::timeout(Duration::from_secs(3), ask).await.ok().flatten() {
-        Some(theirs) if theirs != cluster.to_string() => bail!(
-            "`cluster_id` is {cluster}, but the manager at {manager} belongs to cluster {theirs}: correct \
-             `cluster_id` or `manager` in the configuration"
-        ),
-        answer => Ok(answer.is_some()),
-    }
-}
-
 /// Starts every role of `config`, which is the content of `file`; returns once each serves.
 async fn start(config: NodeConfig, file: &Path, stages: &Arc<Stop>) -> Result<Vec<RoleTask>> {
     let stop = &stages.roles;
@@ -199,21 +176,17 @@ async fn start(config: NodeConfig, file: &Path, stages: &Arc<Stop>) -> Result<Ve
     if let Some(section) = config.manager {
         endings.push(node.manager(section).await?);
     }
-    let managers = [config.meta.as_ref().map(|s| &s.manager), config.storage.as_ref().map(|s| &s.manager)];
-    if let Some(manager) = managers.into_iter().flatten().next().cloned() {
-        let (secret, stop) = (node.secret.clone(), stop.clone());
-        if !is_of(cluster, &manager, &secret).await? {
-            // Roles wait for the manager, and so does this.
-            endings.push(Box::pin(async move {
-                while !is_of(cluster, &manager, &secret).await? {
-                    tokio::select! {
-                        () = tokio::time::sleep(Duration::from_secs(1)) => {}
-                        () = stop.cancelled() => return Ok(()),
-                    }
-                }
-                stop.cancelled().await;
-                Ok(())
-            }));
+    let managers = [
+        config.meta.as_ref().map(|section| &section.manager),
+        config.storage.as_ref().map(|section| &section.manager),
+        config.scheduler.as_ref().and_then(|section| section.manager.as_ref()),
+    ];
+    if let Some(addresses) = managers.into_iter().flatten().next().cloned() {
+        let check = ManagerCheck { addresses, cluster, secret: node.secret.clone() };
+        match stop.run_until_cancelled(check.before_start()).await.transpose()? {
+            Some(true) => {}
+            Some(false) => endings.push(Box::pin(check.after_start(stop.clone()))),
+            None => return Ok(endings),
         }
     }
     if let Some(section) = config.meta {

@@ -10,7 +10,7 @@ pub(crate) struct BranchPoint {
     pub(crate) backup: String,
     pub(crate) cluster: String,
     pub(crate) time_ms: u64,
-    /// Release 0.4.0 recorded none.
+    /// If it was not recorded, the dates decide.
     pub(crate) sequence: Option<u64>,
 }
 

@@ -116,7 +116,7 @@ pub(crate) fn select(listing: &Listing, secret: &ClusterSecret, choice: Choice<'
         Choice::NewestOf(cluster) => {
             own.iter().map(|(backup, _)| *backup).find(|backup| backup.cluster == cluster)
         }
-        // restic drops the record when it copies a backup of release 0.4.0.
+        // A copy by restic may have lost its record, and so has no cluster.
         Choice::Newest => newest(&own)?.or(listing.history(Some(""), Scope::Directory("/")).first().copied()),
     };
     if !matches!(choice, Choice::Id(_)) {

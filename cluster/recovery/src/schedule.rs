@@ -74,7 +74,7 @@ pub(crate) struct Origin {
     /// The ID and the time of the file backup.
     pub(crate) backup: String,
     pub(crate) backup_ms: u64,
-    /// Its sequence number. Release 0.4.0 recorded none.
+    /// Its sequence number, if it was recorded.
     pub(crate) sequence: Option<u64>,
     /// The ID of the cluster that made that backup.
     #[serde(default)]

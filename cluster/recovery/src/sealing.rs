@@ -25,7 +25,7 @@ mod tests {
     use firefly_types::secret::to_hex;
 
     #[test]
-    fn the_stored_format_of_0_4_0_is_opened() {
+    fn the_stored_format_is_opened() {
         let secret = ClusterSecret::from_hex(&"01".repeat(32)).unwrap();
         let stored = "02".repeat(32) + "2d107814f38265947de925bed4260f8717ce432bbb44a871adb2";
         assert_eq!(unseal(&secret, &stored), Some("password".to_owned()));

@@ -4,12 +4,11 @@ use crate::cluster::{Cluster, UNFINISHED};
 use crate::recovery_file;
 use crate::schedule::{Access, Schedule, Settings, absolute};
 use anyhow::{Context as _, Result, ensure};
-use firefly_context::{Context, routing};
+use firefly_context::Context;
 use firefly_store::BackupPlace;
 use firefly_types::clock::unix_ms;
 use firefly_types::{ByteSize, ClusterSecret, Span};
 use fs3_backup::Repository;
-use fs3_core::format;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -132,10 +131,6 @@ pub fn check_outside(context: &Context, path: &Path) -> Result<()> {
 /// Creates or changes the schedule. The recovery file is written first, so no backup ever exists without it.
 pub async fn set_schedule(cluster: &Cluster, args: &ScheduleArgs) -> Result<()> {
     let secret = &cluster.context.secret;
-    ensure!(
-        routing(&mut cluster.context.manager().await?).await?.format_version >= format::FOURTH,
-        "cannot schedule backups before the upgrade is finalised: run `ff upgrade finish`"
-    );
     let old = cluster.state().await?.and_then(|state| cluster.unseal(&state).ok());
     ensure!(!old.as_ref().is_some_and(Schedule::is_recovering), "cannot change the schedule: {UNFINISHED}");
     let settings = args.apply(old.as_ref().map(|old| old.settings.clone()).unwrap_or_default())?;

@@ -63,7 +63,6 @@ impl Context {
     /// The context for access to files. A user token is exchanged for an access key of that user.
     pub async fn for_files(mut self) -> Result<Self> {
         self.discover_files().await?;
-        // A scheduler of 0.3.0 does not describe its cluster.
         if self.cluster.cluster_id.is_empty() {
             anyhow::bail!(
                 "cannot locate the file system: copy the cluster's cluster.toml to {}, and unset {}",

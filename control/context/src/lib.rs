@@ -11,6 +11,7 @@ mod context;
 pub mod etcd;
 pub mod limits;
 pub mod login;
+pub mod migrate;
 pub mod process;
 mod state;
 mod token;

@@ -42,7 +42,7 @@ pub async fn log_in(state: &Path, schedulers: &str, token: &str) -> Result<GetCa
     // Without the servers' key, the token would go to whoever answers at the address.
     ensure!(
         firefly_control::split_token(token).1.is_some() && firefly_control::use_token(token),
-        "the token is incomplete, or from before release 0.3.0: paste the whole line that `ff token create` has \
+        "the token lacks the key of its cluster: paste the whole line that `ff token create` has \
          printed, which starts with fft_"
     );
     // The token takes the place of this secret.
@@ -52,9 +52,7 @@ pub async fn log_in(state: &Path, schedulers: &str, token: &str) -> Result<GetCa
          check the firewall")?;
     let reply = link.scheduler().get_caller(GetCallerRequest {}).await.map_err(|status| sentence(&status))?;
     let info = reply.get_ref().cluster.clone();
-    let info = info.context(
-        "the scheduler runs a release before 0.4.0; set FIREFLY_TOKEN and FIREFLY_SCHEDULER instead",
-    )?;
+    let info = info.context("the scheduler has not described its cluster")?;
 
     let path = state.join("cluster.toml");
     let old = path.exists().then(|| firefly_types::config::load::<ClusterDescription>(&path));

@@ -1,9 +1,9 @@
 //! The layout of a state directory: configurations, logs and process records.
 
 use crate::context::{Context, MACHINE_STATE};
+use crate::migrate;
 use crate::process::{ProcessRecord, start_ticks};
 use anyhow::{Context as _, Result};
-use serde::Deserialize;
 use std::ffi::OsStr;
 use std::fs;
 use std::io::ErrorKind;
@@ -145,13 +145,10 @@ impl StateDir {
     pub fn origin(&self) -> Result<Origin> {
         let home = match fs::read(self.home_path()) {
             Ok(path) => PathBuf::from(OsStr::from_bytes(&path)),
-            // Release 0.1.0 has no such file, and writes absolute paths into the configurations.
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                match self.path_in_configurations()? {
-                    Some(home) => home,
-                    None => return Ok(Origin::Here),
-                }
-            }
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => match migrate::former_home(self)? {
+                Some(home) => home,
+                None => return Ok(Origin::Here),
+            },
             Err(error) => {
                 return Err(error).with_context(|| format!("cannot read {}", self.home_path().display()));
             }
@@ -166,20 +163,6 @@ impl StateDir {
             self.context().is_ok_and(|here| here.cluster.cluster_id != there.cluster.cluster_id)
         });
         Ok(if original_exists && !is_other_cluster { Origin::Copied(home) } else { Origin::Moved(home) })
-    }
-
-    /// The state directory in the manager's configuration, if that uses absolute paths.
-    pub fn path_in_configurations(&self) -> Result<Option<PathBuf>> {
-        let path = self.config_path("manager");
-        if !path.exists() {
-            return Ok(None);
-        }
-        #[derive(Deserialize)]
-        struct Paths {
-            secret_file: PathBuf,
-        }
-        let config: Paths = firefly_types::config::load(&path)?;
-        Ok(config.secret_file.parent().filter(|dir| dir.is_absolute()).map(Path::to_owned))
     }
 }
 

@@ -38,7 +38,7 @@ pub(crate) async fn warn_of_expiry(context: &Context, scheduler: &Link) {
     let caller = reply.into_inner();
     let left =
         match caller.expires_unix_ms.saturating_sub(firefly_types::clock::unix_ms()).div_ceil(MINUTE_MS) {
-            // A scheduler of 0.3.0 sends no expiry.
+            // Zero stands for a token without an expiry.
             0 | EXPIRY_WARNING_MINUTES.. => return,
             minutes @ ..120 => format!("{minutes} min"),
             minutes => format!("{} h", minutes / 60),

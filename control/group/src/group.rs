@@ -228,7 +228,7 @@ impl Host {
                 }
             }
             view.group = store.group();
-            // Before 0.4.0, a member created its store before it was added.
+            // A data directory may hold a store that was created, but never added to a group.
             view.is_empty = view.group == 0 && view.members.is_empty();
         } else if !has_store(&self.dir) {
             view.is_empty = true;

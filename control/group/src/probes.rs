@@ -2,9 +2,7 @@
 
 use crate::links::{Member, client};
 use crate::probe_schedule::ProbeSchedule;
-use firefly_proto::store::{
-    self as proto, ListMembersReply, ListMembersRequest, MemberDisk, MemberLink, ProbeRequest,
-};
+use firefly_proto::store::{self as proto, ListMembersReply, MemberDisk, MemberLink, ProbeRequest};
 use firefly_store::{DiskState, Link, MemberStatus, Probe, Report, Store};
 use firefly_types::{ClusterSecret, lock};
 use futures::future::join_all;
@@ -12,7 +10,6 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 use tokio::time::{MissedTickBehavior, timeout};
-use tonic::Code;
 
 /// The interval between rounds, and the timeout of each request of a probe.
 const ROUND: Duration = Duration::from_secs(1);
@@ -153,12 +150,6 @@ impl Path {
 }
 
 async fn ask(member: &mut Member, caller: &ProbeRequest, padding_bytes: usize) -> Option<ListMembersReply> {
-    match member.probe(ProbeRequest { padding: vec![0; padding_bytes], ..caller.clone() }).await {
-        Ok(reply) => reply.into_inner().view,
-        // The member runs a release before 0.4.0.
-        Err(status) if status.code() == Code::Unimplemented => {
-            Some(member.list_members(ListMembersRequest {}).await.ok()?.into_inner())
-        }
-        Err(_) => None,
-    }
+    let request = ProbeRequest { padding: vec![0; padding_bytes], ..caller.clone() };
+    member.probe(request).await.ok()?.into_inner().view
 }

@@ -24,7 +24,7 @@ pub struct Backup {
     pub id: String,
     /// The directory in fs3.
     pub path: String,
-    /// As in [`crate::RunOptions`]. Empty if restic has dropped the record of a backup of release 0.4.0.
+    /// As in [`crate::RunOptions`]. Empty if restic has dropped the only copy of its record.
     pub cluster: String,
     /// As in [`crate::RunOptions`].
     #[serde(skip)]

@@ -143,7 +143,7 @@ async fn original(client: &Client, root: u64, path: &Path, stored: &Node) -> Res
         inode = client.fs.lookup(&client.who, inode.inode_id, name.as_bytes()).await?;
     }
     let mut expected = node::from_inode(&stored.name(), &inode)?;
-    // Release 0.4.0 did not store the count of truncations. The contents are compared instead.
+    // A stored node may lack the count of truncations. The contents are compared instead.
     expected.meta.device_id = stored.meta.device_id;
     ensure!(node::is_same_version(&expected, stored), "its attributes differ from the snapshot");
     node::add_xattrs(&mut expected, client.xattrs(inode.inode_id).await?);

@@ -28,6 +28,7 @@ mod forget;
 mod limits;
 mod lock;
 mod maintenance;
+mod migrate;
 mod node;
 mod packer;
 mod parallel;

@@ -24,7 +24,7 @@ struct ScheduleRecord {
     /// The name, the interval in seconds, and the number of snapshots to keep.
     rules: Vec<(String, u64, u32)>,
     exclude: Vec<String>,
-    /// The owner. Release 0.4.0 recorded none.
+    /// The owner.
     #[serde(default)]
     uid: u32,
 }

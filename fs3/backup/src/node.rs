@@ -102,7 +102,7 @@ pub(crate) fn mode(node: &Node) -> u32 {
 }
 
 /// Whether two nodes are the same version of one inode. Every change of data or extended attributes sets the change time,
-/// or counts as a truncation: release 0.4.0 recorded a writer's crash only in that way.
+/// or counts as a truncation.
 pub(crate) fn is_same_version(a: &Node, b: &Node) -> bool {
     let version = |Node { meta, .. }: &Node| {
         (

@@ -4,7 +4,7 @@
 //! when it copies or tags a snapshot, so the top tree has the record too. Its node is a socket, which restic never restores.
 
 use crate::limits::Limits;
-use crate::node;
+use crate::{migrate, node};
 use anyhow::Result;
 use rustic_core::TreeId;
 use rustic_core::jiff::Timestamp;
@@ -84,16 +84,15 @@ pub(crate) struct Record {
     /// The number of earlier repairs of the repository. After another one, this backup may lack data.
     pub(crate) repairs: usize,
     pub(crate) limits: Limits,
-    /// Release 0.4.0 recorded none.
     #[serde(default)]
     pub(crate) exclude: Vec<String>,
     /// The place among the cluster's backups, if that is above the snapshot's ID.
     #[serde(default)]
     pub(crate) sequence: u64,
-    /// Only if `failures` is cut off. Release 0.4.0 wrote none.
+    /// Only if `failures` is cut off.
     #[serde(default)]
     pub(crate) gaps: Option<Gaps>,
-    /// The directory's tree as it was backed up. Release 0.4.0 wrote none, and its nodes lack the count of truncations.
+    /// The directory's tree as it was backed up.
     #[serde(default)]
     pub(crate) tree: Option<TreeId>,
 }
@@ -123,7 +122,7 @@ impl Record {
         }
     }
 
-    /// The nodes of the top tree. Release 0.4.0 takes the last one as the directory, so the record sorts first.
+    /// The nodes of the top tree. The last one is the directory, so the record sorts first.
     pub(crate) fn top_tree(&self, directory: Node) -> Result<Vec<Node>> {
         let name =
             ["!firefly-record", "\u{1}"].into_iter().find(|name| *directory.name() > **name).unwrap_or("\0");
@@ -166,35 +165,32 @@ impl Record {
             return Ok(Some(record));
         }
         let path = file.paths.iter().next().cloned().unwrap_or_default();
-        let lacking = |cause| vec![Failure::new(Path::new(&path), cause)];
-        let mut record = Self { path: path.clone(), ..Self::default() };
-        match file.hostname.as_str() {
-            // These two are from release 0.4.0, whose trees have no record.
-            "firefly" => {}
-            "firefly-incomplete" => {
-                record = record.with_failures(lacking("restic has dropped the list of its failures"))
-            }
-            host => {
-                let nodes = match top_tree() {
-                    Err(_) if !host.starts_with("firefly-") => return Ok(None),
-                    nodes => nodes?,
-                };
-                let (first, last) = (nodes.as_ref().first(), nodes.as_ref().last());
-                match first.and_then(|node| node::xattr(node, ATTRIBUTE)).and_then(Self::parse) {
-                    Some(stored) => record = stored,
-                    None if host.starts_with("firefly-")
-                        && file.tags.iter().any(|tag| STATES.contains(&&**tag)) => {}
-                    None => return Ok(None),
-                }
-                if record.tree.is_none() || record.tree != last.and_then(|node| node.subtree) {
-                    record = record.with_failures(lacking(
-                        "restic has rewritten its directories, so files may be missing or truncated",
-                    ));
-                }
-            }
-        }
         let tags = file.tags.iter().filter(|tag| !STATES.contains(&tag.as_str())).cloned().collect();
-        Ok(Some(Self { tags, ..record }))
+        let lacking = |cause| vec![Failure::new(Path::new(&path), cause)];
+        if let Some(is_complete) = migrate::was_complete(file) {
+            let failures =
+                if is_complete { Vec::new() } else { lacking("restic has dropped the list of its failures") };
+            return Ok(Some(Self { path, tags, ..Self::default() }.with_failures(failures)));
+        }
+        let host = &file.hostname;
+        let nodes = match top_tree() {
+            Err(_) if !host.starts_with("firefly-") => return Ok(None),
+            nodes => nodes?,
+        };
+        let (first, last) = (nodes.as_ref().first(), nodes.as_ref().last());
+        let record = match first.and_then(|node| node::xattr(node, ATTRIBUTE)).and_then(Self::parse) {
+            Some(stored) => stored,
+            None if host.starts_with("firefly-") && file.tags.iter().any(|tag| STATES.contains(&&**tag)) => {
+                Self { path: path.clone(), ..Self::default() }
+            }
+            None => return Ok(None),
+        };
+        let record = Self { tags, ..record };
+        if record.tree.is_some() && record.tree == last.and_then(|node| node.subtree) {
+            return Ok(Some(record));
+        }
+        let cause = "restic has rewritten its directories, so files may be missing or truncated";
+        Ok(Some(record.with_failures(lacking(cause))))
     }
 }
 

@@ -1,6 +1,7 @@
 //! An open repository, and the context in which an operation on it runs.
 
 use crate::backend::{Backend, Health, Location, View, hash, object_name};
+use crate::migrate;
 use crate::throttle::Throttle;
 use aes256ctr_poly1305aes::aead::Aead as _;
 use aes256ctr_poly1305aes::{Aes256CtrPoly1305Aes, Key, Nonce};
@@ -160,9 +161,9 @@ fn open(destination: &Destination) -> Result<Repository> {
     let view = View { overlay: vec![(FileType::Config, Id::default(), config.clone())], ..View::default() };
     let backend = Arc::new(Backend::new(location.clone(), Arc::new(Health::new()), view));
     let mut session = library(backend.clone())?.open(&Credentials::password(&destination.password));
-    // Release 0.4.0 took the byte order mark of a password file as a part of the password.
     if session.as_ref().is_err_and(|error| error.is_incorrect_password()) {
-        session = library(backend)?.open(&Credentials::password(format!("\u{feff}{}", destination.password)));
+        session = library(backend)?
+            .open(&Credentials::password(migrate::password_with_mark(&destination.password)));
     }
     let session = match session {
         Err(error) if error.is_incorrect_password() => bail!("cannot open {name}: the password is wrong"),

@@ -228,7 +228,7 @@ impl<'a> Run<'a> {
     /// The paths that differ from the base, with their ancestors. `None`: the base cannot be relied on.
     fn changes(&self, base: &Backup) -> Result<Option<HashSet<PathBuf>>> {
         let (Self { operation, client, plan, .. }, runtime) = (self, &self.operation.runtime);
-        // A backup of release 0.4.0 may have stale files in any directory.
+        // A backup whose record has no tree may have stale files in any directory.
         let is_reliable =
             base.complete && base.record.tree.is_some() && base.record.repairs == repair_count(operation)?;
         if plan.options.full || !is_reliable {

@@ -67,12 +67,8 @@ impl ChunkClient {
     /// Ends another client's session. Returns once storage servers refuse the requests that it has sent so far.
     pub async fn revoke_session(&self, client_id: u64) -> Result<(), FsError> {
         let request = CloseSessionRequest { client_id, session_epoch: 0, revoke: true };
-        match self.session.manager().close_session(request).await {
-            // A manager before 0.4.0, during an upgrade.
-            Err(error) if error.kind == ErrorKind::InvalidArgument => Ok(()),
-            result => result
-                .map_err(|error| FsError::Remote { what: format!("revoking client {client_id}"), error }),
-        }
+        let revoked = self.session.manager().close_session(request).await;
+        revoked.map_err(|error| FsError::Remote { what: format!("revoking client {client_id}"), error })
     }
 
     /// As [`ChunkClient::connect`], over any transport.

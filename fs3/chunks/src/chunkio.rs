@@ -514,8 +514,7 @@ impl ChunkIo {
                     };
                     let (send, timeout) = (payload.clone(), self.update_timeout);
                     let call = Call { method, head: message.into(), send, recv: None, timeout };
-                    let has_flow_control = routing.is_current(head.target);
-                    let attempt = Attempt { what: &what, address: &head.address, request, has_flow_control };
+                    let attempt = Attempt { what: &what, address: &head.address, request };
                     // One that has vanished says nothing; that it was replaced is known long before the
                     // time is over.
                     tokio::select! {

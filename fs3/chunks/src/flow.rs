@@ -29,8 +29,6 @@ pub(crate) struct Attempt<'a> {
     pub(crate) what: &'a What,
     pub(crate) address: &'a str,
     pub(crate) request: UpdateRequest,
-    /// The head grants credit. Servers before 0.3.0 do not.
-    pub(crate) has_flow_control: bool,
 }
 
 impl ChunkIo {
@@ -44,20 +42,18 @@ impl ChunkIo {
         let bytes = call.send.as_ref().map_or(0, |payload: &Buf| payload.len());
         let may_be_free = bytes <= if retry.attempts() == 0 { MAX_FREE_PAYLOAD } else { SMALL_PAYLOAD };
         let allowance = may_be_free.then(|| self.free_bytes.try_acquire_many(bytes as u32).ok()).flatten();
-        if attempt.has_flow_control {
-            call.timeout = MAX_CALL_TIME.max(call.timeout);
-            if allowance.is_none()
-                && let Some(reply) = Box::pin(self.await_credit(attempt, bytes as u32, retry)).await?
-            {
-                return Ok(reply);
-            }
+        call.timeout = MAX_CALL_TIME.max(call.timeout);
+        if allowance.is_none()
+            && let Some(reply) = Box::pin(self.await_credit(attempt, bytes as u32, retry)).await?
+        {
+            return Ok(reply);
         }
         tokio::select! {
             biased;
             answer = self.net().call(attempt.address, call) => {
                 decode(attempt.what, &answer.map_err(|error| FsError::call(attempt.what, error))?.head)
             }
-            result = self.watch(attempt, bytes > SMALL_PAYLOAD, retry), if attempt.has_flow_control => result,
+            result = self.watch(attempt, bytes > SMALL_PAYLOAD, retry) => result,
         }
     }
 
@@ -70,15 +66,8 @@ impl ChunkIo {
             recv: None,
             timeout: self.call_timeout + MAX_WAIT,
         };
-        match self.net().call(attempt.address, call).await.map_err(|error| FsError::call(attempt.what, error))
-        {
-            Ok(response) => decode(attempt.what, &response.head),
-            // The server was rolled back to an older release, and the routing table does not say so yet.
-            Err(error) if error.kind() == ErrorKind::Unsupported => {
-                Ok(AdmitReply { state: AdmitState::Granted.into(), ..Default::default() })
-            }
-            Err(error) => Err(error),
-        }
+        let response = self.net().call(attempt.address, call).await;
+        decode(attempt.what, &response.map_err(|error| FsError::call(attempt.what, error))?.head)
     }
 
     /// Returns `None` when the payload may be sent, or the answer if an earlier try has delivered it.

@@ -234,7 +234,7 @@ impl Prober {
     }
 }
 
-/// A refusal also proves that the path works. Servers before 0.4.0 refuse every probe, after they have received it.
+/// A refusal also proves that the path works.
 fn is_answer(result: &Result<Response, CallError>) -> bool {
     matches!(result, Ok(_) | Err(CallError::Remote(_) | CallError::TooLarge { .. }))
 }

@@ -4,7 +4,8 @@ use crate::FsError;
 use crate::stats::{Stats, add};
 use firefly_control::{Manager, Session, follow_routing, with_retries};
 use firefly_proto::mgmtd::{ChainInfo, EndedSession, GetRoutingRequest, NodeRole, PublicState, RoutingTable};
-use firefly_types::{ChainId, TargetId};
+use firefly_types::{ChainId, ErrorKind, TargetId, WireError};
+use fs3_core::format;
 use fs3_core::target::is_writable;
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -12,6 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+const OUTDATED_FORMAT: &str = "the cluster's last upgrade is not finalised: run `ff upgrade finish`";
 
 /// A routing table with its look-ups.
 #[derive(Debug, Default)]
@@ -21,8 +24,8 @@ pub struct Routing {
     meta: Vec<String>,
     /// The node of each target.
     owners: HashMap<u32, u32>,
-    /// Nodes that grant credit and run tasks.
-    current: HashSet<u32>,
+    /// Nodes that have reported their host.
+    located: HashSet<u32>,
     /// Chains with too few replicas for writes.
     unwritable: HashSet<ChainId>,
     has_down_chain: bool,
@@ -78,7 +81,7 @@ impl Routing {
             .collect();
         meta.sort();
         let meta = meta.into_iter().map(|(_, _, address)| address).collect();
-        let current = table.nodes.iter().filter(|n| n.location.is_some()).map(|n| n.node_id).collect();
+        let located = table.nodes.iter().filter(|n| n.location.is_some()).map(|n| n.node_id).collect();
         let takes_writes = |chain: &&ChainInfo| {
             let count = |wanted| chain.states().filter(|state| *state == wanted).count();
             let needed = if chain.coding.is_some() { 1 } else { table.min_write_replicas.max(1) };
@@ -88,7 +91,7 @@ impl Routing {
         let unwritable = table.chains.iter().filter(|chain| !takes_writes(chain));
         let unwritable = unwritable.map(|chain| ChainId(chain.chain_id)).collect();
         let has_down_chain = chains.values().any(|chain| chain.serving.is_empty());
-        Self { table, chains, meta, owners: owner, current, unwritable, has_down_chain }
+        Self { table, chains, meta, owners: owner, located, unwritable, has_down_chain }
     }
 
     /// Whether the chain has too few replicas for writes.
@@ -115,9 +118,9 @@ impl Routing {
         self.owners.get(&target.get()).copied().unwrap_or(0)
     }
 
-    /// Whether the target's server runs 0.3.0 or later.
-    pub(crate) fn is_current(&self, target: TargetId) -> bool {
-        self.current.contains(&self.node_of(target))
+    /// Whether the target's server runs tasks. Simulated servers, which report no host, do not.
+    pub(crate) fn runs_tasks(&self, target: TargetId) -> bool {
+        self.located.contains(&self.node_of(target))
     }
 
     /// Version of the table, 0 before the first one arrived.
@@ -161,6 +164,10 @@ impl RoutingCache {
         stop: CancellationToken,
     ) -> Result<Self, FsError> {
         let first = with_retries(|| manager.get_routing(GetRoutingRequest::default())).await;
+        let first = first.and_then(|table| match format::is_outdated(table.format_version) {
+            true => Err(WireError::new(ErrorKind::Unsupported, OUTDATED_FORMAT)),
+            false => Ok(table),
+        });
         let first =
             first.map_err(|error| FsError::Remote { what: "fetching the routing table".into(), error })?;
         add(&stats.routing_updates, 1);

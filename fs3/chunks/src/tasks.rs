@@ -1,4 +1,4 @@
-//! Bulk work that the metadata server hands to storage servers. With servers before 0.3.0 it does the work itself.
+//! Bulk work that the metadata server hands to storage servers.
 
 use crate::FsError;
 use crate::chunk_client::ChunkClient;
@@ -122,7 +122,7 @@ impl ChunkClient {
         routing
             .chain(chain)
             .and_then(|chain| pick(&chain.serving))
-            .is_some_and(|replica| routing.is_current(replica.target))
+            .is_some_and(|replica| routing.runs_tasks(replica.target))
     }
 
     /// Copies one immutable chunk. A chunk that does not exist is left out.
@@ -141,7 +141,6 @@ impl ChunkClient {
                 coded: coded.map(|coded| coded_message(coded)),
             };
             match self.io.change(write, Content::Copy(task)).await {
-                Err(error) if error.kind() == ErrorKind::Unsupported => {}
                 Err(error @ FsError::GaveUp { .. }) => {
                     // The last request must not take effect after the caller has moved on.
                     tokio::time::sleep(COPY_DEADLINE).await;
@@ -288,10 +287,9 @@ impl ChunkClient {
                 StripeRequest { context, chain_version, target_id: target.get(), ..task.clone() }
                     .encode_to_vec()
             };
-            match self.io.ask_tail_within(&what, chain, (method::STRIPE, STRIPE_TIMEOUT), request).await {
-                Err(error) if error.kind() == ErrorKind::Unsupported => {}
-                result => return Ok(decode::<StripeReply>(&what, &result?)?.has_written),
-            }
+            let reply =
+                self.io.ask_tail_within(&what, chain, (method::STRIPE, STRIPE_TIMEOUT), request).await?;
+            return Ok(decode::<StripeReply>(&what, &reply)?.has_written);
         }
         self.run_stripe(&task).await
     }

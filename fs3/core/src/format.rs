@@ -1,7 +1,6 @@
-//! Cluster format versions: which records and messages the servers and clients of a cluster may use.
+//! The cluster format, which says what records the stores of a cluster may hold.
 //!
-//! Servers of different releases can form one cluster. Until `ff upgrade finish` raises the format in the manager's
-//! state, a server stores and sends only what that format's release understands, so that rollback stays possible.
+//! Servers know only [`NEWEST`]. `fs3/mgmtd/src/migrate.rs` raises an older format before they serve.
 
 /// The format of 0.1.0, the first release. Its storage servers report 2, with the same meaning.
 pub const FIRST: u32 = 1;
@@ -16,5 +15,10 @@ pub const THIRD: u32 = 4;
 /// The format of 0.4.0. It adds snapshots, and the scheduler stores the specification of a job array once.
 pub const FOURTH: u32 = 5;
 
-/// The format that servers report, and that `ff upgrade finish` enables. A feature tests for the format that added it.
-pub const NEWEST: u32 = FOURTH;
+/// The format that servers write and report.
+pub const NEWEST: u32 = 5;
+
+/// Whether a manager stores or reports a format that must be raised first. Zero means that a message has no format.
+pub fn is_outdated(format: u32) -> bool {
+    (1..NEWEST).contains(&format)
+}

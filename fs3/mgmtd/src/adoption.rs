@@ -68,8 +68,7 @@ impl ManagerState {
         work: &mut Work,
     ) -> Result<ChainId, String> {
         let UnknownTarget { target, chain, coding } = found;
-        let id = chain
-            .ok_or("it has no label that names its chain, so it has never served under 0.3.0 or later")?;
+        let id = chain.ok_or("it has no label that names its chain")?;
         if self.owners.contains_key(&target) || self.graves.contains_key(&target) {
             return Err(format!("another server has a target with that id; remove its directory on {node}"));
         }

@@ -12,7 +12,6 @@ use fs3_core::placement;
 pub fn first_tables(settings: &MgmtdSettings) -> Result<Tables, MgmtdError> {
     let k = settings.effective_replication();
     let mut tables = Tables {
-        format: fs3_core::format::NEWEST,
         routing_version: RoutingVersion(1),
         next_client: 1,
         next_epoch: 1,

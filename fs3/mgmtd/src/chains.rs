@@ -88,7 +88,8 @@ impl ManagerState {
     fn is_opening(&self, target: TargetId) -> bool {
         let contact = self.owners.get(&target).and_then(|(owner, _)| self.contacts.get(owner));
         contact.is_some_and(|contact| {
-            let is_running = contact.format != 0 && self.now.since(contact.heard) <= self.timing.dead_after();
+            let is_running =
+                contact.has_heartbeat && self.now.since(contact.heard) <= self.timing.dead_after();
             is_running && !contact.targets.contains_key(&target)
         })
     }

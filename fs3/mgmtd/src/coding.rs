@@ -13,7 +13,6 @@ use firefly_control::{Activity, Status, Worker};
 use firefly_types::{ChainId, ChainVersion, ErrorKind, NodeId, TargetId, WireError};
 use fs3_core::chain::{Chain, Member, PublicState};
 use fs3_core::coding::Scheme;
-use fs3_core::format;
 use std::collections::BTreeMap;
 
 /// The erasure-coding group of a chain.
@@ -47,11 +46,6 @@ impl ManagerState {
 
     /// Creates the chains for a scheme unless they exist. Every node gets the same number.
     pub(crate) fn create_groups(&mut self, scheme: Scheme, work: &mut Work) -> Result<String, WireError> {
-        if self.format < format::SECOND {
-            let why = "erasure coding is disabled until the upgrade is finalised, because a manager of an older \
-                 release would place replicated files on these chains; run `ff upgrade finish` first";
-            return Err(WireError::new(ErrorKind::Unsupported, why));
-        }
         let codings = || self.chains.values().filter_map(|entry| entry.coding);
         if codings().any(|coding| coding.scheme == scheme) {
             return Ok(format!("chains for {scheme} already exist"));

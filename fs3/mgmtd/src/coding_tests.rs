@@ -7,7 +7,6 @@ use crate::{MgmtdSettings, bootstrap, wire};
 use firefly_proto::mgmtd::WorkerState;
 use firefly_types::{ChainId, ErrorKind, NodeId, TargetId};
 use fs3_core::chain::{LocalState, PublicState};
-use fs3_core::format;
 use std::collections::BTreeSet;
 
 const ALL: [(u32, u64); 4] = [(3, 1), (4, 1), (5, 1), (6, 1)];
@@ -146,11 +145,4 @@ fn an_erasure_coded_target_is_copied_or_rebuilt() {
         2,
         "the new one is filled before the old one goes"
     );
-}
-
-#[test]
-fn erasure_coding_needs_a_finalised_upgrade() {
-    let mut bench = bench();
-    bench.state.format = format::FIRST;
-    assert_eq!(bench.create_groups("2+1"), Err(ErrorKind::Unsupported));
 }

@@ -10,7 +10,6 @@ use crate::event::{DiskReport, Heartbeat, Write};
 use crate::state::{ManagerState, Work, chains_of};
 use firefly_types::machine::MachineIdentity;
 use firefly_types::{ErrorKind, Nanos, NodeId, WireError};
-use fs3_core::format;
 use std::path::Path;
 use std::time::Duration;
 
@@ -90,14 +89,7 @@ impl ManagerState {
     pub(crate) fn admit_disk(&mut self, beat: &Heartbeat, work: &mut Work) -> Result<(), WireError> {
         let id = beat.node;
         let Some(node) = self.nodes.get(&id) else { return Ok(()) };
-        let Some(report) = &beat.disk else {
-            // An older release does not maintain the label, so the records would become stale.
-            if beat.format < format::THIRD && node.disk.is_some() {
-                self.set_disk(id, None, work);
-                self.forget_progress(id, work);
-            }
-            return Ok(());
-        };
+        let Some(report) = &beat.disk else { return Ok(()) };
         let known = node.disk.as_ref().and_then(|known| known.machine.admit(&report.machine));
         let machine = known.unwrap_or_else(|| report.machine.clone());
         let offered = DiskEntry { id: report.id, mount_point: report.mount_point.clone(), machine };
@@ -112,7 +104,7 @@ impl ManagerState {
             work.note(format!("{id} has a new disk; its targets are resynced from the other replicas"));
         }
         if node.disk.as_ref() != Some(&offered) {
-            self.set_disk(id, Some(offered), work);
+            self.set_disk(id, offered, work);
         }
         self.refused_disks.remove(&id);
         Ok(())
@@ -154,16 +146,15 @@ impl ManagerState {
             );
             return Err(WireError::new(ErrorKind::NotFound, why));
         };
-        self.set_disk(id, Some(disk), work);
+        self.set_disk(id, disk, work);
         work.note(format!("{id}: an operator has accepted another disk"));
         Ok(format!("{id} uses its new disk; `ff status --wait` returns when its targets are resynced"))
     }
 
-    fn set_disk(&mut self, id: NodeId, disk: Option<DiskEntry>, work: &mut Work) {
+    fn set_disk(&mut self, id: NodeId, disk: DiskEntry, work: &mut Work) {
         if let Some(node) = self.nodes.get_mut(&id) {
-            let is_replaced =
-                node.disk.as_ref().zip(disk.as_ref()).is_some_and(|(old, new)| old.id != new.id);
-            node.disk = disk;
+            let is_replaced = node.disk.as_ref().is_some_and(|old| old.id != disk.id);
+            node.disk = Some(disk);
             if is_replaced && node.fault.is_some() {
                 self.set_fault(id, None, work);
             }

@@ -7,7 +7,6 @@ use firefly_types::machine::MachineIdentity;
 use firefly_types::{ChainId, ClientId, ErrorKind, Incarnation, NodeId, SessionEpoch, TargetId, WireError};
 use fs3_core::chain::PublicState::{self, LastSrv, Offline, Serving, Syncing, Waiting};
 use fs3_core::coding::Scheme;
-use fs3_core::format;
 use fs3_core::target::{Watermark, Watermarks};
 use std::collections::BTreeMap;
 
@@ -382,17 +381,6 @@ fn an_operator_moves_a_disk_to_another_machine_with_either_command() {
         lab.start(3, original);
         assert!(lab.beat(3).unwrap_err().message.contains("another machine, new at"));
     }
-}
-
-#[test]
-fn a_server_of_an_earlier_release_drops_the_records() {
-    let mut lab = Lab::new(2);
-    lab.bench.state.format = format::SECOND;
-    let beat = crate::Heartbeat { format: format::SECOND, ..lab.bench.heartbeat(3, 99) };
-    lab.bench.step(Event::Heartbeat(beat)).reply.unwrap();
-    let tables = lab.bench.state.tables();
-    assert_eq!(tables.nodes[&NodeId(3)].disk, None);
-    assert_eq!(tables.chains[&ChainId(1)].replicas.progress.keys().collect::<Vec<_>>(), [&T2]);
 }
 
 #[test]

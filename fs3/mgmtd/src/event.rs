@@ -59,7 +59,7 @@ pub struct TargetStatus {
     pub forwards: (u64, Duration),
 }
 
-/// The condition of a disk, as its server sees it. Servers before 0.3.0 report none of it.
+/// The condition of a disk, as its server sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DiskHealth {
     /// The data directory.
@@ -123,19 +123,17 @@ pub struct Heartbeat {
     pub targets: BTreeMap<TargetId, TargetStatus>,
     /// The routing version that it acts on.
     pub routing_version: RoutingVersion,
-    /// The newest format that its release knows, see [`fs3_core::format`].
-    pub format: u32,
     /// Targets of coded data that have everything again, says a meta server.
     pub refilled: Vec<TargetId>,
-    /// A storage server's data directory; `None` from earlier releases.
+    /// A storage server's data directory; `None` if its disk was too full for a label.
     pub disk: Option<DiskReport>,
     /// Targets in that directory which the routing table does not list.
     pub unknown: Vec<UnknownTarget>,
-    /// Where a storage server's disk is; `None` from servers before 0.3.0.
+    /// Where a storage server's disk is.
     pub location: Option<Location>,
     /// The condition of that disk.
     pub health: DiskHealth,
-    /// Its server's probes of other servers; none from servers before 0.4.0.
+    /// Its server's probes of other servers.
     pub probes: Vec<ProbeReport>,
 }
 
@@ -231,7 +229,7 @@ pub enum Order {
     },
     /// There are to be chains for data that are coded so.
     LayGroups(Scheme),
-    /// Members may store and say what the release before does not know.
+    /// Changes nothing, because [`crate::migrate`] has raised the format already.
     FinishUpgrade,
     /// The data directory that was refused becomes the server's disk.
     AcceptDisk(NodeId),
@@ -260,8 +258,6 @@ pub enum Reply {
         full: Vec<(TargetId, bool)>,
         /// Those that stand aside, since updates do not get through between them and a neighbour.
         aside: Vec<TargetId>,
-        /// What members may store and say.
-        format: u32,
     },
     /// To an order: what is going to happen.
     Accepted(String),
@@ -307,7 +303,7 @@ pub enum Write {
     Key(u64),
     /// What was ordered and takes long.
     Tasks,
-    /// The cluster's format and replication factor.
+    /// The cluster's replication factor.
     Cluster,
 }
 

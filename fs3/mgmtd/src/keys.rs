@@ -5,7 +5,6 @@ use crate::state::{ManagerState, Work};
 use firefly_proto::mgmtd::KeyInfo;
 use firefly_types::key::KeyGrant;
 use firefly_types::{ErrorKind, RoutingVersion, WireError};
-use fs3_core::format;
 
 /// Every routing table lists all keys.
 pub const MAX_KEYS: usize = 16_384;
@@ -85,9 +84,6 @@ impl ManagerState {
         let name = key.name.clone();
         let refuse =
             |kind, cause: &str| Err(WireError::new(kind, format!("cannot create key {name}: {cause}")));
-        if self.format < format::THIRD {
-            return refuse(ErrorKind::Unsupported, "the upgrade is not finalised; run `ff upgrade finish`");
-        }
         let expired = self.keys.values().filter(|key| key.grant.is_expired(unix_s));
         for id in expired.map(|key| key.grant.id).collect::<Vec<_>>() {
             self.remove_key(id, "expired", work);
@@ -193,7 +189,5 @@ mod tests {
         assert_eq!(bench.state.keys.len(), 2);
         create(&mut bench, "c", 0, 10).unwrap();
         assert!(!bench.state.keys.contains_key(&first.id));
-        bench.state.format = format::SECOND;
-        assert_eq!(create(&mut bench, "d", 0, 0), Err(ErrorKind::Unsupported));
     }
 }

@@ -51,6 +51,7 @@ mod growth;
 mod history;
 mod keys;
 mod metrics;
+pub mod migrate;
 mod moves;
 #[cfg(test)]
 mod ops_tests;

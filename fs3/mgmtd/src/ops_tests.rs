@@ -1,14 +1,12 @@
 //! Orders and workers, one by one, without a clock.
 
-use crate::event::{Event, Heartbeat, Order, Reply};
-use crate::state::{ManagerState, Tables};
+use crate::event::{Event, Order, Reply};
+use crate::state::ManagerState;
 use crate::state_tests::{Bench, status};
-use crate::{Cause, MgmtdSettings, bootstrap, persist};
+use crate::{Cause, MgmtdSettings, bootstrap};
 use firefly_proto::mgmtd::{WorkerInfo, WorkerState};
-use firefly_store::Kv;
-use firefly_types::{ChainId, ClusterId, ErrorKind, Incarnation, NodeId, TargetId};
+use firefly_types::{ChainId, ErrorKind, Incarnation, NodeId, TargetId};
 use fs3_core::chain::{LocalState, PublicState};
-use fs3_core::format;
 use std::collections::{BTreeMap, BTreeSet};
 
 const ALL: [(u32, u64); 3] = [(3, 1), (4, 1), (5, 1)];
@@ -506,38 +504,4 @@ fn a_target_that_is_wanted_back_is_not_taken_out_for_having_stopped() {
     broken.targets.insert(from, status(LocalState::Offline, 0));
     bench.step(Event::Heartbeat(broken)).reply.unwrap();
     assert_eq!(bench.states(1), [PublicState::Serving, PublicState::Offline]);
-}
-
-#[tokio::test]
-async fn the_way_back_is_open_until_all_run_this_release_and_somebody_ends_it() {
-    let kv = firefly_store::MemKv::new();
-    let mut bench = Bench::new();
-    let settings = bench.settings.clone();
-    let load = || async {
-        let first = || bootstrap::first_tables(&settings);
-        persist::load_or_create(&kv, ClusterId(1), &settings, first).await.unwrap()
-    };
-    // As the release before has left it.
-    let tables = Tables { format: format::FIRST, ..load().await };
-    bench.state = ManagerState::new(settings.clone(), tables, bench.now);
-    let old = |bench: &Bench, node| Heartbeat { format: 2, ..bench.heartbeat(node, 1) };
-    for node in [3, 4, 5] {
-        let Ok(Reply::Lease { format, .. }) = bench.step(Event::Heartbeat(old(&bench, node))).reply else {
-            panic!()
-        };
-        assert_eq!(format, format::FIRST);
-    }
-    assert_eq!(bench.order(Order::FinishUpgrade), Err(ErrorKind::Unavailable));
-    for node in [3, 4, 5] {
-        bench.beat(node, 2);
-    }
-    let decisions = bench.step(Event::Order(Order::FinishUpgrade));
-    assert!(decisions.reply.is_ok() && decisions.publishes);
-    let mut txn = kv.begin();
-    persist::write(&bench.state, &decisions.writes, &mut txn).unwrap();
-    txn.commit().await.unwrap();
-    assert_eq!(load().await.format, format::NEWEST);
-    let late =
-        bench.step(Event::Heartbeat(Heartbeat { incarnation: Incarnation(3), ..old(&bench, 3) })).reply;
-    assert_eq!(late.unwrap_err().kind, ErrorKind::Unsupported);
 }

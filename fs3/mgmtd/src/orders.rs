@@ -5,7 +5,6 @@ use crate::moves::Cause;
 use crate::planner::Planner;
 use crate::state::{ChainEntry, ManagerState, NodeEntry, Work};
 use firefly_types::{ErrorKind, NodeId, TargetId, WireError};
-use fs3_core::format;
 
 /// Bytes that a scrub reads per second and node unless told otherwise: a few percent of an SSD.
 const SCRUB_RATE: u64 = 64 << 20;
@@ -60,7 +59,7 @@ impl ManagerState {
             Order::LayGroups(scheme) => self.create_groups(scheme, work),
             Order::SetReplication(replicas) => self.set_replication(replicas, work),
             Order::ResumeDisk(id) => self.resume_disk(id, work),
-            Order::FinishUpgrade => self.finish_upgrade(work),
+            Order::FinishUpgrade => Ok("the upgrade is already finalised".into()),
             Order::AcceptDisk(id) => self.accept_disk(id, work),
             Order::Promote(target) => self.promote(target, work),
             Order::Adopt(target) => self.adopt_target(target, work),
@@ -83,32 +82,6 @@ impl ManagerState {
                 ))
             }
         }
-    }
-
-    fn finish_upgrade(&mut self, work: &mut Work) -> Result<String, WireError> {
-        if self.format == format::NEWEST {
-            return Ok("the upgrade is already finalised".into());
-        }
-        let is_old = |(id, node): &(&NodeId, &NodeEntry)| {
-            node.alive && self.contacts.get(id).is_none_or(|contact| contact.format < format::NEWEST)
-        };
-        let old: Vec<String> = self.nodes.iter().filter(is_old).map(|(id, _)| id.to_string()).collect();
-        if !old.is_empty() {
-            return refuse(
-                ErrorKind::Unavailable,
-                format!(
-                    "cannot finalise the upgrade: {} still run an older release; upgrade them first",
-                    old.join(", ")
-                ),
-            );
-        }
-        self.format = format::NEWEST;
-        work.writes.insert(Write::Cluster);
-        work.publishes = true;
-        work.note("the upgrade is finalised: the cluster uses the newest formats".into());
-        Ok("the upgrade is finalised: the cluster uses the newest formats, and older releases can no \
-             longer open it"
-            .into())
     }
 
     fn add_node(&mut self, id: NodeId, work: &mut Work) -> Result<String, WireError> {

@@ -482,11 +482,7 @@ pub fn write(state: &ManagerState, writes: &[Write], txn: &mut Txn) -> Result<()
             }
             Write::Cluster => {
                 if let Some(found) = cluster_record(txn)? {
-                    let mut record = ClusterRecord {
-                        format: state.format,
-                        replication: state.replication,
-                        ..found.clone()
-                    };
+                    let mut record = ClusterRecord { replication: state.replication, ..found.clone() };
                     if record.replication != found.replication {
                         record.configured_replication = found.configured_replication();
                     }
@@ -519,6 +515,21 @@ fn cluster_record(txn: &mut Txn) -> Result<Option<ClusterRecord>, MgmtdError> {
     txn.get(CLUSTER)?.map(|bytes| decode("cluster record", &bytes)).transpose()
 }
 
+/// The stored format, if the store belongs to `cluster`.
+pub(crate) fn stored_format(txn: &mut Txn, cluster: ClusterId) -> Result<Option<u32>, MgmtdError> {
+    Ok(cluster_record(txn)?.filter(|found| found.cluster == cluster.to_string()).map(|found| found.format))
+}
+
+/// Stores a format, with the next routing version so that running servers and mounts learn it.
+pub(crate) fn set_format(txn: &mut Txn, format: u32) -> Result<(), MgmtdError> {
+    let cluster = ClusterRecord { format, ..cluster_record(txn)?.unwrap_or_default() };
+    let mut counters = counters(txn)?.unwrap_or_default();
+    counters.routing_version += 1;
+    txn.put(CLUSTER, &cluster.encode_to_vec());
+    txn.put(COUNTERS, &counters.encode_to_vec());
+    Ok(())
+}
+
 fn put_chain(txn: &mut Txn, id: ChainId, entry: &ChainEntry, node_of: impl Fn(TargetId) -> NodeId) {
     txn.put(&key(CHAIN, &id.0.to_be_bytes()), &ChainRecord::new(entry, node_of).encode_to_vec());
 }
@@ -547,8 +558,7 @@ pub async fn load_or_create(
     match cluster_record(&mut txn)? {
         Some(found) => {
             check_fit(&found, &wanted, settings)?;
-            let mut tables =
-                Tables { replication: found.replication, format: found.format, ..load(&mut txn)? };
+            let mut tables = Tables { replication: found.replication, ..load(&mut txn)? };
             if let Some(configured) = settings.replication {
                 apply_replication(configured, found, &mut tables, txn).await?;
             }
@@ -621,18 +631,17 @@ fn check_fit(
     wanted: &ClusterRecord,
     settings: &MgmtdSettings,
 ) -> Result<(), MgmtdError> {
-    if ![format::FIRST, format::SECOND, format::THIRD, format::NEWEST].contains(&found.format) {
-        return Err(MgmtdError::Mismatch(format!(
-            "the manager's state has format {}, and this release reads {} to {}: start the newer release that wrote it",
-            found.format,
-            format::FIRST,
-            format::NEWEST
-        )));
-    }
     if found.cluster != wanted.cluster {
         return Err(MgmtdError::Mismatch(format!(
             "the manager's data directory belongs to cluster {}, but this process to {}: check --state",
             found.cluster, wanted.cluster
+        )));
+    }
+    if found.format != format::NEWEST {
+        return Err(MgmtdError::Mismatch(format!(
+            "the manager's state has format {}, and this release reads {}: start the newer release that wrote it",
+            found.format,
+            format::NEWEST
         )));
     }
     let differs = |name, found: &dyn std::fmt::Debug, wanted: &dyn std::fmt::Debug| {
@@ -654,7 +663,7 @@ fn counters(txn: &mut Txn) -> Result<Option<CountersRecord>, MgmtdError> {
     txn.get(COUNTERS)?.map(|bytes| decode("counters", &bytes)).transpose()
 }
 
-fn load(txn: &mut Txn) -> Result<Tables, MgmtdError> {
+pub(crate) fn load(txn: &mut Txn) -> Result<Tables, MgmtdError> {
     let corrupt = |what: String| MgmtdError::Corrupt(what);
     let counters = counters(txn)?.ok_or_else(|| corrupt("the counters are missing".into()))?;
     let mut tables = Tables {

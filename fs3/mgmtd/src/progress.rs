@@ -8,8 +8,7 @@
 //! * **Peers.** The last heartbeat may be older than the last write. So replicas that restart a chain together are also
 //!   compared with each other, by [`fs3_core::target::Watermarks`].
 //!
-//! The records are part of the chain's record. An older manager drops them whenever it changes the chain, so they are
-//! never stale after a rollback of the release.
+//! The records are part of the chain's record.
 
 use crate::event::{DiskReport, Role, Write};
 use crate::state::{ChainEntry, ManagerState, Plant, Work, chains_of};
@@ -101,11 +100,10 @@ impl ManagerState {
         }
     }
 
-    /// See [`crate::MgmtdSettings::write_during_resync`]. Older servers and managers do not know it.
+    /// See [`crate::MgmtdSettings::write_during_resync`].
     pub fn writes_during_resync(&self) -> bool {
         // Two hosts have no third replica, so writes would wait for every rebuild.
-        let is_wanted = self.settings.write_during_resync.unwrap_or_else(|| !self.has_three_hosts());
-        is_wanted && self.format >= fs3_core::format::THIRD
+        self.settings.write_during_resync.unwrap_or_else(|| !self.has_three_hosts())
     }
 
     /// Hosts that are down count too.
@@ -201,17 +199,6 @@ impl ManagerState {
             self.stores_progress_at =
                 self.now.after(crate::config::ms(STORE_HEARTBEATS * self.timing.heartbeat_ms));
             work.writes.extend(std::mem::take(&mut self.unstored_progress).into_iter().map(Write::Progress));
-        }
-    }
-
-    /// Drops the records of the node's targets.
-    pub(crate) fn forget_progress(&mut self, node: NodeId, work: &mut Work) {
-        for (target, (_, id)) in self.owners.iter().filter(|(_, (owner, _))| *owner == node) {
-            if let Some(entry) = self.chains.get_mut(id) {
-                entry.replicas.progress.remove(target);
-                entry.replicas.standbys.retain(|standby| standby != target);
-                work.writes.insert(Write::Chain(*id));
-            }
         }
     }
 

@@ -9,7 +9,6 @@ use crate::workers::ManagerWorker;
 use firefly_control::{Activity, Status, Worker};
 use firefly_types::{ChainId, ErrorKind, TargetId, WireError};
 use fs3_core::chain::PublicState;
-use fs3_core::format;
 use fs3_core::placement::MAX_REPLICAS;
 
 impl Tables {
@@ -23,9 +22,7 @@ impl Tables {
         let disks = self.nodes.values().filter(|node| node.role == Role::Storage && !node.draining).count();
         let replicated = self.chains.values().filter(|entry| entry.coding.is_none()).count();
         let targets = replicated * wanted as usize + (self.chains.len() - replicated);
-        let why = if self.format < format::THIRD {
-            "older releases cannot change it; run `ff upgrade finish` first".to_owned()
-        } else if !(1..=disks.min(MAX_REPLICAS)).contains(&(wanted as usize)) {
+        let why = if !(1..=disks.min(MAX_REPLICAS)).contains(&(wanted as usize)) {
             format!("the cluster has {disks} disks; choose 1 to {}", disks.min(MAX_REPLICAS))
         } else if wanted > self.replication && targets as u64 >= crate::MAX_TARGETS {
             format!(

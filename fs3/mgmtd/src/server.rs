@@ -9,10 +9,10 @@ use crate::history::History;
 use crate::keys::{KeyEntry, KeyRequest};
 use crate::probe_log::ClientOrigin;
 use crate::state::ManagerState;
-use crate::{MgmtdConfig, MgmtdError, bootstrap, metrics, persist, wire};
+use crate::{MgmtdConfig, MgmtdError, bootstrap, metrics, migrate, persist, wire};
 use firefly_control::{
-    CheckToken, Directory, Sender, TargetReports, Timed, check_key, cluster_space, directory, issue_key,
-    process, unix_seconds,
+    CheckToken, Directory, Sender, TargetReports, Timed, check_key, cluster_space, directory,
+    is_old_heartbeat, issue_key, process, unix_seconds,
 };
 use firefly_metrics::names;
 use firefly_proto::methods::MANAGER;
@@ -24,8 +24,9 @@ use firefly_proto::store::Server;
 use firefly_store::{Kv, Store, StoreError, StoreOptions};
 use firefly_types::key::KeyGrant;
 use firefly_types::{
-    ClientId, ClusterSecret, ErrorKind, Incarnation, Nanos, NodeId, RoutingVersion, WireError, lock,
+    ClientId, ClusterSecret, ErrorKind, Incarnation, Nanos, NodeId, RoutingVersion, WireError, lock, protocol,
 };
+use fs3_core::format;
 use futures::future::BoxFuture;
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,6 +90,7 @@ pub async fn serve_on(
 ) -> Result<Running, MgmtdError> {
     let MgmtdConfig { listen, identity, settings, .. } = config;
     settings.check()?;
+    migrate::raise_stored(&*store, &identity).await?;
     let tables =
         persist::load_or_create(&*store, identity.cluster, &settings, || bootstrap::first_tables(&settings))
             .await?;
@@ -542,6 +544,12 @@ impl Manager for Service {
         if request.extensions().get::<KeyGrant>().is_some() {
             return Err(Status::permission_denied("a server needs the cluster secret, not an access key"));
         }
+        if request.get_ref().format_version < format::NEWEST
+            || is_old_heartbeat(request.metadata(), request.get_ref())
+        {
+            let refusal = protocol::refusal(NodeId(request.get_ref().node_id));
+            return Err(to_status(&WireError::new(ErrorKind::Unsupported, refusal)));
+        }
         let mut request = request.into_inner();
         lock(&self.targets)
             .entry(request.node_id)
@@ -560,20 +568,18 @@ impl Manager for Service {
         }
         lock(&self.reports).insert(key.0, (Instant::now(), report, clock_offset_ms));
         match reply {
-            Reply::Lease { routing_version, lease, full, aside, format } => {
-                Ok(Response::new(pb::HeartbeatReply {
-                    routing_version: routing_version.0,
-                    lease_ms: lease.as_millis() as u32,
-                    interval_ms: self.interval_ms,
-                    cluster_format_version: format,
-                    targets_version,
-                    full: full
-                        .into_iter()
-                        .map(|(t, gives_way)| pb::FullTarget { target_id: t.0, gives_way })
-                        .collect(),
-                    aside: aside.into_iter().map(|t| t.0).collect(),
-                }))
-            }
+            Reply::Lease { routing_version, lease, full, aside } => Ok(Response::new(pb::HeartbeatReply {
+                routing_version: routing_version.0,
+                lease_ms: lease.as_millis() as u32,
+                interval_ms: self.interval_ms,
+                cluster_format_version: format::NEWEST,
+                targets_version,
+                full: full
+                    .into_iter()
+                    .map(|(t, gives_way)| pb::FullTarget { target_id: t.0, gives_way })
+                    .collect(),
+                aside: aside.into_iter().map(|t| t.0).collect(),
+            })),
             other => Err(unexpected(&other)),
         }
     }

@@ -3,7 +3,7 @@
 //! chain goes on as after any failure.
 //!
 //! It is the one that does not serve yet; else the one whose server `reachability` blames. If it blames neither, the
-//! successor's disk hangs, or the servers are older than 0.4.0 and send no probes. Then it is the one with stalls
+//! successor's disk hangs. Then it is the one with stalls
 //! with more servers, and of equals the successor.
 
 use crate::event::TargetStatus;

@@ -24,7 +24,6 @@ use firefly_types::{
     WireError,
 };
 use fs3_core::chain::{Chain, PublicState, Report, next_chain};
-use fs3_core::format;
 use fs3_core::target::EndedSessions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -77,7 +76,7 @@ pub struct NodeEntry {
     pub draining: bool,
     /// A storage server's accepted data directory.
     pub disk: Option<DiskEntry>,
-    /// Where that disk is; `None` for servers before 0.3.0.
+    /// Where that disk is.
     pub location: Option<Location>,
     /// Why that disk is out of service.
     pub fault: Option<Fault>,
@@ -125,7 +124,7 @@ pub(crate) struct Contact {
     pub(crate) incarnation: Incarnation,
     pub(crate) heard: Nanos,
     /// False while `heard` is only the manager's start.
-    has_heartbeat: bool,
+    pub(crate) has_heartbeat: bool,
     /// Grace given since then for the manager's own pauses, and how many those were.
     grace: Duration,
     pauses: u32,
@@ -135,8 +134,6 @@ pub(crate) struct Contact {
     fence: RoutingVersion,
     /// The routing version that it acts on.
     acts_on: RoutingVersion,
-    /// The newest format that its release knows; 0: it has not been heard.
-    pub(crate) format: u32,
     /// Its data directory, and the targets there that the routing table does not list.
     pub(crate) disk: Option<DiskReport>,
     pub(crate) unknown: Vec<UnknownTarget>,
@@ -186,8 +183,6 @@ pub struct Tables {
     pub keys: BTreeMap<u64, KeyEntry>,
     /// What operators have ordered.
     pub tasks: Tasks,
-    /// What members may store and say, see [`fs3_core::format`].
-    pub format: u32,
 }
 
 /// Planted bugs, so that the simulator can prove that its checkers see them. Never set in a server.
@@ -249,7 +244,6 @@ pub struct ManagerState {
     pub(crate) graves: BTreeMap<TargetId, (NodeId, RoutingVersion)>,
     pub(crate) keys: BTreeMap<u64, KeyEntry>,
     pub(crate) tasks: Tasks,
-    pub(crate) format: u32,
     /// Chains in which a target takes another's place.
     pub(crate) moving: BTreeSet<ChainId>,
     /// Since when targets are out, as far as this manager knows: after a restart they get their time
@@ -342,7 +336,6 @@ impl ManagerState {
             replication: tables.replication,
             keys: tables.keys,
             tasks: tables.tasks,
-            format: tables.format,
             full_since: BTreeMap::new(),
             stalls: BTreeMap::new(),
             reunions: BTreeMap::new(),
@@ -412,7 +405,6 @@ impl ManagerState {
             graves: self.graves.iter().map(|(t, (n, _))| (*t, *n)).collect(),
             keys: self.keys.clone(),
             tasks: self.tasks,
-            format: self.format,
         }
     }
 
@@ -560,12 +552,6 @@ impl ManagerState {
                 format!("the cluster is limited to {MAX_META_NODES} metadata servers"),
             );
         }
-        if self.format > format::FIRST && beat.format < self.format {
-            return refuse(
-                ErrorKind::Unsupported,
-                format!("{id} runs a release that cannot read this cluster's formats: upgrade it"),
-            );
-        }
         self.refuse_copy(&beat, work)?;
         // What was taken out may still be spoken of by a node that has not read so.
         let graves = &self.graves;
@@ -633,7 +619,6 @@ impl ManagerState {
         let refilled = std::mem::take(&mut beat.refilled);
         (contact.heard, contact.has_heartbeat) = (now, true);
         contact.acts_on = beat.routing_version;
-        contact.format = beat.format;
         // A heartbeat from before the label listed this start may arrive after a later one.
         let lists_start = |disk: &DiskReport| disk.starts.last() == Some(&beat.incarnation);
         if !contact.disk.as_ref().is_some_and(lists_start) {
@@ -803,7 +788,6 @@ impl ManagerState {
                 lease: if leased.is_some() { self.timing.lease() } else { Duration::ZERO },
                 full: self.judge_full(id),
                 aside: self.judge_stalls(id),
-                format: self.format,
             },
         });
         Decisions {

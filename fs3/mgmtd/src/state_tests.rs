@@ -8,7 +8,6 @@ use firefly_types::{
     RoutingVersion, SessionEpoch, TargetId,
 };
 use fs3_core::chain::{LocalState, PublicState};
-use fs3_core::format;
 use std::time::Duration;
 
 pub(crate) struct Bench {
@@ -75,7 +74,6 @@ impl Bench {
                 })
                 .collect(),
             routing_version: self.state.routing_version(),
-            format: format::NEWEST,
             refilled: Vec::new(),
             disk: None,
             unknown: Vec::new(),

@@ -107,7 +107,6 @@ pub(crate) fn heartbeat(request: pb::HeartbeatRequest) -> Result<Event, WireErro
         address: request.address,
         targets,
         routing_version: RoutingVersion(request.routing_version),
-        format: request.format_version,
         refilled: request.refilled.into_iter().take(MAX_TARGETS).map(TargetId).collect(),
         disk: request.disk.map(disk).transpose()?,
         unknown: request.unknown_targets.iter().take(MAX_TARGETS).filter_map(unknown_target).collect(),
@@ -338,7 +337,7 @@ pub fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTable {
         incarnation: node.incarnation.0,
         silent_ms: state.heard_of(*id, now).map_or(0, |d| d.as_millis() as u64),
         draining: node.draining,
-        format_version: state.contacts.get(id).map_or(0, |contact| contact.format),
+        format_version: fs3_core::format::NEWEST,
         data_dir_id: node.disk.as_ref().map_or(0, |disk| disk.id),
         location: node.location.clone(),
         path: state.contacts.get(id).map(|contact| contact.health.path.clone()).unwrap_or_default(),
@@ -440,7 +439,7 @@ pub fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTable {
             .iter()
             .map(|(client, epoch)| pb::EndedSession { client_id: client.0, session_epoch: epoch.0 })
             .collect(),
-        format_version: state.format,
+        format_version: fs3_core::format::NEWEST,
         write_during_resync: state.writes_during_resync(),
         rollback_window_ms: state.rollback_window_ms(),
         delta: None,

@@ -13,7 +13,6 @@ use firefly_control::{Activity, Status, Worker, worker_info};
 use firefly_proto::mgmtd::WorkerInfo;
 use firefly_types::{ByteSize, ChainId, NodeId, TargetId};
 use fs3_core::chain::{PublicState, rotate_chain};
-use fs3_core::format;
 use fs3_core::target::Resync;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -182,7 +181,6 @@ impl Rebuild {
         let is_unreachable = state.fault_of(target) == Some(FaultKind::Unreachable);
         let detection = if is_unreachable { 2 * state.timing.lease() } else { Duration::ZERO };
         state.now.since(*since) + detection >= crate::config::ms(state.timing.early_rebuild_ms)
-            && state.format >= format::THIRD
             && !state.is_writable(*id)
             && head
                 .and_then(|head| state.current_status(head))
@@ -236,8 +234,7 @@ impl ManagerWorker for Rebuild {
             Self::lost(state).into_iter().filter(|(_, is_due)| *is_due).map(|(t, _)| t).collect();
         for target in due.iter().copied() {
             let out = state.out_since.get(&target).map_or(Duration::ZERO, |since| state.now.since(*since));
-            let is_early =
-                out < crate::config::ms(state.timing.rebuild_after_ms) && state.format >= format::THIRD;
+            let is_early = out < crate::config::ms(state.timing.rebuild_after_ms);
             let destination = planner.destination(target, true);
             if destination.is_err() && Self::blocks_writers(state, target) {
                 Self::forget_failed_moves(state, target);

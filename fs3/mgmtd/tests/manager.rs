@@ -295,7 +295,7 @@ async fn strangers_and_nonsense_are_refused() {
     let foreign = TargetReport { target_id: 2, state: LocalState::Online as i32, ..Default::default() };
     let bad = HeartbeatRequest { targets: vec![foreign], ..good.clone() };
     assert_eq!(kind(member.heartbeat(bad).await), ErrorKind::InvalidArgument);
-    let bad = HeartbeatRequest { format_version: fs3_core::format::FIRST, ..good.clone() };
+    let bad = HeartbeatRequest { format_version: fs3_core::format::NEWEST - 1, ..good.clone() };
     assert_eq!(kind(member.heartbeat(bad).await), ErrorKind::Unsupported);
     member.heartbeat(good).await.unwrap();
 

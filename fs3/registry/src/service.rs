@@ -14,7 +14,6 @@ use firefly_proto::status::to_status;
 use firefly_store::Store;
 use firefly_types::key::KeyGrant;
 use firefly_types::{ClusterSecret, NodeId};
-use fs3_core::format;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -61,16 +60,6 @@ impl Service {
         self.tokens.check(request.metadata())
     }
 
-    /// After a rollback, release 0.3.0 would ignore the registry.
-    async fn require_format(&self) -> Result<(), Status> {
-        if self.cluster.table().await?.format_version < format::FOURTH {
-            return Err(Status::failed_precondition(
-                "the upgrade is not finalised: run `ff upgrade finish` (no rollback after that)",
-            ));
-        }
-        Ok(())
-    }
-
     /// Runs a step to its end, even if the caller is killed.
     async fn progress(
         &self,
@@ -91,7 +80,6 @@ fn without_hash(invitation: Invitation) -> Invitation {
 impl RegistryService for Service {
     async fn create(&self, request: Request<CreateRequest>) -> Result<Response<Admission>, Status> {
         self.tokens.check(request.metadata())?;
-        self.require_format().await?;
         let CreateRequest { settings, candidate } = request.into_inner();
         let (settings, candidate) = (settings.unwrap_or_default(), candidate.unwrap_or_default());
         self.cluster.decide(false, |registry| registry.create(&settings, &candidate)).await.map(Response::new)
@@ -99,7 +87,6 @@ impl RegistryService for Service {
 
     async fn invite(&self, request: Request<InviteRequest>) -> Result<Response<InviteReply>, Status> {
         self.tokens.check(request.metadata())?;
-        self.require_format().await?;
         self.cluster.survey().await?;
         let invited = self.cluster.decide(false, |registry| {
             let invitation = without_hash(registry.invite(request.get_ref(), unix_seconds())?);

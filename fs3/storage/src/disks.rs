@@ -58,11 +58,7 @@ pub(crate) struct Opened {
 }
 
 pub(crate) fn open(server: &Server, disk: &DiskConfig) -> io::Result<Opened> {
-    let label = match DataDir::open(&disk.data_dir, server.shared.config.identity.cluster, disk.node_id) {
-        // A full disk of an earlier release must still serve reads and removals. It is labelled at a later start.
-        Err(error) if is_full(&error) => None,
-        opened => Some(opened?),
-    };
+    let label = crate::migrate::label(&disk.data_dir, server.shared.config.identity.cluster, disk.node_id)?;
     Ok(Opened { label, incarnation: next_incarnation(&disk.data_dir)? })
 }
 

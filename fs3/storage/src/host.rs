@@ -793,7 +793,7 @@ impl<D: Disk + 'static> Host<D> {
     }
 }
 
-/// Returns when the target does not confirm that it makes progress. Servers before 0.3.0 never do.
+/// Returns when the target does not confirm that it makes progress.
 async fn until_stalled(client: &Client, peer: &str, target: TargetId) {
     loop {
         tokio::time::sleep(FORWARD_TIMEOUT).await;

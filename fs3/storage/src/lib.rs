@@ -33,6 +33,7 @@ mod manager;
 mod map;
 mod meter;
 mod metrics;
+mod migrate;
 mod node;
 mod planted;
 mod removal;

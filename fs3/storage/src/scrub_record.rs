@@ -18,7 +18,7 @@ pub(crate) struct Progress {
     pub(crate) repaired: u64,
     /// When this pass began, in seconds since 1970.
     pub(crate) started: u64,
-    /// When the last pass ended, or else when the target was first seen. 0 in a record of 0.5.0.
+    /// When the last pass ended, or else when the target was first seen. 0 if it is unknown.
     pub(crate) completed: u64,
 }
 
@@ -58,14 +58,12 @@ impl Record {
     fn parse(text: &str) -> Option<Self> {
         let numbers =
             |line: &str| line.split(' ').map(|word| word.parse().ok()).collect::<Option<Vec<u64>>>();
+        let text = crate::migrate::scrub_record(text);
         let mut lines = text.lines().map(numbers);
         let first = lines.next()??;
         let (&[pass, done, chunks, total, bytes, repaired, _], rest) = first.split_first_chunk()?;
         let after = if rest.is_empty() { None } else { Some(parse_chunk(rest)?) };
-        let [started, completed] = match lines.next() {
-            Some(times) => <[u64; 2]>::try_from(times?).ok()?,
-            None => [0, 0],
-        };
+        let [started, completed] = <[u64; 2]>::try_from(lines.next()??).ok()?;
         let done = done == 1;
         Some(Self {
             progress: Progress { pass, done, after, chunks, total, bytes, repaired, started, completed },

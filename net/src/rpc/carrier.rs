@@ -1,19 +1,18 @@
 //! Which carrier a connection uses, agreed for each connection after both sides have proven
 //! themselves: until then no verbs object is made, so a stranger costs a socket and nothing else.
 //!
-//! A client that wants a rail says so in its hello. A server that knows this negotiation answers
-//! with one byte and the frames of `verbs::negotiate` follow; an older one, or one without RDMA,
-//! answers [`USE_TCP`]. Nothing offered, nothing asked: an older client hears nothing new.
+//! A client that wants a rail says so in its hello. The server answers with one byte and the frames of
+//! `verbs::negotiate` follow; one without RDMA answers [`USE_TCP`].
 //!
 //! A client whose server is on the same machine offers to share its payload memory ([`local`]): the
 //! server answers [`USE_LOCAL`] with the name of a Unix socket and a token, the client hands its memory
-//! over there with the token, and says on the stream whether it did. An older server answers `USE_TCP`.
+//! over there with the token, and says on the stream whether it did.
 //!
 //! A connection that stays on TCP continues with TLS, if the handshake has decided so.
 //!
 //! RDMA is used only after a full-size packet has made its way over the queue pair and back. After a
-//! failure, the server continues with TCP on the same connection, which clients up to 0.4.0 use. Later
-//! clients close it, because they have a TCP connection already. A server whose options say `tcp`
+//! failure, the server continues with TCP on the same connection. The
+//! client closes it, because it has a TCP connection already. A server whose options say `tcp`
 //! refuses rails, any other takes what the client can use.
 
 use super::lanes::Class;
@@ -21,7 +20,7 @@ use super::port_balance::{Assignment, Caller, PortBalance, candidates};
 use super::{HandshakeError, ended, near};
 use crate::error::LinkError;
 use crate::fabric::{Fabric, Transport};
-use crate::handshake::{Agreed, VERSION_FULL_PROBE};
+use crate::handshake::Agreed;
 use crate::link::tls::Tls;
 use crate::link::verbs::{Draft, PROBE_TIME};
 use crate::link::{LinkOptions, local, tcp, tls, verbs};
@@ -41,8 +40,7 @@ use tokio::net::TcpStream;
 const OFFER_RDMA: u8 = 2;
 /// The client shares its payload memory with a server on its machine.
 const OFFER_LOCAL: u8 = 4;
-/// The hello's second byte: the client accepts a [`Frame::Trial`], and the connection has this class.
-/// Clients of 0.3.0 send 0, and servers of 0.3.0 ignore the byte.
+/// The hello's second byte: the class of the connection, by which the server proposes a [`Frame::Trial`].
 const TRIAL_SMALL: u8 = 1;
 const TRIAL_BULK: u8 = 2;
 /// It allows one retransmission. It is short, because a failure only costs balance.
@@ -208,10 +206,7 @@ impl Carriers {
         };
         let caller =
             Caller { host: at.0, class: if trial == TRIAL_SMALL { Class::Small } else { Class::Bulk } };
-        let candidates = match trial {
-            0 => Vec::new(),
-            _ => candidates(&offer, &self.fabric.active_rails(at.1), at),
-        };
+        let candidates = candidates(&offer, &self.fabric.active_rails(at.1), at);
         let mut assignment = self.balance.assign(caller, default.number, &candidates);
         let proposed =
             candidates.iter().find(|rail| rail.number == assignment.port && rail.number != default.number);
@@ -324,7 +319,7 @@ impl Plan {
     /// [`HandshakeError::Rail`] if this rail does not reach the peer.
     pub(super) async fn dial(
         self,
-        Agreed { version, tls_key, .. }: &Agreed,
+        Agreed { tls_key, .. }: &Agreed,
         mut stream: TcpStream,
         options: LinkOptions,
     ) -> Result<Link, HandshakeError> {
@@ -342,7 +337,7 @@ impl Plan {
             return Ok(Link::Local(local::client(near, options)));
         }
         let Some((number, rail)) = &self.rail else { return Ok(Link::Tcp(tcp::split(stream, options))) };
-        match dial_rail(*number, rail, *version, &mut stream, &options).await? {
+        match dial_rail(*number, rail, &mut stream, &options).await? {
             Ok(draft) => Ok(Link::Verbs(draft.finish(stream), None)),
             Err(reason) => Err(HandshakeError::Rail { device: rail.name(), reason }),
         }
@@ -357,13 +352,12 @@ pub(super) fn is_same_machine(stream: &TcpStream) -> bool {
 async fn dial_rail(
     number: usize,
     rail: &Arc<Rail>,
-    version: u16,
     stream: &mut TcpStream,
     options: &LinkOptions,
 ) -> Result<Result<Draft, String>, HandshakeError> {
     match stream.read_u8().await.map_err(ended)? {
         NEGOTIATE => {}
-        USE_TCP => return Ok(Err("the server has no RDMA, or is older than this client".into())),
+        USE_TCP => return Ok(Err("the server has no RDMA".into())),
         _ => return Err(HandshakeError::Malformed("the server chose a transport that was not offered")),
     }
     let local = stream.local_addr().map_err(ended)?.ip();
@@ -374,7 +368,7 @@ async fn dial_rail(
     write_frame(stream, &Frame::Offer(rail.place())).await?;
     let mut frame = read_frame(stream).await?;
     if let Frame::Trial(peer) = &frame {
-        match connect_to(peer, &rail, version, TRIAL_PROBE_TIMEOUT, stream, options).await? {
+        match connect_to(peer, &rail, TRIAL_PROBE_TIMEOUT, stream, options).await? {
             Ok(draft) => return Ok(Ok(draft)),
             Err(why) => {
                 tracing::debug!(%why, "cannot use the proposed port of a server; using its default port")
@@ -383,7 +377,7 @@ async fn dial_rail(
         frame = read_frame(stream).await?;
     }
     match frame {
-        Frame::Accept(peer) => connect_to(&peer, &rail, version, PROBE_TIME, stream, options).await,
+        Frame::Accept(peer) => connect_to(&peer, &rail, PROBE_TIME, stream, options).await,
         Frame::Refuse(why) => Ok(Err(why)),
         other => Err(malformed(other.unexpected("Accept"))),
     }
@@ -393,7 +387,6 @@ async fn dial_rail(
 async fn connect_to(
     peer: &End,
     rail: &ActiveRail,
-    version: u16,
     probe_timeout: Duration,
     stream: &mut TcpStream,
     options: &LinkOptions,
@@ -408,7 +401,7 @@ async fn connect_to(
         Frame::Refuse(why) => return Ok(Err(why)),
         other => return Err(malformed(other.unexpected("Ready"))),
     }
-    if let Err(e) = draft.probe(probe_timeout, version >= VERSION_FULL_PROBE).await {
+    if let Err(e) = draft.probe(probe_timeout).await {
         let why = format!("{} cannot reach the server's {}: {e}", rail.rail.name(), peer.place.name);
         return refuse(stream, why).await;
     }

@@ -186,18 +186,20 @@ async fn a_real_path_that_loses_large_packets_is_not_used() {
     server.stop().await;
 }
 
-/// A server of 0.4.0 rejects a full-size probe. This is also the control of that probe: the small one misses the fault.
 #[tokio::test]
-async fn a_server_of_0_4_0_gets_only_the_small_probe() {
+async fn a_path_that_carries_only_small_packets_fails_the_probe() {
     use crate::verbs::null::{Adapter, Settings};
     let server = server("127.0.0.1:0".parse().unwrap(), TestService::new(), Adapter::new(1).fabric());
-    let adapter = Adapter::new(1);
-    adapter.configure(Settings { max_packet_bytes: Some(16), ..Settings::default() });
-    let (fabric, options) = (adapter.fabric(), LinkOptions::of_tests());
-    for (version, passes) in [(handshake::VERSION_SCATTER, true), (VERSION_FULL_PROBE, false)] {
+    for (max_packet_bytes, passes) in [(None, true), (Some(16), false)] {
+        let adapter = Adapter::new(1);
+        adapter.configure(Settings { max_packet_bytes, ..Settings::default() });
+        let (fabric, options) = (adapter.fabric(), LinkOptions::of_tests());
         let mut stream = member(server.addr, 1, OFFER_RDMA).await.unwrap();
-        let dialled = dial_rail(0, &fabric.rails()[0], version, &mut stream, &options).await;
-        assert_eq!(dialled.unwrap().is_ok(), passes);
+        let dialled = dial_rail(0, &fabric.rails()[0], &mut stream, &options).await.unwrap();
+        assert_eq!(
+            dialled.err().map(|why| why.contains("large packets are lost")),
+            (!passes).then_some(true)
+        );
     }
 }
 
@@ -605,32 +607,6 @@ async fn rdma_that_was_asked_for_and_is_not_there_is_an_error() {
     server.stop().await;
 }
 
-/// A client of 0.3.0 would reject a Trial. Its connections still count as load.
-#[tokio::test]
-async fn a_client_of_0_3_0_always_gets_the_default_port() {
-    use crate::verbs::null::Adapter;
-    let server = server("127.0.0.1:0".parse().unwrap(), TestService::new(), Adapter::new(2).fabric());
-    let ours = Adapter::new(1).fabric();
-    let rail = ours.active_rails(server.addr.ip()).remove(0);
-    let mut connections = Vec::new();
-    for _ in 0..3 {
-        let mut stream = member(server.addr, 1, OFFER_RDMA).await.unwrap();
-        assert_eq!(stream.read_u8().await.unwrap(), NEGOTIATE);
-        write_frame(&mut stream, &Frame::Offer(rail.place())).await.unwrap();
-        let Frame::Accept(end) = read_frame(&mut stream).await.unwrap() else { panic!("not an Accept") };
-        assert_eq!(end.place.rail, 0);
-        let draft =
-            connect_to(&end, &rail, handshake::VERSION_GRANTS, LONG, &mut stream, &LinkOptions::of_tests())
-                .await;
-        connections.push((draft.unwrap().unwrap(), stream));
-    }
-    let client = client(ours);
-    echo(&client, &server.peer, 100_000).await.unwrap();
-    let info = client.info(&server.peer, LONG).await.unwrap();
-    assert_eq!(info.connections.iter().filter(|c| c.device.as_ref().unwrap().ends_with(":2")).count(), 1);
-    server.stop().await;
-}
-
 #[tokio::test]
 async fn late_probe_replies_do_not_suspend_a_port() {
     use crate::verbs::null::Adapter;
@@ -652,7 +628,7 @@ async fn late_probe_replies_do_not_suspend_a_port() {
         let (draft, end) = make(&rail, &LinkOptions::of_tests(), &peer).await.unwrap();
         write_frame(&mut stream, &Frame::Connect(end)).await.unwrap();
         assert_eq!(read_frame(&mut stream).await.unwrap(), Frame::Ready);
-        draft.probe(LONG, true).await.unwrap();
+        draft.probe(LONG).await.unwrap();
         write_frame(&mut stream, &Frame::Refuse("the reply was late".into())).await.unwrap();
         assert!(matches!(read_frame(&mut stream).await.unwrap(), Frame::Accept(_)));
     }

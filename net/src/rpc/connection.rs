@@ -8,7 +8,6 @@ use super::outbox::{Outbox, Say};
 use super::{Call, Response, SMALL};
 use crate::buf::{Buf, BufMut};
 use crate::error::{CallError, LinkError};
-use crate::handshake::VERSION_SCATTER;
 use crate::link::verbs::EXTENT_BYTES;
 use crate::link::{Counters, Incoming, LinkRx, LinkTx, Outgoing, Register, Window};
 use crate::scatter::Exposure;
@@ -108,22 +107,18 @@ pub(super) struct Connection {
     stop: CancellationToken,
     memory: Arc<dyn Register>,
     pub(super) about: About,
-    incast: Option<Arc<Incast>>,
-    /// Of the protocol.
-    version: u16,
+    incast: Arc<Incast>,
     port: OnceLock<PortWatch>,
     retired: AtomicBool,
 }
 
 impl Connection {
-    /// Starts the tasks that carry the connection. `counters` are the link's; without `incast` the
-    /// server does not know of grants.
+    /// Starts the tasks that carry the connection. `counters` are the link's.
     pub(super) fn start<T: LinkTx, R: LinkRx>(
         tx: T,
         mut rx: R,
         counters: Arc<Counters>,
-        incast: Option<Arc<Incast>>,
-        version: u16,
+        incast: Arc<Incast>,
     ) -> Arc<Connection> {
         let (memory, device) = (tx.register(), tx.device());
         let outbox = Arc::new(Outbox::new(tx));
@@ -137,7 +132,6 @@ impl Connection {
             memory,
             about: About { transport: T::NAME, device, counters, since: Instant::now() },
             incast,
-            version,
             port: OnceLock::new(),
             retired: AtomicBool::new(false),
         });
@@ -275,11 +269,10 @@ impl Connection {
                 Err(e) => return Err(self.registration_failed(call, &e)),
             },
         };
-        let turn = match (&self.incast, capacity) {
-            (Some(incast), bytes) if bytes > SMALL => {
-                incast.try_take(bytes).map_or(Turn::Asked, |tokens| Turn::Free(Some(tokens)))
-            }
-            _ => Turn::Free(None),
+        let turn = if capacity > SMALL {
+            self.incast.try_take(capacity).map_or(Turn::Asked, |tokens| Turn::Free(Some(tokens)))
+        } else {
+            Turn::Free(None)
         };
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let header = Header {
@@ -333,9 +326,7 @@ impl Connection {
     /// the encoded list.
     fn expose(self: &Arc<Self>, buf: &BufMut) -> Option<(Window, usize, Bytes, Exposure)> {
         let max_bytes = buf.capacity().min(super::MAX_PAYLOAD);
-        let scatter = buf
-            .scatter()
-            .filter(|scatter| self.version >= VERSION_SCATTER && scatter.bytes() <= max_bytes)?;
+        let scatter = buf.scatter().filter(|scatter| scatter.bytes() <= max_bytes)?;
         let (window, list) = self.memory.scatter(scatter)?;
         let connection = Arc::downgrade(self);
         let exposure = scatter.expose(move || {
@@ -427,18 +418,16 @@ impl Connection {
 
     /// The reply to `id` is there and asks to be sent.
     fn ready(self: &Arc<Self>, id: u64, bytes: usize) -> Result<(), LinkError> {
-        let Some(incast) = &self.incast else {
-            return Err(LinkError::Protocol(
-                "a reply requested a grant, but this protocol version has no grants".into(),
-            ));
-        };
         let wanted = {
             let mut calls = self.lock();
             match calls.in_flight.get_mut(&id) {
                 Some(call) if matches!(call.turn, Turn::Asked) => {
                     let wanted = call.abandoned.is_none();
-                    call.turn =
-                        if wanted { Turn::InLine(incast.wait(self, id, bytes)) } else { Turn::Free(None) };
+                    call.turn = if wanted {
+                        Turn::InLine(self.incast.wait(self, id, bytes))
+                    } else {
+                        Turn::Free(None)
+                    };
                     wanted
                 }
                 _ => {
@@ -449,7 +438,7 @@ impl Connection {
             }
         };
         if wanted {
-            incast.grant();
+            self.incast.grant();
         } else {
             self.say_grant(id, false);
         }

@@ -163,7 +163,7 @@ async fn a_retired_connection_receives_the_rest_of_a_reply() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (tx, rx) = tcp::split(stream, LinkOptions::of_tests());
-    let connection = Connection::start(tx, rx, Arc::default(), None, crate::handshake::VERSION_MAX);
+    let connection = Connection::start(tx, rx, Arc::default(), super::incast::Incast::new(64 << 20));
     let serve = async {
         let (mut stream, mut request) = (listener.accept().await.unwrap().0, [0; HEADER_BYTES]);
         stream.read_exact(&mut request).await.unwrap();

@@ -25,12 +25,7 @@ pub(super) async fn member(server: &Running) -> TcpStream {
 
 /// Accepts one connection as a server that proves itself, then leaves the raw stream to the test.
 pub(super) async fn serve_raw(listener: &TcpListener) -> TcpStream {
-    serve_raw_in(listener, terms(1).versions).await
-}
-
-/// The same in some versions of the protocol only.
-pub(super) async fn serve_raw_in(listener: &TcpListener, versions: (u16, u16)) -> TcpStream {
-    try_serve_raw(listener, versions).await.unwrap()
+    try_serve_raw(listener, terms(1).versions).await.unwrap()
 }
 
 /// The same for a client that may give up meanwhile.

@@ -2,7 +2,7 @@
 //! and end to end.
 
 use super::frame::{FrameKind, HEADER_BYTES, Header};
-use super::hostile_tests::{header, member, serve_raw, serve_raw_in};
+use super::hostile_tests::{header, member, serve_raw};
 use super::tests::*;
 use super::*;
 use crate::buf::BufPool;
@@ -179,33 +179,6 @@ async fn many_servers_and_a_small_budget() {
     assert!(high > 2 * MIB && high <= 4 * MIB, "{high} bytes on their way");
     until("all tokens are back", || client.incast().now() == (0, 0)).await;
     until("all memory comes back", || client.pool().in_use() == 0).await;
-}
-
-/// A server of the release before knows no grants and is not asked to ask.
-#[tokio::test]
-async fn an_older_server_is_spoken_to_as_before() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let peer = listener.local_addr().unwrap().to_string();
-    let client = client_with(MIB, 1);
-    let ask = || {
-        let (client, peer) = (client.clone(), peer.clone());
-        let recv = client.pool().try_alloc(MIB);
-        tokio::spawn(async move { client.call(&peer, Call { recv, ..call(ECHO, b"") }).await })
-    };
-    let calls = [ask(), ask(), ask()];
-    let mut stream = serve_raw_in(&listener, (1, 1)).await;
-    for call in calls {
-        let request = next(&mut stream).await;
-        assert!(!request.ask);
-        reply(&mut stream, request.call, MIB).await;
-        call.await.unwrap().unwrap();
-    }
-    // One that asks all the same breaks its protocol.
-    let call = ask();
-    let request = next(&mut stream).await;
-    ready(&mut stream, request.call).await;
-    let error = call.await.unwrap().unwrap_err();
-    assert!(error.to_string().contains("has no grants"), "{error}");
 }
 
 /// Requests with payload wait for the server's memory, which replies hold that wait for grants,

@@ -110,17 +110,17 @@ impl Dialer {
         let shake = async {
             let Some(tls) = &self.tls else {
                 let agreed = greet(&mut stream, &hello, &mut machine).await?;
-                return Ok((agreed.version, plan.dial(&agreed, stream, link).await?));
+                return plan.dial(&agreed, stream, link).await;
             };
             let mut stream = tls.connect(stream, class == Class::Bulk).await?;
-            let agreed = greet(&mut stream, &hello, &mut machine).await?;
+            greet(&mut stream, &hello, &mut machine).await?;
             let link = tls::split(stream, link).map_err(|e| HandshakeError::Ended(e.to_string()))?;
-            Ok((agreed.version, Link::Tls(link)))
+            Ok(Link::Tls(link))
         };
         let dialled = tokio::time::timeout(self.options.handshake_time, shake)
             .await
             .unwrap_or(Err(HandshakeError::TimedOut));
-        let (version, link) = match dialled {
+        let link = match dialled {
             Ok(dialled) => dialled,
             // A server that goes away meanwhile is no stranger; ask again later.
             Err(HandshakeError::Ended(reason)) => {
@@ -142,13 +142,12 @@ impl Dialer {
         if let Some(local_link) = local_link {
             self.incast.add_link(&local_link);
         }
-        // A server of an older release sends its replies unasked, and they are not counted.
-        let incast = (version >= handshake::VERSION_GRANTS).then(|| self.incast.clone());
+        let incast = self.incast.clone();
         let connection = match link {
-            Link::Tcp((tx, rx)) => Connection::start(tx, rx, counters, incast, version),
-            Link::Tls((tx, rx)) => Connection::start(tx, rx, counters, incast, version),
-            Link::Local((tx, rx)) => Connection::start(tx, rx, counters, incast, version),
-            Link::Verbs((tx, rx), _) => Connection::start(tx, rx, counters, incast, version),
+            Link::Tcp((tx, rx)) => Connection::start(tx, rx, counters, incast),
+            Link::Tls((tx, rx)) => Connection::start(tx, rx, counters, incast),
+            Link::Local((tx, rx)) => Connection::start(tx, rx, counters, incast),
+            Link::Verbs((tx, rx), _) => Connection::start(tx, rx, counters, incast),
         };
         Ok(Current { want, connection })
     }

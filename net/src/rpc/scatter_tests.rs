@@ -205,12 +205,13 @@ async fn a_revocation_stops_a_tcp_payload_that_has_begun_to_arrive() {
     assert!(is_untouched(&memory) && !scatter.is_placed());
 }
 
-/// Echoes external memory over one queue pair of a protocol version. Returns whether the reply was placed.
-async fn echo_over_verbs(version: u16, has_windows: bool) -> bool {
+/// Echoes external memory over one queue pair. Returns whether the reply was placed.
+async fn echo_over_verbs(has_windows: bool) -> bool {
     let (client, server) = pair_of(rails_with(has_windows)).await;
     let stop = tokio_util::sync::CancellationToken::new();
     tokio::spawn(super::server::serve_link(TestService::new(), identity(1), server, "127.0.0.1:0", stop));
-    let connection = Connection::start(client.0, client.1, Arc::default(), None, version);
+    let connection =
+        Connection::start(client.0, client.1, Arc::default(), super::incast::Incast::new(64 << 20));
     let memory = memory();
     let (call, scatter) = scattered(&BufPool::new(2 * BYTES), &memory, ECHO);
     let response = connection.call(Call { send: Some(memory.payload(0..BYTES)), ..call }).await;
@@ -223,12 +224,12 @@ async fn echo_over_verbs(version: u16, has_windows: bool) -> bool {
 }
 
 #[tokio::test]
-async fn only_a_server_of_protocol_version_3_gets_a_scatter_list() {
-    assert!(!echo_over_verbs(2, false).await && echo_over_verbs(3, false).await);
+async fn a_server_gets_a_scatter_list_over_verbs() {
+    assert!(echo_over_verbs(false).await);
 }
 
 #[tokio::test]
 #[ignore = "needs RDMA devices: tests/rdma-vm/run.sh"]
 async fn real_verbs_place_replies_with_and_without_memory_windows() {
-    assert!(echo_over_verbs(3, false).await && echo_over_verbs(3, true).await);
+    assert!(echo_over_verbs(false).await && echo_over_verbs(true).await);
 }

@@ -111,7 +111,7 @@ fn forced(rank: &crate::common::Rank, algorithm: Algorithm, group: &str) -> fire
     rank.create(&config).unwrap()
 }
 
-/// A rank without a known speed has the fixed window of 0.3.0.
+/// A rank without a known speed has a fixed window.
 #[test]
 fn ranks_with_different_windows_get_the_same_result() {
     world("ranks_with_different_windows_get_the_same_result", "abc", |rank| {

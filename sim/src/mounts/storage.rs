@@ -298,6 +298,11 @@ impl Storage {
                 }
                 Ok((ReadBatchReply { results }.encode_to_vec(), all))
             }
+            // Credit is unlimited. A question about an update makes the client send it again.
+            method::ADMIT => {
+                let reply = AdmitReply { state: AdmitState::Granted.into(), ..AdmitReply::default() };
+                Ok((reply.encode_to_vec(), Vec::new()))
+            }
             method::QUERY_LAST_CHUNK => Ok((state.last(&decode(head)?).encode_to_vec(), Vec::new())),
             method::MAP => Ok((state.map(&decode(head)?).encode_to_vec(), Vec::new())),
             method::UPDATE => {

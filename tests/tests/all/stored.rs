@@ -2,8 +2,7 @@
 
 use firefly_local::Shape;
 use firefly_store::{Kv, Store, StoreOptions};
-use firefly_tests::{Cluster, eventually, ff, ran};
-use fs3_core::format;
+use firefly_tests::{Cluster, eventually, ff, images, ran};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -19,14 +18,15 @@ fn check_files(mount: &Path) {
     ran(check).ok();
 }
 
-/// The cluster format of the release that wrote an archive.
-fn format_of(archive: &Path) -> u32 {
+/// The minor version of the release that wrote an archive.
+fn release_of(archive: &Path) -> u32 {
     match archive.file_name().unwrap().to_str().unwrap() {
-        "e8f8e46.tar.xz" => format::FIRST,
-        "6c8025c.tar.xz" => format::SECOND,
-        "9a669be.tar.xz" => format::THIRD,
-        "7265e90.tar.xz" | "80959cc.tar.xz" => format::FOURTH,
-        other => panic!("add the format of {other}"),
+        "e8f8e46.tar.xz" => 1,
+        "6c8025c.tar.xz" => 2,
+        "9a669be.tar.xz" => 3,
+        "7265e90.tar.xz" => 4,
+        "80959cc.tar.xz" => 5,
+        other => panic!("add the release of {other}"),
     }
 }
 
@@ -81,7 +81,6 @@ fn check_features(cluster: &Cluster, mount: &Path) {
 
 /// Takes a snapshot of the stored files, and then changes and deletes all of them.
 fn check_snapshots(cluster: &Cluster, mount: &Path) {
-    std::fs::remove_file(mount.join("new")).unwrap();
     cluster.ff(&["fs", "snapshot", "create", "/", "stored"]).ok();
     std::fs::write(mount.join("large"), "other").unwrap();
     for entry in std::fs::read_dir(mount).unwrap() {
@@ -129,7 +128,7 @@ fn scheduler_fields(state: &Path) -> BTreeSet<String> {
     names
 }
 
-fn can_roll_back(cluster: &Cluster) -> bool {
+fn has_older_format(cluster: &Cluster) -> bool {
     let printed: Value = serde_json::from_str(&cluster.ff(&["--json", "upgrade", "status"]).ok()).unwrap();
     printed["may_go_back"].as_bool().unwrap()
 }
@@ -144,16 +143,17 @@ fn clusters_of_earlier_releases_open_with_every_file_and_job() {
         let mut cluster = Cluster::unpacked(&archive);
         let known = scheduler_fields(cluster.local.state());
         cluster.up();
+        assert!(!has_older_format(&cluster), "the manager raises the format when it starts");
         eventually("every chain serves", || cluster.is_whole());
         let mount = cluster.mount();
         check_files(&mount);
-        if format_of(&archive) >= format::THIRD {
+        if release_of(&archive) >= 3 {
             check_features(&cluster, &mount);
         }
-        if format_of(&archive) >= format::FOURTH {
+        if release_of(&archive) >= 4 {
             check_stored_snapshot(&cluster, &mount);
         }
-        if archive.ends_with("80959cc.tar.xz") {
+        if release_of(&archive) >= 5 {
             assert!(cluster.ff(&["user", "ls"]).ok().contains("departed"));
         }
         let pair = |(name, state): (&str, &str)| (name.to_owned(), state.to_owned());
@@ -167,30 +167,44 @@ fn clusters_of_earlier_releases_open_with_every_file_and_job() {
         std::fs::remove_file(mount.join("new")).unwrap();
         cluster.unmount();
         cluster.ff(&["down"]).ok();
-        // The earlier release could still read the current state.
-        let found = scheduler_fields(cluster.local.state());
-        let lost: Vec<_> = known.difference(&found).collect();
-        assert!(
-            !known.is_empty() && lost.is_empty(),
-            "fields that the previous release needs are missing: {lost:?}"
-        );
-        cluster.up();
-        let needs_finalising = format_of(&archive) < format::NEWEST;
-        assert_eq!(can_roll_back(&cluster), needs_finalising);
-        check_files(&cluster.mount());
-        if !needs_finalising {
-            continue;
+        if release_of(&archive) >= 5 {
+            // A rollback to that release must find all its fields.
+            let found = scheduler_fields(cluster.local.state());
+            let lost: Vec<_> = known.difference(&found).collect();
+            assert!(
+                !known.is_empty() && lost.is_empty(),
+                "fields that the previous release needs are missing: {lost:?}"
+            );
         }
-
-        // Finalising the upgrade ends that guarantee. An existing mount keeps working.
-        eventually("every server has reported its release", || cluster.ff(&["upgrade", "finish"]).code == 0);
-        assert!(!can_roll_back(&cluster));
+        cluster.up();
+        assert!(cluster.ff(&["upgrade", "finish"]).ok().contains("already finalised"));
         let mount = cluster.mount();
         check_files(&mount);
-        std::fs::write(mount.join("new"), "text").unwrap();
-        cluster.unmount();
-        assert_eq!(std::fs::read_to_string(cluster.dir().join("mnt0/new")).unwrap(), "text");
-        check_snapshots(&cluster, &cluster.dir().join("mnt0"));
+        // The later archives have a protected snapshot already.
+        if release_of(&archive) < 4 {
+            check_snapshots(&cluster, &mount);
+        }
+    }
+}
+
+#[test]
+fn control_planes_are_restored_from_the_backups_of_earlier_releases_and_run_their_images() {
+    for archive in std::fs::read_dir(data().join("control-planes")).unwrap() {
+        let mut cluster = Cluster::unpacked(&archive.unwrap().path());
+        assert_eq!(cluster.ff(&["store", "restore"]).ok().matches("restored to its state at").count(), 3);
+        cluster.up();
+        eventually("every chain serves", || cluster.is_whole());
+        let numbers: Vec<String> = (1..=20_000).map(|number| number.to_string()).collect();
+        assert!(cluster.ff(&["fs", "cat", "/numbers"]).ok().lines().eq(&numbers));
+        assert_eq!(jobs(&cluster), [("finished".to_owned(), "succeeded".to_owned())]);
+        assert!(cluster.ff(&["token", "ls"]).ok().contains("ann"));
+        assert!(cluster.ff(&["image", "ls"]).ok().contains("stored:v1"));
+        if cfg!(target_arch = "x86_64") && images::is_supported() {
+            cluster.mount();
+            let job =
+                cluster.ff(&["run", "--image", "stored:v1", "--entrypoint", "-w", "/", "--", "ignored"]);
+            assert_eq!(job.code, 42, "{job:?}");
+        }
     }
 }
 

@@ -171,7 +171,7 @@ fn shares(accounts: &[Account], has_all_parts: bool) -> Vec<String> {
     for account in accounts {
         let (goodput, unknown_ms) =
             if has_gpus { (account.gpu_goodput, account.gpu_ms) } else { (account.goodput, account.slot_ms) };
-        // A scheduler of 0.3.0 sends no goodput.
+        // An account may have no goodput.
         let times = goodput.unwrap_or(Goodput { unknown_ms, ..Goodput::default() }).parts();
         sum.iter_mut().zip(times).for_each(|(sum, ms)| *sum += ms);
     }

@@ -45,9 +45,11 @@ pub(super) fn diagnose(machines: &[Machine]) -> Vec<Finding> {
     // A user's own group shares the fault of that user, which is reported once.
     let has_user_fault = |name: &str| users.iter().any(|(.., uids)| uids.get(name) != users[0].2.get(name));
     for (machine, report) in hosts {
-        let Some(own) = &report.groups else { continue };
-        let gids =
-            own.iter().filter(|(name, _)| !has_user_fault(name)).map(|(name, group)| (&**name, group.gid));
+        let gids = report
+            .groups
+            .iter()
+            .filter(|(name, _)| !has_user_fault(name))
+            .map(|(name, group)| (&**name, group.gid));
         groups.push((machine, report, gids.collect()));
     }
     [compare(&users, &USERS), compare(&groups, &GROUPS), memberships(&groups)].concat()
@@ -92,13 +94,13 @@ fn compare(tables: &[Table], Terms { noun, id: kind, add, change, absence }: &Te
 }
 
 fn memberships(tables: &[Table]) -> Vec<Finding> {
-    let groups = tables.iter().flat_map(|(_, report, _)| report.groups.iter().flatten());
+    let groups = tables.iter().flat_map(|(_, report, _)| &report.groups);
     let all: BTreeSet<_> =
         groups.flat_map(|(name, group)| group.members.iter().map(move |user| (name, user))).collect();
     let mut findings = Vec::new();
     for (machine, report, _) in tables {
         for (name, user) in all.iter().filter(|(_, user)| report.users.contains_key(*user)) {
-            let group = report.groups.as_ref().and_then(|groups| groups.get(*name));
+            let group = report.groups.get(*name);
             if group.is_some_and(|group| !group.members.contains(*user)) {
                 let problem =
                     format!("the user {user} is in the group {name} on other machines, but not here");

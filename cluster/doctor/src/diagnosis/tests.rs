@@ -144,8 +144,8 @@ fn silence_is_explained_by_what_the_others_know() {
         machines
     };
     let timeout = || Silence::Unreachable("timed out".into());
-    let old = only(&silent(Silence::Refused, true, &[]), GPU2, &["not checked", "0.3.0"]);
-    assert_eq!(old.severity, Severity::Note);
+    let rejected = only(&silent(Silence::Refused, true, &[]), GPU2, &["not checked", "firewall"]);
+    assert_eq!(rejected.severity, Severity::Note);
     only(&silent(Silence::Refused, false, &[7403]), GPU2, &["systemctl start"]);
     only(&silent(timeout(), false, &[7403, PORT, 20_007]), GPU2, &["the machine is off"]);
     only(&silent(timeout(), true, &[PORT]), GPU2, &["ufw allow 7407/tcp"]);
@@ -199,11 +199,11 @@ fn differing_uids_are_found() {
 fn differing_groups_and_missing_accounts_are_found() {
     let groups = |entries: &[(&str, u32, &str)]| {
         let group = |gid, member: &str| crate::protocol::UnixGroup { gid, members: vec![member.into()] };
-        Some(entries.iter().map(|(name, gid, member)| ((*name).to_owned(), group(*gid, member))).collect())
+        entries.iter().map(|(name, gid, member)| ((*name).to_owned(), group(*gid, member))).collect()
     };
     let (mut machines, own, vision) = (sound(3), ("bo", 1002, ""), ("vision", 3001, "ana"));
-    machines[..2].iter_mut().for_each(|machine| report(machine).groups = groups(&[own, vision]));
-    assert_eq!(diagnose(&machines), [], "release 0.4.0 reports no groups");
+    machines.iter_mut().for_each(|machine| report(machine).groups = groups(&[own, vision]));
+    assert_eq!(diagnose(&machines), []);
     for (entries, culprit, words) in [
         (&[own, ("vision", 3002, "ana")][..], GPU2, "groupmod -g 3001 vision"),
         (&[own, ("speech", 3001, "ana")], "", "GID 3001 belongs to speech, vision"),

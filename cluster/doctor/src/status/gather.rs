@@ -124,13 +124,9 @@ async fn manager_facts(link: Link) -> Result<ManagerFacts> {
     Ok(ManagerFacts { routing, workers: workers.into_inner(), recovery: recovery(&link).await? })
 }
 
-/// The problems of disks and chains that need an operator. Managers of release 0.2.0 report none.
+/// The problems of disks and chains that need an operator.
 pub async fn recovery(manager: &Link) -> Result<RecoveryReport> {
-    match manager.operator().get_recovery(GetRecoveryRequest {}).await {
-        Ok(reply) => Ok(reply.into_inner()),
-        Err(status) if status.code() == tonic::Code::Unimplemented => Ok(RecoveryReport::default()),
-        Err(status) => Err(sentence(&status)),
-    }
+    Ok(manager.operator().get_recovery(GetRecoveryRequest {}).await.map_err(|s| sentence(&s))?.into_inner())
 }
 
 async fn compute_nodes(link: Link) -> Result<Vec<Node>> {
@@ -140,11 +136,8 @@ async fn compute_nodes(link: Link) -> Result<Vec<Node>> {
 /// The machines' names by address. Empty for a cluster that was not made with `ff cluster`, and `None` without a reply.
 async fn registry(manager: Option<&Link>) -> Option<BTreeMap<String, String>> {
     let mut client = RegistryClient::new(manager?.authenticated());
-    let machines = match timeout(REGISTRY_TIMEOUT, client.list(ListRequest {})).await.ok()? {
-        Ok(reply) => reply.into_inner().machines,
-        Err(status) if status.code() == tonic::Code::Unimplemented => Vec::new(),
-        Err(_) => return None,
-    };
+    let machines =
+        timeout(REGISTRY_TIMEOUT, client.list(ListRequest {})).await.ok()?.ok()?.into_inner().machines;
     let present = machines.into_iter().filter(|machine| machine.state() != MachineState::Replaced);
     Some(present.map(|machine| (machine.address, machine.name)).collect())
 }

@@ -2,7 +2,7 @@
 
 use super::{
     LEADER_TIMEOUT, MEMBER_PORT_OFFSET, Members, RETRY_INTERVAL, Role, Survey, configured, metadata_servers,
-    need_finished, shifted,
+    shifted,
 };
 use anyhow::{Result, bail};
 use firefly_context::{Context, sentence};
@@ -29,10 +29,7 @@ pub async fn complete(context: &Context) -> Result<()> {
 fn presence(reply: Option<&ListMembersReply>) -> Presence {
     match reply {
         None => Presence::Silent,
-        // Members before 0.4.0 name no role, and list no members until they are added.
-        Some(reply) if reply.is_empty || (reply.role.is_empty() && reply.members.is_empty()) => {
-            Presence::Empty
-        }
+        Some(reply) if reply.is_empty => Presence::Empty,
         Some(_) => Presence::HasData,
     }
 }
@@ -48,10 +45,6 @@ impl Members<'_> {
         let (mut leader, known) = self.leader_or_founder(wanted).await?;
         let is_voter = |id: &u64| known.members.iter().any(|member| member.id == *id && member.votes);
         let missing: Vec<_> = wanted.iter().filter(|(id, _)| updates || !is_voter(id)).collect();
-        if known.members.len() == 1 && !missing.is_empty() && self.context.cluster.has_manager() {
-            self.await_manager().await?;
-            need_finished(self.context, "a replicated control plane").await?;
-        }
         for (id, address) in missing {
             // Its machine may still be starting. The leader has the last word, because it may reach more than this host.
             let began = Instant::now();

@@ -247,6 +247,7 @@ impl Manager for FakeManager {
             lease_ms: 60_000,
             interval_ms: 50,
             cluster_format_version: fs3_core::format::NEWEST,
+            targets_version: u64::MAX,
             full,
             ..pb::HeartbeatReply::default()
         }))

@@ -192,9 +192,9 @@ impl Draft {
 
     /// The client's part of the probe: a message over the queue pair, and the same back. Verbs has no path MTU
     /// discovery, so with `is_full_size` a second message fills a slot, which is the largest MTU.
-    pub(crate) async fn probe(&self, timeout: Duration, is_full_size: bool) -> Result<(), LinkError> {
+    pub(crate) async fn probe(&self, timeout: Duration) -> Result<(), LinkError> {
         self.echo(8, timeout).await?;
-        if is_full_size && let Err(error) = self.echo(SLOT - PART_HEADER, timeout).await {
+        if let Err(error) = self.echo(SLOT - PART_HEADER, timeout).await {
             tracing::debug!(%error, "a full-size RDMA probe failed");
             let reason = "large packets are lost; set the same MTU on all adapters and switch ports";
             return Err(self.shared.device_says("probing the path", reason.into()));

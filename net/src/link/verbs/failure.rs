@@ -1,8 +1,7 @@
 //! The report of a device or path failure to the peer, over the TCP connection beside the queue pair.
 //!
 //! The server's device moves all payloads, so often only the server sees a path fail. The client must learn of it to
-//! leave the port. In the other direction, the report reaches the server's status. A peer of 0.4.0 or earlier ends the
-//! connection on any such data, which is about to end anyway.
+//! leave the port. In the other direction, the report reaches the server's status.
 
 use crate::error::LinkError;
 use crate::verbs::negotiate::{Frame, PREFIX};

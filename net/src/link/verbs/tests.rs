@@ -42,7 +42,7 @@ async fn pair_with(
     a.connect(&b.end().unwrap()).await.unwrap();
     b.connect(&a.end().unwrap()).await.unwrap();
     tokio::select! {
-        probed = a.probe(PROBE_TIME, true) => probed.unwrap(),
+        probed = a.probe(PROBE_TIME) => probed.unwrap(),
         e = b.answer_probes() => panic!("{e}"),
     }
     (a.finish(client), b.finish(server))

@@ -628,18 +628,6 @@ fn a_mount_that_cannot_flush_keeps_what_was_written() {
 }
 
 #[test]
-fn a_mount_from_before_an_upgrade_is_finalised_is_replaced() {
-    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
-    let cluster = Cluster::unpacked(&firefly_tests::project().join("tests/data/e8f8e46.tar.xz"));
-    let _unmounts = UnmountOnDrop(&cluster);
-    cluster.up();
-    eventually("every chain serves", || cluster.is_whole());
-    let at = cluster.dir().join("mnt");
-    cluster.ff(&["fs", "mount", at.to_str().unwrap()]).ok();
-    assert_replaced(&cluster, &at, "before `ff upgrade finish`");
-}
-
-#[test]
 fn the_new_process_keeps_the_port_and_cgroup_and_inherits_nothing_from_the_shell() {
     let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = cluster();

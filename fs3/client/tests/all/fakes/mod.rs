@@ -251,6 +251,11 @@ impl Service for Storage {
                 methods::storage::READ => self.read(ReadRequest::decode(request.head).unwrap()),
                 methods::storage::READ_BATCH => self.read_batch(request),
                 methods::storage::UPDATE => self.update(request).await,
+                // Credit is unlimited. A question about an update makes the client send it again.
+                methods::storage::ADMIT => {
+                    let reply = AdmitReply { state: AdmitState::Granted.into(), ..AdmitReply::default() };
+                    Ok(Reply::head(reply.encode_to_vec()))
+                }
                 methods::storage::REMOVE_RANGE => self.remove_range(request),
                 other => Err(WireError::new(ErrorKind::Unsupported, format!("method {other}"))),
             }

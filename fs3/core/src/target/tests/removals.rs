@@ -62,7 +62,7 @@ fn updates_do_not_cover_lost_data_with_zeros() {
     assert_eq!(guarded(Kind::Truncate, (0, 50), 50, Some(100)), Ok((Kind::Truncate, 50)));
     assert_eq!(guarded(Kind::Truncate, (0, 50), 50, Some(20)), Ok((Kind::Truncate, 20)));
     assert_eq!(guarded(Kind::Truncate, (0, 50), 50, None), Ok((Kind::Remove, 0)));
-    assert_eq!(guarded(Kind::Truncate, (0, 50), 0, None), Ok((Kind::Truncate, 50)), "an older client");
+    assert_eq!(guarded(Kind::Truncate, (0, 50), 0, None), Ok((Kind::Truncate, 50)), "no expected length");
 }
 
 #[test]

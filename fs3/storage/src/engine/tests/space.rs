@@ -125,7 +125,7 @@ fn removal_releases_space_and_truncates_the_volume() {
     }
 }
 
-/// A volume as 0.1.0 left it: with a large log from the start, and all free blocks allocated.
+/// A stored volume with a large log from the start, and all free blocks allocated.
 #[test]
 fn a_fully_allocated_volume_releases_space_after_opening() {
     let disk = MemDisk::default();
