@@ -177,7 +177,7 @@ fn golden_hello() {
     let (_, hello) = Initiator::start(terms(1), "", [0; 32], [0xAB; NONCE]);
     let hex: String = hello.iter().map(|b| format!("{b:02x}")).collect();
     let nonce = "ab".repeat(NONCE);
-    assert_eq!(hex, format!("46464e455400010a0100050001000000{}{nonce}", "05000000000000000000000000000000"));
+    assert_eq!(hex, format!("46464e455400010a0400050001000000{}{nonce}", "05000000000000000000000000000000"));
 }
 
 /// Pins the whole exchange, proofs included, of this release and of the one before: releases N and

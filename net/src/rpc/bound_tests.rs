@@ -186,7 +186,9 @@ async fn a_late_answer_never_lands_in_memory_that_was_handed_out_again() {
     let serving = tokio::spawn(async move {
         let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(seed);
         loop {
-            let Ok(stream) = try_serve_raw(&listener, (1, 2)).await else { continue };
+            let Ok(stream) = try_serve_raw(&listener, (1, firefly_types::protocol::OLDEST)).await else {
+                continue;
+            };
             let (mut read, mut stream) = stream.into_split();
             let (request, mut requests) = tokio::sync::mpsc::unbounded_channel();
             tokio::spawn(async move {
