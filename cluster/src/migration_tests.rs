@@ -23,7 +23,7 @@ fn the_configuration_of_a_joined_machine_loads() {
 
         let node = NodeConfig::load(&dir.join(NODE)).unwrap();
         assert_eq!((&node.cluster_id, node.members().count()), (&journal.cluster_id, 3));
-        assert_eq!(node.storage.unwrap().checked_disks().unwrap()[0].data_dir, Path::new("/mnt/disk1"));
+        assert_eq!(node.storage.unwrap().disks[0].data_dir, Path::new("/mnt/disk1"));
         assert_eq!(node.agent.unwrap().node_id, 2);
     }
 }

@@ -9,23 +9,20 @@ ROOT = Path(__file__).resolve().parents[2]
 # The versions 0.1.0 to 0.4.0, unless they are a part of an IP address or of a longer version.
 OLD_RELEASE = re.compile(r"(?<![\d.])0\.[1-4]\.0(?!\.?\d)|\b[Rr]eleases? 0\.[1-4]\b(?!\.)|(?<![\d_])_?0_[1-4]_0(?!_?\d)")
 OTHER_PROJECT = re.compile(r"(torchft|cniVersion)\W+[\d.]+")
-ALLOWED = re.compile(
-    "|".join(
-        [
-            # Migrations, their tests and their fixtures.
-            r"(^|/|_)migrat(e|ions?)(_tests)?(\.\w+$|/)",
-            r"^cluster/node/src/config/keys-",
-            r"^tests/data/",
-            r"^tests/tests/all/stored\.rs$",
-            # The protocol version table, and the recognition of the peers that it refuses.
-            r"^(types|control)/src/protocol\.rs$",
-            r"^(CHANGELOG\.md|docs/formats\.md|python/tests/test_old_releases\.py)$",
-            # These have the versions of other projects.
-            r"(^|/)(Cargo\.(toml|lock)|package-lock\.json|[\w-]*(constraints|requirements)[\w-]*\.txt)$",
-            r"^(docs/dependencies\.md|net/src/verbs/ffi\.rs)$",
-        ]
-    )
-)
+ALLOWED_PATHS = [
+    # Migrations, their tests and their fixtures.
+    r"(^|/|_)migrat(e|ions?)(_tests)?(\.\w+$|/)",
+    r"^cluster/node/src/config/keys-",
+    r"^tests/data/",
+    r"^tests/tests/all/stored\.rs$",
+    # The protocol version table, and the recognition of the peers that it refuses.
+    r"^(types|control)/src/protocol\.rs$",
+    r"^(CHANGELOG\.md|docs/formats\.md|python/tests/test_old_releases\.py)$",
+    # These have the versions of other projects.
+    r"(^|/)(Cargo\.(toml|lock)|package-lock\.json|[\w-]*(constraints|requirements)[\w-]*\.txt)$",
+    r"^(docs/dependencies\.md|net/src/verbs/ffi\.rs)$",
+]
+ALLOWED = re.compile("|".join(ALLOWED_PATHS))
 
 
 def test_the_pattern_finds_only_releases() -> None:

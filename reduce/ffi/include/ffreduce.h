@@ -152,7 +152,7 @@ typedef enum ffr_op_kind {
 /* ---- the library ---------------------------------------------------------------------------- */
 
 uint32_t ffr_abi_version(void);
-const char *ffr_version(void); /* "0.1.0", static */
+const char *ffr_version(void); /* "MAJOR.MINOR.PATCH", static */
 
 /* Size of one element in bytes; 0 for a number that is no dtype. */
 size_t ffr_dtype_size(int32_t dtype);
