@@ -110,7 +110,7 @@ checksums: ## Write SHA256SUMS for the packages
 	cd $(PACKAGES) && sha256sum firefly* | tee SHA256SUMS
 
 .PHONY: check-tag
-check-tag: ## Check that a tag names this version: make check-tag TAG=v0.4.0
+check-tag: ## Check that a tag names this version: make check-tag TAG=v0.6.0
 	@version=$$(sed -n 's/^version = "\(.*\)"$$/\1/p' Cargo.toml); [ "$${TAG:-}" = "v$$version" ] || \
 		{ echo "cannot release '$${TAG:-}': Cargo.toml has version $$version, so the tag must be v$$version" >&2; exit 1; }
 

@@ -1,4 +1,4 @@
-# Runs the tests and builds the packages. For a tag such as v0.4.0, it also attaches them to a draft release.
+# Runs the tests and builds the packages. For a tag such as v0.6.0, it also attaches them to a draft release.
 name: Release
 
 on:
