@@ -30,16 +30,6 @@ ff backup schedule set /mnt/nfs/files --recovery-file /root/firefly-recovery.tom
 ff backup schedule run
 """
 
-# The default cache follows the host's memory. It would fill for hours, which the memory check cannot tell from a leak.
-SMALL_CACHE_SETUP = r"""
-mkdir -p /etc/systemd/system/firefly@node.service.d
-cat > /etc/systemd/system/firefly@node.service.d/cache.conf << 'END'
-[Service]
-ExecStartPre=sh -c 'grep -q ^cache_mib $$0 || echo "\n[meta.settings]\ncache_mib = 4" >> $$0' /etc/firefly/node.toml
-END
-systemctl daemon-reload
-"""
-
 
 def wait_for_success(machine: LabMachine, script: str, user: str = "root") -> None:
     deadline = time.monotonic() + TIMEOUT_SECONDS
@@ -53,8 +43,6 @@ class Cluster:
         self.lab, self.operator = lab, Operator(lab)
         self.workload = Workload(lab, share_torch(lab) if has_torch else "")
         self.machines = [lab.add(name) for name in CLUSTER]
-        for machine in self.machines:
-            machine.run(SMALL_CACHE_SETUP)
         for section in ("Prepare the machines", "Firewall", "Create the cluster", "Add users"):
             self.operator.follow(section)
         for machine in self.machines:
@@ -92,7 +80,6 @@ class Cluster:
         machine.run(f"groupadd --force --gid {GID} {GROUP}; usermod --append --groups {GROUP} {IDLE_USER}; sync -f /")
 
     def prepare(self, machine: LabMachine) -> None:
-        machine.run(SMALL_CACHE_SETUP)
         for section in ("Prepare the machines", "Firewall", "Add users"):
             self.operator.follow(section, only_on=machine)
         self.add_accounts(machine)

@@ -7,6 +7,14 @@ from harness import TIMEOUT_SECONDS
 from lab import DATA_DISK, LabMachine
 
 EACH_PROCESS = "for process in $(pgrep -x 'ff|mount.fs3|fs3-watchdog'); do cd /proc/$process && {} || true; done"
+# The metadata store's cache fills for hours. It holds pages of the database, up to the default of `cache_mib`, which
+# beside a storage server is 1/128 of the memory and at least 64 MiB. This prints the smaller of the two sizes.
+MAX_CACHED_MIB = """
+awk -v database="$(find /var/lib/firefly/meta -name state.redb -printf %s)" '/^MemTotal/ {
+    limit = $2 / 1024 / 128; if (limit < 64) limit = 64
+    print (database / 2^20 < limit ? database / 2^20 : limit)
+}' /proc/meminfo
+"""
 
 
 @dataclass(frozen=True)
@@ -16,6 +24,8 @@ class Resource:
     script: str
     # For caches, connection pools, logs and preallocation. It does not grow with the length of the run.
     max_growth: int
+    # It prints the further growth that a machine's state explains.
+    allowance_script: str | None = None
 
     def parts(self, machines: list[LabMachine]) -> dict[str, list[float]]:
         return {machine.name: [float(number) for number in machine.run(self.script).split()] for machine in machines}
@@ -23,9 +33,13 @@ class Resource:
     def measure(self, machines: list[LabMachine]) -> int:
         return round(sum(map(sum, self.parts(machines).values())))
 
+    def allowed_growth(self, machines: list[LabMachine]) -> float:
+        script = self.allowance_script
+        return self.max_growth + (sum(float(machine.run(script)) for machine in machines) if script else 0)
+
 
 PROCESS_RESOURCES = [
-    Resource("MiB of memory", EACH_PROCESS.format("awk '/^RssAnon/ { print $2 / 1024 }' status"), 300),
+    Resource("MiB of memory", EACH_PROCESS.format("awk '/^RssAnon/ { print $2 / 1024 }' status"), 300, MAX_CACHED_MIB),
     Resource("descriptors", EACH_PROCESS.format("ls fd | wc -l"), 150),
 ]
 DISK_RESOURCES = [
@@ -46,7 +60,7 @@ class Baseline:
         while True:
             levels = {resource: resource.measure(self.machines) for resource in self.levels}
             summary = ", ".join(f"{levels[each]} {each.name} (at first {self.levels[each]})" for each in levels)
-            if all(levels[each] <= self.levels[each] + each.max_growth for each in levels):
+            if all(levels[each] <= self.levels[each] + each.allowed_growth(self.machines) for each in levels):
                 print(f"  {summary}")
                 return
             if time.monotonic() > deadline:
