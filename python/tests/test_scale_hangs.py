@@ -203,8 +203,11 @@ def reports_of_late_ranks():
             print(said)
     reports = [part.strip() for part in said.split("firefly.scale: ") if "so far" in part]
     # Each connection of the repaired link resumes at its own TCP retransmission, so a later operation can stall too.
-    reports, retransmissions = reports[: len(gates)], reports[len(gates) :]
-    assert all(LATE["a cut link"][1] in report for report in retransmissions)
+    # The cut link is the last hang, and each of its reports must be about operations that no other one names.
+    reports, of_cut_link = reports[: len(gates)], reports[len(gates) - 1 :]
+    assert all(LATE["a cut link"][1] in report for report in of_cut_link)
+    operations = [frozenset(re.findall(r"ranks? .* waits? in .* at .*", report)) for report in of_cut_link]
+    assert all(operations) and len(set(operations)) == len(operations), "each stalled operation is reported once"
     assert all("is over" in between for between in said.split("so far")[len(gates) : -1]), "each hang is reported once"
     print(f"the threads that watch took {max(shares):.2%} of a core")
     assert max(shares) < 0.02

@@ -31,6 +31,7 @@ SPACE_TIMEOUT_SECONDS = 60
 BLOCK_MAP_SHARE = 0.01
 """A file's block maps take about 0.4 % of its size. They count from a storage server's next checkpoint on, and those of
 deleted data can count until then. So this covers the maps of both versions of the file."""
+MAX_LEFTOVER_SHARE = 0.0006
 
 Figures = dict[str, dict]
 
@@ -200,7 +201,10 @@ def reading_and_space(ff: Path, work: Path, rounds: int) -> Figures:
         snapshot(cluster, "delete", "/", "one")
         used, seconds_to_free = wait_for_space(mount, before * (1 + BLOCK_MAP_SHARE))
         live.unlink()
-        left, _ = wait_for_space(mount, empty + before * BLOCK_MAP_SHARE)
+        wait_for_space(mount, empty + before * BLOCK_MAP_SHARE)
+        # A scrub ends with a checkpoint, which frees the block maps of the deleted data.
+        cluster.run("fs", "scrub", "start", "--wait")
+        left, _ = wait_for_space(mount, empty + before * MAX_LEFTOVER_SHARE)
         figures = {
             "read speed in a snapshot relative to the live file (target >= 0.95)": spread(ratios),
             "space with a snapshot of an overwritten file, relative to before": spread([held / before]),

@@ -1,7 +1,7 @@
 //! The bytes that a client fetches for slow and for shuffled readers.
 
 use firefly_tests::Cluster;
-use fs3_client::{Credentials, OpenMode};
+use fs3_client::{Credentials, Durability, OpenMode};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
@@ -14,11 +14,19 @@ const FILE_BYTES: usize = READS * READ_BYTES;
 fn readers_fetch_each_byte_once_and_see_later_writes() {
     let mut cluster = Cluster::start();
     let (writer, reader) = (cluster.mount(), cluster.mount());
-    for name in ["unchanged", "changed", "shuffled"] {
+    for name in ["changed", "shuffled"] {
         fs::write(writer.join(name), vec![1; FILE_BYTES]).unwrap();
     }
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let (fs, who) = (cluster.client().await, &Credentials::ROOT);
+        // Reads bypass the read-ahead until the writer's close has arrived. Unlike a mount, a shutdown waits for that.
+        let creator = cluster.client().await;
+        let mode = OpenMode { write: true, ..OpenMode::default() };
+        let root = fs.stat_path(who, "/", true).await.unwrap().inode_id;
+        let (_, file) = creator.create(who, root, b"unchanged", 0o644, true, mode).await.unwrap();
+        file.write_at(0, &vec![1; FILE_BYTES], Durability::Buffered).await.unwrap();
+        file.close().await.unwrap();
+        creator.shutdown().await.unwrap();
         for (name, later_byte) in [("unchanged", 1), ("changed", 2)] {
             let id = fs.stat_path(who, &format!("/{name}"), true).await.unwrap().inode_id;
             let (_, file) = fs.open(who, id, OpenMode::default()).await.unwrap();
@@ -35,12 +43,7 @@ fn readers_fetch_each_byte_once_and_see_later_writes() {
                     }
                 }
             }
-            // Reads bypass the blocks until the writer's close has arrived, and the first block may then repeat them.
-            assert!(
-                later_byte != 1 || fs.stats().bytes_read < FILE_BYTES as u64 + (1 << 20),
-                "{:?}",
-                fs.stats()
-            );
+            assert!(later_byte != 1 || fs.stats().bytes_read == FILE_BYTES as u64, "{:?}", fs.stats());
         }
     });
 

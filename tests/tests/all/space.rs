@@ -44,20 +44,24 @@ fn a_full_disk_rejects_writes_but_allows_deletes_and_restarts() {
 
     // Another program fills the rest of the disk.
     let rest = up.disk.path().join("rest");
-    let reserves = || {
+    let reserved_bytes = || {
         let found = std::process::Command::new("find")
             .arg(up.disk.path().join("state"))
-            .args(["-xdev", "-name", "reserve"])
+            .args(["-xdev", "-name", "reserve", "-printf", "%b\n"])
             .output();
-        String::from_utf8(found.unwrap().stdout).unwrap().lines().count() as u64
+        String::from_utf8(found.unwrap().stdout)
+            .unwrap()
+            .lines()
+            .map(|blocks| 512 * blocks.parse::<u64>().unwrap())
+            .sum::<u64>()
     };
-    let before = reserves();
+    let before = reserved_bytes();
     assert!(before > 0);
     fill(&rest);
     let _ = fs::write(up.disk.path().join("last"), vec![1; 1 << 20]);
-    // A store that commits on the full disk releases its reserve of 8 MiB.
+    // A store that commits on the full disk deletes its reserve file. Nothing else may have become free.
     let free = up.disk.usage().1;
-    assert!(free < MIB + before.saturating_sub(reserves()) * 8 * MIB, "{free} bytes are free");
+    assert!(free < MIB + before.saturating_sub(reserved_bytes()), "{free} bytes are free");
     let refused = fs::write(up.at().join("more"), "text").unwrap_err();
     assert_eq!(refused.kind(), io::ErrorKind::StorageFull, "{refused}");
     up.restart();

@@ -107,7 +107,7 @@ async fn the_costs_of_a_batch_do_not_grow_with_its_reads() {
     tokio::task::block_in_place(|| {
         // Over TCP, a reply arrives in a varying number of parts, and each wake-up takes locks.
         let cases =
-            [("client", Fabric::shared(), 1, BATCH / 15), ("client_tcp", Fabric::tcp(), 0, BATCH / 8)];
+            [("client", Fabric::shared(), 1, BATCH / 15), ("client_tcp", Fabric::tcp(), 0, BATCH / 10)];
         for (name, fabric, copies, max_locks) in cases {
             let mut setup = Setup::start(&world, name, fabric, 1);
             let system_calls = setup.on_mount_threads(SystemCalls::of_this_thread);

@@ -18,7 +18,7 @@ pub(super) struct Sizes {
     files: u32,
     output_mib: u32,
     /// Arrays of 10,000 jobs.
-    arrays: u32,
+    pub(super) arrays: u32,
     connections: u32,
     log_readers: u32,
 }

@@ -22,9 +22,9 @@ use tempfile::TempDir;
 const DAEMONS: [&str; 2] = ["scheduler", "agent-1"];
 /// The journal's cache and the allocator keep some memory.
 const MAX_MEMORY_GROWTH_KIB: u64 = 64 << 10;
-/// After 200,000 jobs, surviving allocations are spread over the heap, and glibc returns only whole pages. So this part
-/// of the peak may stay, too. A leak would keep most of it.
-const PEAK_DIVISOR: u64 = 8;
+/// Surviving allocations are spread over the heap that a full queue has used, and glibc returns only whole pages. A job
+/// in the queue takes about 1.5 KiB, so a leak of jobs exceeds this.
+const MAX_FRAGMENTED_BYTES_PER_JOB: u64 = 256;
 const MAX_EXTRA_WAIT: Duration = Duration::from_secs(10);
 
 /// A cluster with one node, whose agent has a small disk of its own.
@@ -37,6 +37,8 @@ struct Site {
     /// The tokens of the user who works, and of the user who makes the mistakes.
     worker: String,
     culprit: String,
+    /// The jobs that the culprit's large arrays put in the queue.
+    array_jobs: u64,
 }
 
 impl Site {
@@ -56,16 +58,19 @@ impl Site {
             (agent.data_dir, agent.slots) = (node.path().join("agent"), Some(16));
             agent.limits.tmp_capacity = Some(ByteSize(u64::from(sizes.disk_mib) << 18));
         });
-        // Retained jobs would count as memory that was not returned.
+        let mut array_jobs = 0;
         cluster.configure("scheduler", |config| {
-            config.scheduler.as_mut().unwrap().policy.max_finished_jobs = 1_000
+            let policy = &mut config.scheduler.as_mut().unwrap().policy;
+            // Retained jobs would count as memory that was not returned.
+            policy.max_finished_jobs = 1_000;
+            array_jobs = policy.max_jobs_per_user.min(u64::from(sizes.arrays) * 10_000);
         });
         cluster.up();
         eventually("every chain serves", || cluster.is_whole());
         cluster.mount();
         Tree::new("1", &[]).import(&cluster, "box");
         let [worker, culprit] = ["nobody", "daemon"].map(|name| create_token(&cluster, &[name]));
-        Self { shared: cluster.dir().join("shared"), cluster, node, worker, culprit }
+        Self { shared: cluster.dir().join("shared"), cluster, node, worker, culprit, array_jobs }
     }
 
     fn command(&self, token: &str, args: &[&str]) -> Command {
@@ -170,9 +175,10 @@ fn survive(sizes: &Sizes) -> (Duration, &'static str) {
     assert_eq!(status(&site.cluster, &training)["attempts"].as_array().unwrap().len(), 1);
     let peak = site.memory_kib("VmHWM:");
     eprintln!("longest delay: {longest:.1?}; memory before: {memory:?} KiB, peak: {peak:?} KiB");
+    let fragmented_kib = [site.array_jobs * MAX_FRAGMENTED_BYTES_PER_JOB / 1024, 0];
     eventually("the daemons return their memory", || {
         let now = observe(site.memory_kib("RssAnon:"));
-        (0..DAEMONS.len()).all(|n| now[n] < memory[n] + MAX_MEMORY_GROWTH_KIB + peak[n] / PEAK_DIVISOR)
+        (0..DAEMONS.len()).all(|n| now[n] < memory[n] + MAX_MEMORY_GROWTH_KIB + fragmented_kib[n])
     });
     eventually("the node's disk is free again", || {
         let used = sh(site.node.path(), "df --output=iused . | tail -1").ok();
