@@ -15,10 +15,9 @@ pub(super) fn remount(only: Option<&Path>, anew: bool, global: &Global) -> Resul
     let mut done = Vec::new();
     for dir in my_mounts(only, global)? {
         let shown = dir.display();
-        // The first release's process would take the new mount away when it ends.
         let Some(before) = fs3_mount::mount_process(&StateDir::at(&state), &dir)? else {
             bail!(
-                "cannot remount {shown}: its process is dead or from release 0.1.0. When no application \
+                "cannot remount {shown}: its process is dead. When no application \
                  uses it, run `ff fs umount {shown}` and `ff fs mount {shown}`"
             );
         };

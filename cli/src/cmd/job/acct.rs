@@ -169,10 +169,7 @@ fn shares(accounts: &[Account], has_all_parts: bool) -> Vec<String> {
     let has_gpus = accounts.iter().any(|account| account.gpu_ms > 0);
     let mut sum = [0; PARTS.len()];
     for account in accounts {
-        let (goodput, unknown_ms) =
-            if has_gpus { (account.gpu_goodput, account.gpu_ms) } else { (account.goodput, account.slot_ms) };
-        // A scheduler of 0.3.0 sends no goodput.
-        let times = goodput.unwrap_or(Goodput { unknown_ms, ..Goodput::default() }).parts();
+        let times = if has_gpus { account.gpu_goodput } else { account.goodput }.unwrap_or_default().parts();
         sum.iter_mut().zip(times).for_each(|(sum, ms)| *sum += ms);
     }
     let ([productive, .., unknown], total) = (sum, sum.iter().sum());
