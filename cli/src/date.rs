@@ -12,19 +12,20 @@ const DAY: i64 = 86_400;
 
 impl fmt::Display for Date {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match Timestamp::from_second(self.0.saturating_mul(DAY)) {
-            Ok(midnight) => midnight.strftime("%Y-%m-%d").fmt(f),
-            // A file's time may be any number.
-            Err(_) => write!(f, "day {}", self.0),
-        }
+        f.write_str(&format_utc(self.0.saturating_mul(DAY), "%F"))
     }
+}
+
+/// Formats seconds since 1970 with a `strftime` pattern.
+pub(crate) fn format_utc(seconds: i64, pattern: &str) -> String {
+    // A file's time may be any number.
+    Timestamp::from_second(seconds)
+        .map_or_else(|_| format!("@{seconds}"), |time| time.strftime(pattern).to_string())
 }
 
 /// Milliseconds since 1970 as date and time, in UTC.
 pub(crate) fn moment(unix_ms: u64) -> String {
-    let seconds = unix_ms / 1_000;
-    let day = Date(i64::try_from(seconds / 86_400).unwrap_or(0));
-    format!("{day} {:02}:{:02}:{:02}", seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60)
+    format_utc((unix_ms / 1_000).cast_signed(), "%F %T")
 }
 
 impl FromStr for Date {
@@ -41,6 +42,13 @@ impl FromStr for Date {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn times_outside_the_calendar_are_numbers() {
+        assert_eq!(moment(951_786_123_999), "2000-02-29 01:02:03");
+        assert_eq!(format_utc(-1, "%FT%TZ"), "1969-12-31T23:59:59Z");
+        assert_eq!(format_utc(1 << 40, "%F"), "@1099511627776");
+    }
 
     #[test]
     fn dates_are_those_of_the_calendar() {

@@ -20,7 +20,7 @@ use prost::Message;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
+const TOKEN_LIFETIME: Duration = Duration::from_hours(1);
 
 /// Create a cluster on this machine, and print the command that joins others to it
 ///

@@ -2,12 +2,13 @@
 
 use crate::client::Client;
 use crate::options::DEFAULT_MOUNT_POINT;
-use crate::report::{Report, count, describe_seconds};
+use crate::report::{Report, count};
 use anyhow::{Result, bail};
 use firefly_context::Context;
 use firefly_control::host_of;
 use firefly_proto::cluster::{InviteRequest, Parts, RevokeRequest, Settings};
 use firefly_registry::JoinToken;
+use firefly_types::Span;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -58,7 +59,7 @@ pub async fn invite(
     // A shell would expand the brackets of an IPv6 address.
     let addresses = if addresses.contains('[') { format!("'{addresses}'") } else { addresses };
     let command = format!("ff cluster join {addresses} --token {}", token.to_text());
-    let (machines, lifetime) = (count(machines, "machine"), describe_seconds(lifetime.as_secs()));
+    let (machines, lifetime) = (count(machines, "machine"), Span(lifetime).rounded().in_words());
     let grant = if compute_only { "a node key" } else { "the cluster secret, so keep it private" };
     let mut report = Report::default();
     report.line(format!("To add a machine, run this on it as root:\n\n  {command}\n"));

@@ -33,6 +33,6 @@ pub use invite::{invite, revoke};
 pub use join::{JoinArgs, join};
 pub use leave::{LeaveArgs, RemoveArgs, leave, remove};
 pub use mount::set_mount_points;
-pub use report::{Report, describe_seconds};
+pub use report::Report;
 pub use service::start_advice;
 pub use setup::complete_members;

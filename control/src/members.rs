@@ -119,10 +119,8 @@ impl Members {
     }
 }
 
-/// FNV-1a, which is stable across releases.
 fn fingerprint(addresses: &[String]) -> u64 {
-    let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-    addresses.join(",").bytes().fold(0xcbf2_9ce4_8422_2325, step)
+    firefly_types::hash::fnv1a(addresses.join(",").as_bytes())
 }
 
 fn read_cache(file: Option<&Path>) -> BTreeMap<u64, String> {

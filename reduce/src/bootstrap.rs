@@ -24,6 +24,7 @@ use crate::store::{Store, StoreError};
 use crate::window::Window;
 use crate::wire::Wire;
 use firefly_net::{Channel, ChannelError, ChannelListener, ChannelOptions, connect_channel};
+use firefly_types::hash::fnv1a;
 use firefly_types::{ClusterSecret, bugs};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
@@ -74,11 +75,6 @@ impl Card {
             options: lines.next()?.parse().ok()?,
         })
     }
-}
-
-/// FNV-1a: names a group in headers and keys. Not for secrets.
-fn hash64(text: &str) -> u64 {
-    text.bytes().fold(0xcbf2_9ce4_8422_2325, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3))
 }
 
 /// Which node this process is on, if the environment does not say: host name and boot.
@@ -169,7 +165,7 @@ pub(crate) fn form(config: &Config, store: &dyn Store) -> Result<Parts, ReduceEr
         rustix::event::EventfdFlags::CLOEXEC | rustix::event::EventfdFlags::NONBLOCK,
     )
     .map_err(|e| ReduceError::system("eventfd", e))?;
-    let group = hash64(&config.group);
+    let group = fnv1a(config.group.as_bytes());
     if size == 1 {
         let wire = Wire::new(0, 0, vec![None], now);
         let engine =
@@ -311,9 +307,7 @@ pub(crate) fn form(config: &Config, store: &dyn Store) -> Result<Parts, ReduceEr
 /// Names one forming of a group in headers, hellos and segments. The cards hold random names, so what
 /// a rank of an earlier forming says is never taken for this one's.
 fn generation(group: &str, cards: &[Card]) -> u32 {
-    let all = cards.iter().fold(hash64(group), |h, card| {
-        card.encode().iter().fold(h, |h, &b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3))
-    });
+    let all = fnv1a(&Vec::from_iter(group.bytes().chain(cards.iter().flat_map(Card::encode))));
     all as u32 ^ (all >> 32) as u32
 }
 

@@ -22,7 +22,7 @@ use crate::shm::segment::Segment;
 use crate::wire::{Carried, EAGER_BYTES, LinkFd, Reach};
 use firefly_net::Fabric;
 use firefly_net::channel::RegistrationCache;
-use firefly_types::lock;
+use firefly_types::{Backoff, lock};
 use rustix::event::{PollFd, PollFlags};
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -462,7 +462,8 @@ impl Group {
     /// After the last submission: waits until nothing is under way any more, the group is broken, or `limit` has passed.
     pub(crate) fn finish(&self, limit: Option<Duration>) {
         let limit = limit.unwrap_or_else(|| Duration::from_millis(self.timeout_ms.load(Ordering::Relaxed)));
-        let (until, mut pause) = (Instant::now() + limit, Duration::from_micros(50));
+        let pauses = Backoff::endless(Duration::from_micros(50), Duration::from_millis(10));
+        let (until, mut polls) = (Instant::now() + limit, 0u32);
         while !self.forked() && self.failure.get().is_none() && Instant::now() < until {
             let mut engine = lock(&self.engine);
             self.step(&mut engine, Instant::now());
@@ -474,8 +475,8 @@ impl Group {
             }
             // The progress thread does the rest.
             self.waker.wake();
-            std::thread::sleep(pause);
-            pause = (2 * pause).min(Duration::from_millis(10));
+            std::thread::sleep(pauses.nth(polls));
+            polls = polls.saturating_add(1);
         }
     }
 

@@ -9,6 +9,7 @@ use crate::options::Options;
 use crate::store::{Store, StoreError};
 use crate::{DType, Operation, ReduceError, Request, SubmitOptions};
 use firefly_types::ClusterSecret;
+use firefly_types::hash::fnv1a;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::time::Duration;
@@ -17,11 +18,6 @@ use std::time::Duration;
 const ENTRY: usize = 8192;
 /// Seed, and what names the group that the rank joins.
 const FIRST: usize = 32 + 8;
-
-/// FNV-1a, for comparing lists. Not for secrets.
-fn hash(bytes: impl IntoIterator<Item = u8>) -> u64 {
-    bytes.into_iter().fold(0xcbf2_9ce4_8422_2325, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3))
-}
 
 impl Communicator {
     /// Forms a group of `ranks` of this group, in that order: rank i of the new group is `ranks[i]`.
@@ -128,7 +124,7 @@ fn plan_of(name: &str, ranks: &[u32]) -> u64 {
     if ranks.is_empty() {
         return 0;
     }
-    hash(name.bytes().chain([0]).chain(ranks.iter().flat_map(|r| r.to_le_bytes()))).max(1)
+    fnv1a(&Vec::from_iter(name.bytes().chain([0]).chain(ranks.iter().flat_map(|r| r.to_le_bytes())))).max(1)
 }
 
 /// Whether all of `ranks` want this group.

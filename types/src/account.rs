@@ -1,54 +1,49 @@
 //! User account lookup through the system's name service.
 
+use nix::unistd::{User, getgrouplist};
+use std::ffi::CString;
+
 /// What the system's name service calls a user.
 pub fn user_name(uid: u32) -> Option<String> {
-    Some(name_and_home(uid)?.0)
+    Some(entry(uid)?.name)
 }
 
 /// Name and home folder.
 pub fn name_and_home(uid: u32) -> Option<(String, String)> {
-    entry(uid).map(|(name, home, _)| (name, home))
+    let user = entry(uid)?;
+    Some((user.name, user.dir.to_str()?.into()))
 }
 
 /// Name and primary group.
 pub fn name_and_gid(uid: u32) -> Option<(String, u32)> {
-    entry(uid).map(|(name, _, gid)| (name, gid))
+    entry(uid).map(|user| (user.name, user.gid.as_raw()))
 }
 
-fn entry(uid: u32) -> Option<(String, String, u32)> {
-    let mut buffer = vec![0u8; 16 << 10];
-    let mut result = std::ptr::null_mut();
-    // SAFETY: `entry` and `buffer` live until their last use below; getpwuid_r writes only into
-    // them; `result` is checked before `entry` is read, and its texts are then NUL-terminated strings
-    // inside `buffer`.
-    unsafe {
-        let mut entry = std::mem::zeroed::<libc::passwd>();
-        let code =
-            libc::getpwuid_r(uid, &raw mut entry, buffer.as_mut_ptr().cast(), buffer.len(), &raw mut result);
-        if code != 0 || result.is_null() || entry.pw_dir.is_null() || entry.pw_name.is_null() {
-            return None;
-        }
-        let text = |text| std::ffi::CStr::from_ptr(text).to_str().ok().map(str::to_owned);
-        Some((text(entry.pw_name)?, text(entry.pw_dir)?, entry.pw_gid))
-    }
+/// The UID and the primary group of the user with this name.
+pub fn uid_and_gid(name: &str) -> Option<(u32, u32)> {
+    User::from_name(name).ok()?.map(|user| (user.uid.as_raw(), user.gid.as_raw()))
+}
+
+fn entry(uid: u32) -> Option<User> {
+    // nix replaces bytes that are not UTF-8, which could give two users the same name.
+    User::from_uid(uid.into()).ok()?.filter(|user| !user.name.contains(char::REPLACEMENT_CHARACTER))
 }
 
 /// The groups of a user whose primary group is `gid`, including that one.
 pub fn groups_of(user: &str, gid: u32) -> Vec<u32> {
-    let Ok(user) = std::ffi::CString::new(user) else { return vec![gid] };
-    let mut count: libc::c_int = 256;
-    loop {
-        let mut groups = vec![0u32; count.unsigned_abs() as usize];
-        // SAFETY: `user` is NUL-terminated, and `groups` has `count` entries.
-        let result = unsafe { libc::getgrouplist(user.as_ptr(), gid, groups.as_mut_ptr(), &raw mut count) };
-        // After a failure, `count` is the number of entries that are needed.
-        let needed = usize::try_from(count).unwrap_or(0);
-        if result >= 0 {
-            groups.truncate(needed);
-            return groups;
-        }
-        if needed <= groups.len() {
-            return vec![gid];
+    let groups = CString::new(user).ok().and_then(|user| getgrouplist(&user, gid.into()).ok());
+    groups.map_or_else(|| vec![gid], |groups| groups.into_iter().map(u32::from).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn root_is_found_and_an_unknown_user_has_only_the_primary_group() {
+        assert_eq!((name_and_gid(0), uid_and_gid("root")), (Some(("root".into(), 0)), Some((0, 0))));
+        for unknown in ["no such user", "ro\0ot"] {
+            assert_eq!((uid_and_gid(unknown), groups_of(unknown, 7)), (None, vec![7]));
         }
     }
 }

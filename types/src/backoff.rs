@@ -23,13 +23,22 @@ impl Backoff {
         total: Duration::from_secs(30),
     };
 
+    /// A policy that never gives up.
+    pub const fn endless(first: Duration, most: Duration) -> Self {
+        Self { first, most, total: Duration::MAX }
+    }
+
+    /// The delay without jitter after this many earlier delays.
+    pub fn nth(&self, doublings: u32) -> Duration {
+        self.first.saturating_mul(1 << doublings.min(30)).min(self.most)
+    }
+
     /// Delay before try number `attempt` (the first retry is 1), or `None` to give up.
     /// `elapsed` counts from the first try; `jitter` is uniform in 0..1 and spreads retries of
     /// many clients over the upper half of the delay.
     pub fn delay(&self, attempt: u32, elapsed: Duration, jitter: f64) -> Option<Duration> {
         debug_assert!((0.0..=1.0).contains(&jitter));
-        let doubled = self.first.saturating_mul(1u32 << attempt.saturating_sub(1).min(30));
-        let delay = doubled.min(self.most).mul_f64(0.5 + 0.5 * jitter);
+        let delay = self.nth(attempt.saturating_sub(1)).mul_f64(0.5 + 0.5 * jitter);
         (elapsed + delay <= self.total).then_some(delay)
     }
 }

@@ -12,7 +12,7 @@ pub struct Founding {
 }
 
 impl Founding {
-    /// A store that was created before 0.4.0, and so is older than every recorded one.
+    /// A store without a record of its creation, which is older than every store that has one.
     pub const UNRECORDED: Self = Self { time_ms: 0, is_confirmed: true };
 
     /// Whether a client that knows this founding may use a server that has `offered`.

@@ -1,6 +1,7 @@
 //! The IP addresses of this machine's network interfaces.
 
-use std::ffi::CStr;
+use nix::net::if_::InterfaceFlags;
+use nix::sys::socket::SockaddrStorage;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
@@ -36,55 +37,25 @@ impl InterfaceAddress {
 
 /// All addresses, IPv4 before IPv6. Link-local IPv6 addresses are omitted, because they need a scope to be reached.
 pub fn addresses() -> io::Result<Vec<InterfaceAddress>> {
-    let mut list: *mut libc::ifaddrs = std::ptr::null_mut();
-    // SAFETY: the call writes the list, which is freed below.
-    if unsafe { libc::getifaddrs(&raw mut list) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
     let transient = transient_addresses(&std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default());
-    let (mut found, mut next) = (Vec::new(), list);
-    // SAFETY: null, or an entry of the list.
-    while let Some(entry) = unsafe { next.as_ref() } {
-        next = entry.ifa_next;
-        // SAFETY: getifaddrs sets both to null or to a socket address.
-        let (ip, mask) = unsafe { (ip_at(entry.ifa_addr), ip_at(entry.ifa_netmask)) };
-        let Some(ip) = ip.filter(|ip| !matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local())) else {
-            continue;
-        };
-        let prefix = match mask {
+    let convert = |entry: nix::ifaddrs::InterfaceAddress| {
+        let ip =
+            ip_of(entry.address?).filter(|ip| !matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local()))?;
+        let prefix = match entry.netmask.and_then(ip_of) {
             Some(IpAddr::V4(mask)) => mask.to_bits().count_ones(),
             Some(IpAddr::V6(mask)) => mask.to_bits().count_ones(),
             None => u128::BITS,
         };
-        // SAFETY: a C string that lives as long as the list.
-        let interface = unsafe { CStr::from_ptr(entry.ifa_name) }.to_string_lossy().into_owned();
-        let is_up = entry.ifa_flags & libc::IFF_UP as u32 != 0;
-        found.push(InterfaceAddress { interface, ip, prefix, is_up, is_transient: transient.contains(&ip) });
-    }
-    // SAFETY: getifaddrs has made the list, and it is not used again.
-    unsafe { libc::freeifaddrs(list) };
+        let (is_up, is_transient) = (entry.flags.contains(InterfaceFlags::IFF_UP), transient.contains(&ip));
+        Some(InterfaceAddress { interface: entry.interface_name, ip, prefix, is_up, is_transient })
+    };
+    let mut found: Vec<_> = nix::ifaddrs::getifaddrs()?.filter_map(convert).collect();
     found.sort_by_key(|address| address.ip.is_ipv6());
     Ok(found)
 }
 
-/// # Safety
-///
-/// `address` must be null or point to a socket address.
-unsafe fn ip_at(address: *const libc::sockaddr) -> Option<IpAddr> {
-    // SAFETY: every socket address begins with its family, which determines its type.
-    unsafe {
-        match i32::from(address.as_ref()?.sa_family) {
-            libc::AF_INET => {
-                let address = address.cast::<libc::sockaddr_in>().read_unaligned();
-                Some(Ipv4Addr::from(u32::from_be(address.sin_addr.s_addr)).into())
-            }
-            libc::AF_INET6 => {
-                let address = address.cast::<libc::sockaddr_in6>().read_unaligned();
-                Some(Ipv6Addr::from(address.sin6_addr.s6_addr).into())
-            }
-            _ => None,
-        }
-    }
+fn ip_of(address: SockaddrStorage) -> Option<IpAddr> {
+    address.as_sockaddr_in().map(|v4| v4.ip().into()).or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
 }
 
 /// `table` is `/proc/net/if_inet6`, whose fifth column holds the flags.

@@ -6,8 +6,8 @@
 //!
 //! * an identifier of one sort can never be passed where another is wanted;
 //! * a secret never appears in `Debug` or `Display` output;
-//! * nothing in this crate reads a clock, a socket or the file system, except [`account`], [`clock`], [`config`] and
-//!   [`secret`], which load one named file, [`left`], which asks how full a disk is, [`listen`], [`interfaces`],
+//! * nothing in this crate reads a clock, a socket or the file system, except [`account`], [`clock`], [`config`], [`text`]
+//!   and [`secret`], which load one named file, [`left`], which asks how full a disk is, [`listen`], [`interfaces`],
 //!   [`atomic_file`], [`attempts`], [`descriptors`], [`machine`], [`rank_status`], which reads pages of processes, and [`trace`],
 //!   which keeps what they did.
 
@@ -24,8 +24,10 @@ pub mod descriptors;
 pub mod error;
 pub mod founding;
 pub mod fuzzing;
+pub mod hash;
 pub mod ids;
 pub mod interfaces;
+pub mod job_array;
 pub mod key;
 pub mod left;
 pub mod listen;

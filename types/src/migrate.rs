@@ -3,9 +3,11 @@
 //! The functions here convert them while a document is parsed, so all other code knows only the current keys. Files are
 //! never rewritten. Release 0.5.0 accepts the current keys too, so a rollback needs no conversion.
 
+use crate::job_array;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{DeserializeOwned, DeserializeSeed, Error as _, IntoDeserializer, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Error};
@@ -93,8 +95,7 @@ const JOB_NUMBERS: &[(&str, &str, &str)] = &[
 ];
 
 /// Keys of a job for which 0 meant that the option is not set. The options themselves refuse 0.
-const JOB_UNSET_BY_ZERO: [&str; 5] =
-    ["hang_timeout_ms", "idle_gpus_timeout_ms", "max-same-step-failures", "array", "array_parallel"];
+const JOB_UNSET_BY_ZERO: [&str; 3] = ["hang_timeout_ms", "idle_gpus_timeout_ms", "max-same-step-failures"];
 
 /// Parses a configuration, or a part of one. Errors show the line as it is in `text`.
 pub fn configuration<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
@@ -108,9 +109,10 @@ pub fn configuration<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
     })
 }
 
-/// Parses a job file.
-pub fn job_file<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
-    parse(text, |job| {
+/// Parses a job file. It also returns the line of each top-level key, for errors in the values of options.
+pub fn job_file<T: DeserializeOwned>(text: &str) -> Result<(T, BTreeMap<String, usize>), Error> {
+    let mut lines = BTreeMap::new();
+    let file = parse(text, |job| {
         rename(job, JOB)?;
         for key in JOB_UNSET_BY_ZERO {
             if job.get(key).and_then(|value| integer(value.get_ref())) == Some(0) {
@@ -127,8 +129,12 @@ pub fn job_file<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
         if let Some(time) = take_number(job, "suspend_grace_ms")?.filter(|_| is_suspendable) {
             set(job, "suspendable", time.span(), format!("{time}ms"));
         }
-        merge_array(job)
-    })
+        merge_array(job)?;
+        let line = |offset: usize| text[..offset].matches('\n').count() + 1;
+        lines.extend(job.keys().map(|key| (key.get_ref().to_string(), line(key.span().start))));
+        Ok(())
+    })?;
+    Ok((file, lines))
 }
 
 /// Deserialises a policy from a format other than TOML: an event log, or the reply of a scheduler of 0.5.0.
@@ -185,23 +191,19 @@ fn set(table: &mut DeTable<'_>, key: &'static str, span: std::ops::Range<usize>,
 
 /// Merges a count in `array`, `array_numbers` and `array_parallel` into the syntax of `--array`.
 fn merge_array(job: &mut DeTable<'_>) -> Result<(), Error> {
-    let limit = take_number(job, "array_parallel")?.map(|limit| format!("%{limit}")).unwrap_or_default();
-    let indices = job.remove("array_numbers").filter(|indices| indices.get_ref().as_str() != Some(""));
+    let max_parallel = take_number(job, "array_parallel")?.map_or(0, Spanned::into_inner);
+    let indices = job.remove("array_numbers");
     if job.get("array").is_some_and(|array| array.get_ref().is_str()) {
         return Ok(());
     }
-    let count = take_number(job, "array")?;
-    let (span, jobs) = match (indices, count) {
-        (Some(indices), _) => match indices.get_ref().as_str() {
-            Some(list) if list.contains(['-', ',']) => (indices.span(), list.to_owned()),
-            // A single number would be a count.
-            Some(index) => (indices.span(), format!("{index}-{index}")),
-            None => return Err(Error::custom("`array_numbers` must be a string such as \"0-99:4\"")),
-        },
-        (None, Some(count)) => (count.span(), count.to_string()),
-        (None, None) => return Ok(()),
-    };
-    set(job, "array", span, jobs + &limit);
+    let span = indices.as_ref().or(job.get("array")).map(Spanned::span).unwrap_or_default();
+    let count = take_number(job, "array")?.map_or(0, Spanned::into_inner);
+    let indices = indices.as_ref().map_or(Some(""), |indices| indices.get_ref().as_str());
+    let indices =
+        indices.ok_or_else(|| Error::custom("`array_numbers` must be a string such as \"0-99:4\""))?;
+    if let Some(array) = job_array::format(count, indices, max_parallel) {
+        set(job, "array", span, array);
+    }
     Ok(())
 }
 
@@ -250,7 +252,7 @@ mod tests {
 
     #[test]
     fn an_error_shows_the_line_with_the_former_key() {
-        let error = configuration::<std::collections::BTreeMap<String, u32>>("a = 1\nmost_avoided = 'x'");
+        let error = configuration::<BTreeMap<String, u32>>("a = 1\nmost_avoided = 'x'");
         let error = error.unwrap_err().to_string();
         assert!(error.contains("line 2") && error.contains("most_avoided = 'x'"), "{error}");
     }
@@ -260,6 +262,12 @@ mod tests {
         let stored: Table = "displace = []\nborrow = true\nuser_priorities.displace = 1".parse().unwrap();
         let current = "preemption = []\nborrow = true\nuser_priorities.displace = 1".parse::<Table>();
         assert_eq!(policy(stored), current);
+    }
+
+    #[test]
+    fn a_migrated_key_of_a_job_keeps_its_line() {
+        let (_, lines) = job_file::<Table>("gpus_per_node = 2\n\narray = 8\ngrace_ms = 1").unwrap();
+        assert_eq!([lines["gpus"], lines["array"], lines["grace"]], [1, 3, 4]);
     }
 
     #[test]
@@ -277,7 +285,7 @@ mod tests {
             ("array = 1\narray_numbers = '5'", "array = '5-5'"),
             ("array = '0-9'\narray_numbers = '5'\narray_parallel = 2", "array = '0-9'"),
         ] {
-            assert_eq!(job_file::<Table>(former), current.parse(), "{former}");
+            assert_eq!(job_file::<Table>(former).map(|(job, _)| job), current.parse(), "{former}");
         }
         for (wrong, cause) in [
             ("gpus = 1\ngpus_per_node = 2", "remove `gpus_per_node`"),

@@ -162,15 +162,12 @@ fn split_grant(text: &str) -> Option<(KeyGrant, &str)> {
 
 /// The bytes as lower-case hexadecimal digits.
 pub fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
+    hex::encode(bytes)
 }
 
 /// Parses hexadecimal digits. `None` if they are invalid, or amount to more than `max_bytes`.
 pub fn from_hex(text: &str, max_bytes: usize) -> Option<Vec<u8>> {
-    let (pairs, []) = text.as_bytes().as_chunks::<2>() else { return None };
-    let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
-    let bytes = pairs.iter().map(|[high, low]| Some(digit(*high)? << 4 | digit(*low)?));
-    if pairs.len() <= max_bytes { bytes.collect() } else { None }
+    if text.len() / 2 <= max_bytes { hex::decode(text).ok() } else { None }
 }
 
 /// The bytes of a key that is written as 64 hexadecimal digits.

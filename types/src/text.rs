@@ -1,6 +1,8 @@
 //! Decoding of text files as editors and spreadsheets save them, and safe terminal output.
 
 use std::borrow::Cow;
+use std::io;
+use std::path::Path;
 
 /// The reason why a file is not valid text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -12,29 +14,33 @@ pub struct NotText {
     pub what: &'static str,
 }
 
-/// Decodes text according to its byte-order mark, and normalises line endings to `\n`.
-pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
-    let wide = |bytes: &[u8], join: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes.as_chunks::<2>();
-        let text = String::from_utf16(&pairs.iter().map(|pair| join(*pair)).collect::<Vec<u16>>());
-        text.ok().filter(|_| rest.is_empty()).ok_or(NotText { line: None, what: "invalid UTF-16 text" })
-    };
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes)?,
-        _ => {
-            let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-            let text = std::str::from_utf8(bytes).map_err(|e| NotText {
-                line: Some(1 + bytes[..e.valid_up_to()].iter().filter(|b| **b == b'\n').count() as u64),
-                what: "this is not UTF-8 text: save it as UTF-8",
-            })?;
-            text.to_owned()
+/// Decodes UTF-8, or the encoding that a byte-order mark names, and changes no character.
+pub fn decode_verbatim(bytes: &[u8]) -> Result<String, NotText> {
+    match encoding_rs::UTF_8.decode(bytes) {
+        (text, _, false) => Ok(text.into_owned()),
+        (text, encoding, true) => {
+            let valid = text.chars().take_while(|c| *c != char::REPLACEMENT_CHARACTER);
+            let what = match encoding == encoding_rs::UTF_8 {
+                true => "this is not UTF-8 text: save it as UTF-8",
+                false => "this is not valid UTF-16 text: save it as UTF-8",
+            };
+            Err(NotText { line: Some(1 + valid.filter(|c| *c == '\n').count() as u64), what })
         }
-    };
+    }
+}
+
+/// As [`decode_verbatim`], but it refuses binary data and normalises line endings to `\n`.
+pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
+    let text = decode_verbatim(bytes)?;
     if text.contains('\0') {
         return Err(NotText { line: None, what: "this is not a text file" });
     }
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
+}
+
+/// Reads a file with [`decode`].
+pub fn read(path: &Path) -> io::Result<String> {
+    decode(&std::fs::read(path)?).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// Whether this is a control character, or one that changes how the surrounding text is displayed.
@@ -83,6 +89,7 @@ mod tests {
         }
         assert_eq!(decode(b"a\nb\xe9").unwrap_err().line, Some(2));
         assert!(decode(b"a\0").is_err());
-        assert!(decode(b"\xff\xfea\0b").is_err());
+        assert_eq!(decode(b"\xff\xfe\n\0b").unwrap_err().line, Some(2));
+        assert_eq!(decode_verbatim(b"\xef\xbb\xbfa\r\n\0").as_deref(), Ok("a\r\n\0"));
     }
 }

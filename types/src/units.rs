@@ -25,12 +25,6 @@ impl Nanos {
     }
 }
 
-/// Whether `text` is a positive number and nothing else. Tools disagree on the unit of such a number, so it is refused.
-fn lacks_unit(text: &str) -> bool {
-    text.trim().parse::<f64>().is_ok_and(|number| number > 0.0)
-        && !text.contains(|c: char| c.is_ascii_alphabetic())
-}
-
 /// A number of bytes; parses and prints with binary suffixes (`4KiB`, `1.5GiB`) and also accepts
 /// `K`, `M`, `G`, `T` as their short forms. Only 0 needs no suffix.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -47,6 +41,7 @@ pub enum ParseByteSizeError {
     NoUnit(String),
 }
 
+const BINARY: parse_size::Config = parse_size::Config::new().with_binary();
 const SUFFIXES: [(&str, u64); 5] =
     [("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40)];
 
@@ -54,42 +49,34 @@ impl FromStr for ByteSize {
     type Err = ParseByteSizeError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match Self::parse_or_bytes(text)? {
-            _ if lacks_unit(text) => Err(ParseByteSizeError::NoUnit(text.trim().into())),
-            size => Ok(size),
+        let (size, text) = (Self::parse_or_bytes(text)?, text.trim());
+        if size.0 > 0 && !text.ends_with(char::is_alphabetic) {
+            return Err(ParseByteSizeError::NoUnit(text.into()));
         }
+        Ok(size)
     }
 }
 
 impl ByteSize {
     /// Also accepts a number without a unit, for text in which that is known to be bytes.
-    pub fn parse_or_bytes(s: &str) -> Result<Self, ParseByteSizeError> {
-        let bad = || ParseByteSizeError::Invalid(s.to_owned());
-        let text = s.trim();
-        let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-        let (number, suffix) = text.split_at(split);
-        let suffix = suffix.trim();
-        let unit = if suffix.is_empty() {
-            1
-        } else {
-            SUFFIXES
-                .iter()
-                .find(|(name, _)| {
-                    name.eq_ignore_ascii_case(suffix)
-                        || (suffix.len() == 1 && name[..1].eq_ignore_ascii_case(suffix))
-                })
-                .ok_or_else(bad)?
-                .1
+    pub fn parse_or_bytes(text: &str) -> Result<Self, ParseByteSizeError> {
+        let size = match text.trim().to_ascii_uppercase().as_bytes() {
+            // Tools disagree on whether `KB` is 1000 or 1024 bytes.
+            [.., b'K' | b'M' | b'G' | b'T' | b'P' | b'E', b'B'] => None,
+            // The library would read the typing error `64iB` as bytes.
+            [.., b'0'..=b'9' | b' ', b'I'] | [.., b'0'..=b'9' | b' ', b'I', b'B'] => None,
+            // Configuration files may have `.5G`, for which the library needs a leading zero.
+            size @ [b'.', b'0'..=b'9', ..] => BINARY.parse_size([b"0", size].concat()).ok(),
+            size => BINARY.parse_size(size).ok(),
         };
-        if let Ok(whole) = number.parse::<u64>() {
-            return whole.checked_mul(unit).map(ByteSize).ok_or_else(bad);
-        }
-        let value = number.parse::<f64>().map_err(|_| bad())? * unit as f64;
-        if value.is_finite() && value >= 0.0 && value < u64::MAX as f64 {
-            Ok(ByteSize(value as u64))
-        } else {
-            Err(bad())
-        }
+        size.map(Self).ok_or_else(|| ParseByteSizeError::Invalid(text.into()))
+    }
+
+    /// The size in the largest unit that divides it, whereas `Display` rounds.
+    pub fn exact(self) -> String {
+        let (name, unit) =
+            SUFFIXES.iter().rfind(|(_, unit)| self.0.is_multiple_of(*unit)).unwrap_or(&SUFFIXES[0]);
+        format!("{}{name}", self.0 / unit)
     }
 }
 
@@ -146,7 +133,47 @@ impl<'de> Deserialize<'de> for ByteSize {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Span(pub Duration);
 
+/// The symbol, the name and the milliseconds of each unit of time.
+const TIME_UNITS: [(&str, &str, u64); 5] = [
+    ("d", "day", 86_400_000),
+    ("h", "hour", 3_600_000),
+    ("m", "minute", 60_000),
+    ("s", "second", 1_000),
+    ("ms", "millisecond", 1),
+];
+
+/// Whether `text` is a positive number and nothing else. Tools disagree on the unit of such a number, so it is refused.
+fn lacks_unit(text: &str) -> bool {
+    text.trim().parse::<f64>().is_ok_and(|number| number > 0.0)
+        && !text.contains(|c: char| c.is_ascii_alphabetic())
+}
+
 impl Span {
+    /// A whole number of seconds.
+    pub const fn from_secs(seconds: u64) -> Self {
+        Self(Duration::from_secs(seconds))
+    }
+
+    /// The time rounded down to its largest unit.
+    pub fn rounded(self) -> Self {
+        let millis = self.millis();
+        let unit = TIME_UNITS.into_iter().find(|(.., unit)| millis >= *unit).map_or(1, |(.., unit)| unit);
+        Self(Duration::from_millis(millis - millis % unit))
+    }
+
+    /// The time for a sentence, such as `1 day` or `36 hours`.
+    pub fn in_words(self) -> String {
+        let (count, _, name) = self.in_largest_unit();
+        format!("{count} {name}{}", if count == 1 { "" } else { "s" })
+    }
+
+    /// The count, the symbol and the name of the largest unit that divides the time.
+    fn in_largest_unit(self) -> (u64, &'static str, &'static str) {
+        let millis = self.millis();
+        let unit = TIME_UNITS.into_iter().find(|(.., unit)| millis > 0 && millis.is_multiple_of(*unit));
+        unit.map_or((0, "s", "second"), |(symbol, name, unit)| (millis / unit, symbol, name))
+    }
+
     /// The time in milliseconds, saturating.
     pub fn millis(self) -> u64 {
         u64::try_from(self.0.as_millis()).unwrap_or(u64::MAX)
@@ -160,6 +187,14 @@ impl Span {
     /// Also accepts a number without a unit, for text in which that is known to be seconds.
     pub fn parse_or_seconds(text: &str) -> Result<Self, String> {
         if lacks_unit(text) { format!("{}s", text.trim()).parse() } else { text.parse() }
+    }
+}
+
+/// The exact time in a form that parses again, such as `7d` or `90s`.
+impl fmt::Display for Span {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (count, symbol, _) = self.in_largest_unit();
+        write!(f, "{count}{symbol}")
     }
 }
 
@@ -181,14 +216,13 @@ impl FromStr for Span {
         }
         let (number, unit) =
             text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));
-        let seconds = match unit {
-            "ms" => 0.001,
-            "" | "s" => 1.0,
-            "m" | "min" => 60.0,
-            "h" => 3_600.0,
-            "d" => 86_400.0,
-            _ => return Err(wrong()),
+        let symbol = match unit {
+            "" => "s",
+            "min" => "m",
+            symbol => symbol,
         };
+        let (.., millis) = TIME_UNITS.into_iter().find(|(known, ..)| *known == symbol).ok_or_else(wrong)?;
+        let seconds = millis as f64 / 1e3;
         let number: f64 = number.trim().parse().map_err(|_| wrong())?;
         Duration::try_from_secs_f64(number * seconds).map(Span).map_err(|_| wrong())
     }
@@ -228,6 +262,36 @@ mod tests {
         for text in ["", "x", "-1", "4 KB", "1e9", "99999999999T", "."] {
             assert!(text.parse::<ByteSize>().is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn sizes_in_files_may_have_any_case_and_spacing() {
+        for text in [".5G", "0.5gib", " 512 M\t", "512mib", "524288K", "536870912b"] {
+            assert_eq!(text.parse(), Ok(ByteSize(512 << 20)), "{text}");
+        }
+        for text in ["0,5G", "1gb", "64iB", "64i", "G", ".G", "1_000", "1 000"] {
+            assert!(text.parse::<ByteSize>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn exact_forms_parse_again() {
+        for text in ["7d", "36h", "1m", "90s", "1500ms", "0s"] {
+            assert_eq!(text.parse::<Span>().unwrap().to_string(), text);
+        }
+        for text in ["1TiB", "1536MiB", "1025B"] {
+            assert_eq!(text.parse::<ByteSize>().unwrap().exact(), text);
+        }
+    }
+
+    #[test]
+    fn times_in_words_are_exact_unless_rounded() {
+        let times = [0, 60, 3_599, 129_600].map(Span::from_secs);
+        assert_eq!(times.map(Span::in_words), ["0 seconds", "1 minute", "3599 seconds", "36 hours"]);
+        assert_eq!(
+            times.map(|time| time.rounded().in_words()),
+            ["0 seconds", "1 minute", "59 minutes", "1 day"]
+        );
     }
 
     #[test]

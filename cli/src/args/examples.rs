@@ -108,7 +108,7 @@ impl Checker {
         self.configurations += 1;
         let example: Table = text.parse()?;
         let is_job = example.contains_key("command");
-        let migrated: Table = if is_job { migrate::job_file(text) } else { migrate::configuration(text) }?;
+        let migrated: Table = if is_job { migrate::job_file(text)?.0 } else { migrate::configuration(text)? };
         anyhow::ensure!(migrated == example, "it has a former key");
         if is_job {
             return JobFile::parse(text).map(drop);

@@ -144,7 +144,7 @@ fn print_list(ListReply { machines, invitations, .. }: &ListReply, as_json: bool
         shown.add_row([
             invitation.id.clone(),
             (invitation.max_machines - invitation.machines).to_string(),
-            firefly_cluster::describe_seconds(invitation.expires_unix_s.saturating_sub(unix_seconds())),
+            Span::from_secs(invitation.expires_unix_s.saturating_sub(unix_seconds())).rounded().in_words(),
             if invitation.compute_only { "node key" } else { "secret" }.to_owned(),
         ]);
     }

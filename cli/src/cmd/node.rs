@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// How often a node that is being drained is looked at.
 const LOOK: Duration = Duration::from_millis(200);
-const YEAR: Duration = Duration::from_secs(365 * 86_400);
+const YEAR: Duration = Duration::from_hours(365 * 24);
 
 /// Compute nodes. NODE is a node ID, such as `n1` or `1`, or a host name.
 #[derive(clap::Subcommand, Clone, Debug)]

@@ -9,7 +9,6 @@ use firefly_proto::scheduler::{
     UserAccessRequest,
 };
 use firefly_types::Span;
-use std::ffi::CString;
 use std::str::FromStr;
 
 /// User tokens. A token gives access to `ff job`, `ff run`, `ff node`, `ff fs` and the web UI from any machine that
@@ -84,17 +83,7 @@ impl Ids {
 
     /// Looks a user up on this machine.
     pub(crate) fn of(name: &str) -> Option<Self> {
-        let name = CString::new(name).ok()?;
-        let mut buffer = vec![0u8; 16 << 10];
-        let mut result = std::ptr::null_mut();
-        // SAFETY: `name` is NUL-terminated; `entry` and `buffer` live until their last use below; getpwnam_r writes only into
-        // them; `result` is checked before `entry` is read.
-        unsafe {
-            let mut entry = std::mem::zeroed::<libc::passwd>();
-            let (text, size) = (buffer.as_mut_ptr().cast(), buffer.len());
-            let code = libc::getpwnam_r(name.as_ptr(), &raw mut entry, text, size, &raw mut result);
-            (code == 0 && !result.is_null()).then_some(Self(entry.pw_uid, entry.pw_gid))
-        }
+        firefly_types::account::uid_and_gid(name).map(|(uid, gid)| Self(uid, gid))
     }
 }
 

@@ -6,6 +6,7 @@
 use crate::cluster::{LocalCluster, last_lines};
 use anyhow::{Context as _, Result};
 use firefly_context::process::{ProcessRecord, SUPERVISOR, detached, start_ticks};
+use firefly_types::Backoff;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -14,10 +15,8 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The delay before the first restart. It doubles with each further restart.
-const INITIAL_DELAY: Duration = Duration::from_secs(1);
-/// Bounds how long a role stays down after the cause, such as a full disk, is fixed.
-const MAX_DELAY: Duration = Duration::from_secs(30);
+/// Its maximum bounds how long a role stays down after the cause, such as a full disk, is fixed.
+const RESTART_DELAYS: Backoff = Backoff::endless(Duration::from_secs(1), Duration::from_secs(30));
 /// The backoff is reset when a role has run for this long.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
@@ -34,32 +33,27 @@ pub struct Restarts {
 
 /// The restart backoff of one role.
 #[derive(Debug, Default)]
-struct Backoff {
+struct RestartTimer {
     running_since: Option<Instant>,
-    delay: Option<Duration>,
+    restarts: u32,
     due: Option<Instant>,
 }
 
-impl Backoff {
+impl RestartTimer {
     fn note_running(&mut self, now: Instant) {
         self.due = None;
         if now - *self.running_since.get_or_insert(now) >= STABLE_AFTER {
-            self.delay = None;
+            self.restarts = 0;
         }
     }
 
     /// Whether the stopped role is due for a restart.
     fn is_due(&mut self, now: Instant) -> bool {
         self.running_since = None;
-        let due = *self.due.get_or_insert_with(|| {
-            let delay = self.delay.map_or(INITIAL_DELAY, |delay| (delay * 2).min(MAX_DELAY));
-            self.delay = Some(delay);
-            now + delay
-        });
-        if now < due {
+        if now < *self.due.get_or_insert(now + RESTART_DELAYS.nth(self.restarts)) {
             return false;
         }
-        self.due = None;
+        (self.due, self.restarts) = (None, self.restarts.saturating_add(1));
         true
     }
 }
@@ -104,7 +98,7 @@ pub async fn run(cluster: &LocalCluster) -> Result<()> {
     let ff = std::env::current_exe().context("cannot locate the ff executable")?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut children: HashMap<String, Child> = HashMap::new();
-    let mut backoff: HashMap<String, Backoff> = HashMap::new();
+    let mut backoff: HashMap<String, RestartTimer> = HashMap::new();
     loop {
         tokio::select! {
             _ = terminate.recv() => return Ok(()),
@@ -162,7 +156,7 @@ mod tests {
     fn restart_delays_grow_and_reset_after_a_stable_run() {
         let start = Instant::now();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
-        let mut backoff = Backoff::default();
+        let mut backoff = RestartTimer::default();
         let mut now = 0;
         let mut delays = Vec::new();
         for _ in 0..7 {

@@ -14,7 +14,7 @@ use firefly_metrics::Readiness;
 use firefly_proto::store::{self as proto, Server};
 use firefly_store::founding::Start;
 use firefly_store::{Store, StoreError, StoreOptions};
-use firefly_types::{ClusterId, ClusterSecret, lock};
+use firefly_types::{Backoff, ClusterId, ClusterSecret, lock};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use std::net::SocketAddr;
@@ -31,8 +31,7 @@ pub(crate) type RoleTask = BoxFuture<'static, Result<()>>;
 pub(crate) type StartRole = Box<dyn Fn(Term) -> BoxFuture<'static, Result<RoleTask>> + Send + Sync>;
 
 /// Pause before a store that has failed is opened again. It doubles while the store keeps failing.
-const MIN_REOPEN_DELAY: Duration = Duration::from_secs(1);
-const MAX_REOPEN_DELAY: Duration = Duration::from_secs(30);
+const REOPEN_DELAYS: Backoff = Backoff::endless(Duration::from_secs(1), Duration::from_secs(30));
 /// Interval between checks for `ff store found`.
 const ORDER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between a new metadata server's attempts to reach the manager.
@@ -155,7 +154,7 @@ impl Runner {
         stop: &CancellationToken,
         prepare: impl Fn(&ControlRole, &Arc<Store>, &CancellationToken) -> StartRole,
     ) -> Result<()> {
-        let mut delay = MIN_REOPEN_DELAY;
+        let mut failures = 0;
         while stop.run_until_cancelled(self.admitted()).await.transpose()?.is_some() {
             let began = Instant::now();
             let error = match self.open_store().await {
@@ -163,7 +162,7 @@ impl Runner {
                     Some(error) => error,
                     None => break,
                 },
-                Err(error) if self.can_retry(&error, delay) => error,
+                Err(error) if self.can_retry(&error, REOPEN_DELAYS.nth(failures)) => error,
                 Err(error) => {
                     return Err(error)
                         .context(format!("cannot open the store {}", self.config.dir.display()));
@@ -181,9 +180,9 @@ impl Runner {
                 None => self.set_problem(problem),
             }
             self.started.cancel();
-            delay = if began.elapsed() > MAX_REOPEN_DELAY { MIN_REOPEN_DELAY } else { delay };
-            stop.run_until_cancelled(sleep(delay)).await;
-            delay = MAX_REOPEN_DELAY.min(delay * 2);
+            failures = if began.elapsed() > REOPEN_DELAYS.most { 0 } else { failures };
+            stop.run_until_cancelled(sleep(REOPEN_DELAYS.nth(failures))).await;
+            failures += 1;
         }
         Ok(())
     }
@@ -250,7 +249,7 @@ impl Runner {
         let has_started = self.started.is_cancelled();
         match error {
             // Requests in flight keep a failed store open for a moment. If it stays open, only a new process helps.
-            StoreError::InUse(_) => has_started && delay < MAX_REOPEN_DELAY,
+            StoreError::InUse(_) => has_started && delay < REOPEN_DELAYS.most,
             StoreError::Io { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied => {
                 has_started
             }

@@ -12,19 +12,19 @@ use anyhow::{Context as _, Result, bail};
 use firefly_control::unix_auth::SOCKET;
 use firefly_control::{JOB_SCHEDULER, JOB_TOKEN, Link};
 use firefly_proto::scheduler::GetCallerRequest;
-use firefly_types::ClusterSecret;
+use firefly_types::{ClusterSecret, Span};
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 /// The variable that holds a user token.
 pub const TOKEN_VARIABLE: &str = "FIREFLY_TOKEN";
 /// The variable that holds the schedulers' addresses, in place of `cluster.toml`.
 pub const SCHEDULER_VARIABLE: &str = "FIREFLY_SCHEDULER";
 
-const MINUTE_MS: u64 = 60_000;
 /// Commands warn for this long before a token expires.
-const EXPIRY_WARNING_MINUTES: u64 = 7 * 24 * 60;
+const EXPIRY_WARNING_TIME: Duration = Duration::from_hours(7 * 24);
 
 /// Warns once per process if its user token expires soon.
 pub(crate) async fn warn_of_expiry(context: &Context, scheduler: &Link) {
@@ -36,20 +36,17 @@ pub(crate) async fn warn_of_expiry(context: &Context, scheduler: &Link) {
     // The command's own request reports any error.
     let Ok(reply) = scheduler.scheduler().get_caller(GetCallerRequest {}).await else { return };
     let caller = reply.into_inner();
-    let left =
-        match caller.expires_unix_ms.saturating_sub(firefly_types::clock::unix_ms()).div_ceil(MINUTE_MS) {
-            // A scheduler of 0.3.0 sends no expiry.
-            0 | EXPIRY_WARNING_MINUTES.. => return,
-            minutes @ ..120 => format!("{minutes} min"),
-            minutes => format!("{} h", minutes / 60),
-        };
+    let left = Duration::from_millis(caller.expires_unix_ms.saturating_sub(firefly_types::clock::unix_ms()));
+    if left.is_zero() || left >= EXPIRY_WARNING_TIME {
+        return;
+    }
     let step = match caller.token_id {
         0 => "ask an administrator for a new one".to_owned(),
         id => format!(
             "run `ff token renew {id}` on a machine of the cluster, after `ff logout` there, or ask an administrator"
         ),
     };
-    eprintln!("ff: warning: your token expires in {left}: {step}");
+    eprintln!("ff: warning: your token expires in {}: {step}", Span(left).rounded().in_words());
 }
 
 fn variable(name: &str) -> Option<String> {

@@ -7,26 +7,12 @@ use std::path::Path;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-fn decode(bytes: &[u8]) -> Option<String> {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16(&Vec::from_iter(rest.as_chunks().0.iter().copied().map(unit))).ok()
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
-    }
-}
-
 /// Reads UTF-8, or the encoding that a byte order mark names. No error shows the content.
 pub fn read_text(path: &Path) -> Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
     ensure!(bytes.len() as u64 <= MAX_FILE_BYTES, "it is larger than 1 MiB");
-    decode(&bytes).with_context(|| {
-        let line = bytes.utf8_chunks().next().map_or(0, |chunk| chunk.valid().matches('\n').count()) + 1;
-        format!("line {line} is not valid UTF-8; save the file in that encoding")
-    })
+    Ok(firefly_types::text::decode_verbatim(&bytes)?)
 }
 
 /// Reads a password file as restic does: all of it, without the white space at both ends.
@@ -50,7 +36,7 @@ mod tests {
         for bytes in [text.into(), text[3..].into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
             assert_eq!(read(&bytes).unwrap(), "p\u{e4}ss word");
         }
-        assert!(format!("{:#}", read(b"\np\xe4ss").unwrap_err()).contains("line 2 is not valid UTF-8"));
+        assert!(format!("{:#}", read(b"\np\xe4ss").unwrap_err()).contains("line 2: this is not UTF-8"));
         assert!(read(b" \n").is_err());
     }
 }

@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) const MAX_ACKNOWLEDGED: usize = 2048;
 
 /// The server forgets a silent client's changes after a day. A later retry could run one twice.
-const MAX_CHANGE_TIMEOUT: Duration = Duration::from_secs(23 * 3600);
+const MAX_CHANGE_TIMEOUT: Duration = Duration::from_hours(23);
 
 /// In a storage outage, a change that takes this long leaves its lane to others.
 const MIN_PARKED_WAIT: Duration = Duration::from_secs(1);

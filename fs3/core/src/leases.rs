@@ -39,7 +39,7 @@ pub const LEASE: Duration = Duration::from_millis(1500);
 pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The longest outage after which a mount continues without a loss. Clients must not resend a change for longer.
-pub const CLIENT_RETENTION: Duration = Duration::from_secs(24 * 3600);
+pub const CLIENT_RETENTION: Duration = Duration::from_hours(24);
 
 /// The server deletes a staging slot that no file has taken after this time.
 pub const STAGING_TIMEOUT: Duration = Duration::from_secs(30);

@@ -227,10 +227,7 @@ mod tests {
             (31, 6, 12, 0xea15_e21f_8107_2f4f),
             (40, 4, 12, 0xa3f8_13f2_0749_0f17),
         ];
-        let digest = |text: &str| {
-            text.bytes()
-                .fold(0xcbf2_9ce4_8422_2325u64, |h, b| (h ^ u64::from(b)).wrapping_mul(0x100_0000_01b3))
-        };
+        let digest = |text: &str| firefly_types::hash::fnv1a(text.as_bytes());
         for (n, k, per_node, wanted) in digests {
             let found = digest(&show(&place(&nodes(n), k, per_node).unwrap()));
             assert_eq!(found, wanted, "{n} nodes, {k} replicas: {found:#018x}");

@@ -3,6 +3,10 @@
 //! Both decisions follow from the snapshots that exist, so a failover loses nothing. Missed periods are not made up for.
 //! Retention counts snapshots and ignores their age, so only a new snapshot makes an old one expire.
 
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::Offset;
+
 /// The interval of the rule `hourly`, in seconds like all times here.
 pub const HOUR: u64 = 3600;
 /// The interval of the rule `daily`. Days begin at midnight UTC.
@@ -70,23 +74,18 @@ pub fn check(rules: &[Rule]) -> Result<(), String> {
     Ok(())
 }
 
-/// The year, month and day of a time, in UTC.
-fn date(time: u64) -> (u64, u64, u64) {
-    // Years are counted from March, so that the leap day is their last. 400 years have 146,097 days.
-    let days = time / DAY + 719_468;
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year + year / 4 - year / 100);
-    let month = (5 * day_of_year + 2) / 153;
-    (400 * era + year + u64::from(month >= 10), (month + 2) % 12 + 1, day_of_year - (153 * month + 2) / 5 + 1)
+/// The date and time in UTC. The calendar ends with the year 9999.
+fn utc(time: u64) -> DateTime {
+    let timestamp = i64::try_from(time).ok().and_then(|time| Timestamp::from_second(time).ok());
+    Offset::UTC.to_datetime(timestamp.unwrap_or(Timestamp::MAX))
 }
 
 impl Rule {
     fn period(&self, time: u64) -> u64 {
         match self.interval_s {
             MONTH => {
-                let (year, month, _) = date(time);
-                12 * year + month
+                let date = utc(time);
+                12 * date.year() as u64 + date.month() as u64
             }
             // 1970 began on a Thursday.
             WEEK => time.saturating_add(3 * DAY) / WEEK,
@@ -117,9 +116,7 @@ impl Rule {
 
     /// The name of a snapshot that is taken at `time`. Names sort by time.
     pub fn snapshot_name(&self, time: u64) -> String {
-        let ((year, month, day), second) = (date(time), time % DAY);
-        let (hour, minute, second) = (second / HOUR, second / 60 % 60, second % 60);
-        format!("{year:04}-{month:02}-{day:02}T{hour:02}{minute:02}{second:02}Z-{}", self.name)
+        format!("{}-{}", utc(time).strftime("%FT%H%M%SZ"), self.name)
     }
 }
 
@@ -247,7 +244,8 @@ mod tests {
         assert_eq!(names(DAY, 1), "2026-12-11T000100Z-r 2026-12-12T000000Z-r");
         assert_eq!(names(WEEK, 11), "2026-12-11T000100Z-r 2026-12-14T120100Z-r 2026-12-21T000000Z-r");
         assert_eq!(names(MONTH, 53), "2026-12-11T000100Z-r 2027-01-01T000000Z-r 2027-02-01T000000Z-r");
-        assert_eq!([0, 951_782_400, 4_107_542_400].map(date), [(1970, 1, 1), (2000, 2, 29), (2100, 3, 1)]);
+        let dates = [0, 951_782_400, 4_107_542_400].map(|time| utc(time).date().to_string());
+        assert_eq!(dates, ["1970-01-01", "2000-02-29", "2100-03-01"]);
     }
 
     #[test]

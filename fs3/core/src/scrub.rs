@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 /// The planned duration of a pass over a large disk. It leaves as much again for yielding and for outages.
 pub const PASS_TIME: Duration = DAY.saturating_mul(7);

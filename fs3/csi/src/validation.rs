@@ -56,7 +56,7 @@ pub(super) fn volume_id(dir: &str, name: &str) -> Result<String, Status> {
     if dir.len() + 1 + name.len() <= MAX_NAME_BYTES && !name.starts_with('.') && name.bytes().all(is_safe) {
         return Ok(format!("{dir}/{name}"));
     }
-    let hash: String = Sha256::digest(name).iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash = firefly_types::secret::to_hex(&Sha256::digest(name));
     Ok(format!("{dir}/{}", &hash[..HASH_LENGTH]))
 }
 

@@ -5,6 +5,7 @@
 use crate::mount::{How, MountProcess, mount_processes, mounts};
 use anyhow::{Context as _, Result};
 use firefly_context::StateDir;
+use firefly_types::Backoff;
 use rustix::io::Errno;
 use std::path::Path;
 use std::process::Stdio;
@@ -16,8 +17,7 @@ pub(crate) const EXECUTABLE: &str = "/proc/self/exe";
 
 /// A process that dies sooner doubles the delay of the next restart.
 const MIN_STABLE_UPTIME: Duration = Duration::from_secs(10);
-const MIN_DELAY: Duration = Duration::from_millis(25);
-const MAX_DELAY: Duration = Duration::from_secs(60);
+const RESTART_DELAYS: Backoff = Backoff::endless(Duration::from_millis(25), Duration::from_secs(60));
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The mount process's handle on its watchdog, which waits for the end of its standard input.
@@ -66,10 +66,6 @@ pub(crate) fn set_process_name(name: &str) {
     let _ = std::fs::write("/proc/self/comm", name);
 }
 
-fn restart_delay(restarts: u32) -> Duration {
-    MIN_DELAY.saturating_mul(2_u32.saturating_pow(restarts)).min(MAX_DELAY)
-}
-
 /// Runs the watchdog. It ends when the dead mount has been replaced or unmounted.
 pub fn run_watchdog(state: &Path, dir: &Path, how: How) -> Result<()> {
     set_process_name("fs3-watchdog");
@@ -77,7 +73,7 @@ pub fn run_watchdog(state: &Path, dir: &Path, how: How) -> Result<()> {
     std::io::copy(&mut std::io::stdin(), &mut std::io::sink())?;
     let earlier = how.restarts.filter(|_| started.elapsed() < MIN_STABLE_UPTIME).unwrap_or(0);
     let (how, died) = (How { restarts: Some(earlier + 1), ..how }, Instant::now());
-    let mut delay = restart_delay(earlier + 1);
+    let mut delay = RESTART_DELAYS.nth(earlier + 1);
     tracing::warn!("the process of the mount on {} has died; restarting it in {delay:?}", dir.display());
     loop {
         std::thread::sleep(delay.min(POLL_INTERVAL));
@@ -94,7 +90,7 @@ pub fn run_watchdog(state: &Path, dir: &Path, how: How) -> Result<()> {
                 return Ok(());
             }
             // An outage ends, but a revoked key must not fill the log.
-            delay = (died.elapsed() / 200).clamp(POLL_INTERVAL, MAX_DELAY);
+            delay = (died.elapsed() / 200).clamp(POLL_INTERVAL, RESTART_DELAYS.most);
         }
     }
 }
@@ -105,7 +101,7 @@ mod tests {
 
     #[test]
     fn repeated_crashes_slow_the_restarts_down() {
-        let delays = [1, 7, 12, u32::MAX].map(|restarts| restart_delay(restarts).as_millis());
+        let delays = [1, 7, 12, u32::MAX].map(|restarts| RESTART_DELAYS.nth(restarts).as_millis());
         assert_eq!(delays, [50, 3200, 60_000, 60_000]);
     }
 }

@@ -1,12 +1,11 @@
 //! The chunks of one target that have a corrupt block which no replica could repair, and when each is verified again.
 
-use firefly_types::{ChainVersion, ChunkId};
+use firefly_types::{Backoff, ChainVersion, ChunkId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The delay between attempts doubles within these bounds. The first ones outlast a failover.
-const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
+const RETRY_DELAYS: Backoff = Backoff::endless(Duration::from_secs(1), Duration::from_hours(1));
 
 /// The versions of a chunk (`None`: it is removed) and of its chain. A change of either may have brought a repair.
 pub(crate) type Versions = (Option<u64>, ChainVersion);
@@ -15,7 +14,7 @@ pub(crate) type Versions = (Option<u64>, ChainVersion);
 struct Attempt {
     versions: Versions,
     at: Instant,
-    delay: Duration,
+    repeats: u32,
 }
 
 #[derive(Default)]
@@ -66,12 +65,12 @@ impl CorruptChunks {
     /// Whether to verify the chunk again now. If so, this records the attempt.
     pub(crate) fn begin_retry(&mut self, chunk: ChunkId, versions: Versions, now: Instant) -> bool {
         let Some(last) = self.chunks.get_mut(&chunk) else { return false };
-        let delay = match last.filter(|last| last.versions == versions) {
-            Some(last) if now < last.at + last.delay => return false,
-            Some(last) => MAX_RETRY_DELAY.min(2 * last.delay),
-            None => MIN_RETRY_DELAY,
+        let repeats = match last.filter(|last| last.versions == versions) {
+            Some(last) if now < last.at + RETRY_DELAYS.nth(last.repeats) => return false,
+            Some(last) => last.repeats + 1,
+            None => 0,
         };
-        *last = Some(Attempt { versions, at: now, delay });
+        *last = Some(Attempt { versions, at: now, repeats });
         true
     }
 }

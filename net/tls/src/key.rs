@@ -40,7 +40,7 @@ impl ServerKey {
 
 impl fmt::Display for ServerKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&firefly_types::secret::to_hex(&self.0))
     }
 }
 

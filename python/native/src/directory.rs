@@ -1,6 +1,7 @@
 //! Operations on a checkpoint directory: starting a run, and committing, finding and removing
 //! checkpoints. The rules are in `names`.
 
+use firefly_types::Backoff;
 use std::fs::{self, File, OpenOptions};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{ErrorKind, Write};
@@ -102,8 +103,8 @@ pub(crate) fn commit(
 
 fn finish(dir: &Path, this: Checkpoint, ranks: u64, is_cancelled: impl Fn() -> bool) -> Result<()> {
     let partial = &dir.join(Name::Partial(this).to_string());
-    let mut pause = Duration::from_millis(1);
-    let mut rank = 0;
+    let pauses = Backoff::endless(Duration::from_millis(1), Duration::from_millis(100));
+    let (mut rank, mut polls) = (0, 0);
     while rank < ranks {
         if partial.join(part(rank)).try_exists().map_err(at(partial))? {
             rank += 1;
@@ -113,8 +114,8 @@ fn finish(dir: &Path, this: Checkpoint, ranks: u64, is_cancelled: impl Fn() -> b
             let text = format!("cannot commit {}: rank {rank} has not written its part", partial.display());
             return Err(Error { kind: Kind::Unfinished, text });
         }
-        std::thread::sleep(pause);
-        pause = (pause * 2).min(Duration::from_millis(100));
+        std::thread::sleep(pauses.nth(polls));
+        polls += 1;
     }
     sync(partial)?;
     if names::newest_run(&list(dir)?).is_some_and(|newest| newest > this.run) {

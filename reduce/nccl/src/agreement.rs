@@ -26,7 +26,7 @@ const DEFAULT_TIMEOUT_SECONDS: u64 = 60;
 const DEFAULT_FORCED_MIN_BYTES: u64 = 1 << 20;
 const VERIFIED_CALLS: u32 = 20;
 /// NCCL has no timeouts: the trainer's own apply.
-const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+const NO_TIMEOUT: Duration = Duration::from_hours(365 * 24);
 
 /// Tells the processes of a communicator apart. Process ids repeat between containers.
 static PROCESS: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(std::process::id()));
@@ -252,7 +252,7 @@ fn measured(ranks: &[Introduction], gpu: &str) -> Result<[Option<u64>; 3], (Rout
         .iter()
         .find(|result| (result.ranks_per_node, result.multi_node) == (local as u64, multi_node))
     {
-        Some(result) if result.min_bytes.iter().any(Option::is_some) => Ok(result.min_bytes),
+        Some(result) if result.min_bytes().iter().any(Option::is_some) => Ok(result.min_bytes()),
         Some(_) => Err((Route::Slower, format!("it was faster in the acceptance test with {layout}"))),
         None => Err((
             Route::NoThresholds,

@@ -1,15 +1,15 @@
 //! The results that `python -m firefly.acceptance` has stored for the hardware on which it passed.
 
 use crate::ReduceError;
-use serde_json::Value;
+use firefly_types::text;
 use std::path::PathBuf;
 
 /// The site's results. A user's own file comes first.
 const SITE_FILE: &str = "/etc/firefly/gpu-thresholds.json";
-const KEYS: [&str; 6] = ["gpu", "ranks_per_node", "multi_node", "all_reduce", "reduce_scatter", "all_gather"];
 
 /// The result for one kind of hardware.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Accepted {
     /// The GPU's product name.
     pub gpu: String,
@@ -17,8 +17,16 @@ pub struct Accepted {
     pub ranks_per_node: u64,
     /// Whether the test ran on several nodes.
     pub multi_node: bool,
+    all_reduce: Option<u64>,
+    reduce_scatter: Option<u64>,
+    all_gather: Option<u64>,
+}
+
+impl Accepted {
     /// For all-reduce, reduce-scatter and all-gather: the size from which ffreduce was faster than NCCL.
-    pub min_bytes: [Option<u64>; 3],
+    pub fn min_bytes(&self) -> [Option<u64>; 3] {
+        [self.all_reduce, self.reduce_scatter, self.all_gather]
+    }
 }
 
 fn files() -> Vec<PathBuf> {
@@ -34,33 +42,14 @@ fn files() -> Vec<PathBuf> {
 }
 
 fn parse(text: &str) -> Result<Vec<Accepted>, String> {
-    let entries: Vec<Value> =
-        serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| error.to_string())?;
-    let entry = |entry: &Value| {
-        let mut keys = entry.as_object().into_iter().flat_map(|fields| fields.keys());
-        if let Some(key) = keys.find(|key| !KEYS.contains(&key.as_str())) {
-            return Err(format!("unknown key {key:?}, expected one of {}", KEYS.join(", ")));
-        }
-        let invalid = |key: &str| format!("an entry has no valid {key:?}");
-        let threshold = |key| match &entry[key] {
-            Value::Null => Ok(None),
-            value => value.as_u64().map(Some).ok_or_else(|| invalid(key)),
-        };
-        Ok(Accepted {
-            gpu: entry["gpu"].as_str().ok_or_else(|| invalid("gpu"))?.into(),
-            ranks_per_node: entry["ranks_per_node"].as_u64().ok_or_else(|| invalid("ranks_per_node"))?,
-            multi_node: entry["multi_node"].as_bool().ok_or_else(|| invalid("multi_node"))?,
-            min_bytes: [threshold("all_reduce")?, threshold("reduce_scatter")?, threshold("all_gather")?],
-        })
-    };
-    entries.iter().map(entry).collect()
+    serde_json::from_str(text).map_err(|error| error.to_string())
 }
 
 /// All stored results, the user's first.
 pub fn results() -> Result<Vec<Accepted>, ReduceError> {
     let mut results = Vec::new();
     for file in files() {
-        let entries = match std::fs::read_to_string(&file) {
+        let entries = match text::read(&file) {
             Ok(text) => parse(&text),
             // `HOME` may be another user's, or no directory.
             Err(_) if !file.exists() => continue,
@@ -88,14 +77,14 @@ mod tests {
         assert!(
             parse(&FILE.replace("all_reduce", "allreduce"))
                 .unwrap_err()
-                .starts_with("unknown key \"allreduce\"")
+                .starts_with("unknown field `allreduce`")
         );
-        assert_eq!(parse(FILE).unwrap()[0].min_bytes, [Some(1 << 20), None, None]);
-        assert_eq!(parse(&format!("\u{feff}{FILE}\r\n")), parse(FILE));
-        assert_eq!(
-            parse(&FILE.replace("1048576", "\"1M\"")).unwrap_err(),
-            "an entry has no valid \"all_reduce\""
-        );
+        assert_eq!(parse(FILE).unwrap()[0].min_bytes(), [Some(1 << 20), None, None]);
+        let saved = text::decode(format!("\u{feff}{FILE}\r\n").as_bytes()).unwrap();
+        assert_eq!(parse(&saved), parse(FILE));
+        let error = parse(&FILE.replace("1048576", "\"1M\"")).unwrap_err();
+        assert!(error.contains("\"1M\"") && error.contains("line 1 column"), "{error}");
+        assert!(parse(&FILE.replace("\"gpu\": \"L4\",", "")).unwrap_err().starts_with("missing field `gpu`"));
     }
 
     proptest! {

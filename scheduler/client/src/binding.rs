@@ -5,8 +5,9 @@
 
 use crate::{Array, Nodes, Predecessor};
 use firefly_proto::scheduler::{JobSpec, Pin};
-use firefly_types::{ByteSize, Span};
+use firefly_types::{ByteSize, Span, job_array};
 use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
 use toml::Value;
 
 /// Declares the options of a job once, for the command line, for job files and for `ff job describe`.
@@ -46,15 +47,9 @@ pub(crate) use job_options;
 /// The default priority.
 pub(crate) const NORMAL: i32 = 10;
 
-const TIME_UNITS: [(&str, u64); 5] =
-    [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
-const SIZE_UNITS: [(&str, u64); 5] =
-    [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
-
-/// `amount` in the largest unit that divides it, so that nothing is rounded. `None` for 0.
-fn with_unit(amount: u64, units: &[(&str, u64)]) -> Option<Value> {
-    let (name, unit) = units.iter().find(|(_, unit)| amount > 0 && amount.is_multiple_of(*unit))?;
-    Some(format!("{}{name}", amount / unit).into())
+/// `None` for 0.
+fn export_millis(millis: u64) -> Option<Value> {
+    (millis > 0).then(|| Span(Duration::from_millis(millis)).to_string().into())
 }
 
 fn short_millis(time: Span) -> u32 {
@@ -118,7 +113,7 @@ pub(crate) mod bytes {
     }
 
     pub(crate) fn export(field: &u64) -> Option<Value> {
-        with_unit(*field, &SIZE_UNITS)
+        (*field > 0).then(|| ByteSize(*field).exact().into())
     }
 }
 
@@ -130,7 +125,7 @@ pub(crate) mod millis {
     }
 
     pub(crate) fn export(field: &u64) -> Option<Value> {
-        with_unit(*field, &TIME_UNITS)
+        export_millis(*field)
     }
 }
 
@@ -152,7 +147,7 @@ pub(crate) mod grace {
     }
 
     pub(crate) fn export(field: &u32) -> Option<Value> {
-        with_unit((*field).into(), &TIME_UNITS).or(Some("0s".into()))
+        export_millis((*field).into()).or(Some("0s".into()))
     }
 }
 
@@ -213,7 +208,7 @@ pub(crate) mod suspendable {
     }
 
     pub(crate) fn export(spec: &JobSpec) -> Option<Value> {
-        spec.suspendable.then(|| with_unit(spec.suspend_grace_ms.into(), &TIME_UNITS).unwrap_or(true.into()))
+        spec.suspendable.then(|| export_millis(spec.suspend_grace_ms.into()).unwrap_or(true.into()))
     }
 }
 
@@ -238,14 +233,7 @@ pub(crate) mod array {
     }
 
     pub(crate) fn export(spec: &JobSpec) -> Option<Value> {
-        let jobs = match spec.array_numbers.as_str() {
-            "" if spec.array == 0 => return None,
-            "" => spec.array.to_string(),
-            list if list.contains(['-', ',']) => list.to_owned(),
-            // A single number would be a count.
-            index => format!("{index}-{index}"),
-        };
-        Some(if spec.array_parallel == 0 { jobs } else { format!("{jobs}%{}", spec.array_parallel) }.into())
+        job_array::format(spec.array.into(), &spec.array_numbers, spec.array_parallel.into()).map(Value::from)
     }
 }
 

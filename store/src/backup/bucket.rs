@@ -167,7 +167,7 @@ impl Bucket {
         }
         let access = match &self.access {
             Some(text) => Access::find(Some("the stored S3 access".as_ref()), variable, |_| Ok(text.clone())),
-            None => Access::find(self.keys.as_deref(), variable, |path| std::fs::read_to_string(path)),
+            None => Access::find(self.keys.as_deref(), variable, firefly_types::text::read),
         };
         let new = Arc::new(Client::new(&self.name, access.map_err(wrong)?, self.retry.idle_timeout)?);
         Ok(client.insert(new).clone())

@@ -9,6 +9,7 @@ use super::run::{Cutoff, Progress, Run};
 use super::verify::{Owner, ReadBack, first_unlisted};
 use crate::StoreError;
 use crate::members::origin_of;
+use firefly_types::Backoff;
 use firefly_types::bugs::Injected;
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -19,8 +20,8 @@ use std::time::{Duration, UNIX_EPOCH};
 pub(super) const APPEND_INTERVAL: Duration = Duration::from_millis(500);
 /// Time between two listings, for every thousand files: S3 lists that many in one request.
 const LIST_INTERVAL: Duration = Duration::from_secs(10);
-/// Delay after a job's failure: it doubles from [`APPEND_INTERVAL`] up to this.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Delays after a job's failures.
+const RETRY_DELAYS: Backoff = Backoff::endless(APPEND_INTERVAL, Duration::from_secs(10));
 /// Delay before replacing a run when the runs before it were damaged too: it doubles up to this.
 const MAX_REPAIR_DELAY: Duration = Duration::from_secs(300);
 /// A readable file may be absent from listings for this long before its run counts as damaged.
@@ -42,7 +43,7 @@ impl Default for Limits {
     fn default() -> Self {
         // A file passes a slow link within a minute. A run is replaced well before a day, the shortest expiry of an S3
         // lifecycle rule.
-        Self { file_bytes: 8 << 20, max_run_age: Duration::from_secs(12 * 3600) }
+        Self { file_bytes: 8 << 20, max_run_age: Duration::from_hours(12) }
     }
 }
 
@@ -245,7 +246,7 @@ impl Copier {
                     tracing::error!(%error, ?job, "the backup is unhealthy; retrying");
                 }
                 schedule.failures += 1;
-                schedule.due = now + MAX_RETRY_DELAY.min(APPEND_INTERVAL * (1 << schedule.failures.min(5)));
+                schedule.due = now + RETRY_DELAYS.nth(schedule.failures);
                 schedule.error = Some(match &error {
                     // The status shows the location separately.
                     StoreError::Io { source, .. } if job != Job::Read => source.to_string(),

@@ -216,6 +216,27 @@ mod tests {
     }
 
     #[test]
+    fn a_file_from_a_windows_editor_reads_like_a_clean_one() {
+        let text = "[default]\naws_access_key_id = A\naws_secret_access_key = a\nregion = r\n";
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read = |bytes: &[u8]| {
+            std::fs::write(&file, bytes).unwrap();
+            crate::BackupPlace::Bucket {
+                name: "b".into(),
+                prefix: "p".into(),
+                keys: Some(file.path().into()),
+            }
+            .s3_access()
+            .map_err(|error| error.to_string())
+        };
+        let saved = format!("\u{feff}[other]\nendpoint_url = http://other\n{text}").replace('\n', "\r\n");
+        for bytes in [saved.clone().into_bytes(), saved.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+            assert_eq!(read(&bytes), Ok(Some(text.into())));
+        }
+        assert!(read(b"\n# M\xfcller").unwrap_err().contains("line 2: this is not UTF-8"));
+    }
+
+    #[test]
     fn what_is_missing_is_said() {
         let refusal =
             |named, variables: &[(&str, &str)]| find(named, variables, &[("/empty", "")]).err().unwrap();

@@ -112,7 +112,7 @@ impl BackupPlace {
     /// If there are no credentials.
     pub fn s3_access(&self) -> Result<Option<String>, StoreError> {
         let Self::Bucket { keys, .. } = self else { return Ok(None) };
-        let access = Access::find(keys.as_deref(), variable, |path| std::fs::read_to_string(path));
+        let access = Access::find(keys.as_deref(), variable, firefly_types::text::read);
         Ok(Some(access.map_err(StoreError::Backup)?.to_text()))
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 const MIN_PASS_INTERVAL: Duration = Duration::from_secs(30);
 /// Files are read back at this rate in bytes per second, or faster if a pass would otherwise exceed [`MAX_PASS_TIME`].
 const READ_RATE: u64 = 256 << 10;
-const MAX_PASS_TIME: Duration = Duration::from_secs(6 * 3600);
+const MAX_PASS_TIME: Duration = Duration::from_hours(6);
 /// A smaller file counts as this size, which limits the rate of requests.
 const MIN_READ_COST: u64 = 64 << 10;
 /// A run that is stamped further in the future was written with a wrong clock. Keeping it would force later runs to be

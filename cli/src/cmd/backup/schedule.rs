@@ -2,14 +2,13 @@
 
 use crate::cmd::fs::paths::resolve_exclusions;
 use anyhow::Result;
-use firefly_console::plural;
 use firefly_context::Global;
 use firefly_control::unix_seconds;
 use firefly_doctor::status::backups::{describe_age, query_all};
 use firefly_recovery::{Cluster, Keep, ScheduleArgs, Selection};
 use firefly_recovery_core::Task;
-use firefly_types::ByteSize;
 use firefly_types::text::visible;
+use firefly_types::{ByteSize, Span};
 use serde_json::json;
 
 /// Scheduled backups of all files.
@@ -97,10 +96,10 @@ async fn show(cluster: &Cluster, global: &Global) -> Result<()> {
     println!("location:  {}", visible(&health.location));
     println!(
         "backup:    every {}; last: {}",
-        describe_interval(settings.interval_s),
+        Span::from_secs(settings.interval_s).in_words(),
         describe_age(health.age_s)
     );
-    let check_interval = describe_interval(settings.check_interval_s);
+    let check_interval = Span::from_secs(settings.check_interval_s).in_words();
     println!("check:     every {check_interval}; last: {}", describe_age(health.check_age_s));
     println!("retention: the last {last}, {daily} daily, {weekly} weekly and {monthly} monthly");
     let rate = settings.bytes_per_second.map_or("unlimited".into(), |rate| format!("{}/s", ByteSize(rate)));
@@ -110,11 +109,4 @@ async fn show(cluster: &Cluster, global: &Global) -> Result<()> {
     }
     health.problems.iter().for_each(|problem| println!("attention: {}", visible(problem)));
     Ok(())
-}
-
-fn describe_interval(seconds: u64) -> String {
-    let units = [(86_400, "day"), (3600, "hour"), (60, "minute")];
-    let unit = units.into_iter().find(|(length, _)| seconds.is_multiple_of(*length));
-    let (length, name) = unit.unwrap_or((1, "second"));
-    plural(seconds / length, name)
 }

@@ -1,7 +1,7 @@
 //! `ff fs ls`, `stat` and `rm`.
 
 use super::{print, with_fs};
-use crate::date::Date;
+use crate::date::format_utc;
 use anyhow::{Context as _, Result, bail};
 use firefly_console::table::table;
 use firefly_context::Global;
@@ -55,9 +55,7 @@ fn mode_text(inode: &Inode) -> String {
 
 /// ISO 8601 in UTC.
 fn time_text(time: Option<&fs3_client::Time>) -> String {
-    let Some(time) = time else { return "-".into() };
-    let (days, second) = (time.seconds.div_euclid(86_400), time.seconds.rem_euclid(86_400));
-    format!("{}T{:02}:{:02}:{:02}Z", Date(days), second / 3600, second / 60 % 60, second % 60)
+    time.map_or_else(|| "-".into(), |time| format_utc(time.seconds, "%FT%TZ"))
 }
 
 fn name_text(name: &[u8]) -> String {

@@ -128,20 +128,11 @@ async fn set_retention(fs: &Vfs, path: &str, keep: Option<Duration>, global: &Gl
     let output = json!({ "directories": directories, "others": denied, "keep_s": keep.map_or(0, |keep| keep.as_secs()) });
     say(global, &output, || {
         let outcome = match keep {
-            Some(keep) => format!("can be restored for {}", format_retention(keep)),
+            Some(keep) => format!("can be restored for {}", Span::from_secs(keep.as_secs())),
             None => "are removed immediately".into(),
         };
         format!("files deleted from {path} {outcome} ({})", describe_changes(directories, denied))
     })
-}
-
-/// A duration in the largest unit that divides it, such as `7d`.
-pub(super) fn format_retention(time: Duration) -> String {
-    let seconds = time.as_secs();
-    let units = [(86_400, "d"), (3600, "h"), (60, "m")];
-    let (unit, letter) =
-        units.into_iter().find(|(unit, _)| seconds.is_multiple_of(*unit)).unwrap_or((1, "s"));
-    format!("{}{letter}", seconds / unit)
 }
 
 fn time(nanos: u64) -> String {

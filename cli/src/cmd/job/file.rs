@@ -8,11 +8,10 @@ use firefly_proto::scheduler::{Container, JobSpec, Pin};
 use firefly_types::migrate;
 use scheduler_client::{NEW_SNAPSHOT, SpecArgs};
 use scheduler_compat::hai::HaiJob;
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use toml::{Spanned, Value};
+use toml::Value;
 
 /// A job file. The named fields are those that no option can express, so a new option needs none.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -157,16 +156,14 @@ impl From<JobSpec> for JobFile {
 impl JobFile {
     /// Parses the file, and its options with the parser of the command line.
     pub(crate) fn parse(text: &str) -> Result<(Self, SpecArgs)> {
-        let file: Self = migrate::job_file(text)?;
-        let keys: BTreeMap<Spanned<String>, IgnoredAny> = migrate::job_file(text)?;
+        let (file, lines) = migrate::job_file::<Self>(text)?;
         let parser = clap::Command::new("ff job submit").no_binary_name(true).disable_help_flag(true);
         let mut parser = SpecArgs::augment_args(parser);
         parser.build();
         let mut words = Vec::new();
-        for key in keys.keys() {
-            let Some(value) = file.options.get(key.get_ref()) else { continue };
-            let line = text[..key.span().start].matches('\n').count() + 1;
-            let option = option_words(&mut parser, key.get_ref(), value);
+        for (key, line) in lines {
+            let Some(value) = file.options.get(&key) else { continue };
+            let option = option_words(&mut parser, &key, value);
             words.extend(option.map_err(|error| anyhow!("line {line}: {error}"))?);
         }
         let options = SpecArgs::from_arg_matches(&parser.try_get_matches_from(words)?)?;
@@ -355,7 +352,11 @@ mod tests {
         let spec = complete_job();
         let text = describe(&spec);
         assert_eq!(load(&text), Ok(spec.clone()));
-        assert_eq!(migrate::job_file(&text), text.parse::<toml::Table>(), "it has a former key");
+        assert_eq!(
+            migrate::job_file(&text).map(|(job, _)| job),
+            text.parse::<toml::Table>(),
+            "it has a former key"
+        );
         let rounded = JobSpec { time_limit_ms: 7_200_000, memory_per_node_bytes: 3 << 29, ..spec.clone() };
         for line in ["time-limit = \"2h\"", "memory = \"1536MiB\"", "array = \"1-8%2\"", "gpus = 1"] {
             assert!(describe(&rounded).lines().any(|printed| printed == line), "{line}");

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// For how long a client goes by one session epoch: then the manager gives it the next one.
-pub const SESSION_EPOCH_FOR: Duration = Duration::from_secs(3600);
+pub const SESSION_EPOCH_FOR: Duration = Duration::from_hours(1);
 
 /// No client has this id: its session is the oldest of which requests are admitted. So the limit is stored and
 /// travels like everything else.

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// The default age limit.
-pub(crate) const DEFAULT_LIMIT: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const DEFAULT_LIMIT: Duration = Duration::from_hours(24);
 
 /// An older backup lags.
 const HEALTHY_AGE: Duration = Duration::from_secs(15);

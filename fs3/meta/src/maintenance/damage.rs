@@ -94,7 +94,7 @@ enum Setback {
 /// The time until the next check if nothing is reported. It bounds the share of the time that checks take.
 fn interval(check_time: Duration, expects_change: bool) -> Duration {
     let (factor, min) = if expects_change { (20, 30) } else { (1000, 300) };
-    (factor * check_time).clamp(Duration::from_secs(min), Duration::from_secs(86_400))
+    (factor * check_time).clamp(Duration::from_secs(min), Duration::from_hours(24))
 }
 
 fn status(list: &DamageList) -> Status {

@@ -2,11 +2,11 @@
 //! the inode, and new subdirectories inherit them.
 
 use super::coding::no_chains;
-use super::trash::{parse_keep, show_keep};
+use super::trash::parse_keep;
 use crate::error::MetaError;
 use crate::layout::{ClusterLayout, MAX_STRIPE};
 use crate::schema::{FileLayout, InodeRecord, Kind};
-use firefly_types::{ByteSize, DataId};
+use firefly_types::{ByteSize, DataId, Span};
 use fs3_core::coding::{CODING_XATTR, Scheme};
 use fs3_core::layout::{MAX_CHUNK_BYTES, MIN_CHUNK_BYTES};
 
@@ -43,7 +43,7 @@ impl DirAttr {
                 let has_some = inode.layout.chunk_bytes != 0 || inode.layout.stripe != 0;
                 has_some.then(|| show_layout(&inode.layout))
             }
-            Self::Trash => (inode.keeps() > 0).then(|| show_keep(inode.keeps())),
+            Self::Trash => (inode.keeps() > 0).then(|| Span::from_secs(inode.keeps().into()).to_string()),
             Self::Coding => inode.layout.coding.map(|scheme| scheme.to_string()),
         };
         value.map(String::into_bytes)

@@ -18,7 +18,7 @@ use crate::scan::PAGE;
 use crate::schema::{DirTimes, InodeRecord, KeptDirectory, KeptRecord, Kind, SessionRecord, keys};
 use firefly_proto::meta as wire;
 use firefly_store::Txn;
-use firefly_types::{ClientId, Generation, InodeId};
+use firefly_types::{ClientId, Generation, InodeId, Span};
 use prost::Message;
 
 /// The reserved client id of the session that keeps a deleted file alive. The session's epoch counts the
@@ -435,30 +435,13 @@ pub(crate) fn left_in(op: &mut Op<'_>, dir: InodeId) -> Result<Vec<TrashKey>, Me
 
 /// The value of `fs3.trash`, such as `7d`, in seconds.
 pub(crate) fn parse_keep(value: &[u8]) -> Result<u32, MetaError> {
-    let bad = || {
+    let time = std::str::from_utf8(value).ok().and_then(|text| text.trim().parse::<Span>().ok());
+    let seconds = time.and_then(|time| u32::try_from(time.0.as_secs()).ok());
+    seconds.filter(|seconds| (1..=3650 * 86_400).contains(seconds)).ok_or_else(|| {
         MetaError::Invalid(
             "fs3.trash: expected a duration from 1 s to 3650 days, such as \"12h\" or \"7d\"".into(),
         )
-    };
-    let text = std::str::from_utf8(value).map_err(|_| bad())?.trim();
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let unit = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 86_400,
-        _ => return Err(bad()),
-    };
-    let seconds = number.parse::<u32>().ok().and_then(|number| number.checked_mul(unit));
-    seconds.filter(|seconds| (1..=3650 * 86_400).contains(seconds)).ok_or_else(bad)
-}
-
-/// Formats seconds in the syntax of [`parse_keep`].
-pub(crate) fn show_keep(seconds: u32) -> String {
-    let units = [(86_400, 'd'), (3600, 'h'), (60, 'm')];
-    let (unit, letter) =
-        units.into_iter().find(|(unit, _)| seconds.is_multiple_of(*unit)).unwrap_or((1, 's'));
-    format!("{}{letter}", seconds / unit)
+    })
 }
 
 #[cfg(test)]
@@ -471,11 +454,10 @@ mod tests {
             [("7d", 604_800), ("36h", 129_600), ("90s", 90), ("1m", 60), ("3650d", 315_360_000)]
         {
             assert_eq!(parse_keep(text.as_bytes()).unwrap(), seconds);
-            assert_eq!(show_keep(seconds), text);
+            assert_eq!(Span::from_secs(seconds.into()).to_string(), text);
         }
-        for text in
-            ["", "7", "d", "0d", "-1d", "7 d", "1.5h", "7w", "3651d", "99999999999d", "7d7d", "\u{665}d"]
-        {
+        assert_eq!([parse_keep(b"7 d").unwrap(), parse_keep(b"1.5h\n").unwrap()], [604_800, 5_400]);
+        for text in ["", "7", "d", "0d", "-1d", "999ms", "7w", "3651d", "99999999999d", "7d7d", "\u{665}d"] {
             assert!(parse_keep(text.as_bytes()).is_err(), "{text:?}");
         }
         assert!(parse_keep(b"\xff").is_err());

@@ -2,7 +2,6 @@
 
 use super::cause;
 use crate::cmd::fs::paths::resolve_exclusions;
-use crate::cmd::fs::trash::format_retention;
 use crate::cmd::fs::{print, say};
 use anyhow::{Context as _, Result, bail};
 use firefly_console::table::table;
@@ -71,11 +70,8 @@ fn custom_rule(text: &str) -> Result<SnapshotRule, String> {
     let form = "give an interval and the number of snapshots to keep, such as 15m=8";
     let (interval, keep) = text.split_once('=').ok_or(form)?;
     let (Span(interval), keep) = (interval.parse()?, keep.parse().map_err(|_| form)?);
-    Ok(SnapshotRule {
-        name: format!("every-{}", format_retention(interval)),
-        interval_s: interval.as_secs(),
-        keep,
-    })
+    let interval_s = interval.as_secs();
+    Ok(SnapshotRule { name: format!("every-{}", Span::from_secs(interval_s)), interval_s, keep })
 }
 
 impl Rules {
