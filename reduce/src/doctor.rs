@@ -62,38 +62,6 @@ pub struct Report {
     pub pairs: Vec<Pair>,
 }
 
-/// A pair is slow if it has less than this share of what a quarter of the pairs of its transport reach. The
-/// median would not do: of three ranks, one slow host slows down two of three pairs.
-const SLOW: f64 = 0.5;
-/// Below so many pairs of one transport nobody knows what is usual.
-const ENOUGH: usize = 3;
-
-impl Report {
-    /// Pairs that are much slower than others of their transport, the slowest first.
-    pub fn slow(&self) -> Vec<&Pair> {
-        let mut slow: Vec<&Pair> = self
-            .pairs
-            .iter()
-            .filter(|pair| {
-                let like = self.pairs.iter().filter(|p| p.transport == pair.transport);
-                let mut all: Vec<f64> = like.map(Pair::bandwidth).collect();
-                all.sort_by(f64::total_cmp);
-                all.len() >= ENOUGH && pair.bandwidth() < SLOW * all[all.len() * 3 / 4]
-            })
-            .collect();
-        slow.sort_by(|x, y| x.bandwidth().total_cmp(&y.bandwidth()));
-        slow
-    }
-
-    /// The rank that most of the slow pairs have in common, if it is in all of them and they are
-    /// more than one: then it is that rank's host, not a link.
-    pub fn slow_rank(&self) -> Option<u32> {
-        let slow = self.slow();
-        let [first, _, ..] = slow[..] else { return None };
-        [first.a, first.b].into_iter().find(|r| slow.iter().all(|p| p.a == *r || p.b == *r))
-    }
-}
-
 /// Who meets whom in round `round` of `size` ranks: every rank has at most one partner per round, and
 /// after `rounds(size)` of them each pair has met once (circle method).
 fn partner(rank: u32, size: u32, round: u32) -> Option<u32> {
@@ -300,29 +268,5 @@ mod tests {
         assert_eq!((pair.there, pair.back, pair.clock_offset_ns, pair.clock_error_ns), (1e9, 2e9, -5, 1000));
         let long = decode(0, 1, &encode([0.0; 5], "rdma", &"ä".repeat(400)));
         assert_eq!(long.why_not_rdma.unwrap(), "ä".repeat(WHY / 2));
-    }
-
-    #[test]
-    fn the_slow_link_is_named_and_told_from_a_slow_host() {
-        let report = |slow: &[(u32, u32)]| {
-            let mut pairs = Vec::new();
-            for a in 0..4 {
-                for b in a + 1..4 {
-                    let speed = if slow.contains(&(a, b)) { 4e8 } else { 1e9 };
-                    pairs.push(pair(a, b, "tcp", speed));
-                }
-            }
-            // Shared memory is another league and no measure for TCP.
-            pairs.push(pair(4, 5, "shm", 1e10));
-            Report { places: Vec::new(), pairs }
-        };
-        let names = |report: &Report| report.slow().iter().map(|p| (p.a, p.b)).collect::<Vec<_>>();
-        assert_eq!(names(&report(&[])), []);
-        let one = report(&[(1, 3)]);
-        assert_eq!((names(&one), one.slow_rank()), (vec![(1, 3)], None));
-        let host = report(&[(0, 2), (1, 2)]);
-        assert_eq!(host.slow_rank(), Some(2));
-        let pairs = vec![pair(0, 1, "tcp", 1e9), pair(0, 2, "tcp", 4e8), pair(1, 2, "tcp", 4e8)];
-        assert_eq!(Report { places: Vec::new(), pairs }.slow_rank(), Some(2));
     }
 }

@@ -4,10 +4,15 @@ use crate::cmd::ranks;
 use anyhow::Result;
 use firefly_console::table::table;
 use firefly_context::Global;
+use firefly_doctor::bench::Baseline;
 use firefly_net::{Fabric, FabricReport};
 use firefly_reduce::Communicator;
-use firefly_reduce::doctor::{Effort, Report, examine};
+use firefly_reduce::doctor::{Effort, Pair, Report, examine};
+use std::collections::BTreeSet;
 use std::process::ExitCode;
+
+/// The median would not do: among three ranks, one slow host slows down two of the three pairs.
+const UPPER_QUARTILE: Baseline = Baseline { quantile: 0.75, min_count: 3 };
 
 /// What to measure.
 #[derive(clap::Args, Clone, Debug)]
@@ -44,12 +49,29 @@ fn rank(args: &DoctorArgs, global: &Global) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// The pairs that are much slower than others of their transport, the slowest first.
+fn slow_pairs(pairs: &[Pair]) -> Vec<&Pair> {
+    let mut slow = Vec::new();
+    for transport in BTreeSet::from_iter(pairs.iter().map(|pair| &pair.transport)) {
+        let rates = pairs.iter().map(|pair| (pair.transport == *transport).then(|| pair.bandwidth()));
+        slow.extend(UPPER_QUARTILE.slow(rates).into_iter().map(|(at, ..)| &pairs[at]));
+    }
+    slow.sort_by(|x, y| x.bandwidth().total_cmp(&y.bandwidth()));
+    slow
+}
+
+/// The rank that is in all of several slow pairs. Its host is then the cause, and not a link.
+fn slow_rank(slow: &[&Pair]) -> Option<u32> {
+    let [first, _, ..] = slow else { return None };
+    [first.a, first.b].into_iter().find(|rank| slow.iter().all(|pair| [pair.a, pair.b].contains(rank)))
+}
+
 fn micros(ns: f64) -> String {
     format!("{:.1}", ns / 1e3)
 }
 
 fn print(report: &Report, fabric: &FabricReport, json: bool) -> Result<()> {
-    let slow = report.slow();
+    let slow = slow_pairs(&report.pairs);
     if json {
         let pairs: Vec<_> = report
             .pairs
@@ -72,7 +94,7 @@ fn print(report: &Report, fabric: &FabricReport, json: bool) -> Result<()> {
         let value = serde_json::json!({
             "ranks": report.places,
             "pairs": pairs,
-            "slow_rank": report.slow_rank(),
+            "slow_rank": slow_rank(&slow),
             "network_of_rank_0": fabric,
         });
         println!("{}", serde_json::to_string_pretty(&value)?);
@@ -111,7 +133,7 @@ fn print(report: &Report, fabric: &FabricReport, json: bool) -> Result<()> {
     for (why, pairs) in reasons {
         println!("no RDMA between {}: {why}", pairs.join(", "));
     }
-    match (report.slow_rank(), slow.first()) {
+    match (slow_rank(&slow), slow.first()) {
         (Some(rank), _) => println!("slow: every pair with rank {rank}; check its host"),
         (None, Some(pair)) => {
             println!(
@@ -122,4 +144,39 @@ fn print(report: &Report, fabric: &FabricReport, json: bool) -> Result<()> {
         (None, None) => {}
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pair(a: u32, b: u32, transport: &str, bandwidth: f64) -> Pair {
+        Pair {
+            a,
+            b,
+            transport: transport.into(),
+            why_not_rdma: None,
+            round_trip: std::time::Duration::ZERO,
+            there: bandwidth,
+            back: 2.0 * bandwidth,
+            clock_offset_ns: 0,
+            clock_error_ns: 0,
+        }
+    }
+
+    #[test]
+    fn a_slow_link_is_distinguished_from_a_slow_host() {
+        let judge = |ranks: u32, throttled: &[(u32, u32)]| {
+            let links = (0..ranks).flat_map(|a| (a + 1..ranks).map(move |b| (a, b)));
+            let tcp =
+                links.map(|(a, b)| pair(a, b, "tcp", if throttled.contains(&(a, b)) { 4e8 } else { 1e9 }));
+            // Shared memory is no baseline for TCP.
+            let pairs: Vec<Pair> = tcp.chain([pair(4, 5, "shm", 1e10)]).collect();
+            let slow = slow_pairs(&pairs);
+            assert_eq!(Vec::from_iter(slow.iter().map(|pair| (pair.a, pair.b))), throttled);
+            slow_rank(&slow)
+        };
+        assert_eq!([judge(4, &[]), judge(4, &[(1, 3)])], [None, None]);
+        assert_eq!([3, 4].map(|ranks| judge(ranks, &[(0, 2), (1, 2)])), [Some(2), Some(2)]);
+    }
 }

@@ -11,6 +11,7 @@ pub mod doctor;
 pub mod down;
 mod found;
 pub mod fs;
+mod hardware_jobs;
 pub mod image;
 pub mod init;
 pub mod job;

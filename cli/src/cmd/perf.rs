@@ -58,6 +58,14 @@ pub struct PerfArgs {
     tune: Option<PathBuf>,
 }
 
+const REDUCTIONS: [(&str, ReduceOp); 5] = [
+    ("sum", ReduceOp::Sum),
+    ("prod", ReduceOp::Product),
+    ("min", ReduceOp::Min),
+    ("max", ReduceOp::Max),
+    ("avg", ReduceOp::Avg),
+];
+
 /// "4K" is 4096, as in nccl-tests.
 fn bytes(text: &str) -> Result<usize, String> {
     let (digits, unit) = match text.char_indices().find(|(_, c)| !c.is_ascii_digit()) {
@@ -97,17 +105,11 @@ impl PerfArgs {
 
     fn specs(&self) -> Result<Vec<Spec>> {
         let dtype = self.dtype()?;
-        let op = match self.op.as_str() {
-            "sum" => ReduceOp::Sum,
-            "prod" => ReduceOp::Product,
-            "min" => ReduceOp::Min,
-            "max" => ReduceOp::Max,
-            "avg" => ReduceOp::Avg,
-            other => {
-                return Err(wrong_usage(format!(
-                    "unknown reduction {other:?}: expected sum, prod, min, max or avg"
-                )));
-            }
+        let Some((_, op)) = REDUCTIONS.into_iter().find(|(name, _)| *name == self.op) else {
+            return Err(wrong_usage(format!(
+                "unknown reduction {:?}: expected sum, prod, min, max or avg",
+                self.op
+            )));
         };
         let mut collectives = Vec::new();
         for name in &self.collectives {
@@ -313,15 +315,8 @@ const UNITS: &str = "   (us)  (GB/s)  (GB/s)        ";
 
 fn line(spec: &Spec, row: &Row) -> String {
     let name = TYPES.iter().find(|(_, dtype)| *dtype == spec.dtype).map_or("?", |(name, _)| name);
-    let redop = match spec.op {
-        _ if !spec.collective.reduces() => "none",
-        ReduceOp::Sum => "sum",
-        ReduceOp::Product => "prod",
-        ReduceOp::Min => "min",
-        ReduceOp::Max => "max",
-        ReduceOp::Avg => "avg",
-        _ => "?",
-    };
+    let redop = REDUCTIONS.iter().find(|(_, op)| *op == spec.op && spec.collective.reduces());
+    let redop = redop.map_or("none", |(name, _)| name);
     let root = if spec.collective.rooted() { i64::from(spec.root) } else { -1 };
     let sample = |s: Option<&Sample>| match s {
         Some(s) => {

@@ -4,7 +4,7 @@
 //! * [`check_machine`] checks one machine.
 //! * Every `ff serve` runs [`serve`]. A [`Survey`] has these services check their machines and test each other, and
 //!   [`diagnose`] finds the faulty machines in the results. None of this needs the control plane.
-//! * [`bench`] compares the speed of fs3 with that of the disks and links beneath it.
+//! * [`bench`] measures hardware and file systems, and judges the results.
 
 pub mod bench;
 mod diagnosis;

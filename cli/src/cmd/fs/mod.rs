@@ -19,7 +19,6 @@ mod quota;
 pub(crate) mod recovery;
 mod snapshot;
 mod summary;
-mod threads;
 mod transfer;
 mod trash;
 mod tree;

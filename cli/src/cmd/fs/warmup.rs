@@ -1,7 +1,6 @@
 //! `ff fs warmup`: prefetching of files into this node's page cache.
 
 use super::print;
-use super::threads::join;
 use anyhow::{Context as _, Result};
 use firefly_console::plural;
 use firefly_context::Global;
@@ -69,7 +68,8 @@ fn read_all(paths: &[PathBuf]) -> Result<(u64, u64)> {
         let readers: Vec<_> = (0..READER_THREADS).map(|_| scope.spawn(|| read(&found))).collect();
         let traversal = find(paths, &sender);
         drop(sender);
-        let read = join(readers)?;
+        let read = readers.into_iter().map(|reader| reader.join().expect("no reader panics"));
+        let read: Vec<(u64, u64)> = read.collect::<Result<_>>()?;
         traversal.map(|()| read.iter().fold((0, 0), |sum, (files, bytes)| (sum.0 + files, sum.1 + bytes)))
     })
 }

@@ -7,6 +7,7 @@
 mod tests;
 
 use super::measurements::{Flow, Links, Measurements, Workload};
+use super::statistics::Baseline;
 use crate::finding::Finding;
 use crate::words::list;
 use firefly_console::plural;
@@ -22,8 +23,8 @@ const MAX_EXCESS: f64 = 1.25;
 const MIN_SATURATED_CPU: f64 = 0.85;
 /// More load before the benchmark distorts the results.
 const MAX_IDLE_CPU: f64 = 0.25;
-/// A disk, link or client is slow below this share of the median.
-const MAX_SLOW_SHARE: f64 = 0.5;
+/// The baseline of disks, links and clients.
+const MEDIAN: Baseline = Baseline { quantile: 0.5, min_count: 2 };
 
 /// Hardware that can limit fs3.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -302,19 +303,6 @@ fn compare(measured: &Measurements, links: &[LinkRates], workload: Workload) -> 
     Comparison { workload, fs3, disks, network, dropped, efficiency, bottleneck }
 }
 
-/// The indices of the slow rates, each with its rate and the median. Of two rates, the higher is the median.
-fn slow(rates: impl Iterator<Item = Option<f64>>) -> Vec<(usize, f64, f64)> {
-    let known: Vec<(usize, f64)> = rates.enumerate().filter_map(|(at, rate)| Some((at, rate?))).collect();
-    let mut sorted: Vec<f64> = known.iter().map(|(_, rate)| *rate).collect();
-    sorted.sort_by(f64::total_cmp);
-    let median = sorted.get(sorted.len() / 2).copied().unwrap_or(0.0);
-    known
-        .into_iter()
-        .filter(|(_, rate)| *rate < MAX_SLOW_SHARE * median)
-        .map(|(at, rate)| (at, rate, median))
-        .collect()
-}
-
 fn findings(measured: &Measurements, links: &[LinkRates]) -> Vec<Finding> {
     let Measurements { machines, disks, clients, .. } = measured;
     // A part is reported once, for the first test in which it is slow.
@@ -326,8 +314,9 @@ fn findings(measured: &Measurements, links: &[LinkRates]) -> Vec<Finding> {
     for (verb, is_sending) in [("sends", true), ("receives", false)] {
         let rate = |link: &LinkRates| if is_sending { link.send } else { link.receive };
         let stores = |at: usize| machines[at].data_share > 0.0;
-        let slow_among =
-            |kind: bool| slow((0..links.len()).map(|at| rate(&links[at]).filter(|_| stores(at) == kind)));
+        let slow_among = |kind: bool| {
+            MEDIAN.slow((0..links.len()).map(|at| rate(&links[at]).filter(|_| stores(at) == kind)))
+        };
         for (at, rate, median) in [slow_among(true), slow_among(false)].concat() {
             let [rate, median] = [rate, median].map(|rate| Workload::Read.format(rate));
             let fix = "check the cable, the switch port, and the speed in `ethtool` or `ibstat`";
@@ -349,13 +338,15 @@ fn findings(measured: &Measurements, links: &[LinkRates]) -> Vec<Finding> {
                 workload.format(median)
             )
         };
-        for (at, rate, median) in slow(disks.iter().map(|disk| disk.rates.get(&workload).copied())) {
+        for (at, rate, median) in MEDIAN.slow(disks.iter().map(|disk| disk.rates.get(&workload).copied())) {
             let problem = format!("the disk {} reaches {}", disks[at].path, rates(rate, median));
             let fix =
                 "check it with `smartctl -a` and `dmesg`; `ff fs disk drain` moves its data to other disks";
             report("disk", at, &machines[disks[at].machine].name, problem, fix);
         }
-        for (at, rate, median) in slow(clients.iter().map(|client| client.rates.get(&workload).copied())) {
+        for (at, rate, median) in
+            MEDIAN.slow(clients.iter().map(|client| client.rates.get(&workload).copied()))
+        {
             let problem = format!("its fs3 client reaches {}", rates(rate, median));
             report(
                 "client",

@@ -100,7 +100,7 @@ async fn measure(
 ) -> Result<Measurements> {
     let mut names = BTreeMap::new();
     if context.cluster.has_scheduler() || !args.nodes.is_empty() {
-        let nodes = crate::cmd::validate::choose(context, &args.nodes).await?;
+        let nodes = crate::cmd::hardware_jobs::choose_nodes(context, &args.nodes).await?;
         names.extend(nodes.iter().map(|node| (node.address.clone(), node.host.clone())));
         jobs.start(nodes, args.wait.map_or(DEFAULT_WAIT, |wait| wait.0), &mut benchmark).await?;
     }

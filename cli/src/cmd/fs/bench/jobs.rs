@@ -3,21 +3,19 @@
 //! Each node has its own job, so that a busy or failing node does not stop the others. Its rank prints the address at
 //! which it takes orders.
 
-use crate::cmd::validate::{job, program};
+use crate::cmd::hardware_jobs::{self, POLL_INTERVAL, get, should_suspend};
 use anyhow::{Context as _, Result};
 use firefly_console::plural;
-use firefly_context::{Context, Global, MACHINE_STATE, sentence};
+use firefly_context::{Context, Global, MACHINE_STATE};
 use firefly_doctor::MAX_RUN_TIME;
 use firefly_doctor::bench::{Benchmark, Worker};
-use firefly_proto::scheduler::{GetJobRequest, Job, JobSpec, JobState, LogsRequest, Node, StopJobRequest};
+use firefly_proto::scheduler::{JobSpec, JobState, Node};
 use firefly_types::{JobId, NodeId};
 use scheduler_client::{is_final, submit};
 use std::net::SocketAddr;
-use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The time beyond `--wait` for a job that has its node, and is still starting.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time for the jobs to end by themselves, and again for the requests that stop the others.
@@ -45,20 +43,15 @@ impl<'a> Jobs<'a> {
         benchmark: &mut Benchmark<'_>,
     ) -> Result<()> {
         for node in nodes {
-            let id = NodeId(node.node_id).to_string();
-            let name = format!("{id} ({})", node.host);
+            let name = format!("{} ({})", NodeId(node.node_id), node.host);
             if node.state != "ready" {
                 self.skipped.push(format!("node {name}: it is {}", node.state));
                 continue;
             }
-            let spec = JobSpec {
-                name: "fs-bench".into(),
-                validates: false,
-                no_requeue: true,
-                time_limit_ms: u64::try_from(wait.saturating_add(START_TIMEOUT + MAX_RUN_TIME).as_millis())?,
-                ..job(program(&["fs", "bench", "--worker", &node.address])?, &[id], &node.group)?
-            };
-            match submit(self.context, spec).await {
+            let arguments = ["fs", "bench", "--worker", &node.address];
+            let time_limit = wait.saturating_add(START_TIMEOUT + MAX_RUN_TIME);
+            let spec = hardware_jobs::spec("fs-bench", &arguments, &[&node], time_limit)?;
+            match submit(self.context, JobSpec { no_requeue: true, ..spec }).await {
                 Ok(id) => self.pending.push((id, name)),
                 Err(error) => self.failures.push(format!("cannot submit the job for node {name}: {error:#}")),
             }
@@ -77,9 +70,12 @@ impl<'a> Jobs<'a> {
     async fn poll(&mut self, overtime: Option<Duration>) -> Result<Vec<(String, SocketAddr)>> {
         let mut ready = Vec::new();
         for (id, name) in self.pending.clone() {
-            let job = self.get(id).await?;
+            let job = get(self.context, id).await?;
             let is_queued = matches!(job.state(), JobState::Pending | JobState::Held);
-            let lines = if is_queued { Vec::new() } else { self.output(id).await? };
+            let lines = if is_queued { Vec::new() } else { hardware_jobs::output(self.context, id).await? };
+            let lines = Vec::from_iter(
+                lines.iter().map(|line| String::from_utf8_lossy(&line.line).trim().to_owned()),
+            );
             if is_final(&job) {
                 let cause = lines.first().unwrap_or(&job.reason);
                 self.failures
@@ -103,34 +99,15 @@ impl<'a> Jobs<'a> {
         Ok(ready)
     }
 
-    async fn get(&self, id: JobId) -> Result<Job> {
-        let reply = self.context.scheduler().await?.get_job(GetJobRequest { job: id.to_string() }).await;
-        Ok(reply.map_err(|status| sentence(&status))?.into_inner())
-    }
-
-    async fn output(&self, id: JobId) -> Result<Vec<String>> {
-        let request = LogsRequest { job: id.to_string(), ..LogsRequest::default() };
-        let reply = self.context.scheduler().await?.logs(request).await;
-        let (mut stream, mut lines) = (reply.map_err(|status| sentence(&status))?.into_inner(), Vec::new());
-        while let Some(line) = stream.message().await.map_err(|status| sentence(&status))? {
-            lines.extend((!line.is_system).then(|| String::from_utf8_lossy(&line.line).trim().to_owned()));
-        }
-        Ok(lines)
-    }
-
-    /// A failure is harmless: a worker without a command exits by itself.
     async fn stop(&self, id: JobId) {
-        if let Ok(mut scheduler) = self.context.scheduler().await {
-            let reason = "the benchmark no longer needs it".into();
-            let _ = scheduler.stop_job(StopJobRequest { job: id.to_string(), reason }).await;
-        }
+        hardware_jobs::stop(self.context, id, "the benchmark no longer needs it").await;
     }
 
     /// Waits for the jobs that have served, and stops the others.
     pub(super) async fn finish(mut self) {
         let wait = async {
             while let Some(&id) = self.running.last() {
-                if self.get(id).await.is_ok_and(|job| is_final(&job)) {
+                if get(self.context, id).await.is_ok_and(|job| is_final(&job)) {
                     self.running.pop();
                 } else {
                     sleep(POLL_INTERVAL).await;
@@ -152,9 +129,8 @@ pub(super) async fn serve_as_worker(host: &str, global: &Global) -> Result<()> {
     let worker = Worker::bind(context, host).await.with_context(|| format!("cannot listen at {host}"))?;
     let termination = crate::signals::termination()?;
     println!("{}", worker.address()?);
-    let suspend_flag = std::env::var_os("FIREFLY_CONTROL").map(|dir| Path::new(&dir).join("suspend"));
     let preemption = async {
-        while !suspend_flag.as_ref().is_some_and(|flag| flag.exists()) {
+        while !should_suspend() {
             sleep(POLL_INTERVAL).await;
         }
     };

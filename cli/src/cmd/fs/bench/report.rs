@@ -33,7 +33,7 @@ fn print_table(header: &[&str], rows: Vec<Vec<String>>) {
         return;
     }
     let mut shown = table(header);
-    rows.iter().take(MAX_ROWS).for_each(|row| shown.add_row(row.iter().map(|cell| visible(cell))));
+    rows.iter().take(MAX_ROWS).for_each(|row| shown.add_row(row));
     match rows.len().saturating_sub(MAX_ROWS) {
         0 => println!("{shown}\n"),
         more => println!("{shown}\nand {more} more in the report\n"),
