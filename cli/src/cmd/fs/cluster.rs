@@ -1,15 +1,14 @@
-//! `ff fs chain`, `target` and `node`: the servers, what they hold, and orders about it.
+//! `ff fs chain`, `target` and `node ls`: the servers, what they hold, and orders about it.
 
 use super::print;
 use super::workers::{order, wait_for};
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 use firefly_console::table::table;
 use firefly_context::{Global, Usage, routing};
-use firefly_local::LocalCluster;
 use firefly_proto::mgmtd::administer_request::Order;
 use firefly_proto::mgmtd::{
-    AcceptDisk, AddNode, AdoptTarget, DrainNode, DrainTarget, LocalState, MoveCause, NodeRole, PublicState,
-    RemoveNode, ReplaceTarget, ResyncProgress, RoutingTable, TargetInfo,
+    AdoptTarget, DrainTarget, LocalState, MoveCause, NodeRole, PublicState, ReplaceTarget, ResyncProgress,
+    RoutingTable, TargetInfo,
 };
 use firefly_types::{ByteSize, NodeId};
 use fs3_core::placement::{RecoveryTraffic, recovery_traffic};
@@ -78,61 +77,12 @@ pub enum TargetCommand {
     },
 }
 
-/// `ff fs node …`
-#[derive(clap::Subcommand, Clone, Debug)]
-pub enum NodeCommand {
-    /// List storage and metadata servers
-    Ls,
-    /// Add a storage server
-    ///
-    /// The server holds no data until `ff fs rebalance` moves targets to it. The [storage] section of its
-    /// configuration must have the same node ID.
-    Add {
-        /// Node ID [default: the next free ID]
-        node: Option<String>,
-        /// Also create the server in the state directory and start it on this machine
-        #[arg(long)]
-        local: bool,
-    },
-    /// Move all targets off a storage server, and place no new ones on it
-    Drain {
-        /// Node ID, as shown by `ff fs node ls`, or a host with one disk
-        node: String,
-        /// Cancel the drain
-        #[arg(long)]
-        cancel: bool,
-        /// Wait for completion and show a progress bar
-        #[arg(long, conflicts_with = "cancel")]
-        wait: bool,
-    },
-    /// Accept the data directory that a storage server offers in place of its recorded disk
-    ///
-    /// Its targets are resynced from the other replicas before they serve. An empty disk at the old mount
-    /// point is accepted without this command.
-    AcceptDisk {
-        /// Node ID, as shown by `ff fs node ls`, or a host with one disk
-        node: String,
-    },
-    /// Remove a drained storage server from the cluster
-    Remove {
-        /// Node ID, as shown by `ff fs node ls`, or a host with one disk
-        node: String,
-    },
-}
-
 /// A number as tables show it (`t5`) or plain.
 pub(super) fn number(text: &str, letter: char) -> Result<u32> {
     let digits = text.strip_prefix(letter).unwrap_or(text);
     digits
         .parse()
         .map_err(|_| Usage(format!("invalid ID {text:?}: expected a number such as 5 or {letter}5")).into())
-}
-
-/// The ID of a storage node that is named by its ID or its host.
-pub(super) async fn storage_node(name: &str, global: &Global) -> Result<u32> {
-    let disks = firefly_control::disks::disks(&table_of(global).await?);
-    let hosts: Vec<_> = disks.iter().map(|disk| (disk.node, disk.host.as_str())).collect();
-    Ok(crate::cmd::node_names::resolve_among(name, &hosts, "ff fs disk ls")?.0)
 }
 
 pub(super) async fn table_of(global: &Global) -> Result<RoutingTable> {
@@ -177,57 +127,6 @@ pub(super) async fn target(command: TargetCommand, global: &Global) -> Result<()
         wait_for("drain", global, |table| table.targets.iter().all(|t| t.target_id != target)).await?;
     }
     Ok(())
-}
-
-/// Runs `ff fs node …`.
-pub(super) async fn node(command: NodeCommand, global: &Global) -> Result<()> {
-    match command {
-        NodeCommand::Ls => nodes(&table_of(global).await?, global.json),
-        NodeCommand::Add { node, local } => {
-            let table = table_of(global).await?;
-            let next = table.nodes.iter().map(|n| n.node_id).max().unwrap_or(0) + 1;
-            let node_id = node.map_or(Ok(next), |text| number(&text, 'n'))?;
-            order(Order::AddNode(AddNode { node_id }), local, global).await?;
-            if local {
-                let cluster = LocalCluster::at(&global.state_dir()?);
-                let ff = std::env::current_exe().context("cannot locate the ff executable")?;
-                let name = cluster.add_storage(node_id)?;
-                let record = cluster.start_role(&ff, &name)?;
-                match global.json {
-                    true => print(&serde_json::to_value(&record)?)?,
-                    false => println!("{name} is listening on {} (pid {})", record.address, record.pid),
-                }
-            }
-            Ok(())
-        }
-        NodeCommand::Drain { node, cancel, wait } => {
-            let node_id = storage_node(&node, global).await?;
-            order(Order::DrainNode(DrainNode { node_id, cancel }), wait, global).await?;
-            if wait {
-                wait_for("drain", global, |table| table.targets.iter().all(|t| t.node_id != node_id)).await?;
-            }
-            Ok(())
-        }
-        NodeCommand::AcceptDisk { node } => {
-            order(
-                Order::AcceptDisk(AcceptDisk { node_id: storage_node(&node, global).await? }),
-                false,
-                global,
-            )
-            .await
-        }
-        NodeCommand::Remove { node } => {
-            let node_id = storage_node(&node, global).await?;
-            order(Order::RemoveNode(RemoveNode { node_id }), false, global).await?;
-            // Where `ff up` has laid it out, it would start it again.
-            if let Some(name) = LocalCluster::at(&global.state_dir()?).remove_storage(node_id)?
-                && !global.json
-            {
-                println!("stopped {name} on this machine; `ff up` will not restart it");
-            }
-            Ok(())
-        }
-    }
 }
 
 fn cause_name(cause: MoveCause) -> &'static str {
@@ -436,7 +335,7 @@ fn filling(r: &ResyncProgress) -> String {
     )
 }
 
-fn nodes(routing: &RoutingTable, as_json: bool) -> Result<()> {
+pub(super) fn nodes(routing: &RoutingTable, as_json: bool) -> Result<()> {
     let held = |node: u32| routing.targets.iter().filter(|t| t.node_id == node).count();
     if as_json {
         let all: Vec<Value> = routing

@@ -26,8 +26,9 @@ mod warmup;
 mod workers;
 
 pub use bench::BenchArgs;
-pub use cluster::{ChainCommand, NodeCommand, TargetCommand};
+pub use cluster::{ChainCommand, TargetCommand};
 pub use coding::CodingCommand;
+pub use disks::NodeCommand;
 pub use key::KeyCommand;
 pub use mdtest::MdtestArgs;
 pub use quota::QuotaCommand;
@@ -358,7 +359,7 @@ pub async fn run(mut command: FsCommand, global: &Global) -> Result<()> {
         FsCommand::Mdtest(args) => mdtest::mdtest(&args, global),
         FsCommand::Chain(command) => cluster::chain(command, global).await,
         FsCommand::Target(command) => cluster::target(command, global).await,
-        FsCommand::Node(command) => cluster::node(command, global).await,
+        FsCommand::Node(command) => disks::node(command, global).await,
         FsCommand::Disk(command) => disks::run(command, global).await,
         FsCommand::Replication { factor, wait } => disks::replication(factor, wait, global).await,
         FsCommand::Rebalance { stop, wait } => workers::rebalance(stop, wait, global).await,
